@@ -170,23 +170,24 @@ impl Bench {
     async fn measure_pod_start(&self) {
         let (ctx, client, cache) = self.watch().await;
         let cri_baseline = CriBaseline::connect(&self.dir).await;
-        let mut ours = Vec::new();
+        let mut via_api = Vec::new();
         let mut baseline = Vec::new();
 
         for turn in 0..PODS {
             baseline.push(cri_baseline.start_concurrently(1).await);
-            ours.push(start(&client, &cache, turn).await);
+            via_api.push(start(&client, &cache, turn).await);
         }
 
-        print_row("pod create -> Running", &ours, "300 ms");
+        print_row("pod create -> Running", &via_api, "300 ms");
         print_row("  baseline: direct CRI calls", &baseline, "");
 
-        let more: Vec<_> = ours.iter().zip(&baseline).map(|(a, b)| a.saturating_sub(*b)).collect();
-        print_row("  overhead", &more, "100 ms");
+        let overhead: Vec<_> =
+            via_api.iter().zip(&baseline).map(|(a, b)| a.saturating_sub(*b)).collect();
+        print_row("  overhead", &overhead, "100 ms");
         ctx.shutdown.cancel();
     }
 
-    /// Measures idle memory and CPU use.
+    /// Measures idle memory and CPU use. `goals` holds the memory and CPU targets to print.
     fn measure_idle(&self, goals: [&str; 2]) {
         std::thread::sleep(SETTLE);
         let processes = self.processes();
@@ -196,8 +197,8 @@ impl Bench {
 
         for ((name, pid), before) in processes.iter().zip(before) {
             let used = (used(*pid) - before) / IDLE.as_secs_f64() * 100.0;
-            let ours = name == "ironclad";
-            let (memory_goal, cpu_goal) = if ours { goals.into() } else { ("", "") };
+            let is_ironclad = name == "ironclad";
+            let (memory_goal, cpu_goal) = if is_ironclad { goals.into() } else { ("", "") };
 
             println!(
                 "{:<36} {:>6.1} MiB {memory_goal:>27}",
@@ -274,9 +275,9 @@ fn pod(name: &str) -> Pod {
     .unwrap()
 }
 
-async fn wait_for(cache: &Cache, holds: impl Fn() -> bool) {
+async fn wait_for(cache: &Cache, condition: impl Fn() -> bool) {
     let mut changes = cache.changes();
-    while !holds() {
+    while !condition() {
         changes.changed().await.unwrap();
     }
 }
@@ -378,10 +379,11 @@ impl CriBaseline {
     /// Returns the time to start `count` pods concurrently, then removes them.
     async fn start_concurrently(&self, count: usize) -> Duration {
         let started_at = Instant::now();
-        let all = futures::future::join_all((0..count).map(|turn| self.clone().start(turn))).await;
+        let sandbox_ids =
+            futures::future::join_all((0..count).map(|turn| self.clone().start(turn))).await;
         let took = started_at.elapsed();
 
-        for pod_sandbox_id in all {
+        for pod_sandbox_id in sandbox_ids {
             let request = cri::RemovePodSandboxRequest { pod_sandbox_id };
             self.runtime.clone().remove_pod_sandbox(request).await.unwrap();
         }
@@ -444,6 +446,7 @@ fn print_row(name: &str, took: &[Duration], goal: &str) {
     println!("{name:<38} {:>5.0} ms {first:>6.0} ms {last:>6.0} ms {goal:>9}", ms[ms.len() / 2]);
 }
 
+/// Reads a field given in kB from a `/proc` file and returns it in MiB.
 fn mib(file: &str, field: &str) -> f64 {
     let text = std::fs::read_to_string(file).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(field)).unwrap();
@@ -457,8 +460,8 @@ fn run(program: &str, arguments: &[&str]) {
 
 /// Returns the path of a binary in this target directory.
 fn binary_path(name: &str) -> PathBuf {
-    let own = std::env::current_exe().unwrap();
-    let path = own.ancestors().nth(2).unwrap().join(name);
+    let bench_binary = std::env::current_exe().unwrap();
+    let path = bench_binary.ancestors().nth(2).unwrap().join(name);
     assert!(path.exists(), "{} is not built: run `just bench-cluster`", path.display());
     path
 }

@@ -31,8 +31,8 @@ const ENDPOINTS: usize = 5;
 const CHANGES: usize = 200;
 const BACKGROUND_CHANGES: usize = 1000;
 const PODS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 244, 0, 1), Ipv4Addr::new(10, 244, 0, 2)];
-const OTHERS: Ipv4Addr = Ipv4Addr::new(10, 245, 0, 0);
-const SERVICES: Ipv4Addr = Ipv4Addr::new(10, 96, 1, 0);
+const FIRST_UNUSED_ENDPOINT: Ipv4Addr = Ipv4Addr::new(10, 245, 0, 0);
+const FIRST_CLUSTER_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 1, 0);
 
 /// Objects per batch create.
 const CREATE_BATCH_SIZE: usize = 500;
@@ -55,6 +55,7 @@ fn serve(address: Ipv4Addr) {
     });
 }
 
+/// Connects to `address` and returns the last octet of the pod that replied, or `None` on failure.
 fn probe(address: SocketAddr) -> Option<u8> {
     let mut response = [0];
     TcpStream::connect_timeout(&address, Duration::from_millis(200))
@@ -81,8 +82,8 @@ fn median_us(address: SocketAddr) -> u128 {
 /// Returns the host's unreclaimable kernel memory, since nftables memory is not reported
 /// separately.
 fn kernel_mib() -> f64 {
-    let all = std::fs::read_to_string("/proc/meminfo").unwrap();
-    let held = all
+    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap();
+    let held = meminfo
         .lines()
         .filter(|line| line.starts_with("SUnreclaim") || line.starts_with("VmallocUsed"));
     held.map(|line| line.split_whitespace().nth(1).unwrap().parse::<f64>().unwrap() / 1024.0).sum()
@@ -101,7 +102,7 @@ fn nth(first: Ipv4Addr, index: usize) -> Ipv4Addr {
 
 /// Returns the address of a Service. Only the first two receive traffic.
 fn service(index: usize) -> SocketAddr {
-    (nth(SERVICES, index), 80).into()
+    (nth(FIRST_CLUSTER_IP, index), 80).into()
 }
 
 fn endpoints(pods: &[Ipv4Addr]) -> Value {
@@ -143,13 +144,13 @@ impl Bench {
         let service = |index: usize| {
             json!({
                 "apiVersion": "v1", "kind": "Service", "metadata": {"name": format!("s{index}")},
-                "spec": {"clusterIP": nth(SERVICES, index), "ports": [{"port": 80, "targetPort": 8080}]},
+                "spec": {"clusterIP": nth(FIRST_CLUSTER_IP, index), "ports": [{"port": 80, "targetPort": 8080}]},
             })
         };
 
         let slice = |index: usize| {
             let others: Vec<_> =
-                (0..ENDPOINTS).map(|n| nth(OTHERS, index * ENDPOINTS + n)).collect();
+                (0..ENDPOINTS).map(|n| nth(FIRST_UNUSED_ENDPOINT, index * ENDPOINTS + n)).collect();
             json!({
                 "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
                 "metadata": {"name": format!("s{index}"), "labels": {"kubernetes.io/service-name": format!("s{index}")}},
@@ -162,13 +163,14 @@ impl Bench {
     }
 
     async fn create(&self, kind: Kind, object: impl Fn(usize) -> Value) {
-        let all: Vec<usize> = (0..self.services).collect();
-        for some in all.chunks(CREATE_BATCH_SIZE) {
+        let indices: Vec<usize> = (0..self.services).collect();
+        for batch in indices.chunks(CREATE_BATCH_SIZE) {
             let item = |index: &usize| {
                 self.client.create_request(&kind, "default", object(*index).to_string().into())
             };
 
-            for created in self.client.create_many(some.iter().map(item).collect()).await.unwrap() {
+            for created in self.client.create_many(batch.iter().map(item).collect()).await.unwrap()
+            {
                 created.unwrap();
             }
         }
@@ -242,20 +244,20 @@ impl Bench {
             );
         }
 
-        let whole = started_at.elapsed().as_secs_f64();
+        let full_sync_seconds = started_at.elapsed().as_secs_f64();
         let used = cpu_seconds(pid).unwrap();
         std::thread::sleep(Duration::from_secs(1));
 
         let rules = kernel_mib() - kernel;
         let before = cpu_seconds(pid).unwrap();
         let (p50, p99) = self.measure_sync_latency();
-        let each_ms = (cpu_seconds(pid).unwrap() - before) * 1000.0 / CHANGES as f64;
-        let through = median_us(service(1));
-        let without = median_us((PODS[0], 8080).into());
+        let cpu_ms_per_change = (cpu_seconds(pid).unwrap() - before) * 1000.0 / CHANGES as f64;
+        let via_service_us = median_us(service(1));
+        let direct_us = median_us((PODS[0], 8080).into());
         let (lost, attempts) = self.count_failed_connections();
 
         println!(
-            "| {} | {name} | {whole:.2} s, {used:.2} s | {p50:.1} / {p99:.1} ms | {each_ms:.1} ms | {through} / {without} us | \
+            "| {} | {name} | {full_sync_seconds:.2} s, {used:.2} s | {p50:.1} / {p99:.1} ms | {cpu_ms_per_change:.1} ms | {via_service_us} / {direct_us} us | \
              {lost} of {attempts} | {} + {rules:.0} MiB |",
             self.services,
             resident_mib(pid).unwrap(),
@@ -318,7 +320,7 @@ fn measure_network_policies(bench: &mut Bench) {
     let from = plug(1);
     let to = plug(2);
     let address = Ipv4Addr::new(10, 244, 2, 2);
-    within(&to, || serve(address));
+    run_in_pod(&to, || serve(address));
     bench.daemons.start_as("proxy", "proxy", &["pod_routes=false"]).unwrap();
 
     let create = |kind: Kind, object: Value| {
@@ -353,9 +355,9 @@ fn measure_network_policies(bench: &mut Bench) {
         );
     };
 
-    let until = |responses: bool| {
+    let wait_for_reachability = |reachable: bool| {
         let started_at = Instant::now();
-        while within(&from, || probe((address, 8080).into())).is_some() != responses {
+        while run_in_pod(&from, || probe((address, 8080).into())).is_some() != reachable {
             assert!(
                 started_at.elapsed() < WAIT_TIMEOUT,
                 "no policy in force:\n{}",
@@ -363,18 +365,18 @@ fn measure_network_policies(bench: &mut Bench) {
             );
         }
     };
-    until(true);
+    wait_for_reachability(true);
     allow(2, 1);
 
     for others in [0, 1000] {
-        until(false);
+        wait_for_reachability(false);
         (1..=others).for_each(|n| allow(3 + n % 100, n));
 
         // Created last, so all policies are enforced once it is.
         allow(2, 8080);
-        until(true);
+        wait_for_reachability(true);
 
-        let took = within(&from, || median_us((address, 8080).into()));
+        let took = run_in_pod(&from, || median_us((address, 8080).into()));
         println!("With {others} policies for other pods, an allowed request takes {took} us.");
         bench
             .runtime
@@ -387,7 +389,7 @@ fn measure_network_policies(bench: &mut Bench) {
     }
 }
 
-fn within<T: Send>(pod: &NetnsHost, job: impl FnOnce() -> T + Send) -> T {
+fn run_in_pod<T: Send>(pod: &NetnsHost, job: impl FnOnce() -> T + Send) -> T {
     integration_tests::netns::run_in_netns(pod.namespace().trim_start_matches("--net="), job)
         .unwrap()
 }
@@ -421,7 +423,8 @@ fn main() {
     }
 
     daemon::net::tls::install_provider();
-    let peer = std::env::var_os("KUBERNETES_BIN").map(|bin| PathBuf::from(bin).join("kube-proxy"));
+    let kube_proxy_path =
+        std::env::var_os("KUBERNETES_BIN").map(|bin| PathBuf::from(bin).join("kube-proxy"));
     println!(
         "| Services of {ENDPOINTS} endpoints | proxy | all rules: time, processor time | change to rule, p50 / p99 | processor time \
          for it | a question through a Service / without | others' connections lost | memory, process + kernel |\n|---:|---|---:|---:|---:|---:|---:|---:|"
@@ -438,7 +441,7 @@ fn main() {
         bench.daemons.kill("proxy").unwrap();
         run("nft flush ruleset");
 
-        if let Some(program) = &peer {
+        if let Some(program) = &kube_proxy_path {
             bench.set_endpoints(0, &PODS[..1]);
             let started_at = begin();
             let mut child = kube_proxy(program, &bench.daemons);

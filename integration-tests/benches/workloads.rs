@@ -187,12 +187,12 @@ impl Bench {
         tokio::time::sleep(Duration::from_secs(3)).await;
     }
 
-    /// Waits until `holds` is true and returns the elapsed time.
-    async fn wait_for(&self, what: &str, holds: impl Fn() -> bool) -> Duration {
+    /// Waits until `condition` is true and returns the elapsed time.
+    async fn wait_for(&self, description: &str, condition: impl Fn() -> bool) -> Duration {
         let started_at = Instant::now();
         let mut changes = self.cache.changes();
-        while !holds() {
-            assert!(started_at.elapsed() < WAIT_TIMEOUT, "not in time: {what}");
+        while !condition() {
+            assert!(started_at.elapsed() < WAIT_TIMEOUT, "not in time: {description}");
 
             // If nothing changes for a while, check that the daemons are still alive.
             if let Ok(changed) = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await {
@@ -210,8 +210,13 @@ impl Bench {
         started_at.elapsed()
     }
 
-    async fn wait_for_pods(&self, what: &str, count: &AtomicUsize, wanted: usize) -> Duration {
-        self.wait_for(what, || count.load(Ordering::SeqCst) == wanted).await
+    async fn wait_for_pods(
+        &self,
+        description: &str,
+        count: &AtomicUsize,
+        wanted: usize,
+    ) -> Duration {
+        self.wait_for(description, || count.load(Ordering::SeqCst) == wanted).await
     }
 
     /// Returns the CPU seconds used by each process.
@@ -366,8 +371,8 @@ async fn time_create_and_delete(
 
     let up = started_at.elapsed();
     let started_at = Instant::now();
-    let how = DeleteOptions { propagation: "Background", ..DeleteOptions::default() };
-    bench.clients[1].delete::<Deployment>("default", name, how).await.unwrap();
+    let options = DeleteOptions { propagation: "Background", ..DeleteOptions::default() };
+    bench.clients[1].delete::<Deployment>("default", name, options).await.unwrap();
     bench.wait_for_pods("pods are gone", &bench.pods.existing, 0).await;
 
     (up, started_at.elapsed())
@@ -405,8 +410,8 @@ async fn schedule_one_pod(bench: &Bench) {
 
 /// Measures concurrent rollouts of 100 Deployments with 10 replicas.
 async fn measure_rollouts(bench: &Bench) {
-    let all = 0..100;
-    for nth in all.clone() {
+    let indices = 0..100;
+    for nth in indices.clone() {
         bench.create(&deployment(&format!("d{nth}"), 10)).await;
     }
 
@@ -423,7 +428,7 @@ async fn measure_rollouts(bench: &Bench) {
 
     let before = bench.cpu();
     let started_at = Instant::now();
-    let patches = futures::stream::iter(all).map(|nth| async move {
+    let patches = futures::stream::iter(indices).map(|nth| async move {
         let change =
             json!({"spec": {"template": {"metadata": {"annotations": {"rolled": "yes"}}}}});
         let name = format!("d{nth}");
@@ -464,14 +469,17 @@ async fn measure_fairness(bench: &Bench) {
         created.buffer_unordered(CREATORS).for_each(|()| async {}).await;
     };
 
-    let within = async {
+    let during_burst = async {
         tokio::time::sleep(Duration::from_millis(200)).await;
         time_scale(bench, 12).await
     };
 
-    let (_, within) = tokio::join!(burst, within);
-    let ours =
-        format!("{:.0} ms (alone {:.0} ms)", within.as_secs_f64() * 1e3, alone.as_secs_f64() * 1e3);
+    let (_, during_burst) = tokio::join!(burst, during_burst);
+    let ours = format!(
+        "{:.0} ms (alone {:.0} ms)",
+        during_burst.as_secs_f64() * 1e3,
+        alone.as_secs_f64() * 1e3
+    );
 
     print_row(
         "one Deployment scaled by one in a burst of 1,000 new ones: its pod exists",
@@ -542,8 +550,8 @@ async fn measure_large_cluster(nodes: usize, rate: usize, seconds: usize) {
     });
     created.buffer_unordered(1024).for_each(|()| async {}).await;
 
-    let all = rate * seconds;
-    bench.wait_for_pods("pods run", &bench.pods.running, all).await;
+    let total_pods = rate * seconds;
+    bench.wait_for_pods("pods run", &bench.pods.running, total_pods).await;
 
     let took = started_at.elapsed().as_secs_f64();
     let parts = bench.pids.iter().zip(before).map(|((name, pid), (_, from))| {
@@ -554,7 +562,10 @@ async fn measure_large_cluster(nodes: usize, rate: usize, seconds: usize) {
         )
     });
 
-    let ours =
-        format!("{:.0}/s to Running; {}", all as f64 / took, parts.collect::<Vec<_>>().join(", "));
+    let ours = format!(
+        "{:.0}/s to Running; {}",
+        total_pods as f64 / took,
+        parts.collect::<Vec<_>>().join(", ")
+    );
     print_row(&format!("{rate} pods a second for {seconds} s"), "", &ours, "");
 }

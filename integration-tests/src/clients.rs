@@ -13,8 +13,9 @@ use wire::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest, StatusRequest,
 
 use crate::store_cluster::{StoreCluster, eventually};
 
-/// Number of concurrent writers, and how long each waits before it tries another member.
+/// Number of concurrent writers.
 const WRITERS: usize = 4;
+/// How long a client waits for a response before it tries another member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Writes that every round must see acknowledged.
@@ -195,8 +196,9 @@ impl Writers {
 ///
 /// Fails with the missing keys.
 pub async fn ensure_has_keys(endpoint: &str, written: &[String]) -> anyhow::Result<()> {
-    let found = eventually("a member reads", async || keys(endpoint, "w").await).await?;
-    let lost: Vec<&String> = written.iter().filter(|k| found.binary_search(k).is_err()).collect();
+    let stored_keys = eventually("a member reads", async || keys(endpoint, "w").await).await?;
+    let lost: Vec<&String> =
+        written.iter().filter(|k| stored_keys.binary_search(k).is_err()).collect();
     ensure!(lost.is_empty(), "lost at {endpoint}: {lost:?} of {}", written.len());
     Ok(())
 }

@@ -96,8 +96,8 @@ pub fn block_on<F: Future<Output = anyhow::Result<()>>>(body: F) -> anyhow::Resu
 
 /// Returns Cargo's target directory.
 fn target_dir() -> PathBuf {
-    let own = std::env::current_exe().unwrap_or_default();
-    let marked = own.ancestors().find(|dir| dir.join("CACHEDIR.TAG").exists());
+    let test_binary = std::env::current_exe().unwrap_or_default();
+    let marked = test_binary.ancestors().find(|dir| dir.join("CACHEDIR.TAG").exists());
     marked.unwrap_or(Path::new("target")).to_owned()
 }
 
@@ -123,20 +123,20 @@ pub fn missing_kubectl() -> Option<&'static str> {
 #[must_use]
 pub fn missing_prerequisites() -> Vec<&'static str> {
     let paths = std::env::var("PATH").unwrap_or_default();
-    let found = |name: &str| paths.split(':').any(|dir| Path::new(dir).join(name).exists());
+    let is_on_path = |name: &str| paths.split(':').any(|dir| Path::new(dir).join(name).exists());
     let images = images_dir();
 
-    let has = [
+    let checks = [
         (nix::unistd::geteuid().is_root(), "root"),
-        (found("containerd") && found("runc"), "containerd and runc"),
+        (is_on_path("containerd") && is_on_path("runc"), "containerd and runc"),
         (Path::new("/usr/lib/cni/ptp").exists(), "CNI plugins"),
-        (found("ip") && found("nft"), "iproute2 and nftables"),
+        (is_on_path("ip") && is_on_path("nft"), "iproute2 and nftables"),
         (
             images.join("ironclad-pause").exists() && images.join("ironclad-demo").exists(),
             "static pause and demo images",
         ),
     ];
-    has.into_iter().filter(|(has, _)| !has).map(|(_, what)| what).collect()
+    checks.into_iter().filter(|(checks, _)| !checks).map(|(_, what)| what).collect()
 }
 
 /// Moves the caller and its future children into a new network namespace with only loopback.
@@ -225,16 +225,17 @@ pub fn kill(pids: &[i32]) -> anyhow::Result<()> {
 /// Fails if a tool fails.
 pub fn host_footprint(data_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
     let dir = data_dir.display().to_string();
-    let mut traces = BTreeSet::new();
+    let mut footprint = BTreeSet::new();
     let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
-    traces.extend(mounts.lines().filter(|l| l.contains(&dir)).map(|l| format!("mount {l}")));
+    footprint.extend(mounts.lines().filter(|l| l.contains(&dir)).map(|l| format!("mount {l}")));
 
-    let own = std::fs::read_link("/proc/self/ns/net")?;
+    let test_netns = std::fs::read_link("/proc/self/ns/net")?;
     for pid in processes().filter(|pid| *pid != nix::unistd::getpid().as_raw()) {
-        let ours = std::fs::read_link(format!("/proc/{pid}/ns/net")).is_ok_and(|n| n == own);
+        let in_test_netns =
+            std::fs::read_link(format!("/proc/{pid}/ns/net")).is_ok_and(|n| n == test_netns);
         let line = command_line(pid);
-        if ours && !line.is_empty() || line.contains(&dir) {
-            traces.insert(format!("process {pid} {line}"));
+        if in_test_netns && !line.is_empty() || line.contains(&dir) {
+            footprint.insert(format!("process {pid} {line}"));
         }
     }
 
@@ -245,15 +246,15 @@ pub fn host_footprint(data_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
         ("rule", "nft", &["list", "ruleset"]),
     ] {
         let text = output(program, arguments)?;
-        traces.extend(text.lines().map(|line| format!("{what} {line}")));
+        footprint.extend(text.lines().map(|line| format!("{what} {line}")));
     }
 
     if data_dir.exists() {
         let files = std::fs::read_dir(data_dir)?.flatten();
-        traces.extend(files.map(|entry| format!("file {}", entry.path().display())));
+        footprint.extend(files.map(|entry| format!("file {}", entry.path().display())));
     }
 
-    Ok(traces)
+    Ok(footprint)
 }
 
 /// Returns the cgroups whose name contains one of `names` (pod UIDs or container IDs).

@@ -263,13 +263,13 @@ pub fn expect_error<T: std::fmt::Debug>(
 /// Fails with the unexpected lines.
 pub fn check_log(log: &str, expected: &[&str]) -> anyhow::Result<()> {
     let level = |line: &str| line.split_whitespace().nth(1).map(str::to_owned);
-    let bad = |line: &&str| {
+    let unexpected = |line: &&str| {
         matches!(level(line).as_deref(), Some("ERROR" | "WARN"))
             && !expected.iter().any(|text| line.contains(text))
     };
 
-    let bad: Vec<&str> = log.lines().filter(bad).collect();
-    ensure!(bad.is_empty(), "unexpected in the log:\n{}", bad.join("\n"));
+    let unexpected: Vec<&str> = log.lines().filter(unexpected).collect();
+    ensure!(unexpected.is_empty(), "unexpected in the log:\n{}", unexpected.join("\n"));
     Ok(())
 }
 
@@ -330,18 +330,18 @@ impl SimulatedNodes {
     ///
     /// Fails if the binary is not built.
     pub fn start(dir: &Path, options: &[&str]) -> anyhow::Result<Self> {
-        let fleet = Command::new(binary_path("ironclad")?)
+        let child = Command::new(binary_path("ironclad")?)
             .args(["simulate", "nodes", "--keep", "--data-dir", &dir.display().to_string()])
             .args(options)
             .stdout(Stdio::null())
             .spawn()?;
-        Ok(Self(fleet))
+        Ok(Self(child))
     }
 }
 
 impl Drop for SimulatedNodes {
     fn drop(&mut self) {
-        let _gone = self.0.kill().and_then(|()| self.0.wait());
+        let _ignored = self.0.kill().and_then(|()| self.0.wait());
     }
 }
 
@@ -355,7 +355,7 @@ impl Drop for Cluster {
         }
 
         // Purging leaves the directory behind if the cluster never started.
-        let _gone = std::fs::remove_dir_all(&self.dir);
+        let _ignored = std::fs::remove_dir_all(&self.dir);
     }
 }
 
@@ -379,9 +379,12 @@ pub fn resident_mib(pid: u32) -> anyhow::Result<u64> {
 pub fn cpu_seconds(pid: u32) -> anyhow::Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let after_name = stat.rsplit(')').next().unwrap_or_default();
+    // `utime` and `stime` are fields 14 and 15. Counting resumes at field 3, after the command
+    // name.
     let used = after_name.split_whitespace().skip(11).take(2).map(str::parse::<u64>);
     let ticks = used.sum::<Result<u64, _>>()?;
-    let second = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.context("no CLK_TCK")?;
+    let ticks_per_second =
+        nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.context("no CLK_TCK")?;
 
-    Ok(ticks as f64 / second as f64)
+    Ok(ticks as f64 / ticks_per_second as f64)
 }

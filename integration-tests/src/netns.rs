@@ -17,7 +17,7 @@ const NETNS_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct NetnsHost {
     /// The process that keeps the namespace alive.
-    holder: Child,
+    keeper_process: Child,
     /// The local end of the veth pair.
     port: String,
 }
@@ -64,14 +64,14 @@ impl NetnsHost {
     ///
     /// Fails if a system call or tool fails.
     pub fn new(port: &str, address: &str) -> anyhow::Result<Self> {
-        let holder =
+        let keeper_process =
             command_with_pdeathsig("unshare").args(["--net", "sleep", "infinity"]).spawn()?;
-        let new = Self { holder, port: port.to_owned() };
-        let own = std::fs::read_link("/proc/self/ns/net")?;
-        let pid = new.holder.id().to_string();
+        let new = Self { keeper_process, port: port.to_owned() };
+        let parent_netns = std::fs::read_link("/proc/self/ns/net")?;
+        let pid = new.keeper_process.id().to_string();
         let deadline = Instant::now() + NETNS_TIMEOUT;
 
-        while std::fs::read_link(format!("/proc/{pid}/ns/net")).is_ok_and(|ns| ns == own) {
+        while std::fs::read_link(format!("/proc/{pid}/ns/net")).is_ok_and(|ns| ns == parent_netns) {
             ensure!(Instant::now() < deadline, "no network namespace");
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -96,15 +96,15 @@ impl NetnsHost {
     /// Fails with its stderr.
     pub fn run(&self, program: &str, args: &[&str]) -> anyhow::Result<String> {
         let netns_arg = self.namespace();
-        let all: Vec<&str> =
+        let nsenter_args: Vec<&str> =
             [&netns_arg, program].into_iter().chain(args.iter().copied()).collect();
-        host::output("nsenter", &all)
+        host::output("nsenter", &nsenter_args)
     }
 
     /// Returns the `nsenter` argument that selects this namespace.
     #[must_use]
     pub fn namespace(&self) -> String {
-        format!("--net=/proc/{}/ns/net", self.holder.id())
+        format!("--net=/proc/{}/ns/net", self.keeper_process.id())
     }
 }
 
@@ -113,7 +113,7 @@ impl Drop for NetnsHost {
         // Delete the veth now, because the kernel removes namespaces asynchronously.
         let _unplugged = host::output("ip", &["link", "del", &self.port]);
         // The process may already have exited.
-        let _ended = self.holder.kill();
-        let _reaped = self.holder.wait();
+        let _ended = self.keeper_process.kill();
+        let _reaped = self.keeper_process.wait();
     }
 }

@@ -24,7 +24,7 @@ use crate::{binary_path, host};
 pub const MEMBERS: usize = 3;
 
 /// Size of each member's disk, and the free space that the member reserves.
-const DISK: &str = "size=96m";
+const DISK_MOUNT_OPTIONS: &str = "size=96m";
 const RESERVE_BYTES: u64 = 16 << 20;
 
 /// Entries between snapshots. It is low so that a lagging member needs a snapshot.
@@ -101,7 +101,7 @@ impl NetnsStoreCluster {
 
         let disk = self.disk(index).display().to_string();
         std::fs::create_dir(&disk)?;
-        host::output("mount", &["-t", "tmpfs", "-o", DISK, "disk", &disk]).map(drop)
+        host::output("mount", &["-t", "tmpfs", "-o", DISK_MOUNT_OPTIONS, "disk", &disk]).map(drop)
     }
 
     fn disk(&self, index: usize) -> PathBuf {
@@ -158,11 +158,12 @@ impl NetnsStoreCluster {
 
     fn settings(&self, index: usize) -> Vec<String> {
         let pki = self.dir.path().join("pki").display().to_string();
-        let all = (0..MEMBERS).map(|index| format!("m{index}=https://{}:2380", address(index)));
+        let peer_urls =
+            (0..MEMBERS).map(|index| format!("m{index}=https://{}:2380", address(index)));
         let mut settings = vec![
             format!("name=m{index}"),
             format!("data_dir={}", self.disk(index).join("data").display()),
-            format!("initial_cluster={}", all.collect::<Vec<_>>().join(",")),
+            format!("initial_cluster={}", peer_urls.collect::<Vec<_>>().join(",")),
             format!("disk_reserve_bytes={RESERVE_BYTES}"),
             format!("snapshot_entries={SNAPSHOT_ENTRIES}"),
         ];
@@ -223,7 +224,7 @@ impl NetnsStoreCluster {
     /// # Errors
     ///
     /// Fails if `nft` fails.
-    pub fn partition(&self, index: usize, cut: Partition) -> anyhow::Result<()> {
+    pub fn partition(&self, index: usize, direction: Partition) -> anyhow::Result<()> {
         let others = (0..MEMBERS).filter(|other| *other != index).map(address);
         let others = others.collect::<Vec<_>>().join(", ");
         let mut rules = String::from("table inet chaos {\n");
@@ -232,7 +233,7 @@ impl NetnsStoreCluster {
             ("input", "saddr", [Partition::Both, Partition::Inbound]),
             ("output", "daddr", [Partition::Both, Partition::Outbound]),
         ] {
-            if directions.contains(&cut) {
+            if directions.contains(&direction) {
                 rules += &format!(
                     "chain {chain} {{ type filter hook {chain} priority 0; \
                      ip {field} {{ {others} }} drop; }}\n"

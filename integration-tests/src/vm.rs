@@ -183,7 +183,7 @@ fn boot_with(
 /// See `run`.
 pub fn run_network(arguments: &str, timeout: Duration) -> anyhow::Result<String> {
     let dir = tempfile::tempdir()?;
-    let (kernel, all) = kernel()?;
+    let (kernel, modules) = kernel()?;
     let root = dir.path().join("first");
 
     for empty in ["proc", "sys", "dev", "tmp", "run", "bin", "sbin", "etc"] {
@@ -191,8 +191,8 @@ pub fn run_network(arguments: &str, timeout: Duration) -> anyhow::Result<String>
     }
 
     for name in ["busybox", "ip", "nft"] {
-        let found = which(name).with_context(|| format!("no {name}"))?;
-        install(&found, &root.join("bin").join(name), &root)?;
+        let host_path = which(name).with_context(|| format!("no {name}"))?;
+        install(&host_path, &root.join("bin").join(name), &root)?;
     }
 
     install(&std::env::current_exe()?, &root.join("test"), &root)?;
@@ -200,7 +200,7 @@ pub fn run_network(arguments: &str, timeout: Duration) -> anyhow::Result<String>
 
     let drivers = ["drivers/net/dummy.ko", "drivers/net/veth.ko"];
     copy_modules(
-        &all,
+        &modules,
         &root,
         &[&["net/netfilter", "net/ipv4", "net/ipv6", "net/sctp", "lib"], &drivers[..]].concat(),
     )?;
@@ -267,7 +267,9 @@ fn power_on(
     qemu.wait()?;
 
     match text.rsplit_once(EXIT_CODE_MARKER) {
-        Some((console, verdict)) if verdict.trim_start().starts_with('0') => Ok(console.to_owned()),
+        Some((console, exit_code)) if exit_code.trim_start().starts_with('0') => {
+            Ok(console.to_owned())
+        }
         Some((console, _)) => bail!("the test failed in the VM:\n{console}"),
         None => bail!("the VM reported no exit code within {timeout:?}:\n{text}"),
     }
@@ -279,7 +281,7 @@ fn kernel() -> anyhow::Result<(PathBuf, PathBuf)> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map_or(home.join(".cache"), PathBuf::from);
     let root = cache.join("ironclad-vm");
 
-    let only = |dir: &str| -> anyhow::Result<PathBuf> {
+    let first_entry = |dir: &str| -> anyhow::Result<PathBuf> {
         let listed = std::fs::read_dir(root.join(dir))?.flatten().map(|entry| entry.path());
         let mut found = listed.filter(|path| {
             path.is_dir()
@@ -287,7 +289,7 @@ fn kernel() -> anyhow::Result<(PathBuf, PathBuf)> {
         });
         found.next().with_context(|| format!("nothing in {}", root.join(dir).display()))
     };
-    Ok((only("boot")?, only("lib/modules")?))
+    Ok((first_entry("boot")?, first_entry("lib/modules")?))
 }
 
 fn which(name: &str) -> Option<PathBuf> {
@@ -326,8 +328,8 @@ fn populate_root(root: &Path, arguments: &str) -> anyhow::Result<()> {
 
     for path in BINARIES {
         let name = path.rsplit('/').next().unwrap_or(path);
-        let found = which(name).with_context(|| format!("no {name}"))?;
-        install(&found, &root.join(&path[1..]), root)?;
+        let host_path = which(name).with_context(|| format!("no {name}"))?;
+        install(&host_path, &root.join(&path[1..]), root)?;
     }
 
     for plugin in CNI_PLUGINS {
@@ -406,11 +408,11 @@ pub fn install(from: &Path, to: &Path, root: &Path) -> anyhow::Result<()> {
 
     // `ldd` fails for static binaries.
     let Ok(libraries) = output("ldd", &[&source]) else { return Ok(()) };
-    for word in libraries.split_whitespace().filter(|word| word.starts_with('/')) {
-        let destination = root.join(&word[1..]);
+    for library in libraries.split_whitespace().filter(|library| library.starts_with('/')) {
+        let destination = root.join(&library[1..]);
         if !destination.exists() {
             std::fs::create_dir_all(destination.parent().context("a path without a directory")?)?;
-            std::fs::copy(word, destination).with_context(|| format!("copy {word}"))?;
+            std::fs::copy(library, destination).with_context(|| format!("copy {library}"))?;
         }
     }
 

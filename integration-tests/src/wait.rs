@@ -61,8 +61,8 @@ pub fn is_ready(pod: &Value) -> bool {
 pub fn container_status<'a>(pod: &'a Value, name: &str) -> &'a Value {
     let status = &pod["status"];
     let lists = [&status["containerStatuses"], &status["initContainerStatuses"]];
-    let all = lists.into_iter().filter_map(Value::as_array).flatten();
-    all.into_iter().find(|c| c["name"] == name).unwrap_or(&Value::Null)
+    let statuses = lists.into_iter().filter_map(Value::as_array).flatten();
+    statuses.into_iter().find(|c| c["name"] == name).unwrap_or(&Value::Null)
 }
 
 impl ClusterWatcher {
@@ -190,16 +190,18 @@ impl ClusterWatcher {
     /// Fails on timeout.
     pub async fn wait_for_rollout(&self, name: &str) -> anyhow::Result<Value> {
         // Read from the API server, because the cache may lag behind the test's own write.
-        let newest = self.client.get::<Deployment>("default", name).await?.metadata.generation;
+        let latest_generation =
+            self.client.get::<Deployment>("default", name).await?.metadata.generation;
         self.wait_for(&format!("{name} is rolled out"), |watcher| {
             let deployment = watcher.get::<Deployment>("default", name)?;
             let spec = &deployment["spec"];
             let status = &deployment["status"];
-            let observed = status["observedGeneration"].as_i64() >= newest;
+            let observed = status["observedGeneration"].as_i64() >= latest_generation;
             let wanted = &spec["replicas"];
-            let all = ["replicas", "updatedReplicas", "availableReplicas"];
+            let count_fields = ["replicas", "updatedReplicas", "availableReplicas"];
 
-            (observed && all.iter().all(|count| status[count] == *wanted)).then_some(deployment)
+            (observed && count_fields.iter().all(|count| status[count] == *wanted))
+                .then_some(deployment)
         })
         .await
     }
@@ -229,17 +231,19 @@ impl ClusterWatcher {
     async fn describe(&self) -> String {
         let pods = self.list::<Pod>();
         let pods = pods.iter().map(|p| format!("pod {} {}", name(p), p["status"]));
-        let services = self.list::<EndpointSlice>();
-        let slices = services.iter().map(|s| format!("slice {} {}", name(s), s["endpoints"]));
+        let endpoint_slices = self.list::<EndpointSlice>();
+        let slices =
+            endpoint_slices.iter().map(|s| format!("slice {} {}", name(s), s["endpoints"]));
         let namespaces = self.client.list::<Namespace>(&Scope::default()).await;
         let events = self.client.list::<Event>(&Scope::default()).await.unwrap_or_default().0;
 
         let events = events.iter().map(|e| {
             let reason = e.reason.as_deref();
             let text = e.message.as_deref();
-            let about = e.involved_object.name.as_deref();
-            let [about, reason, text] = [about, reason, text].map(Option::unwrap_or_default);
-            format!("event {about} {reason} {text}")
+            let object_name = e.involved_object.name.as_deref();
+            let [object_name, reason, text] =
+                [object_name, reason, text].map(Option::unwrap_or_default);
+            format!("event {object_name} {reason} {text}")
         });
 
         let mut lines: Vec<String> = pods.chain(slices).chain(events).collect();

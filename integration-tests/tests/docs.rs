@@ -21,13 +21,13 @@ type Field = (String, String, String);
 /// Parses the public fields of each struct in a file, keyed by struct name.
 fn parse_structs(path: &str) -> BTreeMap<String, Vec<Field>> {
     let text = std::fs::read_to_string(repo_path(path)).unwrap();
-    let mut found = BTreeMap::<String, Vec<Field>>::new();
+    let mut fields_by_struct = BTreeMap::<String, Vec<Field>>::new();
     let mut name = String::new();
     let mut doc = String::new();
 
     for line in text.lines().map(str::trim) {
-        if let Some(more) = line.strip_prefix("///") {
-            doc = format!("{doc} {}", more.trim()).trim().to_owned();
+        if let Some(doc_line) = line.strip_prefix("///") {
+            doc = format!("{doc} {}", doc_line.trim()).trim().to_owned();
         } else if let Some(rest) = line.strip_prefix("pub struct ") {
             name = rest.split([' ', '<']).next().unwrap_or_default().to_owned();
             doc.clear();
@@ -35,31 +35,31 @@ fn parse_structs(path: &str) -> BTreeMap<String, Vec<Field>> {
             line.strip_prefix("pub ").filter(|l| !l.contains('(')).and_then(|l| l.split_once(": "))
         {
             let field = (field.to_owned(), kind.trim_end_matches(',').to_owned(), doc.clone());
-            found.entry(name.clone()).or_default().push(field);
+            fields_by_struct.entry(name.clone()).or_default().push(field);
             doc.clear();
         } else if !line.starts_with("#[") {
             doc.clear();
         }
     }
 
-    found
+    fields_by_struct
 }
 
 /// Appends one table row per setting of a struct, recursing into nested structs.
 fn write_setting_rows(
-    all: &BTreeMap<String, Vec<Field>>,
+    structs: &BTreeMap<String, Vec<Field>>,
     struct_name: &str,
     prefix: &str,
     values: &toml::Value,
     text: &mut String,
 ) {
-    for (name, kind, doc) in all.get(struct_name).into_iter().flatten() {
+    for (name, kind, doc) in structs.get(struct_name).into_iter().flatten() {
         let key = format!("{prefix}{name}");
         let kind = kind.rsplit("::").next().unwrap_or(kind);
         let value = values.get(name).cloned().unwrap_or(toml::Value::String(String::new()));
 
-        if all.contains_key(kind) && kind != "Whole" {
-            write_setting_rows(all, kind, &format!("{key}."), &value, text);
+        if structs.contains_key(kind) && kind != "Whole" {
+            write_setting_rows(structs, kind, &format!("{key}."), &value, text);
         } else {
             writeln!(text, "| `{key}` | `{value}` | {doc} |").unwrap();
         }
@@ -77,17 +77,17 @@ fn config_reference_is_up_to_date() {
         let program = binary_path(&format!("ironclad-{daemon}")).unwrap().display().to_string();
         let printed = host::output(&program, &["--print-config"]).unwrap();
         let values: toml::Value = toml::from_str(&printed).unwrap();
-        let mut all = parse_structs(&format!("crates/{daemon}/src/config.rs"));
+        let mut structs = parse_structs(&format!("crates/{daemon}/src/config.rs"));
 
         for path in STRUCTS {
-            all.extend(parse_structs(path));
+            structs.extend(parse_structs(path));
         }
 
         write!(text, "\n## ironclad-{daemon}\n\n| key | default | what it is |\n|---|---|---|\n")
             .unwrap();
-        write_setting_rows(&all, "Config", "", &values, &mut text);
-        write_setting_rows(&all, "Log", "log.", &values["log"], &mut text);
-        write_setting_rows(&all, "HealthListen", "health.", &values["health"], &mut text);
+        write_setting_rows(&structs, "Config", "", &values, &mut text);
+        write_setting_rows(&structs, "Log", "log.", &values["log"], &mut text);
+        write_setting_rows(&structs, "HealthListen", "health.", &values["health"], &mut text);
     }
 
     check_golden_file("docs/config.md", &text).unwrap();

@@ -130,7 +130,7 @@ fn pack(dir: &std::path::Path) -> std::io::Result<()> {
 }
 
 fn run_target(name: &str) {
-    let found = targets::TARGETS.iter().find(|(known, _, _)| *known == name);
+    let found = targets::TARGETS.iter().find(|(target_name, _, _)| *target_name == name);
     let (_, target, seeds) = found.expect("a target of this name");
     for seed in seeds.iter().map(|seed| seed.to_vec()).chain(corpus(name)) {
         target(&seed);

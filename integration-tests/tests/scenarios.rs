@@ -43,29 +43,31 @@ pub(crate) fn trials() -> Vec<Trial> {
     trials
 }
 
-async fn run_scenario(file: &Path, node: bool) -> anyhow::Result<()> {
-    let cluster = if node { Cluster::with_node()? } else { Cluster::new()? };
+/// Runs one scenario file on a new cluster, which has a node if `with_node` is true.
+async fn run_scenario(file: &Path, with_node: bool) -> anyhow::Result<()> {
+    let cluster = if with_node { Cluster::with_node()? } else { Cluster::new()? };
     std::fs::create_dir_all(cluster.dir())?;
     std::fs::write(cluster.dir().join("ingress.toml"), "external_names = true")?;
     cluster.up()?;
 
     let mut runner = ScriptRunner::new(&cluster).await?;
-    if node {
+    if with_node {
         let archive = std::fs::File::create(cluster.dir().join("sh.tar"))?;
         node_agent::images::import::pack("sh:1", Path::new("/bin/busybox"), "sh")?
             .write(archive)?;
         runner.run_steps("RUN $program image load --data-dir $dir $dir/sh.tar").await?;
     }
 
+    // Run the preamble, then all chapters concurrently, each in its own namespace.
     let text = format!("\n{}", std::fs::read_to_string(file)?);
     let mut chapters = text.split("\n## ");
     runner.run_steps(chapters.next().unwrap_or_default()).await?;
 
     let outcome = chapters.enumerate().map(async |(number, chapter)| {
         let (title, steps) = chapter.split_once('\n').unwrap_or((chapter, ""));
-        let own = "POST namespaces {metadata: {name: $ns}}\nsoon GET serviceaccounts/default";
+        let setup = "POST namespaces {metadata: {name: $ns}}\nsoon GET serviceaccounts/default";
         let outcome =
-            runner.clone().run_steps(&format!("let ns chapter-{number}\n{own}\n{steps}")).await;
+            runner.clone().run_steps(&format!("let ns chapter-{number}\n{setup}\n{steps}")).await;
         outcome.err().map(|error| format!("## {title}\n{error:#}\n"))
     });
 
@@ -88,30 +90,32 @@ impl ScriptRunner {
     async fn new(cluster: &Cluster) -> anyhow::Result<Self> {
         let target = Target::new(&cluster.address(), &cluster.dir().join("pki"), "admin", "h2")?;
         let rest = target.rest().await?;
-        let (_, all) = rest.request(Method::GET, "/apis", "").await?;
+        let (_, discovery) = rest.request(Method::GET, "/apis", "").await?;
         let path =
             |group: &Value| format!("/apis/{}", text(&group["preferredVersion"]["groupVersion"]));
         let mut path_prefixes = BTreeMap::new();
 
-        for group in
-            std::iter::once("/api/v1".to_owned()).chain(items(&all["groups"]).iter().map(path))
+        for group in std::iter::once("/api/v1".to_owned())
+            .chain(items(&discovery["groups"]).iter().map(path))
         {
             for kind in items(&rest.request(Method::GET, &group, "").await?.1["resources"]) {
-                let within = if kind["namespaced"] == true { "/namespaces/$ns" } else { "" };
+                let namespace_segment =
+                    if kind["namespaced"] == true { "/namespaces/$ns" } else { "" };
                 path_prefixes
                     .entry(text(&kind["name"]))
-                    .or_insert_with(|| format!("{group}{within}/"));
+                    .or_insert_with(|| format!("{group}{namespace_segment}/"));
             }
         }
 
-        let known = [
+        let builtin_variables = [
             ("ns", "default".into()),
             ("dir", cluster.dir().to_owned()),
             ("program", binary_path("ironclad")?),
         ];
 
-        let variables =
-            known.map(|(name, value)| (name.to_owned(), value.display().to_string())).into();
+        let variables = builtin_variables
+            .map(|(name, value)| (name.to_owned(), value.display().to_string()))
+            .into();
         Ok(Self { target, rest, path_prefixes, variables })
     }
 
@@ -124,7 +128,7 @@ impl ScriptRunner {
     }
 
     async fn step(&mut self, step: &str) -> anyhow::Result<()> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         match split_word(step) {
             ("let", rest) => {
                 let (name, value) = split_word(rest);
@@ -133,12 +137,12 @@ impl ScriptRunner {
             ("reconnect", "") => self.rest = self.target.rest().await?,
             ("soon", step) => {
                 while let Err(error) = self.execute(step).await {
-                    ensure!(began.elapsed() < SOON_TIMEOUT, error);
-                    tokio::time::sleep(POLL_INTERVAL + began.elapsed() / 10).await;
+                    ensure!(started_at.elapsed() < SOON_TIMEOUT, error);
+                    tokio::time::sleep(POLL_INTERVAL + started_at.elapsed() / 10).await;
                 }
             }
             ("still", step) => {
-                while began.elapsed() < STILL_DURATION {
+                while started_at.elapsed() < STILL_DURATION {
                     tokio::time::sleep(POLL_INTERVAL).await;
                     self.execute(step).await?;
                 }
@@ -154,22 +158,23 @@ impl ScriptRunner {
     fn substitute(&self, text: &str) -> String {
         let mut pieces = text.split('$');
         let first = pieces.next().unwrap_or_default().to_owned();
-        pieces.fold(first, |done, piece| {
+        pieces.fold(first, |result, piece| {
             let after = piece.trim_start_matches(|c: char| c.is_alphanumeric() || c == '_');
             match self.variables.get(&piece[..piece.len() - after.len()]) {
-                Some(value) => done + value + after,
-                None => done + "$" + piece,
+                Some(value) => result + value + after,
+                None => result + "$" + piece,
             }
         })
     }
 
+    /// Runs one `REQUEST -> CODE PATTERN` step and checks its response.
     async fn execute(&mut self, step: &str) -> anyhow::Result<()> {
         let step = self.substitute(step);
         let (request, wanted) = step.split_once(" -> ").unwrap_or((&step, ""));
         let (code, response) = tokio::time::timeout(SOON_TIMEOUT, self.send(request)).await??;
         let as_text = || String::from_utf8_lossy(&response).trim_end().into();
-        let whole = serde_json::from_slice(&response).ok().filter(Value::is_object);
-        let response = whole.unwrap_or_else(as_text);
+        let json_object = serde_json::from_slice(&response).ok().filter(Value::is_object);
+        let response = json_object.unwrap_or_else(as_text);
         let (wanted, pattern) = split_word(wanted);
 
         let code_matches = if wanted.is_empty() {
@@ -181,31 +186,32 @@ impl ScriptRunner {
         if pattern.is_empty() { Ok(()) } else { self.compare(&yaml(pattern)?, &response, "") }
     }
 
+    /// Sends a request or runs a shell command. Returns the status or exit code, and the output.
     async fn send(&self, mut request: &str) -> anyhow::Result<(i32, Vec<u8>)> {
         let mut rest = self.rest.clone();
         if let ("as", after) = split_word(request) {
             let names;
             (names, request) = split_word(after);
 
-            for (at, name) in names.split(',').enumerate() {
+            for (index, name) in names.split(',').enumerate() {
                 rest = rest.with_header(
-                    if at == 0 { "impersonate-user" } else { "impersonate-group" },
+                    if index == 0 { "impersonate-user" } else { "impersonate-group" },
                     name,
                 );
             }
         }
 
         let (verb, request) = split_word(request);
-        let patch = |form| (Method::PATCH, rest.with_header("content-type", form));
+        let patch = |content_type| (Method::PATCH, rest.with_header("content-type", content_type));
         let (method, rest) = match verb {
             "RUN" => {
                 let mut shell = tokio::process::Command::new("sh");
-                let ran = shell
+                let output = shell
                     .args(["-c", &(self.substitute(SHELL_PRELUDE) + request)])
                     .kill_on_drop(true)
                     .output()
                     .await?;
-                return Ok((ran.status.code().unwrap_or(-1), ran.stdout));
+                return Ok((output.status.code().unwrap_or(-1), output.stdout));
             }
             "STRATEGIC" => patch("application/strategic-merge-patch+json"),
             "JSONPATCH" => patch("application/json-patch+json"),
@@ -231,39 +237,48 @@ impl ScriptRunner {
         ))
     }
 
-    fn compare(&mut self, pattern: &Value, found: &Value, at: &str) -> anyhow::Result<()> {
-        let fits = match pattern {
-            Value::Object(fields) if found.is_object() => {
+    /// Matches `actual` against `pattern`. `path` locates the value in error messages.
+    ///
+    /// Objects match on the listed fields. A list that ends in `...` matches if each item is
+    /// present. In a string, `~` tests for a substring, `!~` for its absence, and `=>` captures a
+    /// variable.
+    fn compare(&mut self, pattern: &Value, actual: &Value, path: &str) -> anyhow::Result<()> {
+        let is_match = match pattern {
+            Value::Object(fields) if actual.is_object() => {
                 return fields.iter().try_for_each(|(key, field)| {
-                    self.compare(field, &found[key], &format!("{at}.{key}"))
+                    self.compare(field, &actual[key], &format!("{path}.{key}"))
                 });
             }
             Value::Array(wanted) => match wanted.split_last() {
-                Some((last, some)) if last == "..." => {
-                    let among = found.as_array().map_or(std::slice::from_ref(found), Vec::as_slice);
-                    some.iter()
-                        .all(|one| among.iter().any(|item| self.compare(one, item, at).is_ok()))
+                Some((last, required)) if last == "..." => {
+                    let candidates =
+                        actual.as_array().map_or(std::slice::from_ref(actual), Vec::as_slice);
+                    required.iter().all(|expected_item| {
+                        candidates
+                            .iter()
+                            .any(|item| self.compare(expected_item, item, path).is_ok())
+                    })
                 }
-                _ if (found.is_array() || found.is_null())
-                    && wanted.len() == items(found).len() =>
+                _ if (actual.is_array() || actual.is_null())
+                    && wanted.len() == items(actual).len() =>
                 {
                     return (0..wanted.len()).try_for_each(|n| {
-                        self.compare(&wanted[n], &found[n], &format!("{at}[{n}]"))
+                        self.compare(&wanted[n], &actual[n], &format!("{path}[{n}]"))
                     });
                 }
                 _ => false,
             },
-            Value::String(part) if part.starts_with('~') => text(found).contains(&part[1..]),
-            Value::String(part) if part.starts_with("!~") => !text(found).contains(&part[2..]),
+            Value::String(part) if part.starts_with('~') => text(actual).contains(&part[1..]),
+            Value::String(part) if part.starts_with("!~") => !text(actual).contains(&part[2..]),
             Value::String(name) if name.starts_with("=>") => {
-                self.variables.insert(name[2..].to_owned(), text(found));
-                !found.is_null()
+                self.variables.insert(name[2..].to_owned(), text(actual));
+                !actual.is_null()
             }
-            _ => pattern == found,
+            _ => pattern == actual,
         };
 
-        if !fits {
-            bail!("\n  {at} is not {pattern} but {:.3000}", found.to_string());
+        if !is_match {
+            bail!("\n  {path} is not {pattern} but {:.3000}", actual.to_string());
         }
         Ok(())
     }

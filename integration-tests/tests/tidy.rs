@@ -85,18 +85,18 @@ const GENERIC_NAME_EXCEPTIONS: &[&str] = &[
     "crates/api/src/validation/core",
 ];
 
-fn assert_no_violations(what: &str, found: &[String]) {
-    assert!(found.is_empty(), "{what}:\n{}", found.join("\n"));
+fn assert_no_violations(description: &str, violations: &[String]) {
+    assert!(violations.is_empty(), "{description}:\n{}", violations.join("\n"));
 }
 
 #[test]
 fn crate_dependencies_are_allowed() {
     let known = |name: &str| CRATES.iter().find(|(known, _)| *known == name);
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for manifest in files("crates", "Cargo.toml") {
         let name = manifest.split('/').nth(1).unwrap();
         let Some((_, allowed)) = known(name) else {
-            found.push(format!("{name} is a new crate: give it a row here"));
+            violations.push(format!("{name} is a new crate: give it a row here"));
             continue;
         };
 
@@ -107,17 +107,18 @@ fn crate_dependencies_are_allowed() {
                 section = line;
             }
 
-            let on = line.split(['.', ' ', '=']).next().unwrap_or_default();
-            let ours = line.contains("workspace = true") && known(on).is_some();
+            let dependency = line.split(['.', ' ', '=']).next().unwrap_or_default();
+            let is_workspace_crate =
+                line.contains("workspace = true") && known(dependency).is_some();
             let production = section == "[dependencies]" || section == "[build-dependencies]";
 
-            if ours && production && !allowed.contains(&on) {
-                found.push(format!("{name} depends on {on}"));
+            if is_workspace_crate && production && !allowed.contains(&dependency) {
+                violations.push(format!("{name} depends on {dependency}"));
             }
         }
     }
 
-    assert_no_violations("crate dependencies that are not listed in CRATES", &found);
+    assert_no_violations("crate dependencies that are not listed in CRATES", &violations);
 }
 
 #[test]
@@ -130,38 +131,41 @@ fn top_level_modules_have_no_import_cycles() {
         }
     }
 
-    let mut found = BTreeSet::new();
+    let mut violations = BTreeSet::new();
     for (name, sources) in crates {
         for cycle in imports::cycles(&sources) {
-            found.insert(format!("{name}: {}", Vec::from_iter(cycle).join(" ")));
+            violations.insert(format!("{name}: {}", Vec::from_iter(cycle).join(" ")));
         }
     }
 
-    assert!(found.is_empty(), "import cycles; move the shared items to a lower module: {found:#?}");
+    assert!(
+        violations.is_empty(),
+        "import cycles; move the shared items to a lower module: {violations:#?}"
+    );
 }
 
 #[test]
 fn third_party_types_stay_in_their_module() {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for source in sources().iter().filter(|source| source.is_production()) {
         for (name, files) in CONFINED_DEPENDENCIES {
             let code = |line: &&str| !line.trim_start().starts_with("//");
 
             // Do not match `ironclad_raft::` or one of our own modules named `raft`.
             let named = |line: &str| {
-                line.match_indices(name).any(|(at, _)| {
-                    let before = line[..at].chars().next_back();
+                line.match_indices(name).any(|(offset, _)| {
+                    let before = line[..offset].chars().next_back();
                     before.is_none_or(|c| !c.is_alphanumeric() && c != '_' && c != ':')
                 })
             };
 
             if !files.contains(&source.path.as_str()) && source.lines().filter(code).any(named) {
-                found.push(format!("{} names {name}", source.path));
+                violations.push(format!("{} names {name}", source.path));
             }
         }
     }
 
-    assert_no_violations("third-party types used outside their module", &found);
+    assert_no_violations("third-party types used outside their module", &violations);
 }
 
 #[test]
@@ -177,16 +181,18 @@ fn every_module_has_a_header() {
 
 #[test]
 fn module_names_are_not_generic() {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for source in sources() {
         let parts = source.path.trim_end_matches(".rs").split('/');
-        let empty = parts.into_iter().any(|part| GENERIC_NAMES.contains(&part));
-        if empty && !GENERIC_NAME_EXCEPTIONS.iter().any(|prefix| source.path.starts_with(prefix)) {
-            found.push(source.path.clone());
+        let is_generic = parts.into_iter().any(|part| GENERIC_NAMES.contains(&part));
+        if is_generic
+            && !GENERIC_NAME_EXCEPTIONS.iter().any(|prefix| source.path.starts_with(prefix))
+        {
+            violations.push(source.path.clone());
         }
     }
 
-    assert_no_violations("generic module names", &found);
+    assert_no_violations("generic module names", &violations);
 }
 
 #[test]
@@ -194,22 +200,23 @@ fn no_file_has_host_specific_paths() {
     // The patterns are assembled here so that this file does not match itself.
     let roots =
         ["/wo|rk/", "/ro|ot/", "/ho|me/", "/tm|p/wt", "/Us|ers/"].map(|r| r.replace('|', ""));
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
 
-    for ending in
+    for suffix in
         [".rs", ".toml", ".md", ".sh", ".service", ".yaml", ".proto", ".jsonl", "justfile"]
     {
-        for path in files("", ending) {
+        for path in files("", suffix) {
             let Ok(text) = std::fs::read_to_string(repo_path(&path)) else { continue };
             let at_root = |root: &String| {
-                text.match_indices(root.as_str()).any(|(at, _)| {
-                    let before = text[..at].chars().next_back();
+                text.match_indices(root.as_str()).any(|(offset, _)| {
+                    let before = text[..offset].chars().next_back();
                     before.is_none_or(|c| !c.is_alphanumeric() && !".-_/}*".contains(c))
                 })
             };
-            found.extend(roots.iter().filter(|r| at_root(r)).map(|root| format!("{path}: {root}")));
+            violations
+                .extend(roots.iter().filter(|r| at_root(r)).map(|root| format!("{path}: {root}")));
         }
     }
 
-    assert_no_violations("host-specific absolute paths", &found);
+    assert_no_violations("host-specific absolute paths", &violations);
 }

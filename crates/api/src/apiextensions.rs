@@ -38,13 +38,13 @@ pub fn served_resources(crd: &Value) -> Vec<Resource> {
     let spec = &crd["spec"];
     let names = &crd["status"]["acceptedNames"];
     let versions = spec["versions"].items();
-    let storage = versions.iter().find(|v| v["storage"].as_bool() == Some(true));
-    let storage = storage.map(|v| v["name"].text()).unwrap_or("");
+    let storage_version = versions.iter().find(|v| v["storage"].as_bool() == Some(true));
+    let storage_version = storage_version.map(|v| v["name"].text()).unwrap_or("");
     let served = versions.iter().filter(|v| v["served"].as_bool() == Some(true));
 
     let to_resource = |version| Resource {
         conversion: custom_conversion(crd, version),
-        ..build_resource(spec, names, version, storage)
+        ..build_resource(spec, names, version, storage_version)
     };
 
     let mut resources: Vec<Resource> = served.map(to_resource).collect();
@@ -92,22 +92,22 @@ fn schema_has_defaults(schema: &Value) -> bool {
 
 /// Warns about new finalizers that are not domain-qualified.
 fn finalizer_warnings(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
-    let mut known = vec!["orphan", "foregroundDeletion", "kubernetes"];
-    known.extend(old.into_iter().flat_map(apimachinery::meta::finalizers));
+    let mut accepted = vec!["orphan", "foregroundDeletion", "kubernetes"];
+    accepted.extend(old.into_iter().flat_map(apimachinery::meta::finalizers));
 
     for name in
-        apimachinery::meta::finalizers(new).filter(|f| !f.contains('/') && !known.contains(f))
+        apimachinery::meta::finalizers(new).filter(|f| !f.contains('/') && !accepted.contains(f))
     {
-        let path = if name.contains('.') { " including a path (/)" } else { "" };
+        let path_hint = if name.contains('.') { " including a path (/)" } else { "" };
         out.push(format!(
-            "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{path} to avoid \
+            "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{path_hint} to avoid \
              accidental conflicts with other finalizer writers"
         ));
     }
 }
 
-fn build_resource(spec: &Value, names: &Value, version: &Value, storage: &str) -> Resource {
-    let list = |key: &str| names[key].items().iter().map(|s| owned(s.text())).collect();
+fn build_resource(spec: &Value, names: &Value, version: &Value, storage_version: &str) -> Resource {
+    let name_list = |key: &str| names[key].items().iter().map(|s| owned(s.text())).collect();
     let group = spec["group"].text();
     let plural = names["plural"].text();
     let kind = names["kind"].text();
@@ -122,8 +122,8 @@ fn build_resource(spec: &Value, names: &Value, version: &Value, storage: &str) -
         list_kind: owned(names["listKind"].text()),
         plural: owned(plural),
         singular: owned(names["singular"].text()),
-        short_names: list("shortNames"),
-        categories: list("categories"),
+        short_names: name_list("shortNames"),
+        categories: name_list("categories"),
         namespaced: spec["scope"].text() == "Namespaced",
         verbs: ALL_VERBS.iter().map(|v| Str::Borrowed(v)).collect(),
         subresources: build_subresources(has_status, !scale.is_null(), kind),
@@ -133,7 +133,7 @@ fn build_resource(spec: &Value, names: &Value, version: &Value, storage: &str) -
             selector: owned(scale["labelSelectorPath"].text()),
         }),
         stored: true,
-        storage_version: owned(storage),
+        storage_version: owned(storage_version),
         storage_group: owned(group),
         to_storage: None,
         from_storage: None,
@@ -178,11 +178,12 @@ fn deprecation_warning(spec: &Value, version: &Value, kind: &str) -> Str {
         None => {
             let group = spec["group"].text();
             let name = version["name"].text();
-            let current = spec["versions"].items().iter().filter(|v| {
+            let supported = spec["versions"].items().iter().filter(|v| {
                 v["served"].as_bool() == Some(true) && v["deprecated"].as_bool() != Some(true)
             });
-            let best = current.map(|v| v["name"].text()).min_by(|a, b| compare_versions(a, b));
-            let newer = best.filter(|best| compare_versions(best, name).is_lt());
+            let preferred =
+                supported.map(|v| v["name"].text()).min_by(|a, b| compare_versions(a, b));
+            let newer = preferred.filter(|preferred| compare_versions(preferred, name).is_lt());
             let advice =
                 newer.map(|newer| format!("; use {group}/{newer} {kind}")).unwrap_or_default();
 
@@ -191,10 +192,10 @@ fn deprecation_warning(spec: &Value, version: &Value, kind: &str) -> Str {
     }
 }
 
-fn build_subresources(status: bool, scale: bool, kind: &str) -> Vec<Subresource> {
+fn build_subresources(has_status: bool, has_scale: bool, kind: &str) -> Vec<Subresource> {
     let verbs = || ["get", "patch", "update"].map(Str::Borrowed).to_vec();
     let mut out = Vec::new();
-    if scale {
+    if has_scale {
         out.push(Subresource {
             name: "scale".into(),
             group: "autoscaling".into(),
@@ -204,7 +205,7 @@ fn build_subresources(status: bool, scale: bool, kind: &str) -> Vec<Subresource>
         });
     }
 
-    if status {
+    if has_status {
         let group = "".into();
         let version = "".into();
         out.push(Subresource {
@@ -247,8 +248,8 @@ fn printer_columns(version: &Value) -> Vec<Column> {
     };
 
     let mut out = vec![Column { format: "name".into(), ..column("Name", "string") }];
-    let given = version["additionalPrinterColumns"].items();
-    for c in given {
+    let additional_columns = version["additionalPrinterColumns"].items();
+    for c in additional_columns {
         let path = c["jsonPath"].text();
         let description = match c["description"].text() {
             "" => owned(&format!("Custom resource definition column (in JSONPath format): {path}")),
@@ -264,7 +265,7 @@ fn printer_columns(version: &Value) -> Vec<Column> {
         });
     }
 
-    if given.is_empty() {
+    if additional_columns.is_empty() {
         let path = JsonPath::parse(".metadata.creationTimestamp").ok();
         out.push(Column { path, ..column("Age", "date") });
     }

@@ -82,7 +82,7 @@ impl Catalog {
             resource::RESOURCES,
             flowcontrol::RESOURCES,
         ] {
-            resources.extend(definitions.iter().map(|row| Arc::new(row.build())));
+            resources.extend(definitions.iter().map(|definition| Arc::new(definition.build())));
         }
 
         Self::from_resources(resources)
@@ -92,7 +92,7 @@ impl Catalog {
     #[must_use]
     pub fn with_metrics(&self) -> Self {
         let mut resources = self.resources.clone();
-        resources.extend(metrics::RESOURCES.iter().map(|row| Arc::new(row.build())));
+        resources.extend(metrics::RESOURCES.iter().map(|definition| Arc::new(definition.build())));
         Self::from_resources(resources)
     }
 
@@ -123,18 +123,21 @@ impl Catalog {
 
     /// Returns a copy of the catalog with its custom resources replaced by `resources`.
     pub fn with_custom(&self, resources: Vec<Resource>) -> Self {
-        let mut all: Vec<Arc<Resource>> =
+        let mut merged: Vec<Arc<Resource>> =
             self.resources.iter().filter(|r| !r.custom).map(Arc::clone).collect();
-        all.extend(resources.into_iter().filter(|row| !self.shadows(row)).map(Arc::new));
-        Self::from_resources(all)
+        merged
+            .extend(resources.into_iter().filter(|resource| !self.shadows(resource)).map(Arc::new));
+        Self::from_resources(merged)
     }
 
     /// Returns whether a built-in resource has the same plural or kind as `custom`, which is then
     /// not served.
     pub fn shadows(&self, custom: &Resource) -> bool {
-        let mut builtin =
-            self.resources.iter().filter(|row| !row.custom && row.group == custom.group);
-        builtin.any(|row| row.plural == custom.plural || row.kind == custom.kind)
+        let mut builtin = self
+            .resources
+            .iter()
+            .filter(|resource| !resource.custom && resource.group == custom.group);
+        builtin.any(|resource| resource.plural == custom.plural || resource.kind == custom.kind)
     }
 
     /// Looks up a resource by group, version and plural name.
@@ -156,7 +159,7 @@ impl Catalog {
         indices
             .iter()
             .map(|i| &self.resources[*i])
-            .rfind(|row| row.group == group && row.version == version)
+            .rfind(|resource| resource.group == group && resource.version == version)
     }
 
     /// Looks up a resource by group and plural name, in the most preferred version that serves it.
@@ -199,8 +202,9 @@ pub fn subresource_body_resource(group: &str, version: &str, kind: &str) -> Opti
         ResourceDef::namespaced(("autoscaling", "v1"), "Scale", "scales"),
     ];
 
-    let is_match =
-        |row: &&ResourceDef| row.group == group && row.version == version && row.kind == kind;
+    let is_match = |definition: &&ResourceDef| {
+        definition.group == group && definition.version == version && definition.kind == kind
+    };
     BODIES.iter().find(is_match).map(ResourceDef::build)
 }
 
@@ -289,9 +293,9 @@ impl ResourceDef {
         kind: &'static str,
         plural: &'static str,
     ) -> Self {
-        let mut row = Self::namespaced(gv, kind, plural);
-        row.namespaced = false;
-        row
+        let mut definition = Self::namespaced(gv, kind, plural);
+        definition.namespaced = false;
+        definition
     }
 
     /// Sets the singular name, if it is not the lowercased kind.
@@ -330,6 +334,8 @@ impl ResourceDef {
         self
     }
 
+    /// Enables the `scale` subresource, given the paths of the desired replicas, the current
+    /// replicas and the selector.
     pub(crate) const fn scale(
         mut self,
         spec: &'static str,
@@ -345,6 +351,8 @@ impl ResourceDef {
         self
     }
 
+    /// Sets the selectable fields, each as (label, paths). Paths are separated by `|` and the first
+    /// that is set wins. Empty paths default to the label.
     pub(crate) const fn selectable(
         mut self,
         list: &'static [(&'static str, &'static str)],
@@ -355,8 +363,8 @@ impl ResourceDef {
 
     /// Sets the Table columns, in the format of `parse_columns`, and the function that computes the
     /// cells.
-    pub(crate) const fn columns(mut self, line: &'static str, cells: CellsFn) -> Self {
-        self.columns = (line, cells);
+    pub(crate) const fn columns(mut self, column_spec: &'static str, cells: CellsFn) -> Self {
+        self.columns = (column_spec, cells);
         self
     }
 

@@ -68,10 +68,10 @@ fn canonicalize_object(object: &mut Value, ty: &Type, mode: EmptyFieldMode) {
 
         let explicit_list =
             mode == EmptyFieldMode::KeepExplicitLists && field.keep && v.as_array().is_some();
-        let empty =
+        let is_omitted =
             (v.is_null() && !field.keep) || (!field.pointer && v.is_empty() && !explicit_list);
 
-        !empty
+        !is_omitted
     });
 
     for field in ty.fields.always_present() {

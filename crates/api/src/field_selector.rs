@@ -38,16 +38,16 @@ impl FieldSelector {
                 continue;
             }
 
-            let bad = || {
+            let invalid_term = || {
                 ApiError::BadRequest(format!(
                     "invalid selector: '{text}'; can't understand '{term}'"
                 ))
             };
 
-            let (field, op, value) = split_operator(term).ok_or_else(bad)?;
+            let (field, op, value) = split_operator(term).ok_or_else(invalid_term)?;
             requirements.push(FieldRequirement {
                 field: field.to_owned(),
-                value: unescape(value).ok_or_else(bad)?,
+                value: unescape(value).ok_or_else(invalid_term)?,
                 equals: op != "!=",
             });
         }
@@ -148,8 +148,8 @@ pub fn field_value(resource: &Resource, object: &Value, label: &str) -> String {
     };
 
     for path in &field.paths {
-        let found = path.iter().try_fold(object, |v, key| v.get(key));
-        match found {
+        let value = path.iter().try_fold(object, |v, key| v.get(key));
+        match value {
             Some(Value::Str(s)) if !s.is_empty() => return s.to_string(),
             Some(v @ (Value::Bool(_) | Value::Int(_))) => return v.to_string(),
             Some(Value::Array(ips)) => {
@@ -161,14 +161,15 @@ pub fn field_value(resource: &Resource, object: &Value, label: &str) -> String {
     }
 
     // An absent field reads as the zero value of its type.
-    match field.paths.first().and_then(|p| shape_at(resource, p)) {
+    match field.paths.first().and_then(|p| scalar_type_at(resource, p)) {
         Some("bool") => "false".to_owned(),
         Some("int") => "0".to_owned(),
         _ => String::new(),
     }
 }
 
-fn shape_at(resource: &Resource, path: &[apimachinery::schema::Str]) -> Option<&'static str> {
+/// Returns `bool` or `int` if the schema gives the field at `path` that type.
+fn scalar_type_at(resource: &Resource, path: &[apimachinery::schema::Str]) -> Option<&'static str> {
     use apimachinery::schema::Shape;
     let mut ty = &*resource.schema;
     for (i, name) in path.iter().enumerate() {

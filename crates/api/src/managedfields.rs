@@ -106,8 +106,8 @@ impl ManagedFieldsEntry {
 
 fn decode_managed_fields(v: &Value) -> Vec<ManagedFieldsEntry> {
     let entries = v["metadata"]["managedFields"].items().iter();
-    let known = entries.filter(|e| matches!(e["operation"].text(), "Apply" | "Update"));
-    let owners = known.map(|e| ManagedFieldsEntry {
+    let supported = entries.filter(|e| matches!(e["operation"].text(), "Apply" | "Update"));
+    let owners = supported.map(|e| ManagedFieldsEntry {
         manager: e["manager"].text().to_owned(),
         is_apply: e["operation"].text() == "Apply",
         api_version: e["apiVersion"].text().to_owned(),
@@ -130,8 +130,8 @@ fn managed_fields_valid(v: &Value) -> bool {
 
 /// Iterates over the `fieldsV1` of each entry.
 fn fields_v1_mut(v: &mut Value) -> impl Iterator<Item = &mut Value> {
-    let record = v.at_mut(&["metadata", "managedFields"]);
-    let entries = record.map(Value::items_mut).unwrap_or_default().iter_mut();
+    let managed_fields = v.at_mut(&["metadata", "managedFields"]);
+    let entries = managed_fields.map(Value::items_mut).unwrap_or_default().iter_mut();
     entries.filter_map(|entry| entry.get_mut("fieldsV1"))
 }
 
@@ -317,11 +317,11 @@ impl<'a> TrackedWrite<'a> {
     /// Returns a conflict error if the write changes fields that other managers own, apart from
     /// those in `exempt`.
     fn check_conflicts(&self, owners: &[ManagedFieldsEntry], exempt: &FieldSet) -> Result<()> {
-        let mut list = Vec::new();
+        let mut conflicts = Vec::new();
         for owner in owners {
             let mut conflicting = owner.set.intersection(&self.changes_for(owner).0);
             conflicting.subtract(exempt);
-            list.extend(
+            conflicts.extend(
                 conflicting
                     .render()
                     .into_iter()
@@ -329,7 +329,7 @@ impl<'a> TrackedWrite<'a> {
             );
         }
 
-        if list.is_empty() { Ok(()) } else { Err(ApiError::ApplyConflicts(list)) }
+        if conflicts.is_empty() { Ok(()) } else { Err(ApiError::ApplyConflicts(conflicts)) }
     }
 }
 
@@ -340,10 +340,10 @@ impl<'a> TrackedWrite<'a> {
 fn try_fast_update(write: &TrackedWrite<'_>, writer: FieldManager<'_>) -> Option<Value> {
     let TrackedWrite { old, new, resource, changes: (changed, removed), .. } = write;
     let entries = &old["metadata"]["managedFields"];
-    let sent = &new["metadata"]["managedFields"];
-    let kept = sent.items().is_empty() || sent == entries;
+    let submitted = &new["metadata"]["managedFields"];
+    let entries_unchanged = submitted.items().is_empty() || submitted == entries;
 
-    if !kept
+    if !entries_unchanged
         || changed.is_empty()
         || !(1..MAX_UPDATE_MANAGERS).contains(&entries.items().len())
         || !managed_fields_valid(old)
@@ -359,7 +359,7 @@ fn try_fast_update(write: &TrackedWrite<'_>, writer: FieldManager<'_>) -> Option
             && e["apiVersion"].text() == version
     };
 
-    let (own, others): (Vec<&Value>, Vec<&Value>) =
+    let (own_entries, others): (Vec<&Value>, Vec<&Value>) =
         entries.items().iter().partition(|e| is_own_entry(e));
     let unaffected = |e: &&Value| {
         let unaffected =
@@ -367,11 +367,12 @@ fn try_fast_update(write: &TrackedWrite<'_>, writer: FieldManager<'_>) -> Option
         e["apiVersion"].text() == version && e["fieldsV1"].as_raw_json().is_some_and(unaffected)
     };
 
-    if own.len() > 1 || !others.iter().all(unaffected) {
+    if own_entries.len() > 1 || !others.iter().all(unaffected) {
         return None;
     }
 
-    let mut fields = own.first().map(|own| own["fieldsV1"].clone()).unwrap_or_default();
+    let mut fields =
+        own_entries.first().map(|own_entries| own_entries["fieldsV1"].clone()).unwrap_or_default();
     if !removed.is_empty() || !fields.as_raw_json().is_some_and(|fields| covers(fields, changed)) {
         let mut set = FieldSet::from_value(&fields);
         set.subtract(removed);
@@ -379,8 +380,8 @@ fn try_fast_update(write: &TrackedWrite<'_>, writer: FieldManager<'_>) -> Option
         fields = set.to_value();
     }
 
-    let own = ManagedFieldsEntry::new(writer, resource, false).into_value(fields);
-    Some(sort_entries(others.into_iter().cloned().chain([own]).collect()))
+    let own_entries = ManagedFieldsEntry::new(writer, resource, false).into_value(fields);
+    Some(sort_entries(others.into_iter().cloned().chain([own_entries]).collect()))
 }
 
 fn record_update(
@@ -393,6 +394,8 @@ fn record_update(
     record_write(owners, TrackedWrite::new(old, new, resource, writer.subresource), writer);
 }
 
+/// Gives the changed fields to `writer` as an Update manager, and takes them from all other
+/// managers.
 fn record_write(
     owners: &mut Vec<ManagedFieldsEntry>,
     write: TrackedWrite<'_>,
@@ -428,19 +431,19 @@ fn cap_update_managers(owners: &mut Vec<ManagedFieldsEntry>) {
         return;
     }
 
-    let mut named: Vec<ManagedFieldsEntry> =
+    let mut oldest_first: Vec<ManagedFieldsEntry> =
         owners.extract_if(.., |o| !o.is_apply && o.manager != ANCIENT_CHANGES).collect();
     let ancient = owners.extract_if(.., |owner| !owner.is_apply);
     let mut ancient: std::collections::BTreeMap<_, _> =
         ancient.map(|o| (o.api_version.clone(), o)).collect();
 
-    named.sort_by(|a, b| a.time.cmp(&b.time));
-    for mut old in named {
+    oldest_first.sort_by(|a, b| a.time.cmp(&b.time));
+    for mut old in oldest_first {
         if updates <= MAX_UPDATE_MANAGERS {
             owners.push(old);
-        } else if let Some(all) = ancient.get_mut(&old.api_version) {
-            all.set.union(old.set);
-            all.time = old.time;
+        } else if let Some(merged) = ancient.get_mut(&old.api_version) {
+            merged.set.union(old.set);
+            merged.time = old.time;
             updates -= 1;
         } else {
             ANCIENT_CHANGES.clone_into(&mut old.manager);
@@ -483,14 +486,16 @@ pub fn track_update(
         return;
     }
 
-    let sent = new["metadata"]["managedFields"].items();
+    let submitted = new["metadata"]["managedFields"].items();
 
     // A list with one empty entry is how a client clears `managedFields`.
-    let reset = sent.len() == 1 && sent[0].members().next().is_none();
+    let clears_entries = submitted.len() == 1 && submitted[0].members().next().is_none();
     let mut owners = match old {
-        Some(_) if reset => Vec::new(),
+        Some(_) if clears_entries => Vec::new(),
         Some(old)
-            if sent.is_empty() || !writer.subresource.is_empty() || !managed_fields_valid(new) =>
+            if submitted.is_empty()
+                || !writer.subresource.is_empty()
+                || !managed_fields_valid(new) =>
         {
             decode_managed_fields(old)
         }
@@ -534,13 +539,14 @@ pub fn apply(
     if let Some(live) = live
         && owners.is_empty()
     {
-        let before = FieldManager { manager: BEFORE_FIRST_APPLY, subresource: "", ..writer };
+        let before_first_apply =
+            FieldManager { manager: BEFORE_FIRST_APPLY, subresource: "", ..writer };
         record_update(
             &mut owners,
             empty_object(resource),
             &without_managed_fields(live),
             resource,
-            before,
+            before_first_apply,
         );
     }
 
@@ -549,12 +555,13 @@ pub fn apply(
     strip_unowned(&mut current.set);
     strip_reset_fields(&mut current.set, resource, writer.subresource);
 
-    let last = owners.iter().position(|o| o.same_manager(&current)).map(|i| owners.remove(i));
+    let previous_apply =
+        owners.iter().position(|o| o.same_manager(&current)).map(|i| owners.remove(i));
     let mut merged = typed::merge(kind, Some(&base), &config);
 
     // Remove the fields that this manager applied last time but no longer sets, unless another
     // manager owns them.
-    if let Some(last) = &last {
+    if let Some(previous_apply) = &previous_apply {
         let mut keep = current.set.clone();
         owners.iter().for_each(|o| keep.union(o.set.clone()));
 
@@ -563,10 +570,10 @@ pub fn apply(
             keep.child(path).is_member = true;
         }
 
-        match versions::resource_in_version(resource, &last.api_version) {
-            None if last.set == current.set => {}
+        match versions::resource_in_version(resource, &previous_apply.api_version) {
+            None if previous_apply.set == current.set => {}
             None => {
-                typed::prune(kind, &mut merged, &last.set, &keep);
+                typed::prune(kind, &mut merged, &previous_apply.set, &keep);
                 // Merge again, because a null in the configuration removes a container that pruning
                 // has just emptied.
                 merged = typed::merge(kind, Some(&merged), &config);
@@ -576,7 +583,7 @@ pub fn apply(
                 typed::prune(
                     MergeKind::Struct(&other_version.schema),
                     &mut converted,
-                    &last.set,
+                    &previous_apply.set,
                     &keep,
                 );
 
@@ -601,10 +608,10 @@ pub fn apply(
 
     write.release_changed_fields(&mut owners, &current);
     let (changed, removed) = write.changes;
-    if let Some(last) =
-        last.filter(|l| l.set == current.set && changed.is_empty() && removed.is_empty())
+    if let Some(previous_apply) =
+        previous_apply.filter(|l| l.set == current.set && changed.is_empty() && removed.is_empty())
     {
-        current.time = last.time;
+        current.time = previous_apply.time;
     }
 
     owners.push(current);
@@ -657,7 +664,7 @@ fn validate_apply_config(config: &Value, resource: &Resource) -> Result<()> {
     let mut errs = Vec::new();
     typed::validate_typed(MergeKind::Struct(&resource.schema), config, "", &mut errs);
 
-    let all = match errs.as_slice() {
+    let message = match errs.as_slice() {
         [] => return Ok(()),
         [one] => one.clone(),
         many => format!("errors:\n  {}", many.join("\n  ")),
@@ -669,7 +676,7 @@ fn validate_apply_config(config: &Value, resource: &Resource) -> Result<()> {
     };
 
     Err(ApiError::Unexpected(format!(
-        "failed to create typed patch object ({}/{}; {version}, Kind={}): {all}",
+        "failed to create typed patch object ({}/{}; {version}, Kind={}): {message}",
         apimachinery::meta::namespace(config),
         apimachinery::meta::name(config),
         resource.kind
@@ -678,10 +685,10 @@ fn validate_apply_config(config: &Value, resource: &Resource) -> Result<()> {
 
 /// Returns the fields that a manager owns.
 pub fn owned_by(v: &Value, manager: &str) -> FieldSet {
-    let own = decode_managed_fields(v).into_iter().filter(|o| o.manager == manager);
-    own.fold(FieldSet::default(), |mut all, o| {
-        all.union(o.set);
-        all
+    let entries = decode_managed_fields(v).into_iter().filter(|o| o.manager == manager);
+    entries.fold(FieldSet::default(), |mut owned, o| {
+        owned.union(o.set);
+        owned
     })
 }
 

@@ -148,12 +148,12 @@ impl DocumentBuilder {
         };
 
         let list = format!("{name}List");
-        let plain = format!("{base}/{}", resource.plural);
-        let (collection, item) = if resource.namespaced {
+        let cluster_path = format!("{base}/{}", resource.plural);
+        let (collection, is_item) = if resource.namespaced {
             let path = format!("{base}/namespaces/{{namespace}}/{}", resource.plural);
             (path.clone(), format!("{path}/{{name}}"))
         } else {
-            (plain.clone(), format!("{plain}/{{name}}"))
+            (cluster_path.clone(), format!("{cluster_path}/{{name}}"))
         };
 
         let op = |verb, suffix: &str| build_operation(resource, verb, suffix, &name, &list);
@@ -175,12 +175,12 @@ impl DocumentBuilder {
             }
         }
 
-        let parameters = |item: bool| {
+        let parameters = |is_item: bool| {
             let mut list = Vec::new();
             if resource.namespaced {
                 list.push(parameter("namespace", "path", "string"));
             }
-            if item {
+            if is_item {
                 list.insert(0, parameter("name", "path", "string"));
             }
 
@@ -191,12 +191,12 @@ impl DocumentBuilder {
 
         if !item_ops.is_empty() {
             item_ops.insert("parameters", parameters(true));
-            self.paths.insert(item.clone(), Value::Object(item_ops));
+            self.paths.insert(is_item.clone(), Value::Object(item_ops));
         }
 
         if resource.namespaced && resource.has_verb("list") {
-            let all = json!({"get": serde_json::Value::from(&op("listall", ""))});
-            self.paths.insert(plain, all);
+            let list_all = json!({"get": serde_json::Value::from(&op("listall", ""))});
+            self.paths.insert(cluster_path, list_all);
         }
 
         for s in &resource.subresources {
@@ -214,7 +214,7 @@ impl DocumentBuilder {
             }
 
             ops.insert("parameters", parameters(true));
-            self.paths.insert(format!("{item}/{}", s.name), Value::Object(ops));
+            self.paths.insert(format!("{is_item}/{}", s.name), Value::Object(ops));
         }
     }
 
@@ -311,10 +311,10 @@ pub fn type_schema(ty: &Type, on_reference: &mut dyn FnMut(&str)) -> Value {
     }
 
     let mut properties = Map::with_capacity(ty.fields.len());
-    let common = ty.name.ends_with(".ObjectMeta") || ty.gvk.is_some();
+    let has_common_fields = ty.name.ends_with(".ObjectMeta") || ty.gvk.is_some();
     for f in ty.fields.iter() {
         let mut field = field_schema(f, on_reference);
-        if let Some(text) = common_field_description(&f.name).filter(|_| common) {
+        if let Some(text) = common_field_description(&f.name).filter(|_| has_common_fields) {
             field.set("description", text);
         }
         properties.insert(f.name.as_ref(), field);
@@ -335,11 +335,11 @@ pub fn type_schema(ty: &Type, on_reference: &mut dyn FnMut(&str)) -> Value {
 
 fn field_schema(field: &Field, on_reference: &mut dyn FnMut(&str)) -> Value {
     let mut schema = shape_schema(&field.shape, &field.name, on_reference);
-    let reference = schema.has("$ref");
-    if reference {
-        let mut all = Value::object();
-        all.set("allOf", vec![schema]);
-        schema = all;
+    let is_reference = schema.has("$ref");
+    if is_reference {
+        let mut wrapper = Value::object();
+        wrapper.set("allOf", vec![schema]);
+        schema = wrapper;
     }
 
     if !field.default.is_empty() {
@@ -484,8 +484,8 @@ fn build_operation(
     );
 
     let mut op = json!({"operationId": id, "x-kubernetes-action": action});
-    let sub = resource.subresource(subresource).filter(|s| !s.kind.is_empty());
-    let kind = match sub {
+    let body_subresource = resource.subresource(subresource).filter(|s| !s.kind.is_empty());
+    let kind = match body_subresource {
         Some(s) if !s.version.is_empty() => gvk(&s.group, &s.version, &s.kind),
         Some(s) => gvk(&resource.group, &resource.version, &s.kind),
         None => gvk(&resource.group, &resource.version, &resource.kind),

@@ -140,8 +140,8 @@ fn container_names_where<'a>(
 }
 
 fn quote_all<T: AsRef<str>>(names: &[T]) -> String {
-    let all: Vec<String> = names.iter().map(|n| format!("{:?}", n.as_ref())).collect();
-    all.join(", ")
+    let quoted: Vec<String> = names.iter().map(|n| format!("{:?}", n.as_ref())).collect();
+    quoted.join(", ")
 }
 
 /// Returns `one` if `n` is 1, otherwise `many`.
@@ -160,16 +160,16 @@ fn violation(reason: &'static str, detail: impl Into<String>) -> Option<Violatio
 
 /// Describes where a forbidden value is set: on the pod, its containers, or both. `None` if
 /// nowhere.
-fn describe_offenders(pod: bool, containers: &[&str]) -> Option<String> {
-    let mut all = Vec::new();
-    if pod {
-        all.push("pod".to_owned());
+fn describe_offenders(on_pod: bool, containers: &[&str]) -> Option<String> {
+    let mut offenders = Vec::new();
+    if on_pod {
+        offenders.push("pod".to_owned());
     }
     if !containers.is_empty() {
-        all.push(format_containers(containers));
+        offenders.push(format_containers(containers));
     }
 
-    (!all.is_empty()).then(|| all.join(" and "))
+    (!offenders.is_empty()).then(|| offenders.join(" and "))
 }
 
 fn sorted_unique<'a>(values: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
@@ -187,14 +187,14 @@ fn uses_user_namespace(spec: &Value, minor: u32) -> bool {
     minor >= 35 && spec["hostUsers"].as_bool() == Some(false)
 }
 
-fn security_context_field<'a>(holder: &'a Value, field: &str) -> &'a Value {
-    &holder["securityContext"][field]
+fn security_context_field<'a>(pod_or_container: &'a Value, field: &str) -> &'a Value {
+    &pod_or_container["securityContext"][field]
 }
 
 fn check_app_armor(metadata: &Value, spec: &Value, _: u32) -> Option<Violation> {
     const PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
-    let offending = |holder: &Value| {
-        security_context_field(holder, "appArmorProfile")["type"].text() == "Unconfined"
+    let offending = |pod_or_container: &Value| {
+        security_context_field(pod_or_container, "appArmorProfile")["type"].text() == "Unconfined"
     };
     let reason = |n| plural(n, "forbidden AppArmor profile", "forbidden AppArmor profiles");
 
@@ -240,19 +240,19 @@ const BASELINE_CAPABILITIES: [&str; 13] = [
 
 fn check_capabilities(spec: &Value, restricted: bool) -> Option<Violation> {
     let allowed: &[&str] = if restricted { &["NET_BIND_SERVICE"] } else { &BASELINE_CAPABILITIES };
-    let list = |c: &'_ Value, which: &str| -> Vec<String> {
-        let all = security_context_field(c, "capabilities")[which].items().iter();
-        all.map(|v| v.text().to_owned()).collect()
+    let capability_list = |c: &'_ Value, field: &str| -> Vec<String> {
+        let forbidden = security_context_field(c, "capabilities")[field].items().iter();
+        forbidden.map(|v| v.text().to_owned()).collect()
     };
 
     let excess = |c: &Value| -> Vec<String> {
-        list(c, "add").into_iter().filter(|v| !allowed.contains(&v.as_str())).collect()
+        capability_list(c, "add").into_iter().filter(|v| !allowed.contains(&v.as_str())).collect()
     };
     let mut details = Vec::new();
 
     if restricted {
         let missing_drop_all =
-            container_names_where(spec, |c| !list(c, "drop").iter().any(|v| v == "ALL"));
+            container_names_where(spec, |c| !capability_list(c, "drop").iter().any(|v| v == "ALL"));
         if !missing_drop_all.is_empty() {
             let offenders = format_containers(&missing_drop_all);
             details
@@ -262,14 +262,14 @@ fn check_capabilities(spec: &Value, restricted: bool) -> Option<Violation> {
 
     let adding = container_names_where(spec, |c| !excess(c).is_empty());
     if !adding.is_empty() {
-        let all: std::collections::BTreeSet<String> =
+        let forbidden: std::collections::BTreeSet<String> =
             all_containers(spec).flat_map(excess).collect();
-        let all: Vec<String> = all.into_iter().collect();
+        let forbidden: Vec<String> = forbidden.into_iter().collect();
 
         details.push(format!(
             "{} must not include {} in securityContext.capabilities.add",
             format_containers(&adding),
-            quote_all(&all)
+            quote_all(&forbidden)
         ));
     }
 
@@ -294,18 +294,18 @@ fn check_host_path_volumes(_: &Value, spec: &Value, _: u32) -> Option<Violation>
         .map(|v| v["name"].text())
         .collect();
 
-    let word = plural(offending.len(), "volume", "volumes");
+    let noun = plural(offending.len(), "volume", "volumes");
     if offending.is_empty() {
         None
     } else {
-        violation("hostPath volumes", format!("{word} {}", quote_all(&offending)))
+        violation("hostPath volumes", format!("{noun} {}", quote_all(&offending)))
     }
 }
 
 fn check_host_ports(_: &Value, spec: &Value, _: u32) -> Option<Violation> {
     let ports = |c: &Value| -> Vec<i64> {
-        let all = c["ports"].items().iter();
-        all.filter_map(|p| p["hostPort"].as_int()).filter(|p| *p != 0).collect()
+        let host_ports = c["ports"].items().iter();
+        host_ports.filter_map(|p| p["hostPort"].as_int()).filter(|p| *p != 0).collect()
     };
 
     let offending = container_names_where(spec, |c| !ports(c).is_empty());
@@ -313,10 +313,10 @@ fn check_host_ports(_: &Value, spec: &Value, _: u32) -> Option<Violation> {
         return None;
     }
 
-    let mut all: Vec<String> =
+    let mut host_ports: Vec<String> =
         all_containers(spec).flat_map(ports).map(|p| p.to_string()).collect();
-    all.sort();
-    all.dedup();
+    host_ports.sort();
+    host_ports.dedup();
 
     violation(
         "hostPort",
@@ -324,8 +324,8 @@ fn check_host_ports(_: &Value, spec: &Value, _: u32) -> Option<Violation> {
             "{} {} {} {}",
             format_containers(&offending),
             plural(offending.len(), "uses", "use"),
-            plural(all.len(), "hostPort", "hostPorts"),
-            all.join(", ")
+            plural(host_ports.len(), "hostPort", "hostPorts"),
+            host_ports.join(", ")
         ),
     )
 }
@@ -334,8 +334,9 @@ fn check_probe_hosts(_: &Value, spec: &Value, _: u32) -> Option<Violation> {
     fn hosts(container: &Value) -> Vec<&str> {
         let probes = ["livenessProbe", "readinessProbe", "startupProbe"].map(|p| &container[p]);
         let hooks = ["postStart", "preStop"].map(|h| &container["lifecycle"][h]);
-        let calls = probes.into_iter().chain(hooks).flat_map(|p| [&p["httpGet"], &p["tcpSocket"]]);
-        calls.map(|c| c["host"].text()).filter(|h| !h.is_empty()).collect()
+        let handlers =
+            probes.into_iter().chain(hooks).flat_map(|p| [&p["httpGet"], &p["tcpSocket"]]);
+        handlers.map(|c| c["host"].text()).filter(|h| !h.is_empty()).collect()
     }
 
     let offending =
@@ -344,15 +345,15 @@ fn check_probe_hosts(_: &Value, spec: &Value, _: u32) -> Option<Violation> {
         return None;
     }
 
-    let all = sorted_unique(all_containers(spec).flat_map(hosts));
+    let probe_hosts = sorted_unique(all_containers(spec).flat_map(hosts));
     violation(
         "probe or lifecycle host",
         format!(
             "{} {} {} {}",
             format_containers(&offending),
             plural(offending.len(), "uses", "use"),
-            plural(all.len(), "probe or lifecycle host", "probe or lifecycle hosts"),
-            quote_all(&all)
+            plural(probe_hosts.len(), "probe or lifecycle host", "probe or lifecycle hosts"),
+            quote_all(&probe_hosts)
         ),
     )
 }
@@ -381,14 +382,14 @@ fn check_proc_mount(spec: &Value) -> Option<Violation> {
         return None;
     }
 
-    let all: std::collections::BTreeSet<String> =
+    let proc_mounts: std::collections::BTreeSet<String> =
         all_containers(spec).map(proc_mount_of).filter(forbidden).collect();
-    let all: Vec<String> = all.into_iter().collect();
+    let proc_mounts: Vec<String> = proc_mounts.into_iter().collect();
 
     let detail = format!(
         "{} must not set securityContext.procMount to {}",
         format_containers(&offending),
-        quote_all(&all)
+        quote_all(&proc_mounts)
     );
     violation("procMount", detail)
 }
@@ -397,21 +398,23 @@ fn check_selinux_options(_: &Value, spec: &Value, minor: u32) -> Option<Violatio
     const TYPES: [&str; 5] =
         ["", "container_t", "container_init_t", "container_kvm_t", "container_engine_t"];
 
+    // `container_engine_t` is allowed since 1.31.
     let types = if minor < 31 { &TYPES[..4] } else { &TYPES };
-    fn options(holder: &Value) -> &Value {
-        security_context_field(holder, "seLinuxOptions")
+    fn options(pod_or_container: &Value) -> &Value {
+        security_context_field(pod_or_container, "seLinuxOptions")
     }
 
-    let set = |o: &Value, field: &str| !o[field].text().is_empty();
-    let offending = |holder: &Value| {
-        let o = options(holder);
-        !types.contains(&o["type"].text()) || set(o, "user") || set(o, "role")
+    let is_set = |o: &Value, field: &str| !o[field].text().is_empty();
+    let offending = |pod_or_container: &Value| {
+        let o = options(pod_or_container);
+        !types.contains(&o["type"].text()) || is_set(o, "user") || is_set(o, "role")
     };
 
     let offenders = describe_offenders(offending(spec), &container_names_where(spec, offending))?;
-    let all: Vec<&Value> = std::iter::once(spec).chain(all_containers(spec)).map(options).collect();
+    let all_options: Vec<&Value> =
+        std::iter::once(spec).chain(all_containers(spec)).map(options).collect();
     let offending =
-        sorted_unique(all.iter().map(|o| o["type"].text()).filter(|t| !types.contains(t)));
+        sorted_unique(all_options.iter().map(|o| o["type"].text()).filter(|t| !types.contains(t)));
     let mut problems = Vec::new();
 
     if !offending.is_empty() {
@@ -423,7 +426,7 @@ fn check_selinux_options(_: &Value, spec: &Value, minor: u32) -> Option<Violatio
     }
 
     for field in ["user", "role"] {
-        if all.iter().any(|o| set(o, field)) {
+        if all_options.iter().any(|o| is_set(o, field)) {
             problems.push(format!("{field} may not be set"));
         }
     }
@@ -437,13 +440,12 @@ fn check_selinux_options(_: &Value, spec: &Value, minor: u32) -> Option<Violatio
 
 fn check_seccomp_profile(spec: &Value, restricted: bool) -> Option<Violation> {
     const REASON: &str = "seccompProfile";
-    fn run_as_non_root_of(v: &Value) -> &str {
+    fn seccomp_type_of(v: &Value) -> &str {
         security_context_field(v, "seccompProfile")["type"].text()
     }
 
     let is_allowed = |v: &str| matches!(v, "RuntimeDefault" | "Localhost");
-    let offending =
-        |v: &Value| !run_as_non_root_of(v).is_empty() && !is_allowed(run_as_non_root_of(v));
+    let offending = |v: &Value| !seccomp_type_of(v).is_empty() && !is_allowed(seccomp_type_of(v));
 
     if let Some(offenders) =
         describe_offenders(offending(spec), &container_names_where(spec, offending))
@@ -452,7 +454,7 @@ fn check_seccomp_profile(spec: &Value, restricted: bool) -> Option<Violation> {
             std::iter::once(spec)
                 .chain(all_containers(spec))
                 .filter(|v| offending(v))
-                .map(run_as_non_root_of),
+                .map(seccomp_type_of),
         );
 
         let values = quote_all(&values);
@@ -461,8 +463,8 @@ fn check_seccomp_profile(spec: &Value, restricted: bool) -> Option<Violation> {
         return violation(REASON, detail);
     }
 
-    let unset = container_names_where(spec, |c| run_as_non_root_of(c).is_empty());
-    if !restricted || is_allowed(run_as_non_root_of(spec)) || unset.is_empty() {
+    let unset = container_names_where(spec, |c| seccomp_type_of(c).is_empty());
+    if !restricted || is_allowed(seccomp_type_of(spec)) || unset.is_empty() {
         return None;
     }
 
@@ -514,10 +516,11 @@ const SAFE_SYSCTLS: [(&str, u32); 12] = [
 ];
 
 fn check_sysctls(_: &Value, spec: &Value, minor: u32) -> Option<Violation> {
-    let safe =
-        |name: &str| SAFE_SYSCTLS.iter().any(|(known, since)| *known == name && minor >= *since);
-    let all = security_context_field(spec, "sysctls").items().iter().map(|s| s["name"].text());
-    let offending: Vec<&str> = all.filter(|name| !safe(name)).collect();
+    let safe = |name: &str| {
+        SAFE_SYSCTLS.iter().any(|(safe_name, since)| *safe_name == name && minor >= *since)
+    };
+    let names = security_context_field(spec, "sysctls").items().iter().map(|s| s["name"].text());
+    let offending: Vec<&str> = names.filter(|name| !safe(name)).collect();
     if offending.is_empty() { None } else { violation("forbidden sysctls", offending.join(", ")) }
 }
 
@@ -572,14 +575,14 @@ fn check_volume_types(_: &Value, spec: &Value, _: u32) -> Option<Violation> {
         return None;
     }
 
-    let named: Vec<&str> = offending.iter().map(|v| v["name"].text()).collect();
+    let names: Vec<&str> = offending.iter().map(|v| v["name"].text()).collect();
     let types = sorted_unique(offending.iter().map(|v| kind(v)));
     violation(
         "restricted volume types",
         format!(
             "{} {} {} restricted volume {} {}",
             plural(offending.len(), "volume", "volumes"),
-            quote_all(&named),
+            quote_all(&names),
             plural(offending.len(), "uses", "use"),
             plural(types.len(), "type", "types"),
             quote_all(&types)
@@ -592,11 +595,11 @@ fn check_run_as_non_root(_: &Value, spec: &Value, minor: u32) -> Option<Violatio
     if uses_user_namespace(spec, minor) {
         return None;
     }
-    fn run_as_non_root_of(v: &Value) -> Option<bool> {
+    fn seccomp_type_of(v: &Value) -> Option<bool> {
         security_context_field(v, "runAsNonRoot").as_bool()
     }
 
-    let offending = |v: &Value| run_as_non_root_of(v) == Some(false);
+    let offending = |v: &Value| seccomp_type_of(v) == Some(false);
     if let Some(offenders) =
         describe_offenders(offending(spec), &container_names_where(spec, offending))
     {
@@ -606,8 +609,8 @@ fn check_run_as_non_root(_: &Value, spec: &Value, minor: u32) -> Option<Violatio
         );
     }
 
-    let unset = container_names_where(spec, |c| run_as_non_root_of(c).is_none());
-    if run_as_non_root_of(spec) == Some(true) || unset.is_empty() {
+    let unset = container_names_where(spec, |c| seccomp_type_of(c).is_none());
+    if seccomp_type_of(spec) == Some(true) || unset.is_empty() {
         return None;
     }
 

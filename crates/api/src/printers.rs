@@ -16,12 +16,12 @@ pub mod workloads;
 
 /// Parses a column list such as `Name, Ready, Desired:integer, IP*`. A trailing `*` marks a wide
 /// column, and `!` gives a column the `name` format.
-pub fn parse_columns(line: &'static str) -> Vec<Column> {
-    line.split(", ").filter(|c| !c.is_empty()).map(parse_column).collect()
+pub fn parse_columns(column_spec: &'static str) -> Vec<Column> {
+    column_spec.split(", ").filter(|c| !c.is_empty()).map(parse_column).collect()
 }
 
 fn parse_column(text: &'static str) -> Column {
-    let (text, wide) = match text.strip_suffix('*') {
+    let (text, priority) = match text.strip_suffix('*') {
         Some(text) => (text, 1),
         None => (text, 0),
     };
@@ -37,7 +37,7 @@ fn parse_column(text: &'static str) -> Column {
         kind: kind.into(),
         format: if is_name { "name".into() } else { "".into() },
         description: "".into(),
-        priority: wide,
+        priority,
         path: None,
     }
 }
@@ -81,8 +81,8 @@ fn custom_cell(column: &Column, object: &Value, now: Timestamp) -> Value {
         return Value::from(meta::name(object));
     };
 
-    let found = path.find(object);
-    let Some(first) = found.first() else { return Value::Null };
+    let matches = path.find(object);
+    let Some(first) = matches.first() else { return Value::Null };
     match (column.kind.as_ref(), *first) {
         ("integer", Value::Int(_)) | ("number", Value::Int(_) | Value::Float(_)) => {
             (*first).clone()

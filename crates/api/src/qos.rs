@@ -8,33 +8,35 @@ use apimachinery::value::Value;
 /// requests and limits.
 pub fn qos_class(spec: &Value) -> &'static str {
     let pod_level = &spec["resources"];
-    let all: Vec<&Value> = if !pod_level.is_null() {
+    let resource_blocks: Vec<&Value> = if !pod_level.is_null() {
         vec![pod_level]
     } else {
         let lists = [&spec["containers"], &spec["initContainers"]];
         lists.into_iter().flat_map(Value::items).map(|c| &c["resources"]).collect()
     };
 
-    let non_zero = |r: &Value, list: &str, key: &str| {
-        let q = r[list][key].as_str().and_then(|s| apimachinery::quantity::Quantity::parse(s).ok());
+    let non_zero = |resources: &Value, list: &str, key: &str| {
+        let q = resources[list][key]
+            .as_str()
+            .and_then(|s| apimachinery::quantity::Quantity::parse(s).ok());
         q.filter(|q| !q.is_zero())
     };
 
-    let mut any = false;
-    let mut guaranteed = !all.is_empty();
-    for r in all {
+    let mut has_any_resource = false;
+    let mut guaranteed = !resource_blocks.is_empty();
+    for resources in resource_blocks {
         for key in ["cpu", "memory"] {
-            let request = non_zero(r, "requests", key);
-            let limit = non_zero(r, "limits", key);
-            any |= request.is_some() || limit.is_some();
+            let request = non_zero(resources, "requests", key);
+            let limit = non_zero(resources, "limits", key);
+            has_any_resource |= request.is_some() || limit.is_some();
 
             // An explicit zero request does not default to the limit.
-            let same = !r["requests"].has(key) || request == limit;
-            guaranteed &= limit.is_some() && same;
+            let request_equals_limit = !resources["requests"].has(key) || request == limit;
+            guaranteed &= limit.is_some() && request_equals_limit;
         }
     }
 
-    match (any, guaranteed) {
+    match (has_any_resource, guaranteed) {
         (false, _) => "BestEffort",
         (true, true) => "Guaranteed",
         (true, false) => "Burstable",

@@ -65,30 +65,30 @@ fn add_pod_usage(pod_obj: &Value, used: &mut Usage) {
         return;
     }
 
-    for (which, prefix) in [("requests", "requests."), ("limits", "limits.")] {
-        for (key, amount) in pod_total(&pod_obj["spec"], which) {
-            let standard = matches!(key.as_str(), "cpu" | "memory" | "ephemeral-storage");
-            if which == "requests" && (standard || key.starts_with("hugepages-")) {
+    for (field, prefix) in [("requests", "requests."), ("limits", "limits.")] {
+        for (key, amount) in pod_total(&pod_obj["spec"], field) {
+            let is_standard = matches!(key.as_str(), "cpu" | "memory" | "ephemeral-storage");
+            if field == "requests" && (is_standard || key.starts_with("hugepages-")) {
                 used.insert(key.clone(), amount);
             }
-            if which == "requests" || standard {
+            if field == "requests" || is_standard {
                 used.insert(format!("{prefix}{key}"), amount);
             }
         }
     }
 }
 
-/// Returns a pod's effective `requests` or `limits`, as selected by `which`: the container total or
+/// Returns a pod's effective `requests` or `limits`, as selected by `field`: the container total or
 /// the pod-level value, plus overhead.
-pub fn pod_total(spec: &Value, which: &str) -> Usage {
-    let mut totals = accumulate_containers(spec, which);
-    for (key, amount) in parse_resource_list(&spec["resources"][which]) {
+pub fn pod_total(spec: &Value, field: &str) -> Usage {
+    let mut totals = accumulate_containers(spec, field);
+    for (key, amount) in parse_resource_list(&spec["resources"][field]) {
         totals.entry(key).or_default().set_pod_level(amount);
     }
 
     for (key, overhead) in parse_resource_list(&spec["overhead"]) {
         // Overhead is added only to limits that are set.
-        if which == "requests" || totals.contains_key(&key) {
+        if field == "requests" || totals.contains_key(&key) {
             totals.entry(key).or_default().set_overhead(overhead);
         }
     }
@@ -98,12 +98,12 @@ pub fn pod_total(spec: &Value, which: &str) -> Usage {
 
 /// Returns the container total: the larger of the sum of all long-running containers and the peak
 /// during initialization (KEP-753).
-pub fn containers_total(spec: &Value, which: &str) -> Usage {
-    let totals = accumulate_containers(spec, which);
+pub fn containers_total(spec: &Value, field: &str) -> Usage {
+    let totals = accumulate_containers(spec, field);
     totals.into_iter().map(|(key, total)| (key, total.total())).collect()
 }
 
-fn accumulate_containers(spec: &Value, which: &str) -> BTreeMap<String, PodTotal<Quantity>> {
+fn accumulate_containers(spec: &Value, field: &str) -> BTreeMap<String, PodTotal<Quantity>> {
     let init_containers = spec["initContainers"].items().iter().map(|container| {
         (ContainerKind::of_init_container(container["restartPolicy"].as_str()), container)
     });
@@ -112,7 +112,7 @@ fn accumulate_containers(spec: &Value, which: &str) -> BTreeMap<String, PodTotal
 
     let mut totals = BTreeMap::<_, PodTotal<_>>::new();
     for (kind, container) in init_containers.chain(app_containers) {
-        for (key, amount) in parse_resource_list(&container["resources"][which]) {
+        for (key, amount) in parse_resource_list(&container["resources"][field]) {
             totals.entry(key).or_default().add_container(kind, amount);
         }
     }
@@ -196,9 +196,9 @@ pub fn tracked_resource(name: &str) -> (&str, &str) {
         return ("resource.k8s.io", "resourceclaims");
     }
 
-    let storage = name == "requests.storage"
+    let is_storage = name == "requests.storage"
         || name.ends_with(".storageclass.storage.k8s.io/requests.storage");
-    if storage || name.ends_with("persistentvolumeclaims") {
+    if is_storage || name.ends_with("persistentvolumeclaims") {
         return ("", "persistentvolumeclaims");
     }
     if name.starts_with("services") {
@@ -219,19 +219,19 @@ pub fn matches_scopes(quota: &Value, plural: &str, object: &Value) -> bool {
 
 fn in_scope(scope: &str, plural: &str, object: &Value, selector: &Value) -> bool {
     let spec = &object["spec"];
-    let pod = plural == "pods";
+    let is_pod = plural == "pods";
     let best_effort = || crate::qos::qos_class(spec) == "BestEffort";
-    let deadline = spec["activeDeadlineSeconds"].as_int().is_some_and(|s| s >= 0);
+    let has_deadline = spec["activeDeadlineSeconds"].as_int().is_some_and(|s| s >= 0);
 
     match scope {
-        "Terminating" => pod && deadline,
-        "NotTerminating" => pod && !deadline,
-        "BestEffort" => pod && best_effort(),
-        "NotBestEffort" => pod && !best_effort(),
+        "Terminating" => is_pod && has_deadline,
+        "NotTerminating" => is_pod && !has_deadline,
+        "BestEffort" => is_pod && best_effort(),
+        "NotBestEffort" => is_pod && !best_effort(),
         "PriorityClass" => {
-            pod && scope_selector_matches(selector, spec["priorityClassName"].text())
+            is_pod && scope_selector_matches(selector, spec["priorityClassName"].text())
         }
-        "CrossNamespacePodAffinity" => pod && has_cross_namespace_affinity(spec),
+        "CrossNamespacePodAffinity" => is_pod && has_cross_namespace_affinity(spec),
         "VolumeAttributesClass" => {
             // While a PVC changes its class, it counts towards both.
             let status = &object["status"];
@@ -242,9 +242,10 @@ fn in_scope(scope: &str, plural: &str, object: &Value, selector: &Value) -> bool
             ]
             .map(Value::text);
 
-            let mut named = classes.iter().filter(|class| !class.is_empty() || classes == [""; 3]);
+            let mut effective_classes =
+                classes.iter().filter(|class| !class.is_empty() || classes == [""; 3]);
             plural == "persistentvolumeclaims"
-                && named.any(|class| scope_selector_matches(selector, class))
+                && effective_classes.any(|class| scope_selector_matches(selector, class))
         }
         _ => false,
     }
@@ -275,11 +276,13 @@ fn has_cross_namespace_affinity(spec: &Value) -> bool {
 /// or `None` if none does.
 pub fn missing_requirements(hard: &Value, spec: &Value) -> Option<String> {
     let mut missing: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    let lists = ["containers", "initContainers"].into_iter().flat_map(|list| spec[list].items());
-    for container in lists {
+    let containers_iter =
+        ["containers", "initContainers"].into_iter().flat_map(|list| spec[list].items());
+    for container in containers_iter {
         for name in REQUIRED_RESOURCES.into_iter().filter(|name| hard.has(name)) {
-            let (which, key) = name.split_once('.').unwrap_or(("requests", name));
-            let specifies = |holder: &Value| holder["resources"][which].has(key);
+            let (field, key) = name.split_once('.').unwrap_or(("requests", name));
+            let specifies =
+                |pod_or_container: &Value| pod_or_container["resources"][field].has(key);
             if !specifies(container) && !specifies(spec) {
                 missing.entry(name).or_default().push(container["name"].text());
             }

@@ -32,8 +32,9 @@ pub struct CreateContext<'a> {
 /// generation, and resets status. Like the other `prepare_for_*` functions, it leaves the object
 /// defaulted.
 pub fn prepare_for_create(object: &mut Value, resource: &Resource, ctx: CreateContext<'_>) {
-    let generated = meta::name(object).is_empty() && !meta::generate_name(object).is_empty();
-    if generated {
+    let needs_generated_name =
+        meta::name(object).is_empty() && !meta::generate_name(object).is_empty();
+    if needs_generated_name {
         let name = apimachinery::names::generate(meta::generate_name(object), ctx.random);
         meta::set_field(object, "name", name);
     }
@@ -248,16 +249,16 @@ fn should_bump_generation(new: &Value, old: &Value, resource: &Resource) -> bool
 /// Returns whether anything other than metadata and status differs.
 fn desired_state_differs(new: &Value, old: &Value, resource: &Resource) -> bool {
     let empty = Map::new();
-    let a = new.as_object().unwrap_or(&empty);
-    let b = old.as_object().unwrap_or(&empty);
+    let new_fields = new.as_object().unwrap_or(&empty);
+    let old_fields = old.as_object().unwrap_or(&empty);
 
     let is_desired_state = |k: &str| {
         !(matches!(k, "metadata" | "apiVersion" | "kind")
             || (k == "status" && (resource.has_status_subresource || !resource.custom)))
     };
 
-    let same = |k: &str| a.get(k) == b.get(k);
-    !a.keys().chain(b.keys()).filter(|k| is_desired_state(k)).all(same)
+    let same = |k: &str| new_fields.get(k) == old_fields.get(k);
+    !new_fields.keys().chain(old_fields.keys()).filter(|k| is_desired_state(k)).all(same)
 }
 
 /// Kind-specific `PrepareForCreate` and `PrepareForUpdate` hooks.
@@ -272,11 +273,11 @@ pub(crate) mod kinds {
         let name = meta::name(obj).to_owned();
         obj.set_at(&["metadata", "labels", "kubernetes.io/metadata.name"], name);
 
-        let list = obj["spec"]["finalizers"].items();
-        if !list.iter().any(|f| f.text() == "kubernetes") {
-            let mut list = list.to_vec();
-            list.push(Value::from("kubernetes"));
-            obj.set_at(&["spec", "finalizers"], list);
+        let finalizers = obj["spec"]["finalizers"].items();
+        if !finalizers.iter().any(|f| f.text() == "kubernetes") {
+            let mut finalizers = finalizers.to_vec();
+            finalizers.push(Value::from("kubernetes"));
+            obj.set_at(&["spec", "finalizers"], finalizers);
         }
     }
 
@@ -308,9 +309,9 @@ pub(crate) mod kinds {
                     continue;
                 }
 
-                let all = term["labelSelector"]["matchExpressions"].items().iter().cloned();
-                let all: Vec<Value> = all.chain(extra).collect();
-                term.set_at(&["labelSelector", "matchExpressions"], all);
+                let expressions = term["labelSelector"]["matchExpressions"].items().iter().cloned();
+                let expressions: Vec<Value> = expressions.chain(extra).collect();
+                term.set_at(&["labelSelector", "matchExpressions"], expressions);
             }
         };
         let for_each_item = |obj: &mut Value, path: &[&str], change: &dyn Fn(&mut Value)| {
@@ -318,7 +319,7 @@ pub(crate) mod kinds {
         };
         for_each_item(obj, &["spec", "topologySpreadConstraints"], &merge);
         for kind in ["podAffinity", "podAntiAffinity"] {
-            let path = |when| ["spec", "affinity", kind, when];
+            let path = |term_list| ["spec", "affinity", kind, term_list];
             for_each_item(obj, &path("requiredDuringSchedulingIgnoredDuringExecution"), &merge);
             for_each_item(obj, &path("preferredDuringSchedulingIgnoredDuringExecution"), &|term| {
                 term.get_mut("podAffinityTerm").into_iter().for_each(&merge);
@@ -396,11 +397,14 @@ pub(crate) mod kinds {
 
     /// Increments a DaemonSet's template generation if the template changed.
     pub(crate) fn prepare_daemon_set_update(new: &mut Value, old: &Value) {
-        let count = meta::annotation(old, TEMPLATE_GENERATION_ANNOTATION)
+        let template_generation = meta::annotation(old, TEMPLATE_GENERATION_ANNOTATION)
             .and_then(|n| n.parse::<i64>().ok());
         let changed = new["spec"]["template"] != old["spec"]["template"];
-        let count = count.unwrap_or(0) + i64::from(changed);
-        new.set_at(&["metadata", "annotations", TEMPLATE_GENERATION_ANNOTATION], count.to_string());
+        let template_generation = template_generation.unwrap_or(0) + i64::from(changed);
+        new.set_at(
+            &["metadata", "annotations", TEMPLATE_GENERATION_ANNOTATION],
+            template_generation.to_string(),
+        );
     }
 
     /// Keeps a CSR's spec, which is immutable.
@@ -427,29 +431,32 @@ pub(crate) mod kinds {
     fn normalize_data_sources(obj: &mut Value, old: &Value) {
         let Some(spec) = obj.get_mut("spec") else { return };
         let source = &spec["dataSource"];
-        let known = matches!(
+        let is_supported_source = matches!(
             (source["apiGroup"].text(), source["kind"].text()),
             ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot")
         );
 
-        let used = old.has("dataSource") || old.has("dataSourceRef");
-        if !known && !used && !spec.has("dataSourceRef") {
+        let was_in_use = old.has("dataSource") || old.has("dataSourceRef");
+        if !is_supported_source && !was_in_use && !spec.has("dataSourceRef") {
             spec.remove("dataSource");
         }
 
         // Cross-namespace data sources are disabled in this version.
-        if !spec["dataSourceRef"]["namespace"].text().is_empty() && !used {
+        if !spec["dataSourceRef"]["namespace"].text().is_empty() && !was_in_use {
             spec.remove("dataSourceRef");
         }
 
-        let one = spec["dataSource"].clone();
-        let other = spec["dataSourceRef"].clone();
-        if !one.is_null() && other.is_null() {
-            spec.set("dataSourceRef", one);
-        } else if one.is_null() && !other.is_null() && other["namespace"].text().is_empty() {
-            let mut one = other;
-            one.remove("namespace");
-            spec.set("dataSource", one);
+        let data_source = spec["dataSource"].clone();
+        let data_source_ref = spec["dataSourceRef"].clone();
+        if !data_source.is_null() && data_source_ref.is_null() {
+            spec.set("dataSourceRef", data_source);
+        } else if data_source.is_null()
+            && !data_source_ref.is_null()
+            && data_source_ref["namespace"].text().is_empty()
+        {
+            let mut data_source = data_source_ref;
+            data_source.remove("namespace");
+            spec.set("dataSource", data_source);
         }
     }
 
@@ -472,12 +479,13 @@ pub(crate) mod kinds {
     pub(crate) fn prepare_crd_update(new: &mut Value, _: &Value) {
         let versions = new["spec"]["versions"].items().iter();
         let stored = versions.filter(|x| x["storage"].as_bool() == Some(true)).map(|x| &x["name"]);
-        let mut all = new["status"]["storedVersions"].items().to_vec();
-        let missing: Vec<Value> = stored.filter(|name| !all.contains(name)).cloned().collect();
+        let mut stored_versions = new["status"]["storedVersions"].items().to_vec();
+        let missing: Vec<Value> =
+            stored.filter(|name| !stored_versions.contains(name)).cloned().collect();
 
         if !missing.is_empty() {
-            all.extend(missing);
-            new.set_at(&["status", "storedVersions"], all);
+            stored_versions.extend(missing);
+            new.set_at(&["status", "storedVersions"], stored_versions);
         }
     }
 }
@@ -521,11 +529,11 @@ mod tests {
         let both =
             apimachinery::json!([{"driver": "d", "device": "a"}, {"driver": "d", "device": "b"}]);
         let old = claim(both.clone(), both.clone());
-        let one = apimachinery::json!([{"driver": "d", "device": "b"}]);
-        let mut less = claim(one.clone(), both.clone());
+        let data_source = apimachinery::json!([{"driver": "d", "device": "b"}]);
+        let mut less = claim(data_source.clone(), both.clone());
 
         drop_deallocated_device_statuses(&mut less, &old);
-        assert_eq!(less["status"]["devices"], one);
+        assert_eq!(less["status"]["devices"], data_source);
 
         let mut none = apimachinery::json!({"status": {}});
         none.set_at(&["status", "devices"], both);

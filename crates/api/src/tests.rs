@@ -7,17 +7,17 @@ use apimachinery::value::Value;
 
 #[test]
 fn zero_values_are_dropped_from_nested_schemas() {
-    let mut sent =
+    let mut props =
         json!({"items": {"format": "", "minimum": 0, "additionalProperties": {"nullable": false}}});
     crate::defaults::canonicalize(
-        &mut sent,
+        &mut props,
         schema::find_type(
             "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps",
         )
         .unwrap(),
     );
 
-    assert_eq!(sent, json!({"items": {"minimum": 0, "additionalProperties": {}}}));
+    assert_eq!(props, json!({"items": {"minimum": 0, "additionalProperties": {}}}));
 }
 
 /// Returns a sample value with every field populated, down to `depth` levels.
@@ -55,15 +55,17 @@ fn populated_value(shape: &Shape, depth: usize) -> Option<Value> {
     })
 }
 
+/// Returns an object of type `ty` with every field that has a protobuf number populated, down to
+/// `depth` levels.
 pub(crate) fn populated_object(ty: &schema::Type, depth: usize) -> Value {
-    let mut v = Value::object();
+    let mut object = Value::object();
     for field in ty.fields.iter().filter(|f| f.numbers.iter().any(|n| *n != 0)) {
-        if let Some(inner) = populated_value(&field.shape, depth) {
-            v.set(&field.name, inner);
+        if let Some(field_value) = populated_value(&field.shape, depth) {
+            object.set(&field.name, field_value);
         }
     }
 
-    v
+    object
 }
 
 #[test]
@@ -80,11 +82,12 @@ fn every_kind_round_trips_all_fields() {
         let envelope = decode_envelope(&bytes).unwrap();
         assert_eq!(envelope.kind, resource.kind);
 
-        let mut got = decode(envelope.raw, &resource.schema).unwrap();
-        got.set("apiVersion", resource.api_version());
-        got.set("kind", resource.kind.as_ref());
+        // The envelope carries `apiVersion` and `kind`, so the decoded message lacks them.
+        let mut decoded = decode(envelope.raw, &resource.schema).unwrap();
+        decoded.set("apiVersion", resource.api_version());
+        decoded.set("kind", resource.kind.as_ref());
 
-        let diff = crate::validation::diff(&object, &got);
-        assert!(got == object, "{} {diff:.2000}", resource.kind);
+        let diff = crate::validation::diff(&object, &decoded);
+        assert!(decoded == object, "{} {diff:.2000}", resource.kind);
     }
 }

@@ -84,6 +84,7 @@ pub fn validate_update(resource: &Resource, new: &Value, old: &Value) -> FieldEr
 /// Validates an update through the status subresource.
 pub fn validate_status_update(resource: &Resource, new: &Value, old: &Value) -> FieldErrors {
     let mut errs = FieldErrors::new();
+    // Upstream reports metadata errors twice: once generically and once in the kind's validator.
     for _ in 0..2 {
         meta::validate_object_meta(resource, new, &mut errs);
         meta::validate_object_meta_update(new, old, &mut errs);
@@ -116,11 +117,11 @@ fn validate_immutable_fields(
 ) {
     for path in &resource.immutable {
         let keys: Vec<&str> = path.split('.').collect();
-        let a = new.at(&keys);
-        let b = old.at(&keys);
+        let new_value = new.at(&keys);
+        let old_value = old.at(&keys);
 
-        if a != b {
-            errs.invalid(path.as_ref(), a.cloned().unwrap_or_default(), FIELD_IMMUTABLE);
+        if new_value != old_value {
+            errs.invalid(path.as_ref(), new_value.cloned().unwrap_or_default(), FIELD_IMMUTABLE);
         }
     }
 }
@@ -134,17 +135,19 @@ pub(crate) fn diff(old: &Value, new: &Value) -> String {
         out
     };
 
-    let a = lines(old);
-    let b = lines(new);
-    let start = a.iter().zip(&b).take_while(|(x, y)| x == y).count();
-    let a = &a[start..];
-    let b = &b[start..];
-    let end = a.iter().rev().zip(b.iter().rev()).take_while(|(x, y)| x == y).count();
-    let a = &a[..a.len() - end];
-    let b = &b[..b.len() - end];
-    let mut out = format!("\n@@ -{0},{1} +{0},{2} @@", start + 1, a.len(), b.len());
+    let old_lines = lines(old);
+    let new_lines = lines(new);
+    let common_prefix = old_lines.iter().zip(&new_lines).take_while(|(x, y)| x == y).count();
+    let old_lines = &old_lines[common_prefix..];
+    let new_lines = &new_lines[common_prefix..];
+    let common_suffix =
+        old_lines.iter().rev().zip(new_lines.iter().rev()).take_while(|(x, y)| x == y).count();
+    let old_lines = &old_lines[..old_lines.len() - common_suffix];
+    let new_lines = &new_lines[..new_lines.len() - common_suffix];
+    let mut out =
+        format!("\n@@ -{0},{1} +{0},{2} @@", common_prefix + 1, old_lines.len(), new_lines.len());
 
-    for (sign, lines) in [('-', a), ('+', b)] {
+    for (sign, lines) in [('-', old_lines), ('+', new_lines)] {
         for line in lines {
             out.push_str(&format!("\n{sign}{line}"));
         }
@@ -159,8 +162,8 @@ fn flatten_leaves(v: &Value, path: String, out: &mut Vec<String>) {
             map.iter().for_each(|(key, inner)| flatten_leaves(inner, format!("{path}.{key}"), out));
         }
         Value::Array(items) if !items.is_empty() => {
-            let each = items.iter().enumerate();
-            each.for_each(|(i, inner)| flatten_leaves(inner, format!("{path}[{i}]"), out));
+            let indexed = items.iter().enumerate();
+            indexed.for_each(|(i, inner)| flatten_leaves(inner, format!("{path}[{i}]"), out));
         }
         other => out.push(format!("{path}: {other}")),
     }
@@ -230,8 +233,8 @@ pub(crate) fn add_invalid(
     messages: Vec<String>,
     errs: &mut FieldErrors,
 ) {
-    for r in messages {
-        errs.invalid(path, value, r);
+    for message in messages {
+        errs.invalid(path, value, message);
     }
 }
 

@@ -55,9 +55,9 @@ pub fn secret_warnings(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
 
     let mut parts = [("tls.crt", "certificate"), ("tls.key", "key")].into_iter();
     if new["type"].text() == "kubernetes.io/tls"
-        && let Some((_, what)) = parts.find(|(key, _)| lacks_pem(key))
+        && let Some((_, description)) = parts.find(|(key, _)| lacks_pem(key))
     {
-        out.push(format!("tls: failed to find any PEM data in {what} input"));
+        out.push(format!("tls: failed to find any PEM data in {description} input"));
     }
 }
 
@@ -139,7 +139,7 @@ pub fn service_warnings(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
 
     warn_non_canonical_ip(format_args!("spec.loadBalancerIP"), spec["loadBalancerIP"].text(), out);
     let kind = spec["type"].text();
-    let external = !spec["externalIPs"].is_empty();
+    let has_external_ips = !spec["externalIPs"].is_empty();
     let headless = kind == "ClusterIP" && spec["clusterIP"].text() == "None";
 
     let mut warn = |applies: bool, text: &str| {
@@ -153,19 +153,19 @@ pub fn service_warnings(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
         "spec.loadBalancerIP is ignored for headless services",
     );
 
-    warn(headless && external, "spec.externalIPs is ignored for headless services");
+    warn(headless && has_external_ips, "spec.externalIPs is ignored for headless services");
     warn(
         headless && spec["sessionAffinity"].text() != "None",
         "spec.SessionAffinity is ignored for headless services",
     );
 
     warn(
-        external && !headless && kind != "ExternalName",
+        has_external_ips && !headless && kind != "ExternalName",
         "spec.externalIPs is deprecated and may no longer be implemented in some clusters",
     );
 
     warn(
-        external && kind == "ExternalName",
+        has_external_ips && kind == "ExternalName",
         "spec.externalIPs is ignored when spec.type is \"ExternalName\"",
     );
 
@@ -371,11 +371,11 @@ fn warn_fractional_bytes(
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-fn warn_node_affinity(field_path: FieldPath<'_>, nodes: &Value, out: &mut Vec<String>) {
-    let terms = &nodes[REQUIRED]["nodeSelectorTerms"];
+fn warn_node_affinity(field_path: FieldPath<'_>, node_affinity: &Value, out: &mut Vec<String>) {
+    let terms = &node_affinity[REQUIRED]["nodeSelectorTerms"];
     warn_node_selector_terms(format_args!("{field_path}.{REQUIRED}.nodeSelectorTerms"), terms, out);
 
-    for (i, term) in nodes[PREFERRED].items().iter().enumerate() {
+    for (i, term) in node_affinity[PREFERRED].items().iter().enumerate() {
         warn_node_selector_term(
             format_args!("{field_path}.{PREFERRED}[{i}].preference"),
             &term["preference"],
@@ -386,9 +386,9 @@ fn warn_node_affinity(field_path: FieldPath<'_>, nodes: &Value, out: &mut Vec<St
 }
 
 /// Collects the warnings for a pod, or for the template at `path`, which ends in a dot.
-fn warn_pod_spec_and_meta(path: FieldPath<'_>, holder: &Value, out: &mut Vec<String>) {
+fn warn_pod_spec_and_meta(path: FieldPath<'_>, pod_or_template: &Value, out: &mut Vec<String>) {
     let field_path = format_args!("{path}spec");
-    let spec = &holder["spec"];
+    let spec = &pod_or_template["spec"];
     for (key, _) in spec["nodeSelector"].members() {
         warn_deprecated_label(format_args!("{field_path}.nodeSelector[{key}]"), key, "", out);
     }
@@ -416,7 +416,7 @@ fn warn_pod_spec_and_meta(path: FieldPath<'_>, holder: &Value, out: &mut Vec<Str
     }
 
     for (key, text) in DEPRECATED_ANNOTATIONS {
-        if meta::annotation(holder, key).is_some() {
+        if meta::annotation(pod_or_template, key).is_some() {
             out.push(format!("{path}metadata.annotations[{key}]: {text}"));
         }
     }
@@ -438,9 +438,14 @@ fn warn_pod_spec_and_meta(path: FieldPath<'_>, holder: &Value, out: &mut Vec<Str
         }
     }
 
-    let bytes = ["memory", "ephemeral-storage"];
-    warn_fractional_bytes(format_args!("{field_path}.overhead"), &spec["overhead"], &bytes, out);
-    warn_profile_annotations(path, holder, out);
+    let byte_resources = ["memory", "ephemeral-storage"];
+    warn_fractional_bytes(
+        format_args!("{field_path}.overhead"),
+        &spec["overhead"],
+        &byte_resources,
+        out,
+    );
+    warn_profile_annotations(path, pod_or_template, out);
     visit_containers(field_path, spec, &mut |field_path, c| warn_container(field_path, c, out));
     warn_port_conflicts(field_path, spec, out);
     warn_duplicate_port_names(field_path, spec, out);
@@ -485,10 +490,10 @@ fn warn_pod_spec_and_meta(path: FieldPath<'_>, holder: &Value, out: &mut Vec<Str
 }
 
 /// Warns about the legacy seccomp and AppArmor annotations.
-fn warn_profile_annotations(path: FieldPath<'_>, holder: &Value, out: &mut Vec<String>) {
-    let spec = &holder["spec"];
+fn warn_profile_annotations(path: FieldPath<'_>, pod_or_template: &Value, out: &mut Vec<String>) {
+    let spec = &pod_or_template["spec"];
     let mut warn = |key: String, text: &str| {
-        if meta::annotation(holder, &key).is_some() {
+        if meta::annotation(pod_or_template, &key).is_some() {
             out.push(format!("{path}metadata.annotations[{key}]: {text}"));
         }
     };
@@ -595,9 +600,9 @@ fn warn_port_conflicts(field_path: FieldPath<'_>, spec: &Value, out: &mut Vec<St
         for (i, port) in c["ports"].items().iter().enumerate() {
             let field = format_args!("{field_path}.ports[{i}]");
             let text = |key: &str| port[key].text().to_owned();
-            let host = |p: &Value| p["hostPort"].as_int().unwrap_or(0);
+            let host_port = |p: &Value| p["hostPort"].as_int().unwrap_or(0);
 
-            if !port["hostIP"].text().is_empty() && host(port) == 0 {
+            if !port["hostIP"].text().is_empty() && host_port(port) == 0 {
                 out.push(format!(
                     "{field}: hostIP set without hostPort: {{Name:{} HostPort:0 ContainerPort:{} Protocol:{} HostIP:{}}}",
                     text("name"),
@@ -608,24 +613,27 @@ fn warn_port_conflicts(field_path: FieldPath<'_>, spec: &Value, out: &mut Vec<St
             }
 
             let port_key = format!("{}/{}", port["protocol"].text(), port["containerPort"]);
-            let same = seen.entry(port_key).or_default();
-            for (other, other_port) in same.iter().take(MAX_WARNINGS.saturating_sub(out.len())) {
+            let same_port_definitions = seen.entry(port_key).or_default();
+            for (other_field, other_port) in
+                same_port_definitions.iter().take(MAX_WARNINGS.saturating_sub(out.len()))
+            {
                 let ip = |p: &Value| p["hostIP"].text().to_owned();
-                let text = if ip(other_port) == ip(port) && host(other_port) == host(port) {
+                let text = if ip(other_port) == ip(port) && host_port(other_port) == host_port(port)
+                {
                     "duplicate"
-                } else if host(other_port) == 0 || host(port) == 0 {
+                } else if host_port(other_port) == 0 || host_port(port) == 0 {
                     "overlapping"
-                } else if host(other_port) == host(port)
+                } else if host_port(other_port) == host_port(port)
                     && (ip(other_port).is_empty() || ip(port).is_empty())
                 {
                     "dangerously ambiguous"
                 } else {
                     continue;
                 };
-                out.push(format!("{field}: {text} port definition with {other}"));
+                out.push(format!("{field}: {text} port definition with {other_field}"));
             }
 
-            same.push((field.to_string(), port.clone()));
+            same_port_definitions.push((field.to_string(), port.clone()));
         }
     });
 }

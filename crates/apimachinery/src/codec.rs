@@ -129,8 +129,8 @@ impl DecodeError {
 }
 
 /// Returns Go's unmarshal error for a whole document that is not of the `expected` Go type.
-pub fn unmarshal_error_message(got: &Value, expected: &str) -> String {
-    json::type_mismatch::<&str>(got, false, &[], expected)
+pub fn unmarshal_error_message(actual: &Value, expected: &str) -> String {
+    json::type_mismatch::<&str>(actual, false, &[], expected)
         .map_or_else(|e| e.message(), |_| String::new())
 }
 

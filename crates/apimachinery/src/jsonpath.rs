@@ -187,15 +187,15 @@ fn apply_step<'a>(step: &Step, v: &'a Value) -> Vec<&'a Value> {
         (Step::Wildcard, Value::Array(a)) => a.iter().collect(),
         (Step::Wildcard, Value::Object(m)) => m.values().collect(),
         (Step::Filter { path, op, value }, Value::Array(a)) => {
-            let keep = |item: &&Value| {
-                let found = path.iter().try_fold(*item, |v, k| v.get(k));
+            let matches_filter = |item: &&Value| {
+                let member = path.iter().try_fold(*item, |v, k| v.get(k));
                 match op {
-                    Compare::Equal => found == Some(value),
-                    Compare::NotEqual => found != Some(value),
-                    Compare::Exists => found.is_some(),
+                    Compare::Equal => member == Some(value),
+                    Compare::NotEqual => member != Some(value),
+                    Compare::Exists => member.is_some(),
                 }
             };
-            a.iter().filter(keep).collect()
+            a.iter().filter(matches_filter).collect()
         }
         _ => Vec::new(),
     }
@@ -217,9 +217,9 @@ mod tests {
             (".a['b.c'][-1].t", "[\"y\"]"),
             (".nothing.here", "[]"),
         ] {
-            let found: Vec<Value> =
+            let member: Vec<Value> =
                 JsonPath::parse(path).unwrap().find(&v).into_iter().cloned().collect();
-            assert_eq!(Value::Array(found).to_string(), want, "{path}");
+            assert_eq!(Value::Array(member).to_string(), want, "{path}");
         }
 
         assert!(JsonPath::parse(".a[").is_err());

@@ -43,8 +43,8 @@ pub fn creation_timestamp(obj: &Value) -> Option<&str> {
 }
 
 /// Iterates over the labels in key order.
-pub fn labels(object: &Value) -> impl Iterator<Item = (&str, &str)> {
-    object["metadata"]["labels"].members().map(|(k, object)| (k, object.text()))
+pub fn labels(value: &Value) -> impl Iterator<Item = (&str, &str)> {
+    value["metadata"]["labels"].members().map(|(k, value)| (k, value.text()))
 }
 
 /// Returns the value of a label.

@@ -7,6 +7,7 @@
 
 /// The alphabet of `generateName` suffixes.
 const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
+/// A generated name has at most 63 characters, five of which are the random suffix.
 const MAX_GENERATED_PREFIX_LEN: usize = 63 - 5;
 
 const LABEL_MESSAGE: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and \
@@ -107,9 +108,13 @@ const SYSCTL_MESSAGE: &str = "must have at most 253 characters and match regex \
 
 /// Returns whether `s` is a DNS label, allowing inner underscores.
 fn is_loose_label(s: &str) -> bool {
-    let edge = |b: Option<&u8>| b.is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
-    let inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'_';
-    edge(s.as_bytes().first()) && edge(s.as_bytes().last()) && s.bytes().all(inner)
+    let is_edge_char =
+        |b: Option<&u8>| b.is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
+    let is_inner_char =
+        |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'_';
+    is_edge_char(s.as_bytes().first())
+        && is_edge_char(s.as_bytes().last())
+        && s.bytes().all(is_inner_char)
 }
 
 /// Validates an HTTP header name.
@@ -135,8 +140,8 @@ pub fn validate_path_segment(s: &str) -> Vec<String> {
     if s == "." || s == ".." {
         return vec![format!("may not be '{s}'")];
     }
-    let bad = s.chars().find(|c| matches!(c, '/' | '%'));
-    bad.map(|c| format!("may not contain '{c}'")).into_iter().collect()
+    let forbidden = s.chars().find(|c| matches!(c, '/' | '%'));
+    forbidden.map(|c| format!("may not contain '{c}'")).into_iter().collect()
 }
 
 fn is_name_part(s: &str) -> bool {
@@ -224,11 +229,11 @@ fn check_dot_prefix(s: &str) -> Option<String> {
 
 /// Validates the `reason` of a condition.
 pub fn validate_condition_reason(s: &str) -> Vec<String> {
-    let word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
-    let starts = s.starts_with(|c: char| c.is_ascii_alphabetic());
-    let inner = s.bytes().all(|b| word(b) || matches!(b, b',' | b':'));
+    let is_word_char = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
+    let starts_with_letter = s.starts_with(|c: char| c.is_ascii_alphabetic());
+    let has_valid_chars = s.bytes().all(|b| is_word_char(b) || matches!(b, b',' | b':'));
 
-    if starts && inner && s.bytes().next_back().is_some_and(word) {
+    if starts_with_letter && has_valid_chars && s.bytes().next_back().is_some_and(is_word_char) {
         return Vec::new();
     }
 
@@ -237,12 +242,12 @@ pub fn validate_condition_reason(s: &str) -> Vec<String> {
 
 /// Validates a lowercase UUID in 8-4-4-4-12 format.
 pub fn validate_uuid(s: &str) -> Vec<String> {
-    let digit = |(i, b): (usize, u8)| match i {
+    let is_valid_at = |(i, b): (usize, u8)| match i {
         8 | 13 | 18 | 23 => b == b'-',
         _ => matches!(b, b'0'..=b'9' | b'a'..=b'f'),
     };
 
-    if s.len() == 36 && s.bytes().enumerate().all(digit) {
+    if s.len() == 36 && s.bytes().enumerate().all(is_valid_at) {
         return Vec::new();
     }
     vec!["must be a lowercase UUID in 8-4-4-4-12 format".to_owned()]

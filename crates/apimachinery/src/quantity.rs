@@ -49,14 +49,14 @@ impl Quantity {
         let body = text.strip_prefix(['+', '-']).unwrap_or(text);
         let digits = body.bytes().take_while(|b| b.is_ascii_digit() || *b == b'.').count();
         let (number, suffix) = body.split_at(digits);
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let (integer_part, fraction) = number.split_once('.').unwrap_or((number, ""));
 
-        if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
+        if (integer_part.is_empty() && fraction.is_empty()) || fraction.contains('.') {
             return Err(PARSE_ERROR);
         }
 
         let (format, base, exponent) = suffix_scale(suffix).ok_or(PARSE_ERROR)?;
-        let nanos = to_nanos(whole, fraction, base, exponent);
+        let nanos = to_nanos(integer_part, fraction, base, exponent);
         let nanos = if text.starts_with('-') { -nanos } else { nanos };
         Ok(Self { nanos, format })
     }
@@ -161,24 +161,24 @@ const MAX_NANOS: i128 = i64::MAX as i128 * NANO;
 const MAX_NANOS_DIGITS: usize = 28;
 
 /// Returns the digits times base^exponent in nano-units, rounded up and capped at `MAX_NANOS`.
-fn to_nanos(whole: &str, fraction: &str, base: u32, exponent: i32) -> i128 {
-    let whole = whole.trim_start_matches('0');
+fn to_nanos(integer_part: &str, fraction: &str, base: u32, exponent: i32) -> i128 {
+    let integer_part = integer_part.trim_start_matches('0');
     let fraction = fraction.trim_end_matches('0');
     if base == 2 {
-        binary_to_nanos(whole, fraction, exponent)
+        binary_to_nanos(integer_part, fraction, exponent)
     } else {
-        decimal_to_nanos(whole, fraction, exponent)
+        decimal_to_nanos(integer_part, fraction, exponent)
     }
 }
 
-fn decimal_to_nanos(whole: &str, fraction: &str, exponent: i32) -> i128 {
+fn decimal_to_nanos(integer_part: &str, fraction: &str, exponent: i32) -> i128 {
     let places = i32::try_from(fraction.len()).unwrap_or(i32::MAX);
     let shift = exponent.saturating_add(9).saturating_sub(places);
     let zeros = usize::try_from(shift).unwrap_or(0);
 
     // Digits below nano precision only affect rounding.
     let dropped = usize::try_from(shift.saturating_neg()).unwrap_or(0);
-    let digits = || whole.bytes().chain(fraction.bytes()).skip_while(|digit| *digit == b'0');
+    let digits = || integer_part.bytes().chain(fraction.bytes()).skip_while(|digit| *digit == b'0');
     let count = digits().count();
     let kept = count.saturating_sub(dropped);
 
@@ -196,17 +196,18 @@ fn parse_digits(digits: impl Iterator<Item = u8>) -> i128 {
     digits.fold(0, |n, digit| n * 10 + i128::from(digit - b'0'))
 }
 
-fn binary_to_nanos(whole: &str, fraction: &str, exponent: i32) -> i128 {
+fn binary_to_nanos(integer_part: &str, fraction: &str, exponent: i32) -> i128 {
     const PLACES: usize = 12;
-    if whole.len() > MAX_NANOS_DIGITS - 9 {
+    if integer_part.len() > MAX_NANOS_DIGITS - 9 {
         return MAX_NANOS;
     }
 
     // Further decimal places only affect rounding.
-    let (kept, lost) = fraction.split_at(fraction.len().min(PLACES));
-    let digits = whole.bytes().chain(kept.bytes().chain(std::iter::repeat(b'0')).take(PLACES));
+    let (kept, dropped_digits) = fraction.split_at(fraction.len().min(PLACES));
+    let digits =
+        integer_part.bytes().chain(kept.bytes().chain(std::iter::repeat(b'0')).take(PLACES));
     let Some(n) = parse_digits(digits).checked_mul(1 << exponent) else { return MAX_NANOS };
-    let n = n.saturating_add(i128::from(!lost.is_empty()));
+    let n = n.saturating_add(i128::from(!dropped_digits.is_empty()));
 
     div_up(n, 1000).min(MAX_NANOS)
 }
@@ -271,6 +272,7 @@ impl fmt::Display for Quantity {
             i += 1;
         }
 
+        // Index 3 in `DECIMAL` is the empty suffix, which needs no exponent.
         if self.format == Format::Exponent && i != 3 {
             return write!(f, "{n}e{}", (i as i32 - 3) * 3);
         }

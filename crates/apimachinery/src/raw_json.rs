@@ -9,15 +9,15 @@ use std::ops::Range;
 pub fn members(text: &[u8]) -> impl Iterator<Item = (&[u8], Range<usize>)> {
     let mut pos = usize::from(text.first() == Some(&b'{'));
     std::iter::from_fn(move || {
-        let name = skip_separators(text, pos);
-        if text.get(name) != Some(&b'"') {
+        let key_start = skip_separators(text, pos);
+        if text.get(key_start) != Some(&b'"') {
             return None;
         }
 
-        let quote = string_end(text, name)?;
-        let value = skip_separators(text, quote + 1);
+        let closing_quote = string_end(text, key_start)?;
+        let value = skip_separators(text, closing_quote + 1);
         pos = value_end(text, value)?;
-        Some((&text[name + 1..quote], value..pos))
+        Some((&text[key_start + 1..closing_quote], value..pos))
     })
 }
 
@@ -70,11 +70,11 @@ fn nested_end(text: &[u8], start: usize) -> Option<usize> {
             step = escapes.trailing_zeros() as usize / 8 + 2;
         }
 
-        let inside = prefix_sums(match_bytes(word, b'"') ^ quoted) & splat(1);
+        let in_string = prefix_sums(match_bytes(word, b'"') ^ quoted) & splat(1);
 
         // Brackets and braces differ only in bit 0x20.
-        let [opened, closed] =
-            [b'{', b'}'].map(|brace| prefix_sums(match_bytes(word | splat(0x20), brace) & !inside));
+        let [opened, closed] = [b'{', b'}']
+            .map(|brace| prefix_sums(match_bytes(word | splat(0x20), brace) & !in_string));
 
         // Compute the depth after each byte, biased by 8 to prevent borrows between bytes. A depth
         // above 8 cannot reach zero in this word.
@@ -83,14 +83,15 @@ fn nested_end(text: &[u8], start: usize) -> Option<usize> {
             return Some(pos + ended.trailing_zeros() as usize / 8 + 1);
         }
 
-        (pos, depth, quoted) = (pos + step, depth + (opened >> 56) - (closed >> 56), inside >> 56);
+        (pos, depth, quoted) =
+            (pos + step, depth + (opened >> 56) - (closed >> 56), in_string >> 56);
     }
 }
 
 /// Returns a word with 1 in each byte that equals `byte` and 0 elsewhere.
 const fn match_bytes(word: u64, byte: u8) -> u64 {
-    let other = word ^ splat(byte);
-    !((((other & splat(0x7F)) + splat(0x7F)) | other) >> 7) & splat(1)
+    let diff = word ^ splat(byte);
+    !((((diff & splat(0x7F)) + splat(0x7F)) | diff) >> 7) & splat(1)
 }
 
 /// Returns the offset of the closing quote of the string that opens at `start`.
@@ -101,9 +102,9 @@ pub fn string_end(text: &[u8], start: usize) -> Option<usize> {
         // `memchr`.
         while let Some(word) = text.get(pos..)?.first_chunk() {
             let word = u64::from_le_bytes(*word);
-            let found = zero_bytes(word ^ splat(b'"')) | zero_bytes(word ^ splat(b'\\'));
-            if found != 0 {
-                pos += found.trailing_zeros() as usize / 8;
+            let matches = zero_bytes(word ^ splat(b'"')) | zero_bytes(word ^ splat(b'\\'));
+            if matches != 0 {
+                pos += matches.trailing_zeros() as usize / 8;
                 break;
             }
 
@@ -123,12 +124,12 @@ pub(crate) fn unescaped_prefix_len(text: &[u8]) -> usize {
     let (words, rest) = text.as_chunks();
     for (index, word) in words.iter().enumerate() {
         let word = u64::from_le_bytes(*word);
-        let found = zero_bytes(word ^ splat(b'"'))
+        let matches = zero_bytes(word ^ splat(b'"'))
             | zero_bytes(word ^ splat(b'\\'))
             | zero_bytes(word & splat(0xE0));
 
-        if found != 0 {
-            return 8 * index + found.trailing_zeros() as usize / 8;
+        if matches != 0 {
+            return 8 * index + matches.trailing_zeros() as usize / 8;
         }
     }
 
@@ -215,20 +216,20 @@ impl FieldFilter {
 
             out.push(b']');
         } else {
-            let others = Self { fields: Vec::new(), keep_others: self.keep_others };
+            let default_filter = Self { fields: Vec::new(), keep_others: self.keep_others };
             while text.get(*pos) == Some(&b'"')
-                && let Some(quote) = string_end(text, *pos)
+                && let Some(closing_quote) = string_end(text, *pos)
             {
-                let name = &text[*pos + 1..quote];
+                let name = &text[*pos + 1..closing_quote];
                 let part = self.fields.iter().find(|(field, _)| field.as_bytes() == name);
-                let before = out.len();
-                out.extend_from_slice(if before == start { b"{\"" } else { b",\"" });
+                let member_start = out.len();
+                out.extend_from_slice(if member_start == start { b"{\"" } else { b",\"" });
                 out.extend_from_slice(name);
                 out.extend_from_slice(b"\":");
-                *pos = skip_separators(text, quote + 1);
+                *pos = skip_separators(text, closing_quote + 1);
 
-                if !part.map_or(&others, |(_, part)| part).project_into(text, pos, out) {
-                    out.truncate(before);
+                if !part.map_or(&default_filter, |(_, part)| part).project_into(text, pos, out) {
+                    out.truncate(member_start);
                 }
 
                 *pos = skip_separators(text, *pos);
@@ -325,10 +326,10 @@ mod tests {
             }
             let text = object.to_bytes();
             let string = |raw: &[u8]| json::parse(raw).unwrap().as_str().unwrap().to_owned();
-            let found: std::collections::BTreeMap<_, _> = members(&text)
+            let matches: std::collections::BTreeMap<_, _> = members(&text)
                 .map(|(name, value)| (string(&[b"\"", name, b"\""].concat()), string(&text[value])))
                 .collect();
-            prop_assert_eq!(found, names);
+            prop_assert_eq!(matches, names);
         }
     }
 }

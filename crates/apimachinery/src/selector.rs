@@ -1,6 +1,6 @@
-//! Label and field selectors.
+//! Label selectors.
 //!
-//! Upstream: `k8s.io/apimachinery/pkg/labels` and `pkg/fields`.
+//! Upstream: `k8s.io/apimachinery/pkg/labels`.
 
 use crate::error::{ApiError, Result};
 use crate::names;
@@ -199,17 +199,17 @@ impl<'a> Parser<'a> {
     }
 
     fn eat(&mut self, symbol: &str) -> bool {
-        let found = self.peek() == Some(Token::Symbol(symbol));
-        self.pos += usize::from(found);
-        found
+        let matched = self.peek() == Some(Token::Symbol(symbol));
+        self.pos += usize::from(matched);
+        matched
     }
 
-    fn expected(&self, got: Option<Token<'_>>, what: &str) -> ApiError {
-        let got = match got {
+    fn expected(&self, actual_text: Option<Token<'_>>, expected_tokens: &str) -> ApiError {
+        let actual_text = match actual_text {
             Some(Token::Word(w) | Token::Symbol(w)) => w,
             None => "",
         };
-        ApiError::BadRequest(format!("found '{got}', expected: {what}"))
+        ApiError::BadRequest(format!("found '{actual_text}', expected: {expected_tokens}"))
     }
 
     fn parse_requirements(&mut self) -> Result<Vec<Requirement>> {
@@ -242,14 +242,14 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_requirement(&mut self) -> Result<Requirement> {
-        let absent = self.eat("!");
+        let is_negated = self.eat("!");
         let key = match self.next() {
             Some(Token::Word(w)) => w.to_owned(),
             other => return Err(self.expected(other, "identifier")),
         };
         check_key(&key)?;
 
-        if absent {
+        if is_negated {
             return Ok(Requirement { key, op: Op::DoesNotExist });
         }
 
@@ -303,8 +303,8 @@ impl<'a> Parser<'a> {
 
     fn parse_value_set(&mut self, key: &str) -> Result<Vec<String>> {
         if !self.eat("(") {
-            let got = self.expected(self.peek(), "'('").message();
-            return Err(ApiError::BadRequest(got.replace(", expected", " expected")));
+            let message = self.expected(self.peek(), "'('").message();
+            return Err(ApiError::BadRequest(message.replace(", expected", " expected")));
         }
 
         let mut out = Vec::new();

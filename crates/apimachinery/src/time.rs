@@ -84,6 +84,8 @@ pub fn human_duration(seconds: i64) -> String {
         if small == 0 { format!("{big}{unit}") } else { format!("{big}{unit}{small}{small_unit}") }
     };
 
+    // Precision drops at 2 minutes, 10 minutes, 3 hours, 8 hours, 2 days, 8 days, 2 years and 8
+    // years.
     match s {
         0..120 => format!("{s}s"),
         120..600 => two_units(m, "m", s % 60, "s"),

@@ -58,8 +58,8 @@ impl RawJson {
     /// Looks up a string by scanning the text. The outer `None` means that the caller must use the
     /// parsed tree, the inner one that the path is absent.
     fn scan_string(&self, path: &[&str]) -> Option<Option<&str>> {
-        let special = |key: &&str| key.bytes().any(|b| NEEDS_ESCAPE[usize::from(b)]);
-        if self.tree.get().is_some() || path.iter().any(special) {
+        let needs_escape = |key: &&str| key.bytes().any(|b| NEEDS_ESCAPE[usize::from(b)]);
+        if self.tree.get().is_some() || path.iter().any(needs_escape) {
             return None;
         }
 
@@ -107,8 +107,8 @@ impl RawJson {
         }
 
         value.write_to(&mut out);
-        let first = from == 1 && text.get(1) != Some(&b'}');
-        out.extend_from_slice(if first { b"," } else { b"" });
+        let needs_trailing_comma = from == 1 && text.get(1) != Some(&b'}');
+        out.extend_from_slice(if needs_trailing_comma { b"," } else { b"" });
         out.extend_from_slice(&text[to..]);
 
         String::from_utf8(out).ok()
@@ -126,8 +126,9 @@ impl PartialEq for Value {
             (Self::Array(a), Self::Array(b)) => a == b,
             (Self::Object(a), Self::Object(b)) => a == b,
             (Self::Raw(a), Self::Raw(b)) => Arc::ptr_eq(a, b) || a.text == b.text,
-            (Self::Raw(text), tree @ Self::Object(_))
-            | (tree @ Self::Object(_), Self::Raw(text)) => text.tree() == tree,
+            (Self::Raw(raw), tree @ Self::Object(_)) | (tree @ Self::Object(_), Self::Raw(raw)) => {
+                raw.tree() == tree
+            }
             _ => false,
         }
     }
@@ -152,7 +153,7 @@ impl Value {
     /// Returns the raw JSON of an object that has not been modified since it was read.
     pub fn as_raw_json(&self) -> Option<&str> {
         match self {
-            Self::Raw(text) => Some(&text.text),
+            Self::Raw(raw) => Some(&raw.text),
             _ => None,
         }
     }
@@ -160,17 +161,17 @@ impl Value {
     /// Returns the parsed tree of a raw JSON object. Any other value is returned as it is.
     pub fn parsed(&self) -> &Self {
         match self {
-            Self::Raw(text) => text.tree(),
+            Self::Raw(raw) => raw.tree(),
             _ => self,
         }
     }
 
     /// Replaces a raw JSON object by its parsed tree, and returns it for modification.
     pub fn parsed_mut(&mut self) -> &mut Self {
-        if let Self::Raw(text) = self {
-            text.tree();
-            let owned = Arc::get_mut(text).and_then(|owned| owned.tree.take());
-            *self = owned.unwrap_or_else(|| text.tree().clone());
+        if let Self::Raw(raw) = self {
+            raw.tree();
+            let owned = Arc::get_mut(raw).and_then(|owned| owned.tree.take());
+            *self = owned.unwrap_or_else(|| raw.tree().clone());
         }
 
         self
@@ -298,10 +299,10 @@ impl Value {
     pub fn str_at(&self, path: &[&str]) -> Option<&str> {
         let mut current = self;
         for (i, key) in path.iter().enumerate() {
-            if let Self::Raw(text) = current
-                && let Some(found) = text.scan_string(&path[i..])
+            if let Self::Raw(raw) = current
+                && let Some(scanned) = raw.scan_string(&path[i..])
             {
-                return found;
+                return scanned;
             }
 
             current = current.get(key)?;
@@ -403,7 +404,7 @@ impl Value {
             Self::Str(s) => s.is_empty(),
             Self::Array(a) => a.is_empty(),
             Self::Object(m) => m.is_empty(),
-            Self::Raw(text) => &*text.text == "{}",
+            Self::Raw(raw) => &*raw.text == "{}",
         }
     }
 
@@ -448,7 +449,7 @@ impl Value {
 
                 out.push(b'}');
             }
-            Self::Raw(text) => out.extend_from_slice(text.text.as_bytes()),
+            Self::Raw(raw) => out.extend_from_slice(raw.text.as_bytes()),
         }
     }
 }
@@ -525,11 +526,11 @@ fn write_escaped(s: &str, out: &mut Vec<u8>) {
     let mut start = 0;
 
     for (i, &b) in bytes.iter().enumerate() {
-        let separator = b == 0xE2
+        let is_line_separator = b == 0xE2
             && bytes.get(i + 1) == Some(&0x80)
             && matches!(bytes.get(i + 2), Some(0xA8 | 0xA9));
 
-        if b >= 0x20 && !matches!(b, b'"' | b'\\' | b'<' | b'>' | b'&') && !separator {
+        if b >= 0x20 && !matches!(b, b'"' | b'\\' | b'<' | b'>' | b'&') && !is_line_separator {
             continue;
         }
         if start < i {
@@ -597,7 +598,7 @@ impl Serialize for Value {
                 }
                 out.end()
             }
-            Self::Raw(text) => text.tree().serialize(s),
+            Self::Raw(raw) => raw.tree().serialize(s),
         }
     }
 }
@@ -630,7 +631,7 @@ impl From<&Value> for serde_json::Value {
             Value::Object(m) => {
                 Self::Object(m.iter().map(|(k, v)| (k.to_owned(), Self::from(v))).collect())
             }
-            Value::Raw(text) => Self::from(text.tree()),
+            Value::Raw(raw) => Self::from(raw.tree()),
         }
     }
 }

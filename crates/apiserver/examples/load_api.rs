@@ -46,6 +46,7 @@ const WARM_UP: Duration = Duration::from_millis(500);
 /// Maximum number of watches per connection.
 const WATCHES_PER_CONNECTION: usize = 250;
 
+/// The command-line settings. The module documentation describes them.
 #[derive(Clone)]
 struct LoadConfig {
     operation: String,
@@ -55,6 +56,7 @@ struct LoadConfig {
     connections: usize,
     seconds: u64,
     count: Option<u64>,
+    /// The number of the first object.
     from: u64,
     pids: Vec<u32>,
     idle: usize,
@@ -169,6 +171,7 @@ struct Run {
     config: LoadConfig,
     pool: ConnectionPool,
     clock: Clock,
+    /// The sequence number of the next operation.
     next: AtomicU64,
     /// Whether the warm-up is over and requests are being measured.
     measuring: AtomicBool,
@@ -228,9 +231,11 @@ impl Run {
             }
             "delete" => {
                 let path = format!("{path}/{}", object_name(config.from + number));
-                send(Method::DELETE, &path, NO_GRACE).await?
+                send(Method::DELETE, &path, DELETE_WITHOUT_GRACE_PERIOD).await?
             }
             "list" => send(Method::GET, &path, Bytes::new()).await?,
+            // `renew`: derive `renewTime` from the sequence number, so that every patch changes the
+            // Lease.
             _ => {
                 let seconds = number / 1_000_000 % 60;
                 let micros = number % 1_000_000;
@@ -249,10 +254,12 @@ impl Run {
 
 /// The number of objects that `get` and `patch` choose from.
 const OBJECT_COUNT: u64 = 1000;
-const NO_GRACE: Bytes = Bytes::from_static(
+/// `DeleteOptions` that remove a pod immediately.
+const DELETE_WITHOUT_GRACE_PERIOD: Bytes = Bytes::from_static(
     b"{\"apiVersion\":\"v1\",\"kind\":\"DeleteOptions\",\"gracePeriodSeconds\":0}",
 );
 
+/// Runs the operations that consist of independent requests, and reports their latencies.
 async fn run_requests(config: &LoadConfig, target: &Target) -> anyhow::Result<()> {
     let run = Run::begin(config, target).await?;
     if config.operation == "renew" {
@@ -291,14 +298,14 @@ async fn run_requests(config: &LoadConfig, target: &Target) -> anyhow::Result<()
     run.measuring.store(true, Ordering::Relaxed);
 
     let mut latencies = Vec::new();
-    while let Some(done) = clients.join_next().await {
-        latencies.extend(done??);
+    while let Some(completed) = clients.join_next().await {
+        latencies.extend(completed??);
     }
 
     let usage =
         ResourceUsage { elapsed: run.clock.monotonic() - start, cpu: cpu_since(config, &cpu) };
-    let done = latencies.len();
-    report(config, &mut latencies, done, &usage);
+    let completed = latencies.len();
+    report(config, &mut latencies, completed, &usage);
 
     Ok(())
 }
@@ -307,27 +314,28 @@ async fn run_requests(config: &LoadConfig, target: &Target) -> anyhow::Result<()
 async fn start_watchers<F>(
     config: &LoadConfig,
     target: &Target,
-    each: impl Fn(usize) -> F,
+    on_chunk: impl Fn(usize) -> F,
 ) -> anyhow::Result<JoinSet<anyhow::Result<()>>>
 where
     F: FnMut(&[u8]) -> bool + Send + 'static,
 {
     let pool =
         Arc::new(target.connect(config.watchers.div_ceil(WATCHES_PER_CONNECTION).max(2)).await?);
-    let now = current_resource_version(&pool).await?;
+    let resource_version = current_resource_version(&pool).await?;
     let mut watches = JoinSet::new();
 
     for watcher in 0..config.watchers {
         let pool = pool.clone();
         let (started, is_started) = oneshot::channel();
-        let each = each(watcher);
-        let mut path = format!("{}?watch=1&resourceVersion={now}", Kind::ConfigMap.path());
+        let on_chunk = on_chunk(watcher);
+        let mut path =
+            format!("{}?watch=1&resourceVersion={resource_version}", Kind::ConfigMap.path());
 
         if config.idle > 0 {
             path += &format!("&fieldSelector=metadata.name%3Didle-{watcher}");
         }
 
-        watches.spawn(async move { pool.watch(watcher, &path, started, each).await });
+        watches.spawn(async move { pool.watch(watcher, &path, started, on_chunk).await });
         is_started.await.context("a watch did not start")?;
     }
 
@@ -345,18 +353,19 @@ async fn current_resource_version(pool: &ConnectionPool) -> anyhow::Result<Strin
     version.map(str::to_owned).context("the list has no resourceVersion")
 }
 
+/// Measures event throughput while clients create ConfigMaps.
 async fn run_watch(config: &LoadConfig, target: &Target) -> anyhow::Result<()> {
     let run = Run::begin(config, target).await?;
     let run = Arc::into_inner(run).context("the run state is unexpectedly shared")?;
     let config = LoadConfig { operation: "create".into(), ..config.clone() };
     let run = Arc::new(Run { config: config.clone(), ..run });
-    let seen = Arc::new(AtomicU64::new(0));
+    let event_count = Arc::new(AtomicU64::new(0));
 
     let watches = start_watchers(&config, target, |_| {
-        let seen = seen.clone();
+        let event_count = event_count.clone();
         move |chunk: &[u8]| {
             let events = memchr::memchr_iter(b'\n', chunk).count();
-            seen.fetch_add(events as u64, Ordering::Relaxed);
+            event_count.fetch_add(events as u64, Ordering::Relaxed);
             true
         }
     });
@@ -383,20 +392,21 @@ async fn run_watch(config: &LoadConfig, target: &Target) -> anyhow::Result<()> {
     }
 
     let mut latencies = Vec::new();
-    while let Some(done) = clients.join_next().await {
-        latencies.extend(done??);
+    while let Some(joined) = clients.join_next().await {
+        latencies.extend(joined??);
     }
 
+    // Wait until every watcher has received every create.
     let expected = (latencies.len() * config.watchers) as u64;
     let deadline = run.clock.monotonic() + WAIT_TIMEOUT;
-    while seen.load(Ordering::Relaxed) < expected && run.clock.monotonic() < deadline {
+    while event_count.load(Ordering::Relaxed) < expected && run.clock.monotonic() < deadline {
         if let Some(ended) = watches.try_join_next() {
             ended??;
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 
-    let events = usize::try_from(seen.load(Ordering::Relaxed))?;
+    let events = usize::try_from(event_count.load(Ordering::Relaxed))?;
     let usage =
         ResourceUsage { elapsed: run.clock.monotonic() - start, cpu: cpu_since(&config, &cpu) };
     let writes = latencies.len() as f64 / usage.elapsed.as_secs_f64();
@@ -406,6 +416,7 @@ async fn run_watch(config: &LoadConfig, target: &Target) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Measures the delay between a create's response and its watch events, one create at a time.
 async fn run_latency(config: &LoadConfig, target: &Target) -> anyhow::Result<()> {
     let run = Run::begin(config, target).await?;
     let (sender, mut arrivals) = mpsc::unbounded_channel();
@@ -433,8 +444,8 @@ async fn run_latency(config: &LoadConfig, target: &Target) -> anyhow::Result<()>
         let responded_at = run.clock.monotonic();
         for _ in 0..config.watchers {
             let arrivals = tokio::time::timeout(WAIT_TIMEOUT, arrivals.recv()).await;
-            let at = arrivals.context("no event")?.context("a watcher ended")?;
-            latencies.push(at.saturating_sub(responded_at));
+            let arrived_at = arrivals.context("no event")?.context("a watcher ended")?;
+            latencies.push(arrived_at.saturating_sub(responded_at));
         }
 
         if let Some(ended) = watches.try_join_next() {
@@ -473,12 +484,12 @@ async fn wait_until_ready(config: &LoadConfig, target: &Target) -> anyhow::Resul
             && pool.request(0, Method::GET, "/readyz", Bytes::new()).await.is_ok()
         {
             let elapsed = clock.monotonic() - start;
-            let total = vec![Duration::ZERO; config.pids.len()];
+            let zero_cpu = vec![Duration::ZERO; config.pids.len()];
             report(
                 config,
                 &mut [elapsed],
                 1,
-                &ResourceUsage { elapsed, cpu: cpu_since(config, &total) },
+                &ResourceUsage { elapsed, cpu: cpu_since(config, &zero_cpu) },
             );
 
             return Ok(());
@@ -497,7 +508,14 @@ struct ResourceUsage {
     cpu: Vec<Duration>,
 }
 
-fn report(config: &LoadConfig, latencies: &mut [Duration], done: usize, usage: &ResourceUsage) {
+/// Prints one Markdown row: operation, rate, p50, p99, CPU time per operation, resident memory,
+/// `goal` and `quoted`.
+fn report(
+    config: &LoadConfig,
+    latencies: &mut [Duration],
+    completed: usize,
+    usage: &ResourceUsage,
+) {
     latencies.sort_unstable();
     let percentile_ms = |quantile: f64| {
         let i = (latencies.len() as f64 * quantile) as usize;
@@ -506,9 +524,10 @@ fn report(config: &LoadConfig, latencies: &mut [Duration], done: usize, usage: &
             .map_or(0.0, |d| d.as_secs_f64() * 1e3)
     };
 
-    let rate = done as f64 / usage.elapsed.as_secs_f64();
-    let each = |cpu: &Duration| format!("{:.1}", cpu.as_secs_f64() * 1e6 / done.max(1) as f64);
-    let cpu: Vec<String> = usage.cpu.iter().map(each).collect();
+    let rate = completed as f64 / usage.elapsed.as_secs_f64();
+    let micros_per_operation =
+        |cpu: &Duration| format!("{:.1}", cpu.as_secs_f64() * 1e6 / completed.max(1) as f64);
+    let cpu: Vec<String> = usage.cpu.iter().map(micros_per_operation).collect();
     let memory: Vec<String> =
         config.pids.iter().map(|pid| (resident_bytes(*pid) >> 20).to_string()).collect();
 

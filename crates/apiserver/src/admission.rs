@@ -180,9 +180,9 @@ pub(crate) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), 
     webhook::validate(attrs).await
 }
 
-/// Removes duplicate owner references and adds a warning. `when` is inserted into it after
+/// Removes duplicate owner references and adds a warning. `phase_suffix` is inserted into it after
 /// "entries".
-pub(crate) fn dedup_owner_references(object: &mut Value, when: &str, warnings: &Warnings) {
+pub(crate) fn dedup_owner_references(object: &mut Value, phase_suffix: &str, warnings: &Warnings) {
     let owners = object.at_mut(&["metadata", "ownerReferences"]).and_then(Value::as_array_mut);
     let Some(owners) = owners.filter(|owners| owners.len() > 1) else { return };
     let mut seen = std::collections::HashSet::new();
@@ -194,7 +194,7 @@ pub(crate) fn dedup_owner_references(object: &mut Value, when: &str, warnings: &
 
     if !duplicates.is_empty() {
         warnings.add([format!(
-            ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner references in 1.20+, and may \
+            ".metadata.ownerReferences contains duplicate entries{phase_suffix}; API server dedups owner references in 1.20+, and may \
              reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
             duplicates.join(", ")
         )]);

@@ -50,13 +50,14 @@ impl Authenticator {
     ///
     /// Returns 401 for invalid credentials.
     pub(crate) fn authenticate(&self, parts: &Parts) -> Result<Arc<User>, ApiError> {
+        // An in-process caller attaches its user directly.
         if let Some(user) = parts.extensions.get::<Arc<User>>() {
             return Ok(user.clone());
         }
 
         if let Some(header) = parts.headers.get(http::header::AUTHORIZATION) {
-            let text = header.to_str().unwrap_or("");
-            if let Some((scheme, token)) = text.split_once(' ')
+            let authorization = header.to_str().unwrap_or("");
+            if let Some((scheme, token)) = authorization.split_once(' ')
                 && scheme.eq_ignore_ascii_case("bearer")
             {
                 return self.authenticate_token(token.trim()).map(Arc::new);
@@ -66,8 +67,9 @@ impl Authenticator {
         if let Some(peer) = parts.extensions.get::<Peer>()
             && let Some(leaf) = peer.certificate()
         {
-            let read = || certificate_user(leaf).map(Arc::new);
-            let user = peer.get_or_init(read).unwrap_or_else(read);
+            // Parse the certificate once per connection.
+            let parse_user = || certificate_user(leaf).map(Arc::new);
+            let user = peer.get_or_init(parse_user).unwrap_or_else(parse_user);
             return user.ok_or(ApiError::Unauthorized);
         }
 
@@ -91,8 +93,8 @@ impl Authenticator {
             return user.ok_or(ApiError::Unauthorized);
         }
 
-        let found = self.verify_service_account_token(token, &self.audiences);
-        found.map(|(user, _)| user).map_err(|_| ApiError::Unauthorized)
+        let verified = self.verify_service_account_token(token, &self.audiences);
+        verified.map(|(user, _)| user).map_err(|_| ApiError::Unauthorized)
     }
 
     /// Verifies a service account token for one of `audiences`, and returns its user and claims.
@@ -130,7 +132,9 @@ impl Authenticator {
                 let deleted = apimachinery::meta::deletion_timestamp(&object)
                     .and_then(apimachinery::time::parse);
                 apimachinery::meta::uid(&object) == uid
-                    && deleted.is_none_or(|at| self.clock.now().duration_since(at).as_mins() < 1)
+                    && deleted.is_none_or(|deleted_at| {
+                        self.clock.now().duration_since(deleted_at).as_mins() < 1
+                    })
                     && self.legacy_token_tracker.record_use(&object, &self.clock)
             })
         };
@@ -140,6 +144,7 @@ impl Authenticator {
         exists("serviceaccounts", namespaced_key(account), &account.uid)
             && bound.pod.as_ref().is_none_or(|pod| exists("pods", namespaced_key(pod), &pod.uid))
             && bound.secret.as_ref().is_none_or(|s| exists("secrets", namespaced_key(s), &s.uid))
+            // A pod-bound token names its node for information only.
             && bound
                 .node
                 .as_ref()

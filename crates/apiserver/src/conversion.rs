@@ -31,15 +31,17 @@ pub(crate) async fn convert_entries(
     resource: &Resource,
     mut entries: Vec<Arc<Entry>>,
 ) -> Result<Vec<Arc<Entry>>, ApiError> {
-    let Some(form) = &resource.conversion else { return Ok(entries) };
+    let Some(conversion) = &resource.conversion else { return Ok(entries) };
     let mut pending = Vec::new();
     let version = resource.api_version();
 
     for (index, entry) in entries.iter_mut().enumerate() {
-        match entry.cached_conversion(&form.id) {
-            Some(cached) => *entry = cached,
-            None if !form.has_defaults
-                && entry.revision >= form.crd_revision
+        match entry.cached_conversion(&conversion.id) {
+            Some(normalized) => *entry = normalized,
+            // The stored object is already in this version and was written under the current
+            // schema.
+            None if !conversion.has_defaults
+                && entry.revision >= conversion.crd_revision
                 && entry.has_api_version(&version) => {}
             None => pending.push(index),
         }
@@ -50,45 +52,52 @@ pub(crate) async fn convert_entries(
     }
 
     let stored: Vec<Value> = pending.iter().map(|index| entries[*index].parse()).collect();
-    let converted = convert(cache, resource, form, &version, stored.clone()).await?;
+    let converted = convert(cache, resource, conversion, &version, stored.clone()).await?;
     for ((index, stored), mut object) in pending.into_iter().zip(stored).zip(converted) {
         let entry = &mut entries[index];
 
         // Prune newer objects only with the latest schema, because a watch can outlive the schema
         // that it started with.
-        if (entry.revision < form.crd_revision
-            || (!entry.has_api_version(&version) && is_latest_generation(cache, resource, form)))
-            && let Ok(cached) = apimachinery::codec::normalize(object.clone(), &resource.schema)
+        if (entry.revision < conversion.crd_revision
+            || (!entry.has_api_version(&version)
+                && is_latest_generation(cache, resource, conversion)))
+            && let Ok(normalized) = apimachinery::codec::normalize(object.clone(), &resource.schema)
         {
-            object = cached.value;
+            object = normalized.value;
         }
 
         api::defaults::apply_defaults(&mut object, resource);
-        let changed = (object != stored).then(|| Entry::from_object(&object, entry.revision));
-        entry.cache_conversion(&form.id, changed.clone());
+        let converted_entry =
+            (object != stored).then(|| Entry::from_object(&object, entry.revision));
+        entry.cache_conversion(&conversion.id, converted_entry.clone());
 
-        if let Some(changed) = changed {
+        if let Some(converted_entry) = converted_entry {
             // The converted entry needs no further conversion.
-            changed.cache_conversion(&form.id, None);
-            *entry = changed;
+            converted_entry.cache_conversion(&conversion.id, None);
+            *entry = converted_entry;
         }
     }
 
     Ok(entries)
 }
 
-/// Returns whether `form` was built from the CRD's current generation.
-fn is_latest_generation(cache: &WatchCache, resource: &Resource, form: &CustomConversion) -> bool {
+/// Returns whether `conversion` was built from the CRD's current generation.
+fn is_latest_generation(
+    cache: &WatchCache,
+    resource: &Resource,
+    conversion: &CustomConversion,
+) -> bool {
     let name = format!("{}.{}", resource.plural, resource.group);
-    let found = cache.resource(crate::storage::keys::CRDS_PREFIX).get(&name);
-    found.is_some_and(|crd| apimachinery::meta::generation(&crd.parsed()) == form.generation)
+    let crd_entry = cache.resource(crate::storage::keys::CRDS_PREFIX).get(&name);
+    crd_entry
+        .is_some_and(|crd| apimachinery::meta::generation(&crd.parsed()) == conversion.generation)
 }
 
 /// Converts objects to `version`, through the webhook if the CRD has one.
 pub(crate) async fn convert(
     cache: &WatchCache,
     resource: &Resource,
-    form: &CustomConversion,
+    conversion: &CustomConversion,
     version: &str,
     mut objects: Vec<Value>,
 ) -> Result<Vec<Value>, ApiError> {
@@ -101,19 +110,19 @@ pub(crate) async fn convert(
         return Ok(objects);
     }
 
-    if form.webhook.is_null() {
+    if conversion.webhook.is_null() {
         to_convert.iter_mut().for_each(|object| object.set("apiVersion", version));
         return Ok(objects);
     }
 
-    let failed = |reason: String| {
+    let webhook_error = |reason: String| {
         let kind = &resource.kind;
         ApiError::Internal(format!(
             "conversion webhook for {version}, Kind={kind} failed: {reason}"
         ))
     };
 
-    let review_version = webhook::review_version(&form.webhook["conversionReviewVersions"]);
+    let review_version = webhook::review_version(&conversion.webhook["conversionReviewVersions"]);
     let review = json!({
         "apiVersion": format!("apiextensions.k8s.io/{review_version}"), "kind": "ConversionReview",
         "request": {
@@ -122,19 +131,19 @@ pub(crate) async fn convert(
         },
     });
 
-    let client = &form.webhook["clientConfig"];
-    let mut response = webhook::post_review(cache, client, "", &review, CONVERSION_TIMEOUT)
+    let client_config = &conversion.webhook["clientConfig"];
+    let mut response = webhook::post_review(cache, client_config, "", &review, CONVERSION_TIMEOUT)
         .await
-        .map_err(|error| failed(error.to_string()))?;
+        .map_err(|error| webhook_error(error.to_string()))?;
 
     if response["result"]["status"].text() != "Success" {
-        return Err(failed(response["result"]["message"].text().to_owned()));
+        return Err(webhook_error(response["result"]["message"].text().to_owned()));
     }
 
     let results = response.remove("convertedObjects").unwrap_or_default();
     let results = results.items();
     if results.len() != to_convert.len() {
-        return Err(failed(format!(
+        return Err(webhook_error(format!(
             "expected {} objects, got {}",
             to_convert.len(),
             results.len()
@@ -144,7 +153,7 @@ pub(crate) async fn convert(
     for (object, new) in to_convert.into_iter().zip(results) {
         if apimachinery::meta::type_meta(new) != (version, resource.kind.as_ref()) {
             let (version, kind) = apimachinery::meta::type_meta(new);
-            return Err(failed(format!("got an object of {version}, Kind={kind}")));
+            return Err(webhook_error(format!("got an object of {version}, Kind={kind}")));
         }
 
         let mut new = new.clone();
@@ -182,8 +191,8 @@ pub(crate) async fn convert_between(
         return Ok(object);
     }
 
-    if let Some(form) = &to.conversion {
-        let results = convert(cache, to, form, &version, vec![object]).await?;
+    if let Some(conversion) = &to.conversion {
+        let results = convert(cache, to, conversion, &version, vec![object]).await?;
         return Ok(results.into_iter().next().unwrap_or_default());
     }
 

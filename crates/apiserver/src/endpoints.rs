@@ -31,7 +31,7 @@ pub(crate) fn handler(filters: FilterChain, rest: RestHandler, grpc: Routes) -> 
         let grpc = grpc.clone();
 
         async move {
-            match &*RequestInfo::of(&request) {
+            match &*RequestInfo::for_request(&request) {
                 RequestInfo::Rest(info) => Ok(rest.serve(request, info).await),
                 RequestInfo::Grpc(_) => Routes::clone(&grpc).oneshot(request).await,
             }

@@ -152,8 +152,13 @@ async fn build_server(
 
     // The REST front end.
     let signer = authenticator.signer.clone();
-    let discovery =
-        Discovery::new(storage.clone(), aggregator.clone(), signer, metrics.clone(), ctx.clone());
+    let discovery = Discovery::discovered(
+        storage.clone(),
+        aggregator.clone(),
+        signer,
+        metrics.clone(),
+        ctx.clone(),
+    );
     let streaming =
         StreamingHandler { registry: registry.clone(), nodes: nodes.clone(), ctx: ctx.clone() };
     let rest =
@@ -161,9 +166,10 @@ async fn build_server(
 
     // The gRPC front end.
     let clock = ctx.clock.clone();
-    let calls =
+    let call_authorizer =
         CallAuthorizer::new(authorizer.clone(), storage.clone(), metrics.clone(), clock.clone());
-    let service = GrpcService { registry, authorizer: Arc::new(calls), nodes, ctx: ctx.clone() };
+    let service =
+        GrpcService { registry, authorizer: Arc::new(call_authorizer), nodes, ctx: ctx.clone() };
     let grpc = grpc::routes(service).await;
 
     let filters = FilterChain { authenticator, authorizer, storage, aggregator, metrics, clock };
@@ -181,15 +187,20 @@ async fn open_storage(config: &Config, store: Channel, ctx: &Context) -> anyhow:
 
     let etcd = Etcd::new(store, ctx);
     let cache = Arc::new(WatchCache::new(prefixes));
-    let latest_revision = ProgressRequester::new(etcd.clone());
-    let (loaded, is_loaded) = oneshot::channel();
+    let progress_requester = ProgressRequester::new(etcd.clone());
+    let (loaded_tx, loaded_rx) = oneshot::channel();
 
-    let reflector =
-        run_reflector(etcd.clone(), cache.clone(), latest_revision.clone(), loaded, ctx.clone());
+    let reflector = run_reflector(
+        etcd.clone(),
+        cache.clone(),
+        progress_requester.clone(),
+        loaded_tx,
+        ctx.clone(),
+    );
     ctx.tasks.spawn_critical("watch cache", reflector);
-    is_loaded.await.context("failed to initialize the watch cache")?;
+    loaded_rx.await.context("failed to initialize the watch cache")?;
 
-    Ok(Storage::new(catalog, cache, etcd, latest_revision))
+    Ok(Storage::new(catalog, cache, etcd, progress_requester))
 }
 
 /// Reads the service account signing key and the static tokens.

@@ -101,7 +101,7 @@ impl Metrics {
             _ => "other",
         };
 
-        let kind = RequestLabels {
+        let labels = RequestLabels {
             verb,
             group: resource.group.clone(),
             version: resource.version.clone(),
@@ -114,8 +114,8 @@ impl Metrics {
             scope,
         };
 
-        self.durations.get_or_create(&kind).observe(latency.as_secs_f64());
-        self.requests.get_or_create(&ResponseLabels { kind, code }).inc();
+        self.durations.get_or_create(&labels).observe(latency.as_secs_f64());
+        self.requests.get_or_create(&ResponseLabels { kind: labels, code }).inc();
     }
 
     /// Sets the depth of an internal work queue.

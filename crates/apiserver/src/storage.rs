@@ -38,7 +38,7 @@ pub(crate) struct Storage {
     pub(crate) etcd: Etcd,
     /// The revision up to which the catalog reflects the CRDs.
     catalog_revision: watch::Sender<i64>,
-    latest_revision: ProgressRequester,
+    progress_requester: ProgressRequester,
 }
 
 impl Storage {
@@ -47,14 +47,14 @@ impl Storage {
         catalog: Catalog,
         cache: Arc<WatchCache>,
         etcd: Etcd,
-        latest_revision: ProgressRequester,
+        progress_requester: ProgressRequester,
     ) -> Self {
         Self {
             catalog: ArcSwap::from_pointee(catalog),
             cache,
             etcd,
             catalog_revision: watch::Sender::new(0),
-            latest_revision,
+            progress_requester,
         }
     }
 
@@ -75,10 +75,10 @@ impl Storage {
     /// Waits until the catalog reflects the CRDs at `revision` or later.
     pub(crate) async fn wait_for_catalog_revision(&self, revision: i64) {
         let mut catalog_revision = self.catalog_revision.subscribe();
-        let caught_up = catalog_revision.wait_for(|at| *at >= revision);
+        let caught_up = catalog_revision.wait_for(|current| *current >= revision);
 
         // On timeout, serve from the catalog as it is.
-        let _late = tokio::time::timeout(CATALOG_WAIT_TIMEOUT, caught_up).await;
+        let _timed_out = tokio::time::timeout(CATALOG_WAIT_TIMEOUT, caught_up).await;
     }
 
     /// Looks up a resource in the current catalog.
@@ -112,7 +112,7 @@ impl Storage {
     /// Waits until the watch cache reflects every write acknowledged before this call, and returns
     /// that revision.
     pub(crate) async fn wait_until_fresh(&self) -> Result<i64, ApiError> {
-        let latest_revision = self.latest_revision.revision().await.map_err(store_error)?;
+        let latest_revision = self.progress_requester.revision().await.map_err(store_error)?;
         if self.cache.wait_for_revision(latest_revision).await {
             return Ok(latest_revision);
         }
@@ -153,7 +153,7 @@ impl Storage {
         name: &str,
     ) -> Result<Option<Arc<Entry>>, ApiError> {
         let key = keys::object_key(resource, namespace, name);
-        let (found, _) = self.etcd.get(&key).await.map_err(store_error)?;
-        Ok(found.as_ref().map(Entry::from_stored))
+        let (stored, _) = self.etcd.get(&key).await.map_err(store_error)?;
+        Ok(stored.as_ref().map(Entry::from_stored))
     }
 }

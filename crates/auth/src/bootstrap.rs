@@ -32,13 +32,13 @@ pub fn hash_secret(secret: &str) -> String {
 ///
 /// Fails if the crypto library fails.
 pub fn sign_detached(content: &[u8], id: &str, secret: &str) -> anyhow::Result<String> {
-    let head = serde_json::json!({"alg": "HS256", "kid": id}).to_string();
-    let head = BASE64_URL_SAFE_NO_PAD.encode(head);
-    let signed = format!("{head}.{}", BASE64_URL_SAFE_NO_PAD.encode(content));
+    let header = serde_json::json!({"alg": "HS256", "kid": id}).to_string();
+    let header = BASE64_URL_SAFE_NO_PAD.encode(header);
+    let signing_input = format!("{header}.{}", BASE64_URL_SAFE_NO_PAD.encode(content));
     let key = EncodingKey::from_secret(secret.as_bytes());
-    let signature = jsonwebtoken::crypto::sign(signed.as_bytes(), &key, Algorithm::HS256)?;
+    let signature = jsonwebtoken::crypto::sign(signing_input.as_bytes(), &key, Algorithm::HS256)?;
 
-    Ok(format!("{head}..{signature}"))
+    Ok(format!("{header}..{signature}"))
 }
 
 /// Compares two secrets in constant time.
@@ -67,11 +67,11 @@ pub fn seal(text: &str, key: &str) -> anyhow::Result<Vec<u8>> {
 ///
 /// Fails if the key is wrong or the data was modified.
 pub fn unseal(sealed: &[u8], key: &str) -> anyhow::Result<String> {
-    let (nonce, rest) =
+    let (nonce, ciphertext) =
         sealed.split_first_chunk::<NONCE_LEN>().context("the encrypted data is truncated")?;
     let nonce = Nonce::assume_unique_for_key(*nonce);
-    let mut rest = rest.to_vec();
-    let text = cipher(key)?.open_in_place(nonce, Aad::empty(), &mut rest);
+    let mut ciphertext = ciphertext.to_vec();
+    let text = cipher(key)?.open_in_place(nonce, Aad::empty(), &mut ciphertext);
 
     Ok(String::from_utf8(
         text.map_err(|_| anyhow!("decryption failed: the key is wrong or the data is corrupt"))?

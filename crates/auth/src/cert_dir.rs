@@ -139,9 +139,9 @@ impl CertDir {
     #[must_use]
     pub fn next_renewal(&self) -> Option<i64> {
         let files = std::fs::read_dir(&self.dir).ok()?.flatten();
-        let all =
+        let renewal_times =
             files.filter_map(|file| renewal_time(&std::fs::read_to_string(file.path()).ok()?));
-        all.filter(|due| *due > self.now).min()
+        renewal_times.filter(|due| *due > self.now).min()
     }
 
     /// Ensures that the certificates of all `COMPONENTS` and the service account signing key exist.
@@ -188,8 +188,12 @@ fn create_ca(dir: &Path, now: i64) -> Result<CertificateAuthority, CertDirError>
     Ok(certificate_authority)
 }
 
+/// Returns the Unix time at which 70% of a certificate's validity has passed, or `None` if it
+/// cannot be parsed.
 fn renewal_time(cert: &str) -> Option<i64> {
-    validity_period(cert).ok().map(|(from, until)| from + (until - from) / 10 * 7)
+    validity_period(cert)
+        .ok()
+        .map(|(not_before, not_after)| not_before + (not_after - not_before) / 10 * 7)
 }
 
 fn file_error(path: &Path, error: std::io::Error) -> CertDirError {

@@ -56,13 +56,13 @@ impl CertificateRequest {
     /// Fails if the CSR is malformed, its signature is invalid, or it requests an unsupported
     /// extension.
     pub fn parse(pem: &[u8]) -> Result<Self, PkiError> {
-        let bad = |error: &dyn std::fmt::Display| PkiError::Pem(error.to_string());
-        let der = CertificateSigningRequestDer::from_pem_slice(pem).map_err(|e| bad(&e))?;
+        let pem_error = |error: &dyn std::fmt::Display| PkiError::Pem(error.to_string());
+        let der = CertificateSigningRequestDer::from_pem_slice(pem).map_err(|e| pem_error(&e))?;
         let params = CertificateSigningRequestParams::from_der(&der)?;
-        let (_, request) = X509CertificationRequest::from_der(&der).map_err(|e| bad(&e))?;
+        let (_, request) = X509CertificationRequest::from_der(&der).map_err(|e| pem_error(&e))?;
         let subject = &request.certification_request_info.subject;
         let text = |attribute: &x509_parser::x509::AttributeTypeAndValue<'_>| {
-            attribute.as_str().map(str::to_owned).map_err(|e| bad(&e))
+            attribute.as_str().map(str::to_owned).map_err(|e| pem_error(&e))
         };
         let name = subject.iter_common_name().next().map(text).transpose()?.unwrap_or_default();
         let groups = subject.iter_organization().map(text).collect::<Result<_, _>>()?;
@@ -121,8 +121,8 @@ impl CertificateAuthority {
         params.use_authority_key_identifier_extension = true;
 
         for usage in usages {
-            let key = KEY_USAGES.iter().find(|(word, _)| word == usage);
-            let extended = EXTENDED_USAGES.iter().find(|(word, _)| word == usage);
+            let key = KEY_USAGES.iter().find(|(usage_name, _)| usage_name == usage);
+            let extended = EXTENDED_USAGES.iter().find(|(usage_name, _)| usage_name == usage);
             match (key, extended) {
                 (Some((_, purpose)), _) => {
                     if !params.key_usages.contains(purpose) {
@@ -220,10 +220,10 @@ mod tests {
         use base64::Engine as _;
 
         let coded = base64::engine::general_purpose::STANDARD.encode(bytes);
-        let bad = format!(
+        let pem_error = format!(
             "-----BEGIN CERTIFICATE REQUEST-----\n{coded}\n-----END CERTIFICATE REQUEST-----\n"
         );
-        assert!(CertificateRequest::parse(bad.as_bytes()).is_err());
+        assert!(CertificateRequest::parse(pem_error.as_bytes()).is_err());
     }
 
     #[test]

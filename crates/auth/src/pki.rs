@@ -194,14 +194,14 @@ pub(crate) fn set_validity(
     now: i64,
     duration: Duration,
 ) -> Result<(), PkiError> {
-    let at = |seconds: i64| {
+    let to_datetime = |seconds: i64| {
         time::OffsetDateTime::from_unix_timestamp(seconds)
             .map_err(|_| PkiError::Pem("time out of range".into()))
     };
 
     let seconds = |d: Duration| i64::try_from(d.as_secs()).unwrap_or(i64::MAX);
-    params.not_before = at(now.saturating_sub(seconds(BACKDATE)))?;
-    params.not_after = at(now.saturating_add(seconds(duration)))?;
+    params.not_before = to_datetime(now.saturating_sub(seconds(BACKDATE)))?;
+    params.not_after = to_datetime(now.saturating_add(seconds(duration)))?;
     Ok(())
 }
 
@@ -212,8 +212,8 @@ pub(crate) fn set_validity(
 /// Fails if there is no certificate.
 pub fn validity_period(pem: &str) -> Result<(i64, i64), PkiError> {
     let der = der(pem)?;
-    let read = x509_parser::parse_x509_certificate(&der);
-    let (_, certificate) = read.map_err(|error| PkiError::Pem(error.to_string()))?;
+    let parsed = x509_parser::parse_x509_certificate(&der);
+    let (_, certificate) = parsed.map_err(|error| PkiError::Pem(error.to_string()))?;
     let validity = certificate.validity();
     Ok((validity.not_before.timestamp(), validity.not_after.timestamp()))
 }

@@ -160,7 +160,9 @@ fn is_signed_by(signer: &X509Certificate<'_>, message: &[u8], signature: &[u8]) 
     let public_key = &signer.public_key().subject_public_key.data;
     let algorithms = default_provider().signature_verification_algorithms.all;
 
-    algorithms.iter().any(|each| each.verify_signature(public_key, message, signature).is_ok())
+    algorithms
+        .iter()
+        .any(|algorithm| algorithm.verify_signature(public_key, message, signature).is_ok())
 }
 
 #[cfg(test)]

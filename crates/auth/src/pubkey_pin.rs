@@ -55,7 +55,7 @@ pub fn fetch_pinned_ca(host: &str, port: u16, fingerprint: &str) -> anyhow::Resu
     let pinned = Arc::new(PinnedCaVerifier {
         fingerprint: fingerprint.to_lowercase(),
         provider: provider.clone(),
-        found: OnceLock::new(),
+        pinned_ca: OnceLock::new(),
     });
 
     let config = ClientConfig::builder_with_provider(provider)
@@ -81,7 +81,7 @@ pub fn fetch_pinned_ca(host: &str, port: u16, fingerprint: &str) -> anyhow::Resu
     // Writing drives the handshake. The empty request and any response are ignored.
     stream.write_all(b"\r\n").with_context(|| format!("TLS with {endpoint}"))?;
     let _response = stream.read(&mut [0; 1]);
-    match pinned.found.get() {
+    match pinned.pinned_ca.get() {
         Some(ca) => Ok(pem(ca)),
         None => bail!("{endpoint} presented no certificate"),
     }
@@ -99,7 +99,7 @@ fn pem(der: &[u8]) -> String {
 struct PinnedCaVerifier {
     fingerprint: String,
     provider: Arc<CryptoProvider>,
-    found: OnceLock<CertificateDer<'static>>,
+    pinned_ca: OnceLock<CertificateDer<'static>>,
 }
 
 impl ServerCertVerifier for PinnedCaVerifier {
@@ -123,13 +123,13 @@ impl ServerCertVerifier for PinnedCaVerifier {
         let mut roots = RootCertStore::empty();
         roots.add(ca.clone().into_owned())?;
 
-        let standard =
+        let webpki =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone());
-        let standard = standard.build().map_err(|error| Error::General(error.to_string()))?;
+        let webpki = webpki.build().map_err(|error| Error::General(error.to_string()))?;
         let verified =
-            standard.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)?;
+            webpki.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)?;
 
-        self.found.get_or_init(|| ca.clone().into_owned());
+        self.pinned_ca.get_or_init(|| ca.clone().into_owned());
         Ok(verified)
     }
 
@@ -204,9 +204,10 @@ mod tests {
         let ours = CertificateAuthority::generate("ours", now).unwrap();
         let other = CertificateAuthority::generate("other", now).unwrap();
         let pin = fingerprint(&ours.pair().cert).unwrap();
-        let found = fetch_pinned_ca("127.0.0.1", serve(&ours, &["127.0.0.1"], now), &pin).unwrap();
+        let pinned_ca =
+            fetch_pinned_ca("127.0.0.1", serve(&ours, &["127.0.0.1"], now), &pin).unwrap();
 
-        assert_eq!(fingerprint(&found).unwrap(), pin);
+        assert_eq!(fingerprint(&pinned_ca).unwrap(), pin);
         for port in [serve(&other, &["127.0.0.1"], now), serve(&ours, &["10.0.0.1"], now)] {
             assert!(fetch_pinned_ca("127.0.0.1", port, &pin).is_err());
         }

@@ -186,15 +186,15 @@ impl TokenSigner {
     /// Fails if the text contains no RSA key.
     pub fn load(key_pem: &str, issuer: &str) -> Result<Self, TokenError> {
         let body: String = key_pem.lines().filter(|l| !l.starts_with("-----")).collect();
-        let bad = |e: &dyn std::fmt::Display| TokenError::Key(e.to_string());
-        let der = STANDARD.decode(body.trim()).map_err(|e| bad(&e))?;
-        let key = KeyPair::from_pkcs8(&der).map_err(|e| bad(&e))?;
+        let key_error = |e: &dyn std::fmt::Display| TokenError::Key(e.to_string());
+        let der = STANDARD.decode(body.trim()).map_err(|e| key_error(&e))?;
+        let key = KeyPair::from_pkcs8(&der).map_err(|e| key_error(&e))?;
         let public = key.public_key();
         let modulus = public.modulus();
         let exponent = public.exponent();
         let modulus = modulus.big_endian_without_leading_zero().to_vec();
         let exponent = exponent.big_endian_without_leading_zero().to_vec();
-        let spki: PublicKeyX509Der<'_> = public.as_der().map_err(|e| bad(&e))?;
+        let spki: PublicKeyX509Der<'_> = public.as_der().map_err(|e| key_error(&e))?;
         let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, spki.as_ref());
 
         Ok(Self {
@@ -256,6 +256,7 @@ impl TokenSigner {
         if now >= claims.exp {
             return Err(jsonwebtoken::errors::ErrorKind::ExpiredSignature.into_error());
         }
+        // Allow 60 seconds of clock skew between API servers.
         if now < claims.nbf - 60 {
             return Err(jsonwebtoken::errors::ErrorKind::ImmatureSignature.into_error());
         }
@@ -264,14 +265,14 @@ impl TokenSigner {
     }
 
     fn check_signature(&self, token: &str) -> Result<Claims, TokenError> {
-        let mut rules = Validation::new(Algorithm::RS256);
-        rules.validate_aud = false;
+        let mut validation = Validation::new(Algorithm::RS256);
+        validation.validate_aud = false;
 
         // `verify` checks the times on every call, against the injected clock.
-        rules.validate_exp = false;
-        rules.validate_nbf = false;
-        rules.set_issuer(&[&self.issuer]);
-        Ok(jsonwebtoken::decode::<Claims>(token, &self.decoding, &rules)?.claims)
+        validation.validate_exp = false;
+        validation.validate_nbf = false;
+        validation.set_issuer(&[&self.issuer]);
+        Ok(jsonwebtoken::decode::<Claims>(token, &self.decoding, &validation)?.claims)
     }
 
     /// Returns the public key as a JSON Web Key Set, for `/openid/v1/jwks`.
@@ -315,7 +316,7 @@ impl IntoError for jsonwebtoken::errors::ErrorKind {
 pub fn parse_static_tokens(text: &str) -> Result<BTreeMap<String, User>, TokenError> {
     let mut users = BTreeMap::new();
     for (index, line) in text.lines().enumerate() {
-        let bad = |reason| TokenError::File { line: index + 1, reason };
+        let line_error = |reason| TokenError::File { line: index + 1, reason };
         if line.trim().is_empty() {
             continue;
         }
@@ -323,11 +324,11 @@ pub fn parse_static_tokens(text: &str) -> Result<BTreeMap<String, User>, TokenEr
         let mut fields = line.splitn(4, ',').map(|f| f.trim().trim_matches('"'));
         let (Some(token), Some(name), Some(uid)) = (fields.next(), fields.next(), fields.next())
         else {
-            return Err(bad("needs token, user and uid"));
+            return Err(line_error("needs token, user and uid"));
         };
 
         if token.is_empty() || name.is_empty() {
-            return Err(bad("token and user must not be empty"));
+            return Err(line_error("token and user must not be empty"));
         }
 
         let groups: Vec<&str> = fields

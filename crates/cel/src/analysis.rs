@@ -7,11 +7,11 @@ impl Program {
     /// Returns whether the expression references `variable`.
     #[must_use]
     pub fn references_variable(&self, variable: &str) -> bool {
-        let mut found = false;
+        let mut is_referenced = false;
         visit(&self.0, &mut |expr| {
-            found |= matches!(expr, Expr::Ident(name) if **name == *variable)
+            is_referenced |= matches!(expr, Expr::Ident(name) if **name == *variable)
         });
-        found
+        is_referenced
     }
 
     /// Returns the nesting depth of comprehensions. Comprehensions over literals do not count,
@@ -27,7 +27,7 @@ fn children(expr: &Expr) -> Vec<&Expr> {
     match expr {
         Expr::Literal(_) | Expr::Ident(_) => Vec::new(),
         Expr::Member(operand, members) => {
-            let inner = members.iter().flat_map(|member| match member {
+            let member_exprs = members.iter().flat_map(|member| match member {
                 Member::Field { .. } => Vec::new(),
                 Member::Index { key, .. } => vec![key],
                 Member::Call { args, .. } => args.iter().collect(),
@@ -35,7 +35,7 @@ fn children(expr: &Expr) -> Vec<&Expr> {
                     comprehension.predicate.iter().chain(&comprehension.transform).collect()
                 }
             });
-            std::iter::once(&**operand).chain(inner).collect()
+            std::iter::once(&**operand).chain(member_exprs).collect()
         }
         Expr::Has { operand, .. } | Expr::Unary(_, operand) => vec![operand],
         Expr::Call { args, .. } | Expr::Logical(_, args) | Expr::List(args) => {
@@ -50,14 +50,15 @@ fn children(expr: &Expr) -> Vec<&Expr> {
     }
 }
 
+/// Calls `visitor` on `expr` and all its subexpressions, parents first.
 fn visit<'e>(expr: &'e Expr, visitor: &mut impl FnMut(&'e Expr)) {
     visitor(expr);
     children(expr).into_iter().for_each(|expr| visit(expr, visitor));
 }
 
 fn nesting_depth(expr: &Expr) -> usize {
-    let inner = children(expr).into_iter().map(nesting_depth).max().unwrap_or(0);
-    let Expr::Member(operand, members) = expr else { return inner };
+    let child_depth = children(expr).into_iter().map(nesting_depth).max().unwrap_or(0);
+    let Expr::Member(operand, members) = expr else { return child_depth };
     let is_literal = matches!(&**operand, Expr::List(_) | Expr::Map(_) | Expr::Literal(_));
 
     let nested = members.iter().filter_map(|member| match member {
@@ -77,7 +78,7 @@ fn nesting_depth(expr: &Expr) -> usize {
         _ => None,
     });
 
-    nested.max().unwrap_or(0).max(inner)
+    nested.max().unwrap_or(0).max(child_depth)
 }
 
 #[cfg(test)]

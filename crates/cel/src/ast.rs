@@ -20,6 +20,7 @@ pub(crate) enum Expr {
         name: Box<str>,
         args: Vec<Expr>,
     },
+    /// `!operand` or `-operand`.
     Unary(char, Box<Expr>),
     /// `a || b || c` if the flag is `true`, otherwise `a && b && c`.
     Logical(bool, Vec<Expr>),
@@ -51,6 +52,7 @@ pub(crate) enum Member {
     Comprehension(Comprehension),
 }
 
+/// A binary operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Op {
     Or,
@@ -73,6 +75,7 @@ pub(crate) enum Op {
 #[derive(Debug)]
 pub(crate) struct Comprehension {
     pub(crate) kind: ComprehensionKind,
+    /// The first iteration variable.
     pub(crate) name: Box<str>,
     /// The second iteration variable. If it is present, the first holds the index or key and this
     /// one the value.

@@ -14,7 +14,7 @@ use crate::{Program, Result, Val};
 use apimachinery::schema::{self, Shape};
 use apimachinery::value::Value;
 
-const TIME: Type<'_> = Type::Primitive("timestamp");
+const TIMESTAMP: Type<'_> = Type::Primitive("timestamp");
 const DURATION: Type<'_> = Type::Primitive("duration");
 const BOOL: Type<'_> = Type::Primitive("bool");
 const INT: Type<'_> = Type::Primitive("int");
@@ -68,7 +68,7 @@ impl<'s> Type<'s> {
     pub fn from_crd_schema(schema: &'s Value) -> Self {
         match (schema["type"].text(), schema["format"].text()) {
             _ if schema["x-kubernetes-int-or-string"].as_bool() == Some(true) => Self::Dyn,
-            ("string", "date" | "date-time") => TIME,
+            ("string", "date" | "date-time") => TIMESTAMP,
             ("string", "duration") => DURATION,
             ("string", "byte") => Self::Dyn,
             ("string", _) => STRING,
@@ -92,7 +92,7 @@ impl<'s> Type<'s> {
             Shape::Bool => BOOL,
             Shape::Int32 | Shape::Int64 => INT,
             Shape::Float => Self::Primitive("double"),
-            Shape::Time | Shape::MicroTime => TIME,
+            Shape::Time | Shape::MicroTime => TIMESTAMP,
             Shape::Object(ty) => Self::Builtin(ty),
             Shape::List(ty) => Self::List(Self::from_shape(&ty.shape).into()),
             Shape::Map(ty) => Self::Map(Self::from_shape(&ty.shape).into()),
@@ -106,9 +106,10 @@ impl<'s> Type<'s> {
             Self::Dyn => Some(Self::Dyn),
             Self::Map(ty) => Some((**ty).clone()),
             Self::Custom(schema) => {
-                let mut entry = schema["properties"].members();
-                let entry = entry.find(|(key, _)| escape_field_name(key) == name || *key == name);
-                match (entry, name) {
+                let mut property = schema["properties"].members();
+                let property =
+                    property.find(|(key, _)| escape_field_name(key) == name || *key == name);
+                match (property, name) {
                     (Some((_, schema)), _) => Some(Self::from_crd_schema(schema)),
                     (None, "apiVersion" | "kind") => Some(STRING),
                     (None, "metadata") => Some(Self::Dyn),
@@ -125,6 +126,8 @@ impl<'s> Type<'s> {
         }
     }
 
+    /// Returns whether the two types may describe the same value. `dyn` and `null` are compatible
+    /// with everything.
     fn is_compatible_with(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Dyn | Self::Primitive("null"), _) | (_, Self::Dyn | Self::Primitive("null")) => {
@@ -167,7 +170,9 @@ impl Program {
 }
 
 struct Checker<'a, 's> {
+    /// The expression's source, for error positions.
     text: &'a str,
+    /// The variables in scope, innermost last.
     bindings: Vec<(Cow<'a, str>, Type<'s>)>,
 }
 
@@ -176,8 +181,8 @@ impl<'a, 's> Checker<'a, 's> {
         Ok(match expr {
             Expr::Literal(val) => literal_type(val),
             Expr::Ident(name) => {
-                let entry = self.bindings.iter().rev().find(|(entry, _)| *entry == **name);
-                entry.map_or(Type::Dyn, |(_, ty)| ty.clone())
+                let binding = self.bindings.iter().rev().find(|(binding, _)| *binding == **name);
+                binding.map_or(Type::Dyn, |(_, ty)| ty.clone())
             }
             Expr::Member(ty, members) => {
                 let mut ty = self.check(ty)?;
@@ -223,10 +228,10 @@ impl<'a, 's> Checker<'a, 's> {
 
                 left
             }
-            Expr::Conditional(choices, last) => {
+            Expr::Conditional(branches, last) => {
                 let mut results = vec![self.check(last)?];
-                for [test, branch] in choices {
-                    self.check(test)?;
+                for [condition, branch] in branches {
+                    self.check(condition)?;
                     results.push(self.check(branch)?);
                 }
 
@@ -280,24 +285,24 @@ impl<'a, 's> Checker<'a, 's> {
     fn check_member(&mut self, ty: &Type<'s>, member: &'a Member) -> Result<Type<'s>> {
         match member {
             Member::Field { optional: true, .. } => Ok(Type::Dyn),
-            Member::Field { name, offset: at, .. } => self.check_field(ty, name, *at),
-            Member::Index { key, optional: maybe } => {
+            Member::Field { name, offset, .. } => self.check_field(ty, name, *offset),
+            Member::Index { key, optional } => {
                 self.check(key)?;
                 Ok(match ty {
-                    Type::List(ty) | Type::Map(ty) if !maybe => (**ty).clone(),
+                    Type::List(ty) | Type::Map(ty) if !optional => (**ty).clone(),
                     _ => Type::Dyn,
                 })
             }
-            Member::Call { name, args, offset: at } => {
+            Member::Call { name, args, offset } => {
                 let args = self.check_all(args)?;
-                match STRING_METHODS.iter().find(|(entry, _)| **entry == **name) {
+                match STRING_METHODS.iter().find(|(method_name, _)| **method_name == **name) {
                     Some(_) if !ty.is_compatible_with(&STRING) => {
                         let args: Vec<String> = args.iter().map(Type::to_string).collect();
                         let message = format!(
                             "found no matching overload for '{name}' applied to '{ty}.({})'",
                             args.join(", ")
                         );
-                        crate::lexer::error_at(self.text, *at, &message)
+                        crate::lexer::error_at(self.text, *offset, &message)
                     }
                     Some((_, result)) => Ok(result.clone()),
                     None if **name == *"size" => Ok(INT),
@@ -322,20 +327,21 @@ impl<'a, 's> Checker<'a, 's> {
             _ => (Type::Dyn, Type::Dyn),
         };
 
+        // With one iteration variable, a map yields its keys and a list its values.
         let item = if matches!(range, Type::Map(_)) { &key } else { &value }.clone();
-        let outer = self.bindings.len();
+        let outer_len = self.bindings.len();
         match &comprehension.value_var {
-            Some(second) => {
+            Some(value_var) => {
                 self.bindings
-                    .extend([((&*comprehension.name).into(), key), ((&**second).into(), value)]);
+                    .extend([((&*comprehension.name).into(), key), ((&**value_var).into(), value)]);
             }
             None => self.bindings.push(((&*comprehension.name).into(), item.clone())),
         }
 
-        comprehension.predicate.iter().try_for_each(|test| self.check(test).map(drop))?;
+        comprehension.predicate.iter().try_for_each(|condition| self.check(condition).map(drop))?;
         let result_item =
             comprehension.transform.as_ref().map_or(Ok(item), |item| self.check(item))?;
-        self.bindings.truncate(outer);
+        self.bindings.truncate(outer_len);
 
         Ok(match comprehension.kind {
             ComprehensionKind::TransformList => Type::List(result_item.into()),
@@ -349,13 +355,13 @@ impl<'a, 's> Checker<'a, 's> {
         })
     }
 
-    fn no_overload<T>(&self, offset: usize, name: &str, ty: &[Type<'s>]) -> Result<T> {
-        let ty: Vec<String> = ty.iter().map(Type::to_string).collect();
-        let ty = ty.join(", ");
+    fn no_overload<T>(&self, offset: usize, name: &str, arg_types: &[Type<'s>]) -> Result<T> {
+        let arg_types: Vec<String> = arg_types.iter().map(Type::to_string).collect();
+        let arg_types = arg_types.join(", ");
         error_at(
             self.text,
             offset,
-            &format!("found no matching overload for '{name}' applied to '({ty})'"),
+            &format!("found no matching overload for '{name}' applied to '({arg_types})'"),
         )
     }
 }
@@ -375,10 +381,10 @@ fn literal_type<'s>(val: &Val) -> Type<'s> {
 
 /// Returns the result type of a binary operator, or `None` if no overload matches.
 fn binary_result_type<'s>(op: Op, a: &Type<'s>, b: &Type<'s>) -> Option<Type<'s>> {
-    let numbers = a.is_number() && b.is_number();
-    let both =
+    let both_numbers = a.is_number() && b.is_number();
+    let both_are =
         |name: &'static str| [a, b].iter().all(|ty| ty.is_compatible_with(&Type::Primitive(name)));
-    let any = matches!(a, Type::Dyn) || matches!(b, Type::Dyn);
+    let has_dyn = matches!(a, Type::Dyn) || matches!(b, Type::Dyn);
     let result = |ok: bool, result: Type<'s>| ok.then_some(result);
 
     match op {
@@ -389,19 +395,19 @@ fn binary_result_type<'s>(op: Op, a: &Type<'s>, b: &Type<'s>) -> Option<Type<'s>
             _ => None,
         },
         Op::Less | Op::LessOrEqual | Op::Greater | Op::GreaterOrEqual => {
-            let plain = matches!((a, b), (Type::Primitive(_), Type::Primitive(_)));
-            result(any || numbers || (plain && a.is_compatible_with(b)), BOOL)
+            let both_primitive = matches!((a, b), (Type::Primitive(_), Type::Primitive(_)));
+            result(has_dyn || both_numbers || (both_primitive && a.is_compatible_with(b)), BOOL)
         }
-        _ if any => Some(Type::Dyn),
-        Op::Add if both("duration") => Some(DURATION),
-        Op::Add if both("string") || both("bytes") => Some(a.clone()),
+        _ if has_dyn => Some(Type::Dyn),
+        Op::Add if both_are("duration") => Some(DURATION),
+        Op::Add if both_are("string") || both_are("bytes") => Some(a.clone()),
         Op::Add | Op::Subtract if matches!(a, Type::Primitive("timestamp" | "duration")) => {
             result(matches!(b, Type::Primitive("timestamp" | "duration")), Type::Dyn)
         }
         Op::Add if matches!((a, b), (Type::List(_), Type::List(_))) => {
             Some(if a.is_compatible_with(b) { a.clone() } else { Type::List(Type::Dyn.into()) })
         }
-        _ => result(numbers && a.is_compatible_with(b), a.clone()),
+        _ => result(both_numbers && a.is_compatible_with(b), a.clone()),
     }
 }
 
@@ -471,9 +477,9 @@ mod tests {
 
     #[test]
     fn checker_reports_type_errors_with_position() {
-        let overload = |at: usize, name: &str, ty: &str| {
+        let overload = |offset: usize, name: &str, ty: &str| {
             format!(
-                "ERROR: <input>:1:{at}: found no matching overload for '{name}' applied to '{ty}'"
+                "ERROR: <input>:1:{offset}: found no matching overload for '{name}' applied to '{ty}'"
             )
         };
 

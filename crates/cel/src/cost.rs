@@ -41,9 +41,9 @@ impl CostBudget {
         self.charge(REGEX_COMPILE_COST)
     }
 
-    /// Deducts `n` from the budget. Fails once the budget is exhausted.
-    pub(crate) fn charge(&mut self, n: usize) -> Result<()> {
-        self.remaining = self.remaining.saturating_sub(n);
+    /// Deducts `cost` from the budget. Fails once the budget is exhausted.
+    pub(crate) fn charge(&mut self, cost: usize) -> Result<()> {
+        self.remaining = self.remaining.saturating_sub(cost);
         if self.remaining == 0 {
             return fail("operation cancelled: actual cost limit exceeded");
         }
@@ -63,6 +63,8 @@ impl CostBudget {
 
         match (a, b) {
             (Val::List(a), Val::List(b)) if a.unordered && a.len() == b.len() => {
+                // Sets are usually in the same order, so try the item at the same index before
+                // searching.
                 for (item, other) in a.iter().zip(b.iter()) {
                     if !self.equal(item, other)? && self.position(b, item, false)?.is_none() {
                         return Ok(false);
@@ -101,10 +103,10 @@ impl CostBudget {
         val: &Val,
         last: bool,
     ) -> Result<Option<usize>> {
-        for n in 0..list.len() {
-            let n = if last { list.len() - 1 - n } else { n };
-            if self.equal(&list[n], val)? {
-                return Ok(Some(n));
+        for index in 0..list.len() {
+            let index = if last { list.len() - 1 - index } else { index };
+            if self.equal(&list[index], val)? {
+                return Ok(Some(index));
             }
         }
 

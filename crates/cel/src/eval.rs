@@ -11,6 +11,7 @@ use crate::{Error, MapKey, MapValue, Result, Val, fail, functions, library, no_o
 const MAX_DEPTH: usize = 500;
 
 struct Evaluator<'a> {
+    /// The variables in scope, innermost last.
     bindings: Vec<(&'a str, Val)>,
     budget: CostBudget,
     depth: usize,
@@ -86,9 +87,11 @@ impl<'a> Evaluator<'a> {
             Expr::Unary(op, operand) => {
                 self.eval(operand).and_then(|operand| eval_unary(*op, &operand))
             }
-            Expr::Logical(or, operands) => self.eval_logical(*or, operands),
+            Expr::Logical(is_or, operands) => self.eval_logical(*is_or, operands),
             Expr::BinaryChain(first, rest) => self.eval_binary_chain(first, rest),
-            Expr::Conditional(branches, last) => self.eval_conditional(branches, last),
+            Expr::Conditional(branches, else_branch) => {
+                self.eval_conditional(branches, else_branch)
+            }
             Expr::List(items) => self.eval_all(items).map(|items| Val::List(items.into())),
             Expr::Map(entries) => self.eval_map_literal(entries),
             Expr::Bind { name, value, body } => {
@@ -129,15 +132,18 @@ impl<'a> Evaluator<'a> {
                 Member::Call { name, args, .. } => self.eval_call(name, Some(&operand), args)?,
                 Member::Comprehension(
                     comprehension @ Comprehension {
-                        kind: ComprehensionKind::OptMap(flat),
-                        transform: Some(item),
+                        kind: ComprehensionKind::OptMap(is_flat_map),
+                        transform: Some(transform),
                         ..
                     },
                 ) => match operand {
                     Val::Optional(Some(val)) => {
-                        let mapped =
-                            self.eval_with_binding(&comprehension.name, Val::clone(&val), item)?;
-                        if *flat { mapped } else { Val::Optional(Some(mapped.into())) }
+                        let mapped = self.eval_with_binding(
+                            &comprehension.name,
+                            Val::clone(&val),
+                            transform,
+                        )?;
+                        if *is_flat_map { mapped } else { Val::Optional(Some(mapped.into())) }
                     }
                     Val::Optional(None) => operand,
                     _ => return no_overload(),
@@ -175,14 +181,18 @@ impl<'a> Evaluator<'a> {
         Ok(left)
     }
 
-    fn eval_conditional(&mut self, branches: &'a [[Expr; 2]], last: &'a Expr) -> Result<Val> {
+    fn eval_conditional(
+        &mut self,
+        branches: &'a [[Expr; 2]],
+        else_branch: &'a Expr,
+    ) -> Result<Val> {
         for [condition, branch] in branches {
             if expect_bool(&self.eval(condition)?)? {
                 return self.eval(branch);
             }
         }
 
-        self.eval(last)
+        self.eval(else_branch)
     }
 
     fn eval_map_literal(&mut self, entries: &'a [(Expr, Expr)]) -> Result<Val> {
@@ -218,9 +228,9 @@ impl<'a> Evaluator<'a> {
     fn eval_comprehension(&mut self, range: &Val, comprehension: &'a Comprehension) -> Result<Val> {
         let (items, is_list): (Vec<(Val, Val)>, bool) = match range {
             Val::List(items) => {
-                let numbered = items.iter().enumerate();
+                let indexed = items.iter().enumerate();
                 (
-                    numbered.map(|(n, val)| (functions::int_from_usize(n), val.clone())).collect(),
+                    indexed.map(|(n, val)| (functions::int_from_usize(n), val.clone())).collect(),
                     true,
                 )
             }
@@ -230,6 +240,7 @@ impl<'a> Evaluator<'a> {
             _ => return no_overload(),
         };
 
+        // (key, transformed value) pairs, or (sort key, item) pairs for `sortBy`.
         let mut results = Vec::new();
         let mut match_count = 0;
         let mut deferred_error = None;
@@ -240,9 +251,9 @@ impl<'a> Evaluator<'a> {
             // With one iteration variable, a list yields its values and a map its keys.
             let item = if is_list { &val } else { &key };
             match &comprehension.value_var {
-                Some(second) => self
+                Some(value_var) => self
                     .bindings
-                    .extend([(&*comprehension.name, key.clone()), (second, val.clone())]),
+                    .extend([(&*comprehension.name, key.clone()), (value_var, val.clone())]),
                 None => self.bindings.push((&comprehension.name, item.clone())),
             }
 
@@ -315,12 +326,12 @@ fn build_map(entries: Vec<(MapKey, Val)>) -> Result<Val> {
 
 /// Selects a field or element. Optional selection, or selection on an optional, yields an optional.
 fn select(operand: &Val, key: &Val, optional: bool) -> Result<Val> {
-    let found = index_value(operand, key)?;
+    let selected = index_value(operand, key)?;
     if optional || matches!(operand, Val::Optional(_)) {
-        return Ok(Val::Optional(found.map(Arc::new)));
+        return Ok(Val::Optional(selected.map(Arc::new)));
     }
 
-    match (found, operand) {
+    match (selected, operand) {
         (Some(val), _) => Ok(val),
         (None, Val::List(_)) => match key.as_integer() {
             Some(n) => fail(format!("index out of bounds: {n}")),
@@ -344,7 +355,7 @@ fn overflow() -> Error {
 }
 
 fn eval_binary(op: Op, a: &Val, b: &Val, budget: &mut CostBudget) -> Result<Val> {
-    let ordered = |accepted: &[Ordering]| match a.compare(b) {
+    let has_ordering = |accepted: &[Ordering]| match a.compare(b) {
         Some(order) => Ok(Val::Bool(accepted.contains(&order))),
         // Every ordering comparison with NaN is false.
         None if a.as_double().is_some() && b.as_double().is_some() => Ok(Val::Bool(false)),
@@ -367,10 +378,10 @@ fn eval_binary(op: Op, a: &Val, b: &Val, budget: &mut CostBudget) -> Result<Val>
     }
 
     match op {
-        Op::Less => ordered(&[Ordering::Less]),
-        Op::LessOrEqual => ordered(&[Ordering::Less, Ordering::Equal]),
-        Op::Greater => ordered(&[Ordering::Greater]),
-        Op::GreaterOrEqual => ordered(&[Ordering::Greater, Ordering::Equal]),
+        Op::Less => has_ordering(&[Ordering::Less]),
+        Op::LessOrEqual => has_ordering(&[Ordering::Less, Ordering::Equal]),
+        Op::Greater => has_ordering(&[Ordering::Greater]),
+        Op::GreaterOrEqual => has_ordering(&[Ordering::Greater, Ordering::Equal]),
         _ => eval_arithmetic(op, a, b),
     }
 }

@@ -86,12 +86,14 @@ const REGEX_MATCH_COST: usize = 500;
 const AUTHZ_CHECK_COST: usize = 200_000;
 
 /// Returns whether a function with this name, call style and number of arguments is declared.
-pub(super) fn is_declared(name: &str, member: bool, args: usize) -> bool {
+pub(super) fn is_declared(name: &str, is_member_call: bool, arg_count: usize) -> bool {
     FUNCTIONS.iter().chain(library::FUNCTIONS).chain(authz::FUNCTIONS).any(
         |(declared, is_member, min_args, max_args)| {
-            *declared == name && *is_member == member && (*min_args..=*max_args).contains(&args)
+            *declared == name
+                && *is_member == is_member_call
+                && (*min_args..=*max_args).contains(&arg_count)
         },
-    ) || (!member && args == 0 && library::is_format(name))
+    ) || (!is_member_call && arg_count == 0 && library::is_format(name))
 }
 
 /// Calls a function and charges its cost. `receiver` is `None` for a global function.
@@ -102,6 +104,7 @@ pub(super) fn call(
     budget: &mut CostBudget,
 ) -> Result<Val> {
     budget.charge_size(call_cost(name, receiver, args))?;
+    // The pattern is the first argument of a member call, and the second of a global one.
     if let ("matches" | "find" | "findAll", Some(Val::String(pattern))) =
         (name, args.get(usize::from(receiver.is_none())))
     {
@@ -122,8 +125,8 @@ pub(super) fn call(
         (None, _) => call_global(name, args),
         (Some(Val::String(text)), _) => call_string_method(name, text, args),
         (Some(Val::List(list)), [val]) if name == "indexOf" || name == "lastIndexOf" => {
-            let found = budget.position(list, val, name == "lastIndexOf")?;
-            Ok(found.map_or(Val::Int(-1), int_from_usize))
+            let index = budget.position(list, val, name == "lastIndexOf")?;
+            Ok(index.map_or(Val::Int(-1), int_from_usize))
         }
         (Some(Val::List(list)), []) if name == "distinct" => {
             let mut unique = Vec::new();
@@ -210,6 +213,7 @@ pub(super) fn sort_by_keys(mut keyed: Vec<(Val, Val)>) -> Result<Val> {
     Ok(Val::List(keyed.into_iter().map(|(_, val)| val).collect()))
 }
 
+/// Appends the items of `list` to `flat`, expanding nested lists up to `depth` levels.
 fn flatten(list: &[Val], depth: i128, flat: &mut Vec<Val>, budget: &mut CostBudget) -> Result<()> {
     budget.charge(list.len())?;
     for val in list {
@@ -222,8 +226,8 @@ fn flatten(list: &[Val], depth: i128, flat: &mut Vec<Val>, budget: &mut CostBudg
     Ok(())
 }
 
-fn compile_regex(text: &str) -> Result<std::rc::Rc<Regex>> {
-    let pattern = crate::re2::compile(text);
+fn compile_regex(pattern_source: &str) -> Result<std::rc::Rc<Regex>> {
+    let pattern = crate::re2::compile(pattern_source);
     pattern.map_err(|error| Error(format!("error parsing regexp: {error}")))
 }
 
@@ -235,6 +239,7 @@ fn converted_or_error<T>(parsed: Option<T>, from: &Val, to: &str) -> Result<T> {
 }
 
 fn call_global(name: &str, args: &[Val]) -> Result<Val> {
+    // `optional.none()` is the only function without arguments that gets here.
     let [first, rest @ ..] = args else { return Ok(Val::Optional(None)) };
 
     #[allow(clippy::cast_possible_truncation)] // bounds are checked
@@ -322,12 +327,12 @@ fn normalize_semver(text: &str) -> String {
     let end = text.find(['-', '+']).unwrap_or(text.len());
     let (numbers, rest) = text.split_at(end);
 
-    let trimmed = |part: &str| match part.trim_start_matches('0') {
+    let trim_zeros = |part: &str| match part.trim_start_matches('0') {
         "" if !part.is_empty() => "0".to_owned(),
         part => part.to_owned(),
     };
 
-    let mut parts: Vec<String> = numbers.split('.').map(trimmed).collect();
+    let mut parts: Vec<String> = numbers.split('.').map(trim_zeros).collect();
     while parts.len() < 3 {
         parts.push("0".to_owned());
     }
@@ -342,27 +347,28 @@ fn call_string_method(name: &str, text: &Arc<str>, args: &[Val]) -> Result<Val> 
         ("lowerAscii", []) => Ok(Val::text(&text.to_ascii_lowercase())),
         ("upperAscii", []) => Ok(Val::text(&text.to_ascii_uppercase())),
         ("trim", []) => Ok(Val::text(text.trim())),
-        ("matches", [Val::String(other)]) => Ok(Val::Bool(compile_regex(other)?.is_match(text))),
-        ("find", [Val::String(other)]) => {
-            Ok(Val::text(compile_regex(other)?.find(text).map_or("", |found| found.as_str())))
-        }
-        ("findAll", [Val::String(other), rest @ ..]) => {
+        ("matches", [Val::String(arg)]) => Ok(Val::Bool(compile_regex(arg)?.is_match(text))),
+        ("find", [Val::String(arg)]) => Ok(Val::text(
+            compile_regex(arg)?.find(text).map_or("", |byte_index| byte_index.as_str()),
+        )),
+        ("findAll", [Val::String(arg), rest @ ..]) => {
             let limit = match rest {
                 [Val::Int(limit)] => usize::try_from(*limit).unwrap_or(usize::MAX),
                 _ => usize::MAX,
             };
 
-            let pattern = compile_regex(other)?;
+            let pattern = compile_regex(arg)?;
             Ok(Val::List(
                 pattern.find_iter(text).take(limit).map(|f| Val::text(f.as_str())).collect(),
             ))
         }
-        ("startsWith", [Val::String(other)]) => Ok(Val::Bool(text.starts_with(&**other))),
-        ("endsWith", [Val::String(other)]) => Ok(Val::Bool(text.ends_with(&**other))),
-        ("contains", [Val::String(other)]) => Ok(Val::Bool(text.contains(&**other))),
-        ("indexOf" | "lastIndexOf", [Val::String(other)]) => {
-            let found = if name == "indexOf" { text.find(&**other) } else { text.rfind(&**other) };
-            Ok(found.map_or(Val::Int(-1), |index| int_from_usize(text[..index].chars().count())))
+        ("startsWith", [Val::String(arg)]) => Ok(Val::Bool(text.starts_with(&**arg))),
+        ("endsWith", [Val::String(arg)]) => Ok(Val::Bool(text.ends_with(&**arg))),
+        ("contains", [Val::String(arg)]) => Ok(Val::Bool(text.contains(&**arg))),
+        ("indexOf" | "lastIndexOf", [Val::String(arg)]) => {
+            let byte_index = if name == "indexOf" { text.find(&**arg) } else { text.rfind(&**arg) };
+            Ok(byte_index
+                .map_or(Val::Int(-1), |index| int_from_usize(text[..index].chars().count())))
         }
         ("replace", [Val::String(from), Val::String(to)]) => {
             Ok(Val::text(&text.replace(&**from, to)))
@@ -455,12 +461,12 @@ fn call_list_method(name: &str, list: &[Val], args: &[Val]) -> Result<Val> {
                 _ => return no_overload(),
             };
 
-            let text = |val: &Val| match val {
-                Val::String(text) => Ok(text.to_string()),
+            let as_string = |val: &Val| match val {
+                Val::String(as_string) => Ok(as_string.to_string()),
                 _ => no_overload(),
             };
 
-            let parts = list.iter().map(text).collect::<Result<Vec<_>>>()?;
+            let parts = list.iter().map(as_string).collect::<Result<Vec<_>>>()?;
             Ok(Val::text(&parts.join(separator)))
         }
         _ => no_overload(),
@@ -472,7 +478,7 @@ fn call_optional_method(name: &str, val: Option<&Arc<Val>>, args: &[Val]) -> Res
         ("hasValue", _, []) => Ok(Val::Bool(val.is_some())),
         ("value", Some(val), []) | ("orValue", Some(val), [_]) => Ok(Val::clone(val)),
         ("value", None, []) => fail("optional.none() dereference"),
-        ("orValue" | "or", None, [other]) => Ok(other.clone()),
+        ("orValue" | "or", None, [fallback]) => Ok(fallback.clone()),
         ("or", Some(val), [_]) => Ok(Val::Optional(Some(val.clone()))),
         _ => no_overload(),
     }

@@ -32,8 +32,8 @@ impl Lexer<'_> {
         let mut tokens = Vec::new();
         loop {
             let rest = &self.text[self.pos..];
-            let whitespace = rest.len() - rest.trim_start().len();
-            self.pos += whitespace;
+            let whitespace_len = rest.len() - rest.trim_start().len();
+            self.pos += whitespace_len;
 
             let rest = &self.text[self.pos..];
             if rest.starts_with("//") {
@@ -43,8 +43,8 @@ impl Lexer<'_> {
 
             let Some(first) = rest.chars().next() else { return Ok(tokens) };
             let start = self.pos;
-            let token = if let Some(text) = self.lex_string()? {
-                text
+            let token = if let Some(string_token) = self.lex_string()? {
+                string_token
             } else if first.is_ascii_digit()
                 || (first == '.' && rest[1..].starts_with(|c: char| c.is_ascii_digit()))
             {
@@ -76,23 +76,23 @@ impl Lexer<'_> {
         let rest = &self.text[self.pos..];
         let start = self.pos;
         let bytes = rest.as_bytes();
-        let hex = rest.starts_with("0x") || rest.starts_with("0X");
-        let mut end = if hex { 2 } else { 0 };
+        let is_hex = rest.starts_with("0x") || rest.starts_with("0X");
+        let mut end = if is_hex { 2 } else { 0 };
         let mut is_integer = true;
 
         while let Some(byte) = bytes.get(end) {
-            let after_exponent = !hex && end > 0 && matches!(bytes[end - 1], b'e' | b'E');
+            let after_exponent = !is_hex && end > 0 && matches!(bytes[end - 1], b'e' | b'E');
             match byte {
                 b'0'..=b'9' => {}
-                b'a'..=b'f' | b'A'..=b'F' if hex => {}
+                b'a'..=b'f' | b'A'..=b'F' if is_hex => {}
                 // The dot in `1.size()` does not start a fraction.
-                b'.' if !hex
+                b'.' if !is_hex
                     && is_integer
                     && bytes.get(end + 1).is_some_and(u8::is_ascii_digit) =>
                 {
                     is_integer = false;
                 }
-                b'e' | b'E' if !hex && !after_exponent => is_integer = false,
+                b'e' | b'E' if !is_hex && !after_exponent => is_integer = false,
                 b'+' | b'-' if after_exponent => {}
                 _ => break,
             }
@@ -103,9 +103,9 @@ impl Lexer<'_> {
         let digits = &rest[..end];
         self.pos += end;
 
-        let unsigned = is_integer && matches!(bytes.get(end), Some(b'u' | b'U'));
-        let (digits, radix) = if hex { (&digits[2..], 16) } else { (digits, 10) };
-        let val = if unsigned {
+        let is_unsigned = is_integer && matches!(bytes.get(end), Some(b'u' | b'U'));
+        let (digits, radix) = if is_hex { (&digits[2..], 16) } else { (digits, 10) };
+        let val = if is_unsigned {
             self.pos += 1;
             u64::from_str_radix(digits, radix).ok().map(Val::Uint)
         } else if is_integer {
@@ -130,32 +130,37 @@ impl Lexer<'_> {
 
         // This runs for every token, so look only as far as a two-letter prefix and the quote.
         let quote = |byte: u8| matches!(byte, b'"' | b'\'');
-        let Some(prefix) = rest.bytes().take(3).position(quote) else { return Ok(None) };
-        let (raw, bytes) = match rest.get(..prefix).map(str::to_ascii_lowercase).as_deref() {
-            Some("") => (false, false),
-            Some("r") => (true, false),
-            Some("b") => (false, true),
-            Some("rb" | "br") => (true, true),
-            _ => return Ok(None),
-        };
+        let Some(prefix_len) = rest.bytes().take(3).position(quote) else { return Ok(None) };
+        let (is_raw, is_bytes) =
+            match rest.get(..prefix_len).map(str::to_ascii_lowercase).as_deref() {
+                Some("") => (false, false),
+                Some("r") => (true, false),
+                Some("b") => (false, true),
+                Some("rb" | "br") => (true, true),
+                _ => return Ok(None),
+            };
 
-        let Some(quote) = rest[prefix..].chars().next() else { return Ok(None) };
-        let triple = quote.to_string().repeat(3);
-        let close = if rest[prefix..].starts_with(&triple) { triple } else { quote.to_string() };
+        let Some(quote) = rest[prefix_len..].chars().next() else { return Ok(None) };
+        let triple_quote = quote.to_string().repeat(3);
+        let closing_quote = if rest[prefix_len..].starts_with(&triple_quote) {
+            triple_quote
+        } else {
+            quote.to_string()
+        };
         let start = self.pos;
-        self.pos += prefix + close.len();
+        self.pos += prefix_len + closing_quote.len();
 
         let mut out: Vec<u8> = Vec::new();
         loop {
             let rest = &self.text[self.pos..];
-            if rest.starts_with(&close) {
-                self.pos += close.len();
+            if rest.starts_with(&closing_quote) {
+                self.pos += closing_quote.len();
                 break;
             }
 
             match rest.chars().next() {
-                Some('\\') if !raw => self.lex_escape(bytes, &mut out)?,
-                Some(c) if c != '\n' || close.len() == 3 => {
+                Some('\\') if !is_raw => self.lex_escape(is_bytes, &mut out)?,
+                Some(c) if c != '\n' || closing_quote.len() == 3 => {
                     out.extend(c.encode_utf8(&mut [0; 4]).as_bytes());
                     self.pos += c.len_utf8();
                 }
@@ -163,7 +168,7 @@ impl Lexer<'_> {
             }
         }
 
-        if bytes {
+        if is_bytes {
             return Ok(Some(Token::Literal(Val::Bytes(out.into()).into())));
         }
 
@@ -174,12 +179,12 @@ impl Lexer<'_> {
     }
 
     /// Decodes the escape sequence at the current position into `out`.
-    fn lex_escape(&mut self, bytes: bool, out: &mut Vec<u8>) -> Result<()> {
+    fn lex_escape(&mut self, is_bytes: bool, out: &mut Vec<u8>) -> Result<()> {
         let start = self.pos;
         let rest = &self.text[start + 1..];
         let marker = rest.chars().next().unwrap_or_default();
 
-        let simple = match marker {
+        let simple_escape = match marker {
             'n' => Some(b'\n'),
             't' => Some(b'\t'),
             'r' => Some(b'\r'),
@@ -191,13 +196,15 @@ impl Lexer<'_> {
             _ => None,
         };
 
-        if let Some(byte) = simple {
+        if let Some(byte) = simple_escape {
             out.push(byte);
             self.pos += 2;
             return Ok(());
         }
 
-        let (skip, digits, radix) = match marker {
+        // Numeric escapes: `\xHH`, `\uHHHH`, `\UHHHHHHHH` and octal `\OOO`, whose first digit is
+        // the marker.
+        let (marker_len, digit_count, radix) = match marker {
             'x' | 'X' => (1, 2, 16),
             'u' => (1, 4, 16),
             'U' => (1, 8, 16),
@@ -205,15 +212,15 @@ impl Lexer<'_> {
             _ => (0, 0, 0),
         };
 
-        let code = rest.get(skip..skip + digits).filter(|_| digits > 0);
+        let code = rest.get(marker_len..marker_len + digit_count).filter(|_| digit_count > 0);
         let code = code.and_then(|code| u32::from_str_radix(code, radix).ok());
         match (code, code.and_then(char::from_u32)) {
-            (Some(code), _) if bytes && digits < 4 => out.extend(u8::try_from(code).ok()),
+            (Some(code), _) if is_bytes && digit_count < 4 => out.extend(u8::try_from(code).ok()),
             (_, Some(c)) => out.extend(c.encode_utf8(&mut [0; 4]).as_bytes()),
             _ => return error_at(self.text, start, "Syntax error: invalid escape sequence"),
         }
 
-        self.pos += 1 + skip + digits;
+        self.pos += 1 + marker_len + digit_count;
         Ok(())
     }
 }

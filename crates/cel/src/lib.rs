@@ -172,8 +172,8 @@ pub fn is_reserved_word(name: &str) -> bool {
 }
 
 /// Compiles an expression that may use `variables`, or returns the cached result.
-pub fn compile_cached(text: &str, variables: &'static [&'static str]) -> CachedProgram {
-    let key = format!("{} {text}", variables.join(","));
+pub fn compile_cached(source: &str, variables: &'static [&'static str]) -> CachedProgram {
+    let key = format!("{} {source}", variables.join(","));
     let mut programs = PROGRAM_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(cached) = programs.get(&key) {
         return cached.clone();
@@ -182,7 +182,7 @@ pub fn compile_cached(text: &str, variables: &'static [&'static str]) -> CachedP
         programs.clear();
     }
 
-    let compiled: CachedProgram = Arc::new(Program::compile(text, variables));
+    let compiled: CachedProgram = Arc::new(Program::compile(source, variables));
     programs.insert(key, compiled.clone());
     compiled
 }
@@ -193,8 +193,8 @@ impl Program {
     /// # Errors
     ///
     /// Fails on a syntax error, or on an undeclared variable or function.
-    pub fn compile(text: &str, variables: &[&str]) -> Result<Self> {
-        parser::parse(text, variables).map(Self)
+    pub fn compile(source: &str, variables: &[&str]) -> Result<Self> {
+        parser::parse(source, variables).map(Self)
     }
 
     /// Evaluates the expression with the given variable bindings.

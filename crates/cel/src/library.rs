@@ -87,8 +87,8 @@ const FORMATS: [(&str, FormatValidator); 12] = [
 /// Replaces a trailing dash, which is allowed in a `generateName` prefix, so that the prefix
 /// validates as a name.
 fn mask_trailing_dash(prefix: &str) -> String {
-    let front = prefix.strip_suffix('-').filter(|front| !front.is_empty());
-    front.map_or_else(|| prefix.to_owned(), |front| format!("{front}a"))
+    let stem = prefix.strip_suffix('-').filter(|stem| !stem.is_empty());
+    stem.map_or_else(|| prefix.to_owned(), |stem| format!("{stem}a"))
 }
 
 fn error_if(invalid: bool, message: &str) -> Vec<String> {
@@ -96,9 +96,9 @@ fn error_if(invalid: bool, message: &str) -> Vec<String> {
 }
 
 fn is_uuid(text: &str) -> bool {
-    let dashes = [8, 13, 18, 23];
+    let dash_positions = [8, 13, 18, 23];
     text.len() == 36
-        && text.bytes().enumerate().all(|(i, b)| match dashes.contains(&i) {
+        && text.bytes().enumerate().all(|(i, b)| match dash_positions.contains(&i) {
             true => b == b'-',
             false => b.is_ascii_hexdigit(),
         })
@@ -133,10 +133,10 @@ fn parse_url(text: &str) -> Option<Url> {
             && !text.contains(|c: char| c.is_ascii_control())
     };
 
-    let (front, query) = text.split_once('?').unwrap_or((text, ""));
-    let (scheme, rest) = match front.split_once("://") {
+    let (before_query, query) = text.split_once('?').unwrap_or((text, ""));
+    let (scheme, rest) = match before_query.split_once("://") {
         Some((scheme, rest)) => (scheme, rest),
-        None if front.starts_with('/') => ("", front),
+        None if before_query.starts_with('/') => ("", before_query),
         None => return None,
     };
 
@@ -179,7 +179,7 @@ pub(super) fn call_global(
         return lookup_format(name.strip_prefix("format.")?).map(Ok);
     };
 
-    let invalid_arg = |what: &str| fail(format!("{what}: {}", format_value(first)));
+    let invalid_arg = |message: &str| fail(format!("{message}: {}", format_value(first)));
     Some(match (name, first, rest) {
         ("type", ..) => Ok(Val::Type(first.type_name())),
         ("duration", Val::Duration(_), _) | ("timestamp", Val::Timestamp(_), _) => {
@@ -219,28 +219,31 @@ pub(super) fn call_global(
     })
 }
 
+/// Implements `sets.contains`, `sets.equivalent` and `sets.intersects`. Returns `None` for any
+/// other name.
 fn call_sets_function(
     name: &str,
     a: &[Val],
     b: &[Val],
     budget: &mut CostBudget,
 ) -> Option<Result<Val>> {
-    let mut all_membership_is = |list: &[Val], all: &[Val], expected: bool| -> Result<bool> {
-        for val in all {
-            if budget.position(list, val, false)?.is_some() != expected {
-                return Ok(false);
+    // Whether each of `values` is in `list` (if `expected`), or none of them is (if not).
+    let mut all_membership_is =
+        |list: &[Val], contains_all: &[Val], expected: bool| -> Result<bool> {
+            for val in contains_all {
+                if budget.position(list, val, false)?.is_some() != expected {
+                    return Ok(false);
+                }
             }
-        }
 
-        Ok(true)
-    };
+            Ok(true)
+        };
 
     let result = match name {
         "sets.contains" => all_membership_is(a, b, true),
-        "sets.equivalent" => {
-            all_membership_is(a, b, true).and_then(|all| Ok(all && all_membership_is(b, a, true)?))
-        }
-        "sets.intersects" => all_membership_is(a, b, false).map(|none| !none),
+        "sets.equivalent" => all_membership_is(a, b, true)
+            .and_then(|contains_all| Ok(contains_all && all_membership_is(b, a, true)?)),
+        "sets.intersects" => all_membership_is(a, b, false).map(|is_disjoint| !is_disjoint),
         _ => return None,
     };
     Some(result.map(Val::Bool))
@@ -252,14 +255,14 @@ pub(super) fn call_member(name: &str, receiver: &Val, args: &[Val]) -> Option<Re
         (Val::Timestamp(time), _) => timestamp_component(name, *time, args),
         (Val::Duration(duration), []) => {
             let millis = duration.as_millis();
-            let parts = match name {
+            let count = match name {
                 "getHours" => millis / 3_600_000,
                 "getMinutes" => millis / 60_000,
                 "getSeconds" => millis / 1000,
                 "getMilliseconds" => millis,
                 _ => return None,
             };
-            i64::try_from(parts).map(Val::Int).or_else(|_| fail("integer overflow"))
+            i64::try_from(count).map(Val::Int).or_else(|_| fail("integer overflow"))
         }
         (Val::Ip(ip), []) => call_ip_method(name, *ip)?,
         (Val::Cidr(cidr), _) => call_cidr_method(name, *cidr, args)?,
@@ -275,8 +278,9 @@ pub(super) fn call_member(name: &str, receiver: &Val, args: &[Val]) -> Option<Re
         (Val::Authorizer(authorizer), _) => authorizer.call(name, args),
         (Val::Decision(allowed, reason), []) => authz::call_decision_method(*allowed, reason, name),
         (Val::Format(format), [Val::String(text)]) if name == "validate" => {
-            let check = FORMATS.iter().find(|(format_name, _)| format_name == format)?.1;
-            let messages: Vec<Val> = check(text).iter().map(|message| Val::text(message)).collect();
+            let validate = FORMATS.iter().find(|(format_name, _)| format_name == format)?.1;
+            let messages: Vec<Val> =
+                validate(text).iter().map(|message| Val::text(message)).collect();
             let messages = (!messages.is_empty()).then(|| Arc::new(Val::List(messages.into())));
             Ok(Val::Optional(messages))
         }
@@ -285,6 +289,7 @@ pub(super) fn call_member(name: &str, receiver: &Val, args: &[Val]) -> Option<Re
     })
 }
 
+/// Implements `getQuery`: maps each key to the list of its values.
 fn parse_query(query: &str) -> Val {
     let mut params: Vec<(String, Vec<Val>)> = Vec::new();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -309,8 +314,8 @@ fn timestamp_component(name: &str, time: Timestamp, args: &[Val]) -> Result<Val>
                 Offset::from_seconds(if zone.starts_with('-') { -seconds } else { seconds }).ok()
             };
 
-            let named = || TimeZone::get(zone).ok();
-            let time_zone = offset().map(TimeZone::fixed).or_else(named);
+            let named_zone = || TimeZone::get(zone).ok();
+            let time_zone = offset().map(TimeZone::fixed).or_else(named_zone);
             time_zone.ok_or_else(|| Error(format!("unknown time zone {zone}")))?
         }
         _ => TimeZone::UTC,
@@ -338,13 +343,14 @@ fn call_ip_method(name: &str, ip: IpAddr) -> Option<Result<Val>> {
         IpAddr::V6(v6) => v6.is_unicast_link_local(),
     };
 
+    // 224.0.0.0/24, or an IPv6 multicast address with link-local scope and any flags.
     let link_local_multicast = match ip {
         IpAddr::V4(v4) => v4.octets()[..3] == [224, 0, 0],
         IpAddr::V6(v6) => v6.segments()[0] & 0xff0f == 0xff02,
     };
 
     let broadcast = matches!(ip, IpAddr::V4(v4) if v4.is_broadcast());
-    let not_global = ip.is_unspecified()
+    let is_non_global = ip.is_unspecified()
         || ip.is_loopback()
         || ip.is_multicast()
         || link_local_unicast
@@ -356,7 +362,7 @@ fn call_ip_method(name: &str, ip: IpAddr) -> Option<Result<Val>> {
         "isLoopback" => ip.is_loopback(),
         "isLinkLocalMulticast" => link_local_multicast,
         "isLinkLocalUnicast" => link_local_unicast,
-        "isGlobalUnicast" => !not_global,
+        "isGlobalUnicast" => !is_non_global,
         _ => return None,
     })))
 }
@@ -436,15 +442,17 @@ pub(super) fn format_value(val: &Val) -> String {
 }
 
 /// Implements `string.format`, as in `'%s has %d'.format([a, 1])`.
-fn format_string(text: &str, values: &[Val]) -> Result<Val> {
+fn format_string(template: &str, values: &[Val]) -> Result<Val> {
     let mut out = String::new();
-    let mut rest = text;
+    let mut rest = template;
     let mut values = values.iter();
 
     while let Some(index) = rest.find('%') {
         out.push_str(&rest[..index]);
         rest = &rest[index + 1..];
 
+        // A clause is `%`, an optional precision such as `.2`, and a verb. The precision defaults
+        // to 6 and is capped at 100.
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
         let precision = rest[..end].strip_prefix('.').and_then(|digits| digits.parse().ok());
         let precision = precision.unwrap_or(6_usize).min(100);

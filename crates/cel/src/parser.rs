@@ -94,9 +94,10 @@ impl Parser<'_> {
         self.peek().map_or(self.text.len(), |(offset, _)| *offset)
     }
 
+    /// Consumes the next token if it is `punct`, and returns whether it was.
     fn eat(&mut self, punct: &str) -> bool {
-        let found = matches!(self.peek(), Some((_, Token::Punct(s))) if *s == punct);
-        found.then(|| self.tokens.next()).is_some()
+        let is_next = matches!(self.peek(), Some((_, Token::Punct(s))) if *s == punct);
+        is_next.then(|| self.tokens.next()).is_some()
     }
 
     fn peek(&self) -> Option<&(usize, Token)> {
@@ -113,10 +114,10 @@ impl Parser<'_> {
         self.unexpected(offset, next.as_ref())
     }
 
-    fn unexpected<T>(&self, position: usize, token: Option<&Token>) -> Result<T> {
+    fn unexpected<T>(&self, offset: usize, token: Option<&Token>) -> Result<T> {
         error_at(
             self.text,
-            position,
+            offset,
             &format!("Syntax error: unexpected '{}'", describe_token(token)),
         )
     }
@@ -124,7 +125,7 @@ impl Parser<'_> {
     /// Reports a token where an expression, or the `close` bracket of a list, was expected.
     fn expected_expression<T>(
         &self,
-        position: usize,
+        offset: usize,
         token: Option<&Token>,
         close: &str,
     ) -> Result<T> {
@@ -134,7 +135,7 @@ impl Parser<'_> {
              'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}}",
             describe_token(token)
         );
-        error_at(self.text, position, &message)
+        error_at(self.text, offset, &message)
     }
 
     fn parse_expr(&mut self) -> Result<Expr> {
@@ -144,28 +145,34 @@ impl Parser<'_> {
 
         self.depth += 1;
         let mut branches = Vec::new();
-        let last = loop {
-            let predicate = self.parse_binary()?;
+        let else_branch = loop {
+            let expr = self.parse_binary()?;
             if !self.eat("?") {
-                break predicate;
+                break expr;
             }
 
             let branch = self.parse_binary()?;
             self.expect(":")?;
-            branches.push([predicate, branch]);
+            branches.push([expr, branch]);
         };
         self.depth -= 1;
 
-        Ok(if branches.is_empty() { last } else { Expr::Conditional(branches, Box::new(last)) })
+        Ok(if branches.is_empty() {
+            else_branch
+        } else {
+            Expr::Conditional(branches, Box::new(else_branch))
+        })
     }
 
     /// Parses binary operators by precedence. An explicit stack replaces one recursive call per
     /// precedence level.
     fn parse_binary(&mut self) -> Result<Expr> {
+        // Left operands that await their right one: (operand, precedence, (operator offset,
+        // operator)).
         let mut pending: Vec<(Expr, usize, (usize, Op))> = Vec::new();
         loop {
             let mut right = self.parse_unary()?;
-            let position = self.current_offset();
+            let offset = self.current_offset();
             let next = self.eat_operator();
             let next_level = next.map(|(level, _)| level);
 
@@ -176,16 +183,17 @@ impl Parser<'_> {
             }
 
             let Some((level, op)) = next else { return Ok(right) };
-            pending.push((right, level, (position, op)));
+            pending.push((right, level, (offset, op)));
         }
     }
 
     /// Consumes the binary operator at the current position and returns it with its precedence.
     fn eat_operator(&mut self) -> Option<(usize, Op)> {
         let (_, Token::Punct(punct)) = self.peek()? else { return None };
-        let mut all =
+        // The 7 is the largest number of operators on one precedence level.
+        let mut operators =
             BINARY_OPERATORS.iter().enumerate().flat_map(|(level, ops)| ops.iter().zip([level; 7]));
-        let ((_, op), level) = all.find(|((candidate, _), _)| candidate == punct)?;
+        let ((_, op), level) = operators.find(|((candidate, _), _)| candidate == punct)?;
         self.tokens.next();
 
         Some((level, *op))
@@ -199,6 +207,8 @@ impl Parser<'_> {
         }
 
         let expr = self.parse_postfix()?;
+        // The lexer reads 9223372036854775808 as `i64::MIN`, which is valid only after a `-` and
+        // already includes it.
         if let Expr::Literal(val) = &expr
             && matches!(**val, Val::Int(i64::MIN))
         {
@@ -216,23 +226,23 @@ impl Parser<'_> {
     }
 
     fn parse_postfix(&mut self) -> Result<Expr> {
-        let first = self.parse_primary()?;
+        let operand = self.parse_primary()?;
         let mut members = Vec::new();
         while self.parse_member(&mut members)? {}
-        Ok(if members.is_empty() { first } else { Expr::Member(Box::new(first), members) })
+        Ok(if members.is_empty() { operand } else { Expr::Member(Box::new(operand), members) })
     }
 
     /// Parses one postfix operation. Returns `false` if there is none.
     fn parse_member(&mut self, members: &mut Vec<Member>) -> Result<bool> {
         let offset = self.current_offset();
-        let dot = self.eat(".");
+        let has_dot = self.eat(".");
         let optional = self.eat(".?");
 
-        if dot || optional {
+        if has_dot || optional {
             let name = self.parse_ident()?;
-            let bracket = self.current_offset();
-            members.push(if dot && self.eat("(") {
-                self.parse_member_call(offset, bracket, name)?
+            let paren_offset = self.current_offset();
+            members.push(if has_dot && self.eat("(") {
+                self.parse_member_call(offset, paren_offset, name)?
             } else {
                 Member::Field { name: name.into(), optional, offset }
             });
@@ -240,15 +250,15 @@ impl Parser<'_> {
             return Ok(true);
         }
 
-        let index = self.eat("[");
+        let is_index = self.eat("[");
         let optional = self.eat("[?");
-        if index || optional {
+        if is_index || optional {
             let key = self.parse_expr()?;
             self.expect("]")?;
             members.push(Member::Index { key, optional });
         }
 
-        Ok(index || optional)
+        Ok(is_index || optional)
     }
 
     fn parse_ident(&mut self) -> Result<String> {
@@ -262,14 +272,14 @@ impl Parser<'_> {
     fn parse_primary(&mut self) -> Result<Expr> {
         // A leading dot selects the root container, which is the only one.
         self.eat(".");
-        let position = self.current_offset();
+        let offset = self.current_offset();
         match self.tokens.next().map(|(_, token)| token) {
             Some(Token::Literal(val)) => Ok(Expr::Literal(val)),
             Some(Token::Punct("(")) => self.parse_parenthesized(),
             Some(Token::Punct("[")) => self.parse_list("]").map(Expr::List),
             Some(Token::Punct("{")) => self.parse_map(),
-            Some(Token::Ident(name)) => self.parse_ident_expr(position, name),
-            token => self.expected_expression(position, token.as_ref(), ""),
+            Some(Token::Ident(name)) => self.parse_ident_expr(offset, name),
+            token => self.expected_expression(offset, token.as_ref(), ""),
         }
     }
 
@@ -282,34 +292,31 @@ impl Parser<'_> {
     }
 
     /// Parses an expression that starts with an identifier.
-    fn parse_ident_expr(&mut self, position: usize, mut name: String) -> Result<Expr> {
+    fn parse_ident_expr(&mut self, offset: usize, mut name: String) -> Result<Expr> {
         if RESERVED.contains(&name.as_str()) {
-            return error_at(self.text, position, &format!("reserved identifier: {name}"));
+            return error_at(self.text, offset, &format!("reserved identifier: {name}"));
         }
         if CONSTRUCTIBLE_TYPES.contains(&name.as_str()) && self.scope.contains(&name) {
             return self.parse_object_literal();
         }
 
+        // These prefixes qualify a function name, unless a variable shadows them.
         let namespaces = ["cel", "optional", "math", "jsonpatch", "sets", "lists", "format", "ip"];
         if namespaces.contains(&name.as_str()) && !self.scope.contains(&name) && self.eat(".") {
             name = format!("{name}.{}", self.parse_ident()?);
         }
         if self.eat("(") {
-            return self.parse_call(position, &name);
+            return self.parse_call(offset, &name);
         }
         if self.scope.contains(&name) {
             return Ok(Expr::Ident(name.into()));
         }
 
-        if let Some(kind) = TYPE_NAMES.iter().find(|kind| **kind == name) {
-            return Ok(Expr::Literal(Val::Type(kind).into()));
+        if let Some(type_name) = TYPE_NAMES.iter().find(|type_name| **type_name == name) {
+            return Ok(Expr::Literal(Val::Type(type_name).into()));
         }
 
-        error_at(
-            self.text,
-            position,
-            &format!("undeclared reference to '{name}' (in container '')"),
-        )
+        error_at(self.text, offset, &format!("undeclared reference to '{name}' (in container '')"))
     }
 
     /// Parses the rest of `Object.spec{field: value, …}` as a map. The type path is ignored.
@@ -398,16 +405,18 @@ impl Parser<'_> {
         Ok(Expr::Call { name: name.into(), args })
     }
 
-    fn check_declared(&self, position: usize, name: &str, member: bool, args: usize) -> Result<()> {
-        if functions::is_declared(name, member, args) {
+    fn check_declared(
+        &self,
+        offset: usize,
+        name: &str,
+        is_member_call: bool,
+        arg_count: usize,
+    ) -> Result<()> {
+        if functions::is_declared(name, is_member_call, arg_count) {
             return Ok(());
         }
 
-        error_at(
-            self.text,
-            position,
-            &format!("undeclared reference to '{name}' (in container '')"),
-        )
+        error_at(self.text, offset, &format!("undeclared reference to '{name}' (in container '')"))
     }
 
     /// Parses the rest of `cel.bind(name, value, body)`.
@@ -428,19 +437,19 @@ impl Parser<'_> {
     /// Parses the rest of `.name(…)`, which is a comprehension or a member call.
     fn parse_member_call(
         &mut self,
-        position: usize,
-        bracket: usize,
+        offset: usize,
+        paren_offset: usize,
         name: String,
     ) -> Result<Member> {
         let Some((_, kind, var_count)) =
             COMPREHENSION_MACROS.iter().find(|(candidate, ..)| *candidate == name)
         else {
             let args = self.parse_list(")")?;
-            self.check_declared(position, &name, true, args.len())?;
-            return Ok(Member::Call { name: name.into(), args, offset: bracket });
+            self.check_declared(offset, &name, true, args.len())?;
+            return Ok(Member::Call { name: name.into(), args, offset: paren_offset });
         };
 
-        let first = self.parse_ident()?;
+        let first_var = self.parse_ident()?;
         self.expect(",")?;
 
         let next = self.tokens.as_slice();
@@ -453,13 +462,15 @@ impl Parser<'_> {
             self.expect(",")?;
         }
 
-        let outer = self.scope.len();
-        self.scope.extend(std::iter::once(first.clone()).chain(value_var.clone()));
+        let outer_len = self.scope.len();
+        self.scope.extend(std::iter::once(first_var.clone()).chain(value_var.clone()));
 
         let args = self.parse_list(")")?;
-        self.scope.truncate(outer);
+        self.scope.truncate(outer_len);
 
         let mut args = args.into_iter();
+        // Assign the remaining arguments to the predicate and the transform, depending on the
+        // macro.
         let (predicate, transform) = match (name.as_str(), args.next(), args.next()) {
             ("map" | "sortBy" | "optMap" | "optFlatMap", transform, None)
                 if transform.is_some() =>
@@ -470,14 +481,14 @@ impl Parser<'_> {
             (_, transform, None) if *var_count == 2 && transform.is_some() => (None, transform),
             (_, predicate, transform) if *var_count == 2 => (predicate, transform),
             (_, predicate, None) if predicate.is_some() => (predicate, None),
-            _ => return error_at(self.text, position, &format!("invalid arguments of {name}()")),
+            _ => return error_at(self.text, offset, &format!("invalid arguments of {name}()")),
         };
 
         if args.next().is_some() || (predicate.is_none() && transform.is_none()) {
-            return error_at(self.text, position, &format!("invalid arguments of {name}()"));
+            return error_at(self.text, offset, &format!("invalid arguments of {name}()"));
         }
 
-        let name = first.into();
+        let name = first_var.into();
         let value_var = value_var.map(Into::into);
         Ok(Member::Comprehension(Comprehension {
             kind: *kind,
@@ -500,17 +511,17 @@ fn describe_token(token: Option<&Token>) -> String {
 }
 
 /// Combines two operands, extending the left one if it is already a chain.
-fn combine(left: Expr, (position, op): (usize, Op), right: Expr) -> Expr {
+fn combine(left: Expr, (offset, op): (usize, Op), right: Expr) -> Expr {
     match (op, left) {
-        (Op::Or | Op::And, Expr::Logical(or, mut operands)) if or == (op == Op::Or) => {
+        (Op::Or | Op::And, Expr::Logical(is_or, mut operands)) if is_or == (op == Op::Or) => {
             operands.push(right);
-            Expr::Logical(or, operands)
+            Expr::Logical(is_or, operands)
         }
         (Op::Or | Op::And, left) => Expr::Logical(op == Op::Or, vec![left, right]),
         (_, Expr::BinaryChain(first, mut rest)) => {
-            rest.push((position, op, right));
+            rest.push((offset, op, right));
             Expr::BinaryChain(first, rest)
         }
-        (_, left) => Expr::BinaryChain(Box::new(left), vec![(position, op, right)]),
+        (_, left) => Expr::BinaryChain(Box::new(left), vec![(offset, op, right)]),
     }
 }

@@ -25,21 +25,21 @@ thread_local! {
 /// # Errors
 ///
 /// Fails if the pattern is invalid or too large.
-pub fn compile(text: &str) -> Result<Rc<Regex>, Error> {
+pub fn compile(pattern: &str) -> Result<Rc<Regex>, Error> {
     CACHE.with_borrow_mut(|cache| {
-        if let Some(cached) = cache.get(text) {
+        if let Some(cached) = cache.get(pattern) {
             return cached.clone();
         }
         if cache.len() >= CACHE_CAPACITY {
             cache.clear();
         }
 
-        let compiled = RegexBuilder::new(&translate_re2(text))
+        let compiled = RegexBuilder::new(&translate_re2(pattern))
             .octal(true)
             .size_limit(MAX_COMPILED_BYTES)
             .build()
             .map(Rc::new);
-        cache.insert(text.to_owned(), compiled.clone());
+        cache.insert(pattern.to_owned(), compiled.clone());
 
         compiled
     })
@@ -47,34 +47,34 @@ pub fn compile(text: &str) -> Result<Rc<Regex>, Error> {
 
 /// Translates RE2 syntax to that of `regex`, whose Perl classes match Unicode and which has more
 /// metacharacters.
-fn translate_re2(text: &str) -> String {
+fn translate_re2(pattern: &str) -> String {
     let mut out = String::new();
-    let mut rest = text;
+    let mut rest = pattern;
 
     // The offset in `out` at which the members of the open character class start.
     let mut class_start = None;
     while let Some(ch) = rest.chars().next() {
         if let Some(quoted) = rest.strip_prefix(r"\Q") {
-            let plain;
-            (plain, rest) = quoted.split_once(r"\E").unwrap_or((quoted, ""));
-            out += &regex::escape(plain);
+            let literal;
+            (literal, rest) = quoted.split_once(r"\E").unwrap_or((quoted, ""));
+            out += &regex::escape(literal);
             continue;
         }
 
         let ch_len = ch.len_utf8();
-        let through = |end: &str| rest.find(end).map_or(ch_len, |at| at + end.len());
-        let length = match ch {
-            '\\' if [r"\p{", r"\P{", r"\x{"].iter().any(|named| rest.starts_with(named)) => {
-                through("}")
+        let len_through = |end: &str| rest.find(end).map_or(ch_len, |at| at + end.len());
+        let token_len = match ch {
+            '\\' if [r"\p{", r"\P{", r"\x{"].iter().any(|prefix| rest.starts_with(prefix)) => {
+                len_through("}")
             }
             '\\' => ch_len + rest[ch_len..].chars().next().map_or(0, char::len_utf8),
-            '[' if class_start.is_some() && rest.starts_with("[:") => through(":]"),
+            '[' if class_start.is_some() && rest.starts_with("[:") => len_through(":]"),
             '[' if class_start.is_none() && rest.starts_with("[^") => 2,
             _ => ch_len,
         };
 
         let token;
-        (token, rest) = rest.split_at(length);
+        (token, rest) = rest.split_at(token_len);
         out += match token {
             r"\d" => "[[:digit:]]",
             r"\D" => "[[:^digit:]]",
@@ -92,7 +92,7 @@ fn translate_re2(text: &str) -> String {
 
         match (token, class_start) {
             ("[" | "[^", None) => class_start = Some(out.len()),
-            ("]", Some(first)) if out.len() > first + 1 => class_start = None,
+            ("]", Some(start)) if out.len() > start + 1 => class_start = None,
             _ => {}
         }
     }

@@ -5,17 +5,19 @@ use proptest::prelude::*;
 use super::*;
 use apimachinery::json;
 
-fn run(text: &str) -> Result<Val> {
+/// Compiles and evaluates `expression` with two variables: the JSON object `device`, and `open`, a
+/// map in which unknown keys are not an error.
+fn run(expression: &str) -> Result<Val> {
     let device = json!({"driver": "gpu.example.com", "cores": 4, "tags": ["a", "b"]});
     let open =
         Val::map([("known".to_owned(), Val::map([("x".to_owned(), Val::Int(1))], false))], true);
-    Program::compile(text, &["device", "open"])?
+    Program::compile(expression, &["device", "open"])?
         .run(&[("device", (&device).into()), ("open", open)])
 }
 
 #[test]
 fn standard_expressions_evaluate_per_spec() {
-    for text in [
+    for expression in [
         "1 + 2 * 3 == 7 && (1 + 2) * 3 == 9",
         "-9223372036854775808 < 0 && 0x10 == 16 && 7 / 2 == 3 && -7 % 3 == -1",
         "1.5 + .5 == 2.0 && 1e3 == 1000.0 && 2 == 2.0 && 3u > 2",
@@ -52,20 +54,22 @@ fn standard_expressions_evaluate_per_spec() {
         "!format.dns1123LabelPrefix().validate('a-').hasValue()",
         "null == null // a comment\n && true",
     ] {
-        assert_eq!(run(text), Ok(Val::Bool(true)), "{text}");
+        assert_eq!(run(expression), Ok(Val::Bool(true)), "{expression}");
     }
 }
 
 #[test]
 fn compile_errors_report_position() {
-    let values = "'.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}";
-    let no_value =
-        format!("mismatched input '<EOF>' expecting {{'[', '{{', '(', {values}\n | 1 +\n | ...^");
-    let no_argument = format!(
-        "mismatched input '<EOF>' expecting {{'[', '{{', '(', ')', {values}\n | bad(\n | ....^"
+    let expected_tokens = "'.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}";
+    let missing_operand_error = format!(
+        "mismatched input '<EOF>' expecting {{'[', '{{', '(', {expected_tokens}\n | 1 +\n | ...^"
+    );
+    let missing_argument_error = format!(
+        "mismatched input '<EOF>' expecting {{'[', '{{', '(', ')', {expected_tokens}\n | bad(\n | ....^"
     );
 
-    for (text, expected) in [
+    // Columns: expression, expected error.
+    for (expression, expected) in [
         (
             "other == 1",
             "1:1: undeclared reference to 'other' (in container '')\n | other == 1\n | ^",
@@ -74,20 +78,25 @@ fn compile_errors_report_position() {
             "1 +\n nope(1)",
             "2:2: undeclared reference to 'nope' (in container '')\n |  nope(1)\n | .^",
         ),
-        ("1 +", &format!("1:4: Syntax error: {no_value}")),
-        ("bad(", &format!("1:5: Syntax error: {no_argument}")),
+        ("1 +", &format!("1:4: Syntax error: {missing_operand_error}")),
+        ("bad(", &format!("1:5: Syntax error: {missing_argument_error}")),
         ("(1", "1:3: Syntax error: unexpected '<EOF>'\n | (1\n | ..^"),
         ("1 = 1", "1:3: Syntax error: unexpected '='\n | 1 = 1\n | ..^"),
         ("'a", "1:1: Syntax error: unterminated string\n | 'a\n | ^"),
         ("has(device)", "1:1: invalid argument to has() macro\n | has(device)\n | ^"),
     ] {
-        assert_eq!(run(text), Err(Error(format!("ERROR: <input>:{expected}"))), "{text}");
+        assert_eq!(
+            run(expression),
+            Err(Error(format!("ERROR: <input>:{expected}"))),
+            "{expression}"
+        );
     }
 }
 
 #[test]
 fn runtime_errors_report_cause() {
-    for (text, expected) in [
+    // Columns: expression, expected error.
+    for (expression, expected) in [
         ("device.none == 1", "no such key: none"),
         ("device.tags[2]", "index out of bounds: 2"),
         ("1 + 'a'", "no such overload"),
@@ -96,13 +105,13 @@ fn runtime_errors_report_cause() {
         ("1 / 0", "division by zero"),
         ("open.known.y", "no such key: y"),
     ] {
-        assert_eq!(run(text), Err(Error(expected.to_owned())), "{text}");
+        assert_eq!(run(expression), Err(Error(expected.to_owned())), "{expression}");
     }
 }
 
 #[test]
 fn time_ip_url_and_format_libraries_work() {
-    for text in [
+    for expression in [
         "duration('1h30m') > duration('89m') && duration('-1.5s') + duration('1500ms') == duration('0s')",
         "timestamp('2024-02-29T12:00:00Z') - duration('24h') == timestamp('2024-02-28T13:00:00+01:00')",
         "timestamp('2024-02-29T23:30:00Z').getDate('+01:00') == 1 && duration('90m').getHours() == 1",
@@ -119,14 +128,14 @@ fn time_ip_url_and_format_libraries_work() {
         "type(1) == int && type('a') == string && type(device.tags) == list && type(1) != type(1.0)",
         "'a1b22'.findAll('[0-9]+') == ['1', '22'] && [1].all(ip, ip == 1)",
     ] {
-        assert_eq!(run(text), Ok(Val::Bool(true)), "{text}");
+        assert_eq!(run(expression), Ok(Val::Bool(true)), "{expression}");
     }
 }
 
 /// The rules are copied from widely used CRDs, such as Gateway API.
 #[test]
 fn real_world_crd_rules_compile() {
-    for text in [
+    for expression in [
         r#"(self.type in ['Exact','PathPrefix']) ? self.value.matches(r"""^(?:[-A-Za-z0-9/._~!$&'()*+,;=:@]|[%][0-9a-fA-F]{2})+$""") : true"#,
         "self.all(l, l.protocol in ['HTTP', 'TCP', 'UDP'] ? !has(l.tls) : true)",
         "self.all(l1, self.exists_one(l2, l1.port == l2.port && (has(l1.hostname) && has(l2.hostname) ? l1.hostname == \
@@ -138,19 +147,19 @@ fn real_world_crd_rules_compile() {
         "(self.size() == 0 || isIP(self)) ? true : !format.dns1123Subdomain().validate(self).hasValue()",
         "oldSelf.hasValue() || self.?x.orValue('') != \"\"",
     ] {
-        let compiled = Program::compile(text, &["self", "oldSelf"]);
-        assert!(compiled.is_ok(), "{text}: {compiled:?}");
+        let compiled = Program::compile(expression, &["self", "oldSelf"]);
+        assert!(compiled.is_ok(), "{expression}: {compiled:?}");
     }
 }
 
 #[test]
 fn object_literals_require_declared_types() {
-    let text = "Object{metadata: Object.metadata{labels: {'a': 'b'}}, list: [JSONPatch{op: 'add', \
+    let expression = "Object{metadata: Object.metadata{labels: {'a': 'b'}}, list: [JSONPatch{op: 'add', \
                 path: '/x/' + jsonpatch.escapeKey('a/b~')}], n: 1}";
-    let result = Program::compile(text, &["Object", "JSONPatch"]).unwrap().run(&[]).unwrap();
+    let result = Program::compile(expression, &["Object", "JSONPatch"]).unwrap().run(&[]).unwrap();
     let expected = json!({"list": [{"op": "add", "path": "/x/a~1b~0"}], "metadata": {"labels": {"a": "b"}}, "n": 1});
     assert_eq!(result.to_json(), Ok(expected));
-    assert!(run(text).is_err());
+    assert!(run(expression).is_err());
 
     // Each list contains the previous one eight times.
     let grown =
@@ -178,6 +187,7 @@ fn pad_to_max_length(before: &str, middle: &str, after: &str) -> String {
 
 #[test]
 fn maximum_length_chains_evaluate() {
+    // Columns: repeated prefix, innermost expression, repeated suffix.
     for (before, middle, after) in [
         ("!", "true", ""),
         ("-", "1", ""),
@@ -190,8 +200,8 @@ fn maximum_length_chains_evaluate() {
         ("", "[1]", ".filter(a, true)"),
         ("false ? 1 : ", "2", ""),
     ] {
-        let text = pad_to_max_length(before, middle, after);
-        assert!(run(&text).is_ok(), "{before}{middle}{after}: {:?}", run(&text));
+        let expression = pad_to_max_length(before, middle, after);
+        assert!(run(&expression).is_ok(), "{before}{middle}{after}: {:?}", run(&expression));
     }
 }
 
@@ -203,6 +213,8 @@ fn deep_nesting_does_not_overflow_stack() {
     assert_eq!(run(&nested(249)), Ok(Val::Bool(true)));
     assert!(run(&nested(250)).unwrap_err().0.contains("recursion limit exceeded: 250"));
 
+    // Columns: repeated prefix, innermost expression, repeated suffix. Errors are fine, as long as
+    // nothing crashes.
     for (before, middle, after) in [
         ("!(", "true", ")"),
         ("[", "1", "]"),
@@ -226,7 +238,7 @@ fn deep_nesting_does_not_overflow_stack() {
 /// Values that double at each step would exhaust memory or take forever to compare.
 #[test]
 fn exponential_growth_hits_cost_limit() {
-    for text in [
+    for expression in [
         "[1]".to_owned()
             + &".map(a, [a, a])".repeat(60)
             + " == [1]"
@@ -237,16 +249,16 @@ fn exponential_growth_hits_cost_limit() {
         "['aaaaaaaa']".to_owned() + &".map(a, a.split('').join(a))".repeat(60),
         format!("[{}].exists(a, 'a'.matches('(a|b){{500}}'))", "1,".repeat(4000)),
     ] {
-        let error = run(&text).unwrap_err();
-        assert!(error.0.contains("cost limit"), "{text}: {error:?}");
+        let error = run(&expression).unwrap_err();
+        assert!(error.0.contains("cost limit"), "{expression}: {error:?}");
     }
 }
 
 proptest! {
     /// Any input yields a value or an error.
     #[test]
-    fn arbitrary_input_never_panics(text in "[a-z0-9 ().,?:\\[\\]{}'\"+*/%<>=!&|\\\\-]{0,40}") {
-        let _unused = run(&text);
+    fn arbitrary_input_never_panics(expression in "[a-z0-9 ().,?:\\[\\]{}'\"+*/%<>=!&|\\\\-]{0,40}") {
+        let _unused = run(&expression);
     }
 
     /// Integer literals parse and compare as they do in Rust.

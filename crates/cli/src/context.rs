@@ -81,19 +81,20 @@ impl Session {
     }
 
     /// Returns a client for logs, exec and attach streams.
-    pub(crate) fn nodes(&self) -> NodeClient<Channel> {
+    pub(crate) fn node_client(&self) -> NodeClient<Channel> {
         NodeClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Returns a client for the scheduler's placement explanations.
-    pub(crate) fn placement(&self) -> PlacementClient<Channel> {
+    pub(crate) fn placement_client(&self) -> PlacementClient<Channel> {
         PlacementClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Returns the first resource in discovery order that satisfies `wanted`.
+    /// Returns the first resource in discovery order that satisfies `predicate`. Refreshes
+    /// discovery once if there is none.
     async fn find_resource(
         &self,
-        wanted: impl Fn(&ResourceKind) -> bool,
+        predicate: impl Fn(&ResourceKind) -> bool,
     ) -> anyhow::Result<Option<ResourceKind>> {
         for refresh in [false, true] {
             if refresh || self.kinds.read().await.is_empty() {
@@ -101,7 +102,7 @@ impl Session {
             }
 
             let kinds = self.kinds.read().await;
-            if let Some(first) = kinds.iter().find(|k| wanted(k)) {
+            if let Some(first) = kinds.iter().find(|k| predicate(k)) {
                 return Ok(Some(first.clone()));
             }
         }
@@ -111,9 +112,13 @@ impl Session {
 
     /// Resolves a resource by plural, singular, short name or kind, optionally with version and
     /// group.
-    pub(crate) async fn resolve_resource(&self, word: &str) -> anyhow::Result<ResourceKind> {
-        let found = self.find_resource(|k| is_named(k, word)).await?;
-        found.with_context(|| format!("the server doesn't have a resource type {word:?}"))
+    pub(crate) async fn resolve_resource(
+        &self,
+        resource_name: &str,
+    ) -> anyhow::Result<ResourceKind> {
+        let resource = self.find_resource(|k| is_named(k, resource_name)).await?;
+        resource
+            .with_context(|| format!("the server doesn't have a resource type {resource_name:?}"))
     }
 
     /// Resolves the resource of a manifest from its `apiVersion` and `kind`.
@@ -124,50 +129,53 @@ impl Session {
         }
 
         let (group, version) = apimachinery::meta::split_api_version(api_version);
-        let same = |k: &ResourceKind| {
+        let has_same_type = |k: &ResourceKind| {
             let resource = k.resource.as_ref();
             k.kind == kind && resource.is_some_and(|r| r.group == group && r.version == version)
         };
 
-        let found = self.find_resource(same).await?;
-        found.with_context(|| format!("no matches for kind {kind:?} in version {api_version:?}"))
+        let matching = self.find_resource(has_same_type).await?;
+        matching.with_context(|| format!("no matches for kind {kind:?} in version {api_version:?}"))
     }
 
     /// Resolves a comma-separated list of resources. A category expands to all of its resources.
-    async fn resolve_resources(&self, words: &str) -> anyhow::Result<Vec<ResourceKind>> {
-        let mut found = Vec::new();
-        for word in words.split(',').filter(|w| !w.is_empty()) {
+    async fn resolve_resources(&self, resource_names: &str) -> anyhow::Result<Vec<ResourceKind>> {
+        let mut resources = Vec::new();
+        for resource_name in resource_names.split(',').filter(|w| !w.is_empty()) {
             if self.kinds.read().await.is_empty() {
                 *self.kinds.write().await = self.client.resources().await?;
             }
 
             let kinds = self.kinds.read().await.clone();
-            let of_category: Vec<ResourceKind> =
-                kinds.into_iter().filter(|k| k.categories.iter().any(|c| c == word)).collect();
+            let of_category: Vec<ResourceKind> = kinds
+                .into_iter()
+                .filter(|k| k.categories.iter().any(|c| c == resource_name))
+                .collect();
 
             if of_category.is_empty() {
-                found.push(self.resolve_resource(word).await?);
+                resources.push(self.resolve_resource(resource_name).await?);
             }
 
             for kind in of_category {
-                let same = |k: &ResourceKind| k.kind == kind.kind && group(k) == group(&kind);
-                if !found.iter().any(same) {
-                    found.push(kind);
+                let is_duplicate =
+                    |k: &ResourceKind| k.kind == kind.kind && group(k) == group(&kind);
+                if !resources.iter().any(is_duplicate) {
+                    resources.push(kind);
                 }
             }
         }
 
-        Ok(found)
+        Ok(resources)
     }
 
     /// Resolves arguments of the form `TYPE NAME...` or `TYPE/NAME...`. A missing name means all
     /// objects.
     pub(crate) async fn resolve_args(
         &self,
-        words: &[String],
+        args: &[String],
     ) -> anyhow::Result<Vec<(ResourceKind, Option<String>)>> {
         let mut targets = Vec::new();
-        for (kind, name) in split_args(words)? {
+        for (kind, name) in split_args(args)? {
             for discovered in self.resolve_resources(&kind).await? {
                 targets.push((discovered, name.clone()));
             }
@@ -179,16 +187,16 @@ impl Session {
     /// Resolves arguments to exactly one object. A bare name is of the resource `default`.
     pub(crate) async fn resolve_one(
         &self,
-        words: &[String],
+        args: &[String],
         default: &str,
     ) -> anyhow::Result<(ResourceKind, String)> {
-        if let ([word], false) = (words, default.is_empty())
-            && !word.contains('/')
+        if let ([arg], false) = (args, default.is_empty())
+            && !arg.contains('/')
         {
-            return Ok((self.resolve_resource(default).await?, word.clone()));
+            return Ok((self.resolve_resource(default).await?, arg.clone()));
         }
 
-        match self.resolve_args(words).await?.as_slice() {
+        match self.resolve_args(args).await?.as_slice() {
             [(discovered, Some(name))] => Ok((discovered.clone(), name.clone())),
             [(_, None)] => bail!("resource name may not be empty"),
             _ => bail!("expected exactly one object, as kind/name"),
@@ -196,10 +204,13 @@ impl Session {
     }
 
     /// Returns the request scope for a resource: the session's namespace, unless it is
-    /// cluster-scoped or `all` is set.
-    pub(crate) fn scope(&self, discovered: &ResourceKind, all: bool) -> Scope {
-        let namespace =
-            if all || !discovered.namespaced { String::new() } else { self.namespace.clone() };
+    /// cluster-scoped or `all_namespaces` is true.
+    pub(crate) fn scope(&self, discovered: &ResourceKind, all_namespaces: bool) -> Scope {
+        let namespace = if all_namespaces || !discovered.namespaced {
+            String::new()
+        } else {
+            self.namespace.clone()
+        };
         Scope { namespace, ..Scope::default() }
     }
 
@@ -209,16 +220,20 @@ impl Session {
         parse_object(&self.client.get_raw(&kind_of(discovered), &namespace, name).await?)
     }
 
-    /// Lists the objects of the resource called `word`.
-    pub(crate) async fn list(&self, word: &str, scope: &Scope) -> anyhow::Result<Vec<Value>> {
-        let discovered = self.resolve_resource(word).await?;
+    /// Lists the objects of the resource called `resource_name`.
+    pub(crate) async fn list(
+        &self,
+        resource_name: &str,
+        scope: &Scope,
+    ) -> anyhow::Result<Vec<Value>> {
+        let discovered = self.resolve_resource(resource_name).await?;
         let (objects, _) = self.client.list_raw(&kind_of(&discovered), scope).await?;
         objects.iter().map(parse_object).collect()
     }
 
     /// Resolves arguments to a pod: the named pod, or one selected by a workload or Service.
-    pub(crate) async fn resolve_pod(&self, words: &[String]) -> anyhow::Result<Value> {
-        let (discovered, name) = self.resolve_one(words, "pods").await?;
+    pub(crate) async fn resolve_pod(&self, args: &[String]) -> anyhow::Result<Value> {
+        let (discovered, name) = self.resolve_one(args, "pods").await?;
         let object = self.get(&discovered, &name).await?;
         if discovered.kind == "Pod" {
             return Ok(object);
@@ -254,12 +269,12 @@ fn group(discovered: &ResourceKind) -> &str {
     discovered.resource.as_ref().map_or("", |r| r.group.as_str())
 }
 
-/// Returns whether a word such as `pods`, `Pod`, `po`, `deployments.apps` or `deployments.v1.apps`
-/// names the resource.
-fn is_named(discovered: &ResourceKind, word: &str) -> bool {
-    let word = word.to_lowercase();
+/// Returns whether a name such as `pods`, `Pod`, `po`, `deployments.apps` or `deployments.v1.apps`
+/// refers to the resource.
+fn is_named(discovered: &ResourceKind, resource_name: &str) -> bool {
+    let resource_name = resource_name.to_lowercase();
     let resource = discovered.resource.clone().unwrap_or_default();
-    let (name, rest) = word.split_once('.').unwrap_or((&word, ""));
+    let (name, rest) = resource_name.split_once('.').unwrap_or((&resource_name, ""));
     let versioned = format!("{}.{}", resource.version, resource.group);
     let group_matches =
         rest.is_empty() || rest == resource.group || rest == versioned.trim_end_matches('.');
@@ -272,10 +287,10 @@ fn is_named(discovered: &ResourceKind, word: &str) -> bool {
 }
 
 /// Splits arguments into resource types (still comma-separated) and names.
-fn split_args(words: &[String]) -> anyhow::Result<Vec<(String, Option<String>)>> {
-    let slashed = words.iter().filter(|w| w.contains('/')).count();
-    if slashed == 0 {
-        let Some((kinds, names)) = words.split_first() else {
+fn split_args(args: &[String]) -> anyhow::Result<Vec<(String, Option<String>)>> {
+    let slash_count = args.iter().filter(|w| w.contains('/')).count();
+    if slash_count == 0 {
+        let Some((kinds, names)) = args.split_first() else {
             bail!("You must specify the type of resource: ironclad get pods");
         };
         if names.is_empty() {
@@ -285,7 +300,7 @@ fn split_args(words: &[String]) -> anyhow::Result<Vec<(String, Option<String>)>>
         return Ok(names.iter().map(|name| (kinds.clone(), Some(name.clone()))).collect());
     }
 
-    let pair = |word: &String| match word.split_once('/') {
+    let pair = |arg: &String| match arg.split_once('/') {
         Some((kind, name)) if !kind.is_empty() && !name.is_empty() && !name.contains('/') => {
             Ok((kind.to_owned(), Some(name.to_owned())))
         }
@@ -295,7 +310,7 @@ fn split_args(words: &[String]) -> anyhow::Result<Vec<(String, Option<String>)>>
              arguments in resource/name form"
         ),
     };
-    words.iter().map(pair).collect()
+    args.iter().map(pair).collect()
 }
 
 /// Returns an object's pod selector as a string.
@@ -314,8 +329,8 @@ pub(crate) fn pod_selector(object: &Value) -> Option<String> {
 
 /// Returns the named container or the pod's default one. Prints a note to standard error if there
 /// were several to choose from.
-pub(crate) fn default_container(pod: &Value, named: Option<&str>) -> String {
-    if let Some(name) = named {
+pub(crate) fn default_container(pod: &Value, requested: Option<&str>) -> String {
+    if let Some(name) = requested {
         return name.to_owned();
     }
 

@@ -48,7 +48,7 @@ impl Table {
 /// Truncates a cell at its first line break.
 fn first_line(cell: &str) -> String {
     match cell.find(['\n', '\r', '\u{c}']) {
-        Some(at) => format!("{}...", &cell[..at]),
+        Some(index) => format!("{}...", &cell[..index]),
         None => cell.to_owned(),
     }
 }
@@ -64,7 +64,8 @@ pub(crate) fn render_jsonpath(text: &str, value: &Value) -> anyhow::Result<Strin
     Ok(out)
 }
 
-/// Renders up to `{end}` or the end of the text, and returns the rest.
+/// Renders up to `{end}` or the end of the text, and returns the rest. The result is empty only if
+/// there was no `{end}`, so a single space stands for an `{end}` with nothing after it.
 fn render<'a>(mut text: &'a str, value: &Value, out: &mut String) -> anyhow::Result<&'a str> {
     while let Some(open) = text.find('{') {
         out.push_str(&text[..open]);
@@ -85,8 +86,8 @@ fn render<'a>(mut text: &'a str, value: &Value, out: &mut String) -> anyhow::Res
             let inner = &quoted[..quoted.len().saturating_sub(1)];
             out.push_str(&inner.replace("\\n", "\n").replace("\\t", "\t"));
         } else {
-            let found: Vec<String> = find(action, value)?.into_iter().map(plain_text).collect();
-            out.push_str(&found.join(" "));
+            let matches: Vec<String> = find(action, value)?.into_iter().map(plain_text).collect();
+            out.push_str(&matches.join(" "));
         }
     }
 
@@ -94,6 +95,7 @@ fn render<'a>(mut text: &'a str, value: &Value, out: &mut String) -> anyhow::Res
     Ok("")
 }
 
+/// Renders `body` for each match of `path`, and returns the text after the matching `{end}`.
 fn render_range<'a>(
     path: &str,
     body: &'a str,

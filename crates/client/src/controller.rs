@@ -191,12 +191,12 @@ impl DynController {
         cache: &Cache,
         enqueue: impl Fn(Lane, Key) + Clone + Send + Sync + 'static,
     ) {
-        let own = primary_kind(self.triggers);
+        let reconciled_kind = primary_kind(self.triggers);
         for &Trigger { kind, mapper } in self.triggers {
             let enqueue = enqueue.clone();
             let handler_cache = cache.clone();
             cache.on_change_by_kind(kind, move |change| {
-                for key in keys_for_change(mapper, own, &handler_cache, change) {
+                for key in keys_for_change(mapper, reconciled_kind, &handler_cache, change) {
                     enqueue(Lane::new(&change.key.namespace, is_spec_change(change)), key);
                 }
             });
@@ -248,11 +248,16 @@ fn is_spec_change(change: &Delta<'_>) -> bool {
 }
 
 fn primary_kind(triggers: &[Trigger]) -> &'static str {
-    let own = triggers.iter().find(|trigger| matches!(trigger.mapper, KeyMapper::Own(_)));
-    own.expect("a controller must have a Trigger::own").kind
+    let primary = triggers.iter().find(|trigger| matches!(trigger.mapper, KeyMapper::Own(_)));
+    primary.expect("a controller must have a Trigger::own").kind
 }
 
-fn keys_for_change(mapper: KeyMapper, own: &str, cache: &Cache, change: &Delta<'_>) -> Vec<Key> {
+fn keys_for_change(
+    mapper: KeyMapper,
+    reconciled_kind: &str,
+    cache: &Cache,
+    change: &Delta<'_>,
+) -> Vec<Key> {
     match mapper {
         KeyMapper::Own(predicate) => {
             predicate(change).then(|| change.key.clone()).into_iter().collect()
@@ -262,7 +267,8 @@ fn keys_for_change(mapper: KeyMapper, own: &str, cache: &Cache, change: &Delta<'
             let mut keys: Vec<Key> = Vec::new();
             for meta in [change.old, change.new].into_iter().flatten() {
                 let owners = meta.owner_references.iter().flatten();
-                let controllers = owners.filter(|o| o.controller == Some(true) && o.kind == own);
+                let controllers =
+                    owners.filter(|o| o.controller == Some(true) && o.kind == reconciled_kind);
                 let namespace = &change.key.namespace;
                 keys.extend(
                     controllers.map(|owner| Key::new(namespace.clone(), owner.name.clone())),

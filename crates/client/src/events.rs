@@ -39,7 +39,9 @@ const BATCH_SIZE: usize = 64;
 
 /// Capacity of the deduplication cache and of the per-object rate limiter cache.
 const MAX_CACHE_ENTRIES: usize = 4096;
+/// Number of events that one object may emit at once.
 const BURST_EVENTS: f64 = 25.0;
+/// Time in which an object earns one more event.
 const REFILL_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The longest message that the API accepts, in bytes.
@@ -87,9 +89,9 @@ impl Recorder {
                 }
 
                 let writes = correlator.correlate_batch(batch.drain(..), clock.monotonic());
-                let (new, updates): (Vec<_>, Vec<_>) =
+                let (creates, updates): (Vec<_>, Vec<_>) =
                     writes.into_iter().partition(|write| matches!(write, EventWrite::Create(_)));
-                create_events(&client, new).await;
+                create_events(&client, creates).await;
 
                 for write in updates {
                     patch_event_count(&client, &mut correlator, write).await;
@@ -328,15 +330,15 @@ impl EventCorrelator {
 
     /// Takes a token from the object's bucket. Returns `false` if the bucket is empty.
     fn try_acquire_token(&mut self, involved_object: &ObjectReference, now: Duration) -> bool {
-        let full = TokenBucket { tokens: BURST_EVENTS, last_refill: now };
+        let full_bucket = TokenBucket { tokens: BURST_EVENTS, last_refill: now };
         let bucket = self.buckets.get_or_insert(
             (&involved_object.kind, &involved_object.namespace, &involved_object.name),
-            full,
+            full_bucket,
         );
 
-        let gained =
+        let refilled =
             now.saturating_sub(bucket.last_refill).as_secs_f64() / REFILL_INTERVAL.as_secs_f64();
-        bucket.tokens = (bucket.tokens + gained).min(BURST_EVENTS);
+        bucket.tokens = (bucket.tokens + refilled).min(BURST_EVENTS);
         bucket.last_refill = now;
 
         let allowed = bucket.tokens >= 1.0;
@@ -350,8 +352,8 @@ impl EventCorrelator {
 
 fn truncate(message: &mut String) {
     if message.len() > MESSAGE_BYTES_MAX {
-        let cut = (0..=MESSAGE_BYTES_MAX - 3).rev().find(|i| message.is_char_boundary(*i));
-        message.truncate(cut.unwrap_or(0));
+        let boundary = (0..=MESSAGE_BYTES_MAX - 3).rev().find(|i| message.is_char_boundary(*i));
+        message.truncate(boundary.unwrap_or(0));
         message.push_str("...");
     }
 }

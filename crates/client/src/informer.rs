@@ -46,7 +46,7 @@ use store::{CachedObject, IndexFn, Store, StoreChange};
 const INITIAL_WATCH_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_WATCH_BACKOFF: Duration = Duration::from_secs(10);
 
-/// In a `InformerSpec::compact` informer, an unused object stays parsed for between one and two of
+/// In an `InformerSpec::compact` informer, an unused object stays parsed for between one and two of
 /// these intervals.
 const EVICT_PARSED_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -118,14 +118,14 @@ impl<T: Object> InformerSpec<T> {
     }
 
     pub(crate) fn into_store(self) -> Store {
-        let read = move |json: &[u8], revision: i64| {
+        let decode = move |json: &[u8], revision: i64| {
             let mut object =
                 T::read(json).or_else(|_| T::read(&drop_conditions_without_time(json)?))?;
             object.metadata_mut().resource_version = Some(revision.to_string());
             (self.trim)(&mut object);
             Ok(Arc::new(object) as Arc<dyn CachedObject>)
         };
-        Store::new(self.indexes, Box::new(read))
+        Store::new(self.indexes, Box::new(decode))
     }
 
     fn into_informer(mut self) -> Informer {
@@ -546,37 +546,37 @@ impl Informer {
     async fn run_reflector(&self, client: &Client, notifiers: &Notifiers) {
         let mut backoff = Backoff::new(INITIAL_WATCH_BACKOFF, MAX_WATCH_BACKOFF);
         loop {
-            let from =
+            let from_revision =
                 Some(self.store.read()).filter(|s| s.has_synced()).map_or(0, |s| s.revision());
-            let result = self.watch(client, notifiers, from, &mut backoff).await;
+            let result = self.watch(client, notifiers, from_revision, &mut backoff).await;
             let wait = backoff.delay();
 
             match result {
                 Err(error) if error.is_expired() => {
-                    tracing::info!(kind = self.name, from, "watch expired, relisting");
+                    tracing::info!(kind = self.name, from_revision, "watch expired, relisting");
                     let result = self.watch(client, notifiers, 0, &mut backoff).await;
                     tracing::debug!(kind = self.name, ?result, "watch ended");
                 }
                 Err(error) => {
-                    tracing::info!(kind = self.name, from, %error, "watch failed");
+                    tracing::info!(kind = self.name, from_revision, %error, "watch failed");
                 }
-                Ok(()) => tracing::debug!(kind = self.name, from, "watch ended"),
+                Ok(()) => tracing::debug!(kind = self.name, from_revision, "watch ended"),
             }
 
             tokio::time::sleep(wait).await;
         }
     }
 
-    /// Runs one watch until it ends. A `from` revision of 0 starts with a full list.
+    /// Runs one watch until it ends. A `from_revision` of 0 starts with a full list.
     async fn watch(
         &self,
         client: &Client,
         notifiers: &Notifiers,
-        from: i64,
+        from_revision: i64,
         backoff: &mut Backoff,
     ) -> Result<(), Error> {
-        let mut stream = client.watch_raw(&self.kind, &self.scope, from).await?;
-        self.store.write().begin_watch(from == 0);
+        let mut stream = client.watch_raw(&self.kind, &self.scope, from_revision).await?;
+        self.store.write().begin_watch(from_revision == 0);
         self.watch_start_handlers.read().iter().for_each(|handler| handler());
 
         while let Some(event) = stream.message().await? {
@@ -600,9 +600,9 @@ impl Informer {
                 changes.extend(self.store.write().remove(&key, revision));
             }
             Type::Added | Type::Modified => {
-                let read = (self.store.read().decode)(&object.json, revision);
+                let decoded = (self.store.read().decode)(&object.json, revision);
                 let json = self.compact.then_some(&*object.json);
-                match read {
+                match decoded {
                     Ok(parsed) => changes.extend(self.store.write().put(parsed, json, revision)),
                     Err(error) => {
                         tracing::warn!(kind = self.name, object.name, %error, "skipping object that failed to decode")

@@ -187,7 +187,9 @@ pub async fn run_as_leader<F, W>(
             // The work has died, so let another candidate take over.
             leading.cancel();
             release(client, election).await;
-            std::panic::resume_unwind(error.try_into_panic().unwrap_or_else(|end| Box::new(end)));
+            std::panic::resume_unwind(
+                error.try_into_panic().unwrap_or_else(|join_error| Box::new(join_error)),
+            );
         }
 
         if !ctx.shutdown.is_cancelled() {
@@ -255,7 +257,7 @@ async fn watch_for_release(
 /// renews only three times per renew deadline.
 async fn renew_loop(client: &Client, election: &LeaderElectionConfig, ctx: &Context) {
     let mut pause = election.renew_deadline / 3;
-    let mut renewed = ctx.clock.monotonic();
+    let mut last_renewal = ctx.clock.monotonic();
     let mut observed = ObservedLease::default();
 
     loop {
@@ -264,15 +266,16 @@ async fn renew_loop(client: &Client, election: &LeaderElectionConfig, ctx: &Cont
             () = tokio::time::sleep(jitter(pause)) => {}
         }
 
-        let remaining =
-            election.renew_deadline.saturating_sub(ctx.clock.monotonic().saturating_sub(renewed));
+        let remaining = election
+            .renew_deadline
+            .saturating_sub(ctx.clock.monotonic().saturating_sub(last_renewal));
         let started = ctx.clock.monotonic();
         let attempt = try_acquire_or_renew(client, election, ctx, &mut observed);
 
         // Retry quickly after a failure, or two lost responses would forfeit the lease.
         pause = election.retry_period / 4;
         match tokio::time::timeout(remaining, attempt).await {
-            Ok(Ok(true)) => (renewed, pause) = (started, election.renew_deadline / 3),
+            Ok(Ok(true)) => (last_renewal, pause) = (started, election.renew_deadline / 3),
             Ok(Ok(false)) => return,
             Ok(Err(error)) => {
                 tracing::info!(lease = election.name, %error, "failed to renew leader lease");
@@ -280,7 +283,7 @@ async fn renew_loop(client: &Client, election: &LeaderElectionConfig, ctx: &Cont
             Err(_) => {}
         }
 
-        if ctx.clock.monotonic().saturating_sub(renewed) >= election.renew_deadline {
+        if ctx.clock.monotonic().saturating_sub(last_renewal) >= election.renew_deadline {
             return;
         }
     }
@@ -326,9 +329,9 @@ async fn try_acquire_or_renew(
 /// update leases but not to patch them.
 async fn update_lease(client: &Client, lease: Lease, change: &Value) -> Result<(), Error> {
     let mut object = json!(lease);
-    for part in ["metadata", "spec"] {
-        for (field, value) in change[part].as_object().into_iter().flatten() {
-            object[part][field] = value.clone();
+    for section in ["metadata", "spec"] {
+        for (field, value) in change[section].as_object().into_iter().flatten() {
+            object[section][field] = value.clone();
         }
     }
 

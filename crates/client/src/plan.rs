@@ -552,7 +552,7 @@ impl Executor {
             let results: Vec<_> = calls.buffered(MAX_CONCURRENT_REQUESTS).collect().await;
             for result in results {
                 match result {
-                    Ok(expect) => plan_result.expectations.extend(expect),
+                    Ok(expectation) => plan_result.expectations.extend(expectation),
                     Err(error) => drop(plan_result.error.get_or_insert(error)),
                 }
             }
@@ -571,7 +571,7 @@ impl Executor {
         let mut batch_size = INITIAL_CREATE_BATCH_SIZE;
 
         // Identical replicas are serialized only once.
-        let mut last = Arc::new(Value::Null);
+        let mut last_body = Arc::new(Value::Null);
         let mut encoded = Bytes::new();
         let mut calls = std::iter::from_fn(|| {
             let mut items = Vec::new();
@@ -583,9 +583,9 @@ impl Executor {
             {
                 tracing::debug!(%action, "applying action");
                 let Op::Create { kind, namespace, body, .. } = action.op else { continue };
-                if !Arc::ptr_eq(&last, &body) {
+                if !Arc::ptr_eq(&last_body, &body) {
                     encoded = Bytes::from(body.to_string());
-                    last = body;
+                    last_body = body;
                 }
 
                 bytes += encoded.len();
@@ -607,12 +607,13 @@ impl Executor {
 
         // Send the first batch alone: if it is rejected, the rest would be too.
         let first = calls.next().map(&call);
-        let others = futures::stream::iter(calls)
+        let later_batches = futures::stream::iter(calls)
             .take_while(|_| ready(!failed.load(Ordering::Relaxed)))
             .map(&call)
             .buffered(MAX_CONCURRENT_CREATE_BATCHES);
 
-        let mut responses = pin!(futures::stream::iter(first).then(|first| first).chain(others));
+        let mut responses =
+            pin!(futures::stream::iter(first).then(|first| first).chain(later_batches));
         while let Some(responses) = responses.next().await {
             for ((kind, namespace, outcome_events), reply) in responses {
                 let result = reply.map(|pending| {
@@ -627,7 +628,7 @@ impl Executor {
                 }
 
                 match result {
-                    Ok(expect) => plan_result.expectations.extend(expect),
+                    Ok(expectation) => plan_result.expectations.extend(expectation),
                     Err(failed) if failed.error.is_namespace_terminating() => {}
                     Err(failed) => drop(plan_result.error.get_or_insert(failed.error)),
                 }
@@ -640,9 +641,9 @@ impl Executor {
         tracing::debug!(action = %action, "applying action");
         if let Some(RequiredOwner { kind, key, uid }) = action.owner.as_deref() {
             let owner = self.client.get_raw(kind, &key.namespace, &key.name).await?;
-            let read = serde_json::from_slice::<Value>(&owner.json);
+            let owner_json = serde_json::from_slice::<Value>(&owner.json);
             if owner.uid != *uid
-                || !read.is_ok_and(|o| o["metadata"]["deletionTimestamp"].is_null())
+                || !owner_json.is_ok_and(|o| o["metadata"]["deletionTimestamp"].is_null())
             {
                 let reason = "Conflict".to_owned();
                 let message = format!("{kind} {key} is being deleted");
@@ -660,13 +661,13 @@ impl Executor {
             Err(ActionError { error, ignore_not_found: true }) if error.is_not_found() => Ok(None),
             Err(ActionError { error, .. }) if error.is_namespace_terminating() => Ok(None),
             Err(failed) => Err(failed.error),
-            Ok(expect) => Ok(expect),
+            Ok(expectation) => Ok(expectation),
         }
     }
 
     async fn send_request(&self, op: Op) -> Result<Option<Expectation>, ActionError> {
         let client = &self.client;
-        let expect = match op {
+        let expectation = match op {
             Op::Create { kind, namespace, body, .. } => {
                 let body = Bytes::from(body.to_string());
                 let created = client.create_raw(&kind, &namespace, "", "", body).await?;
@@ -681,8 +682,14 @@ impl Executor {
                 }
             }
             Op::Patch { kind, key, subresource, patch } => {
-                let new = client.patch_raw(&kind, &key, &subresource, patch).await?;
-                Expectation { kind, key, uid: new.uid, revision: new.revision, deleted: false }
+                let patched = client.patch_raw(&kind, &key, &subresource, patch).await?;
+                Expectation {
+                    kind,
+                    key,
+                    uid: patched.uid,
+                    revision: patched.revision,
+                    deleted: false,
+                }
             }
             Op::Status { kind, key, uid, resource_version, patch } => {
                 let item = status_patch(&kind, &key, &uid, &resource_version, &patch);
@@ -701,8 +708,8 @@ impl Executor {
             Op::Delete { kind, key, options } => {
                 let uid = options.uid.clone();
                 let reply = client.delete_raw(&kind, &key, options).await;
-                let last = reply.map_err(ActionError::ignore_not_found)?;
-                Expectation { kind, key, uid, revision: last.revision, deleted: true }
+                let deleted_object = reply.map_err(ActionError::ignore_not_found)?;
+                Expectation { kind, key, uid, revision: deleted_object.revision, deleted: true }
             }
             Op::Event { involved_object, event_type, reason, message } => {
                 self.events.record(involved_object, event_type, &reason, message);
@@ -710,7 +717,7 @@ impl Executor {
             }
         };
 
-        Ok(Some(expect))
+        Ok(Some(expectation))
     }
 
     fn record_outcome_event(
@@ -719,8 +726,8 @@ impl Executor {
         result: &Result<Option<Expectation>, ActionError>,
     ) {
         match result {
-            Ok(expect) => {
-                let name = expect.as_ref().map_or("", |e| e.key.name.as_str());
+            Ok(expectation) => {
+                let name = expectation.as_ref().map_or("", |e| e.key.name.as_str());
                 let EventTemplate { reason, message } = outcome_events.on_success;
                 self.events.record(
                     outcome_events.involved_object,

@@ -87,13 +87,13 @@ pub fn matches_node_selector_and_affinity(spec: &PodSpec, node: &Node) -> bool {
 /// A host port as IP address (empty for all addresses), protocol and port number.
 pub type HostPort = (String, String, i32);
 
-/// Returns whether any of the `wanted` host ports conflicts with one in use.
+/// Returns whether any of the `requested` host ports conflicts with one in use.
 pub fn host_ports_conflict<'a>(
-    wanted: &[HostPort],
+    requested: &[HostPort],
     used: impl IntoIterator<Item = &'a HostPort>,
 ) -> bool {
     used.into_iter().any(|(used_address, used_protocol, used_number)| {
-        wanted.iter().any(|(address, protocol, number)| {
+        requested.iter().any(|(address, protocol, number)| {
             used_number == number
                 && used_protocol == protocol
                 && (used_address.is_empty() || address.is_empty() || used_address == address)

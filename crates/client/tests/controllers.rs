@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// A minimal ReplicaSet controller: it creates or deletes pods to match `spec.replicas`.
 struct TestController;
 
 struct ReplicaSetState {
@@ -82,12 +83,13 @@ fn put_replica_set(api: &FakeApi, replicas: i32) {
     api.put("apps", "replicasets", json!({"metadata": meta, "spec": {"replicas": replicas}}));
 }
 
-async fn wait_for_replicas(api: &FakeApi, pods: usize) {
-    let done = api.wait_for(|api| {
+/// Waits until both the number of pods and `status.replicas` equal `replicas`.
+async fn wait_for_replicas(api: &FakeApi, replicas: usize) {
+    let converged = api.wait_for(|api| {
         let set = api.get("apps", "replicasets", "d", "web").unwrap_or_default();
-        api.all("", "pods").len() == pods && set["status"]["replicas"] == json!(pods)
+        api.all("", "pods").len() == replicas && set["status"]["replicas"] == json!(replicas)
     });
-    tokio::time::timeout(TEST_TIMEOUT, done).await.expect("the ReplicaSet should converge");
+    tokio::time::timeout(TEST_TIMEOUT, converged).await.expect("the ReplicaSet should converge");
 }
 
 #[tokio::test]
@@ -103,6 +105,7 @@ async fn controller_converges_without_duplicate_writes() {
         "expected one write for the ReplicaSet, five for pods and two for status"
     );
 
+    // Scale down, then check that a deleted pod is replaced.
     put_replica_set(&api, 2);
     wait_for_replicas(&api, 2).await;
     api.remove("", "pods", "d", "web-2");
@@ -117,9 +120,11 @@ async fn controller_recovers_from_broken_and_expired_watches() {
     let ctx = start_controller(&api);
     put_replica_set(&api, 3);
     wait_for_replicas(&api, 3).await;
+    // A closed watch resumes from its last revision.
     api.close_watches();
     put_replica_set(&api, 4);
     wait_for_replicas(&api, 4).await;
+    // An expired watch forces a relist.
     api.expire();
     api.close_watches();
     put_replica_set(&api, 1);
@@ -136,6 +141,8 @@ async fn relist_removes_objects_deleted_while_disconnected() {
     let (cache, ctx, _client) = start_cache(&api);
     cache.wait_for_sync().await;
     assert_eq!(cache.count::<Pod>(), 2);
+    // Delete a pod while the watch is down, and expire the history so that its event is never
+    // delivered.
     api.close_watches();
     api.remove("", "pods", "d", "a");
     api.expire();
@@ -189,7 +196,7 @@ async fn leader_hands_over_lease_on_shutdown() {
         let ctx = Context::new(CancellationToken::new());
         let client = client.clone();
         let leader_tx = leader_tx.clone();
-        let ctx2 = ctx.clone();
+        let task_ctx = ctx.clone();
 
         ctx.tasks.spawn(async move {
             let mut election =
@@ -197,7 +204,7 @@ async fn leader_hands_over_lease_on_shutdown() {
 
             // A long retry period proves that the release is noticed by watching, not by polling.
             election.retry_period = Duration::from_secs(600);
-            leader_election::run_as_leader(&client, &election, &ctx2, |leading| {
+            leader_election::run_as_leader(&client, &election, &task_ctx, |leading| {
                 let leader_tx = leader_tx.clone();
                 async move {
                     leader_tx.send(name).expect("the receiver should be open");
@@ -210,6 +217,7 @@ async fn leader_hands_over_lease_on_shutdown() {
         contexts.push((name, ctx));
     }
 
+    // Stop the leader. The other candidate must take over.
     let first = leaders.recv().await.expect("one candidate should become leader");
     let (_, ctx) =
         contexts.iter().find(|(name, _)| *name == first).expect("the leader should be a candidate");

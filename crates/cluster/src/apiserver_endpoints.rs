@@ -52,14 +52,14 @@ pub(crate) fn urls_from_slice(slice: &EndpointSlice) -> Vec<String> {
 /// Saves the URLs for CLI commands. A failure is only logged, because the cluster does not depend
 /// on the file.
 pub(crate) fn save_urls(data_dir: &DataDir, urls: &[String]) {
-    if let Err(error) = auth::cert_dir::write_file(&data_dir.servers(), &urls.join("\n")) {
+    if let Err(error) = auth::cert_dir::write_file(&data_dir.servers_file(), &urls.join("\n")) {
         tracing::info!(%error, "failed to save the list of API servers");
     }
 }
 
 /// Returns the saved URLs. The list is empty before the first start.
 pub fn saved_urls(data_dir: &DataDir) -> Vec<String> {
-    std::fs::read_to_string(data_dir.servers())
+    std::fs::read_to_string(data_dir.servers_file())
         .unwrap_or_default()
         .lines()
         .map(str::to_owned)
@@ -76,6 +76,6 @@ pub fn reachable_first(urls: &mut [String]) {
             .map_or(true, |address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
     };
 
-    let first = urls.iter().position(is_reachable).unwrap_or(0);
-    urls.rotate_left(first);
+    let first_reachable = urls.iter().position(is_reachable).unwrap_or(0);
+    urls.rotate_left(first_reachable);
 }

@@ -26,10 +26,10 @@ pub fn kubeconfig_path(data_dir: &DataDir) -> anyhow::Result<PathBuf> {
     if !data_dir.kubeconfig().exists() {
         let dir = data_dir.dir().display();
         bail!(match NodeCredentials::open(data_dir)? {
-            Some(member) => format!(
+            Some(credentials) => format!(
                 "{dir} belongs to worker node {}, which has no admin credentials. Run this \
                      command on a control-plane host",
-                member.config.node
+                credentials.config.node
             ),
             None => format!(
                 "no cluster found in {dir}. Start one with 'ironclad up', or select \

@@ -29,28 +29,31 @@ const CLOCK_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 const PUBLISH_INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const PUBLISH_MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// Runs the cluster until shutdown. `initial` lists the store members when this host joins an
-/// existing control plane.
+/// Runs the cluster until shutdown. `initial_cluster` lists the store members when this host joins
+/// an existing control plane.
 pub(crate) async fn run(
     args: &ControlPlaneOptions,
-    initial: Option<&str>,
+    initial_cluster: Option<&str>,
     data_dir: &DataDir,
     progress: &Progress,
     ctx: Context,
 ) -> anyhow::Result<()> {
     let pki = identity::open_pki(&data_dir.pki(), &ctx)?;
     pki.ensure_component_credentials()?;
-    let want_node = !args.no_node && !args.api_only;
-    let mut local = host_address::host_addresses(&args.service_cidr);
+    let wants_node = !args.no_node && !args.api_only;
+    let mut node_config = host_address::host_addresses(&args.service_cidr);
 
     // A host that listens on all addresses may be joined by other hosts.
     let advertise_address =
-        local.first().copied().filter(|_| args.api_listen.ip().is_unspecified());
-    if local.is_empty() && want_node {
-        local = node_components::assign_fallback_addresses(&args.pod_cidr, data_dir, &ctx).await?;
+        node_config.first().copied().filter(|_| args.api_listen.ip().is_unspecified());
+    if node_config.is_empty() && wants_node {
+        node_config =
+            node_components::assign_fallback_addresses(&args.pod_cidr, data_dir, &ctx).await?;
     }
+    // Reissue the API server's certificate on every start, because the host's addresses may have
+    // changed.
     let mut hosts: Vec<String> = API_HOSTS.iter().map(ToString::to_string).collect();
-    hosts.extend(local.iter().map(ToString::to_string));
+    hosts.extend(node_config.iter().map(ToString::to_string));
     hosts.push(args.api_listen.ip().to_string());
     hosts.push(
         node_components::service_address(&args.service_cidr, node_components::API_OFFSET)?
@@ -61,7 +64,7 @@ pub(crate) async fn run(
         &Subject::client("kube-apiserver", None).serving(hosts),
         true,
     )?;
-    let config = api_config(args, data_dir, &local);
+    let config = api_config(args, data_dir, &node_config);
     let listener = daemon::net::server::bind(&config.listen, true).await?;
 
     let empty_store = if args.accept_data_loss {
@@ -72,7 +75,7 @@ pub(crate) async fn run(
     };
 
     progress.starting("store");
-    let store = open_store(args, advertise_address, initial, data_dir, &ctx).await?;
+    let store = open_store(args, advertise_address, initial_cluster, data_dir, &ctx).await?;
     identity::verify(data_dir, store.clone(), empty_store, &ctx).await?;
     progress.running("store");
     progress.starting("API server");
@@ -83,6 +86,7 @@ pub(crate) async fn run(
         let config = config.clone();
         async move { server.serve(&config, listener).await }
     });
+    // Write the admin kubeconfig for clients on this host.
     let admin =
         pki.ensure_certificate("admin", &Subject::client("kubernetes-admin", None), false)?;
     let mut local_endpoint = args.api_listen;
@@ -103,22 +107,24 @@ pub(crate) async fn run(
             &ctx,
         );
     }
-    let host = local.first().copied().unwrap_or(args.api_listen.ip());
+    // Publish what joining hosts need to know about the cluster.
+    let host = node_config.first().copied().unwrap_or(args.api_listen.ip());
     let external_url = format!("https://{}", SocketAddr::new(host, args.api_listen.port()));
-    let pods = &args.pod_cidr;
-    let services = &args.service_cidr;
+    let pod_cidr = &args.pod_cidr;
+    let service_cidr = &args.service_cidr;
     let pools = &args.load_balancer_pools;
-    let info = cluster_info_config_map(&external_url, pki.ca(), pods, services, pools)?;
+    let info = cluster_info_config_map(&external_url, pki.ca(), pod_cidr, service_cidr, pools)?;
     ctx.tasks.spawn(publish_cluster_info(info, server.channel(admin_user()), ctx.clone()));
     if advertise_address.is_some() {
-        remember_servers(&server, data_dir.clone(), &ctx);
+        track_api_servers(&server, data_dir.clone(), &ctx);
     }
-    if want_node {
+    // Start the Ingress controller and the node, which reach the API server in memory.
+    if wants_node {
         let containerd = args.containerd_address.as_deref().map(path_text);
-        let local = NodeConfig {
+        let node_config = NodeConfig {
             name: data_dir.node_name(args.node_name.as_deref())?,
             server: external_url,
-            addresses: local,
+            addresses: node_config,
             pod_cidr: args.pod_cidr.clone(),
             service_cidr: args.service_cidr.clone(),
             containerd: containerd.unwrap_or_default(),
@@ -126,42 +132,49 @@ pub(crate) async fn run(
         };
 
         let serving = advertise_address
-            .map(|_| node_serving_tls(&pki, &local.name, &local.addresses))
+            .map(|_| node_serving_tls(&pki, &node_config.name, &node_config.addresses))
             .transpose()?;
-        start_ingress(&server, data_dir.settings("ingress")?, &local.addresses, progress, &ctx);
+        start_ingress(
+            &server,
+            data_dir.settings("ingress")?,
+            &node_config.addresses,
+            progress,
+            &ctx,
+        );
 
-        let hub = ApiServerHandle::InProcess(InProcessApiServer {
+        let api_server = ApiServerHandle::InProcess(InProcessApiServer {
             server: server.clone(),
             agents,
             serving,
         });
-        node_components::start(&local, &hub, data_dir, progress, &ctx).await?;
+        node_components::start(&node_config, &api_server, data_dir, progress, &ctx).await?;
     }
     ctx.health.started();
     tracing::info!(url, kubeconfig = %data_dir.kubeconfig().display(), "cluster started");
     run_until_cert_renewal(&pki, &ctx).await
 }
 
-/// Records the URLs of all API servers for CLI commands on this host.
-fn remember_servers(server: &Server, data_dir: DataDir, ctx: &Context) {
-    let remember = move |urls: Vec<String>| {
+/// Keeps the saved URLs of all API servers up to date, for CLI commands on this host.
+fn track_api_servers(server: &Server, data_dir: DataDir, ctx: &Context) {
+    let save = move |urls: Vec<String>| {
         apiserver_endpoints::save_urls(&data_dir, &urls);
         Ok(())
     };
 
     ctx.tasks.spawn_critical(
         "servers",
-        apiserver_endpoints::watch_urls(server.channel(admin_user()), ctx.clone(), remember),
+        apiserver_endpoints::watch_urls(server.channel(admin_user()), ctx.clone(), save),
     );
 }
 
 /// Waits for shutdown. Fails if a certificate needs renewal first, so that the process restarts.
 /// Pods keep running.
 async fn run_until_cert_renewal(pki: &CertDir, ctx: &Context) -> anyhow::Result<()> {
-    let due = pki.next_renewal().unwrap_or(i64::MAX);
+    let renewal_time = pki.next_renewal().unwrap_or(i64::MAX);
     let waited = ctx.shutdown.run_until_cancelled(async {
-        while let Ok(left_s @ 1..) = u64::try_from(due - ctx.clock.now().as_second()) {
-            tokio::time::sleep(Duration::from_secs(left_s).min(CLOCK_RECHECK_INTERVAL)).await;
+        while let Ok(remaining_s @ 1..) = u64::try_from(renewal_time - ctx.clock.now().as_second())
+        {
+            tokio::time::sleep(Duration::from_secs(remaining_s).min(CLOCK_RECHECK_INTERVAL)).await;
         }
     });
 
@@ -178,10 +191,13 @@ async fn run_until_cert_renewal(pki: &CertDir, ctx: &Context) -> anyhow::Result<
 pub const CLUSTER_INFO_NAMESPACE: &str = "kube-public";
 /// The name of that ConfigMap.
 pub const CLUSTER_INFO: &str = "cluster-info";
-pub(crate) const POD_CIDR: &str = "podCIDR";
-pub(crate) const SERVICE_CIDR: &str = "serviceCIDR";
-pub(crate) const LOAD_BALANCER_POOLS: &str = "loadBalancerPools";
+/// The keys of `cluster-info` that Ironclad adds to kubeadm's format.
+pub(crate) const POD_CIDR_KEY: &str = "podCIDR";
+pub(crate) const SERVICE_CIDR_KEY: &str = "serviceCIDR";
+pub(crate) const LOAD_BALANCER_POOLS_KEY: &str = "loadBalancerPools";
 
+/// Builds the `cluster-info` ConfigMap. `server` is the URL that other hosts use, and `ca` is the
+/// CA certificate in PEM.
 pub(crate) fn cluster_info_config_map(
     server: &str,
     ca: &str,
@@ -193,15 +209,15 @@ pub(crate) fn cluster_info_config_map(
     Ok(serde_json::from_value(json!({
         "metadata": {"namespace": CLUSTER_INFO_NAMESPACE, "name": CLUSTER_INFO},
         "data": {
-            "kubeconfig": kubeconfig, POD_CIDR: pod_cidr, SERVICE_CIDR: service_cidr,
-            LOAD_BALANCER_POOLS: pools.join(","),
+            "kubeconfig": kubeconfig, POD_CIDR_KEY: pod_cidr, SERVICE_CIDR_KEY: service_cidr,
+            LOAD_BALANCER_POOLS_KEY: pools.join(","),
         },
     }))?)
 }
 
 /// Applies the `cluster-info` ConfigMap, retrying until it succeeds.
-pub(crate) async fn publish_cluster_info(info: ConfigMap, cluster: Channel, ctx: Context) {
-    let client = Client::new(cluster, "ironclad");
+pub(crate) async fn publish_cluster_info(info: ConfigMap, channel: Channel, ctx: Context) {
+    let client = Client::new(channel, "ironclad");
     let body = json!(info);
     let mut backoff = Backoff::new(PUBLISH_INITIAL_BACKOFF, PUBLISH_MAX_BACKOFF);
 
@@ -220,21 +236,22 @@ fn admin_user() -> User {
     User::authenticated("kubernetes-admin", &[auth::identity::MASTERS])
 }
 
+/// Builds the configuration of the in-process API server.
 fn api_config(
     args: &ControlPlaneOptions,
     data_dir: &DataDir,
-    local: &[IpAddr],
+    addresses: &[IpAddr],
 ) -> apiserver::Config {
-    let file = |name: &str| data_dir.pki().join(name).display().to_string();
+    let pki_file = |name: &str| data_dir.pki().join(name).display().to_string();
     let tls = |name: &str| daemon::net::tls::TlsFiles {
-        ca: file("ca.crt"),
-        cert: file(&format!("{name}.crt")),
-        key: file(&format!("{name}.key")),
+        ca: pki_file("ca.crt"),
+        cert: pki_file(&format!("{name}.crt")),
+        key: pki_file(&format!("{name}.key")),
     };
 
     let listens_on_all = args.api_listen.ip().is_unspecified();
-    let advertise = local.first().filter(|_| listens_on_all).map(ToString::to_string);
-    let wildcard = node_components::wildcard_address(local, args.api_listen.port());
+    let advertise = addresses.first().filter(|_| listens_on_all).map(ToString::to_string);
+    let wildcard = node_components::wildcard_address(addresses, args.api_listen.port());
 
     apiserver::Config {
         listen: if listens_on_all { wildcard } else { args.api_listen }.to_string(),
@@ -245,7 +262,7 @@ fn api_config(
         // Without nodes there are no resource metrics.
         metrics_api: !args.api_only,
         tokens: apiserver::TokenConfig {
-            key: file("sa.key"),
+            key: pki_file("sa.key"),
             file: args.token_file.as_deref().map(path_text).unwrap_or_default(),
             ..apiserver::TokenConfig::default()
         },
@@ -261,32 +278,32 @@ fn path_text(path: &Path) -> String {
 fn start_ingress(
     server: &Server,
     mut config: ingress::Config,
-    local: &[IpAddr],
+    addresses: &[IpAddr],
     progress: &Progress,
     ctx: &Context,
 ) {
     for (listen, port) in [(&mut config.http, 80), (&mut config.https, 443)] {
         // The default means all addresses, including IPv6.
         if *listen == format!("0.0.0.0:{port}") {
-            *listen = node_components::wildcard_address(local, port).to_string();
+            *listen = node_components::wildcard_address(addresses, port).to_string();
         }
     }
 
-    let account = ["system:serviceaccounts", "system:serviceaccounts:kube-system"];
-    let user = User::authenticated("system:serviceaccount:kube-system:ingress", &account);
+    let groups = ["system:serviceaccounts", "system:serviceaccounts:kube-system"];
+    let user = User::authenticated("system:serviceaccount:kube-system:ingress", &groups);
     let channel = server.channel(user);
 
-    supervise("ingress", progress, ctx, move |inner| {
+    supervise("ingress", progress, ctx, move |daemon_ctx| {
         let channel = channel.clone();
         let config = config.clone();
-        async move { ingress::start(&config, channel, inner).await }
+        async move { ingress::start(&config, channel, daemon_ctx).await }
     });
 }
 
 /// Issues the node agent's serving certificate, which API servers on other hosts verify.
-fn node_serving_tls(pki: &CertDir, node: &str, local: &[IpAddr]) -> anyhow::Result<ServerTls> {
+fn node_serving_tls(pki: &CertDir, node: &str, addresses: &[IpAddr]) -> anyhow::Result<ServerTls> {
     let subject = crate::credentials::node_subject(node).serving([node]);
-    let subject = subject.serving(local.iter().map(ToString::to_string));
+    let subject = subject.serving(addresses.iter().map(ToString::to_string));
     let pair = pki.ensure_certificate("node-serving", &subject, true)?;
     let client_ca = Some(pki.ca().to_owned());
     Ok(ServerTls { cert: pair.cert, key: pair.key, client_ca, client_required: true })
@@ -297,7 +314,7 @@ fn node_serving_tls(pki: &CertDir, node: &str, local: &[IpAddr]) -> anyhow::Resu
 async fn open_store(
     args: &ControlPlaneOptions,
     advertise_address: Option<IpAddr>,
-    initial: Option<&str>,
+    initial_cluster: Option<&str>,
     data_dir: &DataDir,
     ctx: &Context,
 ) -> anyhow::Result<Channel> {
@@ -306,9 +323,11 @@ async fn open_store(
     }
 
     let mut config = match advertise_address {
-        Some(local) => store_membership::store_config(data_dir, local, initial, ctx)?,
+        Some(own_address) => {
+            store_membership::store_config(data_dir, own_address, initial_cluster, ctx)?
+        }
         None => ::store::Config {
-            data_dir: data_dir.store().display().to_string(),
+            data_dir: data_dir.store_dir().display().to_string(),
             ..::store::Config::default()
         },
     };
@@ -316,17 +335,18 @@ async fn open_store(
 
     let store = ::store::open(&config, ctx).await.context("cannot open the store")?;
     let channel = daemon::net::channel::in_memory(store.routes(), ());
-    if let Some(local) = advertise_address {
+    if let Some(own_address) = advertise_address {
         ctx.tasks.spawn(crate::leave::record_members(store.clone(), data_dir.clone(), ctx.clone()));
         ::store::serve(&store, &config.client, ctx)
             .await
             .context("cannot serve the store to other hosts")?;
 
-        if initial.is_some() {
-            store_membership::wait_until_promoted(channel.clone(), data_dir, local, ctx).await?;
+        if initial_cluster.is_some() {
+            store_membership::wait_until_promoted(channel.clone(), data_dir, own_address, ctx)
+                .await?;
         }
 
-        ctx.tasks.spawn(store_membership::sync_peer_url(channel.clone(), local, ctx.clone()));
+        ctx.tasks.spawn(store_membership::sync_peer_url(channel.clone(), own_address, ctx.clone()));
     }
 
     Ok(channel)
@@ -342,42 +362,44 @@ fn start_scheduler_and_controllers(
     progress: &Progress,
     ctx: &Context,
 ) {
-    let user = |name: &str| User::authenticated(name, &[]);
+    let user = |scheduler_identity: &str| User::authenticated(scheduler_identity, &[]);
     let channel = server.channel(user("system:kube-scheduler"));
 
     // Use leader election if other hosts may join. A stable identity lets this host resume its
     // lease after a restart.
-    let elect = advertise_address.is_some();
+    let leader_elect = advertise_address.is_some();
     let identity = advertise_address.map(|a| a.to_string()).unwrap_or_default();
     let profiles = args.scheduler_profiles.as_deref().map(path_text).unwrap_or_default();
-    let name = identity.clone();
+    let scheduler_identity = identity.clone();
 
-    supervise("scheduler", progress, ctx, move |inner| {
+    supervise("scheduler", progress, ctx, move |daemon_ctx| {
         let config = scheduler::Config {
-            leader_elect: elect,
-            identity: name.clone(),
+            leader_elect,
+            identity: scheduler_identity.clone(),
             profiles: profiles.clone(),
             ..scheduler::Config::default()
         };
 
         let channel = channel.clone();
-        async move { scheduler::start(&config, channel, inner).await }
+        async move { scheduler::start(&config, channel, daemon_ctx).await }
     });
 
     let channel = server.channel(user("system:kube-controller-manager"));
     let ca = ca.to_owned();
     let pod_cidr = args.pod_cidr.clone();
     let pools = args.load_balancer_pools.clone();
-    let file = |name: &str| data_dir.pki().join(name).display().to_string();
+    let pki_file =
+        |scheduler_identity: &str| data_dir.pki().join(scheduler_identity).display().to_string();
     let local_path =
         data_dir.dir().join(crate::data_dir::LOCAL_PATH_DIRECTORY).display().to_string();
-    let signing = controller_manager::SigningConfig { cert: file("ca.crt"), key: file("ca.key") };
+    let signing =
+        controller_manager::SigningConfig { cert: pki_file("ca.crt"), key: pki_file("ca.key") };
 
-    supervise("controller-manager", progress, ctx, move |inner| {
+    supervise("controller-manager", progress, ctx, move |daemon_ctx| {
         let config = controller_manager::Config {
             pod_cidr: pod_cidr.clone(),
             load_balancer_pools: pools.clone(),
-            leader_elect: elect,
+            leader_elect,
             identity: identity.clone(),
             signing: signing.clone(),
             local_path: local_path.clone(),
@@ -386,6 +408,6 @@ fn start_scheduler_and_controllers(
 
         let channel = channel.clone();
         let ca = ca.clone();
-        async move { controller_manager::start(&config, channel, &ca, inner).await }
+        async move { controller_manager::start(&config, channel, &ca, daemon_ctx).await }
     });
 }

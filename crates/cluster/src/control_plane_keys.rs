@@ -13,10 +13,10 @@ use serde_json::{Value, json};
 
 /// Splits a printed token into the bearer token `ID.SECRET` and, for a control-plane token, the
 /// decryption key. The key is never sent to the cluster.
-pub(crate) fn split_token(printed: &str) -> (&str, Option<&str>) {
-    match printed.rsplit_once('.') {
+pub(crate) fn split_token(join_token: &str) -> (&str, Option<&str>) {
+    match join_token.rsplit_once('.') {
         Some((token, key)) if token.contains('.') => (token, Some(key)),
-        _ => (printed, None),
+        _ => (join_token, None),
     }
 }
 
@@ -62,6 +62,7 @@ impl ControlPlaneKeys {
         Ok(data)
     }
 
+    /// Decrypts the keys from the Secret that `seal` produced.
     pub(crate) fn unseal(secret: &Secret, key: &str) -> anyhow::Result<Self> {
         let data = secret.data.clone().unwrap_or_default();
         let read = |file: &'static str| {

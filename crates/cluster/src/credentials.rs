@@ -46,6 +46,7 @@ const SERVING_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the proxy and DNS wait for the node agent to register the Node.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
 const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The log message that `warn_if_not_serving` searches the log file for.
 const SERVING_FAILED: &str = "failed to obtain a serving certificate";
 
 /// A joined node's configuration and credentials.
@@ -73,13 +74,15 @@ impl NodeCredentials {
 
     /// Loads the state of an earlier `join`, or returns `None` if the host has not joined.
     pub fn open(data_dir: &DataDir) -> anyhow::Result<Option<Self>> {
-        let text = match std::fs::read_to_string(data_dir.member()) {
+        let text = match std::fs::read_to_string(data_dir.join_config_file()) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            text => text.with_context(|| format!("cannot read {}", data_dir.member().display()))?,
+            text => text.with_context(|| {
+                format!("cannot read {}", data_dir.join_config_file().display())
+            })?,
         };
 
         let config: JoinConfig = serde_json::from_str(&text)
-            .with_context(|| format!("cannot read {}", data_dir.member().display()))?;
+            .with_context(|| format!("cannot read {}", data_dir.join_config_file().display()))?;
         Ok(Some(Self::new(data_dir, config)))
     }
 
@@ -92,32 +95,32 @@ impl NodeCredentials {
         bootstrap_channel: Channel,
         ctx: &Context,
     ) -> anyhow::Result<()> {
-        let member = Self::new(data_dir, config);
-        daemon::private_files::create_dir(&member.pki)
-            .with_context(|| format!("cannot create {}", member.pki.display()))?;
+        let credentials = Self::new(data_dir, config);
+        daemon::private_files::create_dir(&credentials.pki)
+            .with_context(|| format!("cannot create {}", credentials.pki.display()))?;
 
-        if data_dir.member().exists()
-            && let Ok(known_ca) = member.ca()
+        if data_dir.join_config_file().exists()
+            && let Ok(existing_ca) = credentials.ca()
         {
             ensure!(
-                auth::pubkey_pin::fingerprint(&known_ca)? == auth::pubkey_pin::fingerprint(ca)?,
+                auth::pubkey_pin::fingerprint(&existing_ca)? == auth::pubkey_pin::fingerprint(ca)?,
                 "{} belongs to another cluster. Run 'ironclad down --purge' first",
                 data_dir.dir().display()
             );
         }
 
-        let name = &member.config.node;
+        let name = &credentials.config.node;
         let signer = "kubernetes.io/kube-apiserver-client-kubelet";
         let client = Client::new(bootstrap_channel, "ironclad-join");
-        let previous = read_pair(&member.pki, NODE_CERT)?;
+        let previous = read_pair(&credentials.pki, NODE_CERT)?;
         let pair =
             request_certificate(&client, signer, &node_subject(name), previous.as_ref(), ctx)
                 .await?;
 
-        write_file(&member.pki.join("ca.crt"), ca)?;
-        write_pair(&member.pki, NODE_CERT, &pair)?;
-        member.renew_client_certificates(ctx).await?;
-        member.config.write(data_dir)
+        write_file(&credentials.pki.join("ca.crt"), ca)?;
+        write_pair(&credentials.pki, NODE_CERT, &pair)?;
+        credentials.renew_client_certificates(ctx).await?;
+        credentials.config.write(data_dir)
     }
 
     /// Returns a channel to the API server that authenticates with the named certificate.
@@ -138,6 +141,7 @@ impl NodeCredentials {
         std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
     }
 
+    /// Reads the certificate and key with this file name. Fails if they are missing.
     fn pair(&self, file: &str) -> anyhow::Result<CertKeyPair> {
         read_pair(&self.pki, file)?.with_context(|| format!("the {file} certificate is missing"))
     }
@@ -252,6 +256,7 @@ impl NodeCredentials {
         );
     }
 
+    /// Returns the stored serving certificate if it has not expired, even if it is due for renewal.
     fn valid_serving_pair(&self, ctx: &Context) -> Option<CertKeyPair> {
         let pair = read_pair(&self.pki, SERVING_CERT).ok().flatten();
         pair.filter(|pair| key_matches(pair) && !is_expired(pair, &ctx.clock))
@@ -268,14 +273,14 @@ impl NodeCredentials {
 
         let client = self.client()?;
         let mut renewed = false;
-        let own = node_subject(&self.config.node);
+        let subject_of_node = node_subject(&self.config.node);
         let client_signer = "kubernetes.io/kube-apiserver-client";
-        let wanted = [
-            (NODE_CERT, "kubernetes.io/kube-apiserver-client-kubelet", own),
+        let certificates = [
+            (NODE_CERT, "kubernetes.io/kube-apiserver-client-kubelet", subject_of_node),
             (PROXY.file, client_signer, Subject::client(PROXY.user, None)),
             (DNS.file, client_signer, Subject::client(DNS.user, None)),
         ];
-        for (file, signer, subject) in wanted {
+        for (file, signer, subject) in certificates {
             let current = read_pair(&self.pki, file)?;
             let current = current.filter(|pair| key_matches(pair) && !needs_renewal(pair, ctx));
             if current.as_ref().is_some_and(|pair| !self.lacks_binding(pair)) {
@@ -307,10 +312,10 @@ impl NodeCredentials {
     /// the components that use them.
     pub(crate) async fn wait_for_renewal(&self, addresses: &[IpAddr], ctx: &Context) {
         // The first tick is immediate, because a host that was off may be close to expiry.
-        let mut period = tokio::time::interval(RENEW_PERIOD);
+        let mut interval = tokio::time::interval(RENEW_PERIOD);
         let mut backoff = daemon::Backoff::new(Duration::from_secs(1), RENEW_PERIOD);
         loop {
-            period.tick().await;
+            interval.tick().await;
             match self.renew_all(addresses, ctx).await {
                 Ok(true) => return,
                 Ok(false) => {}
@@ -319,14 +324,14 @@ impl NodeCredentials {
                         error = format!("{error:#}"),
                         "failed to renew certificates, will retry"
                     );
-                    period.reset_after(backoff.delay());
+                    interval.reset_after(backoff.delay());
                 }
             }
 
             // Legacy certificates stop working as soon as the whole cluster has been upgraded.
             let is_legacy = |file| self.pair(file).is_ok_and(|pair| self.lacks_binding(&pair));
             if is_legacy(PROXY.file) || is_legacy(DNS.file) {
-                period.reset_after(backoff.delay().min(RETRY_PERIOD));
+                interval.reset_after(backoff.delay().min(RETRY_PERIOD));
             }
         }
     }
@@ -356,16 +361,17 @@ struct RequestRejected {
 }
 
 fn is_expired(pair: &CertKeyPair, clock: &daemon::Clock) -> bool {
-    auth::pki::validity_period(&pair.cert).is_ok_and(|(_, until)| until <= clock.now().as_second())
+    auth::pki::validity_period(&pair.cert)
+        .is_ok_and(|(_, not_after)| not_after <= clock.now().as_second())
 }
 
 fn needs_renewal(pair: &CertKeyPair, ctx: &Context) -> bool {
     let now = ctx.clock.now().as_second();
 
     // A certificate that cannot be parsed is never reported as due.
-    auth::pki::validity_period(&pair.cert).is_ok_and(|(from, until)| {
+    auth::pki::validity_period(&pair.cert).is_ok_and(|(not_before, not_after)| {
         #[allow(clippy::cast_precision_loss)] // Certificate lifetimes in seconds fit in an `f64`.
-        let elapsed_fraction = (now - from) as f64 / (until - from).max(1) as f64;
+        let elapsed_fraction = (now - not_before) as f64 / (not_after - not_before).max(1) as f64;
         elapsed_fraction >= RENEW_AT
     })
 }
@@ -382,22 +388,23 @@ async fn request_certificate(
     let (key, request) = auth::csr::generate_csr(subject)?;
     let proof =
         previous.and_then(|pair| previous_certificate::prove(pair, request.as_bytes()).ok());
-    let role = if subject.hosts.is_empty() { "client auth" } else { "server auth" };
+    let usage = if subject.hosts.is_empty() { "client auth" } else { "server auth" };
 
     let request: CertificateSigningRequest = serde_json::from_value(json!({
         "metadata": {"generateName": "ironclad-", "annotations": proof},
         "spec": {
             "request": ByteString(request.into_bytes()), "signerName": signer,
-            "usages": ["digital signature", role],
+            "usages": ["digital signature", usage],
         },
     }))?;
 
     let request =
         client.create(&request).await.context("cannot create a CertificateSigningRequest")?;
     let name = request.metadata.name.unwrap_or_default();
+    // Watch the request until it is signed, denied or failed.
     let watch_ctx = ctx.child();
-    let only = InformerSpec::all().fields(&format!("metadata.name={name}"));
-    let cache = Cache::builder(client.clone()).kind::<CertificateSigningRequest>(only);
+    let this_request = InformerSpec::all().fields(&format!("metadata.name={name}"));
+    let cache = Cache::builder(client.clone()).kind::<CertificateSigningRequest>(this_request);
     let cache = cache.start(&watch_ctx);
     let mut changes = cache.changes();
 

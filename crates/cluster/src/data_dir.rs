@@ -18,12 +18,12 @@ pub(crate) const LOCAL_PATH_DIRECTORY: &str = "local-path";
 pub struct DataDir(PathBuf);
 
 impl DataDir {
-    /// Uses the given directory, or the default: `/var/lib/ironclad` for root and
-    /// `~/.local/share/ironclad` otherwise.
-    pub fn new(given: Option<&Path>) -> Self {
-        let dir = match given {
+    /// Uses `path`, or the default: `/var/lib/ironclad` for root and `~/.local/share/ironclad`
+    /// otherwise.
+    pub fn new(path: Option<&Path>) -> Self {
+        let dir = match path {
             // The daemons and containerd need absolute paths.
-            Some(given) => std::path::absolute(given).unwrap_or_else(|_| given.to_owned()),
+            Some(path) => std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
             None if nix::unistd::geteuid().is_root() => "/var/lib/ironclad".into(),
             None => {
                 let home = std::env::home_dir().unwrap_or_else(|| "/tmp".into());
@@ -41,7 +41,7 @@ impl DataDir {
     pub(crate) fn prepare(&self) -> anyhow::Result<()> {
         ownership::claim(&self.0)?;
 
-        for path in [self.pki(), self.kubeconfig(), self.member(), self.log_file()] {
+        for path in [self.pki(), self.kubeconfig(), self.join_config_file(), self.log_file()] {
             daemon::private_files::restrict_tree(&path)
                 .with_context(|| format!("cannot restrict the mode of {}", path.display()))?;
         }
@@ -67,7 +67,7 @@ impl DataDir {
     }
 
     /// Returns the directory of the store's WAL and data.
-    pub(crate) fn store(&self) -> PathBuf {
+    pub(crate) fn store_dir(&self) -> PathBuf {
         self.0.join("store")
     }
 
@@ -77,17 +77,17 @@ impl DataDir {
     }
 
     /// The file beside the PKI that holds the cluster's ID.
-    pub(crate) fn cluster_id(&self) -> PathBuf {
+    pub(crate) fn cluster_id_file(&self) -> PathBuf {
         self.pki().join("cluster-id")
     }
 
     /// The addresses of the store's members, one per line. Empty if this host is the only member.
-    pub(crate) fn store_members(&self) -> PathBuf {
+    pub(crate) fn store_members_file(&self) -> PathBuf {
         self.0.join("store-members")
     }
 
     /// Returns the directory of the node agent and its containerd.
-    pub(crate) fn node(&self) -> PathBuf {
+    pub(crate) fn node_dir(&self) -> PathBuf {
         self.0.join("node")
     }
 
@@ -115,7 +115,7 @@ impl DataDir {
     }
 
     /// Returns the file that lists API server URLs, one per line.
-    pub(crate) fn servers(&self) -> PathBuf {
+    pub(crate) fn servers_file(&self) -> PathBuf {
         self.0.join("servers")
     }
 
@@ -125,19 +125,20 @@ impl DataDir {
     }
 
     /// Returns the file that describes the cluster that this host has joined.
-    pub(crate) fn member(&self) -> PathBuf {
+    pub(crate) fn join_config_file(&self) -> PathBuf {
         self.0.join("member.json")
     }
 
-    /// Returns and saves the node name: the given one, the saved one, or the hostname.
+    /// Returns and saves the node name: the `requested` one, the saved one, or the hostname.
     ///
     /// # Errors
     ///
     /// Fails if the name cannot be saved.
-    pub(crate) fn node_name(&self, given: Option<&str>) -> std::io::Result<String> {
+    pub(crate) fn node_name(&self, requested: Option<&str>) -> std::io::Result<String> {
         let file = self.0.join("node-name");
-        let known = given.map(ToOwned::to_owned).or_else(|| std::fs::read_to_string(&file).ok());
-        let name = known.unwrap_or_else(host_address::default_node_name);
+        let chosen =
+            requested.map(ToOwned::to_owned).or_else(|| std::fs::read_to_string(&file).ok());
+        let name = chosen.unwrap_or_else(host_address::default_node_name);
         std::fs::write(file, &name)?;
         Ok(name)
     }

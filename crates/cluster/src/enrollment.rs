@@ -5,7 +5,7 @@
 //! data, and its old key proves that it is the same node.
 
 use crate::control_plane::{
-    CLUSTER_INFO, CLUSTER_INFO_NAMESPACE, LOAD_BALANCER_POOLS, POD_CIDR, SERVICE_CIDR,
+    CLUSTER_INFO, CLUSTER_INFO_NAMESPACE, LOAD_BALANCER_POOLS_KEY, POD_CIDR_KEY, SERVICE_CIDR_KEY,
 };
 use crate::control_plane_keys::{ControlPlaneKeys, KEYS_NAMESPACE, KEYS_PREFIX};
 use crate::credentials::NodeCredentials;
@@ -104,8 +104,8 @@ pub(crate) fn parse_server(text: &str) -> anyhow::Result<(String, u16)> {
 }
 
 /// Verifies the cluster's CA and obtains this host's credentials with the join token.
-pub(crate) fn enroll(args: &Invitation, data_dir: &DataDir) -> anyhow::Result<()> {
-    let (Some(given), Some(hash)) = (&args.server, &args.ca_hash) else {
+pub(crate) fn enroll(invitation: &Invitation, data_dir: &DataDir) -> anyhow::Result<()> {
+    let (Some(server), Some(ca_hash)) = (&invitation.server, &invitation.ca_hash) else {
         bail!(
             "{} has not joined a cluster. Run 'ironclad token create' on a control-plane \
                  host to get the join command",
@@ -114,19 +114,23 @@ pub(crate) fn enroll(args: &Invitation, data_dir: &DataDir) -> anyhow::Result<()
     };
 
     // Do not check for keys, which a failed control-plane join also leaves behind.
-    if data_dir.kubeconfig().exists() || store::has_data(&data_dir.store()) {
+    if data_dir.kubeconfig().exists() || store::has_data(&data_dir.store_dir()) {
         bail!("{} already contains a cluster. Use another --data-dir", data_dir.dir().display());
     }
 
-    let token = args.token()?;
+    // Fetch the CA and check it against the pinned hash before sending the token.
+    let token = invitation.token()?;
     let (token, key) = crate::control_plane_keys::split_token(&token);
-    let (host, port) = parse_server(given)?;
-    let ca = auth::pubkey_pin::fetch_pinned_ca(&host, port, hash)
+    let (host, port) = parse_server(server)?;
+    let ca = auth::pubkey_pin::fetch_pinned_ca(&host, port, ca_hash)
         .with_context(|| format!("cannot verify the cluster at {host}:{port} with --ca-hash"))?;
     let url = format!("https://{}:{port}", host_address::url_host(&host));
-    let previous_name = NodeCredentials::open(data_dir)?.map(|member| member.config.node);
-    let node =
-        args.node_name.clone().or(previous_name).unwrap_or_else(host_address::default_node_name);
+    let previous_name = NodeCredentials::open(data_dir)?.map(|credentials| credentials.config.node);
+    let node = invitation
+        .node_name
+        .clone()
+        .or(previous_name)
+        .unwrap_or_else(host_address::default_node_name);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
 
     runtime.block_on(async {
@@ -144,34 +148,36 @@ pub(crate) fn enroll(args: &Invitation, data_dir: &DataDir) -> anyhow::Result<()
             _ => anyhow::Error::from(error).context("cannot read the cluster-info ConfigMap"),
         })?;
         let data = info.data.unwrap_or_default();
-        let known = |key: &str| {
+        let required_value = |key: &str| {
             data.get(key)
                 .cloned()
                 .with_context(|| format!("the {CLUSTER_INFO} ConfigMap has no {key}"))
         };
         let pools = data
-            .get(LOAD_BALANCER_POOLS)
+            .get(LOAD_BALANCER_POOLS_KEY)
             .into_iter()
             .flat_map(|pools| pools.split(','))
             .filter(|p| !p.is_empty());
         let mut config = JoinConfig {
             servers: vec![url.clone()],
             node: node.clone(),
-            pod_cidr: known(POD_CIDR)?,
-            service_cidr: known(SERVICE_CIDR)?,
+            pod_cidr: required_value(POD_CIDR_KEY)?,
+            service_cidr: required_value(SERVICE_CIDR_KEY)?,
             load_balancer_pools: pools.map(ToOwned::to_owned).collect(),
             initial_cluster: None,
         };
 
+        // A worker requests certificates. A control-plane host downloads the CA keys and joins the
+        // store as a learner.
         data_dir.prepare()?;
-        if !args.control_plane {
+        if !invitation.control_plane {
             return NodeCredentials::enroll(data_dir, config, &ca, channel, &ctx).await;
         }
-        let keys = shared_keys(&client, token, key).await?;
+        let keys = download_shared_keys(&client, token, key).await?;
         keys.write(data_dir, &ca)?;
-        let local = source_address(&host, port)?;
+        let own_address = source_address(&host, port)?;
         config.initial_cluster =
-            Some(store_membership::register_learner(data_dir, local, &host, &ctx).await?);
+            Some(store_membership::register_learner(data_dir, own_address, &host, &ctx).await?);
         config.write(data_dir)
     })?;
 
@@ -180,7 +186,7 @@ pub(crate) fn enroll(args: &Invitation, data_dir: &DataDir) -> anyhow::Result<()
 }
 
 /// Downloads and decrypts the keys that control-plane hosts share.
-async fn shared_keys(
+async fn download_shared_keys(
     client: &Client,
     token: &str,
     key: Option<&str>,
@@ -207,14 +213,14 @@ fn source_address(host: &str, port: u16) -> anyhow::Result<IpAddr> {
 pub(crate) fn node_addresses(url: &str, service_cidr: &str) -> anyhow::Result<Vec<IpAddr>> {
     let (host, port) = parse_server(url)?;
     let source = source_address(&host, port)?;
-    let mut local = host_address::host_addresses(service_cidr);
+    let mut addresses = host_address::host_addresses(service_cidr);
 
-    match local.iter_mut().find(|local| local.is_ipv4() == source.is_ipv4()) {
-        Some(same) => *same = source,
-        None => local.push(source),
+    match addresses.iter_mut().find(|addresses| addresses.is_ipv4() == source.is_ipv4()) {
+        Some(same_family) => *same_family = source,
+        None => addresses.push(source),
     }
 
-    Ok(local)
+    Ok(addresses)
 }
 
 /// Enrolls the worker again if it needs that and `invitation` has a token. Returns whether it did.
@@ -223,8 +229,8 @@ pub(crate) fn rejoin_if_expired(
     data_dir: &DataDir,
 ) -> anyhow::Result<bool> {
     // Control-plane hosts have the CA's key and issue their own certificates.
-    let worker =
-        NodeCredentials::open(data_dir)?.filter(|member| member.config.initial_cluster.is_none());
+    let worker = NodeCredentials::open(data_dir)?
+        .filter(|credentials| credentials.config.initial_cluster.is_none());
     let Some(worker) = worker else { return Ok(false) };
     if invitation.server.is_none() || worker.check_node_certificate().is_ok() {
         return Ok(false);

@@ -43,18 +43,18 @@ pub(crate) enum StoreLocation {
 /// Returns a [`PermanentError`] that names what is missing and says how to recover.
 pub(crate) fn check_local_state(data_dir: &DataDir, store: StoreLocation) -> anyhow::Result<()> {
     let is_data_dir = Marker::find(data_dir.dir())?.is_some();
-    if let Some(foreign) =
-        [data_dir.servers(), data_dir.kubeconfig()].iter().find(|path| path.exists())
+    if let Some(foreign_file) =
+        [data_dir.servers_file(), data_dir.kubeconfig()].iter().find(|path| path.exists())
         && !is_data_dir
     {
         bail!(PermanentError(format!(
             "{} was not created by Ironclad and would be overwritten. Use another --data-dir.",
-            foreign.display()
+            foreign_file.display()
         )));
     }
 
     let has_run = has_run_before(data_dir);
-    let has_data = store::has_data(&data_dir.store());
+    let has_data = store::has_data(&data_dir.store_dir());
 
     if store == StoreLocation::Local && has_run && !has_data {
         bail!(PermanentError(format!(
@@ -63,11 +63,11 @@ pub(crate) fn check_local_state(data_dir: &DataDir, store: StoreLocation) -> any
              --store-endpoints as before if the cluster uses an external etcd. To start over, run \
              'ironclad down --purge'; if other control-plane hosts are running, then join them \
              again with the command that 'ironclad token create --control-plane' prints there.",
-            data_dir.store().display()
+            data_dir.store_dir().display()
         )));
     }
 
-    if has_run || has_data || data_dir.member().exists() {
+    if has_run || has_data || data_dir.join_config_file().exists() {
         check_keys(data_dir)?;
     }
     Ok(())
@@ -77,8 +77,8 @@ pub(crate) fn check_local_state(data_dir: &DataDir, store: StoreLocation) -> any
 fn has_run_before(data_dir: &DataDir) -> bool {
     // Clusters from releases without an ID have the other two files. `ironclad install` writes the
     // kubeconfig before the store's first start, so there it proves nothing.
-    data_dir.cluster_id().exists()
-        || data_dir.servers().exists()
+    data_dir.cluster_id_file().exists()
+        || data_dir.servers_file().exists()
         || (data_dir.kubeconfig().exists() && data_dir.installed_pki().is_none())
 }
 
@@ -87,25 +87,26 @@ fn check_keys(data_dir: &DataDir) -> anyhow::Result<()> {
     let mut required =
         ["ca.crt", "ca.key", "sa.key"].map(|name| data_dir.pki().join(name)).to_vec();
 
-    let members = std::fs::read_to_string(data_dir.store_members()).unwrap_or_default();
+    let members = std::fs::read_to_string(data_dir.store_members_file()).unwrap_or_default();
     if !members.is_empty()
-        || data_dir.member().exists()
+        || data_dir.join_config_file().exists()
         || crate::apiserver_endpoints::saved_urls(data_dir).len() > 1
     {
         required.extend(["ca.crt", "ca.key"].map(|name| data_dir.store_pki().join(name)));
     }
 
     match required.iter().find(|path| !path.exists()) {
-        Some(missing) => Err(missing_key(data_dir, missing).into()),
+        Some(missing) => Err(missing_key_error(data_dir, missing).into()),
         None => Ok(()),
     }
 }
 
-fn missing_key(data_dir: &DataDir, missing: &Path) -> PermanentError {
+/// Builds the error for a missing CA or signing key, with the recovery steps for this host.
+fn missing_key_error(data_dir: &DataDir, missing: &Path) -> PermanentError {
     let pki = data_dir.pki();
-    let store = data_dir.store();
+    let store = data_dir.store_dir();
 
-    let otherwise = if crate::recorded_members::recorded_members(data_dir).len() > 1 {
+    let alternative = if crate::recorded_members::recorded_members(data_dir).len() > 1 {
         "Or replace this host: run 'ironclad node remove NODE' on another control-plane host, then \
          'ironclad down --purge --force' here, and join again."
             .to_owned()
@@ -122,7 +123,7 @@ fn missing_key(data_dir: &DataDir, missing: &Path) -> PermanentError {
     PermanentError(format!(
         "{} is missing, but the cluster already has data. A new CA or signing key would invalidate \
          the credentials of all nodes, users and pods, so none was created. Restore the file from a \
-         backup or from another control-plane host. {otherwise}",
+         backup or from another control-plane host. {alternative}",
         missing.display(),
     ))
 }
@@ -174,7 +175,7 @@ pub(crate) async fn verify(
     empty_store: EmptyStore,
     ctx: &Context,
 ) -> anyhow::Result<()> {
-    let path = data_dir.cluster_id();
+    let path = data_dir.cluster_id_file();
     let local_id = match std::fs::read_to_string(&path) {
         Ok(text) => Some(text.trim().to_owned()).filter(|id| !id.is_empty()),
         Err(error) if error.kind() == ErrorKind::NotFound => None,

@@ -34,8 +34,8 @@ const ENVIRONMENT_FILE: &str = "/etc/ironclad/environment";
 const RESTART_PENDING_FILE: &str = "/etc/ironclad/restart-owed";
 const DISCOVER_TIMER: &str = "discover-ironclad.timer";
 const TIMERS: [&str; 2] = ["renew-ironclad.timer", DISCOVER_TIMER];
-const NODE_NAME: &str = "IRONCLAD_NODE_AGENT__NODE_NAME";
-const NODE_IP: &str = "IRONCLAD_NODE_AGENT__NODE_IP";
+const NODE_NAME_VARIABLE: &str = "IRONCLAD_NODE_AGENT__NODE_NAME";
+const NODE_IP_VARIABLE: &str = "IRONCLAD_NODE_AGENT__NODE_IP";
 const IMAGE_BINARIES: [&str; 2] = ["ironclad-pause", "ironclad-demo"];
 
 /// The settings of `ironclad install`.
@@ -89,7 +89,7 @@ pub struct InstallTarget {
 /// A daemon with its default configuration file and systemd unit.
 struct DaemonSpec {
     name: &'static str,
-    settings: &'static str,
+    config_template: &'static str,
     unit: &'static str,
 }
 
@@ -97,7 +97,7 @@ macro_rules! daemon {
     ($name:literal) => {
         DaemonSpec {
             name: $name,
-            settings: include_str!(concat!("../../../deploy/config/", $name, ".toml")),
+            config_template: include_str!(concat!("../../../deploy/config/", $name, ".toml")),
             unit: include_str!(concat!("../../../deploy/systemd/ironclad-", $name, ".service")),
         }
     };
@@ -139,8 +139,9 @@ const EXEC_START_UP: &str = "ExecStart=/usr/bin/ironclad up";
 
 /// A file to install.
 struct InstalledFile {
-    to: String,
-    from: FileSource,
+    /// The absolute destination path on the target host.
+    destination: String,
+    source: FileSource,
 }
 
 enum FileSource {
@@ -162,11 +163,11 @@ impl InstalledFile {
             from.display()
         );
 
-        Ok(Self { to: format!("{BIN_DIR}/{name}"), from: FileSource::Binary(from) })
+        Ok(Self { destination: format!("{BIN_DIR}/{name}"), source: FileSource::Binary(from) })
     }
 
     fn text(to: String, text: &str) -> Self {
-        Self { to, from: FileSource::Text(text.to_owned()) }
+        Self { destination: to, source: FileSource::Text(text.to_owned()) }
     }
 }
 
@@ -175,11 +176,12 @@ impl DaemonSpec {
         format!("ironclad-{}", self.name)
     }
 
-    fn files(&self, cluster: &proxy::Config) -> anyhow::Result<[InstalledFile; 3]> {
+    /// Returns the daemon's configuration file, binary and systemd unit, in that order.
+    fn files(&self, networks: &proxy::Config) -> anyhow::Result<[InstalledFile; 3]> {
         Ok([
             InstalledFile {
-                to: self.settings_file(),
-                from: FileSource::Config(self.render_config(cluster)?),
+                destination: self.settings_file(),
+                source: FileSource::Config(self.render_config(networks)?),
             },
             InstalledFile::binary(&self.service())?,
             InstalledFile::text(unit_path(&self.service()), self.unit),
@@ -191,15 +193,16 @@ impl DaemonSpec {
     }
 
     /// Renders the daemon's default configuration for the cluster's CIDRs.
-    fn render_config(&self, cluster: &proxy::Config) -> anyhow::Result<String> {
+    fn render_config(&self, networks: &proxy::Config) -> anyhow::Result<String> {
         let dns =
-            node_components::service_address(&cluster.service_cidr, node_components::DNS_OFFSET)?;
-        let any = cluster.service_cidr.contains(':').then_some(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
-        let listen = if self.name == "dns" { Some(dns) } else { any };
+            node_components::service_address(&networks.service_cidr, node_components::DNS_OFFSET)?;
+        let ipv6_wildcard =
+            networks.service_cidr.contains(':').then_some(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
+        let listen = if self.name == "dns" { Some(dns) } else { ipv6_wildcard };
 
         let value = |key: &str, old: &str| match key {
-            "pod_cidr" => cluster.pod_cidr.clone(),
-            "service_cidr" => cluster.service_cidr.clone(),
+            "pod_cidr" => networks.pod_cidr.clone(),
+            "service_cidr" => networks.service_cidr.clone(),
             "dns_address" | "cluster_dns" => dns.to_string(),
             "listen" => match (listen, old.parse::<SocketAddr>()) {
                 (Some(ip), Ok(old)) if !old.ip().is_loopback() => {
@@ -210,6 +213,7 @@ impl DaemonSpec {
             _ => old.to_owned(),
         };
 
+        // Rewrite the string settings line by line, so that the template's comments are kept.
         let line = |line: &str| {
             let parts = line
                 .split_once(" = \"")
@@ -220,7 +224,7 @@ impl DaemonSpec {
                 None => format!("{line}\n"),
             }
         };
-        Ok(self.settings.lines().map(line).collect())
+        Ok(self.config_template.lines().map(line).collect())
     }
 }
 
@@ -254,8 +258,8 @@ fn shared_binaries() -> anyhow::Result<Vec<InstalledFile>> {
         let from = images.join(name);
         ensure!(from.exists(), "{name} is not built: see docs/operations/install.md");
         files.push(InstalledFile {
-            to: format!("{INSTALLED_IMAGES_DIR}/{name}"),
-            from: FileSource::Binary(from),
+            destination: format!("{INSTALLED_IMAGES_DIR}/{name}"),
+            source: FileSource::Binary(from),
         });
     }
 
@@ -272,13 +276,14 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
         return worker::install(args, &data_dir);
     }
     if args.discover {
-        return daemon::block_on(control_plane::remember_servers(&data_dir));
+        return daemon::block_on(control_plane::save_api_servers(&data_dir));
     }
 
     target.check_prerequisites()?;
-    let has_units = match NodeCredentials::open(&data_dir)? {
-        Some(member) => {
-            member.config.initial_cluster.is_some()
+    // Decide between one service per daemon and a single service for a joined host.
+    let has_separate_services = match NodeCredentials::open(&data_dir)? {
+        Some(credentials) => {
+            credentials.config.initial_cluster.is_some()
                 && data_dir.installed_pki().is_some()
                 && !target.resolve(&unit_path("ironclad")).exists()
         }
@@ -297,7 +302,7 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
         None => args.invitation.server.is_none(),
     };
 
-    if !has_units {
+    if !has_separate_services {
         ensure!(
             args.only.is_empty(),
             "cannot select daemons: this host runs all of them in a single service"
@@ -306,22 +311,22 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
     }
 
     // Ignore a unit that is left over from joining another cluster.
-    let service = std::fs::read_to_string(target.resolve(&unit_path("ironclad"))).ok();
-    let service = service.filter(|unit| unit.contains(EXEC_START_UP));
-    if args.one_process || service.is_some() {
+    let existing_unit = std::fs::read_to_string(target.resolve(&unit_path("ironclad"))).ok();
+    let existing_unit = existing_unit.filter(|unit| unit.contains(EXEC_START_UP));
+    if args.one_process || existing_unit.is_some() {
         ensure!(
             args.only.is_empty(),
             "cannot select daemons: this host runs all of them in a single service"
         );
-        return install_single_service(args, &data_dir, service.as_deref());
+        return install_single_service(args, &data_dir, existing_unit.as_deref());
     }
 
     if !args.only.is_empty() {
-        let chosen = DAEMONS.iter().filter(|daemon| args.only.iter().any(|n| n == daemon.name));
-        let cluster = target.networks()?;
-        return chosen
+        let selected = DAEMONS.iter().filter(|daemon| args.only.iter().any(|n| n == daemon.name));
+        let networks = target.networks()?;
+        return selected
             .into_iter()
-            .try_for_each(|daemon| target.upgrade_daemon(daemon, &cluster, false));
+            .try_for_each(|daemon| target.upgrade_daemon(daemon, &networks, false));
     }
 
     if data_dir.pki().exists() && data_dir.installed_pki().is_none() {
@@ -364,16 +369,18 @@ fn install_shared_files(target: &InstallTarget) -> anyhow::Result<bool> {
 /// Installs one service per daemon.
 fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
     let target = &args.target;
-    let cluster = args.networks()?;
-    let before = std::fs::read_to_string(target.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
-    let known = |key: &str| environment_value(&before, key);
-    let node = args.invitation.node_name.clone().or(known(NODE_NAME).map(str::to_owned));
-    let node = node.or(NodeCredentials::open(data_dir)?.map(|member| member.config.node));
+    let networks = args.networks()?;
+    // Take the node name and addresses from the flags, then from the previous installation, then
+    // from the host.
+    let environment = std::fs::read_to_string(target.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
+    let saved = |key: &str| environment_value(&environment, key);
+    let node = args.invitation.node_name.clone().or(saved(NODE_NAME_VARIABLE).map(str::to_owned));
+    let node = node.or(NodeCredentials::open(data_dir)?.map(|credentials| credentials.config.node));
     let node = node.unwrap_or_else(host_address::default_node_name);
     let mut addresses = args.address.clone();
     if addresses.is_empty() {
-        let known = known(NODE_IP).into_iter().flat_map(|addresses| addresses.split(','));
-        addresses = known.filter_map(|addresses| addresses.parse().ok()).collect();
+        let saved = saved(NODE_IP_VARIABLE).into_iter().flat_map(|addresses| addresses.split(','));
+        addresses = saved.filter_map(|addresses| addresses.parse().ok()).collect();
 
         // The host's address changed. The timer does not act on this, because the address may be
         // gone only briefly.
@@ -387,14 +394,14 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
 
     // An image will boot on a host with other addresses.
     if addresses.is_empty() && target.root.is_none() {
-        addresses = host_address::host_addresses(&cluster.service_cidr);
+        addresses = host_address::host_addresses(&networks.service_cidr);
     }
-    let first =
+    let primary_address =
         *addresses.first().context("cannot determine this host's IP address. Pass --address")?;
 
     // Leave the networking of an older or hand-written store configuration unchanged.
-    let manages_store_network = known(control_plane::PEER_LISTEN).is_some()
-        || data_dir.member().exists()
+    let manages_store_network = saved(control_plane::PEER_LISTEN_VARIABLE).is_some()
+        || data_dir.join_config_file().exists()
         || !target.resolve(&DAEMONS[0].settings_file()).exists();
 
     if !target.dry_run {
@@ -412,14 +419,15 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
         data_dir.prepare()?;
     }
 
-    let mut more = Vec::new();
+    let mut store_variables = Vec::new();
     if manages_store_network && !target.dry_run {
         daemon::private_files::create_dir(&target.resolve(CONFIG_DIR).join("pki"))
             .context("cannot create the PKI directory")?;
-        more = control_plane::store_environment(data_dir, first)?;
+        store_variables = control_plane::store_environment(data_dir, primary_address)?;
     }
+    // With `--certificates`, only renew, and restart the daemons if anything changed.
     if args.certificates {
-        let renewed = target.ensure_certificates(&node, &addresses, &cluster, false)?;
+        let renewed = target.ensure_certificates(&node, &addresses, &networks, false)?;
         return target.for_each_daemon(renewed, |daemon, restart_pending| {
             match restart_pending && target.root.is_none() {
                 true => target.systemctl(&["try-restart", &daemon.service()]),
@@ -427,16 +435,17 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
             }
         });
     }
+    // Install the shared files, then upgrade the daemons in dependency order.
     let mut changed = install_shared_files(target)?;
     let environment_changed = target.install_file(&InstalledFile::text(
         ENVIRONMENT_FILE.to_owned(),
-        &render_environment(&before, &node, &addresses, &more),
+        &render_environment(&environment, &node, &addresses, &store_variables),
     ))?;
-    changed |= target.ensure_certificates(&node, &addresses, &cluster, environment_changed)?;
+    changed |= target.ensure_certificates(&node, &addresses, &networks, environment_changed)?;
     target.for_each_daemon(changed || environment_changed, |daemon, restart_pending| {
-        target.upgrade_daemon(daemon, &cluster, restart_pending)?;
+        target.upgrade_daemon(daemon, &networks, restart_pending)?;
         if daemon.name == "store" && manages_store_network && target.is_live() {
-            daemon::block_on(control_plane::wait_until_voting(data_dir, first))?;
+            daemon::block_on(control_plane::wait_until_voting(data_dir, primary_address))?;
         }
         Ok(())
     })?;
@@ -445,7 +454,7 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
         return Ok(());
     }
     daemon::block_on(crate::readiness::wait_until_ready(data_dir, Some(&node)))?;
-    daemon::block_on(control_plane::publish_cluster_info(target, first))?;
+    daemon::block_on(control_plane::publish_cluster_info(target, primary_address))?;
     outln!("The cluster is ready. Try:\n  export KUBECONFIG={}", data_dir.kubeconfig().display());
     outln!("  kubectl get nodes");
     Ok(())
@@ -454,35 +463,36 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
 impl InstallOptions {
     /// Returns the cluster's CIDRs. Fails if the flags would change those of an existing cluster.
     fn networks(&self) -> anyhow::Result<proxy::Config> {
-        let before = self.target.networks()?;
-        let mut wanted = before.clone();
+        let current = self.target.networks()?;
+        let mut requested = current.clone();
         if let Some(cidr) = &self.pod_cidr {
-            wanted.pod_cidr.clone_from(cidr);
+            requested.pod_cidr.clone_from(cidr);
         }
         if let Some(cidr) = &self.service_cidr {
-            wanted.service_cidr.clone_from(cidr);
+            requested.service_cidr.clone_from(cidr);
         }
 
-        daemon::Config::validate(&mut wanted)?;
-        let same =
-            (&wanted.pod_cidr, &wanted.service_cidr) == (&before.pod_cidr, &before.service_cidr);
+        daemon::Config::validate(&mut requested)?;
+        let is_unchanged = (&requested.pod_cidr, &requested.service_cidr)
+            == (&current.pod_cidr, &current.service_cidr);
         let is_configured = self.target.resolve(&format!("{CONFIG_DIR}/proxy.toml")).exists();
 
         ensure!(
-            same || !is_configured,
+            is_unchanged || !is_configured,
             "cannot change the pod or Service CIDR of an existing cluster. The current values \
              are in {CONFIG_DIR}"
         );
 
-        Ok(wanted)
+        Ok(requested)
     }
 }
 
-/// Installs the single service of a cluster's first host. `before` is its existing unit.
+/// Installs the single service of a cluster's first host. `existing_unit` is its unit file, if it
+/// is already installed.
 fn install_single_service(
     args: &InstallOptions,
     data_dir: &DataDir,
-    before: Option<&str>,
+    existing_unit: Option<&str>,
 ) -> anyhow::Result<()> {
     let target = &args.target;
     let has_separate_services = target.resolve(&unit_path(&DAEMONS[0].service())).exists();
@@ -493,31 +503,35 @@ fn install_single_service(
     );
 
     args.networks()?;
-    let given = [
+    // The flags go into `ExecStart` unquoted, so allow only harmless characters.
+    let flag_values = [
         ("--service-cidr", &args.service_cidr),
         ("--pod-cidr", &args.pod_cidr),
         ("--node-name", &args.invitation.node_name),
     ];
 
     let flags =
-        given.iter().filter_map(|(name, value)| Some(format!(" {name} {}", value.as_ref()?)));
+        flag_values.iter().filter_map(|(name, value)| Some(format!(" {name} {}", value.as_ref()?)));
     let flags: String = flags.collect();
-    let plain = |c: char| c.is_ascii_alphanumeric() || " -.:/,".contains(c);
-    let split = given.iter().filter_map(|(_, value)| value.as_ref()).any(|v| v.contains(' '));
+    let is_safe_char = |c: char| c.is_ascii_alphanumeric() || " -.:/,".contains(c);
+    let has_space =
+        flag_values.iter().filter_map(|(_, value)| value.as_ref()).any(|v| v.contains(' '));
 
     ensure!(
-        flags.chars().all(plain) && !split,
+        flags.chars().all(is_safe_char) && !has_space,
         "node names and CIDRs must not contain spaces or special characters:{flags}"
     );
 
-    let known = before.and_then(|unit| unit.lines().find(|line| line.starts_with(EXEC_START_UP)));
+    let existing_command =
+        existing_unit.and_then(|unit| unit.lines().find(|line| line.starts_with(EXEC_START_UP)));
     ensure!(
-        known.is_none() || flags.is_empty(),
+        existing_command.is_none() || flags.is_empty(),
         "cannot change the CIDRs or node name of an existing cluster"
     );
 
-    let start = known.map_or_else(|| format!("{EXEC_START_UP}{flags}"), str::to_owned);
-    target.start_single_service(&SINGLE_SERVICE_UNIT.replace(EXEC_START_JOIN, &start))?;
+    let exec_start =
+        existing_command.map_or_else(|| format!("{EXEC_START_UP}{flags}"), str::to_owned);
+    target.start_single_service(&SINGLE_SERVICE_UNIT.replace(EXEC_START_JOIN, &exec_start))?;
 
     if !target.is_live() {
         return Ok(());
@@ -536,7 +550,7 @@ fn install_single_service(
 /// Installs the single service of a joined host, joining first if needed.
 fn install_joined_service(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
     let target = &args.target;
-    if !data_dir.member().exists() && !target.dry_run {
+    if !data_dir.join_config_file().exists() && !target.dry_run {
         crate::enrollment::enroll(&args.invitation, data_dir)?;
     }
     if !target.dry_run && rejoin_if_expired(&args.invitation, data_dir)? && target.is_live() {
@@ -551,28 +565,29 @@ fn environment_value<'a>(environment: &'a str, key: &str) -> Option<&'a str> {
     environment.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
 }
 
-/// Renders the environment file: user-defined lines from `before`, then `more`, then this host's
-/// identity.
+/// Renders the environment file: user-defined lines from `existing`, then `extra_variables`, then
+/// this host's identity.
 fn render_environment(
-    before: &str,
+    existing: &str,
     node: &str,
     addresses: &[IpAddr],
-    more: &[(String, String)],
+    extra_variables: &[(String, String)],
 ) -> String {
-    let first = addresses.first().map(ToString::to_string).unwrap_or_default();
+    let primary_address = addresses.first().map(ToString::to_string).unwrap_or_default();
     let addresses = crate::host_address::join_addresses(addresses);
     let managed = [
-        (NODE_NAME, node),
-        (NODE_IP, &addresses),
+        (NODE_NAME_VARIABLE, node),
+        (NODE_IP_VARIABLE, &addresses),
         ("IRONCLAD_PROXY__NODE_NAME", node),
         ("IRONCLAD_PROXY__NODE_IP", &addresses),
-        ("IRONCLAD_APISERVER__ADVERTISE", &first),
+        ("IRONCLAD_APISERVER__ADVERTISE", &primary_address),
     ];
 
-    let more = more.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-    let managed: Vec<_> = more.chain(managed).collect();
-    let other = |line: &&str| !managed.iter().any(|(key, _)| line.split('=').next() == Some(key));
-    let kept = before.lines().filter(other).map(str::to_owned);
+    let extra_variables = extra_variables.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+    let managed: Vec<_> = extra_variables.chain(managed).collect();
+    let is_user_defined =
+        |line: &&str| !managed.iter().any(|(key, _)| line.split('=').next() == Some(key));
+    let kept = existing.lines().filter(is_user_defined).map(str::to_owned);
     let lines = kept.chain(managed.iter().map(|(key, value)| format!("{key}={value}")));
 
     lines.map(|line| line + "\n").collect()
@@ -593,15 +608,15 @@ pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
         vec![format!("{UNIT_DIR}/ironclad-.service.d"), INSTALLED_IMAGES_DIR.to_owned()];
     files.push(format!("{UNIT_DIR}/ironclad-node-agent.service.d"));
     files.extend(DROP_INS.map(|(name, _)| format!("{UNIT_DIR}/{name}")));
-    let now = if target.root.is_none() { &["--now"][..] } else { &[] };
+    let stop_flag = if target.root.is_none() { &["--now"][..] } else { &[] };
     for timer in TIMERS.into_iter().filter(|timer| target.resolve(UNIT_DIR).join(timer).exists()) {
-        target.systemctl(&[&["disable", "--quiet"], now, &[timer]].concat())?;
+        target.systemctl(&[&["disable", "--quiet"], stop_flag, &[timer]].concat())?;
     }
 
     // Stop services in reverse dependency order.
     for name in names.rev() {
         if target.resolve(&unit_path(&name)).exists() {
-            target.systemctl(&[&["disable", "--quiet"], now, &[&name]].concat())?;
+            target.systemctl(&[&["disable", "--quiet"], stop_flag, &[&name]].concat())?;
             files.push(unit_path(&name));
         }
         files.push(format!("{BIN_DIR}/{name}"));
@@ -628,11 +643,12 @@ pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
         }
     }
 
-    let settings = target.resolve(CONFIG_DIR);
+    let config_dir = target.resolve(CONFIG_DIR);
     if args.purge && !target.dry_run {
-        purge::remove_if_empty(&settings).with_context(|| format!("cannot delete {CONFIG_DIR}"))?;
-        if settings.exists() {
-            outln!("Kept {}, which has files that Ironclad did not create.", settings.display());
+        purge::remove_if_empty(&config_dir)
+            .with_context(|| format!("cannot delete {CONFIG_DIR}"))?;
+        if config_dir.exists() {
+            outln!("Kept {}, which has files that Ironclad did not create.", config_dir.display());
         }
     }
 
@@ -675,7 +691,7 @@ mod tests {
         for daemon in &DAEMONS {
             assert_eq!(
                 daemon.render_config(&defaults).unwrap(),
-                daemon.settings,
+                daemon.config_template,
                 "{}",
                 daemon.name
             );

@@ -48,8 +48,8 @@ pub fn start(args: &JoinOptions) -> anyhow::Result<()> {
     }
     daemon::net::tls::install_provider();
     crate::enrollment::rejoin_if_expired(&args.invitation, &data_dir)?;
-    let member = match NodeCredentials::open(&data_dir)? {
-        Some(member) => member,
+    let credentials = match NodeCredentials::open(&data_dir)? {
+        Some(credentials) => credentials,
         None => {
             enroll(&args.invitation, &data_dir)?;
             NodeCredentials::open(&data_dir)?.context("this host has not joined a cluster")?
@@ -57,41 +57,41 @@ pub fn start(args: &JoinOptions) -> anyhow::Result<()> {
     };
     args.invitation.restart_without_token()?;
 
-    if member.config.initial_cluster.is_some() {
+    if credentials.config.initial_cluster.is_some() {
         identity::check_local_state(&data_dir, StoreLocation::Local)?;
     }
     data_dir.prepare()?;
 
-    let member = Arc::new(member);
+    let credentials = Arc::new(credentials);
     if args.detach {
-        if member.config.initial_cluster.is_none() {
-            member.check_node_certificate()?;
+        if credentials.config.initial_cluster.is_none() {
+            credentials.check_node_certificate()?;
         }
 
-        supervisor::detach(&data_dir, wait_until_ready(&member, &data_dir))?;
-        outln!("Node {} is ready.", member.config.node);
+        supervisor::detach(&data_dir, wait_until_ready(&credentials, &data_dir))?;
+        outln!("Node {} is ready.", credentials.config.node);
         return Ok(());
     }
-    supervisor::run(&data_dir, &args.log, async |ctx| run(args, &data_dir, &member, ctx).await)
+    supervisor::run(&data_dir, &args.log, async |ctx| run(args, &data_dir, &credentials, ctx).await)
 }
 
 /// Runs the node until shutdown, restarting its components after each certificate renewal.
 async fn run(
     args: &JoinOptions,
     data_dir: &DataDir,
-    member: &Arc<NodeCredentials>,
+    credentials: &Arc<NodeCredentials>,
     ctx: Context,
 ) -> anyhow::Result<()> {
-    let config = &member.config;
-    if let Some(initial) = &config.initial_cluster {
+    let config = &credentials.config;
+    if let Some(initial_cluster) = &config.initial_cluster {
         let progress = Progress::new(&ctx.clock);
-        let mut up = crate::options::ControlPlaneOptions::for_joined_host(
+        let mut options = crate::options::ControlPlaneOptions::for_joined_host(
             config,
             args.containerd_address.clone(),
             args.proxy_mode,
         );
-        up.accept_data_loss = args.accept_data_loss;
-        return control_plane::run(&up, Some(initial), data_dir, &progress, ctx).await;
+        options.accept_data_loss = args.accept_data_loss;
+        return control_plane::run(&options, Some(initial_cluster), data_dir, &progress, ctx).await;
     }
 
     let url = config.servers.first().context("no API server is known")?;
@@ -106,59 +106,59 @@ async fn run(
         proxy_mode: args.proxy_mode,
     };
 
-    let hub = ApiServerHandle::Remote(member.clone());
+    let api_server = ApiServerHandle::Remote(credentials.clone());
     let progress = Progress::new(&ctx.clock);
     while !ctx.shutdown.is_cancelled() {
-        let inner = ctx.child();
-        inner.tasks.spawn_critical(
+        let node_ctx = ctx.child();
+        node_ctx.tasks.spawn_critical(
             "servers",
-            follow_servers(member.clone(), data_dir.clone(), inner.clone()),
+            track_api_servers(credentials.clone(), data_dir.clone(), node_ctx.clone()),
         );
 
-        node_components::start(&node, &hub, data_dir, &progress, &inner).await?;
+        node_components::start(&node, &api_server, data_dir, &progress, &node_ctx).await?;
         ctx.health.started();
         tokio::select! {
-            () = inner.shutdown.cancelled() => {}
-            () = member.wait_for_renewal(&node.addresses, &inner) => tracing::info!("certificates renewed"),
+            () = node_ctx.shutdown.cancelled() => {}
+            () = credentials.wait_for_renewal(&node.addresses, &node_ctx) => tracing::info!("certificates renewed"),
         }
 
-        inner.shutdown.cancel();
-        inner.tasks.join().await?;
+        node_ctx.shutdown.cancel();
+        node_ctx.tasks.join().await?;
     }
 
     ctx.tasks.join().await
 }
 
 /// Tracks the cluster's API servers and saves the list for the next start.
-async fn follow_servers(
-    member: Arc<NodeCredentials>,
+async fn track_api_servers(
+    credentials: Arc<NodeCredentials>,
     data_dir: DataDir,
     ctx: Context,
 ) -> anyhow::Result<()> {
-    let mut config = member.config.clone();
+    let mut config = credentials.config.clone();
     let save = |urls: Vec<String>| {
         if urls == config.servers {
             return Ok(());
         }
 
-        member.servers.set(urls.clone());
+        credentials.servers.set(urls.clone());
         config.servers = urls;
         config.write(&data_dir)
     };
-    apiserver_endpoints::watch_urls(member.channel(PROXY.file)?, ctx, save).await
+    apiserver_endpoints::watch_urls(credentials.channel(PROXY.file)?, ctx, save).await
 }
 
 /// Waits until the node is Ready.
-async fn wait_until_ready(member: &NodeCredentials, data_dir: &DataDir) -> anyhow::Result<()> {
-    if member.config.initial_cluster.is_some() {
-        return crate::readiness::wait_until_ready(data_dir, Some(&member.config.node)).await;
+async fn wait_until_ready(credentials: &NodeCredentials, data_dir: &DataDir) -> anyhow::Result<()> {
+    if credentials.config.initial_cluster.is_some() {
+        return crate::readiness::wait_until_ready(data_dir, Some(&credentials.config.node)).await;
     }
 
-    let client = member.client()?;
+    let client = credentials.client()?;
     loop {
-        let node = client.get::<NodeObject>("", &member.config.node).await;
+        let node = client.get::<NodeObject>("", &credentials.config.node).await;
         if node.is_ok_and(|node| NodeSummary::from(&node).ready) {
-            member.warn_if_not_serving(data_dir).await;
+            credentials.warn_if_not_serving(data_dir).await;
             return Ok(());
         }
 

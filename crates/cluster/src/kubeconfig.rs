@@ -43,9 +43,9 @@ pub(crate) fn write(
     ca: &str,
     admin: &CertKeyPair,
 ) -> anyhow::Result<()> {
-    let before = Kubeconfig::load(path).map(|kubeconfig| kubeconfig.document).ok();
+    let existing = Kubeconfig::load(path).map(|kubeconfig| kubeconfig.document).ok();
     let mut config =
-        before.clone().unwrap_or_else(|| json!({"apiVersion": "v1", "kind": "Config"}));
+        existing.clone().unwrap_or_else(|| json!({"apiVersion": "v1", "kind": "Config"}));
 
     *entry_mut(&mut config, "cluster", CLUSTER_NAME) =
         json!({"server": server, "certificate-authority-data": STANDARD.encode(ca)});
@@ -58,11 +58,11 @@ pub(crate) fn write(
     if context.is_null() {
         *context = json!({"cluster": CLUSTER_NAME, "user": ADMIN_NAME});
     }
-    if text(&config["current-context"]).is_none() {
+    if non_empty_str(&config["current-context"]).is_none() {
         config["current-context"] = json!(CLUSTER_NAME);
     }
 
-    if before.as_ref() == Some(&config) {
+    if existing.as_ref() == Some(&config) {
         return daemon::private_files::restrict(path)
             .with_context(|| format!("cannot change the mode of {}", path.display()));
     }
@@ -110,7 +110,7 @@ pub fn parse_cluster_info(contents: &str) -> anyhow::Result<(String, String)> {
 /// Reads the current context, which is what kubectl would use.
 pub fn read_current_context(path: &Path) -> anyhow::Result<Connection> {
     let connection = Kubeconfig::load(path).and_then(|kubeconfig| {
-        let name = text(&kubeconfig.document["current-context"]).unwrap_or(CLUSTER_NAME);
+        let name = non_empty_str(&kubeconfig.document["current-context"]).unwrap_or(CLUSTER_NAME);
         kubeconfig.connection(kubeconfig.entry("context", name)?)
     });
     connection.with_context(|| format!("cannot use the kubeconfig {}", path.display()))
@@ -151,16 +151,17 @@ impl Kubeconfig {
         entry.map(|entry| &entry[kind]).with_context(|| format!("{kind} {name:?} does not exist"))
     }
 
+    /// Resolves a context's cluster and user to a server, a CA and credentials.
     fn connection(&self, context: &Value) -> anyhow::Result<Connection> {
-        let cluster_name = text(&context["cluster"]).unwrap_or_default();
-        let user_name = text(&context["user"]).unwrap_or_default();
+        let cluster_name = non_empty_str(&context["cluster"]).unwrap_or_default();
+        let user_name = non_empty_str(&context["user"]).unwrap_or_default();
         let cluster = self.entry("cluster", cluster_name)?;
         let user = self.entry("user", user_name)?;
 
         let identity = self.pem(user, "client-certificate")?.zip(self.pem(user, "client-key")?);
-        let token = match text(&user["token"]) {
+        let token = match non_empty_str(&user["token"]) {
             Some(token) => Some(token.to_owned()),
-            None => self.file(&user["tokenFile"])?.map(|token| token.trim().to_owned()),
+            None => self.read_file(&user["tokenFile"])?.map(|token| token.trim().to_owned()),
         };
         ensure!(
             identity.is_some() || token.is_some(),
@@ -168,12 +169,12 @@ impl Kubeconfig {
              credentials, use kubectl"
         );
 
-        let server_name = text(&cluster["tls-server-name"]).map(str::to_owned);
+        let server_name = non_empty_str(&cluster["tls-server-name"]).map(str::to_owned);
         Ok(Connection {
             server: server(cluster)?,
             tls: ClientTls { ca: self.ca(cluster)?, identity, server_name },
             token,
-            namespace: text(&context["namespace"]).map(str::to_owned),
+            namespace: non_empty_str(&context["namespace"]).map(str::to_owned),
             is_own_cluster: cluster_name == CLUSTER_NAME,
         })
     }
@@ -184,16 +185,18 @@ impl Kubeconfig {
 
     /// Reads PEM text from the base64 field `<field>-data`, or else from the file that `field` names.
     fn pem(&self, entry: &Value, field: &str) -> anyhow::Result<Option<String>> {
-        let Some(encoded) = text(&entry[format!("{field}-data")]) else {
-            return self.file(&entry[field]);
+        let Some(encoded) = non_empty_str(&entry[format!("{field}-data")]) else {
+            return self.read_file(&entry[field]);
         };
 
         let decoded = STANDARD.decode(encoded).with_context(|| format!("invalid {field}-data"))?;
         Ok(Some(String::from_utf8(decoded)?))
     }
 
-    fn file(&self, name: &Value) -> anyhow::Result<Option<String>> {
-        let Some(path) = text(name).map(|name| self.base.join(name)) else {
+    /// Reads the file that a field names, relative to the kubeconfig. Returns `None` if the field
+    /// is not set.
+    fn read_file(&self, name: &Value) -> anyhow::Result<Option<String>> {
+        let Some(path) = non_empty_str(name).map(|name| self.base.join(name)) else {
             return Ok(None);
         };
 
@@ -203,11 +206,11 @@ impl Kubeconfig {
 }
 
 fn server(cluster: &Value) -> anyhow::Result<String> {
-    text(&cluster["server"]).map(str::to_owned).context("the cluster has no server")
+    non_empty_str(&cluster["server"]).map(str::to_owned).context("the cluster has no server")
 }
 
 /// Returns a string field. As in client-go, an empty string means that the field is not set.
-fn text(field: &Value) -> Option<&str> {
+fn non_empty_str(field: &Value) -> Option<&str> {
     field.as_str().filter(|text| !text.is_empty())
 }
 

@@ -12,7 +12,7 @@ use wire::etcdserverpb::cluster_client::ClusterClient;
 use wire::etcdserverpb::{Member, MemberListRequest, MemberRemoveRequest};
 
 use crate::data_dir::DataDir;
-use crate::recorded_members::{address, recorded_members};
+use crate::recorded_members::{member_host, recorded_members};
 use crate::store_membership;
 
 /// How long one member may take to respond to one request.
@@ -32,7 +32,7 @@ pub fn leave_control_plane(data_dir: &DataDir, force: bool) -> anyhow::Result<()
 
     let result = match store_membership::own_address(data_dir) {
         Some(own_address) => daemon::block_on(leave(data_dir, &own_address)),
-        None if store::has_data(&data_dir.store()) && recorded_members(data_dir).len() > 1 => {
+        None if store::has_data(&data_dir.store_dir()) && recorded_members(data_dir).len() > 1 => {
             Err(anyhow!(
                 "its certificates in {} are missing; restore them, or run 'ironclad node remove \
                  NODE' on another control-plane host and use --force here",
@@ -57,10 +57,12 @@ pub fn leave_control_plane(data_dir: &DataDir, force: bool) -> anyhow::Result<()
     }
 }
 
+/// Removes the member at `own_address` through any member that responds. Does nothing if it is the
+/// only one.
 async fn leave(data_dir: &DataDir, own_address: &str) -> anyhow::Result<()> {
     // A running store knows the membership even without a quorum.
     let mut others = match list_members(data_dir, own_address, Consistency::Local).await {
-        Ok(members) => members.iter().map(|member| address(member).to_owned()).collect(),
+        Ok(members) => members.iter().map(|member| member_host(member).to_owned()).collect(),
         Err(_) => recorded_members(data_dir),
     };
     others.remove(own_address);
@@ -75,11 +77,13 @@ async fn leave(data_dir: &DataDir, own_address: &str) -> anyhow::Result<()> {
         }
 
         // This host is asked last: it exits as soon as it is removed, perhaps before it responds.
-        for via in others.iter().map(String::as_str).chain([own_address]) {
-            match remove_via(data_dir, via, own_address).await {
+        for member_address in others.iter().map(String::as_str).chain([own_address]) {
+            match remove_via(data_dir, member_address, own_address).await {
                 Ok(()) => return Ok(()),
-                Err(error) if via == own_address => drop(error),
-                Err(error) => last_error = Some(anyhow!("{via}: {}", error.root_cause())),
+                Err(error) if member_address == own_address => drop(error),
+                Err(error) => {
+                    last_error = Some(anyhow!("{member_address}: {}", error.root_cause()))
+                }
             }
         }
     }
@@ -88,14 +92,18 @@ async fn leave(data_dir: &DataDir, own_address: &str) -> anyhow::Result<()> {
 }
 
 /// Asks the member at `via` to remove the member at `own_address`, if it has not been removed yet.
-async fn remove_via(data_dir: &DataDir, via: &str, own_address: &str) -> anyhow::Result<()> {
-    let members = list_members(data_dir, via, Consistency::Quorum).await?;
+async fn remove_via(
+    data_dir: &DataDir,
+    member_address: &str,
+    own_address: &str,
+) -> anyhow::Result<()> {
+    let members = list_members(data_dir, member_address, Consistency::Quorum).await?;
 
-    let Some(own) = members.iter().find(|member| address(member) == own_address) else {
+    let Some(own_member) = members.iter().find(|member| member_host(member) == own_address) else {
         return Ok(());
     };
     let remaining_voters: Vec<&Member> =
-        members.iter().filter(|member| member.id != own.id && !member.is_learner).collect();
+        members.iter().filter(|member| member.id != own_member.id && !member.is_learner).collect();
     if remaining_voters.is_empty() {
         return Ok(());
     }
@@ -103,7 +111,7 @@ async fn remove_via(data_dir: &DataDir, via: &str, own_address: &str) -> anyhow:
     // The leader checks this too, but takes several seconds to notice that a member has stopped.
     let probes = remaining_voters
         .iter()
-        .map(|member| list_members(data_dir, address(member), Consistency::Quorum));
+        .map(|member| list_members(data_dir, member_host(member), Consistency::Quorum));
     let healthy = futures::future::join_all(probes).await.iter().flatten().count();
     ensure!(
         healthy > remaining_voters.len() / 2,
@@ -111,8 +119,8 @@ async fn remove_via(data_dir: &DataDir, via: &str, own_address: &str) -> anyhow:
         remaining_voters.len()
     );
 
-    let mut client = connect(data_dir, via)?;
-    with_timeout(client.member_remove(MemberRemoveRequest { id: own.id })).await?;
+    let mut client = connect(data_dir, member_address)?;
+    with_timeout(client.member_remove(MemberRemoveRequest { id: own_member.id })).await?;
     outln!("Removed this host ({own_address}) from the control plane.");
     Ok(())
 }
@@ -126,11 +134,11 @@ enum Consistency {
 
 async fn list_members(
     data_dir: &DataDir,
-    via: &str,
+    member_address: &str,
     consistency: Consistency,
 ) -> anyhow::Result<Vec<Member>> {
     let request = MemberListRequest { linearizable: consistency == Consistency::Quorum };
-    let mut client = connect(data_dir, via)?;
+    let mut client = connect(data_dir, member_address)?;
     Ok(with_timeout(client.member_list(request)).await?.into_inner().members)
 }
 
@@ -153,12 +161,12 @@ pub(crate) async fn record_members(store: store::Store, data_dir: DataDir, ctx: 
             .borrow_and_update()
             .members
             .iter()
-            .map(|member| address(member).to_owned())
+            .map(|member| member_host(member).to_owned())
             .collect();
 
         // A single member may still be registered under a former address, which is not a peer.
         let contents = if addresses.len() > 1 { addresses.join("\n") } else { String::new() };
-        let path = data_dir.store_members();
+        let path = data_dir.store_members_file();
         if std::fs::read_to_string(&path).ok().as_ref() != Some(&contents)
             && let Err(error) = auth::cert_dir::write_file(&path, &contents)
         {

@@ -20,8 +20,9 @@ use crate::supervisor::supervise;
 /// The progress name of the node agent, the only component that is slow to start.
 const AGENT: &str = "node agent";
 
-/// Offsets in the Service CIDR: the API server has the first address and the DNS server the tenth.
+/// The offset of the `kubernetes` Service's address in the Service CIDR.
 pub(crate) const API_OFFSET: u8 = 1;
+/// The offset of the cluster DNS address in the Service CIDR.
 pub(crate) const DNS_OFFSET: u8 = 10;
 
 const DNS_PORT: u16 = 53;
@@ -49,27 +50,27 @@ pub(crate) struct InProcessApiServer {
 impl ApiServerHandle {
     fn channel(&self, identity: ComponentIdentity) -> anyhow::Result<Channel> {
         match self {
-            Self::InProcess(local) => {
-                Ok(local.server.channel(User::authenticated(identity.user, identity.groups)))
+            Self::InProcess(in_process) => {
+                Ok(in_process.server.channel(User::authenticated(identity.user, identity.groups)))
             }
-            Self::Remote(member) => member.channel(identity.file),
+            Self::Remote(credentials) => credentials.channel(identity.file),
         }
     }
 
     /// A worker's proxy and DNS certificates work only after its Node is registered.
     async fn wait_for_registration(&self, ctx: &Context) {
-        if let Self::Remote(member) = self {
-            ctx.shutdown.run_until_cancelled(member.wait_for_registration()).await;
+        if let Self::Remote(credentials) = self {
+            ctx.shutdown.run_until_cancelled(credentials.wait_for_registration()).await;
         }
     }
 
     fn node_channel(&self, name: &str) -> anyhow::Result<Channel> {
         match self {
-            Self::InProcess(local) => {
+            Self::InProcess(in_process) => {
                 let user = User::authenticated(&format!("system:node:{name}"), &["system:nodes"]);
-                Ok(local.server.channel(user))
+                Ok(in_process.server.channel(user))
             }
-            Self::Remote(member) => member.channel(crate::credentials::NODE_CERT),
+            Self::Remote(credentials) => credentials.channel(crate::credentials::NODE_CERT),
         }
     }
 }
@@ -101,8 +102,8 @@ pub(crate) async fn assign_fallback_addresses(
     data_dir: &DataDir,
     ctx: &Context,
 ) -> anyhow::Result<Vec<IpAddr>> {
-    let first = |range| proxy::linux::routes::address_at(range, 1).context("--pod-cidr");
-    let addresses = pod_cidr.split(',').map(first).collect::<Result<Vec<_>, _>>()?;
+    let first_address = |cidr| proxy::linux::routes::address_at(cidr, 1).context("--pod-cidr");
+    let addresses = pod_cidr.split(',').map(first_address).collect::<Result<Vec<_>, _>>()?;
     record_network_state(data_dir, "address", &join_addresses(&addresses))?;
 
     for address in &addresses {
@@ -117,8 +118,9 @@ pub(crate) async fn assign_fallback_addresses(
 pub(crate) fn wildcard_address(addresses: &[IpAddr], port: u16) -> SocketAddr {
     // The IPv6 wildcard accepts both families.
     let has_ipv6 = addresses.iter().any(IpAddr::is_ipv6);
-    let any = if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-    SocketAddr::new(any, port)
+    let wildcard =
+        if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+    SocketAddr::new(wildcard, port)
 }
 
 /// Records a change to the host's network, for `down --purge` to undo.
@@ -127,7 +129,7 @@ pub(crate) fn record_network_state(
     key: &str,
     value: &str,
 ) -> anyhow::Result<()> {
-    let dir = data_dir.node().join("network");
+    let dir = data_dir.node_dir().join("network");
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     std::fs::write(dir.join(key), value)
         .with_context(|| format!("cannot record {key} in the data directory"))
@@ -141,7 +143,8 @@ pub(crate) fn record_service_network(data_dir: &DataDir, service_cidr: &str) -> 
 
 /// Undoes the changes recorded by `record_network_state`.
 async fn remove_network_state(data_dir: &DataDir, ctx: &Context) -> anyhow::Result<()> {
-    let read = |key: &str| std::fs::read_to_string(data_dir.node().join("network").join(key)).ok();
+    let read =
+        |key: &str| std::fs::read_to_string(data_dir.node_dir().join("network").join(key)).ok();
     proxy::pod_network::remove(ctx).await?;
 
     if let Some(cidr) = read("services") {
@@ -193,14 +196,14 @@ pub(crate) async fn start(
     };
 
     let handle = api.clone();
-    supervise("proxy", progress, ctx, move |inner| {
+    supervise("proxy", progress, ctx, move |daemon_ctx| {
         let config = config.clone();
         let channel = handle.channel(PROXY);
         let handle = handle.clone();
 
         async move {
-            handle.wait_for_registration(&inner).await;
-            proxy::start(&config, channel?, inner).await
+            handle.wait_for_registration(&daemon_ctx).await;
+            proxy::start(&config, channel?, daemon_ctx).await
         }
     });
 
@@ -210,14 +213,14 @@ pub(crate) async fn start(
     };
 
     let handle = api.clone();
-    supervise("DNS", progress, ctx, move |inner| {
+    supervise("DNS", progress, ctx, move |daemon_ctx| {
         let config = config.clone();
         let channel = handle.channel(DNS);
         let handle = handle.clone();
 
         async move {
-            handle.wait_for_registration(&inner).await;
-            dns::start(&config, channel?, inner).await
+            handle.wait_for_registration(&daemon_ctx).await;
+            dns::start(&config, channel?, daemon_ctx).await
         }
     });
 
@@ -226,8 +229,8 @@ pub(crate) async fn start(
         node_ip,
         listen: wildcard_address(&node.addresses, AGENT_PORT).to_string(),
         cluster_dns: dns_address.to_string(),
-        data_dir: data_dir.node(),
-        static_pods_dir: data_dir.node().join("static-pods").display().to_string(),
+        data_dir: data_dir.node_dir(),
+        static_pods_dir: data_dir.node_dir().join("static-pods").display().to_string(),
         cgroup_root: data_dir.cgroup_root(),
         images_dir: images_dir(),
         containerd_address: node.containerd.clone(),
@@ -236,16 +239,18 @@ pub(crate) async fn start(
 
     let handle = api.clone();
     let agent_progress = progress.clone();
-    supervise(AGENT, progress, ctx, move |inner| {
+    supervise(AGENT, progress, ctx, move |daemon_ctx| {
         let config = config.clone();
         let handle = handle.clone();
         let progress = agent_progress.clone();
-        async move { run_node_agent(&config, &handle, &progress, inner).await }
+        async move { run_node_agent(&config, &handle, &progress, daemon_ctx).await }
     });
 
     Ok(())
 }
 
+/// Starts the node agent and serves its API: in memory to a local API server, and over TLS to the
+/// others.
 async fn run_node_agent(
     config: &node_agent::Config,
     api: &ApiServerHandle,
@@ -258,20 +263,22 @@ async fn run_node_agent(
     progress.running(AGENT);
 
     match api {
-        ApiServerHandle::InProcess(local) => {
+        ApiServerHandle::InProcess(in_process) => {
             let routes = tonic::service::Routes::new(service.clone().server());
             let routes = routes.add_service(service.images().server()).prepare();
-            local.agents.insert(&config.node_name, daemon::net::channel::in_memory(routes, ()));
+            in_process
+                .agents
+                .insert(&config.node_name, daemon::net::channel::in_memory(routes, ()));
 
-            if let Some(serving) = &local.serving {
+            if let Some(serving) = &in_process.serving {
                 return node_agent::serve(&config.listen, serving, service, ctx).await;
             }
 
             ctx.shutdown.cancelled().await;
             Ok(())
         }
-        ApiServerHandle::Remote(member) => {
-            let serving = member.wait_for_serving(&config.node_ip, &ctx).await;
+        ApiServerHandle::Remote(credentials) => {
+            let serving = credentials.wait_for_serving(&config.node_ip, &ctx).await;
             let Some(serving) = serving else { return Ok(()) };
             node_agent::serve(&config.listen, &serving, service, ctx).await
         }
@@ -285,20 +292,21 @@ pub(crate) const INSTALLED_IMAGES_DIR: &str = "/usr/lib/ironclad/images";
 /// or installed.
 pub(crate) fn images_dir() -> String {
     let current_exe = std::env::current_exe().unwrap_or_default();
-    let beside = current_exe.parent().map(|dir| dir.join("images"));
+    let next_to_exe = current_exe.parent().map(|dir| dir.join("images"));
     let triple = format!("{}-unknown-linux-gnu/release", std::env::consts::ARCH);
-    let built = current_exe.parent().and_then(Path::parent).map(|dir| dir.join(triple));
-    let candidates = [beside, built, Some(INSTALLED_IMAGES_DIR.into())].into_iter().flatten();
-    let found = candidates.into_iter().find(|dir| dir.join("ironclad-pause").exists());
+    let cargo_target = current_exe.parent().and_then(Path::parent).map(|dir| dir.join(triple));
+    let candidates =
+        [next_to_exe, cargo_target, Some(INSTALLED_IMAGES_DIR.into())].into_iter().flatten();
+    let dir_with_images = candidates.into_iter().find(|dir| dir.join("ironclad-pause").exists());
 
-    found.map(|dir| dir.display().to_string()).unwrap_or_default()
+    dir_with_images.map(|dir| dir.display().to_string()).unwrap_or_default()
 }
 
 /// Reconstructs the node agent's configuration for commands that do not run it.
 pub fn agent_config_for(data_dir: &DataDir) -> node_agent::Config {
-    let containerd = std::fs::read_to_string(data_dir.node().join("network/containerd"));
+    let containerd = std::fs::read_to_string(data_dir.node_dir().join("network/containerd"));
     node_agent::Config {
-        data_dir: data_dir.node(),
+        data_dir: data_dir.node_dir(),
         // The file is missing if the node never started.
         containerd_address: containerd.unwrap_or_default(),
         cgroup_root: data_dir.cgroup_root(),
@@ -310,7 +318,8 @@ pub fn agent_config_for(data_dir: &DataDir) -> node_agent::Config {
 /// Removes what a stopped node left on the host: containers, mounts, nftables rules and routes.
 pub(crate) fn release_host(data_dir: &DataDir) -> anyhow::Result<()> {
     // The rules may be another cluster's if no node ever ran from this directory.
-    if !["network", "containerd", "pods"].iter().any(|name| data_dir.node().join(name).exists()) {
+    if !["network", "containerd", "pods"].iter().any(|name| data_dir.node_dir().join(name).exists())
+    {
         return Ok(());
     }
 

@@ -85,9 +85,9 @@ impl ControlPlaneOptions {
             Err(_) => (defaults.service_cidr, defaults.pod_cidr, Vec::new()),
         };
 
-        for (given, before) in [(&mut self.service_cidr, services), (&mut self.pod_cidr, pods)] {
-            if given.is_empty() {
-                *given = before;
+        for (cidr, saved) in [(&mut self.service_cidr, services), (&mut self.pod_cidr, pods)] {
+            if cidr.is_empty() {
+                *cidr = saved;
             }
         }
 
@@ -107,7 +107,7 @@ impl ControlPlaneOptions {
         let file = data_dir.cidrs_file();
         let temporary = data_dir.cidrs_file().with_extension("new");
 
-        if std::fs::read(&file).is_ok_and(|before| before == text) {
+        if std::fs::read(&file).is_ok_and(|saved| saved == text) {
             return Ok(());
         }
 

@@ -53,13 +53,13 @@ impl Progress {
     }
 
     fn update(&self, name: &'static str, change: impl FnOnce(&mut Component)) {
-        let began = ComponentState::Starting(self.clock.monotonic());
+        let starting = ComponentState::Starting(self.clock.monotonic());
         self.components.send_modify(|components| {
-            let at = components.iter().position(|p| p.name == name).unwrap_or_else(|| {
-                components.push(Component { name, state: began, restarts: 0 });
+            let index = components.iter().position(|p| p.name == name).unwrap_or_else(|| {
+                components.push(Component { name, state: starting, restarts: 0 });
                 components.len() - 1
             });
-            change(&mut components[at]);
+            change(&mut components[index]);
         });
     }
 
@@ -71,11 +71,11 @@ impl Progress {
     pub(crate) fn running(&self, name: &'static str) {
         let now = self.clock.monotonic();
         self.update(name, |component| {
-            let took = match component.state {
+            let elapsed = match component.state {
                 ComponentState::Starting(since) => now.saturating_sub(since),
                 _ => Duration::ZERO,
             };
-            component.state = ComponentState::Running(took);
+            component.state = ComponentState::Running(elapsed);
         });
     }
 
@@ -92,51 +92,51 @@ impl Progress {
     /// Only a terminal gets the live summary, because watching all pods adds about 10% to the cost
     /// of pod writes.
     pub(crate) async fn show(self, data_dir: DataDir, wants_node: bool, ctx: Context) {
-        let terminal = std::io::stdout().is_terminal();
+        let is_terminal = std::io::stdout().is_terminal();
         let mut screen = Screen::default();
         let mut log = PlainOutput::default();
         let mut components = self.components.subscribe();
-        let mut cluster = None;
+        let mut cache = None;
         let watch_ctx = ctx.child();
-        let mut ready = false;
+        let mut was_ready = false;
 
         while !ctx.shutdown.is_cancelled() {
             let snapshot = components.borrow_and_update().clone();
-            let api = snapshot.iter().any(|p| p.name == "API server" && is_running(p));
-            if cluster.is_none() && api && !watch_ctx.shutdown.is_cancelled() {
-                cluster = watch_cluster(&data_dir, terminal, &watch_ctx);
+            let is_api_running = snapshot.iter().any(|p| p.name == "API server" && is_running(p));
+            if cache.is_none() && is_api_running && !watch_ctx.shutdown.is_cancelled() {
+                cache = watch_cluster(&data_dir, is_terminal, &watch_ctx);
             }
 
-            let (nodes, pods) = cluster.as_ref().map(cluster_summary).unwrap_or_default();
-            let up = snapshot.iter().all(is_running) && !snapshot.is_empty();
-            let up = up && (!wants_node || nodes.iter().any(|n| n.ready));
+            let (nodes, pods) = cache.as_ref().map(cluster_summary).unwrap_or_default();
+            let is_up = snapshot.iter().all(is_running) && !snapshot.is_empty();
+            let is_up = is_up && (!wants_node || nodes.iter().any(|n| n.ready));
             let now = self.clock.monotonic();
 
-            if terminal {
-                if !ready {
+            if is_terminal {
+                if !was_ready {
                     screen.draw(&component_lines(&snapshot, now));
                 }
-                if up && !ready {
+                if is_up && !was_ready {
                     screen.commit(&[ready_message(now, &data_dir)]);
                 }
-                if up || ready {
+                if is_up || was_ready {
                     screen.draw(&[status_line(&nodes, &pods, &snapshot)]);
                 }
             } else {
                 log.print_changes(&snapshot);
-                if up && !ready {
+                if is_up && !was_ready {
                     print(&format!("{}\n", ready_message(now, &data_dir)));
                     watch_ctx.shutdown.cancel();
-                    cluster = None;
+                    cache = None;
                 }
             }
 
-            ready |= up;
-            let pause = if ready { READY_REDRAW_INTERVAL } else { STARTUP_REDRAW_INTERVAL };
+            was_ready |= is_up;
+            let pause = if was_ready { READY_REDRAW_INTERVAL } else { STARTUP_REDRAW_INTERVAL };
             tokio::select! {
                 () = ctx.shutdown.cancelled() => {}
                 changed = components.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(pause), if terminal || !ready => {}
+                () = tokio::time::sleep(pause), if is_terminal || !was_ready => {}
             }
         }
     }
@@ -146,8 +146,8 @@ fn is_running(component: &Component) -> bool {
     matches!(component.state, ComponentState::Running(_))
 }
 
-fn ready_message(took: Duration, data_dir: &DataDir) -> String {
-    let seconds = took.as_secs_f64();
+fn ready_message(elapsed: Duration, data_dir: &DataDir) -> String {
+    let seconds = elapsed.as_secs_f64();
     format!(
         "The cluster is ready after {seconds:.1}s. In another terminal:\n  \
          export KUBECONFIG={}",
@@ -163,7 +163,7 @@ fn component_lines(components: &[Component], now: Duration) -> Vec<String> {
             ComponentState::Starting(since) => {
                 ("…", format!("{:.1}s", now.saturating_sub(*since).as_secs_f64()))
             }
-            ComponentState::Running(took) => ("✓", format!("{:.1}s", took.as_secs_f64())),
+            ComponentState::Running(elapsed) => ("✓", format!("{:.1}s", elapsed.as_secs_f64())),
             ComponentState::Exited(error) => ("✗", error.clone()),
         };
         format!("{mark} {:<width$}  {text}", component.name)
@@ -234,7 +234,7 @@ fn status_line(nodes: &[NodeSummary], pods: &[PodSummary], components: &[Compone
                 segments.push(format!("{} exited: {error}", component.name))
             }
             (_, 0) => {}
-            (_, times) => segments.push(format!("{} restarted ×{times}", component.name)),
+            (_, restarts) => segments.push(format!("{} restarted ×{restarts}", component.name)),
         }
     }
 
@@ -246,9 +246,9 @@ pub fn nodes_line(nodes: &[NodeSummary]) -> String {
     match nodes {
         [] => "no nodes".to_owned(),
         [only] => format!("node {} {}", only.name, if only.ready { "Ready" } else { "NotReady" }),
-        several => {
-            let ready = several.iter().filter(|n| n.ready).count();
-            format!("{ready} of {} nodes Ready", several.len())
+        all_nodes => {
+            let ready = all_nodes.iter().filter(|n| n.ready).count();
+            format!("{ready} of {} nodes Ready", all_nodes.len())
         }
     }
 }
@@ -292,20 +292,21 @@ fn print(text: &str) {
 /// Terminal lines that are redrawn in place.
 #[derive(Debug, Default)]
 struct Screen {
-    drawn: usize,
-    last: Vec<String>,
+    /// The number of lines that the next redraw moves up and overwrites.
+    drawn_lines: usize,
+    last_lines: Vec<String>,
 }
 
 impl Screen {
     fn draw(&mut self, lines: &[String]) {
-        if self.drawn > 0 && self.last == lines {
+        if self.drawn_lines > 0 && self.last_lines == lines {
             return;
         }
 
-        self.last = lines.to_vec();
+        self.last_lines = lines.to_vec();
         let mut text = String::new();
-        if self.drawn > 0 {
-            text = format!("\x1b[{}A", self.drawn);
+        if self.drawn_lines > 0 {
+            text = format!("\x1b[{}A", self.drawn_lines);
         }
 
         for line in lines {
@@ -315,15 +316,15 @@ impl Screen {
             text.push_str("\x1b[?7h\n");
         }
 
-        self.drawn = lines.len().max(self.drawn);
+        self.drawn_lines = lines.len().max(self.drawn_lines);
         print(&text);
     }
 
     /// Appends `lines` and makes everything drawn so far permanent.
     fn commit(&mut self, lines: &[String]) {
-        self.drawn = 0;
+        self.drawn_lines = 0;
         self.draw(lines);
-        self.drawn = 0;
+        self.drawn_lines = 0;
     }
 }
 
@@ -338,8 +339,12 @@ impl PlainOutput {
         for component in components.iter().filter(|p| !self.components.contains(p)) {
             match &component.state {
                 ComponentState::Starting(_) => {}
-                ComponentState::Running(took) => {
-                    print(&format!("{} started in {:.1}s\n", component.name, took.as_secs_f64()));
+                ComponentState::Running(elapsed) => {
+                    print(&format!(
+                        "{} started in {:.1}s\n",
+                        component.name,
+                        elapsed.as_secs_f64()
+                    ));
                 }
                 ComponentState::Exited(error) => {
                     print(&format!("{} exited: {error}\n", component.name))

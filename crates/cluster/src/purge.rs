@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use daemon::mounts::{MountTable, remove_tree};
 
 use crate::data_dir::DataDir;
-use crate::data_dir::ownership::{MARKER_FILE, Marker, OWN_DIRECTORIES, OWN_FILES};
+use crate::data_dir::ownership::{MANAGED_DIRECTORIES, MANAGED_FILES, MARKER_FILE, Marker};
 
 /// The local-path provisioner names each volume's directory `pvc-<uid of the PVC>`.
 const VOLUME_PREFIX: &str = "pvc-";
@@ -48,7 +48,7 @@ impl fmt::Display for Reason {
 
 /// A path that a purge did not delete.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Kept {
+struct KeptPath {
     reason: Reason,
     path: PathBuf,
 }
@@ -80,13 +80,13 @@ pub(crate) fn delete_files(
     }
 
     outln!("Deleted the cluster's data in {dir}, but kept:");
-    for Kept { reason, path } in &kept {
+    for KeptPath { reason, path } in &kept {
         outln!("  {} ({reason})", path.display());
     }
-    if store::has_data(&data_dir.store()) {
+    if store::has_data(&data_dir.store_dir()) {
         outln!(
             "Empty {} yourself before you start a new cluster here.",
-            data_dir.store().display()
+            data_dir.store_dir().display()
         );
     }
     if kept.iter().any(|kept| kept.reason == Reason::Volume) {
@@ -103,11 +103,11 @@ struct Purge<'a> {
     dir: PathBuf,
     marker: &'a Marker,
     mounts: MountTable,
-    kept: Vec<Kept>,
+    kept: Vec<KeptPath>,
 }
 
 impl<'a> Purge<'a> {
-    fn run(dir: &Path, marker: &'a Marker, options: PurgeOptions) -> io::Result<Vec<Kept>> {
+    fn run(dir: &Path, marker: &'a Marker, options: PurgeOptions) -> io::Result<Vec<KeptPath>> {
         let mut purge = Self {
             dir: dir.canonicalize()?,
             marker,
@@ -115,17 +115,17 @@ impl<'a> Purge<'a> {
             kept: Vec::new(),
         };
 
-        for name in OWN_DIRECTORIES {
-            purge.delete_own_directory(name)?;
+        for name in MANAGED_DIRECTORIES {
+            purge.delete_managed_directory(name)?;
         }
-        for name in OWN_FILES {
-            purge.delete_own_file(name)?;
+        for name in MANAGED_FILES {
+            purge.delete_managed_file(name)?;
         }
         purge.delete_volumes(options)?;
 
         // The marker stays with the volumes, so that a later --delete-volumes accepts the directory.
         if !purge.kept.iter().any(|kept| kept.reason == Reason::Volume) {
-            purge.delete_own_file(MARKER_FILE)?;
+            purge.delete_managed_file(MARKER_FILE)?;
         }
         purge.list_remaining_entries()?;
 
@@ -138,10 +138,11 @@ impl<'a> Purge<'a> {
         Ok(purge.kept)
     }
 
-    fn delete_own_directory(&mut self, name: &str) -> io::Result<()> {
+    /// Deletes the contents of a managed directory, except entries that predate Ironclad.
+    fn delete_managed_directory(&mut self, name: &str) -> io::Result<()> {
         let path = self.dir.join(name);
 
-        for entry in self.enter(&path)? {
+        for entry in self.list_if_safe(&path)? {
             let relative = entry.strip_prefix(&self.dir).unwrap_or(&entry);
             if self.marker.preexisting.contains(relative) {
                 self.keep(entry, Reason::NotOurs);
@@ -153,7 +154,7 @@ impl<'a> Purge<'a> {
         remove_if_empty(&path)
     }
 
-    fn delete_own_file(&mut self, name: &str) -> io::Result<()> {
+    fn delete_managed_file(&mut self, name: &str) -> io::Result<()> {
         if self.marker.preexisting.contains(Path::new(name)) {
             return Ok(());
         }
@@ -167,10 +168,11 @@ impl<'a> Purge<'a> {
         Ok(())
     }
 
+    /// Deletes the empty local-path volumes, and those with data if `delete_volumes` is set.
     fn delete_volumes(&mut self, options: PurgeOptions) -> io::Result<()> {
         let root = self.dir.join(crate::data_dir::LOCAL_PATH_DIRECTORY);
 
-        for entry in self.enter(&root)? {
+        for entry in self.list_if_safe(&root)? {
             let name = entry.file_name().unwrap_or_default().to_string_lossy();
             if !name.starts_with(VOLUME_PREFIX) || entry.is_symlink() || !entry.is_dir() {
                 self.keep(entry, Reason::NotOurs);
@@ -200,7 +202,7 @@ impl<'a> Purge<'a> {
     /// Lists a directory, unless that would follow a symlink or cross a mount point.
     ///
     /// The node agent binds its directory onto itself, which leads nowhere else.
-    fn enter(&mut self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+    fn list_if_safe(&mut self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         if dir.is_symlink() {
             self.keep(dir.to_owned(), Reason::Symlink);
         } else if self.is_mount_point(dir) && !self.mounts.is_bound_to_itself(dir) {
@@ -224,7 +226,7 @@ impl<'a> Purge<'a> {
     }
 
     fn keep(&mut self, path: PathBuf, reason: Reason) {
-        self.kept.push(Kept { reason, path });
+        self.kept.push(KeptPath { reason, path });
     }
 }
 

@@ -16,28 +16,32 @@ use wire::apiserver::node_client::NodeClient;
 pub(crate) async fn wait_until_ready(data_dir: &DataDir, node: Option<&str>) -> anyhow::Result<()> {
     let mut last_printed = "";
     loop {
-        let waiting = match probe(data_dir, node).await {
+        let pending_component = match probe(data_dir, node).await {
             Ok(None) => return Ok(()),
             Ok(Some(pending)) => pending,
             // The kubeconfig does not exist yet, or the server is not listening.
             Err(_) => "the API server",
         };
 
-        if waiting != last_printed {
-            outln!("waiting for {waiting} …");
-            last_printed = waiting;
+        if pending_component != last_printed {
+            outln!("waiting for {pending_component} …");
+            last_printed = pending_component;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 /// Returns what is not ready yet, or `None` if everything is.
-async fn probe(data_dir: &DataDir, wanted: Option<&str>) -> anyhow::Result<Option<&'static str>> {
+async fn probe(
+    data_dir: &DataDir,
+    node_name: Option<&str>,
+) -> anyhow::Result<Option<&'static str>> {
     let channel = local_admin_channel(data_dir)?;
     let client = Client::new(channel.clone(), "ironclad");
     let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
-    let Some(wanted) = wanted else { return Ok(None) };
-    let is_match = |node: &NodeSummary| node.ready && (wanted.is_empty() || node.name == wanted);
+    let Some(node_name) = node_name else { return Ok(None) };
+    let is_match =
+        |node: &NodeSummary| node.ready && (node_name.is_empty() || node.name == node_name);
     let Some(node) = nodes.iter().map(NodeSummary::from).find(is_match) else {
         return Ok(Some("the node"));
     };

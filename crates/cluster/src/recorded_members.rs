@@ -7,22 +7,23 @@ use wire::etcdserverpb::Member;
 
 use crate::apiserver_endpoints;
 
-pub(crate) fn address(member: &Member) -> &str {
+/// Returns the host of a member's first peer URL.
+pub(crate) fn member_host(member: &Member) -> &str {
     member.peer_ur_ls.first().map_or("", |url| host(url))
 }
 
 /// Returns the addresses of the members that this host knew when it last ran.
 pub(crate) fn recorded_members(data_dir: &DataDir) -> BTreeSet<String> {
-    if let Ok(addresses) = std::fs::read_to_string(data_dir.store_members()) {
+    if let Ok(addresses) = std::fs::read_to_string(data_dir.store_members_file()) {
         return addresses.lines().map(str::to_owned).collect();
     }
 
     // Older releases and separate daemons do not write that file. The API servers run on the same
     // hosts as the members, and a host that joined knows the members of that time.
     let mut urls = apiserver_endpoints::saved_urls(data_dir);
-    let joined = crate::credentials::NodeCredentials::open(data_dir).ok().flatten();
+    let credentials = crate::credentials::NodeCredentials::open(data_dir).ok().flatten();
     let initial_cluster =
-        joined.and_then(|member| member.config.initial_cluster).unwrap_or_default();
+        credentials.and_then(|member| member.config.initial_cluster).unwrap_or_default();
     let peer_urls = initial_cluster.split(',').filter_map(|entry| entry.split_once('='));
     urls.extend(peer_urls.map(|(_name, url)| url.to_owned()));
 

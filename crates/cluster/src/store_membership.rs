@@ -56,18 +56,18 @@ fn open_store_pki(data_dir: &DataDir, ctx: &Context) -> anyhow::Result<CertDir> 
     crate::identity::open_pki(&data_dir.store_pki(), ctx)
 }
 
-/// Issues the member certificate and returns the store configuration for this host. `initial` lists
-/// the members of a cluster that it joins.
+/// Issues the member certificate and returns the store configuration for this host.
+/// `initial_cluster` lists the members of a cluster that it joins.
 pub(crate) fn store_config(
     data_dir: &DataDir,
-    own: IpAddr,
-    initial: Option<&str>,
+    own_ip: IpAddr,
+    initial_cluster: Option<&str>,
     ctx: &Context,
 ) -> anyhow::Result<store::Config> {
-    let hosts = [own.to_string(), "127.0.0.1".to_owned(), "localhost".to_owned()];
+    let hosts = [own_ip.to_string(), "127.0.0.1".to_owned(), "localhost".to_owned()];
     let subject = Subject::client("ironclad-store", None).serving(hosts);
     open_store_pki(data_dir, ctx)?.ensure_certificate(CERTIFICATE, &subject, true)?;
-    write_file(&data_dir.store_pki().join(ADDRESS_FILE), &own.to_string())?;
+    write_file(&data_dir.store_pki().join(ADDRESS_FILE), &own_ip.to_string())?;
 
     let file = |name: &str| data_dir.store_pki().join(name).display().to_string();
     let files = TlsFiles {
@@ -79,18 +79,19 @@ pub(crate) fn store_config(
     let tls = || "files".to_owned();
     let defaults = store::Config::default();
     Ok(store::Config {
-        name: own.to_string(),
-        data_dir: data_dir.store().display().to_string(),
-        initial_cluster: initial.unwrap_or_default().to_owned(),
-        initial_cluster_state: if initial.is_some() { "existing" } else { "new" }.to_owned(),
+        name: own_ip.to_string(),
+        data_dir: data_dir.store_dir().display().to_string(),
+        initial_cluster: initial_cluster.unwrap_or_default().to_owned(),
+        initial_cluster_state: if initial_cluster.is_some() { "existing" } else { "new" }
+            .to_owned(),
         client: store::config::Client {
-            listen: SocketAddr::new(own, CLIENT_PORT).to_string(),
+            listen: SocketAddr::new(own_ip, CLIENT_PORT).to_string(),
             tls: tls(),
             files: files.clone(),
             ..defaults.client
         },
         peer: store::config::Peer {
-            listen: SocketAddr::new(own, PEER_PORT).to_string(),
+            listen: SocketAddr::new(own_ip, PEER_PORT).to_string(),
             tls: tls(),
             files,
             ..defaults.peer
@@ -116,19 +117,19 @@ pub(crate) fn channel(data_dir: &DataDir, address: &str) -> anyhow::Result<Chann
     daemon::net::channel::connect(&client_url(address), Some(&tls))
 }
 
-/// Registers this host as a learner through the member at `first`. Returns all members in
+/// Registers this host as a learner through the member at `existing_member`. Returns all members in
 /// `initial_cluster` format.
 pub(crate) async fn register_learner(
     data_dir: &DataDir,
-    own: IpAddr,
-    first: &str,
+    own_ip: IpAddr,
+    existing_member: &str,
     ctx: &Context,
 ) -> anyhow::Result<String> {
-    store_config(data_dir, own, None, ctx)?;
-    let mut members = cluster_client(data_dir, first)?;
-    let url = peer_url(own);
+    store_config(data_dir, own_ip, None, ctx)?;
+    let mut client = cluster_client(data_dir, existing_member)?;
+    let url = peer_url(own_ip);
     let list = MemberListRequest { linearizable: true };
-    let mut all = members
+    let mut all_members = client
         .member_list(list)
         .await
         .context("cannot list the store members")?
@@ -140,34 +141,34 @@ pub(crate) async fn register_learner(
     let is_former = |member: &wire::etcdserverpb::Member| {
         member.peer_ur_ls.contains(&url) && !member.name.is_empty()
     };
-    if let Some(position) = all.iter().position(is_former) {
-        let mut former = MaintenanceClient::new(channel(data_dir, &own.to_string())?);
+    if let Some(position) = all_members.iter().position(is_former) {
+        let mut former = MaintenanceClient::new(channel(data_dir, &own_ip.to_string())?);
         let status = tokio::time::timeout(STATUS_TIMEOUT, former.status(StatusRequest {})).await;
         if matches!(status, Ok(Ok(_))) {
-            bail!("a member of the control plane is already running at {own}");
+            bail!("a member of the control plane is already running at {own_ip}");
         }
 
-        let request = MemberRemoveRequest { id: all.remove(position).id };
-        members.member_remove(request).await.context("cannot remove this host's former member")?;
+        let request = MemberRemoveRequest { id: all_members.remove(position).id };
+        client.member_remove(request).await.context("cannot remove this host's former member")?;
     }
 
-    if !all.iter().any(|member| member.peer_ur_ls.contains(&url)) {
-        all = add_learner(&mut members, &url, ctx)
+    if !all_members.iter().any(|member| member.peer_ur_ls.contains(&url)) {
+        all_members = add_learner(&mut client, &url, ctx)
             .await
             .context("cannot add this host to the store")?;
     }
-    let named = all.iter().map(|member| {
+    let entries = all_members.iter().map(|member| {
         let is_own = member.peer_ur_ls.contains(&url);
-        let name = if is_own { own.to_string() } else { format!("{:x}", member.id) };
+        let name = if is_own { own_ip.to_string() } else { format!("{:x}", member.id) };
         let urls = member.peer_ur_ls.iter();
         urls.map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
     });
-    Ok(named.collect::<Vec<_>>().join(","))
+    Ok(entries.collect::<Vec<_>>().join(","))
 }
 
 /// Adds a learner, retrying while another learner is still catching up.
 async fn add_learner(
-    members: &mut ClusterClient<Channel>,
+    client: &mut ClusterClient<Channel>,
     url: &str,
     ctx: &Context,
 ) -> anyhow::Result<Vec<wire::etcdserverpb::Member>> {
@@ -175,7 +176,7 @@ async fn add_learner(
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     loop {
         let add = MemberAddRequest { peer_ur_ls: vec![url.to_owned()], is_learner: true };
-        match members.member_add(add).await {
+        match client.member_add(add).await {
             Ok(added) => return Ok(added.into_inner().members),
             Err(error) if !matches!(error.code(), Code::FailedPrecondition | Code::Unavailable) => {
                 return Err(error.into());
@@ -194,13 +195,13 @@ async fn add_learner(
 pub(crate) async fn wait_until_promoted(
     store: Channel,
     data_dir: &DataDir,
-    own: IpAddr,
+    own_ip: IpAddr,
     ctx: &Context,
 ) -> anyhow::Result<()> {
     let mut local = ClusterClient::new(store);
     let started = ctx.clock.monotonic();
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-    let url = peer_url(own);
+    let url = peer_url(own_ip);
 
     // A learner rejects this request.
     while local.member_list(MemberListRequest { linearizable: false }).await.is_err() {
@@ -221,27 +222,32 @@ pub(crate) async fn wait_until_promoted(
     Ok(())
 }
 
+/// Asks the other members in turn to promote the learner with peer URL `url`.
 async fn try_promote(data_dir: &DataDir, url: &str) -> anyhow::Result<()> {
-    let known =
-        std::fs::read_to_string(data_dir.member()).context("cannot read the join configuration")?;
-    let join_config: crate::data_dir::join_config::JoinConfig = serde_json::from_str(&known)?;
-    let others = join_config.initial_cluster.unwrap_or_default();
-    let mut last = anyhow::anyhow!("no other member is known");
+    let peer = std::fs::read_to_string(data_dir.join_config_file())
+        .context("cannot read the join configuration")?;
+    let join_config: crate::data_dir::join_config::JoinConfig = serde_json::from_str(&peer)?;
+    let initial_cluster = join_config.initial_cluster.unwrap_or_default();
+    let mut last_error = anyhow::anyhow!("no other member is known");
 
-    for other in others.split(',').filter_map(|named| named.split_once('=')).map(|(_, url)| url) {
-        if other == url {
+    for other_url in
+        initial_cluster.split(',').filter_map(|entry| entry.split_once('=')).map(|(_, url)| url)
+    {
+        if other_url == url {
             continue;
         }
 
         let attempt = async {
-            let mut members = cluster_client(data_dir, host(other))?;
-            let list = MemberListRequest { linearizable: true };
-            let all = members.member_list(list).await?.into_inner().members;
-            let own = all.iter().find(|member| member.peer_ur_ls.iter().any(|known| known == url));
-            let own = own.context("this host was removed from the store's membership")?;
+            let mut client = cluster_client(data_dir, host(other_url))?;
+            let request = MemberListRequest { linearizable: true };
+            let all_members = client.member_list(request).await?.into_inner().members;
+            let own_member =
+                all_members.iter().find(|member| member.peer_ur_ls.iter().any(|peer| peer == url));
+            let own_member =
+                own_member.context("this host was removed from the store's membership")?;
 
-            if own.is_learner {
-                members.member_promote(MemberPromoteRequest { id: own.id }).await?;
+            if own_member.is_learner {
+                client.member_promote(MemberPromoteRequest { id: own_member.id }).await?;
             }
 
             anyhow::Ok(())
@@ -249,11 +255,11 @@ async fn try_promote(data_dir: &DataDir, url: &str) -> anyhow::Result<()> {
 
         match attempt.await {
             Ok(()) => return Ok(()),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
 
-    Err(last)
+    Err(last_error)
 }
 
 /// The address and status of a store member.
@@ -282,11 +288,12 @@ pub async fn member_reports(data_dir: &DataDir) -> anyhow::Result<Vec<MemberRepo
         return Ok(Vec::new());
     }
 
-    let list = MemberListRequest { linearizable: false };
-    let known = cluster_client(data_dir, &reachable_member(data_dir)?)?.member_list(list).await;
+    let request = MemberListRequest { linearizable: false };
+    let response =
+        cluster_client(data_dir, &reachable_member(data_dir)?)?.member_list(request).await;
     let mut members = Vec::new();
 
-    for member in known.context("cannot list the store members")?.into_inner().members {
+    for member in response.context("cannot list the store members")?.into_inner().members {
         let address = member.peer_ur_ls.first().map(|url| host(url).to_owned()).unwrap_or_default();
         let attempt = async {
             let mut member = MaintenanceClient::new(channel(data_dir, &address)?);
@@ -329,9 +336,9 @@ pub fn own_address(data_dir: &DataDir) -> Option<String> {
 /// Returns the address of the local member, or of another if it is unreachable.
 fn reachable_member(data_dir: &DataDir) -> anyhow::Result<String> {
     let path = data_dir.store_pki().join(ADDRESS_FILE);
-    let own = std::fs::read_to_string(&path)
+    let own_ip = std::fs::read_to_string(&path)
         .with_context(|| format!("cannot read {}", path.display()))?;
-    let mut urls = vec![client_url(&own)];
+    let mut urls = vec![client_url(&own_ip)];
     urls.extend(apiserver_endpoints::saved_urls(data_dir).iter().map(|url| client_url(host(url))));
     apiserver_endpoints::reachable_first(&mut urls);
 
@@ -344,21 +351,21 @@ pub async fn remove(data_dir: &DataDir, address: IpAddr) -> anyhow::Result<bool>
         return Ok(false);
     }
 
-    let mut members = cluster_client(data_dir, &reachable_member(data_dir)?)?;
-    let list = MemberListRequest { linearizable: true };
-    let all = members
-        .member_list(list)
+    let mut client = cluster_client(data_dir, &reachable_member(data_dir)?)?;
+    let request = MemberListRequest { linearizable: true };
+    let all_members = client
+        .member_list(request)
         .await
         .context("cannot list the store members")?
         .into_inner()
         .members;
     let url = peer_url(address);
-    let Some(gone) = all.iter().find(|member| member.peer_ur_ls.contains(&url)) else {
+    let Some(departing) = all_members.iter().find(|member| member.peer_ur_ls.contains(&url)) else {
         return Ok(false);
     };
 
-    members
-        .member_remove(MemberRemoveRequest { id: gone.id })
+    client
+        .member_remove(MemberRemoveRequest { id: departing.id })
         .await
         .context("cannot remove the member")?;
 
@@ -366,21 +373,21 @@ pub async fn remove(data_dir: &DataDir, address: IpAddr) -> anyhow::Result<bool>
 }
 
 /// Updates the local member's peer URL if it changed. A store that ran alone has none.
-pub(crate) async fn sync_peer_url(store: Channel, own: IpAddr, ctx: Context) {
-    let mut members = ClusterClient::new(store);
-    let url = peer_url(own);
+pub(crate) async fn sync_peer_url(store: Channel, own_ip: IpAddr, ctx: Context) {
+    let mut client = ClusterClient::new(store);
+    let url = peer_url(own_ip);
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
 
     while !ctx.shutdown.is_cancelled() {
         let attempt = async {
-            let list = MemberListRequest { linearizable: false };
-            let response = members.member_list(list).await?.into_inner();
+            let request = MemberListRequest { linearizable: false };
+            let response = client.member_list(request).await?.into_inner();
             let id = response.header.unwrap_or_default().member_id;
             let local = response.members.iter().find(|member| member.id == id);
 
             if local.is_some_and(|member| member.peer_ur_ls != [url.clone()]) {
                 let update = MemberUpdateRequest { id, peer_ur_ls: vec![url.clone()] };
-                members.member_update(update).await?;
+                client.member_update(update).await?;
                 tracing::info!(url, "updated this member's peer URL");
             }
 

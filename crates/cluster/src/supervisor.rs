@@ -85,14 +85,16 @@ where
         });
 
         let outcome = run_with_shutdown_timeout(work(ctx.clone()), &ctx).await;
-        let waited =
+        // Restart only after a failure past startup, or if an earlier restart is still being
+        // retried.
+        let previous_delay_s =
             std::env::var(RESTART_DELAY_VARIABLE).ok().and_then(|text| text.parse::<u64>().ok());
-        let waited = if ctx.health.has_started() { Some(0) } else { waited };
+        let previous_delay_s = if ctx.health.has_started() { Some(0) } else { previous_delay_s };
 
-        match (outcome, waited) {
+        match (outcome, previous_delay_s) {
             (Err(error), _) if PermanentError::is_cause_of(&error) => Err(error),
-            (Err(error), Some(waited)) if !signalled.is_cancelled() => {
-                restart_process(error, waited).await
+            (Err(error), Some(previous_delay_s)) if !signalled.is_cancelled() => {
+                restart_process(error, previous_delay_s).await
             }
             (outcome, _) => outcome,
         }
@@ -116,14 +118,14 @@ async fn run_with_shutdown_timeout(
         if ctx.shutdown.is_cancelled() { ctx.tasks.join().await.and(outcome) } else { outcome }
     };
 
-    let overdue = async {
+    let timeout = async {
         ctx.shutdown.cancelled().await;
         tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
     };
 
     tokio::select! {
         outcome = completion => outcome,
-        () = overdue => {
+        () = timeout => {
             let message = format!("some daemons did not shut down within {SHUTDOWN_TIMEOUT:?}");
             Err(ctx.tasks.take_failure().unwrap_or_else(|| anyhow::anyhow!(message)))
         }
@@ -131,24 +133,25 @@ async fn run_with_shutdown_timeout(
 }
 
 /// Re-executes the process after a backoff longer than the last one, unless a signal arrives first.
-async fn restart_process(error: anyhow::Error, waited: u64) -> anyhow::Result<()> {
-    let wait = (waited * 2).clamp(MIN_RESTART_DELAY_SECONDS, MAX_RESTART_DELAY_SECONDS);
+async fn restart_process(error: anyhow::Error, previous_delay_s: u64) -> anyhow::Result<()> {
+    let delay_s =
+        (previous_delay_s * 2).clamp(MIN_RESTART_DELAY_SECONDS, MAX_RESTART_DELAY_SECONDS);
     tracing::error!(
         error = format!("{error:#}"),
-        wait_s = wait,
+        wait_s = delay_s,
         "cluster process failed, restarting"
     );
 
     tokio::select! {
         () = daemon::wait_for_shutdown_signal() => return Err(error),
-        () = tokio::time::sleep(daemon::jitter(Duration::from_secs(wait))) => {}
+        () = tokio::time::sleep(daemon::jitter(Duration::from_secs(delay_s))) => {}
     }
 
     let mut command = self_command();
 
     // The operator accepted one loss, not every future one.
     let args = std::env::args_os().skip(1).filter(|arg| arg != "--accept-data-loss");
-    command.args(args).env(RESTART_DELAY_VARIABLE, wait.to_string());
+    command.args(args).env(RESTART_DELAY_VARIABLE, delay_s.to_string());
     Err(command.exec()).context("restart the process")
 }
 
@@ -167,7 +170,7 @@ pub(crate) fn self_command() -> Command {
 /// Call this before starting any thread, because threads inherit the name.
 pub fn restore_name() {
     if nix::sys::prctl::get_name().is_ok_and(|name| name.as_c_str() == c"exe") {
-        let _cosmetic = nix::sys::prctl::set_name(c"ironclad");
+        let _ignored = nix::sys::prctl::set_name(c"ironclad");
     }
 }
 
@@ -257,26 +260,26 @@ where
     F: Fn(Context) -> R + Send + Sync + 'static,
     R: Future<Output = anyhow::Result<()>> + Send + 'static,
 {
-    let outer = ctx.clone();
+    let parent_ctx = ctx.clone();
     let progress = progress.clone();
     let run = Arc::new(run);
 
     ctx.tasks.spawn_critical(name, async move {
         let mut backoff = Backoff::new(DAEMON_INITIAL_BACKOFF, DAEMON_MAX_BACKOFF);
         loop {
-            let inner = outer.child();
+            let daemon_ctx = parent_ctx.child();
             progress.running(name);
 
             // Use a separate task, so that a panic stops only this daemon.
-            let running = inner.tasks.spawn(run(inner.clone()));
+            let running = daemon_ctx.tasks.spawn(run(daemon_ctx.clone()));
             let outcome = tokio::select! {
                 outcome = running => outcome.map_err(anyhow::Error::from).and_then(|result| result),
-                () = inner.shutdown.cancelled() => Ok(()),
+                () = daemon_ctx.shutdown.cancelled() => Ok(()),
             };
-            inner.shutdown.cancel();
+            daemon_ctx.shutdown.cancel();
 
-            let joined = inner.tasks.join().await;
-            if outer.shutdown.is_cancelled() {
+            let joined = daemon_ctx.tasks.join().await;
+            if parent_ctx.shutdown.is_cancelled() {
                 return Ok(());
             }
 
@@ -285,7 +288,7 @@ where
             tracing::error!(daemon = name, error, "daemon exited, restarting");
 
             tokio::select! {
-                () = outer.shutdown.cancelled() => return Ok(()),
+                () = parent_ctx.shutdown.cancelled() => return Ok(()),
                 () = tokio::time::sleep(backoff.delay()) => {}
             }
         }

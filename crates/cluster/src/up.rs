@@ -50,15 +50,15 @@ pub fn start(mut args: ControlPlaneOptions) -> anyhow::Result<()> {
 
 /// Stops `up` from bootstrapping a new cluster on a host that has joined one.
 fn reject_joined_host(data_dir: &DataDir) -> anyhow::Result<()> {
-    if let Some(member) = NodeCredentials::open(data_dir)?
-        && !store::has_data(&data_dir.store())
+    if let Some(credentials) = NodeCredentials::open(data_dir)?
+        && !store::has_data(&data_dir.store_dir())
     {
         bail!(PermanentError(format!(
             "{} belongs to node {} of the cluster at {}. Start it with 'ironclad join', or use \
              another --data-dir for a new cluster.",
             data_dir.dir().display(),
-            member.config.node,
-            member.config.servers.join(", ")
+            credentials.config.node,
+            credentials.config.servers.join(", ")
         )));
     }
 

@@ -54,8 +54,9 @@ impl SigningConfig {
             return Ok(None);
         }
 
-        let read = |what: &str, path: &str| {
-            std::fs::read_to_string(path).with_context(|| format!("signing.{what}: read {path:?}"))
+        let read = |setting: &str, path: &str| {
+            std::fs::read_to_string(path)
+                .with_context(|| format!("signing.{setting}: read {path:?}"))
         };
         let pair = CertKeyPair { cert: read("cert", &self.cert)?, key: read("key", &self.key)? };
 

@@ -18,16 +18,19 @@ use crate::pod_control::{is_active, phase};
 /// Estimated memory for the objects that one reconcile creates.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// Memory that `serde_json` takes for a value, and for the first B-tree node of an object.
+/// Memory that `serde_json` takes for a value.
 const VALUE_BYTES: usize = 32;
+/// Memory that `serde_json` takes for the first B-tree node of an object.
 const OBJECT_BYTES: usize = 640;
 
-/// Pods in the first and in the largest slow-start batch.
+/// Number of pods in the first slow-start batch.
 const SLOW_START_PODS_MIN: usize = 16;
+/// Number of pods in the largest slow-start batch.
 const SLOW_START_PODS_MAX: usize = 500;
 
-/// Pending pods of one workload, and their total size as JSON.
+/// Maximum number of pending pods of one workload.
 const PENDING_PODS_MAX: usize = 10_000;
+/// Maximum total size, as JSON, of the pending pods of one workload.
 const PENDING_BYTES_MAX: usize = 64 << 20;
 
 /// Returns how many pods a workload that has `existing` pods may create in one reconcile.

@@ -78,18 +78,18 @@ pub fn sync_revisions<T: Object>(
     is_name_taken: impl Fn(&str) -> bool,
 ) -> SyncedRevisions {
     let highest = revisions.iter().map(|r| r.revision).max().unwrap_or(0);
-    let wanted = template_patch(pod_template);
-    let same = |r: &&Arc<ControllerRevision>| r.data.as_ref().is_some_and(|d| d.0 == wanted);
+    let data = template_patch(pod_template);
+    let has_same_data = |r: &&Arc<ControllerRevision>| r.data.as_ref().is_some_and(|d| d.0 == data);
 
-    if let Some(known) = revisions.iter().filter(same).max_by_key(|r| r.revision) {
-        let plan = if known.revision == highest {
+    if let Some(existing) = revisions.iter().filter(has_same_data).max_by_key(|r| r.revision) {
+        let plan = if existing.revision == highest {
             plan
         } else {
-            plan.push(Action::merge(&**known, json!({"revision": highest + 1})))
+            plan.push(Action::merge(&**existing, json!({"revision": highest + 1})))
         };
 
-        let name = known.metadata.name.clone().unwrap_or_default();
-        let newest = Some(UpdateRevision { name, hash: hash(known).to_owned() });
+        let name = existing.metadata.name.clone().unwrap_or_default();
+        let newest = Some(UpdateRevision { name, hash: hash(existing).to_owned() });
         return SyncedRevisions { plan, newest };
     }
 
@@ -104,7 +104,7 @@ pub fn sync_revisions<T: Object>(
     }
 
     let mut revision = ControllerRevision { revision: highest + 1, ..Default::default() };
-    revision.data = Some(RawExtension(wanted));
+    revision.data = Some(RawExtension(data));
     revision.metadata.name = Some(name.clone());
     revision.metadata.namespace.clone_from(&meta.namespace);
 
@@ -134,8 +134,8 @@ pub fn prune(
     let limit = usize::try_from(limit.unwrap_or(10)).unwrap_or(0);
     let mut old: Vec<_> = revisions.iter().filter(|r| !live.contains(hash(r))).collect();
     old.sort_by_key(|r| r.revision);
-    let extra = old.len().saturating_sub(limit);
-    plan.push_each(old.into_iter().take(extra), |revision| Action::delete(&**revision))
+    let excess = old.len().saturating_sub(limit);
+    plan.push_each(old.into_iter().take(excess), |revision| Action::delete(&**revision))
 }
 
 #[cfg(test)]

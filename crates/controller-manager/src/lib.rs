@@ -156,10 +156,10 @@ async fn run_with_leader_election(
     let election =
         LeaderElectionConfig::new("kube-system", "kube-controller-manager", &config.identity);
     let leader_ctx = ctx.clone();
-    let leader = client.clone();
+    let leader_client = client.clone();
 
     run_as_leader(&client, &election, &ctx, move |leading| {
-        run_controllers(leader.clone(), leader_ctx.clone(), leading)
+        run_controllers(leader_client.clone(), leader_ctx.clone(), leading)
     })
     .await;
 
@@ -190,18 +190,18 @@ async fn run_controllers(client: Client, ctx: Context, leading: CancellationToke
         });
 
     // Unlike `join!`, `FuturesUnordered` polls only the futures that were woken.
-    let all = FuturesUnordered::from_iter(controllers);
+    let running = FuturesUnordered::from_iter(controllers);
 
     // Some loops wait for cache sync, which never completes once leadership is lost.
-    let others = leading.run_until_cancelled(run_standalone_controllers(
+    let standalone = leading.run_until_cancelled(run_standalone_controllers(
         &client,
         &cache,
         &executor,
         &leader_ctx,
         &leading,
     ));
-    all.push(others.map(drop).boxed());
-    all.count().await;
+    running.push(standalone.map(drop).boxed());
+    running.count().await;
 }
 
 /// Runs the controllers that have their own loops instead of a per-object work queue.
@@ -250,13 +250,13 @@ mod tests {
         let ctx = Context::new(CancellationToken::new());
         let leading = CancellationToken::new();
 
-        let mut all = Box::pin(run_controllers(
+        let mut running = Box::pin(run_controllers(
             Client::new(unreachable_server, COMPONENT),
             ctx,
             leading.clone(),
         ));
-        assert!(all.as_mut().now_or_never().is_none());
+        assert!(running.as_mut().now_or_never().is_none());
         leading.cancel();
-        tokio::time::timeout(Duration::from_secs(20), all).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(20), running).await.unwrap();
     }
 }

@@ -35,13 +35,13 @@ pub fn mark_disruption_target(
     phase: Option<&str>,
     now: Timestamp,
 ) -> Action {
-    let at = apimachinery::time::format(now);
+    let transition_time = apimachinery::time::format(now);
     let mut status = json!({"conditions": [{
         "type": "DisruptionTarget",
         "status": "True",
         "reason": reason,
         "message": message,
-        "lastTransitionTime": at,
+        "lastTransitionTime": transition_time,
         "observedGeneration": pod.metadata.generation,
     }]});
 
@@ -113,18 +113,18 @@ pub fn rank_for_deletion(pods: &mut [&Pod]) {
         _ => 2,
     };
 
-    let on_node = |pod: &Pod| !node_name_of(pod).is_empty();
+    let is_scheduled = |pod: &Pod| !node_name_of(pod).is_empty();
     let ready_since = |pod: &Pod| {
         condition(pod, "Ready").and_then(|c| c.last_transition_time.as_ref()).map(|t| t.0)
     };
     let created = |pod: &Pod| pod.metadata.creation_timestamp.as_ref().map(|t| t.0);
-    let mut on_nodes: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut pods_per_node: BTreeMap<&str, usize> = BTreeMap::new();
 
-    pods.iter().for_each(|pod| *on_nodes.entry(node_name_of(pod)).or_default() += 1);
+    pods.iter().for_each(|pod| *pods_per_node.entry(node_name_of(pod)).or_default() += 1);
     pods.sort_by(|a, b| {
-        (on_node(a), phase_rank(a), is_ready(a), cost(a))
-            .cmp(&(on_node(b), phase_rank(b), is_ready(b), cost(b)))
-            .then_with(|| on_nodes[node_name_of(b)].cmp(&on_nodes[node_name_of(a)]))
+        (is_scheduled(a), phase_rank(a), is_ready(a), cost(a))
+            .cmp(&(is_scheduled(b), phase_rank(b), is_ready(b), cost(b)))
+            .then_with(|| pods_per_node[node_name_of(b)].cmp(&pods_per_node[node_name_of(a)]))
             .then_with(|| ready_since(b).cmp(&ready_since(a)))
             .then_with(|| max_restart_count(b).cmp(&max_restart_count(a)))
             .then_with(|| created(b).cmp(&created(a)))
@@ -140,7 +140,7 @@ pub fn selector_matches(
 ) -> bool {
     let Some(selector) = selector else { return false };
     let get = |key: &str| labels.and_then(|l| l.get(key));
-    let plain = selector.match_labels.iter().flatten().all(|(k, v)| get(k) == Some(v));
+    let labels_match = selector.match_labels.iter().flatten().all(|(k, v)| get(k) == Some(v));
 
     let requirement_matches = |r: &LabelSelectorRequirement| {
         let value = get(&r.key);
@@ -153,7 +153,7 @@ pub fn selector_matches(
             _ => false,
         }
     };
-    plain && selector.match_expressions.iter().flatten().all(requirement_matches)
+    labels_match && selector.match_expressions.iter().flatten().all(requirement_matches)
 }
 
 /// The result of `claim_objects`.
@@ -232,8 +232,8 @@ pub fn potential_adopters<T: Object, O: Object>(
     };
 
     let owners = cache.by_index::<T>("namespace", &changed.key.namespace);
-    let wanted = owners.iter().filter(|owner| selects(owner, object));
-    wanted.map(|owner| Key::from_meta(owner.metadata())).collect()
+    let adopters = owners.iter().filter(|owner| selects(owner, object));
+    adopters.map(|owner| Key::from_meta(owner.metadata())).collect()
 }
 
 /// Returns the active pods in a namespace that match `selector` and have no controller.
@@ -303,8 +303,9 @@ pub fn selects_object<O: Object>(selector: Option<&LabelSelector>, object: &O) -
 #[must_use]
 pub fn selector_query(selector: Option<&LabelSelector>) -> String {
     let Some(selector) = selector else { return String::new() };
-    let plain = selector.match_labels.iter().flatten().map(|(key, value)| format!("{key}={value}"));
-    let other = selector.match_expressions.iter().flatten().map(|r| {
+    let labels =
+        selector.match_labels.iter().flatten().map(|(key, value)| format!("{key}={value}"));
+    let expressions = selector.match_expressions.iter().flatten().map(|r| {
         let values = r.values.as_deref().unwrap_or_default().join(",");
         match r.operator.as_str() {
             "In" => format!("{} in ({values})", r.key),
@@ -313,7 +314,7 @@ pub fn selector_query(selector: Option<&LabelSelector>) -> String {
             _ => format!("!{}", r.key),
         }
     });
-    plain.chain(other).collect::<Vec<_>>().join(",")
+    labels.chain(expressions).collect::<Vec<_>>().join(",")
 }
 
 /// The alphabet of generated names. It has no vowels, to avoid forming words.

@@ -68,9 +68,11 @@ impl CsiController {
                 result.inspect_err(|error| self.warn(&volume, "VolumeFailedDelete", error))
             }
             WorkItem::Attachment(name) => {
-                let found = self.get_latest::<VolumeAttachment>(&Key::new("", name)).await?;
-                let found = found.filter(|object| object.spec.attacher == driver);
-                let Some(attachment) = found else { return Ok(()) };
+                let attachment_or_none =
+                    self.get_latest::<VolumeAttachment>(&Key::new("", name)).await?;
+                let attachment_or_none =
+                    attachment_or_none.filter(|object| object.spec.attacher == driver);
+                let Some(attachment) = attachment_or_none else { return Ok(()) };
 
                 let (field, result) = match attachment.metadata.deletion_timestamp {
                     None => ("attachError", self.attach(&attachment).await),
@@ -79,8 +81,8 @@ impl CsiController {
 
                 if let Err(error) = &result {
                     let text: String = format!("{error:#}").chars().take(ERROR_CHARS_MAX).collect();
-                    let change = json!({"status": {field: {"message": text}}});
-                    self.patch(&attachment, "status", change).await?;
+                    let patch_body = json!({"status": {field: {"message": text}}});
+                    self.patch(&attachment, "status", patch_body).await?;
                 }
 
                 result
@@ -88,10 +90,11 @@ impl CsiController {
         }
     }
 
+    /// Provisions a volume for an unbound claim, or completes an attempt that was interrupted.
     async fn provision(&self, claim: &PersistentVolumeClaim) -> anyhow::Result<()> {
-        let wanted =
+        let needs_volume =
             bound_volume_name(claim).is_empty() && claim.metadata.deletion_timestamp.is_none();
-        if !wanted && !has_finalizer(claim, PROVISIONING_FINALIZER) {
+        if !needs_volume && !has_finalizer(claim, PROVISIONING_FINALIZER) {
             return Ok(());
         }
 
@@ -104,11 +107,11 @@ impl CsiController {
             let code = error.downcast_ref::<Status>().map(Status::code);
             if code == Some(Code::ResourceExhausted) {
                 // Let the scheduler select another node.
-                let change = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
-                self.patch(claim, "", change).await?;
+                let patch_body = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
+                self.patch(claim, "", patch_body).await?;
             }
 
-            if wanted || may_have_succeeded(&error) {
+            if needs_volume || may_have_succeeded(&error) {
                 return Err(error);
             }
         }
@@ -116,32 +119,35 @@ impl CsiController {
         self.remove_finalizer(claim, PROVISIONING_FINALIZER).await
     }
 
+    /// Calls `CreateVolume` and creates the PersistentVolume. Does nothing while a
+    /// `WaitForFirstConsumer` claim has no node.
     async fn create_volume(&self, claim: &PersistentVolumeClaim) -> anyhow::Result<()> {
         let class = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
         let class = self.client.get::<StorageClass>("", class.context("no storage class")?).await?;
-        let selected = annotation(claim, SELECTED_NODE);
+        let selected_node = annotation(claim, SELECTED_NODE);
         let delays_binding = class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer");
 
-        if class.provisioner != self.driver.name || (delays_binding && selected.is_none()) {
+        if class.provisioner != self.driver.name || (delays_binding && selected_node.is_none()) {
             return Ok(());
         }
 
         let mut request =
-            self.driver.create_volume_request(claim, &class, self.topologies(selected))?;
+            self.driver.create_volume_request(claim, &class, self.topologies(selected_node))?;
         request.secrets =
             self.read_secret(convert::secret_reference("provisioner", claim, &class)?).await?;
         self.add_finalizer(claim, PROVISIONING_FINALIZER).await?;
 
-        let wanted = request.capacity_range.map_or(0, |range| range.required_bytes);
+        let required_bytes = request.capacity_range.map_or(0, |range| range.required_bytes);
         let secrets = request.secrets.clone();
         let created = self.controller().create_volume(with_timeout(request)).await?.into_inner();
         let created = created.volume.context("no volume")?;
 
-        if (1..wanted).contains(&created.capacity_bytes) {
+        // Delete a volume that is too small. A capacity of 0 means unknown.
+        if (1..required_bytes).contains(&created.capacity_bytes) {
             let request = pb::DeleteVolumeRequest { volume_id: created.volume_id, secrets };
             self.controller().delete_volume(with_timeout(request)).await?;
             anyhow::bail!(
-                "the driver created a volume of {} bytes, but {wanted} were requested",
+                "the driver created a volume of {} bytes, but {required_bytes} were requested",
                 created.capacity_bytes
             );
         }
@@ -155,13 +161,13 @@ impl CsiController {
     }
 
     /// Returns the topology of the selected node, or of all nodes that run the driver.
-    fn topologies(&self, selected: Option<&str>) -> Vec<pb::Topology> {
-        let nodes =
-            selected.map_or_else(|| self.cache.keys("CSINode"), |node| vec![Key::new("", node)]);
+    fn topologies(&self, selected_node: Option<&str>) -> Vec<pb::Topology> {
+        let nodes = selected_node
+            .map_or_else(|| self.cache.keys("CSINode"), |node| vec![Key::new("", node)]);
         let topology = |key: &Key| {
-            let drivers = self.cache.get_by_key::<CSINode>(key)?;
+            let csi_node = self.cache.get_by_key::<CSINode>(key)?;
             let node = self.cache.get_by_key::<Node>(key)?;
-            self.driver.topology(&drivers, &node)
+            self.driver.topology(&csi_node, &node)
         };
         nodes.iter().filter_map(topology).collect()
     }
@@ -251,18 +257,20 @@ impl CsiController {
         self.patch(claim, "status", json!({"status": status})).await
     }
 
+    /// Deletes the backing volume of a released PersistentVolume with the `Delete` policy, and
+    /// removes the finalizers of one that is being deleted. Waits until it has no attachments.
     async fn reclaim(&self, name: &str, volume: &PersistentVolume) -> anyhow::Result<()> {
         if self.cache.count_by_index::<VolumeAttachment>("volume", name) > 0 {
             return Ok(());
         }
 
         let spec = volume.spec.as_ref().context("no spec")?;
-        let deletes = spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete")
+        let should_delete = spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete")
             && annotation(volume, PROVISIONED_BY) == Some(self.driver.name.as_str());
         let terminating = volume.metadata.deletion_timestamp.is_some();
 
-        if let Some(object) =
-            spec.claim_ref.as_ref().filter(|object| deletes && object.uid.is_some())
+        if let Some(claim_ref) =
+            spec.claim_ref.as_ref().filter(|claim_ref| should_delete && claim_ref.uid.is_some())
         {
             if volume.status.as_ref().and_then(|s| s.phase.as_deref()) != Some("Released") {
                 return Ok(());
@@ -270,12 +278,12 @@ impl CsiController {
 
             // The phase was derived from a cache and deletion is irreversible, so check the claim
             // again.
-            let namespace = object.namespace.clone().unwrap_or_default();
-            let key = Key::new(namespace, object.name.clone().unwrap_or_default());
+            let namespace = claim_ref.namespace.clone().unwrap_or_default();
+            let key = Key::new(namespace, claim_ref.name.clone().unwrap_or_default());
             if let Some(claim) = self.get_latest::<PersistentVolumeClaim>(&key).await? {
-                let uses = claim.metadata.uid == object.uid
+                let is_in_use = claim.metadata.uid == claim_ref.uid
                     && ["", name].contains(&bound_volume_name(&claim));
-                ensure!(!uses, "claim {key} still uses the volume");
+                ensure!(!is_in_use, "claim {key} still uses the volume");
             }
 
             let secrets = self.read_secret(convert::deletion_secret(volume)).await?;
@@ -296,6 +304,8 @@ impl CsiController {
         self.remove_finalizer(volume, PROVISIONER_FINALIZER).await
     }
 
+    /// Calls `ControllerPublishVolume`, if the driver supports it, and marks the attachment as
+    /// attached.
     async fn attach(&self, attachment: &VolumeAttachment) -> anyhow::Result<()> {
         if attachment.status.as_ref().is_some_and(|status| status.attached) {
             return Ok(());
@@ -307,8 +317,8 @@ impl CsiController {
             let finalizer = self.driver.finalizer();
             self.add_finalizer(&volume, &finalizer).await?;
 
-            let held = json!({"finalizers": [finalizer], "annotations": {NODE_ID_ANNOTATION: request.node_id}});
-            self.patch(attachment, "", json!({"metadata": held})).await?;
+            let metadata = json!({"finalizers": [finalizer], "annotations": {NODE_ID_ANNOTATION: request.node_id}});
+            self.patch(attachment, "", json!({"metadata": metadata})).await?;
 
             let reply = self.controller().controller_publish_volume(with_timeout(request)).await?;
             status["attachmentMetadata"] = json!(reply.into_inner().publish_context);
@@ -317,6 +327,8 @@ impl CsiController {
         self.patch(attachment, "status", json!({"status": status})).await
     }
 
+    /// Calls `ControllerUnpublishVolume`, if the volume was published, and removes the attachment's
+    /// finalizer.
     async fn detach(&self, attachment: &VolumeAttachment) -> anyhow::Result<()> {
         let finalizer = self.driver.finalizer();
         if has_finalizer(attachment, &finalizer) {
@@ -337,8 +349,8 @@ impl CsiController {
         let name = attachment.spec.source.persistent_volume_name.as_deref();
         let volume = self.client.get::<PersistentVolume>("", name.context("no volume")?).await?;
         let node = &attachment.spec.node_name;
-        let drivers = self.cache.get::<CSINode>("", node);
-        let entry = drivers.as_deref().and_then(|drivers| self.driver.entry(drivers));
+        let csi_node = self.cache.get::<CSINode>("", node);
+        let entry = csi_node.as_deref().and_then(|csi_node| self.driver.entry(csi_node));
         let id = annotation(attachment, NODE_ID_ANNOTATION)
             .or(entry.map(|entry| entry.node_id.as_str()));
         let id = id.with_context(|| format!("CSINode {node} does not contain the driver"))?;
@@ -364,9 +376,10 @@ impl CsiController {
 
     async fn read_secret(
         &self,
-        object: Option<SecretReference>,
+        reference: Option<SecretReference>,
     ) -> anyhow::Result<HashMap<String, String>> {
-        let Some(SecretReference { name: Some(name), namespace: Some(namespace) }) = object else {
+        let Some(SecretReference { name: Some(name), namespace: Some(namespace) }) = reference
+        else {
             return Ok(HashMap::new());
         };
 
@@ -388,8 +401,8 @@ impl CsiController {
         if !has_finalizer(object, finalizer) {
             return Ok(());
         }
-        let change = json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [finalizer]}});
-        self.patch(object, "", change).await
+        let patch_body = json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [finalizer]}});
+        self.patch(object, "", patch_body).await
     }
 
     /// Patches the object with a UID precondition.
@@ -397,17 +410,17 @@ impl CsiController {
         &self,
         object: &T,
         subresource: &str,
-        mut change: Value,
+        mut patch_body: Value,
     ) -> anyhow::Result<()> {
-        change["metadata"]["uid"] = json!(object.metadata().uid);
+        patch_body["metadata"]["uid"] = json!(object.metadata().uid);
         let key = Key::from_meta(object.metadata());
-        let patch = Patch::Strategic(change);
+        let patch = Patch::Strategic(patch_body);
         self.client.patch::<T>(&key.namespace, &key.name, subresource, patch).await?;
         Ok(())
     }
 
-    fn warn<T: Object>(&self, about: &T, reason: &str, error: &anyhow::Error) {
-        self.events.record(object_reference(about), "Warning", reason, format!("{error:#}"));
+    fn warn<T: Object>(&self, object: &T, reason: &str, error: &anyhow::Error) {
+        self.events.record(object_reference(object), "Warning", reason, format!("{error:#}"));
     }
 }
 
@@ -417,7 +430,7 @@ fn bound_volume_name(claim: &PersistentVolumeClaim) -> &str {
 }
 
 fn has_finalizer<T: Object>(object: &T, finalizer: &str) -> bool {
-    object.metadata().finalizers.iter().flatten().any(|held| held == finalizer)
+    object.metadata().finalizers.iter().flatten().any(|existing| existing == finalizer)
 }
 
 /// Returns whether the volume may exist despite the error, so that a retry is needed to find out.

@@ -40,8 +40,8 @@ pub(super) struct DriverInfo {
 }
 
 impl DriverInfo {
-    pub(super) fn supports(&self, ability: Ability) -> bool {
-        self.capabilities.contains(&ability)
+    pub(super) fn supports(&self, capability: Ability) -> bool {
+        self.capabilities.contains(&capability)
     }
 
     /// Returns the finalizer for the driver's attachments and their volumes.
@@ -50,14 +50,14 @@ impl DriverInfo {
     }
 
     /// Returns the driver's entry in a CSINode.
-    pub(super) fn entry<'a>(&self, drivers: &'a CSINode) -> Option<&'a CSINodeDriver> {
-        drivers.spec.drivers.iter().find(|entry| entry.name == self.name)
+    pub(super) fn entry<'a>(&self, csi_node: &'a CSINode) -> Option<&'a CSINodeDriver> {
+        csi_node.spec.drivers.iter().find(|entry| entry.name == self.name)
     }
 
     /// Returns a node's topology segments for this driver.
-    pub(super) fn topology(&self, drivers: &CSINode, node: &Node) -> Option<pb::Topology> {
+    pub(super) fn topology(&self, csi_node: &CSINode, node: &Node) -> Option<pb::Topology> {
         let mut segments = HashMap::new();
-        for key in self.entry(drivers)?.topology_keys.as_ref()? {
+        for key in self.entry(csi_node)?.topology_keys.as_ref()? {
             segments.insert(key.clone(), node.metadata.labels.as_ref()?.get(key)?.clone());
         }
         Some(pb::Topology { segments })
@@ -74,11 +74,14 @@ impl DriverInfo {
         let spec = claim.spec.as_ref().context("no spec")?;
 
         // Reject unsupported fields rather than provision an empty volume in place of a clone.
-        let is_plain = spec.data_source.is_none()
+        let is_supported = spec.data_source.is_none()
             && spec.data_source_ref.is_none()
             && spec.selector.is_none()
             && spec.volume_attributes_class_name.as_deref().is_none_or(str::is_empty);
-        ensure!(is_plain, "data sources, selectors and VolumeAttributesClasses are not supported");
+        ensure!(
+            is_supported,
+            "data sources, selectors and VolumeAttributesClasses are not supported"
+        );
 
         let mut requisite = Vec::new();
         for topology in topologies {
@@ -92,8 +95,8 @@ impl DriverInfo {
         // Drivers pick the first entry. Rotate by claim to spread volumes, while staying stable
         // across retries.
         let mut preferred = requisite.clone();
-        let first: usize = volume_name(claim).bytes().map(usize::from).sum();
-        preferred.rotate_left(first % requisite.len().max(1));
+        let offset: usize = volume_name(claim).bytes().map(usize::from).sum();
+        preferred.rotate_left(offset % requisite.len().max(1));
 
         let requirement = pb::TopologyRequirement { preferred, requisite };
 
@@ -101,7 +104,7 @@ impl DriverInfo {
         let planned = build_persistent_volume(claim, class, &pb::Volume::default())?;
         let modes = spec.access_modes.iter().flatten();
         let parameters = class.parameters.clone().into_iter().flatten();
-        let required_bytes = requested(claim)?.value();
+        let required_bytes = requested_storage(claim)?.value();
 
         Ok(pb::CreateVolumeRequest {
             name: volume_name(claim),
@@ -188,7 +191,7 @@ pub(super) fn build_persistent_volume(
 
     // Zero means that the capacity is unknown.
     let capacity = match created.capacity_bytes {
-        0 => requested(claim)?.to_string(),
+        0 => requested_storage(claim)?.to_string(),
         bytes => format_bytes(bytes)?,
     };
 
@@ -241,20 +244,25 @@ pub(super) fn format_bytes(bytes: i64) -> anyhow::Result<String> {
 /// Returns the size in bytes to expand a claim's volume to, following the states of KEP-1790.
 pub(super) fn pending_expansion_bytes(claim: &PersistentVolumeClaim) -> Option<i64> {
     let status = claim.status.as_ref().filter(|status| status.phase.as_deref() == Some("Bound"))?;
-    let bytes = |item: &Option<BTreeMap<String, Amount>>| {
-        Some(quantity(&item.as_ref()?.get("storage")?.0).ok()?.value())
+    let bytes = |resources: &Option<BTreeMap<String, Amount>>| {
+        Some(quantity(&resources.as_ref()?.get("storage")?.0).ok()?.value())
     };
-    let wanted = requested(claim).ok()?.value();
+    let requested_bytes = requested_storage(claim).ok()?.value();
     let allocated = bytes(&status.allocated_resources);
-    let state = status.allocated_resource_statuses.as_ref().and_then(|all| all.get("storage"));
+    let state =
+        status.allocated_resource_statuses.as_ref().and_then(|statuses| statuses.get("storage"));
 
     match state.map(String::as_str) {
         // The driver may already have completed this size, so finish it before requesting another.
-        Some("ControllerResizeInProgress") => allocated.or(Some(wanted)),
-        Some("ControllerResizeInfeasible") => (allocated != Some(wanted)).then_some(wanted),
+        Some("ControllerResizeInProgress") => allocated.or(Some(requested_bytes)),
+        Some("ControllerResizeInfeasible") => {
+            (allocated != Some(requested_bytes)).then_some(requested_bytes)
+        }
         // Node expansion is pending, possibly for long if no pod uses the volume.
-        Some(_) => (Some(wanted) > allocated && allocated.is_some()).then_some(wanted),
-        None => (wanted > bytes(&status.capacity)?).then_some(wanted),
+        Some(_) => {
+            (Some(requested_bytes) > allocated && allocated.is_some()).then_some(requested_bytes)
+        }
+        None => (requested_bytes > bytes(&status.capacity)?).then_some(requested_bytes),
     }
 }
 
@@ -302,11 +310,13 @@ pub(super) fn annotation<'a, T: Object>(object: &'a T, key: &str) -> Option<&'a 
     object.metadata().annotations.as_ref()?.get(key).map(String::as_str)
 }
 
+/// Returns a `csi.storage.k8s.io/` parameter of a StorageClass.
 fn parameter(class: &StorageClass, name: &str) -> Option<String> {
     class.parameters.as_ref()?.get(&format!("{RESERVED_PARAMETER_PREFIX}{name}")).cloned()
 }
 
-fn requested(claim: &PersistentVolumeClaim) -> anyhow::Result<Quantity> {
+/// Returns the storage size that a claim requests.
+fn requested_storage(claim: &PersistentVolumeClaim) -> anyhow::Result<Quantity> {
     let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     quantity(&requests.and_then(|requests| requests.get("storage")).context("no size")?.0)
 }
@@ -319,8 +329,8 @@ fn is_topology_allowed(class: &StorageClass, topology: &pb::Topology) -> bool {
     let terms = class.allowed_topologies.as_deref().unwrap_or_default();
     terms.is_empty()
         || terms.iter().any(|term| {
-            let mut wanted = term.match_label_expressions.iter().flatten();
-            wanted.all(|item| {
+            let mut requirements = term.match_label_expressions.iter().flatten();
+            requirements.all(|item| {
                 topology.segments.get(&item.key).is_some_and(|value| item.values.contains(value))
             })
         })
@@ -329,10 +339,10 @@ fn is_topology_allowed(class: &StorageClass, topology: &pb::Topology) -> bool {
 /// Converts a topology to a node selector term.
 fn node_selector_term(topology: &pb::Topology) -> Option<Value> {
     let sorted: BTreeMap<_, _> = topology.segments.iter().collect();
-    let all =
+    let expressions =
         sorted.iter().map(|(key, value)| json!({"key": key, "operator": "In", "values": [value]}));
-    let all: Vec<Value> = all.collect();
-    (!all.is_empty()).then(|| json!({"matchExpressions": all}))
+    let expressions: Vec<Value> = expressions.collect();
+    (!expressions.is_empty()).then(|| json!({"matchExpressions": expressions}))
 }
 
 #[cfg(test)]

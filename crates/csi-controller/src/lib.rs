@@ -122,8 +122,8 @@ pub async fn run(config: &Config) -> anyhow::Result<()> {
 
     let lease = format!("csi-controller-{}", name.to_lowercase());
     let election = LeaderElectionConfig::new(namespace.trim(), &lease, "");
-    run_as_leader(&controller.client, &election, &ctx, |leading| {
-        let workers = (0..WORKERS).map(|_| controller.clone().run_worker(leading.clone()));
+    run_as_leader(&controller.client, &election, &ctx, |leadership| {
+        let workers = (0..WORKERS).map(|_| controller.clone().run_worker(leadership.clone()));
         let workers = futures::future::join_all(workers);
         async move { drop(workers.await) }
     })
@@ -162,14 +162,19 @@ async fn probe_driver(socket: &Channel) -> anyhow::Result<DriverInfo> {
     let request = with_timeout(pb::GetPluginCapabilitiesRequest {});
     let services = identity.get_plugin_capabilities(request).await?.into_inner().capabilities;
     let request = with_timeout(pb::ControllerGetCapabilitiesRequest {});
-    let calls = ControllerClient::new(socket.clone()).controller_get_capabilities(request).await?;
-    let calls = calls.into_inner().capabilities.into_iter().filter_map(|capability| capability.rpc);
+    let controller_capabilities =
+        ControllerClient::new(socket.clone()).controller_get_capabilities(request).await?;
+    let controller_capabilities = controller_capabilities
+        .into_inner()
+        .capabilities
+        .into_iter()
+        .filter_map(|capability| capability.rpc);
     let mut services = services.into_iter().filter_map(|capability| capability.service);
     let topology = pb::plugin_capability::service::Type::VolumeAccessibilityConstraints;
 
     Ok(DriverInfo {
         name: info.into_inner().name,
-        capabilities: calls.map(|call| call.r#type()).collect(),
+        capabilities: controller_capabilities.map(|call| call.r#type()).collect(),
         has_topology: services.any(|service| service.r#type() == topology),
     })
 }
@@ -208,39 +213,42 @@ impl CsiController {
         });
     }
 
+    /// Queues all existing objects of type `T`, and later each one that is added, deleted, or
+    /// updated so that `is_relevant` returns true.
     fn enqueue_on_change<T: Object>(
         &self,
-        work: fn(Key) -> WorkItem,
+        to_work_item: fn(Key) -> WorkItem,
         is_relevant: fn(&T, &T) -> bool,
     ) {
         let queue = self.queue.clone();
         self.cache.on_change::<T>(move |change| {
-            let both = change.old_as::<T>().zip(change.new_as::<T>());
-            if both.is_none_or(|(old, new)| is_relevant(old, new)) {
-                queue.add(work(change.key.clone()));
+            let old_and_new = change.old_as::<T>().zip(change.new_as::<T>());
+            if old_and_new.is_none_or(|(old, new)| is_relevant(old, new)) {
+                queue.add(to_work_item(change.key.clone()));
             }
         });
 
-        self.cache.keys(T::KIND).into_iter().for_each(|key| self.queue.add(work(key)));
+        self.cache.keys(T::KIND).into_iter().for_each(|key| self.queue.add(to_work_item(key)));
     }
 
-    async fn run_worker(self: Arc<Self>, leading: CancellationToken) {
-        while let Some(work) = leading.run_until_cancelled(self.queue.next()).await {
-            match leading.run_until_cancelled(self.reconcile(&work)).await {
-                Some(Ok(())) => self.queue.forget(&work),
+    /// Reconciles queued objects until leadership is lost.
+    async fn run_worker(self: Arc<Self>, leadership: CancellationToken) {
+        while let Some(item) = leadership.run_until_cancelled(self.queue.next()).await {
+            match leadership.run_until_cancelled(self.reconcile(&item)).await {
+                Some(Ok(())) => self.queue.forget(&item),
                 Some(Err(error)) => {
                     tracing::warn!(
-                        ?work,
+                        ?item,
                         error = format!("{error:#}"),
                         "reconcile failed, will retry"
                     );
 
-                    self.queue.retry(&work);
+                    self.queue.retry(&item);
                 }
-                None => self.queue.retry(&work),
+                None => self.queue.retry(&item),
             }
 
-            self.queue.done(&work);
+            self.queue.done(&item);
         }
     }
 }

@@ -91,17 +91,17 @@ pub fn restrict_tree(path: &Path) -> io::Result<()> {
 /// file system without ACLs it has no effect, and the mode of `dir` alone keeps other users out.
 pub fn restrict_new_entries(dir: &Path) {
     // The kernel's `posix_acl_xattr` layout: a version, then a tag, permissions and ID per entry.
-    const VERSION: u32 = 2;
-    const OWNER: u16 = 0x01;
-    const GROUP: u16 = 0x04;
-    const OTHER: u16 = 0x20;
-    const NO_ID: u32 = u32::MAX;
+    const POSIX_ACL_XATTR_VERSION: u32 = 2;
+    const ACL_USER_OBJ: u16 = 0x01;
+    const ACL_GROUP_OBJ: u16 = 0x04;
+    const ACL_OTHER: u16 = 0x20;
+    const ACL_UNDEFINED_ID: u32 = u32::MAX;
 
-    let mut acl = VERSION.to_le_bytes().to_vec();
-    for (tag, permissions) in [(OWNER, 0o7_u16), (GROUP, 0), (OTHER, 0)] {
+    let mut acl = POSIX_ACL_XATTR_VERSION.to_le_bytes().to_vec();
+    for (tag, permissions) in [(ACL_USER_OBJ, 0o7_u16), (ACL_GROUP_OBJ, 0), (ACL_OTHER, 0)] {
         acl.extend(tag.to_le_bytes());
         acl.extend(permissions.to_le_bytes());
-        acl.extend(NO_ID.to_le_bytes());
+        acl.extend(ACL_UNDEFINED_ID.to_le_bytes());
     }
 
     let flags = rustix::fs::XattrFlags::empty();
@@ -110,7 +110,7 @@ pub fn restrict_new_entries(dir: &Path) {
     }
 }
 
-/// Adds write permission for group and others to the process's umask.
+/// Tightens the process's umask, so that new files are never writable by group or others.
 ///
 /// Under a umask of 0, any local user could otherwise replace files in the data directory.
 pub fn tighten_umask() {

@@ -52,8 +52,8 @@ pub fn init(log: &LogConfig) -> anyhow::Result<()> {
         }
     };
 
-    let colours = log.file.is_empty() && std::io::stderr().is_terminal();
-    let layer = tracing_subscriber::fmt::layer().with_ansi(colours).with_writer(writer);
+    let use_ansi = log.file.is_empty() && std::io::stderr().is_terminal();
+    let layer = tracing_subscriber::fmt::layer().with_ansi(use_ansi).with_writer(writer);
     let registry = tracing_subscriber::registry().with(filter);
 
     // Several daemons can share a process, so the subscriber may already be set.

@@ -61,17 +61,21 @@ impl Config {
     /// # Errors
     /// Fails if `upstream` or `stubs` has an invalid entry.
     pub fn resolvers_by_domain(&self) -> anyhow::Result<crate::server::ResolversByDomain> {
-        let mut all = crate::server::ResolversByDomain::from([(String::new(), self.upstreams()?)]);
+        let mut resolvers =
+            crate::server::ResolversByDomain::from([(String::new(), self.upstreams()?)]);
         for text in &self.stubs {
             let stub = text
                 .split_once('=')
                 .and_then(|(domain, address)| Some((domain, parse_resolver(address)?)));
             let (domain, server) =
                 stub.with_context(|| format!("stubs: {text:?} is not domain=address"))?;
-            all.entry(domain.trim_matches('.').to_ascii_lowercase()).or_default().push(server);
+            resolvers
+                .entry(domain.trim_matches('.').to_ascii_lowercase())
+                .or_default()
+                .push(server);
         }
 
-        Ok(all)
+        Ok(resolvers)
     }
 
     /// Returns the default upstream resolvers, excluding this server itself.
@@ -108,9 +112,10 @@ impl Config {
     }
 }
 
+/// Parses `address` or `address:port`. The port defaults to 53.
 fn parse_resolver(text: &str) -> Option<SocketAddr> {
-    const PORT: u16 = 53;
-    let address = text.parse().map(|ip| SocketAddr::new(ip, PORT));
+    const DNS_PORT: u16 = 53;
+    let address = text.parse().map(|ip| SocketAddr::new(ip, DNS_PORT));
     address.or_else(|_| text.parse()).ok()
 }
 
@@ -127,9 +132,9 @@ fn parse_resolv_conf(text: &str) -> Vec<SocketAddr> {
 impl daemon::Config for Config {
     fn validate(&mut self) -> anyhow::Result<()> {
         let ip = self.address()?.ip();
-        let special = ip.is_unspecified() || ip.is_loopback();
+        let is_unreachable_from_pods = ip.is_unspecified() || ip.is_loopback();
         anyhow::ensure!(
-            !(self.publish && special),
+            !(self.publish && is_unreachable_from_pods),
             "publish: pods cannot reach {ip}; listen on an address in the Service CIDR, or \
                  set publish=false"
         );

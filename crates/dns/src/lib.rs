@@ -106,29 +106,29 @@ async fn reconcile_dns_service(
 ) -> anyhow::Result<()> {
     let mut changes = cache.changes();
     let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
-    let mut first = true;
+    let mut is_initial_apply = true;
 
     loop {
-        let mut wait = None;
+        let mut retry_delay = None;
         changes.mark_unchanged();
 
-        if first
+        if is_initial_apply
             || cache.get::<Service>(kube_dns_service::NAMESPACE, kube_dns_service::NAME).is_none()
         {
             let outcome = executor.run(kube_dns_service::plan(address)).await;
             if let Some(error) = outcome.error {
                 tracing::info!(%error, "failed to apply the kube-dns Service, will retry");
-                wait = Some(backoff.delay());
+                retry_delay = Some(backoff.delay());
             } else {
                 cache.wait_for_expectations(&outcome.expectations).await;
-                first = false;
+                is_initial_apply = false;
                 backoff.reset();
             }
         }
 
         let changed = async {
-            match wait {
-                Some(wait) => tokio::time::sleep(wait).await,
+            match retry_delay {
+                Some(retry_delay) => tokio::time::sleep(retry_delay).await,
                 // The channel closes only when the cache stops during shutdown.
                 None => drop(changes.changed().await),
             }
@@ -159,9 +159,9 @@ fn track_changes(cache: &Cache) -> DirtyOwners {
 
     let slices = dirty.clone();
     cache.on_change::<EndpointSlice>(move |change| {
-        let both = [change.old_as::<EndpointSlice>(), change.new_as::<EndpointSlice>()];
-        for path in both.into_iter().flatten().flat_map(service_key_index) {
-            if let Some((namespace, name)) = path.split_once('/') {
+        let old_and_new = [change.old_as::<EndpointSlice>(), change.new_as::<EndpointSlice>()];
+        for service_key in old_and_new.into_iter().flatten().flat_map(service_key_index) {
+            if let Some((namespace, name)) = service_key.split_once('/') {
                 slices.lock().insert((namespace.to_owned(), name.to_owned()));
             }
         }
@@ -181,6 +181,7 @@ fn mark_all(cache: &Cache, dirty: &DirtyOwners) {
     }
 }
 
+/// Rebuilds the records of the dirty Services and namespaces.
 fn update_zone(cache: &Cache, dirty: &DirtyOwners, zone: &RwLock<Zone>) {
     let owners = std::mem::take(&mut *dirty.lock());
     for (namespace, name) in owners {

@@ -74,7 +74,7 @@ pub async fn start(
     let shutdown = ctx.shutdown.clone();
     ctx.tasks.spawn_critical("dns server", async move {
         tokio::select! {
-            end = server.block_until_done() => return end.context("serve"),
+            result = server.block_until_done() => return result.context("serve"),
             () = shutdown.cancelled() => {}
         }
 
@@ -89,6 +89,7 @@ pub async fn start(
 struct DnsHandler {
     zone: Arc<RwLock<Zone>>,
     upstream: Forwarder,
+    /// Counts queries, so that each response starts at another record (round-robin).
     rotation: AtomicUsize,
     metrics: Metrics,
 }
@@ -114,7 +115,7 @@ impl RequestHandler for DnsHandler {
     async fn handle_request<R: ResponseHandler, T: Time>(
         &self,
         request: &Request,
-        mut out: R,
+        mut response_handler: R,
     ) -> ResponseInfo {
         let sections = self.resolve(request).await;
         self.metrics.record_response(rcode_label(sections.code));
@@ -124,9 +125,9 @@ impl RequestHandler for DnsHandler {
         metadata.recursion_available = !self.upstream.servers.is_empty();
         metadata.response_code = sections.code;
 
-        let edns = request.edns.as_ref().map(|requested| {
+        let edns = request.edns.as_ref().map(|client_edns| {
             let mut edns = Edns::new();
-            edns.set_max_payload(requested.max_payload().clamp(512, UDP_BYTES_MAX));
+            edns.set_max_payload(client_edns.max_payload().clamp(512, UDP_BYTES_MAX));
             edns
         });
 
@@ -138,7 +139,7 @@ impl RequestHandler for DnsHandler {
             &sections.additional,
         );
 
-        match out.send_response(response).await {
+        match response_handler.send_response(response).await {
             Ok(sent) => sent,
             Err(error) => {
                 tracing::debug!(%error, client = %request.src(), "failed to send response");
@@ -149,6 +150,7 @@ impl RequestHandler for DnsHandler {
 }
 
 impl DnsHandler {
+    /// Resolves a query from the zone, or upstream if the name is outside it.
     async fn resolve(&self, request: &Request) -> ResponseSections {
         if request.metadata.op_code != OpCode::Query {
             return ResponseSections::failed(ResponseCode::NotImp);
@@ -172,10 +174,11 @@ impl DnsHandler {
             let answer = lookup(&zone, &query);
 
             // Build the SOA record only for negative responses and SOA queries.
-            let queried_name = |records: &[Record]| {
+            let needs_soa = |records: &[Record]| {
                 records.is_empty() || records.iter().any(|record| record.data == RecordValue::Soa)
             };
-            let wants_soa = matches!(&answer, LookupResult::Authoritative(reply) if queried_name(&reply.answers));
+            let wants_soa =
+                matches!(&answer, LookupResult::Authoritative(reply) if needs_soa(&reply.answers));
             let soa = if wants_soa { soa_record(&zone) } else { None };
 
             (answer, soa)
@@ -188,10 +191,11 @@ impl DnsHandler {
             }
         };
 
-        let queried_name = question.original().name();
+        // Echo the name as the client wrote it, because some resolvers randomize its case.
+        let needs_soa = question.original().name();
         let to_wire = |record: &Record| {
             let owner =
-                if record.name == name { queried_name.clone() } else { parse_name(&record.name)? };
+                if record.name == name { needs_soa.clone() } else { parse_name(&record.name)? };
             let data = match &record.data {
                 RecordValue::Soa => soa.clone()?.data,
                 data => to_rdata(data)?,
@@ -213,6 +217,8 @@ impl DnsHandler {
             additional: reply.additional.iter().filter_map(to_wire).collect(),
         };
 
+        // Complete an ExternalName's CNAME upstream. A negative response carries the SOA record
+        // instead.
         if let Some(target) = reply.external_cname.as_deref().and_then(parse_name) {
             let upstream_response =
                 self.upstream.resolve(Question::query(target, question.query_type())).await;
@@ -252,8 +258,8 @@ fn parse_name(name: &str) -> Option<Name> {
     }
 }
 
-fn query_type(kind: RecordType) -> QueryType {
-    match kind {
+fn query_type(record_type: RecordType) -> QueryType {
+    match record_type {
         RecordType::A => QueryType::A,
         RecordType::AAAA => QueryType::Aaaa,
         RecordType::SRV => QueryType::Srv,

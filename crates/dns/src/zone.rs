@@ -133,6 +133,7 @@ pub struct ZoneResponse {
 /// The owner of records: a Service as (namespace, name), or a namespace with an empty name.
 pub type RecordOwner = (String, String);
 
+/// One name in the zone. It exists while any record is at or below it.
 #[derive(Debug, Default)]
 struct NameNode {
     data: Vec<RecordValue>,
@@ -145,7 +146,8 @@ struct NameNode {
 pub struct Zone {
     domain: String,
     nodes: HashMap<String, NameNode>,
-    owned: HashMap<RecordOwner, Vec<(String, Option<RecordValue>)>>,
+    /// The names and records of each owner. A name without a record exists but has no data.
+    records_by_owner: HashMap<RecordOwner, Vec<(String, Option<RecordValue>)>>,
     /// IPs of ready endpoints without a hostname, by Service DNS name. They are rarely queried, so
     /// their records are synthesized on demand.
     anonymous_endpoints: HashMap<String, Box<[IpAddr]>>,
@@ -157,8 +159,8 @@ impl Zone {
     #[must_use]
     pub fn new(domain: &str) -> Self {
         let domain = domain.trim_end_matches('.').to_ascii_lowercase();
-        let (nodes, owned, anonymous_endpoints) = Default::default();
-        let mut zone = Self { domain, nodes, owned, anonymous_endpoints, serial: 0 };
+        let (nodes, records_by_owner, anonymous_endpoints) = Default::default();
+        let mut zone = Self { domain, nodes, records_by_owner, anonymous_endpoints, serial: 0 };
 
         let apex_records = vec![
             (zone.domain.clone(), Some(RecordValue::Soa)),
@@ -206,8 +208,8 @@ impl Zone {
 
         // The endpoints of a headless Service already have records.
         let spec = service.and_then(|service| service.spec.as_ref());
-        let has_address = spec.is_some_and(|spec| spec.cluster_ip.as_deref() != Some("None"));
-        match has_address && !addresses.is_empty() {
+        let has_cluster_ip = spec.is_some_and(|spec| spec.cluster_ip.as_deref() != Some("None"));
+        match has_cluster_ip && !addresses.is_empty() {
             true => self.anonymous_endpoints.insert(service_name, addresses),
             false => self.anonymous_endpoints.remove(&service_name),
         };
@@ -215,15 +217,17 @@ impl Zone {
 
     /// Adds or removes a namespace, whose names exist even if it has no Services.
     pub fn set_namespace(&mut self, namespace: &str, exists: bool) {
-        let both = ["svc", "pod"].map(|kind| (format!("{namespace}.{kind}.{}", self.domain), None));
+        let names =
+            ["svc", "pod"].map(|kind| (format!("{namespace}.{kind}.{}", self.domain), None));
         self.replace(
             (namespace.to_owned(), String::new()),
-            if exists { both.to_vec() } else { Vec::new() },
+            if exists { names.to_vec() } else { Vec::new() },
         );
     }
 
+    /// Replaces all records of `owner`, and increments the serial if they changed.
     fn replace(&mut self, owner: RecordOwner, records: Vec<(String, Option<RecordValue>)>) {
-        let old = self.owned.remove(&owner).unwrap_or_default();
+        let old = self.records_by_owner.remove(&owner).unwrap_or_default();
         if old != records {
             self.serial = self.serial.wrapping_add(1);
         }
@@ -236,7 +240,7 @@ impl Zone {
             self.insert(name, data.clone());
         }
         if !records.is_empty() {
-            self.owned.insert(owner, records);
+            self.records_by_owner.insert(owner, records);
         }
     }
 
@@ -265,9 +269,9 @@ impl Zone {
 
     fn remove(&mut self, name: &str, data: Option<&RecordValue>) {
         if let (Some(node), Some(data)) = (self.nodes.get_mut(name), data)
-            && let Some(at) = node.data.iter().rposition(|d| d == data)
+            && let Some(index) = node.data.iter().rposition(|d| d == data)
         {
-            node.data.remove(at);
+            node.data.remove(index);
         }
 
         for name in self.ancestry(name) {
@@ -301,8 +305,8 @@ impl Zone {
             return None;
         }
 
-        let ip =
-            parse_dashed_ip(label).filter(|ip| endpoints.is_none_or(|all| all.contains(ip)))?;
+        let ip = parse_dashed_ip(label)
+            .filter(|ip| endpoints.is_none_or(|addresses| addresses.contains(ip)))?;
         Some(vec![address_record(ip)])
     }
 }
@@ -323,18 +327,18 @@ pub fn lookup(zone: &Zone, query: &Query<'_>) -> LookupResult {
 
     let mut name = query.name.to_owned();
     for _ in 0..=CNAME_CHAIN_MAX {
-        let found = zone.find(&name);
-        reply.exists = found.is_some();
+        let records = zone.find(&name);
+        reply.exists = records.is_some();
 
-        let mut data = found.unwrap_or_default();
+        let mut data = records.unwrap_or_default();
         data.retain(|d| {
             query.query_type.matches(d)
                 || (matches!(d, RecordValue::Cname(_)) && query.query_type != QueryType::Cname)
         });
 
         if !data.is_empty() {
-            let first = query.rotation % data.len();
-            data.rotate_left(first);
+            let offset = query.rotation % data.len();
+            data.rotate_left(offset);
         }
 
         let alias = data.iter().find_map(|d| match d {
@@ -370,9 +374,10 @@ fn srv_target_addresses(zone: &Zone, answers: &[Record]) -> Vec<Record> {
         .collect();
 
     let records_for = |target: &String| {
-        let found = zone.find(target).unwrap_or_default().into_iter();
-        let found = found.filter(|data| matches!(data, RecordValue::A(_) | RecordValue::Aaaa(_)));
-        found.map(|data| Record { name: target.clone(), data }).collect::<Vec<_>>()
+        let records = zone.find(target).unwrap_or_default().into_iter();
+        let records =
+            records.filter(|data| matches!(data, RecordValue::A(_) | RecordValue::Aaaa(_)));
+        records.map(|data| Record { name: target.clone(), data }).collect::<Vec<_>>()
     };
     targets.into_iter().flat_map(records_for).collect()
 }
@@ -407,6 +412,8 @@ fn reverse_name(address: IpAddr) -> String {
     }
 }
 
+/// Returns the records of a Service: a CNAME for an ExternalName, the endpoints of a headless
+/// Service, and otherwise its cluster IPs.
 fn service_records(
     namespace: &str,
     name: &str,
@@ -416,7 +423,7 @@ fn service_records(
 ) -> Vec<(String, Option<RecordValue>)> {
     let Some(spec) = &service.spec else { return Vec::new() };
     let service_name = format!("{name}.{namespace}.svc.{domain}");
-    let found = if spec.type_.as_deref() == Some("ExternalName") {
+    let records = if spec.type_.as_deref() == Some("ExternalName") {
         let target = spec.external_name.as_deref().unwrap_or_default();
         let target = target.trim_end_matches('.').to_ascii_lowercase();
         if target.is_empty() {
@@ -427,12 +434,12 @@ fn service_records(
     } else if spec.cluster_ip.as_deref() == Some("None") {
         endpoint_records(&service_name, slices, true)
     } else {
-        let mut found = cluster_ip_records(&service_name, spec);
-        found.extend(endpoint_records(&service_name, slices, false));
-        found
+        let mut records = cluster_ip_records(&service_name, spec);
+        records.extend(endpoint_records(&service_name, slices, false));
+        records
     };
 
-    found.into_iter().collect()
+    records.into_iter().collect()
 }
 
 /// Returns the names of a port's SRV records: `_port._protocol.service`, and the Service name
@@ -444,35 +451,36 @@ fn srv_names(port: Option<&str>, protocol: Option<&str>, service_name: &str) -> 
     named.into_iter().chain([service_name.to_owned()]).collect()
 }
 
+/// Returns the address, PTR and SRV records of a Service's cluster IPs.
 fn cluster_ip_records(
     service_name: &str,
     spec: &ServiceSpec,
 ) -> BTreeSet<(String, Option<RecordValue>)> {
-    let several = spec.cluster_ips.iter().flatten();
+    let cluster_ips = spec.cluster_ips.iter().flatten();
     let addresses: BTreeSet<IpAddr> =
-        several.chain(&spec.cluster_ip).filter_map(|ip| ip.parse().ok()).collect();
-    let mut found = BTreeSet::new();
+        cluster_ips.chain(&spec.cluster_ip).filter_map(|ip| ip.parse().ok()).collect();
+    let mut records = BTreeSet::new();
 
     if addresses.is_empty() {
-        return found;
+        return records;
     }
 
     for ip in addresses {
-        found.insert((service_name.to_owned(), Some(address_record(ip))));
-        found.insert((reverse_name(ip), Some(RecordValue::Ptr(service_name.to_owned()))));
+        records.insert((service_name.to_owned(), Some(address_record(ip))));
+        records.insert((reverse_name(ip), Some(RecordValue::Ptr(service_name.to_owned()))));
     }
 
     for port in spec.ports.iter().flatten() {
         let Ok(number) = u16::try_from(port.port) else { continue };
         for name in srv_names(port.name.as_deref(), port.protocol.as_deref(), service_name) {
-            found.insert((
+            records.insert((
                 name,
                 Some(RecordValue::Srv { port: number, target: service_name.to_owned() }),
             ));
         }
     }
 
-    found
+    records
 }
 
 fn is_ready(endpoint: &Endpoint) -> bool {
@@ -490,32 +498,32 @@ fn endpoint_records(
     slices: &[&EndpointSlice],
     headless: bool,
 ) -> BTreeSet<(String, Option<RecordValue>)> {
-    let mut found = BTreeSet::new();
+    let mut records = BTreeSet::new();
     let mut srv_targets = 0;
     for slice in slices {
-        let all = slice.endpoints.iter().flatten();
-        for endpoint in all.filter(|e| is_ready(e) && (headless || e.hostname.is_some())) {
+        let endpoints = slice.endpoints.iter().flatten();
+        for endpoint in endpoints.filter(|e| is_ready(e) && (headless || e.hostname.is_some())) {
             let Some(ip) = first_address(endpoint) else { continue };
             let hostname = endpoint.hostname.as_deref().filter(|name| !name.is_empty());
             let label = hostname
                 .map_or_else(|| ip.to_string().replace(['.', ':'], "-"), str::to_ascii_lowercase);
             let target = format!("{label}.{service_name}");
 
-            found.insert((target.clone(), Some(address_record(ip))));
+            records.insert((target.clone(), Some(address_record(ip))));
             if hostname.is_some() {
-                found.insert((reverse_name(ip), Some(RecordValue::Ptr(target.clone()))));
+                records.insert((reverse_name(ip), Some(RecordValue::Ptr(target.clone()))));
             }
             if !headless {
                 continue;
             }
 
-            found.insert((service_name.to_owned(), Some(address_record(ip))));
+            records.insert((service_name.to_owned(), Some(address_record(ip))));
             for port in slice.ports.iter().flatten().take(SRV_TARGETS_MAX - srv_targets) {
                 srv_targets += 1;
                 let Some(number) = port.port.and_then(|p| u16::try_from(p).ok()) else { continue };
                 for name in srv_names(port.name.as_deref(), port.protocol.as_deref(), service_name)
                 {
-                    found.insert((
+                    records.insert((
                         name,
                         Some(RecordValue::Srv { port: number, target: target.clone() }),
                     ));
@@ -524,7 +532,7 @@ fn endpoint_records(
         }
     }
 
-    found
+    records
 }
 
 #[cfg(test)]
@@ -679,7 +687,7 @@ mod tests {
         zone.set_namespace("ns", false);
         assert_eq!(describe_lookup(&zone, "svc.cluster.local", QueryType::A), "no such name");
         assert_eq!(zone.nodes.len(), Zone::new("cluster.local").nodes.len());
-        assert_eq!((zone.owned.len(), zone.anonymous_endpoints.len()), (1, 0));
+        assert_eq!((zone.records_by_owner.len(), zone.anonymous_endpoints.len()), (1, 0));
     }
 
     #[test]

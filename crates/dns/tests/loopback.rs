@@ -11,21 +11,22 @@ use serde_json::{Value, json};
 use testkit::fake_api::FakeApi;
 use tokio_util::sync::CancellationToken;
 
-const A: u16 = 1;
+const TYPE_A: u16 = 1;
 const TIMEOUT: Duration = Duration::from_secs(5);
-const TRIES: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
 /// The header fields and IPv4 addresses of a response.
 #[derive(Debug, PartialEq)]
 struct DnsResponse {
-    code: u8,
+    rcode: u8,
     authoritative: bool,
     truncated: bool,
-    answers: u16,
+    answer_count: u16,
     addresses: Vec<[u8; 4]>,
 }
 
-fn encode_query(name: &str, kind: u16) -> Vec<u8> {
+fn encode_query(name: &str, record_type: u16) -> Vec<u8> {
+    // Header: ID 0x1234, recursion desired, one question.
     let mut packet = vec![0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         packet.push(u8::try_from(label.len()).unwrap());
@@ -33,53 +34,55 @@ fn encode_query(name: &str, kind: u16) -> Vec<u8> {
     }
 
     packet.push(0);
-    packet.extend_from_slice(&kind.to_be_bytes());
+    packet.extend_from_slice(&record_type.to_be_bytes());
     packet.extend_from_slice(&[0, 1]);
     packet
 }
 
 fn parse_response(packet: &[u8], query: &[u8]) -> DnsResponse {
     assert_eq!(packet[..2], query[..2], "the response must echo the query ID");
-    let answers = u16::from_be_bytes([packet[6], packet[7]]);
+    let answer_count = u16::from_be_bytes([packet[6], packet[7]]);
     let mut addresses = Vec::new();
-    let mut at = query.len();
+    let mut offset = query.len();
 
-    for _ in 0..answers {
-        while packet[at] != 0 && packet[at] & 0xc0 == 0 {
-            at += usize::from(packet[at]) + 1;
+    for _ in 0..answer_count {
+        // Skip the owner name, which ends with a zero byte or a two-byte compression pointer.
+        while packet[offset] != 0 && packet[offset] & 0xc0 == 0 {
+            offset += usize::from(packet[offset]) + 1;
         }
 
-        at += if packet[at] == 0 { 1 } else { 2 };
-        let kind = u16::from_be_bytes([packet[at], packet[at + 1]]);
-        let length = usize::from(u16::from_be_bytes([packet[at + 8], packet[at + 9]]));
-        at += 10;
+        offset += if packet[offset] == 0 { 1 } else { 2 };
+        // The fixed fields are type (2 bytes), class (2), TTL (4) and data length (2).
+        let record_type = u16::from_be_bytes([packet[offset], packet[offset + 1]]);
+        let length = usize::from(u16::from_be_bytes([packet[offset + 8], packet[offset + 9]]));
+        offset += 10;
 
-        if kind == A {
-            addresses.push(packet[at..at + 4].try_into().unwrap());
+        if record_type == TYPE_A {
+            addresses.push(packet[offset..offset + 4].try_into().unwrap());
         }
 
-        at += length;
+        offset += length;
     }
 
     addresses.sort_unstable();
     DnsResponse {
-        code: packet[3] & 15,
+        rcode: packet[3] & 15,
         authoritative: packet[2] & 4 != 0,
         truncated: packet[2] & 2 != 0,
-        answers,
+        answer_count,
         addresses,
     }
 }
 
-fn query_udp(server: SocketAddr, name: &str, kind: u16) -> DnsResponse {
+fn query_udp(server: SocketAddr, name: &str, record_type: u16) -> DnsResponse {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
 
-    let query = encode_query(name, kind);
+    let query = encode_query(name, record_type);
     let mut buffer = [0; 2000];
 
     // Retry like a resolver, because a busy host may drop packets.
-    for _ in 0..TRIES {
+    for _ in 0..MAX_ATTEMPTS {
         socket.send_to(&query, server).unwrap();
         if let Ok(length) = socket.recv(&mut buffer) {
             return parse_response(&buffer[..length], &query);
@@ -89,11 +92,11 @@ fn query_udp(server: SocketAddr, name: &str, kind: u16) -> DnsResponse {
     panic!("{name}: no answer");
 }
 
-fn query_tcp(server: SocketAddr, name: &str, kind: u16) -> DnsResponse {
+fn query_tcp(server: SocketAddr, name: &str, record_type: u16) -> DnsResponse {
     let mut stream = TcpStream::connect_timeout(&server, TIMEOUT).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
 
-    let query = encode_query(name, kind);
+    let query = encode_query(name, record_type);
     stream.write_all(&u16::try_from(query.len()).unwrap().to_be_bytes()).unwrap();
     stream.write_all(&query).unwrap();
 
@@ -117,17 +120,19 @@ fn start_upstream() -> SocketAddr {
     let address = socket.local_addr().unwrap();
     std::thread::spawn(move || {
         let mut buffer = [0; 2000];
-        let mut seen = std::collections::HashSet::new();
+        let mut answered_questions = std::collections::HashSet::new();
         while let Ok((length, client)) = socket.recv_from(&mut buffer) {
             // Cut off the additional section, which follows the name, type and class.
             let end = 12 + buffer[12..length].iter().position(|b| *b == 0).unwrap() + 5;
             let mut packet = buffer[..end].to_vec();
+            // Set the QR bit, ANCOUNT = 1 and ARCOUNT = 0, then append an A record with a TTL of 99
+            // seconds.
             packet[2] |= 0x80;
             packet[7] = 1;
             packet[11] = 0;
             packet.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 99, 0, 4, 192, 0, 2, 7]);
 
-            if seen.insert(buffer[12..end].to_vec()) {
+            if answered_questions.insert(buffer[12..end].to_vec()) {
                 socket.send_to(&packet, client).unwrap();
             }
         }
@@ -136,11 +141,11 @@ fn start_upstream() -> SocketAddr {
     address
 }
 
-fn web(spec: Value) -> Value {
+fn web_service(spec: Value) -> Value {
     json!({"metadata": {"name": "web", "namespace": "ns"}, "spec": spec})
 }
 
-fn pods(count: u8) -> Value {
+fn web_endpoint_slice(count: u8) -> Value {
     let endpoints: Vec<Value> =
         (1..=count).map(|n| json!({"addresses": [format!("10.244.0.{n}")]})).collect();
     json!({
@@ -159,7 +164,7 @@ struct Running {
 async fn start_server(upstream: Option<SocketAddr>) -> Running {
     let api = FakeApi::new();
     api.put("", "namespaces", json!({"metadata": {"name": "ns"}}));
-    api.put("", "services", web(json!({"clusterIP": "10.96.0.9"})));
+    api.put("", "services", web_service(json!({"clusterIP": "10.96.0.9"})));
 
     let server = free_address();
     let config = Config {
@@ -173,8 +178,8 @@ async fn start_server(upstream: Option<SocketAddr>) -> Running {
 
     let ctx = Context::new(CancellationToken::new());
     let channel = api.channel();
-    let inner = ctx.clone();
-    ctx.tasks.spawn_critical("dns", async move { dns::start(&config, channel, inner).await });
+    let task_ctx = ctx.clone();
+    ctx.tasks.spawn_critical("dns", async move { dns::start(&config, channel, task_ctx).await });
 
     for _ in 0..100 {
         if tokio::net::TcpStream::connect(server).await.is_ok() {
@@ -186,17 +191,17 @@ async fn start_server(upstream: Option<SocketAddr>) -> Running {
     panic!("the server does not come up");
 }
 
-/// Repeats a query on a blocking thread until the response satisfies `wanted`.
+/// Repeats a query on a blocking thread until the response satisfies `predicate`.
 async fn query_until(
     server: SocketAddr,
     name: &'static str,
-    wanted: impl Fn(&DnsResponse) -> bool,
+    predicate: impl Fn(&DnsResponse) -> bool,
 ) -> DnsResponse {
     let mut last = None;
     for _ in 0..100 {
         let response =
-            tokio::task::spawn_blocking(move || query_udp(server, name, A)).await.unwrap();
-        if wanted(&response) {
+            tokio::task::spawn_blocking(move || query_udp(server, name, TYPE_A)).await.unwrap();
+        if predicate(&response) {
             return response;
         }
 
@@ -212,22 +217,26 @@ async fn records_track_services_and_endpoints() {
     let Running { api, server, ctx } = start_server(None).await;
     let name = "web.ns.svc.cluster.local";
     let response =
-        query_until(server, "WEB.ns.svc.Cluster.local", |response| response.answers == 1).await;
-    assert_eq!((response.code, response.authoritative), (0, true));
+        query_until(server, "WEB.ns.svc.Cluster.local", |response| response.answer_count == 1)
+            .await;
+    assert_eq!((response.rcode, response.authoritative), (0, true));
     assert_eq!(response.addresses, [[10, 96, 0, 9]]);
     let missing = query_until(server, "no.ns.svc.cluster.local", |_| true).await;
-    assert_eq!((missing.code, missing.authoritative), (3, true), "NXDOMAIN");
-    let other = query_until(server, "example.org", |_| true).await;
-    assert_eq!(other.code, 5, "REFUSED without upstream resolvers");
+    assert_eq!((missing.rcode, missing.authoritative), (3, true), "NXDOMAIN");
+    let external = query_until(server, "example.org", |_| true).await;
+    assert_eq!(external.rcode, 5, "REFUSED without upstream resolvers");
 
-    api.put("", "services", web(json!({"clusterIP": "None"})));
-    api.put("discovery.k8s.io", "endpointslices", pods(2));
-    let response = query_until(server, name, |response| response.answers == 2).await;
+    // A headless Service resolves to its endpoints.
+    api.put("", "services", web_service(json!({"clusterIP": "None"})));
+    api.put("discovery.k8s.io", "endpointslices", web_endpoint_slice(2));
+    let response = query_until(server, name, |response| response.answer_count == 2).await;
     assert_eq!(response.addresses, [[10, 244, 0, 1], [10, 244, 0, 2]]);
 
-    api.put("discovery.k8s.io", "endpointslices", pods(60));
+    // A response too large for UDP is truncated, but is complete over TCP.
+    api.put("discovery.k8s.io", "endpointslices", web_endpoint_slice(60));
     query_until(server, name, |response| response.truncated).await;
-    let complete = tokio::task::spawn_blocking(move || query_tcp(server, name, A)).await.unwrap();
+    let complete =
+        tokio::task::spawn_blocking(move || query_tcp(server, name, TYPE_A)).await.unwrap();
     assert_eq!(complete.addresses.len(), 60);
 
     ctx.shutdown.cancel();
@@ -238,13 +247,14 @@ async fn records_track_services_and_endpoints() {
 async fn external_names_are_forwarded_and_cached() {
     let Running { api, server, ctx } = start_server(Some(start_upstream())).await;
     let response = query_until(server, "example.org", |_| true).await;
-    assert_eq!((response.code, response.authoritative), (0, false));
+    assert_eq!((response.rcode, response.authoritative), (0, false));
     assert_eq!(response.addresses, [[192, 0, 2, 7]]);
 
     let alias = json!({"type": "ExternalName", "externalName": "example.org"});
-    api.put("", "services", web(alias));
+    api.put("", "services", web_service(alias));
     let response =
-        query_until(server, "web.ns.svc.cluster.local", |response| response.answers == 2).await;
+        query_until(server, "web.ns.svc.cluster.local", |response| response.answer_count == 2)
+            .await;
     assert_eq!(
         response.addresses,
         [[192, 0, 2, 7]],
@@ -259,7 +269,7 @@ async fn external_names_are_forwarded_and_cached() {
 async fn stub_resolver_serves_only_its_domain() {
     let Running { api: _api, server, ctx } = start_server(None).await;
     assert_eq!(query_until(server, "a.b.corp.example", |_| true).await.addresses, [[192, 0, 2, 7]]);
-    assert_eq!(query_until(server, "notcorp.example", |_| true).await.code, 5, "refused");
+    assert_eq!(query_until(server, "notcorp.example", |_| true).await.rcode, 5, "refused");
     ctx.shutdown.cancel();
     ctx.tasks.join().await.unwrap();
 }

@@ -54,8 +54,8 @@ impl CertificateStore {
                 if tls.hosts.as_ref().is_none_or(Vec::is_empty) {
                     key_for_rules = Some(key.clone());
                 }
-                let named = tls.hosts.iter().flatten().map(|host| host.to_lowercase());
-                hosts.extend(named.map(|host| (host, key.clone())));
+                let tls_hosts = tls.hosts.iter().flatten().map(|host| host.to_lowercase());
+                hosts.extend(tls_hosts.map(|host| (host, key.clone())));
             }
 
             if let Some(key) = key_for_rules {
@@ -94,8 +94,8 @@ fn find(hosts: &HashMap<String, Arc<CertifiedKey>>, host: &str) -> Option<Arc<Ce
 
 impl ResolvesServerCert for CertificateStore {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let named = hello.server_name().and_then(|host| self.find(host));
-        named.or_else(|| self.find(DEFAULT_HOST)).or_else(|| FALLBACK_CERTIFICATE.clone())
+        let by_sni = hello.server_name().and_then(|host| self.find(host));
+        by_sni.or_else(|| self.find(DEFAULT_HOST)).or_else(|| FALLBACK_CERTIFICATE.clone())
     }
 }
 
@@ -124,11 +124,11 @@ pub(crate) fn strip_secret(secret: &mut Secret) {
 }
 
 fn load_from_secret(secret: &Secret) -> anyhow::Result<Arc<CertifiedKey>> {
-    let part = |key: &str| {
+    let field = |key: &str| {
         let data = secret.data.as_ref().and_then(|data| data.get(key));
         data.map(|bytes| bytes.0.as_slice()).with_context(|| format!("no {key}"))
     };
-    parse_key_pair(part("tls.crt")?, part("tls.key")?)
+    parse_key_pair(field("tls.crt")?, field("tls.key")?)
 }
 
 fn parse_key_pair(chain: &[u8], key: &[u8]) -> anyhow::Result<Arc<CertifiedKey>> {

@@ -4,13 +4,13 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 /// Headers that identify the client, scheme and host. Backends trust them, so client-supplied
 /// values are replaced.
-const FORWARDED: [&str; 4] =
+const FORWARDED_HEADERS: [&str; 4] =
     ["x-forwarded-for", "x-real-ip", "x-forwarded-proto", "x-forwarded-host"];
 const FORWARDED_NAMES: [HeaderName; 4] = [
-    HeaderName::from_static(FORWARDED[0]),
-    HeaderName::from_static(FORWARDED[1]),
-    HeaderName::from_static(FORWARDED[2]),
-    HeaderName::from_static(FORWARDED[3]),
+    HeaderName::from_static(FORWARDED_HEADERS[0]),
+    HeaderName::from_static(FORWARDED_HEADERS[1]),
+    HeaderName::from_static(FORWARDED_HEADERS[2]),
+    HeaderName::from_static(FORWARDED_HEADERS[3]),
 ];
 
 /// Connection-level facts about a request.
@@ -30,17 +30,17 @@ pub(crate) fn backend_request_headers(
     original: &HeaderMap,
     origin: &RequestOrigin<'_>,
 ) -> HeaderMap {
-    let mut headers = HeaderMap::with_capacity(original.keys_len() + FORWARDED.len() + 1);
+    let mut headers = HeaderMap::with_capacity(original.keys_len() + FORWARDED_HEADERS.len() + 1);
 
     // HTTP/1.0 clients may omit `Host`, but our HTTP/1.1 request needs one.
     let host = Some(origin.host.clone()).filter(|host| !host.is_empty());
     headers.insert(header::HOST, host.unwrap_or(const { HeaderValue::from_static("localhost") }));
 
-    let listed = connection_options(original);
+    let connection_headers = connection_options(original);
     let mut cookies = 0;
     for (name, value) in original {
-        let is_replaced = name == header::HOST || FORWARDED.contains(&name.as_str());
-        if !is_replaced && !is_hop_by_hop(name, &listed) {
+        let is_replaced = name == header::HOST || FORWARDED_HEADERS.contains(&name.as_str());
+        if !is_replaced && !is_hop_by_hop(name, &connection_headers) {
             cookies += usize::from(name == header::COOKIE);
             headers.append(name, value.clone());
         }
@@ -71,46 +71,49 @@ pub(crate) fn backend_request_headers(
 /// Returns the requested upgrade protocol, unless it is `h2c`. An h2c tunnel would let the client
 /// request any path.
 pub(crate) fn allowed_upgrade(original: &HeaderMap) -> Option<&HeaderValue> {
-    let is_h2c = |word: &[u8]| word.eq_ignore_ascii_case(b"h2c");
-    original.get(header::UPGRADE).filter(|to| !to.as_bytes().windows(3).any(is_h2c))
+    let is_h2c = |token: &[u8]| token.eq_ignore_ascii_case(b"h2c");
+    original.get(header::UPGRADE).filter(|protocol| !protocol.as_bytes().windows(3).any(is_h2c))
 }
 
 /// Removes hop-by-hop headers from a response.
 pub(crate) fn strip_hop_by_hop(headers: &mut HeaderMap) {
-    let listed = connection_options(headers);
-    while let Some(name) = headers.keys().find(|name| is_hop_by_hop(name, &listed)).cloned() {
+    let connection_headers = connection_options(headers);
+    while let Some(name) =
+        headers.keys().find(|name| is_hop_by_hop(name, &connection_headers)).cloned()
+    {
         headers.remove(name);
     }
 }
 
 /// The headers that `Connection` names.
 fn connection_options(headers: &HeaderMap) -> Vec<HeaderName> {
-    let mut listed = Vec::new();
+    let mut connection_headers = Vec::new();
     for (name, value) in headers {
         // Skip the common `keep-alive`, which is removed anyway.
         if name == header::CONNECTION && value != "keep-alive" {
-            let words = value.as_bytes().split(|b| *b == b',');
-            let names = words.filter_map(|word| HeaderName::from_bytes(word.trim_ascii()).ok());
-            listed.extend(names.filter(|name| headers.contains_key(name)));
+            let tokens = value.as_bytes().split(|b| *b == b',');
+            let names = tokens.filter_map(|token| HeaderName::from_bytes(token.trim_ascii()).ok());
+            connection_headers.extend(names.filter(|name| headers.contains_key(name)));
         }
     }
 
-    listed
+    connection_headers
 }
 
 /// Returns whether a header is hop-by-hop (RFC 9110, section 7.6.1).
-fn is_hop_by_hop(name: &HeaderName, listed: &[HeaderName]) -> bool {
+fn is_hop_by_hop(name: &HeaderName, connection_headers: &[HeaderName]) -> bool {
     matches!(
         name.as_str(),
         "connection" | "keep-alive" | "proxy-authenticate" | "transfer-encoding" | "upgrade"
-    ) || listed.contains(name)
+    ) || connection_headers.contains(name)
 }
 
 /// Joins `Cookie` headers, which HTTP/2 may split but HTTP/1.1 needs in one line (RFC 9113, section
 /// 8.2.3).
 fn join_cookies(headers: &mut HeaderMap) {
-    let all: Vec<_> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
-    if let Ok(line) = HeaderValue::from_bytes(&all.join(&b"; "[..])) {
+    let cookies: Vec<_> =
+        headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    if let Ok(line) = HeaderValue::from_bytes(&cookies.join(&b"; "[..])) {
         headers.insert(header::COOKIE, line);
     }
 }

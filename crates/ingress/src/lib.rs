@@ -108,11 +108,11 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
     update_routes(config, &cache, &proxy, &certificates);
 
     let workers = workers::start(&ctx)?;
-    for (address, secure) in [(&config.http, false), (&config.https, true)] {
-        let tls = secure.then(|| certificates.server_config());
+    for (address, is_tls) in [(&config.http, false), (&config.https, true)] {
+        let tls = is_tls.then(|| certificates.server_config());
         let listening =
             listen(address.parse()?, tls, proxy.for_worker(), workers.clone(), ctx.clone());
-        ctx.tasks.spawn_critical(if secure { "https" } else { "http" }, listening);
+        ctx.tasks.spawn_critical(if is_tls { "https" } else { "http" }, listening);
     }
 
     let mut published = BTreeSet::new();
@@ -134,6 +134,7 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
     Ok(())
 }
 
+/// Returns the Ingresses that this controller serves, oldest first.
 fn owned_ingresses(cache: &Cache) -> Vec<Arc<Ingress>> {
     let classes = cache.list::<IngressClass>();
     let mut owned = cache.list::<Ingress>();
@@ -265,52 +266,55 @@ async fn update_status(
     client: &Client,
     published: &mut BTreeSet<String>,
 ) -> bool {
-    let mut complete = true;
-    let mut wanted: BTreeSet<String> = config.addresses.iter().cloned().collect();
-    if wanted.is_empty()
+    let mut all_succeeded = true;
+    // Without configured addresses, report those of the API servers, whose hosts run this
+    // controller.
+    let mut desired_ips: BTreeSet<String> = config.addresses.iter().cloned().collect();
+    if desired_ips.is_empty()
         && let Some(servers) = cache.get::<EndpointSlice>("default", "kubernetes")
     {
-        wanted.extend(servers.endpoints.iter().flatten().flat_map(|e| e.addresses.iter().cloned()));
+        desired_ips
+            .extend(servers.endpoints.iter().flatten().flat_map(|e| e.addresses.iter().cloned()));
     }
 
     let classes = cache.list::<IngressClass>();
-    let before = std::mem::take(published);
+    let previously_published = std::mem::take(published);
     for ingress in cache.list::<Ingress>() {
         let status = ingress.status.as_ref().and_then(|status| status.load_balancer.as_ref());
         let current_ips = status.iter().flat_map(|s| s.ingress.iter().flatten());
         let current_ips: BTreeSet<String> =
             current_ips.filter_map(|entry| entry.ip.clone()).collect();
         let uid = ingress.metadata.uid.clone().unwrap_or_default();
-        let served = is_owned_ingress(&ingress, &classes);
-        let was_ours = before.contains(&uid) && current_ips == wanted;
+        let is_served = is_owned_ingress(&ingress, &classes);
+        let was_published = previously_published.contains(&uid) && current_ips == desired_ips;
 
-        if !served && !was_ours {
+        if !is_served && !was_published {
             continue;
         }
 
-        if served {
+        if is_served {
             published.insert(uid.clone());
-            if current_ips == wanted {
+            if current_ips == desired_ips {
                 continue;
             }
         }
 
         let entries: Vec<_> =
-            wanted.iter().filter(|_| served).map(|ip| json!({"ip": ip})).collect();
-        let change = json!({"status": {"loadBalancer": {"ingress": entries}}});
+            desired_ips.iter().filter(|_| is_served).map(|ip| json!({"ip": ip})).collect();
+        let patch = json!({"status": {"loadBalancer": {"ingress": entries}}});
         let meta = &ingress.metadata;
         let namespace = meta.namespace.as_deref();
         let name = meta.name.as_deref();
         let namespace = namespace.unwrap_or_default();
         let name = name.unwrap_or_default();
-        let result = client.patch::<Ingress>(namespace, name, "status", Patch::Merge(change)).await;
+        let result = client.patch::<Ingress>(namespace, name, "status", Patch::Merge(patch)).await;
 
         if let Err(error) = result {
             published.insert(uid);
             tracing::info!(namespace, name, %error, "failed to update Ingress status, will retry");
-            complete = false;
+            all_succeeded = false;
         }
     }
 
-    complete
+    all_succeeded
 }

@@ -90,8 +90,10 @@ impl BackendRequest<'_> {
     ) -> Poll<Result<F::Output, BackendError>> {
         let response = response.poll(cx);
         while response.is_pending() && timer.as_mut().poll(cx).is_ready() {
-            match self.body.last_progress().map(|moved| moved + self.timeout) {
-                Some(later) if later > timer.deadline() => timer.as_mut().reset(later),
+            match self.body.last_progress().map(|last_progress| last_progress + self.timeout) {
+                Some(new_deadline) if new_deadline > timer.deadline() => {
+                    timer.as_mut().reset(new_deadline)
+                }
                 _ => return Poll::Ready(Err(BackendError::Timeout)),
             }
         }
@@ -112,7 +114,7 @@ struct PooledConnection {
 /// The backend connections of one worker.
 pub(crate) struct ConnectionPool {
     idle: IdleConnections,
-    shared: Http2Connections,
+    http2_connections: Http2Connections,
     dns_cache: DnsCache,
     ctx: Context,
 }
@@ -120,12 +122,14 @@ pub(crate) struct ConnectionPool {
 impl ConnectionPool {
     pub(crate) fn new(ctx: &Context) -> Self {
         let idle = IdleConnections::default();
-        let shared = Http2Connections::default();
+        let http2_connections = Http2Connections::default();
         let dns_cache = DnsCache::default();
-        ctx.tasks
-            .spawn_loop("idle connections", sweep(idle.clone(), shared.clone(), dns_cache.clone()));
+        ctx.tasks.spawn_loop(
+            "idle connections",
+            sweep(idle.clone(), http2_connections.clone(), dns_cache.clone()),
+        );
 
-        Self { idle, shared, dns_cache, ctx: ctx.clone() }
+        Self { idle, http2_connections, dns_cache, ctx: ctx.clone() }
     }
 
     /// Resolves an ExternalName. As in EndpointSlices, loopback and link-local addresses are
@@ -135,22 +139,22 @@ impl ConnectionPool {
             return cached.clone();
         }
 
-        let mut found: Vec<_> = match tokio::net::lookup_host(name.clone()).await {
-            Ok(found) => found.collect(),
+        let mut resolved: Vec<_> = match tokio::net::lookup_host(name.clone()).await {
+            Ok(resolved) => resolved.collect(),
             Err(error) => {
                 tracing::info!(host = name.0, %error, "failed to resolve ExternalName");
                 return Vec::new();
             }
         };
 
-        found.retain(|address| match address.ip().to_canonical() {
+        resolved.retain(|address| match address.ip().to_canonical() {
             ip if ip.is_loopback() || ip.is_unspecified() => false,
             IpAddr::V4(ip) => !ip.is_link_local(),
             IpAddr::V6(ip) => !ip.is_unicast_link_local(),
         });
 
-        self.dns_cache.lock().insert(name.clone(), found.clone());
-        found
+        self.dns_cache.lock().insert(name.clone(), resolved.clone());
+        resolved
     }
 
     /// Sends a request over HTTP/1.1 and waits for the response headers.
@@ -163,10 +167,10 @@ impl ConnectionPool {
         // 9112, section 9.3.1).
         let is_retryable =
             backend_request.head.method.is_idempotent() && backend_request.body.is_end_stream();
-        let mut old = self.take_idle(endpoint);
+        let mut idle_connection = self.take_idle(endpoint);
 
         loop {
-            let (is_reused, mut pooled) = match old.take() {
+            let (is_reused, mut pooled) = match idle_connection.take() {
                 Some(pooled) => (true, pooled),
                 None => {
                     (false, Box::pin(self.connect(endpoint)).await.map_err(BackendError::Connect)?)
@@ -233,17 +237,18 @@ impl ConnectionPool {
                         .ok_or_else(|| BackendError::Exchange(error.into_error().into()))?,
                 };
 
-            self.shared.lock().remove(&endpoint);
+            self.http2_connections.lock().remove(&endpoint);
         }
 
         Err(BackendError::Connect("the backend keeps closing the connection".into()))
     }
 
+    /// Returns the shared HTTP/2 connection to an endpoint, opening it if needed.
     async fn http2_sender(
         &self,
         endpoint: SocketAddr,
     ) -> Result<http2::SendRequest<ReplayBody>, BoxError> {
-        if let Some((sender, used)) = self.shared.lock().get_mut(&endpoint)
+        if let Some((sender, used)) = self.http2_connections.lock().get_mut(&endpoint)
             && !sender.is_closed()
         {
             *used = true;
@@ -256,7 +261,7 @@ impl ConnectionPool {
 
         let (sender, connection) = http2.handshake(dial(endpoint).await?).await?;
         self.ctx.tasks.spawn(connection);
-        self.shared.lock().insert(endpoint, (sender.clone(), true));
+        self.http2_connections.lock().insert(endpoint, (sender.clone(), true));
         Ok(sender)
     }
 
@@ -289,11 +294,11 @@ async fn dial(endpoint: SocketAddr) -> Result<TokioIo<TcpStream>, BoxError> {
 }
 
 /// Periodically closes unused connections, including those to removed endpoints.
-async fn sweep(idle: IdleConnections, shared: Http2Connections, dns_cache: DnsCache) {
+async fn sweep(idle: IdleConnections, http2_connections: Http2Connections, dns_cache: DnsCache) {
     loop {
         tokio::time::sleep(IDLE_TIMEOUT).await;
         dns_cache.lock().clear();
-        shared.lock().retain(|_, (_, used)| std::mem::take(used));
+        http2_connections.lock().retain(|_, (_, used)| std::mem::take(used));
 
         idle.lock().retain(|_, connections| {
             connections.retain_mut(|connections| std::mem::take(&mut connections.used));
@@ -312,11 +317,11 @@ impl Drop for PooledBody {
     fn drop(&mut self) {
         let Some((idle, endpoint, mut pooled)) = self.return_to.take() else { return };
         let mut idle = idle.lock();
-        let others = idle.entry(endpoint).or_default();
+        let connections = idle.entry(endpoint).or_default();
 
-        if others.len() < IDLE_MAX {
+        if connections.len() < IDLE_MAX {
             pooled.used = true;
-            others.push(pooled);
+            connections.push(pooled);
         }
     }
 }

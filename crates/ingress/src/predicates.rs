@@ -13,7 +13,9 @@ const SERVICE_INDEX: &str = "service";
 
 /// Selects all Ingresses, indexed by their Secrets and Services.
 pub(crate) fn indexed_ingresses() -> InformerSpec<Ingress> {
-    InformerSpec::<Ingress>::all().index(SECRET_INDEX, secrets_of).index(SERVICE_INDEX, services_of)
+    InformerSpec::<Ingress>::all()
+        .index(SECRET_INDEX, referenced_secrets)
+        .index(SERVICE_INDEX, referenced_services)
 }
 
 /// Notifies `changed` when routes, certificates or status addresses may be affected. Objects that
@@ -38,8 +40,8 @@ pub(crate) fn notify_on_change(cache: &Cache, changed: &watch::Sender<()>) {
     let api_servers = Key::new("default", "kubernetes");
 
     cache.on_change::<EndpointSlice>(move |change| {
-        let both = [change.old_as::<EndpointSlice>(), change.new_as::<EndpointSlice>()];
-        let mut services = both.into_iter().flatten().flat_map(service_key_index);
+        let old_and_new = [change.old_as::<EndpointSlice>(), change.new_as::<EndpointSlice>()];
+        let mut services = old_and_new.into_iter().flatten().flat_map(service_key_index);
         let is_referenced = services
             .any(|service| cache_handle.count_by_index::<Ingress>(SERVICE_INDEX, &service) > 0);
 
@@ -49,19 +51,20 @@ pub(crate) fn notify_on_change(cache: &Cache, changed: &watch::Sender<()>) {
     });
 }
 
-fn secrets_of(ingress: &Ingress) -> Vec<String> {
+fn referenced_secrets(ingress: &Ingress) -> Vec<String> {
     let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
     let tls = ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten());
     let names = tls.filter_map(|tls| tls.secret_name.as_ref());
     names.map(|name| format!("{namespace}/{name}")).collect()
 }
 
-fn services_of(ingress: &Ingress) -> Vec<String> {
+fn referenced_services(ingress: &Ingress) -> Vec<String> {
     let Some(spec) = &ingress.spec else { return Vec::new() };
     let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
     let rules = spec.rules.iter().flatten().filter_map(|rule| rule.http.as_ref());
     let backends = rules.flat_map(|http| &http.paths).map(|path| &path.backend);
-    let services = backends.chain(&spec.default_backend).filter_map(|to| to.service.as_ref());
+    let services =
+        backends.chain(&spec.default_backend).filter_map(|backend| backend.service.as_ref());
 
     services.map(|service| format!("{namespace}/{}", service.name)).collect()
 }
@@ -79,7 +82,7 @@ mod tests {
         }});
 
         let ingress: Ingress = serde_json::from_value(ingress).unwrap();
-        assert_eq!(secrets_of(&ingress), ["ns/cert"]);
-        assert_eq!(services_of(&ingress), ["ns/web", "ns/rest"]);
+        assert_eq!(referenced_secrets(&ingress), ["ns/cert"]);
+        assert_eq!(referenced_services(&ingress), ["ns/web", "ns/rest"]);
     }
 }

@@ -51,24 +51,26 @@ fn text_response(status: StatusCode, text: &str) -> ProxyResponse {
 
 /// Returns the requested host as sent, from the URI authority or the `Host` header.
 fn requested_host(head: &Head) -> HeaderValue {
-    let authority = head.uri.authority().and_then(|all| all.as_str().parse().ok());
-    let named = authority.or_else(|| head.headers.get(header::HOST).cloned());
-    named.unwrap_or(HeaderValue::from_static(""))
+    let authority =
+        head.uri.authority().and_then(|uri_authority| uri_authority.as_str().parse().ok());
+    let host = authority.or_else(|| head.headers.get(header::HOST).cloned());
+    host.unwrap_or(HeaderValue::from_static(""))
 }
 
+/// Returns the host of an authority, without its port and trailing dot.
 fn without_port(authority: &HeaderValue) -> &str {
     let host = authority.to_str().unwrap_or_default();
-    let without =
+    let stripped =
         host.trim_end_matches(|character: char| character.is_ascii_digit()).strip_suffix(':');
-    without.unwrap_or(host).trim_end_matches('.')
+    stripped.unwrap_or(host).trim_end_matches('.')
 }
 
 /// Returns whether a path has a `..` segment, even percent-encoded, which could escape the matched
 /// rule.
 fn has_dot_segment(path: &str) -> bool {
-    let plain = || path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/");
-    let is_suspicious = path.as_bytes().windows(2).any(|two| two == b".." || two[0] == b'%');
-    is_suspicious && plain().split('/').any(|part| part == "..")
+    let decoded = || path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/");
+    let is_suspicious = path.as_bytes().windows(2).any(|pair| pair == b".." || pair[0] == b'%');
+    is_suspicious && decoded().split('/').any(|part| part == "..")
 }
 
 impl IngressProxy {
@@ -115,7 +117,7 @@ impl ClientConnection {
     /// Routes and serves one request, and records its metrics and access log.
     pub(crate) async fn handle_request(&self, head: &mut Head, body: ReplayBody) -> ProxyResponse {
         let shared = &self.proxy.shared;
-        let client = head.extensions.remove::<OnUpgrade>();
+        let client_upgrade = head.extensions.remove::<OnUpgrade>();
         let authority = requested_host(head);
         let host = without_port(&authority);
         let path = head.uri.path();
@@ -130,8 +132,9 @@ impl ClientConnection {
             Some(backend) => match self.local_response(head, backend, host) {
                 Some(rejection) => rejection,
                 None => {
-                    let upgrade =
-                        client.as_ref().and_then(|_| headers::allowed_upgrade(&head.headers));
+                    let upgrade = client_upgrade
+                        .as_ref()
+                        .and_then(|_| headers::allowed_upgrade(&head.headers));
                     let origin = RequestOrigin {
                         peer: &self.peer_header,
                         secure: self.secure,
@@ -140,7 +143,7 @@ impl ClientConnection {
                     };
 
                     let request = BackendRequest { head, origin, body, timeout: backend.timeout };
-                    self.forward(&request, backend, upgrade.and(client)).await
+                    self.forward(&request, backend, upgrade.and(client_upgrade)).await
                 }
             },
         };
@@ -182,6 +185,7 @@ impl ClientConnection {
         (backend.endpoints.is_empty() && backend.external.is_none()).then(unavailable)
     }
 
+    /// Sends a request to a random endpoint. Other endpoints are tried only if connecting fails.
     async fn forward(
         &self,
         request: &BackendRequest<'_>,
@@ -202,8 +206,8 @@ impl ClientConnection {
         }
 
         let first = rand::random_range(0..endpoints.len());
-        let all = endpoints[first..].iter().chain(&endpoints[..first]);
-        for endpoint in all.take(CONNECT_ATTEMPTS_MAX) {
+        let rotated = endpoints[first..].iter().chain(&endpoints[..first]);
+        for endpoint in rotated.take(CONNECT_ATTEMPTS_MAX) {
             let response = match backend.http2 {
                 true => Box::pin(self.proxy.pool.send_http2(*endpoint, request)).await,
                 false => self.proxy.pool.send_http1(*endpoint, request).await,

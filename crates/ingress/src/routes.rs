@@ -109,34 +109,38 @@ impl ClusterView<'_> {
     fn external_host(&self, service: &ServiceSpec) -> Option<String> {
         let is_external = service.type_.as_deref() == Some("ExternalName");
         let host = service.external_name.as_ref().filter(|_| is_external && self.external_names)?;
-        let inner = match host.split('.').collect::<Vec<_>>()[..] {
+        let cluster_service = match host.split('.').collect::<Vec<_>>()[..] {
             [name, namespace, "svc", ..] => self.service(namespace, name),
             _ => None,
         };
 
-        let address = inner.and_then(|inner| inner.cluster_ip.as_ref()).filter(|ip| *ip != "None");
+        let address = cluster_service
+            .and_then(|cluster_service| cluster_service.cluster_ip.as_ref())
+            .filter(|ip| *ip != "None");
         Some(address.unwrap_or(host).clone())
     }
 
+    /// Resolves an Ingress backend to its endpoints, with the settings from the Ingress's
+    /// annotations.
     fn resolve_backend(&self, ingress: &Ingress, backend: &IngressBackend) -> Option<Backend> {
         let namespace = ingress.metadata.namespace.as_deref()?;
         let service_ref = backend.service.as_ref()?;
         let service = self.service(namespace, &service_ref.name);
-        let wanted = service_ref.port.as_ref()?;
+        let port_ref = service_ref.port.as_ref()?;
 
-        let matches_port = |port: &&ServicePort| match (&wanted.name, wanted.number) {
+        let matches_port = |port: &&ServicePort| match (&port_ref.name, port_ref.number) {
             (Some(name), _) => port.name.as_ref() == Some(name),
             (None, number) => number == Some(port.port),
         };
 
         let ports = service.and_then(|service| service.ports.as_ref());
-        let tcp = |port: &&ServicePort| matches!(port.protocol.as_deref(), None | Some("TCP"));
-        let port = ports.and_then(|ports| ports.iter().filter(tcp).find(matches_port));
+        let is_tcp = |port: &&ServicePort| matches!(port.protocol.as_deref(), None | Some("TCP"));
+        let port = ports.and_then(|ports| ports.iter().filter(is_tcp).find(matches_port));
         let annotation = |key: &str| ingress.metadata.annotations.as_ref()?.get(key);
         let protocol = port.and_then(|port| port.app_protocol.as_deref()).unwrap_or_default();
         let seconds = annotation(TIMEOUT_ANNOTATION).and_then(|text| text.parse().ok());
         let number =
-            port.map(|port| port.port).or(wanted.number).and_then(|n| u16::try_from(n).ok());
+            port.map(|port| port.port).or(port_ref.number).and_then(|n| u16::try_from(n).ok());
 
         Some(Backend {
             ingress: format!("{namespace}/{}", ingress.metadata.name.as_deref()?),
@@ -159,7 +163,7 @@ impl ClusterView<'_> {
         service: &str,
         port: &ServicePort,
     ) -> Vec<SocketAddr> {
-        let mut found = Vec::new();
+        let mut endpoints = Vec::new();
         let service_slices = self.slices.iter().filter(|slice| {
             let labels = slice.metadata.labels.as_ref();
             slice.metadata.namespace.as_deref() == Some(namespace)
@@ -176,12 +180,12 @@ impl ClusterView<'_> {
                 endpoint.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true)
             });
             let addresses = ready.filter_map(|e| e.addresses.first()?.parse().ok());
-            found.extend(addresses.map(|ip| SocketAddr::new(ip, number)));
+            endpoints.extend(addresses.map(|ip| SocketAddr::new(ip, number)));
         }
 
-        found.sort_unstable();
-        found.dedup();
-        found
+        endpoints.sort_unstable();
+        endpoints.dedup();
+        endpoints
     }
 }
 
@@ -190,7 +194,7 @@ struct IngressBackends<'a> {
     ingress: &'a Ingress,
     cluster: &'a ClusterView<'a>,
     resolved: BTreeMap<BackendKey<'a>, Arc<Backend>>,
-    endpoints: usize,
+    endpoint_count: usize,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -202,7 +206,7 @@ struct BackendKey<'a> {
 
 impl<'a> IngressBackends<'a> {
     fn new(ingress: &'a Ingress, cluster: &'a ClusterView<'a>) -> Self {
-        Self { ingress, cluster, resolved: BTreeMap::new(), endpoints: 0 }
+        Self { ingress, cluster, resolved: BTreeMap::new(), endpoint_count: 0 }
     }
 
     fn resolve(&mut self, reference: &'a IngressBackend) -> Option<Arc<Backend>> {
@@ -217,12 +221,13 @@ impl<'a> IngressBackends<'a> {
             return Some(backend.clone());
         }
 
-        let slices = if self.endpoints < INGRESS_ENDPOINTS_MAX { self.cluster.slices } else { &[] };
+        let slices =
+            if self.endpoint_count < INGRESS_ENDPOINTS_MAX { self.cluster.slices } else { &[] };
         let backend = Arc::new(
             ClusterView { slices, ..*self.cluster }.resolve_backend(self.ingress, reference)?,
         );
-        self.endpoints += backend.endpoints.len();
-        if !slices.is_empty() && self.endpoints >= INGRESS_ENDPOINTS_MAX {
+        self.endpoint_count += backend.endpoints.len();
+        if !slices.is_empty() && self.endpoint_count >= INGRESS_ENDPOINTS_MAX {
             tracing::warn!(
                 ingress = backend.ingress,
                 "too many endpoints; ignoring further backends"
@@ -287,9 +292,9 @@ impl RoutingTable {
         let find_for_host =
             |host: &str| self.hosts.get(host)?.iter().find(|rule| rule.matches(path));
         let wildcard = || find_for_host(&format!("*.{}", host.split_once('.')?.1));
-        let found = find_for_host(host).or_else(wildcard).or_else(|| find_for_host(""));
+        let matching_rule = find_for_host(host).or_else(wildcard).or_else(|| find_for_host(""));
 
-        found.map(|path| &path.backend).or(self.default.as_ref())
+        matching_rule.map(|path| &path.backend).or(self.default.as_ref())
     }
 }
 

@@ -24,14 +24,14 @@ fn start_backend() -> u16 {
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            std::thread::spawn(move || serve(&stream.unwrap()));
+            std::thread::spawn(move || serve_backend_connection(&stream.unwrap()));
         }
     });
 
     port
 }
 
-fn serve(mut stream: &TcpStream) {
+fn serve_backend_connection(mut stream: &TcpStream) {
     let mut reader = BufReader::new(stream);
     loop {
         let mut head = String::new();
@@ -79,7 +79,7 @@ fn free_address() -> SocketAddr {
 }
 
 /// Creates a Service `web` with an endpoint on each of `ports`, and an Ingress for it.
-fn cluster(ports: &[u16], annotations: Value) -> FakeApi {
+fn fake_cluster(ports: &[u16], annotations: Value) -> FakeApi {
     let api = FakeApi::new();
     let spec = json!({"ports": [{"name": "http", "port": 80}]});
     api.put("", "services", json!({"metadata": {"namespace": "ns", "name": "web"}, "spec": spec}));
@@ -133,9 +133,9 @@ fn with_controller(
     let ctx = daemon::Context::new(CancellationToken::new());
     runtime.block_on(async {
         let channel = api.channel();
-        let inner = ctx.clone();
+        let task_ctx = ctx.clone();
         ctx.tasks.spawn_critical("ingress", async move {
-            ingress::start(&config, channel, inner).await
+            ingress::start(&config, channel, task_ctx).await
         });
 
         let done = tokio::task::spawn_blocking(move || {
@@ -151,15 +151,20 @@ fn with_controller(
     ctx.metrics.render()
 }
 
-/// Sends a request and reads until the connection closes or `end` arrives.
-fn exchange(mut stream: impl std::io::Read + std::io::Write, request: &str, end: &str) -> String {
+/// Sends a request and reads until the connection closes or `terminator` arrives. Each `\n` is sent
+/// as CRLF.
+fn exchange(
+    mut stream: impl std::io::Read + std::io::Write,
+    request: &str,
+    terminator: &str,
+) -> String {
     stream.write_all(request.replace('\n', "\r\n").as_bytes()).unwrap();
     let mut response = Vec::new();
     let mut byte = [0];
 
     while let Ok(1) = stream.read(&mut byte) {
         response.push(byte[0]);
-        if !end.is_empty() && response.ends_with(end.as_bytes()) {
+        if !terminator.is_empty() && response.ends_with(terminator.as_bytes()) {
             break;
         }
     }
@@ -170,7 +175,7 @@ fn exchange(mut stream: impl std::io::Read + std::io::Write, request: &str, end:
 #[test]
 fn request_is_forwarded_with_client_headers() {
     // One endpoint is down, so requests must fail over to the other.
-    let api = cluster(&[start_backend(), free_address().port()], json!({}));
+    let api = fake_cluster(&[start_backend(), free_address().port()], json!({}));
     with_controller(&api, |http, _| {
         for _ in 0..8 {
             let response = exchange(
@@ -217,7 +222,7 @@ fn only_idempotent_requests_retry_on_closed_connection() {
         }
     });
 
-    with_controller(&cluster(&[port], json!({})), |http, _| {
+    with_controller(&fake_cluster(&[port], json!({})), |http, _| {
         let client = TcpStream::connect(http).unwrap();
         for expected in ["0!", "1!"] {
             let response = exchange(&client, "GET / HTTP/1.1\nhost: plain.example\n\n", "!");
@@ -229,15 +234,15 @@ fn only_idempotent_requests_retry_on_closed_connection() {
     });
 }
 
-/// Runs `work` as the backend and `test` as a client of the proxy.
+/// Runs `backend` on the endpoint's listener and `test` as a client of the proxy.
 fn with_backend(
     annotations: Value,
-    work: impl FnOnce(TcpListener) + Send + 'static,
+    backend: impl FnOnce(TcpListener) + Send + 'static,
     test: impl FnOnce(TcpStream) + Send + 'static,
 ) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let api = cluster(&[listener.local_addr().unwrap().port()], annotations);
-    let pod = std::thread::spawn(move || work(listener));
+    let api = fake_cluster(&[listener.local_addr().unwrap().port()], annotations);
+    let backend_thread = std::thread::spawn(move || backend(listener));
 
     with_controller(&api, |http, _| {
         let client = TcpStream::connect(http).unwrap();
@@ -245,11 +250,12 @@ fn with_backend(
         test(client);
     });
 
-    pod.join().unwrap();
+    backend_thread.join().unwrap();
 }
 
 #[test]
 fn backend_connection_is_reused_and_replaced_after_close() {
+    /// Columns: the backend's response, the suffix that ends it at the client.
     const RESPONSES: [(&str, &str); 4] = [
         ("200 OK\ncontent-length: 2\n\na!", "a!"),
         ("200 OK\ntransfer-encoding: chunked\n\n1\nb\n1\n!\n0\n\n", "0\r\n\r\n"),
@@ -258,7 +264,7 @@ fn backend_connection_is_reused_and_replaced_after_close() {
     ];
 
     let (closed_sender, closed) = std::sync::mpsc::channel();
-    let pod = move |listener: TcpListener| {
+    let backend = move |listener: TcpListener| {
         for _ in 0..2 {
             let (stream, _) = listener.accept().unwrap();
             for (response, _) in RESPONSES {
@@ -273,13 +279,13 @@ fn backend_connection_is_reused_and_replaced_after_close() {
         }
     };
 
-    with_backend(json!({}), pod, move |client| {
+    with_backend(json!({}), backend, move |client| {
         for _ in 0..2 {
-            for (_, end) in RESPONSES {
+            for (_, terminator) in RESPONSES {
                 let request = "POST / HTTP/1.1\nhost: plain.example\ncontent-length: 4\n\nsaid";
-                let response = exchange(&client, request, end);
+                let response = exchange(&client, request, terminator);
                 assert!(
-                    response.starts_with("HTTP/1.1 20") && response.ends_with(end),
+                    response.starts_with("HTTP/1.1 20") && response.ends_with(terminator),
                     "{response}"
                 );
             }
@@ -299,18 +305,18 @@ fn upload_continues_while_response_is_unread() {
     let send = |mut to: &TcpStream| std::io::copy(&mut std::io::repeat(b'x').take(BYTES), &mut to);
     let count = |from: &TcpStream| std::io::copy(&mut from.take(BYTES), &mut std::io::sink());
 
-    let pod = move |listener: TcpListener| {
+    let backend = move |listener: TcpListener| {
         let (stream, _) = listener.accept().unwrap();
         exchange(&stream, "", "\r\n\r\n");
         write!(&stream, "HTTP/1.1 200 OK\r\ncontent-length: {BYTES}\r\n\r\n").unwrap();
 
-        std::thread::scope(|both| {
-            both.spawn(|| send(&stream).unwrap());
+        std::thread::scope(|scope| {
+            scope.spawn(|| send(&stream).unwrap());
             assert_eq!(count(&stream).unwrap(), BYTES);
         });
     };
 
-    with_backend(json!({}), pod, move |client| {
+    with_backend(json!({}), backend, move |client| {
         client.set_write_timeout(Some(Duration::from_secs(20))).unwrap();
         write!(&client, "PUT / HTTP/1.1\r\nhost: plain.example\r\ncontent-length: {BYTES}\r\n\r\n")
             .unwrap();
@@ -323,14 +329,14 @@ fn upload_continues_while_response_is_unread() {
 #[test]
 fn slow_upload_does_not_time_out() {
     const BYTES: usize = 16 << 20;
-    let pod = |listener: TcpListener| {
+    let backend = |listener: TcpListener| {
         let (mut stream, _) = listener.accept().unwrap();
         exchange(&stream, "", "~~~~~~");
         write!(stream, "HTTP/1.1 200 OK\r\ncontent-length: {BYTES}\r\n\r\n").unwrap();
         stream.write_all(&vec![b'x'; BYTES]).unwrap();
     };
 
-    with_backend(json!({"ironclad.io/timeout-seconds": "2"}), pod, |mut client| {
+    with_backend(json!({"ironclad.io/timeout-seconds": "2"}), backend, |mut client| {
         write!(client, "PUT / HTTP/1.1\r\nhost: plain.example\r\ncontent-length: 6\r\n\r\n")
             .unwrap();
 
@@ -346,17 +352,18 @@ fn slow_upload_does_not_time_out() {
 
 #[test]
 fn host_with_certificate_is_served_over_tls() {
-    with_controller(&cluster(&[start_backend()], json!({})), |http, https| {
-        let plain = exchange(
+    with_controller(&fake_cluster(&[start_backend()], json!({})), |http, https| {
+        // Plain HTTP is redirected to HTTPS.
+        let redirect = exchange(
             TcpStream::connect(http).unwrap(),
             "GET /a HTTP/1.1\nhost: shop.example\nconnection: close\n\n",
             "",
         );
 
         assert!(
-            plain.starts_with("HTTP/1.1 308")
-                && plain.contains("location: https://shop.example/a\r"),
-            "{plain}"
+            redirect.starts_with("HTTP/1.1 308")
+                && redirect.contains("location: https://shop.example/a\r"),
+            "{redirect}"
         );
 
         let mut roots = rustls::RootCertStore::empty();
@@ -377,6 +384,8 @@ fn host_with_certificate_is_served_over_tls() {
         );
         assert!(response.contains("x-forwarded-proto: https\r"), "{response}");
 
+        // A host without a certificate gets the fallback certificate, which the client does not
+        // trust.
         let rejected = connect("plain.example").write_all(b"GET / HTTP/1.1\r\n").unwrap_err();
         assert!(
             rejected.to_string().contains("UnknownIssuer"),
@@ -388,7 +397,7 @@ fn host_with_certificate_is_served_over_tls() {
 #[test]
 fn upgrades_and_rate_limits_work() {
     with_controller(
-        &cluster(&[start_backend()], json!({"ironclad.io/requests-per-second": "1"})),
+        &fake_cluster(&[start_backend()], json!({"ironclad.io/requests-per-second": "1"})),
         |http, _| {
             let mut stream = TcpStream::connect(http).unwrap();
             let upgrade =
@@ -397,24 +406,25 @@ fn upgrades_and_rate_limits_work() {
             assert!(switching.starts_with("HTTP/1.1 101"), "{switching}");
             assert_eq!(exchange(&mut stream, "hello", "hello"), "hello");
 
-            let more = exchange(
+            // The upgrade used up the limit of one request per second.
+            let throttled = exchange(
                 TcpStream::connect(http).unwrap(),
                 "GET / HTTP/1.1\nhost: plain.example\nconnection: close\n\n",
                 "",
             );
-            assert!(more.starts_with("HTTP/1.1 429"), "{more}");
+            assert!(throttled.starts_with("HTTP/1.1 429"), "{throttled}");
         },
     );
 }
 
 #[test]
 fn cookies_are_joined_and_rule_bypasses_are_blocked() {
-    with_controller(&cluster(&[start_backend()], json!({})), |http, _| {
+    with_controller(&fake_cluster(&[start_backend()], json!({})), |http, _| {
         let get = |path: &str| {
-            let more = "connection: close\ncookie: a=1\ncookie: b=2\nupgrade: h2c";
+            let headers = "connection: close\ncookie: a=1\ncookie: b=2\nupgrade: h2c";
             exchange(
                 TcpStream::connect(http).unwrap(),
-                &format!("GET {path} HTTP/1.1\nhost: plain.example\n{more}\n\n"),
+                &format!("GET {path} HTTP/1.1\nhost: plain.example\n{headers}\n\n"),
                 "",
             )
         };
@@ -429,30 +439,33 @@ fn cookies_are_joined_and_rule_bypasses_are_blocked() {
 fn slow_backend_returns_504() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = silent.local_addr().unwrap().port();
-    with_controller(&cluster(&[port], json!({"ironclad.io/timeout-seconds": "1"})), |http, _| {
-        let response = exchange(
-            TcpStream::connect(http).unwrap(),
-            "GET / HTTP/1.1\nhost: plain.example\n\n",
-            "\r\n",
-        );
-        assert!(response.starts_with("HTTP/1.1 504"), "{response}");
-    });
+    with_controller(
+        &fake_cluster(&[port], json!({"ironclad.io/timeout-seconds": "1"})),
+        |http, _| {
+            let response = exchange(
+                TcpStream::connect(http).unwrap(),
+                "GET / HTTP/1.1\nhost: plain.example\n\n",
+                "\r\n",
+            );
+            assert!(response.starts_with("HTTP/1.1 504"), "{response}");
+        },
+    );
 }
 
 #[test]
 fn no_request_fails_while_the_routes_change() {
-    let pods = [start_backend(), start_backend()];
-    let api = cluster(&pods[..1], json!({}));
-    let name = format!("web-{}", pods[0]);
+    let backend_ports = [start_backend(), start_backend()];
+    let api = fake_cluster(&backend_ports[..1], json!({}));
+    let name = format!("web-{}", backend_ports[0]);
     let mut slice = api.get("discovery.k8s.io", "endpointslices", "ns", &name).unwrap();
 
     with_controller(&api.clone(), move |http, _| {
         let client = TcpStream::connect(http).unwrap();
-        for port in pods.iter().cycle().take(20) {
+        for port in backend_ports.iter().cycle().take(20) {
             slice["ports"][0]["port"] = json!(port);
             api.put("discovery.k8s.io", "endpointslices", slice.clone());
 
-            let reaches_it = |_| {
+            let reaches_new_backend = |_| {
                 let response = exchange(
                     &client,
                     "POST / HTTP/1.1\nhost: plain.example\ncontent-length: 1\n\n!",
@@ -462,7 +475,7 @@ fn no_request_fails_while_the_routes_change() {
 
                 exchange(&client, "", "!").contains(&format!("x-pod: {port}\r"))
             };
-            assert!((0..100_000).any(reaches_it), "the change has no effect");
+            assert!((0..100_000).any(reaches_new_backend), "the change has no effect");
         }
     });
 }
@@ -473,8 +486,8 @@ fn grpc_passes_with_its_authority_streams_and_trailers() {
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_client::HealthClient;
 
-    let pod = free_address();
-    let api = cluster(&[pod.port()], json!({}));
+    let backend_address = free_address();
+    let api = fake_cluster(&[backend_address.port()], json!({}));
     let spec = json!({"ports": [{"name": "http", "port": 80, "appProtocol": "kubernetes.io/h2c"}]});
     api.put("", "services", json!({"metadata": {"namespace": "ns", "name": "web"}, "spec": spec}));
     let calls = async move |http| {
@@ -487,7 +500,7 @@ fn grpc_passes_with_its_authority_streams_and_trailers() {
             },
         );
 
-        let listener = tokio::net::TcpListener::bind(pod).await.unwrap();
+        let listener = tokio::net::TcpListener::bind(backend_address).await.unwrap();
         tokio::spawn(daemon::net::server::serve(
             listener,
             None,
@@ -501,6 +514,7 @@ fn grpc_passes_with_its_authority_streams_and_trailers() {
         );
         let check_request = |service: &str| HealthCheckRequest { service: service.into() };
 
+        // Unary calls keep their `grpc-status`, on success and on error.
         assert_eq!(
             client.check(check_request("")).await.unwrap().metadata().get("grpc-status").unwrap(),
             "0"
@@ -511,6 +525,7 @@ fn grpc_passes_with_its_authority_streams_and_trailers() {
             tonic::Code::NotFound
         );
 
+        // Streamed messages arrive as they are sent.
         let mut updates = client.watch(check_request("")).await.unwrap().into_inner();
         assert_eq!(updates.message().await.unwrap().unwrap().status(), Serving.into());
         reporter.set_service_status("", NotServing).await;
@@ -527,9 +542,10 @@ fn requests_are_logged_without_their_queries_and_counted() {
     let log = LogConfig { format: Format::Json, file: file.clone(), ..LogConfig::default() };
     daemon::telemetry::init(&log).unwrap();
 
+    // Columns: host, matching Ingress, expected status.
     let served = ("plain.example", "ns/web", 200);
     let requests = [served, ("x", "", 404), served];
-    let metrics = with_controller(&cluster(&[start_backend()], json!({})), move |http, _| {
+    let metrics = with_controller(&fake_cluster(&[start_backend()], json!({})), move |http, _| {
         // Use one connection, to exercise its cached counter.
         let client = TcpStream::connect(http).unwrap();
         client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();

@@ -93,12 +93,14 @@ impl AllocationManager {
         decision
     }
 
+    /// Runs the admission checks for a pod that has not started yet. `others` are the pods already
+    /// admitted.
     fn admit_new_pod(&self, request: &AdmissionRequest<'_>, others: &[Arc<Pod>]) -> Admission {
         let pod = request.pod;
-        let api_node = self.cache.get::<Node>("", &self.node.name);
-        let api_node = api_node.as_deref();
+        let node_object = self.cache.get::<Node>("", &self.node.name);
+        let node_object = node_object.as_deref();
         let checked = admission::admit_under_pressure(pod, &self.pressure.borrow())
-            .and_then(|()| admission::admit(pod, others, api_node, &self.node));
+            .and_then(|()| admission::admit(pod, others, node_object, &self.node));
 
         // The scheduler may have seen a new node label before we did, so retry for a second.
         if request.is_new && checked.as_ref().is_err_and(|error| error.reason == "NodeAffinity") {
@@ -120,17 +122,17 @@ impl AllocationManager {
         // Only a critical pod preempts others, and only if it merely lacks resources.
         let may_preempt = is_critical(pod)
             && !request.has_failed
-            && admission::check_predicates(pod, api_node, &self.node).is_ok();
+            && admission::check_predicates(pod, node_object, &self.node).is_ok();
         if !may_preempt {
             return Admission::Rejected(rejection);
         }
 
-        let insufficient = admission::insufficient_resources(pod, others, api_node, &self.node);
+        let insufficient = admission::insufficient_resources(pod, others, node_object, &self.node);
         match select_victims(pod, others, &insufficient) {
             Ok(victims) => Admission::Preempt(victims),
             Err(error) => {
-                let text = "Unexpected error while attempting to recover from admission failure";
-                Admission::Rejected(AdmitError::unexpected(format!("{text}: {error}")))
+                let context = "Unexpected error while attempting to recover from admission failure";
+                Admission::Rejected(AdmitError::unexpected(format!("{context}: {error}")))
             }
         }
     }

@@ -282,12 +282,12 @@ impl daemon::Config for Config {
 
 fn parse_taint(text: &str) -> anyhow::Result<Taint> {
     let format_error = || format!("taints: {text:?} is not key=value:Effect");
-    let (head, effect) = text.rsplit_once(':').with_context(format_error)?;
+    let (key_value, effect) = text.rsplit_once(':').with_context(format_error)?;
     if !matches!(effect, "NoSchedule" | "PreferNoSchedule" | "NoExecute") {
         bail!("taints: {text:?}: the effect must be NoSchedule, PreferNoSchedule or NoExecute");
     }
 
-    let (key, value) = head.split_once('=').unwrap_or((head, ""));
+    let (key, value) = key_value.split_once('=').unwrap_or((key_value, ""));
     Ok(Taint {
         key: key.to_owned(),
         value: (!value.is_empty()).then(|| value.to_owned()),
@@ -387,9 +387,9 @@ impl Config {
 
     /// Returns the grace periods for graceful node shutdown.
     pub(crate) fn shutdown_grace(&self) -> ShutdownGracePeriods {
-        let all_s = self.shutdown_grace_period_s;
-        let critical_s = self.shutdown_grace_period_critical_pods_s;
-        ShutdownGracePeriods { total_seconds: all_s, critical_seconds: critical_s }
+        let total_seconds = self.shutdown_grace_period_s;
+        let critical_seconds = self.shutdown_grace_period_critical_pods_s;
+        ShutdownGracePeriods { total_seconds, critical_seconds }
     }
 
     /// Parses the resource reservations and eviction thresholds.
@@ -470,7 +470,7 @@ impl Config {
             port: self.port()?,
             max_pods: i64::from(self.pods_max),
             swap_allowed: self.swap_behavior == "LimitedSwap",
-            reserve: self.allocatable_config()?,
+            allocatable_config: self.allocatable_config()?,
             memory_qos: self.memory_qos()?,
             pod_pids_limit: Some(i64::from(self.pod_pids_limit)).filter(|limit| *limit > 0),
             unsafe_sysctls: self.allowed_unsafe_sysctls.clone(),
@@ -485,8 +485,8 @@ impl Config {
 
 /// Returns the host's default source address. Connecting a UDP socket sends no packets.
 fn default_source_address() -> IpAddr {
-    let source_for = |(any, target): (&str, &str)| {
-        let socket = UdpSocket::bind(any).ok()?;
+    let source_for = |(bind_address, target): (&str, &str)| {
+        let socket = UdpSocket::bind(bind_address).ok()?;
         socket.connect(target).ok()?;
         socket.local_addr().ok().map(|address| address.ip())
     };
@@ -529,7 +529,7 @@ mod tests {
         config.validate().unwrap();
 
         let host = crate::host::machine_info::MachineInfo { cpus: 8, ..Default::default() };
-        assert_eq!(config.settings().unwrap().reserve.allocatable(&host)[0], 6000);
+        assert_eq!(config.settings().unwrap().allocatable_config.allocatable(&host)[0], 6000);
         config.reserved_cpus = "two".into();
         assert!(config.validate().is_err());
     }

@@ -12,12 +12,12 @@ pub(crate) fn object_ref(pod: &Pod, container: Option<&str>) -> ObjectReference 
     let mut event_ref = object_reference(pod);
     if let Some(name) = container {
         let container_type = find_container(pod, name).map(|(container_type, _)| container_type);
-        let list = match container_type {
+        let field = match container_type {
             Some(ContainerType::App) => "containers",
             Some(ContainerType::Ephemeral) => "ephemeralContainers",
             _ => "initContainers",
         };
-        event_ref.field_path = Some(format!("spec.{list}{{{name}}}"));
+        event_ref.field_path = Some(format!("spec.{field}{{{name}}}"));
     }
 
     event_ref
@@ -59,7 +59,9 @@ pub(crate) fn record_node_events(events: Recorder, cache: &Cache, name: String) 
         }
 
         let old_reasons = reasons(change.old_as());
-        for reason in reasons(change.new_as()).iter().filter(|now| !old_reasons.contains(now)) {
+        for reason in
+            reasons(change.new_as()).iter().filter(|new_reason| !old_reasons.contains(new_reason))
+        {
             let message = format!("Node {name} status is now: {reason}");
             events.record(node_event_ref(&name), "Normal", reason, message);
         }

@@ -101,13 +101,13 @@ impl EvictionManager {
             }
         }
 
-        let active = |pod: &Arc<Pod>| {
+        let is_active = |pod: &Arc<Pod>| {
             let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
             pod.metadata.deletion_timestamp.is_none()
                 && matches!(phase, Some("Running" | "Pending"))
         };
 
-        let pods = self.cache.list::<Pod>().into_iter().filter(active);
+        let pods = self.cache.list::<Pod>().into_iter().filter(is_active);
         let pods: Vec<Arc<Pod>> =
             pods.filter(|pod| threshold_met.is_some() || has_storage_limit(pod)).collect();
 
@@ -115,6 +115,7 @@ impl EvictionManager {
             return Vec::new();
         }
 
+        // Pods that exceed their own storage limits are evicted first.
         let pods = self.measure_pods(pods).await;
         let mut evictions: Vec<Eviction> = pods
             .iter()
@@ -131,6 +132,7 @@ impl EvictionManager {
             })
             .collect();
 
+        // Otherwise evict one pod per round to relieve the pressure.
         if let Some(ThresholdMet { signal: threshold_met, available, threshold, grace_seconds }) =
             threshold_met.filter(|_| evictions.is_empty())
             && let Some((pod, message)) = select_victim(&pods, threshold_met, available, threshold)
@@ -185,7 +187,7 @@ impl EvictionManager {
 
     /// Measures the resource usage of each pod.
     async fn measure_pods(&self, pods: Vec<Arc<Pod>>) -> Vec<(Pod, PodUsage)> {
-        let usage = self.runtime.container_stats().await.unwrap_or_else(|error| {
+        let container_stats = self.runtime.container_stats().await.unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to get container stats");
             Vec::new()
         });
@@ -193,7 +195,7 @@ impl EvictionManager {
         let mut results = Vec::new();
         for pod in pods {
             let mut pod_usage = PodUsage::default();
-            for stats in usage.iter().filter(|stats| stats.uid == uid(&pod)) {
+            for stats in container_stats.iter().filter(|stats| stats.uid == uid(&pod)) {
                 let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
                 pod_usage.memory.insert(stats.container.clone(), bytes(stats.working_set_bytes));
                 pod_usage.disk.insert(stats.container.clone(), bytes(stats.disk_bytes));

@@ -128,6 +128,7 @@ async fn serve_node_api(
     let routes = tonic::service::Routes::new(node_server).add_service(images);
     let routes = routes.add_service(health).add_service(reflection).prepare();
 
+    // gRPC and the kubelet's HTTP endpoints share one port. The content type tells them apart.
     let dispatch = tower::service_fn(move |request: http::Request<hyper::body::Incoming>| {
         let mut routes = routes.clone();
         let service = service.clone();
@@ -273,9 +274,9 @@ async fn cni_dir(config: &Config, runtime: &Runtime) -> anyhow::Result<PathBuf> 
 /// Removes the logs and cgroups of our pods and kills their remaining processes. Other clusters on
 /// this host may share the cgroup root, so it is only pruned.
 async fn remove_pod_logs_and_cgroups(config: &Config) -> anyhow::Result<()> {
-    let pods: Vec<String> = match std::fs::read_dir(config.data_dir.join("pods")) {
-        Ok(pods) => {
-            pods.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect()
+    let pod_uids: Vec<String> = match std::fs::read_dir(config.data_dir.join("pods")) {
+        Ok(pod_uids) => {
+            pod_uids.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect()
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error).context("cannot list pods"),
@@ -283,7 +284,7 @@ async fn remove_pod_logs_and_cgroups(config: &Config) -> anyhow::Result<()> {
 
     // The runtime that determined the cgroup driver may be gone, so try both layouts.
     let roots = [config.cgroup_root.clone(), cgroup::systemd::slice_name(&config.cgroup_root)];
-    for uid in pods {
+    for uid in pod_uids {
         symlinks::remove_pod_logs(&config.pod_logs_dir(), &uid).context("cannot remove logs")?;
         for path in roots.iter().flat_map(|root| cgroup::pod_cgroup_paths(root, &uid)) {
             cgroup::kill_and_remove(&path).await.with_context(|| path.clone())?;

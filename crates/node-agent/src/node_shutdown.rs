@@ -91,7 +91,7 @@ async fn watch_for_shutdown(
     loop {
         let line = tokio::select! {
             line = lines.next_line() => line?,
-            _ended = wait_for_lock_loss(&mut lock) => bail!("systemd-inhibit exited unexpectedly"),
+            _exited = wait_for_lock_loss(&mut lock) => bail!("systemd-inhibit exited unexpectedly"),
         };
 
         let Some(line) = line else { bail!("busctl exited unexpectedly") };
@@ -136,8 +136,8 @@ fn acquire_inhibitor() -> anyhow::Result<InhibitorLock> {
         .spawn()
         .context("cannot start systemd-inhibit")?;
 
-    let input = child.stdin.take().context("no input")?;
-    Ok(InhibitorLock { process: child, _stdin: input })
+    let stdin = child.stdin.take().context("no input")?;
+    Ok(InhibitorLock { process: child, _stdin: stdin })
 }
 
 async fn wait_for_lock_loss(lock: &mut Option<InhibitorLock>) {

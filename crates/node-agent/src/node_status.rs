@@ -79,7 +79,7 @@ pub struct NodeSettings {
     /// Whether pods may use swap.
     pub swap_allowed: bool,
     /// Resource reservations and eviction thresholds.
-    pub reserve: NodeAllocatableConfig,
+    pub allocatable_config: NodeAllocatableConfig,
     /// Memory QoS settings.
     pub memory_qos: MemoryQos,
     /// The PID limit per pod, if any.
@@ -109,7 +109,7 @@ pub fn build_node_info(settings: &NodeSettings, machine: &MachineInfo) -> NodeIn
         huge_page_sizes: machine.huge_pages.keys().copied().collect(),
         apparmor: machine.apparmor,
         recursive_read_only: machine.supports_recursive_read_only(),
-        allocatable: settings.reserve.allocatable(machine),
+        allocatable: settings.allocatable_config.allocatable(machine),
         memory_qos: if cgroup::is_v2() { settings.memory_qos } else { MemoryQos::default() },
         pod_pids_limit: settings.pod_pids_limit,
         max_pods: settings.max_pods,
@@ -252,7 +252,7 @@ pub fn build_status(
 /// Returns the runtime handlers. A runtime that reports none gets the default, unnamed handler.
 fn runtime_handlers(machine: &MachineInfo, health: &RuntimeStatus) -> Vec<NodeRuntimeHandler> {
     let unnamed = BTreeMap::from([(String::new(), false)]);
-    let known = if health.handlers.is_empty() { &unnamed } else { &health.handlers };
+    let handlers = if health.handlers.is_empty() { &unnamed } else { &health.handlers };
     let handler = |(name, user_namespaces): (&String, &bool)| NodeRuntimeHandler {
         name: Some(name.clone()),
         features: Some(NodeRuntimeHandlerFeatures {
@@ -260,7 +260,7 @@ fn runtime_handlers(machine: &MachineInfo, health: &RuntimeStatus) -> Vec<NodeRu
             user_namespaces: Some(*user_namespaces),
         }),
     };
-    known.iter().map(handler).collect()
+    handlers.iter().map(handler).collect()
 }
 
 type Resources = BTreeMap<String, Text>;
@@ -271,14 +271,14 @@ fn capacity_and_allocatable(
     machine: &MachineInfo,
 ) -> (Resources, Resources) {
     let kib = |bytes: i64| format!("{}Ki", bytes / 1024);
-    let huge = machine.huge_pages.iter().map(|(size, bytes)| {
+    let huge_pages = machine.huge_pages.iter().map(|(size, bytes)| {
         (
             format!("hugepages-{}", format_binary_quantity(*size)),
             Text(format_binary_quantity(*bytes)),
         )
     });
 
-    let list = |cpu_milli: i64, memory: i64, disk: String| -> Resources {
+    let resource_list = |cpu_milli: i64, memory: i64, disk: String| -> Resources {
         [
             ("cpu", Quantity::from_milli(cpu_milli).to_string()),
             ("memory", kib(memory)),
@@ -287,17 +287,18 @@ fn capacity_and_allocatable(
         ]
         .into_iter()
         .map(|(name, value)| (name.to_owned(), Text(value)))
-        .chain(huge.clone())
+        .chain(huge_pages.clone())
         .collect()
     };
 
-    let [cpu, memory, disk] = settings.reserve.allocatable(machine);
+    let [cpu, memory, disk] = settings.allocatable_config.allocatable(machine);
     (
-        list(machine.cpus * 1000, machine.memory_bytes, kib(machine.disk_bytes)),
-        list(cpu, memory, disk.to_string()),
+        resource_list(machine.cpus * 1000, machine.memory_bytes, kib(machine.disk_bytes)),
+        resource_list(cpu, memory, disk.to_string()),
     )
 }
 
+/// Returns the largest named images for `status.images`.
 fn status_images(images: &[Image]) -> Vec<ContainerImage> {
     let mut images: Vec<&Image> = images.iter().filter(|i| !i.names.is_empty()).collect();
     images.sort_by(|a, b| b.bytes.cmp(&a.bytes).then_with(|| a.names.cmp(&b.names)));
@@ -310,6 +311,7 @@ fn status_images(images: &[Image]) -> Vec<ContainerImage> {
     listed.collect()
 }
 
+/// Builds the pressure and `Ready` conditions. Conditions that other components own are kept.
 fn build_conditions(
     old: &[NodeCondition],
     observed: &ObservedNode,
@@ -320,15 +322,16 @@ fn build_conditions(
     };
     let runtime_error = &observed.health.not_ready_reason;
 
-    let pick = |is_set: bool, yes: [&str; 2], no: [&str; 2]| -> (bool, String, String) {
-        let [reason, message] = if is_set { yes } else { no };
-        (is_set, reason.to_owned(), message.to_owned())
-    };
+    let condition_state =
+        |is_set: bool, when_set: [&str; 2], when_unset: [&str; 2]| -> (bool, String, String) {
+            let [reason, message] = if is_set { when_set } else { when_unset };
+            (is_set, reason.to_owned(), message.to_owned())
+        };
 
     let rows = [
         (
             "MemoryPressure",
-            pick(
+            condition_state(
                 under_pressure(&[EvictionSignal::Memory]),
                 ["KubeletHasInsufficientMemory", "kubelet has insufficient memory available"],
                 ["KubeletHasSufficientMemory", "kubelet has sufficient memory available"],
@@ -336,7 +339,7 @@ fn build_conditions(
         ),
         (
             "DiskPressure",
-            pick(
+            condition_state(
                 under_pressure(&[
                     EvictionSignal::Disk,
                     EvictionSignal::Inodes,
@@ -349,7 +352,7 @@ fn build_conditions(
         ),
         (
             "PIDPressure",
-            pick(
+            condition_state(
                 under_pressure(&[EvictionSignal::Pids]),
                 ["KubeletHasInsufficientPID", "kubelet has insufficient PID available"],
                 ["KubeletHasSufficientPID", "kubelet has sufficient PID available"],
@@ -372,14 +375,14 @@ fn build_conditions(
         .into_iter()
         .map(|(kind, (is_true, reason, message))| {
             let status = if is_true { "True" } else { "False" }.to_owned();
-            let same = old.iter().find(|c| c.type_ == kind && c.status == status);
+            let unchanged = old.iter().find(|c| c.type_ == kind && c.status == status);
             NodeCondition {
                 type_: kind.to_owned(),
                 status,
                 reason: Some(reason),
                 message: Some(message),
                 last_heartbeat_time: Some(Time(now)),
-                last_transition_time: same
+                last_transition_time: unchanged
                     .and_then(|c| c.last_transition_time.clone())
                     .or(Some(Time(now))),
             }
@@ -405,9 +408,10 @@ pub fn status_patch(stored: &NodeStatus, desired: &NodeStatus, now: Timestamp) -
     let heartbeats =
         stored.conditions.iter().flatten().filter_map(|c| c.last_heartbeat_time.as_ref());
     let oldest = heartbeats.map(|time| time.0).min();
-    let fresh = oldest.is_some_and(|oldest| now.duration_since(oldest) < STATUS_REPORT_PERIOD);
+    let heartbeat_is_recent =
+        oldest.is_some_and(|oldest| now.duration_since(oldest) < STATUS_REPORT_PERIOD);
 
-    if fresh && without_heartbeats(stored) == without_heartbeats(desired) {
+    if heartbeat_is_recent && without_heartbeats(stored) == without_heartbeats(desired) {
         return None;
     }
 
@@ -474,6 +478,7 @@ impl NodeStatusUpdater {
         Ok(())
     }
 
+    /// Registers the node and then keeps its status up to date.
     async fn run_status_loop(&self) {
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut shutting_down = self.shutting_down.clone();
@@ -543,6 +548,8 @@ impl NodeStatusUpdater {
         }
     }
 
+    /// Collects the state of the runtime, devices and volumes. With the built-in pod network, the
+    /// node is not ready until it has a pod CIDR.
     async fn observe(&self, has_pod_cidr: bool) -> ObservedNode {
         let health = match self.runtime.health().await {
             Ok(mut health) => {
@@ -575,6 +582,8 @@ impl NodeStatusUpdater {
         }
     }
 
+    /// Creates the Node if `stored` is `None`, and otherwise patches its labels, annotations and
+    /// status.
     async fn sync_node_status(
         &self,
         stored: Option<&Node>,
@@ -613,6 +622,7 @@ impl NodeStatusUpdater {
         self.client.patch::<Node>("", name, "status", patch).await.map(drop)
     }
 
+    /// Restores the well-known and configured labels. Other labels are left alone.
     async fn reconcile_labels(&self, stored: &Node) -> Result<(), Error> {
         let current = stored.metadata.labels.clone().unwrap_or_default();
         let missing: BTreeMap<String, String> = node_labels(&self.settings)
@@ -656,6 +666,7 @@ impl NodeStatusUpdater {
         }
     }
 
+    /// Renews the heartbeat Lease, creating it with the Node as its owner if it does not exist.
     async fn renew_lease(&self) -> Result<(), Error> {
         let name = &self.settings.name;
         let now = self.ctx.clock.now();
@@ -669,7 +680,7 @@ impl NodeStatusUpdater {
             self.client.patch::<Lease>(LEASE_NAMESPACE, name, "", Patch::Merge(patch)).await;
         let node = match (patched, self.cache.get::<Node>("", name)) {
             (Err(error), Some(node)) if error.is_not_found() => node,
-            (other, _) => return other.map(drop),
+            (result, _) => return result.map(drop),
         };
 
         let owner = OwnerReference {

@@ -64,9 +64,9 @@ impl RuntimePod {
     /// runtime's order.
     #[must_use]
     pub fn order_ips(mut self, node_ips: &[String]) -> Self {
-        let ipv6 = node_ips.first().is_some_and(|ip| ip.contains(':'));
+        let primary_is_ipv6 = node_ips.first().is_some_and(|ip| ip.contains(':'));
         for sandbox in &mut self.sandboxes {
-            sandbox.ips.sort_by_key(|ip| ip.contains(':') != ipv6);
+            sandbox.ips.sort_by_key(|ip| ip.contains(':') != primary_is_ipv6);
         }
         self
     }
@@ -229,11 +229,11 @@ pub fn uses_volume(pod: &Pod, name: &str) -> bool {
     let Some(spec) = &pod.spec else { return false };
     let ephemeral = ephemeral_containers(spec);
     containers(spec).map(|(_, c)| c).chain(&ephemeral).any(|c| {
-        let mut files =
+        let mut file_refs =
             c.env.iter().flatten().filter_map(|v| v.value_from.as_ref()?.file_key_ref.as_ref());
         c.volume_mounts.iter().flatten().any(|mount| mount.name == name)
             || c.volume_devices.iter().flatten().any(|device| device.name == name)
-            || files.any(|file| file.volume_name == name)
+            || file_refs.any(|file| file.volume_name == name)
     })
 }
 

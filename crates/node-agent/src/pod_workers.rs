@@ -90,8 +90,11 @@ pub(crate) struct WorkerDependencies {
 
 /// What the worker does after a sync.
 enum PodSyncResult {
+    /// Sync again at once, because actions were performed.
     Again,
+    /// Wait for an update, or at most this long.
     Wait(Option<Duration>),
+    /// The pod has left the node, so the worker exits.
     Removed,
 }
 
@@ -176,13 +179,13 @@ impl PodWorker {
 
         loop {
             let span = self.new_sync_span();
-            let next = tokio::select! {
+            let result = tokio::select! {
                 () = shutdown.cancelled() => return,
-                next = self.sync_pod().instrument(span.clone()) => next,
+                result = self.sync_pod().instrument(span.clone()) => result,
             };
             consecutive_syncs += 1;
 
-            let wait = match next {
+            let wait = match result {
                 Ok(PodSyncResult::Removed) => return,
                 Ok(PodSyncResult::Again) if consecutive_syncs < MAX_CONSECUTIVE_SYNCS => continue,
                 Ok(PodSyncResult::Again) => MAX_BACKOFF,
@@ -223,8 +226,8 @@ impl PodWorker {
 
     /// Runs one sync of the pod. Corresponds to the kubelet's `syncPod`.
     async fn sync_pod(&mut self) -> Result<PodSyncResult, Error> {
-        let known_pod = self.updates.desired_pod();
-        if let Some(pod) = &known_pod {
+        let initial_pod = self.updates.desired_pod();
+        if let Some(pod) = &initial_pod {
             record_pod_in_span(crate::pod::namespace(pod), crate::pod::name(pod));
         }
 
@@ -233,7 +236,7 @@ impl PodWorker {
         let runtime_pod = self.runtime_status().await?;
         let now = self.deps.ctx.clock.now();
         let Some(pod) = self.updates.desired_pod() else {
-            if known_pod.is_none() && !runtime_pod.name.is_empty() {
+            if initial_pod.is_none() && !runtime_pod.name.is_empty() {
                 record_pod_in_span(&runtime_pod.namespace, &runtime_pod.name);
             }
             return self.sync_orphaned_pod(&runtime_pod, now).await;
@@ -316,9 +319,11 @@ impl PodWorker {
 
         // Wait until the terminal phase is stored, because an agent restart would otherwise revive
         // the pod. Evictions do not wait: a full disk may also block the store.
-        let is_safe =
+        let may_release_early =
             self.state.evicted.as_ref().is_none_or(|failure| failure.reason == EVICTED_REASON);
-        if !self.volumes_released && (is_safe || crate::pod::sync::has_terminal_phase(pod)) {
+        if !self.volumes_released
+            && (may_release_early || crate::pod::sync::has_terminal_phase(pod))
+        {
             let released = self.deps.volumes.tear_down(&self.uid).await;
             released.map_err(Error::other)?;
             self.volumes_released = true;
@@ -440,8 +445,8 @@ impl PodWorker {
         }
 
         // A new image or new resources reset the container's backoff.
-        let earlier = previous_pod.spec.iter().flat_map(containers);
-        for ((_, old), (_, new)) in earlier.zip(pod.spec.iter().flat_map(containers)) {
+        let previous_containers = previous_pod.spec.iter().flat_map(containers);
+        for ((_, old), (_, new)) in previous_containers.zip(pod.spec.iter().flat_map(containers)) {
             if old.image != new.image || old.resources != new.resources {
                 self.state.backoff.remove(&new.name);
                 self.state.retry_at.remove(&new.name);
@@ -519,8 +524,8 @@ impl PodWorker {
         let last_status = self.last_status.as_ref().or(pod.status.as_ref());
 
         // A terminated pod keeps its IPs, even if it finished before the cache showed them.
-        let has_ended = matches!(desired.phase.as_deref(), Some("Succeeded" | "Failed"));
-        if let Some(last_status) = last_status.filter(|_| has_ended && desired.pod_ip.is_none()) {
+        let is_terminal = matches!(desired.phase.as_deref(), Some("Succeeded" | "Failed"));
+        if let Some(last_status) = last_status.filter(|_| is_terminal && desired.pod_ip.is_none()) {
             desired.pod_ip.clone_from(&last_status.pod_ip);
             desired.pod_ips.clone_from(&last_status.pod_ips);
         }
@@ -602,6 +607,8 @@ impl PodWorker {
         Ok(())
     }
 
+    /// Creates the pod's directory, cgroup and sandbox. A failure is recorded in the pod's state
+    /// and as an event.
     async fn create_sandbox(&mut self, pod: &Arc<Pod>, attempt: u32) -> Result<(), Error> {
         if attempt > 0 {
             let text = "Pod sandbox changed, it will be killed and re-created.";
@@ -637,6 +644,7 @@ impl PodWorker {
         }
     }
 
+    /// Starts one container. A failure becomes its waiting reason and delays the next attempt.
     async fn start_container(
         &mut self,
         pod: &Arc<Pod>,
@@ -718,8 +726,8 @@ fn ephemeral_target_id(pod: &Pod, name: &str, runtime_pod: &RuntimePod) -> Optio
     let target = ephemeral.find(|c| c.name == name)?.target_container_name.as_deref()?;
     runtime_pod
         .latest(target)
-        .filter(|run| run.state == RuntimeState::Running)
-        .map(|run| run.id.clone())
+        .filter(|instance| instance.state == RuntimeState::Running)
+        .map(|instance| instance.id.clone())
 }
 
 /// Records `namespace/name` in the current `sync_pod` span.

@@ -36,6 +36,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PULL_TIMEOUT: Duration = Duration::from_secs(600);
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
+/// Added to the grace period to form the timeout of a stop call.
 const STOP_SLACK: Duration = Duration::from_secs(60);
 
 /// An error from the container runtime.
@@ -268,6 +269,8 @@ impl Runtime {
         Ok(self.list_pods(labels).await?.remove(uid).unwrap_or_default())
     }
 
+    /// Lists the sandboxes and containers that have `labels`, fetches their statuses and groups
+    /// them by pod UID.
     async fn list_pods(
         &self,
         labels: HashMap<String, String>,
@@ -335,6 +338,7 @@ impl Runtime {
         Ok(pods)
     }
 
+    /// Returns a sandbox with its labels, or `None` if it has been removed.
     async fn sandbox_status(&self, id: &str) -> Result<Option<(HashMap<String, String>, Sandbox)>> {
         let request =
             cri::PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: false };
@@ -363,6 +367,7 @@ impl Runtime {
         Ok(Some((status.labels, sandbox)))
     }
 
+    /// Returns a container with its labels, or `None` if it has been removed.
     async fn container_status(
         &self,
         id: &str,
@@ -509,8 +514,8 @@ impl Runtime {
             return ignore_not_found(removed);
         }
 
-        let discarded = containerd::exec::delete_leaked_task(&self.channel, id).await;
-        discarded.map_err(|error| {
+        let deleted = containerd::exec::delete_leaked_task(&self.channel, id).await;
+        deleted.map_err(|error| {
             Status::unknown(format!("delete a leaked containerd task: {error:#}"))
         })?;
 
@@ -595,6 +600,7 @@ impl Runtime {
         Ok(self.runtime.clone().attach(with_default_timeout(request)).await?.into_inner().url)
     }
 
+    /// Returns the runtime's configuration from its verbose status, or null if it reports none.
     async fn verbose_config(&self) -> Result<serde_json::Value> {
         let request = with_default_timeout(cri::StatusRequest { verbose: true });
         let reply = self.runtime.clone().status(request).await?.into_inner();
@@ -717,13 +723,13 @@ impl Runtime {
     ///
     /// # Errors
     /// If the runtime fails.
-    pub async fn remove_all_pods(&self, logs: &Path) -> Result<()> {
+    pub async fn remove_all_pods(&self, logs_dir: &Path) -> Result<()> {
         let pods = self.pods().await?;
-        let is_ours = |pod: &&RuntimePod| {
-            pod.containers.iter().all(|c| Path::new(&c.log_path).starts_with(logs))
+        let belongs_to_agent = |pod: &&RuntimePod| {
+            pod.containers.iter().all(|c| Path::new(&c.log_path).starts_with(logs_dir))
         };
 
-        for pod in pods.values().filter(is_ours) {
+        for pod in pods.values().filter(belongs_to_agent) {
             for container in &pod.containers {
                 self.stop_container(&container.id, Duration::ZERO).await?;
                 self.remove_container(&container.id).await?;

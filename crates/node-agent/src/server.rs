@@ -65,7 +65,7 @@ pub struct NodeService {
     /// The cache of this node's pods.
     pub(crate) cache: Cache,
     pub(crate) ctx: Context,
-    scratch: PathBuf,
+    scratch_dir: PathBuf,
     pub(crate) node: Arc<NodeInfo>,
     /// A counter that, with our PID, makes exec IDs unique.
     exec_counter: Arc<AtomicU64>,
@@ -85,7 +85,7 @@ impl NodeService {
         client: Client,
         cache: Cache,
         ctx: Context,
-        scratch: PathBuf,
+        scratch_dir: PathBuf,
         node: NodeInfo,
     ) -> Self {
         let exec_counter = Arc::default();
@@ -98,7 +98,7 @@ impl NodeService {
             client,
             cache,
             ctx,
-            scratch,
+            scratch_dir,
             node,
             exec_counter,
             last_sample,
@@ -117,7 +117,7 @@ impl NodeService {
     /// Returns the image service for this node.
     #[must_use]
     pub fn images(&self) -> ImageService {
-        ImageService::new(self.runtime.clone(), self.ctx.clone(), self.scratch.clone())
+        ImageService::new(self.runtime.clone(), self.ctx.clone(), self.scratch_dir.clone())
     }
 
     /// Finds a pod in the runtime by UID, or the newest one with this name if `uid` is empty.
@@ -250,7 +250,8 @@ pub(crate) fn runtime_error_to_status(error: Error) -> Status {
     if error.not_found { Status::not_found(error.message) } else { Status::internal(error.message) }
 }
 
-/// Returns the container that a request refers to. An empty name selects the only container.
+/// Returns the container that a request refers to: its previous instance if `previous` is true, and
+/// otherwise its latest. An empty name selects the only container.
 fn select_container<'a>(
     pod: &'a RuntimePod,
     pod_name: &str,
@@ -263,19 +264,19 @@ fn select_container<'a>(
 
     let name = match (name, names.as_slice()) {
         ("", [only]) => *only,
-        ("", several) => {
+        ("", choices) => {
             let message = format!(
                 "a container name must be specified for pod {pod_name}, choose \
                 one of: [{}]",
-                several.join(" ")
+                choices.join(" ")
             );
             return Err(Status::invalid_argument(message));
         }
         (name, _) => name,
     };
 
-    let found = if previous { pod.previous(name) } else { pod.latest(name) };
-    found.ok_or_else(|| {
+    let container = if previous { pod.previous(name) } else { pod.latest(name) };
+    container.ok_or_else(|| {
         Status::invalid_argument(if previous {
             format!("previous terminated container {name:?} in pod {pod_name:?} not found")
         } else {
@@ -316,7 +317,7 @@ async fn send_log(
     tx: &Sender<pb::LogChunk>,
 ) -> Result<(), Status> {
     let mut idle_polls = 0;
-    let mut ended = false;
+    let mut has_exited = false;
     loop {
         let read = service.ctx.tasks.spawn_blocking(move || {
             let chunk = reader.next_chunk();
@@ -336,7 +337,7 @@ async fn send_log(
         }
 
         let Some(FollowedContainer { pod_uid, id }) = &follow else { return Ok(()) };
-        if reader.limit_reached() || ended {
+        if reader.limit_reached() || has_exited {
             return Ok(());
         }
 
@@ -347,7 +348,8 @@ async fn send_log(
 
             // Read to the end once more, because the container may have written just before
             // exiting.
-            ended = !pod.containers.iter().any(|c| c.id == *id && c.state == RuntimeState::Running);
+            has_exited =
+                !pod.containers.iter().any(|c| c.id == *id && c.state == RuntimeState::Running);
             continue;
         }
 
@@ -524,6 +526,7 @@ async fn dial_in_netns(pid: u32, port: u16) -> Result<tokio::net::TcpStream, Sta
     tokio::net::TcpStream::from_std(stream).map_err(dial_error)
 }
 
+/// Copies data between the client and a connection in the pod until the pod's side closes.
 async fn forward_port(
     stream: tokio::net::TcpStream,
     mut input: MessageStream<pb::PortForwardInput>,
@@ -660,7 +663,7 @@ impl Node for NodeService {
 
         let number = self.exec_counter.fetch_add(1, Ordering::Relaxed);
         let id = format!("exec-{}-{number}", std::process::id());
-        let process = ExecProcess::start(self.runtime.channel(), &command, &id, &self.scratch)
+        let process = ExecProcess::start(self.runtime.channel(), &command, &id, &self.scratch_dir)
             .await
             .map_err(|e| Status::internal(format!("{e:#}")))?;
         let (tx, rx) = mpsc::channel(STREAM_QUEUE_SIZE);

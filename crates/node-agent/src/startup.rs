@@ -52,7 +52,7 @@ pub(crate) async fn start_agent(
         .with_context(|| format!("cannot create {}", config.data_dir.display()))?;
 
     let mut settings = config.settings()?;
-    let (runtime, cni) = init_runtime(config).await?;
+    let (runtime, cni_conf_dir) = init_runtime(config).await?;
     if config.containerd_address.is_empty() {
         ctx.tasks.spawn_critical("containerd", embedded_containerd(config).supervise(ctx.clone()));
     }
@@ -87,7 +87,7 @@ pub(crate) async fn start_agent(
     let assignments = state::AssignmentState::open(
         &config.data_dir,
         config.resource_manager_config()?,
-        settings.reserve.reserved_memory(host.memory_bytes),
+        settings.allocatable_config.reserved_memory(host.memory_bytes),
     )?;
     let wiring = Wiring {
         config,
@@ -110,23 +110,23 @@ pub(crate) async fn start_agent(
     wiring.start_pod_workers();
     wiring.start_eviction(&settings);
     wiring.start_plugins(csi_drivers);
-    wiring.start_node_status(settings, cni);
+    wiring.start_node_status(settings, cni_conf_dir);
     wiring.start_housekeeping();
     Ok(wiring.node_service())
 }
 
 /// Creates the directory that holds the pods' volumes, and returns its path.
 fn create_pods_dir(data_dir: &Path) -> anyhow::Result<PathBuf> {
-    let pods = data_dir.join("pods");
+    let pods_dir = data_dir.join("pods");
 
     // Secret files below this directory are readable by any container user, so keep other host
     // users out.
     let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o750);
-    std::fs::create_dir_all(&pods)
-        .and_then(|()| std::fs::set_permissions(&pods, permissions))
-        .with_context(|| format!("cannot create {}", pods.display()))?;
+    std::fs::create_dir_all(&pods_dir)
+        .and_then(|()| std::fs::set_permissions(&pods_dir, permissions))
+        .with_context(|| format!("cannot create {}", pods_dir.display()))?;
 
-    Ok(pods)
+    Ok(pods_dir)
 }
 
 /// Creates the root cgroup of all pods with the runtime's cgroup driver, and limits it to node
@@ -144,9 +144,10 @@ async fn enforce_node_allocatable(
         tracing::warn!(%error, "failed to set the swap limit of the pod cgroup");
     }
 
-    if let Err(error) =
-        cgroup::create_or_update(&settings.cgroup_root, &settings.reserve.cgroup_limits(host)?)
-    {
+    if let Err(error) = cgroup::create_or_update(
+        &settings.cgroup_root,
+        &settings.allocatable_config.cgroup_limits(host)?,
+    ) {
         tracing::warn!(%error, "failed to enforce node allocatable on the pod cgroup");
     } else {
         let message = "Updated Node Allocatable limit across pods";
@@ -263,7 +264,7 @@ impl Wiring<'_> {
         tasks.spawn_loop("images", image_gc.clone().run());
 
         let eviction = EvictionManager {
-            allocatable_config: settings.reserve.clone(),
+            allocatable_config: settings.allocatable_config.clone(),
             data_dir: self.config.data_dir.clone(),
             node: self.node.clone(),
             cache: self.cache.clone(),
@@ -419,6 +420,6 @@ async fn init_runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
         import::ensure_packed(&channel, &pause, &binary).await?;
     }
 
-    let cni = cni_dir(config, &runtime).await?;
-    Ok((runtime, cni))
+    let cni_conf_dir = cni_dir(config, &runtime).await?;
+    Ok((runtime, cni_conf_dir))
 }

@@ -44,7 +44,7 @@ pub(crate) fn static_pod_uid(pod: &Pod) -> Option<&str> {
 pub(crate) struct StaticPods {
     dir: PathBuf,
     node: String,
-    resource: Option<Arc<Resource>>,
+    pod_resource: Option<Arc<Resource>>,
     /// When the agent started.
     agent_started_at: Timestamp,
     pods: Mutex<BTreeMap<PathBuf, Arc<Pod>>>,
@@ -68,7 +68,7 @@ impl StaticPods {
         let static_pods = Self {
             dir,
             node,
-            resource: resource.flatten(),
+            pod_resource: resource.flatten(),
             agent_started_at,
             pods: Mutex::default(),
         };
@@ -79,20 +79,20 @@ impl StaticPods {
 
     /// Returns whether a manifest directory is configured.
     pub(crate) fn is_enabled(&self) -> bool {
-        self.resource.is_some()
+        self.pod_resource.is_some()
     }
 
     /// Rereads the directory and returns whether the pods changed. An invalid file keeps its last
     /// valid pod.
     pub(crate) fn reload(&self) -> bool {
-        let Some(resource) = &self.resource else { return false };
+        let Some(resource) = &self.pod_resource else { return false };
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
-        let hidden = |path: &PathBuf| {
+        let is_hidden = |path: &PathBuf| {
             path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'))
         };
 
-        paths.retain(|path| path.is_file() && !hidden(path));
+        paths.retain(|path| path.is_file() && !is_hidden(path));
         let mut loaded = BTreeMap::new();
         for path in paths {
             match self.parse_manifest(resource, &path) {
@@ -130,6 +130,7 @@ impl StaticPods {
         anyhow::ensure!(!name(&pod).is_empty(), "metadata.name is required");
         anyhow::ensure!(pod.spec.is_some(), "spec is required");
 
+        // The UID is a hash of the node, path and contents, so any edit yields a new pod.
         let seed = format!("{} {}", self.node, path.display());
         let hash = Sha256::new_with_prefix(seed).chain_update(&bytes).finalize();
         let hash: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
@@ -236,6 +237,8 @@ fn is_mirror_of(mirror: &Pod, pod: &Pod, agent_started_at: Timestamp) -> bool {
         && mirror.metadata.deletion_timestamp.is_none()
 }
 
+/// Returns the writes that delete outdated mirror pods and create missing ones. A mirror is created
+/// only once its name is free.
 fn plan_mirror_actions(
     desired: &[Arc<Pod>],
     api_pods: &[Arc<Pod>],

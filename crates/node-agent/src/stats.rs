@@ -40,14 +40,14 @@ impl NodeUsage {
 
         // The columns are user, nice, system, idle, iowait, irq, softirq and steal.
         let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|i| fields.get(*i)).sum();
-        let kib = |name: &str| {
+        let field_bytes = |name: &str| {
             let line = meminfo.lines().find_map(|line| line.strip_prefix(name));
             let number = line.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
             number.unwrap_or(0) * 1024
         };
 
-        let total = kib("MemTotal:");
-        let available = kib("MemAvailable:");
+        let total = field_bytes("MemTotal:");
+        let available = field_bytes("MemAvailable:");
         Self {
             cpu_ns: busy * (1_000_000_000 / TICKS_PER_SECOND),
             working_set_bytes: total.saturating_sub(available),
@@ -81,19 +81,19 @@ struct MetricHeader<'a> {
 /// Writes one metric family. `rows` are labels and values.
 fn write_metric_family(
     output: &mut String,
-    at: Timestamp,
+    timestamp: Timestamp,
     header: MetricHeader<'_>,
     rows: Vec<(String, String)>,
 ) {
     let MetricHeader { name, kind, help } = header;
-    let at = at.as_millisecond();
+    let timestamp = timestamp.as_millisecond();
 
     // Writing to a String cannot fail.
     let mut write = |line: std::fmt::Arguments<'_>| output.write_fmt(line).is_ok();
     write(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
 
     for (labels, value) in rows {
-        write(format_args!("{name}{labels} {value} {at}\n"));
+        write(format_args!("{name}{labels} {value} {timestamp}\n"));
     }
 }
 
@@ -101,6 +101,7 @@ fn write_metric_family(
 #[must_use]
 pub fn resource_metrics(sample: &StatsSample) -> String {
     let mut output = String::new();
+    // Sum the CPU time and the working set of each pod's containers.
     let mut pods: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
     for c in &sample.containers {
         let pod = pods.entry((&c.namespace, &c.pod)).or_default();
@@ -303,7 +304,7 @@ pub fn cadvisor_metrics(
     }
 
     // Columns of `/proc/net/dev`.
-    for (column, name, what) in [
+    for (column, name, description) in [
         (0, "receive_bytes", "bytes received"),
         (1, "receive_packets", "packets received"),
         (2, "receive_errors", "errors encountered while receiving"),
@@ -314,7 +315,7 @@ pub fn cadvisor_metrics(
         (11, "transmit_packets_dropped", "packets dropped while transmitting"),
     ] {
         let name = format!("container_network_{name}_total");
-        let help = format!("Cumulative count of {what}");
+        let help = format!("Cumulative count of {description}");
         write(&name, "counter", &help, network_rows(network_stats, column));
     }
 
@@ -344,41 +345,42 @@ pub fn summary(
         .map(|b| sample.timestamp.duration_since(b.timestamp).as_secs_f64())
         .unwrap_or_default();
 
-    let rate = |now: u64, earlier: Option<u64>| {
-        let used = earlier.filter(|_| elapsed > 0.0).map(|earlier| now.saturating_sub(earlier))?;
-        Some((used as f64 / elapsed) as u64)
+    let rate = |current: u64, earlier: Option<u64>| {
+        let usage_json =
+            earlier.filter(|_| elapsed > 0.0).map(|earlier| current.saturating_sub(earlier))?;
+        Some((usage_json as f64 / elapsed) as u64)
     };
 
-    let at = apimachinery::time::format(sample.timestamp);
+    let time = apimachinery::time::format(sample.timestamp);
     let cpu = |total: u64, earlier: Option<u64>| {
-        json!({"time": at, "usageNanoCores": rate(total, earlier).unwrap_or(0),
+        json!({"time": time, "usageNanoCores": rate(total, earlier).unwrap_or(0),
             "usageCoreNanoSeconds": total})
     };
 
-    let old: HashMap<(&str, &str), u64> = previous
+    let previous_cpu_ns: HashMap<(&str, &str), u64> = previous
         .iter()
         .flat_map(|b| &b.containers)
         .map(|c| ((c.uid.as_str(), c.container.as_str()), c.cpu_ns))
         .collect();
 
-    let used = |containers: &[&ContainerStats], disk: &str| {
+    let usage_json = |containers: &[&ContainerStats], disk_field: &str| {
         let sum =
-            |item: fn(&ContainerStats) -> u64| containers.iter().map(|c| item(c)).sum::<u64>();
+            |first: fn(&ContainerStats) -> u64| containers.iter().map(|c| first(c)).sum::<u64>();
         let earlier = containers
             .iter()
-            .map(|c| old.get(&(c.uid.as_str(), c.container.as_str())).copied())
+            .map(|c| previous_cpu_ns.get(&(c.uid.as_str(), c.container.as_str())).copied())
             .sum();
 
         json!({
             "cpu": cpu(sum(|c| c.cpu_ns), earlier),
-            "memory": {"time": at, "workingSetBytes": sum(|c| c.working_set_bytes),
+            "memory": {"time": time, "workingSetBytes": sum(|c| c.working_set_bytes),
                 "usageBytes": sum(|c| c.memory_bytes), "rssBytes": sum(|c| c.rss_bytes)},
-            disk: {"time": at, "usedBytes": sum(|c| c.disk_bytes), "inodesUsed": sum(|c| c.inodes)},
+            disk_field: {"time": time, "usedBytes": sum(|c| c.disk_bytes), "inodesUsed": sum(|c| c.inodes)},
         })
     };
 
     let container = |c: &&ContainerStats| {
-        let mut entry = used(&[c], "rootfs");
+        let mut entry = usage_json(&[c], "rootfs");
         entry["name"] = json!(c.container);
         entry
     };
@@ -387,15 +389,15 @@ pub fn summary(
     containers.sort_by_key(|c| &c.uid);
 
     let pods = containers.chunk_by(|a, b| a.uid == b.uid).map(|containers| {
-        let item = containers[0];
-let mut entry = used(containers, "ephemeral-storage");
-        entry["podRef"] = json!({"name": item.pod, "namespace": item.namespace, "uid": item.uid});
+        let first = containers[0];
+let mut entry = usage_json(containers, "ephemeral-storage");
+        entry["podRef"] = json!({"name": first.pod, "namespace": first.namespace, "uid": first.uid});
         entry["containers"] = containers.iter().map(container).collect();
 
-        let pod_network = network_stats.iter().filter(|t| t.pod == item.pod && t.namespace == item.namespace);
-        if let Some((name, n)) = pod_network.flat_map(|t| &t.interfaces).find(|(name, _)| name == "eth0") {
-            entry["network"] = json!({"time": at, "name": name, "rxBytes": n.first(), "rxErrors": n.get(2),
-                "txBytes": n.get(8), "txErrors": n.get(10)});
+        let pod_network = network_stats.iter().filter(|t| t.pod == first.pod && t.namespace == first.namespace);
+        if let Some((name, counters)) = pod_network.flat_map(|t| &t.interfaces).find(|(name, _)| name == "eth0") {
+            entry["network"] = json!({"time": time, "name": name, "rxBytes": counters.first(), "rxErrors": counters.get(2),
+                "txBytes": counters.get(8), "txErrors": counters.get(10)});
         }
 
         entry
@@ -406,7 +408,7 @@ let mut entry = used(containers, "ephemeral-storage");
             "nodeName": node,
             "cpu": cpu(sample.node.cpu_ns, previous.map(|b| b.node.cpu_ns)),
             "memory": {
-                "time": at,
+                "time": time,
                 "availableBytes": sample.node.available_bytes,
                 "workingSetBytes": sample.node.working_set_bytes,
             },

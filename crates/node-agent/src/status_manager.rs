@@ -56,9 +56,9 @@ impl StatusManager {
         let writing = watch::Sender::default();
         let wake = Notify::new();
         let manager = Self(Arc::new(StatusQueue { pending, writing, wake }));
-        let state = manager.0.clone();
+        let queue = manager.0.clone();
 
-        ctx.tasks.spawn_loop("status", async move { state.run_writer(&client).await });
+        ctx.tasks.spawn_loop("status", async move { queue.run_writer(&client).await });
         manager
     }
 
@@ -156,6 +156,7 @@ impl StatusQueue {
         std::iter::from_fn(|| pending.pop_first()).take(MAX_BATCH_SIZE).collect()
     }
 
+    /// Puts a failed batch back into the queue, underneath any newer patches.
     fn requeue(&self, batch: Vec<(String, PendingStatus)>) {
         let mut pending = self.pending.lock();
         for (uid, old) in batch {

@@ -56,7 +56,8 @@ pub use subpath::read_env_files;
 const IMAGE_VOLUMES_DIR: &str = "volumes/kubernetes.io~image";
 
 /// The directory of markers for volumes whose `fsGroup` has been applied, relative to the pod
-/// directory.
+/// directory. Its name is part of the on-disk layout: if it changed, an upgraded agent would apply
+/// `fsGroup` again to the volumes of running pods.
 const FS_GROUP_MARKER_DIR: &str = "given";
 
 const DEFAULT_TOKEN_SECONDS: i64 = 3600;
@@ -67,9 +68,9 @@ const MAX_TOKEN_AGE: SignedDuration = SignedDuration::from_hours(24);
 /// A cached service account token.
 #[derive(Clone, Debug)]
 struct CachedToken {
-    text: Vec<u8>,
+    token: Vec<u8>,
     refresh_at: Timestamp,
-    expires: Timestamp,
+    expires_at: Timestamp,
 }
 
 /// A persistent or external volume that is set up for a pod.
@@ -151,9 +152,9 @@ pub fn needs_refresh(pod: &Pod) -> bool {
 #[must_use]
 pub fn needs_polling(pod: &Pod) -> bool {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let claims = |v: &Volume| v.persistent_volume_claim.is_some() || v.ephemeral.is_some();
+    let is_claim = |v: &Volume| v.persistent_volume_claim.is_some() || v.ephemeral.is_some();
     volumes.into_iter().any(|v| {
-        v.csi.is_some() || claims(v) || projected::trust_bundle_projections(v).next().is_some()
+        v.csi.is_some() || is_claim(v) || projected::trust_bundle_projections(v).next().is_some()
     })
 }
 
@@ -195,10 +196,10 @@ impl VolumeManager {
         object_ref: ObjectReference,
         event_type: &'static str,
         reason: &str,
-        text: &str,
+        message: &str,
     ) {
         if let Some(events) = &self.events {
-            events.record(object_ref, event_type, reason, text);
+            events.record(object_ref, event_type, reason, message);
         }
     }
 
@@ -218,9 +219,11 @@ impl VolumeManager {
         self.root.join(uid)
     }
 
-    /// Sets up or refreshes a pod's volumes and returns their paths by name.
+    /// Sets up or refreshes a pod's volumes and returns their paths by name. Corresponds to the
+    /// kubelet's `WaitForAttachAndMount`.
     ///
     /// # Errors
+    ///
     /// The first failure, worded for a `FailedMount` event.
     pub async fn prepare(
         &self,
@@ -260,7 +263,7 @@ impl VolumeManager {
         first_error.map_or(Ok(volume_paths), Err)
     }
 
-    /// Returns the pod's quota, with the files counted that its volumes already have.
+    /// Returns the pod's projection quota, already charged for the files that its volumes have.
     fn projection_quota(&self, pod: &Pod, sources: &EnvSources) -> ProjectionQuota {
         let mut quota = ProjectionQuota::new(sources.referenced_bytes);
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
@@ -273,6 +276,10 @@ impl VolumeManager {
         quota
     }
 
+    /// Sets up or refreshes one volume and returns its path on the host.
+    ///
+    /// PVC, NFS and inline CSI volumes are mounted by their own modules. All other types are
+    /// resolved to a `VolumeContent` and set up on the node.
     async fn prepare_volume(
         &self,
         pod: &Pod,
@@ -291,16 +298,19 @@ impl VolumeManager {
             return Ok(self.or_previous_path(pod, volume, self.publish(pod, &source).await)?);
         }
 
-        let tokens = self.fetch_projections(pod, volume).await.map_err(SetupError::from);
-        match tokens.and_then(|tokens| {
-            projected::resolve_volume(pod, volume, node, sources, &tokens, quota)
+        // Fetch the tokens and trust bundles first, because `resolve_volume` does no I/O.
+        let projections = self.fetch_projections(pod, volume).await.map_err(SetupError::from);
+        match projections.and_then(|projections| {
+            projected::resolve_volume(pod, volume, node, sources, &projections, quota)
         }) {
             Ok(VolumeContent::HostPath { path, path_type }) => Ok(self.or_previous_path(
                 pod,
                 volume,
                 check_host_path(&path, &path_type).map_err(VolumeError::Io),
             )?),
-            Ok(kind) => Ok(self.set_up_local(pod, volume, kind).map_err(VolumeError::Io)?),
+            Ok(content) => {
+                Ok(self.set_up_node_local_volume(pod, volume, content).map_err(VolumeError::Io)?)
+            }
             // A volume that already has contents keeps them.
             Err(error) => {
                 tracing::debug!(pod = uid(pod), volume = volume.name, %error, "failed to compute volume contents");
@@ -340,8 +350,10 @@ impl VolumeManager {
 
     /// Returns the directory of a projected volume that has already been written.
     fn existing_projection_dir(&self, pod: &Pod, volume: &Volume) -> Option<PathBuf> {
-        let kinds = fs::read_dir(self.pod_dir(uid(pod)).join("volumes")).ok()?.flatten();
-        kinds.map(|kind| kind.path().join(&volume.name)).find(|dir| atomic_writer::has_data(dir))
+        let plugin_dirs = fs::read_dir(self.pod_dir(uid(pod)).join("volumes")).ok()?.flatten();
+        plugin_dirs
+            .map(|plugin_dir| plugin_dir.path().join(&volume.name))
+            .find(|dir| atomic_writer::has_data(dir))
     }
 
     /// Mounts an image that is on the node as a volume, and returns the path.
@@ -433,12 +445,13 @@ impl VolumeManager {
             return Ok(MountedVolume { path, bytes: None });
         }
 
+        // A PersistentVolume that is neither NFS nor CSI is a path on this node.
         let Some(source) = csi::CsiVolume::from_pv(&pv, pvc::is_read_only(volume)) else {
-            let kind = pvc::local_source(&pv)?;
-            let files = matches!(kind, VolumeContent::Local { .. });
-            let path = self.set_up_local(pod, volume, kind)?;
+            let content = pvc::local_source(&pv)?;
+            let is_local_volume = matches!(content, VolumeContent::Local { .. });
+            let path = self.set_up_node_local_volume(pod, volume, content)?;
 
-            if files {
+            if is_local_volume {
                 let group = fs_group(pod).filter(|_| !pvc::is_read_only(volume));
                 self.apply_fs_group(pod, &volume.name, &path, group).await?;
             }
@@ -446,6 +459,7 @@ impl VolumeManager {
             return Ok(MountedVolume { path, bytes: None });
         };
 
+        // Finish any expansion that is pending on this node before the pod uses the volume.
         let path = self.publish(pod, &source).await?;
         let size = expand::pv_size(&pv);
         Ok(MountedVolume { path, bytes: self.expand(pod, pvc, &pv, &source, size).await? })
@@ -483,8 +497,15 @@ impl VolumeManager {
         Ok(fs::create_dir_all(marker)?)
     }
 
-    fn set_up_local(&self, pod: &Pod, volume: &Volume, kind: VolumeContent) -> io::Result<PathBuf> {
-        let plugin = match &kind {
+    /// Sets up a volume that needs no driver, and returns its path: checks a hostPath, creates an
+    /// emptyDir or local directory, or writes projected files. Idempotent.
+    fn set_up_node_local_volume(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+        content: VolumeContent,
+    ) -> io::Result<PathBuf> {
+        let plugin = match &content {
             VolumeContent::HostPath { path, path_type } => return check_host_path(path, path_type),
             VolumeContent::Local { path, is_provisioned } => {
                 return pvc::ensure_local_dir(path, *is_provisioned);
@@ -498,7 +519,7 @@ impl VolumeManager {
 
         let volumes = self.pod_dir(uid(pod)).join("volumes");
         let dir = volumes.join(format!("kubernetes.io~{plugin}")).join(&volume.name);
-        match kind {
+        match content {
             VolumeContent::Files(files) => {
                 // Use tmpfs so that secrets never reach the disk. Volumes that an older version put
                 // on disk stay there, because running containers would not see a new mount on top.
@@ -509,8 +530,8 @@ impl VolumeManager {
                     mount_tmpfs(&dir, "")?;
                 }
 
-                let stamp = self.clock.now().strftime("%Y_%m_%d_%H_%M_%S.%9f").to_string();
-                atomic_writer::write(&dir, &files, fs_group(pod), &stamp)?;
+                let timestamp = self.clock.now().strftime("%Y_%m_%d_%H_%M_%S.%9f").to_string();
+                atomic_writer::write(&dir, &files, fs_group(pod), &timestamp)?;
                 atomic_writer::create_nested_mount_points(&dir, &volume.name, pod)?;
             }
             VolumeContent::EmptyDir { medium, bytes }
@@ -538,39 +559,42 @@ impl VolumeManager {
         node: &NodeInfo,
     ) -> Result<Vec<Mount>, WaitingReason> {
         let volumes = || pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        let on_error = |message: String| WaitingReason {
+        let config_error = |message: String| WaitingReason {
             reason: "CreateContainerConfigError".to_owned(),
             message,
         };
 
         let mut mounts = Vec::new();
         let sub_paths_dir = self.pod_dir(uid(pod)).join(SUB_PATHS_DIR).join(&container.name);
-        for (index, requested) in container.volume_mounts.iter().flatten().enumerate() {
-            let missing = || on_error(format!("volume {:?} not found in the pod", requested.name));
-            let base = volume_paths.get(&requested.name).ok_or_else(missing)?;
-            let volume = volumes().find(|v| v.name == requested.name);
+        for (index, volume_mount) in container.volume_mounts.iter().flatten().enumerate() {
+            let missing =
+                || config_error(format!("volume {:?} not found in the pod", volume_mount.name));
+            let volume_path = volume_paths.get(&volume_mount.name).ok_or_else(missing)?;
+            let volume = volumes().find(|v| v.name == volume_mount.name);
             let is_projection = volume.is_some_and(is_projected);
-            let image = volume.is_some_and(|volume| volume.image.is_some());
-            let forced_read_only = is_projection || image || volume.is_some_and(pvc::is_read_only);
-            let path = resolve_sub_path(base, requested, env, image, || {
+            let is_image = volume.is_some_and(|volume| volume.image.is_some());
+            let forced_read_only =
+                is_projection || is_image || volume.is_some_and(pvc::is_read_only);
+            let path = resolve_sub_path(volume_path, volume_mount, env, is_image, || {
                 sub_paths_dir.join(index.to_string())
             });
 
             let path = path.map_err(|error| {
-                on_error(format!(
+                config_error(format!(
                     "failed to prepare subPath for volumeMount {:?} of container {:?}: {error}",
-                    requested.name, container.name
+                    volume_mount.name, container.name
                 ))
             })?;
 
             mounts.push(Mount {
                 host_path: path.to_string_lossy().into_owned(),
-                container_path: Path::new("/").join(&requested.mount_path).display().to_string(),
-                read_only: forced_read_only || requested.read_only == Some(true),
-                relabel: !image && volume.is_some_and(|v| v.host_path.is_none() && v.nfs.is_none()),
-                recursive: resolve_recursive_read_only(requested, node)
-                    .map_err(|error| on_error(error.to_string()))?,
-                propagation: match requested.mount_propagation.as_deref() {
+                container_path: Path::new("/").join(&volume_mount.mount_path).display().to_string(),
+                read_only: forced_read_only || volume_mount.read_only == Some(true),
+                relabel: !is_image
+                    && volume.is_some_and(|v| v.host_path.is_none() && v.nfs.is_none()),
+                recursive: resolve_recursive_read_only(volume_mount, node)
+                    .map_err(|error| config_error(error.to_string()))?,
+                propagation: match volume_mount.mount_propagation.as_deref() {
                     Some("HostToContainer") => Propagation::HostToContainer,
                     Some("Bidirectional") => Propagation::Bidirectional,
                     _ => Propagation::Private,
@@ -661,35 +685,35 @@ impl VolumeManager {
         pod: &Pod,
         volume: &Volume,
     ) -> Result<FetchedProjections, VolumeError> {
-        let mut tokens = FetchedProjections::new();
-        for requested in projected::token_projections(volume) {
-            let key = format!("{}/{}", volume.name, requested.path);
+        let mut projections = FetchedProjections::new();
+        for projection in projected::token_projections(volume) {
+            let key = format!("{}/{}", volume.name, projection.path);
             let now = self.clock.now();
-            let current = self
+            let cached = self
                 .tokens
                 .lock()
                 .get(uid(pod))
                 .and_then(|pod_tokens| pod_tokens.get(&key).cloned());
 
-            let token = match current.filter(|token| now < token.refresh_at) {
+            let token = match cached.filter(|token| now < token.refresh_at) {
                 Some(token) => token,
                 None => {
-                    let token = self.request_token(pod, requested, now).await?;
+                    let token = self.request_token(pod, projection, now).await?;
                     let mut by_pod = self.tokens.lock();
                     by_pod.entry(uid(pod).to_owned()).or_default().insert(key, token.clone());
                     token
                 }
             };
-            tokens.insert(requested.path.clone(), token.text);
+            projections.insert(projection.path.clone(), token.token);
         }
 
-        for requested in projected::trust_bundle_projections(volume) {
+        for projection in projected::trust_bundle_projections(volume) {
             let certificates =
-                cluster_trust_bundle::fetch_trust_bundle(&self.client, requested).await?;
-            tokens.extend(certificates.map(|text| (requested.path.clone(), text)));
+                cluster_trust_bundle::fetch_trust_bundle(&self.client, projection).await?;
+            projections.extend(certificates.map(|text| (projection.path.clone(), text)));
         }
 
-        Ok(tokens)
+        Ok(projections)
     }
 
     /// Requests a service account token bound to the pod. It is refreshed after 80% of its
@@ -697,16 +721,16 @@ impl VolumeManager {
     async fn request_token(
         &self,
         pod: &Pod,
-        requested: &ServiceAccountTokenProjection,
+        projection: &ServiceAccountTokenProjection,
         now: Timestamp,
     ) -> Result<CachedToken, VolumeError> {
-        let account = pod.spec.as_ref().and_then(|s| s.service_account_name.as_deref());
-        let account = account.filter(|name| !name.is_empty()).unwrap_or("default");
-        let seconds = requested.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS);
+        let service_account = pod.spec.as_ref().and_then(|s| s.service_account_name.as_deref());
+        let service_account = service_account.filter(|name| !name.is_empty()).unwrap_or("default");
+        let seconds = projection.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS);
 
         let request = TokenRequest {
             spec: Some(TokenRequestSpec {
-                audiences: Some(requested.audience.iter().cloned().collect()),
+                audiences: Some(projection.audience.iter().cloned().collect()),
                 expiration_seconds: Some(seconds),
                 bound_object_ref: Some(BoundObjectReference {
                     api_version: Some("v1".to_owned()),
@@ -718,7 +742,7 @@ impl VolumeManager {
             ..TokenRequest::default()
         };
 
-        let key = Key::new(namespace(pod), account);
+        let key = Key::new(namespace(pod), service_account);
         let reply = self.client.post::<ServiceAccount, _, TokenRequest>(&key, "token", &request);
         let reply = reply.await.map_err(VolumeError::TokenRequest)?;
         let status = reply.status.unwrap_or_default();
@@ -729,7 +753,7 @@ impl VolumeManager {
         let lifetime = expires.0.duration_since(now);
         let lifetime = (lifetime * 4 / 5).min(MAX_TOKEN_AGE);
         let refresh_at = now.checked_add(lifetime).map_err(VolumeError::TokenLifetime)?;
-        Ok(CachedToken { text: text.into_bytes(), refresh_at, expires: expires.0 })
+        Ok(CachedToken { token: text.into_bytes(), refresh_at, expires_at: expires.0 })
     }
 }
 
@@ -756,17 +780,17 @@ pub fn container_devices(
     volume_paths: &BTreeMap<String, PathBuf>,
 ) -> Result<Vec<Device>, WaitingReason> {
     let volumes = || pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let device = |requested: &VolumeDevice| -> Result<Device, WaitingReason> {
+    let device = |volume_device: &VolumeDevice| -> Result<Device, WaitingReason> {
         let missing = || WaitingReason {
             reason: "CreateContainerConfigError".to_owned(),
-            message: format!("volume {:?} not found in the pod", requested.name),
+            message: format!("volume {:?} not found in the pod", volume_device.name),
         };
 
-        let path = volume_paths.get(&requested.name).ok_or_else(missing)?;
-        let read_only = volumes().any(|v| v.name == requested.name && pvc::is_read_only(v));
+        let path = volume_paths.get(&volume_device.name).ok_or_else(missing)?;
+        let read_only = volumes().any(|v| v.name == volume_device.name && pvc::is_read_only(v));
         Ok(Device {
             host_path: path.to_string_lossy().into_owned(),
-            container_path: requested.device_path.clone(),
+            container_path: volume_device.device_path.clone(),
             permissions: if read_only { "r" } else { "mrw" }.to_owned(),
         })
     };
@@ -778,27 +802,31 @@ const VOLUME_FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
 
 /// Mounts a tmpfs, with `noswap` where the kernel supports it (6.4 and later).
 fn mount_tmpfs(dir: &Path, options: &str) -> io::Result<()> {
-    let kind = Some("tmpfs");
-    let mount_with = |options: &str| mount(kind, dir, kind, VOLUME_FLAGS, Some(options));
+    let fs_type = Some("tmpfs");
+    let mount_with = |options: &str| mount(fs_type, dir, fs_type, VOLUME_FLAGS, Some(options));
     let separator = if options.is_empty() { "" } else { "," };
     Ok(mount_with(&format!("{options}{separator}noswap")).or_else(|_| mount_with(options))?)
 }
 
+/// Creates an emptyDir on `medium`, writable by every user. `size_limit` is in bytes and applies
+/// only to a tmpfs.
 fn set_up_empty_dir(
     dir: &Path,
     medium: &Medium,
-    bytes: Option<i64>,
+    size_limit: Option<i64>,
     group: Option<u32>,
 ) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     match medium {
         Medium::Disk => {}
         // Without a size, tmpfs may use up to half of the memory.
-        Medium::Memory => mount_tmpfs(dir, &bytes.map_or(String::new(), |b| format!("size={b}")))?,
+        Medium::Memory => {
+            mount_tmpfs(dir, &size_limit.map_or(String::new(), |b| format!("size={b}")))?
+        }
         Medium::HugePages(size) => {
-            let kind = Some("hugetlbfs");
+            let fs_type = Some("hugetlbfs");
             let options = format!("pagesize={size}");
-            mount(kind, dir, kind, VOLUME_FLAGS, Some(options.as_str()))?;
+            mount(fs_type, dir, fs_type, VOLUME_FLAGS, Some(options.as_str()))?;
         }
     }
 
@@ -815,8 +843,8 @@ fn set_up_empty_dir(
 fn check_host_path(path: &str, path_type: &str) -> io::Result<PathBuf> {
     let target = PathBuf::from(path);
     if !target.is_absolute() || target.components().any(|part| part == Component::ParentDir) {
-        let text = format!("{path} is not an absolute path");
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
+        let message = format!("{path} is not an absolute path");
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     }
 
     match path_type {
@@ -830,14 +858,14 @@ fn check_host_path(path: &str, path_type: &str) -> io::Result<PathBuf> {
         _ => {}
     }
 
-    let kind = fs::metadata(&target).map(|m| m.file_type());
-    let (requested, is_valid) = match path_type {
+    let file_type = fs::metadata(&target).map(|m| m.file_type());
+    let (expected_type, is_valid) = match path_type {
         "" => return Ok(target),
-        "Directory" | "DirectoryOrCreate" => ("a directory", kind.is_ok_and(|k| k.is_dir())),
-        "File" | "FileOrCreate" => ("a file", kind.is_ok_and(|k| k.is_file())),
-        "Socket" => ("a socket file", kind.is_ok_and(|k| k.is_socket())),
-        "CharDevice" => ("a character device", kind.is_ok_and(|k| k.is_char_device())),
-        "BlockDevice" => ("a block device", kind.is_ok_and(|k| k.is_block_device())),
+        "Directory" | "DirectoryOrCreate" => ("a directory", file_type.is_ok_and(|k| k.is_dir())),
+        "File" | "FileOrCreate" => ("a file", file_type.is_ok_and(|k| k.is_file())),
+        "Socket" => ("a socket file", file_type.is_ok_and(|k| k.is_socket())),
+        "CharDevice" => ("a character device", file_type.is_ok_and(|k| k.is_char_device())),
+        "BlockDevice" => ("a block device", file_type.is_ok_and(|k| k.is_block_device())),
         other => return Err(io::Error::other(format!("{other} is an invalid volume type"))),
     };
 
@@ -845,19 +873,19 @@ fn check_host_path(path: &str, path_type: &str) -> io::Result<PathBuf> {
         return Ok(target);
     }
 
-    Err(io::Error::other(format!("hostPath type check failed: {path} is not {requested}")))
+    Err(io::Error::other(format!("hostPath type check failed: {path} is not {expected_type}")))
 }
 
 /// Returns the host path for a mount: the volume itself, or its subPath bind-mounted at
 /// `mount_point`.
 fn resolve_sub_path(
     volume: &Path,
-    requested: &VolumeMount,
+    volume_mount: &VolumeMount,
     variables: &[(String, String)],
     read_only: bool,
     mount_point: impl Fn() -> PathBuf,
 ) -> Result<PathBuf, VolumeError> {
-    let sub_path = match (&requested.sub_path_expr, &requested.sub_path) {
+    let sub_path = match (&volume_mount.sub_path_expr, &volume_mount.sub_path) {
         (Some(text), _) if !text.is_empty() => env::expand_sub_path_expr(text, variables)?,
         (_, Some(path)) if !path.is_empty() => path.clone(),
         _ => return Ok(volume.to_owned()),

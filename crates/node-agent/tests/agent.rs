@@ -64,11 +64,12 @@ async fn run_test() -> anyhow::Result<()> {
     outcome?;
     released?;
 
+    // After the host is released, no mount or cgroup may remain.
     let mounts = daemon::mounts::remove_tree(&config.data_dir)?;
     ensure!(mounts.is_empty(), "leaked mounts: {mounts:?}");
 
-    let groups = Path::new("/sys/fs/cgroup/memory").join(CGROUP_ROOT);
-    ensure!(!groups.exists(), "leaked cgroups");
+    let cgroup_dir = Path::new("/sys/fs/cgroup/memory").join(CGROUP_ROOT);
+    ensure!(!cgroup_dir.exists(), "leaked cgroups");
     Ok(())
 }
 
@@ -117,19 +118,21 @@ fn get_pod(api: &FakeApi, name: &str) -> Value {
 }
 
 fn is_ready(pod: &Value) -> bool {
-    let list = pod["status"]["conditions"].as_array();
-    list.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] == "True")
+    let conditions = pod["status"]["conditions"].as_array();
+    conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] == "True")
 }
 
+/// Waits until `condition` holds for the pod. `description` labels the timeout error.
 async fn wait_for_pod(
     api: &FakeApi,
     name: &str,
-    what: &str,
-    done: impl Fn(&Value) -> bool,
+    description: &str,
+    condition: impl Fn(&Value) -> bool,
 ) -> anyhow::Result<Value> {
     let waited =
-        tokio::time::timeout(TEST_TIMEOUT, api.wait_for(|api| done(&get_pod(api, name)))).await;
-    ensure!(waited.is_ok(), "{what}: {:#}\n{:#?}", get_pod(api, name), events(api));
+        tokio::time::timeout(TEST_TIMEOUT, api.wait_for(|api| condition(&get_pod(api, name))))
+            .await;
+    ensure!(waited.is_ok(), "{description}: {:#}\n{:#?}", get_pod(api, name), events(api));
     Ok(get_pod(api, name))
 }
 
@@ -139,6 +142,7 @@ fn events(api: &FakeApi) -> Vec<String> {
 }
 
 async fn scenario(config: &Config) -> anyhow::Result<()> {
+    // Register the node and assign its pod CIDR, as the controller manager would.
     let api = FakeApi::new();
     let agent = RunningAgent::start(config, &api).await?;
     let registered = api.wait_for(|api| api.get("", "nodes", "", "n1").is_some());
@@ -147,6 +151,7 @@ async fn scenario(config: &Config) -> anyhow::Result<()> {
     node["spec"] = json!({"podCIDR": "10.213.11.0/24", "podCIDRs": ["10.213.11.0/24"]});
     api.put("", "nodes", node);
 
+    // Start two pods, and check that addresses come from the pod CIDR.
     let clock = Clock::system();
     api.put("", "pods", pod("web", json!({"readinessProbe": readiness()})));
     let web = wait_for_pod(&api, "web", "web gets ready", is_ready).await?;
@@ -161,6 +166,7 @@ async fn scenario(config: &Config) -> anyhow::Result<()> {
     );
 
     check_restart_after_kill(&api, 1).await.context("kill")?;
+    // Kill containerd itself. The agent must restart it.
     let pid = config.data_dir.join("containerd/containerd.pid");
     let pid: i32 = std::fs::read_to_string(pid)?.trim().parse()?;
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL)?;
@@ -182,6 +188,7 @@ async fn scenario(config: &Config) -> anyhow::Result<()> {
     let after = get_pod(&api, "web")["status"]["containerStatuses"].clone();
     ensure!(before == after, "adoption changed\n{before:#}\nto\n{after:#}");
 
+    // Delete every pod, and check that neither the runtime nor the data directory keeps anything.
     let names: Vec<&str> =
         POD_NAMES.into_iter().filter(|name| !get_pod(&api, name).is_null()).collect();
     for name in &names {
@@ -213,17 +220,20 @@ async fn scenario(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that a killed container is restarted, immediately the first time.
-async fn check_restart_after_kill(api: &FakeApi, times: u32) -> anyhow::Result<()> {
-    let status = get_pod(api, "second");
-    let id = status["status"]["containerStatuses"][0]["containerID"].as_str().unwrap_or_default();
+/// Kills the container of the pod `second`, and checks that it comes back with `restart_count`
+/// restarts.
+async fn check_restart_after_kill(api: &FakeApi, restart_count: u32) -> anyhow::Result<()> {
+    let second = get_pod(api, "second");
+    let id = second["status"]["containerStatuses"][0]["containerID"].as_str().unwrap_or_default();
     let id = id.trim_start_matches("containerd://").to_owned();
     let processes = std::fs::read_dir("/proc")?.flatten();
 
+    // Find the container's process by its cgroup.
     let pid =
         processes.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok()).find(|pid| {
-            let group = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-            !id.is_empty() && group.contains(&id)
+            let cgroups =
+                std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+            !id.is_empty() && cgroups.contains(&id)
         });
 
     let pid = nix::unistd::Pid::from_raw(pid.context("no process")?);
@@ -232,7 +242,7 @@ async fn check_restart_after_kill(api: &FakeApi, times: u32) -> anyhow::Result<(
 
     let restarted = wait_for_pod(api, "second", "comes back", |p| {
         let container = &p["status"]["containerStatuses"][0];
-        container["restartCount"] == times && !container["state"]["running"].is_null()
+        container["restartCount"] == restart_count && !container["state"]["running"].is_null()
     })
     .await?;
     println!("restarted after {:?}", clock.monotonic());
@@ -269,8 +279,8 @@ async fn check_terminal_phases(api: &FakeApi) -> anyhow::Result<()> {
 
     let done =
         wait_for_pod(api, "done", "succeeds", |p| p["status"]["phase"] == "Succeeded").await?;
-    let ended = &done["status"]["containerStatuses"][0]["state"]["terminated"];
-    ensure!(ended["reason"] == "Completed" && ended["exitCode"] == 0, "{done:#}");
+    let terminated = &done["status"]["containerStatuses"][0]["state"]["terminated"];
+    ensure!(terminated["reason"] == "Completed" && terminated["exitCode"] == 0, "{done:#}");
 
     let late = wait_for_pod(api, "late", "fails", |p| p["status"]["phase"] == "Failed").await?;
     ensure!(late["status"]["reason"] == "DeadlineExceeded", "{late:#}");
@@ -309,6 +319,7 @@ async fn check_stop_signal(api: &FakeApi, config: &Config) -> anyhow::Result<()>
     api.put("", "pods", signal_pod);
 
     let mut signal_pod = wait_for_pod(api, "asked", "gets ready", is_ready).await?;
+    // An expired deadline makes the agent stop the container.
     signal_pod["spec"]["activeDeadlineSeconds"] = json!(1);
     api.put("", "pods", signal_pod);
 
@@ -318,8 +329,8 @@ async fn check_stop_signal(api: &FakeApi, config: &Config) -> anyhow::Result<()>
     ensure!(container["stopSignal"] == "SIGINT", "{container:#}");
     ensure!(container["state"]["terminated"]["exitCode"] == 0, "{container:#}");
 
-    let text = container_log(config, "asked")?;
-    ensure!(text.contains("SIGINT: draining"), "{text}");
+    let log = container_log(config, "asked")?;
+    ensure!(log.contains("SIGINT: draining"), "{log}");
     Ok(())
 }
 
@@ -329,6 +340,7 @@ async fn check_exclusive_cpu_and_preemption(api: &FakeApi, config: &Config) -> a
     if cpus == 0 {
         return Ok(()); // The host has no CPU to spare.
     }
+    // A Guaranteed pod with a whole CPU. Its init container prints the CPUs that it may use.
     let amounts = json!({"cpu": "1", "memory": "32Mi"});
     let resources = json!({"limits": amounts, "requests": amounts});
     let mut exclusive = pod("own", json!({"resources": resources}));
@@ -338,14 +350,15 @@ async fn check_exclusive_cpu_and_preemption(api: &FakeApi, config: &Config) -> a
     api.put("", "pods", exclusive);
     wait_for_pod(api, "own", "runs", |p| p["status"]["phase"] == "Running").await?;
     let log = config.data_dir.join("logs/default_own_uid-own/looks/0.log");
-    let text = std::fs::read_to_string(log)?;
-    let cpu_list = text.lines().find_map(|line| line.split_once("Cpus_allowed_list:"));
+    let proc_status = std::fs::read_to_string(log)?;
+    let cpu_list = proc_status.lines().find_map(|line| line.split_once("Cpus_allowed_list:"));
     let cpu_list = cpu_list.map(|(_, list)| list.trim()).unwrap_or_default();
     ensure!(
         cpu_list.parse::<u32>().is_ok_and(|cpu| cpu > 0),
         "expected one exclusive CPU: {cpu_list:?}"
     );
 
+    // A critical pod that requests every allocatable CPU preempts it.
     let mut critical = pod("vital", json!({"resources": {"requests": {"cpu": cpus.to_string()}}}));
     critical["spec"]["priority"] = json!(2_000_000_000);
     api.put("", "pods", critical);
@@ -367,15 +380,22 @@ async fn check_waiting_reasons(api: &FakeApi) -> anyhow::Result<()> {
     api.put("", "pods", noimage);
     api.put("", "pods", pod("noconfig", json!({"env": [missing]})));
 
-    let waits = |reason: &'static str| {
+    let is_waiting_with = |reason: &'static str| {
         move |p: &Value| p["status"]["containerStatuses"][0]["state"]["waiting"]["reason"] == reason
     };
-    wait_for_pod(api, "noimage", "reports its waiting reason", waits("ErrImageNeverPull")).await?;
+    wait_for_pod(
+        api,
+        "noimage",
+        "reports its waiting reason",
+        is_waiting_with("ErrImageNeverPull"),
+    )
+    .await?;
 
     let reason = "CreateContainerConfigError";
-    let pod = wait_for_pod(api, "noconfig", "reports its waiting reason", waits(reason)).await?;
-    let text = &pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"];
-    ensure!(text == "configmap \"no\" not found", "{text}");
+    let pod = wait_for_pod(api, "noconfig", "reports its waiting reason", is_waiting_with(reason))
+        .await?;
+    let message = &pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"];
+    ensure!(message == "configmap \"no\" not found", "{message}");
 
     Ok(())
 }

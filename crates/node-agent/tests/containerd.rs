@@ -61,7 +61,7 @@ fn host_resources() -> Vec<String> {
     let mut resources: Vec<String> = mounts
         .lines()
         .filter_map(|line| line.split(' ').nth(4))
-        .filter(|point| point.contains("containerd") || point.contains("netns"))
+        .filter(|mount_point| mount_point.contains("containerd") || mount_point.contains("netns"))
         .map(str::to_owned)
         .collect();
 
@@ -79,9 +79,9 @@ fn start_task_outside_cri(containerd: &EmbeddedContainerd, id: &str) -> anyhow::
     let mut ctr = std::process::Command::new("ctr");
     ctr.arg("--address").arg(containerd.socket());
 
-    let ended =
+    let exit_status =
         ctr.args(["-n", "k8s.io", "tasks", "start", "--detach", "--null-io", id]).status()?;
-    ensure!(ended.success(), "ctr: {ended}");
+    ensure!(exit_status.success(), "ctr: {exit_status}");
     Ok(())
 }
 
@@ -103,6 +103,7 @@ fn sandbox_spec(scratch: &Path) -> SandboxSpec {
 }
 
 async fn run_pod_lifecycle(containerd: &EmbeddedContainerd, scratch: &Path) -> anyhow::Result<()> {
+    // Start containerd, configure the network and import the images.
     let channel = containerd.start().await?;
     let cidrs = ["10.213.7.0/24".to_owned()];
     cni::write(
@@ -121,6 +122,7 @@ async fn run_pod_lifecycle(containerd: &EmbeddedContainerd, scratch: &Path) -> a
     wait_for(async || Ok(runtime.health().await?.not_ready_reason.is_empty().then_some(())))
         .await?;
 
+    // Run a sandbox with one container, and subscribe to events before it starts.
     let spec = sandbox_spec(scratch);
     let sandbox = runtime.run_sandbox(&spec).await.context("run sandbox")?;
     let container = ContainerRunSpec {
@@ -144,6 +146,7 @@ async fn run_pod_lifecycle(containerd: &EmbeddedContainerd, scratch: &Path) -> a
     exits.spawn(exit);
     runtime.start_container(&id).await.context("start")?;
 
+    // The container runs and serves HTTP on the pod's address.
     let runtime_pod = runtime.pod("0f7c").await?;
     ensure!(runtime_pod.sandboxes.len() == 1 && runtime_pod.sandboxes[0].ready, "{runtime_pod:?}");
     ensure!(
@@ -160,6 +163,7 @@ async fn run_pod_lifecycle(containerd: &EmbeddedContainerd, scratch: &Path) -> a
     let adopted = Runtime::new(containerd.start().await?);
     ensure!(adopted.pod("0f7c").await? == runtime_pod, "the pod changed when it was adopted");
 
+    // Stopping the container produces an exit event, an exit code and a log.
     runtime.stop_container(&id, Duration::from_secs(10)).await.context("stop")?;
     let event = exits
         .join_next()
@@ -171,15 +175,16 @@ async fn run_pod_lifecycle(containerd: &EmbeddedContainerd, scratch: &Path) -> a
         matches!(&event, RuntimeEvent::Exit { container, exit_info: end } if *container == id && end.finished_at.is_some()),
         "{event:?}"
     );
-    let ended = wait_for(async || {
+    let exited = wait_for(async || {
         let pod = runtime.pod("0f7c").await?;
         Ok(pod.latest("demo").filter(|c| c.state == RuntimeState::Exited).cloned())
     })
     .await?;
-    ensure!(ended.exit_code == 0, "{ended:?}");
-    let log = std::fs::read_to_string(&ended.log_path)?;
+    ensure!(exited.exit_code == 0, "{exited:?}");
+    let log = std::fs::read_to_string(&exited.log_path)?;
     ensure!(log.contains("stdout F listening on port 8080"), "{log}");
     runtime.remove_container(&id).await?;
+    // Removing the sandbox must also remove a task that CRI does not know about.
     let leaked = runtime.create_container(&sandbox, &container, &spec).await.context("create")?;
     start_task_outside_cri(containerd, &leaked)?;
     runtime.stop_sandbox(&sandbox).await?;
@@ -188,6 +193,7 @@ async fn run_pod_lifecycle(containerd: &EmbeddedContainerd, scratch: &Path) -> a
     Ok(())
 }
 
+/// Checks a synchronous exec, and a streaming one with stdin.
 async fn check_exec(runtime: &Runtime, scratch: &Path, id: &str) -> anyhow::Result<()> {
     let ExecOutput { exit_code: code, output } = runtime
         .exec_sync(id, &["/demo".into(), "echo".into(), "hi".into()], Duration::from_secs(5))

@@ -43,18 +43,19 @@ async fn run_test() -> anyhow::Result<()> {
     let outcome = check_node_becomes_ready(&containerd, scratch.path(), &ctx).await;
 
     ctx.shutdown.cancel();
-    let ended = tokio::time::timeout(TEST_TIMEOUT, ctx.tasks.join()).await;
+    let joined = tokio::time::timeout(TEST_TIMEOUT, ctx.tasks.join()).await;
     let stopped = containerd.stop(true).await;
     unmount_below(scratch.path())?;
     outcome?;
     stopped?;
 
-    ended.context("tasks did not shut down")?
+    joined.context("tasks did not shut down")?
 }
 
-fn condition(node: &Value, kind: &str) -> (String, String) {
-    let list = node["status"]["conditions"].as_array();
-    let matching = list.into_iter().flatten().find(|c| c["type"] == kind);
+/// Returns the status and message of the node's condition of this type.
+fn condition(node: &Value, condition_type: &str) -> (String, String) {
+    let conditions = node["status"]["conditions"].as_array();
+    let matching = conditions.into_iter().flatten().find(|c| c["type"] == condition_type);
     let text =
         |field: &str| matching.map_or("", |c| c[field].as_str().unwrap_or_default()).to_owned();
     (text("status"), text("message"))
@@ -62,12 +63,13 @@ fn condition(node: &Value, kind: &str) -> (String, String) {
 
 async fn wait_for_node(
     api: &FakeApi,
-    what: &str,
-    done: impl Fn(&Value) -> bool,
+    description: &str,
+    predicate: impl Fn(&Value) -> bool,
 ) -> anyhow::Result<Value> {
     let get_node = |api: &FakeApi| api.get("", "nodes", "", "n1").unwrap_or_default();
-    let waited = tokio::time::timeout(TEST_TIMEOUT, api.wait_for(|api| done(&get_node(api)))).await;
-    ensure!(waited.is_ok(), "{what}: {}", get_node(api));
+    let waited =
+        tokio::time::timeout(TEST_TIMEOUT, api.wait_for(|api| predicate(&get_node(api)))).await;
+    ensure!(waited.is_ok(), "{description}: {}", get_node(api));
     Ok(get_node(api))
 }
 
@@ -110,10 +112,12 @@ async fn check_node_becomes_ready(
         ctx: ctx.clone(),
     };
     ctx.tasks.spawn_critical("node", updater.run());
+    // The node registers, but is not ready without a pod CIDR.
     let node = wait_for_node(&api, "registers", |node| !node["metadata"]["uid"].is_null()).await?;
     ensure!(condition(&node, "Ready").0 == "False", "{node}");
     ensure!(node["status"]["capacity"]["pods"] == "110", "{node}");
 
+    // Assigning a pod CIDR makes it ready.
     let mut with_cidr = node;
     with_cidr["spec"] = json!({"podCIDR": "10.213.9.0/24", "podCIDRs": ["10.213.9.0/24"]});
     api.put("", "nodes", with_cidr);
@@ -122,6 +126,7 @@ async fn check_node_becomes_ready(
     let version = info["containerRuntimeVersion"].as_str().unwrap_or_default();
     ensure!(version.starts_with("containerd://"), "{info}");
     ensure!(node["spec"]["podCIDR"] == "10.213.9.0/24", "{node}");
+    // The node owns and holds its Lease.
     let lease = || api.get("coordination.k8s.io", "leases", "kube-node-lease", "n1");
     wait_for_node(&api, "has a lease", |_| lease().is_some()).await?;
     let lease = lease().context("no lease")?;

@@ -57,8 +57,8 @@ async fn run_test() -> anyhow::Result<()> {
     outcome?;
     stopped?;
 
-    let left = std::fs::read_dir(scratch.path().join("exec"))?.count();
-    ensure!(left == 0, "{left} exec directories leaked");
+    let leaked = std::fs::read_dir(scratch.path().join("exec"))?.count();
+    ensure!(leaked == 0, "{leaked} exec directories leaked");
     Ok(())
 }
 
@@ -86,6 +86,7 @@ async fn check_node_service(
         .await?;
     let id = start_pod(&runtime, scratch, &demo_image.id).await?;
 
+    // Serve the node service over an in-memory channel. It needs no API server.
     let node = NodeInfo { name: "n1".into(), ..NodeInfo::default() };
     let api = client::Client::new(
         daemon::net::channel::in_memory(tonic::service::Routes::default(), ()),
@@ -113,6 +114,7 @@ async fn check_node_service(
     check_follow_ends_with_container(client, &runtime, &id).await.context("follow")
 }
 
+/// Starts a pod with one demo container, and returns the container's ID.
 async fn start_pod(runtime: &Runtime, scratch: &Path, image: &str) -> anyhow::Result<String> {
     let security = || SecuritySettings {
         seccomp: ConfinementProfile::RuntimeDefault,
@@ -164,16 +166,17 @@ async fn check_logs(mut client: Client) -> anyhow::Result<()> {
     .await?;
     ensure!(text.contains("listening on port 8080\n"), "{text}");
 
-    let absent = pb::LogsRequest { previous: true, ..log_request() };
+    let failing_request = pb::LogsRequest { previous: true, ..log_request() };
     let status = client
-        .logs(absent)
+        .logs(failing_request)
         .await
         .err()
         .context("expected an error for a missing previous container")?;
     ensure!(status.message().contains("previous terminated container \"demo\""), "{status}");
 
-    let absent = pb::LogsRequest { pod: "other".into(), ..log_request() };
-    let status = client.logs(absent).await.err().context("expected an error for a missing pod")?;
+    let failing_request = pb::LogsRequest { pod: "other".into(), ..log_request() };
+    let status =
+        client.logs(failing_request).await.err().context("expected an error for a missing pod")?;
     ensure!(status.code() == tonic::Code::NotFound, "{status}");
     Ok(())
 }
@@ -262,6 +265,7 @@ async fn check_port_forward(mut client: Client) -> anyhow::Result<()> {
     let page = String::from_utf8(page)?;
     ensure!(page.contains("Hello from a test"), "{page}");
 
+    // Nothing listens on port 1.
     let namespace = "default".into();
     let pod = "web".into();
     let uid = UID.into();
@@ -275,25 +279,26 @@ async fn check_port_forward(mut client: Client) -> anyhow::Result<()> {
 }
 
 async fn check_stats(mut client: Client) -> anyhow::Result<()> {
-    let reply = client
+    let response = client
         .stats(pb::StatsRequest { page: "metrics/resource".into(), ..Default::default() })
         .await?
         .into_inner();
 
-    let page = String::from_utf8(reply.body.to_vec())?;
+    let page = String::from_utf8(response.body.to_vec())?;
     let metric = "container_memory_working_set_bytes{container=\"demo\",namespace=\"default\"";
     ensure!(page.contains(metric), "{page}");
 
-    let reply = client
+    let response = client
         .stats(pb::StatsRequest { page: "stats/summary".into(), ..Default::default() })
         .await?
         .into_inner();
 
-    let page: serde_json::Value = serde_json::from_slice(&reply.body)?;
+    let page: serde_json::Value = serde_json::from_slice(&response.body)?;
     ensure!(page["pods"][0]["podRef"]["name"] == "web", "{page}");
     Ok(())
 }
 
+/// Checks that following a log delivers only new lines and ends when the container exits.
 async fn check_follow_ends_with_container(
     mut client: Client,
     runtime: &Runtime,

@@ -141,6 +141,7 @@ impl DualStackCidrs {
         Ok(cidrs)
     }
 
+    /// Returns whether there is an IPv4 CIDR and whether there is an IPv6 CIDR.
     fn families(&self) -> (bool, bool) {
         (self.ipv4.is_some(), self.ipv6.is_some())
     }
@@ -151,11 +152,13 @@ pub(crate) fn first_of_family<A: Address>(addresses: &[IpAddr]) -> Option<A> {
     addresses.iter().find_map(|address| A::from_ip(*address))
 }
 
-fn parse_addresses(key: &str, text: &str) -> anyhow::Result<Vec<IpAddr>> {
-    let each = text.split(',').filter(|_| !text.is_empty());
-    let parsed = each.map(|text| text.trim().parse().with_context(|| format!("{text:?}")));
+/// Parses comma-separated IP addresses. `setting` names the config key in errors.
+fn parse_addresses(setting: &str, text: &str) -> anyhow::Result<Vec<IpAddr>> {
+    let items = text.split(',').filter(|_| !text.is_empty());
+    let parsed = items.map(|text| text.trim().parse().with_context(|| format!("{text:?}")));
     let parsed: anyhow::Result<Vec<IpAddr>> = parsed.collect();
-    parsed.with_context(|| format!("{key}: {text:?} must be an IP address, or one per IP family"))
+    parsed
+        .with_context(|| format!("{setting}: {text:?} must be an IP address, or one per IP family"))
 }
 
 impl daemon::Config for Config {
@@ -169,9 +172,12 @@ impl daemon::Config for Config {
         self.protected_ports()?;
         self.protected_addresses()?;
 
-        let wanted = self.ipvs_scheduler.as_str();
-        let known = IPVS_SCHEDULERS;
-        ensure!(known.contains(&wanted), "ipvs_scheduler: {wanted:?} must be one of {known:?}");
+        let scheduler = self.ipvs_scheduler.as_str();
+        let supported = IPVS_SCHEDULERS;
+        ensure!(
+            supported.contains(&scheduler),
+            "ipvs_scheduler: {scheduler:?} must be one of {supported:?}"
+        );
         Ok(())
     }
 }

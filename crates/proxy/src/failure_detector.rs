@@ -33,9 +33,10 @@ const ROUND_NODES_MAX: usize = 32;
 /// Maximum number of packets searched for a node's reply.
 const PACKETS_MAX: usize = 256;
 
-/// Echo requests (RFC 792, RFC 4443). The kernel fills in the checksum of the second.
-const ECHO: [u8; 8] = [8, 0, 0xF7, 0xFF, 0, 0, 0, 0];
-const ECHO_V6: [u8; 8] = [128, 0, 0, 0, 0, 0, 0, 0];
+/// An ICMP echo request (RFC 792), with its checksum.
+const ECHO_REQUEST: [u8; 8] = [8, 0, 0xF7, 0xFF, 0, 0, 0, 0];
+/// An ICMPv6 echo request (RFC 4443). The kernel fills in the checksum.
+const ECHO_REQUEST_V6: [u8; 8] = [128, 0, 0, 0, 0, 0, 0, 0];
 
 /// Starts the detector and returns a receiver for the names of unreachable nodes.
 pub(crate) fn start(cache: &Cache, config: &Config, ctx: &Context) -> watch::Receiver<Vec<String>> {
@@ -50,6 +51,7 @@ pub(crate) fn start(cache: &Cache, config: &Config, ctx: &Context) -> watch::Rec
     receiver
 }
 
+/// Pings the other nodes in rounds and publishes the names of the unreachable ones.
 async fn run(cache: Cache, local_name: String, sender: watch::Sender<Vec<String>>) {
     let (wake, mut node_changes) = watch::channel(());
     notify_on_change::<Node>(&cache, &wake, same_node);
@@ -88,7 +90,7 @@ async fn run(cache: Cache, local_name: String, sender: watch::Sender<Vec<String>
 
         for (node, socket) in probes {
             match socket {
-                Ok(socket) => misses.record(node, has_answered(node, &socket)),
+                Ok(socket) => misses.record(node, has_replied(node, &socket)),
                 // A local failure says nothing about the node.
                 Err(error) => tracing::debug!(%error, %node, "failed to ping node"),
             }
@@ -98,21 +100,21 @@ async fn run(cache: Cache, local_name: String, sender: watch::Sender<Vec<String>
 
 /// Returns the names of the other nodes, keyed by their first `InternalIP`.
 fn other_nodes(cache: &Cache, local_name: &str) -> BTreeMap<IpAddr, String> {
-    let named = |node: &Node| {
+    let address_and_name = |node: &Node| {
         let name = node.metadata.name.clone().filter(|name| name != local_name)?;
         let addresses = node.status.as_ref()?.addresses.as_ref()?;
         let internal_ip = addresses.iter().find(|address| address.type_ == "InternalIP")?;
         Some((internal_ip.address.parse::<IpAddr>().ok()?, name))
     };
-    cache.list::<Node>().iter().filter_map(|node| named(node)).collect()
+    cache.list::<Node>().iter().filter_map(|node| address_and_name(node)).collect()
 }
 
 /// Sends a ping from a socket connected to this node, so that other traffic cannot crowd out the
 /// reply.
 fn ping(node: IpAddr) -> std::io::Result<UdpSocket> {
     let (family, protocol, echo) = match node {
-        IpAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP, ECHO),
-        IpAddr::V6(_) => (AddressFamily::INET6, ipproto::ICMPV6, ECHO_V6),
+        IpAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP, ECHO_REQUEST),
+        IpAddr::V6(_) => (AddressFamily::INET6, ipproto::ICMPV6, ECHO_REQUEST_V6),
     };
 
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
@@ -125,21 +127,22 @@ fn ping(node: IpAddr) -> std::io::Result<UdpSocket> {
 
 /// Returns whether an echo reply is queued. The socket also receives the node's own echo requests,
 /// which do not count.
-fn has_answered(node: IpAddr, socket: &UdpSocket) -> bool {
+fn has_replied(node: IpAddr, socket: &UdpSocket) -> bool {
     let mut packet = [0; 64];
-    let next = |_| socket.recv(&mut packet).ok().map(|length| is_reply(node, &packet[..length]));
-    (0..PACKETS_MAX).map_while(next).any(|reply| reply)
+    let read_packet =
+        |_| socket.recv(&mut packet).ok().map(|length| is_reply(node, &packet[..length]));
+    (0..PACKETS_MAX).map_while(read_packet).any(|reply| reply)
 }
 
 fn is_reply(node: IpAddr, packet: &[u8]) -> bool {
-    const REPLY: u8 = 0;
-    const REPLY_V6: u8 = 129;
+    const ICMP_ECHOREPLY: u8 = 0;
+    const ICMP6_ECHO_REPLY: u8 = 129;
 
     let Some(first) = packet.first() else { return false };
     match node {
         // IPv4 raw sockets include the IP header, whose length is in 32-bit words.
-        IpAddr::V4(_) => packet.get(usize::from(first & 0xF) * 4) == Some(&REPLY),
-        IpAddr::V6(_) => *first == REPLY_V6,
+        IpAddr::V4(_) => packet.get(usize::from(first & 0xF) * 4) == Some(&ICMP_ECHOREPLY),
+        IpAddr::V6(_) => *first == ICMP6_ECHO_REPLY,
     }
 }
 
@@ -157,13 +160,14 @@ impl MissCounter {
     /// Returns the nodes to ping: the next ones in rotation, plus those with recent misses.
     fn due(&mut self, nodes: &BTreeMap<IpAddr, String>) -> BTreeSet<IpAddr> {
         self.cursor = (self.cursor + ROUND_NODES_MAX) % nodes.len().max(1);
-        let next = nodes.keys().cycle().skip(self.cursor).take(ROUND_NODES_MAX);
+        let rotation = nodes.keys().cycle().skip(self.cursor).take(ROUND_NODES_MAX);
         let suspected = self.counts.iter().filter(|(_, count)| (1..MISSES_MAX).contains(*count));
-        next.chain(suspected.map(|(node, _)| node)).copied().collect()
+        rotation.chain(suspected.map(|(node, _)| node)).copied().collect()
     }
 
-    fn record(&mut self, node: IpAddr, answered: bool) {
-        if answered {
+    /// Records the outcome of one ping. A reply resets the node's count.
+    fn record(&mut self, node: IpAddr, replied: bool) {
+        if replied {
             self.counts.insert(node, 0);
         } else if let Some(count) = self.counts.get_mut(&node).filter(|count| **count < MISSES_MAX)
         {
@@ -210,9 +214,9 @@ mod tests {
     fn echo_request_is_not_a_reply() {
         let four = |icmp: [u8; 8]| [&[0x45; 20][..], &icmp[..]].concat();
         assert!(is_reply(node(1), &four([0; 8])));
-        assert!(!is_reply(node(1), &four(ECHO)));
+        assert!(!is_reply(node(1), &four(ECHO_REQUEST)));
         assert!(is_reply(Ipv6Addr::LOCALHOST.into(), &[129, 0]));
-        assert!(!is_reply(Ipv6Addr::LOCALHOST.into(), &ECHO_V6));
+        assert!(!is_reply(Ipv6Addr::LOCALHOST.into(), &ECHO_REQUEST_V6));
     }
 
     #[test]

@@ -37,11 +37,11 @@ impl HealthCheckServer {
         self.current.send_replace(checks.clone());
         let mut listeners = self.listeners.lock();
         listeners.retain(|port, token| {
-            let stays = checks.contains_key(port) && !token.is_cancelled();
-            if !stays {
+            let keep = checks.contains_key(port) && !token.is_cancelled();
+            if !keep {
                 token.cancel();
             }
-            stays
+            keep
         });
 
         for port in checks.keys().copied() {
@@ -53,12 +53,13 @@ impl HealthCheckServer {
         }
     }
 
+    /// Serves one health check port until `token` is cancelled.
     async fn serve_port(self, port: u16, token: CancellationToken) {
         // Load balancers probe over plain HTTP. The IPv6 wildcard covers both families, with IPv4
         // as the fallback.
-        let any = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
-        let any = any.map(|ip| SocketAddr::new(ip, port));
-        let listener = match tokio::net::TcpListener::bind(any.as_slice()).await {
+        let wildcards = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
+        let wildcards = wildcards.map(|ip| SocketAddr::new(ip, port));
+        let listener = match tokio::net::TcpListener::bind(wildcards.as_slice()).await {
             Ok(listener) => listener,
             Err(error) => {
                 tracing::warn!(port, %error, "failed to listen on health check node port");
@@ -74,13 +75,15 @@ impl HealthCheckServer {
             async move { Ok::<_, Infallible>(health_response(check)) }
         });
 
-        let inner = Context { shutdown: token, ..self.ctx.clone() };
-        if let Err(error) = daemon::net::server::serve(listener, None, service, inner).await {
+        let listener_ctx = Context { shutdown: token, ..self.ctx.clone() };
+        if let Err(error) = daemon::net::server::serve(listener, None, service, listener_ctx).await
+        {
             tracing::warn!(port, error = format!("{error:#}"), "health check listener failed");
         }
     }
 }
 
+/// Builds the response: 200 with local endpoints, 503 without, and 404 if the check was removed.
 fn health_response(check: Option<HealthCheck>) -> Response<Full<bytes::Bytes>> {
     let Some(check) = check else {
         let mut not_found = Response::default();
@@ -88,19 +91,19 @@ fn health_response(check: Option<HealthCheck>) -> Response<Full<bytes::Bytes>> {
         return not_found;
     };
 
-    let text = json!({
+    let body = json!({
         "service": {"namespace": check.namespace, "name": check.name},
         "localEndpoints": check.local_endpoints,
         "serviceProxyHealthy": true,
     });
 
-    let mut reply = Response::new(Full::from(text.to_string()));
+    let mut response = Response::new(Full::from(body.to_string()));
     if check.local_endpoints == 0 {
-        *reply.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     }
 
-    let headers = reply.headers_mut();
+    let headers = response.headers_mut();
     headers.insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
     headers.insert("x-load-balancing-endpoint-weight", check.local_endpoints.into());
-    reply
+    response
 }

@@ -57,6 +57,7 @@ const POD_KEY_PREFIX: &str = "pod/";
 
 /// The node's zone label.
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+/// Backoff bounds for retrying a failed sync.
 const RETRY_INITIAL: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
@@ -156,6 +157,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
 
         let local_node =
             LocalNode { node: &config.node_name, zone: zone.as_deref(), unreachable: &unreachable };
+        // Recompute the frontends of each dirty Service or pod.
         let (ipv4, ipv6): (Vec<_>, Vec<_>) = keys
             .iter()
             .map(|key| {
@@ -163,6 +165,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
             })
             .unzip();
 
+        // Each update returns the changed frontends as a pair of models: before and after.
         let ipv4 = frontends.update(keys.iter().cloned().zip(ipv4));
         let ipv6 = frontends_v6.update(keys.into_iter().zip(ipv6));
         health_checks.sync(
@@ -177,29 +180,30 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
         publish_load_balancer_ips(&cache, &config.node_name, &frontends, &announcer);
         publish_load_balancer_ips(&cache, &config.node_name, &frontends_v6, &announcer_v6);
 
-        let mut wait = None;
+        let mut resync_delay = None;
         let batch_delay = tokio::time::sleep(BATCH_WINDOW);
         let changed = ipv4.0 != ipv4.1 || ipv6.0 != ipv6.1 || node_addresses_changed;
 
+        // Program the data plane. Passing no change set requests a full sync.
         if !synced || changed || proxier_v4.has_pending_work() || proxier_v6.has_pending_work() {
-            let both = async {
+            let sync_all = async {
                 proxier_v4.sync(synced.then_some(ipv4), &frontends, &nodes.ipv4).await?;
                 proxier_v6.sync(synced.then_some(ipv6), &frontends_v6, &nodes.ipv6).await?;
                 proxier_v4.sync_neighbors(&nodes.on_link).await?;
                 proxier_v6.sync_neighbors(&nodes.on_link).await
             };
 
-            let result = both.await;
+            let result = sync_all.await;
             synced = result.is_ok();
 
             let pending = proxier_v4.has_pending_work() || proxier_v6.has_pending_work();
-            wait = retry_after(result, &mut backoff, &ctx)
+            resync_delay = retry_after(result, &mut backoff, &ctx)
                 .or(pending.then_some(PENDING_RESYNC_INTERVAL));
         }
 
         tokio::select! {
             () = ctx.shutdown.cancelled() => {}
-            () = tokio::time::sleep(wait.unwrap_or(Duration::MAX)) => {}
+            () = tokio::time::sleep(resync_delay.unwrap_or(Duration::MAX)) => {}
             () = tokio::time::sleep(protector.refresh_interval().unwrap_or(Duration::MAX)), if synced => {}
             Ok(()) = reachability.changed() => {}
             // The channel closes only when the cache stops during shutdown.
@@ -255,7 +259,7 @@ impl NodeAddresses {
 
 /// Starts the informers for Services, EndpointSlices, Nodes and, with host ports, local pods.
 fn start_informers(config: &Config, client: Client, ctx: &Context) -> Cache {
-    let mut kinds = Cache::builder(client)
+    let mut builder = Cache::builder(client)
         .kind::<Service>(
             InformerSpec::compact().labels("!service.kubernetes.io/service-proxy-name"),
         )
@@ -263,15 +267,16 @@ fn start_informers(config: &Config, client: Client, ctx: &Context) -> Cache {
         .kind::<Node>(InformerSpec::all().project(&NODE_FIELDS));
 
     if config.host_ports {
-        let here = InformerSpec::all().fields(&format!("spec.nodeName={}", config.node_name));
-        kinds = kinds.kind::<Pod>(here.project(&host_ports::POD_FIELDS));
+        let local_pods = InformerSpec::all().fields(&format!("spec.nodeName={}", config.node_name));
+        builder = builder.kind::<Pod>(local_pods.project(&host_ports::POD_FIELDS));
     }
-    kinds.start(ctx)
+    builder.start(ctx)
 }
 
 /// Keys of the Services and pods whose frontends must be recomputed.
 type DirtyKeys = Arc<Mutex<BTreeSet<Key>>>;
 
+/// Returns the key under which a pod's host ports are tracked next to Services.
 fn pod_key(pod: &Key) -> Key {
     Key::new(&pod.namespace, format!("{POD_KEY_PREFIX}{}", pod.name))
 }
@@ -286,9 +291,9 @@ fn track_changes(cache: &Cache, host_ports: bool) -> DirtyKeys {
 
     let slices = dirty.clone();
     cache.on_change::<EndpointSlice>(move |change| {
-        let both = [change.old_as::<EndpointSlice>(), change.new_as::<EndpointSlice>()];
-        for path in both.into_iter().flatten().flat_map(service_key_index) {
-            if let Some((namespace, name)) = path.split_once('/') {
+        let old_and_new = [change.old_as::<EndpointSlice>(), change.new_as::<EndpointSlice>()];
+        for service_key in old_and_new.into_iter().flatten().flat_map(service_key_index) {
+            if let Some((namespace, name)) = service_key.split_once('/') {
                 slices.lock().insert(Key::new(namespace, name));
             }
         }
@@ -370,9 +375,9 @@ fn publish_load_balancer_ips<A: Address>(
 ) {
     let mut announced = frontends.load_balancer_ips();
     if !announced.is_empty() {
-        let nodes = node_addresses::<A>(cache);
+        let node_ips = node_addresses::<A>(cache);
         let is_eligible = node_label(cache, node, EXCLUDE_FROM_LB_LABEL).is_none();
-        announced.retain(|address| is_eligible && !nodes.contains(address));
+        announced.retain(|address| is_eligible && !node_ips.contains(address));
     }
 
     sender.send_if_modified(|last| std::mem::replace(last, announced.clone()) != announced);
@@ -386,8 +391,9 @@ fn node_label(cache: &Cache, node: &str, label: &str) -> Option<String> {
 /// The addresses of all nodes.
 fn node_addresses<A: Address>(cache: &Cache) -> BTreeSet<A> {
     let nodes = cache.list::<Node>();
-    let all = nodes.iter().flat_map(|node| &node.status).flat_map(|s| s.addresses.iter().flatten());
-    all.filter_map(|address| address.address.parse().ok()).collect()
+    let addresses =
+        nodes.iter().flat_map(|node| &node.status).flat_map(|s| s.addresses.iter().flatten());
+    addresses.filter_map(|address| address.address.parse().ok()).collect()
 }
 
 /// Enables IP forwarding and starts the pod route and NetworkPolicy controllers.
@@ -410,10 +416,10 @@ async fn set_up_node(
     }
 
     if config.network_policies {
-        let pods = DualStackCidrs::parse(&config.pod_cidr)?;
+        let pod_cidrs = DualStackCidrs::parse(&config.pod_cidr)?;
         let local_node = network_policy_controller::PolicyNode {
             node: config.node_name.clone(),
-            pod_cidrs: pods,
+            pod_cidrs,
             mode: config.mode,
             events: events.clone(),
         };

@@ -143,12 +143,12 @@ impl<A> Backend<A> {
 
 impl<A> Default for Backend<A> {
     fn default() -> Self {
-        let targets = Vec::new();
+        let endpoints = Vec::new();
         let source_ranges = Vec::new();
         let masquerade = Masquerade::Never;
 
         Self {
-            endpoints: targets,
+            endpoints,
             affinity_s: None,
             masquerade,
             source_ranges,
@@ -241,9 +241,9 @@ impl<A: Address> Cidr<A> {
     /// Returns the netmask.
     #[must_use]
     pub fn netmask(self) -> Vec<u8> {
-        let byte = |at: usize| {
-            let set = usize::from(self.prefix).saturating_sub(at * 8).min(8);
-            u8::try_from(0xFF00_u16 >> set & 0xFF).unwrap_or(0)
+        let byte = |index: usize| {
+            let one_bits = usize::from(self.prefix).saturating_sub(index * 8).min(8);
+            u8::try_from(0xFF00_u16 >> one_bits & 0xFF).unwrap_or(0)
         };
         (0..self.base.bytes().len()).map(byte).collect()
     }
@@ -258,7 +258,7 @@ impl<A: Address> Cidr<A> {
         address.bytes().iter().zip(self.netmask()).map(|(byte, bits)| byte & bits).collect()
     }
 
-    /// Whether an address is in it.
+    /// Returns whether `address` is in this CIDR.
     #[must_use]
     pub fn contains(self, address: A) -> bool {
         self.apply_mask(address) == self.network_bytes()
@@ -287,22 +287,22 @@ fn filter_by_hints<'a, A>(
     candidates: Vec<ResolvedEndpoint<'a, A>>,
     local_node: LocalNode<'_>,
 ) -> Vec<ResolvedEndpoint<'a, A>> {
-    let nodes = |e: &Endpoint| {
-        let nodes = e.hints.as_ref().and_then(|hints| hints.for_nodes.as_ref());
-        nodes.filter(|n| !n.is_empty()).map(|n| n.iter().any(|n| n.name == local_node.node))
+    let node_hint = |e: &Endpoint| {
+        let node_hint = e.hints.as_ref().and_then(|hints| hints.for_nodes.as_ref());
+        node_hint.filter(|n| !n.is_empty()).map(|n| n.iter().any(|n| n.name == local_node.node))
     };
 
-    let zones = |e: &Endpoint| {
-        let zones = e.hints.as_ref().and_then(|hints| hints.for_zones.as_ref());
-        zones
+    let zone_hint = |e: &Endpoint| {
+        let zone_hint = e.hints.as_ref().and_then(|hints| hints.for_zones.as_ref());
+        zone_hint
             .filter(|z| !z.is_empty())
             .map(|z| z.iter().any(|z| Some(z.name.as_str()) == local_node.zone))
     };
 
-    let hints: [Hint<'_>; 2] = [&nodes, &zones];
+    let hints: [Hint<'_>; 2] = [&node_hint, &zone_hint];
     for hint in hints {
-        let all = candidates.iter().all(|(e, _)| hint(e).is_some());
-        if all && candidates.iter().any(|(e, _)| hint(e) == Some(true)) {
+        let all_have_hint = candidates.iter().all(|(e, _)| hint(e).is_some());
+        if all_have_hint && candidates.iter().any(|(e, _)| hint(e) == Some(true)) {
             return candidates.into_iter().filter(|(e, _)| hint(e) == Some(true)).collect();
         }
     }
@@ -340,19 +340,20 @@ fn slices_by_port_name<'a, A: Address>(
 fn select_endpoints<A: Address>(
     slices: &[SlicePort<'_>],
     examined_max: usize,
-    local: bool,
+    local_only: bool,
     local_node: LocalNode<'_>,
 ) -> Vec<ServiceEndpoint<A>> {
-    let wanted =
-        |endpoint: &&Endpoint| !local || endpoint.node_name.as_deref() == Some(local_node.node);
-    let collect = |pass: fn(&Endpoint) -> bool| -> Vec<ResolvedEndpoint<'_, A>> {
+    let allowed_by_policy = |endpoint: &&Endpoint| {
+        !local_only || endpoint.node_name.as_deref() == Some(local_node.node)
+    };
+    let collect = |condition: fn(&Endpoint) -> bool| -> Vec<ResolvedEndpoint<'_, A>> {
         let endpoints = slices.iter().flat_map(|port| {
             port.slice.endpoints.iter().flatten().map(move |endpoint| (endpoint, port.number))
         });
 
         endpoints
             .take(examined_max)
-            .filter(|(endpoint, _)| wanted(endpoint) && pass(endpoint))
+            .filter(|(endpoint, _)| allowed_by_policy(endpoint) && condition(endpoint))
             .filter_map(|(endpoint, port)| {
                 let address = endpoint.addresses.first()?.parse().ok()?;
                 Some((endpoint, ServiceEndpoint { address, port }))
@@ -372,7 +373,7 @@ fn select_endpoints<A: Address>(
     if candidates.iter().any(|(e, _)| reachable(e)) {
         candidates.retain(|(e, _)| reachable(e));
     }
-    if !local {
+    if !local_only {
         candidates = filter_by_hints(candidates, local_node);
     }
 
@@ -439,6 +440,8 @@ impl<A: Address> ServiceModel<A> {
         model
     }
 
+    /// Adds the Service's `healthCheckNodePort`, if it has one, with the number of ready local
+    /// pods.
     fn add_health_check(
         &mut self,
         service: &Service,
@@ -446,18 +449,20 @@ impl<A: Address> ServiceModel<A> {
         slices: &[&EndpointSlice],
         local_node: LocalNode<'_>,
     ) {
-        if let Some(check) = spec.health_check_node_port.and_then(|port| u16::try_from(port).ok())
-            && check > 0
+        if let Some(node_port) =
+            spec.health_check_node_port.and_then(|port| u16::try_from(port).ok())
+            && node_port > 0
         {
             let text = |text: &Option<String>| text.clone().unwrap_or_default();
             let namespace = text(&service.metadata.namespace);
             let name = text(&service.metadata.name);
-            let local_only = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
-            let local_only = local_only
+            let local_endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
+            let local_endpoints = local_endpoints
                 .filter(|e| is_ready(e) && e.node_name.as_deref() == Some(local_node.node));
-            let pods: BTreeSet<&String> = local_only.flat_map(|e| e.addresses.first()).collect();
+            let pods: BTreeSet<&String> =
+                local_endpoints.flat_map(|e| e.addresses.first()).collect();
             self.health_checks
-                .insert(check, HealthCheck { namespace, name, local_endpoints: pods.len() });
+                .insert(node_port, HealthCheck { namespace, name, local_endpoints: pods.len() });
         }
     }
 
@@ -476,10 +481,12 @@ impl<A: Address> ServiceModel<A> {
             return;
         };
         let internal_local = spec.internal_traffic_policy.as_deref() == Some("Local");
-        let local = spec.external_traffic_policy.as_deref() == Some("Local");
+        let external_local = spec.external_traffic_policy.as_deref() == Some("Local");
         self.add_health_check(service, spec, slices, local_node);
-        let sticky = spec.session_affinity.as_deref() == Some("ClientIP");
-        let affinity_s = sticky.then(|| affinity_timeout_s(spec));
+        let has_affinity = spec.session_affinity.as_deref() == Some("ClientIP");
+        let affinity_s = has_affinity.then(|| affinity_timeout_s(spec));
+        // Collect the external addresses. Traffic for an ingress IP in `Proxy` mode must go to the
+        // load balancer, so it gets no frontend.
         let status = service.status.as_ref().and_then(|s| s.load_balancer.as_ref());
         let load_balancer_ips = status.iter().flat_map(|l| l.ingress.iter().flatten());
         let load_balancer_ips = load_balancer_ips.filter(|i| i.ip_mode.as_deref() != Some("Proxy"));
@@ -491,14 +498,18 @@ impl<A: Address> ServiceModel<A> {
         let source_ranges = spec.load_balancer_source_ranges.iter().flatten();
         let mut source_ranges: Vec<Cidr<A>> =
             source_ranges.filter_map(|range| self::parse_family_cidr(range)).collect();
-        let external = spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok());
-        let mut external: Vec<A> = external.collect();
+        let external_ips = spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok());
+        let mut external_ips: Vec<A> = external_ips.collect();
 
+        // Cap the number of rules that this one Service can create.
         let ports = spec.ports.as_deref().unwrap_or_default();
-        let mut limits =
-            ServiceLimits::new(ports.len(), load_balancer_ips.len() + external.len(), sticky);
+        let mut limits = ServiceLimits::new(
+            ports.len(),
+            load_balancer_ips.len() + external_ips.len(),
+            has_affinity,
+        );
         load_balancer_ips.truncate(limits.addresses);
-        external.truncate(limits.addresses - load_balancer_ips.len());
+        external_ips.truncate(limits.addresses - load_balancer_ips.len());
         limits.truncate_sources(&mut source_ranges);
         let examined_max = limits.examined_endpoints;
         let slices_by_port = slices_by_port_name::<A>(slices);
@@ -512,8 +523,8 @@ impl<A: Address> ServiceModel<A> {
                 slices.iter().map(|port| port.slice.endpoints.as_ref().map_or(0, Vec::len));
             limits.is_exceeded |= endpoints.sum::<usize>() > examined_max;
 
-            let backend = |local: bool, masquerade: Masquerade| Backend {
-                endpoints: select_endpoints(slices, examined_max, local, local_node),
+            let backend = |external_local: bool, masquerade: Masquerade| Backend {
+                endpoints: select_endpoints(slices, examined_max, external_local, local_node),
                 affinity_s,
                 masquerade,
                 ..Backend::default()
@@ -522,8 +533,11 @@ impl<A: Address> ServiceModel<A> {
             // With a `Local` policy and no local endpoints, traffic from inside the cluster must
             // still reach other nodes.
             let external_backend = std::cell::LazyCell::new(|| {
-                match backend(local, if local { Masquerade::Never } else { Masquerade::Always }) {
-                    local_only if local && local_only.endpoints.is_empty() => {
+                match backend(
+                    external_local,
+                    if external_local { Masquerade::Never } else { Masquerade::Always },
+                ) {
+                    local_only if external_local && local_only.endpoints.is_empty() => {
                         Backend { internal_only: true, ..backend(false, Masquerade::External) }
                     }
                     backend => backend,
@@ -532,7 +546,7 @@ impl<A: Address> ServiceModel<A> {
             let frontend = Frontend::Address(cluster_ip, protocol, number);
             self.frontends
                 .insert(frontend, limits.fit(&backend(internal_local, Masquerade::External)));
-            for address in &external {
+            for address in &external_ips {
                 let frontend = Frontend::Address(*address, protocol, number);
                 self.frontends.insert(frontend, limits.fit(&external_backend));
             }

@@ -137,8 +137,8 @@ impl<'a, A: Address> PolicyPod<'a, A> {
             return None;
         }
 
-        let all = status.pod_ips.iter().flatten().map(|ip| ip.ip.as_str());
-        let address = all.chain(status.pod_ip.as_deref()).find_map(|ip| ip.parse().ok())?;
+        let pod_ips = status.pod_ips.iter().flatten().map(|ip| ip.ip.as_str());
+        let address = pod_ips.chain(status.pod_ip.as_deref()).find_map(|ip| ip.parse().ok())?;
         Some(Self { pod, namespace: pod.metadata.namespace.as_deref()?, address })
     }
 
@@ -157,14 +157,15 @@ impl<'a, A: Address> PolicyPod<'a, A> {
     fn resolve_port(&self, name: &str, protocol: Protocol) -> Option<u16> {
         let containers = self.pod.spec.iter().flat_map(|spec| spec.containers.iter());
         let mut ports = containers.flat_map(|c| c.ports.iter().flatten());
-        let found = ports.find(|p| {
+        let named_port = ports.find(|p| {
             p.name.as_deref() == Some(name)
                 && Protocol::parse(p.protocol.as_deref()) == Some(protocol)
         });
-        found.and_then(|port| u16::try_from(port.container_port).ok())
+        named_port.and_then(|port| u16::try_from(port.container_port).ok())
     }
 }
 
+/// Converts an API label selector into one that can be evaluated.
 fn selector(selector: &meta::LabelSelector) -> LabelSelector {
     let text = serde_json::to_vec(selector).unwrap_or_default();
     let value = apimachinery::codec::json::parse(&text).unwrap_or_default();
@@ -205,15 +206,16 @@ pub(crate) fn required_label(policy: &NetworkPolicy) -> Vec<String> {
 
 /// Returns the `required_label` index keys of all policies that may select a pod on `node`.
 pub(crate) fn index_keys_for_node(node: &str, pods: &[Arc<Pod>]) -> BTreeSet<String> {
-    let mut all = BTreeSet::new();
+    let mut keys = BTreeSet::new();
     for pod in pods.iter().filter(|pod| is_on_node(pod, node)) {
         let labels = pod.metadata.labels.iter().flatten().map(Some).chain([None]);
-        all.extend(labels.map(|label| index_key(&pod.metadata, label)));
+        keys.extend(labels.map(|label| index_key(&pod.metadata, label)));
     }
 
-    all
+    keys
 }
 
+/// Returns `namespace/key=value`, or only the namespace if there is no label.
 fn index_key(object: &meta::ObjectMeta, label: Option<(&String, &String)>) -> String {
     let namespace = object.namespace.as_deref().unwrap_or_default();
     label.map_or_else(|| namespace.to_owned(), |(key, value)| format!("{namespace}/{key}={value}"))
@@ -237,14 +239,14 @@ impl<A: Address> CompiledPolicies<A> {
         let selectors: Vec<(&NetworkPolicy, LabelSelector)> = policies
             .iter()
             .filter_map(|p| {
-                let all = meta::LabelSelector::default();
+                let match_all = meta::LabelSelector::default();
                 let spec = p.spec.as_ref()?;
-                Some((&**p, selector(spec.pod_selector.as_ref().unwrap_or(&all))))
+                Some((&**p, selector(spec.pod_selector.as_ref().unwrap_or(&match_all))))
             })
             .collect();
 
         let mut compiled = Self::default();
-        let mut built: BTreeMap<ChainInputs<'_>, String> = BTreeMap::new();
+        let mut chain_by_inputs: BTreeMap<ChainInputs<'_>, String> = BTreeMap::new();
         let mut rules_left_by_namespace: BTreeMap<&str, usize> = BTreeMap::new();
 
         for pod in pods.iter().filter(|seen| is_on_node(seen.pod, node)) {
@@ -261,7 +263,7 @@ impl<A: Address> CompiledPolicies<A> {
                 }
 
                 let inputs = ChainInputs { direction, policies, named_ports: pod.named_ports() };
-                let chain = built.entry(inputs).or_insert_with_key(|inputs| {
+                let chain = chain_by_inputs.entry(inputs).or_insert_with_key(|inputs| {
                     let policies = inputs.policies.iter().map(|position| selectors[*position].0);
                     let rules_left =
                         rules_left_by_namespace.entry(pod.namespace).or_insert(NAMESPACE_RULES_MAX);
@@ -315,16 +317,16 @@ impl<A: Address> CompiledPolicies<A> {
         chain: &mut ChainBuilder<A>,
     ) {
         let Some(spec) = &policy.spec else { return };
-        let into = spec.ingress.iter().flatten().map(|r| (r.from.as_ref(), r.ports.as_ref()));
-        let out = spec.egress.iter().flatten().map(|r| (r.to.as_ref(), r.ports.as_ref()));
+        let ingress = spec.ingress.iter().flatten().map(|r| (r.from.as_ref(), r.ports.as_ref()));
+        let egress = spec.egress.iter().flatten().map(|r| (r.to.as_ref(), r.ports.as_ref()));
         let rules: Vec<_> =
-            if direction == Direction::Ingress { into.collect() } else { out.collect() };
+            if direction == Direction::Ingress { ingress.collect() } else { egress.collect() };
 
         for (peers, ports) in rules {
-            let all = [None];
+            let any_peer = [None];
             let peers: Vec<Option<&NetworkPolicyPeer>> = match peers.filter(|p| !p.is_empty()) {
                 Some(peers) => peers.iter().map(Some).collect(),
-                None => all.to_vec(),
+                None => any_peer.to_vec(),
             };
 
             for peer in peers {
@@ -371,7 +373,7 @@ impl<A: Address> CompiledPolicies<A> {
     ) {
         let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { return };
         let number = |number: i32| u16::try_from(number).ok();
-        let named = match &port.port {
+        let port_name = match &port.port {
             None => {
                 let peers = self.resolve_peers(target.namespace, peer, pods, namespaces, None);
                 chain.allow_rules.extend(
@@ -392,9 +394,9 @@ impl<A: Address> CompiledPolicies<A> {
         };
 
         let numbers: BTreeSet<u16> = match direction {
-            Direction::Ingress => target.resolve_port(named, protocol).into_iter().collect(),
+            Direction::Ingress => target.resolve_port(port_name, protocol).into_iter().collect(),
             Direction::Egress => {
-                pods.iter().filter_map(|pod| pod.resolve_port(named, protocol)).collect()
+                pods.iter().filter_map(|pod| pod.resolve_port(port_name, protocol)).collect()
             }
         };
 
@@ -403,7 +405,8 @@ impl<A: Address> CompiledPolicies<A> {
                 return;
             }
 
-            let named_port = (direction == Direction::Egress).then_some((named, protocol, number));
+            let named_port =
+                (direction == Direction::Egress).then_some((port_name, protocol, number));
             let peers = self.resolve_peers(target.namespace, peer, pods, namespaces, named_port);
             chain.allow_rules.extend(
                 peers.map(|peers| AllowRule { peers, ports: Some((protocol, number, number)) }),
@@ -432,26 +435,29 @@ impl<A: Address> CompiledPolicies<A> {
 
         let name = hashed_name("pods", &(namespace, peer, named_port));
         if !self.sets.contains_key(&name) {
-            let read = |s: Option<&meta::LabelSelector>| s.map(selector);
-            let namespace_selector = read(peer.and_then(|peer| peer.namespace_selector.as_ref()));
-            let labels = read(peer.and_then(|peer| peer.pod_selector.as_ref()));
+            let convert = |s: Option<&meta::LabelSelector>| s.map(selector);
+            let namespace_selector =
+                convert(peer.and_then(|peer| peer.namespace_selector.as_ref()));
+            let pod_selector = convert(peer.and_then(|peer| peer.pod_selector.as_ref()));
 
             let namespace_names: BTreeSet<&str> = match (&namespace_selector, peer) {
                 // Without a namespace selector, a peer means the policy's namespace. Without a
                 // peer, all namespaces match.
                 (None, Some(_)) => BTreeSet::from([namespace]),
                 (selector, _) => {
-                    let fits = |n: &&Arc<Namespace>| {
+                    let matches = |n: &&Arc<Namespace>| {
                         selector.as_ref().is_none_or(|s| selects(s, n.metadata.labels.as_ref()))
                     };
-                    let fitting = namespaces.iter().filter(fits);
-                    fitting.filter_map(|n| n.metadata.name.as_deref()).collect()
+                    let matching = namespaces.iter().filter(matches);
+                    matching.filter_map(|n| n.metadata.name.as_deref()).collect()
                 }
             };
 
             let selected = pods.iter().filter(|pod| {
                 namespace_names.contains(pod.namespace)
-                    && labels.as_ref().is_none_or(|s| selects(s, pod.pod.metadata.labels.as_ref()))
+                    && pod_selector
+                        .as_ref()
+                        .is_none_or(|s| selects(s, pod.pod.metadata.labels.as_ref()))
                     && named_port.is_none_or(|(name, protocol, number)| {
                         pod.resolve_port(name, protocol) == Some(number)
                     })
@@ -492,30 +498,31 @@ pub const LOCAL_PODS_SET: &str = "known";
 #[must_use]
 pub fn diff<A: Address>(old: &CompiledPolicies<A>, new: &CompiledPolicies<A>) -> Vec<PolicyOp<A>> {
     let mut ops = Vec::new();
-    let none = BTreeSet::new();
-    let mut members = |name: &str, before: &BTreeSet<A>, now: &BTreeSet<A>| {
-        let removed: Vec<A> = before.difference(now).copied().collect();
-        let added: Vec<A> = now.difference(before).copied().collect();
-        let take =
+    let empty = BTreeSet::new();
+    let mut diff_members = |name: &str, before: &BTreeSet<A>, after: &BTreeSet<A>| {
+        let removed: Vec<A> = before.difference(after).copied().collect();
+        let added: Vec<A> = after.difference(before).copied().collect();
+        let remove_op =
             (!removed.is_empty()).then(|| PolicyOp::RemoveElements(name.to_owned(), removed));
-        let put = (!added.is_empty()).then(|| PolicyOp::AddElements(name.to_owned(), added));
-        ops.extend(take.into_iter().chain(put));
+        let elements = (!added.is_empty()).then(|| PolicyOp::AddElements(name.to_owned(), added));
+        ops.extend(remove_op.into_iter().chain(elements));
     };
-    members(LOCAL_PODS_SET, &old.local_pods, &new.local_pods);
+    diff_members(LOCAL_PODS_SET, &old.local_pods, &new.local_pods);
 
-    for (name, now) in new.sets.iter().filter(|(name, _)| old.sets.contains_key(*name)) {
-        members(name, &old.sets[name], now);
+    for (name, after) in new.sets.iter().filter(|(name, _)| old.sets.contains_key(*name)) {
+        diff_members(name, &old.sets[name], after);
     }
 
-    for (name, now) in new.sets.iter().filter(|(name, _)| !old.sets.contains_key(*name)) {
+    for (name, after) in new.sets.iter().filter(|(name, _)| !old.sets.contains_key(*name)) {
         ops.push(PolicyOp::AddSet(name.clone()));
-        let put: Vec<A> = now.difference(&none).copied().collect();
-        ops.extend((!put.is_empty()).then(|| PolicyOp::AddElements(name.clone(), put)));
+        let elements: Vec<A> = after.difference(&empty).copied().collect();
+        ops.extend((!elements.is_empty()).then(|| PolicyOp::AddElements(name.clone(), elements)));
     }
 
-    let fresh = new.chains.iter().filter(|(name, _)| !old.chains.contains_key(*name));
+    let added_chains = new.chains.iter().filter(|(name, _)| !old.chains.contains_key(*name));
     ops.extend(
-        fresh.map(|(name, allow_rules)| PolicyOp::AddChain(name.clone(), allow_rules.clone())),
+        added_chains
+            .map(|(name, allow_rules)| PolicyOp::AddChain(name.clone(), allow_rules.clone())),
     );
 
     for ((direction, pod), chain) in &old.isolated {

@@ -121,7 +121,7 @@ pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyh
 
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
-        let both = async {
+        let sync_all = async {
             if local.pod_cidrs.ipv4.is_some() {
                 sync_family(&cache, name, mode, &local.events, &mut ipv4, &ctx).await?;
             }
@@ -133,7 +133,7 @@ pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyh
         };
 
         let mut wait = None;
-        match both.await {
+        match sync_all.await {
             Ok(()) => backoff.reset(),
             Err(error) => {
                 let error = format!("{error:#}");
@@ -188,14 +188,14 @@ async fn sync_family<A: IpFamily>(
 fn candidate_policies(cache: &Cache, node: &str, pods: &[Arc<Pod>]) -> Vec<Arc<NetworkPolicy>> {
     let revision = cache.revision::<NetworkPolicy>();
     let labels = index_keys_for_node(node, pods);
-    let found = labels
+    let candidates = labels
         .iter()
         .flat_map(|label| cache.by_index::<NetworkPolicy>(LABEL_INDEX, label))
         .collect();
 
     // A policy that changed between lookups could be missed, leaving its pods unprotected. Fall
     // back to the full list.
-    if cache.revision::<NetworkPolicy>() == revision { found } else { cache.list() }
+    if cache.revision::<NetworkPolicy>() == revision { candidates } else { cache.list() }
 }
 
 /// Applies the difference between `old` and `new`, or rebuilds the table if `old` is unknown.
@@ -211,11 +211,12 @@ fn program_rules<A: IpFamily>(
     Ok(new)
 }
 
-fn remove_rules(pods: DualStackCidrs) -> anyhow::Result<()> {
-    if pods.ipv4.is_some() {
+/// Deletes the policy table of each IP family that the cluster uses.
+fn remove_rules(pod_cidrs: DualStackCidrs) -> anyhow::Result<()> {
+    if pod_cidrs.ipv4.is_some() {
         nftables::network_policy::remove::<Ipv4Addr>()?;
     }
-    if pods.ipv6.is_some() {
+    if pod_cidrs.ipv6.is_some() {
         nftables::network_policy::remove::<Ipv6Addr>()?;
     }
 

@@ -126,22 +126,24 @@ impl PodRoutes {
         on_link.collect()
     }
 
+    /// Returns the VTEP IP and node address of each tunnel.
     fn tunnels(&self) -> BTreeSet<(IpAddr, IpAddr)> {
-        let ends = self.remote_cidrs.iter().filter_map(|(cidr, next_hop)| match next_hop {
+        let tunnels = self.remote_cidrs.iter().filter_map(|(cidr, next_hop)| match next_hop {
             NextHop::Tunnel(node) => Some((cidr.addr(), *node)),
             NextHop::Direct(_) => None,
         });
-        ends.collect()
+        tunnels.collect()
     }
 }
 
 /// Returns a node's pod CIDRs.
 pub(crate) fn pod_cidrs(node: &Node) -> Vec<IpNet> {
     let spec = node.spec.as_ref();
-    let one = spec.and_then(|spec| spec.pod_cidr.as_ref());
-    let all = spec.and_then(|spec| spec.pod_cidrs.as_ref()).filter(|all| !all.is_empty());
-    let all = all.map_or_else(|| one.into_iter().collect(), |all| all.iter().collect::<Vec<_>>());
-    all.into_iter().filter_map(|cidr| parse_cidr(cidr).ok()).collect()
+    let primary = spec.and_then(|spec| spec.pod_cidr.as_ref());
+    let cidrs = spec.and_then(|spec| spec.pod_cidrs.as_ref()).filter(|cidrs| !cidrs.is_empty());
+    let cidrs = cidrs
+        .map_or_else(|| primary.into_iter().collect(), |cidrs| cidrs.iter().collect::<Vec<_>>());
+    cidrs.into_iter().filter_map(|cidr| parse_cidr(cidr).ok()).collect()
 }
 
 /// Derives a node's VTEP MAC address. An IPv6 address is XOR-folded to 32 bits, which distinguishes
@@ -151,7 +153,7 @@ fn vtep_mac(node: IpAddr) -> [u8; 6] {
         IpAddr::V4(node) => u32::from(node),
         IpAddr::V6(node) => {
             let parts = node.octets();
-            parts.as_chunks().0.iter().fold(0, |all, part| all ^ u32::from_be_bytes(*part))
+            parts.as_chunks().0.iter().fold(0, |folded, part| folded ^ u32::from_be_bytes(*part))
         }
     };
 
@@ -166,12 +168,12 @@ fn vtep_mac(node: IpAddr) -> [u8; 6] {
 pub async fn run(
     client: Client,
     name: String,
-    own: Vec<IpAddr>,
+    node_ips: Vec<IpAddr>,
     ctx: Context,
 ) -> anyhow::Result<()> {
-    let parts = ["metadata.name", "spec.podCIDR", "spec.podCIDRs", "status.addresses"];
+    let fields = ["metadata.name", "spec.podCIDR", "spec.podCIDRs", "status.addresses"];
     let cache =
-        Cache::builder(client).kind::<Node>(InformerSpec::all().project(&parts)).start(&ctx);
+        Cache::builder(client).kind::<Node>(InformerSpec::all().project(&fields)).start(&ctx);
     let (wake, mut changes) = tokio::sync::watch::channel(());
     notify_on_change::<Node>(&cache, &wake, same_node);
 
@@ -185,13 +187,13 @@ pub async fn run(
     let mut applied: Option<PodRoutes> = None;
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
-        let links = local_subnets(&own)?;
+        let links = local_subnets(&node_ips)?;
         let routing = PodRoutes::new(&cache.list(), &name, &links);
         let mut wait = None;
 
         // Without its node IP, the host can reach no other node. Its routes are restored when the
         // address returns.
-        let missing_node_ip = links.len() < own.len();
+        let missing_node_ip = links.len() < node_ips.len();
         let routes = list_owned_routes(&handle).await?;
         let to_pods = routes
             .iter()
@@ -200,7 +202,8 @@ pub async fn run(
 
         let routes_missing = to_pods.count() < routing.remote_cidrs.len();
         if !missing_node_ip && (applied.as_ref() != Some(&routing) || routes_missing) {
-            match apply_routes(&handle, &routing, applied.as_ref(), own.first().copied()).await {
+            match apply_routes(&handle, &routing, applied.as_ref(), node_ips.first().copied()).await
+            {
                 Ok(()) => {
                     tracing::info!(nodes = routing.remote_cidrs.len(), "synced pod routes");
                     applied = Some(routing);
@@ -229,7 +232,7 @@ pub async fn run(
 
 /// Returns each node IP with the prefix length of its subnet. Omits addresses that the host
 /// currently lacks.
-pub(crate) fn local_subnets(own: &[IpAddr]) -> anyhow::Result<Vec<IpNet>> {
+pub(crate) fn local_subnets(node_ips: &[IpAddr]) -> anyhow::Result<Vec<IpNet>> {
     let ip = |address: Option<SockaddrStorage>| -> Option<IpAddr> {
         let address = address?;
         let ipv4 = address.as_sockaddr_in().map(|ipv4| ipv4.ip().into());
@@ -237,28 +240,29 @@ pub(crate) fn local_subnets(own: &[IpAddr]) -> anyhow::Result<Vec<IpNet>> {
     };
 
     let interfaces: Vec<_> = nix::ifaddrs::getifaddrs().context("cannot list addresses")?.collect();
-    let link = |own: &IpAddr| {
-        let found = interfaces.iter().find(|i| ip(i.address).as_ref() == Some(own))?;
-        IpNet::with_netmask(*own, ip(found.netmask)?).ok()
+    let link = |node_ips: &IpAddr| {
+        let interface = interfaces.iter().find(|i| ip(i.address).as_ref() == Some(node_ips))?;
+        IpNet::with_netmask(*node_ips, ip(interface.netmask)?).ok()
     };
-    Ok(own.iter().filter_map(link).collect())
+    Ok(node_ips.iter().filter_map(link).collect())
 }
 
-/// Programs `routing` into the kernel. `before` is the last programmed state.
+/// Programs `routing` into the kernel. `previous` is the last programmed state, and `node_ip` is
+/// the source address of tunnels.
 async fn apply_routes(
     handle: &Handle,
     routing: &PodRoutes,
-    before: Option<&PodRoutes>,
-    address: Option<IpAddr>,
+    previous: Option<&PodRoutes>,
+    node_ip: Option<IpAddr>,
 ) -> anyhow::Result<()> {
     let tunnels = routing.tunnels();
     let mut interface = None;
-    if let (false, false, Some(address)) =
-        (tunnels.is_empty(), routing.local_cidrs.is_empty(), address)
+    if let (false, false, Some(node_ip)) =
+        (tunnels.is_empty(), routing.local_cidrs.is_empty(), node_ip)
     {
-        let index = ensure_vxlan(handle, &routing.local_cidrs, address).await?;
-        let gone = before.map(PodRoutes::tunnels).unwrap_or_default();
-        for (vtep_ip, node) in gone.difference(&tunnels) {
+        let index = ensure_vxlan(handle, &routing.local_cidrs, node_ip).await?;
+        let old_tunnels = previous.map(PodRoutes::tunnels).unwrap_or_default();
+        for (vtep_ip, node) in old_tunnels.difference(&tunnels) {
             remove_vtep(handle, index, *vtep_ip, *node).await;
         }
 
@@ -271,11 +275,12 @@ async fn apply_routes(
         interface = Some(index);
     }
 
-    let wanted = |to: IpNet| {
+    // Delete the routes to nodes that no longer exist, then add or replace the others.
+    let is_desired = |to: IpNet| {
         routing.remote_cidrs.contains_key(&to) || routing.tunneled.contains_key(&to.addr())
     };
     for route in list_owned_routes(handle).await? {
-        if !destination(&route).is_some_and(wanted) {
+        if !destination(&route).is_some_and(is_desired) {
             handle.route().del(route).execute().await.context("cannot remove a node's route")?;
         }
     }
@@ -317,10 +322,10 @@ async fn apply_routes(
 
 /// Routes local pods' traffic to tunneled nodes through the VXLAN interface.
 async fn route_to_nodes(handle: &Handle, routing: &PodRoutes, index: u32) -> anyhow::Result<()> {
-    const LOOSE: &str = "2";
+    const RP_FILTER_LOOSE: &str = "2";
 
     // Replies arrive here from addresses that the main table routes elsewhere.
-    write_sysctl(&format!("net/ipv4/conf/{VXLAN_INTERFACE}/rp_filter"), LOOSE)?;
+    write_sysctl(&format!("net/ipv4/conf/{VXLAN_INTERFACE}/rp_filter"), RP_FILTER_LOOSE)?;
     for cidr in &routing.local_cidrs {
         // Match the source too, because encapsulated packets inherit the mark.
         let mut rule = pod_rule(handle).fw_mark(FROM_POD_MARK);
@@ -358,20 +363,20 @@ fn pod_rule(handle: &Handle) -> RuleAddRequest {
 async fn list_owned_routes(handle: &Handle) -> anyhow::Result<Vec<RouteMessage>> {
     let ipv4 = RouteMessageBuilder::<Ipv4Addr>::new();
     let ipv6 = RouteMessageBuilder::<Ipv6Addr>::new();
-    let mut found = Vec::new();
+    let mut owned = Vec::new();
 
-    for all in [ipv4.build(), ipv6.build()] {
-        let family = all.header.address_family;
-        let mut routes = handle.route().get(all).execute();
+    for request in [ipv4.build(), ipv6.build()] {
+        let family = request.header.address_family;
+        let mut routes = handle.route().get(request).execute();
         while let Some(route) = routes.try_next().await.context("cannot list routes")? {
             // A kernel without IPv6 returns the other families instead.
             if route.header.protocol == ROUTE_PROTOCOL && route.header.address_family == family {
-                found.push(route);
+                owned.push(route);
             }
         }
     }
 
-    Ok(found)
+    Ok(owned)
 }
 
 fn destination(route: &RouteMessage) -> Option<IpNet> {
@@ -385,7 +390,7 @@ fn destination(route: &RouteMessage) -> Option<IpNet> {
 
 /// Creates the VXLAN interface if needed and returns its index. It gets the network address of each
 /// local pod CIDR, which no pod uses, so that replies to this node are routable.
-async fn ensure_vxlan(handle: &Handle, own: &[IpNet], node: IpAddr) -> anyhow::Result<u32> {
+async fn ensure_vxlan(handle: &Handle, local_cidrs: &[IpNet], node: IpAddr) -> anyhow::Result<u32> {
     let index = match link_index(handle, VXLAN_INTERFACE).await {
         Some(index) => index,
         None => {
@@ -411,14 +416,15 @@ async fn ensure_vxlan(handle: &Handle, own: &[IpNet], node: IpAddr) -> anyhow::R
         }
     };
 
-    for own in own.iter().map(IpNet::addr) {
-        let mut address = handle.address().add(index, own, host_prefix_len(own)).replace();
+    for local_cidrs in local_cidrs.iter().map(IpNet::addr) {
+        let mut address =
+            handle.address().add(index, local_cidrs, host_prefix_len(local_cidrs)).replace();
         // The address is unique, so skip duplicate address detection.
         address.message_mut().header.flags |= AddressHeaderFlags::Nodad;
         address
             .execute()
             .await
-            .with_context(|| format!("cannot add {own} to the VXLAN interface"))?;
+            .with_context(|| format!("cannot add {local_cidrs} to the VXLAN interface"))?;
     }
 
     let up = LinkUnspec::new_with_index(index).up().build();
@@ -426,11 +432,12 @@ async fn ensure_vxlan(handle: &Handle, own: &[IpNet], node: IpAddr) -> anyhow::R
     Ok(index)
 }
 
+/// Returns the index of the interface that has `address`.
 async fn interface_of(handle: &Handle, address: IpAddr) -> anyhow::Result<u32> {
-    let wanted = handle.address().get().set_address_filter(address);
-    let found = wanted.execute().try_next().await.context("cannot look up our address")?;
-    let found = found.with_context(|| format!("no interface has {address}"))?;
-    Ok(found.header.index)
+    let request = handle.address().get().set_address_filter(address);
+    let message = request.execute().try_next().await.context("cannot look up our address")?;
+    let message = message.with_context(|| format!("no interface has {address}"))?;
+    Ok(message.header.index)
 }
 
 /// Adds the neighbor and FDB entries for a remote VTEP.
@@ -470,6 +477,7 @@ async fn remove_vtep(handle: &Handle, index: u32, vtep_ip: IpAddr, node: IpAddr)
     }
 }
 
+/// Removes the routing rules for `POD_TABLE` and the VXLAN interface.
 async fn remove_tunnel(handle: &Handle) -> anyhow::Result<()> {
     let mut ipv4 = pod_rule(handle).v4();
     let mut ipv6 = pod_rule(handle).v6();

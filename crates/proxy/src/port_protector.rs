@@ -46,7 +46,7 @@ pub(crate) struct PortProtector {
 struct Report {
     object: ObjectReference,
     ports: BTreeSet<Port>,
-    at: Duration,
+    recorded_at: Duration,
 }
 
 impl Report {
@@ -59,7 +59,7 @@ impl Report {
         );
 
         events.record(self.object.clone(), "Warning", "HostPortConflict", message);
-        self.at = now;
+        self.recorded_at = now;
     }
 }
 
@@ -102,7 +102,7 @@ impl PortProtector {
     pub(crate) fn refresh(&mut self, cache: &Cache, nodes_changed: bool) -> anyhow::Result<Change> {
         let now = self.clock.monotonic();
         for report in self.watched.values_mut().flatten() {
-            if now >= report.at + REPORT_INTERVAL {
+            if now >= report.recorded_at + REPORT_INTERVAL {
                 report.record(&self.events, now);
             }
         }
@@ -144,8 +144,8 @@ impl PortProtector {
     /// must not attach these to this host, which would capture all their ports.
     pub(crate) fn remote_addresses<A: Address>(&self) -> impl Iterator<Item = A> {
         let listeners = self.current.listeners.iter().map(SocketAddr::ip);
-        let all = self.current.hosts.iter().copied().chain(listeners);
-        all.filter(|address| !self.current.local.contains(address)).filter_map(A::from_ip)
+        let addresses = self.current.hosts.iter().copied().chain(listeners);
+        addresses.filter(|address| !self.current.local.contains(address)).filter_map(A::from_ip)
     }
 
     /// Removes the protected ports from the models of one object, and reports a new conflict.
@@ -168,11 +168,12 @@ impl PortProtector {
         let mut report = previous.filter(|old| old.object.uid == object.uid && old.ports == ports);
         if report.is_none() && !ports.is_empty() {
             let now = self.clock.monotonic();
-            report.insert(Report { object, ports, at: now }).record(&self.events, now);
+            report.insert(Report { object, ports, recorded_at: now }).record(&self.events, now);
         }
         self.watched.insert(key.clone(), report);
     }
 
+    /// Combines the configured ports and addresses with those of the nodes and API servers.
     fn compute(&self, nodes: &[Arc<Node>]) -> ProtectedPorts {
         let mut protected = self.configured.clone();
         protected.local.extend(&self.interfaces);
@@ -182,8 +183,10 @@ impl PortProtector {
             let addresses = status.addresses.iter().flatten();
             let addresses: Vec<IpAddr> =
                 addresses.filter_map(|entry| entry.address.parse().ok()).collect();
-            let agent =
-                status.daemon_endpoints.as_ref().and_then(|all| all.kubelet_endpoint.as_ref());
+            let agent = status
+                .daemon_endpoints
+                .as_ref()
+                .and_then(|endpoints| endpoints.kubelet_endpoint.as_ref());
 
             if let Some(port) = agent.and_then(|agent| u16::try_from(agent.port).ok()) {
                 protected.listeners.extend(addresses.iter().map(|ip| SocketAddr::new(*ip, port)));

@@ -119,7 +119,7 @@ impl ProtectedPorts {
             !is_protected
         };
 
-        model.frontends.retain(|front, backend| match *front {
+        model.frontends.retain(|frontend, backend| match *frontend {
             Frontend::Address(..) if backend.is_cluster_ip() => true,
             Frontend::Address(address, protocol, number) => {
                 allows(Some(address.into()), Port { number, protocol }, backend.host_port)
@@ -131,6 +131,7 @@ impl ProtectedPorts {
         model.health_checks.retain(|number, _| allows(None, Port::tcp(*number), false));
     }
 
+    /// Returns whether `port` is protected on `address`.
     fn protects(&self, address: IpAddr, port: Port) -> bool {
         let address = address.to_canonical();
         let socket = SocketAddr::new(address, port.number);

@@ -53,7 +53,7 @@ pub async fn start(config: &Config, ctx: &Context) -> anyhow::Result<(Proxier, P
 impl<A: IpFamily> Proxier<A> {
     async fn new(config: &Config, handle: Handle, ctx: &Context) -> anyhow::Result<Self> {
         let [pods, services] = [&config.pod_cidr, &config.service_cidr]
-            .map(|all| all.split(',').find_map(parse_family_cidr::<A>));
+            .map(|cidrs| cidrs.split(',').find_map(parse_family_cidr::<A>));
         let neighbors = BTreeSet::new();
         let tcp_cleaner = conntrack::TcpCleaner::start(ctx);
         let Some(services) = services else {
@@ -118,34 +118,35 @@ impl<A: IpFamily> Proxier<A> {
         };
 
         let ctx = self.ctx.clone();
-        let write = async |old: Option<ServiceModel<A>>, new: ServiceModel<A>, balance: bool| {
-            ctx.tasks
-                .spawn_blocking(move || sync_nftables(old.as_ref(), &new, networks, balance))
-                .await?
-        };
+        let write_nftables =
+            async |old: Option<ServiceModel<A>>, new: ServiceModel<A>, balance: bool| {
+                ctx.tasks
+                    .spawn_blocking(move || sync_nftables(old.as_ref(), &new, networks, balance))
+                    .await?
+            };
 
-        let mut stale = conntrack::stale_udp_frontends(old.as_ref(), &new);
+        let mut stale_frontends = conntrack::stale_udp_frontends(old.as_ref(), &new);
         let current = new.clone();
         let removed =
             old.as_ref().map(|old| conntrack::removed_tcp_endpoints(old, &new)).unwrap_or_default();
         let host_ports = new.clone().filter_host_ports(true);
 
         match &mut self.data_plane {
-            DataPlane::Nftables => write(old, new, true).await?,
+            DataPlane::Nftables => write_nftables(old, new, true).await?,
             DataPlane::Ipvs(ipvs) => {
                 ipvs.sync(
                     &frontends.to_model().filter_host_ports(false),
                     nodes,
-                    write(old, new, false),
+                    write_nftables(old, new, false),
                 )
                 .await?;
             }
-            DataPlane::Userspace(relay) => {
+            DataPlane::Userspace(proxy) => {
                 // Host ports and pod egress masquerading still need nftables rules.
                 let old = old.map(|old| old.filter_host_ports(true));
-                stale = conntrack::stale_udp_frontends(old.as_ref(), &host_ports);
+                stale_frontends = conntrack::stale_udp_frontends(old.as_ref(), &host_ports);
 
-                if let Err(error) = write(old, host_ports.clone(), false).await {
+                if let Err(error) = write_nftables(old, host_ports.clone(), false).await {
                     let error = format!("{error:#}");
                     tracing::warn!(
                         error,
@@ -155,6 +156,8 @@ impl<A: IpFamily> Proxier<A> {
 
                 let prefix = routes::host_prefix_len(A::ANY.into());
                 let mut served = frontends.to_model().filter_host_ports(false);
+                // Userspace mode has no internal-only rule, so allow the nodes and pods as source
+                // ranges instead.
                 for backend in served
                     .frontends
                     .values_mut()
@@ -164,11 +167,12 @@ impl<A: IpFamily> Proxier<A> {
                     backend.source_ranges = nodes.chain([networks.pods]).collect();
                 }
 
-                relay.sync(served, nodes).await?;
+                proxy.sync(served, nodes).await?;
             }
         }
 
-        ctx.tasks.spawn_blocking(move || clear_conntrack(&stale, &current)).await?;
+        // Clear conntrack entries only now, so that the next packet meets the new rules.
+        ctx.tasks.spawn_blocking(move || clear_conntrack(&stale_frontends, &current)).await?;
         self.tcp_cleaner.schedule(removed);
 
         for pod in host_ports.frontends.values().flat_map(|backend| &backend.endpoints) {
@@ -208,7 +212,7 @@ impl<A: IpFamily> Proxier<A> {
     pub fn has_pending_work(&self) -> bool {
         match &self.data_plane {
             DataPlane::Nftables => false,
-            DataPlane::Userspace(relay) => relay.has_failed_listeners(),
+            DataPlane::Userspace(proxy) => proxy.has_failed_listeners(),
             DataPlane::Ipvs(ipvs) => ipvs.is_draining(),
         }
     }
@@ -226,7 +230,7 @@ pub async fn cleanup(ctx: &Context) -> anyhow::Result<()> {
 }
 
 /// Applies the difference between `old` and `new` to nftables, or rebuilds the table if `old` is
-/// unknown.
+/// unknown. If `balance` is true, nftables also picks the endpoints.
 fn sync_nftables<A: IpFamily>(
     old: Option<&ServiceModel<A>>,
     new: &ServiceModel<A>,

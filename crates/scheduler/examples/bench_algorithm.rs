@@ -44,11 +44,11 @@ fn pod(name: &str, app: usize, overrides: &Value) -> Pod {
 }
 
 /// Schedules and assumes a pod, and returns the elapsed time.
-fn time_scheduling(snapshot: &mut Snapshot, pod: &Pod, next: &mut usize) -> Duration {
+fn time_scheduling(snapshot: &mut Snapshot, pod: &Pod, next_start: &mut usize) -> Duration {
     let started = Instant::now();
     let pod_info = snapshot.pod_info(pod);
-    let attempt = schedule_pod(&pod_info, snapshot, *next);
-    *next = attempt.next_start;
+    let attempt = schedule_pod(&pod_info, snapshot, *next_start);
+    *next_start = attempt.next_start;
 
     if let ScheduleResult::Node(node) = attempt.result {
         snapshot.add_pod(&pod_info, &node);
@@ -68,7 +68,7 @@ fn main() {
         snapshot.upsert_node(node(i));
     }
 
-    let mut next = 0;
+    let mut next_start = 0;
     let app = json!({"matchLabels": {"app": "app-7"}});
     let anti = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
         {"labelSelector": app, "topologyKey": "kubernetes.io/hostname"}]}});
@@ -77,13 +77,14 @@ fn main() {
     let spread = json!([{"maxSkew": 5, "topologyKey": "topology.kubernetes.io/zone",
         "whenUnsatisfiable": "DoNotSchedule", "labelSelector": app}]);
 
+    // Fill the cluster. A tenth of the Deployments have preferred pod affinity.
     for i in 0..pods {
         let overrides =
             if i % DEPLOYMENTS < 50 { json!({"affinity": preferred}) } else { json!({}) };
         time_scheduling(
             &mut snapshot,
             &pod(&format!("old-{i}"), i % DEPLOYMENTS, &overrides),
-            &mut next,
+            &mut next_start,
         );
     }
 
@@ -103,17 +104,19 @@ fn main() {
     ];
 
     for (workload, overrides) in workloads {
-        let one = |i| pod(&format!("new-{workload}-{i}"), 7, &overrides);
-        let mut times: Vec<Duration> =
-            (0..samples).map(|i| time_scheduling(&mut snapshot, &one(i), &mut next)).collect();
+        let sample_pod = |i| pod(&format!("new-{workload}-{i}"), 7, &overrides);
+        let mut latencies: Vec<Duration> = (0..samples)
+            .map(|i| time_scheduling(&mut snapshot, &sample_pod(i), &mut next_start))
+            .collect();
 
+        // Remove the samples, so that each workload starts from the same cluster.
         for i in 0..samples {
             snapshot.remove_pod(&client::Key::new("default", format!("new-{workload}-{i}")));
         }
 
-        times.sort_unstable();
+        latencies.sort_unstable();
         let percentile_ms =
-            |percent: usize| times[(times.len() - 1) * percent / 100].as_secs_f64() * 1e3;
+            |percent: usize| latencies[(latencies.len() - 1) * percent / 100].as_secs_f64() * 1e3;
 
         println!(
             "| {workload} | {:.3} ms | {:.3} ms | {:.3} ms |",

@@ -89,15 +89,15 @@ pub(crate) fn find_feasible_nodes(cycle: &CycleState<'_>, start: usize) -> Filte
 
     let percentage = cycle.pod_info.profile.percentage_of_nodes_to_score;
     let nodes_to_find = num_feasible_nodes_to_find(snapshot.node_count(), percentage);
-    let slots = snapshot.node_index_bound();
-    for i in 0..slots {
+    let index_bound = snapshot.node_index_bound();
+    for i in 0..index_bound {
         if filtered.feasible.len() >= nodes_to_find {
             break;
         }
 
-        let id = (start + i) % slots;
+        let id = (start + i) % index_bound;
         check_node(id, &mut filtered);
-        filtered.next_start = (id + 1) % slots;
+        filtered.next_start = (id + 1) % index_bound;
     }
 
     filtered
@@ -123,11 +123,11 @@ impl ExtenderResult {
     /// Moves the nodes that the extenders did not accept from feasible to rejected.
     fn apply(&self, filtered: &mut FilterResult, snapshot: &Snapshot) {
         let name = |id: usize| snapshot.node(id).map_or("", NodeInfo::name);
-        let (kept, others) =
+        let (accepted, dropped) =
             filtered.feasible.drain(..).partition(|id| self.scores.contains_key(name(*id)));
-        filtered.feasible = kept;
+        filtered.feasible = accepted;
 
-        for id in others {
+        for id in dropped {
             // An extender may drop a node without giving a reason.
             let rejection = self
                 .rejected
@@ -177,8 +177,8 @@ pub fn schedule_pod_with_extenders(
     let best = match filtered.feasible.as_slice() {
         [] => None,
         [only] => Some(*only),
-        several => {
-            let mut scores = run_score_plugins(pod_info, snapshot, several);
+        feasible => {
+            let mut scores = run_score_plugins(pod_info, snapshot, feasible);
             if let Some(extender_result) = extender_result {
                 for score in &mut scores {
                     let name = snapshot.node(score.node).map_or("", NodeInfo::name);
@@ -250,7 +250,7 @@ fn build_fit_error(pod_info: &PodInfo, snapshot: &Snapshot, filtered: &FilterRes
     }
 
     // A PreFilter failure applies to every node, so it is reported without counts.
-    let resource_claims = ClaimState::new(&snapshot.devices, pod_info);
+    let resource_claims = ClaimState::assumed_claim(&snapshot.devices, pod_info);
     let volume_error = pod_volume_claims(&snapshot.storage, pod_info).error;
     let pre_filter_error = volume_error
         .map(|error| error.to_string())
@@ -268,13 +268,13 @@ fn build_fit_error(pod_info: &PodInfo, snapshot: &Snapshot, filtered: &FilterRes
             None
         };
 
-    let claims = match &claim_to_deallocate {
+    let dra_message = match &claim_to_deallocate {
         Some(_) => "deallocation of ResourceClaim completed",
         None if resource_claims.is_empty() => "no new claims to deallocate",
         None => "still not schedulable",
     };
 
-    let mut message = format!("{summary}. {claims}");
+    let mut message = format!("{summary}. {dra_message}");
 
     // Deallocating the claim may be enough, so do not preempt in the same cycle.
     if claim_to_deallocate.is_some() {

@@ -150,7 +150,7 @@ pub fn is_group_member(pod: &Pod) -> bool {
 
 /// Splits a popped batch into runs of one pod group each. A pod without a group forms its own run.
 pub fn split_by_group(pods: &[Arc<Pod>]) -> impl Iterator<Item = &[Arc<Pod>]> {
-    pods.chunk_by(|one, next| is_group_member(one) && pod_group_key(one) == pod_group_key(next))
+    pods.chunk_by(|pod, next| is_group_member(pod) && pod_group_key(pod) == pod_group_key(next))
 }
 
 /// Returns whether an update to an assigned pod changes anything that the snapshot stores.
@@ -213,11 +213,11 @@ impl SchedulerCache {
             self.queue.move_on_event(ON_POD_REMOVED);
         }
 
-        let devices = pod_claims(pod);
+        let claims = pod_claims(pod);
 
         // DynamicResources PreEnqueue: the pod stays out of the queue, without an event,
         // until its claims are created.
-        if devices.contains(&PodClaim::NotCreated) {
+        if claims.contains(&PodClaim::NotCreated) {
             self.queue.remove(key);
             return;
         }
@@ -227,7 +227,7 @@ impl SchedulerCache {
         if old.is_none_or(|old| {
             old.spec != pod.spec
                 || old.metadata.labels != pod.metadata.labels
-                || pod_claims(old) != devices
+                || pod_claims(old) != claims
         }) {
             let created = pod.metadata.creation_timestamp.as_ref();
             let created_seconds = created.map_or(0, |t| t.0.as_second());
@@ -282,18 +282,18 @@ impl SchedulerCache {
             return;
         };
 
-        let labels = old.metadata.labels != node.metadata.labels;
-        let spec = old.spec != node.spec;
+        let labels_changed = old.metadata.labels != node.metadata.labels;
+        let spec_changed = old.spec != node.spec;
         let status = status(old) != status(node);
 
         // Ignore heartbeats, which cannot make a pod schedulable.
-        if labels || spec || status {
+        if labels_changed || spec_changed || status {
             self.snapshot.upsert_node(node.clone());
         }
 
         for (changed, affected) in [
-            (labels, ON_NODE_LABELS_CHANGED),
-            (spec, ON_NODE_TAINTS_CHANGED),
+            (labels_changed, ON_NODE_LABELS_CHANGED),
+            (spec_changed, ON_NODE_TAINTS_CHANGED),
             (status, ON_NODE_STATUS_CHANGED),
         ] {
             if changed {
@@ -542,17 +542,18 @@ impl SchedulerCache {
             return;
         };
 
-        let member = |signature: &pod_info::PodSignature| {
+        let is_member = |signature: &pod_info::PodSignature| {
             signature.namespace == namespace
                 && signature.labels.get(POD_GROUP_LABEL) == Some(&name)
                 && !signature.terminating
         };
 
-        let classes = self.snapshot.classes().filter(|class| member(&class.signature));
+        // Count the members that have a node, including those assumed in this batch.
+        let classes = self.snapshot.classes().filter(|class| is_member(&class.signature));
         let assigned: usize =
             classes.flat_map(|c| c.pods_per_node.values()).map(|n| *n as usize).sum();
         let min_available =
-            results.iter().filter_map(|member| member.pod_info.group_min_available).max();
+            results.iter().filter_map(|is_member| is_member.pod_info.group_min_available).max();
         let Some(min_available) = min_available.filter(|min_available| assigned < *min_available)
         else {
             return;
@@ -570,7 +571,7 @@ impl SchedulerCache {
         let can_reach_minimum = assigned
             + unschedulable.iter().filter(|can_preempt| **can_preempt).count()
             >= min_available;
-        let pods = assigned + unschedulable.len();
+        let group_size = assigned + unschedulable.len();
 
         for ScheduledPod { pod_info, result, .. } in results {
             // While other members wait for their victims, a member that has a node keeps it as a
@@ -588,14 +589,14 @@ impl SchedulerCache {
                 ScheduleResult::Unschedulable(fit_error) => {
                     (fit_error.unschedulable_plugins, fit_error.message.clone())
                 }
-                ScheduleResult::Node(_) if pods < min_available => (
+                ScheduleResult::Node(_) if group_size < min_available => (
                     PluginSet::default(),
-                    format!("pod group {name:?} needs {min_available} pods and has {pods}."),
+                    format!("pod group {name:?} needs {min_available} pods and has {group_size}."),
                 ),
                 ScheduleResult::Node(_) => (
                     PluginSet::ALL,
                     format!(
-                        "pod group {name:?} needs places for {min_available} pods and finds {assigned}."
+                        "pod group {name:?} needs {min_available} pods to fit, but only {assigned} do."
                     ),
                 ),
             };

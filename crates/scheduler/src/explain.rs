@@ -84,7 +84,7 @@ fn find_pending_reason(
     pod: &Pod,
     snapshot: &Snapshot,
     assumed_node: Option<&str>,
-    fits: bool,
+    has_feasible_node: bool,
 ) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     if let Some(gate) = spec.scheduling_gates.iter().flatten().next() {
@@ -109,7 +109,7 @@ fn find_pending_reason(
     }
 
     // The filters pass, so the pod's group or an extender must have rejected it.
-    let conditions = pod.status.as_ref()?.conditions.as_ref().filter(|_| fits)?;
+    let conditions = pod.status.as_ref()?.conditions.as_ref().filter(|_| has_feasible_node)?;
     let last_message = conditions.iter().find(|c| c.type_ == "PodScheduled")?.message.as_ref()?;
     Some(format!("Last scheduling attempt: {last_message}"))
 }
@@ -216,13 +216,13 @@ fn suggest_change(
     node: &NodeInfo,
     rejections: &[Rejection],
 ) -> Option<Suggestion> {
-    let [only] = rejections else { return None };
+    let [rejection] = rejections else { return None };
     let name = node.name().to_owned();
-    let reason = only.reasons.first()?;
+    let reason = rejection.reasons.first()?;
 
-    let (cost, change) = match only.plugin {
+    let (cost, change) = match rejection.plugin {
         Plugin::NodeResourcesFit => {
-            let [resource] = only.reasons.as_slice() else { return None };
+            let [resource] = rejection.reasons.as_slice() else { return None };
             let Some(resource) = resource.strip_prefix("Insufficient ") else {
                 let change = "remove one pod from the node".into();
                 return Some(Suggestion { change, node: name, cost: 0.5 });
@@ -230,13 +230,13 @@ fn suggest_change(
 
             let requested = pod_info.requests.resources.get(resource);
             let free = node.allocatable.get(resource) - node.requested.get(resource);
-            let missing = requested - free;
+            let shortfall = requested - free;
 
             #[allow(clippy::cast_precision_loss)] // a ratio
-            let cost = missing as f64 / requested.max(1) as f64;
+            let cost = shortfall as f64 / requested.max(1) as f64;
             let text = format!(
                 "reduce the {resource} request by {} ({} is free), or free up that much",
-                format_quantity(resource, missing),
+                format_quantity(resource, shortfall),
                 format_quantity(resource, free.max(0))
             );
             (cost, text)
@@ -249,11 +249,11 @@ fn suggest_change(
         }
         Plugin::NodeUnschedulable => (0.6, format!("kubectl uncordon {name}")),
         Plugin::NodeAffinity => {
-            let lacking = pod_info.node_selector.iter();
-            let mut lacking =
-                lacking.filter(|(key, value)| node.label(key) != Some(value.as_str()));
+            let missing_labels = pod_info.node_selector.iter();
+            let mut missing_labels =
+                missing_labels.filter(|(key, value)| node.label(key) != Some(value.as_str()));
 
-            match (lacking.next(), lacking.next()) {
+            match (missing_labels.next(), missing_labels.next()) {
                 (Some((key, value)), None) => {
                     (1.1, format!("label the node: kubectl label node {name} {key}={value}"))
                 }
@@ -307,8 +307,8 @@ fn format_quantity(resource: &str, amount: i64) -> String {
                 Some((unit, size)) if amount % size == 0 => format!("{}{unit}", amount / size),
                 Some((unit, size)) => {
                     #[allow(clippy::cast_precision_loss)] // shown with one digit
-                    let part = amount as f64 / size as f64;
-                    format!("{part:.1}{unit}")
+                    let scaled = amount as f64 / size as f64;
+                    format!("{scaled:.1}{unit}")
                 }
                 None => amount.to_string(),
             }
@@ -332,16 +332,18 @@ fn format_names(names: &[String]) -> String {
 
 impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let all = format_node_count(self.nodes);
+        let node_count = format_node_count(self.nodes);
         match (&self.bound_node, self.feasible.as_slice()) {
             (Some(bound_node), feasible) => {
                 writeln!(f, "{} runs on {bound_node}.", self.pod)?;
                 let still_feasible = feasible.iter().any(|(name, _)| name == bound_node);
                 let suffix =
                     if still_feasible { "" } else { ", but its current node is not one of them" };
-                writeln!(f, "Currently {} of {all} could run it{suffix}.", feasible.len())?;
+                writeln!(f, "Currently {} of {node_count} could run it{suffix}.", feasible.len())?;
             }
-            (None, []) => writeln!(f, "{} is unschedulable: none of {all} can run it.", self.pod)?,
+            (None, []) => {
+                writeln!(f, "{} is unschedulable: none of {node_count} can run it.", self.pod)?
+            }
             (None, [(name, _), ..]) => {
                 writeln!(f, "{} is not scheduled yet; {name} could run it now.", self.pod)?;
             }

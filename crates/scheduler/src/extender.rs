@@ -281,9 +281,9 @@ impl Extender {
             return Err(ExtenderError::Reported(filtered.error));
         }
 
-        let known =
+        let is_requested =
             |name: &String| nodes.iter().any(|node| node.metadata.name.as_ref() == Some(name));
-        match filtered.feasible_node_names().iter().find(|name| !known(name)) {
+        match filtered.feasible_node_names().iter().find(|name| !is_requested(name)) {
             None => Ok(filtered),
             Some(name) => Err(ExtenderError::UnknownNode {
                 extender: self.url_prefix.clone(),

@@ -71,7 +71,7 @@ enum QueueState {
 impl QueueState {
     fn due(self) -> Option<Duration> {
         match self {
-            Self::Backoff(at) | Self::Unschedulable(_, at) => Some(at),
+            Self::Backoff(due_at) | Self::Unschedulable(_, due_at) => Some(due_at),
             Self::Active | Self::InFlight => None,
         }
     }
@@ -150,8 +150,8 @@ impl SchedulingQueue {
         if queued.state == QueueState::Active {
             self.active.remove(&queued.sort_key);
         }
-        if let Some(at) = queued.state.due() {
-            self.due.remove(&(at, key.clone()));
+        if let Some(due_at) = queued.state.due() {
+            self.due.remove(&(due_at, key.clone()));
         }
 
         if let QueueState::Unschedulable(plugins, _) = queued.state
@@ -166,8 +166,8 @@ impl SchedulingQueue {
         if state == QueueState::Active {
             self.active.insert(queued.sort_key.clone());
         }
-        if let Some(at) = state.due() {
-            self.due.insert((at, key.clone()));
+        if let Some(due_at) = state.due() {
+            self.due.insert((due_at, key.clone()));
         }
         if let QueueState::Unschedulable(plugins, _) = state {
             self.unschedulable.entry(plugins).or_default().insert(key.clone());
@@ -179,8 +179,8 @@ impl SchedulingQueue {
     /// Pops up to `max_pods` ready pods. A pod group is always popped whole, which may exceed the
     /// limit.
     pub fn pop_batch(&mut self, now: Duration, max_pods: usize) -> Vec<Key> {
-        while let Some((at, key)) = self.due.first().cloned()
-            && at <= now
+        while let Some((due_at, key)) = self.due.first().cloned()
+            && due_at <= now
         {
             self.set_state(&key, QueueState::Active);
         }
@@ -234,8 +234,8 @@ impl SchedulingQueue {
     pub fn add_backoff(&mut self, key: &Key, now: Duration) {
         let Some(queued) = self.pods.get_mut(key) else { return };
         queued.attempts += 1;
-        let at = now + self.backoff.delay_after(queued.attempts);
-        self.set_state(key, QueueState::Backoff(at));
+        let due_at = now + self.backoff.delay_after(queued.attempts);
+        self.set_state(key, QueueState::Backoff(due_at));
     }
 
     /// Moves the pods that any of the `affected` plugins rejected into backoff, measured from the
@@ -262,7 +262,7 @@ impl SchedulingQueue {
     #[must_use]
     pub fn next_due(&self) -> Option<Duration> {
         if self.active.is_empty() {
-            self.due.first().map(|(at, _)| *at)
+            self.due.first().map(|(due_at, _)| *due_at)
         } else {
             Some(Duration::ZERO)
         }

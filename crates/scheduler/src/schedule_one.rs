@@ -110,10 +110,10 @@ impl SchedulerHandle {
         regarding: &Pod,
         event_type: &'static str,
         reason: &str,
-        text: String,
+        message: String,
     ) {
         if let Some(recorder) = self.recorders.get(&pod_info.profile.name) {
-            recorder.record(object_reference(regarding), event_type, reason, text);
+            recorder.record(object_reference(regarding), event_type, reason, message);
         }
     }
 
@@ -143,8 +143,8 @@ pub(crate) async fn run(
     let extenders = configuration.extenders;
     let shared =
         Arc::new(SchedulerHandle { state, wakeup, recorders, extenders, ctx: ctx.clone() });
-    let listener = shared.clone();
-    let dispatch: Arc<Dispatcher> = Arc::new(move |update| listener.update_state(update));
+    let handle = shared.clone();
+    let dispatch: Arc<Dispatcher> = Arc::new(move |update| handle.update_state(update));
 
     event_handlers::add_event_handlers(&cache, &dispatch);
     tokio::select! {
@@ -161,7 +161,8 @@ pub(crate) async fn run(
         let keys = shared.state.lock().queue.pop_batch(now, MAX_BATCH_SIZE);
         if keys.is_empty() {
             let due = shared.state.lock().queue.next_due();
-            let wait = due.map_or(MAX_IDLE_SLEEP, |at| at.saturating_sub(now)).min(MAX_IDLE_SLEEP);
+            let wait =
+                due.map_or(MAX_IDLE_SLEEP, |due_at| due_at.saturating_sub(now)).min(MAX_IDLE_SLEEP);
             tokio::select! {
                 () = leading.cancelled() => return,
                 () = shared.wakeup.notified() => {}
@@ -428,8 +429,8 @@ async fn schedule_with_extenders(
 /// Fetches the complete pod, because the informer cache keeps only the fields that the scheduler
 /// needs.
 async fn get_full_pod(client: &Client, key: &Key) -> Result<Value, CycleError> {
-    let object = client.get_raw(&Kind::of::<Pod>(), &key.namespace, &key.name).await?;
-    Ok(serde_json::from_slice(&object.json)?)
+    let full_pod = client.get_raw(&Kind::of::<Pod>(), &key.namespace, &key.name).await?;
+    Ok(serde_json::from_slice(&full_pod.json)?)
 }
 
 /// Runs one scheduling cycle, including the extenders' filter, prioritize and preempt calls.
@@ -439,11 +440,11 @@ async fn schedule_one_with_extenders(
     shared: &SchedulerHandle,
     pod: &Arc<Pod>,
 ) -> Result<ScheduledPod, CycleError> {
-    let object = get_full_pod(client, &Key::from_meta(&pod.metadata)).await?;
+    let full_pod = get_full_pod(client, &Key::from_meta(&pod.metadata)).await?;
     let names = shared.state.lock().feasible_nodes(pod);
     let nodes = names.iter().filter_map(|name| cache.get("", name)).collect();
     let extender_result =
-        extender::filter_and_prioritize(&shared.extenders, pod, &object, nodes).await?;
+        extender::filter_and_prioritize(&shared.extenders, pod, &full_pod, nodes).await?;
 
     let ScheduledPod { pod_info, pod, mut result } = {
         let mut state = shared.state.lock();
@@ -460,7 +461,7 @@ async fn schedule_one_with_extenders(
         && !fit_error.preemptions.is_empty()
     {
         let preemptions = std::mem::take(&mut fit_error.preemptions);
-        let accepted = process_preemption(client, shared, &pod, &object, preemptions).await;
+        let accepted = process_preemption(client, shared, &pod, &full_pod, preemptions).await;
         let best = accepted.iter().flatten().next().map_or("", |best| &best.node);
         shared.state.lock().snapshot.nominate(&pod_info, best);
         fit_error.preemptions = accepted?;
@@ -474,7 +475,7 @@ async fn process_preemption(
     client: &Client,
     shared: &SchedulerHandle,
     pod: &Pod,
-    object: &Value,
+    full_pod: &Value,
     preemptions: Vec<PreemptionCandidate>,
 ) -> Result<Vec<PreemptionCandidate>, CycleError> {
     let handles_preemption = |e: &&Extender| !e.preempt_verb.is_empty() && e.is_interested(pod);
@@ -492,7 +493,8 @@ async fn process_preemption(
         }
     }
 
-    Ok(extender::process_preemption(&shared.extenders, pod, object, preemptions, &victims).await?)
+    Ok(extender::process_preemption(&shared.extenders, pod, full_pod, preemptions, &victims)
+        .await?)
 }
 
 /// The DynamicResources plugin's PreBind step: writes allocations and reservations to
@@ -531,11 +533,15 @@ async fn check_binding_conditions(
     let mut ready = Vec::new();
     let mut failed = Vec::new();
     let now = shared.ctx.clock.monotonic();
-    let at = shared.ctx.clock.now();
+    let wall_time = shared.ctx.clock.now();
 
     for assumed in reserved {
         let mut state = shared.state.lock();
-        match dynamic_resources::binding_status(&state.snapshot.devices, &assumed.pod_info, at) {
+        match dynamic_resources::binding_status(
+            &state.snapshot.devices,
+            &assumed.pod_info,
+            wall_time,
+        ) {
             BindingStatus::Ready => ready.push(assumed),
             BindingStatus::Pending => state.queue.wait_for_event(
                 &assumed.pod_info.key,
@@ -635,14 +641,14 @@ async fn bind_pods(client: &Client, shared: &SchedulerHandle, assumed: &[Assumed
 
 /// The DefaultBinder plugin: binds all the pods in one request.
 async fn bind_batch(client: &Client, shared: &SchedulerHandle, assumed: &[&AssumedPod]) {
-    let item = |AssumedPod { pod_info, node, .. }: &&AssumedPod| pb::Binding {
+    let to_binding = |AssumedPod { pod_info, node, .. }: &&AssumedPod| pb::Binding {
         namespace: pod_info.key.namespace.clone(),
         name: pod_info.key.name.clone(),
         uid: pod_info.uid.clone(),
         node: node.clone(),
     };
 
-    match client.bind(assumed.iter().map(item).collect()).await {
+    match client.bind(assumed.iter().map(to_binding).collect()).await {
         Ok(results) => {
             for (assumed, result) in assumed.iter().zip(results) {
                 finish_binding(shared, assumed, result);

@@ -14,15 +14,15 @@ use serde_json::{Value, from_value, json};
 /// Returns the non-zero weighted plugin scores in the format of the recording.
 fn weighted_scores(score: &NodeScore, pod_info: &PodInfo, snapshot: &Snapshot) -> Value {
     let non_zero = SCORE_PLUGINS.iter().zip(score.plugin_scores).filter(|(_, points)| *points != 0);
-    let mut all: Value =
+    let mut scores: Value =
         non_zero.map(|(scorer, points)| (scorer.plugin.name(), points * scorer.weight)).collect();
 
-    if let Some(points) = all.get_mut("NodeResourcesBalancedAllocation") {
+    if let Some(points) = scores.get_mut("NodeResourcesBalancedAllocation") {
         // Version 1.34 scores the balance itself, whereas 1.36 scores the change in balance.
         *points = balance_with_pod(pod_info, snapshot.node(score.node).unwrap()).into();
     }
 
-    all
+    scores
 }
 
 fn feasible_nodes(pod_info: &PodInfo, snapshot: &Snapshot) -> Vec<usize> {
@@ -37,6 +37,7 @@ fn scheduling_matches_recorded_kube_scheduler() {
     let mut mismatches = Vec::new();
     for (text, number) in include_str!("recorded.jsonl").lines().zip(1..) {
         let line: Value = serde_json::from_str(text).unwrap();
+        // A line with nodes starts a new cluster. Every other line is one pod.
         if let Some(nodes) = line["nodes"].as_array() {
             snapshot = Snapshot::default();
             nodes.iter().for_each(|node| snapshot.upsert_node(from_value(node.clone()).unwrap()));
@@ -54,6 +55,8 @@ fn scheduling_matches_recorded_kube_scheduler() {
             }
             ScheduleResult::Node(node) if scores.len() == 1 => (json!(node), &line["node"]),
             ScheduleResult::Node(node) => {
+                // Ties are broken arbitrarily, so the chosen node only has to score as high as the
+                // recorded one.
                 let total = |node: &Value| scores.iter().find(|s| node == name(s)).map(|s| s.total);
                 assert!(total(&json!(node)) >= total(&line["node"]), "line {number}");
                 (
@@ -70,6 +73,7 @@ fn scheduling_matches_recorded_kube_scheduler() {
             mismatches.push(format!("line {number}\n  actual: {actual}\nexpected: {expected}"));
         }
 
+        // Follow the recorded placement, so that one mismatch does not cause more.
         line["node"].as_str().into_iter().for_each(|node| snapshot.add_pod(&pod_info, node));
     }
 

@@ -86,7 +86,7 @@ pub struct Config {
 struct Counters {
     renewed: AtomicU64,
     failed: AtomicU64,
-    started: AtomicU64,
+    statuses_written: AtomicU64,
     deleted: AtomicU64,
 }
 
@@ -95,7 +95,7 @@ struct NodeSimulator {
     clients: Vec<Client>,
     ctx: Context,
     counters: Counters,
-    addresses: AtomicU64,
+    next_ip_offset: AtomicU64,
 }
 
 /// Simulates the nodes until the process is interrupted. `connect` opens a connection to the API
@@ -129,11 +129,11 @@ pub fn run(
             clients: clients.collect::<anyhow::Result<_>>()?,
             ctx: ctx.clone(),
             counters: Counters::default(),
-            addresses: AtomicU64::new(0),
+            next_ip_offset: AtomicU64::new(0),
         });
 
-        let done = tokio::select! {
-            done = simulator.run() => done,
+        let outcome = tokio::select! {
+            outcome = simulator.run() => outcome,
             () = daemon::wait_for_shutdown_signal() => Ok(()),
         };
         ctx.shutdown.cancel();
@@ -142,7 +142,7 @@ pub fn run(
             simulator.delete_nodes().await?;
         }
 
-        done
+        outcome
     });
 
     runtime.shutdown_background();
@@ -160,8 +160,8 @@ impl NodeSimulator {
             result.context("cannot register a node")?;
         }
 
-        let took = self.ctx.clock.monotonic().saturating_sub(start_time);
-        outln!("{} nodes registered in {took:.1?}", self.config.count);
+        let elapsed = self.ctx.clock.monotonic().saturating_sub(start_time);
+        outln!("{} nodes registered in {elapsed:.1?}", self.config.count);
         tokio::join!(self.renew_leases(), self.simulate_pods(), self.report_rates());
         Ok(())
     }
@@ -270,9 +270,9 @@ impl NodeSimulator {
         renewals.buffer_unordered(MAX_CONCURRENT_REQUESTS).for_each(|()| async {}).await;
     }
 
-    fn record_result(&self, counter: &AtomicU64, by: u64, result: Result<(), Error>) {
+    fn record_result(&self, counter: &AtomicU64, count: u64, result: Result<(), Error>) {
         match result {
-            Ok(()) => counter.fetch_add(by, Ordering::Relaxed),
+            Ok(()) => counter.fetch_add(count, Ordering::Relaxed),
             Err(error) => {
                 tracing::debug!(%error, "request for a simulated node failed");
                 self.counters.failed.fetch_add(1, Ordering::Relaxed)
@@ -282,7 +282,7 @@ impl NodeSimulator {
 
     /// Simulates the pods that are bound to the simulated nodes.
     async fn simulate_pods(&self) {
-        let parts = [
+        let projected_fields = [
             "metadata.deletionTimestamp",
             "spec.nodeName",
             "spec.restartPolicy",
@@ -290,7 +290,7 @@ impl NodeSimulator {
             "status",
         ];
 
-        let bound = InformerSpec::<Pod>::all().fields("spec.nodeName!=").project(&parts);
+        let bound = InformerSpec::<Pod>::all().fields("spec.nodeName!=").project(&projected_fields);
         let cache = Cache::builder(self.clients[0].clone()).kind::<Pod>(bound).start(&self.ctx);
         let queue = Queue::<Key>::new(self.ctx.clock.clone());
 
@@ -306,11 +306,11 @@ impl NodeSimulator {
         cache.on_change::<Pod>(move |change| {
             let transition = |pod: &Pod| next_bound_transition(pod, config);
             let new = change.new_as::<Pod>().and_then(transition);
-            if let Some((new_transition, due)) = new
+            if let Some((new_transition, delay)) = new
                 && change.old_as::<Pod>().and_then(transition).map(|(s, _)| s)
                     != Some(new_transition)
             {
-                sender.add_after(change.key.clone(), due);
+                sender.add_after(change.key.clone(), delay);
             }
         });
 
@@ -379,7 +379,7 @@ impl NodeSimulator {
                 Ok(results) => results,
                 Err(error) => {
                     keys.iter().for_each(|key| retry(key, &error));
-                    return self.record_result(&self.counters.started, 0, Err(error));
+                    return self.record_result(&self.counters.statuses_written, 0, Err(error));
                 }
             };
 
@@ -387,7 +387,7 @@ impl NodeSimulator {
                 if let Err(error) = &result {
                     retry(key, error);
                 }
-                self.record_result(&self.counters.started, 1, result.map(drop));
+                self.record_result(&self.counters.statuses_written, 1, result.map(drop));
             }
         };
 
@@ -412,27 +412,27 @@ impl NodeSimulator {
     }
 
     fn next_pod_ip(&self) -> String {
-        let nth = self.addresses.fetch_add(1, Ordering::Relaxed) % POD_IP_COUNT;
-        let nth = u32::try_from(nth).expect("the offset is less than the address count");
-        std::net::Ipv4Addr::from(FIRST_POD_IP + nth).to_string()
+        let offset = self.next_ip_offset.fetch_add(1, Ordering::Relaxed) % POD_IP_COUNT;
+        let offset = u32::try_from(offset).expect("the offset is less than the address count");
+        std::net::Ipv4Addr::from(FIRST_POD_IP + offset).to_string()
     }
 
     /// Prints request rates periodically.
     async fn report_rates(&self) {
-        let mut before = BTreeMap::new();
+        let mut previous_totals = BTreeMap::new();
         loop {
             tokio::time::sleep(REPORT_PERIOD).await;
             let rows = [
                 ("leases renewed", &self.counters.renewed),
-                ("statuses written", &self.counters.started),
+                ("statuses written", &self.counters.statuses_written),
                 ("pods deleted", &self.counters.deleted),
                 ("requests failed", &self.counters.failed),
             ];
 
             let rates = rows.map(|(name, counter)| {
                 let total = counter.load(Ordering::Relaxed);
-                let new = total - before.insert(name, total).unwrap_or(0);
-                format!("{name} {:.0}/s", new as f64 / REPORT_PERIOD.as_secs_f64())
+                let delta = total - previous_totals.insert(name, total).unwrap_or(0);
+                format!("{name} {:.0}/s", delta as f64 / REPORT_PERIOD.as_secs_f64())
             });
             outln!("{}", rates.join("  "));
         }

@@ -96,7 +96,7 @@ pub(crate) fn next_transition(
 pub(crate) fn status_patch(
     pod: &Pod,
     transition: PodTransition,
-    address: &str,
+    pod_ip: &str,
     now: Timestamp,
 ) -> Option<Value> {
     let (phase, ready, reason) = match transition {
@@ -114,9 +114,11 @@ pub(crate) fn status_patch(
 
     for (kind, is_true) in managed.into_iter().zip([phase == "Running", true, ready, ready]) {
         let status = if is_true { "True" } else { "False" };
-        let same = existing.iter().find(|c| c.type_ == kind && c.status == status);
-        let since = same.and_then(|c| c.last_transition_time.clone()).unwrap_or(Time(now));
-        conditions.push(json!({"type": kind, "status": status, "lastTransitionTime": since,
+        let unchanged = existing.iter().find(|c| c.type_ == kind && c.status == status);
+        let transition_time =
+            unchanged.and_then(|c| c.last_transition_time.clone()).unwrap_or(Time(now));
+        conditions
+            .push(json!({"type": kind, "status": status, "lastTransitionTime": transition_time,
             "reason": reason.filter(|_| !is_true)}));
     }
 
@@ -125,22 +127,22 @@ pub(crate) fn status_patch(
 
     let spec = pod.spec.as_ref();
     let containers = spec.map(|s| s.containers.as_slice()).unwrap_or_default();
-    let before = old.and_then(|s| s.container_statuses.as_deref()).unwrap_or_default();
+    let previous = old.and_then(|s| s.container_statuses.as_deref()).unwrap_or_default();
 
     let statuses: Vec<Value> = containers
         .iter()
         .map(|container| {
-            let before = before.iter().find(|s| s.name == container.name);
-            container_status(container, before, transition, now)
+            let previous = previous.iter().find(|s| s.name == container.name);
+            container_status(container, previous, transition, now)
         })
         .collect();
 
-    let address = old.and_then(|s| s.pod_ip.as_deref()).unwrap_or(address);
+    let pod_ip = old.and_then(|s| s.pod_ip.as_deref()).unwrap_or(pod_ip);
     let started = old.and_then(|s| s.start_time.clone()).unwrap_or(Time(now));
     Some(json!({"status": {
         "phase": phase,
-        "podIP": address,
-        "podIPs": [{"ip": address}],
+        "podIP": pod_ip,
+        "podIPs": [{"ip": pod_ip}],
         "startTime": started,
         "conditions": conditions,
         "containerStatuses": statuses,
@@ -149,39 +151,39 @@ pub(crate) fn status_patch(
 
 fn container_status(
     container: &Container,
-    before: Option<&ContainerStatus>,
+    previous: Option<&ContainerStatus>,
     transition: PodTransition,
     now: Timestamp,
 ) -> Value {
-    let running = before.and_then(|s| s.state.as_ref()?.running.as_ref()?.started_at.clone());
+    let started_at = previous.and_then(|s| s.state.as_ref()?.running.as_ref()?.started_at.clone());
     let terminated = |code: i32, reason: &str| {
         json!({"terminated": {"exitCode": code, "reason": reason, "finishedAt": Time(now),
-            "startedAt": running.clone().unwrap_or(Time(now))}})
+            "startedAt": started_at.clone().unwrap_or(Time(now))}})
     };
 
     let waiting = json!({"waiting": {"reason": "CrashLoopBackOff"}});
     let started = json!({"running": {"startedAt": Time(now)}});
-    let (state, last) = match transition {
+    let (state, last_state) = match transition {
         PodTransition::Crash => (waiting, Some(terminated(FAILURE_EXIT_CODE, "Error"))),
         PodTransition::Fail => (terminated(FAILURE_EXIT_CODE, "Error"), None),
         PodTransition::Succeed => (terminated(0, "Completed"), None),
         PodTransition::Start | PodTransition::Restart | PodTransition::Stop => {
-            (started, before.and_then(|s| s.last_state.as_ref()).map(|s| json!(s)))
+            (started, previous.and_then(|s| s.last_state.as_ref()).map(|s| json!(s)))
         }
     };
 
     let restarted = i32::from(transition == PodTransition::Restart);
-    let runs = matches!(transition, PodTransition::Start | PodTransition::Restart);
+    let is_running = matches!(transition, PodTransition::Start | PodTransition::Restart);
     json!({
         "name": container.name,
         "image": container.image,
         "imageID": format!("simulated://{}", container.image.as_deref().unwrap_or_default()),
         "containerID": format!("simulated://{}", container.name),
-        "ready": runs,
-        "started": runs,
-        "restartCount": before.map_or(0, |s| s.restart_count) + restarted,
+        "ready": is_running,
+        "started": is_running,
+        "restartCount": previous.map_or(0, |s| s.restart_count) + restarted,
         "state": state,
-        "lastState": last.unwrap_or_else(|| json!({})),
+        "lastState": last_state.unwrap_or_else(|| json!({})),
     })
 }
 

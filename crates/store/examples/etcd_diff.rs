@@ -38,16 +38,16 @@ use wire::etcdserverpb::{
 };
 
 /// Number of differences after which the run stops.
-const DIFFERENCES_MAX: usize = 25;
+const MAX_DIFFERENCES: usize = 25;
 
 /// Time allowed for a historical watch to catch up. etcd syncs watchers every 100 ms.
-const CATCH_UP: Duration = Duration::from_millis(250);
+const CATCH_UP_DELAY: Duration = Duration::from_millis(250);
 
 /// How many hashes are compared.
-const HASHES: i64 = 50;
+const HASH_SAMPLES: i64 = 50;
 
 /// How long a watch must be silent to count as complete.
-const QUIET: Duration = Duration::from_millis(500);
+const QUIET_PERIOD: Duration = Duration::from_millis(500);
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -71,14 +71,14 @@ async fn main() -> anyhow::Result<()> {
         watches: rest.get(2).is_none_or(|word| word != "kv"),
         step: 0,
         differences: 0,
-        kinds: BTreeMap::new(),
+        request_counts: BTreeMap::new(),
     };
     pair.start().await?;
 
     for step in 0..steps {
         pair.step = step;
         pair.random_step().await?;
-        if pair.differences >= DIFFERENCES_MAX {
+        if pair.differences >= MAX_DIFFERENCES {
             break;
         }
     }
@@ -86,7 +86,7 @@ async fn main() -> anyhow::Result<()> {
     pair.compare_watches().await;
     pair.compare_hashes().await?;
 
-    for (kind, count) in &pair.kinds {
+    for (kind, count) in &pair.request_counts {
         println!("{count:>7} {kind}");
     }
 
@@ -120,7 +120,7 @@ impl Server {
         let (watch, requests) = mpsc::channel(64);
         let mut client = WatchClient::new(channel.clone());
         let watch_log = WatchLog::default();
-        let write = watch_log.clone();
+        let task_log = watch_log.clone();
 
         // An example has no daemon context to spawn tasks on.
         #[allow(clippy::disallowed_methods)]
@@ -133,7 +133,7 @@ impl Server {
 
             loop {
                 match stream.message().await {
-                    Ok(Some(response)) => record_watch_response(&write, &response),
+                    Ok(Some(response)) => record_watch_response(&task_log, &response),
                     end => return println!("a watch stream ended: {end:?}"),
                 }
             }
@@ -151,8 +151,8 @@ fn record_watch_response(watch_log: &WatchLog, response: &WatchResponse) {
 
     // etcd confirms canceling a watch that compaction already ended. Ironclad has dropped it by
     // then.
-    let over = lines.last().is_some_and(|line| line.contains("compacted=true"));
-    if (response.created || response.canceled) && !over {
+    let ended_by_compaction = lines.last().is_some_and(|line| line.contains("compacted=true"));
+    if (response.created || response.canceled) && !ended_by_compaction {
         lines.push(format!(
             "created={} canceled={} compacted={}",
             response.created,
@@ -171,10 +171,12 @@ struct ServerPair {
     random: StdRng,
     revision: i64,
     compacted: i64,
+    /// Whether watches are tested.
     watches: bool,
     step: u64,
     differences: usize,
-    kinds: BTreeMap<&'static str, usize>,
+    /// The number of requests sent, by method.
+    request_counts: BTreeMap<&'static str, usize>,
 }
 
 /// Sends one request to both servers, compares the responses and returns the reference's.
@@ -185,13 +187,15 @@ macro_rules! both {
             $pair.left.$client.$method(request.clone()),
             $pair.right.$client.$method(request.clone()),
         );
-        let left = left.map(|r| r.into_inner().plain());
-        let right = right.map(|r| r.into_inner().plain());
+        let left = left.map(|r| r.into_inner().normalize());
+        let right = right.map(|r| r.into_inner().normalize());
         $pair.compare(stringify!($method), &request, left, right)
     }};
 }
 
 impl ServerPair {
+    /// Checks that the servers are empty, and creates watches that cover the options and invalid
+    /// requests.
     async fn start(&mut self) -> anyhow::Result<()> {
         let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..d() };
         let response = both!(self, kv.range, all).context("first read")?;
@@ -259,10 +263,10 @@ impl ServerPair {
                 }
             }
             90..92 => {
-                let back = self.random.random_range(-3..60);
+                let revisions_back = self.random.random_range(-3..60);
 
                 // There is no revision before 1, and etcd would report it as compacted.
-                let start_revision = (self.revision - back).max(1);
+                let start_revision = (self.revision - revisions_back).max(1);
                 let mut request = WatchCreateRequest { start_revision, ..d() };
                 (request.key, request.range_end) = self.key_range();
                 request.prev_kv = self.random.random();
@@ -312,7 +316,7 @@ impl ServerPair {
     async fn watch(&mut self, request: WatchCreateRequest) {
         self.send_watch_request(RequestUnion::CreateRequest(request)).await;
         if self.watches {
-            tokio::time::sleep(CATCH_UP).await;
+            tokio::time::sleep(CATCH_UP_DELAY).await;
         }
     }
 
@@ -321,12 +325,12 @@ impl ServerPair {
             return;
         }
 
-        *self.kinds.entry("watch").or_default() += 1;
+        *self.request_counts.entry("watch").or_default() += 1;
         for server in [&self.left, &self.right] {
             let request = WatchRequest { request_union: Some(request.clone()) };
             if server.watch.send(request).await.is_err() {
                 // The stream task has already printed the error.
-                self.differences = DIFFERENCES_MAX;
+                self.differences = MAX_DIFFERENCES;
             }
         }
 
@@ -335,7 +339,7 @@ impl ServerPair {
 
     /// Compares `HashKV` at the current revision and a sample of earlier ones.
     async fn compare_hashes(&mut self) -> anyhow::Result<()> {
-        let step = (self.revision - self.compacted).max(HASHES) / HASHES;
+        let step = (self.revision - self.compacted).max(HASH_SAMPLES) / HASH_SAMPLES;
         let step = usize::try_from(step)?;
 
         // Skip the compaction revision itself, which etcd 3.4 rejects and 3.6 accepts.
@@ -347,6 +351,7 @@ impl ServerPair {
     }
 
     async fn compare_watches(&mut self) {
+        // Wait until neither server sends any more messages.
         let total = |watch_log: &WatchLog| watch_log.lock().values().map(Vec::len).sum::<usize>();
         let mut before = (0, 0);
         loop {
@@ -356,7 +361,7 @@ impl ServerPair {
             }
 
             before = now;
-            tokio::time::sleep(QUIET).await;
+            tokio::time::sleep(QUIET_PERIOD).await;
         }
 
         let left = self.left.watch_log.lock().clone();
@@ -366,28 +371,29 @@ impl ServerPair {
         ids.dedup();
 
         for id in ids {
-            let none = Vec::new();
-            let l = left.get(&id).unwrap_or(&none);
-            let r = right.get(&id).unwrap_or(&none);
+            let empty = Vec::new();
+            let l = left.get(&id).unwrap_or(&empty);
+            let r = right.get(&id).unwrap_or(&empty);
 
             if l == r {
                 continue;
             }
 
-            let at = l.iter().zip(r).position(|(l, r)| l != r).unwrap_or(l.len().min(r.len()));
+            let index = l.iter().zip(r).position(|(l, r)| l != r).unwrap_or(l.len().min(r.len()));
             self.differences += 1;
             println!(
-                "watch {id}: {} and {} messages, message {at} differs\n  {:?}\n  {:?}",
+                "watch {id}: {} and {} messages, message {index} differs\n  {:?}\n  {:?}",
                 l.len(),
                 r.len(),
-                l.get(at),
-                r.get(at)
+                l.get(index),
+                r.get(index)
             );
         }
 
         println!("{} and {} watch messages in all", before.0, before.1);
     }
 
+    /// Prints the two responses if they differ. Returns the reference's response if it succeeded.
     fn compare<T: Debug + PartialEq>(
         &mut self,
         kind: &'static str,
@@ -395,7 +401,7 @@ impl ServerPair {
         left: Result<T, tonic::Status>,
         right: Result<T, tonic::Status>,
     ) -> Option<T> {
-        *self.kinds.entry(kind).or_default() += 1;
+        *self.request_counts.entry(kind).or_default() += 1;
         let text = |response: &Result<T, tonic::Status>| match response {
             Ok(response) => format!("{response:?}"),
             Err(status) => format!("{:?} {:?}", status.code(), status.message()),
@@ -459,8 +465,10 @@ impl ServerPair {
         DeleteRangeRequest { key, range_end, prev_kv: self.random.random() }
     }
 
-    /// A delete for a transaction. etcd overlooks a put below an open-ended delete when it looks
-    /// for duplicate keys, and 3.4 then panics if the put counts on the old value.
+    /// Returns a delete for use in a transaction.
+    ///
+    /// etcd's duplicate key check misses a put inside an open-ended delete, and 3.4 then panics if
+    /// the put needs the old value.
     fn bounded_delete(&mut self) -> DeleteRangeRequest {
         let mut delete = self.delete();
         if delete.range_end.as_ref() == b"\0" {
@@ -502,13 +510,13 @@ impl ServerPair {
 
     fn random_compare(&mut self) -> Compare {
         let (key, range_end) = self.key_range();
-        let near = self.random.random_range((self.revision - 20).max(0)..=self.revision);
+        let recent_revision = self.random.random_range((self.revision - 20).max(0)..=self.revision);
         let target = self.random.random_range(0..5);
 
         let target_union = match target {
             0 => TargetUnion::Version(self.random.random_range(0..3)),
-            1 => TargetUnion::CreateRevision(near * self.random.random_range(0..2)),
-            2 => TargetUnion::ModRevision(near),
+            1 => TargetUnion::CreateRevision(recent_revision * self.random.random_range(0..2)),
+            2 => TargetUnion::ModRevision(recent_revision),
             3 => TargetUnion::Value(self.value()),
             _ => TargetUnion::Lease(self.random.random_range(0..3)),
         };
@@ -544,6 +552,7 @@ impl ServerPair {
     }
 }
 
+/// Shorthand for `Default::default()`.
 fn d<T: Default>() -> T {
     T::default()
 }
@@ -553,18 +562,18 @@ fn revision(header: Option<&ResponseHeader>) -> i64 {
 }
 
 /// Strips the response fields that may legitimately differ, such as member IDs and the term.
-trait Plain {
-    fn plain(self) -> Self;
+trait Normalize {
+    fn normalize(self) -> Self;
 }
 
 fn revision_only(header: Option<ResponseHeader>) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision: revision(header.as_ref()), ..d() })
 }
 
-macro_rules! plain {
+macro_rules! normalize_header {
     ($($type:ident)*) => {$(
-        impl Plain for $type {
-            fn plain(mut self) -> Self {
+        impl Normalize for $type {
+            fn normalize(mut self) -> Self {
                 self.header = revision_only(self.header);
                 self
             }
@@ -572,37 +581,37 @@ macro_rules! plain {
     )*};
 }
 
-plain!(RangeResponse PutResponse DeleteRangeResponse CompactionResponse);
+normalize_header!(RangeResponse PutResponse DeleteRangeResponse CompactionResponse);
 
-impl Plain for HashKvResponse {
-    fn plain(self) -> Self {
+impl Normalize for HashKvResponse {
+    fn normalize(self) -> Self {
         // Only etcd 3.6 and later report the hashed revision.
         Self { header: revision_only(self.header), hash_revision: 0, ..self }
     }
 }
 
-impl Plain for LeaseGrantResponse {
-    fn plain(self) -> Self {
+impl Normalize for LeaseGrantResponse {
+    fn normalize(self) -> Self {
         // The header's revision is not meaningful here, and etcd's releases differ in it.
         Self { header: None, ..self }
     }
 }
 
-impl Plain for LeaseRevokeResponse {
-    fn plain(self) -> Self {
+impl Normalize for LeaseRevokeResponse {
+    fn normalize(self) -> Self {
         Self { header: revision_only(self.header) }
     }
 }
 
-impl Plain for LeaseLeasesResponse {
-    fn plain(mut self) -> Self {
+impl Normalize for LeaseLeasesResponse {
+    fn normalize(mut self) -> Self {
         self.leases.sort_by_key(|lease| lease.id);
         Self { header: None, ..self }
     }
 }
 
-impl Plain for LeaseTimeToLiveResponse {
-    fn plain(mut self) -> Self {
+impl Normalize for LeaseTimeToLiveResponse {
+    fn normalize(mut self) -> Self {
         self.keys.sort();
         if self.ttl > 0 {
             self.ttl = self.granted_ttl;
@@ -611,15 +620,15 @@ impl Plain for LeaseTimeToLiveResponse {
     }
 }
 
-impl Plain for TxnResponse {
-    fn plain(mut self) -> Self {
+impl Normalize for TxnResponse {
+    fn normalize(mut self) -> Self {
         self.header = revision_only(self.header);
         for op in &mut self.responses {
             op.response = op.response.take().map(|response| match response {
-                Response::ResponseRange(r) => Response::ResponseRange(r.plain()),
-                Response::ResponsePut(r) => Response::ResponsePut(r.plain()),
-                Response::ResponseDeleteRange(r) => Response::ResponseDeleteRange(r.plain()),
-                Response::ResponseTxn(r) => Response::ResponseTxn(r.plain()),
+                Response::ResponseRange(r) => Response::ResponseRange(r.normalize()),
+                Response::ResponsePut(r) => Response::ResponsePut(r.normalize()),
+                Response::ResponseDeleteRange(r) => Response::ResponseDeleteRange(r.normalize()),
+                Response::ResponseTxn(r) => Response::ResponseTxn(r.normalize()),
             });
         }
 

@@ -45,7 +45,7 @@ const COMPACT_EVERY: u64 = 50_000;
 const NOISE_BYTES: usize = 4 << 20;
 
 /// How long a server may take to start.
-const WAIT_MAX: Duration = Duration::from_secs(120);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Warm-up period before measurement starts.
 const WARM_UP: Duration = Duration::from_millis(500);
@@ -104,12 +104,12 @@ async fn main() -> anyhow::Result<()> {
         "watch" => watch(&config).await,
         "fill" => bulk_write(&config, config.keys).await,
         "overwrite" => bulk_write(&config, config.count).await,
-        "wait" => wait(&config).await,
+        "wait" => wait_until_ready(&config).await,
         other => bail!("unknown operation {other:?}"),
     }
 }
 
-async fn connections(config: &BenchConfig) -> anyhow::Result<Vec<Channel>> {
+async fn connect_all(config: &BenchConfig) -> anyhow::Result<Vec<Channel>> {
     let mut channels = Vec::new();
     for url in config.urls.iter().cycle().take(config.clients.div_ceil(CLIENTS_PER_CONNECTION)) {
         let endpoint = Channel::from_shared(url.clone())?.tcp_nodelay(true);
@@ -120,7 +120,7 @@ async fn connections(config: &BenchConfig) -> anyhow::Result<Vec<Channel>> {
 }
 
 async fn run_requests(config: &BenchConfig) -> anyhow::Result<()> {
-    let channels = connections(config).await?;
+    let channels = connect_all(config).await?;
     let clock = Clock::system();
     let measuring = Arc::new(AtomicBool::new(false));
 
@@ -192,13 +192,13 @@ fn key(number: u64) -> Bytes {
 /// Returns an incompressible value, so that Ironclad's compression gives it no advantage.
 fn random_value(bytes: usize) -> Bytes {
     static NOISE: LazyLock<Bytes> = LazyLock::new(|| {
-        let mut all = vec![0; NOISE_BYTES];
-        StdRng::seed_from_u64(0).fill(&mut all[..]);
-        all.into()
+        let mut noise = vec![0; NOISE_BYTES];
+        StdRng::seed_from_u64(0).fill(&mut noise[..]);
+        noise.into()
     });
 
-    static TAKEN: AtomicUsize = AtomicUsize::new(0);
-    let from = TAKEN.fetch_add(bytes, Ordering::Relaxed) % (NOISE_BYTES - bytes);
+    static OFFSET: AtomicUsize = AtomicUsize::new(0);
+    let from = OFFSET.fetch_add(bytes, Ordering::Relaxed) % (NOISE_BYTES - bytes);
     NOISE.slice(from..from + bytes)
 }
 
@@ -249,7 +249,7 @@ async fn write(config: &BenchConfig, channel: &Channel, count: u64) -> anyhow::R
 }
 
 async fn bulk_write(config: &BenchConfig, count: u64) -> anyhow::Result<()> {
-    let channels = connections(config).await?;
+    let channels = connect_all(config).await?;
     let clock = Clock::system();
     let cpu = cpu_time(config);
     let start = clock.monotonic();
@@ -265,7 +265,7 @@ async fn bulk_write(config: &BenchConfig, count: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn wait(config: &BenchConfig) -> anyhow::Result<()> {
+async fn wait_until_ready(config: &BenchConfig) -> anyhow::Result<()> {
     let clock = Clock::system();
     let start = clock.monotonic();
     let endpoint = Channel::from_shared(config.urls[0].clone())?;
@@ -274,21 +274,22 @@ async fn wait(config: &BenchConfig) -> anyhow::Result<()> {
         if let Ok(channel) = endpoint.connect().await {
             let request = RangeRequest { key: key(0), ..Default::default() };
             if KvClient::new(channel).range(request).await.is_ok() {
-                let latencies = clock.monotonic() - start;
-                report(config, &mut [latencies], latencies, Duration::ZERO);
+                let elapsed = clock.monotonic() - start;
+                report(config, &mut [elapsed], elapsed, Duration::ZERO);
                 return Ok(());
             }
         }
 
-        if clock.monotonic() - start > WAIT_MAX {
+        if clock.monotonic() - start > STARTUP_TIMEOUT {
             bail!("timed out waiting for {} to serve a read", config.urls[0]);
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
+/// Measures the delay from each put's response until the last watcher has its event.
 async fn watch(config: &BenchConfig) -> anyhow::Result<()> {
-    let channels = connections(config).await?;
+    let channels = connect_all(config).await?;
     let clock = Clock::system();
     let (event_sender, mut event_times) = tokio::sync::mpsc::unbounded_channel();
     let mut watchers = JoinSet::new();
@@ -328,6 +329,7 @@ async fn watch(config: &BenchConfig) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Sends the time at which the watch is created, and then the arrival time of each event.
 async fn run_watcher(
     channel: Channel,
     event_sender: tokio::sync::mpsc::UnboundedSender<Duration>,
@@ -353,10 +355,12 @@ async fn run_watcher(
     Ok(())
 }
 
+/// Prints one table row: operation, clients, value size, rate, p50, p99, CPU time per operation and
+/// resident memory.
 fn report(config: &BenchConfig, latencies: &mut [Duration], elapsed: Duration, cpu: Duration) {
     latencies.sort_unstable();
-    let at = |share: f64| {
-        let i = (latencies.len() as f64 * share) as usize;
+    let percentile_ms = |quantile: f64| {
+        let i = (latencies.len() as f64 * quantile) as usize;
         latencies
             .get(i.min(latencies.len().saturating_sub(1)))
             .map_or(0.0, |d| d.as_secs_f64() * 1e3)
@@ -369,8 +373,8 @@ fn report(config: &BenchConfig, latencies: &mut [Duration], elapsed: Duration, c
         config.operation,
         config.clients,
         config.bytes,
-        at(0.5),
-        at(0.99),
+        percentile_ms(0.5),
+        percentile_ms(0.99),
         config.pids.iter().map(|pid| resident_bytes(*pid)).sum::<u64>() >> 20,
     );
 }

@@ -114,7 +114,7 @@ impl Services {
 #[derive(Clone)]
 pub struct Routes {
     kv: KvServer<Services>,
-    others: tonic::service::Routes,
+    other_services: tonic::service::Routes,
     metrics: Arc<GrpcMetrics>,
 }
 
@@ -133,13 +133,13 @@ where
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
         let method = self.metrics.record_start(request.uri().path());
-        let kv = request.uri().path().starts_with(KV_PATH_PREFIX);
+        let is_kv = request.uri().path().starts_with(KV_PATH_PREFIX);
         let request = self.metrics.count_received(request);
 
-        let reply = if kv {
+        let reply = if is_kv {
             Either::Left(self.kv.call(request))
         } else {
-            Either::Right(self.others.call(request))
+            Either::Right(self.other_services.call(request))
         };
 
         let metrics = self.metrics.clone();
@@ -165,30 +165,31 @@ pub(crate) async fn routes(services: &Services) -> Routes {
     let checker = services.clone();
     let voter_check = move |request: Request<()>| checker.ensure_voter().map(|()| request);
 
-    let others = tonic::service::Routes::new(InterceptedService::new(watch, voter_check.clone()))
-        .add_service(LeaseServer::with_interceptor(services.clone(), voter_check.clone()))
-        .add_service(ClusterServer::with_interceptor(services.clone(), voter_check.clone()))
-        .add_service(MembersServer::with_interceptor(services.clone(), voter_check.clone()))
-        .add_service(batch)
-        .add_service(maintenance)
-        .add_service(AuthServer::with_interceptor(services.clone(), voter_check))
-        .add_service(health_service)
-        .add_service(daemon::reflection_service(
-            wire::DESCRIPTORS,
-            &[
-                "etcdserverpb.Auth",
-                "etcdserverpb.Cluster",
-                "etcdserverpb.KV",
-                "etcdserverpb.Lease",
-                "etcdserverpb.Maintenance",
-                "etcdserverpb.Watch",
-                "ironclad.store.v1.Batches",
-                "ironclad.store.v1.Members",
-            ],
-        ))
-        .prepare();
+    let other_services =
+        tonic::service::Routes::new(InterceptedService::new(watch, voter_check.clone()))
+            .add_service(LeaseServer::with_interceptor(services.clone(), voter_check.clone()))
+            .add_service(ClusterServer::with_interceptor(services.clone(), voter_check.clone()))
+            .add_service(MembersServer::with_interceptor(services.clone(), voter_check.clone()))
+            .add_service(batch)
+            .add_service(maintenance)
+            .add_service(AuthServer::with_interceptor(services.clone(), voter_check))
+            .add_service(health_service)
+            .add_service(daemon::reflection_service(
+                wire::DESCRIPTORS,
+                &[
+                    "etcdserverpb.Auth",
+                    "etcdserverpb.Cluster",
+                    "etcdserverpb.KV",
+                    "etcdserverpb.Lease",
+                    "etcdserverpb.Maintenance",
+                    "etcdserverpb.Watch",
+                    "ironclad.store.v1.Batches",
+                    "ironclad.store.v1.Members",
+                ],
+            ))
+            .prepare();
 
-    Routes { kv, others, metrics: GrpcMetrics::new(&services.ctx.metrics) }
+    Routes { kv, other_services, metrics: GrpcMetrics::new(&services.ctx.metrics) }
 }
 
 /// Builds the services that peers and joining members call.

@@ -10,10 +10,10 @@ use crate::membership::Membership;
 use crate::mvcc::{Backend, Error, MvccStore, Op, Reply, Revision, RevisionEvents};
 use crate::proposal::AuthChange;
 
-/// A batch with this many operation bytes, or `LARGE_CHANGES` changes, is flushed to the backend
-/// immediately.
-const LARGE_BYTES: usize = 1 << 20;
-const LARGE_CHANGES: usize = 2048;
+/// A batch with this many bytes of operations is flushed to the backend immediately.
+const FLUSH_THRESHOLD_BYTES: usize = 1 << 20;
+/// A batch with this many changes and removals is flushed to the backend immediately.
+const FLUSH_THRESHOLD_CHANGES: usize = 2048;
 
 /// A failure to apply a committed entry. The member must stop.
 #[derive(Debug, thiserror::Error)]
@@ -63,7 +63,7 @@ pub struct ApplyBatch {
     /// Users and roles, if they changed.
     pub auth: Option<AuthStore>,
     /// Auth token changes, including newly issued tokens.
-    pub sessions: Vec<TokenEffect>,
+    pub token_effects: Vec<TokenEffect>,
 }
 
 impl StateMachine {
@@ -94,9 +94,9 @@ impl StateMachine {
                 batch.bytes += data.len();
                 let op = Op::decode_with_proposer(data.clone());
                 let (proposer, op) = op.map_err(|_| ApplyError::Entry(committed.entry_id.index))?;
-                let allowed = self.auth.authorize(&proposer, &op, self.mvcc.leases());
+                let authorized = self.auth.authorize(&proposer, &op, self.mvcc.leases());
 
-                Some(match (allowed, &op) {
+                Some(match (authorized, &op) {
                     (Err(error), _) => Err(error.into()),
                     (Ok(()), Op::Auth(change)) => self.apply_auth_change(change, batch),
                     (Ok(()), op) => self.apply_op(op, backend, batch),
@@ -120,16 +120,16 @@ impl StateMachine {
         change: &AuthChange,
         batch: &mut ApplyBatch,
     ) -> Result<Reply, RequestError> {
-        let sessions = self.auth.apply(change)?;
-        if let TokenEffect::Issue(user, secret) = sessions {
+        let token_effect = self.auth.apply(change)?;
+        if let TokenEffect::Issue(user, secret) = token_effect {
             // The index lets another member tell whether it has applied the entry that issued the
             // token.
             let token = format!("{secret}.{}", self.entry_id.index);
-            batch.sessions.push(TokenEffect::Issue(user, token.clone()));
+            batch.token_effects.push(TokenEffect::Issue(user, token.clone()));
             return Ok(Reply::Token(token));
         }
 
-        batch.sessions.push(sessions);
+        batch.token_effects.push(token_effect);
         batch.auth = Some(self.auth.clone());
         Ok(Reply::Auth)
     }
@@ -140,7 +140,7 @@ impl StateMachine {
         backend: &dyn Backend,
         batch: &mut ApplyBatch,
     ) -> Result<Reply, RequestError> {
-        let alarms = matches!(op, Op::Alarm(_)).then(|| self.mvcc.metadata().alarms);
+        let alarms_before = matches!(op, Op::Alarm(_)).then(|| self.mvcc.metadata().alarms);
         let outcome = self.mvcc.apply(op, backend);
         batch.changes.extend(outcome.changes);
         batch.removed.extend(outcome.removed);
@@ -151,7 +151,7 @@ impl StateMachine {
             }
             (Op::Revoke(request), Ok(_)) => batch.leases.push((request.id, None)),
             (Op::Alarm(_), Ok(_)) => {
-                let before = alarms.unwrap_or_default();
+                let before = alarms_before.unwrap_or_default();
                 let after = self.mvcc.metadata().alarms;
                 let cleared = before.iter().filter(|a| !after.contains(a));
                 batch.alarms.extend(cleared.map(|a| (*a, false)));
@@ -168,7 +168,8 @@ impl ApplyBatch {
     /// Returns whether the batch is large enough to flush to the backend now.
     #[must_use]
     pub fn is_large(&self) -> bool {
-        self.bytes >= LARGE_BYTES || self.changes.len() + self.removed.len() >= LARGE_CHANGES
+        self.bytes >= FLUSH_THRESHOLD_BYTES
+            || self.changes.len() + self.removed.len() >= FLUSH_THRESHOLD_CHANGES
     }
 
     /// Appends the effects of a later batch.
@@ -184,6 +185,6 @@ impl ApplyBatch {
         self.alarms.extend(next.alarms);
         self.members = next.members.or_else(|| self.members.take());
         self.auth = next.auth.or_else(|| self.auth.take());
-        self.sessions.extend(next.sessions);
+        self.token_effects.extend(next.token_effects);
     }
 }

@@ -33,7 +33,7 @@ pub struct AuthStore {
     #[prost(bool, tag = "1")]
     pub enabled: bool,
     #[prost(uint64, tag = "2")]
-    changes: u64,
+    change_count: u64,
     /// Users by name.
     #[prost(btree_map = "string, message", tag = "3")]
     pub users: BTreeMap<String, User>,
@@ -123,7 +123,7 @@ impl AuthStore {
     /// Returns the auth revision, which starts at 1 and increases with each change.
     #[must_use]
     pub fn revision(&self) -> u64 {
-        self.changes + 1
+        self.change_count + 1
     }
 
     /// Applies an auth change and returns its effect on tokens.
@@ -133,6 +133,7 @@ impl AuthStore {
     pub fn apply(&mut self, change: &AuthChange) -> Result<TokenEffect, AuthError> {
         let Some(op) = &change.op else { return Err(AuthError::InvalidManagement) };
         let mut effect = TokenEffect::Unchanged;
+        // Each arm yields whether the store changed, which bumps the auth revision.
         let changed = match op {
             AuthOp::Authenticate(session) => return self.issue_token(session),
             AuthOp::Enable(_) => return self.enable().map(|()| TokenEffect::Unchanged),
@@ -172,7 +173,7 @@ impl AuthStore {
             }
         };
 
-        self.changes += u64::from(changed);
+        self.change_count += u64::from(changed);
         Ok(effect)
     }
 
@@ -364,24 +365,24 @@ impl AuthStore {
         Ok(true)
     }
 
-    fn grant_permission(&mut self, role: &str, new: &Permission) -> Result<bool, AuthError> {
-        let span = KeyRange::new(new.key.clone(), new.range_end.clone());
-        if new.key.is_empty() || span.is_empty() {
+    fn grant_permission(&mut self, role: &str, permission: &Permission) -> Result<bool, AuthError> {
+        let key_range = KeyRange::new(permission.key.clone(), permission.range_end.clone());
+        if permission.key.is_empty() || key_range.is_empty() {
             return Err(AuthError::InvalidManagement);
         }
 
         let role = self.roles.get_mut(role).ok_or(AuthError::RoleNotFound)?;
-        let same = |existing: &&mut Permission| {
-            (&existing.key, &existing.range_end) == (&new.key, &new.range_end)
+        let has_same_range = |existing: &&mut Permission| {
+            (&existing.key, &existing.range_end) == (&permission.key, &permission.range_end)
         };
 
-        if let Some(existing) = role.permissions.iter_mut().find(same) {
-            existing.perm_type = new.perm_type;
+        if let Some(existing) = role.permissions.iter_mut().find(has_same_range) {
+            existing.perm_type = permission.perm_type;
             return Ok(true);
         }
 
-        let index = role.permissions.partition_point(|existing| existing.key <= new.key);
-        role.permissions.insert(index, new.clone());
+        let index = role.permissions.partition_point(|existing| existing.key <= permission.key);
+        role.permissions.insert(index, permission.clone());
         Ok(true)
     }
 
@@ -464,6 +465,7 @@ impl AuthStore {
         keys.try_for_each(|key| self.authorize_range(caller, Type::Write, key, &Bytes::new()))
     }
 
+    /// Checks that the caller's roles together grant `access` to the whole key range.
     fn authorize_range(
         &self,
         caller: &AuthInfo,
@@ -490,8 +492,8 @@ impl AuthStore {
         let granted = granted.flat_map(|role| &role.permissions);
         let granted =
             granted.filter(|p| p.perm_type() == access || p.perm_type() == Type::Readwrite);
-        let spans = granted.map(|p| Interval::new(&p.key, &p.range_end)).collect();
-        if covers(spans, &Interval::new(key, end)) { Ok(()) } else { Err(AuthError::Denied) }
+        let intervals = granted.map(|p| Interval::new(&p.key, &p.range_end)).collect();
+        if covers(intervals, &Interval::new(key, end)) { Ok(()) } else { Err(AuthError::Denied) }
     }
 }
 
@@ -510,22 +512,22 @@ impl Interval {
     }
 }
 
-/// Returns whether the union of the granted intervals contains `wanted`.
-fn covers(mut granted: Vec<Interval>, wanted: &Interval) -> bool {
+/// Returns whether the union of the granted intervals contains `requested`.
+fn covers(mut granted: Vec<Interval>, requested: &Interval) -> bool {
     granted.sort();
-    let mut reached = wanted.0.clone();
+    let mut covered_until = requested.0.clone();
     for Interval(from, to) in granted {
-        if from > reached {
+        if from > covered_until {
             break;
         }
 
         match to {
             None => return true,
-            Some(to) => reached = reached.max(to),
+            Some(to) => covered_until = covered_until.max(to),
         }
     }
 
-    reached > wanted.0 && wanted.1.as_ref().is_some_and(|end| reached >= *end)
+    covered_until > requested.0 && requested.1.as_ref().is_some_and(|end| covered_until >= *end)
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ const REVISION_MODE_INTERVAL: Duration = Duration::from_secs(300);
 const PERIODIC_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
 /// Number of revision samples taken per compaction interval.
-const SAMPLES: u32 = 10;
+const SAMPLES_PER_INTERVAL: u32 = 10;
 
 /// Samples the current revision over time to choose compaction targets.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl Compactor {
         match self.retention {
             Retention::All => None,
             Retention::Revisions(_) => Some(REVISION_MODE_INTERVAL),
-            Retention::Time(time) => Some(time.min(PERIODIC_INTERVAL_MAX) / SAMPLES),
+            Retention::Time(time) => Some(time.min(PERIODIC_INTERVAL_MAX) / SAMPLES_PER_INTERVAL),
         }
     }
 
@@ -55,20 +55,22 @@ impl Compactor {
     pub fn poll(&mut self, now: Duration, revision: i64) -> Option<i64> {
         match self.retention {
             Retention::All => None,
-            Retention::Revisions(count) => Some(revision - count).filter(|due| *due > 0),
+            Retention::Revisions(count) => Some(revision - count).filter(|target| *target > 0),
             Retention::Time(time) => {
                 self.samples.push_back((now, revision));
-                let old = |samples: &VecDeque<(Duration, i64)>, index: usize| {
+                let is_expired = |samples: &VecDeque<(Duration, i64)>, index: usize| {
                     samples.get(index).is_some_and(|(at, _)| now.saturating_sub(*at) >= time)
                 };
 
-                while old(&self.samples, 1) {
+                // Keep only the newest sample that is older than the retention. It is the
+                // compaction target.
+                while is_expired(&self.samples, 1) {
                     self.samples.pop_front();
                 }
 
-                let waited =
+                let interval_elapsed =
                     now.saturating_sub(self.last_compaction) >= time.min(PERIODIC_INTERVAL_MAX);
-                if !waited || !old(&self.samples, 0) {
+                if !interval_elapsed || !is_expired(&self.samples, 0) {
                     return None;
                 }
 
@@ -92,7 +94,7 @@ mod tests {
         let mut done = Vec::new();
         for n in 0..=50u64 {
             let revision = i64::try_from(100 + n).unwrap();
-            done.extend(compactor.poll(minutes(6 * n), revision).map(|due| (6 * n, due)));
+            done.extend(compactor.poll(minutes(6 * n), revision).map(|target| (6 * n, target)));
         }
 
         // Compaction first runs after two hours, then hourly, to the revision of two hours earlier.

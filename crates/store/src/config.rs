@@ -181,7 +181,9 @@ impl Client {
         let scheme = if self.tls == "files" { "https" } else { "http" };
         match self.listen.parse::<std::net::SocketAddr>() {
             // Certificates are never issued for the unspecified address.
-            Ok(any) if any.ip().is_unspecified() => format!("{scheme}://127.0.0.1:{}", any.port()),
+            Ok(address) if address.ip().is_unspecified() => {
+                format!("{scheme}://127.0.0.1:{}", address.port())
+            }
             _ => format!("{scheme}://{}", self.listen),
         }
     }
@@ -209,15 +211,15 @@ impl Config {
         }
 
         let members = bootstrap::parse(&self.initial_cluster).context("initial_cluster")?;
-        let Some(named) = members.iter().find(|named| named.name == self.name) else {
+        let Some(listed) = members.iter().find(|listed| listed.name == self.name) else {
             bail!("initial_cluster does not name this member, {:?}", self.name);
         };
 
         ensure!(
-            named.urls == local.urls,
+            listed.urls == local.urls,
             "initial_cluster has {} at {}, but peer.advertise is {}",
             self.name,
-            named.urls.join(","),
+            listed.urls.join(","),
             local.urls.join(",")
         );
 
@@ -266,12 +268,12 @@ fn advertised_urls(advertise: &str, tls: &str, listen: &str) -> anyhow::Result<V
     Ok(bootstrap::parse_urls(advertise)?)
 }
 
-fn check_tls(side: &str, tls: &str, files: &TlsFiles) -> anyhow::Result<()> {
+fn check_tls(section: &str, tls: &str, files: &TlsFiles) -> anyhow::Result<()> {
     match tls {
         "none" => {}
         "files" if !files.cert.is_empty() && !files.key.is_empty() => {}
-        "files" => bail!("{side}.tls is files, so {side}.files needs cert and key"),
-        other => bail!("{side}.tls is {other:?}, but may be none or files"),
+        "files" => bail!("{section}.tls is files, so {section}.files needs cert and key"),
+        other => bail!("{section}.tls is {other:?}, but may be none or files"),
     }
 
     Ok(())

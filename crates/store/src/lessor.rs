@@ -34,11 +34,11 @@ impl Lessor {
     /// all leases if the leader changed.
     pub fn apply_changes(
         &mut self,
-        changed: &[(i64, Option<i64>)],
+        changes: &[(i64, Option<i64>)],
         leader_changed: bool,
         now: Duration,
     ) {
-        for (id, ttl_s) in changed {
+        for (id, ttl_s) in changes {
             match ttl_s {
                 Some(ttl_s) => self.grant(*id, *ttl_s, now),
                 None => self.revoke(*id),
@@ -83,8 +83,8 @@ impl Lessor {
     /// Returns the remaining TTL in whole seconds, or `None` for an unknown lease.
     #[must_use]
     pub fn remaining_s(&self, id: i64, now: Duration) -> Option<i64> {
-        let left = self.by_id.get(&id)?.expires_at.saturating_sub(now);
-        i64::try_from(left.as_secs()).ok()
+        let remaining = self.by_id.get(&id)?.expires_at.saturating_sub(now);
+        i64::try_from(remaining.as_secs()).ok()
     }
 
     /// Returns the leases to revoke now. Each is returned only once, unless `retry` is called.

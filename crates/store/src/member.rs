@@ -84,8 +84,9 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
         address => Some(daemon::net::server::bind(address, config.peer.tls == "files").await?),
     };
     let existing_members = bootstrap.existing_members.clone();
-    let config2 = config.clone();
-    let loaded = ctx.tasks.spawn_blocking(move || startup::load(&config2, &bootstrap)).await??;
+    let load_config = config.clone();
+    let loaded =
+        ctx.tasks.spawn_blocking(move || startup::load(&load_config, &bootstrap)).await??;
     let identity = loaded.identity;
 
     // Peer traffic outlives the shutdown signal, so that leadership can be transferred.
@@ -102,6 +103,7 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     if members.removed.contains(&identity.member) {
         bail!(removed_error());
     }
+    // Start the threads and the tasks that stop them.
     let server =
         start_threads(loaded, config, ctx, (raft_sender, raft_receiver), members, peers.clone())?;
     let forward_to = Some(peers.clone());
@@ -110,6 +112,7 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     let server = &services.server;
     ctx.tasks.spawn(shut_down(server.clone(), ctx.shutdown.clone(), peer_shutdown));
     ctx.tasks.spawn_critical("state", fail_on_damage(server.clone(), ctx.shutdown.clone()));
+    // Serve peer traffic, unless this is a single-member cluster.
     if let Some(listener) = peer_listener {
         let tls = match config.peer.tls.as_str() {
             "files" => config.peer.files.server()?.map(|tls| tls.config()).transpose()?,
@@ -126,7 +129,7 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
         ctx.tasks.spawn_critical("members", async move {
             tokio::select! {
                 () = shutdown.cancelled() => Ok(()),
-                end = sync_peers(&peer_server, &peers) => end,
+                result = sync_peers(&peer_server, &peers) => result,
             }
         });
     } else {
@@ -136,6 +139,7 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
         );
     }
     wait_for_leader(server, ctx).await?;
+    // Start the background work: lease expiry, member publication and auto-compaction.
     let background = server.clone();
     let shutdown = ctx.shutdown.clone();
     let local_member = Member {
@@ -162,6 +166,8 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     Ok(Store { routes: routes(&services).await, server: server.clone() })
 }
 
+/// Waits until there is a leader and an entry of its term is applied, so that all earlier commits
+/// are applied too.
 async fn wait_for_leader(server: &Server, ctx: &Context) -> anyhow::Result<()> {
     loop {
         let term = server.term.load(Ordering::Relaxed);
@@ -251,7 +257,7 @@ async fn shut_down(
     peer_shutdown.cancel();
 }
 
-/// Starts the threads of a member.
+/// Builds the `Server` and starts its Raft, apply, backend and snapshot threads.
 fn start_threads(
     loaded: LoadedMember,
     config: &Config,
@@ -260,30 +266,30 @@ fn start_threads(
     initial_members: Membership,
     peers: Transport,
 ) -> anyhow::Result<Arc<Server>> {
-    let LoadedMember { identity, state, recovered } = loaded;
-    let Recovery { applied, wal: mut log, hard_state: vote, log_start: before, entries, .. } =
-        recovered;
+    let LoadedMember { identity, backend, recovered } = loaded;
+    let Recovery { applied, mut wal, hard_state, log_start, entries, .. } = recovered;
     let metrics = ServerMetrics::default();
 
-    log.set_sync_timer(SyncTimer {
+    wal.set_sync_timer(SyncTimer {
         clock: ctx.clock.clone(),
         seconds: metrics.wal_sync_seconds.clone(),
     });
 
     let members = applied.members.clone();
-    let mark = applied.entry_id;
+    let applied_id = applied.entry_id;
     let node = RaftNode::new(RaftStartState {
         id: identity.member,
         conf: members.raft_config(),
-        hard_state: vote,
-        log_start: before,
+        hard_state,
+        log_start,
         entries,
-        applied: mark.index,
+        applied: applied_id.index,
         seed: rand::random(),
     })?;
 
     let incarnation: u64 = rand::random();
-    let replica = Replica::new((identity.member, incarnation), node, log, members, mark.index);
+    let replica =
+        Replica::hard_state((identity.member, incarnation), node, wal, members, applied_id.index);
     let lessor = Lessor::new(applied.mvcc.leases(), ctx.clock.monotonic());
     let revision = applied.mvcc.revision();
     let auth_enabled = AtomicBool::new(applied.auth.enabled);
@@ -291,7 +297,7 @@ fn start_threads(
 
     let server = Arc::new(Server {
         applied: RwLock::new(applied),
-        backend: Arc::new(state),
+        backend: Arc::new(backend),
         watchers: Mutex::new(WatcherRegistry::new(revision)),
         lessor: Mutex::new(lessor),
         tokens: Mutex::new(TokenStore::new(token_ttl)),
@@ -309,7 +315,7 @@ fn start_threads(
         rebuild_lock: RwLock::new(()),
         rebuild_pending: watch::Sender::new(false),
         term: AtomicU64::new(0),
-        committed: AtomicU64::new(mark.index),
+        committed: AtomicU64::new(applied_id.index),
         leader: AtomicU64::new(0),
         persisted_revision: AtomicI64::new(revision),
         logged_bytes: AtomicU64::new(0),
@@ -317,31 +323,44 @@ fn start_threads(
         metrics,
     });
 
-    let (to_apply, jobs) = sync_channel(PIPELINE_QUEUE_CAPACITY);
+    // The threads form a pipeline: Raft, apply, backend, snapshot.
+    let (to_apply, apply_jobs) = sync_channel(PIPELINE_QUEUE_CAPACITY);
     let (to_backend, backend_jobs) = sync_channel(PIPELINE_QUEUE_CAPACITY);
     let (to_snapshot, snapshot_requests) = sync_channel(1);
-    let applying = Arc::new(pipeline::ApplyState::default());
-    let e = server.clone();
-    let a = applying.clone();
+    let apply_state = Arc::new(pipeline::ApplyState::default());
+    let thread_server = server.clone();
+    let raft_apply_state = apply_state.clone();
 
     spawn_thread(ctx, "log", move || {
-        let to_apply = (&to_apply, &*a);
-        pipeline::raft_thread(&e, replica, incarnation, &raft_receiver, to_apply, &mut |m| {
-            peers.send(m)
-        })
+        let to_apply = (&to_apply, &*raft_apply_state);
+        pipeline::raft_thread(
+            &thread_server,
+            replica,
+            incarnation,
+            &raft_receiver,
+            to_apply,
+            &mut |m| peers.send(m),
+        )
     });
 
-    let e = server.clone();
-    spawn_thread(ctx, "apply", move || pipeline::apply_thread(&e, (&jobs, &applying), &to_backend));
+    let thread_server = server.clone();
+    spawn_thread(ctx, "apply", move || {
+        pipeline::apply_thread(&thread_server, (&apply_jobs, &apply_state), &to_backend)
+    });
 
-    let e = server.clone();
-    spawn_thread(ctx, "archive", move || pipeline::backend_thread(&e, &backend_jobs, &to_snapshot));
+    let thread_server = server.clone();
+    spawn_thread(ctx, "archive", move || {
+        pipeline::backend_thread(&thread_server, &backend_jobs, &to_snapshot)
+    });
 
-    let e = server.clone();
-    spawn_thread(ctx, "snapshot", move || pipeline::snapshot_thread(&e, &snapshot_requests));
+    let thread_server = server.clone();
+    spawn_thread(ctx, "snapshot", move || {
+        pipeline::snapshot_thread(&thread_server, &snapshot_requests)
+    });
     Ok(server)
 }
 
+/// Runs `work` on a blocking thread. Its failure stops the daemon.
 fn spawn_thread<F>(ctx: &Context, name: &'static str, work: F)
 where
     F: FnOnce() -> anyhow::Result<()> + Send + 'static,

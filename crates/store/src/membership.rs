@@ -161,8 +161,8 @@ impl Membership {
         }
     }
 
-    fn ids(&self, wanted: impl Fn(&&Member) -> bool) -> Vec<u64> {
-        self.members.iter().filter(wanted).map(|member| member.id).collect()
+    fn ids(&self, predicate: impl Fn(&&Member) -> bool) -> Vec<u64> {
+        self.members.iter().filter(predicate).map(|member| member.id).collect()
     }
 
     /// Returns whether the cluster is in a joint configuration.
@@ -224,8 +224,8 @@ impl Membership {
 
     fn check_addresses(&self, new: &Member) -> Result<(), MemberError> {
         let others = self.members.iter().filter(|member| member.id != new.id);
-        let taken: BTreeSet<&String> = others.flat_map(|member| &member.peer_ur_ls).collect();
-        if new.peer_ur_ls.iter().any(|url| taken.contains(url)) {
+        let used_urls: BTreeSet<&String> = others.flat_map(|member| &member.peer_ur_ls).collect();
+        if new.peer_ur_ls.iter().any(|url| used_urls.contains(url)) {
             return Err(MemberError::AddressExists);
         }
 

@@ -50,8 +50,8 @@ pub trait Backend: Send + Sync {
     fn values(&self, wanted: &[(Revision, u32)]) -> Vec<Option<Bytes>>;
 
     /// Reads a single value.
-    fn value(&self, at: Revision, size: u32) -> Option<Bytes> {
-        self.values(&[(at, size)]).pop().flatten()
+    fn value(&self, revision: Revision, size: u32) -> Option<Bytes> {
+        self.values(&[(revision, size)]).pop().flatten()
     }
 
     /// Reads about `bytes_max` of the changes in `from..=to`, oldest first, without splitting a
@@ -64,8 +64,8 @@ pub trait Backend: Send + Sync {
 
 /// An empty backend, for stores that keep all values in memory.
 impl Backend for () {
-    fn values(&self, wanted: &[(Revision, u32)]) -> Vec<Option<Bytes>> {
-        vec![None; wanted.len()]
+    fn values(&self, locations: &[(Revision, u32)]) -> Vec<Option<Bytes>> {
+        vec![None; locations.len()]
     }
 
     fn changes(
@@ -92,8 +92,10 @@ impl RevisionEvents {
     #[must_use]
     pub fn lacks_prev_kv(&self) -> bool {
         // Deletes, and all versions but the first, have a previous key-value.
-        let first = |kv: &wire::mvccpb::KeyValue| kv.version == 1;
-        self.events.iter().any(|e| e.prev_kv.is_none() && !e.kv.as_ref().is_some_and(first))
+        let is_first_version = |kv: &wire::mvccpb::KeyValue| kv.version == 1;
+        self.events
+            .iter()
+            .any(|e| e.prev_kv.is_none() && !e.kv.as_ref().is_some_and(is_first_version))
     }
 }
 
@@ -143,7 +145,7 @@ pub struct MvccStore {
     compacted: i64,
     /// Compaction candidates, oldest first: a key and the revision that superseded one of its
     /// versions.
-    stale: VecDeque<(i64, Bytes)>,
+    compaction_queue: VecDeque<(i64, Bytes)>,
     recent: VecDeque<RevisionEvents>,
     recent_bytes: usize,
     live_bytes: usize,
@@ -157,7 +159,7 @@ impl Default for MvccStore {
             alarms: BTreeSet::new(),
             revision: 1,
             compacted: -1,
-            stale: VecDeque::new(),
+            compaction_queue: VecDeque::new(),
             recent: VecDeque::new(),
             recent_bytes: 0,
             live_bytes: 0,
@@ -198,8 +200,8 @@ impl MvccStore {
 
     /// Iterates over the active alarms with their member IDs.
     pub fn alarms(&self) -> impl Iterator<Item = (u64, AlarmType)> {
-        let known = |kind: i32| AlarmType::try_from(kind).unwrap_or(AlarmType::None);
-        self.alarms.iter().map(move |(member, kind)| (*member, known(*kind)))
+        let to_alarm_type = |kind: i32| AlarmType::try_from(kind).unwrap_or(AlarmType::None);
+        self.alarms.iter().map(move |(member, kind)| (*member, to_alarm_type(*kind)))
     }
 
     /// Returns whether any member has a `NOSPACE` alarm.
@@ -217,7 +219,7 @@ impl MvccStore {
             Op::Delete(request) => write.delete(request).map(Reply::Delete),
             Op::Txn(request) => write.txn(request).map(Reply::Txn),
             other => {
-                let changes = match other {
+                let admin_reply = match other {
                     Op::Revoke(request) => return self.revoke(request.id, backend),
                     Op::Compact(request) => self.compact(request.revision).map(|dropped| {
                         removed = dropped;
@@ -227,7 +229,7 @@ impl MvccStore {
                     Op::Alarm(request) => Ok(self.alarm(request)),
                     Op::Put(_) | Op::Delete(_) | Op::Txn(_) | Op::Auth(_) => Err(Error::Corrupt),
                 };
-                return ApplyResult { reply: changes, changes: None, removed };
+                return ApplyResult { reply: admin_reply, changes: None, removed };
             }
         };
 
@@ -255,8 +257,8 @@ impl MvccStore {
     /// # Errors
     /// Fails if the revision is compacted or in the future.
     pub fn find(&self, request: &RangeRequest, bytes_max: usize) -> Result<RangeResult, Error> {
-        let view = RevisionWindow { current: self.revision, compacted: self.compacted };
-        range::find_page(&self.index, view, request, bytes_max)
+        let window = RevisionWindow { current: self.revision, compacted: self.compacted };
+        range::find_page(&self.index, window, request, bytes_max)
     }
 
     /// Serves a read-only transaction.
@@ -310,9 +312,9 @@ impl MvccStore {
         &self,
         backend: &dyn Backend,
         key: &Bytes,
-        at: Revision,
+        revision: Revision,
     ) -> Option<wire::mvccpb::KeyValue> {
-        let version = self.index.history(key)?.before(at)?;
+        let version = self.index.history(key)?.before(revision)?;
         if version.is_tombstone() {
             return None;
         }
@@ -331,8 +333,9 @@ impl MvccStore {
             let Some(changes) = self.recent.pop_front() else { return };
             for (sub, event) in changes.events.iter().enumerate() {
                 let Some(kv) = &event.kv else { continue };
-                let at = Revision { main: changes.main, sub: u32::try_from(sub).unwrap_or(0) };
-                self.index.evict(&kv.key, at);
+                let revision =
+                    Revision { main: changes.main, sub: u32::try_from(sub).unwrap_or(0) };
+                self.index.evict(&kv.key, revision);
             }
         }
     }
@@ -347,9 +350,9 @@ impl MvccStore {
         let main = version.revision.main;
         self.live_bytes += quota_bytes(key, &version);
 
-        let first = self.index.push(key, version);
-        if !first {
-            self.stale.push_back((main, key.clone()));
+        let is_new_key = self.index.push(key, version);
+        if !is_new_key {
+            self.compaction_queue.push_back((main, key.clone()));
         }
     }
 
@@ -364,6 +367,7 @@ impl MvccStore {
         Some(changes)
     }
 
+    /// Compacts history before `revision` and returns the revisions of the removed versions.
     fn compact(&mut self, revision: i64) -> Result<Vec<Revision>, Error> {
         if revision <= self.compacted {
             return Err(Error::Compacted);
@@ -376,8 +380,8 @@ impl MvccStore {
         let mut removed = Vec::new();
         let mut requeue = Vec::new();
 
-        while self.stale.front().is_some_and(|(main, _)| *main <= revision) {
-            let Some((main, key)) = self.stale.pop_front() else { break };
+        while self.compaction_queue.front().is_some_and(|(main, _)| *main <= revision) {
+            let Some((main, key)) = self.compaction_queue.pop_front() else { break };
             for version in self.index.compact(&key, revision) {
                 self.live_bytes = self.live_bytes.saturating_sub(quota_bytes(&key, &version));
                 removed.push(version.revision);
@@ -389,7 +393,7 @@ impl MvccStore {
         }
 
         for item in requeue.into_iter().rev() {
-            self.stale.push_front(item);
+            self.compaction_queue.push_front(item);
         }
 
         while self.recent.front().is_some_and(|first| first.main < revision) {
@@ -434,24 +438,25 @@ impl MvccStore {
     }
 
     fn alarm(&mut self, request: &AlarmRequest) -> Reply {
-        let member = |(member_id, alarm): (u64, i32)| AlarmMember { member_id, alarm };
+        let to_alarm_member = |(member_id, alarm): (u64, i32)| AlarmMember { member_id, alarm };
         let alarm_key = (request.member_id, request.alarm);
         let alarms = match request.action() {
-            AlarmAction::Get => self.alarms.iter().copied().map(member).collect(),
+            AlarmAction::Get => self.alarms.iter().copied().map(to_alarm_member).collect(),
             AlarmAction::Activate => {
                 self.alarms.insert(alarm_key);
-                vec![member(alarm_key)]
+                vec![to_alarm_member(alarm_key)]
             }
             AlarmAction::Deactivate => {
+                // A zero member ID or alarm type matches all.
                 let matches = |&(id, kind): &(u64, i32)| {
                     (request.member_id == 0 || request.member_id == id)
                         && (request.alarm == 0 || request.alarm == kind)
                 };
 
-                let (dropped, left) = self.alarms.iter().partition(|alarm| matches(alarm));
+                let (dropped, remaining) = self.alarms.iter().partition(|alarm| matches(alarm));
                 let dropped: BTreeSet<(u64, i32)> = dropped;
-                self.alarms = left;
-                dropped.into_iter().map(member).collect()
+                self.alarms = remaining;
+                dropped.into_iter().map(to_alarm_member).collect()
             }
         };
 
@@ -465,10 +470,10 @@ fn quota_bytes(key: &Bytes, version: &KeyVersion) -> usize {
 }
 
 fn events_bytes(changes: &RevisionEvents) -> usize {
-    let kv = |kv: &Option<wire::mvccpb::KeyValue>| {
-        kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len())
+    let kv_bytes = |kv_bytes: &Option<wire::mvccpb::KeyValue>| {
+        kv_bytes.as_ref().map_or(0, |kv_bytes| kv_bytes.key.len() + kv_bytes.value.len())
     };
-    changes.events.iter().map(|e| EVENT_BYTES + kv(&e.kv) + kv(&e.prev_kv)).sum()
+    changes.events.iter().map(|e| EVENT_BYTES + kv_bytes(&e.kv) + kv_bytes(&e.prev_kv)).sum()
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Raft consensus: the node, the replicated state machine and the peer transport.
+//! Raft consensus: the node, the replica that drives it on top of the WAL, and the peer transport.
 
 pub mod node;
 pub mod replica;

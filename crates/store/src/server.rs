@@ -224,12 +224,12 @@ impl Server {
     /// Fails if any member is out of space or the alarm cannot be replicated.
     pub async fn check_quota(&self) -> Result<(), RequestError> {
         let local_id = self.identity.member;
-        let (bytes, local_alarm, others) = {
+        let (bytes, local_alarm, other_alarms) = {
             let applied = self.applied.read();
             let no_space = applied.mvcc.alarms().filter(|(_, kind)| *kind == AlarmType::Nospace);
-            let (local_alarm, others): (Vec<_>, Vec<_>) =
+            let (local_alarm, other_alarms): (Vec<_>, Vec<_>) =
                 no_space.partition(|(member, _)| *member == local_id);
-            (applied.mvcc.bytes() as u64, !local_alarm.is_empty(), !others.is_empty())
+            (applied.mvcc.bytes() as u64, !local_alarm.is_empty(), !other_alarms.is_empty())
         };
 
         // Clear the alarm at a lower threshold to prevent flapping.
@@ -240,7 +240,7 @@ impl Server {
         if full != local_alarm {
             self.set_space_alarm(local_id, full).await?;
         }
-        if full || others {
+        if full || other_alarms {
             return Err(Error::NoSpace.into());
         }
 
@@ -268,6 +268,7 @@ impl Server {
     pub fn check_disk_space(&self) -> bool {
         let was_full = self.disk_full.load(Ordering::Relaxed);
         let reserve = self.disk_reserve_bytes;
+        // Once full, require 25% more free space, to prevent flapping.
         let reserve = if was_full { reserve.saturating_add(reserve / 4) } else { reserve };
 
         let full = match SystemDisk.free_bytes(&self.snapshot_dir) {
@@ -297,24 +298,24 @@ impl Server {
         self.range_page(proposer, request, usize::MAX)
     }
 
-    /// Like [`Engine::range`], but ends a response in key order after about `bytes_max` and sets `more`.
+    /// Like `range`, but ends a response in key order after about `bytes_max` and sets `more`.
     ///
     /// # Errors
-    /// As [`Engine::range`].
+    /// Fails under the same conditions as `range`.
     pub fn range_page(
         &self,
         proposer: &Proposer,
         request: &RangeRequest,
         bytes_max: usize,
     ) -> Result<RangeResponse, RequestError> {
-        let (found, header) = self.find(proposer, request, bytes_max)?;
-        let mut response = if found.is_in_memory() {
-            found.finish(&())?
+        let (result, header) = self.find(proposer, request, bytes_max)?;
+        let mut response = if result.is_in_memory() {
+            result.finish(&())?
         } else {
-            // Read the backend without blocking writers. The hold keeps values readable from here
-            // on, so repeat the lookup under it.
+            // Read the backend without blocking writers. The read guard keeps values readable only
+            // from here on, so repeat the lookup under it.
             let _rebuild_guard = self.rebuild_lock.read();
-            let _held = self.backend.read_guard();
+            let _backend_guard = self.backend.read_guard();
             match self.find(proposer, request, bytes_max)?.0.finish(&*self.backend) {
                 Err(_) if self.backend.is_closed() => return Err(RequestError::Stopped),
                 finished => finished?,
@@ -394,7 +395,7 @@ impl Server {
 
             if let Some(mut changes) = mvcc.recent_changes(from, bytes_max) {
                 if with_prev_kv {
-                    fill_prev(mvcc, &self.backend, &mut changes);
+                    fill_prev_kvs(mvcc, &self.backend, &mut changes);
                 }
                 let next = changes.last().map_or(from, |last| last.main + 1);
                 return Ok((changes, next));
@@ -403,30 +404,32 @@ impl Server {
             mvcc.oldest_recent_revision().map_or(mvcc.revision(), |first| first - 1)
         };
 
+        // The changes are no longer in memory, so read them from the backend.
         let _rebuild_guard = self.rebuild_lock.read();
-        let found = self.backend.changes(from, to, bytes_max);
+        let backend_changes = self.backend.changes(from, to, bytes_max);
         let applied = self.applied.read();
 
         if from < applied.mvcc.compacted() {
             return Err(HistoryError::Compacted(applied.mvcc.compacted()));
         }
 
-        let mut found =
-            found.inspect_err(|_| self.backend.report_damage()).map_err(HistoryError::Backend)?;
+        let mut backend_changes = backend_changes
+            .inspect_err(|_| self.backend.report_damage())
+            .map_err(HistoryError::Backend)?;
         if with_prev_kv {
-            fill_prev(&applied.mvcc, &self.backend, &mut found);
+            fill_prev_kvs(&applied.mvcc, &self.backend, &mut backend_changes);
         }
 
         // Only persisted changes are evicted from memory, so an empty result means that there were
         // none.
-        let next = found.last().map_or(to, |last| last.main) + 1;
-        Ok((found, next))
+        let next = backend_changes.last().map_or(to, |last| last.main) + 1;
+        Ok((backend_changes, next))
     }
 
     /// Returns a copy of `changes` with `prev_kv` filled in.
     pub fn with_prev_kvs(&self, changes: &[RevisionEvents]) -> Vec<RevisionEvents> {
         let mut changes = changes.to_vec();
-        fill_prev(&self.applied.read().mvcc, &self.backend, &mut changes);
+        fill_prev_kvs(&self.applied.read().mvcc, &self.backend, &mut changes);
         changes
     }
 
@@ -449,9 +452,11 @@ impl Server {
                 (applied.mvcc.revision(), applied.mvcc.compacted())
             };
 
-            let due = compactor.poll(self.clock.monotonic(), revision);
+            let target = compactor.poll(self.clock.monotonic(), revision);
             let is_leader = self.leader.load(Ordering::Relaxed) == self.identity.member;
-            let Some(revision) = due.filter(|due| is_leader && *due > compacted) else { continue };
+            let Some(revision) = target.filter(|target| is_leader && *target > compacted) else {
+                continue;
+            };
             let op = Op::Compact(CompactionRequest { revision, physical: false });
 
             match self.propose(&Proposer::Store, &op).await {
@@ -502,13 +507,14 @@ impl Server {
 }
 
 /// Fills in missing `prev_kv` fields, unless the previous version is compacted.
-fn fill_prev(mvcc: &MvccStore, state: &DiskBackend, all: &mut [RevisionEvents]) {
-    for changes in all.iter_mut().filter(|changes| changes.lacks_prev_kv()) {
+fn fill_prev_kvs(mvcc: &MvccStore, backend: &DiskBackend, revisions: &mut [RevisionEvents]) {
+    for changes in revisions.iter_mut().filter(|changes| changes.lacks_prev_kv()) {
         let main = changes.main;
         let events = changes.events.iter().enumerate().map(|(sub, event)| {
             let at = Revision { main, sub: u32::try_from(sub).unwrap_or(u32::MAX) };
-            let read = || event.kv.as_ref().and_then(|kv| mvcc.prev_kv(state, &kv.key, at));
-            let prev_kv = event.prev_kv.clone().or_else(read);
+            let load_prev_kv =
+                || event.kv.as_ref().and_then(|kv| mvcc.prev_kv(backend, &kv.key, at));
+            let prev_kv = event.prev_kv.clone().or_else(load_prev_kv);
             wire::mvccpb::Event { prev_kv, ..event.clone() }
         });
         changes.events = events.collect();

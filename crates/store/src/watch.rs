@@ -34,8 +34,8 @@ pub struct WatchSpec {
     pub fragment: bool,
     /// Whether to send periodic progress notifications.
     pub progress: bool,
-    puts: bool,
-    deletes: bool,
+    wants_puts: bool,
+    wants_deletes: bool,
 }
 
 impl WatchSpec {
@@ -47,7 +47,7 @@ impl WatchSpec {
             key = Bytes::from_static(&[0]); // An empty key means the smallest key.
         }
 
-        let without = |kind: FilterType| !request.filters.contains(&i32::from(kind));
+        let is_not_filtered = |kind: FilterType| !request.filters.contains(&i32::from(kind));
         Self {
             id,
             key_range: KeyRange::new(key, request.range_end.clone()),
@@ -55,16 +55,20 @@ impl WatchSpec {
             prev_kv: request.prev_kv,
             fragment: request.fragment,
             progress: request.progress_notify,
-            puts: without(FilterType::Noput),
-            deletes: without(FilterType::Nodelete),
+            wants_puts: is_not_filtered(FilterType::Noput),
+            wants_deletes: is_not_filtered(FilterType::Nodelete),
         }
     }
 
     /// Returns whether an event passes this watcher's key range and filters.
     #[must_use]
     pub fn matches(&self, event: &Event) -> bool {
-        let kind = if event.r#type == i32::from(EventType::Put) { self.puts } else { self.deletes };
-        kind && event.kv.as_ref().is_some_and(|kv| self.key_range.contains(&kv.key))
+        let type_wanted = if event.r#type == i32::from(EventType::Put) {
+            self.wants_puts
+        } else {
+            self.wants_deletes
+        };
+        type_wanted && event.kv.as_ref().is_some_and(|kv| self.key_range.contains(&kv.key))
     }
 
     /// Returns a copy of the event, without `prev_kv` unless it was requested.
@@ -89,33 +93,34 @@ impl WatchSpec {
             return vec![response(events, false)];
         }
 
-        let mut parts = Vec::new();
-        let mut part = Vec::new();
+        let mut fragments = Vec::new();
+        let mut fragment_events = Vec::new();
         let mut bytes = 0;
 
         for event in events {
-            let more = event_size(&event);
-            if bytes + more > FRAGMENT_BYTES_MAX && !part.is_empty() {
-                parts.push(response(std::mem::take(&mut part), true));
+            let size = event_size(&event);
+            if bytes + size > FRAGMENT_BYTES_MAX && !fragment_events.is_empty() {
+                fragments.push(response(std::mem::take(&mut fragment_events), true));
                 bytes = 0;
             }
 
-            bytes += more;
-            part.push(event);
+            bytes += size;
+            fragment_events.push(event);
         }
 
-        parts.push(response(part, false));
-        parts
+        fragments.push(response(fragment_events, false));
+        fragments
     }
 }
 
 /// Estimates the encoded size of an event in bytes.
 #[must_use]
 pub fn event_size(event: &Event) -> usize {
-    let pair = |kv: &Option<wire::mvccpb::KeyValue>| {
+    // The constants approximate the protobuf overhead of a key-value and of an event.
+    let kv_size = |kv: &Option<wire::mvccpb::KeyValue>| {
         kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len() + 32)
     };
-    16 + pair(&event.kv) + pair(&event.prev_kv)
+    16 + kv_size(&event.kv) + kv_size(&event.prev_kv)
 }
 
 /// Identifies a watcher in the registry.
@@ -127,7 +132,7 @@ struct Watcher<S> {
     stream: S,
     pending: Vec<Event>,
     /// Whether it received an event since the last progress check.
-    busy: bool,
+    had_event: bool,
 }
 
 /// A watcher that left the registry and must replay history.
@@ -150,7 +155,7 @@ pub struct WatcherRegistry<S> {
     keys: BTreeMap<Bytes, Vec<WatcherHandle>>,
     ranges: Vec<(KeyRange, WatcherHandle)>,
     /// Number of watchers that requested `prev_kv`.
-    with_prev: usize,
+    prev_kv_watchers: usize,
 }
 
 impl<S: Clone> WatcherRegistry<S> {
@@ -163,14 +168,14 @@ impl<S: Clone> WatcherRegistry<S> {
             watchers: BTreeMap::new(),
             keys: BTreeMap::new(),
             ranges: Vec::new(),
-            with_prev: 0,
+            prev_kv_watchers: 0,
         }
     }
 
     /// Returns whether any watcher requested `prev_kv`.
     #[must_use]
     pub fn needs_prev_kv(&self) -> bool {
-        self.with_prev > 0
+        self.prev_kv_watchers > 0
     }
 
     /// Returns the revision up to which all registered watchers have received events.
@@ -200,7 +205,7 @@ impl<S: Clone> WatcherRegistry<S> {
 
         let handle = self.next_handle;
         self.next_handle += 1;
-        self.with_prev += usize::from(watch.prev_kv);
+        self.prev_kv_watchers += usize::from(watch.prev_kv);
 
         match &watch.key_range {
             KeyRange::Key(key) => self.keys.entry(key.clone()).or_default().push(handle),
@@ -208,21 +213,22 @@ impl<S: Clone> WatcherRegistry<S> {
         }
 
         let watch = WatchSpec { start_revision: watch.start_revision.max(next), ..watch.clone() };
-        let watcher = Watcher { watch, stream: stream.clone(), pending: Vec::new(), busy: false };
+        let watcher =
+            Watcher { watch, stream: stream.clone(), pending: Vec::new(), had_event: false };
         self.watchers.insert(handle, watcher);
         Some(handle)
     }
 
     /// Skips to `revision` after a snapshot install. Removes and returns all watchers as unsynced.
     pub fn skip_to(&mut self, revision: i64) -> Vec<UnsyncedWatcher<S>> {
-        let missed = self.published + 1;
+        let first_missed = self.published + 1;
         self.published = self.published.max(revision);
         self.keys.clear();
         self.ranges.clear();
-        self.with_prev = 0;
+        self.prev_kv_watchers = 0;
 
         let unsynced = |w: Watcher<S>| {
-            let next = missed.max(w.watch.start_revision);
+            let next = first_missed.max(w.watch.start_revision);
             UnsyncedWatcher { stream: w.stream, watch: w.watch, next }
         };
         std::mem::take(&mut self.watchers).into_values().map(unsynced).collect()
@@ -235,7 +241,7 @@ impl<S: Clone> WatcherRegistry<S> {
 
     fn take(&mut self, handle: WatcherHandle) -> Option<Watcher<S>> {
         let watcher = self.watchers.remove(&handle)?;
-        self.with_prev -= usize::from(watcher.watch.prev_kv);
+        self.prev_kv_watchers -= usize::from(watcher.watch.prev_kv);
 
         if let KeyRange::Key(key) = &watcher.watch.key_range {
             if let Some(handles) = self.keys.get_mut(key) {
@@ -282,7 +288,7 @@ impl<S: Clone> WatcherRegistry<S> {
         for handle in touched {
             let Some(watcher) = self.watchers.get_mut(&handle) else { continue };
             let events = std::mem::take(&mut watcher.pending);
-            watcher.busy = true;
+            watcher.had_event = true;
 
             let responses = watcher.watch.responses(header, events);
             if !deliver(&watcher.stream, responses) {
@@ -301,10 +307,11 @@ impl<S: Clone> WatcherRegistry<S> {
 
     fn queue_event(&mut self, main: i64, event: &Event, touched: &mut Vec<WatcherHandle>) {
         let Some(kv) = &event.kv else { return };
-        let one = self.keys.get(kv.key.as_ref()).into_iter().flatten().copied();
-        let many = self.ranges.iter().filter(|(s, _)| s.contains(&kv.key)).map(|(_, t)| *t);
+        let key_watchers = self.keys.get(kv.key.as_ref()).into_iter().flatten().copied();
+        let range_watchers =
+            self.ranges.iter().filter(|(s, _)| s.contains(&kv.key)).map(|(_, t)| *t);
 
-        for handle in one.chain(many) {
+        for handle in key_watchers.chain(range_watchers) {
             let Some(watcher) = self.watchers.get_mut(&handle) else { continue };
             if main < watcher.watch.start_revision || !watcher.watch.matches(event) {
                 continue;
@@ -321,8 +328,8 @@ impl<S: Clone> WatcherRegistry<S> {
     /// call.
     pub fn take_idle(&mut self, handle: WatcherHandle) -> bool {
         self.watchers.get_mut(&handle).is_some_and(|watcher| {
-            let idle = watcher.watch.progress && !watcher.busy;
-            watcher.busy = false;
+            let idle = watcher.watch.progress && !watcher.had_event;
+            watcher.had_event = false;
             idle
         })
     }

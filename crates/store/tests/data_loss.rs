@@ -19,15 +19,15 @@ const SEGMENT: &str = "log/00000001.wal";
 /// Damages a data directory.
 type Damage = fn(&Path);
 
-/// A damage and its name.
+/// A label, and the function that damages the directory.
 type Fault = (&'static str, Damage);
 
-struct Running {
+struct RunningStore {
     store: Store,
     ctx: daemon::Context,
 }
 
-impl Running {
+impl RunningStore {
     async fn start(dir: &Path) -> anyhow::Result<Self> {
         Self::start_with(dir, Config::default()).await
     }
@@ -51,9 +51,9 @@ impl Running {
     }
 
     /// Reads every value and returns the number of keys.
-    fn keys(&self) -> usize {
-        let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
-        self.store.server().range(&Proposer::Store, &all).unwrap().kvs.len()
+    fn key_count(&self) -> usize {
+        let request = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        self.store.server().range(&Proposer::Store, &request).unwrap().kvs.len()
     }
 
     async fn stop(self) {
@@ -63,7 +63,7 @@ impl Running {
     }
 }
 
-/// A data directory with [`KEYS`] keys, after a clean stop and as `kill -9` would have left it.
+/// A data directory with `KEYS` keys, after a clean stop and as `kill -9` would have left it.
 struct Fixture {
     stopped: TempDir,
     killed: TempDir,
@@ -71,7 +71,7 @@ struct Fixture {
 
 async fn fixture(value_bytes: usize) -> Fixture {
     let stopped = tempfile::tempdir().unwrap();
-    let running = Running::start(stopped.path()).await.unwrap();
+    let running = RunningStore::start(stopped.path()).await.unwrap();
     for number in 0..KEYS {
         running.put(number, value_bytes).await;
     }
@@ -84,12 +84,12 @@ async fn fixture(value_bytes: usize) -> Fixture {
 fn copy_of(dir: &Path) -> TempDir {
     fn copy(from: &Path, to: &Path) {
         fs::create_dir_all(to).unwrap();
-        for path in files(from) {
+        for path in list_dir(from) {
             let target = to.join(path.file_name().unwrap());
             if path.is_dir() {
                 copy(&path, &target);
             } else {
-                // A running store may remove a file of its state meanwhile.
+                // A running store may delete a state file during the copy.
                 let _ = fs::copy(&path, &target);
             }
         }
@@ -100,7 +100,7 @@ fn copy_of(dir: &Path) -> TempDir {
     target
 }
 
-fn files(dir: &Path) -> Vec<PathBuf> {
+fn list_dir(dir: &Path) -> Vec<PathBuf> {
     fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
@@ -111,7 +111,7 @@ fn remove(dir: &Path, names: &[&str]) {
 }
 
 /// Edits a file. `change` also gets the length without trailing zeros.
-fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>, usize)) {
+fn edit_file(path: &Path, change: impl FnOnce(&mut Vec<u8>, usize)) {
     let mut bytes = fs::read(path).unwrap();
     let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     change(&mut bytes, used);
@@ -119,7 +119,7 @@ fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>, usize)) {
 }
 
 fn truncate_wal(dir: &Path) {
-    edit(&dir.join(SEGMENT), |bytes, used| bytes.truncate(used / 2));
+    edit_file(&dir.join(SEGMENT), |bytes, used| bytes.truncate(used / 2));
 }
 
 /// Makes a cleanly stopped directory look as if the previous version had written it.
@@ -130,10 +130,11 @@ fn downgrade(dir: &Path) {
     fs::write(dir.join("member"), member.replace(" started", "")).unwrap();
 }
 
+/// Tries to start the store. Returns the error, or a description of the unexpected success.
 async fn start_error(dir: &Path) -> String {
-    match Running::start(dir).await {
+    match RunningStore::start(dir).await {
         Ok(running) => {
-            let keys = running.keys();
+            let keys = running.key_count();
             running.stop().await;
             format!("started with {keys} keys")
         }
@@ -143,15 +144,16 @@ async fn start_error(dir: &Path) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_wal_data_is_rejected_and_the_file_is_named() {
+    // Columns: the file that the error must name, the damage.
     let faults: [Fault; 10] = [
         (SEGMENT, truncate_wal),
-        (SEGMENT, |dir| edit(&dir.join(SEGMENT), |bytes, used| bytes[used / 2..].fill(0))),
-        (SEGMENT, |dir| edit(&dir.join(SEGMENT), |bytes, used| bytes.truncate(used - 9))),
-        (SEGMENT, |dir| edit(&dir.join(SEGMENT), |bytes, _| bytes.clear())),
+        (SEGMENT, |dir| edit_file(&dir.join(SEGMENT), |bytes, used| bytes[used / 2..].fill(0))),
+        (SEGMENT, |dir| edit_file(&dir.join(SEGMENT), |bytes, used| bytes.truncate(used - 9))),
+        (SEGMENT, |dir| edit_file(&dir.join(SEGMENT), |bytes, _| bytes.clear())),
         ("log", |dir| remove(dir, &[SEGMENT])),
         ("log", |dir| remove(dir, &["log"])),
         ("log", |dir| {
-            let others = files(dir).into_iter().filter(|path| !path.ends_with("member"));
+            let others = list_dir(dir).into_iter().filter(|path| !path.ends_with("member"));
             others.for_each(|path| remove(dir, &[path.to_str().unwrap()]));
         }),
         ("member", |dir| remove(dir, &["member"])),
@@ -179,7 +181,7 @@ async fn missing_wal_data_is_rejected_and_the_file_is_named() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_last_segment_is_rejected_with_and_without_the_end_marker() {
     let dir = tempfile::tempdir().unwrap();
-    let running = Running::start(dir.path()).await.unwrap();
+    let running = RunningStore::start(dir.path()).await.unwrap();
     let put = PutRequest { key: "k".into(), value: vec![1; 1 << 20].into(), ..Default::default() };
     while !dir.path().join("log/00000002.wal").exists() {
         running.store.server().propose(&Proposer::Store, &Op::Put(put.clone())).await.unwrap();
@@ -200,17 +202,19 @@ async fn removed_last_segment_is_rejected_with_and_without_the_end_marker() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn torn_last_write_recovers_after_a_crash_but_not_after_a_clean_stop() {
     let fixture = fixture(100).await;
-    let tear = |dir: &Path| edit(&dir.join(SEGMENT), |bytes, used| bytes[used - 20..].fill(0));
+    let tear = |dir: &Path| edit_file(&dir.join(SEGMENT), |bytes, used| bytes[used - 20..].fill(0));
 
+    // After a crash, only the torn write is lost, and later writes survive a rebuild from the WAL.
     tear(fixture.killed.path());
     for expected in [KEYS - 1, KEYS] {
-        let running = Running::start(fixture.killed.path()).await.unwrap();
-        assert_eq!(running.keys(), expected);
+        let running = RunningStore::start(fixture.killed.path()).await.unwrap();
+        assert_eq!(running.key_count(), expected);
         running.put(KEYS, 100).await;
         running.stop().await;
         remove(fixture.killed.path(), &["state"]);
     }
 
+    // After a clean stop, every write was acknowledged, so the same damage is data loss.
     tear(fixture.stopped.path());
     assert!(start_error(fixture.stopped.path()).await.contains(SEGMENT));
 }
@@ -218,6 +222,7 @@ async fn torn_last_write_recovers_after_a_crash_but_not_after_a_clean_stop() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn accepted_loss_keeps_the_remaining_data_and_never_reuses_revisions() {
     let fixture = fixture(100).await;
+    // Columns: original directory, damage, expected number of surviving keys.
     let cases: [(&TempDir, Damage, std::ops::RangeInclusive<usize>); 5] = [
         // After a clean stop, the applied state still has everything.
         (&fixture.stopped, |dir| remove(dir, &["log"]), KEYS..=KEYS),
@@ -232,8 +237,8 @@ async fn accepted_loss_keeps_the_remaining_data_and_never_reuses_revisions() {
         fault(dir.path());
         assert!(start_error(dir.path()).await.contains("--accept-data-loss"));
 
-        let running = Running::start_accepting_loss(dir.path()).await.unwrap();
-        let keys = running.keys();
+        let running = RunningStore::start_accepting_loss(dir.path()).await.unwrap();
+        let keys = running.key_count();
         assert!(expected.contains(&keys), "case {number}: {keys} keys");
         let compacted = running.store.server().applied.read().mvcc.compacted();
         assert!(compacted > 1_000_000, "case {number}: watchers would not relist");
@@ -242,8 +247,8 @@ async fn accepted_loss_keeps_the_remaining_data_and_never_reuses_revisions() {
 
         // Snapshot and WAL are complete again.
         remove(dir.path(), &["state"]);
-        let running = Running::start(dir.path()).await.unwrap();
-        assert_eq!(running.keys(), keys + 1, "case {number}");
+        let running = RunningStore::start(dir.path()).await.unwrap();
+        assert_eq!(running.key_count(), keys + 1, "case {number}");
         running.stop().await;
     }
 }
@@ -251,7 +256,7 @@ async fn accepted_loss_keeps_the_remaining_data_and_never_reuses_revisions() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn loss_cannot_be_accepted_by_a_member_with_peers() {
     let dir = tempfile::tempdir().unwrap();
-    let running = Running::start(dir.path()).await.unwrap();
+    let running = RunningStore::start(dir.path()).await.unwrap();
     let peer_ur_ls = vec!["http://127.0.0.1:1".to_owned()];
     let learner = Member { id: 7, is_learner: true, peer_ur_ls, ..Member::default() };
     running
@@ -264,18 +269,19 @@ async fn loss_cannot_be_accepted_by_a_member_with_peers() {
 
     // The membership change itself is among the lost entries.
     remove(dir.path(), &["log", "state"]);
-    let error = Running::start_accepting_loss(dir.path()).await.err().unwrap();
+    let error = RunningStore::start_accepting_loss(dir.path()).await.err().unwrap();
     assert!(format!("{error:#}").contains("the cluster has other members"), "{error:#}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_state_files_are_rebuilt() {
+    // Columns: case name, damage.
     let faults: [Fault; 5] = [
-        ("one blob", |dir| fs::remove_file(&files(&dir.join("state/blobs"))[0]).unwrap()),
+        ("one blob", |dir| fs::remove_file(&list_dir(&dir.join("state/blobs"))[0]).unwrap()),
         ("all blobs", |dir| remove(dir, &["state/blobs"])),
-        ("db bit", |dir| edit(&dir.join("state/db"), |bytes, used| bytes[used / 2] ^= 16)),
-        ("db half", |dir| edit(&dir.join("state/db"), |bytes, used| bytes.truncate(used / 2))),
-        ("conf", |dir| edit(&dir.join("state/conf"), |bytes, used| bytes[used / 2] ^= 16)),
+        ("db bit", |dir| edit_file(&dir.join("state/db"), |bytes, used| bytes[used / 2] ^= 16)),
+        ("db half", |dir| edit_file(&dir.join("state/db"), |bytes, used| bytes.truncate(used / 2))),
+        ("conf", |dir| edit_file(&dir.join("state/conf"), |bytes, used| bytes[used / 2] ^= 16)),
     ];
     let fixture = fixture(60_000).await;
 
@@ -287,8 +293,8 @@ async fn damaged_state_files_are_rebuilt() {
             }
             fault(dir.path());
 
-            let running = Running::start(dir.path()).await.expect(name);
-            assert_eq!(running.keys(), KEYS, "{name}");
+            let running = RunningStore::start(dir.path()).await.expect(name);
+            assert_eq!(running.key_count(), KEYS, "{name}");
             running.stop().await;
         }
     }
@@ -300,8 +306,8 @@ async fn missing_snapshots_are_replaced_from_the_state() {
 
     for missing in ["snapshots", "state"] {
         remove(dir.path(), &[missing]);
-        let running = Running::start(dir.path()).await.unwrap();
-        assert_eq!(running.keys(), KEYS);
+        let running = RunningStore::start(dir.path()).await.unwrap();
+        assert_eq!(running.key_count(), KEYS);
         running.stop().await;
     }
 }
@@ -313,35 +319,36 @@ async fn truncated_wal_of_the_previous_version_is_detected_by_its_state() {
     truncate_wal(dir.path());
     assert!(start_error(dir.path()).await.contains(SEGMENT));
 
-    let running = Running::start_accepting_loss(dir.path()).await.unwrap();
-    assert_eq!(running.keys(), KEYS);
+    let running = RunningStore::start_accepting_loss(dir.path()).await.unwrap();
+    assert_eq!(running.key_count(), KEYS);
     running.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_reuse_the_wal_segment_and_the_state() {
     let dir = tempfile::tempdir().unwrap();
-    let witness = dir.path().join("state/witness");
+    // A rebuild of the state directory would delete this file.
+    let sentinel = dir.path().join("state/witness");
 
     for number in 0..5 {
-        let running = Running::start(dir.path()).await.unwrap();
-        assert_eq!(witness.exists(), number > 0, "the state was rebuilt after a clean stop");
-        fs::write(&witness, "").unwrap();
+        let running = RunningStore::start(dir.path()).await.unwrap();
+        assert_eq!(sentinel.exists(), number > 0, "the state was rebuilt after a clean stop");
+        fs::write(&sentinel, "").unwrap();
         running.put(number, 2000).await;
         running.stop().await;
     }
-    assert_eq!(files(&dir.path().join("log")), [dir.path().join(SEGMENT)]);
+    assert_eq!(list_dir(&dir.path().join("log")), [dir.path().join(SEGMENT)]);
 
     remove(dir.path(), &["state"]);
-    let running = Running::start(dir.path()).await.unwrap();
-    assert_eq!(running.keys(), 5);
+    let running = RunningStore::start(dir.path()).await.unwrap();
+    assert_eq!(running.key_count(), 5);
     running.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn second_store_on_the_same_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let running = Running::start(dir.path()).await.unwrap();
+    let running = RunningStore::start(dir.path()).await.unwrap();
     let error = start_error(dir.path()).await;
     running.stop().await;
 

@@ -17,7 +17,7 @@ use wire::mvccpb::KeyValue;
 
 type Keys = BTreeMap<Bytes, KeyValue>;
 
-/// All keys at all revisions; the last is the present.
+/// A copy of all keys at every revision. The last entry is the current one.
 struct Model {
     revisions: Vec<Keys>,
     compacted: i64,
@@ -26,9 +26,10 @@ struct Model {
 
 #[derive(Debug, Clone)]
 enum Step {
+    /// Key, value and lease ID (0 for none).
     Put(u8, u8, i64),
     Delete(u8, u8),
-    /// Puts and deletes of distinct keys in one transaction.
+    /// Puts (`true`) and deletes (`false`) of distinct keys in one transaction.
     Txn(Vec<(u8, bool)>),
     Compact(i64),
     Grant(i64),
@@ -67,12 +68,12 @@ impl Model {
     }
 
     fn put(&self, keys: &mut Keys, key: &Bytes, value: Bytes, lease: i64) {
-        let main = self.revision() + 1;
+        let revision = self.revision() + 1;
         let old = keys.get(key);
         let kv = KeyValue {
             key: key.clone(),
-            create_revision: old.map_or(main, |kv| kv.create_revision),
-            mod_revision: main,
+            create_revision: old.map_or(revision, |kv| kv.create_revision),
+            mod_revision: revision,
             version: old.map_or(1, |kv| kv.version + 1),
             value,
             lease,
@@ -88,14 +89,14 @@ impl Model {
             Step::Put(k, v, lease) => {
                 let key = key(*k);
                 let value = value(*v);
-                let known = *lease == 0 || self.leases.contains(lease);
+                let lease_exists = *lease == 0 || self.leases.contains(lease);
 
-                if known {
+                if lease_exists {
                     self.put(&mut keys, &key, value.clone(), *lease);
                 }
 
                 let put = PutRequest { key, value, lease: *lease, ..Default::default() };
-                (Op::Put(put), if known { Ok(()) } else { Err(Error::LeaseNotFound) })
+                (Op::Put(put), if lease_exists { Ok(()) } else { Err(Error::LeaseNotFound) })
             }
             Step::Delete(from, to) => {
                 let key = key(*from);
@@ -104,16 +105,18 @@ impl Model {
                 (Op::Delete(DeleteRangeRequest { key, range_end, prev_kv: false }), Ok(()))
             }
             Step::Txn(ops) => (Op::Txn(self.txn(&mut keys, ops)), Ok(())),
-            Step::Compact(back) => return self.compact(self.revision() - back + 1),
+            Step::Compact(revisions_back) => {
+                return self.compact(self.revision() - revisions_back + 1);
+            }
             Step::Grant(id) => {
-                let fresh = self.leases.insert(*id);
-                let expected = if fresh { Ok(()) } else { Err(Error::LeaseExists) };
+                let is_new = self.leases.insert(*id);
+                let expected = if is_new { Ok(()) } else { Err(Error::LeaseExists) };
                 (Op::Grant(LeaseGrantRequest { id: *id, ttl: 60 }), expected)
             }
             Step::Revoke(id) => {
-                let known = self.leases.remove(id);
-                keys.retain(|_, kv| !known || kv.lease != *id);
-                let expected = if known { Ok(()) } else { Err(Error::LeaseNotFound) };
+                let lease_exists = self.leases.remove(id);
+                keys.retain(|_, kv| !lease_exists || kv.lease != *id);
+                let expected = if lease_exists { Ok(()) } else { Err(Error::LeaseNotFound) };
                 (Op::Revoke(LeaseRevokeRequest { id: *id }), expected)
             }
         };
@@ -126,15 +129,15 @@ impl Model {
     }
 
     fn txn(&self, keys: &mut Keys, ops: &[(u8, bool)]) -> TxnRequest {
-        let mut seen = BTreeSet::new();
+        let mut written_keys = BTreeSet::new();
         let mut success = Vec::new();
-        for (k, put) in ops {
+        for (k, is_put) in ops {
             let key = key(*k);
-            if !seen.insert(key.clone()) {
+            if !written_keys.insert(key.clone()) {
                 continue;
             }
 
-            let request = if *put {
+            let request = if *is_put {
                 self.put(keys, &key, Bytes::from_static(b"t"), 0);
                 let value = Bytes::from_static(b"t");
                 Request::RequestPut(PutRequest { key, value, ..Default::default() })
@@ -160,7 +163,7 @@ impl Model {
         (Op::Compact(CompactionRequest { revision, physical: false }), expected)
     }
 
-    /// The events of the last revision, by key.
+    /// Returns the events of the last revision by key. `None` is a deletion.
     fn events(&self) -> BTreeMap<Bytes, Option<KeyValue>> {
         let new = &self.revisions[self.revisions.len() - 1];
         let old = &self.revisions[self.revisions.len() - 2];
@@ -181,17 +184,21 @@ fn assert_matches_model(
 ) -> Result<(), TestCaseError> {
     prop_assert_eq!(mvcc.revision(), model.revision());
     for revision in 1..=model.revision() + 1 {
-        let all = Bytes::from_static(&[0]);
-        let request =
-            RangeRequest { key: all.clone(), range_end: all, revision, ..Default::default() };
+        let all_keys = Bytes::from_static(&[0]);
+        let request = RangeRequest {
+            key: all_keys.clone(),
+            range_end: all_keys,
+            revision,
+            ..Default::default()
+        };
         let response = mvcc.range(backend, &request).map(|response| response.kvs);
 
-        let wanted = match model.revisions.get(revision as usize) {
+        let expected = match model.revisions.get(revision as usize) {
             None => Err(Error::FutureRevision),
             Some(_) if revision < model.compacted => Err(Error::Compacted),
             Some(keys) => Ok(keys.values().cloned().collect::<Vec<_>>()),
         };
-        prop_assert_eq!(response, wanted, "at revision {}", revision);
+        prop_assert_eq!(response, expected, "at revision {}", revision);
     }
 
     Ok(())
@@ -213,10 +220,10 @@ proptest! {
         let (mut mvcc, mut model) = (MvccStore::default(), Model::new());
         for step in &steps {
             let before = model.revision();
-            let (op, wanted) = model.step(step);
+            let (op, expected) = model.step(step);
             let op = Op::decode(op.encode().into()).expect("own encoding");
             let outcome = mvcc.apply(&op, &());
-            prop_assert_eq!(outcome.reply.as_ref().map(|_: &Reply| ()), wanted.as_ref().map(|_| ()));
+            prop_assert_eq!(outcome.reply.as_ref().map(|_: &Reply| ()), expected.as_ref().map(|_| ()));
             let wrote = model.revision() > before;
             prop_assert_eq!(outcome.changes.as_ref().map(events_by_key), wrote.then(|| model.events()));
             assert_matches_model(&mvcc, &(), &model)?;
@@ -267,9 +274,9 @@ proptest! {
         prop_assert_eq!(loaded.index(), mvcc.index());
         prop_assert_eq!(loaded.leases(), mvcc.leases());
         // The same compaction must give the same result on both.
-        let last = Op::Compact(CompactionRequest { revision: mvcc.revision(), physical: true });
-        mvcc.apply(&last, &());
-        loaded.apply(&last, &());
+        let compaction = Op::Compact(CompactionRequest { revision: mvcc.revision(), physical: true });
+        mvcc.apply(&compaction, &());
+        loaded.apply(&compaction, &());
         prop_assert_eq!(loaded.index(), mvcc.index());
         prop_assert_eq!(loaded.bytes(), mvcc.bytes());
     }

@@ -40,7 +40,7 @@ fn entry(index: u64) -> Entry {
     Entry { term, index, kind: EntryKind::Operation, data }
 }
 
-fn vote(term: u64) -> RaftHardState {
+fn hard_state_for_term(term: u64) -> RaftHardState {
     RaftHardState { term, vote: term % 3, commit: 0 }
 }
 
@@ -55,7 +55,7 @@ struct Acknowledged {
 struct Member {
     wal: Wal<SimDisk>,
     applied: StateMachine,
-    vote: RaftHardState,
+    hard_state: RaftHardState,
 }
 
 impl Member {
@@ -69,10 +69,10 @@ impl Member {
         let applied = snapshot::load_newest(disk, Path::new(SNAPSHOTS))?;
         let opened = Wal::open(disk, Path::new(LOG), SIZES).map_err(io::Error::other)?;
         let (wal, RecoveredWal { entries, hard_state: vote, .. }) = opened;
-        let mark = applied.entry_id;
-        let mut member = Self { wal, applied, vote };
+        let snapshot_id = applied.entry_id;
+        let mut member = Self { wal, applied, hard_state: vote };
 
-        for entry in entries.iter().filter(|entry| entry.index > mark.index) {
+        for entry in entries.iter().filter(|entry| entry.index > snapshot_id.index) {
             assert_eq!(entry.index, member.applied.entry_id.index + 1, "gap in the WAL");
             member.apply(entry);
         }
@@ -81,7 +81,7 @@ impl Member {
     }
 
     /// Writes the remaining entries, stopping if the disk fails.
-    fn work(&mut self, disk: &SimDisk, acked: &mut Acknowledged) -> io::Result<()> {
+    fn write_entries(&mut self, disk: &SimDisk, acked: &mut Acknowledged) -> io::Result<()> {
         while self.applied.entry_id.index < ENTRIES {
             let first = self.applied.entry_id.index + 1;
             let last = ENTRIES.min(first + first % 3);
@@ -90,9 +90,9 @@ impl Member {
             }
 
             let term = entry(last).term;
-            if term > self.vote.term {
-                self.vote = vote(term);
-                self.wal.save_hard_state(self.vote);
+            if term > self.hard_state.term {
+                self.hard_state = hard_state_for_term(term);
+                self.wal.save_hard_state(self.hard_state);
             }
 
             self.wal.sync().map_err(io::Error::other)?;
@@ -105,6 +105,7 @@ impl Member {
             if last.is_multiple_of(4) {
                 let dir = Path::new(SNAPSHOTS);
                 snapshot::save(disk, dir, &self.applied, &())?;
+                // Keep the WAL back to the second newest snapshot.
                 if let [_, (older, _), ..] = snapshot::list(disk, dir)?[..] {
                     self.wal.release(older.index).map_err(io::Error::other)?;
                 }
@@ -116,25 +117,29 @@ impl Member {
 }
 
 fn records(mvcc: &MvccStore) -> Vec<(Revision, wire::mvccpb::Event)> {
-    let mut all = Vec::new();
+    let mut stored = Vec::new();
     let push = |at, event: &wire::mvccpb::Event| {
-        all.push((at, event.clone()));
+        stored.push((at, event.clone()));
         Ok(())
     };
     mvcc.for_each_record(&(), push).unwrap();
 
-    all
+    stored
 }
 
 /// Asserts that the state equals a prefix of the entries that includes all acknowledged ones.
-fn check(member: &Member, acked: Acknowledged, case: &str) {
+fn assert_recovered(member: &Member, acked: Acknowledged, case: &str) {
     let index = member.applied.entry_id.index;
     assert!(index >= acked.index, "{case}: {acked:?} was acknowledged, but {index} is the last");
-    assert!(member.vote.term >= acked.term, "{case}: a vote of {acked:?} is forgotten");
+    assert!(member.hard_state.term >= acked.term, "{case}: a vote of {acked:?} is forgotten");
 
     assert_eq!(
-        member.vote,
-        if member.vote.term == 0 { RaftHardState::default() } else { vote(member.vote.term) }
+        member.hard_state,
+        if member.hard_state.term == 0 {
+            RaftHardState::default()
+        } else {
+            hard_state_for_term(member.hard_state.term)
+        }
     );
 
     let mut expected = MvccStore::default();
@@ -146,11 +151,13 @@ fn check(member: &Member, acked: Acknowledged, case: &str) {
     assert_eq!(member.applied.mvcc.metadata(), expected.metadata(), "{case}");
 }
 
-fn run(disk: &SimDisk, acked: &mut Acknowledged) -> io::Result<()> {
-    Member::recover(disk)?.work(disk, acked)
+fn recover_and_write(disk: &SimDisk, acked: &mut Acknowledged) -> io::Result<()> {
+    Member::recover(disk)?.write_entries(disk, acked)
 }
 
-fn cuts(seed: u64) -> [PowerLoss; 4] {
+/// Returns the fates of unsynced writes to test: all lost, all persisted, and torn in two random
+/// ways.
+fn power_loss_modes(seed: u64) -> [PowerLoss; 4] {
     let mut rng = Rng::new(seed);
     [
         PowerLoss::Lost,
@@ -162,8 +169,9 @@ fn cuts(seed: u64) -> [PowerLoss; 4] {
 
 #[test]
 fn acknowledged_writes_survive_power_loss_at_every_step() {
+    // A run without faults counts the disk operations.
     let disk = SimDisk::default();
-    run(&disk, &mut Acknowledged::default()).unwrap();
+    recover_and_write(&disk, &mut Acknowledged::default()).unwrap();
 
     let steps = disk.steps();
     let syncs = disk.syncs();
@@ -173,18 +181,20 @@ fn acknowledged_writes_survive_power_loss_at_every_step() {
     );
 
     for step in 0..=steps {
-        for (i, cut) in cuts(step).into_iter().enumerate() {
+        for (i, cut) in power_loss_modes(step).into_iter().enumerate() {
             let case = format!("cut {i} after step {step}");
             let disk = SimDisk::default();
             let mut acked = Acknowledged::default();
+            // Cut the power after this step, and check what recovery finds.
             disk.cut_after(step);
-            assert_eq!(run(&disk, &mut acked).is_err(), step < steps, "{case}");
+            assert_eq!(recover_and_write(&disk, &mut acked).is_err(), step < steps, "{case}");
             disk.restart(cut);
-            check(&Member::recover(&disk).expect(&case), acked, &case);
-            run(&disk, &mut acked).expect(&case);
+            assert_recovered(&Member::recover(&disk).expect(&case), acked, &case);
+            // The recovered member must be able to finish the workload.
+            recover_and_write(&disk, &mut acked).expect(&case);
             disk.restart(PowerLoss::Lost);
             acked.index = ENTRIES;
-            check(&Member::recover(&disk).expect(&case), acked, &case);
+            assert_recovered(&Member::recover(&disk).expect(&case), acked, &case);
         }
     }
 }
@@ -192,23 +202,23 @@ fn acknowledged_writes_survive_power_loss_at_every_step() {
 #[test]
 fn power_loss_during_recovery_loses_nothing() {
     let disk = SimDisk::default();
-    run(&disk, &mut Acknowledged::default()).unwrap();
+    recover_and_write(&disk, &mut Acknowledged::default()).unwrap();
 
     for step in (0..=disk.steps()).step_by(5) {
-        for again in 1..12 {
-            let case = format!("cut after step {step}, then {again} later");
+        for steps_later in 1..12 {
+            let case = format!("cut after step {step}, then {steps_later} later");
             let disk = SimDisk::default();
             let mut acked = Acknowledged::default();
             disk.cut_after(step);
 
             // Whether this fails does not matter: the power is cut in any case.
-            drop(run(&disk, &mut acked));
-            let [.., one, two] = cuts(step + again);
-            disk.restart(one);
-            disk.cut_after(disk.steps() + again);
-            drop(run(&disk, &mut acked));
-            disk.restart(two);
-            check(&Member::recover(&disk).expect(&case), acked, &case);
+            drop(recover_and_write(&disk, &mut acked));
+            let [.., first_loss, second_loss] = power_loss_modes(step + steps_later);
+            disk.restart(first_loss);
+            disk.cut_after(disk.steps() + steps_later);
+            drop(recover_and_write(&disk, &mut acked));
+            disk.restart(second_loss);
+            assert_recovered(&Member::recover(&disk).expect(&case), acked, &case);
         }
     }
 }
@@ -229,8 +239,9 @@ fn corruption_of_synced_data_is_rejected() {
     let end = bytes.iter().rposition(|b| *b != 0).unwrap();
     let expected: Vec<Entry> = (1..=8).map(entry).collect();
     let mut rejected = Vec::new();
-    let mut cut = Vec::new();
+    let mut truncated = Vec::new();
 
+    // Flip one bit in each byte in turn.
     for byte in 0..=end {
         let copy = SimDisk::default();
         copy.create_dir(dir).unwrap();
@@ -241,14 +252,17 @@ fn corruption_of_synced_data_is_rejected() {
             Err(WalError::Corrupt { .. } | WalError::Format { .. }) => rejected.push(byte),
             Err(other) => panic!("byte {byte}: {other}"),
             // Only the last sync can be mistaken for a torn write.
-            Ok((_, found)) if found.entries == expected[..7] => cut.push(byte),
+            Ok((_, recovered)) if recovered.entries == expected[..7] => truncated.push(byte),
             // Padding bytes carry no data.
-            Ok((_, found)) => assert_eq!(found.entries, expected, "byte {byte}"),
+            Ok((_, recovered)) => assert_eq!(recovered.entries, expected, "byte {byte}"),
         }
     }
 
-    assert!(rejected.len() > 400 && !cut.is_empty(), "{rejected:?} refused, {cut:?} cut off");
-    assert!(rejected.last() < cut.first());
+    assert!(
+        rejected.len() > 400 && !truncated.is_empty(),
+        "{rejected:?} refused, {truncated:?} cut off"
+    );
+    assert!(rejected.last() < truncated.first());
 }
 
 #[test]
@@ -260,7 +274,7 @@ fn full_disk_is_reported_early_and_loses_nothing() {
         disk.set_free(free);
 
         let result = Member::recover(&disk).and_then(|mut member| {
-            let result = member.work(&disk, &mut acked);
+            let result = member.write_entries(&disk, &mut acked);
 
             // A snapshot that does not fit must leave the WAL writable.
             if result.is_err() && !member.wal.is_full() {
@@ -273,8 +287,8 @@ fn full_disk_is_reported_early_and_loses_nothing() {
         });
         disk.restart(PowerLoss::Torn(Rng::new(free)));
         disk.set_free(1 << 20);
-        check(&Member::recover(&disk).expect(&case), acked, &case);
-        run(&disk, &mut acked).expect(&case);
+        assert_recovered(&Member::recover(&disk).expect(&case), acked, &case);
+        recover_and_write(&disk, &mut acked).expect(&case);
         assert!(result.is_err() || free > 8_000, "{case}: was enough");
     }
 }
@@ -324,14 +338,14 @@ fn file_replace_is_atomic() {
     disk.replace(path, b"new").unwrap();
 
     for step in before..disk.steps() {
-        for cut in cuts(step) {
+        for cut in power_loss_modes(step) {
             let disk = start();
             disk.cut_after(step);
             disk.replace(path, b"new").unwrap_err();
             disk.restart(cut);
 
-            let found = disk.read(path).unwrap();
-            assert!(found == b"old" || found == b"new", "{found:?} after step {step}");
+            let contents = disk.read(path).unwrap();
+            assert!(contents == b"old" || contents == b"new", "{contents:?} after step {step}");
         }
     }
 }

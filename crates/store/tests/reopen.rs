@@ -59,15 +59,15 @@ fn copy(from: &std::path::Path, to: &std::path::Path) -> std::io::Result<()> {
 /// they may be newer than the WAL, but not older. Retries if one is replaced meanwhile.
 fn crash_copy(dir: &std::path::Path) -> tempfile::TempDir {
     loop {
-        let left = tempfile::tempdir().unwrap();
+        let crashed = tempfile::tempdir().unwrap();
 
         // The end marker is copied first, because it is never ahead of the WAL.
-        std::fs::copy(dir.join("log.end"), left.path().join("log.end")).unwrap();
+        std::fs::copy(dir.join("log.end"), crashed.path().join("log.end")).unwrap();
 
         let parts = ["log", "snapshots"];
-        if parts.iter().all(|part| copy(&dir.join(part), &left.path().join(part)).is_ok()) {
-            std::fs::copy(dir.join("member"), left.path().join("member")).unwrap();
-            return left;
+        if parts.iter().all(|part| copy(&dir.join(part), &crashed.path().join(part)).is_ok()) {
+            std::fs::copy(dir.join("member"), crashed.path().join("member")).unwrap();
+            return crashed;
         }
     }
 }
@@ -100,9 +100,9 @@ async fn full_disk_rejects_puts_until_space_is_available() {
     let op = Op::Put(put);
 
     // Free space is checked only after a write.
-    let mut taken = 0;
+    let mut accepted = 0;
     while server.propose_with_quota(&Proposer::Store, &op).await.is_ok() {
-        taken += 1;
+        accepted += 1;
         tokio::task::yield_now().await;
     }
 
@@ -112,10 +112,11 @@ async fn full_disk_rejects_puts_until_space_is_available() {
     let delete = DeleteRangeRequest { key: "k".into(), ..Default::default() };
     server.propose(&Proposer::Store, &Op::Delete(delete)).await.unwrap();
 
-    let deleted = taken.min(1);
-    assert_eq!(server.current_header().revision, 1 + taken + deleted);
+    let deleted = accepted.min(1);
+    assert_eq!(server.current_header().revision, 1 + accepted + deleted);
     stop(store, ctx).await;
 
+    // Restart with the normal disk reserve.
     let (store, ctx) = open_store(dir.path()).await;
     let server = store.server();
     assert!(server.applied.read().mvcc.has_no_space_alarm(), "the alarm outlives a restart");
@@ -126,6 +127,7 @@ async fn full_disk_rejects_puts_until_space_is_available() {
         "the alarm clears once space is available"
     );
 
+    // An alarm raised by another member is not cleared by this one.
     let alarm = AlarmRequest {
         action: AlarmAction::Activate.into(),
         member_id: server.identity.member + 1,
@@ -152,13 +154,14 @@ async fn recovers_from_wal_and_snapshots_alone() {
             continue;
         }
 
-        let left = crash_copy(dir.path());
-        let (again, ctx) = open_store(left.path()).await;
+        // After every tenth write, recover from a copy of the files.
+        let crashed = crash_copy(dir.path());
+        let (recovered, ctx) = open_store(crashed.path()).await;
         let key: &'static str = ["k0", "k1", "k2", "k3", "k4", "k5", "k6"][n as usize % 7];
-        assert_eq!(value(again.server(), key), n.to_string());
-        assert_eq!(again.server().current_header().revision, i64::from(n) + 2);
-        assert_eq!(again.server().applied.read().mvcc.leases().iter().count(), 1);
-        stop(again, ctx).await;
+        assert_eq!(value(recovered.server(), key), n.to_string());
+        assert_eq!(recovered.server().current_header().revision, i64::from(n) + 2);
+        assert_eq!(recovered.server().applied.read().mvcc.leases().iter().count(), 1);
+        stop(recovered, ctx).await;
     }
 
     stop(store, ctx).await;
@@ -169,12 +172,12 @@ async fn recovers_from_wal_and_snapshots_alone() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn format_2_files_are_readable_and_writable() {
     let dir = tempfile::tempdir().unwrap();
-    let written = std::path::Path::new("tests/format2");
+    let fixture = std::path::Path::new("tests/format2");
     for part in ["log", "snapshots"] {
-        copy(&written.join(part), &dir.path().join(part)).unwrap();
+        copy(&fixture.join(part), &dir.path().join(part)).unwrap();
     }
 
-    std::fs::copy(written.join("member"), dir.path().join("member")).unwrap();
+    std::fs::copy(fixture.join("member"), dir.path().join("member")).unwrap();
     for puts in 0..2 {
         let (store, ctx) = open_store(dir.path()).await;
         let server = store.server();

@@ -52,23 +52,23 @@ fn run_shard(shard: u64) -> Coverage {
         None => first..first + env_number("SEEDS").unwrap_or(SEEDS),
     };
 
-    let mut sum = Coverage::default();
+    let mut coverage = Coverage::default();
     for seed in seeds.filter(|seed| seed % SHARDS == shard) {
         let (world, violations) = run(seed, None);
         let members = world.members().map(|(id, member)| format!("{id}: {}\n", member.describe()));
         let text = || [members.collect::<String>(), violations.join("\n")].concat();
         assert!(violations.is_empty(), "SEED={seed}\n{}", text());
-        sum.add(&world.coverage);
+        coverage.add(&world.coverage);
     }
 
-    println!("{sum:?}");
-    sum
+    println!("{coverage:?}");
+    coverage
 }
 
 /// Asserts that the shard exercised every scenario. Otherwise it proves nothing.
-fn assert_coverage(sum: &Coverage) {
+fn assert_coverage(coverage: &Coverage) {
     if env_number("SEED").is_none() {
-        assert!(sum.min_count() > 0, "some of these never happened: {sum:?}");
+        assert!(coverage.min_count() > 0, "some of these never happened: {coverage:?}");
     }
 }
 
@@ -103,9 +103,9 @@ fn invariants_hold_shard_3() {
 #[test]
 fn simulation_is_deterministic() {
     for seed in 0..5 {
-        let (one, _) = run(seed, None);
-        let (two, _) = run(seed, None);
-        assert_eq!(one.trace, two.trace, "SEED={seed}");
+        let (first_run, _) = run(seed, None);
+        let (second_run, _) = run(seed, None);
+        assert_eq!(first_run.trace, second_run.trace, "SEED={seed}");
     }
 
     assert_ne!(run(1, None).0.trace, run(2, None).0.trace);
@@ -113,14 +113,15 @@ fn simulation_is_deterministic() {
 
 /// Asserts that some CI seed detects `bug` with a violation containing one of `patterns`.
 fn assert_bug_detected(bug: Bug, patterns: &[&str]) {
-    let violations = (0..env_number("SEEDS").unwrap_or(SEEDS)).find_map(|seed| {
-        let (_, violations) = run(seed, Some(bug));
-        let fits = |text: &String| patterns.iter().any(|patterns| text.contains(patterns));
-        violations.into_iter().find(fits).map(|text| (seed, text))
+    let detection = (0..env_number("SEEDS").unwrap_or(SEEDS)).find_map(|seed| {
+        let (_, detection) = run(seed, Some(bug));
+        let matches_pattern =
+            |text: &String| patterns.iter().any(|patterns| text.contains(patterns));
+        detection.into_iter().find(matches_pattern).map(|text| (seed, text))
     });
 
     let (seed, text) =
-        violations.unwrap_or_else(|| panic!("{bug:?} was not found in {SEEDS} seeds"));
+        detection.unwrap_or_else(|| panic!("{bug:?} was not found in {SEEDS} seeds"));
     println!("{bug:?} found at seed {seed}: {text}");
 }
 

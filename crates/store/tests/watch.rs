@@ -17,7 +17,11 @@ use wire::etcdserverpb::{
     WatchRequest,
 };
 
-fn create(key: &'static [u8], range_end: &'static [u8], start_revision: i64) -> WatchRequest {
+fn create_request(
+    key: &'static [u8],
+    range_end: &'static [u8],
+    start_revision: i64,
+) -> WatchRequest {
     let create = WatchCreateRequest {
         key: key.into(),
         range_end: range_end.into(),
@@ -41,7 +45,11 @@ async fn watch_from_first_revision_replays_all_events() {
     }
 
     // The second watch has an empty range and must not consume a watch ID.
-    let requests = [create(b"a", b"", 1), create(b"d", b"b", 1), create(b"a", b"\0", 3)];
+    let requests = [
+        create_request(b"a", b"", 1),
+        create_request(b"d", b"b", 1),
+        create_request(b"a", b"\0", 3),
+    ];
     let requests = tokio_stream::iter(requests).chain(tokio_stream::pending());
     let mut stream = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
     let mut received = vec![Vec::new(), Vec::new()];
@@ -55,9 +63,9 @@ async fn watch_from_first_revision_replays_all_events() {
         }
     }
 
-    let one = (2, "1".into());
-    let two = (3, "2".into());
-    assert_eq!(received, [vec![one, two.clone()], vec![two]]);
+    let first_event = (2, "1".into());
+    let second_event = (3, "2".into());
+    assert_eq!(received, [vec![first_event, second_event.clone()], vec![second_event]]);
     ctx.shutdown.cancel();
     drop(stream);
     ctx.tasks.join().await.unwrap();
@@ -83,12 +91,13 @@ async fn prev_kv_is_delivered_for_evicted_values() {
     for key in ["put", "deleted"] {
         kv.put(put(key, vec![1; 4000])).await.unwrap();
     }
+    // Write 40 MiB more, so that the first two values are evicted.
     for n in 0..40 {
         kv.put(put(&format!("x{n}"), vec![2; 1 << 20])).await.unwrap();
     }
 
     let watch = |from| {
-        let mut request = create(b"a", b"x", from);
+        let mut request = create_request(b"a", b"x", from);
         if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
             create.prev_kv = true;
         }
@@ -122,6 +131,7 @@ async fn prev_kv_is_delivered_for_evicted_values() {
     assert_eq!(received[0], [old("put"), old("deleted")]);
     assert_eq!(received[1], received[0]);
 
+    // A read at an earlier revision also finds the evicted value.
     let old = RangeRequest { key: "put".into(), revision: first - 1, ..Default::default() };
     let reply = kv.range(old).await.unwrap().into_inner();
     assert_eq!(reply.kvs[0].value, vec![1; 4000]);
@@ -169,14 +179,17 @@ async fn watch_is_canceled_when_backend_loses_history() {
     kv.put(PutRequest { key: "other".into(), ..Default::default() }).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
 
-    let lost = zero_files(&dir.path().join("state")).unwrap();
-    assert!(lost > 50 << 20, "only {lost} bytes of state were on disk");
+    // Destroy the backend's files under the running member.
+    let zeroed_bytes = zero_files(&dir.path().join("state")).unwrap();
+    assert!(zeroed_bytes > 50 << 20, "only {zeroed_bytes} bytes of state were on disk");
 
-    let requests = tokio_stream::iter([create(b"k", b"l", 1)]).chain(tokio_stream::pending());
+    let requests =
+        tokio_stream::iter([create_request(b"k", b"l", 1)]).chain(tokio_stream::pending());
     let mut stream = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
-    let mut received = 1;
+    let mut last_revision = 1;
 
-    let end = async {
+    // Every event before the end must be intact and in order, without gaps.
+    let end_reason = async {
         // The member may also shut down on finding the damage, and clients then fail over.
         while let Ok(Some(response)) = stream.message().await {
             if response.canceled {
@@ -186,11 +199,11 @@ async fn watch_is_canceled_when_backend_loses_history() {
 
             for kv in response.events.into_iter().filter_map(|event| event.kv) {
                 assert!(
-                    (received..=received + 1).contains(&kv.mod_revision),
-                    "{received}, then {kv:?}"
+                    (last_revision..=last_revision + 1).contains(&kv.mod_revision),
+                    "{last_revision}, then {kv:?}"
                 );
 
-                received = kv.mod_revision;
+                last_revision = kv.mod_revision;
                 assert!(kv.value.len() == 3 << 10 && kv.value[0] == 7, "{kv:?}");
             }
         }
@@ -198,13 +211,14 @@ async fn watch_is_canceled_when_backend_loses_history() {
         "the member ended".to_owned()
     };
 
-    let end = tokio::time::timeout(Duration::from_secs(30), end).await;
+    let end_reason = tokio::time::timeout(Duration::from_secs(30), end_reason).await;
 
     // Shut down before any panic, because the runtime waits for the member's threads.
     ctx.shutdown.cancel();
-    let end = end.unwrap_or_else(|_| panic!("no end in time, after {received} revisions"));
-    assert!(!end.is_empty());
-    println!("heard {received} revisions, then {end}");
+    let end_reason =
+        end_reason.unwrap_or_else(|_| panic!("no end in time, after {last_revision} revisions"));
+    assert!(!end_reason.is_empty());
+    println!("heard {last_revision} revisions, then {end_reason}");
     drop(stream);
 
     // The backend cannot close cleanly any more, so ignore the error.

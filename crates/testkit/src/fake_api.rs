@@ -46,7 +46,7 @@ struct State {
     id_counter: u64,
     objects: BTreeMap<Id, Value>,
     history: Vec<HistoryEntry>,
-    oldest: i64,
+    oldest_revision: i64,
     epoch: u64,
 }
 
@@ -79,7 +79,7 @@ impl FakeApi {
 
     /// Creates or replaces an object, as if some other client had.
     pub fn put(&self, group: &str, resource: &str, object: Value) {
-        let id = id_of(group, resource, &object);
+        let id = object_id(group, resource, &object);
         let mut state = self.lock();
         let uid = state.objects.get(&id).map(|o| o["metadata"]["uid"].clone());
         let mut object = object;
@@ -135,7 +135,7 @@ impl FakeApi {
     pub fn expire(&self) {
         let mut state = self.lock();
         state.revision += 1;
-        state.oldest = state.revision;
+        state.oldest_revision = state.revision;
         state.history.clear();
     }
 
@@ -189,15 +189,18 @@ impl State {
     }
 
     fn get_or_not_found(&self, id: &Id) -> Result<Value, Status> {
-        let gone = || status_error(404, "NotFound", &format!("{} {:?} not found", id.0, id.2));
-        self.objects.get(id).cloned().ok_or_else(gone)
+        let not_found = || status_error(404, "NotFound", &format!("{} {:?} not found", id.0, id.2));
+        self.objects.get(id).cloned().ok_or_else(not_found)
     }
 
     fn patch(&mut self, id: Id, patch: &Value) -> Result<Value, Status> {
         let mut object = self.get_or_not_found(&id)?;
         for field in ["uid", "resourceVersion"] {
-            let want = &patch["metadata"][field];
-            if !want.is_null() && want != &json!("") && *want != object["metadata"][field] {
+            let expected = &patch["metadata"][field];
+            if !expected.is_null()
+                && expected != &json!("")
+                && *expected != object["metadata"][field]
+            {
                 return Err(status_error(409, "Conflict", "the object has been modified"));
             }
         }
@@ -210,8 +213,9 @@ impl State {
         }
 
         let finalized = object["metadata"]["finalizers"].as_array().is_none_or(Vec::is_empty);
-        let pod_grace = object["metadata"]["deletionGracePeriodSeconds"].as_i64().unwrap_or(0) > 0;
-        if !object["metadata"]["deletionTimestamp"].is_null() && finalized && !pod_grace {
+        let in_grace_period =
+            object["metadata"]["deletionGracePeriodSeconds"].as_i64().unwrap_or(0) > 0;
+        if !object["metadata"]["deletionTimestamp"].is_null() && finalized && !in_grace_period {
             self.store(id.clone(), object.clone());
             return Ok(self.remove(&id).unwrap_or(object));
         }
@@ -222,7 +226,7 @@ impl State {
     fn delete(&mut self, id: &Id, request: &pb::DeleteRequest) -> Result<Value, Status> {
         let mut object = self.get_or_not_found(id)?;
         let meta = &object["metadata"];
-        let differs = |want: &str, have: &Value| !want.is_empty() && have != want;
+        let differs = |expected: &str, actual: &Value| !expected.is_empty() && actual != expected;
 
         if differs(&request.uid, &meta["uid"])
             || differs(&request.resource_version, &meta["resourceVersion"])
@@ -230,12 +234,13 @@ impl State {
             return Err(status_error(409, "Conflict", "precondition failed"));
         }
 
-        let on_a_node = id.0 == "/pods" && object["spec"]["nodeName"].is_string();
-        let default_grace = if on_a_node { 30 } else { 0 };
+        let is_bound_pod = id.0 == "/pods" && object["spec"]["nodeName"].is_string();
+        let default_grace = if is_bound_pod { 30 } else { 0 };
         let grace = request.grace_period_seconds.unwrap_or(default_grace);
-        let held = object["metadata"]["finalizers"].as_array().is_some_and(|f| !f.is_empty());
+        let has_finalizers =
+            object["metadata"]["finalizers"].as_array().is_some_and(|f| !f.is_empty());
 
-        if held || (on_a_node && grace > 0) {
+        if has_finalizers || (is_bound_pod && grace > 0) {
             object["metadata"]["deletionTimestamp"] = json!("2024-01-01T00:00:00Z");
             object["metadata"]["deletionGracePeriodSeconds"] = json!(grace);
             return Ok(self.store(id.clone(), object));
@@ -268,7 +273,7 @@ fn status_json(code: u16, reason: &str, message: &str) -> String {
     .to_string()
 }
 
-fn id_of(group: &str, resource: &str, object: &Value) -> Id {
+fn object_id(group: &str, resource: &str, object: &Value) -> Id {
     let text = |field: &str| object["metadata"][field].as_str().unwrap_or_default().to_owned();
     (format!("{group}/{resource}"), text("namespace"), text("name"))
 }
@@ -284,23 +289,24 @@ fn parse_json(bytes: &[u8]) -> Result<Value, Status> {
     serde_json::from_slice(bytes).map_err(|e| status_error(400, "BadRequest", &e.to_string()))
 }
 
-fn merge(into: &mut Value, patch: &Value) {
+/// Applies a JSON merge patch (RFC 7386).
+fn merge(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
-        *into = patch.clone();
+        *target = patch.clone();
         return;
     };
 
-    if !into.is_object() {
-        *into = json!({});
+    if !target.is_object() {
+        *target = json!({});
     }
 
     for (name, value) in patch {
         if value.is_null() {
-            if let Some(members) = into.as_object_mut() {
+            if let Some(members) = target.as_object_mut() {
                 members.remove(name);
             }
         } else {
-            merge(&mut into[name.as_str()], value);
+            merge(&mut target[name.as_str()], value);
         }
     }
 }
@@ -321,13 +327,16 @@ fn object(value: &Value) -> pb::Object {
 /// Returns whether an object matches the selectors. Supports comma-separated `a=b`, `a!=b`, `a` and
 /// `!a`.
 fn matches_selectors(value: &Value, labels: &str, fields: &str) -> bool {
-    let holds = |term: &str, of: &dyn Fn(&str) -> Option<String>| match term.split_once("!=") {
-        Some((name, want)) => of(name).as_deref() != Some(want),
-        None => match term.split_once('=') {
-            Some((name, want)) => of(name).unwrap_or_default() == want.trim_start_matches('='),
-            None => of(term.trim_start_matches('!')).is_some() != term.starts_with('!'),
-        },
-    };
+    let term_matches =
+        |term: &str, lookup: &dyn Fn(&str) -> Option<String>| match term.split_once("!=") {
+            Some((name, expected)) => lookup(name).as_deref() != Some(expected),
+            None => match term.split_once('=') {
+                Some((name, expected)) => {
+                    lookup(name).unwrap_or_default() == expected.trim_start_matches('=')
+                }
+                None => lookup(term.trim_start_matches('!')).is_some() != term.starts_with('!'),
+            },
+        };
 
     let label = |name: &str| value["metadata"]["labels"][name].as_str().map(str::to_owned);
     let field = |path: &str| {
@@ -335,8 +344,8 @@ fn matches_selectors(value: &Value, labels: &str, fields: &str) -> bool {
         found.as_str().map(str::to_owned)
     };
 
-    labels.split(',').filter(|t| !t.is_empty()).all(|t| holds(t, &label))
-        && fields.split(',').filter(|t| !t.is_empty()).all(|t| holds(t, &field))
+    labels.split(',').filter(|t| !t.is_empty()).all(|t| term_matches(t, &label))
+        && fields.split(',').filter(|t| !t.is_empty()).all(|t| term_matches(t, &field))
 }
 
 #[tonic::async_trait]
@@ -344,23 +353,23 @@ impl Objects for FakeApi {
     type ListStream = Pin<Box<dyn Stream<Item = Result<pb::ListChunk, Status>> + Send>>;
     type WatchStream = Pin<Box<dyn Stream<Item = Result<pb::WatchEvent, Status>> + Send>>;
 
-    async fn get(&self, r: Request<pb::GetRequest>) -> Result<Response<pb::Object>, Status> {
-        let found = self.lock().get_or_not_found(&id(r.get_ref().key.as_ref())?)?;
+    async fn get(&self, request: Request<pb::GetRequest>) -> Result<Response<pb::Object>, Status> {
+        let found = self.lock().get_or_not_found(&id(request.get_ref().key.as_ref())?)?;
         Ok(Response::new(object(&found)))
     }
 
     async fn list(
         &self,
-        r: Request<pb::ListRequest>,
+        request: Request<pb::ListRequest>,
     ) -> Result<Response<Self::ListStream>, Status> {
-        let r = r.into_inner();
-        let (resource, namespace, _) = id(r.key.as_ref())?;
+        let request = request.into_inner();
+        let (resource, namespace, _) = id(request.key.as_ref())?;
         let state = self.lock();
 
         let items = state.objects.iter().filter(|(id, o)| {
             id.0 == resource
                 && (namespace.is_empty() || id.1 == namespace)
-                && matches_selectors(o, &r.label_selector, &r.field_selector)
+                && matches_selectors(o, &request.label_selector, &request.field_selector)
         });
 
         let chunk = pb::ListChunk {
@@ -373,24 +382,27 @@ impl Objects for FakeApi {
 
     async fn watch(
         &self,
-        r: Request<pb::WatchRequest>,
+        request: Request<pb::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let watcher = Watcher::new(self, r.into_inner())?;
-        let (send, receive) = tokio::sync::mpsc::channel(STREAM_EVENTS_MAX);
+        let watcher = Watcher::new(self, request.into_inner())?;
+        let (sender, receiver) = tokio::sync::mpsc::channel(STREAM_EVENTS_MAX);
         let api = self.clone();
         let changes = self.changes.subscribe();
 
         #[allow(clippy::disallowed_methods)] // ends with its stream
-        tokio::spawn(watcher.run(api, changes, send));
-        Ok(Response::new(Box::pin(ReceiverStream::new(receive).map(Ok))))
+        tokio::spawn(watcher.run(api, changes, sender));
+        Ok(Response::new(Box::pin(ReceiverStream::new(receiver).map(Ok))))
     }
 
-    async fn create(&self, r: Request<pb::CreateRequest>) -> Result<Response<pb::Object>, Status> {
-        let r = r.into_inner();
-        let mut body = parse_json(&r.json)?;
-        let (resource, namespace, _) = id(r.key.as_ref())?;
+    async fn create(
+        &self,
+        request: Request<pb::CreateRequest>,
+    ) -> Result<Response<pb::Object>, Status> {
+        let request = request.into_inner();
+        let mut body = parse_json(&request.json)?;
+        let (resource, namespace, _) = id(request.key.as_ref())?;
 
-        if r.subresource == "token" {
+        if request.subresource == "token" {
             body["status"] =
                 json!({"token": "a-token", "expirationTimestamp": "2100-01-01T00:00:00Z"});
             return Ok(Response::new(object(&body)));
@@ -420,51 +432,62 @@ impl Objects for FakeApi {
         Ok(Response::new(object(&created)))
     }
 
-    async fn update(&self, r: Request<pb::UpdateRequest>) -> Result<Response<pb::Object>, Status> {
-        let r = r.into_inner();
-        let id = id(r.key.as_ref())?;
-        let body = parse_json(&r.json)?;
+    async fn update(
+        &self,
+        request: Request<pb::UpdateRequest>,
+    ) -> Result<Response<pb::Object>, Status> {
+        let request = request.into_inner();
+        let id = id(request.key.as_ref())?;
+        let body = parse_json(&request.json)?;
 
-        let new = self.write(|state| {
-            let held = state.get_or_not_found(&id)?;
-            let want = &body["metadata"]["resourceVersion"];
-            if !want.is_null() && *want != held["metadata"]["resourceVersion"] {
+        let updated = self.write(|state| {
+            let current = state.get_or_not_found(&id)?;
+            let expected = &body["metadata"]["resourceVersion"];
+            if !expected.is_null() && *expected != current["metadata"]["resourceVersion"] {
                 return Err(status_error(409, "Conflict", "the object has been modified"));
             }
 
             let mut body = body;
-            body["metadata"]["uid"] = held["metadata"]["uid"].clone();
+            body["metadata"]["uid"] = current["metadata"]["uid"].clone();
             Ok(state.store(id, body))
         })?;
-        Ok(Response::new(object(&new)))
+        Ok(Response::new(object(&updated)))
     }
 
-    async fn patch(&self, r: Request<pb::PatchRequest>) -> Result<Response<pb::Object>, Status> {
-        let r = r.into_inner();
-        let id = id(r.key.as_ref())?;
-        let body = parse_json(&r.body)?;
+    async fn patch(
+        &self,
+        request: Request<pb::PatchRequest>,
+    ) -> Result<Response<pb::Object>, Status> {
+        let request = request.into_inner();
+        let id = id(request.key.as_ref())?;
+        let body = parse_json(&request.body)?;
 
-        let new = self.write(|state| {
-            if r.r#type() == pb::patch_request::Type::Apply && !state.objects.contains_key(&id) {
+        let patched = self.write(|state| {
+            if request.r#type() == pb::patch_request::Type::Apply
+                && !state.objects.contains_key(&id)
+            {
                 return Ok(state.store(id, body));
             }
             state.patch(id, &body)
         })?;
-        Ok(Response::new(object(&new)))
+        Ok(Response::new(object(&patched)))
     }
 
-    async fn delete(&self, r: Request<pb::DeleteRequest>) -> Result<Response<pb::Object>, Status> {
-        let r = r.into_inner();
-        let id = id(r.key.as_ref())?;
-        Ok(Response::new(object(&self.write(|state| state.delete(&id, &r))?)))
+    async fn delete(
+        &self,
+        request: Request<pb::DeleteRequest>,
+    ) -> Result<Response<pb::Object>, Status> {
+        let request = request.into_inner();
+        let id = id(request.key.as_ref())?;
+        Ok(Response::new(object(&self.write(|state| state.delete(&id, &request))?)))
     }
 
     async fn delete_collection(
         &self,
-        r: Request<pb::DeleteCollectionRequest>,
+        request: Request<pb::DeleteCollectionRequest>,
     ) -> Result<Response<pb::DeleteCollectionReply>, Status> {
-        let r = r.into_inner();
-        let (resource, namespace, _) = id(r.key.as_ref())?;
+        let request = request.into_inner();
+        let (resource, namespace, _) = id(request.key.as_ref())?;
         let deleted = self.write(|state| {
             let ids: Vec<Id> = state
                 .objects
@@ -472,13 +495,13 @@ impl Objects for FakeApi {
                 .filter(|(id, o)| {
                     id.0 == resource
                         && (namespace.is_empty() || id.1 == namespace)
-                        && matches_selectors(o, &r.label_selector, &r.field_selector)
+                        && matches_selectors(o, &request.label_selector, &request.field_selector)
                 })
                 .map(|(id, _)| id.clone())
                 .collect();
 
             let options = pb::DeleteRequest {
-                grace_period_seconds: r.grace_period_seconds,
+                grace_period_seconds: request.grace_period_seconds,
                 ..Default::default()
             };
 
@@ -495,10 +518,10 @@ impl Objects for FakeApi {
 
     async fn create_many(
         &self,
-        r: Request<pb::CreateManyRequest>,
+        request: Request<pb::CreateManyRequest>,
     ) -> Result<Response<pb::BatchReply>, Status> {
         let mut items = Vec::new();
-        for item in r.into_inner().items {
+        for item in request.into_inner().items {
             let created = self.create(Request::new(item)).await;
             items.push(item_reply(
                 created.and_then(|created| parse_json(&created.into_inner().json)),
@@ -508,8 +531,11 @@ impl Objects for FakeApi {
         Ok(Response::new(pb::BatchReply { items }))
     }
 
-    async fn bind(&self, r: Request<pb::BindRequest>) -> Result<Response<pb::BatchReply>, Status> {
-        let items = r.into_inner().items.into_iter().map(|item| {
+    async fn bind(
+        &self,
+        request: Request<pb::BindRequest>,
+    ) -> Result<Response<pb::BatchReply>, Status> {
+        let items = request.into_inner().items.into_iter().map(|item| {
             let id = ("/pods".to_owned(), item.namespace, item.name);
             self.write(|state| {
                 let bound = state.get_or_not_found(&id)?["spec"]["nodeName"].is_string();
@@ -526,18 +552,18 @@ impl Objects for FakeApi {
 
     async fn update_status(
         &self,
-        r: Request<pb::UpdateStatusRequest>,
+        request: Request<pb::UpdateStatusRequest>,
     ) -> Result<Response<pb::BatchReply>, Status> {
-        let items = r.into_inner().items.into_iter().map(|item| {
+        let items = request.into_inner().items.into_iter().map(|item| {
             let id = id(item.key.as_ref())?;
             let mut patch = parse_json(&item.merge_patch)?;
 
             // Lists are always replaced, so drop strategic merge directives from them.
             let fields =
-                patch["status"].as_object_mut().into_iter().flat_map(|all| all.values_mut());
+                patch["status"].as_object_mut().into_iter().flat_map(|status| status.values_mut());
             fields
                 .filter_map(Value::as_array_mut)
-                .for_each(|list| list.retain(|one| one["$patch"].is_null()));
+                .for_each(|list| list.retain(|element| element["$patch"].is_null()));
 
             if !item.uid.is_empty() {
                 patch["metadata"]["uid"] = json!(item.uid);
@@ -591,46 +617,47 @@ impl Watcher {
     fn new(api: &FakeApi, request: pb::WatchRequest) -> Result<Self, Status> {
         let (resource, namespace, _) = id(request.key.as_ref())?;
         let state = api.lock();
-        if request.revision != 0 && request.revision < state.oldest {
+        if request.revision != 0 && request.revision < state.oldest_revision {
             return Err(status_error(410, "Expired", "too old resource version"));
         }
 
-        let at = request.revision;
+        let revision = request.revision;
         let epoch = state.epoch;
         let initial = request.revision == 0;
-        Ok(Self { resource, request, namespace, revision: at, epoch, initial })
+        Ok(Self { resource, request, namespace, revision, epoch, initial })
     }
 
     async fn run(
         mut self,
         api: FakeApi,
         mut changes: watch::Receiver<u64>,
-        send: tokio::sync::mpsc::Sender<pb::WatchEvent>,
+        sender: tokio::sync::mpsc::Sender<pb::WatchEvent>,
     ) {
         loop {
             let Some(events) = self.next(&api.lock()) else { return };
             for event in events {
-                if send.send(event).await.is_err() {
+                if sender.send(event).await.is_err() {
                     return;
                 }
             }
 
             tokio::select! {
-                () = send.closed() => return,
+                () = sender.closed() => return,
                 changed = changes.changed() => if changed.is_err() { return },
             }
         }
     }
 
+    /// Returns the events since the last call, or `None` if the watch must close.
     fn next(&mut self, state: &State) -> Option<Vec<pb::WatchEvent>> {
-        if state.epoch != self.epoch || (self.revision < state.oldest && !self.initial) {
+        if state.epoch != self.epoch || (self.revision < state.oldest_revision && !self.initial) {
             return None;
         }
 
         let mut events = Vec::new();
         if std::mem::take(&mut self.initial) {
-            let wanted = state.objects.iter().filter(|(id, o)| self.matches(id, o));
-            events.extend(wanted.map(|(_, o)| event(Type::Added, o, state.revision)));
+            let matching = state.objects.iter().filter(|(id, o)| self.matches(id, o));
+            events.extend(matching.map(|(_, o)| event(Type::Added, o, state.revision)));
 
             let bookmark = pb::Object { revision: state.revision, ..Default::default() };
             let object = Some(bookmark);
@@ -638,9 +665,11 @@ impl Watcher {
             events.push(done);
         } else {
             for entry in state.history.iter().filter(|p| p.revision > self.revision) {
-                let was = entry.before.as_ref().is_some_and(|b| self.matches(&entry.id, b));
-                let is = entry.kind != Type::Deleted && self.matches(&entry.id, &entry.object);
-                let kind = match (was, is) {
+                let matched_before =
+                    entry.before.as_ref().is_some_and(|b| self.matches(&entry.id, b));
+                let matches_now =
+                    entry.kind != Type::Deleted && self.matches(&entry.id, &entry.object);
+                let kind = match (matched_before, matches_now) {
                     (false, true) => Type::Added,
                     (true, true) => Type::Modified,
                     (true, false) => Type::Deleted,

@@ -42,7 +42,7 @@ pub struct Operation {
     /// The request.
     pub call: Call,
     /// The response time and response, or `None` if the outcome is unknown.
-    pub answered: Option<(u64, Response)>,
+    pub completion: Option<(u64, Response)>,
 }
 
 /// A history that no correct store could have produced.
@@ -64,44 +64,45 @@ const STATES_MAX: usize = 4_000_000;
 ///
 /// Fails with the operations at which the search got stuck.
 pub fn check_linearizable(operations: &[Operation]) -> Result<(), Violation> {
-    let mut all: Vec<Operation> = operations.to_vec();
+    let mut sorted_ops: Vec<Operation> = operations.to_vec();
 
     // A read without a response carries no information.
-    all.retain(|operation| operation.answered.is_some() || operation.call != Call::Get);
-    all.sort_by_key(|operation| operation.called);
+    sorted_ops.retain(|operation| operation.completion.is_some() || operation.call != Call::Get);
+    sorted_ops.sort_by_key(|operation| operation.called);
 
     let mut search = Search {
-        done: vec![false; all.len()],
-        remaining: all.iter().filter(|operation| operation.answered.is_some()).count(),
-        all: &all,
+        done: vec![false; sorted_ops.len()],
+        remaining: sorted_ops.iter().filter(|operation| operation.completion.is_some()).count(),
+        sorted_ops: &sorted_ops,
         visited: BTreeSet::new(),
-        deepest: 0,
-        stuck: Vec::new(),
+        max_depth: 0,
+        stuck_at: Vec::new(),
     };
 
     if search.search_from(None, 0) {
         return Ok(());
     }
 
-    let what = if search.visited.len() > STATES_MAX { "too hard to judge" } else { "impossible" };
+    let verdict =
+        if search.visited.len() > STATES_MAX { "search limit exceeded" } else { "impossible" };
     Err(Violation(format!(
-        "{what} after {} of {} operations; next would be one of {:#?}",
-        search.deepest,
-        all.len(),
-        search.stuck
+        "{verdict} after {} of {} operations; next would be one of {:#?}",
+        search.max_depth,
+        sorted_ops.len(),
+        search.stuck_at
     )))
 }
 
 struct Search<'a> {
-    all: &'a [Operation],
+    sorted_ops: &'a [Operation],
     done: Vec<bool>,
     /// Number of completed operations that are not ordered yet.
     remaining: usize,
     /// Visited pairs of ordered operations and value. The remaining search does not depend on how
     /// they were reached.
     visited: BTreeSet<(Vec<bool>, Option<u64>)>,
-    deepest: usize,
-    stuck: Vec<Operation>,
+    max_depth: usize,
+    stuck_at: Vec<Operation>,
 }
 
 impl Search<'_> {
@@ -113,21 +114,21 @@ impl Search<'_> {
         }
 
         let first = first + self.done[first..].iter().take_while(|done| **done).count();
-        let known = (self.done[first..].to_vec(), value);
-        if self.visited.len() > STATES_MAX || !self.visited.insert(known) {
+        let state_key = (self.done[first..].to_vec(), value);
+        if self.visited.len() > STATES_MAX || !self.visited.insert(state_key) {
             return false;
         }
 
         let next = self.candidates(first);
         let depth = self.done.iter().filter(|done| **done).count();
-        if depth >= self.deepest {
-            self.deepest = depth;
-            self.stuck = next.iter().map(|index| self.all[*index]).collect();
+        if depth >= self.max_depth {
+            self.max_depth = depth;
+            self.stuck_at = next.iter().map(|index| self.sorted_ops[*index]).collect();
         }
 
         for index in next {
-            let operation = self.all[index];
-            let response = operation.answered.map(|(_, response)| response);
+            let operation = self.sorted_ops[index];
+            let response = operation.completion.map(|(_, response)| response);
             let Some(after) = step(value, operation.call, response) else { continue };
             self.done[index] = true;
             self.remaining -= usize::from(response.is_some());
@@ -146,31 +147,31 @@ impl Search<'_> {
     /// Returns the operations that may come next: those called before any remaining operation
     /// completed. Completed ones come first, because they must be ordered.
     fn candidates(&self, first: usize) -> Vec<usize> {
-        let mut answered = Vec::new();
-        let mut unknown = Vec::new();
-        let mut until = u64::MAX;
+        let mut completed = Vec::new();
+        let mut indeterminate = Vec::new();
+        let mut earliest_return = u64::MAX;
 
-        for index in first..self.all.len() {
-            let operation = self.all[index];
-            if operation.called > until {
+        for index in first..self.sorted_ops.len() {
+            let operation = self.sorted_ops[index];
+            if operation.called > earliest_return {
                 break;
             }
             if self.done[index] {
                 continue;
             }
 
-            match operation.answered {
+            match operation.completion {
                 Some((time, _)) => {
-                    until = until.min(time);
-                    answered.push(index);
+                    earliest_return = earliest_return.min(time);
+                    completed.push(index);
                 }
-                None => unknown.push(index),
+                None => indeterminate.push(index),
             }
         }
 
-        answered.extend(unknown);
-        answered.retain(|index| self.all[*index].called <= until);
-        answered
+        completed.extend(indeterminate);
+        completed.retain(|index| self.sorted_ops[*index].called <= earliest_return);
+        completed
     }
 }
 
@@ -197,7 +198,7 @@ pub struct RevisionStamp {
     /// The call time.
     pub called: u64,
     /// The response time.
-    pub answered: u64,
+    pub returned: u64,
     /// The store revision in the response.
     pub revision: i64,
     /// Whether the operation created that revision.
@@ -211,16 +212,16 @@ pub struct RevisionStamp {
 ///
 /// Fails with two contradicting responses.
 pub fn check_revision_order(stamps: &[RevisionStamp]) -> Result<(), Violation> {
-    let mut by_answer: Vec<&RevisionStamp> = stamps.iter().collect();
-    by_answer.sort_by_key(|stamp| stamp.answered);
+    let mut by_return: Vec<&RevisionStamp> = stamps.iter().collect();
+    by_return.sort_by_key(|stamp| stamp.returned);
 
     let mut by_call: Vec<&RevisionStamp> = stamps.iter().collect();
     by_call.sort_by_key(|stamp| stamp.called);
 
-    let mut answered = by_answer.into_iter().peekable();
+    let mut completed = by_return.into_iter().peekable();
     let mut newest: Option<&RevisionStamp> = None;
     for stamp in by_call {
-        while let Some(before) = answered.next_if(|before| before.answered < stamp.called) {
+        while let Some(before) = completed.next_if(|before| before.returned < stamp.called) {
             if newest.is_none_or(|newest| newest.revision < before.revision) {
                 newest = Some(before);
             }
@@ -234,7 +235,9 @@ pub fn check_revision_order(stamps: &[RevisionStamp]) -> Result<(), Violation> {
 
     let mut written = BTreeSet::new();
     match stamps.iter().find(|stamp| stamp.wrote && !written.insert(stamp.revision)) {
-        Some(twice) => Err(Violation(format!("two writes made revision {}", twice.revision))),
+        Some(duplicate) => {
+            Err(Violation(format!("two writes made revision {}", duplicate.revision)))
+        }
         None => Ok(()),
     }
 }
@@ -248,15 +251,15 @@ pub fn check_watch_events<E: PartialEq + Debug>(
     expected: &[E],
     received: &[E],
 ) -> Result<(), Violation> {
-    let same = expected.iter().zip(received).take_while(|(a, b)| a == b).count();
-    if same == expected.len() && same == received.len() {
+    let common_prefix = expected.iter().zip(received).take_while(|(a, b)| a == b).count();
+    if common_prefix == expected.len() && common_prefix == received.len() {
         return Ok(());
     }
 
     Err(Violation(format!(
-        "after {same} events, a watcher received {:?} instead of {:?}",
-        received.get(same),
-        expected.get(same)
+        "after {common_prefix} events, a watcher received {:?} instead of {:?}",
+        received.get(common_prefix),
+        expected.get(common_prefix)
     )))
 }
 

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, Service, ServiceAccount
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use serde_json::json;
 
-async fn wait_for<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
+async fn wait_for<T>(description: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
     for _ in 0..400 {
         if let Some(found) = check().await {
             return found;
@@ -20,7 +20,7 @@ async fn wait_for<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 
-    panic!("timed out waiting for: {what}");
+    panic!("timed out waiting for: {description}");
 }
 
 async fn pods(client: &Client) -> Vec<Pod> {
@@ -79,16 +79,18 @@ async fn deployment_and_acknowledged_writes_survive_sigkill() {
     let acknowledged = writer.await.unwrap();
     assert!(acknowledged > 0);
 
+    // After a restart, the writes are present and the pods have not been recreated.
     cluster.up().unwrap();
     let client = cluster.client().unwrap();
     for index in 0..acknowledged {
         client.get::<ConfigMap>("default", &format!("write-{index}")).await.unwrap();
     }
-    let names = |pods: &[Pod]| -> Vec<Option<String>> {
+    let uids = |pods: &[Pod]| -> Vec<Option<String>> {
         pods.iter().map(|p| p.metadata.uid.clone()).collect()
     };
-    assert_eq!(names(&pods(&client).await), names(&first));
+    assert_eq!(uids(&pods(&client).await), uids(&first));
 
+    // The controllers still work: scale down, then garbage-collect.
     let patch = client::Patch::Merge(json!({"spec": {"replicas": 1}}));
     client.patch::<Deployment>("default", "web", "", patch).await.unwrap();
     wait_for("one pod", async || (pods(&client).await.len() == 1).then_some(())).await;
@@ -128,6 +130,7 @@ async fn bootstrap_tokens_sign_until_they_expire() {
     })
     .await;
 
+    // One token never expires and the other expires in four seconds.
     let expiration = jiff::Timestamp::now() + Duration::from_secs(4);
     client.create(&token("abcdef", "")).await.unwrap();
     client.create(&token("ghijkl", &expiration.to_string())).await.unwrap();
@@ -145,8 +148,8 @@ async fn bootstrap_tokens_sign_until_they_expire() {
     wait_for("both sign", async || has_signers(&["abcdef", "ghijkl"]).await).await;
 
     wait_for("the one that expires is deleted", async || {
-        let gone = client.get::<Secret>("kube-system", "bootstrap-token-ghijkl").await;
-        gone.is_err_and(|error| error.is_not_found()).then_some(())
+        let result = client.get::<Secret>("kube-system", "bootstrap-token-ghijkl").await;
+        result.is_err_and(|error| error.is_not_found()).then_some(())
     })
     .await;
 
@@ -185,6 +188,7 @@ async fn services_allocate_from_added_service_cidrs() {
         }))
         .unwrap()
     };
+    // An address outside every ServiceCIDR is rejected until a CIDR covers it.
     let refused = client.create(&service()).await.unwrap_err();
     assert!(refused.to_string().contains("does not match the current range"), "{refused}");
     let service_cidr: ServiceCIDR = serde_json::from_value(
@@ -196,6 +200,7 @@ async fn services_allocate_from_added_service_cidrs() {
         .await;
     client.create(&service()).await.unwrap();
 
+    // A deleted ServiceCIDR remains until its last Service is deleted.
     client.delete::<ServiceCIDR>("", "more", DeleteOptions::default()).await.unwrap();
     wait_for("the ServiceCIDR is terminating while in use", async || {
         has_condition("more", "False", "Terminating").await
@@ -203,8 +208,8 @@ async fn services_allocate_from_added_service_cidrs() {
     .await;
     client.delete::<Service>("default", "web", DeleteOptions::default()).await.unwrap();
     wait_for("the object is deleted", async || {
-        let gone = client.get::<ServiceCIDR>("", "more").await;
-        gone.is_err_and(|error| error.is_not_found()).then_some(())
+        let result = client.get::<ServiceCIDR>("", "more").await;
+        result.is_err_and(|error| error.is_not_found()).then_some(())
     })
     .await;
     assert!(client.create(&service()).await.is_err());

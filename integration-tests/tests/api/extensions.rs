@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
-const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
+const ADMISSION_API_PATH: &str = "/apis/admissionregistration.k8s.io/v1";
 const CRDS_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const API_SERVICES_PATH: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 
@@ -44,7 +44,7 @@ impl Fixture {
         Self { servers, rest }
     }
 
-    fn file(&self, name: &str) -> String {
+    fn read_pki_file(&self, name: &str) -> String {
         std::fs::read_to_string(self.servers.pki().join(name)).unwrap()
     }
 
@@ -57,8 +57,8 @@ impl Fixture {
         let key = format!("node-{HOST}.key");
 
         let tls = ServerTls {
-            cert: self.file(&cert),
-            key: self.file(&key),
+            cert: self.read_pki_file(&cert),
+            key: self.read_pki_file(&key),
             client_required: client_ca.is_some(),
             client_ca,
         };
@@ -76,7 +76,7 @@ impl Fixture {
     }
 
     fn client_config(&self, port: u16, path: &str) -> Value {
-        let ca = STANDARD.encode(self.file("ca.crt"));
+        let ca = STANDARD.encode(self.read_pki_file("ca.crt"));
         json!({"url": format!("https://127.0.0.1:{port}{path}"), "caBundle": ca})
     }
 
@@ -95,6 +95,8 @@ impl Fixture {
     }
 }
 
+/// Serves the webhooks by path. All other paths act as an aggregated API server that echoes the
+/// request.
 async fn handle_request(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
     let body = body.collect().await.unwrap().to_bytes();
@@ -126,8 +128,8 @@ async fn handle_request(request: Request<Incoming>) -> Result<Response<Full<Byte
         }
         path => {
             let user = head.headers.get("x-remote-user").map(|user| user.to_str().unwrap());
-            let shown = json!({"path": path, "user": user, "proof": head.headers.contains_key("authorization")});
-            return Ok(Response::new(shown.to_string().into()));
+            let echo = json!({"path": path, "user": user, "proof": head.headers.contains_key("authorization")});
+            return Ok(Response::new(echo.to_string().into()));
         }
     };
 
@@ -149,18 +151,20 @@ fn mutate(review_request: &Value) -> Value {
     json!({"allowed": true, "patchType": "JSONPatch", "patch": patch, "warnings": ["counted"]})
 }
 
+/// Validating webhook driven by `data.bad`: `always` denies every operation and `gone` denies
+/// deletion.
 fn validate(review_request: &Value) -> Value {
-    let gone = review_request["operation"] == "DELETE";
-    let object = if gone { &review_request["oldObject"] } else { &review_request["object"] };
-    let fault = format!(
+    let is_delete = review_request["operation"] == "DELETE";
+    let object = if is_delete { &review_request["oldObject"] } else { &review_request["object"] };
+    let message = format!(
         "no {} of {}",
         review_request["operation"].as_str().unwrap(),
         review_request["name"].as_str().unwrap()
     );
 
     match object["data"]["bad"].as_str() {
-        Some("always") => json!({"allowed": false, "status": {"message": fault, "code": 403}}),
-        Some("gone") if gone => json!({"allowed": false, "status": {"message": fault}}),
+        Some("always") => json!({"allowed": false, "status": {"message": message, "code": 403}}),
+        Some("gone") if is_delete => json!({"allowed": false, "status": {"message": message}}),
         _ => json!({"allowed": true}),
     }
 }
@@ -173,14 +177,14 @@ fn convert(review_request: &Value) -> Value {
         object.insert("apiVersion".into(), version.into());
 
         if version.ends_with("/v2") {
-            let both = object.remove("hostPort").unwrap();
-            let (host, port) = both.as_str().unwrap().split_once(':').unwrap();
+            let host_port = object.remove("hostPort").unwrap();
+            let (host, port) = host_port.as_str().unwrap().split_once(':').unwrap();
             object.insert("host".into(), host.into());
             object.insert("port".into(), port.into());
         } else {
             let [host, port] = ["host", "port"].map(|key| object.remove(key).unwrap());
-            let both = format!("{}:{}", host.as_str().unwrap(), port.as_str().unwrap());
-            object.insert("hostPort".into(), both.into());
+            let host_port = format!("{}:{}", host.as_str().unwrap(), port.as_str().unwrap());
+            object.insert("hostPort".into(), host_port.into());
         }
 
         Value::Object(object)
@@ -206,18 +210,19 @@ async fn admission_webhooks_mutate_and_deny() {
     let fixture = Fixture::start().await;
     let port = fixture.serve(None).await;
     let configure = async |kind: &str, name: &str, hooks: Value| {
-        let path = format!("{ADMISSION}/{}webhookconfigurations", kind.to_lowercase());
+        let path = format!("{ADMISSION_API_PATH}/{}webhookconfigurations", kind.to_lowercase());
         let config = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": format!("{kind}WebhookConfiguration"),
             "metadata": {"name": name}, "webhooks": hooks});
         fixture.create(&path, config).await;
     };
-    let mut again = webhook("again.example.com", fixture.client_config(port, "/change"));
-    again["reinvocationPolicy"] = "IfNeeded".into();
+    // Register two mutating webhooks. The first is reinvoked, so there are three calls in total.
+    let mut reinvoked = webhook("again.example.com", fixture.client_config(port, "/change"));
+    reinvoked["reinvocationPolicy"] = "IfNeeded".into();
     let last = webhook("last.example.com", fixture.client_config(port, "/change"));
-    configure("Mutating", "change", json!([again, last])).await;
+    configure("Mutating", "change", json!([reinvoked, last])).await;
 
     // A configuration takes effect as soon as the watch cache has it.
-    let counted = async || {
+    let is_reinvoked = async || {
         let response = fixture
             .request(
                 Method::POST,
@@ -229,8 +234,11 @@ async fn admission_webhooks_mutate_and_deny() {
 
         Ok(())
     };
-    eventually("the first webhook is reinvoked after the second mutates", counted).await.unwrap();
+    eventually("the first webhook is reinvoked after the second mutates", is_reinvoked)
+        .await
+        .unwrap();
 
+    // A validating webhook can deny both creates and deletes.
     configure(
         "Validating",
         "judge",
@@ -261,14 +269,15 @@ async fn admission_webhooks_mutate_and_deny() {
     let empty = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "empty"}});
     assert!(fixture.create(CONFIG_MAPS_PATH, empty).await["data"].is_null());
 
+    // The backend responds after five seconds, but the webhook times out after one.
     configure(
         "Validating",
         "slow",
         json!([webhook("slow.example.com", fixture.client_config(port, "/slow"))]),
     )
     .await;
-    let late = async || {
-        let begun = Instant::now();
+    let times_out = async || {
+        let started_at = Instant::now();
         let (code, response) = fixture
             .request(
                 Method::POST,
@@ -279,10 +288,14 @@ async fn admission_webhooks_mutate_and_deny() {
 
         let message = response["message"].as_str().unwrap_or_default();
         anyhow::ensure!(code == 500 && message.contains("deadline exceeded"), "{code} {response}");
-        anyhow::ensure!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
+        anyhow::ensure!(
+            started_at.elapsed() < Duration::from_secs(3),
+            "{:?}",
+            started_at.elapsed()
+        );
         Ok(())
     };
-    eventually("a webhook timeout fails the request", late).await.unwrap();
+    eventually("a webhook timeout fails the request", times_out).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -292,7 +305,7 @@ async fn webhooks_see_subresource_requests_but_not_their_effects() {
     let spec = json!({"containers": [{"name": "c", "image": "i"}]});
     let labels = json!({"a": "b"});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec});
-    let owner = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"},
+    let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"},
         "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": spec}}});
     let account =
         json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default"}});
@@ -302,8 +315,10 @@ async fn webhooks_see_subresource_requests_but_not_their_effects() {
 
     fixture.create(&format!("{core}/serviceaccounts"), account).await;
     fixture.create(&pods, pod).await;
-    fixture.create(deployments, owner).await;
+    fixture.create(deployments, deployment).await;
 
+    // A webhook that matches every subresource denies each request and reports the kind that it
+    // received.
     let configure = async |name: &str, resources: &[&str]| {
         let mut reject = webhook("refuse.example.com", fixture.client_config(port, "/refuse"));
         reject["rules"] = json!([{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": resources}]);
@@ -311,7 +326,9 @@ async fn webhooks_see_subresource_requests_but_not_their_effects() {
 
         let config = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingWebhookConfiguration",
             "metadata": {"name": name}, "webhooks": [reject]});
-        fixture.create(&format!("{ADMISSION}/validatingwebhookconfigurations"), config).await;
+        fixture
+            .create(&format!("{ADMISSION_API_PATH}/validatingwebhookconfigurations"), config)
+            .await;
     };
     configure("all", &["*/*"]).await;
 
@@ -353,8 +370,8 @@ async fn webhooks_see_subresource_requests_but_not_their_effects() {
     }
 
     // A webhook for the parent resources is not called for scale or eviction requests.
-    let all = format!("{ADMISSION}/validatingwebhookconfigurations/all");
-    assert_eq!(fixture.request(Method::DELETE, &all, &json!({})).await.0, 200);
+    let config_path = format!("{ADMISSION_API_PATH}/validatingwebhookconfigurations/all");
+    assert_eq!(fixture.request(Method::DELETE, &config_path, &json!({})).await.0, 200);
     configure("plain", &["deployments", "pods", "pods/status"]).await;
 
     let is_denied = async || {
@@ -393,11 +410,16 @@ async fn mutating_admission_policy_mutates_objects() {
         },
     });
 
-    let mut wrong = policy.clone();
-    wrong["spec"]["mutations"][0]["applyConfiguration"]["expression"] = "Object{".into();
+    // A policy whose CEL does not compile is rejected.
+    let mut invalid_policy = policy.clone();
+    invalid_policy["spec"]["mutations"][0]["applyConfiguration"]["expression"] = "Object{".into();
 
     let (code, response) = fixture
-        .request(Method::POST, &format!("{ADMISSION}/mutatingadmissionpolicies"), &wrong)
+        .request(
+            Method::POST,
+            &format!("{ADMISSION_API_PATH}/mutatingadmissionpolicies"),
+            &invalid_policy,
+        )
         .await;
 
     assert!(
@@ -405,12 +427,13 @@ async fn mutating_admission_policy_mutates_objects() {
         "{response}"
     );
 
-    fixture.create(&format!("{ADMISSION}/mutatingadmissionpolicies"), policy).await;
+    // Once bound, the policy applies its mutations in order.
+    fixture.create(&format!("{ADMISSION_API_PATH}/mutatingadmissionpolicies"), policy).await;
     let binding = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "MutatingAdmissionPolicyBinding",
         "metadata": {"name": "b"}, "spec": {"policyName": "p"}});
-    fixture.create(&format!("{ADMISSION}/mutatingadmissionpolicybindings"), binding).await;
+    fixture.create(&format!("{ADMISSION_API_PATH}/mutatingadmissionpolicybindings"), binding).await;
 
-    let changed = async || {
+    let is_mutated = async || {
         let path = format!("{CONFIG_MAPS_PATH}?dryRun=All");
         let (_, response) =
             fixture.request(Method::POST, &path, &config_map("a", &json!({"x": "y"}))).await;
@@ -425,7 +448,7 @@ async fn mutating_admission_policy_mutates_objects() {
         Ok(())
     };
 
-    eventually("a new object is changed", changed).await.unwrap();
+    eventually("a new object is changed", is_mutated).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -442,8 +465,11 @@ async fn conversion_webhook_serves_every_version() {
         json!({"name": name, "served": true, "storage": stored, "selectableFields": selectable,
             "schema": {"openAPIV3Schema": {"type": "object", "properties": properties}}})
     };
-    let versions = |first: bool| {
-        json!([version("v1", first, &["hostPort"]), version("v2", !first, &["host", "port"])])
+    let versions = |v1_is_storage: bool| {
+        json!([
+            version("v1", v1_is_storage, &["hostPort"]),
+            version("v2", !v1_is_storage, &["host", "port"])
+        ])
     };
     let webhook = json!({"clientConfig": fixture.client_config(port, "/convert"), "conversionReviewVersions": ["v1"]});
     let crd = json!({
@@ -470,12 +496,13 @@ async fn conversion_webhook_serves_every_version() {
         object["metadata"] = json!({"name": name});
         object
     };
+    // Write through v2 while v1 is the storage version, then read through v1.
     let response =
         fixture.create(&path("v2"), end("v2", "one", json!({"host": "a", "port": "1"}))).await;
     assert_eq!((&response["host"], &response["port"]), (&"a".into(), &"1".into()), "{response}");
-    let tried = end("v2", "tried", json!({"host": "t", "port": "3"}));
-    let tried = fixture.create(&format!("{}?dryRun=All", path("v2")), tried).await;
-    assert_eq!((&tried["host"], &tried["port"]), (&"t".into(), &"3".into()), "{tried}");
+    let dry_run = end("v2", "tried", json!({"host": "t", "port": "3"}));
+    let dry_run = fixture.create(&format!("{}?dryRun=All", path("v2")), dry_run).await;
+    assert_eq!((&dry_run["host"], &dry_run["port"]), (&"t".into(), &"3".into()), "{dry_run}");
     let (_, old) = fixture.get(&format!("{}/one", path("v1"))).await;
     assert_eq!((&old["hostPort"], &old["host"]), (&"a:1".into(), &Value::Null), "{old}");
 
@@ -491,6 +518,7 @@ async fn conversion_webhook_serves_every_version() {
     assert_eq!(hosts, ["a", "b"], "{list}");
     let (_, list) = fixture.get(&format!("{}?fieldSelector=hostPort=b:2", path("v1"))).await;
     assert_eq!(list["items"].as_array().unwrap().len(), 1, "{list}");
+    // The watch selects `host=a`, so changing the host appears as a deletion.
     let patch = json!({"host": "c"});
     let (code, changed) =
         fixture.request(Method::PATCH, &format!("{}/one", path("v2")), &patch).await;
@@ -509,42 +537,46 @@ async fn conversion_webhook_serves_every_version() {
 async fn aggregated_api_server_serves_its_group() {
     let fixture = Fixture::start().await;
     let path = "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication";
-    let known = async || {
+    let read_request_header_ca = async || {
         let (_, map) = fixture.get(path).await;
         let ca = map["data"]["requestheader-client-ca-file"].as_str().map(str::to_owned);
         ca.ok_or_else(|| anyhow::anyhow!("{map}"))
     };
 
-    let ca = eventually("the request header CA is published", known).await.unwrap();
+    // The backend requires the API server's front-proxy client certificate.
+    let ca =
+        eventually("the request header CA is published", read_request_header_ca).await.unwrap();
     let port = fixture.serve(Some(ca)).await;
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "sample"},
         "spec": {"type": "ExternalName", "externalName": "localhost"}});
     fixture.create("/api/v1/namespaces/default/services", service).await;
 
-    let registered = json!({
+    let api_service = json!({
         "apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "metadata": {"name": "v1alpha1.wardle.example.com"},
         "spec": {"group": "wardle.example.com", "version": "v1alpha1", "groupPriorityMinimum": 2000, "versionPriority": 200,
-            "caBundle": STANDARD.encode(fixture.file("ca.crt")),
+            "caBundle": STANDARD.encode(fixture.read_pki_file("ca.crt")),
             "service": {"namespace": "default", "name": "sample", "port": port}},
     });
-    fixture.create(API_SERVICES_PATH, registered).await;
+    fixture.create(API_SERVICES_PATH, api_service).await;
 
+    // Proxied requests carry the user's name but not their credentials.
     let flunders = "/apis/wardle.example.com/v1alpha1/namespaces/default/flunders";
-    let answered = async || {
-        let (code, message) = fixture.get(flunders).await;
+    let is_proxied = async || {
+        let (code, are_available) = fixture.get(flunders).await;
         let wanted = json!({"path": flunders, "user": "kubernetes-admin", "proof": false});
-        anyhow::ensure!(code == 200 && message == wanted, "{code} {message}");
+        anyhow::ensure!(code == 200 && are_available == wanted, "{code} {are_available}");
         Ok(())
     };
-    eventually("the aggregated API server responds", answered).await.unwrap();
+    eventually("the aggregated API server responds", is_proxied).await.unwrap();
 
+    // The group appears in discovery and the APIServices become available.
     let (_, groups) = fixture.get("/apis").await;
     assert!(
         groups["groups"].as_array().unwrap().iter().any(|g| g["name"] == "wardle.example.com"),
         "{groups}"
     );
 
-    let message = async || {
+    let are_available = async || {
         let (_, service) =
             fixture.get(&format!("{API_SERVICES_PATH}/v1alpha1.wardle.example.com")).await;
         anyhow::ensure!(
@@ -556,5 +588,5 @@ async fn aggregated_api_server_serves_its_group() {
         anyhow::ensure!(local["status"]["conditions"][0]["reason"] == "Local", "{local}");
         Ok(())
     };
-    eventually("both APIServices are available", message).await.unwrap();
+    eventually("both APIServices are available", are_available).await.unwrap();
 }

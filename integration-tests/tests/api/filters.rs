@@ -84,9 +84,9 @@ async fn send_stalled(
     path: &str,
     headers: &[(&str, &str)],
 ) -> Response<Incoming> {
-    let link = TokioIo::new(servers.target(0, "h2").unwrap().dial().await.unwrap());
+    let stream = TokioIo::new(servers.target(0, "h2").unwrap().dial().await.unwrap());
     let (mut sender, connection) =
-        hyper::client::conn::http2::handshake(TokioExecutor::new(), link).await.unwrap();
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await.unwrap();
     tokio::spawn(connection);
 
     let mut request = Request::post(format!("https://{}{path}", servers.address(0)));
@@ -115,6 +115,7 @@ async fn grpc_call_runs_as_the_impersonated_user() {
     .await;
     admin.get(as_user("eve", get_default_namespace())).await.unwrap();
 
+    // Impersonation itself requires authorization.
     let mut anonymous = ObjectsClient::new(connect(&servers, None));
     let denied = anonymous.get(as_user("eve", get_default_namespace())).await.unwrap_err();
     assert!(denied.message().contains("cannot impersonate"), "{denied}");
@@ -208,14 +209,14 @@ async fn timeout_parameter_ends_a_request_but_not_a_watch() {
 async fn server_advertises_the_stream_limit() {
     const SETTINGS_MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
     let servers = ApiServers::start(1).await.unwrap();
-    let mut link = servers.target(0, "h2").unwrap().dial().await.unwrap();
-    link.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+    let mut stream = servers.target(0, "h2").unwrap().dial().await.unwrap();
+    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
 
     // The server's first frame is SETTINGS, with six bytes per setting (RFC 9113, section 6.5).
     let mut header = [0; 9];
-    link.read_exact(&mut header).await.unwrap();
+    stream.read_exact(&mut header).await.unwrap();
     let mut settings = vec![0; usize::from(header[2])];
-    link.read_exact(&mut settings).await.unwrap();
+    stream.read_exact(&mut settings).await.unwrap();
 
     let limit = settings.chunks(6).find_map(|s| s.strip_prefix(&SETTINGS_MAX_CONCURRENT_STREAMS));
     assert_eq!(limit.unwrap(), MAX_STREAMS_PER_CONNECTION.to_be_bytes());

@@ -89,6 +89,7 @@ async fn reconcile(greeting: Arc<Greeting>, client: Arc<Client>) -> Result<Actio
     done.await.map_err(|error| ReconcileError(error.to_string()))
 }
 
+/// Applies the greeting's ConfigMap and records the observed generation in its status.
 async fn greet(
     client: &Client,
     greeting: &Greeting,
@@ -130,14 +131,16 @@ async fn connect(cluster: &Cluster) -> Client {
 async fn wait_for<K>(
     api: &Api<K>,
     name: &str,
-    what: &str,
-    wanted: impl Fn(Option<&K>) -> bool + Send,
+    description: &str,
+    condition: impl Fn(Option<&K>) -> bool + Send,
 ) where
     K: kube::Resource + Clone + std::fmt::Debug + Send + serde::de::DeserializeOwned + 'static,
 {
-    let waited =
-        tokio::time::timeout(Duration::from_secs(60), await_condition(api.clone(), name, wanted));
-    waited.await.unwrap_or_else(|_| panic!("timed out waiting for: {what}")).unwrap();
+    let waited = tokio::time::timeout(
+        Duration::from_secs(60),
+        await_condition(api.clone(), name, condition),
+    );
+    waited.await.unwrap_or_else(|_| panic!("timed out waiting for: {description}")).unwrap();
 }
 
 fn has_text(text: &str) -> impl Fn(Option<&ConfigMap>) -> bool + use<> {
@@ -198,6 +201,7 @@ async fn kube_rs_operator_reconciles() {
     cluster.up().unwrap();
     let client = connect(&cluster).await;
 
+    // Start the operator.
     let crds = install_crd(&client).await;
     let greetings: Api<Greeting> = Api::namespaced(client.clone(), "default");
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "default");
@@ -224,6 +228,7 @@ async fn kube_rs_operator_reconciles() {
     let error = greetings.create(&PostParams::default(), &many).await.unwrap_err();
     assert!(error.to_string().contains("spec.times in body should be less than or equal to 9"));
 
+    // The operator renders the ConfigMap and follows spec changes.
     wait_for(&maps, "hello", "the map of a new greeting", has_text("hi ")).await;
     wait_for(&greetings, "hello", "its status", |greeting: Option<&Greeting>| {
         greeting.is_some_and(|g| {
@@ -237,13 +242,13 @@ async fn kube_rs_operator_reconciles() {
     wait_for(&maps, "hello", "the change of a greeting", has_text("hi hi ")).await;
 
     // The operator reverts external edits and deletions of the objects that it owns.
-    let other = json!({"data": {"text": "no"}});
-    maps.patch("hello", &PatchParams::default(), &Patch::Merge(other)).await.unwrap();
+    let external_edit = json!({"data": {"text": "no"}});
+    maps.patch("hello", &PatchParams::default(), &Patch::Merge(external_edit)).await.unwrap();
     wait_for(&maps, "hello", "a change undone", has_text("hi hi ")).await;
-    let first = maps.get("hello").await.unwrap().uid();
+    let original_uid = maps.get("hello").await.unwrap().uid();
     maps.delete("hello", &DeleteParams::default()).await.unwrap();
     wait_for(&maps, "hello", "a deletion undone", |map: Option<&ConfigMap>| {
-        has_text("hi hi ")(map) && map.is_some_and(|m| m.uid() != first)
+        has_text("hi hi ")(map) && map.is_some_and(|m| m.uid() != original_uid)
     })
     .await;
 

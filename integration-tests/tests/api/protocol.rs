@@ -54,18 +54,21 @@ async fn bytes(rest: &RestClient, method: Method, path: &str, body: &'static [u8
 #[tokio::test]
 async fn list_supports_exact_revisions_tables_and_partial_metadata() {
     let (_servers, rest) = start().await;
-    let then = get(&rest, CONFIG_MAPS_PATH).await;
+    // An exact-revision list still contains an object that was deleted later.
+    let original_list = get(&rest, CONFIG_MAPS_PATH).await;
     rest.request(Method::DELETE, &format!("{CONFIG_MAPS_PATH}/a"), "").await.unwrap();
-    let version = then["metadata"]["resourceVersion"].as_str().unwrap();
-    let at =
-        |how| format!("{CONFIG_MAPS_PATH}?resourceVersion={version}&resourceVersionMatch={how}");
-    assert_eq!(get(&rest, &at("Exact")).await, then);
+    let version = original_list["metadata"]["resourceVersion"].as_str().unwrap();
+    let list_path = |version_match| {
+        format!("{CONFIG_MAPS_PATH}?resourceVersion={version}&resourceVersionMatch={version_match}")
+    };
+    assert_eq!(get(&rest, &list_path("Exact")).await, original_list);
 
     let partial = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
     let list = get(&rest.with_header("accept", partial), CONFIG_MAPS_PATH).await;
     let item = &list["items"][0];
     assert!(item["metadata"]["name"] == "b" && item["data"].is_null(), "{list}");
 
+    // `includeObject` controls what each table row embeds, in lists and in watches.
     let rest = rest.with_header("accept", TABLE);
     for (include, kind) in [
         ("Object", json!("ConfigMap")),
@@ -92,18 +95,19 @@ async fn watch_sends_initial_events_bookmark_and_protobuf_frames() {
         assert!(event["type"] == wanted && (*end == "true") == (wanted == "BOOKMARK"), "{event}");
     }
 
+    // A protobuf watch is a sequence of frames, each with a four-byte length prefix.
     let rest = rest.with_header("accept", "application/vnd.kubernetes.protobuf");
-    let mut all =
+    let mut frames =
         bytes(&rest, Method::GET, &format!("{CONFIG_MAPS_PATH}?watch=1&timeoutSeconds=1"), b"")
             .await;
     for name in ["a", "b", "c"] {
-        let length = all.get_u32() as usize;
-        let event = all.split_to(length);
+        let length = frames.get_u32() as usize;
+        let event = frames.split_to(length);
         assert!(event.starts_with(b"\x0a\x05ADDED\x12"));
         let object = bytes(&rest, Method::GET, &format!("{CONFIG_MAPS_PATH}/{name}"), b"").await;
         assert!(object.starts_with(b"k8s\0") && event.ends_with(&object));
     }
-    assert!(all.is_empty());
+    assert!(frames.is_empty());
 }
 
 #[tokio::test]
@@ -116,8 +120,8 @@ async fn watch_works_over_websocket_with_bearer_subprotocol() {
         let offer = format!("base64url.bearer.authorization.k8s.io.{token}, base64.binary.k8s.io");
         request.headers_mut().insert("sec-websocket-protocol", offer.parse().unwrap());
 
-        let link = servers.target(0, "http/1.1").unwrap().dial().await.unwrap();
-        tokio_tungstenite::client_async(request, link).await
+        let stream = servers.target(0, "http/1.1").unwrap().dial().await.unwrap();
+        tokio_tungstenite::client_async(request, stream).await
     };
     assert!(open("barley").await.unwrap_err().to_string().contains("401"));
 
@@ -157,16 +161,19 @@ async fn service_account_token_verifies_with_published_jwks() {
     let issued = post(&rest, &format!("{accounts}/a/token"), token_request).await;
     let token = issued["status"]["token"].as_str().unwrap();
 
-    let about = get(&rest, "/.well-known/openid-configuration").await;
-    let issuer = about["issuer"].as_str().unwrap();
-    let keys = get(&rest, about["jwks_uri"].as_str().unwrap().strip_prefix(issuer).unwrap()).await;
+    // Verify the token as a third party would, through OIDC discovery.
+    let discovery = get(&rest, "/.well-known/openid-configuration").await;
+    let issuer = discovery["issuer"].as_str().unwrap();
+    let keys =
+        get(&rest, discovery["jwks_uri"].as_str().unwrap().strip_prefix(issuer).unwrap()).await;
     let keys: jsonwebtoken::jwk::JwkSet = serde_json::from_value(keys).unwrap();
-    let head = jsonwebtoken::decode_header(token).unwrap();
-    let key = jsonwebtoken::DecodingKey::from_jwk(keys.find(&head.kid.unwrap()).unwrap()).unwrap();
-    let mut checks = jsonwebtoken::Validation::new(head.alg);
-    checks.set_issuer(&[issuer]);
-    checks.set_audience(&["vault"]);
-    let claims = jsonwebtoken::decode::<Value>(token, &key, &checks).unwrap().claims;
+    let jwt_header = jsonwebtoken::decode_header(token).unwrap();
+    let key =
+        jsonwebtoken::DecodingKey::from_jwk(keys.find(&jwt_header.kid.unwrap()).unwrap()).unwrap();
+    let mut validation = jsonwebtoken::Validation::new(jwt_header.alg);
+    validation.set_issuer(&[issuer]);
+    validation.set_audience(&["vault"]);
+    let claims = jsonwebtoken::decode::<Value>(token, &key, &validation).unwrap().claims;
     assert_eq!(claims["sub"], "system:serviceaccount:default:a");
 }
 
@@ -188,7 +195,7 @@ async fn openapi_and_grpc_reflection_are_served() {
 #[tokio::test]
 async fn strict_field_validation_rejects_duplicate_patch_fields() {
     let (_servers, rest) = start().await;
-    for (form, patch, text) in [
+    for (patch_type, patch, expected_message) in [
         ("merge", r#"{"data":{"k":"1","k":"2"}}"#, r#"duplicate field "data.k""#),
         ("strategic-merge", r#"{"data":{},"data":{}}"#, r#"duplicate field "data""#),
         (
@@ -202,11 +209,16 @@ async fn strict_field_validation_rejects_duplicate_patch_fields() {
             r#"json patch unknown field "[0].odd", json patch duplicate field "[1].op""#,
         ),
     ] {
-        let rest = rest.with_header("content-type", &format!("application/{form}-patch+json"));
+        let rest =
+            rest.with_header("content-type", &format!("application/{patch_type}-patch+json"));
         let strict = format!("{CONFIG_MAPS_PATH}/a?fieldValidation=Strict");
         let (code, response) = rest.request(Method::PATCH, &strict, patch).await.unwrap();
-        assert!(code == 422 && response["message"].as_str().unwrap().ends_with(text), "{response}");
+        assert!(
+            code == 422 && response["message"].as_str().unwrap().ends_with(expected_message),
+            "{response}"
+        );
 
+        // By default, the same patch succeeds with a warning.
         let response =
             rest.open(Method::PATCH, &format!("{CONFIG_MAPS_PATH}/a"), patch).await.unwrap();
         assert!(response.status() == 200 && response.headers().contains_key("warning"));
@@ -234,6 +246,7 @@ async fn repeated_pod_spec_is_still_validated_and_admitted() {
 
     let created =
         |pod: &Value| json!([pod["spec"], pod["metadata"]["managedFields"][0]["fieldsV1"]]);
+    // Identical specs are defaulted identically, and invalid ones are rejected every time.
     let (_, first) = send("a", "i").await;
     for name in ["b", "c", "d"] {
         let (code, pod) = send(name, "i").await;
@@ -241,6 +254,7 @@ async fn repeated_pod_spec_is_still_validated_and_admitted() {
         assert_eq!(send("unsound", "").await.0, 422);
     }
 
+    // A new LimitRange applies even to a spec that was admitted before.
     let limits = json!({"limits": [{"type": "Container", "max": {"cpu": "1"}}]});
     let limits = json!({"metadata": {"name": "small"}, "spec": limits});
     post(&rest, &format!("{NAMESPACE_PATH}/limitranges"), limits).await;
@@ -254,14 +268,14 @@ async fn events_are_stored_with_a_one_hour_ttl() {
     let event = json!({"metadata": {"name": "e"}, "involvedObject": {"namespace": "default"}});
     post(&rest, "/api/v1/namespaces/default/events", event).await;
 
-    let etcdctl = |words: &[&str]| -> Value {
+    let etcdctl = |args: &[&str]| -> Value {
         let store = format!("--endpoints={}", servers.store_address());
-        let text = host::output("etcdctl", &[&[store.as_str(), "-wjson"], words].concat());
+        let text = host::output("etcdctl", &[&[store.as_str(), "-wjson"], args].concat());
         serde_json::from_str(&text.unwrap()).unwrap()
     };
 
     let lease = etcdctl(&["get", "/registry/events/default/e"])["kvs"][0]["lease"].as_i64();
-    let left_s =
+    let ttl_seconds =
         etcdctl(&["lease", "timetolive", &format!("{:x}", lease.unwrap())])["ttl"].as_i64();
-    assert!((3600..=3660).contains(&left_s.unwrap()), "{left_s:?}");
+    assert!((3600..=3660).contains(&ttl_seconds.unwrap()), "{ttl_seconds:?}");
 }

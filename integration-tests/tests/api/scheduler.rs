@@ -30,7 +30,7 @@ profiles:
   - {name: NodeResourcesFit, args: {scoringStrategy: {type: MostAllocated}}}
 ";
 
-async fn wait_for<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
+async fn wait_for<T>(description: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
     for _ in 0..400 {
         if let Some(found) = check().await {
             return found;
@@ -38,7 +38,7 @@ async fn wait_for<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 
-    panic!("timed out waiting for: {what}");
+    panic!("timed out waiting for: {description}");
 }
 
 async fn create_pod(client: &Client, name: &str, cpu: &str, extra_spec: &Value) {
@@ -73,6 +73,7 @@ async fn profiles_control_placement_and_decisions_are_explained() {
     })
     .await;
 
+    // The bin-packing profile fills one node, while the default profile spreads pods.
     let packed = json!({"schedulerName": "bin-packing"});
     create_pod(&client, "packed-0", "1", &packed).await;
     let first = node_of(&client, "packed-0").await;
@@ -82,6 +83,7 @@ async fn profiles_control_placement_and_decisions_are_explained() {
     assert_ne!(node_of(&client, "spread").await, first);
     create_pod(&client, "nobody-s", "1", &json!({"schedulerName": "other"})).await;
 
+    // The explanation covers both a scheduled pod and an unschedulable one.
     create_pod(&client, "large", "1000", &json!({})).await;
     let mut placement = PlacementClient::new(cluster.channel().unwrap());
     let request = |name: &str| pb::WhyRequest { namespace: "default".into(), name: name.into() };
@@ -113,8 +115,9 @@ async fn profiles_control_placement_and_decisions_are_explained() {
     let missing = placement.why(request("none")).await.unwrap_err();
     assert_eq!(missing.code(), tonic::Code::NotFound);
 
-    let other = client.get::<Pod>("default", "nobody-s").await.unwrap();
-    assert_eq!(other.spec.unwrap().node_name, None);
+    // A pod for an unknown scheduler stays unbound.
+    let unmanaged_pod = client.get::<Pod>("default", "nobody-s").await.unwrap();
+    assert_eq!(unmanaged_pod.spec.unwrap().node_name, None);
     cluster.check_log(&[]).unwrap();
 }
 
@@ -134,6 +137,7 @@ async fn resource_claims_are_allocated_and_shared() {
         client.get::<ServiceAccount>("default", "default").await.ok()
     })
     .await;
+    // Publish a single device and create two claims that both select it.
     let selector = json!([{"cel": {"expression": "device.driver == 'gpu.example.com'"}}]);
     let class = json!({"metadata": {"name": "gpu"}, "spec": {"selectors": selector}});
     create_object::<DeviceClass>(&client, class).await;
@@ -150,6 +154,7 @@ async fn resource_claims_are_allocated_and_shared() {
         create_object::<ResourceClaim>(&client, claim).await;
     }
 
+    // Two pods share the first claim.
     let uses = |claim: &str| json!({"resourceClaims": [{"name": "d", "resourceClaimName": claim}]});
     create_pod(&client, "first", "1", &uses("one")).await;
     create_pod(&client, "second", "1", &uses("one")).await;
@@ -163,6 +168,7 @@ async fn resource_claims_are_allocated_and_shared() {
     let finalizers = claim.metadata.finalizers.unwrap();
     assert_eq!(finalizers, ["resource.kubernetes.io/delete-protection"]);
 
+    // The second claim cannot be allocated, so its pod stays pending.
     let explanation = wait_for("a reason", async || {
         let status = client.get::<Pod>("default", "third").await.ok()?.status?;
         status.conditions?.into_iter().find(|c| c.type_ == "PodScheduled")?.message
@@ -187,7 +193,8 @@ async fn extender(listener: tokio::net::TcpListener, bound: Arc<Mutex<Vec<String
                 let body = request.into_body().collect().await?.to_bytes();
                 let args: Value = serde_json::from_slice(&body).unwrap();
                 let names = args["NodeNames"].as_array().cloned().unwrap_or_default();
-                let good = |name: &Value| name.as_str().is_some_and(|name| name.ends_with('1'));
+                let is_preferred =
+                    |name: &Value| name.as_str().is_some_and(|name| name.ends_with('1'));
 
                 let response = if path == "/x/bind" {
                     bound.lock().push(format!("{} {}", args["PodName"], args["Node"]));
@@ -195,10 +202,10 @@ async fn extender(listener: tokio::net::TcpListener, bound: Arc<Mutex<Vec<String
                 } else if path == "/x/prioritize" {
                     names
                         .iter()
-                        .map(|name| json!({"Host": name, "Score": u8::from(good(name))}))
+                        .map(|name| json!({"Host": name, "Score": u8::from(is_preferred(name))}))
                         .collect()
                 } else {
-                    let failed = names.iter().filter(|name| !good(name)).map(|name| {
+                    let failed = names.iter().filter(|name| !is_preferred(name)).map(|name| {
                         (
                             name.as_str().unwrap_or_default().to_owned(),
                             json!("the extender said no"),
@@ -206,7 +213,8 @@ async fn extender(listener: tokio::net::TcpListener, bound: Arc<Mutex<Vec<String
                     });
 
                     let failed: serde_json::Map<String, Value> = failed.collect();
-                    let kept: Vec<&Value> = names.iter().filter(|name| good(name)).collect();
+                    let kept: Vec<&Value> =
+                        names.iter().filter(|name| is_preferred(name)).collect();
                     json!({"NodeNames": kept, "FailedNodes": failed})
                 };
 
@@ -214,8 +222,8 @@ async fn extender(listener: tokio::net::TcpListener, bound: Arc<Mutex<Vec<String
             }
         });
 
-        let served = hyper::server::conn::http1::Builder::new();
-        tokio::task::spawn(served.serve_connection(TokioIo::new(stream), response));
+        let server_builder = hyper::server::conn::http1::Builder::new();
+        tokio::task::spawn(server_builder.serve_connection(TokioIo::new(stream), response));
     }
 }
 
@@ -250,6 +258,7 @@ extenders:
     })
     .await;
 
+    // Each extender manages one resource, so the requested resource selects the extender.
     let requesting = |resource: &str| {
         let amounts = json!({resource: "1"});
         let resources = json!({"requests": amounts, "limits": amounts});

@@ -33,12 +33,12 @@ async fn expect_status(client: &RestClient, line: &str, body: impl ToString, wan
 }
 
 async fn wait_for_status(client: &RestClient, path: &str, wanted: u16) {
-    let answered = async || {
+    let has_status = async || {
         let (code, _) = client.request(Method::GET, path, "").await?;
         anyhow::ensure!(code == wanted, "{code}");
         Ok(())
     };
-    eventually(path, answered).await.unwrap();
+    eventually(path, has_status).await.unwrap();
 }
 
 fn named(name: &str) -> Value {
@@ -75,11 +75,15 @@ async fn user_with_rule(admin: &RestClient, mut rule: Value) -> RestClient {
 async fn namespace_admin_has_no_access_outside_the_namespace() {
     let (_servers, admin) = start().await;
     let eve = user_with_rule(&admin, json!({"resources": ["*"], "verbs": ["*"]})).await;
-    let within = format!("{RBAC}/namespaces/default/clusterrolebindings");
-    let (code, _) =
-        eve.request(Method::POST, &within, binding("cluster-admin").to_string()).await.unwrap();
+    // A namespaced path does not give access to cluster-scoped resources.
+    let namespaced_path = format!("{RBAC}/namespaces/default/clusterrolebindings");
+    let (code, _) = eve
+        .request(Method::POST, &namespaced_path, binding("cluster-admin").to_string())
+        .await
+        .unwrap();
     assert!(matches!(code, 403 | 404), "{code}");
 
+    // A continue token from a cluster-wide list cannot be used to read other namespaces.
     expect_status(&admin, "POST /api/v1/namespaces", named("a"), 201).await;
     for name in ["one", "two"] {
         expect_status(&admin, "POST /api/v1/namespaces/a/secrets", named(name), 201).await;
@@ -111,6 +115,7 @@ async fn resource_names_rule_hides_other_objects() {
     )
     .await;
 
+    // A node cannot list a Secret by name across namespaces.
     let node = admin
         .with_header("impersonate-user", "system:node:n")
         .with_header("impersonate-group", "system:nodes");
@@ -121,20 +126,23 @@ async fn resource_names_rule_hides_other_objects() {
 async fn amplification_payloads_are_bounded() {
     let (servers, admin) = start().await;
     let create = format!("POST {DEFAULT_NAMESPACE_PATH}/configmaps");
-    let twice = vec![r#""a":0"#; 100_000].join(",");
-    let long = "k".repeat(500_000);
+    // Many duplicate fields under a long key must not be expanded into full paths.
+    let duplicate_fields = vec![r#""a":0"#; 100_000].join(",");
+    let long_key = "k".repeat(500_000);
     expect_status(
         &admin,
         &create,
-        format!(r#"{{"metadata":{{"name":"m"}},"x":{{"{long}":{{{twice}}}}}}}"#),
+        format!(r#"{{"metadata":{{"name":"m"}},"x":{{"{long_key}":{{{duplicate_fields}}}}}}}"#),
         201,
     )
     .await;
 
+    // A YAML "billion laughs" document.
     let doubled = (1..50).map(|n| format!("a{n}: &a{n} [*a{m}, *a{m}]", m = n - 1));
     let yaml = format!("a0: &a0 x\n{}", doubled.collect::<Vec<_>>().join("\n"));
     expect_status(&admin.with_header("content-type", "application/yaml"), &create, yaml, 400).await;
 
+    // A JSON patch in which each copy doubles the object.
     let copies = (0..50)
         .map(|n| json!({"op": "copy", "from": "/metadata", "path": format!("/metadata/c{n}")}));
     let patching = admin.with_header("content-type", "application/json-patch+json");
@@ -160,11 +168,12 @@ async fn concurrent_creates_fill_quota_exactly() {
     )
     .await;
 
-    let counted = json!({"status": {"hard": hard, "used": {"configmaps": "0"}}});
+    // No controller runs, so initialize the quota's usage here.
+    let initial_status = json!({"status": {"hard": hard, "used": {"configmaps": "0"}}});
     expect_status(
         &admin,
         &format!("PATCH {DEFAULT_NAMESPACE_PATH}/resourcequotas/q/status"),
-        counted,
+        initial_status,
         200,
     )
     .await;
@@ -203,14 +212,15 @@ async fn concurrent_patches_of_one_object_all_succeed() {
 async fn start_delaying_proxy(store: &str, ctx: &daemon::Context) -> String {
     let store = daemon::net::channel::connect(store, None).unwrap();
     let relay = tower::service_fn(move |request: Request<Incoming>| {
-        let late =
+        let delay =
             Duration::from_millis(if request.uri().path().ends_with("/Watch") { 150 } else { 0 });
         let response = store.clone().oneshot(request.map(tonic::body::Body::new));
 
         async move {
-            let held = move |frame| tokio::time::sleep(late).map(|()| frame);
+            let delay_frame = move |frame| tokio::time::sleep(delay).map(|()| frame);
             let response = response.await.unwrap();
-            Ok(response.map(|body| StreamBody::new(BodyStream::new(body).map(held).buffered(1000))))
+            Ok(response
+                .map(|body| StreamBody::new(BodyStream::new(body).map(delay_frame).buffered(1000))))
         }
     });
 
@@ -234,9 +244,9 @@ async fn start_with_lagging_cache() -> (ApiServers, RestClient, RestClient) {
     servers.start_server(1).unwrap();
     servers.wait_until_ready(1).await.unwrap();
 
-    let late = servers.rest(1).await.unwrap();
-    let other = servers.rest(0).await.unwrap();
-    (servers, late, other)
+    let lagging = servers.rest(1).await.unwrap();
+    let current = servers.rest(0).await.unwrap();
+    (servers, lagging, current)
 }
 
 fn pod() -> Value {
@@ -257,17 +267,21 @@ async fn rbac_and_admission_changes_apply_to_the_next_request() {
         201,
     )
     .await;
-    let mut range = named("range");
-    range["spec"] = json!({"limits": [{"type": "Container", "default": {"cpu": "1"}}]});
-    expect_status(&admin, &format!("POST {DEFAULT_NAMESPACE_PATH}/limitranges"), range, 201).await;
+    // A new LimitRange applies at once.
+    let mut limit_range = named("range");
+    limit_range["spec"] = json!({"limits": [{"type": "Container", "default": {"cpu": "1"}}]});
+    expect_status(&admin, &format!("POST {DEFAULT_NAMESPACE_PATH}/limitranges"), limit_range, 201)
+        .await;
     let created =
         expect_status(&admin, &format!("POST {DEFAULT_NAMESPACE_PATH}/pods"), pod(), 201).await;
     assert_eq!(created["spec"]["containers"][0]["resources"]["limits"]["cpu"], "1");
 
+    // So does a Pod Security label.
     expect_status(&admin, &format!("PATCH {DEFAULT_NAMESPACE_PATH}"), restricted("default"), 200)
         .await;
     expect_status(&admin, &format!("POST {DEFAULT_NAMESPACE_PATH}/pods"), pod(), 403).await;
 
+    // So do granting and revoking a role.
     let eve = user_with_rule(&admin, json!({"resources": ["pods"], "verbs": ["list"]})).await;
     expect_status(&eve, &format!("GET {DEFAULT_NAMESPACE_PATH}/pods"), "", 200).await;
     expect_status(&admin, &format!("DELETE {RBAC}/namespaces/default/rolebindings/eve"), "", 200)
@@ -277,68 +291,88 @@ async fn rbac_and_admission_changes_apply_to_the_next_request() {
 
 #[tokio::test]
 async fn pod_security_applies_to_updates_despite_stale_cache() {
-    let (_servers, late, other) = start_with_lagging_cache().await;
+    let (_servers, lagging, current) = start_with_lagging_cache().await;
     let mut pod = pod();
-    let new = "/api/v1/namespaces/new";
+    let namespace_path = "/api/v1/namespaces/new";
 
     pod["spec"]["containers"][0]["securityContext"] = json!({
         "allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]},
         "runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"},
     });
 
-    expect_status(&other, "POST /api/v1/namespaces", restricted("new"), 201).await;
-    expect_status(&other, &format!("POST {new}/serviceaccounts"), named("default"), 201).await;
-    expect_status(&other, &format!("POST {new}/pods"), pod, 201).await;
+    expect_status(&current, "POST /api/v1/namespaces", restricted("new"), 201).await;
+    expect_status(
+        &current,
+        &format!("POST {namespace_path}/serviceaccounts"),
+        named("default"),
+        201,
+    )
+    .await;
+    expect_status(&current, &format!("POST {namespace_path}/pods"), pod, 201).await;
 
     let shell = json!({"spec": {"ephemeralContainers": [{"name": "shell", "image": "i"}]}});
-    let rejection =
-        expect_status(&late, &format!("PATCH {new}/pods/pod/ephemeralcontainers"), shell, 403)
-            .await;
+    let rejection = expect_status(
+        &lagging,
+        &format!("PATCH {namespace_path}/pods/pod/ephemeralcontainers"),
+        shell,
+        403,
+    )
+    .await;
     assert!(rejection.to_string().contains("violates PodSecurity"), "{rejection}");
 }
 
 #[tokio::test]
 async fn admission_sees_new_namespace_despite_stale_cache() {
-    let (_servers, late, other) = start_with_lagging_cache().await;
-    let all = "POST /api/v1/namespaces";
-    let new = "/api/v1/namespaces/new";
-    expect_status(&other, all, restricted("new"), 201).await;
-    expect_status(&other, &format!("POST {new}/serviceaccounts"), named("default"), 201).await;
-    let rejection = expect_status(&late, &format!("POST {new}/pods"), pod(), 403).await;
+    let (_servers, lagging, current) = start_with_lagging_cache().await;
+    let create_namespace = "POST /api/v1/namespaces";
+    let namespace_path = "/api/v1/namespaces/new";
+    expect_status(&current, create_namespace, restricted("new"), 201).await;
+    expect_status(
+        &current,
+        &format!("POST {namespace_path}/serviceaccounts"),
+        named("default"),
+        201,
+    )
+    .await;
+    let rejection =
+        expect_status(&lagging, &format!("POST {namespace_path}/pods"), pod(), 403).await;
     assert!(rejection.to_string().contains("violates PodSecurity"), "{rejection}");
 
-    expect_status(&other, &format!("DELETE {new}"), "", 200).await;
-    expect_status(&late, &format!("GET {new}"), "", 200).await;
-    expect_status(&late, &format!("POST {new}/configmaps"), named("one"), 403).await;
-    expect_status(&other, &format!("PUT {new}/finalize"), named("new"), 200).await;
-    expect_status(&other, all, named("new"), 201).await;
-    expect_status(&late, &format!("POST {new}/configmaps"), named("one"), 201).await;
+    // Creates are rejected while the namespace terminates, and accepted once it is recreated.
+    expect_status(&current, &format!("DELETE {namespace_path}"), "", 200).await;
+    expect_status(&lagging, &format!("GET {namespace_path}"), "", 200).await;
+    expect_status(&lagging, &format!("POST {namespace_path}/configmaps"), named("one"), 403).await;
+    expect_status(&current, &format!("PUT {namespace_path}/finalize"), named("new"), 200).await;
+    expect_status(&current, create_namespace, named("new"), 201).await;
+    expect_status(&lagging, &format!("POST {namespace_path}/configmaps"), named("one"), 201).await;
 }
 
 #[tokio::test]
 async fn create_is_rejected_in_terminating_namespace_or_crd() {
-    let (_servers, late, other) = start_with_lagging_cache().await;
-    let new = "/api/v1/namespaces/new";
-    expect_status(&late, "POST /api/v1/namespaces", named("new"), 201).await;
-    expect_status(&other, &format!("PATCH {new}"), restricted("new"), 200).await;
-    expect_status(&late, &format!("POST {new}/secrets"), named("one"), 201).await;
-    expect_status(&other, &format!("DELETE {new}"), "", 200).await;
-    let rejection = expect_status(&late, &format!("POST {new}/secrets"), named("two"), 403).await;
+    let (_servers, lagging, current) = start_with_lagging_cache().await;
+    let namespace_path = "/api/v1/namespaces/new";
+    expect_status(&lagging, "POST /api/v1/namespaces", named("new"), 201).await;
+    expect_status(&current, &format!("PATCH {namespace_path}"), restricted("new"), 200).await;
+    expect_status(&lagging, &format!("POST {namespace_path}/secrets"), named("one"), 201).await;
+    expect_status(&current, &format!("DELETE {namespace_path}"), "", 200).await;
+    let rejection =
+        expect_status(&lagging, &format!("POST {namespace_path}/secrets"), named("two"), 403).await;
     assert_eq!(rejection["details"]["causes"][0]["reason"], "NamespaceTerminating");
 
+    // The same holds for a CRD whose deletion is blocked by an object's finalizer.
     let toys = "/apis/example.com/v1/toys";
     let toy = |name| {
         let metadata = json!({"name": name, "finalizers": ["example.com/hold"]});
         json!({"apiVersion": "example.com/v1", "kind": "Toy", "metadata": metadata})
     };
     let definition = crd("toys", "example.com", &json!({}));
-    expect_status(&other, &format!("POST {CRDS_PATH}"), definition, 201).await;
-    wait_for_status(&late, toys, 200).await;
-    expect_status(&late, &format!("POST {toys}"), toy("one"), 201).await;
-    expect_status(&other, &format!("DELETE {CRDS_PATH}/toys.example.com"), "", 200).await;
-    let applying = late.with_header("content-type", "application/apply-patch+yaml");
+    expect_status(&current, &format!("POST {CRDS_PATH}"), definition, 201).await;
+    wait_for_status(&lagging, toys, 200).await;
+    expect_status(&lagging, &format!("POST {toys}"), toy("one"), 201).await;
+    expect_status(&current, &format!("DELETE {CRDS_PATH}/toys.example.com"), "", 200).await;
+    let applying = lagging.with_header("content-type", "application/apply-patch+yaml");
     let apply = format!("PATCH {toys}/two?fieldManager=m&dryRun=All");
-    for (client, line) in [(&late, format!("POST {toys}")), (&applying, apply)] {
+    for (client, line) in [(&lagging, format!("POST {toys}")), (&applying, apply)] {
         let rejection = expect_status(client, &line, toy("two"), 403).await;
         let reason = "create not allowed while custom resource definition is terminating";
         assert_eq!(
@@ -370,6 +404,7 @@ async fn crd_cannot_shadow_builtin_and_is_deleted_after_its_objects() {
     wait_for_status(&admin, toys, 200).await;
     expect_status(&admin, &format!("GET {RBAC}/clusterroles/admin"), "", 200).await;
 
+    // Server-side apply validates custom resources and preserves unknown fields where allowed.
     let metadata = json!({"name": "t", "finalizers": ["example.com/hold"]});
     let mut toy = json!({"apiVersion": "example.com/v1", "kind": "Toy", "metadata": metadata, "size": null, "free": [1]});
     let applying = admin.with_header("content-type", "application/apply-patch+yaml");
@@ -378,6 +413,7 @@ async fn crd_cannot_shadow_builtin_and_is_deleted_after_its_objects() {
     toy["size"] = json!("small");
     assert_eq!(expect_status(&applying, &apply, &toy, 201).await["free"], toy["free"]);
 
+    // Deleting the CRD deletes its objects first and waits for their finalizers.
     let mut events = WatchStream::watch(
         &admin,
         &format!("{toys}?watch=1&sendInitialEvents=false&resourceVersionMatch=NotOlderThan"),
@@ -406,9 +442,9 @@ async fn deleted_ip_address_and_kubernetes_service_are_repaired() {
             .await["spec"];
 
     assert_eq!(spec["ports"][0]["nodePort"], spec["ports"][1]["nodePort"]);
-    let claim =
+    let ip_address_path =
         format!("/apis/networking.k8s.io/v1/ipaddresses/{}", spec["clusterIP"].as_str().unwrap());
-    let paths = [claim, format!("{DEFAULT_NAMESPACE_PATH}/services/kubernetes")];
+    let paths = [ip_address_path, format!("{DEFAULT_NAMESPACE_PATH}/services/kubernetes")];
 
     for path in &paths {
         expect_status(&admin, &format!("DELETE {path}"), "", 200).await;
@@ -427,8 +463,8 @@ async fn one_of_competing_services_gets_the_node_ports() {
     let services = format!("{DEFAULT_NAMESPACE_PATH}/services");
 
     for _ in 0..2 {
-        let rivals = (0..3).map(|_| admin.request(Method::POST, &services, service.to_string()));
-        let responses = futures::future::try_join_all(rivals).await.unwrap();
+        let requests = (0..3).map(|_| admin.request(Method::POST, &services, service.to_string()));
+        let responses = futures::future::try_join_all(requests).await.unwrap();
         assert_eq!([201, 422].map(|code| responses.iter().filter(|a| a.0 == code).count()), [1, 2]);
         expect_status(&admin, &format!("DELETE {services}?labelSelector=a"), "", 200).await;
         expect_status(&admin, &format!("GET {services}"), "", 200).await;
@@ -445,6 +481,7 @@ async fn write_flood_expires_old_versions_but_not_open_watches() {
     let path = format!("{maps}?watch=1&resourceVersion={version}&fieldSelector=metadata.name=m");
     let mut early = WatchStream::watch(&admin, &path).await.unwrap();
 
+    // Write enough data to push the original resource version out of the watch cache.
     for n in 0..70 {
         expect_status(
             &admin,
@@ -458,6 +495,7 @@ async fn write_flood_expires_old_versions_but_not_open_watches() {
     expect_status(&admin, &format!("POST {maps}"), named("m"), 201).await;
     assert_eq!(early.next().await.unwrap()["type"], "ADDED");
 
+    // A new watch from that version fails with 410 Gone.
     let mut late = WatchStream::watch(&admin, &path).await.unwrap();
     assert_eq!(late.next().await.unwrap()["object"]["code"], 410);
 }

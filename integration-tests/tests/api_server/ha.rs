@@ -110,8 +110,8 @@ async fn compaction_expires_old_revisions() -> anyhow::Result<()> {
     };
     eventually("the page is too old", too_old).await?;
 
-    let (code, all) = rest.request(Method::GET, CONFIG_MAPS_PATH, "").await?;
-    let names: Vec<String> = all["items"].as_array().into_iter().flatten().map(name).collect();
+    let (code, list) = rest.request(Method::GET, CONFIG_MAPS_PATH, "").await?;
+    let names: Vec<String> = list["items"].as_array().into_iter().flatten().map(name).collect();
     ensure!(
         code == 200 && ["a", "b", "c"].iter().all(|n| names.iter().any(|x| x == n)),
         "{names:?}"
@@ -123,12 +123,12 @@ async fn compaction_expires_old_revisions() -> anyhow::Result<()> {
 /// A write acknowledged by one server is visible to gets, lists and patches on the other.
 async fn reads_are_consistent() -> anyhow::Result<()> {
     let servers = ApiServers::start(2).await?;
-    let links = [servers.rest(0).await?, servers.rest(1).await?];
+    let connections = [servers.rest(0).await?, servers.rest(1).await?];
     let mut clients = JoinSet::new();
 
     for client in 0..CLIENTS {
-        let writer = links[client % 2].clone();
-        let reader = links[(client + 1) % 2].clone();
+        let writer = connections[client % 2].clone();
+        let reader = connections[(client + 1) % 2].clone();
         clients.spawn(async move {
             for round in 0..ROUNDS {
                 let name = format!("c{client}-{round}");
@@ -178,7 +178,7 @@ struct WriterState {
 
 /// Writes until stopped, failing over between servers.
 async fn write(client: usize, targets: Vec<Target>, state: Arc<WriterState>) -> anyhow::Result<()> {
-    let mut link = None;
+    let mut connection = None;
     let mut turn = client;
     for number in 0.. {
         if state.stop.load(Ordering::Relaxed) {
@@ -187,7 +187,7 @@ async fn write(client: usize, targets: Vec<Target>, state: Arc<WriterState>) -> 
 
         let name = format!("w{client}-{number}");
         let written = async {
-            let rest = match link.take() {
+            let rest = match connection.take() {
                 Some(rest) => rest,
                 None => targets[turn % targets.len()].rest().await?,
             };
@@ -199,7 +199,7 @@ async fn write(client: usize, targets: Vec<Target>, state: Arc<WriterState>) -> 
         match written.await {
             Ok(rest) => {
                 state.acknowledged.lock().insert(name);
-                link = Some(rest);
+                connection = Some(rest);
             }
             Err(_) => {
                 turn += 1;
@@ -261,6 +261,7 @@ async fn no_write_is_lost() -> anyhow::Result<()> {
     let mut writers = JoinSet::new();
     let mut watchers = JoinSet::new();
 
+    // Start the writers, and one watcher per server.
     for client in 0..CLIENTS {
         writers.spawn(write(client, targets.clone(), state.clone()));
     }
@@ -268,39 +269,46 @@ async fn no_write_is_lost() -> anyhow::Result<()> {
     let expired = Arc::new(AtomicUsize::new(0));
     let mut seen = Vec::new();
     for target in &targets {
-        let mine = Arc::new(Mutex::new(BTreeSet::new()));
-        watchers.spawn(follow(target.clone(), version(&list), mine.clone(), expired.clone()));
-        seen.push(mine);
+        let seen_by_watcher = Arc::new(Mutex::new(BTreeSet::new()));
+        watchers.spawn(follow(
+            target.clone(),
+            version(&list),
+            seen_by_watcher.clone(),
+            expired.clone(),
+        ));
+        seen.push(seen_by_watcher);
     }
 
-    let more = async |what: &str| {
+    let wait_for_writes = async |description: &str| {
         let before = state.acknowledged.lock().len();
         let written = async || {
             let now = state.acknowledged.lock().len();
             ensure!(now >= before + WRITES_BETWEEN, "{now} of {before} and more");
             Ok(())
         };
-        eventually(what, written).await
+        eventually(description, written).await
     };
 
+    // Kill each server in turn, and then the store. Writes must keep succeeding.
     for index in 0..2 {
-        more("clients write").await?;
+        wait_for_writes("clients write").await?;
         servers.kill_server(index)?;
-        more("clients write through the other one").await?;
+        wait_for_writes("clients write through the other one").await?;
         servers.start_server(index)?;
         servers.wait_until_ready(index).await?;
-        more("clients write to both").await?;
+        wait_for_writes("clients write to both").await?;
         servers.kill_store()?;
         servers.start_store()?;
     }
 
-    more("clients write at last").await?;
+    wait_for_writes("clients write at last").await?;
     state.stop.store(true, Ordering::Relaxed);
 
     while let Some(done) = writers.join_next().await {
         done??;
     }
 
+    // Every acknowledged write is listed by both servers and was delivered to both watchers.
     let acknowledged = state.acknowledged.lock().clone();
     for (index, seen) in seen.iter().enumerate() {
         let rest = servers.rest(index).await?;
@@ -338,12 +346,12 @@ async fn ensure_responsive(rest: &RestClient, during: &str) -> anyhow::Result<()
 /// Reads until the server closes the connection.
 async fn wait_for_close(
     mut io: impl tokio::io::AsyncRead + Unpin,
-    what: &str,
+    description: &str,
 ) -> anyhow::Result<()> {
-    let mut rest = Vec::new();
+    let mut discarded = Vec::new();
     // A reset counts as closed. Partial headers may last for the idle timeout of 90 s.
-    let end = tokio::time::timeout(2 * WAIT_TIMEOUT, io.read_to_end(&mut rest)).await;
-    end.map(drop).with_context(|| format!("{what} is still open"))
+    let end = tokio::time::timeout(2 * WAIT_TIMEOUT, io.read_to_end(&mut discarded)).await;
+    end.map(drop).with_context(|| format!("{description} is still open"))
 }
 
 /// Sends TLS handshakes, headers and bodies that never complete.
@@ -355,7 +363,7 @@ async fn partial_requests_are_bounded() -> anyhow::Result<()> {
 
     let before = servers.resident_mib(0)?;
     let mut handshakes = Vec::new();
-    let mut heads = Vec::new();
+    let mut partial_headers = Vec::new();
     let mut bodies = Vec::new();
     let name = "x".repeat(8 << 10);
     let head = format!("GET /api HTTP/1.1\r\nHost: x\r\nX-Half: {name}");
@@ -364,20 +372,21 @@ async fn partial_requests_are_bounded() -> anyhow::Result<()> {
 
     for _ in 0..STALLED_CONNECTIONS {
         let mut connection = tokio::net::TcpStream::connect(servers.address(0)).await?;
+        // The start of a TLS ClientHello.
         connection.write_all(b"\x16\x03\x01\x02\x00\x01\x00").await?;
         handshakes.push(connection);
 
         let mut connection = target.dial().await?;
         connection.write_all(head.as_bytes()).await?;
         connection.flush().await?;
-        heads.push(connection);
+        partial_headers.push(connection);
 
         let mut connection = target.dial().await?;
         connection.write_all(body.as_bytes()).await?;
 
         // The server may reject the request and close the connection mid-write.
-        let _said = connection.write_all(&vec![b' '; 1 << 20]).await;
-        let _said = connection.flush().await;
+        let _ignored = connection.write_all(&vec![b' '; 1 << 20]).await;
+        let _ignored = connection.flush().await;
         bodies.push(connection);
     }
 
@@ -386,10 +395,11 @@ async fn partial_requests_are_bounded() -> anyhow::Result<()> {
     ensure!(after < before + GROWTH_MIB_MAX, "{before} MiB became {after} MiB");
     println!("{before} MiB before, {after} MiB with {STALLED_CONNECTIONS} of each kind");
 
+    // The server closes the stalled connections eventually.
     for connection in handshakes {
         wait_for_close(connection, "a partial handshake").await?;
     }
-    for connection in heads {
+    for connection in partial_headers {
         wait_for_close(connection, "a partial header").await?;
     }
 
@@ -404,15 +414,15 @@ async fn bodies_are_bounded() -> anyhow::Result<()> {
     ensure_responsive(&rest, "before").await?;
 
     let before = servers.resident_mib(0)?;
-    let open = r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"a"},"data":"#;
-    let many = format!("{open}[{}0]}}", "0,".repeat(1_400_000));
+    let body_prefix = r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"a"},"data":"#;
+    let many = format!("{body_prefix}[{}0]}}", "0,".repeat(1_400_000));
 
     let cases = [
         ("too large", " ".repeat((3 << 20) + 1), 413),
-        ("too deep", format!("{open}{}", "[".repeat(1 << 20)), 400),
-        ("deep objects", format!("{open}{}", r#"{"a":"#.repeat(1 << 18)), 400),
+        ("too deep", format!("{body_prefix}{}", "[".repeat(1 << 20)), 400),
+        ("deep objects", format!("{body_prefix}{}", r#"{"a":"#.repeat(1 << 18)), 400),
         ("many items", many, 400),
-        ("cut off", format!("{open}{{"), 400),
+        ("cut off", format!("{body_prefix}{{"), 400),
     ];
 
     let mut clients = JoinSet::new();
@@ -420,11 +430,13 @@ async fn bodies_are_bounded() -> anyhow::Result<()> {
         let rest = if client % 2 == 0 { rest.clone() } else { servers.rest(0).await? };
         let cases = cases.clone();
         clients.spawn(async move {
-            for (what, body, wanted) in cases {
-                let (code, _) =
-                    rest.request(Method::POST, CONFIG_MAPS_PATH, body).await.context(what)?;
+            for (description, body, wanted) in cases {
+                let (code, _) = rest
+                    .request(Method::POST, CONFIG_MAPS_PATH, body)
+                    .await
+                    .context(description)?;
                 // Concurrent requests may exceed the in-flight limit.
-                ensure!(code == wanted || code == 429, "{what}: {code}");
+                ensure!(code == wanted || code == 429, "{description}: {code}");
             }
 
             Ok(())
@@ -436,9 +448,11 @@ async fn bodies_are_bounded() -> anyhow::Result<()> {
         done??;
     }
 
-    for (what, body, wanted) in cases {
-        let (code, _) = rest.request(Method::POST, CONFIG_MAPS_PATH, body).await.context(what)?;
-        ensure!(code == wanted, "{what}: {code}, not {wanted}");
+    // Without concurrent load, each body gets its exact status.
+    for (description, body, wanted) in cases {
+        let (code, _) =
+            rest.request(Method::POST, CONFIG_MAPS_PATH, body).await.context(description)?;
+        ensure!(code == wanted, "{description}: {code}, not {wanted}");
     }
 
     let after = servers.resident_mib(0)?;
@@ -454,13 +468,14 @@ async fn watches_are_bounded() -> anyhow::Result<()> {
     ensure_responsive(&rest, "before").await?;
 
     let before = servers.resident_mib(0)?;
-    let mut held = Vec::new();
+    let mut idle_watches = Vec::new();
 
+    // Open idle watches on a resource that never changes.
     for _ in 0..IDLE_WATCHES / WATCHES_PER_CONNECTION {
         let idle = servers.rest(0).await?;
         for _ in 0..WATCHES_PER_CONNECTION {
             let path = "/api/v1/secrets?watch=1&resourceVersion=0";
-            held.push((idle.open(Method::GET, path, "").await?, idle.clone()));
+            idle_watches.push((idle.open(Method::GET, path, "").await?, idle.clone()));
         }
     }
 
@@ -470,12 +485,14 @@ async fn watches_are_bounded() -> anyhow::Result<()> {
     let mut fast_watch = WatchStream::watch(&servers.rest(0).await?, &path).await?;
     let mut slow = Vec::new();
 
+    // Open watches that never read, each on its own connection.
     for _ in 0..SLOW_WATCHES {
-        let link = servers.rest(0).await?;
-        slow.push((WatchStream::watch(&link, &path).await?, link));
+        let connection = servers.rest(0).await?;
+        slow.push((WatchStream::watch(&connection, &path).await?, connection));
     }
 
-    let began = Instant::now();
+    // Write large objects. The slow watchers must not hold up the one that reads.
+    let started_at = Instant::now();
     let value = "x".repeat(LARGE_BYTES);
     for number in 0..LARGE_OBJECTS {
         create(&rest, &format!("large-{number:03}"), &value).await?;
@@ -487,15 +504,16 @@ async fn watches_are_bounded() -> anyhow::Result<()> {
     let with_slow = servers.resident_mib(0)?;
     println!(
         "{before} MiB, {with_idle} MiB with {IDLE_WATCHES} idle, {with_slow} MiB with {SLOW_WATCHES} slow, {:?}",
-        began.elapsed()
+        started_at.elapsed()
     );
 
     ensure!(with_slow < before + GROWTH_MIB_MAX, "{before} MiB became {with_slow} MiB");
 
     // A slow watcher that resumes reading has missed no event.
-    let (mut late, _link) = slow.pop().context("no slow one")?;
+    let (mut slow_watch, _link) = slow.pop().context("no slow one")?;
     for number in 0..LARGE_OBJECTS {
-        let event = tokio::time::timeout(WAIT_TIMEOUT, late.next()).await.context("no event")??;
+        let event =
+            tokio::time::timeout(WAIT_TIMEOUT, slow_watch.next()).await.context("no event")??;
         ensure!(name(&event["object"]) == format!("large-{number:03}"), "another: {number}");
     }
 

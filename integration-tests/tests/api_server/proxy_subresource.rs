@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
 const DEFAULT_NAMESPACE_PATH: &str = "/api/v1/namespaces/default";
-const POD: &str = "10.244.0.5";
+const POD_IP: &str = "10.244.0.5";
 
 pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![("root_api_server_proxies_protocol_upgrades", || {
@@ -20,13 +20,14 @@ pub(crate) fn trials() -> Vec<Trial> {
 }
 
 async fn proxies_protocol_upgrades() -> anyhow::Result<()> {
-    host::output("ip", &["addr", "add", POD, "dev", "lo"])?;
+    host::output("ip", &["addr", "add", POD_IP, "dev", "lo"])?;
     let listener = TcpListener::bind("0.0.0.0:80").await?;
     let servers = ApiServers::start(1).await?;
     let rest = servers.rest(0).await?;
     let object = |spec| json!({"metadata": {"name": "default"}, "spec": spec});
-    let at = |ip| json!({"status": {"podIP": ip, "podIPs": [{"ip": ip}]}});
+    let status_with_ip = |ip| json!({"status": {"podIP": ip, "podIPs": [{"ip": ip}]}});
 
+    // Proxying to an ExternalName Service or to a loopback pod IP is rejected.
     for (method, path, body, wanted) in [
         (Method::POST, "serviceaccounts", object(json!({})), 201),
         (
@@ -37,9 +38,9 @@ async fn proxies_protocol_upgrades() -> anyhow::Result<()> {
         ),
         (Method::POST, "services/default:80/proxy/", json!({}), 503),
         (Method::POST, "pods", object(json!({"containers": [{"name": "c", "image": "i"}]})), 201),
-        (Method::PATCH, "pods/default/status", at("127.0.0.1"), 200),
+        (Method::PATCH, "pods/default/status", status_with_ip("127.0.0.1"), 200),
         (Method::POST, "pods/default/proxy/", json!({}), 400),
-        (Method::PATCH, "pods/default/status", at(POD), 200),
+        (Method::PATCH, "pods/default/status", status_with_ip(POD_IP), 200),
     ] {
         let (code, status) = rest
             .request(method, &format!("{DEFAULT_NAMESPACE_PATH}/{path}"), body.to_string())
@@ -47,6 +48,7 @@ async fn proxies_protocol_upgrades() -> anyhow::Result<()> {
         ensure!(code == wanted, "{path}: {status}");
     }
 
+    // Request an upgrade. The pod must see it without the client's credentials.
     let upgrade = "Connection: Upgrade\r\nUpgrade: chat\r\n\r\n";
     let mut client = servers.target(0, "http/1.1")?.dial().await?;
     client
@@ -67,6 +69,7 @@ async fn proxies_protocol_upgrades() -> anyhow::Result<()> {
         "{request_head}"
     );
 
+    // After the upgrade, bytes flow in both directions.
     pod.write_all(format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}who?").as_bytes()).await?;
     let response = read_until(&mut client, "who?").await?;
     ensure!(response.starts_with("HTTP/1.1 101 "), "{response}");

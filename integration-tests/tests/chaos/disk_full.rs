@@ -22,13 +22,13 @@ use serde_json::json;
 use crate::cluster::multi_node::config_map;
 
 const DAY_S: i64 = 86400;
-const DISK: &str = "size=400m";
+const DISK_MOUNT_OPTIONS: &str = "size=400m";
 
 /// Time allowed for the cluster to notice that the disk is full or has space again.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Free space below the store's reserve.
-const LITTLE_BYTES: u64 = 32 << 20;
+const LOW_FREE_BYTES: u64 = 32 << 20;
 
 /// How long the disk stays full: enough for a failed process to restart and for the cluster to
 /// react.
@@ -38,10 +38,10 @@ pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![("root_node_recovers_from_a_full_disk", || {
         let dir = tempfile::tempdir()?;
         let disk = dir.path().display().to_string();
-        host::output("mount", &["-t", "tmpfs", "-o", DISK, "disk", &disk])?;
-        let ended = host::block_on(recovers_from_full_disk(dir.path()));
+        host::output("mount", &["-t", "tmpfs", "-o", DISK_MOUNT_OPTIONS, "disk", &disk])?;
+        let result = host::block_on(recovers_from_full_disk(dir.path()));
         host::output("umount", &[&disk])?;
-        ended
+        result
     })])
 }
 
@@ -63,15 +63,15 @@ pub(crate) fn backdated_certificate(
     days: i64,
 ) -> anyhow::Result<CertKeyPair> {
     let ca = auth::cert_dir::read_pair(pki, "ca")?.context("no CA")?;
-    let then = jiff::Timestamp::now().as_second() - days * DAY_S;
-    Ok(CertificateAuthority::load(&ca)?.issue(subject, then, LEAF_VALIDITY)?)
+    let issued_at = jiff::Timestamp::now().as_second() - days * DAY_S;
+    Ok(CertificateAuthority::load(&ca)?.issue(subject, issued_at, LEAF_VALIDITY)?)
 }
 
 /// Waits until a certificate is valid for more than 300 days.
 pub(crate) async fn wait_for_renewal(certificate: &Path) -> anyhow::Result<()> {
     eventually("the certificate is renewed", async || {
-        let (_, until) = auth::pki::validity_period(&std::fs::read_to_string(certificate)?)?;
-        ensure!(until > jiff::Timestamp::now().as_second() + 300 * DAY_S, "{certificate:?}");
+        let (_, not_after) = auth::pki::validity_period(&std::fs::read_to_string(certificate)?)?;
+        ensure!(not_after > jiff::Timestamp::now().as_second() + 300 * DAY_S, "{certificate:?}");
         Ok(())
     })
     .await
@@ -79,7 +79,7 @@ pub(crate) async fn wait_for_renewal(certificate: &Path) -> anyhow::Result<()> {
 
 /// Nearly fills a store's disk and waits until writes are rejected for lack of space.
 pub(crate) async fn exhaust_store_disk(client: &Client, filler: &Path) -> anyhow::Result<()> {
-    fill(filler, LITTLE_BYTES)?;
+    fill(filler, LOW_FREE_BYTES)?;
     let rejection = write_until(client, "full", false).await?;
     ensure!(rejection.contains("database space exceeded"), "refused with {rejection}");
     Ok(())
@@ -151,6 +151,7 @@ async fn recovers_from_full_disk(disk: &Path) -> anyhow::Result<()> {
     watcher.wait_for_ready_pods("web", 2).await?;
     watcher.client.create(&config_map("kept")).await?;
 
+    // Under load, fill the disk until the store rejects writes.
     let load = LoadGenerator::start(&expose(&watcher, "web").await?);
     let fillers = ["most", "rest"].map(|name| disk.join(name));
     exhaust_store_disk(&watcher.client, &fillers[0]).await?;
@@ -164,6 +165,7 @@ async fn recovers_from_full_disk(disk: &Path) -> anyhow::Result<()> {
     // After an eviction the Service has no backend, so failures are tolerated.
     let _evicted = load.report("the only node has a full disk, and may evict its pods").await;
 
+    // After recovery, a rollout completes and earlier data is intact.
     let template = &mut watcher.get::<Deployment>("default", "web").context("no deployment")?["spec"]
         ["template"];
     template["spec"]["containers"][0]["env"][0]["value"] = json!("1");

@@ -22,7 +22,7 @@ mod outages;
 const KILLS: u64 = 30;
 
 /// Maximum delay between kills. It varies so that kills hit different pod lifecycle phases.
-const BETWEEN_MS: u64 = 900;
+const MAX_KILL_INTERVAL_MS: u64 = 900;
 
 /// Interval between rollouts in the churn phase.
 const CHURN_PERIOD_S: u64 = 20;
@@ -80,13 +80,13 @@ fn cgroup_marker(cluster: &Path) -> String {
 fn processes(cluster: &Path, shims: bool) -> Vec<i32> {
     let dir = cluster.display().to_string();
     let group = cgroup_marker(cluster);
-    let is = |pid: &i32| {
+    let is_selected = |pid: &i32| {
         let line = host::command_line(*pid);
         let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
         let shim = line.contains("containerd-shim");
         if shims { shim && line.contains(&dir) } else { !shim && groups.contains(&group) }
     };
-    host::processes().filter(is).collect()
+    host::processes().filter(is_selected).collect()
 }
 
 /// Lists the host resources that the cluster's pods hold.
@@ -94,8 +94,10 @@ fn pod_resources(cluster: &Path) -> anyhow::Result<BTreeSet<String>> {
     let dir = cluster.display().to_string();
     let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
     let mounts = mounts.lines().filter_map(|line| line.split(' ').nth(4));
-    let mut resources: BTreeSet<String> =
-        mounts.filter(|at| at.contains(&dir)).map(|at| format!("mount {at}")).collect();
+    let mut resources: BTreeSet<String> = mounts
+        .filter(|mount_point| mount_point.contains(&dir))
+        .map(|mount_point| format!("mount {mount_point}"))
+        .collect();
 
     resources.extend(host::mounted_networks()?.into_iter().map(|name| format!("network {name}")));
     let links = host::output("ip", &["-o", "link"])?;
@@ -126,6 +128,7 @@ fn pod_resources(cluster: &Path) -> anyhow::Result<BTreeSet<String>> {
     Ok(resources)
 }
 
+/// Starts a rollout by setting the `ROUND` environment variable to `n`.
 async fn replace_pods(client: &client::Client, n: u64) -> anyhow::Result<()> {
     let round = json!([{
         "op": "replace", "path": "/spec/template/spec/containers/0/env/0/value", "value": n.to_string(),
@@ -146,9 +149,10 @@ async fn survives_repeated_kills() -> anyhow::Result<()> {
 
     for n in 1..=kills {
         replace_pods(&watcher.client, n).await?;
-        tokio::time::sleep(Duration::from_millis(n * 317 % BETWEEN_MS)).await;
+        tokio::time::sleep(Duration::from_millis(n * 317 % MAX_KILL_INTERVAL_MS)).await;
 
         let one_of = |pids: Vec<i32>| pids.get(n as usize % pids.len().max(1)).copied();
+        // Rotate through the victims: the cluster process, containerd, a shim and a container.
         let victim = match n % 4 {
             0 => {
                 cluster.kill()?;
@@ -168,15 +172,16 @@ async fn survives_repeated_kills() -> anyhow::Result<()> {
         let _gone = victim.map(|pid| host::kill(&[pid]));
     }
 
+    // Optionally keep rolling without kills.
     for n in 1..=env_or("CHURN_S", 0)? / CHURN_PERIOD_S {
         tokio::time::sleep(Duration::from_secs(CHURN_PERIOD_S)).await;
         replace_pods(&watcher.client, kills + n).await?;
     }
 
     // Allow one timeout per ten replicas.
-    for more in (0..=replicas / 10).rev() {
+    for retries_left in (0..=replicas / 10).rev() {
         match watcher.wait_for_rollout("web").await {
-            Err(error) if more == 0 => return Err(error),
+            Err(error) if retries_left == 0 => return Err(error),
             Err(_) => {}
             Ok(_) => break,
         }
@@ -199,8 +204,8 @@ async fn check_no_leaks(
 
     let deadline = Instant::now() + CLEANUP_TIMEOUT;
     loop {
-        let now = pod_resources(dir)?;
-        let left: Vec<&String> = now.difference(before).collect();
+        let current = pod_resources(dir)?;
+        let left: Vec<&String> = current.difference(before).collect();
         if left.is_empty() {
             return Ok(());
         }
@@ -208,9 +213,9 @@ async fn check_no_leaks(
         if Instant::now() > deadline {
             let containerd_log =
                 std::fs::read_to_string(dir.join("node/containerd/containerd.log"))?;
-            let faults = containerd_log.lines().filter(|line| !line.contains("level=info"));
-            let faults: Vec<&str> = faults.collect();
-            bail!("leaked resources: {left:#?}\n{}", faults.join("\n"));
+            let errors = containerd_log.lines().filter(|line| !line.contains("level=info"));
+            let errors: Vec<&str> = errors.collect();
+            bail!("leaked resources: {left:#?}\n{}", errors.join("\n"));
         }
 
         tokio::time::sleep(Duration::from_millis(200)).await;

@@ -83,6 +83,7 @@ async fn resumes_rollout() -> anyhow::Result<()> {
     watcher.create::<Deployment>(deployment("web", 4)).await?;
     watcher.wait_for_ready_pods("still", 2).await?;
     watcher.wait_for_ready_pods("web", 4).await?;
+    // Start a rollout and kill the cluster process partway through it.
     let env = json!([{"op": "replace", "path": "/spec/template/spec/containers/0/env/0/value", "value": "two"}]);
     watcher.client.patch::<Deployment>("default", "web", "", client::Patch::Json(env)).await?;
     watcher
@@ -93,16 +94,17 @@ async fn resumes_rollout() -> anyhow::Result<()> {
         })
         .await?;
     let before = running_containers(&watcher);
-    let still: Vec<Value> = watcher.pods("still");
+    let unchanged_pods: Vec<Value> = watcher.pods("still");
     let processes = |pods: &[Value]| -> anyhow::Result<Vec<Vec<i32>>> {
         let id = |p: &Value| container_status(p, "web")["containerID"].as_str().map(str::to_owned);
         pods.iter().map(|p| host::container_processes(&id(p).context("no id")?)).collect()
     };
-    let pids = processes(&still)?;
+    let pids = processes(&unchanged_pods)?;
     drop(watcher);
     cluster.kill()?;
-    ensure!(processes(&still)? == pids, "containers died with the cluster process");
+    ensure!(processes(&unchanged_pods)? == pids, "containers died with the cluster process");
 
+    // After a restart, the rollout finishes and running containers are adopted.
     cluster.up()?;
     let watcher = cluster.watcher().await?;
     watcher.wait_for_rollout("web").await?;
@@ -123,7 +125,7 @@ async fn resumes_rollout() -> anyhow::Result<()> {
     }
     let kept = |p: &Value| before.contains_key(uid(p));
     ensure!(watcher.pods("still").iter().all(kept), "unchanged pods were replaced");
-    ensure!(processes(&still)? == pids, "unchanged containers were restarted");
+    ensure!(processes(&unchanged_pods)? == pids, "unchanged containers were restarted");
 
     // The kill can interrupt a sandbox creation.
     cluster.check_log(&["killing leaked shim"])

@@ -54,18 +54,18 @@ fn deployment(nth: usize) -> Value {
 async fn retry<T, F: Future<Output = Result<T, client::Error>>>(
     mut write: impl FnMut() -> F,
 ) -> anyhow::Result<()> {
-    let mut last = None;
+    let mut last_error = None;
     for _ in 0..ATTEMPTS {
         match write().await {
             Ok(_) => return Ok(()),
             Err(error) if error.is_already_exists() => return Ok(()),
-            Err(error) => last = Some(error),
+            Err(error) => last_error = Some(error),
         }
 
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
-    Err(last.context("never tried")?.into())
+    Err(last_error.context("never tried")?.into())
 }
 
 async fn create(client: &Client) -> anyhow::Result<()> {
@@ -93,7 +93,8 @@ async fn roll(client: &Client) -> anyhow::Result<()> {
     rolled.into_iter().collect()
 }
 
-fn complete(watcher: &ClusterWatcher, image: &str) -> Option<()> {
+/// Returns `Some` once every Deployment has finished rolling out `image`.
+fn all_rolled_out(watcher: &ClusterWatcher, image: &str) -> Option<()> {
     let deployments = watcher.list::<Deployment>();
     let done = |d: &Value| {
         let status = &d["status"];
@@ -119,16 +120,18 @@ async fn rollouts_converge() -> anyhow::Result<()> {
         .wait_for("the nodes are there", |s| (s.list::<Node>().len() == NODES).then_some(()))
         .await?;
 
+    // Kill each daemon while the Deployments are being created.
     let writer = daemons.client()?;
     let (created, killed) = tokio::join!(create(&writer), kill_each(&mut daemons));
     created.context("create")?;
     killed?;
-    watcher.wait_for("all are rolled out", |s| complete(s, "one")).await?;
+    watcher.wait_for("all are rolled out", |s| all_rolled_out(s, "one")).await?;
 
+    // Kill each daemon again while they are being updated.
     let (rolled, killed) = tokio::join!(roll(&writer), kill_each(&mut daemons));
     rolled.context("roll")?;
     killed?;
-    watcher.wait_for("all are rolled again", |s| complete(s, "two")).await?;
+    watcher.wait_for("all are rolled again", |s| all_rolled_out(s, "two")).await?;
     watcher.wait_for("nothing is left over", |s| check_converged(s).is_ok().then_some(())).await?;
 
     check_converged(&watcher)

@@ -21,7 +21,7 @@ const PYTHON: &str = "/usr/bin/python3";
 const NAMESPACE: &str = "shop";
 
 /// Objects that the chart always creates.
-const ALWAYS: [&str; 15] = [
+const BASE_OBJECTS: [&str; 15] = [
     "api/v1/namespaces/shop/serviceaccounts/shop",
     "api/v1/namespaces/shop/secrets/shop",
     "api/v1/namespaces/shop/configmaps/shop",
@@ -40,7 +40,7 @@ const ALWAYS: [&str; 15] = [
 ];
 
 /// Objects that the chart creates only with the `extra` value.
-const EXTRA: [&str; 4] = [
+const EXTRA_OBJECTS: [&str; 4] = [
     "apis/shop.example.org/v1/namespaces/shop/coupons/shop",
     "apis/networking.k8s.io/v1/namespaces/shop/ingresses/shop",
     "apis/networking.k8s.io/v1/namespaces/shop/networkpolicies/shop",
@@ -87,16 +87,16 @@ impl Helm<'_> {
 
     fn apply(&self, action: &str, values: &Value, options: &Value) -> anyhow::Result<Value> {
         let chart = repo_path("integration-tests/tests/clients/helm/chart").display().to_string();
-        let mut all = json!({
+        let mut merged_options = json!({
             "create_namespace": true, "wait": true, "wait_for_jobs": true, "timeout_seconds": 60,
             "disable_openapi_validation": false, "server_side_apply": "auto",
         });
 
         for (key, value) in options.as_object().into_iter().flatten() {
-            all[key] = value.clone();
+            merged_options[key] = value.clone();
         }
 
-        self.run(action, &[chart, values.to_string(), all.to_string()])
+        self.run(action, &[chart, values.to_string(), merged_options.to_string()])
     }
 }
 
@@ -124,10 +124,10 @@ fn names(list: &Value) -> Vec<&str> {
 /// Summarises the fields that depend on values: replicas, containers, env, container and Service
 /// ports, and data.
 async fn summarize_release(rest: &RestClient) -> anyhow::Result<String> {
-    let web = get(rest, ALWAYS[9]).await?.context("no deployment")?;
+    let web = get(rest, BASE_OBJECTS[9]).await?.context("no deployment")?;
     let pod = &web["spec"]["template"]["spec"];
-    let service = get(rest, ALWAYS[3]).await?.context("no service")?;
-    let map = get(rest, ALWAYS[2]).await?.context("no map")?;
+    let service = get(rest, BASE_OBJECTS[3]).await?.context("no service")?;
+    let map = get(rest, BASE_OBJECTS[2]).await?.context("no map")?;
 
     ensure!(
         web["status"]["updatedReplicas"] == web["spec"]["replicas"]
@@ -158,57 +158,64 @@ async fn release_lifecycle(server_side: bool) -> anyhow::Result<()> {
     let helm = Helm(&cluster);
     let client = cluster.client()?;
 
+    // Install with the default values.
     let install_options = json!({"server_side_apply": server_side.to_string()});
-    let done = helm.apply("install", &json!({}), &install_options)?;
-    ensure!(done["info"]["status"] == "deployed", "{done}");
-    ensure_presence(&rest, &ALWAYS, true).await?;
-    ensure_presence(&rest, &EXTRA, true).await?;
+    let release = helm.apply("install", &json!({}), &install_options)?;
+    ensure!(release["info"]["status"] == "deployed", "{release}");
+    ensure_presence(&rest, &BASE_OBJECTS, true).await?;
+    ensure_presence(&rest, &EXTRA_OBJECTS, true).await?;
     ensure!(
         summarize_release(&rest).await? == INITIAL_SUMMARY,
         "{}",
         summarize_release(&rest).await?
     );
-    let address = get(&rest, ALWAYS[3]).await?.context("no service")?["spec"]["clusterIP"].clone();
+    let cluster_ip =
+        get(&rest, BASE_OBJECTS[3]).await?.context("no service")?["spec"]["clusterIP"].clone();
     let hook = get(&rest, "apis/batch/v1/namespaces/shop/jobs/shop-prepare").await?;
     ensure!(hook.is_none(), "a hook that succeeded is deleted: {hook:?}");
 
+    // Upgrade with different values after manual edits.
     edit_manually(&client).await?;
-    let other = json!({"replicas": 3, "greeting": "bye", "extra": false, "sidecar": true});
+    let new_values = json!({"replicas": 3, "greeting": "bye", "extra": false, "sidecar": true});
 
     // With server-side apply, manual edits conflict unless the upgrade is forced.
     let mut options = json!({});
     if server_side {
-        let refused = helm.apply("upgrade", &other, &options).err().map(|e| e.to_string());
-        let error = refused.context("manual changes were overwritten")?;
+        let rejection = helm.apply("upgrade", &new_values, &options).err().map(|e| e.to_string());
+        let error = rejection.context("manual changes were overwritten")?;
         ensure!(error.contains("conflict with \"test\""), "{error}");
         options = json!({"force_conflicts": true});
     }
-    let done = helm.apply("upgrade", &other, &options)?;
-    ensure!(done["info"]["status"] == "deployed", "{done}");
-    ensure_presence(&rest, &ALWAYS, true).await?;
-    ensure_presence(&rest, &EXTRA, false).await?;
+    let release = helm.apply("upgrade", &new_values, &options)?;
+    ensure!(release["info"]["status"] == "deployed", "{release}");
+    ensure_presence(&rest, &BASE_OBJECTS, true).await?;
+    ensure_presence(&rest, &EXTRA_OBJECTS, false).await?;
 
     // The manually added variable and key are preserved.
     let wanted = r#"3 ["web", "sidecar"] ["BY", "GREETING", "RELEASE"] ["http"] ["http"] {"greeting":"bye","mine":"yes"}"#;
     ensure!(summarize_release(&rest).await? == wanted, "{}", summarize_release(&rest).await?);
 
     // Helm rolls back an upgrade that the API server rejects partway.
-    let bad = json!({"replicas": -1, "greeting": "oops"});
-    let mut back = options.clone();
-    back["rollback_on_failure"] = json!(true);
-    let error = helm.apply("upgrade", &bad, &back).err().context("an upgrade to -1 replicas")?;
+    let invalid_values = json!({"replicas": -1, "greeting": "oops"});
+    let mut rollback_options = options.clone();
+    rollback_options["rollback_on_failure"] = json!(true);
+    let error = helm
+        .apply("upgrade", &invalid_values, &rollback_options)
+        .err()
+        .context("an upgrade to -1 replicas")?;
     ensure!(error.to_string().contains("spec.percent: Invalid value: -10"), "{error}");
     ensure!(summarize_release(&rest).await? == wanted, "{}", summarize_release(&rest).await?);
 
+    // Return to the default values. Manual additions and the cluster IP are preserved.
     options["reset_values"] = json!(true);
-    let done = helm.apply("upgrade", &json!({}), &options)?;
-    ensure!(done["info"]["status"] == "deployed", "{done}");
-    ensure_presence(&rest, &EXTRA, true).await?;
+    let release = helm.apply("upgrade", &json!({}), &options)?;
+    ensure!(release["info"]["status"] == "deployed", "{release}");
+    ensure_presence(&rest, &EXTRA_OBJECTS, true).await?;
     let first = INITIAL_SUMMARY.replace(r#"["GREETING""#, r#"["BY", "GREETING""#);
     let first = first.replace(r#""hello","#, r#""hello","mine":"yes","#);
     ensure!(summarize_release(&rest).await? == first, "{}", summarize_release(&rest).await?);
-    let now = get(&rest, ALWAYS[3]).await?.context("no service")?;
-    ensure!(now["spec"]["clusterIP"] == address, "the service has another address: {now}");
+    let now = get(&rest, BASE_OBJECTS[3]).await?.context("no service")?;
+    ensure!(now["spec"]["clusterIP"] == cluster_ip, "the service has another address: {now}");
 
     let history = helm.run("history", &[])?;
     let states: Vec<&str> = history
@@ -219,9 +226,10 @@ async fn release_lifecycle(server_side: bool) -> anyhow::Result<()> {
         .collect();
     ensure!(states.last() == Some(&"deployed") && states.contains(&"failed"), "{states:?}");
 
+    // Uninstalling removes every object.
     helm.run("uninstall", &[])?;
-    ensure_presence(&rest, &ALWAYS, false).await?;
-    ensure_presence(&rest, &EXTRA, false).await?;
+    ensure_presence(&rest, &BASE_OBJECTS, false).await?;
+    ensure_presence(&rest, &EXTRA_OBJECTS, false).await?;
     wait_for_no_pods(&rest).await
 }
 

@@ -68,7 +68,7 @@ struct CommandOutput {
     err: String,
 }
 
-const TRUST: &str = r#"
+const TRUST_BUNDLE_MANIFEST: &str = r#"
 apiVersion: certificates.k8s.io/v1beta1
 kind: ClusterTrustBundle
 metadata: {name: "example.com:ca:one"}
@@ -140,8 +140,8 @@ impl Terminal {
         let dir = self.cluster.dir().to_string_lossy().into_owned();
 
         // Arguments after `--` belong to the container command.
-        let at = args.iter().position(|word| *word == "--").unwrap_or(args.len());
-        let (before, after) = args.split_at(at);
+        let separator = args.iter().position(|arg| *arg == "--").unwrap_or(args.len());
+        let (before, after) = args.split_at(separator);
         let args = [before, &["--data-dir", &dir], after].concat();
         run(Command::new(binary_path("ironclad")?).args(args), input)
     }
@@ -176,6 +176,7 @@ fn ironclad_cli_commands() -> anyhow::Result<()> {
     let yaml = terminal.path("pods.yaml");
     ironclad(&["apply", "-f", &yaml.to_string_lossy()])?.expect_stdout("pod/web unchanged")?;
 
+    // `get`: tables, JSONPath and errors.
     let table = ironclad(&["get", "pods", "-l", "app=web"])?;
     let table = table
         .expect_stdout("NAME   READY   STATUS    RESTARTS   AGE\nweb    1/1     Running   0")?;
@@ -189,6 +190,7 @@ fn ironclad_cli_commands() -> anyhow::Result<()> {
         "{missing:?}"
     );
 
+    // `logs` and `exec`, including stdin and exit codes.
     ironclad(&["logs", "web"])?.expect_stdout("listening on port 8080\n")?;
     let logs = ironclad(&["logs", "web", "--previous"])?;
     ensure!(logs.code == Some(1) && logs.err.contains("previous terminated container"), "{logs:?}");
@@ -216,6 +218,7 @@ fn check_image_commands(terminal: &Terminal) -> anyhow::Result<()> {
     let name = registry::serve(&host::images_dir().join("ironclad-demo"), "ann", "secret")?;
     let ironclad =
         |args: &[&str], input: &str| terminal.ironclad(&[&["image"], args].concat(), input);
+    // A pull fails without credentials, and succeeds with a password or an auth file.
     let anonymous = ironclad(&["pull", &name], "")?;
     ensure!(
         anonymous.code == Some(1) && anonymous.err.contains("401 Unauthorized"),
@@ -233,6 +236,7 @@ fn check_image_commands(terminal: &Terminal) -> anyhow::Result<()> {
     ironclad(&["pull", &name, "--authfile", &file.to_string_lossy()], "")?
         .expect_stdout("pulled")?;
 
+    // List the images as a table and by ID.
     let table = ironclad(&["ls"], "")?;
     let mut lines = table.out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     ensure!(lines.next() == Some(vec!["IMAGE", "TAG", "IMAGE", "ID", "SIZE"]), "{table:?}");
@@ -243,11 +247,15 @@ fn check_image_commands(terminal: &Terminal) -> anyhow::Result<()> {
     let id = ids.out.trim();
     ensure!(id.len() == 12, "{ids:?}");
 
-    let used = ironclad(&["rm", "mine:1"], "")?;
-    ensure!(used.code == Some(1) && used.err.contains("is in use by containers"), "{used:?}");
+    // An image cannot be removed while it is in use, or twice.
+    let in_use = ironclad(&["rm", "mine:1"], "")?;
+    ensure!(in_use.code == Some(1) && in_use.err.contains("is in use by containers"), "{in_use:?}");
     ironclad(&["rm", id], "")?.expect_stdout(&format!("{name} removed from node n1\n"))?;
-    let gone = ironclad(&["rm", &name], "")?;
-    ensure!(gone.code == Some(1) && gone.err.contains("no such image"), "{gone:?}");
+    let removed_again = ironclad(&["rm", &name], "")?;
+    ensure!(
+        removed_again.code == Some(1) && removed_again.err.contains("no such image"),
+        "{removed_again:?}"
+    );
     Ok(())
 }
 
@@ -259,12 +267,14 @@ fn check_trust_bundles(terminal: &Terminal) -> anyhow::Result<()> {
         terminal.ironclad(&["apply", "-f", &file.to_string_lossy()], "")
     };
 
-    let kind = include_str!("../../../docs/examples/cluster-trust-bundles.yaml");
-    apply("kind.yaml", kind)?.expect_stdout("clustertrustbundles.certificates.k8s.io created")?;
+    let crd = include_str!("../../../docs/examples/cluster-trust-bundles.yaml");
+    apply("kind.yaml", crd)?.expect_stdout("clustertrustbundles.certificates.k8s.io created")?;
 
     // Retry until the CRD is established.
     let deadline = Instant::now() + Duration::from_secs(10);
-    while let Err(error) = apply("trust.yaml", TRUST)?.expect_stdout("pod/trusting created") {
+    while let Err(error) =
+        apply("trust.yaml", TRUST_BUNDLE_MANIFEST)?.expect_stdout("pod/trusting created")
+    {
         ensure!(Instant::now() < deadline, "{error:#}");
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -283,19 +293,20 @@ async fn kubectl_streaming_commands() -> anyhow::Result<()> {
 
     // Test both WebSocket and the legacy SPDY transport.
     for (websockets, text) in [("true", "new"), ("false", "old")] {
-        let set = |mut command: Command| {
+        let with_transport = |mut command: Command| {
             command.env("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", websockets);
             command.env("KUBECTL_PORT_FORWARD_WEBSOCKETS", websockets);
             command
         };
         let copy = ["exec", "-i", "web", "--", "/demo", "cat"];
-        let copied = run(&mut set(terminal.kubectl(&copy)), text)?;
+        let copied = run(&mut with_transport(terminal.kubectl(&copy)), text)?;
         ensure!(copied.out == text && copied.code == Some(0), "{copied:?}");
         let exit = ["exec", "web", "--", "/demo", "exit", "3"];
-        let failed = run(&mut set(terminal.kubectl(&exit)), "")?;
+        let failed = run(&mut with_transport(terminal.kubectl(&exit)), "")?;
         ensure!(failed.code == Some(3), "{failed:?}");
 
-        let mut child = start(&mut set(terminal.kubectl(&["port-forward", "pod/web", ":8080"])))?;
+        let mut child =
+            start(&mut with_transport(terminal.kubectl(&["port-forward", "pod/web", ":8080"])))?;
         let pages = check_port_forward(&mut child).await;
         child.kill()?;
         child.wait()?;
@@ -575,7 +586,7 @@ fn kubectl_verbs() -> anyhow::Result<()> {
     cluster.up()?;
 
     let terminal = Terminal { cluster };
-    let three = WEB.replace("replicas: 2", "replicas: 3");
+    let three_replicas = WEB.replace("replicas: 2", "replicas: 3");
     let more = format!("{WEB}{EXTRA}");
     std::fs::create_dir(terminal.path("kustomize"))?;
 
@@ -586,9 +597,10 @@ fn kubectl_verbs() -> anyhow::Result<()> {
         "metadata": {"name": "ann"}, "spec": spec})
     .to_string();
 
+    // Each entry is a placeholder in `VERBS`, a file name and the file's contents.
     let files = [
         ("ASKED", "asked.json", csr.as_str()),
-        ("WEB3", "web3.yaml", three.as_str()),
+        ("WEB3", "web3.yaml", three_replicas.as_str()),
         ("WEB", "web.yaml", WEB),
         ("MORE", "more.yaml", &more),
         ("NODE", "node.json", NODE),
@@ -602,24 +614,25 @@ fn kubectl_verbs() -> anyhow::Result<()> {
         std::fs::write(terminal.path(file), text)?;
     }
 
-    let file = |word: &str| -> Option<String> {
-        let (_, file, _) = files.iter().find(|(name, _, _)| *name == word)?;
+    let file = |arg: &str| -> Option<String> {
+        let (_, file, _) = files.iter().find(|(name, _, _)| *name == arg)?;
         let path = terminal.path(file);
-        let path = if word == "DIR" { path.parent()?.to_owned() } else { path };
+        let path = if arg == "DIR" { path.parent()?.to_owned() } else { path };
         Some(path.to_string_lossy().into_owned())
     };
 
     for (line, wanted) in VERBS {
         let (fails, line) = line.strip_prefix('!').map_or((false, *line), |line| (true, line));
+        // An underscore stands for a space inside an argument.
         let args = line.split(' ').map(|w| file(w).unwrap_or_else(|| w.replace('_', " ")));
         let args: Vec<String> = args.collect();
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         let mut command = terminal.kubectl(&args);
 
         command.env("KUBE_EDITOR", "sed -i s/part:.a/part:\\ b/").env("KUBECTL_TIMEOUT", "30s");
-        let done = run(&mut command, "")?;
-        let printed = done.out.contains(wanted) || (fails && done.err.contains(wanted));
-        ensure!(printed && (done.code != Some(0)) == fails, "kubectl {line}: {done:#?}");
+        let output = run(&mut command, "")?;
+        let printed = output.out.contains(wanted) || (fails && output.err.contains(wanted));
+        ensure!(printed && (output.code != Some(0)) == fails, "kubectl {line}: {output:#?}");
     }
 
     Ok(())

@@ -49,6 +49,7 @@ fn grpc_examples_match_docs() -> anyhow::Result<()> {
     let address = cluster.address();
     let expected = documented_output()?;
 
+    // Generate the Python stubs and run the Python example.
     let stubs = tempfile::tempdir()?;
     let stubs_dir = stubs.path().display().to_string();
     let plugin = host::output("sh", &["-c", "command -v grpc_python_plugin"])?;
@@ -73,6 +74,7 @@ fn grpc_examples_match_docs() -> anyhow::Result<()> {
     ensure!(python.status.success(), "{printed}");
     ensure!(python.stdout == expected.as_bytes(), "{}", String::from_utf8_lossy(&python.stdout));
 
+    // The Rust example prints the same output.
     let rust = binary_path("examples/objects")?.display().to_string();
     let url = format!("https://{address}");
     let printed = host::output(&rust, &[&[url.as_str()][..], &files].concat())?;

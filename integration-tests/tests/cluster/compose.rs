@@ -26,8 +26,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const HOSTS: [&str; 6] = ["control1", "control2", "control3", "worker1", "worker2", "worker3"];
 
 /// The NodePort of docs/examples/hello.yaml on two workers.
-const AT_WORKER2: &str = "10.77.0.22:30080";
-const AT_WORKER3: &str = "10.77.0.23:30080";
+const WORKER2_NODE_PORT: &str = "10.77.0.22:30080";
+const WORKER3_NODE_PORT: &str = "10.77.0.23:30080";
 
 pub(crate) fn trials() -> Vec<Trial> {
     let mut missing = host::missing_prerequisites();
@@ -55,12 +55,24 @@ struct Docker {
 impl Docker {
     fn start() -> anyhow::Result<Self> {
         let dir = tempfile::tempdir()?;
-        let at = |name: &str| dir.path().join(name).display().to_string();
+        let path_of = |name: &str| dir.path().join(name).display().to_string();
         let log = std::fs::File::create(dir.path().join("log"))?;
 
         let daemon = Command::new("unshare")
-            .args(["--mount", "dockerd", "--data-root", &at("data"), "--exec-root", &at("run")])
-            .args(["--pidfile", &at("pid"), "--host", &format!("unix://{}", at("socket"))])
+            .args([
+                "--mount",
+                "dockerd",
+                "--data-root",
+                &path_of("data"),
+                "--exec-root",
+                &path_of("run"),
+            ])
+            .args([
+                "--pidfile",
+                &path_of("pid"),
+                "--host",
+                &format!("unix://{}", path_of("socket")),
+            ])
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -144,12 +156,17 @@ fn script() -> String {
     repo_path("deploy/lab-compose.sh").display().to_string()
 }
 
-fn eventually<T>(what: &str, mut check: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+fn eventually<T>(
+    description: &str,
+    mut check: impl FnMut() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         match check() {
             Ok(found) => return Ok(found),
-            Err(error) if Instant::now() > deadline => return Err(error.context(what.to_owned())),
+            Err(error) if Instant::now() > deadline => {
+                return Err(error.context(description.to_owned()));
+            }
             Err(_) => std::thread::sleep(Duration::from_millis(200)),
         }
     }
@@ -161,6 +178,7 @@ async fn six_host_lab() -> anyhow::Result<()> {
     let output = docker.run(&script(), &["up", &ironclad])?;
     println!("{output}");
 
+    // Deploy the example and check that its Service is reachable from every host.
     let hello = std::fs::read_to_string(repo_path("docs/examples/hello.yaml"))?;
     let apply = format!("ironclad apply -f - <<'END'\n{hello}\nEND");
     docker.exec("control1", &["sh", "-c", &apply])?;
@@ -181,7 +199,7 @@ async fn six_host_lab() -> anyhow::Result<()> {
     }
 
     // Disconnecting the network also removes routes. The `partition` test covers longer outages.
-    let load = LoadGenerator::start(AT_WORKER3);
+    let load = LoadGenerator::start(WORKER3_NODE_PORT);
     docker.run("docker", &["network", "disconnect", "lab", "worker1"])?;
     docker.run("docker", &["network", "connect", "--ip", "10.77.0.21", "lab", "worker1"])?;
     eventually("the worker reaches the pods of others again", || {
@@ -191,6 +209,7 @@ async fn six_host_lab() -> anyhow::Result<()> {
     })?;
     docker.wait_for_service("worker1", ip)?;
 
+    // Kill one control plane host. The other two keep the quorum.
     docker.run("docker", &["kill", "control1"])?;
     for verb in ["cordon", "uncordon"] {
         eventually("two of three take writes", || {
@@ -200,6 +219,7 @@ async fn six_host_lab() -> anyhow::Result<()> {
     acknowledged.push(disk_full::write_until(&client, "two-of-three", true).await?);
     load.report("a worker is cut off and a member killed, with their backends").await?;
 
+    // Restart all hosts at once, then check that no acknowledged write was lost.
     power_cut(&docker, ip).await?;
     acknowledged.push(disk_full::write_until(&client, "skewed", true).await?);
     if slow {
@@ -223,11 +243,11 @@ async fn power_cut(docker: &Docker, ip: &str) -> anyhow::Result<()> {
         "control2",
         &format!("export '{}'", disk_full::clock_skew_env(60).join("' '")),
     )?;
-    let old = [
+    let backdated = [
         ("control3", "admin", Subject::client("kubernetes-admin", None), 400),
         ("worker2", "node", Subject::client("system:node:worker2", Some("system:nodes")), 364),
     ];
-    for (host, name, subject, days) in &old {
+    for (host, name, subject, days) in &backdated {
         let pair = disk_full::backdated_certificate(
             &docker.data_path("control2", "pki")?,
             subject,
@@ -238,16 +258,16 @@ async fn power_cut(docker: &Docker, ip: &str) -> anyhow::Result<()> {
     docker.run("docker", &[&["restart", "--time", "0"], &HOSTS[..]].concat())?;
     HOSTS.iter().try_for_each(|host| docker.wait_for_service(host, ip))?;
 
-    let load = LoadGenerator::start(AT_WORKER3);
-    for (host, name, ..) in &old {
+    let load = LoadGenerator::start(WORKER3_NODE_PORT);
+    for (host, name, ..) in &backdated {
         disk_full::wait_for_renewal(&docker.data_path(host, &format!("pki/{name}.crt"))?).await?;
     }
     eventually("the member's Lease shows the skewed clock", || {
         let request =
             "ironclad get lease -n kube-node-lease control2 -o 'jsonpath={.spec.renewTime}'";
-        let beat: jiff::Timestamp =
+        let renew_time: jiff::Timestamp =
             docker.exec("control3", &["sh", "-c", request])?.trim().parse()?;
-        ensure!(beat > jiff::Timestamp::now(), "{beat}");
+        ensure!(renew_time > jiff::Timestamp::now(), "{renew_time}");
         Ok(())
     })?;
     load.report("pods come back, with a wrong clock and old certificates").await?;
@@ -257,13 +277,17 @@ async fn power_cut(docker: &Docker, ip: &str) -> anyhow::Result<()> {
 /// Replaces the binary on each host in turn. No request may fail.
 async fn upgrade(docker: &Docker, ip: &str) -> anyhow::Result<()> {
     for host in HOSTS {
-        let load = LoadGenerator::start(if host == "worker3" { AT_WORKER2 } else { AT_WORKER3 });
+        let load = LoadGenerator::start(if host == "worker3" {
+            WORKER2_NODE_PORT
+        } else {
+            WORKER3_NODE_PORT
+        });
         let replace = "cd /usr/bin && cp ironclad new && echo >>new && mv new ironclad";
         docker.exec(host, &["sh", "-c", replace])?;
         docker.reboot(host, ip)?;
 
-        let answered = load.stop().await.context(host)?;
-        println!("{answered} requests while {host} was upgraded, none failed");
+        let succeeded = load.stop().await.context(host)?;
+        println!("{succeeded} requests while {host} was upgraded, none failed");
     }
 
     Ok(())
@@ -272,16 +296,16 @@ async fn upgrade(docker: &Docker, ip: &str) -> anyhow::Result<()> {
 /// Fills a member's disk: writes block but Service traffic continues. Runs last because the tmpfs
 /// does not survive a restart.
 async fn full_disk(docker: &Docker, client: &Client, ip: &str) -> anyhow::Result<()> {
-    let small = "cd /var/lib/ironclad; grep -q /ironclad/store /proc/mounts || \
+    let mount_small_disk = "cd /var/lib/ironclad; grep -q /ironclad/store /proc/mounts || \
         { mv store old && mkdir store && mount -t tmpfs -o size=200m disk store && cp -a old/. store; }";
-    docker.before_start("control3", small)?;
+    docker.before_start("control3", mount_small_disk)?;
     docker.reboot("control3", ip)?;
 
     // Make sure that the test does not fill the real disk.
     docker.exec("control3", &["grep", "/ironclad/store tmpfs", "/proc/mounts"])?;
     disk_full::write_until(client, "small", true).await?;
 
-    let load = LoadGenerator::start(AT_WORKER3);
+    let load = LoadGenerator::start(WORKER3_NODE_PORT);
     let filler = docker.data_path("control3", "store/filler")?;
     disk_full::exhaust_store_disk(client, &filler).await?;
     std::fs::remove_file(filler)?;

@@ -83,6 +83,7 @@ fn purge_keeps_foreign_files() -> anyhow::Result<()> {
         [".ironclad-data-dir", "local-path/pvc-1/table.db", "node/index.js", "notes.txt"];
     ensure!(files_in(dir)? == expected, "{:?}", files_in(dir)?);
 
+    // Volumes are deleted only on request, and foreign files never.
     cluster.run_cli(&["down", "--purge", "--delete-volumes"])?;
 
     ensure!(files_in(dir)? == ["node/index.js", "notes.txt"], "{:?}", files_in(dir)?);
@@ -94,6 +95,8 @@ fn purge_stops_at_mounts() -> anyhow::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
 
+    // The data directory is a symlink, and contains bind mounts of another disk and a symlink to
+    // it.
     let scratch = tempfile::tempdir()?;
     let disk = scratch.path().join("disk");
     let target = scratch.path().join("target");
@@ -164,6 +167,7 @@ fn missing_state_stops_startup() -> anyhow::Result<()> {
     let ca = fs::read(dir.join("pki/ca.crt"))?;
     let id = fs::read(dir.join("pki/cluster-id")).unwrap_or_default();
 
+    // Move each piece of state aside in turn. Startup must fail and not recreate it.
     for (missing, message) in [
         ("pki/ca.key", "ca.key is missing"),
         ("pki/ca.crt", "ca.crt is missing"),

@@ -135,10 +135,13 @@ fn files(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
 fn install_creates_valid_units() -> anyhow::Result<()> {
     let root = tempfile::tempdir()?;
     let root_dir = root.path().display().to_string();
-    let into = ["--root", root_dir.as_str()];
-    let rejected = ironclad(&[&["install"], &into[..]].concat()).map_err(|error| error.to_string());
+    let root_flag = ["--root", root_dir.as_str()];
+    // `--address` is required with `--root`, and a dry run writes nothing.
+    let rejected =
+        ironclad(&[&["install"], &root_flag[..]].concat()).map_err(|error| error.to_string());
     ensure!(rejected.as_ref().is_err_and(|error| error.contains("--address")), "{rejected:?}");
-    let install = [&["install", "--address", ADDRESS, "--node-name", "vm"], &into[..]].concat();
+    let install =
+        [&["install", "--address", ADDRESS, "--node-name", "vm"], &root_flag[..]].concat();
     let dry_run_output = ironclad(&[&install[..], &["--dry-run"]].concat())?;
     ensure!(
         dry_run_output.contains("would run systemctl enable --quiet ironclad-store"),
@@ -171,9 +174,10 @@ fn install_creates_valid_units() -> anyhow::Result<()> {
 
     check_joinable(&root_dir)?;
 
+    // The renewal timer's command recreates a missing certificate.
     let certificate = root.path().join("etc/ironclad/pki/apiserver.crt");
     std::fs::remove_file(&certificate)?;
-    ironclad(&[&["install", "--certificates"], &into[..]].concat())?;
+    ironclad(&[&["install", "--certificates"], &root_flag[..]].concat())?;
     ensure!(certificate.exists(), "the timer's command makes no certificate");
 
     // User-edited settings are preserved, and invalid ones abort an upgrade.
@@ -183,27 +187,30 @@ fn install_creates_valid_units() -> anyhow::Result<()> {
     let rejected = rejected.err().context("invalid settings were accepted")?.to_string();
     ensure!(rejected.contains("leader_elects"), "{rejected}");
 
+    // Uninstalling leaves no files behind.
     std::fs::remove_dir_all(&system)?;
-    let uninstall = [&["uninstall", "--purge"], &into[..]].concat();
+    let uninstall = [&["uninstall", "--purge"], &root_flag[..]].concat();
     ironclad(&uninstall)?;
     let left = files(root.path())?;
     ensure!(left.is_empty(), "left: {left:?}");
 
     // Install and upgrade in single-process mode.
-    for odd in ["a b", "%h", "a\nb"] {
-        let args = ["install", "--one-process", "--node-name", odd];
-        let rejected = ironclad(&[&args, &into[..]].concat()).err().context("an odd name")?;
+    for invalid_name in ["a b", "%h", "a\nb"] {
+        let args = ["install", "--one-process", "--node-name", invalid_name];
+        let rejected = ironclad(&[&args, &root_flag[..]].concat()).err().context("an odd name")?;
         ensure!(rejected.to_string().contains("must not contain spaces"), "{rejected:#}");
     }
-    let ranges = ["install", "--one-process", "--service-cidr", "10.1.0.0/16"];
-    for args in [&ranges[..], &["install"]] {
-        ironclad(&[args, &into[..]].concat())?;
+    let install_with_cidr = ["install", "--one-process", "--service-cidr", "10.1.0.0/16"];
+    for args in [&install_with_cidr[..], &["install"]] {
+        ironclad(&[args, &root_flag[..]].concat())?;
         let unit = root.path().join("etc/systemd/system/ironclad.service");
         let unit = std::fs::read_to_string(unit)?;
-        let starts = "ExecStart=/usr/bin/ironclad up --service-cidr 10.1.0.0/16\n";
-        ensure!(unit.contains(starts), "{unit}");
+        let exec_start = "ExecStart=/usr/bin/ironclad up --service-cidr 10.1.0.0/16\n";
+        ensure!(unit.contains(exec_start), "{unit}");
     }
-    let rejected = ironclad(&[&ranges[..], &into[..]].concat()).err().context("other ranges")?;
+    let rejected = ironclad(&[&install_with_cidr[..], &root_flag[..]].concat())
+        .err()
+        .context("other ranges")?;
     ensure!(rejected.to_string().contains("cannot change the CIDRs"), "{rejected:#}");
     ironclad(&uninstall)?;
     let left = files(root.path())?;

@@ -88,6 +88,7 @@ fn lost_store_never_bootstraps() -> anyhow::Result<()> {
     second.join_control_plane(&first)?;
     third.join_control_plane(&first)?;
 
+    // A member that lost its log or its whole store must not start as a new cluster.
     first.ironclad(&["down"])?;
     fs::remove_dir_all(first.dir.path().join("store/log"))?;
     let accept_loss = first.ironclad(&["up", "--detach", "--accept-data-loss"]);
@@ -164,6 +165,7 @@ fn join_token_is_hidden() -> anyhow::Result<()> {
     let file_flag = format!("--token-file={}", token_file.path().display());
     let variable = format!("IRONCLAD_TOKEN={token}");
 
+    // However the token is passed, it must not be visible in `/proc`.
     for (host, env, flags) in [
         (&by_flag, &[][..], &["--token", token][..]),
         (&by_file, &[], &[file_flag.as_str()]),

@@ -31,7 +31,7 @@ const FAR: (&str, &str) = ("far", "10.79.0");
 const STRANGER: (&str, &str) = ("stranger", "10.80.0");
 
 /// The only address of the load balancer pool, on the `NEAR` subnet.
-const BALANCER: &str = "10.78.0.200";
+const LOAD_BALANCER_IP: &str = "10.78.0.200";
 const NODES: [&str; 3] = ["n1", "near", "far"];
 
 /// Requests needed to hit every backend. The chance that one of three pods gets none is 3 in 10^7.
@@ -108,9 +108,9 @@ impl JoinedHost {
 
     fn ironclad(&self, args: &[&str]) -> anyhow::Result<String> {
         let dir = self.dir.path().display().to_string();
-        let own = binary_path("ironclad")?.display().to_string();
+        let binary = binary_path("ironclad")?.display().to_string();
         let clock: Vec<&str> = self.clock.iter().map(String::as_str).collect();
-        self.host.run("env", &[&clock[..], &[&own], args, &["--data-dir", &dir]].concat())
+        self.host.run("env", &[&clock[..], &[&binary], args, &["--data-dir", &dir]].concat())
     }
 
     /// Kills the node's process with SIGKILL.
@@ -127,14 +127,14 @@ impl JoinedHost {
 
     /// Returns the pods that respond to this host's requests to `address`.
     fn responding_pods(&self, address: &str) -> anyhow::Result<BTreeSet<String>> {
-        let mut found = BTreeSet::new();
+        let mut pods = BTreeSet::new();
         for _ in 0..REQUESTS {
             let page = self.host.run("curl", &["-sS", "--max-time", "3", address])?;
             let pod = page.lines().find_map(|line| line.strip_prefix("pod: "));
-            found.insert(pod.context("the response names no pod")?.to_owned());
+            pods.insert(pod.context("the response names no pod")?.to_owned());
         }
 
-        Ok(found)
+        Ok(pods)
     }
 }
 
@@ -164,29 +164,31 @@ fn add_host((port, network): (&str, &str)) -> anyhow::Result<NetnsHost> {
 }
 
 async fn wait_for_ready_nodes(watcher: &ClusterWatcher, nodes: &[&str]) -> anyhow::Result<()> {
-    let is = |watcher: &ClusterWatcher, node: &str| {
+    let is_node_ready = |watcher: &ClusterWatcher, node: &str| {
         watcher.get::<Node>("", node).is_some_and(|node| integration_tests::is_ready(&node))
     };
-    let what = format!("{nodes:?} are ready");
+    let description = format!("{nodes:?} are ready");
 
     watcher
-        .wait_for(&what, |watcher| nodes.iter().all(|node| is(watcher, node)).then_some(()))
+        .wait_for(&description, |watcher| {
+            nodes.iter().all(|node| is_node_ready(watcher, node)).then_some(())
+        })
         .await
 }
 
 /// Retries until the pods on all nodes have responded.
 async fn wait_for_all_backends(
-    what: &str,
+    description: &str,
     request: impl Fn() -> anyhow::Result<BTreeSet<String>>,
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + LAG_MAX;
     loop {
-        let found = request();
-        if found.as_ref().is_ok_and(|found| found.len() == NODES.len()) {
+        let backends = request();
+        if backends.as_ref().is_ok_and(|backends| backends.len() == NODES.len()) {
             return Ok(());
         }
 
-        ensure!(Instant::now() < deadline, "{what}: {found:?}");
+        ensure!(Instant::now() < deadline, "{description}: {backends:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -198,26 +200,29 @@ async fn control_plane_survives_leader_loss() -> anyhow::Result<()> {
     host::output("ip", &["link", "add", "switch", "type", "bridge"])?;
     host::output("ip", &["addr", "add", "10.77.0.1/24", "dev", "switch"])?;
     host::output("ip", &["link", "set", "switch", "up"])?;
-    let plugged = |last: usize| -> anyhow::Result<NetnsHost> {
-        let port = format!("port{last}");
-        let host = NetnsHost::new(&port, &format!("10.77.0.{last}/24"))?;
+    let add_bridged_host = |last_octet: usize| -> anyhow::Result<NetnsHost> {
+        let port = format!("port{last_octet}");
+        let host = NetnsHost::new(&port, &format!("10.77.0.{last_octet}/24"))?;
         host::output("ip", &["link", "set", &port, "master", "switch"])?;
         Ok(host)
     };
-    let hosts = [2, 3, 4].map(plugged);
+    let hosts = [2, 3, 4].map(add_bridged_host);
     let cluster = Cluster::with_node()?;
     cluster.up()?;
     let dir = cluster.dir().display().to_string();
-    let args = cluster.run_cli(&["token", "create", "--control-plane"])?;
+    // Join two more control plane hosts, with clocks a minute ahead and a minute behind.
+    let command = cluster.run_cli(&["token", "create", "--control-plane"])?;
     let [second, third, fourth] = hosts;
-    let second = JoinedHost::with_clock_skew("n2", second?, &args, 60)?;
-    let third = JoinedHost::with_clock_skew("n3", third?, &args, -60)?;
+    let second = JoinedHost::with_clock_skew("n2", second?, &command, 60)?;
+    let third = JoinedHost::with_clock_skew("n3", third?, &command, -60)?;
     check_store_rejects_admin(&dir)?;
-    check_secrets_hide_token(&cluster.client()?, &args).await?;
+    check_secrets_hide_token(&cluster.client()?, &command).await?;
     check_clock_skew(&cluster.watcher().await?).await?;
+    // Join any extra members and a worker, and expose a Service backed by every node.
     let members = std::env::var("MEMBERS").map_or(Ok(3), |text| text.parse::<usize>())?;
-    let more = (4..=members).map(|n| JoinedHost::new(&format!("n{n}"), plugged(n + 1)?, &args));
-    let more = more.collect::<anyhow::Result<Vec<_>>>()?;
+    let extra_members = (4..=members)
+        .map(|n| JoinedHost::new(&format!("n{n}"), add_bridged_host(n + 1)?, &command));
+    let extra_members = extra_members.collect::<anyhow::Result<Vec<_>>>()?;
     let worker = JoinedHost::new("worker", fourth?, &join_command(&cluster)?)?;
     let watcher = cluster.watcher().await?;
     watcher.wait_for_ready_pods("web", members + 1).await?;
@@ -225,19 +230,20 @@ async fn control_plane_survives_leader_loss() -> anyhow::Result<()> {
     watcher.client.create(&config_map("before")).await?;
     drop(watcher);
 
+    // Kill the leader under load and time the first write that succeeds.
     let load = LoadGenerator::start(&address);
-    more.iter().take(more.len() / 2).try_for_each(JoinedHost::kill)?;
+    extra_members.iter().take(extra_members.len() / 2).try_for_each(JoinedHost::kill)?;
     cluster.kill()?;
-    let lost = Instant::now();
+    let killed_at = Instant::now();
     let pki = third.dir.path().join("pki");
     let client = integration_tests::connect("https://10.77.0.3:6443", &pki)?;
-    let mut name = 0;
-    while client.create(&config_map(&format!("after-{name}"))).await.is_err() {
-        ensure!(lost.elapsed() < MAX_WRITE_OUTAGE, "no write for {:?}", lost.elapsed());
-        name += 1;
+    let mut attempt = 0;
+    while client.create(&config_map(&format!("after-{attempt}"))).await.is_err() {
+        ensure!(killed_at.elapsed() < MAX_WRITE_OUTAGE, "no write for {:?}", killed_at.elapsed());
+        attempt += 1;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    println!("written again {} ms after the leader was killed", lost.elapsed().as_millis());
+    println!("written again {} ms after the leader was killed", killed_at.elapsed().as_millis());
     client.get::<ConfigMap>("default", "before").await.context("an acknowledged write was lost")?;
     run_pod_on(&client, "worker").await.context("a worker that joined through the killed host")?;
 
@@ -246,14 +252,15 @@ async fn control_plane_survives_leader_loss() -> anyhow::Result<()> {
 
     // The killed host returns and catches up.
     cluster.up()?;
-    let back = cluster.client()?;
-    back.get::<ConfigMap>("default", &format!("after-{name}")).await?;
+    let restarted_client = cluster.client()?;
+    restarted_client.get::<ConfigMap>("default", &format!("after-{attempt}")).await?;
     println!("{} requests while the leader was lost, none failed", load.stop().await?);
 
+    // Partition one member under load.
     let load = LoadGenerator::start(&address);
-    partition(&back, &client).await?;
+    partition(&restarted_client, &client).await?;
     load.report("a member and its backend are partitioned").await?;
-    drop((worker, more, second, third));
+    drop((worker, extra_members, second, third));
     Ok(())
 }
 
@@ -353,9 +360,11 @@ async fn check_node_metrics_auth(watcher: &ClusterWatcher, host: &NetnsHost) -> 
     let address = format!("https://{}.2:10250/metrics/cadvisor", NEAR.1);
     let request =
         |args: &[&str]| host.run("curl", &[&["-sSk", "--max-time", "5", &address], args].concat());
+    // A request without a token is unauthenticated.
     let output = request(&[])?;
     ensure!(output == "Unauthorized", "{output}");
 
+    // A ServiceAccount token is forbidden until it is bound to a role.
     let body =
         json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
     let kind = Kind::of::<ServiceAccount>();
@@ -398,8 +407,8 @@ fn check_node_image_access(near: &JoinedHost, cluster: &Cluster) -> anyhow::Resu
     let loaded = near.ironclad(&["image", "load", &archive.display().to_string()])?;
     ensure!(loaded == "docker.io/library/mine:1 loaded into node near\n", "{loaded}");
 
-    let everywhere_else = cluster.run_cli(&["image", "ls", "mine"])?;
-    ensure!(everywhere_else.trim_end().ends_with(" near"), "{everywhere_else}");
+    let cluster_images = cluster.run_cli(&["image", "ls", "mine"])?;
+    ensure!(cluster_images.trim_end().ends_with(" near"), "{cluster_images}");
 
     let rejected = near.ironclad(&["get", "nodes"]).err().context("a worker has admin access")?;
     ensure!(
@@ -413,15 +422,17 @@ fn check_node_image_access(near: &JoinedHost, cluster: &Cluster) -> anyhow::Resu
 async fn hosts_join() -> anyhow::Result<()> {
     let near = add_host(NEAR)?;
     let far = add_host(FAR)?;
-    let cluster =
-        Cluster::with_node()?.with_args(&["--load-balancer-pools", &format!("{BALANCER}/32")]);
+    let cluster = Cluster::with_node()?
+        .with_args(&["--load-balancer-pools", &format!("{LOAD_BALANCER_IP}/32")]);
     cluster.up()?;
     let watcher = cluster.watcher().await?;
-    let args = join_command(&cluster)?;
-    let near = JoinedHost::new("near", near, &args)?;
-    let far = JoinedHost::new("far", far, &args)?;
+    // Join both hosts with one token.
+    let command = join_command(&cluster)?;
+    let near = JoinedHost::new("near", near, &command)?;
+    let far = JoinedHost::new("far", far, &command)?;
     wait_for_ready_nodes(&watcher, &NODES).await?;
 
+    // Run one pod per node behind a LoadBalancer Service.
     let labels = json!({"app": "web"});
     watcher.create::<DaemonSet>(json!({
         "metadata": {"name": "web", "namespace": "default"},
@@ -444,6 +455,7 @@ async fn hosts_join() -> anyhow::Result<()> {
     let pods = watcher.wait_for_ready_pods("web", NODES.len()).await?;
     let service =
         watcher.wait_for("the Service", |watcher| watcher.get::<Service>("default", "web")).await?;
+    // Every backend is reachable through the cluster IP and the load balancer address.
     let address = service["spec"]["clusterIP"].as_str().context("no cluster IP")?.to_owned();
     for host in [&near, &far] {
         wait_for_all_backends("from a joined machine", || {
@@ -452,7 +464,7 @@ async fn hosts_join() -> anyhow::Result<()> {
         .await?;
     }
     wait_for_all_backends("by the pool's address", || {
-        near.responding_pods(&format!("http://{BALANCER}/"))
+        near.responding_pods(&format!("http://{LOAD_BALANCER_IP}/"))
     })
     .await?;
     check_udp_reply_source(&pods, &near.host)
@@ -481,22 +493,22 @@ async fn hosts_join() -> anyhow::Result<()> {
     wait_for_all_backends("after a kill", || far.responding_pods(&format!("http://{address}/")))
         .await?;
     let after = watcher.wait_for_ready_pods("web", NODES.len()).await?;
-    let restarts = |pods: &[serde_json::Value]| -> Vec<String> {
+    let container_ids = |pods: &[serde_json::Value]| -> Vec<String> {
         let id = |pod| integration_tests::container_status(pod, "web")["containerID"].to_string();
         pods.iter().map(id).collect()
     };
-    ensure!(restarts(&pods) == restarts(&after), "containers were started again");
+    ensure!(container_ids(&pods) == container_ids(&after), "containers were started again");
 
     // A wrong CA hash prevents joining.
-    let wrong = args.replace("sha256:", "sha256:0");
-    let rejected = JoinedHost::new("stranger", add_host(STRANGER)?, &wrong);
+    let command_with_wrong_hash = command.replace("sha256:", "sha256:0");
+    let rejected = JoinedHost::new("stranger", add_host(STRANGER)?, &command_with_wrong_hash);
     ensure!(
         rejected
             .is_err_and(|e| format!("{e:#}").contains("no CA certificate with the fingerprint"))
     );
     cluster.check_log(&[])?;
     check_node_removal(&watcher, &cluster).await?;
-    crate::cluster::install::check_installed_worker(&cluster, &watcher, &args)
+    crate::cluster::install::check_installed_worker(&cluster, &watcher, &command)
         .await
         .context("an installed worker")?;
     drop((near, far));

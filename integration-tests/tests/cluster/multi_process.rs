@@ -26,7 +26,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 const HANDOVER_MAX: Duration = Duration::from_secs(2);
 
 /// Warnings that are expected while another daemon is down.
-const EXPECTED: &[&str] = &["store request failed", "store is not available", "tcp connect error"];
+const EXPECTED_WARNINGS: &[&str] =
+    &["store request failed", "store is not available", "tcp connect error"];
 
 pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![
@@ -84,14 +85,16 @@ async fn service(watcher: &ClusterWatcher, name: &str, app: &str) -> anyhow::Res
 }
 
 async fn eventually<T>(
-    what: &str,
+    description: &str,
     mut check: impl AsyncFnMut() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let deadline = Instant::now() + CATCH_UP_MAX;
     loop {
         match check().await {
             Ok(found) => return Ok(found),
-            Err(error) if Instant::now() > deadline => return Err(error.context(what.to_owned())),
+            Err(error) if Instant::now() > deadline => {
+                return Err(error.context(description.to_owned()));
+            }
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     }
@@ -142,6 +145,7 @@ async fn daemons_survive_crashes() -> anyhow::Result<()> {
             .await?;
         }
     }
+    // Start two Deployments and send traffic to one of them.
     let watcher = eventually("the API server responds", async || daemons.watcher().await).await?;
     watcher
         .wait_for("the node is ready", |watcher| watcher.get::<Node>("", "n1").filter(is_ready))
@@ -154,6 +158,7 @@ async fn daemons_survive_crashes() -> anyhow::Result<()> {
     eventually("the Service responds", async || probe(&address).await).await?;
     let load = LoadGenerator::start(&address);
 
+    // Kill and restart each daemon in turn. No request may fail.
     check_scheduler_outage(&mut daemons, &watcher).await.context("scheduler")?;
     check_controller_outage(&mut daemons, &watcher).await.context("controller-manager")?;
     check_node_agent_outage(&mut daemons, &watcher).await.context("node-agent")?;
@@ -167,7 +172,7 @@ async fn daemons_survive_crashes() -> anyhow::Result<()> {
     upgrade(&mut daemons, &watcher, &address).await.context("upgrade")?;
     daemons.ensure_all_running()?;
     for daemon in DAEMONS {
-        check_log(&daemons.log(daemon), EXPECTED).context(daemon)?;
+        check_log(&daemons.log(daemon), EXPECTED_WARNINGS).context(daemon)?;
     }
     Ok(())
 }
@@ -183,16 +188,21 @@ async fn upgrade(
     for daemon in DAEMONS {
         daemons.stop(daemon)?;
         daemons.start(daemon)?;
-        let note = json!({"metadata": {"annotations": {daemon: "upgraded"}}});
-        eventually("a write", async || watcher.merge_patch::<Service>("web", note.clone()).await)
-            .await?;
+        let annotation_patch = json!({"metadata": {"annotations": {daemon: "upgraded"}}});
+        eventually("a write", async || {
+            watcher.merge_patch::<Service>("web", annotation_patch.clone()).await
+        })
+        .await?;
     }
 
     scale(watcher, "solo", 3).await?;
     watcher.wait_for_ready_pods("solo", 3).await?;
 
-    let notes = watcher.client.get::<Service>("default", "web").await?.metadata.annotations;
-    ensure!(notes.unwrap_or_default().len() == DAEMONS.len(), "an acknowledged write is lost");
+    let annotations = watcher.client.get::<Service>("default", "web").await?.metadata.annotations;
+    ensure!(
+        annotations.unwrap_or_default().len() == DAEMONS.len(),
+        "an acknowledged write is lost"
+    );
     ensure!(container_ids(&watcher.pods("web")) == before, "containers were started again");
     println!("{} requests while each daemon was replaced, none failed", load.stop().await?);
 
@@ -222,6 +232,7 @@ async fn static_pod_runs_standalone() -> anyhow::Result<()> {
 
     let is_ready = async || fetch("127.0.0.1:8080", "/readyz").await;
     eventually("running", is_ready).await?;
+    // Hiding the manifest stops the pod. Restore it while the pod is still terminating.
     std::fs::rename(&file, &hidden)?;
     eventually("the pod is terminating", async || is_ready().await.err().context("not yet"))
         .await?;
@@ -230,11 +241,12 @@ async fn static_pod_runs_standalone() -> anyhow::Result<()> {
     daemons.start("apiserver")?;
     eventually("the container restarts", is_ready).await?;
 
-    let own = integration_tests::binary_path("ironclad")?;
+    // Logs are served through the mirror pod.
+    let binary = integration_tests::binary_path("ironclad")?;
     let data = daemons.kubeconfig()?;
     let args = ["logs", "own-n1", "--data-dir", &data.to_string_lossy()];
     let output =
-        eventually("its log", async || host::output(&own.to_string_lossy(), &args)).await?;
+        eventually("its log", async || host::output(&binary.to_string_lossy(), &args)).await?;
 
     ensure!(output.contains("listening"), "{output}");
     Ok(())
@@ -265,13 +277,13 @@ async fn check_controller_outage(
 ) -> anyhow::Result<()> {
     daemons.kill("controller-manager")?;
     let pods = watcher.pods("solo");
-    let lost = pods.first().context("no pod")?;
-    watcher.client.delete::<Pod>("default", name(lost), DeleteOptions::default()).await?;
+    let deleted_pod = pods.first().context("no pod")?;
+    watcher.client.delete::<Pod>("default", name(deleted_pod), DeleteOptions::default()).await?;
 
     watcher
         .wait_for("the pod is gone", |watcher| {
             let pods = watcher.list::<Pod>();
-            pods.iter().all(|p| uid(p) != uid(lost)).then_some(())
+            pods.iter().all(|p| uid(p) != uid(deleted_pod)).then_some(())
         })
         .await?;
 
@@ -348,8 +360,8 @@ async fn check_dns_outage(
     ensure!(resolve("web").is_err(), "a name resolved while the DNS server was down");
     daemons.start("dns")?;
 
-    let found = eventually("the new name is known", async || resolve("named")).await?;
-    ensure!(found.to_string() == address, "{found} for {address}");
+    let resolved = eventually("the new name is known", async || resolve("named")).await?;
+    ensure!(resolved.to_string() == address, "{resolved} for {address}");
     Ok(())
 }
 
@@ -369,6 +381,7 @@ async fn check_api_outage(
     let restarts = status["restartCount"].as_u64();
     let before = container_ids(&watcher.pods("web"));
 
+    // Writes fail during the outage, but the node restarts a killed container.
     daemons.kill(daemon)?;
     ensure!(scale(watcher, "web", 5).await.is_err(), "a write without {daemon}");
     host::kill(&host::container_processes(id.as_str().context("no id")?)?)?;
@@ -411,38 +424,40 @@ async fn leader_election_fails_over() -> anyhow::Result<()> {
         pids.insert(name, daemons.start_as(name, "controller-manager", ELECT)?);
     }
     let watcher = eventually("the API server responds", async || daemons.watcher().await).await?;
-    let leader = async |pids: &BTreeMap<&'static str, u32>| {
+    let wait_for_leader = async |pids: &BTreeMap<&'static str, u32>| {
         watcher
             .wait_for("one of the two leads", |watcher| {
                 let lease = watcher.get::<Lease>("kube-system", "kube-controller-manager")?;
                 let holder = lease["spec"]["holderIdentity"].as_str()?;
-                let ours = |pid: &u32| holder.ends_with(&format!("_{pid}"));
-                pids.iter().find(|(_, pid)| ours(pid)).map(|(name, _)| *name)
+                let is_holder = |pid: &u32| holder.ends_with(&format!("_{pid}"));
+                pids.iter().find(|(_, pid)| is_holder(pid)).map(|(name, _)| *name)
             })
             .await
     };
-    let pods = async |count: usize| {
+    let wait_for_pod_count = async |count: usize| {
         watcher
             .wait_for("as many pods as wanted", |s| (s.pods("web").len() == count).then_some(()))
             .await
     };
-    let old = leader(&pids).await?;
+    let old = wait_for_leader(&pids).await?;
     watcher.create::<Deployment>(deployment("web", 1)).await?;
-    pods(1).await?;
+    wait_for_pod_count(1).await?;
 
+    // After a crash, the standby takes over once the Lease expires.
     daemons.kill(old)?;
     pids.remove(old);
     scale(&watcher, "web", 3).await?;
-    let new = leader(&pids).await?;
+    let new = wait_for_leader(&pids).await?;
     ensure!(new != old, "a dead leader");
-    pods(3).await?;
+    wait_for_pod_count(3).await?;
 
+    // After a graceful stop, the standby takes over at once.
     pids.insert(old, daemons.start_as(old, "controller-manager", ELECT)?);
     daemons.stop(new)?;
     pids.remove(new);
     let requested = Instant::now();
     scale(&watcher, "web", 2).await?;
-    pods(2).await?;
+    wait_for_pod_count(2).await?;
     println!("the successor acted {:?} after a graceful stop", requested.elapsed());
     ensure!(requested.elapsed() < HANDOVER_MAX, "only after {:?}", requested.elapsed());
     Ok(())

@@ -198,6 +198,7 @@ async fn serving_certificate_is_denied_for_reserved_hosts(fixture: Fixture) -> a
     let honest = fixture.register("honest", &["198.51.100.1"]).await?;
     ensure!(is_issued(&honest, "honest", &["honest", "198.51.100.1"]).await?);
 
+    // Node names that match the API server or another node are denied, in any spelling.
     for name in ["KUBERNETES.DEFAULT.SVC", "*.default.SVC", "kubernetes.default.", "HONEST"] {
         let node = fixture.client(&fixture.node_certificate(name, 0)?)?;
         ensure!(!is_issued(&node, name, &[name]).await?, "{name} was signed");
@@ -212,6 +213,7 @@ async fn serving_certificate_is_denied_for_reserved_hosts(fixture: Fixture) -> a
     })
     .await?;
 
+    // So are Service IPs and the addresses of other hosts, including IPv4-mapped forms.
     let addresses = ["::ffff:10.96.0.1", "10.96.0.10", "::ffff:198.51.100.1", "198.51.100.9"];
     let attacker = fixture.register("attacker", &addresses).await?;
     for address in addresses {
@@ -232,6 +234,7 @@ async fn join_token_cannot_take_over_a_ready_node(fixture: Fixture) -> anyhow::R
     let other_node = fixture.node_certificate("other", 0)?;
     let without_key = CertKeyPair { cert: expired.cert.clone(), key: other_node.key.clone() };
 
+    // The name of a Ready node requires proof of its previous key.
     ensure!(!is_issued("victim", None).await?, "issued without proof");
     ensure!(!is_issued("victim", Some(&other_node)).await?, "issued for another node's key");
     ensure!(!is_issued("victim", Some(&without_key)).await?, "issued without the key");
@@ -239,6 +242,7 @@ async fn join_token_cannot_take_over_a_ready_node(fixture: Fixture) -> anyhow::R
     ensure!(is_issued("victim", Some(&expired)).await?, "denied despite the expired certificate");
     ensure!(is_issued("new", None).await?, "denied for an unused name");
 
+    // Once the node is not Ready, the token alone is enough.
     let not_ready = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
     victim.patch::<Node>("", "victim", "status", Patch::Merge(not_ready)).await?;
     ensure!(is_issued("victim", None).await?, "denied although the node is NotReady");
@@ -251,6 +255,7 @@ async fn do_not_reveal_pod_specs(fixture: Fixture) -> anyhow::Result<()> {
     let dns = component_certificate(&node, DNS_USER).await?;
     fixture.create_pod("db").await?;
 
+    // The proxy sees labels and ports but no secrets, over gRPC and REST.
     let client = fixture.client(&proxy)?;
     let (pods, _) = client.list::<Pod>(&Scope::default()).await?;
     let mut watch = client.watch_raw(&Kind::of::<Pod>(), &Scope::default(), 0).await?;
@@ -286,6 +291,7 @@ async fn dns_cannot_redirect_services(fixture: Fixture) -> anyhow::Result<()> {
             .await?;
     }
 
+    // The DNS credential can neither change a Service's routing nor point it at other endpoints.
     for name in ["kube-dns", "webhook"] {
         for change in [
             json!({"spec": {"externalIPs": ["198.51.100.7"]}}),
@@ -332,6 +338,7 @@ async fn stop_working_when_the_node_is_deleted(fixture: Fixture) -> anyhow::Resu
 }
 
 async fn of_an_earlier_release_are_restricted_on_upgrade(fixture: Fixture) -> anyhow::Result<()> {
+    // Recreate the state of an earlier release: a certificate bound to no node, and broader roles.
     let (key, pem) = auth::csr::generate_csr(&Subject::client(DNS_USER, None))?;
     let request = CertificateRequest::parse(pem.as_bytes())?;
     let now = jiff::Timestamp::now().as_second();
@@ -354,6 +361,7 @@ async fn of_an_earlier_release_are_restricted_on_upgrade(fixture: Fixture) -> an
     fixture.admin.patch::<Role>("kube-system", "ironclad:dns", "", writes).await?;
     fixture.register("old", &[]).await?;
 
+    // A restart tightens the roles but still accepts the old certificate.
     fixture.cluster.run_cli(&["down"])?;
     fixture.cluster.up()?;
     let admin = fixture.cluster.client()?;
@@ -364,6 +372,7 @@ async fn of_an_earlier_release_are_restricted_on_upgrade(fixture: Fixture) -> an
     let role = admin.get::<Role>("kube-system", "ironclad:dns").await?;
     ensure!(role.rules.iter().flatten().all(|rule| rule.resource_names.is_some()), "{role:?}");
 
+    // Once every node reports bound credentials, the old certificate is rejected.
     let upgraded = json!({"metadata": {"annotations": {BOUND_CREDENTIALS_ANNOTATION: "true"}}});
     admin.patch::<Node>("", "old", "", Patch::Merge(upgraded)).await?;
     eventually("the legacy certificate stops working", async || {

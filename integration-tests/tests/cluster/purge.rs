@@ -87,6 +87,7 @@ fn networks(pods: &[Value]) -> anyhow::Result<BTreeSet<String>> {
     Ok(networks)
 }
 
+/// Purges a running cluster or, if `killed`, one whose process and containerd were killed.
 async fn purge_leaves_nothing(killed: bool) -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?.with_port(API_PORT);
     let before = host::host_footprint(cluster.dir())?;
@@ -123,13 +124,14 @@ async fn purge_leaves_nothing(killed: bool) -> anyhow::Result<()> {
         cluster.check_log(&[])?;
     }
 
+    // The purge must restore the original footprint exactly.
     cluster.purge()?;
     let after = host::host_footprint(cluster.dir())?;
-    let left: Vec<&String> = after.difference(&before).collect();
-    ensure!(left.is_empty(), "left behind: {left:#?}");
+    let leftovers: Vec<&String> = after.difference(&before).collect();
+    ensure!(leftovers.is_empty(), "left behind: {leftovers:#?}");
 
-    let gone: Vec<&String> = before.difference(&after).collect();
-    ensure!(gone.is_empty(), "removed from the host: {gone:#?}");
+    let removed: Vec<&String> = before.difference(&after).collect();
+    ensure!(removed.is_empty(), "removed from the host: {removed:#?}");
     ensure!(!cluster.dir().exists(), "files are left");
 
     let groups = host::cgroups(&uids);

@@ -84,6 +84,7 @@ async fn runs_daemon_and_stateful_sets() -> anyhow::Result<()> {
     watcher
         .create::<ReplicationController>(workload("old", &json!({"selector": {"app": "old"}})))
         .await?;
+    // A ReplicationController replaces a deleted pod.
     let first = watcher.wait_for_ready_pods("old", 1).await?;
     watcher
         .client
@@ -91,6 +92,7 @@ async fn runs_daemon_and_stateful_sets() -> anyhow::Result<()> {
         .await?;
     wait_for_replacements(&watcher, "old", 1, &first).await?;
 
+    // StatefulSet pods start in ordinal order and have stable hostnames.
     let agents = watcher.wait_for_ready_pods("agent", 1).await?;
     let mut pods = watcher.wait_for_ready_pods("db", 3).await?;
     pods.sort_by_key(|p| name(p).to_owned());
@@ -119,8 +121,8 @@ async fn runs_daemon_and_stateful_sets() -> anyhow::Result<()> {
                 .map(drop)
         })
         .await?;
-    let left = watcher.pods("db").iter().filter(|p| is_ready(p)).count();
-    ensure!(left == 2, "{left} of 3 are left");
+    let ready_count = watcher.pods("db").iter().filter(|p| is_ready(p)).count();
+    ensure!(ready_count == 2, "{ready_count} of 3 are left");
     let fixed = json!([{"op": "replace", "path": "/spec/template/spec/containers/0/image", "value": IMAGE}]);
     watcher.client.patch::<StatefulSet>("default", "db", "", Patch::Json(fixed)).await?;
     let after = watcher.wait_for_ready_pods("db", 3).await?;
@@ -140,11 +142,12 @@ async fn preempts_lower_priority_pod() -> anyhow::Result<()> {
     let watcher = cluster.watcher().await?;
     let node = watcher.wait_for("the node", |watcher| watcher.list::<Node>().pop()).await?;
     let cpus: i64 = node["status"]["allocatable"]["cpu"].as_str().context("no CPU")?.parse()?;
-    let max = format!("{}m", cpus * 600);
+    // Each pod requests 60% of the node's CPU, so only one fits.
+    let cpu_request = format!("{}m", cpus * 600);
     let pod = |name: &str, extra_spec: Value| {
         let mut spec = json!({
             "terminationGracePeriodSeconds": 1,
-            "containers": [{"name": "c", "image": IMAGE, "resources": {"requests": {"cpu": max}}}],
+            "containers": [{"name": "c", "image": IMAGE, "resources": {"requests": {"cpu": cpu_request}}}],
         });
 
         for (key, value) in extra_spec.as_object().into_iter().flatten() {
@@ -161,6 +164,7 @@ async fn preempts_lower_priority_pod() -> anyhow::Result<()> {
     ensure!(text.contains("none of 1 node can run it"), "{text}");
     ensure!(text.contains("insufficient free cpu"), "{text}");
 
+    // A higher-priority pod preempts the running one.
     watcher.create::<Pod>(pod("important", json!({"priorityClassName": "high"}))).await?;
     let important = watcher.wait_for_ready_pods("important", 1).await?;
     ensure!(important[0]["status"]["nominatedNodeName"].is_null(), "{:#}", important[0]);

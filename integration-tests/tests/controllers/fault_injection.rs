@@ -33,8 +33,8 @@ const COUNT: usize = 4;
 const APPS: [&str; 4] = ["rolled", "recreated", "stateful", "daemon"];
 
 /// Probability of each fault, and the maximum delay of a watch frame.
-const PERCENT: u64 = 8;
-const LAG_MS: u64 = 300;
+const FAULT_PERCENT: u64 = 8;
+const MAX_LAG_MS: u64 = 300;
 
 pub(crate) fn trials() -> Vec<Trial> {
     vec![host::trial("controllers_converge_over_an_unreliable_connection", || {
@@ -42,21 +42,25 @@ pub(crate) fn trials() -> Vec<Trial> {
     })]
 }
 
+/// Wraps `channel` so that it randomly rejects calls, delays watch frames and breaks responses.
 fn inject_faults(channel: Channel, seed: u64) -> Channel {
     let rng = Arc::new(Mutex::new(Rng::new(seed)));
     Channel::new(tower::service_fn(move |request: hyper::Request<Body>| {
         let channel = channel.clone();
         let mut rng = rng.lock().fork();
         async move {
-            if rng.chance(PERCENT) {
+            if rng.chance(FAULT_PERCENT) {
                 return Ok(Status::unavailable("injected rejection").into_http());
             }
 
             let is_watch = request.uri().path().ends_with("/Watch");
             let disturb = move |frame| {
-                let lag =
-                    if is_watch && rng.chance(3 * PERCENT) { rng.in_range(0..LAG_MS) } else { 0 };
-                let frame = if rng.chance(PERCENT / 2) {
+                let lag = if is_watch && rng.chance(3 * FAULT_PERCENT) {
+                    rng.in_range(0..MAX_LAG_MS)
+                } else {
+                    0
+                };
+                let frame = if rng.chance(FAULT_PERCENT / 2) {
                     Err(Status::unavailable("injected connection loss"))
                 } else {
                     frame
@@ -78,7 +82,7 @@ async fn controllers_converge() -> anyhow::Result<()> {
     let _fleet = SimulatedNodes::start(cluster.dir(), &["--count", &COUNT.to_string()])?;
     let channel = inject_faults(cluster.channel()?, seed);
     let ctx = Context::new(tokio_util::sync::CancellationToken::new());
-    let _ending = ctx.shutdown.clone().drop_guard();
+    let _shutdown_guard = ctx.shutdown.clone().drop_guard();
     let configs = (controller_manager::Config::default(), scheduler::Config::default());
 
     let test = async {
@@ -91,15 +95,15 @@ async fn controllers_converge() -> anyhow::Result<()> {
         );
 
         tokio::select! {
-            end = checks => end.map(drop),
-            end = cause_conflicts(&watcher, Rng::new(seed)) => end,
+            result = checks => result.map(drop),
+            result = cause_conflicts(&watcher, Rng::new(seed)) => result,
         }
     };
 
     tokio::select! {
-        end = controller_manager::start(&configs.0, channel.clone(), "", ctx.child()) => anyhow::bail!("controllers ended: {end:?}"),
-        end = scheduler::start(&configs.1, channel, ctx.child()) => anyhow::bail!("scheduler ended: {end:?}"),
-        end = test => end,
+        result = controller_manager::start(&configs.0, channel.clone(), "", ctx.child()) => anyhow::bail!("controllers ended: {result:?}"),
+        result = scheduler::start(&configs.1, channel, ctx.child()) => anyhow::bail!("scheduler ended: {result:?}"),
+        result = test => result,
     }
 }
 
@@ -107,9 +111,10 @@ async fn controllers_converge() -> anyhow::Result<()> {
 async fn cause_conflicts(watcher: &ClusterWatcher, mut rng: Rng) -> anyhow::Result<()> {
     async fn touch<T: Object>(watcher: &ClusterWatcher, rng: &mut Rng) {
         if let Some(object) = rng.pick(&watcher.list::<T>()) {
-            let note = json!({"metadata": {"labels": {"touched": rng.next_u64().to_string()}}});
+            let label_patch =
+                json!({"metadata": {"labels": {"touched": rng.next_u64().to_string()}}});
             let _may_be_gone =
-                watcher.merge_patch::<T>(integration_tests::name(object), note).await;
+                watcher.merge_patch::<T>(integration_tests::name(object), label_patch).await;
         }
     }
 
@@ -118,9 +123,9 @@ async fn cause_conflicts(watcher: &ClusterWatcher, mut rng: Rng) -> anyhow::Resu
         touch::<ReplicaSet>(watcher, &mut rng).await;
         touch::<PersistentVolumeClaim>(watcher, &mut rng).await;
 
-        let of = |pod: &Value| pod["metadata"]["labels"]["pod-template-hash"].clone();
+        let template_hash = |pod: &Value| pod["metadata"]["labels"]["pod-template-hash"].clone();
         let pods = watcher.pods("recreated");
-        let running: Vec<_> = pods.iter().filter(|pod| is_ready(pod)).map(of).collect();
+        let running: Vec<_> = pods.iter().filter(|pod| is_ready(pod)).map(template_hash).collect();
 
         ensure!(
             running.iter().all(|hash| *hash == running[0]),
@@ -132,15 +137,16 @@ async fn cause_conflicts(watcher: &ClusterWatcher, mut rng: Rng) -> anyhow::Resu
 }
 
 async fn check_workloads(watcher: &ClusterWatcher) -> anyhow::Result<()> {
-    let several = json!({"replicas": COUNT});
-    watcher.create::<Deployment>(workload("rolled", &several)).await?;
+    // Create one workload of each kind, and a Service.
+    let replicas_spec = json!({"replicas": COUNT});
+    watcher.create::<Deployment>(workload("rolled", &replicas_spec)).await?;
     watcher
         .create::<Deployment>(workload(
             "recreated",
             &json!({"replicas": COUNT, "strategy": {"type": "Recreate"}}),
         ))
         .await?;
-    watcher.create::<StatefulSet>(workload("stateful", &several)).await?;
+    watcher.create::<StatefulSet>(workload("stateful", &replicas_spec)).await?;
     watcher.create::<DaemonSet>(workload("daemon", &Value::Null)).await?;
     let mut job = workload(
         "job",
@@ -159,6 +165,7 @@ async fn check_workloads(watcher: &ClusterWatcher) -> anyhow::Result<()> {
         old.extend(wait_for_replacements(watcher, app, COUNT, &[]).await?);
     }
 
+    // Update every template. Each pod is replaced, with one new ReplicaSet per Deployment.
     let client = &watcher.client;
     client.patch::<Deployment>("default", "rolled", "", set_greeting("two")).await?;
     client.patch::<Deployment>("default", "recreated", "", set_greeting("two")).await?;
@@ -183,6 +190,7 @@ async fn check_workloads(watcher: &ClusterWatcher) -> anyhow::Result<()> {
         })
         .await?;
 
+    // Deleting the workloads garbage-collects their pods.
     for app in ["rolled", "recreated"] {
         client.delete::<Deployment>("default", app, DeleteOptions::default()).await?;
     }
@@ -284,6 +292,7 @@ async fn check_volume_binding(watcher: &ClusterWatcher) -> anyhow::Result<()> {
         })
         .await?;
 
+    // Deleting the claims releases their volumes.
     for name in &names {
         watcher
             .client

@@ -47,6 +47,7 @@ async fn deletions_do_not_overtake_pods() -> anyhow::Result<()> {
     wait_for_controllers(client).await?;
     check_last_changes_authorization(client, &daemons.client_as("scheduler")?).await?;
 
+    // Pause the controllers so that the creations and deletions queue up in their watches.
     kill(controllers, Signal::SIGSTOP)?;
     let creations = futures::stream::iter(0..PODS).map(|nth| create_pod(client, nth));
     creations.buffered(WRITES_MAX).try_collect::<()>().await?;
@@ -55,6 +56,7 @@ async fn deletions_do_not_overtake_pods() -> anyhow::Result<()> {
     deleted.buffered(WRITES_MAX).try_collect::<()>().await?;
     kill(controllers, Signal::SIGCONT)?;
 
+    // Half of the pods are orphaned and half are terminating. All of them still protect their PVCs.
     let is_terminating = |pod: &&Pod| pod.metadata.deletion_timestamp.is_some();
     let pods = eventually("each pod is orphaned or deleted", async || {
         let pods = list_all::<Pod>(client).await?;

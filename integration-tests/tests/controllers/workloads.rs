@@ -49,7 +49,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     ])
 }
 
-fn deployment(name: &str, replicas: u32, more: &Value) -> Value {
+fn deployment(name: &str, replicas: u32, extra_fields: &Value) -> Value {
     let mut container = json!({
         "name": "web", "image": IMAGE, "imagePullPolicy": "IfNotPresent",
         "env": [
@@ -60,7 +60,7 @@ fn deployment(name: &str, replicas: u32, more: &Value) -> Value {
         "readinessProbe": {"httpGet": {"path": "/readyz", "port": 8080}, "periodSeconds": 1},
     });
 
-    for (key, value) in more.as_object().into_iter().flatten() {
+    for (key, value) in extra_fields.as_object().into_iter().flatten() {
         container[key] = value.clone();
     }
 
@@ -120,11 +120,11 @@ async fn wait_for_response(address: &str) -> anyhow::Result<()> {
 async fn wait_for_page(address: &str, page: &str) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(10);
     let page = format!("\r\n\r\n{page}\n");
-    let mut same = 0;
+    let mut consecutive_matches = 0;
 
-    while same < MIN_MATCHING_RESPONSES {
+    while consecutive_matches < MIN_MATCHING_RESPONSES {
         let response = fetch(address, "/").await?;
-        same = if response.contains(&page) { same + 1 } else { 0 };
+        consecutive_matches = if response.contains(&page) { consecutive_matches + 1 } else { 0 };
         ensure!(Instant::now() < deadline, "wanted {page:?}, still answers {response:?}");
     }
 
@@ -141,9 +141,13 @@ async fn rolls_out_without_failures() -> anyhow::Result<()> {
     wait_for_response(&address).await?;
     let load = LoadGenerator::start(&address);
 
+    // Scale up and down under load.
     watcher.merge_patch::<Deployment>("web", json!({"spec": {"replicas": 5}})).await?;
-    let more = watcher.wait_for_ready_pods("web", 5).await?;
-    ensure!(first.iter().all(|old| more.iter().any(|p| uid(p) == uid(old))), "pods were replaced");
+    let scaled_pods = watcher.wait_for_ready_pods("web", 5).await?;
+    ensure!(
+        first.iter().all(|old| scaled_pods.iter().any(|p| uid(p) == uid(old))),
+        "pods were replaced"
+    );
     watcher.merge_patch::<Deployment>("web", json!({"spec": {"replicas": 3}})).await?;
     watcher.wait_for_rollout("web").await?;
 
@@ -184,26 +188,29 @@ async fn restarts_exited_containers() -> anyhow::Result<()> {
     watcher.create::<Deployment>(deployment("web", 2, &Value::Null)).await?;
     let pods = watcher.wait_for_ready_pods("web", 2).await?;
 
+    // A killed container restarts in the same pod.
     let victim = &pods[0];
     let id = container_status(victim, "web")["containerID"].as_str().context("no container")?;
     host::kill(&host::container_processes(id)?)?;
-    let again = watcher
+    let restarted_pod = watcher
         .wait_for("the killed container runs again", |watcher| {
             let pod = watcher.get::<Pod>("default", name(victim))?;
             (container_status(&pod, "web")["restartCount"] == 1 && is_ready(&pod)).then_some(pod)
         })
         .await?;
-    ensure!(uid(&again) == uid(victim), "the pod was replaced");
-    let ended = &container_status(&again, "web")["lastState"]["terminated"];
-    ensure!(ended["exitCode"] == 137 && ended["reason"] == "Error", "{ended}");
-    ensure!(container_status(&again, "web")["containerID"] != id, "the same container");
+    ensure!(uid(&restarted_pod) == uid(victim), "the pod was replaced");
+    let termination = &container_status(&restarted_pod, "web")["lastState"]["terminated"];
+    ensure!(termination["exitCode"] == 137 && termination["reason"] == "Error", "{termination}");
+    ensure!(container_status(&restarted_pod, "web")["containerID"] != id, "the same container");
 
+    // A deleted pod is replaced.
     watcher.client.delete::<Pod>("default", name(&pods[1]), DeleteOptions::default()).await?;
     let pods = watcher
         .wait_for("the deleted pod is replaced", |watcher| {
-            let now = watcher.pods("web");
-            let gone = now.iter().all(|p| uid(p) != uid(&pods[1]));
-            (gone && now.len() == 2 && now.iter().all(is_ready)).then_some(now)
+            let current_pods = watcher.pods("web");
+            let gone = current_pods.iter().all(|p| uid(p) != uid(&pods[1]));
+            (gone && current_pods.len() == 2 && current_pods.iter().all(is_ready))
+                .then_some(current_pods)
         })
         .await?;
     ensure!(pods.iter().any(|p| uid(p) == uid(victim)), "the other pod was replaced too");
@@ -239,6 +246,7 @@ async fn probes_control_restarts_and_endpoints() -> anyhow::Result<()> {
     watcher.wait_for_ready_pods("web", 1).await?;
     wait_for_response(&address).await?;
 
+    // A failed readiness probe removes the endpoint promptly, without a restart.
     std::fs::remove_file(file("ready"))?;
     watcher
         .wait_for("the pod is not ready", |watcher| {
@@ -247,7 +255,7 @@ async fn probes_control_restarts_and_endpoints() -> anyhow::Result<()> {
         })
         .await?;
     let unready_at = Instant::now();
-    let served = |watcher: &ClusterWatcher| {
+    let has_ready_endpoint = |watcher: &ClusterWatcher| {
         let slices = watcher.list::<EndpointSlice>();
         let mut endpoints = slices
             .iter()
@@ -257,7 +265,9 @@ async fn probes_control_restarts_and_endpoints() -> anyhow::Result<()> {
         endpoints.any(|e| e["conditions"]["ready"] == true)
     };
     watcher
-        .wait_for("the pod is out of its slice", |watcher| (!served(watcher)).then_some(()))
+        .wait_for("the pod is out of its slice", |watcher| {
+            (!has_ready_endpoint(watcher)).then_some(())
+        })
         .await?;
     let took = unready_at.elapsed();
     println!("out of the EndpointSlice {took:?} after the verdict");
@@ -270,13 +280,16 @@ async fn probes_control_restarts_and_endpoints() -> anyhow::Result<()> {
         );
     }
     std::fs::write(file("ready"), "")?;
-    watcher.wait_for("the pod is served again", |watcher| served(watcher).then_some(())).await?;
+    watcher
+        .wait_for("the pod is served again", |watcher| has_ready_endpoint(watcher).then_some(()))
+        .await?;
     let pod = watcher.get::<Pod>("default", "web").context("no pod")?;
     ensure!(
         container_status(&pod, "web")["restartCount"] == 0,
         "an unready container was restarted"
     );
 
+    // A failed liveness probe restarts the container.
     std::fs::remove_file(file("live"))?;
     let restarted = |watcher: &ClusterWatcher| {
         let pod = watcher.get::<Pod>("default", "web")?;
@@ -403,6 +416,7 @@ async fn provides_env_and_volumes() -> anyhow::Result<()> {
         .await?;
     ensure!(pod["status"]["phase"] == "Succeeded", "{}", pod["status"]);
 
+    // Check what the containers printed: environment variables, then volume contents.
     let env = cluster.container_log(&pod, "env")?;
     let ip = format!("IP={}", pod["status"]["podIP"].as_str().context("no address")?);
     for line in
@@ -416,7 +430,7 @@ async fn provides_env_and_volumes() -> anyhow::Result<()> {
     ensure!(files.starts_with("bluesesameapp=\"full\""), "{files}");
     ensure!(files.contains("kept") && files.contains("ey"), "no note or no token: {files}");
 
-    let left = cluster.dir().join("node/pods").join(uid(&pod)).join("volumes");
+    let volumes_dir = cluster.dir().join("node/pods").join(uid(&pod)).join("volumes");
 
     // Volumes that may hold secrets are on tmpfs.
     let mounted = std::fs::read_to_string("/proc/self/mounts")?;
@@ -424,9 +438,13 @@ async fn provides_env_and_volumes() -> anyhow::Result<()> {
     let in_memory: Vec<&str> = in_memory.filter_map(|line| line.split(' ').nth(1)).collect();
 
     for plugin in ["secret", "projected", "downward-api"] {
-        for volume in std::fs::read_dir(left.join(format!("kubernetes.io~{plugin}")))? {
+        for volume in std::fs::read_dir(volumes_dir.join(format!("kubernetes.io~{plugin}")))? {
             let path = volume?.path();
-            ensure!(in_memory.iter().any(|at| path == Path::new(at)), "{}", path.display());
+            ensure!(
+                in_memory.iter().any(|mount_point| path == Path::new(mount_point)),
+                "{}",
+                path.display()
+            );
         }
     }
 
@@ -437,8 +455,8 @@ async fn provides_env_and_volumes() -> anyhow::Result<()> {
         .await?;
 
     let deadline = Instant::now() + Duration::from_secs(5);
-    while left.exists() {
-        ensure!(Instant::now() < deadline, "{} is left", left.display());
+    while volumes_dir.exists() {
+        ensure!(Instant::now() < deadline, "{} is left", volumes_dir.display());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
@@ -446,14 +464,14 @@ async fn provides_env_and_volumes() -> anyhow::Result<()> {
 }
 
 /// A Job whose one container runs `command`.
-fn job(command: &[&str], more: &Value) -> Value {
+fn job(command: &[&str], extra_spec: &Value) -> Value {
     let container = json!({"name": "main", "image": IMAGE, "imagePullPolicy": "IfNotPresent", "command": command});
     let pod = json!({
         "restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "containers": [container],
     });
     let mut spec = json!({"template": {"spec": pod}});
 
-    for (key, value) in more.as_object().into_iter().flatten() {
+    for (key, value) in extra_spec.as_object().into_iter().flatten() {
         spec[key] = value.clone();
     }
 
@@ -477,8 +495,9 @@ async fn runs_jobs_to_completion() -> anyhow::Result<()> {
     let watcher = cluster.watcher().await?;
     let meta = |name: &str| json!({"name": name, "namespace": "default"});
 
-    let more = json!({"completions": 3, "parallelism": 2, "completionMode": "Indexed"});
-    let spec = job(&["/demo", "env"], &more);
+    // Create an indexed Job, a failing Job, a long-running Job and a CronJob.
+    let indexed = json!({"completions": 3, "parallelism": 2, "completionMode": "Indexed"});
+    let spec = job(&["/demo", "env"], &indexed);
     watcher.create::<Job>(json!({"metadata": meta("each"), "spec": spec})).await?;
     let never = json!({"backoffLimit": 0});
     let spec = job(&["/demo", "exit", "3"], &never);
@@ -489,27 +508,32 @@ async fn runs_jobs_to_completion() -> anyhow::Result<()> {
     let spec = json!({"schedule": "@every 1s", "jobTemplate": template});
     watcher.create::<CronJob>(json!({"metadata": meta("tick"), "spec": spec})).await?;
 
-    let ended = |name: &'static str, condition: &'static str| {
+    let job_with_condition = |name: &'static str, condition: &'static str| {
         move |watcher: &ClusterWatcher| {
             watcher.get::<Job>("default", name).filter(|job| has_condition(job, condition))
         }
     };
-    let each = watcher.wait_for("every index has succeeded", ended("each", "Complete")).await?;
-    ensure!(each["status"]["completedIndexes"] == "0-2", "{}", each["status"]);
-    ensure!(each["status"]["succeeded"] == 3, "{}", each["status"]);
+    // Each index ran once, with its own environment and hostname.
+    let indexed_job = watcher
+        .wait_for("every index has succeeded", job_with_condition("each", "Complete"))
+        .await?;
+    ensure!(indexed_job["status"]["completedIndexes"] == "0-2", "{}", indexed_job["status"]);
+    ensure!(indexed_job["status"]["succeeded"] == 3, "{}", indexed_job["status"]);
     let pods = pods_of(&watcher, "each");
     for index in 0..3 {
         let label = "batch.kubernetes.io/job-completion-index";
         let text = index.to_string();
-        let own = pods.iter().find(|p| p["metadata"]["labels"][label] == text);
-        let pod = own.with_context(|| format!("no pod of index {index}"))?;
+        let index_pod = pods.iter().find(|p| p["metadata"]["labels"][label] == text);
+        let pod = index_pod.with_context(|| format!("no pod of index {index}"))?;
         let env = cluster.container_log(pod, "main")?;
 
         for line in [format!("JOB_COMPLETION_INDEX={index}"), format!("HOSTNAME=each-{index}")] {
             ensure!(env.lines().any(|l| l == line), "{line} is not in {env}");
         }
     }
-    let failed = watcher.wait_for("the failing one has failed", ended("never", "Failed")).await?;
+    let failed = watcher
+        .wait_for("the failing one has failed", job_with_condition("never", "Failed"))
+        .await?;
     ensure!(failed["status"]["failed"] == 1, "{}", failed["status"]);
 
     // The Job tracking finalizer must not block deletion once the Job is gone.
@@ -524,6 +548,7 @@ async fn runs_jobs_to_completion() -> anyhow::Result<()> {
     let gone = |watcher: &ClusterWatcher| pods_of(watcher, "long").is_empty().then_some(());
     watcher.wait_for("the pods of the deleted Job are gone", gone).await?;
 
+    // The CronJob runs, and deleting it deletes its Jobs and their pods.
     watcher
         .wait_for("the CronJob has had success", |watcher| {
             let cron = watcher.get::<CronJob>("default", "tick")?;
@@ -533,8 +558,9 @@ async fn runs_jobs_to_completion() -> anyhow::Result<()> {
     watcher.client.delete::<CronJob>("default", "tick", cascading()).await?;
     watcher
         .wait_for("its Jobs and their pods go with it", |watcher| {
-            let of = |object: &Value| name(object).starts_with("tick-");
-            let left = watcher.list::<Job>().iter().any(of) || watcher.list::<Pod>().iter().any(of);
+            let is_from_cron_job = |object: &Value| name(object).starts_with("tick-");
+            let left = watcher.list::<Job>().iter().any(is_from_cron_job)
+                || watcher.list::<Pod>().iter().any(is_from_cron_job);
             (!left).then_some(())
         })
         .await?;
@@ -554,13 +580,14 @@ async fn autoscales_by_metrics() -> anyhow::Result<()> {
         version: "v1beta1".into(),
         resource: resource.into(),
     };
+    // The metrics API reports nodes and pods.
     let everything = Scope::default();
     let (nodes, _) = watcher.client.list_raw(&metrics_kind("nodes"), &everything).await?;
     let node: Value = serde_json::from_slice(&nodes.first().context("no node measured")?.json)?;
     ensure!(node["usage"]["memory"].as_str().is_some_and(|m| m.ends_with("Ki")), "{node}");
-    let of_web =
+    let web_scope =
         Scope { namespace: "default".into(), labels: "app=web".into(), ..Scope::default() };
-    let (pods, _) = watcher.client.list_raw(&metrics_kind("pods"), &of_web).await?;
+    let (pods, _) = watcher.client.list_raw(&metrics_kind("pods"), &web_scope).await?;
     ensure!(pods.len() == 1, "{} pods measured", pods.len());
     let pod: Value = serde_json::from_slice(&pods[0].json)?;
     ensure!(pod["containers"][0]["name"] == "web" && pod["window"].is_string(), "{pod}");
@@ -579,33 +606,33 @@ async fn autoscales_by_metrics() -> anyhow::Result<()> {
         }))
         .await?;
     watcher.wait_for_ready_pods("web", 3).await?;
-    let scaler = |wanted: i64| {
+    let wait_for_replicas = |wanted: i64| {
         let watcher = &watcher;
         async move {
-            let what = format!("the status says {wanted}");
+            let description = format!("the status says {wanted}");
             watcher
-                .wait_for(&what, |s| {
-                    let scaler = s.get::<HorizontalPodAutoscaler>("default", "web")?;
-                    let status = &scaler["status"];
-                    let is =
+                .wait_for(&description, |s| {
+                    let wait_for_replicas = s.get::<HorizontalPodAutoscaler>("default", "web")?;
+                    let status = &wait_for_replicas["status"];
+                    let has_converged =
                         status["currentReplicas"] == wanted && status["desiredReplicas"] == wanted;
-                    is.then_some(scaler)
+                    has_converged.then_some(wait_for_replicas)
                 })
                 .await
         }
     };
-    let status = scaler(3).await?["status"].clone();
+    let status = wait_for_replicas(3).await?["status"].clone();
     let mut limited = status["conditions"].as_array().into_iter().flatten();
     let limited = limited.find(|c| c["type"] == "ScalingLimited");
     ensure!(limited.is_some_and(|c| c["reason"] == "TooManyReplicas"), "{status}");
 
     // Raise the target to scale down again.
-    let goal = json!([{"op": "replace", "path": "/spec/metrics/0/resource/target/averageValue", "value": "10Gi"}]);
+    let raise_target = json!([{"op": "replace", "path": "/spec/metrics/0/resource/target/averageValue", "value": "10Gi"}]);
     watcher
         .client
-        .patch::<HorizontalPodAutoscaler>("default", "web", "", Patch::Json(goal))
+        .patch::<HorizontalPodAutoscaler>("default", "web", "", Patch::Json(raise_target))
         .await?;
-    scaler(1).await?;
+    wait_for_replicas(1).await?;
     watcher.wait_for_ready_pods("web", 1).await?;
     cluster.check_log(&[])
 }
@@ -641,8 +668,11 @@ async fn provisions_local_volumes() -> anyhow::Result<()> {
             }),
         )
     };
-    let named = || json!({"persistentVolumeClaim": {"claimName": "data"}});
-    watcher.create::<Pod>(one_shot("writes", &["write", "/data/note", "kept"], named())).await?;
+    // The first pod causes the volume to be provisioned, and writes to it.
+    let claim_volume = || json!({"persistentVolumeClaim": {"claimName": "data"}});
+    watcher
+        .create::<Pod>(one_shot("writes", &["write", "/data/note", "kept"], claim_volume()))
+        .await?;
     watcher.wait_for_success("writes").await?;
     let volume = watcher
         .wait_for("the volume is bound", |s| {
@@ -655,16 +685,17 @@ async fn provisions_local_volumes() -> anyhow::Result<()> {
     let bound = watcher.get::<PersistentVolumeClaim>("default", "data").context("no claim")?;
     ensure!(bound["status"]["capacity"]["storage"] == "10Mi", "{bound}");
 
+    // The data survives a cluster restart.
     cluster.kill()?;
     cluster.up()?;
     watcher = cluster.watcher().await?;
-    watcher.create::<Pod>(one_shot("reads", &["cat", "/data/note"], named())).await?;
+    watcher.create::<Pod>(one_shot("reads", &["cat", "/data/note"], claim_volume())).await?;
     let reader = watcher.wait_for_success("reads").await?;
     ensure!(cluster.container_log(&reader, "c")?.contains("kept"));
 
     // A generic ephemeral volume shares its pod's lifetime.
-    let own = json!({"ephemeral": {"volumeClaimTemplate": {"spec": claim}}});
-    watcher.create::<Pod>(one_shot("own", &["write", "/data/note", "mine"], own)).await?;
+    let ephemeral = json!({"ephemeral": {"volumeClaimTemplate": {"spec": claim}}});
+    watcher.create::<Pod>(one_shot("own", &["write", "/data/note", "mine"], ephemeral)).await?;
     watcher.wait_for_success("own").await?;
     let volumes = |s: &ClusterWatcher| s.list::<PersistentVolume>().len();
     ensure!(volumes(&watcher) == 2, "{} volumes", volumes(&watcher));

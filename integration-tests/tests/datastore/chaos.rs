@@ -38,7 +38,7 @@ const LEASE_HOLDERS: usize = 3;
 const WATCHERS: usize = 3;
 
 /// Warnings that the injected faults are expected to cause.
-const EXPECTED: &[&str] = &["disk full state changed"];
+const EXPECTED_WARNINGS: &[&str] = &["disk full state changed"];
 
 pub(crate) fn trials() -> Vec<Trial> {
     let missing = host::missing_among(&["root", "iproute2 and nftables"]);
@@ -48,14 +48,14 @@ pub(crate) fn trials() -> Vec<Trial> {
 
 fn chaos() -> anyhow::Result<()> {
     let mut cluster = NetnsStoreCluster::build()?;
-    let done = host::block_on(run_faults_and_check(&mut cluster));
-    if done.is_err() {
+    let result = host::block_on(run_faults_and_check(&mut cluster));
+    if result.is_err() {
         for index in 0..MEMBERS {
             eprintln!("== m{index}\n{}", cluster.log(index).unwrap_or_default());
         }
     }
 
-    done
+    result
 }
 
 fn env_or(name: &str, default: u64) -> anyhow::Result<u64> {
@@ -71,35 +71,38 @@ async fn run_faults_and_check(cluster: &mut NetnsStoreCluster) -> anyhow::Result
     let seconds = env_or("SECONDS", 0)?;
     eprintln!("SEED={seed}");
     let mut rng = Rng::new(seed);
+    // Start the members and the clients.
     for index in 0..MEMBERS {
         cluster.start(index)?;
     }
     let channels = (0..MEMBERS).map(|index| cluster.channel(index)).collect::<Result<_, _>>()?;
     let clients = Clients::new(channels);
-    let mut working = JoinSet::new();
-    let mut watching = JoinSet::new();
+    let mut workers = JoinSet::new();
+    let mut watchers = JoinSet::new();
     for _ in 0..WATCHERS {
-        watching.spawn(clients.clone().watch(MemberPicker::new(rng.fork())));
+        watchers.spawn(clients.clone().watch(MemberPicker::new(rng.fork())));
     }
     for _ in 0..WORKERS {
-        working.spawn(clients.clone().run_operations(MemberPicker::new(rng.fork())));
+        workers.spawn(clients.clone().run_operations(MemberPicker::new(rng.fork())));
     }
     for _ in 0..LEASE_HOLDERS {
-        working.spawn(clients.clone().hold_leases(MemberPicker::new(rng.fork())));
+        workers.spawn(clients.clone().hold_leases(MemberPicker::new(rng.fork())));
     }
     clients.wait_for_progress("the cluster accepts writes", async || Ok(())).await?;
 
-    let began = Instant::now();
+    // Inject every fault once, then repeat with double faults until the time is up.
+    let started_at = Instant::now();
     let mut nemesis = Nemesis { cluster, clients: &clients, rng, double_faults: false };
     nemesis.force_snapshot_install().await?;
     nemesis.round().await?;
-    while began.elapsed() < Duration::from_secs(seconds) {
+    while started_at.elapsed() < Duration::from_secs(seconds) {
         nemesis.double_faults = true;
         nemesis.round().await?;
     }
+    // Stop the clients and check their observations against the store's history.
     clients.stop();
-    working.join_all().await;
-    let (history, watched) = settle(&clients, watching).await?;
+    workers.join_all().await;
+    let (history, watched) = settle(&clients, watchers).await?;
     let recorded = clients.observations();
     eprintln!(
         "{} changes, {} writes acknowledged, {} answers, {} reads of several keys, {} leases",
@@ -112,7 +115,7 @@ async fn run_faults_and_check(cluster: &mut NetnsStoreCluster) -> anyhow::Result
     let violations = checks::violations(&recorded, &history, &watched);
     ensure!(violations.is_empty(), "SEED={seed}:\n{}", violations.join("\n"));
     for index in 0..MEMBERS {
-        integration_tests::check_log(&cluster.log(index)?, EXPECTED)
+        integration_tests::check_log(&cluster.log(index)?, EXPECTED_WARNINGS)
             .with_context(|| format!("m{index}"))?;
     }
     Ok(())
@@ -122,7 +125,7 @@ async fn run_faults_and_check(cluster: &mut NetnsStoreCluster) -> anyhow::Result
 /// watcher's events.
 async fn settle(
     clients: &Clients,
-    watching: JoinSet<WatchedEvents>,
+    watchers: JoinSet<WatchedEvents>,
 ) -> anyhow::Result<(Vec<Change>, Vec<WatchedEvents>)> {
     eventually("leases end", async || {
         let mut client = LeaseClient::new(clients.channel(0));
@@ -132,20 +135,21 @@ async fn settle(
     })
     .await?;
 
-    let last = eventually("a last write", async || {
+    let final_revision = eventually("a last write", async || {
         let end = Bytes::from_static(b"end");
         let put = PutRequest { key: end.clone(), value: end, ..Default::default() };
         let response = KvClient::new(clients.channel(0)).put(put).await?.into_inner();
         Ok(response.header.context("no header")?.revision)
     })
     .await?;
-    clients.set_final_revision(last);
+    clients.set_final_revision(final_revision);
 
     eventually("the members' hashes match", async || {
         let mut hashes = Vec::new();
         for index in 0..MEMBERS {
             let mut client = MaintenanceClient::new(clients.channel(index));
-            let response = client.hash_kv(HashKvRequest { revision: last }).await?.into_inner();
+            let response =
+                client.hash_kv(HashKvRequest { revision: final_revision }).await?.into_inner();
             hashes.push(response.hash);
         }
 
@@ -156,23 +160,29 @@ async fn settle(
 
     let mut histories = Vec::new();
     for index in 0..MEMBERS {
-        histories
-            .push(tokio::time::timeout(WAIT_TIMEOUT, read_history(clients, index, last)).await??);
+        histories.push(
+            tokio::time::timeout(WAIT_TIMEOUT, read_history(clients, index, final_revision))
+                .await??,
+        );
     }
 
     for (index, changes) in histories.iter().enumerate() {
         ensure!(*changes == histories[0], "m{index} has a different history than m0");
     }
 
-    let watched = tokio::time::timeout(WAIT_TIMEOUT, watching.join_all());
+    let watched = tokio::time::timeout(WAIT_TIMEOUT, watchers.join_all());
     Ok((histories.swap_remove(0), watched.await.context("watchers do not catch up")?))
 }
 
 /// Reads a member's complete history through a watch.
-async fn read_history(clients: &Clients, index: usize, last: i64) -> anyhow::Result<Vec<Change>> {
+async fn read_history(
+    clients: &Clients,
+    index: usize,
+    final_revision: i64,
+) -> anyhow::Result<Vec<Change>> {
     let mut watch = clients::watch(clients.channel(index), 1).await?;
     let mut changes: Vec<Change> = Vec::new();
-    while changes.last().is_none_or(|change| change.0 < last) {
+    while changes.last().is_none_or(|change| change.0 < final_revision) {
         let response = watch.message().await?.context("the watch closed")?;
         ensure!(!response.canceled, "cancelled: {}", response.cancel_reason);
         changes.extend(response.events.into_iter().map(clients::change));

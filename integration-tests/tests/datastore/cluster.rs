@@ -75,6 +75,7 @@ async fn loses_no_writes() -> anyhow::Result<()> {
     let writers = Writers::start(&endpoints);
     writers.wait_for_progress("the cluster accepts writes").await?;
 
+    // Kill and restart each member in turn.
     for index in INITIAL_MEMBERS {
         members.kill(index)?;
         writers.wait_for_progress(&format!("without member {index}")).await?;
@@ -92,12 +93,14 @@ async fn loses_no_writes() -> anyhow::Result<()> {
             .await?;
     }
 
+    // Every member has every acknowledged write.
     let written = writers.stop().await;
     for endpoint in &endpoints {
         ensure_has_keys(endpoint, &written).await?;
     }
 
     wait_for_equal_hashes(&members, &INITIAL_MEMBERS).await?;
+    // The same holds after all members are killed at once.
     for index in INITIAL_MEMBERS {
         members.kill(index)?;
     }
@@ -127,23 +130,25 @@ async fn loses_no_writes() -> anyhow::Result<()> {
 
 /// Grants, renews and inspects a lease through different members.
 async fn check_leases(endpoints: &[String]) -> anyhow::Result<()> {
-    let index = |index: usize| channel(&endpoints[index]).map(LeaseClient::new);
+    let lease_client =
+        |lease_client: usize| channel(&endpoints[lease_client]).map(LeaseClient::new);
     let grant = LeaseGrantRequest { ttl: 600, id: 7 };
-    eventually("a lease is granted", async || Ok(index(0)?.lease_grant(grant).await?)).await?;
+    eventually("a lease is granted", async || Ok(lease_client(0)?.lease_grant(grant).await?))
+        .await?;
 
-    for through in 0..endpoints.len() {
+    for member in 0..endpoints.len() {
         let request = tokio_stream::iter([LeaseKeepAliveRequest { id: 7 }]);
         let response =
-            index(through)?.lease_keep_alive(request).await?.into_inner().message().await?;
+            lease_client(member)?.lease_keep_alive(request).await?.into_inner().message().await?;
 
         ensure!(
             response.as_ref().is_some_and(|a| a.ttl == 600),
-            "renewed through {through}: {response:?}"
+            "renewed through {member}: {response:?}"
         );
 
         let requested = LeaseTimeToLiveRequest { id: 7, keys: false };
-        let left = index(through)?.lease_time_to_live(requested).await?.into_inner();
-        ensure!((590..=600).contains(&left.ttl), "seen through {through}: {left:?}");
+        let left = lease_client(member)?.lease_time_to_live(requested).await?.into_inner();
+        ensure!((590..=600).contains(&left.ttl), "seen through {member}: {left:?}");
     }
 
     Ok(())
@@ -160,28 +165,30 @@ async fn raise_no_space_alarm(endpoint: &str, member_id: u64) -> anyhow::Result<
 
 async fn members_are_added_and_removed() -> anyhow::Result<()> {
     let mut members = start_three_members()?;
-    let first = wait_for_leader(&members, &INITIAL_MEMBERS).await?;
+    let old_leader = wait_for_leader(&members, &INITIAL_MEMBERS).await?;
     for number in 0..200 {
-        put(&members.endpoint(first), &format!("data/{number:03}"), "x").await?;
+        put(&members.endpoint(old_leader), &format!("data/{number:03}"), "x").await?;
     }
 
     // A stopping leader transfers leadership, and writes continue at once.
-    let began = Instant::now();
-    members.terminate(first)?;
-    let others: Vec<usize> = INITIAL_MEMBERS.into_iter().filter(|index| *index != first).collect();
-    let next = wait_for_leader(&members, &others).await?;
+    let started_at = Instant::now();
+    members.terminate(old_leader)?;
+    let others: Vec<usize> =
+        INITIAL_MEMBERS.into_iter().filter(|index| *index != old_leader).collect();
+    let new_leader = wait_for_leader(&members, &others).await?;
     put(&members.endpoint(others[0]), "data/after", "x").await?;
-    ensure!(began.elapsed() < HAND_OVER_MAX, "the hand-over took {:?}", began.elapsed());
-    ensure!(members.wait_for_exit(first).await?.success(), "the member exited with an error");
+    ensure!(started_at.elapsed() < HAND_OVER_MAX, "the hand-over took {:?}", started_at.elapsed());
+    ensure!(members.wait_for_exit(old_leader).await?.success(), "the member exited with an error");
     ensure!(
-        members.log(first)?.contains("transferred leadership"),
+        members.log(old_leader)?.contains("transferred leadership"),
         "leadership was not transferred"
     );
-    members.start(first)?;
-    eventually("the member has restarted", async || status(&members.endpoint(first)).await).await?;
+    members.start(old_leader)?;
+    eventually("the member has restarted", async || status(&members.endpoint(old_leader)).await)
+        .await?;
 
     // Add a learner through a follower. It catches up from a snapshot and is promoted.
-    let follower = members.endpoint(first);
+    let follower = members.endpoint(old_leader);
     let peer_ur_ls = vec![members.peer_url(3)];
     let add = MemberAddRequest { peer_ur_ls, is_learner: true };
     let mut again = add.clone();
@@ -193,7 +200,7 @@ async fn members_are_added_and_removed() -> anyhow::Result<()> {
     let again = cluster.member_add(again).await.err().context("it was added twice")?;
     ensure!(again.message() == "etcdserver: Peer URLs already exists", "{again}");
     members.bootstrap(3, "existing", &[0, 1, 2, 3])?;
-    let all = [0, 1, 2, 3];
+    let all_members = [0, 1, 2, 3];
     eventually("the learner has caught up", async || {
         let status = status(&members.endpoint(3)).await?;
         ensure!(status.is_learner, "the learner is already a voter");
@@ -208,16 +215,16 @@ async fn members_are_added_and_removed() -> anyhow::Result<()> {
     })
     .await?;
     eventually("the promoted member serves reads", async || {
-        let found = count(&members.endpoint(3), "data/").await?;
-        ensure!(found == 201, "{found} keys");
+        let key_count = count(&members.endpoint(3), "data/").await?;
+        ensure!(key_count == 201, "{key_count} keys");
         Ok(())
     })
     .await?;
-    wait_for_equal_hashes(&members, &all).await?;
+    wait_for_equal_hashes(&members, &all_members).await?;
 
     // Remove the leader. It exits, and its NOSPACE alarm is cleared.
     let listed = cluster.member_list(MemberListRequest { linearizable: true }).await?.into_inner();
-    let next_name = StoreCluster::name(next);
+    let next_name = StoreCluster::name(new_leader);
     let leaving = listed.members.iter().find(|m| m.name == next_name).context("no such member")?.id;
     raise_no_space_alarm(&members.endpoint(3), leaving).await?;
     ensure!(
@@ -225,51 +232,53 @@ async fn members_are_added_and_removed() -> anyhow::Result<()> {
         "a write succeeded despite the NOSPACE alarm"
     );
     cluster.member_remove(MemberRemoveRequest { id: leaving }).await?;
-    members.wait_for_exit(next).await?;
-    let log = members.log(next)?;
+    members.wait_for_exit(new_leader).await?;
+    let log = members.log(new_leader)?;
     ensure!(
         log.contains("removed from the cluster"),
         "the log does not give the reason for the exit:\n{log}"
     );
-    let left: Vec<usize> = all.into_iter().filter(|index| *index != next).collect();
+    let left: Vec<usize> = all_members.into_iter().filter(|index| *index != new_leader).collect();
     wait_for_leader(&members, &left).await?;
     eventually("writes succeed", async || put(&members.endpoint(3), "data/last", "x").await)
         .await?;
     wait_for_equal_hashes(&members, &left).await?;
 
     // A removed member cannot restart.
-    members.start(next)?;
-    ensure!(!members.wait_for_exit(next).await?.success(), "a removed member runs");
+    members.start(new_leader)?;
+    ensure!(!members.wait_for_exit(new_leader).await?.success(), "a removed member runs");
     members.check_logs(&["removed from the cluster"])
 }
 
 async fn etcdctl_manages_membership() -> anyhow::Result<()> {
     let mut members = start_three_members()?;
     wait_for_leader(&members, &INITIAL_MEMBERS).await?;
-    let all = members.endpoints();
+    let endpoints = members.endpoints();
     eventually("all members have published their client URLs", async || {
-        let listed = etcdctl(&all, &["member", "list"])?;
+        let listed = etcdctl(&endpoints, &["member", "list"])?;
         ensure!(listed.len() == 3 && listed.iter().all(|m| m[1] == "started"), "{listed:?}");
         ensure!(listed.iter().all(|m| m[4].starts_with("http://127.0.0.1:")), "{listed:?}");
         Ok(())
     })
     .await?;
+    // Inspect the members and move the leadership to a follower.
     let status = etcdctl(&members.endpoint(0), &["endpoint", "status", "--cluster"])?;
     ensure!(status.len() == 3, "{status:?}");
     let follower = status.iter().find(|s| s[4] == "false").context("all lead")?[1].clone();
-    etcdctl(&all, &["move-leader", &follower])?;
-    let status = etcdctl(&all, &["endpoint", "status"])?;
-    let leads = |s: &&Vec<String>| s[4] == "true";
-    ensure!(status.iter().find(leads).is_some_and(|s| s[1] == follower), "{status:?}");
+    etcdctl(&endpoints, &["move-leader", &follower])?;
+    let status = etcdctl(&endpoints, &["endpoint", "status"])?;
+    let is_leader = |s: &&Vec<String>| s[4] == "true";
+    ensure!(status.iter().find(is_leader).is_some_and(|s| s[1] == follower), "{status:?}");
     etcdctl(&members.endpoint(1), &["put", "key", "value"])?;
     let read = etcdctl(&members.endpoint(2), &["get", "key"])?.concat();
     ensure!(read == ["key", "value"], "{read:?}");
 
+    // Add a member, check that its data matches, and remove it again.
     let url = format!("--peer-urls={}", members.peer_url(3));
-    etcdctl(&all, &["member", "add", "m3", &url])?;
+    etcdctl(&endpoints, &["member", "add", "m3", &url])?;
     members.bootstrap(3, "existing", &[0, 1, 2, 3])?;
     let new = eventually("the new member is started", async || {
-        let listed = etcdctl(&all, &["member", "list"])?;
+        let listed = etcdctl(&endpoints, &["member", "list"])?;
         let new = listed.into_iter().find(|m| m[2] == "m3" && m[1] == "started");
         new.context("not started yet")
     })
@@ -278,9 +287,9 @@ async fn etcdctl_manages_membership() -> anyhow::Result<()> {
         .await?;
     let hashes = etcdctl(&members.endpoint(0), &["endpoint", "hashkv", "--cluster"])?;
     ensure!(hashes.len() == 4 && hashes.iter().all(|h| h[1] == hashes[0][1]), "{hashes:?}");
-    etcdctl(&all, &["member", "remove", &new[0]])?;
+    etcdctl(&endpoints, &["member", "remove", &new[0]])?;
     members.wait_for_exit(3).await?;
-    let left = etcdctl(&all, &["member", "list"])?;
+    let left = etcdctl(&endpoints, &["member", "list"])?;
     ensure!(left.len() == 3, "{left:?}");
     members.check_logs(&["removed from the cluster"])
 }
@@ -310,11 +319,12 @@ async fn rejects_foreign_peers() -> anyhow::Result<()> {
         "a member with a foreign CA accepted a write"
     );
 
+    // The peer port accepts only client certificates from the cluster's own CA.
     let read = |file: &str| std::fs::read_to_string(foreign_pki.with_file_name("pki").join(file));
     let stranger = |file: &str| std::fs::read_to_string(foreign_pki.join(file));
-    let own = (read("node-m.crt")?, read("node-m.key")?);
+    let trusted = (read("node-m.crt")?, read("node-m.key")?);
     let foreign = (stranger("node-m.crt")?, stranger("node-m.key")?);
-    for (identity, accepted) in [(Some(own), true), (Some(foreign), false), (None, false)] {
+    for (identity, accepted) in [(Some(trusted), true), (Some(foreign), false), (None, false)] {
         let tls = daemon::net::tls::ClientTls { ca: read("ca.crt")?, identity, server_name: None };
         let channel = daemon::net::channel::connect(&members.peer_url(0), Some(&tls))?;
         let listed = ClusterClient::new(channel).member_list(MemberListRequest::default()).await;
@@ -343,37 +353,42 @@ async fn progress_notifications_are_linearizable() -> anyhow::Result<()> {
         let response = client.watch(ReceiverStream::new(request)).await?;
         ensure!(response.metadata().contains_key("ironclad-progress"), "{:?}", response.metadata());
 
-        let mut notices = response.into_inner();
-        ensure!(notices.message().await?.is_some_and(|m| m.created), "no watch at member {index}");
-        watches.push((requests, notices));
+        let mut responses = response.into_inner();
+        ensure!(
+            responses.message().await?.is_some_and(|m| m.created),
+            "no watch at member {index}"
+        );
+        watches.push((requests, responses));
     }
 
+    // Write through one member and request progress from the next.
     let progress = || watch_request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
     for round in 0..300 {
         let mut writer = KvClient::new(channel(&members.endpoint(round % INITIAL_MEMBERS.len()))?);
         let put = PutRequest { key: "k".into(), ..PutRequest::default() };
         let written = writer.put(put).await?.into_inner().header.map_or(0, |h| h.revision);
-        let (requests, notices) = &mut watches[(round + 1) % INITIAL_MEMBERS.len()];
+        let (requests, responses) = &mut watches[(round + 1) % INITIAL_MEMBERS.len()];
         requests.send(progress()).await?;
 
-        let notice = notices.message().await?.context("the watch closed")?;
-        let revision = notice.header.map_or(0, |header| header.revision);
+        let notification = responses.message().await?.context("the watch closed")?;
+        let revision = notification.header.map_or(0, |header| header.revision);
         ensure!(revision >= written, "round {round}: {revision} after {written}");
     }
 
+    // Without a quorum, the watch fails instead of reporting progress.
     members.kill(0)?;
     members.kill(1)?;
 
-    let (requests, notices) = &mut watches[2];
+    let (requests, responses) = &mut watches[2];
     requests.send(progress()).await?;
 
-    let alone = tokio::time::timeout(HAND_OVER_MAX, notices.message()).await?;
+    let alone = tokio::time::timeout(HAND_OVER_MAX, responses.message()).await?;
     ensure!(alone.is_err(), "a member without quorum sent a progress notification: {alone:?}");
     Ok(())
 }
 
-fn watch_request(what: RequestUnion) -> WatchRequest {
-    WatchRequest { request_union: Some(what) }
+fn watch_request(request: RequestUnion) -> WatchRequest {
+    WatchRequest { request_union: Some(request) }
 }
 
 /// A backup restores into a new cluster with the revision bumped.
@@ -390,6 +405,7 @@ async fn snapshot_restores() -> anyhow::Result<()> {
     let file = file.display().to_string();
     let data = format!("data_dir={}", data.display());
     let tool = integration_tests::binary_path("ironclad-store")?.display().to_string();
+    // Save a snapshot with etcdctl, if it is installed, and with the store's own CLI.
     if has_etcdctl() {
         etcdctl(&endpoint, &["snapshot", "save", &file])?;
         host::output(&tool, &["snapshot", "verify", &file])?;
@@ -398,15 +414,18 @@ async fn snapshot_restores() -> anyhow::Result<()> {
     let listen = endpoint.rsplit('/').next().unwrap_or(&endpoint);
     let from = format!("client.listen={listen}");
     host::output(&tool, &["snapshot", "save", &file, "--set", &from])?;
-    let cut = std::fs::read(&file)?;
-    std::fs::write(format!("{file}.cut"), &cut[..cut.len() - 1])?;
+    // A truncated backup fails verification.
+    let backup = std::fs::read(&file)?;
+    std::fs::write(format!("{file}.cut"), &backup[..backup.len() - 1])?;
     let rejected = host::output(&tool, &["snapshot", "verify", &format!("{file}.cut")]);
     ensure!(rejected.is_err(), "a truncated backup passed verification");
+    // Restore with a revision bump. Restoring over existing data fails.
     let restore = ["snapshot", "restore", &file, "--raise", "5000", "--set", &data];
     host::output(&tool, &restore)?;
     ensure!(host::output(&tool, &restore).is_err(), "restored over a store");
     drop(members);
 
+    // The restored store has every key and accepts writes.
     let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
     let listen = format!("client.listen=127.0.0.1:{port}");
     let mut child = std::process::Command::new(&tool)
@@ -415,9 +434,9 @@ async fn snapshot_restores() -> anyhow::Result<()> {
         .spawn()?;
     let endpoint = format!("http://127.0.0.1:{port}");
     let checked = async {
-        let found =
+        let key_count =
             eventually("the restored store responds", async || count(&endpoint, "kept/").await);
-        ensure!(found.await? == 30, "keys are missing");
+        ensure!(key_count.await? == 30, "keys are missing");
 
         let status = MaintenanceClient::new(channel(&endpoint)?).status(StatusRequest {}).await?;
         let revision = status.into_inner().header.map_or(0, |header| header.revision);

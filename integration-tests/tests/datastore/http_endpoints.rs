@@ -47,10 +47,12 @@ impl HttpClient {
                     http_get(http, &self.address, path, TcpStream::connect(&self.address).await?)
                         .await
                 }
-                Some([one, _]) if http == Http::V1 => {
-                    http_get(http, &self.address, path, one.dial().await?).await
+                Some([http1_target, _]) if http == Http::V1 => {
+                    http_get(http, &self.address, path, http1_target.dial().await?).await
                 }
-                Some([_, two]) => http_get(http, &self.address, path, two.dial().await?).await,
+                Some([_, http2_target]) => {
+                    http_get(http, &self.address, path, http2_target.dial().await?).await
+                }
             }
         };
 

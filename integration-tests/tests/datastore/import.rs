@@ -27,6 +27,7 @@ const KEYS: usize = 3000;
 
 /// Writes per transaction. etcd allows 128.
 const WRITES: usize = 100;
+/// Each lease's ID and TTL in seconds.
 const LEASES: [(i64, i64); 3] = [(0x11, 600), (0x22, 3600), (0x33, 100_000)];
 
 pub(crate) fn trials() -> Vec<Trial> {
@@ -65,17 +66,17 @@ async fn range_all(endpoint: &str) -> anyhow::Result<RangeResponse> {
 async fn leases(endpoint: &str) -> anyhow::Result<Vec<(i64, i64)>> {
     let mut client = LeaseClient::new(channel(endpoint)?);
     let listed = client.lease_leases(LeaseLeasesRequest {}).await?.into_inner().leases;
-    let mut found = Vec::new();
+    let mut granted = Vec::new();
 
     for lease in listed {
         let request = LeaseTimeToLiveRequest { id: lease.id, keys: false };
         let response = client.lease_time_to_live(request).await?.into_inner();
         ensure!(response.ttl > 0 && response.ttl <= response.granted_ttl, "{response:?}");
-        found.push((response.id, response.granted_ttl));
+        granted.push((response.id, response.granted_ttl));
     }
 
-    found.sort_unstable();
-    Ok(found)
+    granted.sort_unstable();
+    Ok(granted)
 }
 
 /// Writes a mix of keys: overwritten, transactional, leased, large, empty and deleted.
@@ -86,8 +87,8 @@ async fn fill(endpoint: &str) -> anyhow::Result<()> {
     }
 
     let mut kv = KvClient::new(channel(endpoint)?);
-    let wanted: Vec<usize> = (0..KEYS).collect();
-    for batch in wanted.chunks(WRITES) {
+    let indices: Vec<usize> = (0..KEYS).collect();
+    for batch in indices.chunks(WRITES) {
         let operation = |n: &usize| {
             let lease = LEASES.get(n % 7).map_or(0, |(id, _)| *id);
             let put = put(format!("/registry/pods/{n:05}"), &[b'v'; 200], lease);
@@ -123,12 +124,13 @@ async fn imports_keys_and_leases() -> anyhow::Result<()> {
     let data = format!("data_dir={}", dir.path().join("data").display());
     check_interrupted_import(dir.path(), &data).await?;
     run_store_cli(&["import", "--from", &from, "--set", &data])?;
-    let again = run_store_cli(&["import", "--from", &from, "--set", &data]);
-    ensure!(again.is_err(), "imported over a store");
+    let second_import = run_store_cli(&["import", "--from", &from, "--set", &data]);
+    ensure!(second_import.is_err(), "imported over a store");
     let before = range_all(&from).await?;
     let lease_ttls = leases(&from).await?;
     drop(source);
 
+    // Keys and leases are identical, and the revision has advanced by one.
     let (_store, endpoint) = start_store(dir.path(), &data)?;
     let after = eventually("the store responds", async || range_all(&endpoint).await).await?;
     let revision = |r: &RangeResponse| r.header.as_ref().map_or(0, |header| header.revision);
@@ -156,8 +158,8 @@ async fn imports_keys_and_leases() -> anyhow::Result<()> {
     let request = tokio_stream::wrappers::ReceiverStream::new(request);
     let mut responses = client.watch(request).await?.into_inner();
     ensure!(responses.message().await?.is_some_and(|m| m.created), "the watch does not begin");
-    let end = responses.message().await?.context("no end")?;
-    ensure!(end.canceled && end.compact_revision == new, "{end:?}");
+    let cancellation = responses.message().await?.context("no end")?;
+    ensure!(cancellation.canceled && cancellation.compact_revision == new, "{cancellation:?}");
     requests.send(watch(new)).await?;
     ensure!(responses.message().await?.is_some_and(|m| m.created), "the watch does not begin");
 
@@ -175,8 +177,8 @@ async fn imports_keys_and_leases() -> anyhow::Result<()> {
     let txn = TxnRequest { compare: vec![is_fifth], success, ..TxnRequest::default() };
     ensure!(kv.txn(txn).await?.into_inner().succeeded, "a version is another");
     let event = responses.message().await?.context("no event")?;
-    let at = event.events.first().and_then(|e| e.kv.as_ref()).map(|kv| kv.mod_revision);
-    ensure!(at == Some(new + 1), "{event:?}");
+    let mod_revision = event.events.first().and_then(|e| e.kv.as_ref()).map(|kv| kv.mod_revision);
+    ensure!(mod_revision == Some(new + 1), "{event:?}");
     check_log(&std::fs::read_to_string(dir.path().join("store.log"))?, &[])
 }
 
@@ -219,6 +221,7 @@ async fn imports_users() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let (source, from) = etcd::start_etcd(dir.path()).await?;
     let ctl = |args: &[&str]| etcdctl(&from, args);
+    // Set up users and a role in etcd, and enable authentication.
     ctl(&["put", "/app/a", "1"])?;
     ctl(&["user", "add", "root:secret"])?;
     ctl(&["user", "grant-role", "root", "root"])?;
@@ -233,8 +236,8 @@ async fn imports_users() -> anyhow::Result<()> {
     std::fs::write(&password, "wrong\n")?;
     let password_file = password.display().to_string();
     let expect_rejected = |args: &[&str], expected: &str| {
-        let all = [&["import", "--from", &from, "--set", &data], args].concat();
-        let output = run_store_cli(&all)
+        let full_args = [&["import", "--from", &from, "--set", &data], args].concat();
+        let output = run_store_cli(&full_args)
             .err()
             .map(|error| format!("{error:#}"))
             .context("the import was not rejected")?;
@@ -242,6 +245,7 @@ async fn imports_users() -> anyhow::Result<()> {
 
         Ok(())
     };
+    // The import needs root's password, and `--without-passwords` because other passwords are lost.
     expect_rejected(&[], "--user and --password-file")?;
     let login = ["--user", "root", "--password-file", &password_file];
     expect_rejected(&login, "log in as root: etcdserver: authentication failed")?;
@@ -252,6 +256,7 @@ async fn imports_users() -> anyhow::Result<()> {
     )?;
     drop(source);
 
+    // Roles and data are imported, but only root can log in.
     let (_store, endpoint) = start_store(dir.path(), &data)?;
     let log_in = async |name: &str, password: &str| {
         let name = name.to_owned();

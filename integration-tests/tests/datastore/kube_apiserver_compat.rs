@@ -103,13 +103,18 @@ impl KubeEtcdClient {
         Ok(self.range(RangeRequest { key: key.to_owned().into(), ..Default::default() }).await?)
     }
 
-    /// Lists up to `limit` keys starting at `from`, at revision `at`.
-    async fn list(&self, from: &str, limit: i64, at: i64) -> Result<RangeResponse, tonic::Status> {
+    /// Lists up to `limit` keys starting at `from`, at revision `at_revision`.
+    async fn list(
+        &self,
+        from: &str,
+        limit: i64,
+        at_revision: i64,
+    ) -> Result<RangeResponse, tonic::Status> {
         self.range(RangeRequest {
             key: from.to_owned().into(),
             range_end: prefix_end(PREFIX),
             limit,
-            revision: at,
+            revision: at_revision,
             ..Default::default()
         })
         .await
@@ -139,12 +144,17 @@ impl KubeEtcdClient {
         self.txn_if_unchanged(key, revision, Op::RequestDeleteRange(delete)).await
     }
 
-    async fn txn_if_unchanged(&self, key: Bytes, at: i64, op: Op) -> anyhow::Result<TxnResponse> {
+    async fn txn_if_unchanged(
+        &self,
+        key: Bytes,
+        at_revision: i64,
+        op: Op,
+    ) -> anyhow::Result<TxnResponse> {
         let compare = Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),
             key: key.clone(),
-            target_union: Some(TargetUnion::ModRevision(at)),
+            target_union: Some(TargetUnion::ModRevision(at_revision)),
             ..Default::default()
         };
 
@@ -167,9 +177,9 @@ impl KubeEtcdClient {
         ensure!(created.succeeded && first > 1, "{created:?}");
 
         // A second create returns the existing value.
-        let taken = self.put(&key, "two", 0).await?;
-        let existing = failure_range(&taken)?;
-        ensure!(!taken.succeeded && existing.kvs.len() == 1, "{taken:?}");
+        let conflict = self.put(&key, "two", 0).await?;
+        let existing = failure_range(&conflict)?;
+        ensure!(!conflict.succeeded && existing.kvs.len() == 1, "{conflict:?}");
 
         ensure!(
             existing.kvs[0].value == "one" && existing.kvs[0].mod_revision == first,
@@ -180,20 +190,24 @@ impl KubeEtcdClient {
         let second = revision(&updated)?;
         ensure!(updated.succeeded && second == first + 1, "{updated:?}");
 
-        let late = self.delete(&key, first).await?;
-        ensure!(!late.succeeded && failure_range(&late)?.kvs[0].mod_revision == second, "{late:?}");
+        // A delete with a stale revision fails and returns the current value.
+        let stale_delete = self.delete(&key, first).await?;
+        ensure!(
+            !stale_delete.succeeded && failure_range(&stale_delete)?.kvs[0].mod_revision == second,
+            "{stale_delete:?}"
+        );
 
         // Old revisions stay readable.
         let request =
             RangeRequest { key: key.clone().into(), revision: first, ..Default::default() };
         ensure!(self.range(request).await?.kvs[0].value == "one", "history");
 
-        let gone = self.delete(&key, second).await?;
-        let deleted = match gone.responses.first().and_then(|r| r.response.as_ref()) {
+        let deletion = self.delete(&key, second).await?;
+        let deleted = match deletion.responses.first().and_then(|r| r.response.as_ref()) {
             Some(Answer::ResponseDeleteRange(response)) => response.deleted,
             other => anyhow::bail!("{other:?}"),
         };
-        ensure!(gone.succeeded && deleted == 1, "{gone:?}");
+        ensure!(deletion.succeeded && deleted == 1, "{deletion:?}");
 
         // Deleting a missing key reads nothing.
         let again = self.delete(&key, second).await?;
@@ -209,20 +223,20 @@ impl KubeEtcdClient {
 
         self.put("/registry/podtemplates/default/other", "x", 0).await?;
         let page = self.list(PREFIX, 4, 0).await?;
-        let at = page.header.as_ref().context("no header")?.revision;
+        let at_revision = page.header.as_ref().context("no header")?.revision;
         ensure!(page.kvs.len() == 4 && page.more && page.count == 10, "{page:?}");
 
         // The next page starts after the last key, at the first page's revision, and counts the
         // remaining keys.
         self.put(&format!("{PREFIX}default/list-99"), "x", 0).await?;
         let last = String::from_utf8(page.kvs[3].key.to_vec())?;
-        let page = self.list(&format!("{last}\0"), 4, at).await?;
+        let page = self.list(&format!("{last}\0"), 4, at_revision).await?;
         ensure!(page.kvs.len() == 4 && page.more && page.count == 6, "{page:?}");
 
         let last = String::from_utf8(page.kvs[3].key.to_vec())?;
-        let page = self.list(&format!("{last}\0"), 4, at).await?;
+        let page = self.list(&format!("{last}\0"), 4, at_revision).await?;
         ensure!(page.kvs.len() == 2 && !page.more && page.count == 2, "{page:?}");
-        ensure!(page.header.as_ref().is_some_and(|h| h.revision == at + 1), "{page:?}");
+        ensure!(page.header.as_ref().is_some_and(|h| h.revision == at_revision + 1), "{page:?}");
 
         // Keys-only and count-only ranges, used for size estimates and metrics.
         let all = RangeRequest {
@@ -239,9 +253,13 @@ impl KubeEtcdClient {
         let count = self.range(count).await?;
         ensure!(count.count == 11 && count.kvs.is_empty() && !count.more, "{count:?}");
 
-        let future = self.list(PREFIX, 0, at + 1000).await.err().context("from the future")?;
-        let text = "etcdserver: mvcc: required revision is a future revision";
-        ensure!(future.code() == Code::OutOfRange && future.message() == text, "{future:?}");
+        let future =
+            self.list(PREFIX, 0, at_revision + 1000).await.err().context("from the future")?;
+        let expected_message = "etcdserver: mvcc: required revision is a future revision";
+        ensure!(
+            future.code() == Code::OutOfRange && future.message() == expected_message,
+            "{future:?}"
+        );
         Ok(())
     }
 
@@ -308,9 +326,9 @@ impl KubeEtcdClient {
         watch.requests.send(WatchRequest { request_union: Some(progress) }).await?;
 
         let response = watch.next().await?;
-        let at = response.header.as_ref().context("no header")?.revision;
+        let at_revision = response.header.as_ref().context("no header")?.revision;
         ensure!(
-            response.events.is_empty() && at >= elsewhere && !response.canceled,
+            response.events.is_empty() && at_revision >= elsewhere && !response.canceled,
             "{response:?}"
         );
 
@@ -332,19 +350,20 @@ impl KubeEtcdClient {
             ensure!(created.succeeded, "{created:?}");
         }
 
+        // When the lease expires, both keys are deleted and the lease can no longer be used.
         let mut watch = self.watch(last + 1).await?;
-        let mut ended = Vec::new();
-        while ended.len() < keys.len() {
+        let mut expired_keys = Vec::new();
+        while expired_keys.len() < keys.len() {
             for event in watch.next().await?.events {
                 ensure!(event.r#type() == EventType::Delete, "{event:?}");
                 let before = event.prev_kv.context("no previous value")?;
                 ensure!(before.lease == lease.id, "{before:?}");
-                ended.push(String::from_utf8(before.key.to_vec())?);
+                expired_keys.push(String::from_utf8(before.key.to_vec())?);
             }
         }
 
-        ended.sort();
-        ensure!(ended == keys, "{ended:?}");
+        expired_keys.sort();
+        ensure!(expired_keys == keys, "{expired_keys:?}");
 
         let missing =
             self.put_leased(&keys[0], "x", 0, lease.id).await.err().context("no lease")?;
@@ -384,30 +403,40 @@ impl KubeEtcdClient {
         let first = self.claim_compaction(0, 0).await?;
         ensure!(first.succeeded, "{first:?}");
 
-        let at = revision(&first)?;
-        let lost = self.claim_compaction(0, at).await?;
+        let at_revision = revision(&first)?;
+        let lost = self.claim_compaction(0, at_revision).await?;
         let existing = failure_range(&lost)?;
         ensure!(!lost.succeeded && existing.kvs[0].version == 1, "{lost:?}");
 
-        let won = self.claim_compaction(existing.kvs[0].version, at).await?;
+        let won = self.claim_compaction(existing.kvs[0].version, at_revision).await?;
         ensure!(won.succeeded, "{won:?}");
 
-        let compact = CompactionRequest { revision: at, physical: false };
+        let compact = CompactionRequest { revision: at_revision, physical: false };
         self.kv.clone().compact(compact).await?;
 
         let again = self.kv.clone().compact(compact).await.err().context("compacted twice")?;
-        let text = "etcdserver: mvcc: required revision has been compacted";
-        ensure!(again.code() == Code::OutOfRange && again.message() == text, "{again:?}");
+        let expected_message = "etcdserver: mvcc: required revision has been compacted";
+        ensure!(
+            again.code() == Code::OutOfRange && again.message() == expected_message,
+            "{again:?}"
+        );
 
         // Lists and watches at compacted revisions get the errors that kube-apiserver maps to 410.
-        let late = self.list(PREFIX, 4, at - 1).await.err().context("a list of what is gone")?;
-        ensure!(late.code() == Code::OutOfRange && late.message() == text, "{late:?}");
+        let list_error =
+            self.list(PREFIX, 4, at_revision - 1).await.err().context("a list of what is gone")?;
+        ensure!(
+            list_error.code() == Code::OutOfRange && list_error.message() == expected_message,
+            "{list_error:?}"
+        );
 
-        let mut watch = self.watch(at - 1).await?;
-        let end = watch.next().await?;
-        ensure!(end.canceled && end.compact_revision == at, "{end:?}");
+        let mut watch = self.watch(at_revision - 1).await?;
+        let cancellation = watch.next().await?;
+        ensure!(
+            cancellation.canceled && cancellation.compact_revision == at_revision,
+            "{cancellation:?}"
+        );
 
-        let now = self.list(PREFIX, 4, at).await?;
+        let now = self.list(PREFIX, 4, at_revision).await?;
         ensure!(now.kvs.len() == 4, "{now:?}");
         Ok(())
     }

@@ -50,8 +50,8 @@ async fn member_is_replaced() -> anyhow::Result<()> {
 
     // Replace the leader, which is the hardest case.
     let old = wait_for_leader(&members, &INITIAL_MEMBERS).await?;
-    let stay: Vec<usize> = INITIAL_MEMBERS.into_iter().filter(|index| *index != old).collect();
-    let endpoints: Vec<String> = stay.iter().map(|index| members.endpoint(*index)).collect();
+    let survivors: Vec<usize> = INITIAL_MEMBERS.into_iter().filter(|index| *index != old).collect();
+    let endpoints: Vec<String> = survivors.iter().map(|index| members.endpoint(*index)).collect();
     let writers = Writers::start(&endpoints);
     writers.wait_for_progress("the cluster accepts writes").await?;
     let mut cluster = ClusterClient::new(channel(&endpoints[0])?);
@@ -59,6 +59,7 @@ async fn member_is_replaced() -> anyhow::Result<()> {
     let name = StoreCluster::name(old);
     let id = listed.members.iter().find(|m| m.name == name).context("no such member")?.id;
 
+    // Run `member replace`. It adds a learner and waits for it to start.
     let mut command = Command::new(binary_path("ironclad-store")?)
         .args(["member", "replace", &format!("{id:x}")])
         .args(["--peer-urls", &members.peer_url(3), "--endpoints", &endpoints.join(",")])
@@ -67,7 +68,7 @@ async fn member_is_replaced() -> anyhow::Result<()> {
         .spawn()?;
     let stdout = std::io::BufReader::new(command.stdout.take().context("no output")?);
     let (lines, mut output_lines) = tokio::sync::mpsc::unbounded_channel();
-    let listening = std::thread::spawn(move || {
+    let reader_thread = std::thread::spawn(move || {
         for line in stdout.lines().map_while(Result::ok) {
             if lines.send(line).is_err() {
                 break;
@@ -80,23 +81,25 @@ async fn member_is_replaced() -> anyhow::Result<()> {
         "unexpected output {added:?}"
     );
     writers.wait_for_progress("with a learner that does not run").await?;
+    // Start the new member. The command then promotes it and removes the old one.
     members.bootstrap(3, "existing", &[0, 1, 2, 3])?;
     let mut last = added;
     while let Some(line) = output_lines.recv().await {
         last = line;
     }
-    let done = command.wait()?;
-    ensure!(done.success() && last.contains("was removed"), "{done}: {last}");
-    ensure!(listening.join().is_ok(), "its output broke");
+    let exit_status = command.wait()?;
+    ensure!(exit_status.success() && last.contains("was removed"), "{exit_status}: {last}");
+    ensure!(reader_thread.join().is_ok(), "its output broke");
     let end = members.wait_for_exit(old).await?;
     ensure!(members.log(old)?.contains("removed from the cluster"), "it ended otherwise: {end}");
     writers.wait_for_progress("with the new member").await?;
+    // The new membership has every acknowledged write.
     let written = writers.stop().await;
-    let now = [stay[0], stay[1], 3];
-    for index in now {
+    let new_members = [survivors[0], survivors[1], 3];
+    for index in new_members {
         ensure_has_keys(&members.endpoint(index), &written).await?;
     }
-    wait_for_equal_hashes(&members, &now).await?;
+    wait_for_equal_hashes(&members, &new_members).await?;
     let listed = cluster.member_list(MemberListRequest { linearizable: true }).await?.into_inner();
     let voters = listed.members.iter().filter(|m| !m.is_learner && m.id != id).count();
     ensure!(voters == 3 && listed.members.len() == 3, "{:?}", listed.members);
@@ -108,25 +111,26 @@ async fn snapshots_are_streamed() -> anyhow::Result<()> {
     for index in INITIAL_MEMBERS {
         members.bootstrap(index, "new", &INITIAL_MEMBERS)?;
     }
-    let first = wait_for_leader(&members, &INITIAL_MEMBERS).await?;
-    let away = (first + 1) % INITIAL_MEMBERS.len();
-    members.kill(away)?;
-    fill(&members.endpoint(first)).await?;
+    let leader = wait_for_leader(&members, &INITIAL_MEMBERS).await?;
+    let lagging = (leader + 1) % INITIAL_MEMBERS.len();
+    members.kill(lagging)?;
+    fill(&members.endpoint(leader)).await?;
 
     // The log has been compacted, so members can only catch up from a snapshot.
-    let before = stable_memory_mib(&members, first).await?;
-    members.start(away)?;
-    let follower_growth = wait_for_snapshot(&members, first, away, before).await?;
+    let before = stable_memory_mib(&members, leader).await?;
+    members.start(lagging)?;
+    let follower_growth = wait_for_snapshot(&members, leader, lagging, before).await?;
     wait_for_equal_hashes(&members, &INITIAL_MEMBERS).await?;
 
+    // A new learner also catches up from a snapshot.
     let peer_ur_ls = vec![members.peer_url(3)];
-    let mut cluster = ClusterClient::new(channel(&members.endpoint(first))?);
+    let mut cluster = ClusterClient::new(channel(&members.endpoint(leader))?);
     cluster.member_add(MemberAddRequest { peer_ur_ls, is_learner: true }).await?;
-    let before = stable_memory_mib(&members, first).await?;
+    let before = stable_memory_mib(&members, leader).await?;
     members.bootstrap(3, "existing", &[0, 1, 2, 3])?;
-    let learner_growth = wait_for_snapshot(&members, first, 3, before).await?;
+    let learner_growth = wait_for_snapshot(&members, leader, 3, before).await?;
     eventually("the learner has all of it", async || {
-        let mut ours = MaintenanceClient::new(channel(&members.endpoint(first))?);
+        let mut ours = MaintenanceClient::new(channel(&members.endpoint(leader))?);
         let mut learner = MaintenanceClient::new(channel(&members.endpoint(3))?);
         let ours = ours.status(StatusRequest {}).await?;
         let learner = learner.status(StatusRequest {}).await?;

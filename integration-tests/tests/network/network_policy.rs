@@ -44,8 +44,8 @@ async fn create_pods(watcher: &ClusterWatcher) -> anyhow::Result<Vec<Probe>> {
             .await?;
     }
 
-    let places = NAMESPACES.iter().flat_map(|space| NAMES.map(|name| (*space, name)));
-    for (namespace, name) in places.clone() {
+    let pod_keys = NAMESPACES.iter().flat_map(|space| NAMES.map(|name| (*space, name)));
+    for (namespace, name) in pod_keys.clone() {
         watcher.create::<Pod>(json!({
             "metadata": {"namespace": namespace, "name": name, "labels": {"pod": name}},
             "spec": {"automountServiceAccountToken": false, "terminationGracePeriodSeconds": 0, "containers": [{
@@ -57,18 +57,18 @@ async fn create_pods(watcher: &ClusterWatcher) -> anyhow::Result<Vec<Probe>> {
         .await?;
     }
 
-    let mut found = Vec::new();
-    for (namespace, name) in places {
-        let what = format!("{namespace}/{name} is ready");
+    let mut probes = Vec::new();
+    for (namespace, name) in pod_keys {
+        let description = format!("{namespace}/{name} is ready");
         let pod = |watcher: &ClusterWatcher| watcher.get::<Pod>(namespace, name).filter(is_ready);
-        let pod = watcher.wait_for(&what, pod).await?;
+        let pod = watcher.wait_for(&description, pod).await?;
         let id = container_status(&pod, "web")["containerID"].as_str().context("no container")?;
         let pid = *host::container_processes(id)?.first().context("no process")?;
         let address = pod["status"]["podIP"].as_str().context("no address")?.parse()?;
-        found.push(Probe { address, network: format!("/proc/{pid}/ns/net") });
+        probes.push(Probe { address, network: format!("/proc/{pid}/ns/net") });
     }
 
-    Ok(found)
+    Ok(probes)
 }
 
 /// Returns one matrix row: `X` for each reachable pod and `.` for each unreachable one.
@@ -92,21 +92,21 @@ fn reachability_matrix(pods: &[Probe]) -> anyhow::Result<Vec<String>> {
 
 /// Polls until the matrix equals `wanted`. Rows are sources and columns are destinations, in the
 /// order x, y, z.
-fn expect_reachability(what: &str, pods: &[Probe], wanted: [&str; 9]) -> anyhow::Result<()> {
+fn expect_reachability(description: &str, pods: &[Probe], wanted: [&str; 9]) -> anyhow::Result<()> {
     let deadline = Instant::now() + LAG_MAX;
     loop {
-        let found = reachability_matrix(pods)?;
-        if found == wanted {
+        let matrix = reachability_matrix(pods)?;
+        if matrix == wanted {
             return Ok(());
         }
         if Instant::now() > deadline {
-            bail!("{what}:\n{}\nwanted:\n{}", found.join("\n"), wanted.join("\n"));
+            bail!("{description}:\n{}\nwanted:\n{}", matrix.join("\n"), wanted.join("\n"));
         }
     }
 }
 
 /// Checks that a pod cannot spoof another pod's source address.
-fn check_no_spoofing(spoofer: &Probe, other: &Probe, to: &Probe) -> anyhow::Result<()> {
+fn check_no_spoofing(spoofer: &Probe, victim: &Probe, to: &Probe) -> anyhow::Result<()> {
     let inside = || {
         setns(std::fs::File::open(&to.network)?, CloneFlags::CLONE_NEWNET)?;
         let receiver = std::net::UdpSocket::bind((to.address, PORT))?;
@@ -114,11 +114,12 @@ fn check_no_spoofing(spoofer: &Probe, other: &Probe, to: &Probe) -> anyhow::Resu
         setns(std::fs::File::open(&spoofer.network)?, CloneFlags::CLONE_NEWNET)?;
 
         let address = |verb| {
-            host::output("ip", &["addr", verb, &format!("{}/32", other.address), "dev", "lo"])
+            host::output("ip", &["addr", verb, &format!("{}/32", victim.address), "dev", "lo"])
         };
         address("add")?;
 
-        for source in [other.address, spoofer.address] {
+        // Send the spoofed datagram first. Only the second, honest one may arrive.
+        for source in [victim.address, spoofer.address] {
             std::net::UdpSocket::bind((source, 0))?.send_to(b"x", (to.address, PORT))?;
         }
 
@@ -144,6 +145,7 @@ async fn enforces_network_policies() -> anyhow::Result<()> {
     };
     expect_reachability("without policies", &pods, ["XXXXXXXXX"; 9])?;
 
+    // Deny all ingress to namespace `x`.
     policy("closed", json!({"podSelector": {}})).await?;
 
     // A pod always reaches itself, because that traffic bypasses the rules.
@@ -160,9 +162,10 @@ async fn enforces_network_policies() -> anyhow::Result<()> {
     ];
     expect_reachability("ingress to x is denied", &pods, closed)?;
 
-    let y = json!({"namespaceSelector": {"matchLabels": {"ns": "y"}}, "podSelector": {"matchLabels": {"pod": "b"}}});
+    // Allow `y/b` to reach the named port of `x/a`.
+    let from_y_b = json!({"namespaceSelector": {"matchLabels": {"ns": "y"}}, "podSelector": {"matchLabels": {"pod": "b"}}});
     let ports = json!([{"port": "web"}]);
-    let open = json!({"podSelector": {"matchLabels": {"pod": "a"}}, "ingress": [{"from": [y], "ports": ports}]});
+    let open = json!({"podSelector": {"matchLabels": {"pod": "a"}}, "ingress": [{"from": [from_y_b], "ports": ports}]});
     policy("open", open).await?;
     let mut wanted = closed;
     wanted[4] = "X..XXXXXX";
@@ -176,11 +179,13 @@ async fn enforces_network_policies() -> anyhow::Result<()> {
     cluster.up()?;
     expect_reachability("afterwards", &pods, wanted)?;
 
-    let z = json!([{"to": [{"namespaceSelector": {"matchLabels": {"ns": "z"}}}]}]);
-    policy("out", json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": z})).await?;
+    // Limit egress from `x` to namespace `z`.
+    let to_z = json!([{"to": [{"namespaceSelector": {"matchLabels": {"ns": "z"}}}]}]);
+    policy("out", json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": to_z})).await?;
     wanted[..3].copy_from_slice(&["X.....XXX", ".X....XXX", "..X...XXX"]);
     expect_reachability("x reaches z only", &pods, wanted)?;
 
+    // Deleting the policies restores full connectivity.
     for name in ["closed", "open", "out"] {
         watcher
             .client

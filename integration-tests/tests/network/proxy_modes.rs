@@ -42,10 +42,11 @@ const NODE: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 1);
 const CLIENT: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 2);
 
 /// An external load balancer address that no interface has.
-const BALANCER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);
+const LOAD_BALANCER_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);
 
 /// The emulated VM is about twenty times slower.
 const VM_TIMEOUT: Duration = Duration::from_secs(200);
+/// The argument that makes this executable run the in-VM cases.
 pub(crate) const INSIDE: &str = "inside-modes";
 
 /// Maximum time for another node to take over a load balancer address.
@@ -141,10 +142,10 @@ pub(crate) fn trials() -> Vec<Trial> {
 }
 
 fn run_cases(mode: ProxyMode) {
-    for (what, case) in CASES {
-        let begun = Instant::now();
+    for (description, case) in CASES {
+        let started_at = Instant::now();
         in_new_netns(move || case(mode));
-        println!("{mode:?}: {what} ({:.1?})", begun.elapsed());
+        println!("{mode:?}: {description} ({:.1?})", started_at.elapsed());
     }
 }
 
@@ -197,6 +198,8 @@ impl TestProxy {
         Self { dataplane, frontends: FrontendMap::default(), synced: false, runtime }
     }
 
+    /// Replaces the test Service's model and syncs it. The first call is a full sync; later ones
+    /// are incremental.
     fn set(&mut self, model: ServiceModel) {
         let change = self.frontends.update([(Key::new("ns", "web"), model)]);
         let change = self.synced.then_some(change);
@@ -206,21 +209,23 @@ impl TestProxy {
     }
 }
 
+/// Returns a Service with cluster IP, NodePort and load balancer frontends. `external_masquerade`
+/// applies to the TCP NodePort and the load balancer address.
 fn model(
     targets: &[&ServiceEndpoint],
     affinity_s: Option<u32>,
-    outside: Masquerade,
+    external_masquerade: Masquerade,
 ) -> ServiceModel {
     let targets: Vec<ServiceEndpoint> = targets.iter().copied().cloned().collect();
     let masquerade = Masquerade::External;
     let backend = Backend { endpoints: targets, affinity_s, masquerade, ..Backend::default() };
-    let from_outside = Backend { masquerade: outside, ..backend.clone() };
+    let from_outside = Backend { masquerade: external_masquerade, ..backend.clone() };
 
     let frontends = [
         (Frontend::Address(CLUSTER_IP, Protocol::Tcp, 80), backend.clone()),
         (Frontend::Address(CLUSTER_IP, Protocol::Udp, 53), backend.clone()),
         (Frontend::NodePort(Protocol::Udp, 30053), backend),
-        (Frontend::Address(BALANCER, Protocol::Tcp, 80), from_outside.clone()),
+        (Frontend::Address(LOAD_BALANCER_IP, Protocol::Tcp, 80), from_outside.clone()),
         (Frontend::NodePort(Protocol::Tcp, 30080), from_outside),
     ];
     ServiceModel { frontends: frontends.into(), ..ServiceModel::default() }
@@ -237,22 +242,23 @@ fn handles() -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn both_answer(replies: &[(u8, Ipv4Addr)]) -> bool {
+/// Returns whether both pod 5 and pod 6 are among the replies.
+fn both_pods_replied(replies: &[(u8, Ipv4Addr)]) -> bool {
     replies.iter().any(|a| a.0 == 5) && replies.iter().any(|a| a.0 == 6)
 }
 
 fn no_snat_to_on_link_nodes(mode: ProxyMode) {
     let pod = Netns::new([10, 244, 0, 5].into());
-    let other = Netns::new(CLIENT);
-    other.serve();
+    let neighbor = Netns::new(CLIENT);
+    neighbor.serve();
 
     let mut test_proxy = TestProxy::new(mode);
     test_proxy.set(ServiceModel::default());
 
-    for (nodes, kept) in [(vec![IpAddr::V4(CLIENT)], true), (Vec::new(), false)] {
+    for (nodes, source_kept) in [(vec![IpAddr::V4(CLIENT)], true), (Vec::new(), false)] {
         test_proxy.runtime.block_on(test_proxy.dataplane.sync_neighbors(&nodes)).unwrap();
-        let (_, seen) = pod.run(|| probe(CLIENT, 8080)).unwrap();
-        assert_eq!(seen == pod.address, kept, "{}", rules());
+        let (_, source) = pod.run(|| probe(CLIENT, 8080)).unwrap();
+        assert_eq!(source == pod.address, source_kept, "{}", rules());
     }
 }
 
@@ -265,28 +271,32 @@ fn services_reach_endpoints(mode: ProxyMode) {
     let mut test_proxy = TestProxy::new(mode);
 
     test_proxy.set(model(&[&one, &two], None, Masquerade::Always));
-    assert!(both_answer(&probe_many(CLUSTER_IP, 80)), "{}", rules());
-    assert!(both_answer(&probe_many(NODE, 30080)), "{}", rules());
+    assert!(both_pods_replied(&probe_many(CLUSTER_IP, 80)), "{}", rules());
+    assert!(both_pods_replied(&probe_many(NODE, 30080)), "{}", rules());
 
     // From a pod, including hairpin. The backend sees the client's address except in userspace
     // mode.
     let replies = five.run(|| probe_many(CLUSTER_IP, 80));
-    assert!(both_answer(&replies), "{replies:?}");
+    assert!(both_pods_replied(&replies), "{replies:?}");
     let is_userspace = mode == ProxyMode::Userspace;
     assert!(replies.iter().all(|a| is_userspace || a.0 == 5 || a.1 == five.address), "{replies:?}");
 
     // From outside, with and without SNAT.
-    for (address, port) in [(NODE, 30080), (BALANCER, 80)] {
+    for (address, port) in [(NODE, 30080), (LOAD_BALANCER_IP, 80)] {
         test_proxy.set(model(&[&one, &two], None, Masquerade::Always));
         let replies = client.run(move || probe_many(address, port));
-        assert!(both_answer(&replies) && replies.iter().all(|a| a.1 != CLIENT), "{replies:?}");
+        assert!(
+            both_pods_replied(&replies) && replies.iter().all(|a| a.1 != CLIENT),
+            "{replies:?}"
+        );
         test_proxy.set(model(&[&one, &two], None, Masquerade::Never));
 
         let replies = client.run(move || probe_many(address, port));
-        let seen = replies.iter().all(|a| is_userspace || a.1 == CLIENT);
-        assert!(both_answer(&replies) && seen, "{replies:?}");
+        let source_preserved = replies.iter().all(|a| is_userspace || a.1 == CLIENT);
+        assert!(both_pods_replied(&replies) && source_preserved, "{replies:?}");
     }
 
+    // Endpoint changes take effect, and connections are refused when there are none.
     test_proxy.set(model(&[&one], None, Masquerade::Always));
     assert!(probe_many(CLUSTER_IP, 80).iter().all(|a| a.0 == 5));
     test_proxy.set(model(&[], None, Masquerade::Always));
@@ -300,9 +310,9 @@ fn services_reach_endpoints(mode: ProxyMode) {
     assert!(probe_many(CLUSTER_IP, 80).iter().all(|a| a.0 == 6));
 
     // Source ranges block other clients.
-    let own = Cidr { base: CLIENT, prefix: 32 };
-    let strange = Cidr { base: [10, 1, 0, 0].into(), prefix: 16 };
-    for (range, allowed) in [(own, true), (strange, false)] {
+    let client_range = Cidr { base: CLIENT, prefix: 32 };
+    let unrelated_range = Cidr { base: [10, 1, 0, 0].into(), prefix: 16 };
+    for (range, allowed) in [(client_range, true), (unrelated_range, false)] {
         let mut limited = model(&[&two], None, Masquerade::Always);
         let port = limited.frontends.get_mut(&Frontend::NodePort(Protocol::Tcp, 30080)).unwrap();
         port.source_ranges = vec![range];
@@ -324,8 +334,8 @@ fn services_reach_endpoints(mode: ProxyMode) {
 }
 
 fn session_affinity(mode: ProxyMode) {
-    let spaces = [5, 6, 7].map(|last| Netns::new([10, 244, 0, last].into()));
-    let [one, two, three] = spaces.each_ref().map(Netns::serve);
+    let namespaces = [5, 6, 7].map(|last| Netns::new([10, 244, 0, last].into()));
+    let [one, two, three] = namespaces.each_ref().map(Netns::serve);
     let client = Netns::new(CLIENT);
     let mut test_proxy = TestProxy::new(mode);
     test_proxy.set(model(&[&one, &two], Some(600), Masquerade::Always));
@@ -358,11 +368,11 @@ fn udp_follows_endpoints(mode: ProxyMode) {
         let mut response = [0];
 
         // IPVS drops the datagram that reveals the removed endpoint.
-        let answered = (0..4).any(|_| {
+        let replied = (0..4).any(|_| {
             socket.send_to(b"?", to).unwrap();
             socket.recv_from(&mut response).is_ok_and(|(_, from)| from == to.into())
         });
-        assert!(answered, "no answer from {to:?}\n{}", rules());
+        assert!(replied, "no answer from {to:?}\n{}", rules());
 
         response[0]
     };
@@ -441,10 +451,10 @@ fn mode_switches() {
 }
 
 /// Returns a policy under which pod 5 accepts pod 6 and its node, but not pod 7.
-fn allow_six_to_five(spaces: &[Netns; 3]) -> CompiledPolicies {
-    let pod = |space: &Netns| {
-        let name = format!("p{}", space.address.octets()[3]);
-        let address = space.address;
+fn allow_six_to_five(namespaces: &[Netns; 3]) -> CompiledPolicies {
+    let pod = |namespace: &Netns| {
+        let name = format!("p{}", namespace.address.octets()[3]);
+        let address = namespace.address;
         json!({
             "metadata": {"namespace": "ns", "name": name, "labels": {"pod": name}},
             "spec": {"nodeName": "n1", "containers": []},
@@ -452,25 +462,25 @@ fn allow_six_to_five(spaces: &[Netns; 3]) -> CompiledPolicies {
         })
     };
 
-    let pods = spaces.each_ref().map(|space| parsed(pod(space)));
-    let chosen = |name: &str| json!({"podSelector": {"matchLabels": {"pod": name}}});
-    let mut spec = chosen("p5");
-    spec["ingress"] = json!([{"from": [chosen("p6")]}]);
+    let pods = namespaces.each_ref().map(|namespace| parsed(pod(namespace)));
+    let selecting = |name: &str| json!({"podSelector": {"matchLabels": {"pod": name}}});
+    let mut spec = selecting("p5");
+    spec["ingress"] = json!([{"from": [selecting("p6")]}]);
 
     let policy = parsed(json!({"metadata": {"namespace": "ns", "name": "p"}, "spec": spec}));
-    let space = parsed(json!({"metadata": {"name": "ns"}}));
-    CompiledPolicies::new(&[policy], &pods, &[space], "n1")
+    let namespace = parsed(json!({"metadata": {"name": "ns"}}));
+    CompiledPolicies::new(&[policy], &pods, &[namespace], "n1")
 }
 
 fn network_policies_apply(mode: ProxyMode) {
     if mode == ProxyMode::Userspace {
         return; // in userspace mode, all connections come from the node
     }
-    let spaces = [5, 6, 7].map(|last| Netns::new([10, 244, 0, last].into()));
-    let policies = allow_six_to_five(&spaces);
-    let [five, six, seven] = &spaces;
-    let own = Some(Cidr { base: Ipv4Addr::new(10, 244, 0, 0), prefix: 16 });
-    proxy::proxier::nftables::network_policy::rebuild(&policies, own, mode).unwrap();
+    let namespaces = [5, 6, 7].map(|last| Netns::new([10, 244, 0, last].into()));
+    let policies = allow_six_to_five(&namespaces);
+    let [five, six, seven] = &namespaces;
+    let pod_cidr = Some(Cidr { base: Ipv4Addr::new(10, 244, 0, 0), prefix: 16 });
+    proxy::proxier::nftables::network_policy::rebuild(&policies, pod_cidr, mode).unwrap();
 
     let mut test_proxy = TestProxy::new(mode);
     test_proxy.set(model(&[&five.serve()], None, Masquerade::Always));
@@ -598,13 +608,13 @@ fn many_services() {
     let mut many = model(&[&pod], None, Masquerade::Always);
     for n in 0..SERVICES {
         let [high, low] = n.to_be_bytes();
-        let front = Frontend::Address([10, 96, high + 1, low].into(), Protocol::Tcp, 80);
+        let frontend = Frontend::Address([10, 96, high + 1, low].into(), Protocol::Tcp, 80);
         let targets = vec![target(n), pod.clone()];
-        many.frontends.insert(front, Backend { endpoints: targets, ..Backend::default() });
+        many.frontends.insert(frontend, Backend { endpoints: targets, ..Backend::default() });
     }
-    let wide = Frontend::Address(CLUSTER_IP, Protocol::Tcp, 81);
+    let wide_frontend = Frontend::Address(CLUSTER_IP, Protocol::Tcp, 81);
     let targets = (0..500).map(target).collect();
-    many.frontends.insert(wide, Backend { endpoints: targets, ..Backend::default() });
+    many.frontends.insert(wide_frontend, Backend { endpoints: targets, ..Backend::default() });
     let mut test_proxy = TestProxy::new(ProxyMode::Nftables);
     test_proxy.set(many.clone());
     assert_eq!(probe(CLUSTER_IP, 80).unwrap().0, 5);
@@ -613,10 +623,12 @@ fn many_services() {
 
     // Change one Service among many, then remove all at once.
     for count in [1, 40, 33, 32, 2] {
-        many.frontends
-            .insert(wide, Backend { endpoints: vec![pod.clone(); count], ..Backend::default() });
+        many.frontends.insert(
+            wide_frontend,
+            Backend { endpoints: vec![pod.clone(); count], ..Backend::default() },
+        );
         test_proxy.set(many.clone());
-        assert!(probe_many(CLUSTER_IP, 81).iter().all(|answer| answer.0 == 5), "one of {count}");
+        assert!(probe_many(CLUSTER_IP, 81).iter().all(|reply| reply.0 == 5), "one of {count}");
     }
     test_proxy.set(ServiceModel::default());
     assert!(
@@ -632,39 +644,40 @@ fn announcing_node(client: &Netns, balancer: IpAddr) -> Option<u8> {
     client.run(move || {
         // The connection only triggers ARP or NDP, so its result is irrelevant.
         let _ = TcpStream::connect_timeout(&(balancer, 80).into(), TIMEOUT / 10);
-        let known = Command::new("ip").args(["neigh", "show", &balancer.to_string()]).output();
-        let known = String::from_utf8(known.unwrap().stdout).unwrap();
-        u8::from_str_radix(known.split_once(MAC)?.1.get(..2)?, 16).ok()
+        let neighbors = Command::new("ip").args(["neigh", "show", &balancer.to_string()]).output();
+        let neighbors = String::from_utf8(neighbors.unwrap().stdout).unwrap();
+        u8::from_str_radix(neighbors.split_once(MAC)?.1.get(..2)?, 16).ok()
     })
 }
 
-fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
+fn eventually<T>(description: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + 5 * TIMEOUT;
     loop {
         if let Some(found) = check() {
             return found;
         }
-        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 /// One of two nodes announces a load balancer address. It fails over when that node is lost, and
 /// follows the endpoints under the `Local` policy.
-fn load_balancer_fails_over(network: &str, cluster: &str, family: &str) {
+fn load_balancer_fails_over(network: &str, cluster_ip: &str, family: &str) {
     let address = |last: u8| IpAddr::from_str(&format!("{network}{last}")).unwrap();
     let balancer = address(200);
+    // Put a pod, a client and two nodes on one bridge.
     ip("link add switch type bridge");
     ip("link set switch up");
     let [pod, client] = [50, 60].map(Netns::on_bridge);
-    let serves = address(50);
+    let pod_ip = address(50);
     pod.run(move || {
-        let listener = TcpListener::bind((serves, 8080)).unwrap();
+        let listener = TcpListener::bind((pod_ip, 8080)).unwrap();
         std::thread::spawn(move || listener.incoming().for_each(drop));
     });
     let api = FakeApi::new();
     let put = |policy: &str, node: &str| {
-        let spec = json!({"type": "LoadBalancer", "clusterIP": cluster, "clusterIPs": [cluster], "ipFamilies": [family], "externalTrafficPolicy": policy, "ports": [{"port": 80}]});
+        let spec = json!({"type": "LoadBalancer", "clusterIP": cluster_ip, "clusterIPs": [cluster_ip], "ipFamilies": [family], "externalTrafficPolicy": policy, "ports": [{"port": 80}]});
         let status = json!({"loadBalancer": {"ingress": [{"ip": balancer, "ipMode": "VIP"}]}});
         let metadata = json!({"name": "web", "namespace": "ns"});
         api.put("", "services", json!({"metadata": metadata, "spec": spec, "status": status}));
@@ -673,11 +686,12 @@ fn load_balancer_fails_over(network: &str, cluster: &str, family: &str) {
         let slice = json!({
             "metadata": {"name": "web-1", "namespace": "ns", "labels": labels},
             "addressType": family, "ports": [{"name": "", "port": 8080}],
-            "endpoints": [{"addresses": [serves], "nodeName": node}]
+            "endpoints": [{"addresses": [pod_ip], "nodeName": node}]
         });
         api.put("discovery.k8s.io", "endpointslices", slice);
     };
     put("Cluster", "n11");
+    // Run a proxy on each node.
     let stop = CancellationToken::new();
     let nodes = [11, 12].map(Netns::on_bridge);
     let daemons = nodes.each_ref().map(|node| {
@@ -706,20 +720,21 @@ fn load_balancer_fails_over(network: &str, cluster: &str, family: &str) {
     eventually("the load balancer responds", || client.run(request));
     let first = announcing_node(&client, balancer).unwrap();
 
+    // Disconnect the announcing node and time the takeover.
     ip(&format!("link set port-{first} down"));
-    let cut = Instant::now();
+    let disconnected_at = Instant::now();
     eventually("another node takes over", || client.run(request));
-    println!("an {family} balancer was gone for {:?}", cut.elapsed());
-    assert!(cut.elapsed() < TAKEOVER_MAX, "{:?}", cut.elapsed());
+    println!("an {family} balancer was gone for {:?}", disconnected_at.elapsed());
+    assert!(disconnected_at.elapsed() < TAKEOVER_MAX, "{:?}", disconnected_at.elapsed());
     let second = announcing_node(&client, balancer).unwrap();
     assert_ne!(first, second);
 
     // With both nodes up, put the only endpoint on the node that is not announcing.
     ip(&format!("link set port-{first} up"));
-    let other = 11 + 12 - announcing_node(&client, balancer).unwrap();
-    put("Local", &format!("n{other}"));
+    let standby = 11 + 12 - announcing_node(&client, balancer).unwrap();
+    put("Local", &format!("n{standby}"));
     eventually("the node with the endpoint announces the address", || {
-        announcing_node(&client, balancer).filter(|node| *node == other)
+        announcing_node(&client, balancer).filter(|node| *node == standby)
     });
     stop.cancel();
     for daemon in daemons {

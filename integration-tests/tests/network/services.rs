@@ -49,7 +49,7 @@ async fn responding_pods(address: &str) -> anyhow::Result<BTreeSet<String>> {
 
 /// Polls `check` until it returns `Some`, for at most `RULES_MAX`.
 async fn eventually<T>(
-    what: &str,
+    description: &str,
     mut check: impl AsyncFnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
     let deadline = Instant::now() + RULES_MAX;
@@ -60,8 +60,8 @@ async fn eventually<T>(
         }
 
         if Instant::now() > deadline {
-            found.context(what.to_owned())?;
-            anyhow::bail!("timed out waiting for: {what}");
+            found.context(description.to_owned())?;
+            anyhow::bail!("timed out waiting for: {description}");
         }
 
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -93,12 +93,13 @@ async fn serves_services() -> anyhow::Result<()> {
     let plain = create(&watcher, "plain", json!({"selector": selector, "ports": ports})).await?;
     let sticky = json!({"selector": selector, "ports": ports, "sessionAffinity": "ClientIP"});
     let sticky = create(&watcher, "sticky", sticky).await?;
-    let outside = json!({"type": "NodePort", "selector": selector, "ports": ports});
-    let outside = create(&watcher, "outside", outside).await?;
+    let node_port_service = json!({"type": "NodePort", "selector": selector, "ports": ports});
+    let node_port_service = create(&watcher, "outside", node_port_service).await?;
     let empty = json!({"selector": {"app": "nobody"}, "ports": ports});
     let empty = create(&watcher, "empty", empty).await?;
     watcher.wait_for_ready_pods("web", PODS).await?;
 
+    // A plain Service reaches every pod, and one with session affinity reaches just one.
     let plain = address(&plain)?;
     eventually("all pods are in the rules", async || {
         Ok((responding_pods(&plain).await?.len() == PODS).then_some(()))
@@ -109,9 +110,10 @@ async fn serves_services() -> anyhow::Result<()> {
     let chosen = responding_pods(&sticky).await?;
     ensure!(chosen.len() == 1, "one client, but {chosen:?}");
 
+    // The NodePort responds on the node's address.
     let node = watcher.get::<Node>("", "n1").context("no node")?;
     let ip = node["status"]["addresses"][0]["address"].as_str().context("no address")?;
-    let port = &outside["spec"]["ports"][0]["nodePort"];
+    let port = &node_port_service["spec"]["ports"][0]["nodePort"];
     eventually("the node port responds", async || {
         Ok(Some(fetch(&format!("{ip}:{port}"), "/").await?))
     })

@@ -37,10 +37,10 @@ fn pod(name: &str, command: &[&str], resources: &Value) -> Value {
 
 /// Reads the cgroup v1 or v2 control file of the cgroup `name` under the cluster's root.
 fn read_cgroup_value(cluster: &Cluster, name: &str, files: [&str; 2]) -> anyhow::Result<i64> {
-    let own = cluster.dir().file_name().context("a name")?.to_string_lossy().into_owned();
-    let groups = host::cgroups(std::slice::from_ref(&own)).into_iter();
-    let groups =
-        groups.filter(|dir| dir.file_name().is_some_and(|n| n.to_string_lossy().contains(&own)));
+    let cluster_name = cluster.dir().file_name().context("a name")?.to_string_lossy().into_owned();
+    let groups = host::cgroups(std::slice::from_ref(&cluster_name)).into_iter();
+    let groups = groups
+        .filter(|dir| dir.file_name().is_some_and(|n| n.to_string_lossy().contains(&cluster_name)));
     let files = groups.flat_map(|dir| files.map(|file| dir.join(name).join(file)));
     let text = files.filter_map(|file| std::fs::read_to_string(file).ok()).next();
 
@@ -53,16 +53,20 @@ async fn enforces_allocatable() -> anyhow::Result<()> {
     std::fs::write(&settings, SETTINGS)?;
     cluster.up()?;
     let watcher = cluster.watcher().await?;
+    // Allocatable is capacity minus the reservation and, for memory, the 100 MiB eviction
+    // threshold.
     let node = watcher.get::<Node>("", "n1").context("no node")?;
     let quantity = |list: &str, name: &str| {
         apimachinery::quantity::Quantity::parse(node["status"][list][name].as_str()?).ok()
     };
-    let kept = |name: &str| Some((quantity("capacity", name)?, quantity("allocatable", name)?));
-    let (all, left) = kept("cpu").context("no cpu")?;
-    ensure!(all.milli_value() - left.milli_value() == 500, "{}", node["status"]);
-    let (all, left) = kept("memory").context("no memory")?;
-    ensure!(all.value() - left.value() == GIB + (100 << 20), "{}", node["status"]);
+    let capacity_and_allocatable =
+        |name: &str| Some((quantity("capacity", name)?, quantity("allocatable", name)?));
+    let (capacity, allocatable) = capacity_and_allocatable("cpu").context("no cpu")?;
+    ensure!(capacity.milli_value() - allocatable.milli_value() == 500, "{}", node["status"]);
+    let (capacity, allocatable) = capacity_and_allocatable("memory").context("no memory")?;
+    ensure!(capacity.value() - allocatable.value() == GIB + (100 << 20), "{}", node["status"]);
 
+    // A pod that keeps forking stops at the PID limit.
     watcher.create::<Pod>(pod("forks", &["/demo", "fork"], &json!({}))).await?;
     watcher
         .create::<Pod>(pod(
@@ -71,12 +75,12 @@ async fn enforces_allocatable() -> anyhow::Result<()> {
             &json!({"requests": {"cpu": "100m"}}),
         ))
         .await?;
-    let counted = watcher.wait_for("the limit is reached", |watcher| {
+    let fork_output = watcher.wait_for("the limit is reached", |watcher| {
         let pod = watcher.get::<Pod>("default", "forks")?;
         cluster.container_log(&pod, "c").ok().filter(|text| text.contains("processes"))
     });
-    let counted = counted.await?;
-    let count: u32 = counted.split(' ').next().unwrap_or_default().parse()?;
+    let fork_output = fork_output.await?;
+    let count: u32 = fork_output.split(' ').next().unwrap_or_default().parse()?;
 
     // The runtime uses a PID in the cgroup while it starts the container.
     ensure!((25..=30).contains(&count), "{count} processes, of 30 that it may have");
@@ -91,15 +95,20 @@ async fn enforces_allocatable() -> anyhow::Result<()> {
         best_effort < burstable && burstable < total,
         "weights of {best_effort}, {burstable} and {total}"
     );
-    let max = read_cgroup_value(&cluster, "", ["memory.limit_in_bytes", "memory.max"])?;
-    ensure!(all.value() - max == GIB, "pods may have {max} bytes of {}", all.value());
+    let memory_limit = read_cgroup_value(&cluster, "", ["memory.limit_in_bytes", "memory.max"])?;
+    ensure!(
+        capacity.value() - memory_limit == GIB,
+        "pods may have {memory_limit} bytes of {}",
+        capacity.value()
+    );
 
+    // Restart under memory pressure. A running pod is evicted and a new one is rejected.
     drop(watcher);
     cluster.kill()?;
     std::fs::write(&settings, MEMORY_PRESSURE_SETTINGS)?;
     cluster.up()?;
     let watcher = cluster.watcher().await?;
-    let failed = async |name: &str, message: &str| {
+    let wait_for_eviction = async |name: &str, message: &str| {
         watcher
             .wait_for(&format!("{name}: {message}"), |watcher| {
                 let pod = watcher.get::<Pod>("default", name)?;
@@ -110,15 +119,17 @@ async fn enforces_allocatable() -> anyhow::Result<()> {
             })
             .await
     };
-    failed("forks", "The node was low on resource: memory. ").await?;
+    wait_for_eviction("forks", "The node was low on resource: memory. ").await?;
     watcher.create::<Pod>(pod("late", &["/demo", "sleep", "600"], &json!({}))).await?;
-    failed("late", "Pod was rejected: The node had condition: [MemoryPressure]. ").await?;
+    wait_for_eviction("late", "Pod was rejected: The node had condition: [MemoryPressure]. ")
+        .await?;
     watcher
         .wait_for("the node reports MemoryPressure", |watcher| {
             let node = watcher.get::<Node>("", "n1")?;
             let conditions = node["status"]["conditions"].as_array()?;
-            let is = |c: &Value| c["type"] == "MemoryPressure" && c["status"] == "True";
-            conditions.iter().any(is).then_some(())
+            let is_memory_pressure =
+                |c: &Value| c["type"] == "MemoryPressure" && c["status"] == "True";
+            conditions.iter().any(is_memory_pressure).then_some(())
         })
         .await?;
     drop(watcher);

@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::Pod;
 use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
+/// The argument that makes this executable run the in-VM checks.
 pub(crate) const INSIDE: &str = "inside-confined";
 const VM_TIMEOUT: Duration = Duration::from_secs(600);
 const IMAGE: &str = "ironclad/demo:0.1.0";
@@ -77,7 +78,7 @@ fn compile_policy(root: &Path) -> anyhow::Result<()> {
 /// Entry point in the guest.
 pub(crate) fn main() -> ExitCode {
     let is_selinux = std::env::args().nth(2).as_deref() == Some("selinux");
-    let ended = host::block_on(async {
+    let result = host::block_on(async {
         host::output("ip", &["link", "set", "lo", "up"])?;
         host::output("sh", &["-ec", if is_selinux { SELINUX } else { APPARMOR }])?;
 
@@ -92,7 +93,7 @@ pub(crate) fn main() -> ExitCode {
         }
     });
 
-    let Err(error) = ended else { return ExitCode::SUCCESS };
+    let Err(error) = result else { return ExitCode::SUCCESS };
     let denials = host::output("sh", &["-c", "dmesg | grep -i denied | tail"]);
     println!("{error:#}\n{}", denials.unwrap_or_default());
     ExitCode::FAILURE
@@ -101,9 +102,11 @@ pub(crate) fn main() -> ExitCode {
 async fn check_apparmor_profiles(node: &Node) -> anyhow::Result<()> {
     let local =
         |name: &str| json!({"appArmorProfile": {"type": "Localhost", "localhostProfile": name}});
+    // A Localhost profile is enforced.
     let output = node.read_files_in_pod("strict", local("strict"), &[LABEL, "/secret"]).await?;
     ensure!(output.contains("strict (enforce)") && output.contains("denied"), "{output}");
 
+    // The runtime default and unconfined profiles allow the read.
     for (name, kind, label) in [
         ("usual", "RuntimeDefault", "cri-containerd.apparmor.d (enforce)"),
         ("free", "Unconfined", "unconfined"),
@@ -127,7 +130,7 @@ async fn check_apparmor_profiles(node: &Node) -> anyhow::Result<()> {
 }
 
 async fn check_selinux_labels(node: &Node) -> anyhow::Result<()> {
-    let given = [
+    let provided_files = [
         LABEL,
         "/etc/hosts",
         "/etc/resolv.conf",
@@ -137,11 +140,13 @@ async fn check_selinux_labels(node: &Node) -> anyhow::Result<()> {
         "/var/run/secrets/kubernetes.io/serviceaccount/token",
     ];
 
+    // A pod with an explicit level can read the files that the node provides.
     let output = node
-        .read_files_in_pod("own", json!({"seLinuxOptions": {"level": "s0:c1,c2"}}), &given)
+        .read_files_in_pod("own", json!({"seLinuxOptions": {"level": "s0:c1,c2"}}), &provided_files)
         .await?;
     ensure!(output.contains("container_t:s0:c1,c2") && !output.contains("denied"), "{output}");
 
+    // A pod gets a level by default, and cannot read an unlabeled host file.
     let output = node.read_files_in_pod("curious", json!({}), &[LABEL, "/secret"]).await?;
     ensure!(output.contains("container_t:s0:c") && output.contains("denied"), "{output}");
     Ok(())
@@ -162,12 +167,12 @@ impl Node {
         files: &[&str],
     ) -> anyhow::Result<String> {
         self.watcher.create::<Pod>(pod(name, context, files)).await?;
-        let ended = |watcher: &ClusterWatcher| {
+        let terminated_pod = |watcher: &ClusterWatcher| {
             let pod = watcher.get::<Pod>("default", name)?;
             matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")).then_some(pod)
         };
 
-        let pod = self.watcher.wait_for(&format!("{name} ends"), ended).await?;
+        let pod = self.watcher.wait_for(&format!("{name} ends"), terminated_pod).await?;
         let output =
             self.cluster.container_log(&pod, "c").with_context(|| pod["status"].to_string())?;
 

@@ -103,10 +103,10 @@ fn read_cgroup_file(group: &Path, file: &str) -> anyhow::Result<String> {
 /// Returns the cgroup whose name contains `name`.
 fn find_cgroup(name: &str) -> anyhow::Result<PathBuf> {
     let found = host::cgroups(&[name.to_owned()]);
-    let mut own = found
+    let mut matching = found
         .iter()
         .filter(|path| path.file_name().is_some_and(|n| n.to_string_lossy().contains(name)));
-    own.next().cloned().with_context(|| format!("no cgroup of {name}"))
+    matching.next().cloned().with_context(|| format!("no cgroup of {name}"))
 }
 
 async fn wait_for_running(watcher: &ClusterWatcher, name: &str) -> anyhow::Result<Value> {
@@ -180,7 +180,7 @@ async fn check_limits(watcher: &ClusterWatcher) -> anyhow::Result<()> {
 
     // Expected cgroup path, CPU quota, CPU weight and memory limit, for both the pod and its
     // container.
-    for (name, class, max, weight, memory) in [
+    for (name, class, cpu_max, weight, memory) in [
         ("guaranteed", "/pod", "50000 100000", Some("20"), 64 * MIB),
         ("burstable", "/burstable/pod", "max 100000", Some("10"), 48 * MIB),
         ("besteffort", "/besteffort/pod", "max 100000", Some("1"), 0),
@@ -209,15 +209,15 @@ async fn check_limits(watcher: &ClusterWatcher) -> anyhow::Result<()> {
 
         let memory = if memory == 0 { "max".to_owned() } else { memory.to_string() };
         for group in [&pod_cgroup, &container_cgroup] {
-            let found = (
+            let settings = (
                 read_cgroup_file(group, "cpu.max")?,
                 read_cgroup_file(group, "cpu.weight")?,
                 read_cgroup_file(group, "memory.max")?,
             );
-            println!("{}: {found:?}", group.display());
-            ensure!(found.0 == max, "{name}: cpu.max is {}, not {max}", found.0);
-            ensure!(weight.is_none_or(|w| w == found.1), "{name}: cpu.weight is {}", found.1);
-            ensure!(found.2 == memory, "{name}: memory.max is {}, not {memory}", found.2);
+            println!("{}: {settings:?}", group.display());
+            ensure!(settings.0 == cpu_max, "{name}: cpu.max is {}, not {cpu_max}", settings.0);
+            ensure!(weight.is_none_or(|w| w == settings.1), "{name}: cpu.weight is {}", settings.1);
+            ensure!(settings.2 == memory, "{name}: memory.max is {}, not {memory}", settings.2);
         }
 
         let huge: u64 = read_cgroup_file(&container_cgroup, "hugetlb.2MB.max")?
@@ -226,6 +226,8 @@ async fn check_limits(watcher: &ClusterWatcher) -> anyhow::Result<()> {
         let pages = u64::from(name == "burstable");
         ensure!(huge == pages * 2 * MIB, "{name} may have {huge} bytes in huge pages");
 
+        // Memory QoS: Guaranteed pods get `memory.min`, Burstable pods `memory.low`, and BestEffort
+        // pods `memory.high`.
         let read_setting = |file: &str| read_cgroup_file(&container_cgroup, file);
         let memory_qos = (
             read_setting("memory.min")?,
@@ -234,14 +236,14 @@ async fn check_limits(watcher: &ClusterWatcher) -> anyhow::Result<()> {
         );
 
         let requested = memory.replace("max", "0");
-        let wanted = match name {
+        let is_expected = match name {
             "guaranteed" => memory_qos == (requested, "0".to_owned(), "max".to_owned()),
             "burstable" => memory_qos == ("0".to_owned(), requested, "max".to_owned()),
             _ => memory_qos.2 != "max",
         };
 
         ensure!(
-            wanted,
+            is_expected,
             "{name}: unexpected memory.min, memory.low and memory.high: {memory_qos:?}"
         );
 
@@ -250,14 +252,18 @@ async fn check_limits(watcher: &ClusterWatcher) -> anyhow::Result<()> {
             "{name}: nothing runs in its cgroup"
         );
     }
+    // A container that exceeds its memory limit is OOM-killed.
     let greedy = watcher
         .wait_for("the greedy pod fails", |watcher| {
             let pod = watcher.get::<Pod>("default", "greedy")?;
             (pod["status"]["phase"] == "Failed").then_some(pod)
         })
         .await?;
-    let ended = &container_status(&greedy, "greedy")["state"]["terminated"];
-    ensure!(ended["reason"] == "OOMKilled" && ended["exitCode"] == 137, "ended as {ended}");
+    let termination = &container_status(&greedy, "greedy")["state"]["terminated"];
+    ensure!(
+        termination["reason"] == "OOMKilled" && termination["exitCode"] == 137,
+        "ended as {termination}"
+    );
 
     Ok(())
 }
@@ -284,10 +290,10 @@ async fn check_numa_alignment(watcher: &ClusterWatcher) -> anyhow::Result<()> {
         let pod = wait_for_running(watcher, name).await?;
         let id = container_status(&pod, name)["containerID"].as_str().context("no container")?;
         let group = find_cgroup(id.rsplit('/').next().unwrap_or(id))?;
-        let found = read_cgroup_file(&group, "cpuset.cpus")?
+        let cpuset = read_cgroup_file(&group, "cpuset.cpus")?
             + " "
             + &read_cgroup_file(&group, "cpuset.mems")?;
-        ensure!(found == expected_cpuset, "{name} is at {found}, not {expected_cpuset}");
+        ensure!(cpuset == expected_cpuset, "{name} is at {cpuset}, not {expected_cpuset}");
     }
 
     Ok(())
@@ -328,17 +334,17 @@ async fn check_nfs_volume(watcher: &ClusterWatcher) -> anyhow::Result<()> {
         pod["spec"]["volumes"] = json!([{"name": "files", "persistentVolumeClaim": claim}]);
         watcher.create::<Pod>(pod).await?;
 
-        let what = format!("{name} ends");
-        let ended = watcher.wait_for(&what, |watcher| {
+        let description = format!("{name} ends");
+        let final_phase = watcher.wait_for(&description, |watcher| {
             let phase = watcher.get::<Pod>("default", name)?["status"]["phase"].clone();
             matches!(phase.as_str(), Some("Succeeded" | "Failed")).then_some(phase)
         });
 
-        let ended = ended.await?;
-        ensure!(ended == phase, "{name} ended as {ended}");
+        let final_phase = final_phase.await?;
+        ensure!(final_phase == phase, "{name} ended as {final_phase}");
     }
 
-    let word = std::fs::read_to_string("/shared/word").context("nothing was written")?;
-    ensure!(word == "hello", "{word:?} was written");
+    let contents = std::fs::read_to_string("/shared/word").context("nothing was written")?;
+    ensure!(contents == "hello", "{contents:?} was written");
     Ok(())
 }

@@ -25,7 +25,7 @@ use wire::dra as pb;
 use wire::dra::dra_plugin_server::{DraPlugin, DraPluginServer};
 
 const DRIVER: &str = "toys.example.com";
-const CDI: &str = "/var/run/cdi";
+const CDI_DIR: &str = "/var/run/cdi";
 
 pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![("root_node_dra_gives_containers_claimed_devices", || {
@@ -50,7 +50,7 @@ impl FakeDraDriver {
     ) -> anyhow::Result<JoinHandle<Result<(), tonic::transport::Error>>> {
         let incoming = UnixListenerStream::new(UnixListener::bind(path)?);
         let version = self.version;
-        let own = move |mut request: hyper::Request<tonic::body::Body>| {
+        let rewrite_version = move |mut request: hyper::Request<tonic::body::Body>| {
             // The generated server only routes v1. Map the driver's version to v1 and make all
             // others unknown.
             let uri = request.uri().to_string().replace(&format!(".dra.{version}."), ".own.");
@@ -60,7 +60,7 @@ impl FakeDraDriver {
         };
 
         let server = tonic::transport::Server::builder()
-            .layer(tower::util::MapRequestLayer::new(own))
+            .layer(tower::util::MapRequestLayer::new(rewrite_version))
             .add_service(DraPluginServer::new(self.clone()))
             .add_service(Registrar::service(
                 "DRAPlugin",
@@ -74,7 +74,7 @@ impl FakeDraDriver {
 
 /// Returns the path of a claim's CDI spec.
 fn cdi_spec_path(uid: &str) -> PathBuf {
-    Path::new(CDI).join(format!("{DRIVER}-{uid}.json"))
+    Path::new(CDI_DIR).join(format!("{DRIVER}-{uid}.json"))
 }
 
 #[tonic::async_trait]
@@ -96,7 +96,7 @@ impl DraPlugin for FakeDraDriver {
             let devices = [edits("one"), edits("two")];
             let file =
                 json!({"cdiVersion": "0.6.0", "kind": format!("{DRIVER}/toy"), "devices": devices});
-            fs::create_dir_all(CDI)?;
+            fs::create_dir_all(CDI_DIR)?;
             fs::write(cdi_spec_path(&claim.uid), file.to_string())?;
 
             let devices = ["one", "two"].map(|name| pb::Device {
@@ -189,13 +189,16 @@ async fn containers_get_claimed_devices() -> anyhow::Result<()> {
     }
 
     // The driver is not registered yet.
-    let text = format!("DRA driver {DRIVER} is not registered");
-    let mut waits = false;
-    while !waits {
+    let expected_message = format!("DRA driver {DRIVER} is not registered");
+    let mut is_waiting = false;
+    while !is_waiting {
         let events = watcher.client.list::<Event>(&Scope::default()).await?.0;
-        waits = events.iter().any(|event| {
+        is_waiting = events.iter().any(|event| {
             event.reason.as_deref() == Some("FailedPrepareDynamicResources")
-                && event.message.as_ref().is_some_and(|message| message.ends_with(&text))
+                && event
+                    .message
+                    .as_ref()
+                    .is_some_and(|message| message.ends_with(&expected_message))
         });
 
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -204,20 +207,21 @@ async fn containers_get_claimed_devices() -> anyhow::Result<()> {
     // An unresponsive registration socket must not block other plugins.
     let registry = cluster.dir().join("node/plugins_registry");
     let _silent = UnixListener::bind(registry.join("a-silent-one.sock"))?;
-    let own = tempfile::tempdir()?;
-    let socket = own.path().join("dra.sock");
+    // Register a v1beta1 driver. Each container gets exactly the devices that it requested.
+    let driver_dir = tempfile::tempdir()?;
+    let socket = driver_dir.path().join("dra.sock");
     let mut driver = FakeDraDriver { socket, version: "v1beta1", prepared: Arc::default() };
     let registration_socket = registry.join("toys-reg.sock");
     let old = [driver.serve(&driver.socket)?, driver.serve(&registration_socket)?];
     for name in ["first", "second"] {
         let pod = watcher.wait_for_ready_pods(name, 1).await?.remove(0);
-        let has = |container: &str| {
+        let visible_devices = |container: &str| {
             let env = cluster.container_log(&pod, container)?;
             anyhow::Ok([env.contains("TOY_one=yes"), env.contains("TOY_two=yes")])
         };
-        ensure!(has("both")? == [true, true], "no devices");
-        ensure!(has("one")? == [true, false], "not the one that was named");
-        ensure!(has("none")? == [false, false], "devices that were not asked for");
+        ensure!(visible_devices("both")? == [true, true], "no devices");
+        ensure!(visible_devices("one")? == [true, false], "not the one that was named");
+        ensure!(visible_devices("none")? == [false, false], "devices that were not asked for");
     }
     ensure!(driver.prepared.lock().values().eq([&1]), "one claim, prepared once for both pods");
 
@@ -251,6 +255,6 @@ async fn containers_get_claimed_devices() -> anyhow::Result<()> {
     new.iter().for_each(JoinHandle::abort);
 
     // The directory may hold other CDI specs.
-    let _in_use = fs::remove_dir(CDI);
+    let _in_use = fs::remove_dir(CDI_DIR);
     cluster.check_log(&["failed to sync pod"])
 }

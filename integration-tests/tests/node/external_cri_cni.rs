@@ -49,8 +49,8 @@ async fn runs_with_external_cri_and_cni() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let containerd =
         EmbeddedContainerd::new(&dir.path().join("c"), "containerd", Path::new("/usr/lib/cni"));
-    let ran = check_pods(&containerd, &dir.path().join("cri.sock")).await;
-    ran.and(containerd.stop(true).await)
+    let result = check_pods(&containerd, &dir.path().join("cri.sock")).await;
+    result.and(containerd.stop(true).await)
 }
 
 async fn check_pods(containerd: &EmbeddedContainerd, socket: &Path) -> anyhow::Result<()> {
@@ -59,6 +59,7 @@ async fn check_pods(containerd: &EmbeddedContainerd, socket: &Path) -> anyhow::R
         ensure_packed(&channel, image, &host::images_dir().join(program)).await?;
     }
     tokio::spawn(serve_cri_proxy(UnixListener::bind(socket)?, channel));
+    // Give the runtime a bridge network that Ironclad does not manage.
     let ipam = json!({"type": "host-local", "subnet": "10.244.200.0/24", "dataDir": containerd.cni_state_dir()});
     let bridge = json!({"type": "bridge", "isDefaultGateway": true, "ipam": ipam});
     let network = json!({"cniVersion": "1.0.0", "name": "other", "plugins": [bridge]});
@@ -77,10 +78,12 @@ async fn check_pods(containerd: &EmbeddedContainerd, socket: &Path) -> anyhow::R
             json!({"metadata": {"name": "web", "namespace": "default"}, "spec": spec}),
         )
         .await?;
+    // The pod gets its address from that network, and Services reach it.
     let web = &watcher.wait_for_ready_pods("web", 1).await?[0];
     ensure!(web["status"]["podIP"] == "10.244.200.2", "{web:#}");
     eventually("the Service responds", async || fetch("10.96.0.80:8080", "/").await).await?;
 
+    // `exec` works through CRI alone, and so does detecting a container's exit.
     let output = cluster.run_cli(&["exec", "web", "--", "/demo", "echo", "hello"])?;
     ensure!(output == "hello\n", "{output:?}");
     let failed = cluster.run_cli(&["exec", "web", "--", "/demo", "exit", "7"]);
@@ -91,11 +94,11 @@ async fn check_pods(containerd: &EmbeddedContainerd, socket: &Path) -> anyhow::R
 
     let id = container_status(web, "c")["containerID"].as_str().context("no container")?;
     host::kill(&host::container_processes(id)?)?;
-    let again = watcher.wait_for("the container restarts", |watcher| {
+    let restarted = watcher.wait_for("the container restarts", |watcher| {
         watcher.pods("web").pop().filter(|pod| container_status(pod, "c")["restartCount"] == 1)
     });
 
     // The timeout is shorter than the pod worker's periodic resync.
-    tokio::time::timeout(std::time::Duration::from_secs(5), again).await??;
+    tokio::time::timeout(std::time::Duration::from_secs(5), restarted).await??;
     cluster.check_log(&[])
 }

@@ -74,8 +74,8 @@ async fn wait_for_resize(
         .wait_for(&format!("{name} has {resources}"), |watcher| {
             let pod = watcher.get::<Pod>("default", "sized")?;
             let has = container_status(&pod, name)["resources"] == *resources;
-            let waits = ["PodResizePending", "PodResizeInProgress"];
-            let done = waits.iter().all(|kind| condition(&pod, kind).is_none());
+            let resize_conditions = ["PodResizePending", "PodResizeInProgress"];
+            let done = resize_conditions.iter().all(|kind| condition(&pod, kind).is_none());
             (has && done && is_ready(&pod)).then_some(pod)
         })
         .await
@@ -112,6 +112,7 @@ async fn resizes_pods_in_place() -> anyhow::Result<()> {
     watcher.create::<Pod>(pod("sized", spec)).await?;
     wait_for_resize(&watcher, "a", &resources_of("100m", "50Mi")).await?;
 
+    // By default, a resize changes the cgroup without restarting the container.
     resize(&watcher, "a", resources_of("200m", "80Mi")).await?;
     let pod = wait_for_resize(&watcher, "a", &resources_of("200m", "80Mi")).await?;
     ensure!(cgroup_limits(&pod, "a")? == (20_000, 80 << 20), "{:?}", cgroup_limits(&pod, "a"));
@@ -144,9 +145,9 @@ async fn resizes_pods_in_place() -> anyhow::Result<()> {
     let cpu = apimachinery::quantity::Quantity::parse(
         node["status"]["allocatable"]["cpu"].as_str().unwrap_or_default(),
     );
-    let max = format!("{}m", cpu.map_err(anyhow::Error::msg)?.milli_value() - 400);
-    let other = json!({"terminationGracePeriodSeconds": 0, "containers": [{"name": "a", "resources": resources_of(&max, "50Mi")}]});
-    watcher.create::<Pod>(self::pod("other", other)).await?;
+    let filler_cpu = format!("{}m", cpu.map_err(anyhow::Error::msg)?.milli_value() - 400);
+    let filler_spec = json!({"terminationGracePeriodSeconds": 0, "containers": [{"name": "a", "resources": resources_of(&filler_cpu, "50Mi")}]});
+    watcher.create::<Pod>(self::pod("other", filler_spec)).await?;
     watcher.wait_for_ready_pods("other", 1).await?;
     resize(&watcher, "a", resources_of("500m", "80Mi")).await?;
     for round in 0..2 {
@@ -171,6 +172,7 @@ async fn resizes_pods_in_place() -> anyhow::Result<()> {
             watcher = cluster.watcher().await?;
         }
     }
+    // Freeing capacity completes the deferred resize.
     watcher.client.delete::<Pod>("default", "other", DeleteOptions::default()).await?;
     wait_for_resize(&watcher, "a", &resources_of("500m", "80Mi")).await?;
     resize(&watcher, "a", resources_of("100m", "70Mi")).await?;
@@ -189,8 +191,9 @@ async fn wait_for_event(
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         let events = watcher.client.list::<Event>(&Scope::default()).await?.0;
-        let mut about = events.iter().filter(|e| e.involved_object.name.as_deref() == Some(pod));
-        if let Some(event) = about.find(|e| e.reason.as_deref() == Some(reason)) {
+        let mut pod_events =
+            events.iter().filter(|e| e.involved_object.name.as_deref() == Some(pod));
+        if let Some(event) = pod_events.find(|e| e.reason.as_deref() == Some(reason)) {
             return Ok(event.message.clone().unwrap_or_default());
         }
 
@@ -260,9 +263,9 @@ async fn admits_restarts_and_evicts() -> anyhow::Result<()> {
     let sysctls = json!([{"name": "kernel.msgmax", "value": "10000000000"}]);
     let spec = json!({"containers": sleeps(), "securityContext": {"sysctls": sysctls}});
     watcher.create::<Pod>(pod("sysctl", spec)).await?;
-    let pod_ = wait_for_failure(&watcher, "sysctl", "SysctlForbidden").await?;
+    let rejected_pod = wait_for_failure(&watcher, "sysctl", "SysctlForbidden").await?;
     let want = "Pod was rejected: forbidden sysctl: \"kernel.msgmax\" not allowlisted";
-    ensure!(pod_["status"]["message"] == want, "{}", pod_["status"]);
+    ensure!(rejected_pod["status"]["message"] == want, "{}", rejected_pod["status"]);
     let huge = json!([{"name": "c", "resources": {"requests": {"cpu": "900"}}}]);
     let spec = json!({"containers": huge, "nodeName": "n1"});
     watcher.create::<Pod>(pod("huge", spec)).await?;
@@ -303,17 +306,22 @@ async fn admits_restarts_and_evicts() -> anyhow::Result<()> {
     watcher.wait_for_ready_pods("slow", 1).await?;
     watcher.client.delete::<Pod>("default", "slow", DeleteOptions::default()).await?;
     wait_for_event(&watcher, "slow", "Killing").await?;
-    let begun = Instant::now();
-    let sooner = Some(1);
-    let sooner = DeleteOptions { grace_period_seconds: sooner, ..DeleteOptions::default() };
-    watcher.client.delete::<Pod>("default", "slow", sooner).await?;
+    let started_at = Instant::now();
+    let options = Some(1);
+    let options = DeleteOptions { grace_period_seconds: options, ..DeleteOptions::default() };
+    watcher.client.delete::<Pod>("default", "slow", options).await?;
     watcher
         .wait_for("the object is deleted", |s| {
             s.get::<Pod>("default", "slow").is_none().then_some(())
         })
         .await?;
-    ensure!(begun.elapsed() < Duration::from_secs(10), "gone after {:?}", begun.elapsed());
+    ensure!(
+        started_at.elapsed() < Duration::from_secs(10),
+        "gone after {:?}",
+        started_at.elapsed()
+    );
 
+    // By now, the pod with the oversized emptyDir has been evicted.
     let grown = wait_for_failure(&watcher, "grows", "Evicted").await?;
     let text = grown["status"]["message"].as_str().unwrap_or_default();
     ensure!(text.starts_with("Usage of EmptyDir volume \"v\" exceeds the limit"), "{text}");
@@ -328,6 +336,7 @@ async fn mounts_image_volumes() -> anyhow::Result<()> {
     cluster.up()?;
     let mut watcher = cluster.watcher().await?;
     check_recursive_read_only(&cluster, &watcher).await?;
+    // Mount an image volume, whole and by `subPath`, and an emptyDir by `subPathExpr`.
     let mounts = json!([
         {"name": "image", "mountPath": "/image"},
         {"name": "image", "mountPath": "/part", "subPath": "etc"},
@@ -354,11 +363,11 @@ async fn mounts_image_volumes() -> anyhow::Result<()> {
     let mounted = || -> anyhow::Result<usize> {
         let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
         let dir = cluster.dir().display().to_string();
-        let ours = |line: &&str| {
+        let is_pod_mount = |line: &&str| {
             let kinds = ["kubernetes.io~image", "volume-subpaths"];
             line.contains(&dir) && kinds.iter().any(|kind| line.contains(kind))
         };
-        Ok(mounts.lines().filter(ours).count())
+        Ok(mounts.lines().filter(is_pod_mount).count())
     };
     ensure!(mounted()? == 4, "{} mounts", mounted()?);
 
@@ -374,8 +383,9 @@ async fn mounts_image_volumes() -> anyhow::Result<()> {
         .await?;
     let dir = cluster.dir().join("node/pods").join(uid(&running));
     let deadline = Instant::now() + Duration::from_secs(10);
-    let left = |dir: &Path| dir.exists() || !host::cgroups(&[uid(&running).to_owned()]).is_empty();
-    while left(&dir) || mounted()? > 0 {
+    let has_leftovers =
+        |dir: &Path| dir.exists() || !host::cgroups(&[uid(&running).to_owned()]).is_empty();
+    while has_leftovers(&dir) || mounted()? > 0 {
         ensure!(Instant::now() < deadline, "something of {} is left", dir.display());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -392,8 +402,8 @@ async fn check_recursive_read_only(
     std::fs::create_dir_all(&below)?;
     host::output("mount", &["-t", "tmpfs", "below", &below])?;
 
-    let look = async {
-        for (name, mode, ends) in
+    let check = async {
+        for (name, mode, expected_phase) in
             [("open", "Disabled", "Succeeded"), ("closed", "Enabled", "Failed")]
         {
             let mount = json!({"name": "v", "mountPath": "/v", "readOnly": true, "recursiveReadOnly": mode});
@@ -403,24 +413,25 @@ async fn check_recursive_read_only(
                 json!({"restartPolicy": "Never", "containers": [writes], "volumes": [volume]});
 
             watcher.create::<Pod>(pod(name, spec)).await?;
-            let what = format!("{name} ends");
-            let ended = watcher.wait_for(&what, |watcher| {
+            let description = format!("{name} ends");
+            let ended = watcher.wait_for(&description, |watcher| {
                 let pod = watcher.get::<Pod>("default", name)?;
                 matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
                     .then_some(pod)
             });
 
             let status = ended.await?["status"].clone();
-            let shown = &status["containerStatuses"][0]["volumeMounts"][0]["recursiveReadOnly"];
-            ensure!(status["phase"] == ends && shown == mode, "{name}: {status}");
+            let reported_mode =
+                &status["containerStatuses"][0]["volumeMounts"][0]["recursiveReadOnly"];
+            ensure!(status["phase"] == expected_phase && reported_mode == mode, "{name}: {status}");
         }
 
         Ok(())
     };
 
-    let looked = look.await;
+    let result = check.await;
     host::output("umount", &["-l", &below])?;
-    looked
+    result
 }
 
 /// A static pod has a mirror pod, which is recreated when deleted and removed with the manifest.
@@ -428,10 +439,10 @@ async fn runs_static_pods() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     let dir = cluster.dir().join("node/static-pods");
     std::fs::create_dir_all(&dir)?;
-    let mut own =
+    let mut manifest =
         pod("own", json!({"terminationGracePeriodSeconds": 1, "containers": [{"name": "c"}]}));
-    (own["apiVersion"], own["kind"]) = (json!("v1"), json!("Pod"));
-    std::fs::write(dir.join("own.json"), own.to_string())?;
+    (manifest["apiVersion"], manifest["kind"]) = (json!("v1"), json!("Pod"));
+    std::fs::write(dir.join("own.json"), manifest.to_string())?;
     cluster.up()?;
     let watcher = cluster.watcher().await?;
     let first = watcher.wait_for_ready_pods("own", 1).await?.remove(0);
@@ -441,13 +452,13 @@ async fn runs_static_pods() -> anyhow::Result<()> {
 
     let name = first["metadata"]["name"].as_str().context("no name")?;
     watcher.client.delete::<Pod>("default", name, DeleteOptions::default()).await?;
-    let again = watcher
+    let new_mirror = watcher
         .wait_for("another mirror shows the same container", |watcher| {
             let pod = watcher.pods("own").into_iter().find(|pod| uid(pod) != uid(&first))?;
             is_ready(&pod).then_some(pod)
         })
         .await?;
-    ensure!(container_status(&again, "c")["containerID"] == id, "{}", again["status"]);
+    ensure!(container_status(&new_mirror, "c")["containerID"] == id, "{}", new_mirror["status"]);
 
     std::fs::remove_file(dir.join("own.json"))?;
     watcher
@@ -494,16 +505,17 @@ impl DevicePlugin for FakeDevicePlugin {
         };
 
         let first = list("Healthy");
-        let then = list("Unhealthy");
-        let breaks = self.0.clone();
+        let update = list("Unhealthy");
+        let make_unhealthy = self.0.clone();
 
-        let then = futures::stream::once(async move {
-            breaks.notified().await;
-            Ok(then)
+        let update = futures::stream::once(async move {
+            make_unhealthy.notified().await;
+            Ok(update)
         });
 
-        let all = futures::stream::iter([Ok(first)]).chain(then).chain(futures::stream::pending());
-        Ok(Response::new(Box::pin(all)))
+        let responses =
+            futures::stream::iter([Ok(first)]).chain(update).chain(futures::stream::pending());
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn allocate(
@@ -544,14 +556,15 @@ impl DevicePlugin for FakeDevicePlugin {
         &self,
         request: Request<plugin::PreferredAllocationRequest>,
     ) -> Result<Response<plugin::PreferredAllocationResponse>, Status> {
-        let last = |mut container_request: plugin::ContainerPreferredAllocationRequest| {
+        let prefer_last = |mut container_request: plugin::ContainerPreferredAllocationRequest| {
             let count = usize::try_from(container_request.allocation_size).unwrap_or(0);
             let first = container_request.available_device_i_ds.len().saturating_sub(count);
             let device_i_ds = container_request.available_device_i_ds.split_off(first);
             plugin::ContainerPreferredAllocationResponse { device_i_ds }
         };
 
-        let container_responses = request.into_inner().container_requests.into_iter().map(last);
+        let container_responses =
+            request.into_inner().container_requests.into_iter().map(prefer_last);
         let container_responses = container_responses.collect();
         Ok(Response::new(plugin::PreferredAllocationResponse { container_responses }))
     }
@@ -568,10 +581,11 @@ async fn allocates_plugin_devices() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
     let watcher = cluster.watcher().await?;
+    // Register the plugin through the kubelet socket. Only healthy devices are allocatable.
     let dir = cluster.dir().join("node/device-plugins");
     let incoming = UnixListenerStream::new(UnixListener::bind(dir.join("toys.sock"))?);
-    let breaks = Arc::new(Notify::new());
-    let device_plugin = DevicePluginServer::new(FakeDevicePlugin(breaks.clone()));
+    let make_unhealthy = Arc::new(Notify::new());
+    let device_plugin = DevicePluginServer::new(FakeDevicePlugin(make_unhealthy.clone()));
     let serving = tonic::transport::Server::builder().add_service(device_plugin);
     let serving = tokio::spawn(serving.serve_with_incoming(incoming));
     let kubelet_socket =
@@ -610,18 +624,19 @@ async fn allocates_plugin_devices() -> anyhow::Result<()> {
 
     // Device health is reported in the pod's status.
     watcher.create::<Pod>(device_pod("third", json!(["/demo", "sleep", "600"]))).await?;
-    let health = async |wanted: &str| {
+    let wait_for_health = async |wanted: &str| {
         let status = json!([{"name": DEVICE_RESOURCE, "resources": [{"resourceID": "ball", "health": wanted}]}]);
-        let is = |pod: &Value| container_status(pod, "c")["allocatedResourcesStatus"] == status;
+        let has_health =
+            |pod: &Value| container_status(pod, "c")["allocatedResourcesStatus"] == status;
         let has = |watcher: &ClusterWatcher| {
-            watcher.pods("third").first().filter(|pod| is(pod)).map(drop)
+            watcher.pods("third").first().filter(|pod| has_health(pod)).map(drop)
         };
 
         watcher.wait_for(&format!("the device is {wanted}"), has).await
     };
-    health("Healthy").await?;
-    breaks.notify_one();
-    health("Unhealthy").await?;
+    wait_for_health("Healthy").await?;
+    make_unhealthy.notify_one();
+    wait_for_health("Unhealthy").await?;
     serving.abort();
     cluster.check_log(&[])
 }

@@ -42,17 +42,18 @@ pub(crate) fn trials() -> Vec<Trial> {
 async fn wait_for_container(
     watcher: &ClusterWatcher,
     name: &str,
-    holds: impl Fn(&Value) -> bool,
+    condition: impl Fn(&Value) -> bool,
 ) -> anyhow::Result<Value> {
     watcher
         .wait_for(name, |watcher| {
-            watcher.get::<Pod>("default", name).filter(|pod| holds(container_status(pod, "c")))
+            watcher.get::<Pod>("default", name).filter(|pod| condition(container_status(pod, "c")))
         })
         .await
 }
 
 async fn pulls_from_mirrors() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
+    // Configure an authenticated registry as the mirror of `images.example`.
     let served = registry::serve(&host::images_dir().join("ironclad-demo"), "ann", "secret")?;
     let (mirror, _) = served.split_once('/').context("no host")?;
     let dir = cluster.dir().join("registries");
@@ -79,6 +80,7 @@ async fn pulls_from_mirrors() -> anyhow::Result<()> {
         .await?;
     }
 
+    // Once pulled, the image is available only to pods that have valid credentials for it.
     for (name, secrets, policy, reason) in [
         ("owner", json!([{"name": "wrong"}, {"name": "secret"}]), "IfNotPresent", "Completed"),
         ("friend", json!([{"name": "secret"}]), "Never", "Completed"),
@@ -116,8 +118,11 @@ async fn runs_handlers_and_restarts() -> anyhow::Result<()> {
     // Add a runtime handler while containerd is already running.
     cluster.kill()?;
     let program = cluster.dir().join("own-runtime");
-    let used = cluster.dir().join("used");
-    std::fs::write(&program, format!("#!/bin/sh\ntouch {}\nexec runc \"$@\"\n", used.display()))?;
+    let marker_file = cluster.dir().join("used");
+    std::fs::write(
+        &program,
+        format!("#!/bin/sh\ntouch {}\nexec runc \"$@\"\n", marker_file.display()),
+    )?;
     std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     std::fs::write(
         cluster.dir().join("node-agent.toml"),
@@ -135,10 +140,10 @@ async fn runs_handlers_and_restarts() -> anyhow::Result<()> {
             "containers": [{"name": "c", "args": ["write", "/v/file", "text"], "volumeMounts": mounts}]});
         watcher.create::<Pod>(pod(handler, spec)).await?;
 
-        let ended =
+        let terminated_pod =
             wait_for_container(&watcher, handler, |c| c["state"]["terminated"]["exitCode"] == 0)
                 .await?;
-        let dir = cluster.dir().join("node/pods").join(uid(&ended));
+        let dir = cluster.dir().join("node/pods").join(uid(&terminated_pod));
 
         let freed = async || {
             (dir.exists() && !dir.join("volumes").exists())
@@ -147,7 +152,7 @@ async fn runs_handlers_and_restarts() -> anyhow::Result<()> {
         };
         eventually("the terminated pod's volumes are removed", freed).await?;
     }
-    ensure!(used.exists(), "the handler's program did not run");
+    ensure!(marker_file.exists(), "the handler's program did not run");
 
     check_liveness_restart(&watcher).await?;
 
@@ -168,8 +173,9 @@ async fn runs_handlers_and_restarts() -> anyhow::Result<()> {
     watcher.create::<Pod>(pod("anew", spec)).await?;
     let before = &wait_for_container(&watcher, "anew", |c| c["ready"] == true).await?["status"];
     watcher.client.delete::<ConfigMap>("default", "m", DeleteOptions::default()).await?;
-    let side = before["initContainerStatuses"][1]["containerID"].as_str().context("no sidecar")?;
-    for pid in host::container_processes(side)? {
+    let sidecar_id =
+        before["initContainerStatuses"][1]["containerID"].as_str().context("no sidecar")?;
+    for pid in host::container_processes(sidecar_id)? {
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL)?;
     }
     let after =
@@ -202,6 +208,7 @@ async fn nests_mounts_and_serves_streams() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
     let watcher = cluster.watcher().await?;
+    // Mount busybox as the shell tools, and an emptyDir below a read-only ConfigMap volume.
     let mounts = [
         ("box", "/bin/sh"),
         ("box", "/bin/tar"),
@@ -218,10 +225,11 @@ async fn nests_mounts_and_serves_streams() -> anyhow::Result<()> {
                     {"name": "outer", "configMap": {"name": "kube-root-ca.crt"}}, {"name": "unused", "secret": {"secretName": "missing"}}],
                 "containers": [{"name": "c", "command": ["sh", "-c", script], "env": [{"name": "CODE", "value": "0"}],
                     "readinessProbe": {"exec": {"command": ["/demo", "exit", "$(CODE)"]}},
-                    "volumeMounts": mounts.map(|(name, at)| json!({"name": name, "mountPath": at}))}],
+                    "volumeMounts": mounts.map(|(name, path_of)| json!({"name": name, "mountPath": path_of}))}],
             }),
         )
     };
+    // `logs --restarts` follows a container across a restart.
     watcher.create::<Pod>(shell(
         "twice",
         "cd /a/b/c; [ -e ran ] && echo second && exit; echo first; : >ran; /demo sleep 2; exit 1",
@@ -235,20 +243,23 @@ async fn nests_mounts_and_serves_streams() -> anyhow::Result<()> {
     // Each exec waits until all 100 have started.
     let script = "cd /tmp; : >$$; until set -- *; [ $# = 100 ]; do /demo sleep 2; done; echo $#";
     std::thread::scope(|scope| {
-        let all = [(); 100]
+        let sessions = [(); 100]
             .map(|()| scope.spawn(|| cluster.run_cli(&["exec", "box", "--", "sh", "-c", script])));
-        all.into_iter().try_for_each(|one| {
-            ensure!(one.join().expect("it does not panic")? == "100\n");
+        sessions.into_iter().try_for_each(|session| {
+            ensure!(session.join().expect("it does not panic")? == "100\n");
             Ok(())
         })
     })?;
 
-    let at = |name: &str| cluster.dir().join(name).display().to_string();
+    // `kubectl cp` copies 32 MiB into the pod and back.
+    let path_of = |name: &str| cluster.dir().join(name).display().to_string();
     let bytes: Vec<u8> = (0..8_u32 << 20).flat_map(u32::to_le_bytes).collect();
-    std::fs::write(at("there"), &bytes)?;
-    for [from, to] in [[&at("there"), "box:/a/b/c/file"], ["box:/a/b/c/file", &at("back")]] {
-        host::output("kubectl", &["--kubeconfig", &at("admin.kubeconfig"), "cp", from, to])?;
+    std::fs::write(path_of("there"), &bytes)?;
+    for [from, to] in
+        [[&path_of("there"), "box:/a/b/c/file"], ["box:/a/b/c/file", &path_of("back")]]
+    {
+        host::output("kubectl", &["--kubeconfig", &path_of("admin.kubeconfig"), "cp", from, to])?;
     }
-    ensure!(std::fs::read(at("back"))? == bytes, "another file has come back");
+    ensure!(std::fs::read(path_of("back"))? == bytes, "another file has come back");
     cluster.check_log(&[])
 }

@@ -67,6 +67,7 @@ async fn oversized_pods() -> anyhow::Result<()> {
         .create::<Pod>(pod("doubling", json!({"containers": [{"name": "c", "env": env}]})))
         .await?;
 
+    // A volume that projects the same large key a hundred times.
     let items: Value = (0..100).map(|n| json!({"key": "k", "path": format!("f{n}")})).collect();
     let spec = json!({
         "containers": [{"name": "c", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],

@@ -80,7 +80,8 @@ impl FakeCsiDriver {
                 fs::write(&to, "")?;
             }
 
-            mount(Some(from), &to, None::<&str>, MsFlags::MS_BIND, None::<&str>).map_err(failed)?;
+            mount(Some(from), &to, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+                .map_err(to_status)?;
         }
 
         self.mounts.lock().insert(to, contexts);
@@ -89,7 +90,7 @@ impl FakeCsiDriver {
 
     fn unmount(&self, from: &str) -> Result<(), Status> {
         if self.mounts.lock().remove(Path::new(from)).is_some() {
-            umount2(from, MntFlags::MNT_DETACH).map_err(failed)?;
+            umount2(from, MntFlags::MNT_DETACH).map_err(to_status)?;
             if Path::new(from).is_file() {
                 fs::remove_file(from)?;
             }
@@ -104,7 +105,7 @@ fn is_block(capability: Option<&pb::VolumeCapability>) -> bool {
     matches!(kind, Some(pb::volume_capability::AccessType::Block(_)))
 }
 
-fn failed(error: nix::errno::Errno) -> Status {
+fn to_status(error: nix::errno::Errno) -> Status {
     Status::internal(error.to_string())
 }
 
@@ -177,13 +178,14 @@ impl Node for FakeCsiDriver {
         &self,
         _: Request<pb::NodeGetCapabilitiesRequest>,
     ) -> Result<Response<pb::NodeGetCapabilitiesResponse>, Status> {
-        let can = |what: ability::rpc::Type| {
-            let rpc = ability::Rpc { r#type: what.into() };
+        let capability = |rpc_type: ability::rpc::Type| {
+            let rpc = ability::Rpc { r#type: rpc_type.into() };
             pb::NodeServiceCapability { r#type: Some(ability::Type::Rpc(rpc)) }
         };
 
         let capabilities =
-            [ability::rpc::Type::StageUnstageVolume, ability::rpc::Type::ExpandVolume].map(can);
+            [ability::rpc::Type::StageUnstageVolume, ability::rpc::Type::ExpandVolume]
+                .map(capability);
         Ok(Response::new(pb::NodeGetCapabilitiesResponse { capabilities: capabilities.into() }))
     }
 
@@ -202,12 +204,12 @@ impl Node for FakeCsiDriver {
 
 /// Polls until `done` returns true.
 async fn wait_for(
-    what: &str,
+    description: &str,
     mut done: impl AsyncFnMut() -> anyhow::Result<bool>,
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !done().await? {
-        ensure!(Instant::now() < deadline, "timed out waiting for: {what}");
+        ensure!(Instant::now() < deadline, "timed out waiting for: {description}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 
@@ -222,9 +224,11 @@ async fn attachments(watcher: &ClusterWatcher) -> anyhow::Result<Vec<VolumeAttac
 async fn attach(watcher: &ClusterWatcher, volume: &str) -> anyhow::Result<()> {
     let mut found = None;
     wait_for("the volume is to be attached", async || {
-        let mut all = attachments(watcher).await?.into_iter();
-        let of = |a: &VolumeAttachment| a.spec.source.persistent_volume_name.clone();
-        found = all.find(|a| of(a).as_deref() == Some(volume)).and_then(|a| a.metadata.name);
+        let mut candidates = attachments(watcher).await?.into_iter();
+        let volume_name = |a: &VolumeAttachment| a.spec.source.persistent_volume_name.clone();
+        found = candidates
+            .find(|a| volume_name(a).as_deref() == Some(volume))
+            .and_then(|a| a.metadata.name);
         Ok(found.is_some())
     })
     .await?;
@@ -309,9 +313,11 @@ async fn check_node_expansion(
     wait_for("the claim is larger", async || {
         let claim = watcher.client.get::<PersistentVolumeClaim>("default", "disk-1").await?;
         let status = json!(claim.status);
-        let is_over = status["conditions"].as_array().is_none_or(Vec::is_empty)
-            && status["allocatedResourceStatuses"].as_object().is_none_or(|of| of.is_empty());
-        Ok(status["capacity"] == size && is_over)
+        let is_finished = status["conditions"].as_array().is_none_or(Vec::is_empty)
+            && status["allocatedResourceStatuses"]
+                .as_object()
+                .is_none_or(|statuses| statuses.is_empty());
+        Ok(status["capacity"] == size && is_finished)
     })
     .await?;
 
@@ -374,21 +380,22 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
     let mut watcher = cluster.watcher().await?;
-    let own = tempfile::tempdir()?;
+    let driver_dir = tempfile::tempdir()?;
     let disks = FakeCsiDriver {
-        disks: own.path().to_owned(),
-        socket: own.path().join("csi.sock"),
+        disks: driver_dir.path().to_owned(),
+        socket: driver_dir.path().join("csi.sock"),
         mounts: Arc::default(),
         expanded: Arc::default(),
     };
-    fs::create_dir(own.path().join("disk-1"))?;
-    fs::write(own.path().join("disk-1/text"), "from the disk")?;
+    fs::create_dir(driver_dir.path().join("disk-1"))?;
+    fs::write(driver_dir.path().join("disk-1/text"), "from the disk")?;
     watcher
         .create::<CSIDriver>(json!({
             "metadata": {"name": DRIVER},
             "spec": {"podInfoOnMount": true, "volumeLifecycleModes": ["Persistent", "Ephemeral"]},
         }))
         .await?;
+    // Register the driver with the node.
     let driver = disks.serve(&disks.socket)?;
     let registrar = disks.serve(&cluster.dir().join("node/plugins_registry/disks-reg.sock"))?;
     wait_for("the driver is in the CSINode", async || {
@@ -397,6 +404,8 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
     })
     .await?;
 
+    // Two pods share a volume. It is mounted only after it is attached: staged once and published
+    // twice.
     create_pods_sharing_claim(&watcher).await?;
     wait_for("the volume is to be attached", async || Ok(!attachments(&watcher).await?.is_empty()))
         .await?;
@@ -411,8 +420,9 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
     }
     let contexts: Vec<_> = disks.mounts.lock().values().cloned().collect();
     ensure!(contexts.len() == 3, "one for the node and one for each pod: {contexts:?}");
-    let has =
-        |key: &str, value: &str| contexts.iter().any(|of| of.get(key).is_some_and(|v| v == value));
+    let has = |key: &str, value: &str| {
+        contexts.iter().any(|context| context.get(key).is_some_and(|v| v == value))
+    };
     ensure!(has("slot", "7") && has("csi.storage.k8s.io/pod.name", "second"), "{contexts:?}");
     watcher
         .wait_for("the Node lists the volume in volumesInUse", |watcher| {

@@ -139,8 +139,9 @@ pub(crate) fn from_v2(hpa: &mut Value) {
     let conditions = take(&["status", "conditions"]);
 
     let cpu_utilization = |metric: &Value, prefix: &str| {
-        let cpu = metric["type"].text() == "Resource" && metric["resource"]["name"].text() == "cpu";
-        metric["resource"][prefix]["averageUtilization"].as_int().filter(|_| cpu)
+        let is_cpu =
+            metric["type"].text() == "Resource" && metric["resource"]["name"].text() == "cpu";
+        metric["resource"][prefix]["averageUtilization"].as_int().filter(|_| is_cpu)
     };
 
     let first_cpu_utilization = |list: &Option<Value>, prefix: &str| {
@@ -155,17 +156,18 @@ pub(crate) fn from_v2(hpa: &mut Value) {
         hpa.set_at(&["status", "currentCPUUtilizationPercentage"], utilization);
     }
 
-    let others =
+    let other_metrics =
         metrics.iter().flat_map(Value::items).filter(|m| cpu_utilization(m, "target").is_none());
-    let others: Vec<Value> = others.map(|metric| metric_to_v1(metric, "target")).collect();
+    let other_metrics: Vec<Value> =
+        other_metrics.map(|metric| metric_to_v1(metric, "target")).collect();
     let current =
         current.iter().flat_map(Value::items).map(|metric| metric_to_v1(metric, "current"));
 
     let behavior = behavior.map(|mut behavior| {
         for key in ["scaleUp", "scaleDown"] {
             let Some(rules) = behavior.get_mut(key) else { continue };
-            for absent in ["stabilizationWindowSeconds", "tolerance"] {
-                rules.default_to(absent, Value::Null);
+            for field in ["stabilizationWindowSeconds", "tolerance"] {
+                rules.default_to(field, Value::Null);
             }
         }
 
@@ -174,7 +176,7 @@ pub(crate) fn from_v2(hpa: &mut Value) {
 
     // Everything that v1 has no field for goes into the round-trip annotations.
     for (key, value) in [
-        (METRICS_ANNOTATION, Some(Value::Array(others))),
+        (METRICS_ANNOTATION, Some(Value::Array(other_metrics))),
         (CURRENT_METRICS_ANNOTATION, Some(Value::Array(current.collect()))),
         (CONDITIONS_ANNOTATION, conditions),
         (BEHAVIOR_ANNOTATION, behavior),
@@ -197,13 +199,13 @@ fn expand_placeholder(field: &str, prefix: &str) -> String {
 fn metric_to_v1(metric: &Value, prefix: &str) -> Value {
     let mut out = json!({"type": metric["type"].clone()});
     for (source, fields) in METRIC_SOURCES.iter().filter(|(source, _)| metric.has(source)) {
-        for (old, new) in *fields {
+        for (v1_field, v2_path) in *fields {
             let path: Vec<String> =
-                new.iter().map(|part| expand_placeholder(part, prefix)).collect();
+                v2_path.iter().map(|part| expand_placeholder(part, prefix)).collect();
             let path: Vec<&str> = path.iter().map(String::as_str).collect();
 
             if let Some(value) = metric[*source].at(&path).filter(|value| !value.is_null()) {
-                out.set_at(&[source, &expand_placeholder(old, prefix)], value.clone());
+                out.set_at(&[source, &expand_placeholder(v1_field, prefix)], value.clone());
             }
         }
     }
@@ -216,10 +218,10 @@ fn metrics_to_v2(list: &Value, prefix: &str) -> Vec<Value> {
     let convert_metric = |metric: &Value| {
         let mut out = json!({"type": metric["type"].clone()});
         for (source, fields) in METRIC_SOURCES.iter().filter(|(source, _)| metric.has(source)) {
-            for (old, new) in *fields {
-                if let Some(value) = metric[*source].get(&expand_placeholder(old, prefix)) {
+            for (v1_field, v2_path) in *fields {
+                if let Some(value) = metric[*source].get(&expand_placeholder(v1_field, prefix)) {
                     let path: Vec<String> =
-                        new.iter().map(|part| expand_placeholder(part, prefix)).collect();
+                        v2_path.iter().map(|part| expand_placeholder(part, prefix)).collect();
                     let mut full_path = vec![*source];
                     full_path.extend(path.iter().map(String::as_str));
                     out.set_at(&full_path, value.clone());

@@ -24,7 +24,10 @@ fn default_string(obj: &mut Value, key: &str, value: &str) {
 
 /// Copies the pod template's labels to the object if it has none.
 fn labels_from_template(obj: &mut Value, template: &[&str]) {
-    let labels = obj.at(template).map(|t| t["metadata"]["labels"].clone()).unwrap_or_default();
+    let labels = obj
+        .at(template)
+        .map(|toleration| toleration["metadata"]["labels"].clone())
+        .unwrap_or_default();
     if obj["metadata"]["labels"].is_empty() && !labels.is_empty() {
         obj.set_at(&["metadata", "labels"], labels);
     }
@@ -42,9 +45,9 @@ pub fn default_deployment(obj: &mut Value) {
 
     if strategy["type"].text() == "RollingUpdate" {
         strategy.default_to("rollingUpdate", Value::object());
-        if let Some(r) = strategy.get_mut("rollingUpdate") {
-            r.default_to("maxUnavailable", "25%");
-            r.default_to("maxSurge", "25%");
+        if let Some(rolling_update) = strategy.get_mut("rollingUpdate") {
+            rolling_update.default_to("maxUnavailable", "25%");
+            rolling_update.default_to("maxSurge", "25%");
         }
     }
 
@@ -59,20 +62,20 @@ pub fn default_daemon_set(obj: &mut Value) {
     let strategy = spec.make_object().entry("updateStrategy").make_object_in_place();
     default_string(strategy, "type", "RollingUpdate");
 
-    let rolling = strategy["type"].text() == "RollingUpdate";
-    if rolling {
+    let is_rolling_update = strategy["type"].text() == "RollingUpdate";
+    if is_rolling_update {
         strategy.default_to("rollingUpdate", Value::object());
     }
 
-    if let Some(r) = strategy.get_mut("rollingUpdate") {
-        r.default_to("maxUnavailable", i64::from(rolling));
-        r.default_to("maxSurge", 0_i64);
+    if let Some(rolling_update) = strategy.get_mut("rollingUpdate") {
+        rolling_update.default_to("maxUnavailable", i64::from(is_rolling_update));
+        rolling_update.default_to("maxSurge", 0_i64);
     }
 
     default_template_at(obj, &["spec", "template"]);
-    let generation = ["metadata", "annotations", TEMPLATE_GENERATION_ANNOTATION];
-    if obj.at(&generation).is_none() {
-        obj.set_at(&generation, "0");
+    let annotation_path = ["metadata", "annotations", TEMPLATE_GENERATION_ANNOTATION];
+    if obj.at(&annotation_path).is_none() {
+        obj.set_at(&annotation_path, "0");
     }
 }
 
@@ -90,9 +93,10 @@ pub fn default_stateful_set(obj: &mut Value) {
     }
 
     if strategy["type"].text() == "RollingUpdate"
-        && let Some(r) = strategy.get_mut("rollingUpdate").filter(|r| !r.is_null())
+        && let Some(rolling_update) =
+            strategy.get_mut("rollingUpdate").filter(|rolling_update| !rolling_update.is_null())
     {
-        r.default_to("partition", 0_i64);
+        rolling_update.default_to("partition", 0_i64);
     }
 
     let retention =
@@ -188,14 +192,16 @@ pub fn default_service(obj: &mut Value) {
             spec.remove("sessionAffinityConfig");
         }
         "ClientIP" => {
-            let client = spec.make_object().entry("sessionAffinityConfig").make_object_in_place();
-            let client = client.make_object().entry("clientIP").make_object_in_place();
-            client.default_to("timeoutSeconds", 10_800_i64);
+            let affinity_config =
+                spec.make_object().entry("sessionAffinityConfig").make_object_in_place();
+            let affinity_config =
+                affinity_config.make_object().entry("clientIP").make_object_in_place();
+            affinity_config.default_to("timeoutSeconds", 10_800_i64);
         }
         _ => {}
     }
 
-    let kind = spec["type"].text().to_owned();
+    let service_type = spec["type"].text().to_owned();
     if let Some(ports) = spec.get_mut("ports") {
         for p in ports.items_mut() {
             default_string(p, "protocol", "TCP");
@@ -210,13 +216,13 @@ pub fn default_service(obj: &mut Value) {
         default_string(spec, "externalTrafficPolicy", "Cluster");
     }
 
-    if matches!(kind.as_str(), "ClusterIP" | "NodePort" | "LoadBalancer") {
+    if matches!(service_type.as_str(), "ClusterIP" | "NodePort" | "LoadBalancer") {
         spec.default_to("internalTrafficPolicy", "Cluster");
-    } else if kind == "ExternalName" {
+    } else if service_type == "ExternalName" {
         spec.remove("internalTrafficPolicy");
     }
 
-    if kind == "LoadBalancer" {
+    if service_type == "LoadBalancer" {
         spec.default_to("allocateLoadBalancerNodePorts", true);
     }
 
@@ -258,8 +264,8 @@ pub fn default_secret(obj: &mut Value) {
     use base64::Engine as _;
     default_string(obj, "type", "Opaque");
 
-    if let Some(Value::Object(plain)) = obj.remove("stringData") {
-        for (key, value) in plain {
+    if let Some(Value::Object(string_data)) = obj.remove("stringData") {
+        for (key, value) in string_data {
             let encoded = base64::engine::general_purpose::STANDARD.encode(value.text());
             obj.make_object().entry("data").make_object().insert(key, encoded);
         }
@@ -279,10 +285,10 @@ pub fn default_namespace(obj: &mut Value) {
 
 /// Sets the defaults of a Node.
 pub fn default_node(obj: &mut Value) {
-    if let Some(spec_mut) = obj.get_mut("spec") {
-        super::pod::sync_singular_and_plural(spec_mut, "podCIDR", |cidr| cidr);
+    if let Some(spec) = obj.get_mut("spec") {
+        super::pod::sync_singular_and_plural(spec, "podCIDR", |cidr| cidr);
         // These fields belong to dynamic kubelet configuration, which was removed.
-        spec_mut.remove("configSource");
+        spec.remove("configSource");
     }
 
     obj.remove_at(&["status", "config"]);
@@ -293,8 +299,8 @@ pub fn default_node(obj: &mut Value) {
         }
 
         for list in ["allocatable", "capacity"] {
-            if let Some(l) = status.get_mut(list) {
-                round_resource_list(l);
+            if let Some(resource_list) = status.get_mut(list) {
+                round_resource_list(resource_list);
             }
         }
     }
@@ -306,15 +312,15 @@ pub fn default_persistent_volume(obj: &mut Value) {
     default_string(spec, "persistentVolumeReclaimPolicy", "Retain");
     spec.default_to("volumeMode", "Filesystem");
 
-    if let Some(h) = spec.get_mut("hostPath") {
-        h.default_to("type", "");
+    if let Some(host_path) = spec.get_mut("hostPath") {
+        host_path.default_to("type", "");
     }
 
-    if let Some(d) = spec.get_mut("azureDisk") {
+    if let Some(azure_disk) = spec.get_mut("azureDisk") {
         for (key, value) in [("cachingMode", "ReadWrite"), ("kind", "Shared"), ("fsType", "ext4")] {
-            d.default_to(key, value);
+            azure_disk.default_to(key, value);
         }
-        d.default_to("readOnly", false);
+        azure_disk.default_to("readOnly", false);
     }
 
     let status = obj.make_object().entry("status").make_object_in_place();
@@ -334,8 +340,8 @@ fn claim_defaults(obj: &mut Value) {
     spec.default_to("volumeMode", "Filesystem");
 
     for list in ["limits", "requests"] {
-        if let Some(l) = spec.at_mut(&["resources", list]) {
-            round_resource_list(l);
+        if let Some(resource_list) = spec.at_mut(&["resources", list]) {
+            round_resource_list(resource_list);
         }
     }
 }
@@ -345,8 +351,8 @@ fn claim_defaults(obj: &mut Value) {
 pub fn default_limit_range(obj: &mut Value) {
     for item in obj.at_mut(&["spec", "limits"]).map(Value::items_mut).unwrap_or(&mut []) {
         for list in ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"] {
-            if let Some(l) = item.get_mut(list) {
-                round_resource_list(l);
+            if let Some(resource_list) = item.get_mut(list) {
+                round_resource_list(resource_list);
             }
         }
 
@@ -451,11 +457,11 @@ pub fn default_hpa_v2(obj: &mut Value) {
 
     if let Some(behavior) = spec.get_mut("behavior") {
         let rules = |window: Option<i64>| {
-            let mut r = apimachinery::json!({"selectPolicy": "Max"});
-            if let Some(w) = window {
-                r.set("stabilizationWindowSeconds", w);
+            let mut rules_value = apimachinery::json!({"selectPolicy": "Max"});
+            if let Some(window_seconds) = window {
+                rules_value.set("stabilizationWindowSeconds", window_seconds);
             }
-            r
+            rules_value
         };
 
         let percent = apimachinery::json!({"type": "Percent", "value": 100, "periodSeconds": 15});
@@ -464,13 +470,13 @@ pub fn default_hpa_v2(obj: &mut Value) {
             [("scaleUp", Some(0), vec![pods, percent.clone()]), ("scaleDown", None, vec![percent])]
         {
             behavior.default_to(key, rules(window));
-            if let Some(r) = behavior.get_mut(key) {
-                r.default_to("selectPolicy", "Max");
-                if let Some(w) = window {
-                    r.default_to("stabilizationWindowSeconds", w);
+            if let Some(rules_value) = behavior.get_mut(key) {
+                rules_value.default_to("selectPolicy", "Max");
+                if let Some(window_seconds) = window {
+                    rules_value.default_to("stabilizationWindowSeconds", window_seconds);
                 }
-                if r["policies"].is_null() {
-                    r.set("policies", policies);
+                if rules_value["policies"].is_null() {
+                    rules_value.set("policies", policies);
                 }
             }
         }
@@ -482,13 +488,13 @@ pub fn default_hpa_v1(obj: &mut Value) {
     spec_mut(obj).default_to("minReplicas", 1_i64);
 }
 
-fn default_match_resources(m: &mut Value) {
-    m.default_to("matchPolicy", "Equivalent");
-    m.default_to("namespaceSelector", Value::object());
-    m.default_to("objectSelector", Value::object());
+fn default_match_resources(match_resources: &mut Value) {
+    match_resources.default_to("matchPolicy", "Equivalent");
+    match_resources.default_to("namespaceSelector", Value::object());
+    match_resources.default_to("objectSelector", Value::object());
 
     for list in ["resourceRules", "excludeResourceRules"] {
-        if let Some(rules) = m.get_mut(list) {
+        if let Some(rules) = match_resources.get_mut(list) {
             rules.items_mut().iter_mut().for_each(|r| r.default_to("scope", "*"));
         }
     }
@@ -504,7 +510,7 @@ pub fn default_mutating_webhooks(obj: &mut Value) {
     default_webhooks(obj, true);
 }
 
-fn default_webhooks(obj: &mut Value, mutating: bool) {
+fn default_webhooks(obj: &mut Value, is_mutating: bool) {
     for webhook in obj.get_mut("webhooks").map(Value::items_mut).unwrap_or(&mut []) {
         webhook.default_to("failurePolicy", "Fail");
         webhook.default_to("matchPolicy", "Equivalent");
@@ -512,7 +518,7 @@ fn default_webhooks(obj: &mut Value, mutating: bool) {
         webhook.default_to("objectSelector", Value::object());
         webhook.default_to("timeoutSeconds", 10_i64);
 
-        if mutating {
+        if is_mutating {
             webhook.default_to("reinvocationPolicy", "Never");
         }
         if let Some(service) = webhook.at_mut(&["clientConfig", "service"]) {
@@ -528,16 +534,16 @@ fn default_webhooks(obj: &mut Value, mutating: bool) {
 pub fn default_admission_policy(obj: &mut Value) {
     let spec = spec_mut(obj);
     spec.default_to("failurePolicy", "Fail");
-    if let Some(m) = spec.get_mut("matchConstraints") {
-        default_match_resources(m);
+    if let Some(match_resources) = spec.get_mut("matchConstraints") {
+        default_match_resources(match_resources);
     }
 }
 
 /// Sets the defaults of an admission policy binding.
 pub fn default_admission_policy_binding(obj: &mut Value) {
     let spec = spec_mut(obj);
-    if let Some(m) = spec.get_mut("matchResources") {
-        default_match_resources(m);
+    if let Some(match_resources) = spec.get_mut("matchResources") {
+        default_match_resources(match_resources);
     }
 }
 
@@ -557,19 +563,19 @@ pub fn default_flow_schema(obj: &mut Value) {
 /// Sets the defaults of a PriorityLevelConfiguration.
 pub fn default_priority_level(obj: &mut Value) {
     let spec = spec_mut(obj);
-    if let Some(e) = spec.get_mut("exempt") {
-        e.default_to("nominalConcurrencyShares", 0_i64);
-        e.default_to("lendablePercent", 0_i64);
+    if let Some(exempt) = spec.get_mut("exempt") {
+        exempt.default_to("nominalConcurrencyShares", 0_i64);
+        exempt.default_to("lendablePercent", 0_i64);
     }
 
-    if let Some(l) = spec.get_mut("limited") {
-        l.default_to("nominalConcurrencyShares", 30_i64);
-        l.default_to("lendablePercent", 0_i64);
+    if let Some(limited) = spec.get_mut("limited") {
+        limited.default_to("nominalConcurrencyShares", 30_i64);
+        limited.default_to("lendablePercent", 0_i64);
 
-        if let Some(q) = l.at_mut(&["limitResponse", "queuing"]) {
+        if let Some(queuing) = limited.at_mut(&["limitResponse", "queuing"]) {
             for (key, value) in [("queues", 64), ("handSize", 8), ("queueLengthLimit", 50)] {
-                if q[key].as_int().unwrap_or(0) == 0 {
-                    q.set(key, value as i64);
+                if queuing[key].as_int().unwrap_or(0) == 0 {
+                    queuing.set(key, value as i64);
                 }
             }
         }
@@ -611,7 +617,9 @@ pub fn default_resource_claim_template(obj: &mut Value) {
 }
 
 fn default_device_claim(devices: Option<&mut Value>) {
-    let Some(requests) = devices.and_then(|d| d.get_mut("requests")) else { return };
+    let Some(requests) = devices.and_then(|azure_disk| azure_disk.get_mut("requests")) else {
+        return;
+    };
     for request in requests.items_mut() {
         if let Some(exact) = request.get_mut("exactly") {
             default_device_request(exact);
@@ -630,8 +638,8 @@ fn default_device_request(request: &mut Value) {
         request.set("count", 1_i64);
     }
 
-    for t in request.get_mut("tolerations").map(Value::items_mut).unwrap_or(&mut []) {
-        default_string(t, "operator", "Equal");
+    for toleration in request.get_mut("tolerations").map(Value::items_mut).unwrap_or(&mut []) {
+        default_string(toleration, "operator", "Equal");
     }
 }
 

@@ -38,19 +38,23 @@ pub fn default_pod(pod: &mut Value) {
 
 /// Keeps a legacy singular field and its plural list in sync, such as `podIP` and `podIPs`. The
 /// singular field wins on conflict.
-pub(super) fn sync_singular_and_plural(v: &mut Value, singular: &str, item: fn(Value) -> Value) {
+pub(super) fn sync_singular_and_plural(
+    v: &mut Value,
+    singular: &str,
+    to_list_item: fn(Value) -> Value,
+) {
     let list = format!("{singular}s");
-    let single = v[singular].clone();
+    let singular_value = v[singular].clone();
     let first = v[list.as_str()].items().first().cloned();
 
-    if !single.text().is_empty() {
-        let first_item = item(single);
+    if !singular_value.text().is_empty() {
+        let first_item = to_list_item(singular_value);
         if first.as_ref() != Some(&first_item) {
             v.set(&list, vec![first_item]);
         }
     } else if let Some(first) = first {
-        let single = if first.has("ip") { first["ip"].clone() } else { first };
-        v.set(singular, single);
+        let singular_value = if first.has("ip") { first["ip"].clone() } else { first };
+        v.set(singular, singular_value);
     }
 }
 
@@ -67,11 +71,11 @@ pub fn default_template_at(v: &mut Value, path: &[&str]) {
     if let Some(parent) = v.at_mut(parents)
         && parent.as_object().is_some()
     {
-        let t = parent.make_object().entry(last);
-        if t.is_null() {
-            *t = Value::object();
+        let template = parent.make_object().entry(last);
+        if template.is_null() {
+            *template = Value::object();
         }
-        default_pod_template_spec(t);
+        default_pod_template_spec(template);
     }
 }
 
@@ -102,8 +106,8 @@ fn default_pod_spec(spec: &mut Value) {
     if let Some(volumes) = spec.get_mut("volumes") {
         volumes.items_mut().iter_mut().for_each(default_volume);
     }
-    if let Some(r) = spec.get_mut("resources") {
-        default_resources(r);
+    if let Some(resources) = spec.get_mut("resources") {
+        default_resources(resources);
     }
     if let Some(overhead) = spec.get_mut("overhead") {
         round_resource_list(overhead);
@@ -142,10 +146,11 @@ fn default_host_ports(spec: &mut Value) {
     }
 }
 
-/// Defaults each missing resource request to its limit.
-fn default_requests_from_limits(spec: &mut Value, with_pod: bool) {
-    let fill = |holder: &mut Value| {
-        let Some(resources) = holder.get_mut("resources") else { return };
+/// Defaults each missing container request to its limit. With `include_pod_level`, also defaults
+/// the pod-level requests.
+fn default_requests_from_limits(spec: &mut Value, include_pod_level: bool) {
+    let fill = |container: &mut Value| {
+        let Some(resources) = container.get_mut("resources") else { return };
         let limits = resources["limits"].clone();
         for (key, limit) in limits.members() {
             let requests = resources.make_object().entry("requests").make_object();
@@ -161,7 +166,7 @@ fn default_requests_from_limits(spec: &mut Value, with_pod: bool) {
         }
     }
 
-    if with_pod {
+    if include_pod_level {
         default_pod_level_requests(spec);
     }
 }
@@ -223,8 +228,8 @@ fn default_container(container: &mut Value) {
         }
     }
 
-    if let Some(r) = container.get_mut("resources") {
-        default_resources(r);
+    if let Some(resources) = container.get_mut("resources") {
+        default_resources(resources);
     }
 }
 
@@ -238,9 +243,9 @@ static LATEST_IMAGE: LazyLock<Option<Regex>> = LazyLock::new(|| {
 /// Returns the default `imagePullPolicy`: `Always` for an untagged or `latest` image, otherwise
 /// `IfNotPresent`.
 fn default_pull_policy(image: &str) -> &'static str {
-    let digest = image.len() == 64 && image.bytes().all(|b| b.is_ascii_hexdigit());
-    let latest = LATEST_IMAGE.as_ref().is_some_and(|regex| regex.is_match(image));
-    if latest && !digest && image.len() < 256 { "Always" } else { "IfNotPresent" }
+    let is_image_id = image.len() == 64 && image.bytes().all(|b| b.is_ascii_hexdigit());
+    let is_latest = LATEST_IMAGE.as_ref().is_some_and(|regex| regex.is_match(image));
+    if is_latest && !is_image_id && image.len() < 256 { "Always" } else { "IfNotPresent" }
 }
 
 fn default_probe(probe: &mut Value) {
@@ -263,12 +268,12 @@ fn default_probe(probe: &mut Value) {
     }
 }
 
-fn default_http_get(h: &mut Value) {
-    if h["path"].text().is_empty() {
-        h.set("path", "/");
+fn default_http_get(http_get: &mut Value) {
+    if http_get["path"].text().is_empty() {
+        http_get.set("path", "/");
     }
-    if h["scheme"].text().is_empty() {
-        h.set("scheme", "HTTP");
+    if http_get["scheme"].text().is_empty() {
+        http_get.set("scheme", "HTTP");
     }
 }
 
@@ -280,9 +285,9 @@ fn default_field_ref(v: Option<&mut Value>) {
     }
 }
 
-fn default_resources(r: &mut Value) {
+fn default_resources(resources: &mut Value) {
     for list in ["limits", "requests"] {
-        if let Some(l) = r.get_mut(list) {
+        if let Some(l) = resources.get_mut(list) {
             round_resource_list(l);
         }
     }
@@ -308,6 +313,7 @@ fn default_volume(volume: &mut Value) {
         volume.set("emptyDir", Value::object());
     }
 
+    // 420 is mode 0644.
     for source in SOURCES_WITH_MODE {
         if let Some(s) = volume.get_mut(source) {
             s.default_to("defaultMode", 420_i64);
@@ -335,11 +341,11 @@ fn default_volume(volume: &mut Value) {
         spec.default_to("volumeMode", "Filesystem");
     }
 
-    if let Some(d) = volume.get_mut("azureDisk") {
+    if let Some(azure_disk) = volume.get_mut("azureDisk") {
         for (key, value) in [("cachingMode", "ReadWrite"), ("kind", "Shared"), ("fsType", "ext4")] {
-            d.default_to(key, value);
+            azure_disk.default_to(key, value);
         }
-        d.default_to("readOnly", false);
+        azure_disk.default_to("readOnly", false);
     }
 }
 

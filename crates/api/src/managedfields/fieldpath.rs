@@ -56,15 +56,16 @@ impl FieldSet {
     /// Adds all paths of `other`.
     pub fn union(&mut self, other: FieldSet) {
         let is_member = self.is_member || other.is_member;
-        let own = std::mem::take(&mut self.children);
-        let all = match (own.is_empty(), other.children.is_empty()) {
-            (_, true) => own,
+        let own_children = std::mem::take(&mut self.children);
+        let merged = match (own_children.is_empty(), other.children.is_empty()) {
+            (_, true) => own_children,
             (true, false) => other.children,
             (false, false) => {
-                FieldSet::from_children(own.into_iter().chain(other.children).collect()).children
+                FieldSet::from_children(own_children.into_iter().chain(other.children).collect())
+                    .children
             }
         };
-        *self = FieldSet { is_member, children: all };
+        *self = FieldSet { is_member, children: merged };
     }
 
     /// Removes all paths of `other`.
@@ -82,8 +83,8 @@ impl FieldSet {
     #[must_use]
     pub fn intersection(&self, other: &FieldSet) -> FieldSet {
         let children = self.children.iter().filter_map(|(k, s)| {
-            let both = s.intersection(other.children.get(k)?);
-            (!both.is_empty()).then_some((k, both))
+            let common = s.intersection(other.children.get(k)?);
+            (!common.is_empty()).then_some((k, common))
         });
         FieldSet { is_member: self.is_member && other.is_member, children: children.collect() }
     }
@@ -222,7 +223,7 @@ fn child_text<'f>(fields: &'f str, element: &str) -> Option<&'f str> {
     let mut quoted = Vec::with_capacity(element.len() + 16);
     write_string(element, &mut quoted);
     let name = quoted.get(1..quoted.len() - 1)?;
-    let (_, value) = members(fields.as_bytes()).find(|(found, _)| *found == name)?;
+    let (_, value) = members(fields.as_bytes()).find(|(key, _)| *key == name)?;
     fields.get(value)
 }
 

@@ -13,16 +13,16 @@ use apimachinery::value::{Value, write_string};
 /// The initial buffer size, which fits most `fieldsV1` values.
 const TYPICAL_BYTES: usize = 2048;
 
-/// Returns the `fieldsV1` of everything that `new` sets beyond `blank`, the empty object of its
+/// Returns the `fieldsV1` of everything that `new` sets beyond `empty`, the empty object of its
 /// kind.
 ///
 /// Returns `None` if a list has duplicate keys, which only the set-based path handles.
-pub(crate) fn fields_for_create(resource: &Resource, blank: &Value, new: &Value) -> Option<Value> {
+pub(crate) fn fields_for_create(resource: &Resource, empty: &Value, new: &Value) -> Option<Value> {
     let mut writer = FieldsV1Writer(Vec::with_capacity(TYPICAL_BYTES));
     writer.0.push(b'{');
     writer.write_children(
         MergeKind::Struct(&resource.schema),
-        Some(blank),
+        Some(empty),
         new,
         Level::Root(resource),
     )?;
@@ -103,22 +103,23 @@ impl FieldsV1Writer {
             return Some(false);
         }
 
-        let leaf = is_leaf(kind, old, Some(new));
-        let new_set =
+        let is_atomic = is_leaf(kind, old, Some(new));
+        let is_new_set =
             matches!(kind, MergeKind::List(ListType::Set, _)) && old.is_some_and(Value::is_null);
-        let is_member = (leaf || new_set || old.is_none()) && !matches!(level, Level::Metadata);
+        let is_member =
+            (is_atomic || is_new_set || old.is_none()) && !matches!(level, Level::Metadata);
         self.0.push(b'{');
 
         let start = self.0.len();
-        if !leaf {
+        if !is_atomic {
             if is_member {
                 self.0.extend_from_slice(b"\".\":{}");
             }
 
-            let dot = self.0.len();
+            let children_start = self.0.len();
             self.write_children(kind, old, new, level)?;
 
-            if self.0.len() == dot {
+            if self.0.len() == children_start {
                 self.0.truncate(start);
             }
         }
@@ -135,9 +136,9 @@ impl FieldsV1Writer {
         new: &Value,
         level: Level<'_>,
     ) -> Option<()> {
-        if let MergeKind::List(rule, item) = kind {
-            let old_items = keyed_items(rule, item, old);
-            let mut new_items = keyed_items(rule, item, Some(new));
+        if let MergeKind::List(list_type, item) = kind {
+            let old_items = keyed_items(list_type, item, old);
+            let mut new_items = keyed_items(list_type, item, Some(new));
             new_items.sort_by(|a, b| a.0.cmp(&b.0));
 
             if new_items.windows(2).any(|pair| pair[0].0 == pair[1].0) {

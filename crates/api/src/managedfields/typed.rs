@@ -137,16 +137,16 @@ type Path = Vec<CompactString>;
 
 fn insert_path(set: &mut FieldSet, path: &Path) {
     let mut node = set;
-    for e in path {
-        node = node.child(e);
+    for element in path {
+        node = node.child(element);
     }
     node.is_member = true;
 }
 
 fn insert_subtree(set: &mut FieldSet, path: &Path, subtree: FieldSet) {
     let mut node = set;
-    for e in path {
-        node = node.child(e);
+    for element in path {
+        node = node.child(element);
     }
 
     if node.is_empty() {
@@ -200,8 +200,8 @@ fn walk_compare(
     }
 
     // A set that changes from or to null is added or removed as a whole.
-    let set = matches!(kind, MergeKind::List(ListType::Set, _));
-    let is_present = |v: &&Value| !(set && v.is_null());
+    let is_set = matches!(kind, MergeKind::List(ListType::Set, _));
+    let is_present = |v: &&Value| !(is_set && v.is_null());
     match (old.filter(is_present), new.filter(is_present)) {
         (None, Some(_)) => insert_path(&mut out.added, path),
         (Some(_), None) => insert_path(&mut out.removed, path),
@@ -219,25 +219,26 @@ fn compare_maps(
     let old_items = old.and_then(Value::as_object);
     let new_items = new.and_then(Value::as_object);
     if let Some(old_items) = old_items {
-        for (k, o) in old_items.iter() {
-            let n = new_items.and_then(|m| m.get(k));
+        for (k, old_value) in old_items.iter() {
+            let new_value = new_items.and_then(|m| m.get(k));
 
             // Most of an object is unchanged, so skip equal subtrees.
-            if n.is_some_and(|n| n == o) {
+            if new_value.is_some_and(|new_value| new_value == old_value) {
                 continue;
             }
 
             path.push(field_element(k));
-            walk_compare(kind.member(k).0, Some(o), n, path, out);
+            walk_compare(kind.member(k).0, Some(old_value), new_value, path, out);
             path.pop();
         }
     }
 
     if let Some(new_items) = new_items {
-        for (k, n) in new_items.iter().filter(|(k, _)| old_items.is_none_or(|m| !m.contains_key(k)))
+        for (k, new_value) in
+            new_items.iter().filter(|(k, _)| old_items.is_none_or(|m| !m.contains_key(k)))
         {
             path.push(field_element(k));
-            walk_compare(kind.member(k).0, None, Some(n), path, out);
+            walk_compare(kind.member(k).0, None, Some(new_value), path, out);
             path.pop();
         }
     }
@@ -255,27 +256,32 @@ fn compare_lists(
     let new_items = keyed_items(list_type, item, new);
 
     // If two items have the same key, the first one is used.
-    let after: BTreeMap<&CompactString, &Value> =
-        new_items.iter().rev().map(|(e, v)| (e, *v)).collect();
-    let before: BTreeSet<&CompactString> = old_items.iter().map(|(e, _)| e).collect();
+    let new_by_key: BTreeMap<&CompactString, &Value> =
+        new_items.iter().rev().map(|(element, v)| (element, *v)).collect();
+    let old_keys: BTreeSet<&CompactString> = old_items.iter().map(|(element, _)| element).collect();
 
     // An unchanged duplicate must not be reported as modified.
-    let has_duplicates = after.len() < new_items.len();
-    let unchanged: BTreeSet<_> =
-        new_items.iter().filter(|_| has_duplicates).map(|(_, n)| n.to_bytes()).collect();
+    let has_duplicates = new_by_key.len() < new_items.len();
+    let unchanged: BTreeSet<_> = new_items
+        .iter()
+        .filter(|_| has_duplicates)
+        .map(|(_, new_value)| new_value.to_bytes())
+        .collect();
 
-    for (e, o) in
-        old_items.iter().filter(|(_, o)| !(has_duplicates && unchanged.contains(&o.to_bytes())))
+    for (element, old_value) in old_items
+        .iter()
+        .filter(|(_, old_value)| !(has_duplicates && unchanged.contains(&old_value.to_bytes())))
     {
-        let n = after.get(e).copied();
-        path.push(e.clone());
-        walk_compare(merge_kind_of(item), Some(*o), n, path, out);
+        let new_value = new_by_key.get(element).copied();
+        path.push(element.clone());
+        walk_compare(merge_kind_of(item), Some(*old_value), new_value, path, out);
         path.pop();
     }
 
-    for (e, n) in new_items.iter().filter(|(e, _)| !before.contains(e)) {
-        path.push(e.clone());
-        walk_compare(merge_kind_of(item), None, Some(*n), path, out);
+    for (element, new_value) in new_items.iter().filter(|(element, _)| !old_keys.contains(element))
+    {
+        path.push(element.clone());
+        walk_compare(merge_kind_of(item), None, Some(*new_value), path, out);
         path.pop();
     }
 }
@@ -300,7 +306,7 @@ fn all_fields(kind: MergeKind<'_>, v: &Value) -> FieldSet {
     if let MergeKind::List(list_type, item) = kind {
         let items = keyed_items(list_type, item, Some(v)).into_iter();
         out.children = FieldSet::from_children(
-            items.map(|(e, i)| (e, all_fields(merge_kind_of(item), i))).collect(),
+            items.map(|(element, i)| (element, all_fields(merge_kind_of(item), i))).collect(),
         )
         .children;
     } else {
@@ -324,10 +330,10 @@ pub(crate) fn to_field_set(kind: MergeKind<'_>, v: &Value) -> FieldSet {
         (MergeKind::List(list_type, item), Value::Array(items)) => {
             let mut children = Vec::with_capacity(items.len());
             for i in items {
-                let Some(e) = list_item_element(list_type, item, i) else { continue };
+                let Some(element) = list_item_element(list_type, item, i) else { continue };
                 let mut s = to_field_set(merge_kind_of(item), i);
                 s.is_member = true;
-                children.push((e, s));
+                children.push((element, s));
             }
 
             out.children = Map::from_unsorted(children);
@@ -387,66 +393,68 @@ pub(crate) fn merge(kind: MergeKind<'_>, live: Option<&Value>, config: &Value) -
 /// Merges associative lists. Applied items take the configuration's order, and the others keep
 /// their live order.
 fn merge_lists(list_type: &ListType, item: &Field, live: &[Value], config: &[Value]) -> Vec<Value> {
-    let name = |list: &[Value]| -> Vec<Option<CompactString>> {
+    let keys_of = |list: &[Value]| -> Vec<Option<CompactString>> {
         list.iter().map(|v| list_item_element(list_type, item, v)).collect()
     };
-    let live_keys = name(live);
-    let config_keys = name(config);
+    let live_keys = keys_of(live);
+    let config_keys = keys_of(config);
     let mut live_by_key: BTreeMap<&Option<CompactString>, Option<&Value>> = BTreeMap::new();
 
-    for (left, old) in live_keys.iter().zip(live) {
+    for (key, old) in live_keys.iter().zip(live) {
         // An item with a duplicated key is replaced instead of merged.
-        live_by_key.entry(left).and_modify(|one| *one = None).or_insert(Some(old));
+        live_by_key.entry(key).and_modify(|existing| *existing = None).or_insert(Some(old));
     }
 
     let config_key_set: BTreeSet<&Option<CompactString>> = config_keys.iter().collect();
-    let mut next_shared = config_keys.iter().filter(|r| live_by_key.contains_key(r)).peekable();
-    let merged = |r: usize| match live_by_key.get(&config_keys[r]) {
-        Some(old) => merge(merge_kind_of(item), *old, &config[r]),
-        None => config[r].clone(),
+    // The keys that both lists have, in the configuration's order.
+    let mut next_shared =
+        config_keys.iter().filter(|config_index| live_by_key.contains_key(config_index)).peekable();
+    let merged = |config_index: usize| match live_by_key.get(&config_keys[config_index]) {
+        Some(old) => merge(merge_kind_of(item), *old, &config[config_index]),
+        None => config[config_index].clone(),
     };
 
-    let mut l = 0;
-    let mut r = 0;
+    let mut live_index = 0;
+    let mut config_index = 0;
     let mut out = Vec::with_capacity(live.len() + config.len());
 
-    while l < live.len() || r < config.len() {
-        if l < live.len() && r < config.len() {
-            if live_keys[l] == config_keys[r] {
-                out.push(merged(r));
+    while live_index < live.len() || config_index < config.len() {
+        if live_index < live.len() && config_index < config.len() {
+            if live_keys[live_index] == config_keys[config_index] {
+                out.push(merged(config_index));
                 next_shared.next();
-                (l, r) = (l + 1, r + 1);
+                (live_index, config_index) = (live_index + 1, config_index + 1);
                 continue;
             }
 
-            if config_key_set.contains(&live_keys[l])
-                && next_shared.peek().is_none_or(|s| **s != live_keys[l])
+            if config_key_set.contains(&live_keys[live_index])
+                && next_shared.peek().is_none_or(|s| **s != live_keys[live_index])
             {
                 // This item is emitted later, at its position in the configuration.
-                l += 1;
+                live_index += 1;
                 continue;
             }
         }
 
-        if l < live.len() {
-            if !config_key_set.contains(&live_keys[l]) {
-                out.push(live[l].clone());
-                l += 1;
+        if live_index < live.len() {
+            if !config_key_set.contains(&live_keys[live_index]) {
+                out.push(live[live_index].clone());
+                live_index += 1;
                 continue;
             }
 
-            if r >= config.len() {
-                l += 1;
+            if config_index >= config.len() {
+                live_index += 1;
                 continue;
             }
         }
 
-        if r < config.len() {
-            out.push(merged(r));
-            if next_shared.peek().is_some_and(|s| **s == config_keys[r]) {
+        if config_index < config.len() {
+            out.push(merged(config_index));
+            if next_shared.peek().is_some_and(|s| **s == config_keys[config_index]) {
                 next_shared.next();
             }
-            r += 1;
+            config_index += 1;
         }
     }
 
@@ -459,9 +467,9 @@ pub(crate) fn prune(kind: MergeKind<'_>, v: &mut Value, last: &FieldSet, keep: &
     match (kind, v.parsed_mut()) {
         (MergeKind::List(list_type, item), Value::Array(items)) => {
             items.retain_mut(|i| {
-                let Some(e) = list_item_element(list_type, item, i) else { return true };
-                let Some(last) = last.children.get(&e) else { return true };
-                let keep = keep.children.get(&e).unwrap_or(&empty_set);
+                let Some(element) = list_item_element(list_type, item, i) else { return true };
+                let Some(last) = last.children.get(&element) else { return true };
+                let keep = keep.children.get(&element).unwrap_or(&empty_set);
 
                 // Owning only some fields of an item does not keep the item.
                 if keep.is_empty() || (last.is_member && !keep.is_member) {
@@ -474,9 +482,9 @@ pub(crate) fn prune(kind: MergeKind<'_>, v: &mut Value, last: &FieldSet, keep: &
         }
         (_, Value::Object(map)) => {
             map.retain(|k, child| {
-                let e = field_element(k);
-                let Some(last) = last.children.get(&e) else { return true };
-                let keep = keep.children.get(&e).unwrap_or(&empty_set);
+                let element = field_element(k);
+                let Some(last) = last.children.get(&element) else { return true };
+                let keep = keep.children.get(&element).unwrap_or(&empty_set);
 
                 if keep.is_empty() {
                     return false;
@@ -499,7 +507,7 @@ pub(crate) fn validate_typed(kind: MergeKind<'_>, v: &Value, path: &str, errs: &
     }
 
     let type_error =
-        |subtree: &str| format!("{path}: expected {subtree}, got &{{{}}}", format_go_value(v));
+        |expected: &str| format!("{path}: expected {expected}, got &{{{}}}", format_go_value(v));
     match (kind, v) {
         (MergeKind::Deduced | MergeKind::Leaf(None), _) => {}
         (MergeKind::Struct(ty), Value::Object(map)) => {
@@ -528,18 +536,18 @@ pub(crate) fn validate_typed(kind: MergeKind<'_>, v: &Value, path: &str, errs: &
                     return;
                 }
 
-                let Some(e) = list_item_element(list_type, item, child) else {
+                let Some(element) = list_item_element(list_type, item, child) else {
                     errs.push(missing_key(list_type, path, i));
                     continue;
                 };
 
                 let rendered = FieldSet::from_children(vec![(
-                    e.clone(),
+                    element.clone(),
                     FieldSet { is_member: true, ..FieldSet::default() },
                 )]);
 
                 let rendered = rendered.render().concat();
-                if !seen.insert(e) {
+                if !seen.insert(element) {
                     errs.push(format!("{path}: duplicate entries for key {rendered}"));
                 }
 
@@ -597,11 +605,11 @@ fn validate_leaf(shape: &Shape, v: &Value, path: &str, errs: &mut Vec<String>) {
     };
 
     // Upstream prints the actual value in three different formats.
-    let got = match (expected, v) {
+    let actual = match (expected, v) {
         ("string", _) => format!("&value.valueUnstructured{{Value:{v}}}"),
         ("numeric (int or float)", Value::Str(_)) => "string".to_owned(),
         ("numeric (int or float)", Value::Bool(_)) => "bool".to_owned(),
         _ => format!("&{{{}}}", format_go_value(v)),
     };
-    errs.push(format!("{path}: expected {expected}, got {got}"));
+    errs.push(format!("{path}: expected {expected}, got {actual}"));
 }

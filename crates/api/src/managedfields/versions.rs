@@ -21,5 +21,5 @@ pub(crate) fn resource_in_version(
         return None;
     }
 
-    BUILTIN.find_kind(group, version, &resource.kind).map(|found| &**found)
+    BUILTIN.find_kind(group, version, &resource.kind).map(|builtin| &**builtin)
 }

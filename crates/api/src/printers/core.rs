@@ -34,18 +34,18 @@ pub fn print_namespace(obj: &Value, now: Timestamp) -> Vec<Value> {
 /// Returns the table cells of an Endpoints object.
 pub fn print_endpoints(obj: &Value, now: Timestamp) -> Vec<Value> {
     const MAX_SHOWN: usize = 3;
-    let mut list = Vec::new();
+    let mut endpoints = Vec::new();
     for subset in obj["subsets"].items() {
         let ports = subset["ports"].items();
         for a in subset["addresses"].items() {
             let ip = a["ip"].text();
             if ports.is_empty() {
-                list.push(ip.to_owned());
+                endpoints.push(ip.to_owned());
             }
 
             for p in ports {
                 let port = p["port"].as_int().unwrap_or(0);
-                list.push(if ip.contains(':') {
+                endpoints.push(if ip.contains(':') {
                     format!("[{ip}]:{port}")
                 } else {
                     format!("{ip}:{port}")
@@ -54,12 +54,12 @@ pub fn print_endpoints(obj: &Value, now: Timestamp) -> Vec<Value> {
         }
     }
 
-    let shown = match list.len() {
+    let shown = match endpoints.len() {
         0 => "<none>".to_owned(),
         n if n > MAX_SHOWN => {
-            format!("{} + {} more...", list[..MAX_SHOWN].join(","), n - MAX_SHOWN)
+            format!("{} + {} more...", endpoints[..MAX_SHOWN].join(","), n - MAX_SHOWN)
         }
-        _ => list.join(","),
+        _ => endpoints.join(","),
     };
     vec![name_cell(obj), shown.into(), age_cell(obj, now)]
 }
@@ -67,22 +67,22 @@ pub fn print_endpoints(obj: &Value, now: Timestamp) -> Vec<Value> {
 /// Returns the table cells of a core or `events.k8s.io` Event.
 pub fn print_event(obj: &Value, now: Timestamp) -> Vec<Value> {
     let first_non_empty = |names: [&str; 2]| {
-        let found = names.iter().find_map(|n| obj[*n].as_str().filter(|s| !s.is_empty()));
-        found.unwrap_or("").to_owned()
+        let value = names.iter().find_map(|n| obj[*n].as_str().filter(|s| !s.is_empty()));
+        value.unwrap_or("").to_owned()
     };
 
-    let first = match first_non_empty(["firstTimestamp", "deprecatedFirstTimestamp"]) {
+    let first_seen = match first_non_empty(["firstTimestamp", "deprecatedFirstTimestamp"]) {
         s if s.is_empty() => obj["eventTime"].text().to_owned(),
         s => s,
     };
 
-    let last = match (
+    let last_seen = match (
         obj["series"]["lastObservedTime"].as_str(),
         first_non_empty(["lastTimestamp", "deprecatedLastTimestamp"]),
     ) {
         (Some(s), _) => s.to_owned(),
         (None, s) if !s.is_empty() => s,
-        _ => first.clone(),
+        _ => first_seen.clone(),
     };
 
     let object = if obj.has("involvedObject") { &obj["involvedObject"] } else { &obj["regarding"] };
@@ -117,14 +117,14 @@ pub fn print_event(obj: &Value, now: Timestamp) -> Vec<Value> {
     };
 
     vec![
-        ago(&last),
+        ago(&last_seen),
         obj["type"].text().into(),
         obj["reason"].text().into(),
         target.into(),
         object["fieldPath"].text().into(),
         source.into(),
         message.trim().into(),
-        ago(&first),
+        ago(&first_seen),
         Value::Int(count.unwrap_or(1)),
         name_cell(obj),
     ]
@@ -156,8 +156,8 @@ pub fn print_node(obj: &Value, now: Timestamp) -> Vec<Value> {
     let roles = if roles.is_empty() { "<none>".to_owned() } else { roles.join(",") };
     let address = |kind: &str| {
         let list = obj["status"]["addresses"].items();
-        let found = list.iter().find(|a| a["type"].text() == kind);
-        found.map(|a| a["address"].clone()).unwrap_or_else(|| Value::from("<none>"))
+        let matching = list.iter().find(|a| a["type"].text() == kind);
+        matching.map(|a| a["address"].clone()).unwrap_or_else(|| Value::from("<none>"))
     };
 
     let info = &obj["status"]["nodeInfo"];
@@ -208,22 +208,22 @@ fn format_service_port(p: &Value) -> String {
 fn format_external_ip(obj: &Value, kind: &str) -> String {
     let spec = &obj["spec"];
     let external: Vec<&str> = spec["externalIPs"].items().iter().map(Value::text).collect();
-    let none = || "<none>".to_owned();
+    let none_cell = || "<none>".to_owned();
 
     match kind {
-        "ClusterIP" | "NodePort" if external.is_empty() => none(),
+        "ClusterIP" | "NodePort" if external.is_empty() => none_cell(),
         "ClusterIP" | "NodePort" => external.join(","),
         "LoadBalancer" => {
             let ingress = obj["status"]["loadBalancer"]["ingress"].items().iter();
-            let mut all: Vec<&str> = ingress
+            let mut addresses: Vec<&str> = ingress
                 .map(|i| match i["ip"].text() {
                     "" => i["hostname"].text(),
                     ip => ip,
                 })
                 .filter(|s| !s.is_empty())
                 .collect();
-            all.extend(&external);
-            if all.is_empty() { "<pending>".to_owned() } else { all.join(",") }
+            addresses.extend(&external);
+            if addresses.is_empty() { "<pending>".to_owned() } else { addresses.join(",") }
         }
         "ExternalName" => spec["externalName"].text().to_owned(),
         _ => "<unknown>".to_owned(),

@@ -75,25 +75,26 @@ fn format_hpa_metric(metric: &Value, current: Option<&Value>) -> String {
         if key.is_empty() { String::new() } else { format!("{}: ", metric[source][key].text()) };
     let observed = current.map(|c| &c[source]["current"]);
 
-    let read = |field: &str| {
+    let observed_field = |field: &str| {
         let value = observed.map(|n| n[field].clone()).unwrap_or_default();
         if value.is_null() { None } else { Some(cell_or(&value, "").text().to_owned()) }
     };
 
     let unknown = || "<unknown>".to_owned();
     if let Some(p) = target["averageUtilization"].as_int() {
-        let observed =
-            read("averageUtilization").map(|value| format!("{value}%")).unwrap_or_else(unknown);
+        let observed = observed_field("averageUtilization")
+            .map(|value| format!("{value}%"))
+            .unwrap_or_else(unknown);
         return format!("{label}{observed}/{p}%");
     }
 
     if target.has("averageValue") {
-        let observed = read("averageValue").unwrap_or_else(unknown);
+        let observed = observed_field("averageValue").unwrap_or_else(unknown);
         let average = if label.is_empty() && source != "pods" { " (avg)" } else { "" };
         return format!("{label}{observed}/{}{average}", target["averageValue"].text());
     }
 
-    let observed = read("value").unwrap_or_else(unknown);
+    let observed = observed_field("value").unwrap_or_else(unknown);
     format!("{label}{observed}/{}", target["value"].text())
 }
 
@@ -128,17 +129,17 @@ pub fn print_csr(obj: &Value, now: Timestamp) -> Vec<Value> {
         None => "<none>".to_owned(),
     };
 
-    let has = |kind: &str| meta::condition(obj, kind).is_some();
-    let mut state = if has("Denied") {
+    let has_condition = |kind: &str| meta::condition(obj, kind).is_some();
+    let mut state = if has_condition("Denied") {
         "Denied"
-    } else if has("Approved") {
+    } else if has_condition("Approved") {
         "Approved"
     } else {
         "Pending"
     }
     .to_owned();
 
-    if has("Failed") {
+    if has_condition("Failed") {
         state.push_str(",Failed");
     }
     if !obj["status"]["certificate"].text().is_empty() {
@@ -232,22 +233,22 @@ pub fn print_service_cidr(obj: &Value, now: Timestamp) -> Vec<Value> {
 
 /// Returns the table cells of a NodeMetrics object.
 pub fn print_node_metrics(obj: &Value, _: Timestamp) -> Vec<Value> {
-    let used = |name: &str| obj.str_at(&["usage", name]).unwrap_or("0").to_owned();
-    vec![name_cell(obj), used("cpu").into(), used("memory").into(), window_cell(obj)]
+    let usage_of = |name: &str| obj.str_at(&["usage", name]).unwrap_or("0").to_owned();
+    vec![name_cell(obj), usage_of("cpu").into(), usage_of("memory").into(), window_cell(obj)]
 }
 
 /// Returns the table cells of a PodMetrics object, summed over its containers.
 pub fn print_pod_metrics(obj: &Value, _: Timestamp) -> Vec<Value> {
-    let used = |name: &str| {
+    let usage_of = |name: &str| {
         let containers = obj.at(&["containers"]).map(Value::items).unwrap_or_default();
-        let each = containers.iter().filter_map(|c| c.str_at(&["usage", name]));
-        let sum = each
+        let usages = containers.iter().filter_map(|c| c.str_at(&["usage", name]));
+        let sum = usages
             .filter_map(|text| Quantity::parse(text).ok())
             .reduce(Quantity::plus)
             .map_or_else(|| "0".to_owned(), |sum| sum.to_string());
         Value::from(sum)
     };
-    vec![name_cell(obj), used("cpu"), used("memory"), window_cell(obj)]
+    vec![name_cell(obj), usage_of("cpu"), usage_of("memory"), window_cell(obj)]
 }
 
 fn window_cell(obj: &Value) -> Value {
@@ -328,9 +329,9 @@ pub fn print_storage_class(obj: &Value, now: Timestamp) -> Vec<Value> {
     .iter()
     .any(|a| meta::annotation(obj, a) == Some("true"));
 
-    let mark = if is_default { " (default)" } else { "" };
+    let default_suffix = if is_default { " (default)" } else { "" };
     vec![
-        format!("{}{mark}", meta::name(obj)).into(),
+        format!("{}{default_suffix}", meta::name(obj)).into(),
         obj["provisioner"].clone(),
         cell_or(&obj["reclaimPolicy"], "Delete"),
         cell_or(&obj["volumeBindingMode"], "Immediate"),
@@ -356,8 +357,12 @@ pub fn print_volume_attachment(obj: &Value, now: Timestamp) -> Vec<Value> {
 pub fn print_volume_attributes_class(obj: &Value, now: Timestamp) -> Vec<Value> {
     let is_default =
         meta::annotation(obj, "volumeattributesclass.alpha.kubernetes.io/is-default-class");
-    let mark = if is_default == Some("true") { " (default)" } else { "" };
-    vec![format!("{}{mark}", meta::name(obj)).into(), obj["driverName"].clone(), age_cell(obj, now)]
+    let default_suffix = if is_default == Some("true") { " (default)" } else { "" };
+    vec![
+        format!("{}{default_suffix}", meta::name(obj)).into(),
+        obj["driverName"].clone(),
+        age_cell(obj, now),
+    ]
 }
 
 /// Returns the table cells of a mutating or validating webhook configuration.
@@ -416,8 +421,8 @@ pub fn print_runtime_class(obj: &Value, now: Timestamp) -> Vec<Value> {
 /// Returns the table cells of an EndpointSlice.
 pub fn print_endpoint_slice(obj: &Value, now: Timestamp) -> Vec<Value> {
     const MAX_SHOWN: usize = 3;
-    let shorten = |list: Vec<String>, none: &str| match list.len() {
-        _ if list.join(",").is_empty() => none.to_owned(),
+    let shorten = |list: Vec<String>, placeholder: &str| match list.len() {
+        _ if list.join(",").is_empty() => placeholder.to_owned(),
         n if n > MAX_SHOWN => {
             format!("{} + {} more...", list[..MAX_SHOWN].join(","), n - MAX_SHOWN)
         }
@@ -476,7 +481,7 @@ pub fn print_resource_slice(obj: &Value, now: Timestamp) -> Vec<Value> {
 /// Returns the table cells of a FlowSchema.
 pub fn print_flow_schema(obj: &Value, now: Timestamp) -> Vec<Value> {
     let spec = &obj["spec"];
-    let missing = match meta::condition(obj, "Dangling") {
+    let dangling_status = match meta::condition(obj, "Dangling") {
         Some(c) => c["status"].text(),
         None => "?",
     };
@@ -487,7 +492,7 @@ pub fn print_flow_schema(obj: &Value, now: Timestamp) -> Vec<Value> {
         int_cell(&spec["matchingPrecedence"]),
         cell_or(&spec["distinguisherMethod"]["type"], "<none>"),
         age_cell(obj, now),
-        missing.into(),
+        dangling_status.into(),
     ]
 }
 

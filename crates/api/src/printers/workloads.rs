@@ -18,11 +18,11 @@ pub fn print_pod(obj: &Value, now: Timestamp) -> Vec<Value> {
     let ready_gates = if gates.is_empty() {
         "<none>".to_owned()
     } else {
-        let met = gates.iter().filter(|g| {
+        let satisfied = gates.iter().filter(|g| {
             let c = meta::condition(obj, g["conditionType"].text());
             c.is_some_and(|c| c["status"].text() == "True")
         });
-        format!("{}/{}", met.count(), gates.len())
+        format!("{}/{}", satisfied.count(), gates.len())
     };
 
     vec![
@@ -62,10 +62,10 @@ fn summarize_pod(obj: &Value, now: Timestamp) -> PodSummary {
     }
 
     let init_specs = spec["initContainers"].items();
-    let sidecar = |name: &str| {
+    let is_sidecar_name = |name: &str| {
         init_specs.iter().any(|c| c["name"].text() == name && c["restartPolicy"].text() == "Always")
     };
-    let sidecars = init_specs.iter().filter(|c| sidecar(c["name"].text())).count();
+    let sidecars = init_specs.iter().filter(|c| is_sidecar_name(c["name"].text())).count();
 
     let mut summary = PodSummary {
         ready: 0,
@@ -78,9 +78,10 @@ fn summarize_pod(obj: &Value, now: Timestamp) -> PodSummary {
     let mut sidecar_restarts = RestartStats::default();
     let mut initializing = false;
 
+    // The first init container that has not finished determines the status.
     for (i, c) in status["initContainerStatuses"].items().iter().enumerate() {
         restarts.record(c);
-        let is_sidecar = sidecar(c["name"].text());
+        let is_sidecar = is_sidecar_name(c["name"].text());
         if is_sidecar {
             sidecar_restarts.record(c);
         }
@@ -335,7 +336,7 @@ pub fn print_cron_job(obj: &Value, now: Timestamp) -> Vec<Value> {
     let job = &spec["jobTemplate"]["spec"];
     let (names, images) = container_cells(&job["template"]["spec"]);
 
-    let last = match obj["status"]["lastScheduleTime"].as_str() {
+    let last_schedule = match obj["status"]["lastScheduleTime"].as_str() {
         Some(t) => time::age(Some(t), now),
         None => "<none>".to_owned(),
     };
@@ -347,7 +348,7 @@ pub fn print_cron_job(obj: &Value, now: Timestamp) -> Vec<Value> {
         cell_or(&spec["timeZone"], "<none>"),
         suspend.into(),
         Value::Int(obj["status"]["active"].items().len() as i64),
-        last.into(),
+        last_schedule.into(),
         age_cell(obj, now),
         names,
         images,

@@ -68,14 +68,15 @@ fn patch_allocated_values(new_spec: &mut Value, old_spec: &Value) {
 /// Carries over node ports by port name, unless another port of the new Service already uses the
 /// number.
 fn keep_node_ports(new_spec: &mut Value, old_spec: &Value) {
-    let number = |p: &Value| p["nodePort"].as_int().unwrap_or(0);
-    let used: Vec<i64> = new_spec["ports"].items().iter().map(number).filter(|p| *p != 0).collect();
+    let node_port_of = |p: &Value| p["nodePort"].as_int().unwrap_or(0);
+    let used: Vec<i64> =
+        new_spec["ports"].items().iter().map(node_port_of).filter(|p| *p != 0).collect();
     let Some(ports) = new_spec.get_mut("ports") else { return };
 
-    for port in ports.items_mut().iter_mut().filter(|p| number(p) == 0) {
+    for port in ports.items_mut().iter_mut().filter(|p| node_port_of(p) == 0) {
         let old_port =
             old_spec["ports"].items().iter().find(|p| p["name"].text() == port["name"].text());
-        if let Some(kept) = old_port.map(number).filter(|p| *p != 0 && !used.contains(p)) {
+        if let Some(kept) = old_port.map(node_port_of).filter(|p| *p != 0 && !used.contains(p)) {
             port.set("nodePort", kept);
         }
     }
@@ -99,12 +100,12 @@ fn normalize_cluster_ips(new_spec: &mut Value, old_spec: &Value) {
 
 /// Drops the fields that only the old type needed, unless the client changed them.
 fn drop_type_dependent_fields(new_spec: &mut Value, old_spec: &Value) {
-    let external_name = needs_cluster_ip(old_spec) && !needs_cluster_ip(new_spec);
+    let became_external_name = needs_cluster_ip(old_spec) && !needs_cluster_ip(new_spec);
     let left_load_balancer =
         service_type(old_spec) == "LoadBalancer" && service_type(new_spec) != "LoadBalancer";
 
     for (unneeded, keys) in [
-        (external_name, &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"][..]),
+        (became_external_name, &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"][..]),
         (
             needs_health_check_node_port(old_spec) && !needs_health_check_node_port(new_spec),
             &["healthCheckNodePort"],
@@ -122,14 +123,14 @@ fn drop_type_dependent_fields(new_spec: &mut Value, old_spec: &Value) {
         }
     }
 
-    let numbers = |spec: &Value| -> Vec<i64> {
+    let node_ports_of = |spec: &Value| -> Vec<i64> {
         spec["ports"].items().iter().map(|p| p["nodePort"].as_int().unwrap_or(0)).collect()
     };
-    let old_ports = numbers(old_spec);
-    let has_new =
-        numbers(new_spec).iter().any(|number| *number != 0 && !old_ports.contains(number));
+    let old_ports = node_ports_of(old_spec);
+    let has_new_node_port =
+        node_ports_of(new_spec).iter().any(|number| *number != 0 && !old_ports.contains(number));
 
-    if needs_node_port(old_spec) && !needs_node_port(new_spec) && !has_new {
+    if needs_node_port(old_spec) && !needs_node_port(new_spec) && !has_new_node_port {
         for port in new_spec.get_mut("ports").map(Value::items_mut).unwrap_or_default() {
             port.remove("nodePort");
         }

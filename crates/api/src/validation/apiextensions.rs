@@ -74,16 +74,17 @@ pub fn validate_crd(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     }
 
     let Some(old) = old else { return };
+    // The scope and kind become immutable once the CRD is established.
     let established = naming::is_condition_true(old, "Established");
-    for (path, always) in [
+    for (path, always_immutable) in [
         (&["scope"][..], false),
         (&["names", "kind"], false),
         (&["group"], true),
         (&["names", "plural"], true),
     ] {
-        if (always || established) && spec.at(path) != old["spec"].at(path) {
-            let found = spec.at(path).cloned().unwrap_or_default();
-            errs.invalid(format!("spec.{}", path.join(".")), found, FIELD_IMMUTABLE);
+        if (always_immutable || established) && spec.at(path) != old["spec"].at(path) {
+            let new_value = spec.at(path).cloned().unwrap_or_default();
+            errs.invalid(format!("spec.{}", path.join(".")), new_value, FIELD_IMMUTABLE);
         }
     }
 }
@@ -94,14 +95,14 @@ fn validate_api_approval(new: &Value, group: &str, old: Option<&Value>, errs: &m
     let protected = ["k8s.io", "kubernetes.io"].iter().any(|domain| {
         group == *domain || group.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'))
     });
-    let value = |v: &Value| meta::annotation(v, API_APPROVED_ANNOTATION).map(str::to_owned);
+    let approval_of = |v: &Value| meta::annotation(v, API_APPROVED_ANNOTATION).map(str::to_owned);
 
-    if !protected || old.is_some_and(|old| value(old) == value(new)) {
+    if !protected || old.is_some_and(|old| approval_of(old) == approval_of(new)) {
         return;
     }
 
     let field = format!("metadata.annotations[{API_APPROVED_ANNOTATION}]");
-    match value(new).as_deref() {
+    match approval_of(new).as_deref() {
         None | Some("") => errs.required(
             field,
             format!(
@@ -167,9 +168,9 @@ fn validate_names(field_path: FieldPath<'_>, names: &Value, errs: &mut FieldErro
 }
 
 fn validate_versions(new: &Value, errs: &mut FieldErrors) {
-    let given = &new["spec"]["versions"];
-    let all = given.items();
-    for (i, version) in all.iter().enumerate() {
+    let versions_value = &new["spec"]["versions"];
+    let versions = versions_value.items();
+    for (i, version) in versions.iter().enumerate() {
         let text = version["name"].text();
         let field_path = format!("spec.versions[{i}]");
         let problems = names::validate_dns1035_label(text);
@@ -184,20 +185,20 @@ fn validate_versions(new: &Value, errs: &mut FieldErrors) {
         validate_deprecation_warning(&format!("{field_path}.deprecationWarning"), version, errs);
     }
 
-    let names = super::field_values(all, "name");
-    if names.len() < all.len() {
+    let names = super::field_values(versions, "name");
+    if names.len() < versions.len() {
         errs.invalid(
             "spec.versions",
-            to_go_field_names(given),
+            to_go_field_names(versions_value),
             "must contain unique version names",
         );
     }
 
     let storage_versions: Vec<&Value> =
-        all.iter().filter(|v| v["storage"].as_bool() == Some(true)).collect();
+        versions.iter().filter(|v| v["storage"].as_bool() == Some(true)).collect();
     if storage_versions.len() != 1 {
         let detail = "must have exactly one version marked as storage version";
-        errs.invalid("spec.versions", to_go_field_names(given), detail);
+        errs.invalid("spec.versions", to_go_field_names(versions_value), detail);
     }
 
     let stored_versions = &new["status"]["storedVersions"];
@@ -228,30 +229,33 @@ fn validate_versions(new: &Value, errs: &mut FieldErrors) {
         }
     }
 
-    validate_version_fields(all, errs);
+    validate_version_fields(versions, errs);
 }
 
 /// Validates each version's schema, subresources, printer columns and selectable fields.
-fn validate_version_fields(all: &[Value], errs: &mut FieldErrors) {
-    let any_status = all.iter().any(|v| v["subresources"].has("status"));
-    for (part, shared) in TOP_LEVEL_FIELDS {
-        let same = all.iter().all(|v| v[part] == all[0][part]);
-        let count = if same { all.len().min(1) } else { all.len() };
-        for (i, version) in all.iter().take(count).enumerate() {
-            let field_path =
-                if same { format!("spec.{shared}") } else { format!("spec.versions[{i}].{part}") };
+fn validate_version_fields(versions: &[Value], errs: &mut FieldErrors) {
+    let any_status = versions.iter().any(|v| v["subresources"].has("status"));
+    for (part, top_level_name) in TOP_LEVEL_FIELDS {
+        let is_shared = versions.iter().all(|v| v[part] == versions[0][part]);
+        let count = if is_shared { versions.len().min(1) } else { versions.len() };
+        for (i, version) in versions.iter().take(count).enumerate() {
+            let field_path = if is_shared {
+                format!("spec.{top_level_name}")
+            } else {
+                format!("spec.versions[{i}].{part}")
+            };
             let v = &version[part];
 
             match part {
                 "schema" => {
-                    let status =
-                        if same { any_status } else { version["subresources"].has("status") };
+                    let has_status =
+                        if is_shared { any_status } else { version["subresources"].has("status") };
                     let field_path = format!("{field_path}.openAPIV3Schema");
 
                     structural::validate_crd_schema(
                         format_args!("{field_path}"),
                         &v["openAPIV3Schema"],
-                        status,
+                        has_status,
                         errs,
                     );
                 }
@@ -270,7 +274,7 @@ fn validate_version_fields(all: &[Value], errs: &mut FieldErrors) {
 fn validate_deprecation_warning(field_path: &str, version: &Value, errs: &mut FieldErrors) {
     let Some(text) = version["deprecationWarning"].as_str() else { return };
     let non_printable = text.char_indices().find(|(_, c)| c.is_control());
-    let problems = if version["deprecated"].as_bool() != Some(true) {
+    let detail = if version["deprecated"].as_bool() != Some(true) {
         "can only be set for deprecated versions".to_owned()
     } else if text.is_empty() {
         "must not be an empty string".to_owned()
@@ -284,7 +288,7 @@ fn validate_deprecation_warning(field_path: &str, version: &Value, errs: &mut Fi
         return;
     };
 
-    errs.invalid(field_path, text, problems);
+    errs.invalid(field_path, text, detail);
 }
 
 /// Validates `selectableFields`.
@@ -296,28 +300,28 @@ fn validate_selectable_fields(
 ) {
     let list = fields.items();
     let mut seen = BTreeSet::new();
-    for (i, given) in list.iter().enumerate() {
+    for (i, selectable_field) in list.iter().enumerate() {
         let field_path = format!("{field_path}[{i}].jsonPath");
-        let text = given["jsonPath"].text().to_owned();
+        let text = selectable_field["jsonPath"].text().to_owned();
         if text.is_empty() {
             errs.required(field_path, "");
             continue;
         }
 
-        let found = match structural::resolve_schema_path(&schema["openAPIV3Schema"], &text, false)
-        {
-            Ok(found) => found,
-            Err(detail) => {
-                errs.invalid(field_path, text, format!("is an invalid path: {detail}"));
-                continue;
-            }
-        };
+        let field_schema =
+            match structural::resolve_schema_path(&schema["openAPIV3Schema"], &text, false) {
+                Ok(field_schema) => field_schema,
+                Err(detail) => {
+                    errs.invalid(field_path, text, format!("is an invalid path: {detail}"));
+                    continue;
+                }
+            };
 
         if text.starts_with(".metadata") {
             errs.invalid(&field_path, text.as_str(), "must not point to fields in metadata");
         }
 
-        if !matches!(found["type"].text(), "string" | "boolean" | "integer") {
+        if !matches!(field_schema["type"].text(), "string" | "boolean" | "integer") {
             let detail = "must point to a field of type string, boolean or integer. Enum string fields and strings with \
                        formats are allowed.";
             errs.invalid(&field_path, text.as_str(), detail);
@@ -338,7 +342,7 @@ fn validate_scale_subresource(field_path: &str, scale: &Value, errs: &mut FieldE
         return;
     }
 
-    for (field, under, prefixes) in [
+    for (field, allowed_root, prefixes) in [
         ("specReplicasPath", ".spec", &[".spec."][..]),
         ("statusReplicasPath", ".status", &[".status."]),
         ("labelSelectorPath", "either .spec or .status", &[".spec.", ".status."]),
@@ -352,7 +356,7 @@ fn validate_scale_subresource(field_path: &str, scale: &Value, errs: &mut FieldE
         } else if !path.starts_with('.') {
             errs.invalid(field_path, path, NOT_A_JSON_PATH);
         } else if !prefixes.iter().any(|prefix| path.starts_with(prefix)) {
-            errs.invalid(field_path, path, format!("should be a json path under {under}"));
+            errs.invalid(field_path, path, format!("should be a json path under {allowed_root}"));
         }
     }
 }
@@ -417,12 +421,12 @@ fn validate_conversion(conversion: &Value, errs: &mut FieldErrors) {
         return;
     }
 
-    let client = format!("{field_path}.webhookClientConfig");
+    let client_config_path = format!("{field_path}.webhookClientConfig");
     if webhook["clientConfig"].is_null() {
-        errs.required(client, "required when strategy is set to Webhook");
+        errs.required(client_config_path, "required when strategy is set to Webhook");
     } else {
         super::admissionregistration::webhook::validate_client_config(
-            format_args!("{client}"),
+            format_args!("{client_config_path}"),
             &webhook["clientConfig"],
             errs,
         );

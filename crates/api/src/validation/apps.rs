@@ -50,13 +50,13 @@ fn validate_selector_and_template(
     let mut parsable = apimachinery::selector::LabelSelector::from_object(selector).is_ok();
 
     if !selector.is_null() {
-        let before = errs.len();
+        let errors_before = errs.len();
         validate_label_selector(format_args!("spec.selector"), selector, errs);
-        parsable &= errs.len() == before;
+        parsable &= errs.len() == errors_before;
 
         if is_empty_selector(selector) {
-            let text = format!("empty selector is invalid for {}", messages.kind);
-            errs.invalid("spec.selector", selector.clone(), text);
+            let detail = format!("empty selector is invalid for {}", messages.kind);
+            errs.invalid("spec.selector", selector.clone(), detail);
         }
     } else if messages.invalid_selector.is_some() {
         errs.required("spec.selector", "");
@@ -74,8 +74,8 @@ fn validate_selector_and_template(
                 SELECTOR_MISMATCH,
             );
         }
-    } else if let Some(text) = messages.invalid_selector {
-        errs.invalid("spec.selector", selector.clone(), text);
+    } else if let Some(detail) = messages.invalid_selector {
+        errs.invalid("spec.selector", selector.clone(), detail);
         return;
     }
 
@@ -105,8 +105,8 @@ fn validate_long_running_template(template: &Value, owner: &str, errs: &mut Fiel
     validate_enum(format_args!("spec.template.spec.restartPolicy"), policy, &["Always"], errs);
 
     if template["spec"].has("activeDeadlineSeconds") {
-        let text = format!("activeDeadlineSeconds in {owner} is not Supported");
-        errs.forbidden("spec.template.spec.activeDeadlineSeconds", text);
+        let detail = format!("activeDeadlineSeconds in {owner} is not Supported");
+        errs.forbidden("spec.template.spec.activeDeadlineSeconds", detail);
     }
 }
 
@@ -178,8 +178,8 @@ fn validate_deployment_strategy(strategy: &Value, errs: &mut FieldErrors) {
             };
 
             if is_zero(unavailable) && is_zero(surge) {
-                let text = "may not be 0 when `maxSurge` is 0";
-                errs.invalid(format!("{path}.maxUnavailable"), unavailable.clone(), text);
+                let detail = "may not be 0 when `maxSurge` is 0";
+                errs.invalid(format!("{path}.maxUnavailable"), unavailable.clone(), detail);
             }
 
             validate_max_100_percent(format_args!("{path}.maxUnavailable"), unavailable, errs);
@@ -275,8 +275,8 @@ fn validate_daemon_set_rolling_update(rolling: &Value, errs: &mut FieldErrors) {
     let non_zero = |v: &Value| parse_percent(v).unwrap_or_else(|| int_or_zero(v)) != 0;
     match (non_zero(unavailable), non_zero(surge)) {
         (true, true) => {
-            let text = "may not be set when maxUnavailable is non-zero";
-            errs.invalid(format!("{path}.maxSurge"), surge.clone(), text);
+            let detail = "may not be set when maxUnavailable is non-zero";
+            errs.invalid(format!("{path}.maxSurge"), surge.clone(), detail);
         }
         (false, false) => {
             errs.required(format!("{path}.maxUnavailable"), "cannot be 0 when maxSurge is 0");
@@ -300,8 +300,8 @@ pub fn validate_stateful_set(new: &Value, old: Option<&Value>, errs: &mut FieldE
     let spec = &new["spec"];
     let policy = spec["podManagementPolicy"].text();
     if !matches!(policy, "OrderedReady" | "Parallel") {
-        let text = "must be 'OrderedReady' or 'Parallel'";
-        errs.invalid("spec.podManagementPolicy", policy, text);
+        let detail = "must be 'OrderedReady' or 'Parallel'";
+        errs.invalid("spec.podManagementPolicy", policy, detail);
     }
 
     // Pod host names derive from the name, so it must be a DNS label. An invalid subdomain was
@@ -377,8 +377,9 @@ fn with_claim_volumes(spec: &Value) -> Value {
 
     let claim_volume = |name: &&str| apimachinery::json!({"name": *name, "persistentVolumeClaim": {"claimName": *name}});
     let mut volumes: Vec<Value> = names.iter().map(claim_volume).collect();
-    let others = pod["volumes"].items().iter().filter(|v| !names.contains(&v["name"].text()));
-    volumes.extend(others.cloned());
+    let other_volumes =
+        pod["volumes"].items().iter().filter(|v| !names.contains(&v["name"].text()));
+    volumes.extend(other_volumes.cloned());
 
     if !volumes.is_empty() {
         pod.set("volumes", volumes);
@@ -392,8 +393,8 @@ fn validate_stateful_set_strategy(strategy: &Value, errs: &mut FieldErrors) {
     let rolling = &strategy["rollingUpdate"];
     match strategy["type"].text() {
         "OnDelete" if !rolling.is_null() => {
-            let text = "only allowed for updateStrategy 'RollingUpdate'";
-            errs.invalid(format!("{field_path}.rollingUpdate"), to_go_field_names(rolling), text);
+            let detail = "only allowed for updateStrategy 'RollingUpdate'";
+            errs.invalid(format!("{field_path}.rollingUpdate"), to_go_field_names(rolling), detail);
         }
         "OnDelete" => {}
         "RollingUpdate" => {
@@ -434,14 +435,19 @@ pub fn validate_stateful_set_status(new: &Value, old: Option<&Value>, errs: &mut
     validate_replica_counts(new, old, "status.readyReplicas", errs);
 }
 
-fn validate_replica_counts(new: &Value, old: Option<&Value>, ready: &str, errs: &mut FieldErrors) {
+fn validate_replica_counts(
+    new: &Value,
+    old: Option<&Value>,
+    ready_field_name: &str,
+    errs: &mut FieldErrors,
+) {
     let status = &new["status"];
     let count = |key: &str| status[key].as_int().unwrap_or(0);
     for key in ["replicas", "observedGeneration", "unavailableReplicas", "terminatingReplicas"] {
         validate_non_negative(format_args!("status.{key}"), &status[key], errs);
     }
 
-    let parts = [
+    let bounded_counts = [
         "fullyLabeledReplicas",
         "updatedReplicas",
         "currentReplicas",
@@ -449,7 +455,7 @@ fn validate_replica_counts(new: &Value, old: Option<&Value>, ready: &str, errs: 
         "availableReplicas",
     ];
 
-    for key in parts {
+    for key in bounded_counts {
         let field_path = format_args!("status.{key}");
         validate_non_negative(field_path, &status[key], errs);
 
@@ -457,7 +463,11 @@ fn validate_replica_counts(new: &Value, old: Option<&Value>, ready: &str, errs: 
             errs.invalid(field_path, count(key), "cannot be greater than status.replicas");
         }
         if key == "availableReplicas" && count(key) > count("readyReplicas") {
-            errs.invalid(field_path, count(key), format!("cannot be greater than {ready}"));
+            errs.invalid(
+                field_path,
+                count(key),
+                format!("cannot be greater than {ready_field_name}"),
+            );
         }
     }
 
@@ -470,8 +480,8 @@ fn validate_collision_count(new: &Value, old: Option<&Value>, errs: &mut FieldEr
     let count = &new["status"]["collisionCount"];
     validate_non_negative(format_args!("{field_path}"), count, errs);
 
-    let before = old.and_then(|old| old["status"]["collisionCount"].as_int());
-    if before.is_some_and(|before| count.as_int().is_none_or(|now| now < before)) {
+    let old_count = old.and_then(|old| old["status"]["collisionCount"].as_int());
+    if old_count.is_some_and(|old_count| count.as_int().is_none_or(|current| current < old_count)) {
         errs.invalid(field_path, count.as_int().unwrap_or(0), "cannot be decremented");
     }
 }

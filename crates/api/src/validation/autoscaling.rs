@@ -128,18 +128,20 @@ fn validate_positive(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldError
 
 fn validate_metric(field_path: FieldPath<'_>, metric_spec: &Value, errs: &mut FieldErrors) {
     let kind = metric_spec["type"].text();
-    let known: Vec<&str> = METRIC_SOURCES.iter().map(|(kind, _)| *kind).collect();
+    let source_type: Vec<&str> = METRIC_SOURCES.iter().map(|(kind, _)| *kind).collect();
     if kind.is_empty() {
         errs.required(format!("{field_path}.type"), "must specify a metric source type");
     }
 
     // Upstream checks this twice and so reports it twice.
-    for _ in (0..2).filter(|_| !known.contains(&kind)) {
-        errs.not_supported(format!("{field_path}.type"), kind, &known);
+    for _ in (0..2).filter(|_| !source_type.contains(&kind)) {
+        errs.not_supported(format!("{field_path}.type"), kind, &source_type);
     }
 
-    let source_field =
-        METRIC_SOURCES.iter().find(|(known, _)| *known == kind).map_or("", |(_, key)| *key);
+    let source_field = METRIC_SOURCES
+        .iter()
+        .find(|(source_type, _)| *source_type == kind)
+        .map_or("", |(_, key)| *key);
     if !source_field.is_empty() && !metric_spec.has(source_field) {
         let text = "must populate information for the given metric source";
         errs.required(format!("{field_path}.{source_field}"), text);
@@ -221,32 +223,33 @@ fn validate_metric_source(
     let field_path = format_args!("{field_path}.target");
     validate_metric_target(field_path, metric_target, errs);
 
-    let value = metric_target.has("value");
-    let average = metric_target.has("averageValue");
-    let percent = metric_target.has("averageUtilization");
+    let has_value = metric_target.has("value");
+    let has_average_value = metric_target.has("averageValue");
+    let has_utilization = metric_target.has("averageUtilization");
 
     match kind {
-        "pods" if !average => {
+        "pods" if !has_average_value => {
             let text = "must specify a positive target averageValue";
             errs.required(format!("{field_path}.averageValue"), text);
         }
-        "object" if !value && !average => {
+        "object" if !has_value && !has_average_value => {
             let text = "must set either a target value or averageValue";
             errs.required(format!("{field_path}.averageValue"), text);
         }
-        "external" if !value && !average => errs.required(
+        "external" if !has_value && !has_average_value => errs.required(
             format!("{field_path}.averageValue"),
             "must set either a target value for metric or a per-pod target",
         ),
-        "external" if value && average => errs.forbidden(
+        "external" if has_value && has_average_value => errs.forbidden(
             format!("{field_path}.value"),
             "may not set both a target value for metric and a per-pod target",
         ),
-        "resource" | "containerResource" if !average && !percent => errs.required(
-            format!("{field_path}.averageUtilization"),
-            "must set either a target raw value or a target utilization",
-        ),
-        "resource" | "containerResource" if average && percent => errs.forbidden(
+        "resource" | "containerResource" if !has_average_value && !has_utilization => errs
+            .required(
+                format!("{field_path}.averageUtilization"),
+                "must set either a target raw value or a target utilization",
+            ),
+        "resource" | "containerResource" if has_average_value && has_utilization => errs.forbidden(
             format!("{field_path}.averageValue"),
             "may not set both a target raw value and a target utilization",
         ),
@@ -289,12 +292,12 @@ fn validate_metric_target(
 }
 
 fn validate_scaling_rules(field_path: FieldPath<'_>, rules: &Value, errs: &mut FieldErrors) {
-    let window = format!("{field_path}.stabilizationWindowSeconds");
+    let window_path = format!("{field_path}.stabilizationWindowSeconds");
     match rules["stabilizationWindowSeconds"].as_int() {
-        Some(n) if n < 0 => errs.invalid(window, n, "must be greater than or equal to zero"),
+        Some(n) if n < 0 => errs.invalid(window_path, n, "must be greater than or equal to zero"),
         Some(n) if n > MAX_STABILIZATION_WINDOW_SECONDS => {
             errs.invalid(
-                window,
+                window_path,
                 n,
                 format!("must be less than or equal to {MAX_STABILIZATION_WINDOW_SECONDS}"),
             );

@@ -31,15 +31,17 @@ pub fn validate_job(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     }
 
     validate_job_spec_and_selector(spec, errs);
-    let last = spec["completions"].as_int().unwrap_or(0) - 1;
-    let host = format!("{}-{last}", apimachinery::meta::name(new));
+    // The pods of an Indexed Job get the hostname `<job>-<index>`, so the longest one must be a DNS
+    // label.
+    let last_index = spec["completions"].as_int().unwrap_or(0) - 1;
+    let hostname = format!("{}-{last_index}", apimachinery::meta::name(new));
 
     if spec["completionMode"].text() == "Indexed"
-        && last >= 0
-        && !names::validate_dns_label(&host).is_empty()
+        && last_index >= 0
+        && !names::validate_dns_label(&hostname).is_empty()
     {
-        let text = format!("will not able to create pod with invalid DNS label: {host}");
-        errs.invalid("metadata.name", apimachinery::meta::name(new), text);
+        let detail = format!("will not able to create pod with invalid DNS label: {hostname}");
+        errs.invalid("metadata.name", apimachinery::meta::name(new), detail);
     }
 
     let Some(old) = old else { return };
@@ -74,8 +76,8 @@ fn validate_job_spec_update(spec: &Value, old: &Value, errs: &mut FieldErrors) {
         if spec["completionMode"].text() != "Indexed" {
             errs.invalid(field_path, spec["completions"].clone(), FIELD_IMMUTABLE);
         } else if spec.has("completions") && spec["completions"] != spec["parallelism"] {
-            let text = "can only be modified in tandem with spec.parallelism";
-            errs.invalid(field_path, spec["completions"].clone(), text);
+            let detail = "can only be modified in tandem with spec.parallelism";
+            errs.invalid(field_path, spec["completions"].clone(), detail);
         }
     }
 
@@ -161,12 +163,12 @@ fn validate_generated_selector(new: &Value, errs: &mut FieldErrors) {
     ] {
         expected.set(key, value);
         let field_path = format!("spec.template.metadata.labels[{key}]");
-        let text = format!("must be '{value}'");
+        let detail = format!("must be '{value}'");
 
         match template_labels.get(key) {
-            None => errs.required(field_path, text),
+            None => errs.required(field_path, detail),
             Some(label) if label.text() != value => {
-                errs.invalid(field_path, template_labels.clone(), text)
+                errs.invalid(field_path, template_labels.clone(), detail)
             }
             Some(_) => {}
         }
@@ -202,8 +204,8 @@ fn validate_job_spec(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErrors) 
         );
 
         if spec["completionMode"].text() == "Indexed" && spec["completions"].is_null() {
-            let text = "when completion mode is Indexed";
-            errs.required(format!("{path}.completions"), text);
+            let detail = "when completion mode is Indexed";
+            errs.required(format!("{path}.completions"), detail);
         }
     }
 
@@ -211,12 +213,16 @@ fn validate_job_spec(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErrors) 
     validate_pod_failure_policy(path, spec, errs);
     validate_success_policy(path, spec, errs);
 
-    let replacements: &[&str] =
+    let supported_policies: &[&str] =
         if spec.has("podFailurePolicy") { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
-    let replaced = &spec["podReplacementPolicy"];
+    let replacement_policy = &spec["podReplacementPolicy"];
 
-    if !replaced.is_null() && !replacements.contains(&replaced.text()) {
-        errs.not_supported(format!("{path}.podReplacementPolicy"), replaced.clone(), replacements);
+    if !replacement_policy.is_null() && !supported_policies.contains(&replacement_policy.text()) {
+        errs.not_supported(
+            format!("{path}.podReplacementPolicy"),
+            replacement_policy.clone(),
+            supported_policies,
+        );
     }
 
     validate_managed_by(format_args!("{path}.managedBy"), &spec["managedBy"], errs);
@@ -227,8 +233,8 @@ fn validate_job_spec(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErrors) 
     match policy {
         "Always" => errs.required(field_path, "valid values: \"OnFailure\", \"Never\""),
         "OnFailure" if spec.has("podFailurePolicy") => {
-            let text = "only \"Never\" is supported when podFailurePolicy is specified";
-            errs.invalid(field_path, policy, text);
+            let detail = "only \"Never\" is supported when podFailurePolicy is specified";
+            errs.invalid(field_path, policy, detail);
         }
         "OnFailure" | "Never" => {}
         _ => errs.not_supported(field_path, policy, &["OnFailure", "Never"]),
@@ -238,17 +244,18 @@ fn validate_job_spec(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErrors) 
 /// Applies the stricter limits for Jobs with very many completions and `backoffLimitPerIndex`.
 fn validate_high_completion_limits(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErrors) {
     if !spec.has("maxFailedIndexes") {
-        let text = format!("must be specified when completions is above {MAX_INDEXED_PARALLELISM}");
-        errs.required(format!("{path}.maxFailedIndexes"), text);
+        let detail =
+            format!("must be specified when completions is above {MAX_INDEXED_PARALLELISM}");
+        errs.required(format!("{path}.maxFailedIndexes"), detail);
     }
 
     for key in ["parallelism", "maxFailedIndexes"] {
         if let Some(n) = spec[key].as_int().filter(|n| *n > MAX_PARALLELISM_FOR_HIGH_COMPLETIONS) {
-            let text = format!(
+            let detail = format!(
                 "must be less than or equal to {MAX_PARALLELISM_FOR_HIGH_COMPLETIONS} when completions are above \
                  {MAX_INDEXED_PARALLELISM} and used with backoff limit per index"
             );
-            errs.invalid(format!("{path}.{key}"), n, text);
+            errs.invalid(format!("{path}.{key}"), n, detail);
         }
     }
 }
@@ -257,27 +264,27 @@ fn validate_high_completion_limits(path: FieldPath<'_>, spec: &Value, errs: &mut
 fn validate_indexed_fields(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErrors) {
     let number = |key: &str| spec[key].as_int();
     if spec.has("maxFailedIndexes") && !spec.has("backoffLimitPerIndex") {
-        let text = "when maxFailedIndexes is specified";
-        errs.required(format!("{path}.backoffLimitPerIndex"), text);
+        let detail = "when maxFailedIndexes is specified";
+        errs.required(format!("{path}.backoffLimitPerIndex"), detail);
     }
 
     if spec["completionMode"].text() == "Indexed" {
         if let Some(n) = number("parallelism").filter(|n| *n > MAX_INDEXED_PARALLELISM) {
-            let text = "must be less than or equal to 100000 when completion mode is Indexed";
-            errs.invalid(format!("{path}.parallelism"), n, text);
+            let detail = "must be less than or equal to 100000 when completion mode is Indexed";
+            errs.invalid(format!("{path}.parallelism"), n, detail);
         }
 
         let max_failed = number("maxFailedIndexes");
         if let (Some(n), Some(completions)) = (max_failed, number("completions"))
             && n > completions
         {
-            let text = "must be less than or equal to completions";
-            errs.invalid(format!("{path}.maxFailedIndexes"), n, text);
+            let detail = "must be less than or equal to completions";
+            errs.invalid(format!("{path}.maxFailedIndexes"), n, detail);
         }
 
         if let Some(n) = max_failed.filter(|n| *n > MAX_INDEXED_PARALLELISM) {
-            let text = format!("must be less than or equal to {MAX_INDEXED_PARALLELISM}");
-            errs.invalid(format!("{path}.maxFailedIndexes"), n, text);
+            let detail = format!("must be less than or equal to {MAX_INDEXED_PARALLELISM}");
+            errs.invalid(format!("{path}.maxFailedIndexes"), n, detail);
         }
 
         let high_completions = number("completions").is_some_and(|n| n > MAX_INDEXED_PARALLELISM);
@@ -308,8 +315,8 @@ fn validate_pod_failure_policy(path: FieldPath<'_>, spec: &Value, errs: &mut Fie
     }
 
     let pod = &spec["template"]["spec"];
-    let lists = ["containers", "initContainers"].into_iter().flat_map(|l| pod[l].items());
-    let names: Vec<&str> = lists.map(|c| c["name"].text()).collect();
+    let containers = ["containers", "initContainers"].into_iter().flat_map(|l| pod[l].items());
+    let names: Vec<&str> = containers.map(|c| c["name"].text()).collect();
     let supported = ["Count", "FailIndex", "FailJob", "Ignore"];
 
     for (i, rule) in rules.iter().enumerate() {
@@ -341,20 +348,20 @@ fn validate_pod_failure_policy(path: FieldPath<'_>, spec: &Value, errs: &mut Fie
             errs,
         );
 
-        let what = "OnExitCodes and OnPodConditions is";
+        let fields_phrase = "OnExitCodes and OnPodConditions is";
         match (rule.has("onExitCodes"), rule["onPodConditions"].is_empty()) {
             (true, false) => {
                 errs.invalid(
                     field_path,
                     to_go_field_names(rule),
-                    format!("specifying both {what} not supported"),
+                    format!("specifying both {fields_phrase} not supported"),
                 );
             }
             (false, true) => {
                 errs.invalid(
                     field_path,
                     to_go_field_names(rule),
-                    format!("specifying one of {what} required"),
+                    format!("specifying one of {fields_phrase} required"),
                 );
             }
             _ => {}
@@ -377,8 +384,8 @@ fn validate_on_exit_codes(
     }
 
     if v.get("containerName").is_some_and(|n| !names.contains(&n.text())) {
-        let text = "must be one of the container or initContainer names in the pod template";
-        errs.invalid(format!("{field_path}.containerName"), v["containerName"].clone(), text);
+        let detail = "must be one of the container or initContainer names in the pod template";
+        errs.invalid(format!("{field_path}.containerName"), v["containerName"].clone(), detail);
     }
 
     let field_path = format_args!("{field_path}.values");
@@ -437,8 +444,8 @@ fn validate_success_policy(path: FieldPath<'_>, spec: &Value, errs: &mut FieldEr
     let field_path = format_args!("{path}.successPolicy.rules");
     let rules = spec["successPolicy"]["rules"].items();
     if rules.is_empty() {
-        let text = "at least one rules must be specified when the successPolicy is specified";
-        errs.required(field_path, text);
+        let detail = "at least one rules must be specified when the successPolicy is specified";
+        errs.required(field_path, detail);
     }
 
     if rules.len() > MAX_RULES {
@@ -452,20 +459,20 @@ fn validate_success_policy(path: FieldPath<'_>, spec: &Value, errs: &mut FieldEr
         let indexes = rule["succeededIndexes"].as_str();
 
         if count.is_none() && indexes.is_none() {
-            let text = "at least one of succeededCount or succeededIndexes must be specified";
-            errs.required(field_path, text);
+            let detail = "at least one of succeededCount or succeededIndexes must be specified";
+            errs.required(field_path, detail);
         }
 
-        if indexes.is_some_and(|text| text.len() > MAX_INDEXES_BYTES) {
+        if indexes.is_some_and(|detail| detail.len() > MAX_INDEXES_BYTES) {
             errs.too_long(format!("{field_path}.succeededIndexes"), MAX_INDEXES_BYTES);
         }
 
-        let total = indexes.map(|text| count_indexes(text, completions));
-        if let Some(Err(text)) = &total {
+        let total = indexes.map(|detail| count_indexes(detail, completions));
+        if let Some(Err(detail)) = &total {
             errs.invalid(
                 format!("{field_path}.succeededIndexes"),
                 rule["succeededIndexes"].clone(),
-                format!("error parsing succeededIndexes: {text}"),
+                format!("error parsing succeededIndexes: {detail}"),
             );
         }
 
@@ -473,17 +480,21 @@ fn validate_success_policy(path: FieldPath<'_>, spec: &Value, errs: &mut FieldEr
         let field = format_args!("{field_path}.succeededCount");
         validate_non_negative(field, &rule["succeededCount"], errs);
 
-        let numbered = "(the number of specified completions)";
-        let indexed = "(the number of indexes in the specified succeededIndexes field)";
+        let completions_hint = "(the number of specified completions)";
+        let indexes_hint = "(the number of indexes in the specified succeededIndexes field)";
         if count > completions {
-            let text = format!("must be less than or equal to {completions} {numbered}");
-            errs.invalid(field, count, text);
+            let detail = format!("must be less than or equal to {completions} {completions_hint}");
+            errs.invalid(field, count, detail);
         }
 
         if let Some(Ok(total)) = total
             && count > total
         {
-            errs.invalid(field, count, format!("must be less than or equal to {total} {indexed}"));
+            errs.invalid(
+                field,
+                count,
+                format!("must be less than or equal to {total} {indexes_hint}"),
+            );
         }
     }
 }
@@ -553,10 +564,10 @@ fn validate_managed_by(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErr
         return;
     }
 
-    let text = v.text();
-    super::validate_domain_prefixed_path(field_path, text, errs);
+    let managed_by = v.text();
+    super::validate_domain_prefixed_path(field_path, managed_by, errs);
 
-    if text.len() > 63 {
+    if managed_by.len() > 63 {
         errs.too_long(field_path, 63);
     }
 }
@@ -564,22 +575,22 @@ fn validate_managed_by(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErr
 /// Validates a CronJob.
 pub fn validate_cron_job(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
-    let text = spec["schedule"].text();
-    if text.is_empty() {
+    let schedule = spec["schedule"].text();
+    if schedule.is_empty() {
         errs.required("spec.schedule", "");
-    } else if let Err(e) = cron::validate_schedule(text) {
-        errs.invalid("spec.schedule", text, e.to_string());
+    } else if let Err(e) = cron::validate_schedule(schedule) {
+        errs.invalid("spec.schedule", schedule, e.to_string());
     }
 
     // A schedule that already had `TZ` or `CRON_TZ` stays valid on update.
     let had_tz = old.is_some_and(|old| old["spec"]["schedule"].text().contains("TZ"));
-    if text.contains("TZ") && (!had_tz || spec.has("timeZone")) {
+    if schedule.contains("TZ") && (!had_tz || spec.has("timeZone")) {
         let detail = if had_tz {
             "cannot use both timeZone field and TZ or CRON_TZ in schedule"
         } else {
             "cannot use TZ or CRON_TZ in schedule, use timeZone field instead"
         };
-        errs.invalid("spec.schedule", text, detail);
+        errs.invalid("spec.schedule", schedule, detail);
     }
 
     for key in ["startingDeadlineSeconds", "successfulJobsHistoryLimit", "failedJobsHistoryLimit"] {
@@ -611,9 +622,10 @@ pub fn validate_cron_job(new: &Value, old: Option<&Value>, errs: &mut FieldError
         errs.not_supported(field_path, true, &["nil", "false"]);
     }
 
-    let n = apimachinery::meta::name(new);
-    if old.is_none() && n.len() > 52 {
-        errs.invalid("metadata.name", n, "must be no more than 52 characters");
+    // The controller appends 11 characters to name a Job, and a Job's name must fit in 63.
+    let cron_job_name = apimachinery::meta::name(new);
+    if old.is_none() && cron_job_name.len() > 52 {
+        errs.invalid("metadata.name", cron_job_name, "must be no more than 52 characters");
     }
 }
 

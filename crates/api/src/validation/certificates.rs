@@ -47,8 +47,8 @@ pub fn validate_csr(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
 
     let spec = &new["spec"];
     if !is_pem_request(spec["request"].text()) {
-        let text = "PEM block type must be CERTIFICATE REQUEST";
-        errs.invalid("spec.request", spec["request"].clone(), text);
+        let detail = "PEM block type must be CERTIFICATE REQUEST";
+        errs.invalid("spec.request", spec["request"].clone(), detail);
     }
 
     let usages = spec["usages"].items();
@@ -71,12 +71,12 @@ pub fn validate_csr(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
             "kubernetes.io/legacy-unknown",
             "the legacy signerName is not allowed via this API version",
         ),
-        signer => validate_signer_name(format_args!("spec.signerName"), signer, errs),
+        seconds => validate_signer_name(format_args!("spec.signerName"), seconds, errs),
     }
 
-    if spec["expirationSeconds"].as_int().is_some_and(|signer| signer < MIN_EXPIRATION_SECONDS) {
-        let text = "may not specify a duration less than 600 seconds (10 minutes)";
-        errs.invalid("spec.expirationSeconds", spec["expirationSeconds"].clone(), text);
+    if spec["expirationSeconds"].as_int().is_some_and(|seconds| seconds < MIN_EXPIRATION_SECONDS) {
+        let detail = "may not specify a duration less than 600 seconds (10 minutes)";
+        errs.invalid("spec.expirationSeconds", spec["expirationSeconds"].clone(), detail);
     }
 }
 
@@ -92,40 +92,40 @@ pub fn validate_csr_status(new: &Value, _: Option<&Value>, errs: &mut FieldError
 pub fn validate_csr_status_transition(
     new: &Value,
     old: &Value,
-    approval: bool,
+    is_approval: bool,
     errs: &mut FieldErrors,
 ) {
     for kind in ["Approved", "Denied", "Failed"] {
         let conditions_of = |v: &Value| -> Vec<Value> {
-            let all = v["status"]["conditions"].items().iter();
-            all.filter(|c| c["type"].text() == kind).cloned().collect()
+            let conditions = v["status"]["conditions"].items().iter();
+            conditions.filter(|c| c["type"].text() == kind).cloned().collect()
         };
 
         let new_conditions = conditions_of(new);
         let previous = conditions_of(old);
         let verb = match new_conditions.len().cmp(&previous.len()) {
             Ordering::Less => "remove",
-            _ if approval || kind == "Failed" || new_conditions == previous => continue,
+            _ if is_approval || kind == "Failed" || new_conditions == previous => continue,
             Ordering::Greater => "add",
             Ordering::Equal => "modify",
         };
 
-        let text = format!("updates may not {verb} a condition of type {kind:?}");
-        errs.forbidden("status.conditions", text);
+        let detail = format!("updates may not {verb} a condition of type {kind:?}");
+        errs.forbidden("status.conditions", detail);
     }
 
     let previous = &old["status"]["certificate"];
     if !previous.is_empty() && new["status"]["certificate"] != *previous {
-        let text = "updates may not modify existing certificate content";
-        errs.forbidden("status.certificate", text);
+        let detail = "updates may not modify existing certificate content";
+        errs.forbidden("status.certificate", detail);
     }
 }
 
 /// Returns whether base64 data contains a PEM certificate request.
 fn is_pem_request(encoded: &str) -> bool {
     use base64::Engine as _;
-    let plain = base64::engine::general_purpose::STANDARD.decode(encoded).unwrap_or_default();
-    let text = String::from_utf8_lossy(&plain);
+    let pem = base64::engine::general_purpose::STANDARD.decode(encoded).unwrap_or_default();
+    let text = String::from_utf8_lossy(&pem);
     text.contains("-----BEGIN CERTIFICATE REQUEST-----")
         && text.contains("-----END CERTIFICATE REQUEST-----")
 }
@@ -142,9 +142,9 @@ pub(super) fn validate_signer_name(
 
     let parts: Vec<&str> = signer.split('/').collect();
     let [domain, path] = parts.as_slice() else {
-        let text =
+        let detail =
             "must be a fully qualified domain and path of the form 'example.com/signer-name'";
-        errs.invalid(field_path, signer, text);
+        errs.invalid(field_path, signer, detail);
         return;
     };
 
@@ -159,8 +159,8 @@ pub(super) fn validate_signer_name(
     }
 
     if !domain.contains('.') {
-        let text = "should be a domain with at least two segments separated by dots";
-        errs.invalid(field_path, *domain, text);
+        let detail = "should be a domain with at least two segments separated by dots";
+        errs.invalid(field_path, *domain, detail);
     }
 
     for label in path.split('.') {
@@ -182,7 +182,7 @@ fn validate_csr_conditions(new: &Value, errs: &mut FieldErrors) {
             errs.required(format!("{field_path}.type"), "");
         }
 
-        let known: &[&str] = match kind {
+        let supported: &[&str] = match kind {
             "Approved" | "Denied" | "Failed" => &["True"],
             _ => &["False", "True", "Unknown"],
         };
@@ -190,17 +190,17 @@ fn validate_csr_conditions(new: &Value, errs: &mut FieldErrors) {
         let field = format_args!("{field_path}.status");
         if status.text().is_empty() {
             errs.required(field, "");
-        } else if !known.contains(&status.text()) {
-            errs.not_supported(field, status.clone(), known);
+        } else if !supported.contains(&status.text()) {
+            errs.not_supported(field, status.clone(), supported);
         }
 
-        let other = match kind {
+        let exclusive_with = match kind {
             "Approved" => "Denied",
             "Denied" => "Approved",
             _ => "-",
         };
 
-        if kinds.contains(other) {
+        if kinds.contains(exclusive_with) {
             errs.invalid(path, kind, "Approved and Denied conditions are mutually exclusive");
         }
         if !kinds.insert(kind) {
@@ -210,15 +210,15 @@ fn validate_csr_conditions(new: &Value, errs: &mut FieldErrors) {
 
     let certificate = &new["status"]["certificate"];
     if !certificate.is_empty() && !is_pem_certificate(certificate.text()) {
-        let text = "must contain at least one CERTIFICATE PEM block";
-        errs.invalid("status.certificate", "<certificate data>", text);
+        let detail = "must contain at least one CERTIFICATE PEM block";
+        errs.invalid("status.certificate", "<certificate data>", detail);
     }
 }
 
 fn is_pem_certificate(encoded: &str) -> bool {
     use base64::Engine as _;
-    let plain = base64::engine::general_purpose::STANDARD.decode(encoded).unwrap_or_default();
-    String::from_utf8_lossy(&plain).contains("-----BEGIN CERTIFICATE-----")
+    let pem = base64::engine::general_purpose::STANDARD.decode(encoded).unwrap_or_default();
+    String::from_utf8_lossy(&pem).contains("-----BEGIN CERTIFICATE-----")
 }
 
 #[cfg(test)]
@@ -228,10 +228,10 @@ mod tests {
     #[test]
     fn only_approval_subresource_may_approve() {
         let request = |kinds: &[&str]| {
-            let all =
+            let conditions =
                 kinds.iter().map(|kind| apimachinery::json!({"type": *kind, "status": "True"}));
-            let all: Vec<Value> = all.collect();
-            apimachinery::json!({"status": {"conditions": all}})
+            let conditions: Vec<Value> = conditions.collect();
+            apimachinery::json!({"status": {"conditions": conditions}})
         };
 
         let cases: [(&[&str], &[&str], bool, usize); 5] = [
@@ -242,10 +242,10 @@ mod tests {
             (&["Approved"], &["Approved", "Failed"], false, 0),
         ];
 
-        for (old, new, approval, expected) in cases {
+        for (old, new, is_approval, expected) in cases {
             let mut errs = FieldErrors::new();
-            validate_csr_status_transition(&request(new), &request(old), approval, &mut errs);
-            assert_eq!(errs.len(), expected, "{old:?} {new:?} {approval}");
+            validate_csr_status_transition(&request(new), &request(old), is_approval, &mut errs);
+            assert_eq!(errs.len(), expected, "{old:?} {new:?} {is_approval}");
         }
     }
 

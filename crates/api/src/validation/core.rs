@@ -140,8 +140,8 @@ fn validate_docker_config(data: &Value, key: &str, errs: &mut FieldErrors) {
         return;
     };
 
-    let plain = base64::engine::general_purpose::STANDARD.decode(text).unwrap_or_default();
-    if let Err(e) = apimachinery::codec::json::parse(&plain) {
+    let decoded = base64::engine::general_purpose::STANDARD.decode(text).unwrap_or_default();
+    if let Err(e) = apimachinery::codec::json::parse(&decoded) {
         errs.invalid(field_path, "<secret contents redacted>", e.message());
     }
 }
@@ -163,8 +163,8 @@ pub fn validate_namespace_status(new: &Value, _: Option<&Value>, errs: &mut Fiel
 
     let phase = new["status"]["phase"].text();
     if phase != expected {
-        let text = format!("may only be '{expected}' if `deletionTimestamp` {state}");
-        errs.invalid("status.Phase", phase, text);
+        let detail = format!("may only be '{expected}' if `deletionTimestamp` {state}");
+        errs.invalid("status.Phase", phase, detail);
     }
 }
 
@@ -183,8 +183,8 @@ pub fn validate_node(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
 
     let ipv6_count = cidrs.iter().filter(|cidr| cidr.text().contains(':')).count();
     if cidrs.len() > 2 || (cidrs.len() == 2 && ipv6_count != 1) {
-        let text = "may specify no more than one CIDR for each IP family";
-        errs.invalid("spec.podCIDRs", new["spec"]["podCIDRs"].clone(), text);
+        let detail = "may specify no more than one CIDR for each IP family";
+        errs.invalid("spec.podCIDRs", new["spec"]["podCIDRs"].clone(), detail);
     }
 
     validate_node_update(new, old, errs);
@@ -210,14 +210,15 @@ pub fn validate_node_update(new: &Value, old: Option<&Value>, errs: &mut FieldEr
     let new_cidrs = new_spec["podCIDRs"].items();
     let old_cidrs = old_spec["podCIDRs"].items();
 
+    // Upstream reports one error for each changed CIDR.
     let changed = match new_cidrs.len() == old_cidrs.len() {
         true => new_cidrs.iter().zip(old_cidrs).filter(|(a, b)| a != b).count(),
         false => usize::from(!old_cidrs.is_empty()),
     };
 
     for _ in 0..changed {
-        let text = "node updates may not change podCIDR except from \"\" to valid";
-        errs.forbidden("spec.podCIDRs", text);
+        let detail = "node updates may not change podCIDR except from \"\" to valid";
+        errs.forbidden("spec.podCIDRs", detail);
     }
 
     if new_spec["externalID"] != old_spec["externalID"] {
@@ -226,8 +227,8 @@ pub fn validate_node_update(new: &Value, old: Option<&Value>, errs: &mut FieldEr
 
     if !old_spec["providerID"].text().is_empty() && new_spec["providerID"] != old_spec["providerID"]
     {
-        let text = "node updates may not change providerID except from \"\" to valid";
-        errs.forbidden("spec.providerID", text);
+        let detail = "node updates may not change providerID except from \"\" to valid";
+        errs.forbidden("spec.providerID", detail);
     }
 }
 
@@ -272,10 +273,10 @@ fn validate_taints(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
         );
 
         if !pairs.insert((key, taint["effect"].text())) {
-            let text = "taints must be unique by key and effect pair".to_owned();
+            let detail = "taints must be unique by key and effect pair".to_owned();
             errs.push(
                 field_path,
-                FieldReason::Duplicate(crate::go_format::to_go_field_names(taint), text),
+                FieldReason::Duplicate(crate::go_format::to_go_field_names(taint), detail),
             );
         }
     }
@@ -342,9 +343,9 @@ pub fn validate_endpoints(new: &Value, old: Option<&Value>, errs: &mut FieldErro
     }
 }
 
-fn validate_endpoint_address(field_path: FieldPath<'_>, a: &Value, errs: &mut FieldErrors) {
+fn validate_endpoint_address(field_path: FieldPath<'_>, address: &Value, errs: &mut FieldErrors) {
     let field = format!("{field_path}.ip");
-    let text = a["ip"].text();
+    let text = address["ip"].text();
     match ip::validate_ip(format_args!("{field}"), text, errs) {
         Some(ip) => ip::validate_endpoint_ip(format_args!("{field}"), ip, errs),
         // Upstream parses the address twice and so reports a second error.
@@ -354,13 +355,13 @@ fn validate_endpoint_address(field_path: FieldPath<'_>, a: &Value, errs: &mut Fi
         None => {}
     }
 
-    if !a["hostname"].text().is_empty() {
-        let h = a["hostname"].text();
+    if !address["hostname"].text().is_empty() {
+        let h = address["hostname"].text();
         add_invalid(format_args!("{field_path}.hostname"), h, names::validate_dns_label(h), errs);
     }
 
-    if a.has("nodeName") {
-        let n = a["nodeName"].text();
+    if address.has("nodeName") {
+        let n = address["nodeName"].text();
         add_invalid(
             format_args!("{field_path}.nodeName"),
             n,
@@ -542,8 +543,8 @@ fn validate_data_sources(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErro
                 errs,
             );
         } else if kind != "PersistentVolumeClaim" {
-            let text = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
-            errs.invalid(field_path, kind, text);
+            let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
+            errs.invalid(field_path, kind, detail);
         }
 
         let namespace = source["namespace"].text();
@@ -555,13 +556,13 @@ fn validate_data_sources(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErro
 
     let data_source = &spec["dataSource"];
     let data_source_ref = &spec["dataSourceRef"];
-    let same =
+    let sources_match =
         ["apiGroup", "kind", "name"].iter().all(|key| data_source[*key] == data_source_ref[*key]);
 
     if !data_source.is_null() && !data_source_ref["namespace"].text().is_empty() {
-        let text = "may not be specified when dataSourceRef.namespace is specified";
-        errs.invalid(path, format!("{path}.dataSource"), text);
-    } else if !data_source.is_null() && !data_source_ref.is_null() && !same {
+        let detail = "may not be specified when dataSourceRef.namespace is specified";
+        errs.invalid(path, format!("{path}.dataSource"), detail);
+    } else if !data_source.is_null() && !data_source_ref.is_null() && !sources_match {
         errs.invalid(path, Value::object(), "must match dataSourceRef");
     }
 }
@@ -593,6 +594,7 @@ pub(crate) fn validate_pvc_spec(path: FieldPath<'_>, spec: &Value, errs: &mut Fi
     }
 }
 
+/// The fields of a PersistentVolume's spec that are not part of its volume source.
 const NON_SOURCE_FIELDS: [&str; 9] = [
     "accessModes",
     "capacity",
@@ -632,7 +634,7 @@ pub fn validate_pv(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     }
 
     let policy = &spec["persistentVolumeReclaimPolicy"];
-    let root = spec["hostPath"]["path"].text();
+    let host_path = spec["hostPath"]["path"].text();
     let supported = ["Delete", "Recycle", "Retain"];
 
     validate_required_enum(
@@ -645,8 +647,8 @@ pub fn validate_pv(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     if spec.has("nodeAffinity") {
         let required = &spec["nodeAffinity"]["required"];
         if required.is_null() {
-            let text = "must specify required node constraints";
-            errs.required("spec.nodeAffinity.required", text);
+            let detail = "must specify required node constraints";
+            errs.required("spec.nodeAffinity.required", detail);
         } else {
             super::core::affinity::validate_node_selector(
                 format_args!("spec.nodeAffinity.required"),
@@ -661,21 +663,22 @@ pub fn validate_pv(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
         errs.required("spec.nodeAffinity", "Local volume requires node affinity");
     }
 
-    if policy.text() == "Recycle" && !root.is_empty() && root.trim_matches('/').is_empty() {
-        let text = "may not be 'recycle' for a hostPath mount of '/'";
-        errs.forbidden("spec.persistentVolumeReclaimPolicy", text);
+    if policy.text() == "Recycle" && !host_path.is_empty() && host_path.trim_matches('/').is_empty()
+    {
+        let detail = "may not be 'recycle' for a hostPath mount of '/'";
+        errs.forbidden("spec.persistentVolumeReclaimPolicy", detail);
     }
 
     validate_classes_and_mode(format_args!("spec"), spec, errs);
     if spec.has("volumeAttributesClassName") {
         if spec["volumeAttributesClassName"].text().is_empty() {
-            let text = "an empty string is disallowed";
-            errs.required("spec.volumeAttributesClassName", text);
+            let detail = "an empty string is disallowed";
+            errs.required("spec.volumeAttributesClassName", detail);
         }
 
         if !spec.has("csi") {
-            let text = "has to be specified when using volumeAttributesClassName";
-            errs.required("spec.csi", text);
+            let detail = "has to be specified when using volumeAttributesClassName";
+            errs.required("spec.csi", detail);
         }
     }
 
@@ -685,13 +688,13 @@ pub fn validate_pv(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
 }
 
 fn validate_pv_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
-    let source = |v: &Value, other: &Value| {
+    let volume_source_of = |v: &Value, old_volume: &Value| {
         let mut spec = v["spec"].clone();
         NON_SOURCE_FIELDS.iter().for_each(|key| drop(spec.remove(key)));
 
         // `controllerExpandSecretRef` may be added after creation.
         let expand_secret_path = ["csi", "controllerExpandSecretRef"];
-        if other["spec"].has("csi") && !other["spec"]["csi"].has(expand_secret_path[1]) {
+        if old_volume["spec"].has("csi") && !old_volume["spec"]["csi"].has(expand_secret_path[1]) {
             spec.remove_at(&expand_secret_path);
         }
 
@@ -700,10 +703,10 @@ fn validate_pv_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
 
     let new_spec = &new["spec"];
     let old_spec = &old["spec"];
-    if source(new, old) != source(old, old) {
+    if volume_source_of(new, old) != volume_source_of(old, old) {
         let hunk = diff(old_spec, new_spec);
-        let text = format!("spec.persistentvolumesource is immutable after creation{hunk}");
-        errs.forbidden("spec.persistentvolumesource", text);
+        let detail = format!("spec.persistentvolumesource is immutable after creation{hunk}");
+        errs.forbidden("spec.persistentvolumesource", detail);
     }
 
     if new_spec["volumeMode"] != old_spec["volumeMode"] {
@@ -711,17 +714,17 @@ fn validate_pv_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
     }
 
     if old_spec.has("nodeAffinity") && new_spec["nodeAffinity"] != old_spec["nodeAffinity"] {
-        let text = format!("{FIELD_IMMUTABLE}, except for updating from beta label to GA");
+        let detail = format!("{FIELD_IMMUTABLE}, except for updating from beta label to GA");
         errs.invalid(
             "nodeAffinity",
             crate::go_format::to_go_field_names(&new_spec["nodeAffinity"]),
-            text,
+            detail,
         );
     }
 
     if old_spec.has("volumeAttributesClassName") && !new_spec.has("volumeAttributesClassName") {
-        let text = "update from non-nil value to nil is forbidden";
-        errs.forbidden("spec.volumeAttributesClassName", text);
+        let detail = "update from non-nil value to nil is forbidden";
+        errs.forbidden("spec.volumeAttributesClassName", detail);
     }
 }
 

@@ -127,7 +127,7 @@ fn json_type_name(value: &Value) -> &'static str {
 }
 
 fn matches_type(schema: &Value, value: &Value) -> bool {
-    let want = schema["type"].text();
+    let expected_type = schema["type"].text();
     let is_integer = value.as_float().is_some_and(|f| f.fract() == 0.0);
     match value {
         Value::Null if schema["nullable"].as_bool() == Some(true) => true,
@@ -135,9 +135,9 @@ fn matches_type(schema: &Value, value: &Value) -> bool {
             is_integer || matches!(value, Value::Str(_))
         }
         Value::Int(_) | Value::Float(_) => {
-            matches!(want, "" | "number") || (want == "integer" && is_integer)
+            matches!(expected_type, "" | "number") || (expected_type == "integer" && is_integer)
         }
-        _ => want.is_empty() || want == json_type_name(value),
+        _ => expected_type.is_empty() || expected_type == json_type_name(value),
     }
 }
 
@@ -163,17 +163,17 @@ pub(crate) fn validate_value(
     }
 
     if !matches_type(schema, value) {
-        let got = json_type_name(value);
-        let want = if schema["x-kubernetes-int-or-string"].as_bool() == Some(true) {
+        let actual_type = json_type_name(value);
+        let expected_type = if schema["x-kubernetes-int-or-string"].as_bool() == Some(true) {
             "integer,string"
         } else {
             schema["type"].text()
         };
 
-        let text = format!("{path} in body must be of type {want}: \"{got}\"");
-        errs.push(path, FieldReason::TypeInvalid(Value::from(got), text));
+        let text = format!("{path} in body must be of type {expected_type}: \"{actual_type}\"");
+        errs.push(path, FieldReason::TypeInvalid(Value::from(actual_type), text));
 
-        if matches!(value, Value::Float(_)) && want == "integer" {
+        if matches!(value, Value::Float(_)) && expected_type == "integer" {
             let text = format!("Checked value must be of type integer (default format) in {path}");
             errs.invalid(NIL_PATH, "", text);
         }
@@ -318,19 +318,19 @@ fn validate_combinators(
     };
 
     let try_each = |list: &[Value]| list.iter().map(try_schema).collect::<Vec<_>>();
-    let best = |list: &[Value], results: Vec<FieldErrors>| {
-        let best = list
+    let closest = |list: &[Value], results: Vec<FieldErrors>| {
+        let closest = list
             .iter()
             .zip(results)
             .min_by_key(|(schema, _)| std::cmp::Reverse(coverage(schema, value, depth)));
-        best.map(|(_, results)| results).unwrap_or_default()
+        closest.map(|(_, results)| results).unwrap_or_default()
     };
 
     let any_of = schema["anyOf"].items();
     let results = try_each(any_of);
     if !any_of.is_empty() && !results.iter().any(FieldErrors::is_empty) {
         errs.invalid(NIL_PATH, "", format!("\"{path}\" must validate at least one schema (anyOf)"));
-        errs.extend(best(any_of, results));
+        errs.extend(closest(any_of, results));
     }
 
     let one_of = schema["oneOf"].items();
@@ -338,28 +338,29 @@ fn validate_combinators(
     let valid_count = results.iter().filter(|errs| errs.is_empty()).count();
 
     if !one_of.is_empty() && valid_count != 1 {
-        let found = match valid_count {
+        let branch_errs = match valid_count {
             0 => "Found none valid".to_owned(),
             n => format!("Found {n} valid alternatives"),
         };
 
-        let text = format!("\"{path}\" must validate one and only one schema (oneOf). {found}");
+        let text =
+            format!("\"{path}\" must validate one and only one schema (oneOf). {branch_errs}");
         errs.invalid(NIL_PATH, "", text);
 
         if valid_count == 0 {
-            errs.extend(best(one_of, results));
+            errs.extend(closest(one_of, results));
         }
     }
 
     let all_of = try_each(schema["allOf"].items());
     let valid_count = all_of.iter().filter(|errs| errs.is_empty()).count();
     if valid_count != all_of.len() {
-        let none = if valid_count == 0 { ". None validated" } else { "" };
-        let text = format!("\"{path}\" must validate all the schemas (allOf){none}");
+        let suffix = if valid_count == 0 { ". None validated" } else { "" };
+        let text = format!("\"{path}\" must validate all the schemas (allOf){suffix}");
         errs.invalid(NIL_PATH, "", text);
     }
 
-    all_of.into_iter().for_each(|found| errs.extend(found));
+    all_of.into_iter().for_each(|branch_errs| errs.extend(branch_errs));
     if schema.has("not") && try_schema(&schema["not"]).is_empty() {
         errs.invalid(NIL_PATH, "", format!("\"{path}\" must not validate the schema (not)"));
     }

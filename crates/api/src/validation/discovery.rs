@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 /// Validates an EndpointSlice.
 pub fn validate_endpoint_slice(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    let kind = new["addressType"].text();
+    let address_type = new["addressType"].text();
     validate_required_enum(
         format_args!("addressType"),
         &new["addressType"],
@@ -26,8 +26,8 @@ pub fn validate_endpoint_slice(new: &Value, old: Option<&Value>, errs: &mut Fiel
         let endpoints = new["endpoints"].items();
         match endpoints.len() {
             n @ 1001.. => errs.too_many("endpoints", n, 1000),
-            _ => endpoints.iter().enumerate().for_each(|(i, e)| {
-                validate_endpoint(format_args!("endpoints[{i}]"), e, kind, errs);
+            _ => endpoints.iter().enumerate().for_each(|(i, endpoint)| {
+                validate_endpoint(format_args!("endpoints[{i}]"), endpoint, address_type, errs);
             }),
         }
     }
@@ -35,8 +35,13 @@ pub fn validate_endpoint_slice(new: &Value, old: Option<&Value>, errs: &mut Fiel
     validate_immutable(new, old, &["addressType"], errs);
 }
 
-fn validate_endpoint(field_path: FieldPath<'_>, e: &Value, kind: &str, errs: &mut FieldErrors) {
-    let list = e["addresses"].items();
+fn validate_endpoint(
+    field_path: FieldPath<'_>,
+    endpoint: &Value,
+    address_type: &str,
+    errs: &mut FieldErrors,
+) {
+    let list = endpoint["addresses"].items();
     let field = format_args!("{field_path}.addresses");
     match list.len() {
         0 => errs.required(field, "must contain at least 1 address"),
@@ -46,11 +51,11 @@ fn validate_endpoint(field_path: FieldPath<'_>, e: &Value, kind: &str, errs: &mu
 
     for (j, a) in list.iter().enumerate() {
         let field_path = format_args!("{field}[{j}]");
-        match kind {
+        match address_type {
             "IPv4" | "IPv6" => {
                 let Some(ip) = ip::validate_ip(field_path, a.text(), errs) else { continue };
-                if ip.is_ipv4() != (kind == "IPv4") {
-                    errs.invalid(field, a.clone(), format!("must be an {kind} address"));
+                if ip.is_ipv4() != (address_type == "IPv4") {
+                    errs.invalid(field, a.clone(), format!("must be an {address_type} address"));
                 }
                 if ip.is_ipv6() {
                     ip::validate_canonical(field_path, a.text(), ip.to_string(), errs);
@@ -63,7 +68,7 @@ fn validate_endpoint(field_path: FieldPath<'_>, e: &Value, kind: &str, errs: &mu
         }
     }
 
-    if let Some(node) = e["nodeName"].as_str() {
+    if let Some(node) = endpoint["nodeName"].as_str() {
         add_invalid(
             format_args!("{field_path}.nodeName"),
             node,
@@ -72,14 +77,14 @@ fn validate_endpoint(field_path: FieldPath<'_>, e: &Value, kind: &str, errs: &mu
         );
     }
 
-    let topology = &e["deprecatedTopology"];
+    let topology = &endpoint["deprecatedTopology"];
     let field = format_args!("{field_path}.deprecatedTopology");
     if topology.members().count() > 16 {
         errs.too_many(field, topology.members().count(), 16);
     }
 
     super::validate_labels(field, topology, errs);
-    if let Some(host) = e["hostname"].as_str() {
+    if let Some(host) = endpoint["hostname"].as_str() {
         add_invalid(
             format_args!("{field_path}.hostname"),
             host,
@@ -88,7 +93,7 @@ fn validate_endpoint(field_path: FieldPath<'_>, e: &Value, kind: &str, errs: &mu
         );
     }
 
-    validate_topology_hints(format_args!("{field_path}.hints"), &e["hints"], errs);
+    validate_topology_hints(format_args!("{field_path}.hints"), &endpoint["hints"], errs);
 }
 
 fn validate_endpoint_slice_ports(ports: &Value, errs: &mut FieldErrors) {
@@ -101,8 +106,8 @@ fn validate_endpoint_slice_ports(ports: &Value, errs: &mut FieldErrors) {
     for (i, p) in ports.iter().enumerate() {
         let field_path = format_args!("ports[{i}]");
         if let Some(protocol) = p["appProtocol"].as_str() {
-            let problems = names::validate_qualified_name(protocol);
-            add_invalid(format_args!("{field_path}.appProtocol"), protocol, problems, errs);
+            let messages = names::validate_qualified_name(protocol);
+            add_invalid(format_args!("{field_path}.appProtocol"), protocol, messages, errs);
         }
 
         let n = p["name"].text();
@@ -124,14 +129,14 @@ fn validate_endpoint_slice_ports(ports: &Value, errs: &mut FieldErrors) {
 
 /// Validates a fully qualified domain name.
 fn validate_fqdn(field_path: FieldPath<'_>, text: &str, errs: &mut FieldErrors) {
-    let bare = text.strip_suffix('.').unwrap_or(text);
-    let problems = names::validate_dns_subdomain(bare);
-    if problems.is_empty() && !bare.contains('.') {
+    let without_dot = text.strip_suffix('.').unwrap_or(text);
+    let messages = names::validate_dns_subdomain(without_dot);
+    if messages.is_empty() && !without_dot.contains('.') {
         let detail = "should be a domain with at least two segments separated by dots";
         errs.invalid(field_path, text, detail);
     }
 
-    add_invalid(field_path, text, problems, errs);
+    add_invalid(field_path, text, messages, errs);
 }
 
 /// Validates an endpoint's zone and node hints.
@@ -150,12 +155,12 @@ fn validate_topology_hints(field_path: FieldPath<'_>, hints: &Value, errs: &mut 
                 errs.duplicate(field, n);
             }
 
-            let problems = if list == "forZones" {
+            let messages = if list == "forZones" {
                 names::validate_label_value(n)
             } else {
                 names::validate_dns_subdomain(n)
             };
-            add_invalid(field, n, problems, errs);
+            add_invalid(field, n, messages, errs);
         }
     }
 }

@@ -40,10 +40,10 @@ pub fn validate_flow_schema(new: &Value, _: Option<&Value>, errs: &mut FieldErro
 
     let method = &spec["distinguisherMethod"];
     if !method.is_null() && !matches!(method["type"].text(), "ByNamespace" | "ByUser") {
-        let known = ["ByNamespace", "ByUser"].map(str::to_owned).to_vec();
+        let supported = ["ByNamespace", "ByUser"].map(str::to_owned).to_vec();
         errs.push(
             "spec.distinguisherMethod.type",
-            FieldReason::NotSupported(to_go_field_names(method), known),
+            FieldReason::NotSupported(to_go_field_names(method), supported),
         );
     }
 
@@ -74,8 +74,8 @@ pub fn validate_flow_schema(new: &Value, _: Option<&Value>, errs: &mut FieldErro
             validate_mandatory_spec(new, &mandatory_spec(1, vec![group("system:masters")]), errs)
         }
         "catch-all" => {
-            let all = ["system:unauthenticated", "system:authenticated"].map(group).to_vec();
-            let mut expected = mandatory_spec(10_000, all);
+            let all_users = ["system:unauthenticated", "system:authenticated"].map(group).to_vec();
+            let mut expected = mandatory_spec(10_000, all_users);
             expected.set("distinguisherMethod", apimachinery::json!({"type": "ByUser"}));
             validate_mandatory_spec(new, &expected, errs);
         }
@@ -110,8 +110,8 @@ fn validate_policy_rules(field_path: FieldPath<'_>, rule: &Value, errs: &mut Fie
     if rule["subjects"].is_empty() {
         errs.required(format!("{field_path}.subjects"), "subjects must contain at least one value");
     }
-    for (i, s) in rule["subjects"].items().iter().enumerate() {
-        validate_subject(format_args!("{field_path}.subjects[{i}]"), s, errs);
+    for (i, subject) in rule["subjects"].items().iter().enumerate() {
+        validate_subject(format_args!("{field_path}.subjects[{i}]"), subject, errs);
     }
 
     if rule["resourceRules"].is_empty() && rule["nonResourceRules"].is_empty() {
@@ -193,8 +193,8 @@ fn validate_wildcard_list<'v>(
     }
 
     validate_wildcard_alone(field_path, list, noun, errs);
-    let all = list.items().iter().any(|item| item.text() == "*");
-    if all { &[] } else { list.items() }
+    let has_wildcard = list.items().iter().any(|item| item.text() == "*");
+    if has_wildcard { &[] } else { list.items() }
 }
 
 fn validate_verbs(field_path: FieldPath<'_>, list: &Value, errs: &mut FieldErrors) {
@@ -223,26 +223,32 @@ fn non_resource_url_error(path: &str) -> Option<&'static str> {
 }
 
 /// Validates a subject, which must set only the field for its kind.
-fn validate_subject(field_path: FieldPath<'_>, s: &Value, errs: &mut FieldErrors) {
-    let kind = s["kind"].text();
-    let Some((_, kind_field)) = SUBJECT_KINDS.iter().find(|(known, _)| *known == kind) else {
-        let known = SUBJECT_KINDS.map(|(kind, _)| kind);
-        return errs.not_supported(format!("{field_path}.kind"), kind, &known);
+fn validate_subject(field_path: FieldPath<'_>, subject: &Value, errs: &mut FieldErrors) {
+    let kind = subject["kind"].text();
+    let Some((_, kind_field)) = SUBJECT_KINDS.iter().find(|(supported, _)| *supported == kind)
+    else {
+        let supported = SUBJECT_KINDS.map(|(kind, _)| kind);
+        return errs.not_supported(format!("{field_path}.kind"), kind, &supported);
     };
 
     let field = format_args!("{field_path}.{kind_field}");
-    let n = s[*kind_field]["name"].text();
-    let namespace = s[*kind_field]["namespace"].text();
+    let subject_name = subject[*kind_field]["name"].text();
+    let namespace = subject[*kind_field]["namespace"].text();
 
-    if !s.has(kind_field) {
+    if !subject.has(kind_field) {
         errs.required(field, format!("{kind_field} is required when subject kind is '{kind}'"));
-    } else if n.is_empty() {
+    } else if subject_name.is_empty() {
         errs.required(format!("{field}.name"), "");
     }
 
-    if s.has(kind_field) && kind == "ServiceAccount" {
-        if !matches!(n, "" | "*") {
-            add_invalid(format_args!("{field}.name"), n, names::validate_dns_subdomain(n), errs);
+    if subject.has(kind_field) && kind == "ServiceAccount" {
+        if !matches!(subject_name, "" | "*") {
+            add_invalid(
+                format_args!("{field}.name"),
+                subject_name,
+                names::validate_dns_subdomain(subject_name),
+                errs,
+            );
         }
 
         let field = format_args!("{field}.namespace");
@@ -252,10 +258,10 @@ fn validate_subject(field_path: FieldPath<'_>, s: &Value, errs: &mut FieldErrors
         }
     }
 
-    for (other, member) in
-        SUBJECT_KINDS.iter().filter(|(_, member)| member != kind_field && s.has(member))
+    for (other_kind, member) in
+        SUBJECT_KINDS.iter().filter(|(_, member)| member != kind_field && subject.has(member))
     {
-        let text = format!("{member} is forbidden when subject kind is not '{other}'");
+        let text = format!("{member} is forbidden when subject kind is not '{other_kind}'");
         errs.forbidden(format!("{field_path}.{member}"), text);
     }
 }
@@ -320,10 +326,10 @@ fn validate_limited(limited: &Value, errs: &mut FieldErrors) {
     let field_path = "spec.limited";
     validate_shares(field_path, limited, errs);
 
-    let borrowed = &limited["borrowingLimitPercent"];
-    if borrowed.as_int().is_some_and(|n| n < 0) {
+    let borrowing_limit = &limited["borrowingLimitPercent"];
+    if borrowing_limit.as_int().is_some_and(|n| n < 0) {
         let text = "if specified, must be a non-negative integer";
-        errs.invalid(format!("{field_path}.borrowingLimitPercent"), borrowed.clone(), text);
+        errs.invalid(format!("{field_path}.borrowingLimitPercent"), borrowing_limit.clone(), text);
     }
 
     let response = &limited["limitResponse"];

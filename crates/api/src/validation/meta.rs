@@ -22,13 +22,14 @@ const MAX_MESSAGE_BYTES: usize = 32 * 1024;
 /// Validates an object's metadata.
 pub fn validate_object_meta(resource: &Resource, obj: &Value, errs: &mut FieldErrors) {
     let metadata = &obj["metadata"];
-    let generate = meta::generate_name(obj);
-    if !generate.is_empty() {
-        let masked = generate.strip_suffix('-').map(|p| format!("{p}a"));
-        let text = masked.as_deref().unwrap_or(generate);
+    let generate_name = meta::generate_name(obj);
+    if !generate_name.is_empty() {
+        // A prefix may end in a dash, so validate it with a stand-in for the random suffix.
+        let masked = generate_name.strip_suffix('-').map(|p| format!("{p}a"));
+        let text = masked.as_deref().unwrap_or(generate_name);
         add_invalid(
             format_args!("metadata.generateName"),
-            generate,
+            generate_name,
             name_errors(resource, text),
             errs,
         );
@@ -88,12 +89,12 @@ fn validate_owner_references(v: &Value, errs: &mut FieldErrors) {
         validate_owner_reference(owner, errs);
         if owner["controller"].as_bool() == Some(true) && !errs.is_full() {
             if let Some(first) = controller {
-                let text =
+                let describe =
                     |owner: &Value| format!("{}/{}", owner["kind"].text(), owner["name"].text());
                 let detail = format!(
                     "Only one reference can have Controller set to true. Found \"true\" in references for {} and {}",
-                    text(first),
-                    text(owner)
+                    describe(first),
+                    describe(owner)
                 );
 
                 errs.push(
@@ -204,8 +205,8 @@ pub(super) fn validate_conditions(field_path: FieldPath<'_>, list: &Value, errs:
         );
 
         let field = format_args!("{field_path}.status");
-        let known = ["False", "True", "Unknown"];
-        super::validate_enum(field, &condition["status"], &known, errs);
+        let supported = ["False", "True", "Unknown"];
+        super::validate_enum(field, &condition["status"], &supported, errs);
 
         let generation = &condition["observedGeneration"];
         super::validate_non_negative(
@@ -281,8 +282,8 @@ pub(super) fn validate_finalizer_name(
     errs: &mut FieldErrors,
 ) {
     add_invalid(list, text, names::validate_qualified_name(text), errs);
-    let standard = matches!(text, "kubernetes" | "orphan" | "foregroundDeletion");
-    if !text.contains('/') && !standard {
+    let is_standard = matches!(text, "kubernetes" | "orphan" | "foregroundDeletion");
+    if !text.contains('/') && !is_standard {
         let detail = "name is neither a standard finalizer name nor is it fully qualified";
         errs.invalid(item, text, detail);
     }

@@ -35,10 +35,10 @@ pub fn validate_cluster_role(new: &Value, _: Option<&Value>, errs: &mut FieldErr
 
     for (i, selector) in selectors.iter().enumerate() {
         let field_path = format_args!("{path}[{i}]");
-        let before = errs.len();
+        let errors_before = errs.len();
         validate_label_selector(field_path, selector, errs);
 
-        if errs.len() > before {
+        if errs.len() > errors_before {
             errs.invalid(field_path, Value::Null, "invalid label selector.");
         }
     }
@@ -57,15 +57,15 @@ fn validate_policy_rule(
     if !rule["nonResourceURLs"].is_empty() {
         let field_path = format_args!("{path}.nonResourceURLs");
         if namespaced {
-            let text = "namespaced rules cannot apply to non-resource URLs";
-            errs.invalid(field_path, rule["nonResourceURLs"].clone(), text);
+            let detail = "namespaced rules cannot apply to non-resource URLs";
+            errs.invalid(field_path, rule["nonResourceURLs"].clone(), detail);
         }
 
-        let resource =
+        let has_resource_fields =
             ["apiGroups", "resources", "resourceNames"].iter().any(|k| !rule[*k].is_empty());
-        if resource {
-            let text = "rules cannot apply to both regular resources and non-resource URLs";
-            errs.invalid(field_path, rule["nonResourceURLs"].clone(), text);
+        if has_resource_fields {
+            let detail = "rules cannot apply to both regular resources and non-resource URLs";
+            errs.invalid(field_path, rule["nonResourceURLs"].clone(), detail);
         }
 
         return;
@@ -164,8 +164,8 @@ fn validate_subject(
             );
         }
         _ => {
-            let known = ["ServiceAccount", "User", "Group"];
-            validate_enum(format_args!("{path}.kind"), &subject["kind"], &known, errs);
+            let supported = ["ServiceAccount", "User", "Group"];
+            validate_enum(format_args!("{path}.kind"), &subject["kind"], &supported, errs);
         }
     }
 }

@@ -23,36 +23,36 @@ pub fn validate_priority_class(new: &Value, old: Option<&Value>, errs: &mut Fiel
 
     let class_name = meta::name(new);
     let value = new["value"].as_int().unwrap_or(0);
-    let default = new["globalDefault"].as_bool() == Some(true);
+    let is_global_default = new["globalDefault"].as_bool() == Some(true);
 
-    let problems = match SYSTEM_PRIORITY_CLASSES
-        .iter()
-        .find(|(supported, _)| *supported == class_name)
-    {
-        Some((_, required_value)) if *required_value != value => {
-            format!("value of {class_name} PriorityClass must be {required_value}")
-        }
-        Some(_) if default => format!("globalDefault of {class_name} PriorityClass must be false"),
-        None if class_name.starts_with("system-") => {
-            format!("{class_name} is not a known system priority class")
-        }
-        _ => String::new(),
-    };
+    let problem =
+        match SYSTEM_PRIORITY_CLASSES.iter().find(|(system_name, _)| *system_name == class_name) {
+            Some((_, required_value)) if *required_value != value => {
+                format!("value of {class_name} PriorityClass must be {required_value}")
+            }
+            Some(_) if is_global_default => {
+                format!("globalDefault of {class_name} PriorityClass must be false")
+            }
+            None if class_name.starts_with("system-") => {
+                format!("{class_name} is not a known system priority class")
+            }
+            _ => String::new(),
+        };
 
-    if !problems.is_empty() {
-        let text =
+    if !problem.is_empty() {
+        let detail =
             "priority class names with 'system-' prefix are reserved for system use only. error: ";
-        errs.forbidden("metadata.name", format!("{text}{problems}"));
+        errs.forbidden("metadata.name", format!("{detail}{problem}"));
     } else if value > 1_000_000_000 && !class_name.starts_with("system-") {
-        let text = "maximum allowed value of a user defined priority is 1000000000";
-        errs.forbidden("value", text);
+        let detail = "maximum allowed value of a user defined priority is 1000000000";
+        errs.forbidden("value", detail);
     }
 
-    let supported = ["PreemptLowerPriority", "Never"];
+    let system_name = ["PreemptLowerPriority", "Never"];
     validate_optional_enum(
         format_args!("preemptionPolicy"),
         &new["preemptionPolicy"],
-        &supported,
+        &system_name,
         errs,
     );
 }

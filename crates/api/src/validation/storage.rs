@@ -97,15 +97,15 @@ fn validate_provisioner(field_path: FieldPath<'_>, text: &str, errs: &mut FieldE
     }
 }
 
-fn validate_parameters(given: &Value, errs: &mut FieldErrors) {
-    if given.members().count() > MAX_PARAMETERS {
+fn validate_parameters(parameters: &Value, errs: &mut FieldErrors) {
+    if parameters.members().count() > MAX_PARAMETERS {
         return errs.too_long("parameters", MAX_PARAMETERS);
     }
-    if given.has("") {
+    if parameters.has("") {
         errs.invalid("parameters", "", "field can not be empty.");
     }
 
-    validate_map_size(format_args!("parameters"), given, errs);
+    validate_map_size(format_args!("parameters"), parameters, errs);
 }
 
 fn validate_map_size(field_path: FieldPath<'_>, map: &Value, errs: &mut FieldErrors) {
@@ -194,24 +194,24 @@ pub fn validate_csi_driver(new: &Value, old: Option<&Value>, errs: &mut FieldErr
 
 /// Validates a CSINode.
 pub fn validate_csi_node(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    let old_drivers = old.into_iter().flat_map(|old| old["spec"]["drivers"].items());
-    let old_drivers: BTreeMap<&str, &Value> =
-        old_drivers.map(|driver| (driver["name"].text(), driver)).collect();
+    let old_driver = old.into_iter().flat_map(|old| old["spec"]["drivers"].items());
+    let old_driver: BTreeMap<&str, &Value> =
+        old_driver.map(|driver| (driver["name"].text(), driver)).collect();
     let mut names = BTreeSet::new();
 
     for (i, driver) in new["spec"]["drivers"].items().iter().enumerate() {
         let field_path = format_args!("spec.drivers[{i}]");
-        let n = driver["name"].text();
-        let id = driver["nodeID"].text();
-        validate_csi_driver_name(format_args!("{field_path}.name"), n, errs);
+        let driver_name = driver["name"].text();
+        let node_id = driver["nodeID"].text();
+        validate_csi_driver_name(format_args!("{field_path}.name"), driver_name, errs);
 
-        if id.is_empty() {
+        if node_id.is_empty() {
             errs.required(format!("{field_path}.nodeID"), "");
         }
 
-        if id.len() > MAX_NODE_ID_BYTES {
+        if node_id.len() > MAX_NODE_ID_BYTES {
             let text = format!("must be {MAX_NODE_ID_BYTES} characters or less");
-            errs.invalid(format!("{field_path}.nodeID"), id, text);
+            errs.invalid(format!("{field_path}.nodeID"), node_id, text);
         }
 
         validate_non_negative(
@@ -232,13 +232,16 @@ pub fn validate_csi_node(new: &Value, old: Option<&Value>, errs: &mut FieldError
             add_invalid(field_path, key.text(), names::validate_qualified_name(key.text()), errs);
         }
 
-        if !names.insert(n) {
-            errs.duplicate(format!("{field_path}.name"), n);
+        if !names.insert(driver_name) {
+            errs.duplicate(format!("{field_path}.name"), driver_name);
         }
 
         // Only the allocatable count may change. The node ID and topology keys are immutable.
         let identity = |driver: &Value| [driver["nodeID"].clone(), driver["topologyKeys"].clone()];
-        if old_drivers.get(n).is_some_and(|old_drivers| identity(old_drivers) != identity(driver)) {
+        if old_driver
+            .get(driver_name)
+            .is_some_and(|old_driver| identity(old_driver) != identity(driver))
+        {
             errs.invalid(
                 "spec.drivers",
                 crate::go_format::to_go_field_names(driver),
@@ -376,8 +379,8 @@ mod tests {
 
     #[test]
     fn csi_node_allows_only_allocatable_changes() {
-        let node = |id: &str, count: i64| {
-            let driver = json!({"name": "d", "nodeID": id, "allocatable": {"count": count}});
+        let node = |node_id: &str, count: i64| {
+            let driver = json!({"name": "d", "nodeID": node_id, "allocatable": {"count": count}});
             json!({"spec": {"drivers": [driver]}})
         };
         assert!(error_fields(validate_csi_node, &node("a", 2), Some(&node("a", 1))).is_empty());

@@ -13,10 +13,10 @@ type VolumePath = (String, String);
 pub(crate) fn warn_overlapping_volume_paths(spec: &Value, out: &mut Vec<String>) {
     for volume in spec["volumes"].items() {
         let name = volume["name"].text();
-        let map = &volume["configMap"];
+        let config_map = &volume["configMap"];
         let secret = &volume["secret"];
-        let description = format_args!("ConfigMap {:?}", map["name"].text());
-        warn_overlaps(name, description, item_paths(&map["items"], ""), out);
+        let description = format_args!("ConfigMap {:?}", config_map["name"].text());
+        warn_overlaps(name, description, item_paths(&config_map["items"], ""), out);
 
         let description = format_args!("Secret {:?}", secret["secretName"].text());
         warn_overlaps(name, description, item_paths(&secret["items"], ""), out);
@@ -89,18 +89,18 @@ fn warn_overlaps(
             entry.0.match_indices('/').filter_map(|(end, _)| index_by_path.get(&entry.0[..end]));
         let descendants = index_by_path
             .range(format!("{}/", entry.0)..format!("{}0", entry.0))
-            .map(|(_, all)| all);
+            .map(|(_, indexes)| indexes);
 
-        let mut others: Vec<usize> = ancestors
+        let mut overlapping: Vec<usize> = ancestors
             .chain(index_by_path.get(&entry.0))
             .chain(descendants)
             .flatten()
             .copied()
             .take(MAX_WARNINGS)
             .collect();
-        others.sort_unstable();
+        overlapping.sort_unstable();
 
-        for other in others {
+        for other in overlapping {
             let pair = format!("{} with {}", shown(&entry), shown(&seen[other]));
             out.push(format!("volume {volume:?} ({description}): overlapping paths: {pair}"));
         }

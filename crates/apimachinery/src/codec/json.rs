@@ -66,7 +66,7 @@ fn parse_with(bytes: &[u8], ty: Option<&Type>) -> std::result::Result<Decoded, D
 
 /// An unknown or duplicate field. Its path is built from the leaf outwards as the parser returns.
 pub(super) struct StrictError {
-    pub(super) duplicate: bool,
+    pub(super) is_duplicate: bool,
     pub(super) path: String,
 }
 
@@ -77,14 +77,14 @@ const MAX_NAME_CHARS: usize = 512;
 
 impl StrictError {
     /// Records an error for the field `key`, unless the limit is reached.
-    pub(super) fn add(list: &mut Vec<Self>, duplicate: bool, key: &str) {
+    pub(super) fn add(list: &mut Vec<Self>, is_duplicate: bool, key: &str) {
         if list.len() < MAX_STRICT_ERRORS {
-            list.push(Self { duplicate, path: key.to_owned() });
+            list.push(Self { is_duplicate, path: key.to_owned() });
         }
     }
 
     pub(super) fn render(self) -> String {
-        let kind = if self.duplicate { "duplicate" } else { "unknown" };
+        let kind = if self.is_duplicate { "duplicate" } else { "unknown" };
         format!("{kind} field \"{}\"", self.path)
     }
 }
@@ -248,20 +248,20 @@ impl<'a> Parser<'a> {
         )
     }
 
-    /// Parses any value. In an object, the member `name` is parsed by `read` and the rest by
-    /// `others`.
+    /// Parses any value. In an object, the member `name` is parsed by `parse_special` and the rest
+    /// by `parse_other`.
     fn parse_with_special_member(
         &mut self,
         name: &str,
-        read: impl Fn(&mut Self) -> ParseResult<Value>,
-        others: impl Fn(&mut Self) -> ParseResult<Value>,
+        parse_special: impl Fn(&mut Self) -> ParseResult<Value>,
+        parse_other: impl Fn(&mut Self) -> ParseResult<Value>,
     ) -> ParseResult<Value> {
         if self.peek() != Some(b'{') {
             return self.parse_value();
         }
 
         self.parse_object(|parser, key, _| {
-            if key == name { read(parser) } else { others(parser) }.map(Some)
+            if key == name { parse_special(parser) } else { parse_other(parser) }.map(Some)
         })
     }
 
@@ -345,11 +345,11 @@ impl<'a> Parser<'a> {
 
     fn parse_typed_object(&mut self, ty: &Type) -> ParseResult<Value> {
         if self.peek() != Some(b'{') {
-            let got = self.parse_value()?;
-            if got.is_null() && self.path.is_empty() {
+            let actual = self.parse_value()?;
+            if actual.is_null() && self.path.is_empty() {
                 return Ok(Value::object());
             }
-            return type_mismatch(&got, ty.custom, &self.path, &go_type_name(ty));
+            return type_mismatch(&actual, ty.custom, &self.path, &go_type_name(ty));
         }
 
         let preserve_unknown = ty.preserve_unknown;
@@ -381,22 +381,22 @@ impl<'a> Parser<'a> {
         })
     }
 
-    fn parse_typed_value(&mut self, shape: &Shape, custom: bool) -> ParseResult<Value> {
+    fn parse_typed_value(&mut self, shape: &Shape, is_custom: bool) -> ParseResult<Value> {
         match (shape, self.peek()) {
             (Shape::Object(ty), Some(b'{')) => self.parse_typed_object(ty),
             (Shape::List(item), Some(b'[')) => self.parse_array(|parser| {
-                let v = parser.parse_typed_value(&item.shape, custom)?;
-                Ok(if v.is_null() && !custom { zero_value(&item.shape) } else { v })
+                let v = parser.parse_typed_value(&item.shape, is_custom)?;
+                Ok(if v.is_null() && !is_custom { zero_value(&item.shape) } else { v })
             }),
             (Shape::Map(item), Some(b'{')) => self.parse_object(|parser, key, _| {
                 let from = parser.strict_errors.len();
-                let v = parser.parse_typed_value(&item.shape, custom)?;
+                let v = parser.parse_typed_value(&item.shape, is_custom)?;
                 prefix_error_paths(&mut parser.strict_errors, from, key);
-                Ok(Some(if v.is_null() && !custom { zero_value(&item.shape) } else { v }))
+                Ok(Some(if v.is_null() && !is_custom { zero_value(&item.shape) } else { v }))
             }),
             _ => {
                 let v = self.parse_value()?;
-                normalize_leaf(v, shape, custom, &self.path)
+                normalize_leaf(v, shape, is_custom, &self.path)
             }
         }
     }
@@ -406,13 +406,13 @@ impl<'a> Parser<'a> {
             Some(b'"') => Ok(Value::Str(self.parse_string()?)),
             Some(b'-' | b'0'..=b'9') => self.parse_number(),
             _ => {
-                for (word, value) in [
+                for (literal, value) in [
                     ("true", Value::Bool(true)),
                     ("false", Value::Bool(false)),
                     ("null", Value::Null),
                 ] {
-                    if self.text[self.pos..].starts_with(word) {
-                        self.pos += word.len();
+                    if self.text[self.pos..].starts_with(literal) {
+                        self.pos += literal.len();
                         return Ok(value);
                     }
                 }
@@ -425,37 +425,37 @@ impl<'a> Parser<'a> {
     fn parse_number(&mut self) -> ParseResult<Value> {
         let bytes = self.text.as_bytes();
         let start = self.pos;
-        let digits = |mut at: usize| {
-            let from = at;
-            while bytes.get(at).is_some_and(u8::is_ascii_digit) {
-                at += 1;
+        let digits = |mut offset: usize| {
+            let from = offset;
+            while bytes.get(offset).is_some_and(u8::is_ascii_digit) {
+                offset += 1;
             }
-            (at, at > from)
+            (offset, offset > from)
         };
 
         let after_sign = start + usize::from(bytes[start] == b'-');
-        let (mut at, has_digits) = digits(after_sign);
-        let mut ok = has_digits && !(bytes[after_sign] == b'0' && at > after_sign + 1);
+        let (mut offset, has_digits) = digits(after_sign);
+        let mut is_valid = has_digits && !(bytes[after_sign] == b'0' && offset > after_sign + 1);
         let mut is_integer = true;
 
-        if bytes.get(at) == Some(&b'.') {
-            let (next, has_digits) = digits(at + 1);
-            (at, ok, is_integer) = (next, ok && has_digits, false);
+        if bytes.get(offset) == Some(&b'.') {
+            let (next, has_digits) = digits(offset + 1);
+            (offset, is_valid, is_integer) = (next, is_valid && has_digits, false);
         }
 
-        if matches!(bytes.get(at), Some(b'e' | b'E')) {
-            let signed = matches!(bytes.get(at + 1), Some(b'+' | b'-'));
-            let (next, has_digits) = digits(at + 1 + usize::from(signed));
-            (at, ok, is_integer) = (next, ok && has_digits, false);
+        if matches!(bytes.get(offset), Some(b'e' | b'E')) {
+            let signed = matches!(bytes.get(offset + 1), Some(b'+' | b'-'));
+            let (next, has_digits) = digits(offset + 1 + usize::from(signed));
+            (offset, is_valid, is_integer) = (next, is_valid && has_digits, false);
         }
 
-        if !ok {
-            self.pos = at;
+        if !is_valid {
+            self.pos = offset;
             return Err(self.unexpected("in numeric literal"));
         }
 
-        self.pos = at;
-        let text = &self.text[start..at];
+        self.pos = offset;
+        let text = &self.text[start..offset];
         if is_integer && let Ok(i) = text.parse::<i64>() {
             return Ok(Value::Int(i));
         }
@@ -533,7 +533,7 @@ impl<'a> Parser<'a> {
 
         // A high surrogate combines with a following low surrogate. Lone surrogates become U+FFFD.
         if (0xD800..0xDC00).contains(&first) && self.text[self.pos..].starts_with("\\u") {
-            let back = self.pos;
+            let checkpoint = self.pos;
             self.pos += 1;
 
             let second = self.parse_hex4()?;
@@ -542,7 +542,7 @@ impl<'a> Parser<'a> {
                 return Ok(char::from_u32(code).unwrap_or('\u{FFFD}'));
             }
 
-            self.pos = back;
+            self.pos = checkpoint;
         }
 
         Ok(char::from_u32(first).unwrap_or('\u{FFFD}'))
@@ -563,16 +563,16 @@ impl<'a> Parser<'a> {
 /// Returns whether `key` duplicates an earlier member. Large objects use the `names` set to avoid
 /// quadratic time.
 fn is_duplicate_key(
-    before: &[(CompactString, Value)],
+    siblings: &[(CompactString, Value)],
     names: &mut BTreeSet<CompactString>,
     key: &CompactString,
 ) -> bool {
     const LINEAR_SCAN_LIMIT: usize = 32;
-    if before.len() <= LINEAR_SCAN_LIMIT {
-        return before.iter().any(|(name, _)| name == key);
+    if siblings.len() <= LINEAR_SCAN_LIMIT {
+        return siblings.iter().any(|(name, _)| name == key);
     }
     if names.is_empty() {
-        names.extend(before.iter().map(|(name, _)| name.clone()));
+        names.extend(siblings.iter().map(|(name, _)| name.clone()));
     }
 
     !names.insert(key.clone())
@@ -606,14 +606,14 @@ pub(super) fn zero_value(shape: &Shape) -> Value {
 pub(super) fn normalize_leaf<P: AsRef<str>>(
     value: Value,
     shape: &Shape,
-    custom: bool,
+    is_custom: bool,
     path: &[P],
 ) -> ParseResult<Value> {
-    if value.is_null() || custom {
+    if value.is_null() || is_custom {
         return Ok(value);
     }
 
-    let ok = match (shape, &value) {
+    let is_valid = match (shape, &value) {
         (Shape::Json | Shape::RawObject | Shape::SchemaOr(_), _)
         | (Shape::String | Shape::Duration, Value::Str(_))
         | (Shape::Bool, Value::Bool(_))
@@ -648,9 +648,9 @@ pub(super) fn normalize_leaf<P: AsRef<str>>(
     };
 
     match shape {
-        _ if ok => Ok(value),
+        _ if is_valid => Ok(value),
         Shape::Quantity => Err(Box::new(DecodeError::Type(quantity::PARSE_ERROR.to_owned()))),
-        _ => type_mismatch(&value, custom, path, &go_type(shape)),
+        _ => type_mismatch(&value, is_custom, path, &go_type(shape)),
     }
 }
 
@@ -687,20 +687,20 @@ fn go_type(shape: &Shape) -> String {
 /// Returns a type mismatch error. Custom resource values pass through, because schema validation
 /// checks them later.
 pub(super) fn type_mismatch<P: AsRef<str>>(
-    got: &Value,
-    custom: bool,
+    actual: &Value,
+    is_custom: bool,
     path: &[P],
-    want: &str,
+    expected_type: &str,
 ) -> ParseResult<Value> {
-    if custom {
-        return Ok(got.clone());
+    if is_custom {
+        return Ok(actual.clone());
     }
 
-    let kind = match got {
+    let kind = match actual {
         Value::Null => "null".to_owned(),
         Value::Bool(_) => "bool".to_owned(),
-        Value::Int(_) if !want.starts_with("int") => "number".to_owned(),
-        Value::Int(_) | Value::Float(_) => format!("number {got}"),
+        Value::Int(_) if !expected_type.starts_with("int") => "number".to_owned(),
+        Value::Int(_) | Value::Float(_) => format!("number {actual}"),
         Value::Str(_) => "string".to_owned(),
         Value::Array(_) => "array".to_owned(),
         Value::Object(_) | Value::Raw(_) => "object".to_owned(),
@@ -708,13 +708,13 @@ pub(super) fn type_mismatch<P: AsRef<str>>(
 
     let path: Vec<&str> = path.iter().map(AsRef::as_ref).collect();
     let path = path.join(".");
-    let of = String::new();
+    let struct_name = String::new();
 
     Err(Box::new(DecodeError::Mismatch {
         actual: kind,
         path,
-        struct_name: of,
-        expected: want.to_owned(),
+        struct_name,
+        expected: expected_type.to_owned(),
     }))
 }
 
@@ -730,13 +730,16 @@ fn normalize_quantity(s: &str) -> ParseResult<Value> {
 }
 
 fn normalize_base64(s: &str) -> ParseResult<Value> {
-    let clean: CompactString = s.chars().filter(|c| !matches!(c, '\r' | '\n')).collect();
-    match STANDARD.decode(clean.as_bytes()) {
-        Ok(_) => Ok(Value::Str(clean)),
+    let stripped: CompactString = s.chars().filter(|c| !matches!(c, '\r' | '\n')).collect();
+    match STANDARD.decode(stripped.as_bytes()) {
+        Ok(_) => Ok(Value::Str(stripped)),
         Err(_) => {
             let alphabet = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'+' | b'/');
-            let bad = clean.bytes().position(|b| !alphabet(b)).unwrap_or(clean.len() / 4 * 4);
-            Err(Box::new(DecodeError::Type(format!("illegal base64 data at input byte {bad}"))))
+            let bad_offset =
+                stripped.bytes().position(|b| !alphabet(b)).unwrap_or(stripped.len() / 4 * 4);
+            Err(Box::new(DecodeError::Type(format!(
+                "illegal base64 data at input byte {bad_offset}"
+            ))))
         }
     }
 }
@@ -768,20 +771,20 @@ mod tests {
     fn unknown_and_duplicate_fields_are_reported_with_path() {
         let text = r#"{"foo":1,"metadata":{"bad":1,"name":"a","name":"b"},"spec":{"containers":[{"x":1}]}}"#;
         let decoded = decode_as("io.k8s.api.core.v1.Pod", text).unwrap();
-        let want = [
+        let expected_type = [
             "unknown field \"foo\"",
             "unknown field \"metadata.bad\"",
             "duplicate field \"metadata.name\"",
             "unknown field \"spec.containers[0].x\"",
         ];
-        assert_eq!(decoded.strict_errors, want);
+        assert_eq!(decoded.strict_errors, expected_type);
         assert_eq!(decoded.value, json!({"metadata": {"name": "b"}, "spec": {"containers": [{}]}}));
     }
 
     #[test]
     fn type_mismatches_are_rejected() {
         let cm = "io.k8s.api.core.v1.ConfigMap";
-        for (text, want) in [
+        for (text, expected_type) in [
             (
                 r#"{"data":{"a":1}}"#,
                 "json: cannot unmarshal number into Go struct field ConfigMap.data of type string",
@@ -792,7 +795,7 @@ mod tests {
             ),
             (r#"{"binaryData":{"a":"-"}}"#, "illegal base64 data at input byte 0"),
         ] {
-            assert_eq!(decode_as(cm, text).map_err(|e| e.message()), Err(want.to_owned()));
+            assert_eq!(decode_as(cm, text).map_err(|e| e.message()), Err(expected_type.to_owned()));
         }
     }
 
@@ -807,9 +810,10 @@ mod tests {
 
     #[test]
     fn malformed_json_is_rejected() {
-        for bad in ["", "{", "[1,]", "01", "1.", "\"\\x\"", "\"\u{1}\"", "{\"a\" 1}", "nul", "{} x"]
+        for bad_offset in
+            ["", "{", "[1,]", "01", "1.", "\"\\x\"", "\"\u{1}\"", "{\"a\" 1}", "nul", "{} x"]
         {
-            assert!(parse(bad.as_bytes()).is_err(), "{bad}");
+            assert!(parse(bad_offset.as_bytes()).is_err(), "{bad_offset}");
         }
 
         let deep = "[".repeat(100_000);

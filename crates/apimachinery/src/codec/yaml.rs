@@ -41,12 +41,13 @@ fn parse_untyped(bytes: &[u8]) -> std::result::Result<Decoded, DecodeError> {
     };
 
     let value = reader.read_document()?;
-    let mut strict = Vec::new();
+    let mut strict_errors = Vec::new();
     if !reader.duplicate_keys.is_empty() {
-        strict.push(format!("yaml: unmarshal errors:\n{}", reader.duplicate_keys.join("\n")));
+        strict_errors
+            .push(format!("yaml: unmarshal errors:\n{}", reader.duplicate_keys.join("\n")));
     }
 
-    Ok(Decoded { value, strict_errors: strict })
+    Ok(Decoded { value, strict_errors })
 }
 
 struct Reader<'a> {
@@ -207,24 +208,24 @@ fn parse_number(text: &str) -> Option<Value> {
         return None;
     }
 
-    let plain: String = text.chars().filter(|c| *c != '_').collect();
-    let (negative, body) = match plain.strip_prefix('-') {
+    let without_underscores: String = text.chars().filter(|c| *c != '_').collect();
+    let (negative, body) = match without_underscores.strip_prefix('-') {
         Some(rest) => (true, rest),
-        None => (false, plain.strip_prefix('+').unwrap_or(&plain)),
+        None => (false, without_underscores.strip_prefix('+').unwrap_or(&without_underscores)),
     };
 
-    let radix = |digits: &str, radix| i64::from_str_radix(digits, radix).ok();
+    let parse_radix = |digits: &str, parse_radix| i64::from_str_radix(digits, parse_radix).ok();
     let integer = if let Some(hex) = body.strip_prefix("0x") {
-        radix(hex, 16)
+        parse_radix(hex, 16)
     } else if let Some(octal) = body.strip_prefix("0o") {
-        radix(octal, 8)
+        parse_radix(octal, 8)
     } else if let Some(binary) = body.strip_prefix("0b") {
-        radix(binary, 2)
+        parse_radix(binary, 2)
     } else if body.len() > 1
         && body.starts_with('0')
         && body.bytes().all(|b| (b'0'..=b'7').contains(&b))
     {
-        radix(body, 8)
+        parse_radix(body, 8)
     } else if body.bytes().all(|b| b.is_ascii_digit()) {
         body.parse().ok()
     } else {
@@ -243,7 +244,7 @@ fn parse_number(text: &str) -> Option<Value> {
         return None;
     }
 
-    plain.parse::<f64>().ok().filter(|f| f.is_finite()).map(Value::Float)
+    without_underscores.parse::<f64>().ok().filter(|f| f.is_finite()).map(Value::Float)
 }
 
 /// Longer keys need the explicit `? ` indicator, because parsers limit their lookahead for the
@@ -271,11 +272,11 @@ fn write_map(map: &crate::Map, indent: usize, out: &mut String) {
             let _ = write!(out, "{:indent$}", "");
         }
 
-        let from = out.len();
+        let key_start = out.len();
         write_text(key, indent, out);
 
-        if out.len() - from > MAX_IMPLICIT_KEY_BYTES {
-            out.insert_str(from, "? ");
+        if out.len() - key_start > MAX_IMPLICIT_KEY_BYTES {
+            out.insert_str(key_start, "? ");
             let _ = write!(out, "\n{:indent$}", "");
         }
 

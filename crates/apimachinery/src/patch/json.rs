@@ -72,8 +72,8 @@ fn apply_operation(target: &mut Value, op: &Value, budget: &mut ExpansionBudget)
             put_bounded(target, v, true)
         }
         "test" => {
-            let got = find(target, &path).unwrap_or(&Value::Null);
-            if *got == op["value"] { Ok(()) } else { Err(rejected()) }
+            let actual = find(target, &path).unwrap_or(&Value::Null);
+            if *actual == op["value"] { Ok(()) } else { Err(rejected()) }
         }
         _ => Err(rejected()),
     }
@@ -89,6 +89,7 @@ fn parse_pointer(v: &Value) -> Result<Vec<String>> {
     Ok(rest.split('/').map(|p| p.replace("~1", "/").replace("~0", "~")).collect())
 }
 
+/// Parses a list index. A negative one counts from the end.
 fn parse_index(text: &str, len: usize) -> Option<usize> {
     let i: i64 = text.parse().ok()?;
     let i = if i < 0 { i64::try_from(len).ok()?.checked_add(i)? } else { i };

@@ -12,8 +12,8 @@ pub fn apply(target: &mut Value, patch: Value) {
     let Value::Object(patch) = patch else {
         *target = patch;
         for item in target.items_mut() {
-            let given = std::mem::take(item);
-            apply(item, given);
+            let original = std::mem::take(item);
+            apply(item, original);
         }
 
         return;

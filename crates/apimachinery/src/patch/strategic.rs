@@ -204,8 +204,8 @@ fn merge_list(
     let mut out: Vec<Option<Value>> = target.into_iter().map(Some).collect();
 
     // Apply deletions first, regardless of their position in the patch.
-    let deletes = |p: &&Value| p[DIRECTIVE].text() == "delete";
-    for p in patch.iter().filter(deletes).chain(patch.iter().filter(|p| !deletes(p))) {
+    let is_delete = |p: &&Value| p[DIRECTIVE].text() == "delete";
+    for p in patch.iter().filter(is_delete).chain(patch.iter().filter(|p| !is_delete(p))) {
         let Value::Object(map) = p else {
             return Err(ApiError::Unexpected(format!(
                 "expected an object in a list with merge key {merge_key}"
@@ -248,18 +248,20 @@ fn merge_list(
 
 fn merge_primitives(target: Vec<Value>, patch: &[Value], order: Option<&Value>) -> Vec<Value> {
     let original = target.clone();
-    let mut known = index_by_key(&target, "");
-    let mut all = target;
+    let mut present = index_by_key(&target, "");
+    let mut merged = target;
 
     for p in patch {
-        if known.insert(p.to_string(), 0).is_none() {
-            all.push(p.clone());
+        if present.insert(p.to_string(), 0).is_none() {
+            merged.push(p.clone());
         }
     }
 
-    reorder(all, order.map_or(patch, Value::items), &original, "")
+    reorder(merged, order.map_or(patch, Value::items), &original, "")
 }
 
+/// Returns what identifies a list item: its merge key's value, or the item itself in a list of
+/// primitives.
 fn identity<'a>(v: &'a Value, merge_key: &str) -> &'a Value {
     if merge_key.is_empty() { v } else { &v[merge_key] }
 }
@@ -278,33 +280,33 @@ fn index_by_key(items: &[Value], merge_key: &str) -> BTreeMap<String, usize> {
 fn reorder(items: Vec<Value>, order: &[Value], original: &[Value], merge_key: &str) -> Vec<Value> {
     let ranks = index_by_key(order, merge_key);
     let original_index = index_by_key(original, merge_key);
-    let mut named = Vec::new();
-    let mut rest = Vec::new();
+    let mut ordered = Vec::new();
+    let mut unordered = Vec::new();
 
     for item in items {
         let name = identity(&item, merge_key).to_string();
         let position = original_index.get(&name).copied();
         match ranks.get(&name) {
-            Some(rank) => named.push((*rank, position, item)),
-            None => rest.push((position, item)),
+            Some(rank) => ordered.push((*rank, position, item)),
+            None => unordered.push((position, item)),
         }
     }
 
-    named.sort_by_key(|(rank, ..)| *rank);
-    let mut out = Vec::with_capacity(named.len() + rest.len());
-    let mut rest = rest.into_iter().peekable();
+    ordered.sort_by_key(|(rank, ..)| *rank);
+    let mut out = Vec::with_capacity(ordered.len() + unordered.len());
+    let mut unordered = unordered.into_iter().peekable();
 
-    for (_, position, item) in named {
-        let before =
+    for (_, position, item) in ordered {
+        let precedes =
             |other: &(Option<usize>, Value)| other.0.is_some_and(|other| Some(other) < position);
-        while let Some((_, other)) = rest.next_if(before) {
+        while let Some((_, other)) = unordered.next_if(precedes) {
             out.push(other);
         }
 
         out.push(item);
     }
 
-    out.extend(rest.map(|(_, item)| item));
+    out.extend(unordered.map(|(_, item)| item));
     out
 }
 
@@ -312,11 +314,11 @@ fn reorder(items: Vec<Value>, order: &[Value], original: &[Value], merge_key: &s
 fn check_order(patch: &[Value], order: Option<&Value>, merge_key: &str) -> Result<()> {
     let Some(order) = order.map(Value::items) else { return Ok(()) };
     let mut cursor = 0;
-    let live = patch.iter().filter(|p| p.get(DIRECTIVE).is_none());
+    let non_directives = patch.iter().filter(|p| p.get(DIRECTIVE).is_none());
 
-    for p in live {
-        let found = order[cursor..].iter().position(|o| o.get(merge_key) == p.get(merge_key));
-        match found {
+    for p in non_directives {
+        let offset = order[cursor..].iter().position(|o| o.get(merge_key) == p.get(merge_key));
+        match offset {
             Some(i) => cursor += i + 1,
             None => {
                 return Err(ApiError::Unexpected(format!(

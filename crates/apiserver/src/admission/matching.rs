@@ -20,7 +20,7 @@ use crate::request::{APISERVER_USER, Action, FieldValidation, WriteOptions};
 
 /// The API group that is exempt from policies and webhooks, so that a broken one can always be
 /// removed.
-const GROUP: &str = "admissionregistration.k8s.io";
+const EXEMPT_GROUP: &str = "admissionregistration.k8s.io";
 
 /// Returns whether policies and webhooks are skipped for this request.
 ///
@@ -34,7 +34,9 @@ pub(super) fn is_exempt(attrs: &AdmissionAttributes<'_>) -> bool {
         Action::Delete(_) => request.subresource == "eviction",
         _ => false,
     };
-    request.resource.group == GROUP || request.user.name == APISERVER_USER || already_admitted
+    request.resource.group == EXEMPT_GROUP
+        || request.user.name == APISERVER_USER
+        || already_admitted
 }
 
 /// Returns the resource that describes the written object's kind. For some subresources it differs
@@ -46,6 +48,8 @@ pub(super) fn object_resource<'a>(
     if has_own_kind(attrs) { attrs.resource } else { matched }
 }
 
+/// Returns whether the written object is of another kind than the requested resource, such as a
+/// Scale.
 fn has_own_kind(attrs: &AdmissionAttributes<'_>) -> bool {
     !std::ptr::eq(attrs.resource, &raw const *attrs.request.resource)
 }
@@ -74,7 +78,7 @@ pub(super) fn match_resource(
     constraints: &Value,
     namespace_object: Option<&Value>,
 ) -> Option<Arc<Resource>> {
-    let selected = |selector: &Value, object: &Value| {
+    let selector_matches = |selector: &Value, object: &Value| {
         LabelSelector::from_object(selector).is_ok_and(|selector| selector.matches(object))
     };
     let is_namespace = attrs.resource.group.is_empty() && attrs.resource.plural == "namespaces";
@@ -83,27 +87,29 @@ pub(super) fn match_resource(
 
     if !namespace_selector.is_null()
         && namespace_object
-            .is_some_and(|namespace_object| !selected(namespace_selector, namespace_object))
+            .is_some_and(|namespace_object| !selector_matches(namespace_selector, namespace_object))
     {
         return None;
     }
 
     let object_selector = &constraints["objectSelector"];
-    let either = || {
-        selected(object_selector, attrs.object)
-            || attrs.old.is_some_and(|o| selected(object_selector, o))
+    let new_or_old_matches = || {
+        selector_matches(object_selector, attrs.object)
+            || attrs.old.is_some_and(|o| selector_matches(object_selector, o))
     };
 
-    if !object_selector.is_null() && !either() {
+    if !object_selector.is_null() && !new_or_old_matches() {
         return None;
     }
 
-    let policy = constraints.has("resourceRules") || !constraints.has("rules");
-    let rules = &constraints[if policy { "resourceRules" } else { "rules" }];
+    // Policies and bindings have `resourceRules`, and webhooks have `rules`. A binding without
+    // rules matches everything.
+    let is_policy = constraints.has("resourceRules") || !constraints.has("rules");
+    let rules = &constraints[if is_policy { "resourceRules" } else { "rules" }];
     let rules_match = |candidate: &Arc<Resource>| {
         let applies = |rule: &Value| rule_matches(attrs, candidate, rule);
         !constraints["excludeResourceRules"].items().iter().any(applies)
-            && ((policy && rules.is_empty()) || rules.items().iter().any(applies))
+            && ((is_policy && rules.is_empty()) || rules.items().iter().any(applies))
     };
 
     let requested = &attrs.request.resource;
@@ -114,6 +120,7 @@ pub(super) fn match_resource(
         return None;
     }
 
+    // Try the other served versions of the same stored resource.
     let catalog = attrs.storage.catalog.load();
     let is_equivalent = |candidate: &&Arc<Resource>| {
         candidate.stored
@@ -131,15 +138,15 @@ fn rule_matches(attrs: &AdmissionAttributes<'_>, resource: &Resource, rule: &Val
     };
 
     let subresource = attrs.request.subresource.as_str();
-    let resource_matches = rule["resources"].items().iter().any(|resource_matches| {
+    let pattern = rule["resources"].items().iter().any(|pattern| {
         let (name, rule_subresource) =
-            resource_matches.text().split_once('/').unwrap_or((resource_matches.text(), ""));
+            pattern.text().split_once('/').unwrap_or((pattern.text(), ""));
         (name == "*" || name == resource.plural)
             && (rule_subresource == subresource
-                || (rule_subresource == "*" && resource_matches.text() != "*"))
+                || (rule_subresource == "*" && pattern.text() != "*"))
     });
 
-    let scope = match rule["scope"].text() {
+    let scope_matches = match rule["scope"].text() {
         "Cluster" => !resource.namespaced,
         "Namespaced" => resource.namespaced,
         _ => true,
@@ -149,8 +156,8 @@ fn rule_matches(attrs: &AdmissionAttributes<'_>, resource: &Resource, rule: &Val
     list_matches("operations", operation(attrs))
         && list_matches("apiGroups", &resource.group)
         && list_matches("apiVersions", &resource.version)
-        && resource_matches
-        && scope
+        && pattern
+        && scope_matches
         && (names.is_empty() || names.iter().any(|n| n.text() == object_name(attrs)))
 }
 
@@ -191,14 +198,14 @@ pub(super) async fn to_versioned<'a>(
     if !Arc::ptr_eq(&versioned.resource, &attrs.request.resource) && !has_own_kind(attrs) {
         for object in [&mut versioned.object, &mut versioned.old] {
             if !object.is_null() {
-                let other = conversion::convert_between(
+                let converted = conversion::convert_between(
                     &attrs.storage.cache,
                     object,
                     attrs.resource,
                     &versioned.resource,
                 )
                 .await?;
-                *object = Cow::Owned(other);
+                *object = Cow::Owned(converted);
             }
         }
     }
@@ -212,18 +219,18 @@ pub(super) fn admission_request(
     versioned: &VersionedAttributes<'_>,
 ) -> Value {
     let request = attrs.request;
-    let kind = |resource: &Resource, object: &Value| {
+    let to_gvk = |resource: &Resource, object: &Value| {
         // For `CONNECT`, the object is an options kind rather than a Pod.
-        let (version, kind) = match apimachinery::meta::type_meta(object) {
-            (version, kind) if !kind.is_empty() => (version.to_owned(), kind),
+        let (version, to_gvk) = match apimachinery::meta::type_meta(object) {
+            (version, to_gvk) if !to_gvk.is_empty() => (version.to_owned(), to_gvk),
             _ => (resource.api_version(), resource.kind.as_ref()),
         };
 
         let (group, version) = apimachinery::meta::split_api_version(&version);
-        json!({"group": group, "version": version, "kind": kind})
+        json!({"group": group, "version": version, "kind": to_gvk})
     };
 
-    let plural = |resource: &Resource| {
+    let to_gvr = |resource: &Resource| {
         json!({
             "group": resource.group.as_ref(), "version": resource.version.as_ref(),
             "resource": resource.plural.as_ref(),
@@ -237,8 +244,8 @@ pub(super) fn admission_request(
     let (dry_run, options) = request_options(attrs);
 
     json!({
-        "kind": kind(&versioned.resource, subject), "requestKind": kind(attrs.resource, attrs.object),
-        "resource": plural(&versioned.resource), "requestResource": plural(&request.resource),
+        "kind": to_gvk(&versioned.resource, subject), "requestKind": to_gvk(attrs.resource, attrs.object),
+        "resource": to_gvr(&versioned.resource), "requestResource": to_gvr(&request.resource),
         "subResource": request.subresource.as_str(), "requestSubResource": request.subresource.as_str(),
         "name": object_name(attrs), "namespace": request.namespace.as_str(),
         "operation": operation(attrs), "dryRun": dry_run, "options": options,
@@ -259,37 +266,39 @@ pub(super) fn request_options(attrs: &AdmissionAttributes<'_>) -> (bool, Value) 
         options
     };
 
-    let write = |kind: &str, given: &WriteOptions| {
-        let mut options = base_options(kind, given.dry_run);
-        if given.manager_given {
-            options.set("fieldManager", given.manager.as_str());
+    let build_write_options = |kind: &str, delete_options: &WriteOptions| {
+        let mut options = base_options(kind, delete_options.dry_run);
+        if delete_options.manager_given {
+            options.set("fieldManager", delete_options.manager.as_str());
         }
 
-        let validation = match given.validation {
+        let validation = match delete_options.validation {
             FieldValidation::Ignore => "Ignore",
             FieldValidation::Warn => "Warn",
             FieldValidation::Strict => "Strict",
         };
         options.set("fieldValidation", validation);
 
-        (given.dry_run, options)
+        (delete_options.dry_run, options)
     };
 
     match &attrs.request.action {
-        Action::Create { options, .. } => write("CreateOptions", options),
-        Action::Update { options, .. } | Action::Patch { options, .. } => {
-            write(if attrs.old.is_some() { "UpdateOptions" } else { "CreateOptions" }, options)
-        }
-        Action::Delete(given) | Action::DeleteCollection { options: given, .. } => {
-            let mut options = base_options("DeleteOptions", given.dry_run);
-            if let Some(grace_s) = given.grace_period_seconds {
+        Action::Create { options, .. } => build_write_options("CreateOptions", options),
+        Action::Update { options, .. } | Action::Patch { options, .. } => build_write_options(
+            if attrs.old.is_some() { "UpdateOptions" } else { "CreateOptions" },
+            options,
+        ),
+        Action::Delete(delete_options)
+        | Action::DeleteCollection { options: delete_options, .. } => {
+            let mut options = base_options("DeleteOptions", delete_options.dry_run);
+            if let Some(grace_s) = delete_options.grace_period_seconds {
                 options.set("gracePeriodSeconds", grace_s);
             }
-            if let Some(policy) = &given.propagation {
+            if let Some(policy) = &delete_options.propagation {
                 options.set("propagationPolicy", policy.as_str());
             }
 
-            (given.dry_run, options)
+            (delete_options.dry_run, options)
         }
         _ => (false, Value::Null),
     }
@@ -366,17 +375,17 @@ impl Activation {
     }
 
     /// Evaluates an expression.
-    pub(super) fn eval(&self, text: &str) -> Result<Val, Error> {
-        self.eval_with(text, &VALIDATION_VARIABLES)
+    pub(super) fn eval(&self, expression: &str) -> Result<Val, Error> {
+        self.eval_with(expression, &VALIDATION_VARIABLES)
     }
 
     /// Evaluates a mutation expression, which may construct objects.
-    pub(super) fn eval_mutation(&self, text: &str) -> Result<Val, Error> {
-        self.eval_with(text, &MUTATION_VARIABLES)
+    pub(super) fn eval_mutation(&self, expression: &str) -> Result<Val, Error> {
+        self.eval_with(expression, &MUTATION_VARIABLES)
     }
 
-    fn eval_with(&self, text: &str, names: &'static [&'static str]) -> Result<Val, Error> {
-        let program = cel::compile_cached(text, names);
+    fn eval_with(&self, expression: &str, names: &'static [&'static str]) -> Result<Val, Error> {
+        let program = cel::compile_cached(expression, names);
         let program = program.as_ref().as_ref().map_err(Clone::clone)?;
         let mut values = self.values.clone();
         values.push(("variables", Val::map(self.variables.iter().cloned(), false)));
@@ -384,8 +393,8 @@ impl Activation {
     }
 
     /// Evaluates a boolean expression.
-    pub(super) fn eval_bool(&self, text: &str) -> Result<bool, Error> {
-        match self.eval(text)? {
+    pub(super) fn eval_bool(&self, expression: &str) -> Result<bool, Error> {
+        match self.eval(expression)? {
             Val::Bool(result) => Ok(result),
             _ => Err(Error("must evaluate to bool".to_owned())),
         }
@@ -393,15 +402,15 @@ impl Activation {
 
     /// Evaluates `matchConditions`. A false condition takes precedence over an error in another.
     pub(super) fn matches_conditions(&self, conditions: &Value) -> Result<bool, Error> {
-        let mut items = Ok(true);
+        let mut result = Ok(true);
         for condition in conditions.items() {
             match self.eval_bool(condition["expression"].text()) {
                 Ok(false) => return Ok(false),
-                one => items = items.and(one),
+                outcome => result = result.and(outcome),
             }
         }
 
-        items
+        result
     }
 
     /// Evaluates a policy's `variables` in order.

@@ -43,10 +43,10 @@ pub(super) async fn matching_policies(
 ) -> Result<Vec<BoundPolicy>, ApiError> {
     let cache = &attrs.storage.cache;
     let bindings = cache.resource(&[kind, "admissionpolicybindings"].concat());
-    let mut found = Vec::new();
+    let mut matching = Vec::new();
 
     if bindings.len() == 0 || is_exempt(attrs) {
-        return Ok(found);
+        return Ok(matching);
     }
 
     let policies = cache.resource(&format!("{kind}admissionpolicies"));
@@ -71,7 +71,7 @@ pub(super) async fn matching_policies(
             format!("{label} '{name}' with binding '{}'", apimachinery::meta::name(&binding));
 
         match resolve_params(attrs, &policy, &binding).await {
-            Ok(params) => found.push(BoundPolicy { name, policy, binding, resource, params }),
+            Ok(params) => matching.push(BoundPolicy { name, policy, binding, resource, params }),
             Err(_) if policy["spec"]["failurePolicy"].text() == "Ignore" => {}
             Err(error) => {
                 return Err(denied(attrs, "Invalid", format!("{name} denied request: {error}")));
@@ -79,7 +79,7 @@ pub(super) async fn matching_policies(
         }
     }
 
-    Ok(found)
+    Ok(matching)
 }
 
 /// The ValidatingAdmissionPolicy plugin: evaluates every matching policy.
@@ -88,28 +88,28 @@ pub(super) async fn matching_policies(
 ///
 /// Returns the first violation whose binding has the `Deny` action.
 pub(super) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    for bound in matching_policies(attrs, "validating").await? {
+    for bound_policy in matching_policies(attrs, "validating").await? {
         let namespace_object = request_namespace(attrs);
-        let mut found = Vec::new();
-        let versioned = to_versioned(attrs, bound.resource).await?;
+        let mut violations = Vec::new();
+        let versioned = to_versioned(attrs, bound_policy.resource).await?;
 
-        for params in &bound.params {
+        for params in &bound_policy.params {
             let activation =
                 Activation::new(attrs, &versioned, namespace_object.as_deref(), params);
-            found.extend(evaluate_validations(&bound.policy["spec"], activation));
+            violations.extend(evaluate_validations(&bound_policy.policy["spec"], activation));
         }
 
         drop(versioned);
-        for (reason, error) in found {
-            let actions = bound.binding["spec"]["validationActions"].items();
+        for (reason, error) in violations {
+            let actions = bound_policy.binding["spec"]["validationActions"].items();
             let has_action = |action: &str| actions.iter().any(|a| a.text() == action);
             if has_action("Deny") {
-                let message = format!("{} denied request: {error}", bound.name);
+                let message = format!("{} denied request: {error}", bound_policy.name);
                 return Err(denied(attrs, &reason, message));
             }
 
             if has_action("Warn") {
-                let text = format!("Validation failed for {}: {error}", bound.name);
+                let text = format!("Validation failed for {}: {error}", bound_policy.name);
                 attrs.request.warnings.add([text]);
             }
         }
@@ -149,20 +149,24 @@ fn evaluate_validations(spec: &Value, mut activation: Activation) -> Vec<(String
     }
 
     activation.bind_variables(&spec["variables"]);
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for rule in spec["validations"].items() {
-        let text = rule["expression"].text();
-        match activation.eval_bool(text) {
+        let expression = rule["expression"].text();
+        match activation.eval_bool(expression) {
             Ok(true) => {}
-            Ok(false) => found
-                .push((rule["reason"].text().to_owned(), failure_message(rule, text, &activation))),
+            Ok(false) => violations.push((
+                rule["reason"].text().to_owned(),
+                failure_message(rule, expression, &activation),
+            )),
             Err(error) => {
-                found.extend(on_error(format!("expression '{text}' resulted in error: {error}")));
+                violations.extend(on_error(format!(
+                    "expression '{expression}' resulted in error: {error}"
+                )));
             }
         }
     }
 
-    found
+    violations
 }
 
 /// Returns the message for a failed validation: its `messageExpression`, else its `message`, else a
@@ -187,24 +191,24 @@ fn failure_message(rule: &Value, expression: &str, activation: &Activation) -> S
 /// Denies the request if the policy fails, unless its `failurePolicy` is `Ignore`.
 pub(super) async fn mutate(
     attrs: &mut AdmissionAttributes<'_>,
-    bound: &BoundPolicy,
+    bound_policy: &BoundPolicy,
 ) -> Result<bool, ApiError> {
     let namespace_object = request_namespace(attrs);
-    let spec = &bound.policy["spec"];
+    let spec = &bound_policy.policy["spec"];
     let before = attrs.object.clone();
 
-    for params in &bound.params {
-        match apply_mutations(attrs, bound, namespace_object.as_deref(), params).await {
+    for params in &bound_policy.params {
+        match apply_mutations(attrs, bound_policy, namespace_object.as_deref(), params).await {
             Ok(object) => *attrs.object = object,
             Err(error) if spec["failurePolicy"].text() == "Ignore" => {
                 tracing::info!(
-                                    policy = bound.name,
+                                    policy = bound_policy.name,
                 %error,
                 "ignoring failed mutating admission policy"
                                 );
             }
             Err(error) => {
-                let message = format!("{} denied request: {error}", bound.name);
+                let message = format!("{} denied request: {error}", bound_policy.name);
                 return Err(denied(attrs, "Invalid", message));
             }
         }
@@ -240,12 +244,12 @@ impl PolicyError {
 /// Applies the policy's mutations for one parameter object and returns the result.
 async fn apply_mutations(
     attrs: &AdmissionAttributes<'_>,
-    bound: &BoundPolicy,
+    bound_policy: &BoundPolicy,
     namespace_object: Option<&Value>,
     params: &Value,
 ) -> Result<Value, PolicyError> {
-    let spec = &bound.policy["spec"];
-    let mut versioned = to_versioned(attrs, bound.resource.clone())
+    let spec = &bound_policy.policy["spec"];
+    let mut versioned = to_versioned(attrs, bound_policy.resource.clone())
         .await
         .map_err(|error| PolicyError::evaluation(error.message()))?;
     let mut activation = Activation::new(attrs, &versioned, namespace_object, params);
@@ -255,7 +259,7 @@ async fn apply_mutations(
     }
 
     activation.bind_variables(&spec["variables"]);
-    let target = object_resource(attrs, &bound.resource);
+    let target = object_resource(attrs, &bound_policy.resource);
     for mutation in spec["mutations"].items() {
         let is_apply_configuration = mutation["patchType"].text() == "ApplyConfiguration";
         let kind = if is_apply_configuration { "applyConfiguration" } else { "jsonPatch" };
@@ -302,31 +306,32 @@ async fn resolve_params(
     let resource = param_resource(attrs.storage, kind)?;
     let namespace = match reference["namespace"].text() {
         "" if resource.namespaced => attrs.request.namespace.as_str(),
-        given if resource.namespaced || given.is_empty() => given,
+        ref_namespace if resource.namespaced || ref_namespace.is_empty() => ref_namespace,
         _ => return Err(PolicyError::NamespaceForClusterScopedParams),
     };
 
-    let mut found = Vec::new();
+    let mut params = Vec::new();
     let name = reference["name"].text();
     if name.is_empty() {
         let selector = LabelSelector::from_object(&reference["selector"]);
         let selector = selector.map_err(|error| PolicyError::evaluation(error.message()))?;
         let prefix = if resource.namespaced { format!("{namespace}/") } else { String::new() };
-        let all = attrs.storage.resource_cache(&resource).list(&prefix, "");
-        found.extend(all.iter().map(|(_, entry)| entry.parse()).filter(|o| selector.matches(o)));
+        let entries = attrs.storage.resource_cache(&resource).list(&prefix, "");
+        params
+            .extend(entries.iter().map(|(_, entry)| entry.parse()).filter(|o| selector.matches(o)));
     } else {
         let object = attrs.storage.get_consistent(&resource, namespace, name).await;
-        found.extend(
+        params.extend(
             object
                 .map_err(|error| PolicyError::evaluation(error.message()))?
                 .map(|entry| entry.parse()),
         );
     }
 
-    match (found.is_empty(), reference["parameterNotFoundAction"].text()) {
+    match (params.is_empty(), reference["parameterNotFoundAction"].text()) {
         (true, "Allow") => Ok(Vec::new()),
         (true, _) => Err(PolicyError::ParamsNotFound),
-        _ => Ok(found),
+        _ => Ok(params),
     }
 }
 
@@ -391,7 +396,7 @@ fn param_resource(storage: &Storage, kind: &Value) -> Result<Arc<Resource>, Poli
     let version = kind["apiVersion"].text();
     let name = kind["kind"].text();
     let (group, version) = apimachinery::meta::split_api_version(version);
-    let found = storage.catalog.load().find_kind(group, version, name).cloned();
+    let resource = storage.catalog.load().find_kind(group, version, name).cloned();
 
-    found.ok_or_else(|| PolicyError::UnknownParamKind(format!("{group}/{version}, Kind={name}")))
+    resource.ok_or_else(|| PolicyError::UnknownParamKind(format!("{group}/{version}, Kind={name}")))
 }

@@ -52,11 +52,11 @@ pub(super) fn list_webhooks(attrs: &AdmissionAttributes<'_>, kind: &str) -> Vec<
         return Vec::new();
     }
 
-    let entries = |config: Arc<Value>| {
+    let webhooks_of = |config: Arc<Value>| {
         let count = config["webhooks"].items().len();
         (0..count).map(move |index| Webhook { config: config.clone(), index })
     };
-    configs.list("", "").into_iter().flat_map(|(_, entry)| entries(entry.parsed())).collect()
+    configs.list("", "").into_iter().flat_map(|(_, entry)| webhooks_of(entry.parsed())).collect()
 }
 
 /// The ValidatingAdmissionWebhook plugin: calls all matching webhooks concurrently.
@@ -130,8 +130,8 @@ pub(super) async fn mutate(
 }
 
 fn add_warnings(attrs: &mut AdmissionAttributes<'_>, response: &Value) {
-    let texts = response["warnings"].items().iter().map(|text| text.text().to_owned());
-    attrs.request.warnings.add(texts);
+    let warnings = response["warnings"].items().iter().map(|text| text.text().to_owned());
+    attrs.request.warnings.add(warnings);
 }
 
 /// Calls a webhook and returns its response if it allows the request. Returns `None` if the webhook
@@ -148,7 +148,7 @@ async fn call_webhook(
     };
 
     let versioned = to_versioned(attrs, resource).await?;
-    let failed = |reason: String| {
+    let on_failure = |reason: String| {
         if hook["failurePolicy"].text() == "Ignore" {
             tracing::info!(webhook = name, reason, "failed calling webhook, failing open");
             return Ok(None);
@@ -166,7 +166,7 @@ async fn call_webhook(
             Err(error) if hook["failurePolicy"].text() != "Ignore" => {
                 return Err(attrs.forbidden(error.to_string()));
             }
-            Err(error) => return failed(format!("match conditions: {error}")),
+            Err(error) => return on_failure(format!("match conditions: {error}")),
         }
     }
 
@@ -188,16 +188,21 @@ async fn call_webhook(
     let timeout_s = hook["timeoutSeconds"].as_int().unwrap_or(DEFAULT_TIMEOUT_SECONDS);
     let query = format!("?timeout={timeout_s}s");
     let timeout = timeout_s.unsigned_abs();
-    let client = &hook["clientConfig"];
+    let client_config = &hook["clientConfig"];
     let timeout = Duration::from_secs(timeout);
-    let response =
-        webhook::post_review(&attrs.storage.cache, client, &query, &admission_review, timeout)
-            .await;
+    let response = webhook::post_review(
+        &attrs.storage.cache,
+        client_config,
+        &query,
+        &admission_review,
+        timeout,
+    )
+    .await;
 
     match response {
         Ok(response) if response["allowed"].as_bool() == Some(true) => Ok(Some(response)),
         Ok(mut response) => Err(denied(name, response.remove("status").unwrap_or_default())),
-        Err(reason) => failed(format!("failed to call webhook: {reason}")),
+        Err(reason) => on_failure(format!("failed to call webhook: {reason}")),
     }
 }
 

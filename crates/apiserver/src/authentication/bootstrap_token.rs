@@ -18,13 +18,13 @@ const MAX_GROUP_NAME_LENGTH: usize = 256;
 
 /// Returns the name of the token's Secret in `kube-system`, or `None` if `token` is not a bootstrap
 /// token.
-pub(crate) fn secret_name(has_valid_length: &str) -> Option<String> {
-    let (id, secret) = has_valid_length.split_once('.')?;
+pub(crate) fn secret_name(token: &str) -> Option<String> {
+    let (id, secret) = token.split_once('.')?;
     let is_alphanumeric =
         |text: &str| text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
-    let has_valid_length = id.len() == ID_LENGTH && secret.len() == SECRET_LENGTH;
+    let token = id.len() == ID_LENGTH && secret.len() == SECRET_LENGTH;
 
-    (has_valid_length && is_alphanumeric(id) && is_alphanumeric(secret))
+    (token && is_alphanumeric(id) && is_alphanumeric(secret))
         .then(|| format!("{SECRET_PREFIX}{id}"))
 }
 
@@ -32,22 +32,25 @@ pub(crate) fn secret_name(has_valid_length: &str) -> Option<String> {
 /// not enabled for authentication.
 pub(crate) fn authenticate(token: &str, secret: &Value, now: Timestamp) -> Option<User> {
     let (id, token_secret) = token.split_once('.')?;
-    let text = |key: &str| {
+    let decoded_field = |key: &str| {
         let encoded = secret.str_at(&["data", key]).unwrap_or_default();
         BASE64_STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok())
     };
 
-    let field_equals = |key: &str, expected: &str| text(key).is_some_and(|text| text == expected);
-    let expiration = text("expiration")?;
+    let field_equals = |key: &str, expected: &str| {
+        decoded_field(key).is_some_and(|decoded_field| decoded_field == expected)
+    };
+    let expiration = decoded_field("expiration")?;
     let valid = secret.str_at(&["type"]) == Some(SECRET_TYPE)
         && secret.at(&["metadata", "deletionTimestamp"]).is_none_or(Value::is_null)
-        && (constant_time_eq(&text("token-secret")?, token_secret)
-            || constant_time_eq(&text(SECRET_HASH)?, &hash_secret(token_secret)))
+        && (constant_time_eq(&decoded_field("token-secret")?, token_secret)
+            || constant_time_eq(&decoded_field(SECRET_HASH)?, &hash_secret(token_secret)))
         && field_equals("token-id", id)
-        && (expiration.is_empty() || expiration.parse::<Timestamp>().is_ok_and(|end| end > now))
+        && (expiration.is_empty()
+            || expiration.parse::<Timestamp>().is_ok_and(|expires_at| expires_at > now))
         && field_equals("usage-bootstrap-authentication", "true");
 
-    let extra = text("auth-extra-groups")?;
+    let extra = decoded_field("auth-extra-groups")?;
     let mut groups: Vec<&str> = extra.split(',').filter(|group| !group.is_empty()).collect();
     if !valid || !groups.iter().all(|group| is_valid_extra_group(group)) {
         return None;
@@ -65,10 +68,10 @@ fn is_valid_extra_group(name: &str) -> bool {
         .and_then(|rest| rest.strip_prefix(':'))
         .unwrap_or_default();
 
-    let word = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+    let is_alphanumeric = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     (1..=MAX_GROUP_NAME_LENGTH).contains(&rest.len())
-        && rest.bytes().all(|b| word(b) || b == b':' || b == b'-')
-        && rest.bytes().last().is_some_and(word)
+        && rest.bytes().all(|b| is_alphanumeric(b) || b == b':' || b == b'-')
+        && rest.bytes().last().is_some_and(is_alphanumeric)
 }
 
 #[cfg(test)]

@@ -78,9 +78,9 @@ pub(crate) fn authorize_node(
         // deletion.
         ("", "persistentvolumes") if !has_name => matches!(attributes.verb, "list" | "watch"),
         ("", "persistentvolumes") if attributes.verb == "patch" => {
-            let found =
+            let attachment =
                 cache.resource("persistentvolumes").get(attributes.name).map(|entry| entry.parse());
-            found.is_some_and(|volume| {
+            attachment.is_some_and(|volume| {
                 apimachinery::meta::label(&volume, "ironclad.io/node") == Some(node)
                     && volume.at(&["metadata", "deletionTimestamp"]).is_some()
             })
@@ -97,8 +97,8 @@ pub(crate) fn authorize_node(
                 && pods(attributes.namespace).iter().any(|pod| pod_references(pod, attributes))
         }
         ("storage.k8s.io", "volumeattachments") => {
-            let found = cache.resource("volumeattachments").get(attributes.name);
-            is_read && found.is_some_and(|a| a.parse()["spec"]["nodeName"].text() == node)
+            let attachment = cache.resource("volumeattachments").get(attributes.name);
+            is_read && attachment.is_some_and(|a| a.parse()["spec"]["nodeName"].text() == node)
         }
         ("coordination.k8s.io", "leases") | ("storage.k8s.io", "csinodes") => {
             // The name is unknown when a create is authorized. The NodeRestriction admission plugin
@@ -128,18 +128,18 @@ fn pods_on_node(cache: &WatchCache, node: &str, namespace: &str) -> Vec<Value> {
 fn volumes_on_node(cache: &WatchCache, node: &str) -> Vec<Value> {
     let claims = cache.resource("persistentvolumeclaims");
     let volumes = cache.resource("persistentvolumes");
-    let mut found = Vec::new();
+    let mut bound_volumes = Vec::new();
 
     for pod in pods_on_node(cache, node, "") {
         let namespace = apimachinery::meta::namespace(&pod);
         for claim in pod_claim_names(&pod) {
             let claim = claims.get(&format!("{namespace}/{claim}")).map(|entry| entry.parse());
             let volume = claim.and_then(|c| volumes.get(c["spec"]["volumeName"].text()));
-            found.extend(volume.map(|entry| entry.parse()));
+            bound_volumes.extend(volume.map(|entry| entry.parse()));
         }
     }
 
-    found
+    bound_volumes
 }
 
 /// Returns the names of a pod's PersistentVolumeClaims, including those of ephemeral volumes.
@@ -166,9 +166,9 @@ fn pod_references(pod: &Value, attributes: &Attributes<'_>) -> bool {
         "resourceclaims" => {
             let generated = pod["status"]["resourceClaimStatuses"].items().iter();
             let generated = generated.chain(pod["status"].get("extendedResourceClaimStatus"));
-            let has_name = spec["resourceClaims"].items().iter();
+            let declared = spec["resourceClaims"].items().iter();
             return generated
-                .chain(has_name)
+                .chain(declared)
                 .any(|c| c["resourceClaimName"].text() == attributes.name);
         }
         "secrets" => SECRET_REFERENCES,
@@ -185,38 +185,38 @@ pub(crate) fn find_disallowed_secret(
     spec: &Value,
     allowed: impl Fn(&str) -> bool,
 ) -> Option<String> {
-    let mut found = None;
+    let mut disallowed = None;
     any_member(spec, &mut |key, inner| {
         let mut names = SECRET_REFERENCES
             .iter()
             .filter(|(k, _)| *k == key)
             .filter_map(|(_, field)| inner[*field].as_str());
-        found = names.find(|name| !allowed(name)).map(str::to_owned);
+        disallowed = names.find(|name| !allowed(name)).map(str::to_owned);
 
-        found.is_some()
+        disallowed.is_some()
     });
 
-    found
+    disallowed
 }
 
 /// Returns whether a PersistentVolume references the requested Secret for node-side use.
 /// Controller-side Secrets do not count.
 fn volume_references_secret(volume: &Value, attributes: &Attributes<'_>) -> bool {
-    let claim = volume["spec"]["claimRef"]["namespace"].text();
+    let claim_namespace = volume["spec"]["claimRef"]["namespace"].text();
     let in_namespace = |namespace: &str| {
-        attributes.namespace == if namespace.is_empty() { claim } else { namespace }
+        attributes.namespace == if namespace.is_empty() { claim_namespace } else { namespace }
     };
     let keys = ["secretRef", "nodePublishSecretRef", "nodeStageSecretRef", "nodeExpandSecretRef"];
 
     any_member(&volume["spec"], &mut |key, inner| {
-        let plain = keys.contains(&key)
+        let by_secret_ref = keys.contains(&key)
             && inner["name"].text() == attributes.name
             && in_namespace(inner["namespace"].text());
-        let azure = key == "azureFile"
+        let by_azure_file = key == "azureFile"
             && inner["secretName"].text() == attributes.name
             && in_namespace(inner["secretNamespace"].text());
 
-        plain || azure
+        by_secret_ref || by_azure_file
     })
 }
 

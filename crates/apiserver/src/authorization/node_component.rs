@@ -20,7 +20,7 @@ use crate::storage::cacher::{ResourceCache, WatchCache};
 /// The pod fields that NetworkPolicy and host ports need. Annotations are left out on purpose:
 /// `kubectl apply` copies the whole spec into one.
 static POD_NETWORK_FIELDS: LazyLock<FieldFilter> = LazyLock::new(|| {
-    keep(&[
+    field_filter(&[
         "apiVersion",
         "kind",
         "metadata.creationTimestamp",
@@ -46,14 +46,14 @@ static POD_NETWORK_FIELDS: LazyLock<FieldFilter> = LazyLock::new(|| {
 });
 
 static NODE_BINDING_FIELDS: LazyLock<FieldFilter> =
-    LazyLock::new(|| keep(&["metadata.annotations", "metadata.deletionTimestamp"]));
+    LazyLock::new(|| field_filter(&["metadata.annotations", "metadata.deletionTimestamp"]));
 
-fn keep(paths: &[&str]) -> FieldFilter {
-    let mut keep = FieldFilter::default();
+fn field_filter(paths: &[&str]) -> FieldFilter {
+    let mut filter = FieldFilter::default();
     for path in paths {
-        keep.set(&path.split('.').collect::<Vec<_>>(), true);
+        filter.set(&path.split('.').collect::<Vec<_>>(), true);
     }
-    keep
+    filter
 }
 
 /// Removes the fields that a user may not see from the objects of a list or watch.

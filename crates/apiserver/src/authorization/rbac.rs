@@ -269,11 +269,11 @@ impl RbacPolicy {
     ) -> Option<Arc<str>> {
         let in_scope =
             |grant: &&Grant| grant.namespace.is_empty() || grant.namespace == attributes.namespace;
-        let found = self
+        let allowing_grant = self
             .grants(user)
             .filter(in_scope)
             .find(|grant| grant.rules.iter().any(|rule| rule.allows(attributes)));
-        found.map(|grant| grant.source.clone())
+        allowing_grant.map(|grant| grant.source.clone())
     }
 }
 

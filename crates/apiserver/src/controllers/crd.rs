@@ -77,7 +77,7 @@ pub(crate) fn start(registry: &Arc<Registry>, metrics: Metrics, ctx: &Context) {
 
             tokio::select! {
                 () = ctx.shutdown.cancelled() => return Ok(()),
-                more = changed.changed() => if more.is_err() { return Ok(()) },
+                changed_result = changed.changed() => if changed_result.is_err() { return Ok(()) },
                 () = tokio::time::sleep(RETRY_DELAY), if !succeeded => {}
             }
         }
@@ -90,21 +90,22 @@ fn needs_finalizing(crd: &Value) -> bool {
         && apimachinery::meta::finalizers(crd).any(|f| f == naming::CLEANUP_FINALIZER)
 }
 
-/// Parses the listed CRDs, reusing those in `known` that have not changed.
-fn parse_changed(found: KeyedEntries, known: Vec<CachedCrd>) -> Vec<CachedCrd> {
-    let mut known: HashMap<_, _> = known.into_iter().map(|d| (Arc::as_ptr(&d.entry), d)).collect();
-    let each = found.into_iter().map(|(_, entry)| {
-        known.remove(&Arc::as_ptr(&entry)).unwrap_or_else(|| CachedCrd::from_entry(entry))
+/// Parses the listed CRDs, reusing those in `previous` that have not changed.
+fn parse_changed(entries: KeyedEntries, previous: Vec<CachedCrd>) -> Vec<CachedCrd> {
+    let mut previous: HashMap<_, _> =
+        previous.into_iter().map(|d| (Arc::as_ptr(&d.entry), d)).collect();
+    let crds = entries.into_iter().map(|(_, entry)| {
+        previous.remove(&Arc::as_ptr(&entry)).unwrap_or_else(|| CachedCrd::from_entry(entry))
     });
-    each.collect()
+    crds.collect()
 }
 
 /// Rebuilds the catalog from the CRDs in the watch cache.
-fn refresh_catalog(registry: &Registry, known: Vec<CachedCrd>) -> Vec<CachedCrd> {
-    let (found, changed) = registry.storage.cache.resource(CRDS_PREFIX).snapshot("", "");
-    let crds = parse_changed(found, known);
+fn refresh_catalog(registry: &Registry, previous: Vec<CachedCrd>) -> Vec<CachedCrd> {
+    let (entries, revision) = registry.storage.cache.resource(CRDS_PREFIX).snapshot("", "");
+    let crds = parse_changed(entries, previous);
     let resources: Vec<_> = crds.iter().flat_map(|d| &d.resources).cloned().collect();
-    registry.storage.set_custom_resources(resources, changed);
+    registry.storage.set_custom_resources(resources, revision);
 
     crds
 }
@@ -115,17 +116,18 @@ async fn accept_names(registry: &Registry, crds: &[CachedCrd]) -> bool {
     let mut by_age: Vec<&CachedCrd> = crds.iter().collect();
     by_age.sort_by_cached_key(|d| d.summary["metadata"]["creationTimestamp"].text().to_owned());
 
-    let mut all: Vec<Value> = by_age.iter().map(|d| d.summary.clone()).collect();
+    let mut summaries: Vec<Value> = by_age.iter().map(|d| d.summary.clone()).collect();
     let mut succeeded = true;
     for (i, crd) in by_age.into_iter().enumerate() {
-        let Some(new) = naming::reconcile_names(&all[i], &all, registry.clock.now()) else {
+        let Some(new) = naming::reconcile_names(&summaries[i], &summaries, registry.clock.now())
+        else {
             continue;
         };
-        let mut full = crd.entry.parse();
-        full.set("status", new["status"].clone());
+        let mut full_crd = crd.entry.parse();
+        full_crd.set("status", new["status"].clone());
 
-        match update_object(registry, &registry.storage.crd_resource(), &full, "status").await {
-            Ok(()) => all[i] = new,
+        match update_object(registry, &registry.storage.crd_resource(), &full_crd, "status").await {
+            Ok(()) => summaries[i] = new,
             Err(ApiError::Conflict { .. } | ApiError::NotFound { .. }) => {}
             Err(error) => {
                 tracing::warn!(crd = apimachinery::meta::name(&new), %error, "failed to update CRD status");
@@ -158,6 +160,8 @@ fn spawn_finalizer(registry: &Arc<Registry>, ctx: &Context, crd: Value) {
     });
 }
 
+/// Deletes a terminating CRD's custom resources, waits for them to disappear, and removes the
+/// cleanup finalizer.
 async fn finalize(registry: &Registry, crd: &Value) -> Result<(), ApiError> {
     let key = apimachinery::meta::name(crd).to_owned();
     let in_progress = ("InstanceDeletionInProgress", "CustomResource deletion is in progress");
@@ -166,6 +170,7 @@ async fn finalize(registry: &Registry, crd: &Value) -> Result<(), ApiError> {
     })
     .await?;
 
+    // A CRD that collides with a built-in resource has no objects of its own.
     let resource = api::apiextensions::storage_resource(crd)
         .filter(|resource| !registry.storage.catalog.load().shadows(resource));
     if let Some(resource) = resource.map(Arc::new) {
@@ -187,9 +192,9 @@ async fn finalize(registry: &Registry, crd: &Value) -> Result<(), ApiError> {
         }
     }
 
-    let done = ("InstanceDeletionCompleted", "removed all instances");
+    let completed = ("InstanceDeletionCompleted", "removed all instances");
     update_crd(registry, &key, "status", |new| {
-        naming::set_terminating(new, false, done, registry.clock.now())
+        naming::set_terminating(new, false, completed, registry.clock.now())
     })
     .await?;
 
@@ -278,19 +283,19 @@ mod tests {
     fn only_changed_crds_are_reparsed() {
         let entry =
             |at: i64| Entry::new(br#"{"metadata":{},"spec":{"group":"g","versions":[]}}"#, at);
-        let mut found: KeyedEntries =
+        let mut entries: KeyedEntries =
             ["a", "b", "c"].map(|name| (compact_str::CompactString::from(name), entry(1))).to_vec();
-        let mut known = parse_changed(found.clone(), Vec::new());
+        let mut previous = parse_changed(entries.clone(), Vec::new());
 
-        for crd in &mut known {
+        for crd in &mut previous {
             assert!(crd.summary.at(&["spec", "versions"]).is_none());
             crd.summary.set_at(&["spec", "group"], "kept");
         }
 
-        found.truncate(2);
-        found[1].1 = entry(2);
+        entries.truncate(2);
+        entries[1].1 = entry(2);
 
-        let now = parse_changed(found, known);
+        let now = parse_changed(entries, previous);
         let groups: Vec<&str> = now.iter().map(|d| d.summary["spec"]["group"].text()).collect();
         assert_eq!(groups, ["kept", "g"]);
     }

@@ -23,8 +23,9 @@ use crate::storage::etcd::Write;
 /// The storage prefix of the lease keys.
 pub(crate) const MASTER_LEASES_PREFIX: &str = "masterleases";
 
-/// The TTL of a server's lease, and the interval at which it is renewed.
+/// The TTL of a server's lease.
 const LEASE_TTL_SECONDS: i64 = 15;
+/// The interval at which the lease is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Registers this server at `advertised` and publishes the endpoints before serving starts.

@@ -36,8 +36,8 @@ pub(crate) fn start(registry: &Arc<Registry>, metrics: Metrics, ctx: &Context) {
 
             tokio::select! {
                 () = shutdown.cancelled() => return Ok(()),
-                more = schemas.changed() => if more.is_err() { return Ok(()) },
-                more = levels.changed() => if more.is_err() { return Ok(()) },
+                changed = schemas.changed() => if changed.is_err() { return Ok(()) },
+                changed = levels.changed() => if changed.is_err() { return Ok(()) },
             }
 
             metrics.set_queue_depth(QUEUE, 1);
@@ -69,13 +69,13 @@ async fn sync_conditions(registry: &Registry) {
 /// has it.
 fn dangling_condition(schema: &Value, level_exists: bool) -> Option<Value> {
     let level = schema["spec"]["priorityLevelConfiguration"]["name"].text();
-    let about =
+    let message_prefix =
         format!("This FlowSchema references the PriorityLevelConfiguration object named {level:?}");
 
     let (status, reason, message) = if level_exists {
-        ("False", "Found", format!("{about} and it exists"))
+        ("False", "Found", format!("{message_prefix} and it exists"))
     } else {
-        ("True", "NotFound", format!("{about} but there is no such object"))
+        ("True", "NotFound", format!("{message_prefix} but there is no such object"))
     };
 
     let mut desired = Value::object();
@@ -85,8 +85,9 @@ fn dangling_condition(schema: &Value, level_exists: bool) -> Option<Value> {
         desired.set(key, text);
     }
 
-    let up_to_date = apimachinery::meta::condition(schema, "Dangling")
-        .is_some_and(|found| desired.members().all(|(key, value)| found.get(key) == Some(value)));
+    let up_to_date = apimachinery::meta::condition(schema, "Dangling").is_some_and(|current| {
+        desired.members().all(|(key, value)| current.get(key) == Some(value))
+    });
     (!up_to_date).then_some(desired)
 }
 
@@ -126,9 +127,9 @@ mod tests {
         let mut schema = Value::object();
         schema.set_at(&["spec", "priorityLevelConfiguration", "name"], "low");
 
-        let found = dangling_condition(&schema, true).unwrap();
-        assert_eq!((found["status"].text(), found["reason"].text()), ("False", "Found"));
-        schema.set_at(&["status", "conditions"], vec![found]);
+        let current = dangling_condition(&schema, true).unwrap();
+        assert_eq!((current["status"].text(), current["reason"].text()), ("False", "Found"));
+        schema.set_at(&["status", "conditions"], vec![current]);
         assert_eq!(dangling_condition(&schema, true), None);
 
         let missing = dangling_condition(&schema, false).unwrap();

@@ -43,7 +43,8 @@ struct ControlPlane {
 /// Keeps the ConfigMap up to date until shutdown.
 ///
 /// # Errors
-/// If the serving certificate cannot be read.
+///
+/// Fails if the serving certificate cannot be read.
 pub(crate) fn start(
     registry: &Arc<Registry>,
     config: &Config,
@@ -95,7 +96,7 @@ async fn store_members(store: Channel) -> BTreeSet<IpAddr> {
 async fn sync(registry: &Arc<Registry>, control_plane: &ControlPlane) -> anyhow::Result<()> {
     let empty = bootstrap::new_object("v1", "ConfigMap", CONFIG_MAP_NAMESPACE, CONFIG_MAP_NAME);
     let request = bootstrap::internal_request(registry, &empty)?;
-    let updated = |stored: &Value| {
+    let with_desired_entries = |stored: &Value| {
         let entries = stored["data"].members();
         let entries = entries.map(|(key, names)| (key.to_owned(), names.text().to_owned()));
 
@@ -113,11 +114,11 @@ async fn sync(registry: &Arc<Registry>, control_plane: &ControlPlane) -> anyhow:
         .get(&request.key())
         .map(|entry| entry.parse())
     {
-        None => bootstrap::ensure_exists(registry, updated(&empty)).await,
-        Some(stored) if updated(&stored)["data"] == stored["data"] => Ok(()),
+        None => bootstrap::ensure_exists(registry, with_desired_entries(&empty)).await,
+        Some(stored) if with_desired_entries(&stored)["data"] == stored["data"] => Ok(()),
         Some(_) => {
             let change = |stored: Option<&Value>| {
-                Ok(UpdatedObject::unconditional(updated(
+                Ok(UpdatedObject::unconditional(with_desired_entries(
                     stored.ok_or_else(|| request.not_found())?,
                 )))
             };
@@ -146,7 +147,9 @@ impl ControlPlane {
         entries
     }
 
-    /// Keys that are not a host's address, such as those added by an administrator, never leave.
+    /// Returns whether the host with this key is neither a store member nor a running API server.
+    /// Keys that are not a host's address, such as those added by an administrator, are always
+    /// kept.
     fn has_left(&self, key: &str) -> bool {
         key.replace('_', ":").parse::<IpAddr>().is_ok_and(|address| {
             !address.is_loopback()

@@ -95,6 +95,7 @@ impl NodeConnections {
             ApiError::Internal(format!("no preferred addresses found for node {node:?}"))
         })?;
 
+        // 10250 is the kubelet's default port.
         let port = object
             .int_at(&["status", "daemonEndpoints", "kubeletEndpoint", "Port"])
             .filter(|port| *port > 0)

@@ -18,9 +18,9 @@ pub(crate) fn resolve_service(
     name: &str,
     port: i64,
 ) -> Result<String, ApiError> {
-    let found = cache.resource("services/specs").get(&format!("{namespace}/{name}"));
-    let missing = || ApiError::Unavailable(format!("service {name:?} not found"));
-    resolve_endpoint(cache, &found.ok_or_else(missing)?.parsed(), &port.to_string())
+    let service = cache.resource("services/specs").get(&format!("{namespace}/{name}"));
+    let not_found = || ApiError::Unavailable(format!("service {name:?} not found"));
+    resolve_endpoint(cache, &service.ok_or_else(not_found)?.parsed(), &port.to_string())
 }
 
 /// Resolves a port of `service`, given by name or number, to a random ready endpoint.
@@ -70,36 +70,36 @@ fn service_addresses(
     let mut port_name = port;
     if let Ok(number) = port.parse::<i64>() {
         let ports = items_at(service, &["spec", "ports"]);
-        let found =
+        let addresses =
             ports.iter().find(|p| p.int_at(&["port"]) == Some(number)).ok_or_else(|| {
                 ApiError::Unavailable(format!(
                     "no service port {number} found for service {name:?}"
                 ))
             })?;
-        port_name = found.str_at(&["name"]).unwrap_or("");
+        port_name = addresses.str_at(&["name"]).unwrap_or("");
     }
 
-    let mut found = Vec::new();
+    let mut addresses = Vec::new();
     let service_slices = slices
         .iter()
         .filter(|s| apimachinery::meta::label(s, "kubernetes.io/service-name") == Some(name));
 
     for slice in service_slices {
-        let target = items_at(slice, &["ports"])
+        let target_port = items_at(slice, &["ports"])
             .iter()
             .find(|p| p.str_at(&["name"]).unwrap_or("") == port_name)
             .and_then(|p| p.int_at(&["port"]));
 
-        let Some(target) = target else { continue };
+        let Some(target_port) = target_port else { continue };
         for endpoint in items_at(slice, &["endpoints"]) {
             if endpoint.bool_at(&["conditions", "ready"]) != Some(false) {
                 let first = items_at(endpoint, &["addresses"]).first();
-                found.extend(first.map(|ip| join_host_port(ip.text(), target)));
+                addresses.extend(first.map(|ip| join_host_port(ip.text(), target_port)));
             }
         }
     }
 
-    if found.is_empty() { Err(no_endpoints(name)) } else { Ok(found) }
+    if addresses.is_empty() { Err(no_endpoints(name)) } else { Ok(addresses) }
 }
 
 #[cfg(test)]

@@ -59,15 +59,15 @@ pub(crate) async fn post_review(
         let path = service["path"].text().trim_start_matches('/');
         url = format!("https://{name}.{namespace}.svc:{port}/{path}");
 
-        let found = service_resolver::resolve_service(cache, namespace, name, port);
-        address = Some(found.map_err(|error| WebhookError::ServiceUnresolved {
+        let actual = service_resolver::resolve_service(cache, namespace, name, port);
+        address = Some(actual.map_err(|error| WebhookError::ServiceUnresolved {
             url: format!("{url}{query}"),
             error: Box::new(error),
         })?);
     }
 
     url.push_str(query);
-    let callee = HttpEndpoint {
+    let endpoint = HttpEndpoint {
         url: &url,
         address: address.as_deref(),
         tls: Some(&tls),
@@ -75,7 +75,7 @@ pub(crate) async fn post_review(
     };
 
     // Box this large, rarely used future, so that it does not enlarge that of every request.
-    let reply = Box::pin(callee.post(review.to_bytes(), timeout)).await;
+    let reply = Box::pin(endpoint.post(review.to_bytes(), timeout)).await;
     let (status, body) = reply.map_err(WebhookError::Transport)?;
     let mut reply = match apimachinery::codec::json::parse(&body) {
         Ok(reply) if status.is_success() => reply,
@@ -88,12 +88,13 @@ pub(crate) async fn post_review(
     let response = reply.remove("response").filter(|response| response.as_object().is_some());
     let response = response.ok_or(WebhookError::ResponseAbsent)?;
     let expected = review["request"]["uid"].text();
-    let found = response["uid"].text();
+    let actual = response["uid"].text();
 
-    if found != expected && (review["apiVersion"].text().ends_with("/v1") || !found.is_empty()) {
+    // A `v1beta1` webhook may omit the UID.
+    if actual != expected && (review["apiVersion"].text().ends_with("/v1") || !actual.is_empty()) {
         return Err(WebhookError::UidMismatch {
             expected: expected.to_owned(),
-            found: found.to_owned(),
+            found: actual.to_owned(),
         });
     }
 

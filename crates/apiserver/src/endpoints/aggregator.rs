@@ -81,8 +81,8 @@ impl FrontProxyCerts {
     fn identity(&self, now: i64) -> Result<(String, String), ApiError> {
         let mut cached = self.pair.lock();
         let pair = match cached.take() {
-            Some((pair, until)) if until > now => {
-                *cached = Some((pair.clone(), until));
+            Some((pair, renew_at)) if renew_at > now => {
+                *cached = Some((pair.clone(), renew_at));
                 pair
             }
             _ => {
@@ -93,8 +93,9 @@ impl FrontProxyCerts {
                 );
 
                 let pair = generated.map_err(|error| ApiError::Internal(error.to_string()))?;
-                let half = i64::try_from(LEAF_VALIDITY.as_secs() / 2).unwrap_or(i64::MAX);
-                *cached = Some((pair.clone(), now.saturating_add(half)));
+                let half_lifetime_s =
+                    i64::try_from(LEAF_VALIDITY.as_secs() / 2).unwrap_or(i64::MAX);
+                *cached = Some((pair.clone(), now.saturating_add(half_lifetime_s)));
                 pair
             }
         };
@@ -110,7 +111,7 @@ impl Aggregator {
     }
 
     /// Returns all remote APIServices in name order.
-    pub(crate) fn all(&self) -> Arc<Vec<Arc<RemoteApiService>>> {
+    pub(crate) fn remote_services(&self) -> Arc<Vec<Arc<RemoteApiService>>> {
         self.remote.load_full()
     }
 
@@ -120,8 +121,8 @@ impl Aggregator {
         path: &str,
         target: &RequestTarget,
     ) -> Option<Arc<RemoteApiService>> {
-        let all = self.remote.load();
-        if all.is_empty() {
+        let services = self.remote.load();
+        if services.is_empty() {
             return None;
         }
 
@@ -131,7 +132,7 @@ impl Aggregator {
             RequestTarget::Resource(path) => (&path.group, &path.version),
             _ => return None,
         };
-        all.iter().find(|remote| remote.group == *group && remote.version == *version).cloned()
+        services.iter().find(|remote| remote.group == *group && remote.version == *version).cloned()
     }
 }
 
@@ -165,7 +166,7 @@ impl ProxyTarget {
         Ok(Self { url, address, tls, insecure_skip_verify })
     }
 
-    fn callee(&self) -> HttpEndpoint<'_> {
+    fn http_endpoint(&self) -> HttpEndpoint<'_> {
         let url = self.url.as_str();
         let tls = Some(&self.tls);
         HttpEndpoint {
@@ -197,28 +198,28 @@ impl RemoteApiService {
 
         let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
         let target = ProxyTarget::resolve(aggregator, &self.service, path)?;
-        proxy_request(ctx, parts, body, &target.callee(), &remote_user_headers(user)).await
+        proxy_request(ctx, parts, body, &target.http_endpoint(), &remote_user_headers(user)).await
     }
 }
 
 /// Builds the `X-Remote-*` headers that identify the user.
 fn remote_user_headers(user: &User) -> Vec<(HeaderName, HeaderValue)> {
-    let mut all = vec![("x-remote-user".to_owned(), user.name.clone())];
+    let mut headers = vec![("x-remote-user".to_owned(), user.name.clone())];
     if !user.uid.is_empty() {
-        all.push(("x-remote-uid".to_owned(), user.uid.clone()));
+        headers.push(("x-remote-uid".to_owned(), user.uid.clone()));
     }
 
-    all.extend(user.groups.iter().map(|group| ("x-remote-group".to_owned(), group.clone())));
+    headers.extend(user.groups.iter().map(|group| ("x-remote-group".to_owned(), group.clone())));
     for (key, values) in &user.extra {
         let key = percent_encoding::utf8_percent_encode(key, percent_encoding::NON_ALPHANUMERIC);
         let name = format!("x-remote-extra-{key}").to_ascii_lowercase();
-        all.extend(values.iter().map(|value| (name.clone(), value.clone())));
+        headers.extend(values.iter().map(|value| (name.clone(), value.clone())));
     }
 
     let header = |(name, value): (String, String)| {
         Some((name.parse().ok()?, HeaderValue::from_str(&value).ok()?))
     };
-    all.into_iter().filter_map(header).collect()
+    headers.into_iter().filter_map(header).collect()
 }
 
 #[cfg(test)]

@@ -24,9 +24,9 @@ use crate::metrics::Metrics;
 use crate::request::Format;
 use crate::storage::Storage;
 
-/// The substring common to all protobuf media types for OpenAPI v2, and the media type of the
-/// response.
+/// The substring common to all protobuf media types for OpenAPI v2.
 const OPENAPI_V2: &str = "com.github.proto-openapi.spec.v2";
+/// The media type of the OpenAPI v2 protobuf response.
 const OPENAPI_V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
 /// The Kubernetes minor version whose API this server implements.
@@ -45,7 +45,7 @@ pub(crate) struct Discovery {
 }
 
 impl Discovery {
-    pub(crate) fn new(
+    pub(crate) fn discovered(
         storage: Arc<Storage>,
         aggregator: Arc<Aggregator>,
         signer: Arc<TokenSigner>,
@@ -69,30 +69,33 @@ impl Discovery {
         accept: Option<&str>,
     ) -> Result<HttpResponse, ApiError> {
         let catalog = self.storage.catalog.load();
-        let form =
+        let transform =
+            // Clients that accept aggregated discovery get all groups, versions and resources in
+            // one document.
             negotiation::negotiate_response(accept, false).map(|accepted| accepted.transform);
         if let (Ok(ResponseTransform::Discovery { beta }), RequestTarget::Groups { legacy }) =
-            (form, target)
+            (transform, target)
         {
-            let content = if beta {
+            let content_type = if beta {
                 "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList"
             } else {
                 "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
             };
 
             let name = format!("discovery legacy={legacy} beta={beta}");
-            let remote = self.aggregator.all();
+            let remote = self.aggregator.remote_services();
             let build = || aggregated_discovery(&catalog, &remote, *legacy, beta);
 
             return Ok(full_response(
                 StatusCode::OK,
-                content,
+                content_type,
                 self.documents.get(&name, &catalog, &remote, build),
             ));
         }
 
+        // Legacy discovery has one document for each group and version.
         let format = negotiation::negotiate_plain_format(accept)?;
-        let groups = all_groups(&catalog, &self.aggregator.all());
+        let groups = all_groups(&catalog, &self.aggregator.remote_services());
         let value = match target {
             RequestTarget::Groups { legacy: true } => legacy_versions(),
             RequestTarget::Groups { legacy: false } => {
@@ -104,23 +107,23 @@ impl Discovery {
                 ])
             }
             RequestTarget::Group(name) => {
-                let found = groups.iter().find(|g| g.name == *name && !g.name.is_empty());
-                let mut value = api_group(found.ok_or(ApiError::NoSuchPath)?);
+                let group_info = groups.iter().find(|g| g.name == *name && !g.name.is_empty());
+                let mut value = api_group(group_info.ok_or(ApiError::NoSuchPath)?);
                 value.set("kind", "APIGroup");
                 value.set("apiVersion", "v1");
                 value
             }
             RequestTarget::Version { group, version } if catalog.has_version(group, version) => {
-                let mut list: Vec<Value> = Vec::new();
+                let mut api_resources: Vec<Value> = Vec::new();
                 for resource in catalog.resources_in_version(group, version) {
-                    push_api_resources(resource, &mut list);
+                    push_api_resources(resource, &mut api_resources);
                 }
 
-                list.sort_by(|a, b| a.str_at(&["name"]).cmp(&b.str_at(&["name"])));
+                api_resources.sort_by(|a, b| a.str_at(&["name"]).cmp(&b.str_at(&["name"])));
                 let mut value = object(&[
                     ("kind", "APIResourceList".into()),
                     ("groupVersion", api::resource::api_version(group, version).into()),
-                    ("resources", Value::Array(list)),
+                    ("resources", Value::Array(api_resources)),
                 ]);
 
                 if !group.is_empty() {
@@ -142,8 +145,10 @@ impl Discovery {
         query: &Query,
         accept: Option<&str>,
     ) -> Result<HttpResponse, ApiError> {
-        let text = |text: String| full_response(StatusCode::OK, "text/plain; charset=utf-8", text);
-        let missing = || {
+        let text_response = |text_response: String| {
+            full_response(StatusCode::OK, "text/plain; charset=utf-8", text_response)
+        };
+        let not_found = || {
             full_response(
                 StatusCode::NOT_FOUND,
                 "text/plain; charset=utf-8",
@@ -164,11 +169,12 @@ impl Discovery {
             ),
             "/version" => encode_response(&version_info(), Format::Json),
             "/metrics" => {
-                for entry in catalog.all().iter().filter(|entry| entry.stored) {
-                    let objects = self.storage.resource_cache(entry).len();
-                    self.metrics.set_object_count(entry.resource_name().to_string(), objects);
+                for resource in catalog.all().iter().filter(|resource| resource.stored) {
+                    let object_count = self.storage.resource_cache(resource).len();
+                    self.metrics
+                        .set_object_count(resource.resource_name().to_string(), object_count);
                 }
-                text(self.ctx.metrics.render())
+                text_response(self.ctx.metrics.render())
             }
             "/openid/v1/jwks" => {
                 let keys = serde_json::to_vec(&self.signer.jwks());
@@ -184,7 +190,7 @@ impl Discovery {
                 });
                 encode_response(&configuration, Format::Json)
             }
-            _ => self.serve_openapi(&catalog, path, accept).unwrap_or_else(missing),
+            _ => self.serve_openapi(&catalog, path, accept).unwrap_or_else(not_found),
         })
     }
 
@@ -195,7 +201,7 @@ impl Discovery {
         path: &str,
         accept: Option<&str>,
     ) -> Option<HttpResponse> {
-        let json = |name: &str, build: &dyn Fn() -> Value| {
+        let cached_json = |name: &str, build: &dyn Fn() -> Value| {
             let bytes = self.documents.get(name, catalog, &[], || build().to_bytes());
             full_response(StatusCode::OK, "application/json", bytes)
         };
@@ -208,7 +214,7 @@ impl Discovery {
                     .get(OPENAPI_V2, catalog, &[], || api::openapi::v2_protobuf(catalog));
                 full_response(StatusCode::OK, OPENAPI_V2_PROTOBUF, bytes)
             }
-            "/openapi/v2" => json(path, &|| api::openapi::v2_document(catalog)),
+            "/openapi/v2" => cached_json(path, &|| api::openapi::v2_document(catalog)),
             "/openapi/v3" => {
                 // Responses are not cacheable, so the number of resources is a good enough hash input.
                 let hash = |path: &str| {
@@ -216,7 +222,7 @@ impl Discovery {
                 };
                 let mut index = api::openapi::v3_index(catalog, &hash);
 
-                for remote_service in self.aggregator.all().iter() {
+                for remote_service in self.aggregator.remote_services().iter() {
                     let path = format!("apis/{}/{}", remote_service.group, remote_service.version);
                     let url = format!("/openapi/v3/{path}");
                     index.set_at(&["paths", &path, "serverRelativeURL"], url);
@@ -231,7 +237,7 @@ impl Discovery {
                         if catalog.has_version(&group, &version) =>
                     {
                         let name = format!("/openapi/v3/{group}/{version}");
-                        json(&name, &|| api::openapi::v3_document(catalog, &group, &version))
+                        cached_json(&name, &|| api::openapi::v3_document(catalog, &group, &version))
                     }
                     // client-go fetches every document that the index lists.
                     _ if api::openapi::v3_index(catalog, &|_| String::new())["paths"]
@@ -278,11 +284,11 @@ fn encode_response(value: &Value, format: Format) -> HttpResponse {
 /// Returns the local API groups merged with those of extension API servers.
 fn all_groups(catalog: &api::Catalog, remote: &[Arc<RemoteApiService>]) -> Vec<Group> {
     let mut groups = catalog.groups().to_vec();
-    for RemoteApiService { group, version, .. } in remote.iter().map(|served| &**served) {
+    for RemoteApiService { group, version, .. } in remote.iter().map(|service| &**service) {
         let version = std::borrow::Cow::Owned(version.clone());
-        match groups.iter_mut().find(|known| known.name == *group) {
-            Some(known) if known.versions.contains(&version) => {}
-            Some(known) => known.versions.push(version),
+        match groups.iter_mut().find(|existing| existing.name == *group) {
+            Some(existing) if existing.versions.contains(&version) => {}
+            Some(existing) => existing.versions.push(version),
             None => groups.push(Group { name: group.clone().into(), versions: vec![version] }),
         }
     }
@@ -290,6 +296,7 @@ fn all_groups(catalog: &api::Catalog, remote: &[Arc<RemoteApiService>]) -> Vec<G
     groups
 }
 
+/// Builds the `APIVersions` document served at `/api`.
 fn legacy_versions() -> Value {
     let address = object(&[("clientCIDR", "0.0.0.0/0".into()), ("serverAddress", "".into())]);
     object(&[
@@ -299,6 +306,7 @@ fn legacy_versions() -> Value {
     ])
 }
 
+/// Builds an `APIGroup`. The first version is the preferred one.
 fn api_group(group: &Group) -> Value {
     let version = |version: &str| {
         object(&[
@@ -316,8 +324,8 @@ fn api_group(group: &Group) -> Value {
 }
 
 /// Appends the `APIResource` entries for a resource and its subresources.
-fn push_api_resources(resource: &Resource, list: &mut Vec<Value>) {
-    let mut entry = object(&[
+fn push_api_resources(resource: &Resource, api_resources: &mut Vec<Value>) {
+    let mut api_resource = object(&[
         ("name", resource.plural.as_ref().into()),
         ("singularName", resource.singular.as_ref().into()),
         ("namespaced", Value::Bool(resource.namespaced)),
@@ -326,14 +334,14 @@ fn push_api_resources(resource: &Resource, list: &mut Vec<Value>) {
     ]);
 
     if !resource.short_names.is_empty() {
-        entry.set("shortNames", string_array(&resource.short_names));
+        api_resource.set("shortNames", string_array(&resource.short_names));
     }
     if !resource.categories.is_empty() {
-        entry.set("categories", string_array(&resource.categories));
+        api_resource.set("categories", string_array(&resource.categories));
     }
 
     if resource.stored {
-        entry.set(
+        api_resource.set(
             "storageVersionHash",
             storage_version_hash(&format!(
                 "{}/{}/{}",
@@ -342,28 +350,28 @@ fn push_api_resources(resource: &Resource, list: &mut Vec<Value>) {
         );
     }
 
-    list.push(entry);
-    for sub in &resource.subresources {
-        let mut entry = object(&[
-            ("name", format!("{}/{}", resource.plural, sub.name).into()),
+    api_resources.push(api_resource);
+    for subresource in &resource.subresources {
+        let mut api_resource = object(&[
+            ("name", format!("{}/{}", resource.plural, subresource.name).into()),
             ("singularName", "".into()),
             ("namespaced", Value::Bool(resource.namespaced)),
-            ("kind", sub.kind.as_ref().into()),
-            ("verbs", string_array(&sub.verbs)),
+            ("kind", subresource.kind.as_ref().into()),
+            ("verbs", string_array(&subresource.verbs)),
         ]);
 
-        if !sub.version.is_empty() {
-            entry.set("group", sub.group.as_ref());
-            entry.set("version", sub.version.as_ref());
+        if !subresource.version.is_empty() {
+            api_resource.set("group", subresource.group.as_ref());
+            api_resource.set("version", subresource.version.as_ref());
         }
-        list.push(entry);
+        api_resources.push(api_resource);
     }
 }
 
 /// Computes `storageVersionHash` exactly as upstream, because clients may compare it with a value
 /// that they saw there.
-fn storage_version_hash(stored: &str) -> String {
-    base64::engine::general_purpose::STANDARD.encode(&Sha256::digest(stored)[..8])
+fn storage_version_hash(storage_gvk: &str) -> String {
+    base64::engine::general_purpose::STANDARD.encode(&Sha256::digest(storage_gvk)[..8])
 }
 
 /// Builds the aggregated discovery document (`APIGroupDiscoveryList`) for `/api` if `legacy` is
@@ -380,40 +388,42 @@ fn aggregated_discovery(
 
     let items = groups.map(|group| {
         let versions = group.versions.iter().map(|version| {
+            // An extension API server's resources come from its last availability check.
             let remote_service =
                 remote.iter().find(|s| s.group == group.name && s.version == *version);
             if let Some(remote_service) = remote_service {
-                let (entries, freshness) = match &remote_service.resources {
-                    Ok(entries) => {
-                        (to_aggregated_resources(entries.items(), &group.name, version), "Current")
-                    }
+                let (resources, freshness) = match &remote_service.resources {
+                    Ok(resources) => (
+                        to_aggregated_resources(resources.items(), &group.name, version),
+                        "Current",
+                    ),
                     Err(_) => (Vec::new(), "Stale"),
                 };
 
                 return object(&[
                     ("version", version.as_ref().into()),
-                    ("resources", Value::Array(entries)),
+                    ("resources", Value::Array(resources)),
                     ("freshness", freshness.into()),
                 ]);
             }
 
-            let mut entries: Vec<&Arc<Resource>> =
+            let mut resources: Vec<&Arc<Resource>> =
                 catalog.resources_in_version(&group.name, version).collect();
-            entries.sort_by(|a, b| a.plural.cmp(&b.plural));
+            resources.sort_by(|a, b| a.plural.cmp(&b.plural));
 
-            let entries = entries.into_iter().flat_map(|entry| {
-                let mut plain = Vec::new();
-                push_api_resources(entry, &mut plain);
+            let resources = resources.into_iter().flat_map(|resource| {
+                let mut api_resources = Vec::new();
+                push_api_resources(resource, &mut api_resources);
 
                 // Built-in resources leave the group and version of `responseKind` empty.
                 let (group, version) =
-                    if entry.custom { (&*entry.group, &**version) } else { ("", "") };
-                to_aggregated_resources(&plain, group, version)
+                    if resource.custom { (&*resource.group, &**version) } else { ("", "") };
+                to_aggregated_resources(&api_resources, group, version)
             });
 
             object(&[
                 ("version", version.as_ref().into()),
-                ("resources", Value::Array(entries.collect())),
+                ("resources", Value::Array(resources.collect())),
                 ("freshness", "Current".into()),
             ])
         });
@@ -438,55 +448,64 @@ fn aggregated_discovery(
 
 /// Converts `APIResource` entries to the aggregated format. `group` and `version` are the defaults
 /// for each `responseKind`.
-fn to_aggregated_resources(plain: &[Value], group: &str, version: &str) -> Vec<Value> {
-    let kind = |entry: &Value| {
-        let text = |key: &str, otherwise: &str| match entry[key].text() {
-            "" => Value::from(otherwise),
-            given => given.into(),
+fn to_aggregated_resources(api_resources: &[Value], group: &str, version: &str) -> Vec<Value> {
+    let response_kind = |api_resource: &Value| {
+        let field_or = |key: &str, default: &str| match api_resource[key].text() {
+            "" => Value::from(default),
+            value => value.into(),
         };
 
         object(&[
-            ("group", text("group", group)),
-            ("version", text("version", version)),
-            ("kind", entry["kind"].clone()),
+            ("group", field_or("group", group)),
+            ("version", field_or("version", version)),
+            ("kind", api_resource["kind"].clone()),
         ])
     };
 
-    let mut entries: Vec<Value> = Vec::new();
-    for entry in plain.iter().filter(|entry| !entry["name"].text().contains('/')) {
-        let scope =
-            if entry["namespaced"].as_bool() == Some(true) { "Namespaced" } else { "Cluster" };
-        let mut new = object(&[
-            ("resource", entry["name"].clone()),
-            ("responseKind", kind(entry)),
+    // The legacy format lists subresources as `parent/name`. The aggregated one nests them in their
+    // parent.
+    let mut aggregated: Vec<Value> = Vec::new();
+    for api_resource in
+        api_resources.iter().filter(|api_resource| !api_resource["name"].text().contains('/'))
+    {
+        let scope = if api_resource["namespaced"].as_bool() == Some(true) {
+            "Namespaced"
+        } else {
+            "Cluster"
+        };
+        let mut discovered = object(&[
+            ("resource", api_resource["name"].clone()),
+            ("responseKind", response_kind(api_resource)),
             ("scope", scope.into()),
-            ("singularResource", entry["singularName"].clone()),
-            ("verbs", entry["verbs"].clone()),
+            ("singularResource", api_resource["singularName"].clone()),
+            ("verbs", api_resource["verbs"].clone()),
         ]);
 
-        for list in ["shortNames", "categories"].into_iter().filter(|list| entry.has(list)) {
-            new.set(list, entry[list].clone());
+        for field in
+            ["shortNames", "categories"].into_iter().filter(|field| api_resource.has(field))
+        {
+            discovered.set(field, api_resource[field].clone());
         }
 
-        let subresources = plain.iter().filter_map(|subresource| {
+        let subresources = api_resources.iter().filter_map(|subresource| {
             let (parent, name) = subresource["name"].text().split_once('/')?;
             let fields = [
                 ("subresource", name.into()),
-                ("responseKind", kind(subresource)),
+                ("responseKind", response_kind(subresource)),
                 ("verbs", subresource["verbs"].clone()),
             ];
-            (parent == entry["name"].text()).then(|| object(&fields))
+            (parent == api_resource["name"].text()).then(|| object(&fields))
         });
 
         let subresources: Vec<Value> = subresources.collect();
         if !subresources.is_empty() {
-            new.set("subresources", Value::Array(subresources));
+            discovered.set("subresources", Value::Array(subresources));
         }
 
-        entries.push(new);
+        aggregated.push(discovered);
     }
 
-    entries
+    aggregated
 }
 
 fn version_info() -> Value {
@@ -500,6 +519,7 @@ fn version_info() -> Value {
     })
 }
 
+/// Returns the sorted paths that `/` lists.
 fn root_paths(catalog: &api::Catalog) -> Vec<String> {
     let mut paths: Vec<String> = [
         "/.well-known/openid-configuration",

@@ -156,23 +156,23 @@ async fn first_message<T>(input: &mut Streaming<T>) -> Result<Option<T>, Status>
     message.unwrap_or_else(|_| Err(to_grpc_status(&body_timeout_error())))
 }
 
-fn write_options(given: Option<pb::Options>) -> Result<WriteOptions, ApiError> {
-    let given = given.unwrap_or_default();
-    let validation = match given.field_validation.as_str() {
+fn write_options(options: Option<pb::Options>) -> Result<WriteOptions, ApiError> {
+    let options = options.unwrap_or_default();
+    let validation = match options.field_validation.as_str() {
         "" | "Warn" => FieldValidation::Warn,
         "Ignore" => FieldValidation::Ignore,
         "Strict" => FieldValidation::Strict,
-        other => {
+        unsupported => {
             let mut errors = apimachinery::error::FieldErrors::new();
-            errors.not_supported("fieldValidation", other, &["Ignore", "Strict", "Warn"]);
+            errors.not_supported("fieldValidation", unsupported, &["Ignore", "Strict", "Warn"]);
             return Err(ApiError::invalid("meta.k8s.io", "Options", "", errors));
         }
     };
 
-    let manager_given = !given.field_manager.is_empty();
-    let manager = if manager_given { given.field_manager } else { "unknown".into() };
+    let manager_given = !options.field_manager.is_empty();
+    let manager = if manager_given { options.field_manager } else { "unknown".into() };
     Ok(WriteOptions {
-        dry_run: given.dry_run,
+        dry_run: options.dry_run,
         manager,
         manager_given,
         validation,
@@ -348,12 +348,12 @@ impl GrpcService {
     }
 }
 
-type Streamed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Objects for GrpcService {
-    type ListStream = Streamed<pb::ListChunk>;
-    type WatchStream = Streamed<pb::WatchEvent>;
+    type ListStream = ResponseStream<pb::ListChunk>;
+    type WatchStream = ResponseStream<pb::WatchEvent>;
 
     async fn get(&self, call: Call<pb::GetRequest>) -> Result<Reply<pb::Object>, Status> {
         let user = authenticated_user(&call)?;
@@ -362,7 +362,7 @@ impl Objects for GrpcService {
 
         let projection = match message.projection {
             None => Projection::all_fields(),
-            given => self.build_projection(given, message.key.as_ref())?,
+            requested => self.build_projection(requested, message.key.as_ref())?,
         };
 
         let call = ObjectCall { user, key: message.key, subresource: message.subresource, action };
@@ -395,8 +395,8 @@ impl Objects for GrpcService {
             let chunk = next_chunk(&mut items, &projection);
 
             // The last chunk carries the token, and is sent even when it is empty.
-            let last = items.len() == 0;
-            let token = if last { Some(token.take()?) } else { None };
+            let is_last_chunk = items.len() == 0;
+            let token = if is_last_chunk { Some(token.take()?) } else { None };
             Some(chunk.map_err(|error| to_grpc_status(&error)).map(|items| pb::ListChunk {
                 revision,
                 items,
@@ -413,19 +413,24 @@ impl Objects for GrpcService {
         let user = authenticated_user(&call)?;
         let message = call.into_inner();
         let projection = self.build_projection(message.projection, message.key.as_ref())?;
-        let initial = message.revision == 0;
-        let version = if initial { String::new() } else { message.revision.to_string() };
+        let wants_initial_events = message.revision == 0;
+        let version =
+            if wants_initial_events { String::new() } else { message.revision.to_string() };
 
         let action = Action::Watch(WatchOptions {
             list: ListOptions {
                 labels: message.label_selector,
                 fields: message.field_selector,
                 version,
-                version_match: if initial { "NotOlderThan".into() } else { String::new() },
+                version_match: if wants_initial_events {
+                    "NotOlderThan".into()
+                } else {
+                    String::new()
+                },
                 ..ListOptions::default()
             },
             bookmarks: true,
-            initial_events: initial.then_some(true),
+            initial_events: wants_initial_events.then_some(true),
             timeout: None,
         });
 
@@ -439,7 +444,7 @@ impl Objects for GrpcService {
             loop {
                 let event = match tokio::time::timeout(BOOKMARK_INTERVAL, watcher.next()).await {
                     Ok(event) => Some(event.map_err(|error| to_grpc_status(&error))?),
-                    Err(_quiet) => watcher.bookmark(),
+                    Err(_elapsed) => watcher.bookmark(),
                 };
 
                 if let Some(event) = event {
@@ -575,43 +580,45 @@ impl Objects for GrpcService {
                 .map_err(|error| to_grpc_status(&error))?;
         }
 
-        let changed = |row: &Resource| {
-            let is_visible =
-                wants_changed && row.has_verb("watch") && self.authorizer.may_watch(&user, row);
+        // A resource's last change is reported only to users who may watch it.
+        let last_change_revision = |resource: &Resource| {
+            let is_visible = wants_changed
+                && resource.has_verb("watch")
+                && self.authorizer.may_watch(&user, resource);
             if is_visible {
-                self.registry.storage.resource_cache(row).last_change_revision()
+                self.registry.storage.resource_cache(resource).last_change_revision()
             } else {
                 0
             }
         };
 
-        let texts = |list: &[std::borrow::Cow<'static, str>]| -> Vec<String> {
+        let to_strings = |list: &[std::borrow::Cow<'static, str>]| -> Vec<String> {
             list.iter().map(ToString::to_string).collect()
         };
         let catalog = self.registry.storage.catalog.load();
 
-        let kinds = catalog.all().iter().map(|row| pb::ResourceKind {
+        let kinds = catalog.all().iter().map(|resource| pb::ResourceKind {
             resource: Some(pb::Resource {
-                group: row.group.to_string(),
-                version: row.version.to_string(),
-                resource: row.plural.to_string(),
+                group: resource.group.to_string(),
+                version: resource.version.to_string(),
+                resource: resource.plural.to_string(),
             }),
-            kind: row.kind.to_string(),
-            singular: row.singular.to_string(),
-            short_names: texts(&row.short_names),
-            categories: texts(&row.categories),
-            namespaced: row.namespaced,
-            verbs: texts(&row.verbs),
-            subresources: row.subresources.iter().map(|s| s.name.to_string()).collect(),
-            columns: row.columns.iter().map(column).collect(),
-            changed: changed(row),
+            kind: resource.kind.to_string(),
+            singular: resource.singular.to_string(),
+            short_names: to_strings(&resource.short_names),
+            categories: to_strings(&resource.categories),
+            namespaced: resource.namespaced,
+            verbs: to_strings(&resource.verbs),
+            subresources: resource.subresources.iter().map(|s| s.name.to_string()).collect(),
+            columns: resource.columns.iter().map(to_proto_column).collect(),
+            changed: last_change_revision(resource),
         });
 
         Ok(Reply::new(pb::ResourcesReply { kinds: kinds.collect() }))
     }
 }
 
-fn column(column: &api::resource::Column) -> pb::Column {
+fn to_proto_column(column: &api::resource::Column) -> pb::Column {
     pb::Column { name: column.name.to_string(), wide: column.priority > 0 }
 }
 

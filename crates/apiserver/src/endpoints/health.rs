@@ -16,34 +16,34 @@ pub(crate) fn serve_health(
 ) -> Option<HttpResponse> {
     let mut parts = path.trim_start_matches('/').splitn(2, '/');
     let endpoint = parts.next().filter(|e| matches!(*e, "healthz" | "livez" | "readyz"))?;
-    let unready = ctx.health.failing_checks();
+    let failing_checks = ctx.health.failing_checks();
     let mut checks = vec!["ping", "etcd"];
 
     if endpoint == "readyz" {
         checks.extend(["informer-sync", "shutdown"]);
     }
 
-    let plain = "text/plain; charset=utf-8";
+    let content_type = "text/plain; charset=utf-8";
     if let Some(check) = parts.next() {
         return Some(match checks.contains(&check) {
-            true if unready.contains(&check) => full_response(
+            true if failing_checks.contains(&check) => full_response(
                 StatusCode::INTERNAL_SERVER_ERROR,
-                plain,
+                content_type,
                 "internal server error: not ready\n",
             ),
-            true => full_response(StatusCode::OK, plain, "ok"),
-            false => full_response(StatusCode::NOT_FOUND, plain, "404 page not found\n"),
+            true => full_response(StatusCode::OK, content_type, "ok"),
+            false => full_response(StatusCode::NOT_FOUND, content_type, "404 page not found\n"),
         });
     }
 
     let excluded = query.all("exclude");
     let failed: Vec<&&str> = checks
         .iter()
-        .filter(|check| unready.contains(*check) && !excluded.iter().any(|e| e == **check))
+        .filter(|check| failing_checks.contains(*check) && !excluded.iter().any(|e| e == **check))
         .collect();
 
     if failed.is_empty() && query.get("verbose").is_none() {
-        return Some(full_response(StatusCode::OK, plain, "ok"));
+        return Some(full_response(StatusCode::OK, content_type, "ok"));
     }
 
     let mut body = String::new();
@@ -65,5 +65,5 @@ pub(crate) fn serve_health(
     };
     body.push_str(&format!("{endpoint} check {outcome}\n"));
 
-    Some(full_response(code, plain, body))
+    Some(full_response(code, content_type, body))
 }

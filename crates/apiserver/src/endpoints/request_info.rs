@@ -19,13 +19,13 @@ pub(crate) enum RequestInfo {
 
 impl RequestInfo {
     /// Returns the info that the filter chain attached to a request, or parses it if there is none.
-    pub(crate) fn of<B>(request: &http::Request<B>) -> Arc<Self> {
+    pub(crate) fn for_request<B>(request: &http::Request<B>) -> Arc<Self> {
         if let Some(info) = request.extensions().get::<Arc<Self>>() {
             return info.clone();
         }
 
         Arc::new(if is_grpc(request.headers()) {
-            Self::Grpc(GrpcMethodKind::of(request.uri().path()))
+            Self::Grpc(GrpcMethodKind::from_path(request.uri().path()))
         } else {
             Self::Rest(RestRequestInfo::new(request.method(), request.uri()))
         })
@@ -70,7 +70,7 @@ pub(crate) enum GrpcMethodKind {
 }
 
 impl GrpcMethodKind {
-    fn of(path: &str) -> Self {
+    fn from_path(path: &str) -> Self {
         if path.starts_with("/grpc.reflection.") {
             return Self::Reflection;
         }
@@ -106,7 +106,7 @@ impl RestRequestInfo {
             RequestTarget::Resource(path) => Some(path),
             _ => None,
         };
-        let verb = resource_path.and_then(|path| Verb::of(method, path, &query));
+        let verb = resource_path.and_then(|path| Verb::from_request(method, path, &query));
         let authorization_verb =
             match resource_path.and_then(|path| authorization_verb(method, path, verb)) {
                 Some(verb) => verb.as_str().into(),
@@ -172,7 +172,7 @@ pub(crate) enum Verb {
 
 impl Verb {
     /// Derives the verb from the method, path and query.
-    fn of(method: &Method, path: &ResourcePath, query: &Query) -> Option<Self> {
+    fn from_request(method: &Method, path: &ResourcePath, query: &Query) -> Option<Self> {
         let has_name = !path.name.is_empty();
         Some(match *method {
             Method::GET if path.watch => Self::Watch,

@@ -105,12 +105,14 @@ fn connect_options(
         options.set(flag, true);
     }
 
-    let texts = |key: &str| -> Vec<Value> { query.all(key).into_iter().map(Value::from).collect() };
+    let query_values =
+        |key: &str| -> Vec<Value> { query.all(key).into_iter().map(Value::from).collect() };
     let container = query.get("container").map(Value::from);
-    let rest = Some(path.proxy_path.as_str()).filter(|rest| !rest.is_empty()).map(Value::from);
-    let command = Some(texts("command")).filter(|list| !list.is_empty()).map(Value::Array);
+    let proxy_path =
+        Some(path.proxy_path.as_str()).filter(|proxy_path| !proxy_path.is_empty()).map(Value::from);
+    let command = Some(query_values("command")).filter(|list| !list.is_empty()).map(Value::Array);
 
-    for (key, value) in [("container", container), ("path", rest), ("command", command)] {
+    for (key, value) in [("container", container), ("path", proxy_path), ("command", command)] {
         value.into_iter().for_each(|value| options.set(key, value));
     }
 
@@ -163,8 +165,8 @@ async fn serve_logs(
 
     let frames = chunks.map(|chunk| chunk.map(|chunk| Frame::data(chunk.data)));
     let mut response = http::Response::new(HttpBody::new(StreamBody::new(frames)));
-    let text = HeaderValue::from_static("text/plain");
-    response.headers_mut().insert(header::CONTENT_TYPE, text);
+    let content_type = HeaderValue::from_static("text/plain");
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
 
     Ok(response)
 }

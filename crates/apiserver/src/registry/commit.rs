@@ -68,13 +68,13 @@ impl EncodedObject {
 }
 
 impl Registry {
-    /// Stores an object if its key is at revision `expected` (0 means absent) and all other
+    /// Stores an object if its key is at `expected_revision` (0 means absent) and all other
     /// preconditions hold.
     pub(crate) async fn put(
         &self,
         resource: &Resource,
         object: &EncodedObject,
-        expected: i64,
+        expected_revision: i64,
         extras: TxnExtras,
     ) -> Result<CommitResult, ApiError> {
         let key = object.key.clone();
@@ -82,38 +82,40 @@ impl Registry {
         let lease = if resource.storage_prefix == "events" { self.event_lease().await? } else { 0 };
         let write = Write::Put { key: key.clone(), value, lease };
 
-        match self.transact(resource, key, write, expected, extras).await? {
+        match self.transact(resource, key, write, expected_revision, extras).await? {
             Ok(revision) => Ok(CommitResult::Done(object.entry(revision))),
-            Err(other) => Ok(other),
+            Err(failure) => Ok(failure),
         }
     }
 
-    /// Deletes an object if it is still at the revision of `entry`. `last` is the final state to
-    /// return to the client.
+    /// Deletes an object if it is still at the revision of `entry`. `final_state` is returned to
+    /// the client.
     pub(crate) async fn remove(
         &self,
         resource: &Resource,
-        last: EncodedObject,
+        final_state: EncodedObject,
         entry: &Entry,
         extras: TxnExtras,
     ) -> Result<CommitResult, ApiError> {
-        let write = Write::Delete { key: last.key.clone() };
-        match self.transact(resource, last.key, write, entry.revision, extras).await? {
-            Ok(revision) => Ok(CommitResult::Done(Entry::new(&last.value, revision))),
-            Err(other) => Ok(other),
+        let write = Write::Delete { key: final_state.key.clone() };
+        match self.transact(resource, final_state.key, write, entry.revision, extras).await? {
+            Ok(revision) => Ok(CommitResult::Done(Entry::new(&final_state.value, revision))),
+            Err(failure) => Ok(failure),
         }
     }
 
+    /// Commits `write` together with `extras`. The inner result is the new revision, or the reason
+    /// why the transaction failed.
     async fn transact(
         &self,
         resource: &Resource,
         key: Bytes,
         write: Write,
-        expected: i64,
+        expected_revision: i64,
         extras: TxnExtras,
     ) -> Result<Result<i64, CommitResult>, ApiError> {
-        let mut expect = vec![Precondition { key, revision: expected }];
-        expect.extend(extras.expect);
+        let mut expect = vec![Precondition { key, revision: expected_revision }];
+        expect.extend(extras.preconditions);
 
         let mut writes = vec![write];
         writes.extend(extras.writes);
@@ -132,7 +134,7 @@ impl Registry {
                 Ok(Ok(revision))
             }
             TxnResult::Failed(current) => {
-                if current.as_ref().map_or(0, |stored| stored.revision) == expected {
+                if current.as_ref().map_or(0, |stored| stored.revision) == expected_revision {
                     return Ok(Err(CommitResult::PreconditionFailed));
                 }
                 Ok(Err(CommitResult::Conflict(current.as_ref().map(Entry::from_stored))))
@@ -140,11 +142,11 @@ impl Registry {
         }
     }
 
-    /// The lease for events written now.
+    /// Returns the lease for Events written now, granting a new one after `LEASE_REUSE_DURATION`.
     async fn event_lease(&self) -> Result<i64, ApiError> {
         let now = self.clock.monotonic();
-        if let Some((lease, since)) = *self.event_lease_cache.0.lock()
-            && now.saturating_sub(since) < LEASE_REUSE_DURATION
+        if let Some((lease, granted_at)) = *self.event_lease_cache.0.lock()
+            && now.saturating_sub(granted_at) < LEASE_REUSE_DURATION
         {
             return Ok(lease);
         }

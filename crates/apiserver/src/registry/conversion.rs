@@ -62,10 +62,12 @@ impl Registry {
         resource: &Resource,
         mut object: Value,
     ) -> Result<EncodedObject, ApiError> {
-        if let Some(form) = resource.conversion.as_ref().filter(|form| !form.webhook.is_null()) {
+        if let Some(conversion) =
+            resource.conversion.as_ref().filter(|conversion| !conversion.webhook.is_null())
+        {
             let version = resource.storage_api_version();
             let results =
-                convert(&self.storage.cache, resource, form, &version, vec![object]).await?;
+                convert(&self.storage.cache, resource, conversion, &version, vec![object]).await?;
             object = results.into_iter().next().unwrap_or_default();
         }
 

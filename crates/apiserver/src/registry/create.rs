@@ -72,12 +72,12 @@ impl Registry {
         dry_run: bool,
     ) -> Result<std::sync::Arc<Entry>, ApiError> {
         let resource = &request.resource;
-        let generated = apimachinery::meta::name(&object).is_empty()
+        let uses_generate_name = apimachinery::meta::name(&object).is_empty()
             && !apimachinery::meta::generate_name(&object).is_empty();
 
         for _ in 0..MAX_GENERATE_NAME_ATTEMPTS {
             // Only a generated name can be retried, so only then is a copy needed.
-            let new = if generated { object.clone() } else { std::mem::take(&mut object) };
+            let new = if uses_generate_name { object.clone() } else { std::mem::take(&mut object) };
             let mut candidate = self.prepare_for_create(request, new, tracking).await?;
             if dry_run {
                 // A dry run reports what would be allocated without committing it.
@@ -98,8 +98,8 @@ impl Registry {
             }
 
             match self.store_new(request, candidate).await {
-                Err(ApiError::GeneratedNameTaken { .. }) if generated => {}
-                done => return done,
+                Err(ApiError::GeneratedNameTaken { .. }) if uses_generate_name => {}
+                result => return result,
             }
         }
 
@@ -148,6 +148,7 @@ impl Registry {
         let mut guard = None;
 
         for attempt in 0..MAX_CREATE_ATTEMPTS {
+            // Validating admission runs again only if the allocations may have changed.
             let mut extras = match attempt == 0 || resources::allocates(resource) {
                 true => self.admit_new(request, &mut object).await?,
                 false => TxnExtras::default(),
@@ -165,7 +166,7 @@ impl Registry {
             let preconditions =
                 admission::plugins::namespace_lifecycle::create_preconditions(&attrs).await?;
             extras
-                .expect
+                .preconditions
                 .extend(preconditions.into_iter().filter(|_| attempt < MAX_GUARDED_ATTEMPTS));
             resource_quota::charge_quota(
                 &self.storage,

@@ -63,17 +63,17 @@ fn require_type_meta(value: &Value, body: &Body, resource: &Resource) -> Result<
 
 /// Handles strict decoding errors according to `fieldValidation`.
 pub(crate) fn handle_strict_errors(
-    strict: &[String],
+    strict_errors: &[String],
     resource: &Resource,
     validation: FieldValidation,
     warnings: &Warnings,
 ) -> Result<(), ApiError> {
     match validation {
         FieldValidation::Ignore => {}
-        FieldValidation::Warn => warnings.add(strict.iter().cloned()),
-        FieldValidation::Strict if strict.is_empty() => {}
+        FieldValidation::Warn => warnings.add(strict_errors.iter().cloned()),
+        FieldValidation::Strict if strict_errors.is_empty() => {}
         FieldValidation::Strict => {
-            return Err(strict_error(&resource.version, &resource.kind, strict));
+            return Err(strict_error(&resource.version, &resource.kind, strict_errors));
         }
     }
 
@@ -106,16 +106,14 @@ fn check_kind(value: &Value, resource: &Resource) -> Result<(), ApiError> {
         return Ok(());
     }
 
-    let (group, api_version_name) = apimachinery::meta::split_api_version(version);
-    let is_known = apimachinery::schema::type_for_kind(group, api_version_name, kind).is_some()
-        || (group == resource.group && kind == resource.kind && api_version_name.contains("beta"));
+    let (group, version_name) = apimachinery::meta::split_api_version(version);
+    let is_known = apimachinery::schema::type_for_kind(group, version_name, kind).is_some()
+        || (group == resource.group && kind == resource.kind && version_name.contains("beta"));
 
     if !resource.custom && (!is_known || kind != resource.kind) {
         let detail = if is_known {
             let internal_name = resource.internal_name();
-            format!(
-                "converting ({api_version_name}.{kind}) to ({internal_name}): unknown conversion"
-            )
+            format!("converting ({version_name}.{kind}) to ({internal_name}): unknown conversion")
         } else {
             format!(
                 "no kind {kind:?} is registered for version {version:?} in scheme \
@@ -124,7 +122,7 @@ fn check_kind(value: &Value, resource: &Resource) -> Result<(), ApiError> {
         };
 
         return Err(ApiError::BadRequest(format!(
-            "{kind} in version {api_version_name:?} cannot be handled as a {}: {detail}",
+            "{kind} in version {version_name:?} cannot be handled as a {}: {detail}",
             resource.kind
         )));
     }

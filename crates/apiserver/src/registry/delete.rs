@@ -73,7 +73,7 @@ impl Registry {
     ) -> Result<(Arc<Entry>, bool), ApiError> {
         let resource = &request.resource;
         let mut current = self.storage.resource_cache(resource).get(&request.key());
-        let mut fresh = false;
+        let mut read_from_store = false;
         let mut options = options.clone();
 
         for _ in 0..MAX_ATTEMPTS {
@@ -84,8 +84,8 @@ impl Registry {
 
             let (action, old) = match planned {
                 // The error may stem from a stale cache, so reread from the store once.
-                Err(error) if !fresh => {
-                    fresh = true;
+                Err(error) if !read_from_store => {
+                    read_from_store = true;
                     if !self.refresh_from_store(request, &mut current).await? {
                         return Err(error);
                     }
@@ -117,13 +117,13 @@ impl Registry {
                     let ready = self.encode_for_storage(resource, *object).await?;
                     let marked = self.put(resource, &ready, entry.revision, extras).await?;
 
-                    if let (CommitResult::Done(now), true) = (&marked, removable) {
+                    if let (CommitResult::Done(latest), true) = (&marked, removable) {
                         // Watchers see the grace period drop to zero before they see the deletion.
-                        current = Some(now.clone());
+                        current = Some(latest.clone());
 
-                        // the precondition held, and this write changed the version
+                        // The precondition held, and this write changed the version.
                         options.version = None;
-                        fresh = true;
+                        read_from_store = true;
                         continue;
                     }
 
@@ -133,9 +133,9 @@ impl Registry {
 
             match committed {
                 CommitResult::Done(entry) => return Ok((entry, removed)),
-                CommitResult::Conflict(now) => {
-                    current = now;
-                    fresh = true;
+                CommitResult::Conflict(latest) => {
+                    current = latest;
+                    read_from_store = true;
                 }
                 CommitResult::PreconditionFailed => {}
             }
@@ -216,21 +216,22 @@ impl Registry {
 fn decide_deletion(
     resource: &Resource,
     mut object: Value,
-    before: &Value,
+    original: &Value,
     options: &DeleteOptions,
     now: jiff::Timestamp,
 ) -> DeleteAction {
     resources::before_delete(resource, &mut object, now);
     apply_propagation_policy(resource, &mut object, options);
 
-    let graceful = resources::grace_period_seconds(resource, &object, options.grace_period_seconds);
-    let grace_seconds = graceful.unwrap_or(0);
-    let deleting = apimachinery::meta::deletion_timestamp(&object).is_some();
-    let blocked = apimachinery::meta::finalizers(&object).next().is_some()
+    let grace_period =
+        resources::grace_period_seconds(resource, &object, options.grace_period_seconds);
+    let grace_seconds = grace_period.unwrap_or(0);
+    let is_terminating = apimachinery::meta::deletion_timestamp(&object).is_some();
+    let is_blocked = apimachinery::meta::finalizers(&object).next().is_some()
         || resources::blocks_deletion(resource, &object);
 
     // A repeated delete can only shorten the grace period.
-    if deleting {
+    if is_terminating {
         let current_grace_seconds =
             object.int_at(&["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0);
         if grace_seconds < current_grace_seconds
@@ -245,7 +246,7 @@ fn decide_deletion(
                 grace_seconds,
             );
         }
-    } else if graceful.is_some() || blocked {
+    } else if grace_period.is_some() || is_blocked {
         set_deletion_timestamp(&mut object, now, 0, grace_seconds);
         if apimachinery::meta::generation(&object) > 0 {
             let generation = apimachinery::meta::generation(&object) + 1;
@@ -256,12 +257,12 @@ fn decide_deletion(
     resources::on_terminating(resource, &mut object);
     let current_grace_seconds =
         object.int_at(&["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0);
-    let changed = object != *before;
-    let grace_shortened = deleting && !blocked && changed && !options.dry_run;
+    let changed = object != *original;
+    let grace_shortened = is_terminating && !is_blocked && changed && !options.dry_run;
 
     // Stored objects carry no `resourceVersion`.
     object.remove_at(&["metadata", "resourceVersion"]);
-    if !blocked && current_grace_seconds == 0 && !grace_shortened {
+    if !is_blocked && current_grace_seconds == 0 && !grace_shortened {
         return DeleteAction::Remove(Box::new(object));
     }
 
@@ -277,8 +278,12 @@ fn set_deletion_timestamp(
     grace_seconds: i64,
 ) {
     let shift = jiff::SignedDuration::from_secs(grace_seconds - current_grace_seconds);
-    let end = deadline.checked_add(shift).unwrap_or(deadline);
-    apimachinery::meta::set_field(object, "deletionTimestamp", apimachinery::time::format(end));
+    let new_deadline = deadline.checked_add(shift).unwrap_or(deadline);
+    apimachinery::meta::set_field(
+        object,
+        "deletionTimestamp",
+        apimachinery::time::format(new_deadline),
+    );
     apimachinery::meta::metadata_mut(object).set("deletionGracePeriodSeconds", grace_seconds);
 }
 
@@ -364,8 +369,8 @@ fn validate_delete_options(options: &DeleteOptions) -> Result<(), ApiError> {
     }
 
     if options.dry_run_given.iter().any(|d| d != "All") {
-        let given = options.dry_run_given.iter().map(|d| Value::from(d.as_str())).collect();
-        errors.not_supported("dryRun", Value::Array(given), &["All"]);
+        let values = options.dry_run_given.iter().map(|d| Value::from(d.as_str())).collect();
+        errors.not_supported("dryRun", Value::Array(values), &["All"]);
     }
 
     if let Some(policy) = &options.propagation

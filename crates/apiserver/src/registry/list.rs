@@ -32,7 +32,7 @@ pub(crate) struct SelectionPredicate {
     fields: FieldSelector,
     resource: Arc<Resource>,
     /// The fields that `selectable_attrs` reads.
-    keep: FieldFilter,
+    projection: FieldFilter,
 }
 
 impl SelectionPredicate {
@@ -61,7 +61,7 @@ impl SelectionPredicate {
         Ok(Self {
             labels,
             fields,
-            keep: selectable_projection(resource),
+            projection: selectable_projection(resource),
             resource: resource.clone(),
         })
     }
@@ -90,13 +90,14 @@ impl SelectionPredicate {
             return true;
         }
 
-        let attrs =
-            entry.selectable(|| &self.keep, |object| selectable_attrs(&self.resource, object));
+        let attrs = entry
+            .selectable(|| &self.projection, |object| selectable_attrs(&self.resource, object));
         let label = |key: &str| attrs.at(&["labels", key]).and_then(Value::as_str);
 
         self.labels.matches_with(label)
             && self.fields.requirements.iter().all(|requirement| {
-                let found = attrs.at(&["fields", &requirement.field]).and_then(Value::as_str);
+                let cached_value =
+                    attrs.at(&["fields", &requirement.field]).and_then(Value::as_str);
 
                 // The cached attributes may lack the field if they were built for the other Events
                 // API group, or before the CRD made it selectable.
@@ -104,7 +105,8 @@ impl SelectionPredicate {
                     field_value(&self.resource, &entry.parse(), &requirement.field)
                         == requirement.value
                 };
-                found.map_or_else(reparse, |found| found == requirement.value) == requirement.equals
+                cached_value.map_or_else(reparse, |cached_value| cached_value == requirement.value)
+                    == requirement.equals
             })
     }
 }
@@ -170,19 +172,20 @@ pub(crate) struct ContinueToken {
 
 impl ContinueToken {
     pub(crate) fn decode(token: &str) -> Result<Self, ApiError> {
-        let bad = |detail: &str| {
+        let invalid_token = |detail: &str| {
             ApiError::BadRequest(format!(
                 "invalid continue token: continue key is not valid: {detail}"
             ))
         };
 
-        let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|e| bad(&e.to_string()))?;
-        let value = apimachinery::codec::json::parse(&bytes).map_err(|e| bad(&e.message()))?;
+        let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|e| invalid_token(&e.to_string()))?;
+        let value =
+            apimachinery::codec::json::parse(&bytes).map_err(|e| invalid_token(&e.message()))?;
         match (value.str_at(&["v"]), value.int_at(&["rv"]), value.str_at(&["start"])) {
             (Some("meta.k8s.io/v1"), Some(revision), Some(after)) => {
                 Ok(Self { revision, after: after.to_owned() })
             }
-            _ => Err(bad("incorrect encoding of start key")),
+            _ => Err(invalid_token("incorrect encoding of start key")),
         }
     }
 
@@ -200,7 +203,7 @@ impl ContinueToken {
 fn is_exact(options: &ListOptions) -> bool {
     match options.version_match.as_str() {
         "" => options.limit > 0 && !matches!(options.version.as_str(), "" | "0"),
-        matching => matching == "Exact",
+        version_match => version_match == "Exact",
     }
 }
 
@@ -208,27 +211,27 @@ fn is_exact(options: &ListOptions) -> bool {
 pub(crate) fn validate_list_options(options: &ListOptions) -> Result<(), ApiError> {
     let mut errors = FieldErrors::new();
     let field = "resourceVersionMatch";
-    let matching = options.version_match.as_str();
+    let version_match = options.version_match.as_str();
     let has_continue = !options.continue_token.is_empty();
 
-    if has_continue && matching.is_empty() && !matches!(options.version.as_str(), "" | "0") {
+    if has_continue && version_match.is_empty() && !matches!(options.version.as_str(), "" | "0") {
         return Err(ApiError::BadRequest(
             "specifying resource version is not allowed when using continue".into(),
         ));
     }
 
-    for (is_forbidden, when) in [
+    for (is_forbidden, condition) in [
         (options.version.is_empty(), "unless resourceVersion is provided"),
         (has_continue, "when continue is provided"),
     ] {
-        if is_forbidden && !matching.is_empty() {
-            errors.forbidden(field, format!("resourceVersionMatch is forbidden {when}"));
+        if is_forbidden && !version_match.is_empty() {
+            errors.forbidden(field, format!("resourceVersionMatch is forbidden {condition}"));
         }
     }
 
-    if !matches!(matching, "" | "Exact" | "NotOlderThan") {
-        errors.not_supported(field, matching, &["Exact", "NotOlderThan", ""]);
-    } else if matching == "Exact" && options.version == "0" {
+    if !matches!(version_match, "" | "Exact" | "NotOlderThan") {
+        errors.not_supported(field, version_match, &["Exact", "NotOlderThan", ""]);
+    } else if version_match == "Exact" && options.version == "0" {
         errors.forbidden(
             field,
             "resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"",
@@ -306,6 +309,7 @@ impl Registry {
             ));
         }
 
+        // An exact list and every page after the first are served at one fixed revision.
         let pinned = exact || !after.is_empty();
         if pinned {
             self.storage.wait_for_revision(revision).await?;
@@ -323,8 +327,10 @@ impl Registry {
         // Read one extra item to learn whether another page follows.
         let paged = limit > 0 && filter.is_empty();
         let max_items = if paged { limit.saturating_add(1) } else { usize::MAX };
-        let unpaged = |(found, changed): (KeyedEntries, i64)| Some((found, changed, 0_i64));
+        let unpaged = |(found, last_change): (KeyedEntries, i64)| Some((found, last_change, 0_i64));
 
+        // Use the narrowest index that the selector allows. `None` means that the history no longer
+        // reaches the revision.
         let cached = match (filter.name(), filter.node()) {
             _ if pinned => cache.page(&prefix, &after, revision, max_items),
             (Some(name), _) if !resource.namespaced || !prefix.is_empty() => {
@@ -334,7 +340,7 @@ impl Registry {
             _ => cache.page(&prefix, "", i64::MAX, max_items),
         };
 
-        let (found, changed, unread) = match cached {
+        let (found, last_change, unread_count) = match cached {
             Some(cached) => cached,
             None => {
                 // Filter while reading, so that one page does not load the whole resource. Custom
@@ -346,7 +352,7 @@ impl Registry {
                     max_items
                 };
 
-                let (found, unread) = self
+                let (found, unread_count) = self
                     .list_from_store(
                         resource,
                         &request.namespace,
@@ -356,7 +362,7 @@ impl Registry {
                         early_filter,
                     )
                     .await?;
-                (found, revision, unread)
+                (found, revision, unread_count)
             }
         };
 
@@ -369,8 +375,11 @@ impl Registry {
             found
         };
 
-        let page = paginate(found, &filter, limit, revision.max(changed));
-        Ok(ListPage { remaining: page.remaining.map(|read| read + unread), ..page })
+        let page = paginate(found, &filter, limit, revision.max(last_change));
+        Ok(ListPage {
+            remaining: page.remaining.map(|already_read| already_read + unread_count),
+            ..page
+        })
     }
 
     /// Reads from the store, at `revision`, up to `max_items` objects that follow `after` and match
@@ -390,8 +399,9 @@ impl Registry {
         let list_error = |error| match error {
             // Offer a token that continues at the latest revision.
             StoreError::Compacted if !after.is_empty() => {
-                let rest = ContinueToken { revision: LATEST_REVISION, after: after.to_owned() };
-                ApiError::ExpiredContinue { continue_token: rest.encode() }
+                let next_token =
+                    ContinueToken { revision: LATEST_REVISION, after: after.to_owned() };
+                ApiError::ExpiredContinue { continue_token: next_token.encode() }
             }
             StoreError::Compacted => {
                 ApiError::Expired("The resourceVersion for the provided list is too old.".into())
@@ -430,20 +440,20 @@ pub(crate) struct ListPage {
 
 /// Filters the objects and truncates them to `limit`, setting the continue token.
 fn paginate(
-    found: KeyedEntries,
+    candidates: KeyedEntries,
     filter: &SelectionPredicate,
     limit: usize,
     revision: i64,
 ) -> ListPage {
-    let total = found.len();
+    let total = candidates.len();
     let limit = if limit == 0 { usize::MAX } else { limit };
     let mut entries = Vec::with_capacity(total.min(limit));
-    let mut seen = 0;
+    let mut scanned = 0;
     let mut has_more = false;
 
-    for (key, entry) in found {
+    for (key, entry) in candidates {
         if !filter.matches(&entry) {
-            seen += 1;
+            scanned += 1;
             continue;
         }
 
@@ -452,7 +462,7 @@ fn paginate(
             break;
         }
 
-        seen += 1;
+        scanned += 1;
         entries.push((key, entry));
     }
 
@@ -461,7 +471,7 @@ fn paginate(
     if has_more && let Some((last, _)) = entries.last() {
         continue_token = ContinueToken { revision, after: last.to_string() }.encode();
         // With a selector, the number of remaining matches is unknown.
-        remaining = filter.is_empty().then(|| i64::try_from(total - seen).unwrap_or(i64::MAX));
+        remaining = filter.is_empty().then(|| i64::try_from(total - scanned).unwrap_or(i64::MAX));
     }
 
     ListPage { revision, entries, continue_token, remaining }

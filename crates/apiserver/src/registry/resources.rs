@@ -127,15 +127,18 @@ fn set_csr_condition_times(registry: &Registry, csr: &mut Value, old: Option<&Va
     let now = Value::from(apimachinery::time::format(registry.clock.now()));
     let mut conditions = csr["status"]["conditions"].items().to_vec();
     for condition in &mut conditions {
-        let mut before = old.iter().flat_map(|old| old["status"]["conditions"].items());
-        let same =
-            before.find(|c| c["type"] == condition["type"] && c["status"] == condition["status"]);
-        let since = same.map(|same| &same["lastTransitionTime"]).filter(|at| !at.is_null());
+        let mut old_conditions = old.iter().flat_map(|old| old["status"]["conditions"].items());
+        let previous = old_conditions
+            .find(|c| c["type"] == condition["type"] && c["status"] == condition["status"]);
+        let since = previous
+            .map(|previous| &previous["lastTransitionTime"])
+            .filter(|timestamp| !timestamp.is_null());
 
-        for (field, at) in [("lastUpdateTime", &now), ("lastTransitionTime", since.unwrap_or(&now))]
+        for (field, timestamp) in
+            [("lastUpdateTime", &now), ("lastTransitionTime", since.unwrap_or(&now))]
         {
             if condition[field].is_null() {
-                condition.set(field, at.clone());
+                condition.set(field, timestamp.clone());
             }
         }
     }
@@ -148,21 +151,23 @@ fn set_csr_condition_times(registry: &Registry, csr: &mut Value, old: Option<&Va
 /// Maintains a PersistentVolume's `status.lastPhaseTransitionTime`.
 fn set_phase_transition_time(registry: &Registry, volume: &mut Value, old: Option<&Value>) {
     let phase = |v: &Value| v["status"]["phase"].clone();
-    let at = ["status", "lastPhaseTransitionTime"];
-    if let Some(previous) = old.and_then(|old| old.at(&at)).filter(|_| volume.at(&at).is_none()) {
-        volume.set_at(&at, previous.clone());
+    let time_path = ["status", "lastPhaseTransitionTime"];
+    if let Some(previous) =
+        old.and_then(|old| old.at(&time_path)).filter(|_| volume.at(&time_path).is_none())
+    {
+        volume.set_at(&time_path, previous.clone());
     }
 
-    let set_by_client = old.is_some_and(|old| volume.at(&at) != old.at(&at));
+    let set_by_client = old.is_some_and(|old| volume.at(&time_path) != old.at(&time_path));
     if !set_by_client && old.is_none_or(|old| phase(old) != phase(volume)) {
-        volume.set_at(&at, apimachinery::time::format(registry.clock.now()));
+        volume.set_at(&time_path, apimachinery::time::format(registry.clock.now()));
     }
 }
 
 fn strategy_for(resource: &Resource) -> &'static ResourceStrategy {
     STRATEGIES
         .iter()
-        .find(|h| h.group == resource.group && h.resource == resource.plural)
+        .find(|strategy| strategy.group == resource.group && strategy.resource == resource.plural)
         .unwrap_or(&DEFAULT_STRATEGY)
 }
 

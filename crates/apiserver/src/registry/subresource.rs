@@ -36,10 +36,10 @@ impl Registry {
         let resource = &request.resource;
         let name = request.subresource.as_str();
         let verb = request.action.verb();
-        let Some(body_resource) = resource.subresource(name) else {
+        let Some(subresource) = resource.subresource(name) else {
             return Err(if resource.custom { request.not_found() } else { ApiError::NoSuchPath });
         };
-        if !body_resource.verbs.iter().any(|v| v == verb) {
+        if !subresource.verbs.iter().any(|v| v == verb) {
             return Err(ApiError::MethodNotAllowed);
         }
 
@@ -80,9 +80,9 @@ impl Registry {
         }
 
         decode::ensure_name_and_namespace(&mut binding, &request.namespace, &request.name)?;
-        let named =
+        let pod_request =
             Request { name: apimachinery::meta::name(&binding).to_owned(), ..request.clone() };
-        self.apply_binding(&named, binding, options).await?;
+        self.apply_binding(&pod_request, binding, options).await?;
 
         Ok(Outcome::Status { status: created_status(), code: 201 })
     }
@@ -141,7 +141,7 @@ impl Registry {
         };
 
         let uid = apimachinery::meta::uid(binding);
-        let given = &binding["metadata"];
+        let binding_metadata = &binding["metadata"];
         let topology = pod_topology_labels::node_topology_labels(&self.storage, node);
 
         let change = |old: Option<&Value>| {
@@ -160,9 +160,10 @@ impl Registry {
                 )));
             }
 
-            if let Some(bound) = old.str_at(&["spec", "nodeName"]).filter(|n| !n.is_empty()) {
+            if let Some(current_node) = old.str_at(&["spec", "nodeName"]).filter(|n| !n.is_empty())
+            {
                 return Err(conflict(format!(
-                    "pod {} is already assigned to node {bound:?}",
+                    "pod {} is already assigned to node {current_node:?}",
                     request.name
                 )));
             }
@@ -176,7 +177,7 @@ impl Registry {
             object.make_object().entry("spec").set_without_parsing("nodeName", node);
 
             for list in ["annotations", "labels"] {
-                for (key, value) in given[list].members() {
+                for (key, value) in binding_metadata[list].members() {
                     object.set_at(&["metadata", list, key], value.clone());
                 }
             }
@@ -271,6 +272,7 @@ impl Registry {
 
         self.admit_subresource(request, &body_resource, &mut requested, Some(&old)).await?;
 
+        // If admission changed the Scale, its result replaces the client's change.
         if requested != submitted {
             patch = match patch {
                 ScaleChange::Patch(PatchType::Apply, _, force) => {
@@ -288,8 +290,8 @@ impl Registry {
         };
 
         let parent_request = Request { subresource: String::new(), ..request.derived() };
-        let applied = matches!(patch, ScaleChange::Patch(PatchType::Apply, ..));
-        let tracking = if applied { FieldTracking::Apply } else { FieldTracking::Scale(options) };
+        let is_apply = matches!(patch, ScaleChange::Patch(PatchType::Apply, ..));
+        let tracking = if is_apply { FieldTracking::Apply } else { FieldTracking::Scale(options) };
 
         match self.guaranteed_update(&parent_request, change, &tracking, options.dry_run).await? {
             Outcome::Object { object, .. } => {
@@ -330,12 +332,12 @@ impl ScaleChange {
             return Ok(scale);
         };
 
-        let checked = apimachinery::codec::normalize(scale.clone(), ty);
-        let checked = checked.map_err(|error| {
+        let normalized = apimachinery::codec::normalize(scale.clone(), ty);
+        let normalized = normalized.map_err(|error| {
             super::update::invalid_patch_error(scale.to_string(), error.message())
         })?;
 
-        Ok(checked.value)
+        Ok(normalized.value)
     }
 
     /// Returns the parent object with the requested replica count.
@@ -416,13 +418,13 @@ fn to_scale(object: &Value, paths: &api::resource::ScalePaths) -> Value {
         }
     }
 
-    let number = |path: &str| object.int_at(&split_path(path)).unwrap_or(0);
-    match number(&paths.spec_replicas) {
+    let int_at_path = |path: &str| object.int_at(&split_path(path)).unwrap_or(0);
+    match int_at_path(&paths.spec_replicas) {
         0 => scale.set("spec", Value::Object(Map::default())),
         replicas => scale.set_at(&["spec", "replicas"], replicas),
     }
 
-    scale.set_at(&["status", "replicas"], number(&paths.status_replicas));
+    scale.set_at(&["status", "replicas"], int_at_path(&paths.status_replicas));
 
     // A CRD need not define a selector path.
     let selector = Some(split_path(&paths.selector)).filter(|path| !path.is_empty());
@@ -440,8 +442,8 @@ fn selector_text(selector: &Value) -> String {
         return text.to_owned();
     }
 
-    let plain = selector.get("matchLabels").unwrap_or(selector);
-    let mut parts: Vec<String> = plain
+    let match_labels = selector.get("matchLabels").unwrap_or(selector);
+    let mut parts: Vec<String> = match_labels
         .members()
         .filter_map(|(key, value)| value.as_str().map(|value| format!("{key}={value}")))
         .collect();

@@ -81,8 +81,8 @@ impl Registry {
 
         // Most updates succeed at once, so the first attempt takes the decoded object and only
         // retries decode again.
-        let first = Mutex::new(Some(object));
-        let take_object = || match first.lock().take() {
+        let decoded_object = Mutex::new(Some(object));
+        let take_object = || match decoded_object.lock().take() {
             Some(object) => Ok(object),
             None => {
                 let already_validated = FieldValidation::Ignore;
@@ -136,7 +136,7 @@ impl Registry {
             return Err(ApiError::UnsupportedPatchType);
         }
 
-        let Decoded { value: patch, strict_errors: strict } = parse_patch(body, kind)?;
+        let Decoded { value: patch, strict_errors } = parse_patch(body, kind)?;
         let change = |old: Option<&Value>| {
             let old = old.ok_or_else(|| request.not_found())?;
             let patched = || -> Result<Value, ApiError> {
@@ -165,28 +165,41 @@ impl Registry {
             };
 
             // Fields that the patch does not mention are already in their stored form.
-            let named = (kind != PatchType::Json && !resource.custom).then_some(&patch);
-            let decoded =
-                apimachinery::codec::normalize_patched(patched()?, &resource.schema, named);
+            let patched_fields = (kind != PatchType::Json && !resource.custom).then_some(&patch);
+            let decoded = apimachinery::codec::normalize_patched(
+                patched()?,
+                &resource.schema,
+                patched_fields,
+            );
 
             let decoded = decoded.map_err(|error| {
                 let detail = match &error {
                     apimachinery::codec::DecodeError::Mismatch {
-                        actual: found,
-                        expected: wanted,
+                        actual,
+                        expected: expected_type,
                         ..
-                    } if kind == PatchType::Strategic => type_mismatch_message(found, wanted),
+                    } if kind == PatchType::Strategic => {
+                        type_mismatch_message(actual, expected_type)
+                    }
                     other => other.message(),
                 };
                 invalid_patch(detail)
             })?;
 
-            let strict = [&strict[..], &decoded.strict_errors].concat();
-            if options.validation == FieldValidation::Strict && !strict.is_empty() {
-                return Err(invalid_patch(format!("strict decoding error: {}", strict.join(", "))));
+            let strict_errors = [&strict_errors[..], &decoded.strict_errors].concat();
+            if options.validation == FieldValidation::Strict && !strict_errors.is_empty() {
+                return Err(invalid_patch(format!(
+                    "strict decoding error: {}",
+                    strict_errors.join(", ")
+                )));
             }
 
-            decode::handle_strict_errors(&strict, resource, options.validation, &request.warnings)?;
+            decode::handle_strict_errors(
+                &strict_errors,
+                resource,
+                options.validation,
+                &request.warnings,
+            )?;
             let mut object = decoded.value;
             let version = apimachinery::meta::resource_version(&object);
             let has_precondition =
@@ -327,11 +340,12 @@ impl Registry {
         let resource = &request.resource;
         let key = request.key();
         let mut current = self.storage.resource_cache(resource).get(&key);
-        let stored = || self.storage.get_from_store(resource, &request.namespace, &request.name);
-        let mut fresh = current.is_none();
+        let read_from_store =
+            || self.storage.get_from_store(resource, &request.namespace, &request.name);
+        let mut is_fresh = current.is_none();
         let mut _guard = None;
 
-        if fresh {
+        if is_fresh {
             // The object may be newer than the cache. So may its namespace, which admission reads
             // from there.
             current =
@@ -340,7 +354,8 @@ impl Registry {
 
         for attempt in 0..MAX_ATTEMPTS {
             if attempt == ATTEMPTS_BEFORE_LOCKING {
-                (_guard, current) = (Some(self.object_locks.lock(&key).await), stored().await?);
+                (_guard, current) =
+                    (Some(self.object_locks.lock(&key).await), read_from_store().await?);
             }
 
             let old = match &current {
@@ -354,8 +369,8 @@ impl Registry {
             let prepared = self.prepare_update(request, old.as_ref(), &change, tracking).await;
             let prepared = match prepared {
                 // The error may stem from a stale cache, so reread from the store once.
-                Err(error) if !fresh => {
-                    fresh = true;
+                Err(error) if !is_fresh => {
+                    is_fresh = true;
                     if !self.refresh_from_store(request, &mut current).await? {
                         return Err(error);
                     }
@@ -368,8 +383,8 @@ impl Registry {
             let (Some(entry), Some(old)) = (&current.clone(), old) else {
                 match Box::pin(self.create_on_update(request, object, tracking, dry_run)).await {
                     // Another client created the object first, so update that one.
-                    Err(ApiError::AlreadyExists { .. }) => current = stored().await?,
-                    done => return done,
+                    Err(ApiError::AlreadyExists { .. }) => current = read_from_store().await?,
+                    result => return result,
                 }
 
                 continue;
@@ -381,7 +396,8 @@ impl Registry {
                     || entry.has_api_version(&resource.storage_api_version()));
 
             let committed = if unchanged {
-                if !std::mem::replace(&mut fresh, true)
+                // A no-op is decided on the cached object, so confirm once that the store agrees.
+                if !std::mem::replace(&mut is_fresh, true)
                     && !dry_run
                     && self.refresh_from_store(request, &mut current).await?
                 {
@@ -412,9 +428,9 @@ impl Registry {
                         false,
                     ));
                 }
-                CommitResult::Conflict(now) => {
-                    current = now;
-                    fresh = true;
+                CommitResult::Conflict(latest) => {
+                    current = latest;
+                    is_fresh = true;
                 }
                 CommitResult::PreconditionFailed => {
                     self.storage.wait_until_fresh().await?;
@@ -528,9 +544,9 @@ impl Registry {
         admission::mutate(&mut attrs).await?;
 
         let normalized_old = strategy::align_quantity_notation(attrs.object, old, resource);
-        let compared = normalized_old.as_ref().unwrap_or(old);
+        let comparable_old = normalized_old.as_ref().unwrap_or(old);
         match request.subresource.as_str() {
-            "" => strategy::prepare_for_update(attrs.object, compared, resource),
+            "" => strategy::prepare_for_update(attrs.object, comparable_old, resource),
             "status" => strategy::prepare_for_status_update(attrs.object, old, resource),
             _ => {
                 resources::prepare_subresource(request, attrs.object, old)?;
@@ -543,7 +559,7 @@ impl Registry {
         // Only now is the effective change known, since an empty list may be stored as absent.
         api::managedfields::restore_if_unchanged(old, attrs.object);
         let errors = match request.subresource.as_str() {
-            "" => api::validation::validate_update(resource, attrs.object, compared),
+            "" => api::validation::validate_update(resource, attrs.object, comparable_old),
             // The server restricts what these subresources write, so they need no validation.
             "binding" | "finalize" => apimachinery::error::FieldErrors::new(),
             _ => {
@@ -612,18 +628,18 @@ fn parse_patch(body: &Body, kind: PatchType) -> Result<Decoded, ApiError> {
     })?;
 
     if kind == PatchType::Json {
-        let unknown = patch.value.items().iter().enumerate().flat_map(|(at, operation)| {
+        let unknown = patch.value.items().iter().enumerate().flat_map(|(index, operation)| {
             let names = operation.members().map(|(name, _)| name);
             names
                 .filter(|name| !["op", "path", "from", "value"].contains(name))
-                .map(move |name| format!("unknown field \"[{at}].{name}\""))
+                .map(move |name| format!("unknown field \"[{index}].{name}\""))
         });
 
         let mut problems: Vec<String> = patch.strict_errors.into_iter().chain(unknown).collect();
 
         // Sort by operation index, the order in which upstream reports them.
         problems.sort_by_key(|problem| {
-            problem.split(['[', ']']).nth(1).and_then(|at| at.parse::<u32>().ok())
+            problem.split(['[', ']']).nth(1).and_then(|index| index.parse::<u32>().ok())
         });
         patch.strict_errors =
             problems.iter().map(|problem| format!("json patch {problem}")).collect();
@@ -635,8 +651,8 @@ fn parse_patch(body: &Body, kind: PatchType) -> Result<Decoded, ApiError> {
     }
 
     let reason = apimachinery::codec::unmarshal_error_message(&patch.value, GO_UNSTRUCTURED_TYPE);
-    let head = if kind == PatchType::Merge { "error decoding patch: " } else { "" };
-    Err(ApiError::BadRequest(format!("{head}{reason}")))
+    let prefix = if kind == PatchType::Merge { "error decoding patch: " } else { "" };
+    Err(ApiError::BadRequest(format!("{prefix}{reason}")))
 }
 
 /// Builds the error for a patch whose result is not a valid object of its kind. As upstream, it
@@ -648,22 +664,22 @@ pub(super) fn invalid_patch_error(rendered: String, detail: String) -> ApiError 
 }
 
 /// Returns upstream's message for a value of the wrong type in a strategic merge patch.
-fn type_mismatch_message(found: &str, wanted: &str) -> String {
-    let kind = match found.split(' ').next() {
+fn type_mismatch_message(actual: &str, expected_type: &str) -> String {
+    let kind = match actual.split(' ').next() {
         Some("object") => "map",
         Some("array") => "slice",
         Some("number") => "int64",
         other => other.unwrap_or_default(),
     };
 
-    match wanted {
-        "string" if kind == "int64" => format!("cannot convert {kind} to {wanted}"),
-        _ if wanted.starts_with("[]") => format!("cannot restore slice from {kind}"),
-        _ if wanted.starts_with("map[") || wanted == "v1.ResourceList" => {
+    match expected_type {
+        "string" if kind == "int64" => format!("cannot convert {kind} to {expected_type}"),
+        _ if expected_type.starts_with("[]") => format!("cannot restore slice from {kind}"),
+        _ if expected_type.starts_with("map[") || expected_type == "v1.ResourceList" => {
             format!("cannot restore map from {kind}")
         }
-        _ if wanted.contains('.') => format!("cannot restore struct from: {kind}"),
-        _ => format!("unrecognized type: {wanted}"),
+        _ if expected_type.contains('.') => format!("cannot restore struct from: {kind}"),
+        _ => format!("unrecognized type: {expected_type}"),
     }
 }
 
@@ -684,8 +700,8 @@ fn conform_applied(merged: Value, patch: &Value, request: &Request) -> Result<Va
         return Err(ApiError::invalid(&resource.group, &resource.kind, &request.name, errors));
     }
 
-    let read = apimachinery::codec::normalize_patched(merged, &resource.schema, Some(patch));
-    read.map(|read| read.value).map_err(|error| {
+    let normalized = apimachinery::codec::normalize_patched(merged, &resource.schema, Some(patch));
+    normalized.map(|normalized| normalized.value).map_err(|error| {
         let reason = error.message();
         ApiError::Unexpected(format!("failed to convert new object to proper version: {reason}"))
     })
@@ -738,7 +754,7 @@ fn missing_resource_version_error(request: &Request) -> ApiError {
     ApiError::invalid(&resource.group, &resource.plural, &request.name, errors)
 }
 
-pub(super) fn uid_conflict(request: &Request, expected: &str, found: &str) -> ApiError {
+pub(super) fn uid_conflict(request: &Request, expected: &str, actual: &str) -> ApiError {
     let key =
         crate::storage::keys::object_key(&request.resource, &request.namespace, &request.name);
     ApiError::Conflict {
@@ -746,7 +762,7 @@ pub(super) fn uid_conflict(request: &Request, expected: &str, found: &str) -> Ap
         name: request.name.clone(),
         message: format!(
             "StorageError: invalid object, Code: 4, Key: {}, ResourceVersion: 0, AdditionalErrorMsg: Precondition \
-             failed: UID in precondition: {expected}, UID in object meta: {found}",
+             failed: UID in precondition: {expected}, UID in object meta: {actual}",
             String::from_utf8_lossy(&key)
         ),
     }

@@ -68,7 +68,7 @@ pub(crate) struct Watcher {
     /// The Node that the client's certificate depends on. The watch ends when it is deleted.
     node_binding: Option<NodeBinding>,
     /// The key prefix being watched, or a single key.
-    scope: String,
+    key_scope: String,
     revision: i64,
     pending: VecDeque<WatchEvent>,
     /// The timeout after which the watch ends.
@@ -91,8 +91,8 @@ impl Watcher {
             }
 
             if let Some(wakeup) = &mut self.wakeup {
-                let first = wakeup.await;
-                self.wake(first.ok());
+                let first_revision = wakeup.await;
+                self.wake(first_revision.ok());
             }
 
             if !self.fetch_changes().await? {
@@ -103,10 +103,11 @@ impl Watcher {
         }
     }
 
-    /// Leaves the idle state and skips ahead to the `first` relevant change.
-    fn wake(&mut self, first: Option<i64>) {
+    /// Leaves the idle state and skips ahead to `first_revision`, the first relevant change.
+    fn wake(&mut self, first_revision: Option<i64>) {
         self.wakeup = None;
-        self.revision = first.map_or(self.revision, |first| self.revision.max(first - 1));
+        self.revision = first_revision
+            .map_or(self.revision, |first_revision| self.revision.max(first_revision - 1));
     }
 
     /// Returns the next event if one is available without waiting.
@@ -182,7 +183,7 @@ impl Watcher {
         let revision = self.cache.revision();
         match self.wakeup.as_mut().map(Wakeup::try_recv) {
             None | Some(Err(TryRecvError::Empty)) => {}
-            Some(first) => self.wake(first.ok()),
+            Some(first_revision) => self.wake(first_revision.ok()),
         }
 
         if !self.pending.is_empty()
@@ -227,11 +228,11 @@ impl Watcher {
     }
 
     fn in_scope(&self, key: &str) -> bool {
-        self.scope.is_empty()
-            || if self.scope.ends_with('/') {
-                key.starts_with(&self.scope)
+        self.key_scope.is_empty()
+            || if self.key_scope.ends_with('/') {
+                key.starts_with(&self.key_scope)
             } else {
-                key == self.scope
+                key == self.key_scope
             }
     }
 }
@@ -270,7 +271,7 @@ impl Registry {
         let resource_cache = self.storage.resource_cache(resource);
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
 
-        let scope = match filter.name() {
+        let key_scope = match filter.name() {
             Some(name) if !resource.namespaced || !namespace.is_empty() => {
                 cache_key(resource, namespace, name)
             }
@@ -280,7 +281,7 @@ impl Registry {
 
         let watch_scope = match filter.node() {
             Some(node) => WatchScope::Node(node.into()),
-            None => WatchScope::Keys(scope.as_str().into()),
+            None => WatchScope::Keys(key_scope.as_str().into()),
         };
 
         let mut watcher = Watcher {
@@ -297,7 +298,7 @@ impl Registry {
                 &request.user,
                 &request.attributes(),
             ),
-            scope,
+            key_scope,
             revision: 0,
             pending: VecDeque::new(),
             timeout: options.timeout,
@@ -330,17 +331,17 @@ impl Registry {
         watcher: &mut Watcher,
         options: &WatchOptions,
     ) -> Result<(), ApiError> {
-        let (found, changed) = match watcher.filter.node() {
-            Some(node) => watcher.resource_cache.list_by_node(node, &watcher.scope),
-            None => watcher.resource_cache.list_scope(&watcher.scope),
+        let (entries, last_change) = match watcher.filter.node() {
+            Some(node) => watcher.resource_cache.list_by_node(node, &watcher.key_scope),
+            None => watcher.resource_cache.list_scope(&watcher.key_scope),
         };
 
-        let newest = changed.max(watcher.revision);
+        let newest = last_change.max(watcher.revision);
         watcher.revision = newest;
 
-        let found = found.into_iter().map(|(_, entry)| entry).collect();
+        let entries = entries.into_iter().map(|(_, entry)| entry).collect();
         for entry in
-            crate::conversion::convert_entries(&self.storage.cache, &watcher.resource, found)
+            crate::conversion::convert_entries(&self.storage.cache, &watcher.resource, entries)
                 .await?
         {
             if watcher.filter.matches(&entry) {

@@ -140,8 +140,8 @@ pub(crate) enum HistoryRead {
 }
 
 impl ResourceCache {
-    fn new(since: i64) -> Self {
-        let state = CacheState { oldest_revision: since, ..CacheState::default() };
+    fn new(oldest_revision: i64) -> Self {
+        let state = CacheState { oldest_revision, ..CacheState::default() };
         Self {
             state: RwLock::new(state),
             notifier: watch::Sender::new(0),
@@ -162,14 +162,15 @@ impl ResourceCache {
     /// Like `list`, but also returns the revision of the latest change.
     pub(crate) fn snapshot(&self, prefix: &str, after: &str) -> (KeyedEntries, i64) {
         let state = self.state.read();
-        let from = if after.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(after) };
-        let found = state
+        let lower_bound =
+            if after.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(after) };
+        let entries = state
             .objects
-            .range::<str, _>((from, Bound::Unbounded))
+            .range::<str, _>((lower_bound, Bound::Unbounded))
             .take_while(|(key, _)| key.starts_with(prefix))
             .map(|(key, entry)| (key.clone(), entry.clone()))
             .collect();
-        (found, state.last_change)
+        (entries, state.last_change)
     }
 
     /// Returns up to `limit` objects as of `revision`, the revision that they reflect, and the
@@ -190,15 +191,16 @@ impl ResourceCache {
             return None;
         }
 
-        let from = if after.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(after) };
+        let lower_bound =
+            if after.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(after) };
         let mut unchanged = state
             .objects
-            .range::<str, _>((from, Bound::Unbounded))
+            .range::<str, _>((lower_bound, Bound::Unbounded))
             .take_while(|(key, _)| key.starts_with(prefix))
             .filter(|(_, entry)| is_current || entry.revision <= revision)
             .fuse();
 
-        let mut found: Vec<_> = unchanged.by_ref().take(limit).collect();
+        let mut entries: Vec<_> = unchanged.by_ref().take(limit).collect();
 
         // An object changed since `revision` is recovered from the first later change to its key.
         for change in state.history.iter().rev().take_while(|change| change.revision > revision) {
@@ -207,21 +209,25 @@ impl ResourceCache {
                 && change.key.starts_with(prefix)
                 && change.key.as_str() > after
             {
-                found.push((&change.key, before));
+                entries.push((&change.key, before));
             }
         }
 
         if !is_current {
-            found.sort_by_key(|&(key, _)| key);
+            entries.sort_by_key(|&(key, _)| key);
         }
 
-        let remaining = unchanged.count() + found.len().saturating_sub(limit);
-        let found: KeyedEntries = found
+        let remaining = unchanged.count() + entries.len().saturating_sub(limit);
+        let entries: KeyedEntries = entries
             .into_iter()
             .take(limit)
             .map(|(key, entry)| (key.clone(), entry.clone()))
             .collect();
-        Some((found, revision.min(state.last_change), i64::try_from(remaining).unwrap_or(i64::MAX)))
+        Some((
+            entries,
+            revision.min(state.last_change),
+            i64::try_from(remaining).unwrap_or(i64::MAX),
+        ))
     }
 
     /// Returns the objects in a scope (see `WatchScope::Keys`) and the revision of the latest
@@ -232,8 +238,8 @@ impl ResourceCache {
         }
 
         let state = self.state.read();
-        let found = state.objects.get(scope).map(|entry| (scope.into(), entry.clone()));
-        (found.into_iter().collect(), state.last_change)
+        let entries = state.objects.get(scope).map(|entry| (scope.into(), entry.clone()));
+        (entries.into_iter().collect(), state.last_change)
     }
 
     /// Like `list_scope`, restricted to objects with this `nodeName` in any field. The caller must
@@ -246,13 +252,13 @@ impl ResourceCache {
         let first: NodeIndexEntry = (node.into(), scope.into());
         let is_prefix = scope.is_empty() || scope.ends_with('/');
 
-        let found: KeyedEntries = by_node
+        let entries: KeyedEntries = by_node
             .range(first..)
             .take_while(|(name, key)| name.as_str() == node && key.starts_with(scope))
             .filter(|(_, key)| is_prefix || key.as_str() == scope)
             .filter_map(|(_, key)| Some((key.clone(), state.objects.get(key)?.clone())))
             .collect();
-        (found, state.last_change)
+        (entries, state.last_change)
     }
 
     /// Returns the number of objects.
@@ -304,14 +310,16 @@ impl ResourceCache {
     /// All changes of one revision must be applied together. A watcher that saw only some of them
     /// would resume after that revision and miss the rest.
     fn apply(&self, changes: &[(&str, &str, &StoreEvent)]) {
-        let entry =
-            |raw: &StoreEvent| raw.value.as_ref().map(|value| Entry::new(value, raw.revision));
-        let entries: Vec<Option<Arc<Entry>>> = changes.iter().map(|(.., raw)| entry(raw)).collect();
+        let entry = |store_event: &StoreEvent| {
+            store_event.value.as_ref().map(|value| Entry::new(value, store_event.revision))
+        };
+        let entries: Vec<Option<Arc<Entry>>> =
+            changes.iter().map(|(.., store_event)| entry(store_event)).collect();
         let mut state = self.state.write();
         let mut applied = Vec::with_capacity(changes.len());
 
-        for ((_, key, raw), entry) in changes.iter().zip(entries) {
-            applied.extend(state.apply(raw.revision, key, entry));
+        for ((_, key, store_event), entry) in changes.iter().zip(entries) {
+            applied.extend(state.apply(store_event.revision, key, entry));
         }
 
         drop(state);
@@ -378,11 +386,11 @@ impl WatchCache {
             return resource_cache.clone();
         }
 
-        let since = *self.revision.borrow();
+        let oldest_revision = *self.revision.borrow();
         let mut resources = self.resources.write();
         resources
             .entry(prefix.to_owned())
-            .or_insert_with(|| Arc::new(ResourceCache::new(since)))
+            .or_insert_with(|| Arc::new(ResourceCache::new(oldest_revision)))
             .clone()
     }
 
@@ -399,7 +407,7 @@ impl WatchCache {
 
         self.lagging.notify_one();
         let mut receiver = self.revision.subscribe();
-        let wait = receiver.wait_for(|at| *at >= revision);
+        let wait = receiver.wait_for(|current| *current >= revision);
         matches!(tokio::time::timeout(FRESHNESS_TIMEOUT, wait).await, Ok(Ok(_)))
     }
 
@@ -429,9 +437,9 @@ impl WatchCache {
 
     /// Applies the store's changes up to and including `revision`.
     pub(crate) fn apply(&self, changes: &[StoreEvent], revision: i64) {
-        let routed = changes.iter().filter_map(|raw| {
-            let (prefix, key) = self.split_key(std::str::from_utf8(&raw.key).ok()?)?;
-            Some((prefix, key, raw))
+        let routed = changes.iter().filter_map(|store_event| {
+            let (prefix, key) = self.split_key(std::str::from_utf8(&store_event.key).ok()?)?;
+            Some((prefix, key, store_event))
         });
 
         let mut routed: Vec<(&str, &str, &StoreEvent)> = routed.collect();
@@ -449,36 +457,38 @@ impl WatchCache {
         // Advance the revision only after waking watchers, because an idle watcher may send a
         // bookmark for it.
         self.advance_revision(revision);
-        for (resource_cache, at) in touched {
-            resource_cache.notifier.send_replace(at);
+        for (resource_cache, last_revision) in touched {
+            resource_cache.notifier.send_replace(last_revision);
         }
     }
 
     fn advance_revision(&self, revision: i64) {
-        self.revision.send_if_modified(|at| {
-            let later = revision > *at;
-            *at = (*at).max(revision);
-            later
+        self.revision.send_if_modified(|current| {
+            let advanced = revision > *current;
+            *current = (*current).max(revision);
+            advanced
         });
     }
 
     /// Splits a full storage key into its resource prefix and the object's key.
     fn split_key<'k>(&self, key: &'k str) -> Option<(&'k str, &'k str)> {
         let rest = key.strip_prefix(keys::ROOT)?;
-        let first = rest.find('/')?;
-        let second = rest[first + 1..].find('/').map(|at| first + 1 + at);
+        let first_slash = rest.find('/')?;
+        let second_slash = rest[first_slash + 1..].find('/').map(|offset| first_slash + 1 + offset);
 
-        if let Some(second) = second {
-            let two = &rest[..second];
+        if let Some(second_slash) = second_slash {
+            let two_segment_prefix = &rest[..second_slash];
 
             // Custom resources are stored under `<group>/<plural>`, and a group always contains a
             // dot.
-            if self.two_segment_prefixes.iter().any(|k| k == two) || rest[..first].contains('.') {
-                return Some((two, &rest[second + 1..]));
+            if self.two_segment_prefixes.iter().any(|k| k == two_segment_prefix)
+                || rest[..first_slash].contains('.')
+            {
+                return Some((two_segment_prefix, &rest[second_slash + 1..]));
             }
         }
 
-        Some((&rest[..first], &rest[first + 1..]))
+        Some((&rest[..first_slash], &rest[first_slash + 1..]))
     }
 }
 
@@ -486,7 +496,7 @@ impl WatchCache {
 mod tests {
     use super::*;
 
-    fn raw(revision: i64, key: &str, value: Option<&str>) -> StoreEvent {
+    fn store_event(revision: i64, key: &str, value: Option<&str>) -> StoreEvent {
         let value = value.map(|v| bytes::Bytes::copy_from_slice(v.as_bytes()));
         StoreEvent { revision, key: bytes::Bytes::copy_from_slice(key.as_bytes()), value }
     }
@@ -499,8 +509,8 @@ mod tests {
     fn history_is_readable_from_any_retained_revision() {
         let cache = cache();
         cache.replace(5, Vec::new());
-        cache.apply(&[raw(6, "/registry/pods/ns/a", Some(r#"{"metadata":{}}"#))], 6);
-        cache.apply(&[raw(8, "/registry/pods/ns/a", None)], 8);
+        cache.apply(&[store_event(6, "/registry/pods/ns/a", Some(r#"{"metadata":{}}"#))], 6);
+        cache.apply(&[store_event(8, "/registry/pods/ns/a", None)], 8);
 
         let resource_cache = cache.resource("pods");
         let HistoryRead::Changes(all) = resource_cache.changes_after(5, 10) else {
@@ -523,7 +533,7 @@ mod tests {
         cache.replace(1, Vec::new());
 
         let same: Vec<StoreEvent> = (0..3)
-            .map(|i| raw(2, &format!("/registry/pods/ns/{i}"), Some(r#"{"metadata":{}}"#)))
+            .map(|i| store_event(2, &format!("/registry/pods/ns/{i}"), Some(r#"{"metadata":{}}"#)))
             .collect();
         cache.apply(&same, 2);
 
@@ -560,7 +570,7 @@ mod tests {
         let mut wakeups: Vec<_> =
             scopes.iter().chain(&nodes).flat_map(|i| resource_cache.register_idle(0, i)).collect();
         let bound = r#"{"metadata":{},"spec":{"nodeName":"n1"}}"#;
-        let put = |at, key, pod| raw(at, &format!("/registry/pods/{key}"), Some(pod));
+        let put = |at, key, pod| store_event(at, &format!("/registry/pods/{key}"), Some(pod));
 
         cache.apply(&[put(1, "x/a", "{}"), put(2, "ns/a", "{}"), put(3, "ns/b", bound)], 3);
         let woken_at: Vec<_> =
@@ -575,7 +585,9 @@ mod tests {
     fn history_is_bounded_by_bytes() {
         let cache = cache();
         let large = format!(r#"{{"metadata":{{}},"x":"{}"}}"#, "x".repeat(MAX_HISTORY_BYTES / 64));
-        (1..=100).for_each(|at| cache.apply(&[raw(at, "/registry/pods/ns/a", Some(&large))], at));
+        (1..=100).for_each(|at| {
+            cache.apply(&[store_event(at, "/registry/pods/ns/a", Some(&large))], at)
+        });
         assert!(matches!(cache.resource("pods").changes_after(30, 1), HistoryRead::Expired));
         assert!(matches!(cache.resource("pods").changes_after(40, 1), HistoryRead::Changes(_)));
     }
@@ -588,7 +600,7 @@ mod tests {
         let steps = "+n/a +n/b +n/c +n/d +o/a -n/a +n/c +n/c +n/bb +n/a -o/a -n/d";
         for (at, step) in (2_i64..).zip(steps.split(' ')) {
             let value = step.starts_with('+').then_some(r#"{"metadata":{}}"#);
-            cache.apply(&[raw(at, &format!("/registry/pods/{}", &step[1..]), value)], at);
+            cache.apply(&[store_event(at, &format!("/registry/pods/{}", &step[1..]), value)], at);
         }
 
         let resource_cache = cache.resource("pods");
@@ -599,10 +611,11 @@ mod tests {
             ("", 8, 9, ("n/b@3 n/c@8 n/d@5", 8, 0)),
             ("", i64::MAX, 3, ("n/a@11 n/b@3 n/bb@10", 13, 1)),
         ] {
-            let (found, at, remaining) = resource_cache.page("n/", after, revision, limit).unwrap();
-            let found: Vec<_> =
-                found.iter().map(|(key, e)| format!("{key}@{}", e.revision)).collect();
-            assert_eq!((found.join(" ").as_str(), at, remaining), expected);
+            let (entries, at, remaining) =
+                resource_cache.page("n/", after, revision, limit).unwrap();
+            let entries: Vec<_> =
+                entries.iter().map(|(key, e)| format!("{key}@{}", e.revision)).collect();
+            assert_eq!((entries.join(" ").as_str(), at, remaining), expected);
         }
 
         assert!(resource_cache.page("n/", "", 0, 9).is_none());

@@ -20,9 +20,9 @@ pub(crate) async fn run(etcd: Etcd, interval: Duration, ctx: Context) {
         }
 
         match etcd.compact(version, revision).await {
-            Ok((next, now)) => {
-                tracing::debug!(revision, turn = next, "compaction");
-                (version, revision) = (next, now);
+            Ok((next_version, current_revision)) => {
+                tracing::debug!(revision, turn = next_version, "compaction");
+                (version, revision) = (next_version, current_revision);
             }
             Err(error) => tracing::info!(%error, "failed to compact the store, will retry"),
         }

@@ -199,9 +199,10 @@ impl Etcd {
 
         let response = self.range(request).await?;
         let returned = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
-        let at = if revision > 0 { revision } else { response.header.unwrap_or_default().revision };
+        let page_revision =
+            if revision > 0 { revision } else { response.header.unwrap_or_default().revision };
         Ok(Page {
-            revision: at,
+            revision: page_revision,
             items: response.kvs.into_iter().map(to_stored).collect(),
             remaining: if response.more { (response.count - returned).max(1) } else { 0 },
         })
@@ -268,14 +269,14 @@ impl Etcd {
 
         let mut kv = self.kv.clone();
         let response = with_timeout(kv.txn(request)).await?;
-        let now = response.header.unwrap_or_default().revision;
+        let current_revision = response.header.unwrap_or_default().revision;
 
         if !response.succeeded {
             let current = response.responses.into_iter().find_map(|op| match op.response {
                 Some(response_op::Response::ResponseRange(range)) => range.kvs.into_iter().next(),
                 _ => None,
             });
-            return Ok((current.map_or(0, |kv| kv.version), now));
+            return Ok((current.map_or(0, |kv| kv.version), current_revision));
         }
 
         if revision > 0 {
@@ -288,7 +289,7 @@ impl Etcd {
             }
         }
 
-        Ok((version + 1, now))
+        Ok((version + 1, current_revision))
     }
 
     /// Grants a lease that expires after `ttl_seconds`.

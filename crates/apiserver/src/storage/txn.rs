@@ -10,17 +10,17 @@ use crate::storage::etcd::{Precondition, Write};
 /// updates, and checks on its namespace and CRD.
 #[derive(Debug, Default)]
 pub(crate) struct TxnExtras {
-    pub(crate) expect: Vec<Precondition>,
+    pub(crate) preconditions: Vec<Precondition>,
     pub(crate) writes: Vec<Write>,
 }
 
 /// Encodes an object for storage: in its storage version and without `resourceVersion`.
 pub(crate) fn encode_for_storage_version(resource: &Resource, object: &Value) -> Bytes {
     let version = resource.storage_api_version();
-    let (given, _) = apimachinery::meta::type_meta(object);
-    let has_no_version = apimachinery::meta::resource_version(object).is_empty();
+    let (object_version, _) = apimachinery::meta::type_meta(object);
+    let has_no_resource_version = apimachinery::meta::resource_version(object).is_empty();
 
-    if resource.to_storage.is_none() && has_no_version && given == version {
+    if resource.to_storage.is_none() && has_no_resource_version && object_version == version {
         return object.to_bytes().into();
     }
 

@@ -96,20 +96,22 @@ pub(crate) struct DeleteArgs {
 impl ManifestFiles {
     /// Returns the objects of all files, each with its file name.
     fn objects(&self) -> anyhow::Result<Vec<(String, Value)>> {
-        let mut found = Vec::new();
+        let mut all_objects = Vec::new();
         for path in &self.filename {
             for file in self.expand(path)? {
                 let text = read(&file)?;
                 let file_name = file.display().to_string();
                 let objects =
                     parse_documents(&text).with_context(|| format!("error parsing {file_name}"))?;
-                found.extend(objects.into_iter().map(|object| (file_name.clone(), object)));
+                all_objects.extend(objects.into_iter().map(|object| (file_name.clone(), object)));
             }
         }
 
-        Ok(found)
+        Ok(all_objects)
     }
 
+    /// Returns the manifest files at `path`: the file itself, or a directory's YAML and JSON files
+    /// in name order.
     fn expand(&self, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
         if !path.is_dir() {
             return Ok(vec![path.to_owned()]);
@@ -138,6 +140,7 @@ impl ManifestFiles {
     }
 }
 
+/// Reads a file, or standard input if `path` is `-`.
 fn read(path: &Path) -> anyhow::Result<String> {
     if path.as_os_str() != "-" {
         return std::fs::read_to_string(path)
@@ -151,7 +154,7 @@ fn read(path: &Path) -> anyhow::Result<String> {
 
 /// Parses a multi-document YAML stream, and flattens lists.
 fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
-    let mut found = Vec::new();
+    let mut objects = Vec::new();
     for document in format!("\n{text}").split("\n---") {
         let lines = document.lines().map(str::trim);
         if lines.clone().all(|l| l.is_empty() || l.starts_with('#')) {
@@ -163,13 +166,13 @@ fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
         let kind = apimachinery::meta::type_meta(&decoded.value).1;
 
         if kind.ends_with("List") && decoded.value.has("items") {
-            found.extend(items(&decoded.value, &["items"]).iter().cloned());
+            objects.extend(items(&decoded.value, &["items"]).iter().cloned());
         } else {
-            found.push(decoded.value);
+            objects.push(decoded.value);
         }
     }
 
-    Ok(found)
+    Ok(objects)
 }
 
 /// Returns the key of a manifest's object, defaulting its namespace.
@@ -191,26 +194,28 @@ pub(crate) fn apply(args: &ApplyArgs) -> anyhow::Result<()> {
 
     block_on(async {
         let session = Session::open(&args.target)?;
-        let mut failed = None;
+        let mut last_error = None;
         for (file, object) in args.files.objects()? {
             // Continue after a failure. The last error becomes the command's result.
             if let Err(error) = apply_one(&session, &object, !args.no_force).await {
                 let error = error.context(format!("error when applying {file:?}"));
-                failed.replace(error).iter().for_each(crate::print_error);
+                last_error.replace(error).iter().for_each(crate::print_error);
             }
         }
 
-        failed.map_or(Ok(()), Err)
+        last_error.map_or(Ok(()), Err)
     })
 }
 
+/// Applies one object with server-side apply, and prints whether it was created, configured or
+/// unchanged. With `force`, conflicting fields are taken over.
 async fn apply_one(session: &Session, object: &Value, force: bool) -> anyhow::Result<()> {
     let resource = session.resource_for_object(object).await?;
     let kind = kind_of(&resource);
     let key = object_key(session, &resource, object);
 
-    let before = match session.client.get_raw(&kind, &key.namespace, &key.name).await {
-        Ok(before) => Some(before.revision),
+    let existing = match session.client.get_raw(&kind, &key.namespace, &key.name).await {
+        Ok(existing) => Some(existing.revision),
         Err(error) if error.is_not_found() => None,
         Err(error) => return Err(error.into()),
     };
@@ -221,14 +226,14 @@ async fn apply_one(session: &Session, object: &Value, force: bool) -> anyhow::Re
     }
 
     let body = serde_json::Value::from(&object);
-    let after = session.client.patch_raw(&kind, &key, "", Patch::Apply { body, force }).await?;
-    for warning in &after.warnings {
+    let applied = session.client.patch_raw(&kind, &key, "", Patch::Apply { body, force }).await?;
+    for warning in &applied.warnings {
         eprintln!("Warning: {warning}");
     }
 
-    let outcome = match before {
+    let outcome = match existing {
         None => "created",
-        Some(revision) if revision == after.revision => "unchanged",
+        Some(revision) if revision == applied.revision => "unchanged",
         Some(_) => "configured",
     };
     outln!("{}/{} {outcome}", qualified_singular(&resource), key.name);
@@ -241,33 +246,33 @@ pub(crate) fn delete(args: &DeleteArgs) -> anyhow::Result<()> {
     block_on(async {
         let session = Session::open(&args.target)?;
         let targets = deletion_targets(args, &session).await?;
-        let mut failed = None;
-        let mut waiting = Vec::new();
+        let mut last_error = None;
+        let mut pending_deletions = Vec::new();
 
         for (resource, key) in targets {
             match session.client.delete_raw(&kind_of(&resource), &key, delete_options(args)).await {
-                Ok(last) => {
-                    let manner = if args.force { " force deleted" } else { " deleted" };
-                    outln!("{} {:?}{manner}", qualified_singular(&resource), key.name);
-                    waiting.push((kind_of(&resource), key, last.uid));
+                Ok(deleted) => {
+                    let suffix = if args.force { " force deleted" } else { " deleted" };
+                    outln!("{} {:?}{suffix}", qualified_singular(&resource), key.name);
+                    pending_deletions.push((kind_of(&resource), key, deleted.uid));
                 }
                 Err(error) if error.is_not_found() && args.ignore_not_found => {}
-                Err(error) => failed.replace(error.into()).iter().for_each(crate::print_error),
+                Err(error) => last_error.replace(error.into()).iter().for_each(crate::print_error),
             }
         }
 
         if args.wait {
-            for (kind, key, uid) in waiting {
+            for (kind, key, uid) in pending_deletions {
                 wait_for_deletion(&session, &kind, &key, &uid, args.timeout).await?;
             }
         }
 
-        failed.map_or(Ok(()), Err)
+        last_error.map_or(Ok(()), Err)
     })
 }
 
 fn delete_options(args: &DeleteArgs) -> How {
-    let seconds = match (args.force, args.now) {
+    let grace_seconds = match (args.force, args.now) {
         (true, _) => Some(0),
         (false, true) => Some(1),
         (false, false) => args.grace_period,
@@ -278,7 +283,7 @@ fn delete_options(args: &DeleteArgs) -> How {
         "foreground" => "Foreground",
         _ => "Background",
     };
-    How { grace_period_seconds: seconds, propagation, ..How::default() }
+    How { grace_period_seconds: grace_seconds, propagation, ..How::default() }
 }
 
 /// Returns the objects to delete. Those from files are in reverse order.
@@ -286,24 +291,24 @@ async fn deletion_targets(
     args: &DeleteArgs,
     session: &Session,
 ) -> anyhow::Result<Vec<(ResourceKind, Key)>> {
-    let mut found = Vec::new();
+    let mut targets = Vec::new();
     for (_, object) in args.files.objects()?.into_iter().rev() {
         let resource = session.resource_for_object(&object).await?;
         let key = object_key(session, &resource, &object);
-        found.push((resource, key));
+        targets.push((resource, key));
     }
 
     if args.objects.is_empty() {
         if args.files.filename.is_empty() {
             bail!("You must provide one or more resources by argument or filename.");
         }
-        return Ok(found);
+        return Ok(targets);
     }
 
     for (resource, name) in session.resolve_args(&args.objects).await? {
         let mut scope = session.scope(&resource, false);
         if let Some(name) = name {
-            found.push((resource, Key::new(scope.namespace, name)));
+            targets.push((resource, Key::new(scope.namespace, name)));
             continue;
         }
 
@@ -317,14 +322,15 @@ async fn deletion_targets(
             outln!("No resources found");
         }
         for object in objects {
-            found.push((resource.clone(), Key::new(object.namespace, object.name)));
+            targets.push((resource.clone(), Key::new(object.namespace, object.name)));
         }
     }
 
-    Ok(found)
+    Ok(targets)
 }
 
-/// Waits until the object with this UID no longer exists.
+/// Waits until the object with this UID no longer exists. An empty `uid` waits for any object of
+/// that name.
 pub(crate) async fn wait_for_deletion(
     session: &Session,
     kind: &Kind,

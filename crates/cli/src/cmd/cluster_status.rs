@@ -65,14 +65,15 @@ pub(crate) fn main(ClusterCommand::Status(args): &ClusterCommand) -> anyhow::Res
     })
 }
 
-/// Returns the holder of each Lease. `up` and `join` use the host's address as the identity.
+/// Returns each component's display name with the holder of its Lease. `up` and `join` use the
+/// host's address as the identity.
 async fn lease_holders(client: &Client) -> anyhow::Result<Vec<(&'static str, String)>> {
-    let mut found = Vec::new();
+    let mut holders = Vec::new();
     for (lease, component) in LEADER_LEASES {
         match client.get::<Lease>("kube-system", lease).await {
             Ok(lease) => {
                 let holder = lease.spec.and_then(|spec| spec.holder_identity);
-                found.push((component, holder.unwrap_or_default()));
+                holders.push((component, holder.unwrap_or_default()));
             }
             // A single-host cluster may run without leader election.
             Err(error) if error.is_not_found() => {}
@@ -80,20 +81,20 @@ async fn lease_holders(client: &Client) -> anyhow::Result<Vec<(&'static str, Str
         }
     }
 
-    Ok(found)
+    Ok(holders)
 }
 
 fn member_row(member: &MemberReport, leaders: &[(&str, String)]) -> Vec<String> {
-    let led = leaders.iter().filter(|(_, holder)| *holder == member.address);
-    let led: Vec<&str> = led.map(|(component, _)| *component).collect();
-    let (store, version, health) = match &member.state {
+    let led_components = leaders.iter().filter(|(_, holder)| *holder == member.address);
+    let led_components: Vec<&str> = led_components.map(|(component, _)| *component).collect();
+    let (role, version, health) = match &member.state {
         Ok(state) if state.errors.is_empty() => {
             (state.role, state.version.clone(), "ok".to_owned())
         }
         Ok(state) => (state.role, state.version.clone(), state.errors.join(", ")),
         Err(error) => ("?", "?".to_owned(), error.clone()),
     };
-    vec![member.address.clone(), store.to_owned(), led.join(", "), version, health]
+    vec![member.address.clone(), role.to_owned(), led_components.join(", "), version, health]
 }
 
 /// Returns the file name and expiry time of the certificate that expires first.

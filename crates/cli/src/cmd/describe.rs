@@ -1,6 +1,7 @@
 //! `ironclad describe`: shows objects in detail, with their events.
 //!
-//! This module fetches the objects and related resources. `page` and `pod` format them.
+//! This module fetches the objects and related resources. `pod` formats Pods and Deployments, and
+//! `writer` formats all other kinds and aligns the output.
 
 use anyhow::bail;
 use apimachinery::value::Value;
@@ -43,64 +44,65 @@ pub(crate) struct Args {
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     block_on(async {
         let session = Session::open(&args.target)?;
-        let mut pages = Vec::new();
+        let mut descriptions = Vec::new();
         for (resource, name) in session.resolve_args(&args.objects).await? {
             let objects = match name {
                 Some(name) => vec![session.get(&resource, &name).await?],
                 None => {
                     let scope = session.scope(&resource, args.all_namespaces);
                     let scope = Scope { labels: args.selector.clone(), ..scope };
-                    let (found, _) = session.client.list_raw(&kind_of(&resource), &scope).await?;
-                    found.iter().map(parse_object).collect::<anyhow::Result<_>>()?
+                    let (listed, _) = session.client.list_raw(&kind_of(&resource), &scope).await?;
+                    listed.iter().map(parse_object).collect::<anyhow::Result<_>>()?
                 }
             };
 
             for object in &objects {
-                pages.push(describe(args, &session, &resource, object).await?);
+                descriptions.push(describe(args, &session, &resource, object).await?);
             }
         }
 
-        if pages.is_empty() {
+        if descriptions.is_empty() {
             bail!("No resources found");
         }
 
-        daemon::print_stdout(&pages.join("\n\n"));
+        daemon::print_stdout(&descriptions.join("\n\n"));
         Ok(())
     })
 }
 
+/// Fetches the resources and events that relate to one object, and returns its description.
 async fn describe(
     args: &Args,
     session: &Session,
     resource: &ResourceKind,
     object: &Value,
 ) -> anyhow::Result<String> {
-    let mut page = PrefixWriter::new(daemon::Clock::system().now());
+    let mut out = PrefixWriter::new(daemon::Clock::system().now());
     let namespace = apimachinery::meta::namespace(object).to_owned();
     let same_namespace = Scope { namespace, ..Scope::default() };
 
     match (resource.kind.as_str(), resource.resource.as_ref().map_or("", |r| r.group.as_str())) {
-        ("Pod", "") => pod::describe_pod(&mut page, object),
+        ("Pod", "") => pod::describe_pod(&mut out, object),
         ("Deployment", "apps") => {
             let labels = pod_selector(object).unwrap_or_default();
-            let sets = session
+            let replica_sets = session
                 .list("replicasets.apps", &Scope { labels, ..same_namespace.clone() })
                 .await?;
-            pod::describe_deployment(&mut page, object, &sets);
+            pod::describe_deployment(&mut out, object, &replica_sets);
         }
         ("Service", "") => {
             let labels = format!("kubernetes.io/service-name={}", apimachinery::meta::name(object));
             let scope = Scope { labels, ..same_namespace.clone() };
             let slices = session.list("endpointslices.discovery.k8s.io", &scope).await?;
-            writer::describe_service(&mut page, object, &slices);
+            writer::describe_service(&mut out, object, &slices);
         }
         ("Node", "") => {
             let fields = format!("spec.nodeName={}", apimachinery::meta::name(object));
             let scope = Scope { fields, ..Scope::default() };
             let pods = session.list("pods", &scope).await?;
-            writer::describe_node(&mut page, object, &pods);
+            writer::describe_node(&mut out, object, &pods);
         }
-        _ => writer::describe_generic(&mut page, object),
+        _ => writer::describe_generic(&mut out, object),
     }
 
     if !args.no_events && resource.kind != "Event" {
@@ -121,10 +123,10 @@ async fn describe(
                 || involved_uid == apimachinery::meta::name(object)
         });
 
-        page.events(events);
+        out.events(events);
     }
 
-    Ok(page.render())
+    Ok(out.render())
 }
 
 /// Formats the map at `path` as `key=value` entries.

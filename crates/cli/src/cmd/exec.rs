@@ -17,7 +17,7 @@ use crate::context::{ClusterFlags, Session, default_container};
 use daemon::block_on;
 
 const CHUNK_BYTES: usize = 32 << 10;
-const MESSAGES_QUEUED: usize = 16;
+const INPUT_QUEUE_SIZE: usize = 16;
 
 /// Arguments of `exec`.
 #[derive(Debug, clap::Args)]
@@ -95,6 +95,8 @@ pub(crate) fn attach(args: &AttachArgs) -> anyhow::Result<ExitCode> {
     block_on(run(&args.common, None))
 }
 
+/// Streams one session: an exec of `command`, or an attach if it is `None`. Returns the command's
+/// exit code.
 async fn run(args: &StreamArgs, command: Option<&Vec<String>>) -> anyhow::Result<ExitCode> {
     let session = Session::open(&args.target)?;
     let pod = session.resolve_pod(std::slice::from_ref(&args.object)).await?;
@@ -102,9 +104,9 @@ async fn run(args: &StreamArgs, command: Option<&Vec<String>>) -> anyhow::Result
     if matches!(phase, "Succeeded" | "Failed") {
         bail!("cannot exec into a container in a completed pod; current phase is {phase}");
     }
-    let terminal = isatty(std::io::stdin().as_fd());
-    let tty = args.tty && args.stdin && terminal;
-    if args.tty && args.stdin && !terminal {
+    let is_terminal = isatty(std::io::stdin().as_fd());
+    let tty = args.tty && args.stdin && is_terminal;
+    if args.tty && args.stdin && !is_terminal {
         eprintln!("Unable to use a TTY - input is not a terminal or the right kind of file");
     }
     let start = Start {
@@ -118,14 +120,14 @@ async fn run(args: &StreamArgs, command: Option<&Vec<String>>) -> anyhow::Result
         stderr: !tty,
         tty: tty || (args.tty && !args.stdin),
     };
-    let (sender, inputs) = mpsc::channel(MESSAGES_QUEUED);
+    let (sender, inputs) = mpsc::channel(INPUT_QUEUE_SIZE);
     sender.send(message(Input::Start(start))).await.context("start")?;
-    let _raw = if tty { Some(RawModeGuard::enable()?) } else { None };
-    let mut nodes = session.nodes();
+    let _raw_mode = if tty { Some(RawModeGuard::enable()?) } else { None };
+    let mut node_client = session.node_client();
     let stream = ReceiverStream::new(inputs);
     let outputs = match command {
-        Some(_) => nodes.exec(stream).await,
-        None => nodes.attach(stream).await,
+        Some(_) => node_client.exec(stream).await,
+        None => node_client.attach(stream).await,
     };
     let outputs = outputs.map_err(client::Error::from)?.into_inner();
     let ctx = daemon::Context::new(tokio_util::sync::CancellationToken::new());
@@ -163,8 +165,8 @@ async fn forward_stdin(sender: mpsc::Sender<ExecInput>) {
             Ok(n) => Input::Stdin(buffer[..n].to_vec().into()),
         };
 
-        let last = matches!(input, Input::StdinClosed(_));
-        if sender.send(message(input)).await.is_err() || last {
+        let is_last = matches!(input, Input::StdinClosed(_));
+        if sender.send(message(input)).await.is_err() || is_last {
             return;
         }
     }

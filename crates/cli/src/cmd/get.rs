@@ -84,29 +84,32 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     let output = parse_output_format(args.output.as_deref())?;
     block_on(async {
         let session = Session::open(&args.target)?;
-        let requested = session.resolve_args(&args.objects).await?;
+        let targets = session.resolve_args(&args.objects).await?;
         if args.watch {
-            let [(resource, name)] = requested.as_slice() else {
+            let [(resource, name)] = targets.as_slice() else {
                 bail!("you may only specify a single resource type to watch");
             };
             return watch(args, &session, resource, name.as_deref(), &output).await;
         }
 
         let mut groups = Vec::<(ResourceKind, Vec<Object>)>::new();
-        let mut single = false;
-        for (resource, name) in requested {
-            single = name.is_some() && args.objects.len() <= 2;
-            let found = fetch_objects(args, &session, &resource, name.as_deref(), &output).await?;
+        let mut is_single_object = false;
+        for (resource, name) in targets {
+            is_single_object = name.is_some() && args.objects.len() <= 2;
+            let fetched =
+                fetch_objects(args, &session, &resource, name.as_deref(), &output).await?;
             match groups.last_mut() {
-                Some((last, objects)) if last.kind == resource.kind => objects.extend(found),
-                _ => groups.push((resource, found)),
+                Some((last, objects)) if last.kind == resource.kind => objects.extend(fetched),
+                _ => groups.push((resource, fetched)),
             }
         }
 
-        print_objects(args, &session, &groups, single, &output)
+        print_objects(args, &session, &groups, is_single_object, &output)
     })
 }
 
+/// Builds the request scope. For table output, the server renders the cells and sends only the
+/// labels of each object.
 fn request_scope(
     args: &Args,
     session: &Session,
@@ -144,23 +147,25 @@ async fn fetch_objects(
     }
 }
 
+/// Prints the objects, grouped by resource. If `is_single_object` is true, a lone object is printed
+/// without a `List` around it.
 fn print_objects(
     args: &Args,
     session: &Session,
     groups: &[(ResourceKind, Vec<Object>)],
-    single: bool,
+    is_single_object: bool,
     output: &OutputFormat,
 ) -> anyhow::Result<()> {
     if let OutputFormat::Table { wide } = output {
-        let shown: Vec<_> = groups.iter().filter(|(_, objects)| !objects.is_empty()).collect();
-        if shown.is_empty() && !args.ignore_not_found {
+        let non_empty: Vec<_> = groups.iter().filter(|(_, objects)| !objects.is_empty()).collect();
+        if non_empty.is_empty() && !args.ignore_not_found {
             let namespaced =
                 groups.iter().any(|(resource, _)| resource.namespaced) && !args.all_namespaces;
             let suffix = format!(" in {} namespace.", session.namespace);
             eprintln!("No resources found{}", if namespaced { &suffix } else { "" });
         }
 
-        for (i, (resource, objects)) in shown.iter().enumerate() {
+        for (i, (resource, objects)) in non_empty.iter().enumerate() {
             if i > 0 {
                 daemon::print_stdout(
                     "
@@ -190,7 +195,7 @@ fn print_objects(
     }
 
     let value = match values.pop() {
-        Some(only) if single && values.is_empty() => only,
+        Some(only) if is_single_object && values.is_empty() => only,
         last => to_list(values.into_iter().chain(last).collect()),
     };
     print_value(&value, output)
@@ -240,37 +245,37 @@ impl TablePrinter<'_> {
 
     fn headings(&self) -> Vec<String> {
         let columns = self.resource.columns.iter().filter(|c| self.wide || !c.wide);
-        let mut line: Vec<String> = columns.map(|c| c.name.to_uppercase()).collect();
+        let mut row: Vec<String> = columns.map(|c| c.name.to_uppercase()).collect();
         if self.shows_namespace() {
-            line.insert(0, "NAMESPACE".to_owned());
+            row.insert(0, "NAMESPACE".to_owned());
         }
         if self.args.show_labels {
-            line.push("LABELS".to_owned());
+            row.push("LABELS".to_owned());
         }
 
-        line
+        row
     }
 
     fn cells(&self, object: &Object) -> Vec<String> {
         let cells = object.cells.iter().zip(&self.resource.columns);
-        let mut line: Vec<String> =
+        let mut row: Vec<String> =
             cells.filter(|(_, c)| self.wide || !c.wide).map(|(cell, _)| cell.clone()).collect();
 
-        if let (true, Some(first)) = (self.prefixed, line.first_mut()) {
+        if let (true, Some(first)) = (self.prefixed, row.first_mut()) {
             *first = format!("{}/{first}", qualified_singular(self.resource));
         }
         if self.shows_namespace() {
-            line.insert(0, object.namespace.clone());
+            row.insert(0, object.namespace.clone());
         }
 
         if self.args.show_labels {
             let labels: Vec<String> = parse_object(object)
                 .map(|o| apimachinery::meta::labels(&o).map(|(k, v)| format!("{k}={v}")).collect())
                 .unwrap_or_default();
-            line.push(if labels.is_empty() { "<none>".to_owned() } else { labels.join(",") });
+            row.push(if labels.is_empty() { "<none>".to_owned() } else { labels.join(",") });
         }
 
-        line
+        row
     }
 
     fn table(&self, objects: &[Object]) -> String {
@@ -303,19 +308,19 @@ async fn watch(
     };
 
     // Buffer the initial list, so that its columns fit its widest row.
-    let mut first = Some(Vec::new());
+    let mut initial_rows = Some(Vec::new());
     let mut revision = 0;
     loop {
         let mut events = session.client.watch_raw(&kind_of(resource), &scope, revision).await?;
         while let Some(event) = events.message().await.map_err(client::Error::from)? {
-            let kind = event.r#type();
-            let done = event.initial_done;
+            let event_type = event.r#type();
+            let is_initial_done = event.initial_done;
             let object = event.object.unwrap_or_default();
             revision = revision.max(object.revision);
 
             let mut rows = Vec::new();
             match output {
-                _ if kind == Type::Bookmark => {}
+                _ if event_type == Type::Bookmark => {}
                 OutputFormat::Table { .. } => rows.push(printer.cells(&object)),
                 OutputFormat::Name => {
                     outln!("{}/{}", qualified_singular(resource), object.name)
@@ -323,16 +328,16 @@ async fn watch(
                 _ => print_value(&parse_object(&object)?, output)?,
             }
 
-            if let Some(buffered) = &mut first {
+            if let Some(buffered) = &mut initial_rows {
                 buffered.append(&mut rows);
-                if !done {
+                if !is_initial_done {
                     continue;
                 }
                 if matches!(output, OutputFormat::Table { .. }) && !args.no_headers {
                     rows.push(printer.headings());
                 }
 
-                rows.append(&mut first.take().unwrap_or_default());
+                rows.append(&mut initial_rows.take().unwrap_or_default());
             }
 
             daemon::print_stdout(&table.format_rows(&rows));

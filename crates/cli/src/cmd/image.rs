@@ -31,7 +31,7 @@ use cluster::data_dir::DataDir;
 use daemon::block_on;
 
 const CHUNK_BYTES: usize = 1 << 20;
-const MESSAGES_QUEUED: usize = 4;
+const UPLOAD_QUEUE_SIZE: usize = 4;
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Number of image ID digits to print.
@@ -150,8 +150,8 @@ impl NodeSelection {
     async fn open(&self) -> anyhow::Result<NodeImages> {
         let data_dir = DataDir::new(self.data_dir.as_deref());
         let (channel, mut names) = match NodeCredentials::open(&data_dir)? {
-            Some(member) if !data_dir.kubeconfig().exists() => {
-                let local_node = member.config.node;
+            Some(credentials) if !data_dir.kubeconfig().exists() => {
+                let local_node = credentials.config.node;
                 ensure!(
                     self.node.iter().all(|name| *name == local_node),
                     "this host is worker node {local_node} and cannot access other nodes. \
@@ -194,17 +194,17 @@ async fn local_images_channel(data_dir: &DataDir) -> anyhow::Result<Channel> {
 
 async fn list_images(args: &ListArgs) -> anyhow::Result<()> {
     let nodes = args.nodes.open().await?;
-    let mut found = Vec::new();
+    let mut images_by_node = Vec::new();
     let mut errors = Vec::new();
 
     for node in &nodes.names {
         match nodes.images.clone().list(ListImagesRequest { node: node.clone() }).await {
-            Ok(reply) => found.push((node.as_str(), reply.into_inner().images)),
+            Ok(reply) => images_by_node.push((node.as_str(), reply.into_inner().images)),
             Err(status) => errors.push(format!("node {node}: {}", client::Error::from(status))),
         }
     }
 
-    let lines = image_rows(&found, args.name.as_deref().unwrap_or_default());
+    let lines = image_rows(&images_by_node, args.name.as_deref().unwrap_or_default());
     if args.quiet {
         let mut ids: Vec<&str> = lines.iter().map(|line| line[2].as_str()).collect();
         ids.sort_unstable();
@@ -212,8 +212,8 @@ async fn list_images(args: &ListArgs) -> anyhow::Result<()> {
         ids.iter().for_each(|id| outln!("{id}"));
     } else {
         let columns = if nodes.names.len() > 1 { 5 } else { 4 };
-        let head = ["IMAGE", "TAG", "IMAGE ID", "SIZE", "NODES"].map(str::to_owned).to_vec();
-        let mut rows = vec![head];
+        let headings = ["IMAGE", "TAG", "IMAGE ID", "SIZE", "NODES"].map(str::to_owned).to_vec();
+        let mut rows = vec![headings];
         rows.extend(lines);
         rows.iter_mut().for_each(|row| row.truncate(columns));
         daemon::print_stdout(&Table::default().format_rows(&rows));
@@ -223,15 +223,16 @@ async fn list_images(args: &ListArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Builds one row per name and ID: name, tag, ID, size and nodes.
-fn image_rows(found: &[(&str, Vec<Found>)], text: &str) -> Vec<Vec<String>> {
+/// Builds one row per name and ID: name, tag, ID, size and nodes. Only names that contain
+/// `name_filter` are listed.
+fn image_rows(images_by_node: &[(&str, Vec<Found>)], name_filter: &str) -> Vec<Vec<String>> {
     let mut lines: BTreeMap<(String, String, String), (u64, Vec<&str>)> = BTreeMap::new();
-    for (node, images) in found {
+    for (node, images) in images_by_node {
         for image in images {
             let id = image.id.trim_start_matches("sha256:");
             let id = id.get(..ID_DIGITS).unwrap_or(id);
             for (name, tag) in
-                names_and_tags(image).into_iter().filter(|(name, _)| name.contains(text))
+                names_and_tags(image).into_iter().filter(|(name, _)| name.contains(name_filter))
             {
                 let line = lines.entry((name, tag, id.to_owned())).or_default();
                 line.0 = image.bytes;
@@ -242,8 +243,8 @@ fn image_rows(found: &[(&str, Vec<Found>)], text: &str) -> Vec<Vec<String>> {
 
     let line = |((name, tag, id), (bytes, nodes)): (_, (u64, Vec<&str>))| {
         let nodes = match nodes.len() {
-            count if count == found.len() => "all".to_owned(),
-            count if count > NODES_NAMED_MAX => format!("{count} of {}", found.len()),
+            count if count == images_by_node.len() => "all".to_owned(),
+            count if count > NODES_NAMED_MAX => format!("{count} of {}", images_by_node.len()),
             _ => nodes.join(","),
         };
         vec![name, tag, id, format_size(bytes), nodes]
@@ -271,11 +272,11 @@ fn names_and_tags(image: &Found) -> Vec<(String, String)> {
 fn format_size(bytes: u64) -> String {
     let mut unit = "B";
     let mut divisor = 1_u64;
-    for next in ["kB", "MB", "GB", "TB"] {
+    for larger_unit in ["kB", "MB", "GB", "TB"] {
         if bytes / divisor < 1000 {
             break;
         }
-        (unit, divisor) = (next, divisor * 1000);
+        (unit, divisor) = (larger_unit, divisor * 1000);
     }
 
     let whole = bytes / divisor;
@@ -309,24 +310,27 @@ async fn pull(args: &PullArgs) -> anyhow::Result<()> {
 }
 
 /// Reads the registry credentials file. A missing default file counts as empty.
-fn read_credentials_file(given: Option<&Path>) -> anyhow::Result<Vec<u8>> {
+fn read_credentials_file(auth_file: Option<&Path>) -> anyhow::Result<Vec<u8>> {
     let default_path = || std::env::home_dir().map(|home| home.join(".docker/config.json"));
-    let Some(path) = given.map(Path::to_owned).or_else(default_path) else { return Ok(Vec::new()) };
+    let Some(path) = auth_file.map(Path::to_owned).or_else(default_path) else {
+        return Ok(Vec::new());
+    };
     match std::fs::read(&path) {
-        Err(error) if given.is_none() && error.kind() == std::io::ErrorKind::NotFound => {
+        Err(error) if auth_file.is_none() && error.kind() == std::io::ErrorKind::NotFound => {
             Ok(Vec::new())
         }
         read => read.with_context(|| format!("cannot read {}", path.display())),
     }
 }
 
-/// Pulls an image on all selected nodes concurrently and shows progress.
+/// Pulls an image on all selected nodes concurrently and shows progress. `login` is the user name
+/// and password, empty for an anonymous pull.
 async fn pull_on_nodes(
     nodes: &NodeImages,
     image: &str,
     login: (String, String),
 ) -> anyhow::Result<()> {
-    let request = |(at, node): (usize, &String)| {
+    let request = |(index, node): (usize, &String)| {
         let (username, password) = login.clone();
         let node = node.clone();
         let image = image.to_owned();
@@ -334,24 +338,24 @@ async fn pull_on_nodes(
         let mut images = nodes.images.clone();
         let replies = async move { images.pull(request).await.map(tonic::Response::into_inner) };
 
-        futures::stream::once(replies).try_flatten().map(move |reply| (at, reply)).boxed()
+        futures::stream::once(replies).try_flatten().map(move |reply| (index, reply)).boxed()
     };
 
     let mut replies = futures::stream::select_all(nodes.names.iter().enumerate().map(request));
-    let mut layers = vec![(0, 0); nodes.names.len()];
-    let mut failed = Vec::new();
-    let terminal = std::io::stderr().is_terminal();
-    let clear = if terminal { "\r\x1b[K" } else { "" };
+    let mut progress = vec![(0, 0); nodes.names.len()];
+    let mut errors = Vec::new();
+    let is_terminal = std::io::stderr().is_terminal();
+    let clear = if is_terminal { "\r\x1b[K" } else { "" };
 
-    while let Some((at, reply)) = replies.next().await {
-        let node = &nodes.names[at];
+    while let Some((index, reply)) = replies.next().await {
+        let node = &nodes.names[index];
         match reply {
             Ok(reply) if reply.id.is_empty() => {
-                layers[at] = (reply.bytes_done, reply.bytes_total);
-                let done = format_size(layers.iter().map(|layer| layer.0).sum());
-                let total = format_size(layers.iter().map(|layer| layer.1).sum());
+                progress[index] = (reply.bytes_done, reply.bytes_total);
+                let done = format_size(progress.iter().map(|layer| layer.0).sum());
+                let total = format_size(progress.iter().map(|layer| layer.1).sum());
 
-                if terminal {
+                if is_terminal {
                     eprint!("{clear}{image}: {done} of {total}");
                 }
             }
@@ -359,19 +363,19 @@ async fn pull_on_nodes(
                 eprint!("{clear}");
                 outln!("{image} pulled into node {node}");
             }
-            Err(status) => failed.push(format!("node {node}: {}", client::Error::from(status))),
+            Err(status) => errors.push(format!("node {node}: {}", client::Error::from(status))),
         }
     }
 
     eprint!("{clear}");
-    ensure!(failed.is_empty(), "pull {image}: {}", failed.join("\n"));
+    ensure!(errors.is_empty(), "pull {image}: {}", errors.join("\n"));
     Ok(())
 }
 
 async fn remove_images(args: &RemoveArgs) -> anyhow::Result<()> {
     let nodes = args.nodes.open().await?;
     for image in &args.images {
-        let mut found = false;
+        let mut was_removed = false;
         for node in &nodes.names {
             let node = node.clone();
             let force = args.force;
@@ -380,14 +384,14 @@ async fn remove_images(args: &RemoveArgs) -> anyhow::Result<()> {
             let reply = reply.with_context(|| format!("cannot remove {image} from node {node}"))?;
             let removed = reply.into_inner();
 
-            found |= !removed.id.is_empty();
+            was_removed |= !removed.id.is_empty();
             let names = if removed.names.is_empty() { vec![removed.id] } else { removed.names };
             for name in names.iter().filter(|name| !name.is_empty()) {
                 outln!("{name} removed from node {node}");
             }
         }
 
-        if !found {
+        if !was_removed {
             bail!("no such image: {image}");
         }
     }
@@ -443,12 +447,13 @@ fn decompress(mut file: std::fs::File) -> std::io::Result<Box<dyn Read + Send>> 
     Ok(Box::new(file))
 }
 
+/// Streams an archive to one node and returns the names of the imported images.
 async fn upload_archive(
     mut images: ImagesClient<Channel>,
     file: std::fs::File,
     node: &str,
 ) -> anyhow::Result<Vec<String>> {
-    let (send, chunks) = mpsc::channel::<Bytes>(MESSAGES_QUEUED);
+    let (sender, chunks) = mpsc::channel::<Bytes>(UPLOAD_QUEUE_SIZE);
     let mut archive = decompress(file).context("cannot read the archive")?;
     let reading = tokio::task::spawn_blocking(move || {
         loop {
@@ -456,7 +461,7 @@ async fn upload_archive(
             archive.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
 
             // If the receiver stopped, the RPC reports the reason.
-            if chunk.is_empty() || send.blocking_send(chunk.into()).is_err() {
+            if chunk.is_empty() || sender.blocking_send(chunk.into()).is_err() {
                 return Ok::<_, std::io::Error>(());
             }
         }

@@ -100,8 +100,8 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
         }
 
         if args.follow {
-            let all = requests.into_iter().map(|request| follow_logs(args, &session, request));
-            return try_join_all(all).await.map(drop);
+            let streams = requests.into_iter().map(|request| follow_logs(args, &session, request));
+            return try_join_all(streams).await.map(drop);
         }
 
         for request in requests {
@@ -114,8 +114,8 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
 
 fn selected_containers(args: &Args, pod: &Value) -> Vec<String> {
     if !args.all_containers {
-        let named = args.container.as_deref().or(args.word.as_deref());
-        return vec![default_container(pod, named)];
+        let container_name = args.container.as_deref().or(args.word.as_deref());
+        return vec![default_container(pod, container_name)];
     }
 
     ["initContainers", "containers", "ephemeralContainers"]
@@ -142,6 +142,8 @@ fn logs_request(args: &Args, pod: &Value, container: String) -> LogsRequest {
     }
 }
 
+/// Streams a log. With `--restarts`, it then waits for the container's next instance and continues
+/// until the pod terminates.
 async fn follow_logs(
     args: &Args,
     session: &Session,
@@ -151,31 +153,34 @@ async fn follow_logs(
         return print_logs(args, session, request).await;
     }
 
-    let pods = session.resolve_resource("pods").await?;
-    let mut last = String::new();
+    let pod_resource = session.resolve_resource("pods").await?;
+    let mut last_container_id = String::new();
     loop {
-        let next = |pod: Option<&Value>| {
+        // Yields the ID of a new instance, or `None` once the pod has terminated or been deleted.
+        let next_instance = |pod: Option<&Value>| {
             let Some(pod) = pod else { return Ok(Some(None)) };
             let lists =
                 ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"];
-            let mut all = lists.iter().flat_map(|list| items(pod, &["status", list]));
-            let container_status = all.find(|status| status["name"].text() == request.container);
+            let mut statuses = lists.iter().flat_map(|list| items(pod, &["status", list]));
+            let container_status =
+                statuses.find(|status| status["name"].text() == request.container);
             let container_id = container_status
                 .and_then(|status| status["containerID"].as_str())
-                .filter(|id| *id != last);
-            let ended = matches!(pod["status"]["phase"].text(), "Succeeded" | "Failed");
+                .filter(|id| *id != last_container_id);
+            let has_terminated = matches!(pod["status"]["phase"].text(), "Succeeded" | "Failed");
 
-            Ok((ended || container_id.is_some()).then(|| container_id.map(str::to_owned)))
+            Ok((has_terminated || container_id.is_some()).then(|| container_id.map(str::to_owned)))
         };
 
         let Some(container_id) =
-            crate::cmd::rollout::watch_until(session, &pods, &request.pod, next).await?
+            crate::cmd::rollout::watch_until(session, &pod_resource, &request.pod, next_instance)
+                .await?
         else {
             return Ok(());
         };
 
         print_logs(args, session, request.clone()).await?;
-        (last, request.tail_lines) = (container_id, None);
+        (last_container_id, request.tail_lines) = (container_id, None);
     }
 }
 
@@ -186,7 +191,8 @@ async fn print_logs(args: &Args, session: &Session, request: LogsRequest) -> any
         String::new()
     };
 
-    let mut chunks = session.nodes().logs(request).await.map_err(client::Error::from)?.into_inner();
+    let mut chunks =
+        session.node_client().logs(request).await.map_err(client::Error::from)?.into_inner();
     let mut at_line_start = true;
     while let Some(chunk) = chunks.message().await.map_err(client::Error::from)? {
         // Lock per chunk, so that concurrent logs do not interleave within one.

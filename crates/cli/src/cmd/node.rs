@@ -63,18 +63,18 @@ pub(crate) struct DrainArgs {
 /// Runs the commands.
 pub(crate) fn main(command: &NodeCommand) -> anyhow::Result<()> {
     block_on(async {
-        let (named, drain) = match command {
-            NodeCommand::Cordon(named) | NodeCommand::Uncordon(named) => (named, None),
+        let (node_args, drain) = match command {
+            NodeCommand::Cordon(node_args) | NodeCommand::Uncordon(node_args) => (node_args, None),
             NodeCommand::Drain(args) | NodeCommand::Remove(args) => (&args.named, Some(args)),
         };
 
-        let client = Session::open(&named.target)?.client;
-        for node in &named.nodes {
+        let client = Session::open(&node_args.target)?.client;
+        for node in &node_args.nodes {
             cordon(&client, node, !matches!(command, NodeCommand::Uncordon(_))).await?;
         }
 
         let Some(args) = drain else { return Ok(()) };
-        for node in &named.nodes {
+        for node in &node_args.nodes {
             let draining = drain_node(&client, node, args);
             if args.timeout.is_zero() {
                 draining.await?;
@@ -86,7 +86,7 @@ pub(crate) fn main(command: &NodeCommand) -> anyhow::Result<()> {
 
             outln!("node/{node} drained");
             if matches!(command, NodeCommand::Remove(_)) {
-                remove(&client, node, &DataDir::new(named.target.data_dir.as_deref())).await?;
+                remove(&client, node, &DataDir::new(node_args.target.data_dir.as_deref())).await?;
             }
         }
 
@@ -101,15 +101,15 @@ async fn remove(client: &Client, name: &str, data_dir: &DataDir) -> anyhow::Resu
     let mut internal = addresses.filter(|address| address.type_ == "InternalIP");
 
     // Nodes report their own addresses, so ignore one that another node also reports.
-    let (all, _) = client.list::<Node>(&Scope::default()).await?;
-    let others = all.iter().filter(|other| other.metadata.name != node.metadata.name);
+    let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
+    let others = nodes.iter().filter(|other| other.metadata.name != node.metadata.name);
     let other_addresses: Vec<_> =
         others.filter_map(|other| other.status.as_ref()?.addresses.as_ref()).flatten().collect();
 
     if let Some(address) = internal
         .next()
-        .filter(|own| !other_addresses.contains(own))
-        .and_then(|own| own.address.parse().ok())
+        .filter(|internal_ip| !other_addresses.contains(internal_ip))
+        .and_then(|internal_ip| internal_ip.address.parse().ok())
         && store_membership::remove(data_dir, address).await?
     {
         outln!("node/{name} left the control plane");
@@ -120,17 +120,18 @@ async fn remove(client: &Client, name: &str, data_dir: &DataDir) -> anyhow::Resu
     Ok(())
 }
 
+/// Cordons a node if `unschedulable` is true, and otherwise uncordons it.
 async fn cordon(client: &Client, name: &str, unschedulable: bool) -> anyhow::Result<()> {
     let node = client.get::<Node>("", name).await?;
-    let word = if unschedulable { "cordoned" } else { "uncordoned" };
+    let verb = if unschedulable { "cordoned" } else { "uncordoned" };
     if node.spec.and_then(|spec| spec.unschedulable).unwrap_or(false) == unschedulable {
-        outln!("node/{name} already {word}");
+        outln!("node/{name} already {verb}");
         return Ok(());
     }
 
-    let change = json!({"spec": {"unschedulable": unschedulable.then_some(true)}});
-    client.patch::<Node>("", name, "", Patch::Merge(change)).await?;
-    outln!("node/{name} {word}");
+    let patch = json!({"spec": {"unschedulable": unschedulable.then_some(true)}});
+    client.patch::<Node>("", name, "", Patch::Merge(patch)).await?;
+    outln!("node/{name} {verb}");
     Ok(())
 }
 
@@ -192,18 +193,19 @@ fn drain_blocker(pod: &Pod, args: &DrainArgs) -> Option<String> {
     }
 
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let local = volumes.into_iter().any(|volume| volume.empty_dir.is_some());
+    let has_empty_dir = volumes.into_iter().any(|volume| volume.empty_dir.is_some());
     let (namespace, name) = namespace_and_name(pod);
 
     if controller_kind(pod).is_none() && !args.force {
         return Some(format!("{namespace}/{name}: has no controller (use --force to evict it)"));
     }
 
-    (local && !args.delete_emptydir_data).then(|| {
+    (has_empty_dir && !args.delete_emptydir_data).then(|| {
         format!("{namespace}/{name}: has emptyDir data (use --delete-emptydir-data to evict it)")
     })
 }
 
+/// Evicts a pod through the Eviction API, retrying while a PodDisruptionBudget rejects it.
 async fn evict(client: &Client, pod: &Pod, grace_period: Option<i64>) -> anyhow::Result<()> {
     let (namespace, name) = namespace_and_name(pod);
     let body = json!({
@@ -214,8 +216,9 @@ async fn evict(client: &Client, pod: &Pod, grace_period: Option<i64>) -> anyhow:
 
     let kind = Kind::of::<Pod>();
     loop {
-        let sent = client.create_raw(&kind, namespace, name, "eviction", body.to_string().into());
-        match sent.await {
+        let request =
+            client.create_raw(&kind, namespace, name, "eviction", body.to_string().into());
+        match request.await {
             Ok(_) => return Ok(()),
             Err(error) if error.is_not_found() => return Ok(()),
             Err(error @ Error::Api { code: 429, .. }) => {

@@ -199,18 +199,18 @@ pub(crate) async fn watch_until<T>(
         let mut events = session.client.watch_raw(&kind_of(resource), &scope, revision).await?;
         while let Some(event) = events.message().await.map_err(client::Error::from)? {
             use wire::apiserver::watch_event::Type;
-            let kind = event.r#type();
-            let done = event.initial_done;
+            let event_type = event.r#type();
+            let is_initial_done = event.initial_done;
             let object = event.object.unwrap_or_default();
             revision = revision.max(object.revision);
 
-            let result = match kind {
+            let result = match event_type {
                 Type::Added | Type::Modified => {
                     exists = true;
                     check(Some(&parse_object(&object)?))?
                 }
                 Type::Deleted => check(None)?,
-                Type::Bookmark if done && !exists => check(None)?,
+                Type::Bookmark if is_initial_done && !exists => check(None)?,
                 Type::Bookmark => None,
             };
 
@@ -221,6 +221,8 @@ pub(crate) async fn watch_until<T>(
     }
 }
 
+/// Prints each change of the rollout status until it is complete, or only the current status if
+/// `once` is true.
 async fn watch_rollout_status(
     session: &Session,
     resource: &ResourceKind,
@@ -280,14 +282,14 @@ fn status_count(object: &Value, field: &str) -> i64 {
 fn daemon_set_status(object: &Value) -> (String, bool) {
     let name = apimachinery::meta::name(object);
     let count = |field| status_count(object, field);
-    let wanted = count("desiredNumberScheduled");
+    let desired = count("desiredNumberScheduled");
     let updated = count("updatedNumberScheduled");
     let available = count("numberAvailable");
 
-    let detail = if updated < wanted {
-        format!("{updated} out of {wanted} new pods have been updated...")
-    } else if available < wanted {
-        format!("{available} of {wanted} updated pods are available...")
+    let detail = if updated < desired {
+        format!("{updated} out of {desired} new pods have been updated...")
+    } else if available < desired {
+        format!("{available} of {desired} updated pods are available...")
     } else {
         return (format!("daemon set {name:?} successfully rolled out"), true);
     };
@@ -300,16 +302,16 @@ fn stateful_set_status(object: &Value) -> anyhow::Result<(String, bool)> {
         bail!("rollout status is only available for RollingUpdate strategy type");
     }
 
-    let wanted = object.int_at(&["spec", "replicas"]).unwrap_or(1);
+    let desired = object.int_at(&["spec", "replicas"]).unwrap_or(1);
     let partition = strategy(&["rollingUpdate", "partition"]).and_then(Value::as_int).unwrap_or(0);
     let ready = status_count(object, "readyReplicas");
     let updated = status_count(object, "updatedReplicas");
     let revision = object.str_at(&["status", "updateRevision"]).unwrap_or_default();
     let detail = format!("{updated} pods at revision {revision}...");
 
-    Ok(if ready < wanted {
-        (format!("Waiting for {} pods to be ready...", wanted - ready), false)
-    } else if updated < wanted - partition {
+    Ok(if ready < desired {
+        (format!("Waiting for {} pods to be ready...", desired - ready), false)
+    } else if updated < desired - partition {
         (format!("waiting for statefulset rolling update to complete {detail}"), false)
     } else if partition > 0 {
         let line = "new pods have been updated...";
@@ -322,19 +324,19 @@ fn stateful_set_status(object: &Value) -> anyhow::Result<(String, bool)> {
 fn deployment_status(object: &Value) -> anyhow::Result<(String, bool)> {
     let name = apimachinery::meta::name(object);
     let count = |field| status_count(object, field);
-    let wanted = object.int_at(&["spec", "replicas"]).unwrap_or(1);
+    let desired = object.int_at(&["spec", "replicas"]).unwrap_or(1);
     let updated = count("updatedReplicas");
-    let all = count("replicas");
+    let total = count("replicas");
     let available = count("availableReplicas");
     let failed = apimachinery::meta::condition(object, "Progressing")
         .is_some_and(|c| c.str_at(&["reason"]) == Some("ProgressDeadlineExceeded"));
 
     let detail = if failed {
         bail!("deployment {name:?} exceeded its progress deadline")
-    } else if updated < wanted {
-        format!("{updated} out of {wanted} new replicas have been updated...")
-    } else if all > updated {
-        format!("{} old replicas are pending termination...", all - updated)
+    } else if updated < desired {
+        format!("{updated} out of {desired} new replicas have been updated...")
+    } else if total > updated {
+        format!("{} old replicas are pending termination...", total - updated)
     } else if available < updated {
         format!("{available} of {updated} updated replicas are available...")
     } else {
@@ -367,7 +369,7 @@ async fn list_revisions(
             == Some(apimachinery::meta::uid(object))
     });
 
-    let mut found: Vec<Revision> = owned
+    let mut revisions: Vec<Revision> = owned
         .filter_map(|entry| {
             let cause =
                 apimachinery::meta::annotation(&entry, CHANGE_CAUSE_ANNOTATION).map(str::to_owned);
@@ -386,28 +388,28 @@ async fn list_revisions(
         })
         .collect();
 
-    found.sort_by_key(|entry| entry.revision);
-    Ok(found)
+    revisions.sort_by_key(|entry| entry.revision);
+    Ok(revisions)
 }
 
+/// Rolls a workload back to `to_revision`, or to the previous revision if that is 0.
 async fn undo(
     session: &Session,
     resource: &ResourceKind,
     name: &str,
-    to: i64,
+    to_revision: i64,
 ) -> anyhow::Result<()> {
     let object = session.get(resource, name).await?;
     let revisions = list_revisions(session, resource, &object).await?;
     let newest = revisions.last().map_or(0, |p| p.revision);
 
-    let target = match to {
+    let target = match to_revision {
         0 => revisions.iter().rev().nth(1).with_context(|| {
             format!("no rollout history found for {} {name:?}", resource.singular)
         })?,
-        to => revisions
-            .iter()
-            .find(|p| p.revision == to)
-            .with_context(|| format!("unable to find specified revision {to} in history"))?,
+        to_revision => revisions.iter().find(|p| p.revision == to_revision).with_context(|| {
+            format!("unable to find specified revision {to_revision} in history")
+        })?,
     };
 
     if target.revision == newest {
@@ -428,7 +430,9 @@ async fn undo(
 enum WaitCondition {
     Created,
     Deleted,
+    /// A condition's type and expected status.
     Condition(String, String),
+    /// A JSONPath template and its expected output. Without one, any output will do.
     Path(String, Option<String>),
 }
 
@@ -440,7 +444,7 @@ fn parse_wait_condition(text: &str) -> anyhow::Result<WaitCondition> {
 
     if let Some(path) = text.strip_prefix("jsonpath=") {
         let (path, value) = match path.rfind("}=") {
-            Some(at) => (&path[..=at], Some(path[at + 2..].to_owned())),
+            Some(index) => (&path[..=index], Some(path[index + 2..].to_owned())),
             None => (path, None),
         };
         return Ok(WaitCondition::Path(path.to_owned(), value));
@@ -458,17 +462,17 @@ impl WaitCondition {
         Ok(match self {
             Self::Created => true,
             Self::Deleted => false,
-            Self::Condition(name, wanted) => {
-                let found = items(object, &["status", "conditions"])
+            Self::Condition(name, expected) => {
+                let output = items(object, &["status", "conditions"])
                     .iter()
                     .find(|c| c.str_at(&["type"]).is_some_and(|t| t.eq_ignore_ascii_case(name)));
-                found
+                output
                     .and_then(|c| c.str_at(&["status"]))
-                    .is_some_and(|status| status.eq_ignore_ascii_case(wanted))
+                    .is_some_and(|status| status.eq_ignore_ascii_case(expected))
             }
-            Self::Path(path, wanted) => {
-                let found = render_jsonpath(path, object)?;
-                wanted.as_ref().map_or(!found.is_empty(), |wanted| found == *wanted)
+            Self::Path(path, expected) => {
+                let output = render_jsonpath(path, object)?;
+                expected.as_ref().map_or(!output.is_empty(), |expected| output == *expected)
             }
         })
     }
@@ -476,7 +480,7 @@ impl WaitCondition {
 
 /// Runs `wait`.
 pub(crate) fn wait(args: &WaitArgs) -> anyhow::Result<()> {
-    let until = parse_wait_condition(&args.until)?;
+    let condition = parse_wait_condition(&args.until)?;
     block_on(async {
         let session = Session::open(&args.target)?;
         for (resource, name) in session.resolve_args(&args.objects).await? {
@@ -488,17 +492,17 @@ pub(crate) fn wait(args: &WaitArgs) -> anyhow::Result<()> {
                 )
             };
 
-            if until == WaitCondition::Deleted {
+            if condition == WaitCondition::Deleted {
                 let key = Key::new(session.scope(&resource, false).namespace, name.clone());
                 wait_for_deletion(&session, &kind_of(&resource), &key, "", Some(args.timeout))
                     .await?;
             } else {
-                if until != WaitCondition::Created {
+                if condition != WaitCondition::Created {
                     session.get(&resource, &name).await?;
                 }
 
                 let waiting = watch_until(&session, &resource, &name, |object| {
-                    object.map_or(Ok(None), |o| Ok(until.is_met(o)?.then_some(())))
+                    object.map_or(Ok(None), |o| Ok(condition.is_met(o)?.then_some(())))
                 });
                 tokio::time::timeout(args.timeout, waiting)
                     .await

@@ -117,17 +117,17 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     }))?;
 
     let token = client.create(&object).await?;
-    let mut printed = format!("{id}.{secret}");
+    let mut join_token = format!("{id}.{secret}");
     if args.control_plane {
         let key = random_string::<KEY_LENGTH>();
         let data_dir = DataDir::new(args.target.data_dir.as_deref());
         let sealed = ControlPlaneKeys::open(&data_dir)?.seal(&key)?;
         upload_keys(&client, &token, &id, sealed).await.context("upload the control-plane keys")?;
-        printed = format!("{printed}.{key}");
+        join_token = format!("{join_token}.{key}");
     }
 
     if args.quiet {
-        outln!("{printed}");
+        outln!("{join_token}");
         return Ok(());
     }
 
@@ -140,7 +140,7 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     let hash = auth::pubkey_pin::fingerprint(&ca)?;
     let role_flag = if args.control_plane { " --control-plane" } else { "" };
 
-    outln!("ironclad join --server {server} --token {printed} --ca-hash {hash}{role_flag}");
+    outln!("ironclad join --server {server} --token {join_token} --ca-hash {hash}{role_flag}");
     Ok(())
 }
 
@@ -151,8 +151,9 @@ fn running_server(data_dir: &DataDir) -> Option<String> {
     let own_address = store_membership::own_address(data_dir)?;
     let mut urls = apiserver_endpoints::saved_urls(data_dir);
 
-    let own = urls.iter().position(|url| cluster::recorded_members::host(url) == own_address)?;
-    urls.rotate_left(own);
+    let own_index =
+        urls.iter().position(|url| cluster::recorded_members::host(url) == own_address)?;
+    urls.rotate_left(own_index);
     apiserver_endpoints::reachable_first(&mut urls);
     urls.into_iter().next()
 }

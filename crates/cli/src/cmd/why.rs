@@ -26,6 +26,7 @@ pub(crate) struct Args {
     pod: String,
 }
 
+/// Runs `why`.
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     let name = match args.pod.split_once('/') {
         None => args.pod.as_str(),
@@ -45,15 +46,15 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
         let pod: Pod = client.get(&key.namespace, &key.name).await?;
         let request = WhyRequest { namespace: key.namespace, name: key.name };
 
-        let text = match session.placement().why(request).await {
+        let text = match session.placement_client().why(request).await {
             Ok(reply) => reply.into_inner().text,
             // If no scheduler is running, evaluate the default profile locally.
             Err(status) if status.code() == Code::Unavailable => {
-                let mut world = SchedulerCache::new(Profiles::default(), Backoff::default());
-                scheduler::event_handlers::list_cluster(client, &mut world)
+                let mut cache = SchedulerCache::new(Profiles::default(), Backoff::default());
+                scheduler::event_handlers::list_cluster(client, &mut cache)
                     .await
                     .context("cannot read the cluster")?;
-                scheduler::explain::explain_pod(&pod, &mut world.snapshot).to_string()
+                scheduler::explain::explain_pod(&pod, &mut cache.snapshot).to_string()
             }
             Err(status) => bail!("{}", status.message()),
         };

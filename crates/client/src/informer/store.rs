@@ -253,9 +253,9 @@ impl Store {
         self.revision = revision.max(self.revision);
         self.synced = true;
 
-        let Some(seen) = self.relist.take() else { return Vec::new() };
+        let Some(listed_keys) = self.relist.take() else { return Vec::new() };
         let removed: Vec<Arc<Key>> =
-            self.objects.keys().filter(|key| !seen.contains(*key)).cloned().collect();
+            self.objects.keys().filter(|key| !listed_keys.contains(*key)).cloned().collect();
         removed.into_iter().filter_map(|key| self.remove(&key, revision)).collect()
     }
 
@@ -278,9 +278,9 @@ impl Store {
             None => (Arc::new(key), None),
         };
 
-        if let Some(seen) = &mut self.relist {
+        if let Some(listed_keys) = &mut self.relist {
             // Relist items arrive in key order, so their revisions say nothing about progress.
-            seen.insert(key.clone());
+            listed_keys.insert(key.clone());
         } else {
             self.advance_revision(revision);
         }

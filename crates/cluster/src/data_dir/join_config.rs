@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct JoinConfig {
     /// URLs of API servers.
     pub(crate) servers: Vec<String>,
+    /// The name under which this host registers its Node.
     pub node: String,
     pub(crate) pod_cidr: String,
     pub(crate) service_cidr: String,
@@ -21,6 +22,6 @@ pub struct JoinConfig {
 impl JoinConfig {
     /// Saves the configuration in the data directory.
     pub(crate) fn write(&self, data_dir: &DataDir) -> anyhow::Result<()> {
-        Ok(write_file(&data_dir.member(), &serde_json::to_string_pretty(self)?)?)
+        Ok(write_file(&data_dir.join_config_file(), &serde_json::to_string_pretty(self)?)?)
     }
 }

@@ -15,10 +15,10 @@ pub const MARKER_FILE: &str = ".ironclad-data-dir";
 
 /// Directories that Ironclad creates in a data directory, in the order in which a purge deletes
 /// them. The PKI is last: while it exists, an interrupted purge cannot be started as a new cluster.
-pub(crate) const OWN_DIRECTORIES: [&str; 3] = ["node", "store", "pki"];
+pub(crate) const MANAGED_DIRECTORIES: [&str; 3] = ["node", "store", "pki"];
 
 /// Files that Ironclad creates in a data directory. Each may have a temporary `.new` sibling.
-pub(crate) const OWN_FILES: [&str; 8] = [
+pub(crate) const MANAGED_FILES: [&str; 8] = [
     "admin.kubeconfig",
     "ironclad.log",
     "ironclad.pid",
@@ -60,26 +60,27 @@ impl Marker {
     /// markers. Returns `None` if `dir` is not a data directory.
     pub fn find(dir: &Path) -> anyhow::Result<Option<Self>> {
         match Self::read(dir)? {
-            None if holds_unmarked_cluster(dir) => Self::survey(dir).map(Some),
+            None if holds_unmarked_cluster(dir) => Self::from_existing_entries(dir).map(Some),
             marker => Ok(marker),
         }
     }
 
-    /// Records the entries of `dir` that have our names but were not created by Ironclad.
-    fn survey(dir: &Path) -> anyhow::Result<Self> {
+    /// Builds the marker for an unmarked directory. It records the entries that have one of
+    /// Ironclad's names but were not created by Ironclad, so that a purge keeps them.
+    fn from_existing_entries(dir: &Path) -> anyhow::Result<Self> {
         let is_cluster = holds_unmarked_cluster(dir);
         let exists = |name: &str| dir.join(name).symlink_metadata().is_ok();
         let mut preexisting = BTreeSet::new();
 
-        for name in OWN_FILES {
+        for name in MANAGED_FILES {
             if !is_cluster && exists(name) {
                 preexisting.insert(name.into());
             }
         }
 
-        for name in OWN_DIRECTORIES {
+        for name in MANAGED_DIRECTORIES {
             let path = dir.join(name);
-            if !path.is_dir() || (is_cluster && has_own_contents(dir, name)) {
+            if !path.is_dir() || (is_cluster && has_cluster_files(dir, name)) {
                 continue;
             }
 
@@ -108,7 +109,7 @@ pub(crate) fn claim(dir: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let written = Marker::survey(dir)?.write(dir);
+    let written = Marker::from_existing_entries(dir)?.write(dir);
 
     // An existing cluster must start on a full disk, and is recognised without a marker.
     if holds_unmarked_cluster(dir) { Ok(()) } else { written }
@@ -118,6 +119,7 @@ pub(crate) fn claim(dir: &Path) -> anyhow::Result<()> {
 fn holds_unmarked_cluster(dir: &Path) -> bool {
     let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
 
+    // `ranges.json` holds the Service CIDR, the pod CIDR and the load balancer pools.
     let was_started = serde_json::from_str::<(String, String, Vec<String>)>(&read("ranges.json"))
         .is_ok_and(|(service_cidr, _, _)| service_cidr.contains('/'));
     let has_joined =
@@ -125,19 +127,19 @@ fn holds_unmarked_cluster(dir: &Path) -> bool {
             .is_ok();
     let ran_a_node = dir.join("node/network/services").is_file()
         || read("node/containerd/config.toml").contains("ironclad/pause");
-    let has_state = has_own_contents(dir, "store") && has_own_contents(dir, "pki");
+    let has_state = has_cluster_files(dir, "store") && has_cluster_files(dir, "pki");
 
     was_started || has_joined || ran_a_node || has_state
 }
 
 /// Returns whether the directory `name` of a cluster without a marker holds that cluster's files.
-fn has_own_contents(dir: &Path, name: &str) -> bool {
-    let characteristic: &[&str] = match name {
+fn has_cluster_files(dir: &Path, name: &str) -> bool {
+    let expected_entries: &[&str] = match name {
         "node" => &["network", "containerd"],
         "store" => &["member", "snapshots"],
         _ => &["ca.crt", "sa.key"],
     };
-    characteristic.iter().any(|entry| dir.join(name).join(entry).exists())
+    expected_entries.iter().any(|entry| dir.join(name).join(entry).exists())
 }
 
 #[cfg(test)]

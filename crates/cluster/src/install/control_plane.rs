@@ -17,7 +17,7 @@ use crate::host_address::API_PORT;
 use crate::{apiserver_endpoints, control_plane, identity, kubeconfig, store_membership};
 
 /// This variable is set on every host that others can join.
-pub(super) const PEER_LISTEN: &str = "IRONCLAD_STORE__PEER__LISTEN";
+pub(super) const PEER_LISTEN_VARIABLE: &str = "IRONCLAD_STORE__PEER__LISTEN";
 
 /// How long a newly started store may take to respond.
 const STORE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,11 +28,14 @@ pub(super) fn store_environment(
     data_dir: &DataDir,
     address: IpAddr,
 ) -> anyhow::Result<Vec<(String, String)>> {
-    let initial = NodeCredentials::open(data_dir)?.and_then(|member| member.config.initial_cluster);
+    let initial_cluster =
+        NodeCredentials::open(data_dir)?.and_then(|credentials| credentials.config.initial_cluster);
     let ctx = Context::new(CancellationToken::new());
-    let mut store = store_membership::store_config(data_dir, address, initial.as_deref(), &ctx)?;
-    let mut all = Vec::new();
-    let mut set = |key: &str, value: &str| all.push((format!("IRONCLAD_{key}"), value.to_owned()));
+    let mut store =
+        store_membership::store_config(data_dir, address, initial_cluster.as_deref(), &ctx)?;
+    let mut variables = Vec::new();
+    let mut set =
+        |key: &str, value: &str| variables.push((format!("IRONCLAD_{key}"), value.to_owned()));
 
     set("STORE__NAME", &store.name);
     set("STORE__CLUSTER_ID_FILE", &format!("{CONFIG_DIR}/pki/cluster-id"));
@@ -41,17 +44,19 @@ pub(super) fn store_environment(
 
     // Listen on all addresses, so that the store and API server survive a change of the host's
     // address.
-    let any = if address.is_ipv4() {
+    let wildcard = if address.is_ipv4() {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED)
     } else {
         IpAddr::V6(Ipv6Addr::UNSPECIFIED)
     };
 
-    for (side, listen) in [("CLIENT", &mut store.client.listen), ("PEER", &mut store.peer.listen)] {
-        set(&format!("STORE__{side}__ADVERTISE"), &format!("https://{listen}"));
-        *listen = SocketAddr::new(any, listen.parse::<SocketAddr>()?.port()).to_string();
-        set(&format!("STORE__{side}__LISTEN"), listen);
-        set(&format!("STORE__{side}__TLS"), "files");
+    for (listener, listen) in
+        [("CLIENT", &mut store.client.listen), ("PEER", &mut store.peer.listen)]
+    {
+        set(&format!("STORE__{listener}__ADVERTISE"), &format!("https://{listen}"));
+        *listen = SocketAddr::new(wildcard, listen.parse::<SocketAddr>()?.port()).to_string();
+        set(&format!("STORE__{listener}__LISTEN"), listen);
+        set(&format!("STORE__{listener}__TLS"), "files");
     }
 
     set("APISERVER__STORE__ENDPOINTS", &store.client.local_url());
@@ -66,7 +71,7 @@ pub(super) fn store_environment(
         set(&format!("{daemon}__IDENTITY"), &address.to_string());
     }
 
-    Ok(all)
+    Ok(variables)
 }
 
 /// Waits until the local store is a voting member with this address. Until then it cannot serve an
@@ -74,15 +79,15 @@ pub(super) fn store_environment(
 pub(super) async fn wait_until_voting(data_dir: &DataDir, address: IpAddr) -> anyhow::Result<()> {
     let ctx = Context::new(CancellationToken::new());
     let store = store_membership::channel(data_dir, &address.to_string())?;
-    if data_dir.member().exists() {
+    if data_dir.join_config_file().exists() {
         store_membership::wait_until_promoted(store.clone(), data_dir, address, &ctx).await?;
     }
-    let settled = tokio::time::timeout(
+    let synced = tokio::time::timeout(
         STORE_TIMEOUT,
         store_membership::sync_peer_url(store.clone(), address, ctx.clone()),
     )
     .await;
-    settled.with_context(|| format!("the store at {address} is not responding"))?;
+    synced.with_context(|| format!("the store at {address} is not responding"))?;
 
     let verified = identity::verify(data_dir, store, identity::EmptyStore::Reject, &ctx);
     let verified = tokio::time::timeout(STORE_TIMEOUT, verified).await;
@@ -91,22 +96,22 @@ pub(super) async fn wait_until_voting(data_dir: &DataDir, address: IpAddr) -> an
 
 /// Publishes the `cluster-info` ConfigMap for joining hosts.
 pub(super) async fn publish_cluster_info(
-    host: &InstallTarget,
+    target: &InstallTarget,
     address: IpAddr,
 ) -> anyhow::Result<()> {
-    let data_dir = host.data_dir();
-    let networks = host.networks()?;
+    let data_dir = target.data_dir();
+    let networks = target.networks()?;
     let tls = kubeconfig::read_admin(&data_dir.kubeconfig())?.tls;
     let server = format!("https://{}", SocketAddr::new(address, API_PORT));
-    let controllers: controller_manager::Config = host.settings("controller-manager")?;
-    let pods = &networks.pod_cidr;
-    let services = &networks.service_cidr;
+    let controllers: controller_manager::Config = target.settings("controller-manager")?;
+    let pod_cidr = &networks.pod_cidr;
+    let service_cidr = &networks.service_cidr;
 
     let info = control_plane::cluster_info_config_map(
         &server,
         &tls.ca,
-        pods,
-        services,
+        pod_cidr,
+        service_cidr,
         &controllers.load_balancer_pools,
     )?;
 
@@ -117,11 +122,11 @@ pub(super) async fn publish_cluster_info(
     )
     .await;
 
-    remember_servers(&data_dir).await
+    save_api_servers(&data_dir).await
 }
 
 /// Records the URLs of all API servers for CLI commands on this host.
-pub(super) async fn remember_servers(data_dir: &DataDir) -> anyhow::Result<()> {
+pub(super) async fn save_api_servers(data_dir: &DataDir) -> anyhow::Result<()> {
     let client = Client::new(crate::connection::admin_channel(data_dir)?, "ironclad");
     let slice = client.get::<EndpointSlice>("default", "kubernetes").await;
     apiserver_endpoints::save_urls(

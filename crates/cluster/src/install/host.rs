@@ -36,8 +36,12 @@ impl InstallTarget {
         );
 
         let paths = std::env::var_os("PATH").unwrap_or_default();
-        let has = |name: &str| std::env::split_paths(&paths).any(|dir| dir.join(name).exists());
-        if !has("containerd") || !has("runc") || !Path::new("/usr/lib/cni/ptp").exists() {
+        let is_in_path =
+            |name: &str| std::env::split_paths(&paths).any(|dir| dir.join(name).exists());
+        if !is_in_path("containerd")
+            || !is_in_path("runc")
+            || !Path::new("/usr/lib/cni/ptp").exists()
+        {
             bail!(
                 "containerd, runc and containernetworking-plugins are required. Install them first"
             );
@@ -51,6 +55,7 @@ impl InstallTarget {
         self.root.is_none() && !self.dry_run
     }
 
+    /// Returns where an absolute path of the target is on this host: below `root` for an image.
     pub(super) fn resolve(&self, path: &str) -> PathBuf {
         let root = self.root.as_deref().unwrap_or(Path::new("/"));
         root.join(path.trim_start_matches('/'))
@@ -63,10 +68,11 @@ impl InstallTarget {
     /// Returns the cluster's CIDRs, from the join configuration or else the proxy's configuration.
     pub(super) fn networks(&self) -> anyhow::Result<proxy::Config> {
         let mut networks: proxy::Config = self.settings("proxy")?;
-        if let Some(NodeCredentials { config: target, .. }) =
+        if let Some(NodeCredentials { config: join_config, .. }) =
             NodeCredentials::open(&self.data_dir())?
         {
-            (networks.pod_cidr, networks.service_cidr) = (target.pod_cidr, target.service_cidr);
+            (networks.pod_cidr, networks.service_cidr) =
+                (join_config.pod_cidr, join_config.service_cidr);
         }
 
         Ok(networks)
@@ -77,15 +83,16 @@ impl InstallTarget {
         DataDir::new(Some(&self.resolve(CONFIG_DIR))).settings(name)
     }
 
+    /// Installs each file. Returns whether any of them changed.
     pub(super) fn install_files(&self, files: &[InstalledFile]) -> anyhow::Result<bool> {
         files.iter().try_fold(false, |changed, file| Ok(self.install_file(file)? || changed))
     }
 
     /// Installs a file atomically. Returns whether it changed.
     pub(super) fn install_file(&self, file: &InstalledFile) -> anyhow::Result<bool> {
-        let to = self.resolve(&file.to);
-        let old = std::fs::read(&to).ok();
-        let (new, mode) = match &file.from {
+        let destination = self.resolve(&file.destination);
+        let old = std::fs::read(&destination).ok();
+        let (new, mode) = match &file.source {
             FileSource::Binary(from) => (
                 std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?,
                 0o755,
@@ -98,71 +105,73 @@ impl InstallTarget {
             return Ok(false);
         }
 
-        if old.is_some() && matches!(file.from, FileSource::Config(_)) {
-            outln!("Kept the existing {}", to.display());
+        if old.is_some() && matches!(file.source, FileSource::Config(_)) {
+            outln!("Kept the existing {}", destination.display());
             return Ok(false);
         }
 
         if self.dry_run {
-            outln!("would write {}", to.display());
+            outln!("would write {}", destination.display());
             return Ok(true);
         }
 
-        write_atomically(&to, &new, mode)
-            .with_context(|| format!("cannot write {}", to.display()))?;
+        write_atomically(&destination, &new, mode)
+            .with_context(|| format!("cannot write {}", destination.display()))?;
         Ok(true)
     }
 
-    /// Calls `each` for every daemon in order. Its flag is set if a restart is needed, because of
-    /// `changed` or an interrupted earlier run.
+    /// Calls `action` for every daemon in order. Its second argument is true if a restart is
+    /// needed, because of `changed` or an interrupted earlier run.
     pub(super) fn for_each_daemon(
         &self,
         changed: bool,
-        each: impl Fn(&DaemonSpec, bool) -> anyhow::Result<()>,
+        action: impl Fn(&DaemonSpec, bool) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let marker = self.resolve(RESTART_PENDING_FILE);
         let restart_pending = changed || marker.exists();
         if !restart_pending || self.dry_run {
-            return DAEMONS.iter().try_for_each(|daemon| each(daemon, restart_pending));
+            return DAEMONS.iter().try_for_each(|daemon| action(daemon, restart_pending));
         }
 
         write_atomically(&marker, b"", 0o644)
             .with_context(|| format!("cannot write {RESTART_PENDING_FILE}"))?;
-        DAEMONS.iter().try_for_each(|daemon| each(daemon, true))?;
+        DAEMONS.iter().try_for_each(|daemon| action(daemon, true))?;
         std::fs::remove_file(marker)
             .with_context(|| format!("cannot remove {RESTART_PENDING_FILE}"))
     }
 
-    /// Updates a daemon's files and starts or restarts its service.
+    /// Updates a daemon's files and starts its service. The service is restarted if its files
+    /// changed or `restart_pending` is true.
     pub(super) fn upgrade_daemon(
         &self,
         daemon: &DaemonSpec,
-        cluster: &proxy::Config,
-        changed: bool,
+        networks: &proxy::Config,
+        restart_pending: bool,
     ) -> anyhow::Result<()> {
-        let [mut settings, binary, unit] = daemon.files(cluster)?;
+        let [mut settings, binary, unit] = daemon.files(networks)?;
 
         // Every controller manager must allocate from the same pools.
-        if let ("controller-manager", FileSource::Config(text)) = (daemon.name, &mut settings.from)
-            && let Some(member) = NodeCredentials::open(&self.data_dir())?
+        if let ("controller-manager", FileSource::Config(text)) =
+            (daemon.name, &mut settings.source)
+            && let Some(credentials) = NodeCredentials::open(&self.data_dir())?
         {
-            let pools = serde_json::to_string(&member.config.load_balancer_pools)?;
+            let pools = serde_json::to_string(&credentials.config.load_balancer_pools)?;
             *text = text.replacen('\n', &format!("\nload_balancer_pools = {pools}\n"), 1);
         }
 
-        let mut changed = self.install_file(&settings)? || changed;
-        if let FileSource::Binary(new) = &binary.from
+        let mut restart_pending = self.install_file(&settings)? || restart_pending;
+        if let FileSource::Binary(new) = &binary.source
             && !self.dry_run
         {
             // Validate the configuration with the new binary before replacing the old one.
-            let file = self.resolve(&settings.to);
+            let file = self.resolve(&settings.destination);
             run_command(Command::new(new).arg("--config").arg(&file).arg("--check")).with_context(
                 || format!("the new binary rejects the configuration in {}", file.display()),
             )?;
         }
 
-        changed |= self.install_files(&[binary, unit])?;
-        self.start_service(&daemon.service(), changed)
+        restart_pending |= self.install_files(&[binary, unit])?;
+        self.start_service(&daemon.service(), restart_pending)
     }
 
     /// Installs and starts the single service that runs all daemons.
@@ -223,7 +232,7 @@ impl InstallTarget {
         &self,
         node: &str,
         addresses: &[IpAddr],
-        cluster: &proxy::Config,
+        networks: &proxy::Config,
         address_changed: bool,
     ) -> anyhow::Result<bool> {
         let dir = self.resolve(&format!("{CONFIG_DIR}/pki"));
@@ -237,22 +246,23 @@ impl InstallTarget {
             return Ok(false);
         }
 
-        let all = || {
+        let pki_contents = || {
             let files = std::fs::read_dir(&dir).into_iter().flatten().flatten();
             files
                 .flat_map(|file| std::fs::read(file.path()))
                 .collect::<std::collections::BTreeSet<_>>()
         };
 
-        let before = all();
+        let before = pki_contents();
         let pki = CertDir::open(&dir, daemon::Clock::system().now().as_second())?;
         pki.ensure_component_credentials()?;
 
-        let services = &cluster.service_cidr;
+        let service_cidr = &networks.service_cidr;
         let mut hosts: Vec<String> = API_HOSTS.iter().map(ToString::to_string).collect();
         hosts.extend(addresses.iter().map(ToString::to_string));
         hosts.push(
-            node_components::service_address(services, node_components::API_OFFSET)?.to_string(),
+            node_components::service_address(service_cidr, node_components::API_OFFSET)?
+                .to_string(),
         );
 
         let subject = Subject::client("kube-apiserver", None).serving(hosts);
@@ -263,26 +273,26 @@ impl InstallTarget {
         pki.ensure_certificate("node", &subject, address_changed)?;
 
         let data_dir = self.data_dir();
-        node_components::record_service_network(&data_dir, services)?;
+        node_components::record_service_network(&data_dir, service_cidr)?;
 
         let admin = read_pair(&dir, "admin")?.context("the admin certificate is missing")?;
         let server = format!("https://127.0.0.1:{API_PORT}");
         kubeconfig::write(&data_dir.kubeconfig(), &server, pki.ca(), &admin)?;
-        Ok(before != all())
+        Ok(before != pki_contents())
     }
 }
 
-fn write_atomically(to: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
+fn write_atomically(destination: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
     use std::os::unix::fs::PermissionsExt as _;
-    if let Some(dir) = to.parent() {
+    if let Some(dir) = destination.parent() {
         std::fs::create_dir_all(dir)?;
     }
 
     // A running executable cannot be overwritten, but it can be replaced by a rename.
-    let temporary = to.with_extension("new");
+    let temporary = destination.with_extension("new");
     std::fs::write(&temporary, bytes)?;
     std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(mode))?;
-    std::fs::rename(&temporary, to)
+    std::fs::rename(&temporary, destination)
 }
 
 fn run_command(command: &mut Command) -> anyhow::Result<()> {

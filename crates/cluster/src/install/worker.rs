@@ -15,26 +15,26 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     CONFIG_DIR, DAEMONS, DISCOVER_TIMER, ENVIRONMENT_FILE, InstallOptions, InstallTarget,
-    InstalledFile, NODE_IP, enroll, environment_value, install_shared_files, render_environment,
-    unit_path,
+    InstalledFile, NODE_IP_VARIABLE, enroll, environment_value, install_shared_files,
+    render_environment, unit_path,
 };
 use crate::credentials::{NODE_CERT, NodeCredentials, SERVING_CERT};
 use crate::data_dir::DataDir;
 use crate::enrollment::rejoin_if_expired;
 use crate::{apiserver_endpoints, host_address, node_components};
 
-const AGENT: &str = "node-agent";
+const NODE_AGENT: &str = "node-agent";
 
 /// The daemons that a worker runs.
-const WORKER_DAEMONS: [&str; 3] = ["proxy", "dns", AGENT];
+const WORKER_DAEMONS: [&str; 3] = ["proxy", "dns", NODE_AGENT];
 
 /// Returns whether this host is a worker with one service per daemon.
-pub(super) fn is_installed_worker(host: &InstallTarget) -> anyhow::Result<bool> {
-    let data_dir = host.data_dir();
+pub(super) fn is_installed_worker(target: &InstallTarget) -> anyhow::Result<bool> {
+    let data_dir = target.data_dir();
     Ok(NodeCredentials::open(&data_dir)?
-        .is_some_and(|member| member.config.initial_cluster.is_none())
+        .is_some_and(|credentials| credentials.config.initial_cluster.is_none())
         && data_dir.installed_pki().is_some()
-        && !host.resolve(&unit_path("ironclad")).exists())
+        && !target.resolve(&unit_path("ironclad")).exists())
 }
 
 /// Returns whether this run joins as such a worker. An image without `--address` gets the single
@@ -43,30 +43,30 @@ pub(super) fn is_joining(args: &InstallOptions) -> bool {
     args.invitation.server.is_some()
         && !args.invitation.control_plane
         && !args.one_process
-        && !args.target.data_dir().member().exists()
+        && !args.target.data_dir().join_config_file().exists()
         && (args.target.root.is_none() || !args.address.is_empty())
 }
 
 /// Runs `install` on a worker, interactively or from the timer.
 pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
-    let host = &args.target;
-    host.check_prerequisites()?;
+    let target = &args.target;
+    target.check_prerequisites()?;
     ensure!(!args.one_process, "cannot use --one-process: this worker runs one service per daemon");
-    let only: Vec<&str> = args.only.iter().map(String::as_str).collect();
+    let selected: Vec<&str> = args.only.iter().map(String::as_str).collect();
     ensure!(
-        only.iter().all(|name| WORKER_DAEMONS.contains(name)),
+        selected.iter().all(|name| WORKER_DAEMONS.contains(name)),
         "a worker runs only these daemons: {}",
         WORKER_DAEMONS.join(", ")
     );
-    if host.dry_run || !only.is_empty() {
-        let names = if only.is_empty() { WORKER_DAEMONS.to_vec() } else { only };
-        let cluster = host.networks()?;
+    if target.dry_run || !selected.is_empty() {
+        let names = if selected.is_empty() { WORKER_DAEMONS.to_vec() } else { selected };
+        let networks = target.networks()?;
         let mut chosen = DAEMONS.iter().filter(|daemon| names.contains(&daemon.name));
-        return chosen.try_for_each(|daemon| host.upgrade_daemon(daemon, &cluster, false));
+        return chosen.try_for_each(|daemon| target.upgrade_daemon(daemon, &networks, false));
     }
     if is_joining(args) {
         let has_leftovers =
-            data_dir.dir().join("pki").exists() || host.resolve(&unit_path("ironclad")).exists();
+            data_dir.dir().join("pki").exists() || target.resolve(&unit_path("ironclad")).exists();
         ensure!(
             !has_leftovers,
             "this host has files from another cluster. Delete them with 'ironclad \
@@ -78,156 +78,165 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
     data_dir.prepare()?;
 
     // Serialize upgrades and timer runs.
-    let lock = std::fs::File::open(host.resolve(CONFIG_DIR))
+    let lock = std::fs::File::open(target.resolve(CONFIG_DIR))
         .context("cannot open the configuration directory")?;
     lock.lock().context("cannot lock the configuration directory")?;
     let rejoined = rejoin_if_expired(&args.invitation, data_dir)?;
-    let mut member =
+    let mut credentials =
         NodeCredentials::open(data_dir)?.context("this host has not joined a cluster")?;
     let ctx = Context::new(CancellationToken::new());
 
     // Discovery uses the proxy's certificate, which may have expired, so report its error only
     // after renewal.
-    let discovered = daemon::block_on(discover_api_servers(&mut member, data_dir));
-    let local = worker_addresses(args, &member)?;
-    let changed = write_environment(host, &member, &local)? || rejoined;
+    let discovered = daemon::block_on(discover_api_servers(&mut credentials, data_dir));
+    let addresses = worker_addresses(args, &credentials)?;
+    let changed = write_environment(target, &credentials, &addresses)? || rejoined;
     if args.discover || args.certificates {
         // Restart even if renewal fails, because the next run would not see the environment change.
-        let renewed = daemon::block_on(member.renew_client_certificates(&ctx));
-        restart(host, &WORKER_DAEMONS, changed || matches!(renewed, Ok(true)))?;
+        let renewed = daemon::block_on(credentials.renew_client_certificates(&ctx));
+        restart(target, &WORKER_DAEMONS, changed || matches!(renewed, Ok(true)))?;
         renewed?;
         discovered?;
     } else {
         // An upgrade replaces legacy certificates before the new node agent reports that it has.
-        let changed = daemon::block_on(member.renew_client_certificates(&ctx))? || changed;
+        let changed = daemon::block_on(credentials.renew_client_certificates(&ctx))? || changed;
         discovered?;
 
-        let cluster = host.networks()?;
-        node_components::record_service_network(data_dir, &cluster.service_cidr)?;
-        host.for_each_daemon(install_shared_files(host)? || changed, |daemon, restart_pending| {
-            if daemon.name != AGENT {
-                return Ok(());
-            }
+        let networks = target.networks()?;
+        node_components::record_service_network(data_dir, &networks.service_cidr)?;
+        target.for_each_daemon(
+            install_shared_files(target)? || changed,
+            |daemon, restart_pending| {
+                if daemon.name != NODE_AGENT {
+                    return Ok(());
+                }
 
-            // The proxy and DNS become ready only after the agent has registered the Node.
-            host.upgrade_daemon(daemon, &cluster, restart_pending)?;
-            let mut others =
-                DAEMONS.iter().filter(|d| d.name != AGENT && WORKER_DAEMONS.contains(&d.name));
-            others.try_for_each(|other| host.upgrade_daemon(other, &cluster, restart_pending))
-        })?;
+                // The proxy and DNS become ready only after the agent has registered the Node.
+                target.upgrade_daemon(daemon, &networks, restart_pending)?;
+                let mut others = DAEMONS
+                    .iter()
+                    .filter(|d| d.name != NODE_AGENT && WORKER_DAEMONS.contains(&d.name));
+                others
+                    .try_for_each(|other| target.upgrade_daemon(other, &networks, restart_pending))
+            },
+        )?;
 
-        host.start_service(DISCOVER_TIMER, false)?;
-        if !host.is_live() {
+        target.start_service(DISCOVER_TIMER, false)?;
+        if !target.is_live() {
             return Ok(());
         }
     }
 
     // This comes last, because only a registered node gets a serving certificate. Until then the
     // agent presents one that no client accepts.
-    let before = read_pair(&data_dir.pki(), SERVING_CERT)?.map(|pair| pair.cert);
+    let old_certificate = read_pair(&data_dir.pki(), SERVING_CERT)?.map(|pair| pair.cert);
     let serving = daemon::block_on(
-        member.ensure_serving_certificate(&crate::host_address::join_addresses(&local), &ctx),
+        credentials
+            .ensure_serving_certificate(&crate::host_address::join_addresses(&addresses), &ctx),
     )?;
-    let changed = write_environment(host, &member, &local)?;
-    restart(host, &[AGENT], changed || before != Some(serving.cert))
+    let changed = write_environment(target, &credentials, &addresses)?;
+    restart(target, &[NODE_AGENT], changed || old_certificate != Some(serving.cert))
 }
 
 /// Updates the list of API servers when a new one appears. A removal alone is ignored, so that
 /// losing a server does not restart every worker.
 async fn discover_api_servers(
-    member: &mut NodeCredentials,
+    credentials: &mut NodeCredentials,
     data_dir: &DataDir,
 ) -> anyhow::Result<()> {
-    let mut known = member.config.servers.clone();
-    apiserver_endpoints::reachable_first(&mut known);
-    member.servers.set(known.clone());
+    let mut known_urls = credentials.config.servers.clone();
+    apiserver_endpoints::reachable_first(&mut known_urls);
+    credentials.servers.set(known_urls.clone());
 
-    let client = Client::new(member.channel(crate::credentials::PROXY.file)?, "ironclad");
+    let client = Client::new(credentials.channel(crate::credentials::PROXY.file)?, "ironclad");
 
     // The proxy may list EndpointSlices but not get them.
-    let only = Scope {
+    let scope = Scope {
         namespace: "default".into(),
         fields: "metadata.name=kubernetes".into(),
         ..Scope::default()
     };
 
     let (slices, _) =
-        client.list::<EndpointSlice>(&only).await.context("cannot list the API servers")?;
+        client.list::<EndpointSlice>(&scope).await.context("cannot list the API servers")?;
     let urls: Vec<String> = slices.iter().flat_map(apiserver_endpoints::urls_from_slice).collect();
-    if urls.iter().all(|url| known.contains(url)) {
+    if urls.iter().all(|url| known_urls.contains(url)) {
         return Ok(());
     }
 
-    member.config.servers = urls;
-    member.config.write(data_dir)
+    credentials.config.servers = urls;
+    credentials.config.write(data_dir)
 }
 
 /// Returns this host's addresses: from the flags, from the last run, or detected. Deletes the
 /// serving certificate if they changed.
 fn worker_addresses(
     args: &InstallOptions,
-    member: &NodeCredentials,
+    credentials: &NodeCredentials,
 ) -> anyhow::Result<Vec<IpAddr>> {
-    let host = &args.target;
-    let before = std::fs::read_to_string(host.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
-    let known = environment_value(&before, NODE_IP).into_iter().flat_map(|local| local.split(','));
-    let known: Vec<IpAddr> = known.filter_map(|local| local.parse().ok()).collect();
+    let target = &args.target;
+    let environment = std::fs::read_to_string(target.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
+    let saved = environment_value(&environment, NODE_IP_VARIABLE)
+        .into_iter()
+        .flat_map(|addresses| addresses.split(','));
+    let saved: Vec<IpAddr> = saved.filter_map(|addresses| addresses.parse().ok()).collect();
 
-    let local = if !args.address.is_empty() {
+    let addresses = if !args.address.is_empty() {
         args.address.clone()
-    } else if known
-        .first()
-        .is_some_and(|local| host.root.is_some() || host_address::is_local_address(*local))
-    {
-        known.clone()
+    } else if saved.first().is_some_and(|addresses| {
+        target.root.is_some() || host_address::is_local_address(*addresses)
+    }) {
+        saved.clone()
     } else {
-        let url = member.config.servers.first().context("no API server is known")?;
-        crate::enrollment::node_addresses(url, &member.config.service_cidr)?
+        let url = credentials.config.servers.first().context("no API server is known")?;
+        crate::enrollment::node_addresses(url, &credentials.config.service_cidr)?
     };
 
-    let serving = host.data_dir().pki().join(format!("{SERVING_CERT}.crt"));
-    if local != known && serving.exists() {
+    let serving = target.data_dir().pki().join(format!("{SERVING_CERT}.crt"));
+    if addresses != saved && serving.exists() {
         std::fs::remove_file(serving)
             .context("cannot remove the serving certificate of the old address")?;
     }
 
-    Ok(local)
+    Ok(addresses)
 }
 
 /// Writes the environment file. Returns whether it changed.
 fn write_environment(
-    host: &InstallTarget,
-    member: &NodeCredentials,
-    local: &[IpAddr],
+    target: &InstallTarget,
+    credentials: &NodeCredentials,
+    addresses: &[IpAddr],
 ) -> anyhow::Result<bool> {
-    let mut more = Vec::new();
+    let mut extra_variables = Vec::new();
     for daemon in ["PROXY", "DNS", "NODE_AGENT"] {
-        more.push((format!("IRONCLAD_{daemon}__SERVER"), member.config.servers.join(",")));
+        extra_variables
+            .push((format!("IRONCLAD_{daemon}__SERVER"), credentials.config.servers.join(",")));
     }
 
-    let name = if read_pair(&host.data_dir().pki(), SERVING_CERT)?.is_some() {
+    let name = if read_pair(&target.data_dir().pki(), SERVING_CERT)?.is_some() {
         SERVING_CERT
     } else {
         NODE_CERT
     };
 
     for (key, extension) in [("CERT", "crt"), ("KEY", "key")] {
-        more.push((
+        extra_variables.push((
             format!("IRONCLAD_NODE_AGENT__SERVING__{key}"),
             format!("{CONFIG_DIR}/pki/{name}.{extension}"),
         ));
     }
 
-    let before = std::fs::read_to_string(host.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
-    let text = render_environment(&before, &member.config.node, local, &more);
-    host.install_file(&InstalledFile::text(ENVIRONMENT_FILE.to_owned(), &text))
+    let environment = std::fs::read_to_string(target.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
+    let text =
+        render_environment(&environment, &credentials.config.node, addresses, &extra_variables);
+    target.install_file(&InstalledFile::text(ENVIRONMENT_FILE.to_owned(), &text))
 }
 
 /// Restarts the named daemons if they are running and a restart is needed.
-fn restart(host: &InstallTarget, names: &[&str], changed: bool) -> anyhow::Result<()> {
-    host.for_each_daemon(changed, |daemon, restart_pending| {
-        match restart_pending && host.is_live() && names.contains(&daemon.name) {
-            true => host.systemctl(&["try-restart", &daemon.service()]),
+fn restart(target: &InstallTarget, names: &[&str], changed: bool) -> anyhow::Result<()> {
+    target.for_each_daemon(changed, |daemon, restart_pending| {
+        match restart_pending && target.is_live() && names.contains(&daemon.name) {
+            true => target.systemctl(&["try-restart", &daemon.service()]),
             false => Ok(()),
         }
     })

@@ -40,46 +40,50 @@ impl Controller for ValidatingAdmissionPolicyStatusController {
         }
 
         let warnings = policy.spec.as_ref().map(type_check_policy).unwrap_or_default();
-        let checked = match warnings.is_empty() {
+        let type_checking = match warnings.is_empty() {
             true => json!({}),
             false => json!({"expressionWarnings": warnings}),
         };
 
         let generation = policy.metadata.generation;
-        let status = json!({"observedGeneration": generation, "typeChecking": checked});
+        let status = json!({"observedGeneration": generation, "typeChecking": type_checking});
         Plan::new().status(&**policy, status)
     }
 }
 
 fn type_check_policy(spec: &ValidatingAdmissionPolicySpec) -> Vec<ExpressionWarning> {
     let matched = matched_resources(spec);
-    let mut found = Vec::new();
-    for (at, rule) in spec.validations.iter().flatten().enumerate() {
-        let message = rule.message_expression.as_ref().map(|text| ("messageExpression", text));
-        for (field, text) in [("expression", &rule.expression)].into_iter().chain(message) {
-            let all = matched.iter().filter_map(|resource| {
+    let mut warnings = Vec::new();
+    for (index, rule) in spec.validations.iter().flatten().enumerate() {
+        let message =
+            rule.message_expression.as_ref().map(|expression| ("messageExpression", expression));
+        for (field, expression) in [("expression", &rule.expression)].into_iter().chain(message) {
+            let errors = matched.iter().filter_map(|resource| {
                 let Resource { group, version, kind, .. } = resource;
-                Some(format!("{group}/{version}, Kind={kind}: {}\n", type_error(text, resource)?))
+                Some(format!(
+                    "{group}/{version}, Kind={kind}: {}\n",
+                    type_error(expression, resource)?
+                ))
             });
 
-            let all: Vec<String> = all.collect();
-            if !all.is_empty() {
-                let field_ref = format!("spec.validations[{at}].{field}");
-                found.push(ExpressionWarning { field_ref, warning: all.join("\n") });
+            let errors: Vec<String> = errors.collect();
+            if !errors.is_empty() {
+                let field_ref = format!("spec.validations[{index}].{field}");
+                warnings.push(ExpressionWarning { field_ref, warning: errors.join("\n") });
             }
         }
     }
 
-    found
+    warnings
 }
 
 /// Type-checks an expression with `object` and `oldObject` of the given resource.
-fn type_error(text: &str, resource: &Resource) -> Option<cel::Error> {
-    let parsed = cel::compile_cached(text, &VALIDATION_VARIABLES);
+fn type_error(expression: &str, resource: &Resource) -> Option<cel::Error> {
+    let parsed = cel::compile_cached(expression, &VALIDATION_VARIABLES);
     let object = || Type::Builtin(&resource.schema);
-    let known = [("object", object()), ("oldObject", object())];
+    let variable_types = [("object", object()), ("oldObject", object())];
     // The API server already rejects expressions that do not parse.
-    parsed.as_ref().as_ref().ok()?.type_of(text, &known).err()
+    parsed.as_ref().as_ref().ok()?.type_of(expression, &variable_types).err()
 }
 
 /// Returns the built-in resources that a policy matches, sorted by group, version and kind.
@@ -131,8 +135,8 @@ mod tests {
             ],
         });
 
-        let found = type_check_policy(&serde_json::from_value(spec).unwrap());
-        let actual: Vec<(&str, &str)> = found
+        let warnings = type_check_policy(&serde_json::from_value(spec).unwrap());
+        let actual: Vec<(&str, &str)> = warnings
             .iter()
             .map(|w| (w.field_ref.as_str(), w.warning.lines().next().unwrap()))
             .collect();

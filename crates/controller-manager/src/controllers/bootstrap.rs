@@ -75,8 +75,9 @@ fn token_lifetime(secret: &Secret, now: Timestamp) -> TokenLifetime {
         return TokenLifetime::Unlimited;
     }
 
-    let end = expiration.parse::<Timestamp>().ok();
-    let remaining = end.and_then(|end| Duration::try_from(end.duration_since(now)).ok());
+    let expires_at = expiration.parse::<Timestamp>().ok();
+    let remaining =
+        expires_at.and_then(|expires_at| Duration::try_from(expires_at.duration_since(now)).ok());
     remaining
         .filter(|remaining| !remaining.is_zero())
         .map_or(TokenLifetime::Expired, TokenLifetime::Remaining)
@@ -120,9 +121,9 @@ impl Controller for BootstrapSigner {
         Some((cache.get_by_key::<ConfigMap>(key)?, cache.list::<Secret>()))
     }
 
-    fn reconcile((info, tokens): &Self::State, now: Timestamp) -> Plan {
+    fn reconcile((cluster_info, tokens): &Self::State, now: Timestamp) -> Plan {
         let empty = BTreeMap::new();
-        let data = info.data.as_ref().unwrap_or(&empty);
+        let data = cluster_info.data.as_ref().unwrap_or(&empty);
         let Some(kubeconfig) = data.get(KUBECONFIG).filter(|text| !text.is_empty()) else {
             return Plan::new();
         };
@@ -136,24 +137,25 @@ impl Controller for BootstrapSigner {
             })
             .collect();
 
-        let mut change = serde_json::Map::new();
+        // Remove the signatures of tokens that no longer sign, then add new and changed ones.
+        let mut data_patch = serde_json::Map::new();
         for stale in data.keys().filter(|k| k.starts_with(SIGNATURE_PREFIX)) {
             if !signatures.contains_key(stale) {
-                change.insert(stale.clone(), Value::Null);
+                data_patch.insert(stale.clone(), Value::Null);
             }
         }
 
         for (name, signature) in signatures {
             if data.get(&name) != Some(&signature) {
-                change.insert(name, signature.into());
+                data_patch.insert(name, signature.into());
             }
         }
 
-        if change.is_empty() {
+        if data_patch.is_empty() {
             return Plan::new();
         }
 
-        Plan::new().push(Action::merge_if_unchanged(&**info, json!({"data": change})))
+        Plan::new().push(Action::merge_if_unchanged(&**cluster_info, json!({"data": data_patch})))
     }
 }
 
@@ -267,20 +269,20 @@ mod tests {
                     data[format!("{SIGNATURE_PREFIX}{id}")] = json!("stale");
                 }
             }
-            let mut info: ConfigMap = serde_json::from_value(json!({"data": data})).unwrap();
-            let plan = |info: &ConfigMap| BootstrapSigner::reconcile(&(Arc::new(info.clone()), tokens.clone()), now());
-            for action in plan(&info).actions {
-                let client::plan::Op::Patch { patch: client::Patch::Merge(change), .. } = action.op else { panic!("a merge") };
-                info = crate::controllers::apply_merge_patch(&info, &change);
+            let mut cluster_info: ConfigMap = serde_json::from_value(json!({"data": data})).unwrap();
+            let plan = |cluster_info: &ConfigMap| BootstrapSigner::reconcile(&(Arc::new(cluster_info.clone()), tokens.clone()), now());
+            for action in plan(&cluster_info).actions {
+                let client::plan::Op::Patch { patch: client::Patch::Merge(data_patch), .. } = action.op else { panic!("a merge") };
+                cluster_info = crate::controllers::apply_merge_patch(&cluster_info, &data_patch);
             }
-            assert!(plan(&info).is_empty());
-            assert_eq!(info.data.unwrap().len(), 1 + tokens.len());
+            assert!(plan(&cluster_info).is_empty());
+            assert_eq!(cluster_info.data.unwrap().len(), 1 + tokens.len());
         }
 
         #[test]
         fn token_signs_until_it_expires(seconds in -50..50_i64) {
-            let end = (now() + jiff::SignedDuration::from_secs(seconds)).to_string();
-            let token = token("abcdef", &[("usage-bootstrap-signing", "true"), ("expiration", end.as_str())]);
+            let expires_at = (now() + jiff::SignedDuration::from_secs(seconds)).to_string();
+            let token = token("abcdef", &[("usage-bootstrap-signing", "true"), ("expiration", expires_at.as_str())]);
             assert_eq!(signing_credentials(&token, now()).is_some(), seconds > 0);
             assert_eq!(TokenCleaner::reconcile(&token, now()).is_empty(), seconds > 0);
         }

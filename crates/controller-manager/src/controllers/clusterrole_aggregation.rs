@@ -29,8 +29,9 @@ impl Controller for ClusterRoleAggregationController {
     const TRIGGERS: &'static [Trigger] = &[
         Trigger::own("ClusterRole"),
         Trigger::keys("ClusterRole", |cache, _| {
-            let all = cache.list::<ClusterRole>();
-            all.iter()
+            let roles = cache.list::<ClusterRole>();
+            roles
+                .iter()
                 .filter(|r| r.aggregation_rule.is_some())
                 .map(|r| Key::from_meta(&r.metadata))
                 .collect()
@@ -53,17 +54,17 @@ impl Controller for ClusterRoleAggregationController {
 
 /// Collects the distinct rules of the roles that `role` selects, ordered by selector and role name.
 /// Returns `None` if `role` has no selectors.
-fn aggregate_rules(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Option<Vec<PolicyRule>> {
+fn aggregate_rules(role: &ClusterRole, roles: &[Arc<ClusterRole>]) -> Option<Vec<PolicyRule>> {
     let selectors = role.aggregation_rule.as_ref()?.cluster_role_selectors.as_deref()?;
     let mut rules: Vec<PolicyRule> = Vec::new();
     for selector in selectors {
-        for other in all {
-            let is_self = other.metadata.name == role.metadata.name;
-            if is_self || !selector_matches(Some(selector), other.metadata.labels.as_ref()) {
+        for source in roles {
+            let is_self = source.metadata.name == role.metadata.name;
+            if is_self || !selector_matches(Some(selector), source.metadata.labels.as_ref()) {
                 continue;
             }
 
-            for rule in other.rules.iter().flatten() {
+            for rule in source.rules.iter().flatten() {
                 if !rules.contains(rule) {
                     rules.push(rule.clone());
                 }
@@ -88,7 +89,7 @@ mod tests {
         let part = role(
             json!({"metadata": {"name": "part", "labels": {"to": "all"}}, "rules": [rule, rule]}),
         );
-        let other = role(json!({"metadata": {"name": "other"}, "rules": [rule]}));
+        let source = role(json!({"metadata": {"name": "other"}, "rules": [rule]}));
 
         let aggregate = |rules: serde_json::Value| {
             role(json!({"metadata": {"name": "whole", "labels": {"to": "all"}}, "rules": rules,
@@ -97,7 +98,7 @@ mod tests {
 
         let plan = |aggregate: Arc<ClusterRole>| {
             let rules =
-                aggregate_rules(&aggregate, &[part.clone(), other.clone(), aggregate.clone()])
+                aggregate_rules(&aggregate, &[part.clone(), source.clone(), aggregate.clone()])
                     .unwrap();
 
             ClusterRoleAggregationController::reconcile(

@@ -56,8 +56,8 @@ impl Controller for CronJobController {
         let ActiveJobs { mut active, events } = sync_active_list(cron_job, &state.jobs);
         plan = plan.push_each(events, |event| event);
 
-        let mut last = status.last_schedule_time.as_ref().map(|t| t.0);
-        match decide_schedule(cron_job, spec, &state.jobs, last, now) {
+        let mut last_schedule = status.last_schedule_time.as_ref().map(|t| t.0);
+        match decide_schedule(cron_job, spec, &state.jobs, last_schedule, now) {
             ScheduleDecision::Wait(wait) => {
                 if let Some(wait) = wait {
                     plan = plan.requeue_after(wait);
@@ -69,8 +69,10 @@ impl Controller for CronJobController {
                     plan = plan.requeue_after(wait);
                 }
             }
-            ScheduleDecision::AlreadyStarted(at) => last = Some(at),
-            ScheduleDecision::Start(at, job, replaced, missed) => {
+            ScheduleDecision::AlreadyStarted(scheduled_time) => {
+                last_schedule = Some(scheduled_time)
+            }
+            ScheduleDecision::Start(scheduled_time, job, replaced, missed) => {
                 if missed > MAX_MISSED_SCHEDULES {
                     let text = "too many missed start times. Set or decrease \
                                 .spec.startingDeadlineSeconds or check clock skew";
@@ -78,8 +80,10 @@ impl Controller for CronJobController {
                         plan.push(Action::event(cron_job, "Warning", "TooManyMissedTimes", text));
                 }
 
-                active.retain(|known| {
-                    !replaced.iter().any(|old| old.metadata.uid.as_deref() == known.uid.as_deref())
+                active.retain(|reference| {
+                    !replaced
+                        .iter()
+                        .any(|old| old.metadata.uid.as_deref() == reference.uid.as_deref())
                 });
 
                 plan = plan.push_each(replaced, |old| {
@@ -98,22 +102,22 @@ impl Controller for CronJobController {
                         .with_failure_event("FailedCreate", "Error creating job: {}"),
                 );
 
-                last = Some(at);
+                last_schedule = Some(scheduled_time);
             }
         }
 
         let succeeded =
             state.jobs.iter().filter_map(|j| j.status.as_ref()?.completion_time.clone());
         let succeeded = succeeded.chain(status.last_successful_time).map(|t| t.0).max();
-        let time = |t: Option<Timestamp>| t.map_or(Value::Null, |t| json!(format_time(t)));
+        let time_or_null = |t: Option<Timestamp>| t.map_or(Value::Null, |t| json!(format_time(t)));
         let active = if active.is_empty() { Value::Null } else { json!(active) };
 
         plan.status(
             cron_job,
             json!({
                 "active": active,
-                "lastScheduleTime": time(last),
-                "lastSuccessfulTime": time(succeeded),
+                "lastScheduleTime": time_or_null(last_schedule),
+                "lastSuccessfulTime": time_or_null(succeeded),
             }),
         )
     }
@@ -144,11 +148,11 @@ struct ActiveJobs {
 
 /// Compares `status.active` with the Jobs that exist.
 fn sync_active_list(cron_job: &CronJob, jobs: &[Arc<Job>]) -> ActiveJobs {
-    let known = cron_job.status.iter().flat_map(|s| s.active.iter().flatten());
+    let listed = cron_job.status.iter().flat_map(|s| s.active.iter().flatten());
     let mut active = Vec::new();
     let mut events = Vec::new();
 
-    for reference in known {
+    for reference in listed {
         let uid = reference.uid.as_deref();
         match jobs.iter().find(|job| job.metadata.uid.as_deref() == uid) {
             Some(job) if !is_finished(job) => active.push(reference.clone()),
@@ -158,30 +162,30 @@ fn sync_active_list(cron_job: &CronJob, jobs: &[Arc<Job>]) -> ActiveJobs {
                 let outcome =
                     conditions.filter(|c| c.status == "True").find(|c| is_terminal(&c.type_));
                 let outcome = outcome.map_or("", |c| c.type_.as_str());
-                let text = format!("Saw completed job: {}, condition: {outcome}", job_name(job));
-                events.push(Action::event(cron_job, "Normal", "SawCompletedJob", text));
+                let message = format!("Saw completed job: {}, condition: {outcome}", job_name(job));
+                events.push(Action::event(cron_job, "Normal", "SawCompletedJob", message));
             }
             None => {
                 let name = reference.name.as_deref().unwrap_or_default();
-                let text = format!("Active job went missing: {name}");
-                events.push(Action::event(cron_job, "Normal", "MissingJob", text));
+                let message = format!("Active job went missing: {name}");
+                events.push(Action::event(cron_job, "Normal", "MissingJob", message));
             }
         }
     }
 
     for job in jobs.iter().filter(|job| !is_finished(job)) {
-        if active.iter().any(|known| known.uid == job.metadata.uid) {
+        if active.iter().any(|listed| listed.uid == job.metadata.uid) {
             continue;
         }
 
         if is_scheduled(job) {
             active.push(object_reference(&**job));
         } else {
-            let text = format!(
+            let message = format!(
                 "Saw a job that the controller did not create or forgot: {}",
                 job_name(job)
             );
-            events.push(Action::event(cron_job, "Warning", "UnexpectedJob", text));
+            events.push(Action::event(cron_job, "Warning", "UnexpectedJob", message));
         }
     }
 
@@ -201,11 +205,12 @@ enum ScheduleDecision {
     Start(Timestamp, Box<Job>, Vec<Arc<Job>>, usize),
 }
 
+/// Decides whether a run is due, and applies the starting deadline and the concurrency policy.
 fn decide_schedule(
     cron_job: &CronJob,
     spec: &CronJobSpec,
     jobs: &[Arc<Job>],
-    last: Option<Timestamp>,
+    last_schedule: Option<Timestamp>,
     now: Timestamp,
 ) -> ScheduleDecision {
     if spec.suspend == Some(true) {
@@ -219,7 +224,7 @@ fn decide_schedule(
 
     let created = cron_job.metadata.creation_timestamp.as_ref().map_or(now, |t| t.0);
     let deadline = spec.starting_deadline_seconds;
-    let earliest = last.unwrap_or(created);
+    let earliest = last_schedule.unwrap_or(created);
 
     let earliest = match deadline.and_then(|s| Timestamp::from_second(now.as_second() - s).ok()) {
         Some(limit) => earliest.max(limit),
@@ -229,30 +234,32 @@ fn decide_schedule(
     let due = schedule.due_between(earliest, now);
 
     // `@every` counts from the last run, not from now.
-    let next = schedule.next(due.last.unwrap_or(earliest)).map(|next| {
-        Duration::try_from(next.duration_since(now)).unwrap_or_default()
+    let until_next = schedule.next(due.last.unwrap_or(earliest)).map(|until_next| {
+        Duration::try_from(until_next.duration_since(now)).unwrap_or_default()
             + Duration::from_millis(100)
     });
 
-    let Some(at) = due.last else { return ScheduleDecision::Wait(next) };
-    let job = job_from_template(cron_job, spec, at, &schedule);
-    if jobs.iter().any(|known| known.metadata.name == job.metadata.name) {
-        return if last == Some(at) {
-            ScheduleDecision::Wait(next)
+    let Some(scheduled_time) = due.last else { return ScheduleDecision::Wait(until_next) };
+    let job = job_from_template(cron_job, spec, scheduled_time, &schedule);
+    if jobs.iter().any(|existing| existing.metadata.name == job.metadata.name) {
+        return if last_schedule == Some(scheduled_time) {
+            ScheduleDecision::Wait(until_next)
         } else {
-            ScheduleDecision::AlreadyStarted(at)
+            ScheduleDecision::AlreadyStarted(scheduled_time)
         };
     }
 
-    let runs = |job: &&Arc<Job>| !is_finished(job) && is_scheduled(job);
-    let running: Vec<Arc<Job>> = jobs.iter().filter(runs).cloned().collect();
+    let is_running = |job: &&Arc<Job>| !is_finished(job) && is_scheduled(job);
+    let running: Vec<Arc<Job>> = jobs.iter().filter(is_running).cloned().collect();
     match spec.concurrency_policy.as_deref() {
         Some("Forbid") if !running.is_empty() => {
             let text = "Not starting job because prior execution is running and concurrency policy is Forbid";
-            ScheduleDecision::Skip("Normal", "JobAlreadyActive", text.to_owned(), next)
+            ScheduleDecision::Skip("Normal", "JobAlreadyActive", text.to_owned(), until_next)
         }
-        Some("Replace") => ScheduleDecision::Start(at, Box::new(job), running, due.count),
-        _ => ScheduleDecision::Start(at, Box::new(job), Vec::new(), due.count),
+        Some("Replace") => {
+            ScheduleDecision::Start(scheduled_time, Box::new(job), running, due.count)
+        }
+        _ => ScheduleDecision::Start(scheduled_time, Box::new(job), Vec::new(), due.count),
     }
 }
 
@@ -261,7 +268,7 @@ fn decide_schedule(
 fn job_from_template(
     cron_job: &CronJob,
     spec: &CronJobSpec,
-    at: Timestamp,
+    scheduled_time: Timestamp,
     schedule: &Schedule,
 ) -> Job {
     let template = spec.job_template.clone();
@@ -269,16 +276,18 @@ fn job_from_template(
     metadata.finalizers = None;
 
     let cron_name = cron_job.metadata.name.as_deref().unwrap_or_default();
-    metadata.name = Some(format!("{cron_name}-{}", at.as_second() / 60));
+    metadata.name = Some(format!("{cron_name}-{}", scheduled_time.as_second() / 60));
     metadata.namespace.clone_from(&cron_job.metadata.namespace);
     metadata.owner_references = Some(vec![controller_ref(cron_job)]);
 
-    let local = at.to_zoned(schedule.zone.clone()).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string();
-    let local = local.strip_suffix("+00:00").map_or(local.clone(), |utc| format!("{utc}Z"));
+    let local_time =
+        scheduled_time.to_zoned(schedule.zone.clone()).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string();
+    let local_time =
+        local_time.strip_suffix("+00:00").map_or(local_time.clone(), |utc| format!("{utc}Z"));
     metadata
         .annotations
         .get_or_insert_default()
-        .insert(SCHEDULED_TIMESTAMP_ANNOTATION.to_owned(), local);
+        .insert(SCHEDULED_TIMESTAMP_ANNOTATION.to_owned(), local_time);
 
     Job { metadata, spec: template.spec, status: None }
 }
@@ -297,20 +306,20 @@ fn cleanup_finished_jobs(
     ];
 
     for (outcome, limit) in limits {
-        let ended = |job: &&Arc<Job>| {
+        let has_outcome = |job: &&Arc<Job>| {
             let conditions = job.status.iter().flat_map(|s| s.conditions.iter().flatten());
             conditions.into_iter().any(|c| c.type_ == outcome && c.status == "True")
                 && job.metadata.deletion_timestamp.is_none()
         };
 
-        let mut old: Vec<&Arc<Job>> = jobs.iter().filter(ended).collect();
-        old.sort_by_key(|job| {
+        let mut finished: Vec<&Arc<Job>> = jobs.iter().filter(has_outcome).collect();
+        finished.sort_by_key(|job| {
             let started = job.status.as_ref().and_then(|s| s.start_time.as_ref()).map(|t| t.0);
             (started, job.metadata.name.clone())
         });
 
-        let extra = old.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
-        plan = plan.push_each(old.into_iter().take(extra), |job| {
+        let excess = finished.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
+        plan = plan.push_each(finished.into_iter().take(excess), |job| {
             let options = DeleteOptions { propagation: "Background", ..DeleteOptions::default() };
             Action::delete_with(&**job, options).with_event(
                 cron_job,

@@ -97,18 +97,19 @@ impl Controller for CsrSigningController {
             });
         }
 
+        // Garbage-collect the CSR once its retention has passed.
         let decided = failed.or(denied).or(approved.filter(|_| signed));
         let since =
             decided.and_then(|c| c.last_update_time.as_ref().or(c.last_transition_time.as_ref()));
         let since = since.or(request.metadata.creation_timestamp.as_ref()).map_or(now, |t| t.0);
-        let keep = if decided.is_some() { DECIDED_RETENTION } else { PENDING_RETENTION };
+        let retention = if decided.is_some() { DECIDED_RETENTION } else { PENDING_RETENTION };
         let age = Duration::try_from(now.duration_since(since)).unwrap_or_default();
 
-        if age >= keep {
+        if age >= retention {
             return Plan::new().push(Action::delete(request));
         }
 
-        Plan::new().requeue_after(keep.saturating_sub(age) + Duration::from_secs(1))
+        Plan::new().requeue_after(retention.saturating_sub(age) + Duration::from_secs(1))
     }
 }
 
@@ -195,12 +196,12 @@ fn validate_for_signer(
     csr: &CertificateRequest,
     usages: &[String],
 ) -> Result<(), SigningError> {
-    let role = if signer == KUBELET_SERVING { "server auth" } else { "client auth" };
-    let known = ["key encipherment", "digital signature", role];
-    if !usages.iter().any(|usage| usage == role)
-        || usages.iter().any(|usage| !known.contains(&usage.as_str()))
+    let required_usage = if signer == KUBELET_SERVING { "server auth" } else { "client auth" };
+    let allowed_usages = ["key encipherment", "digital signature", required_usage];
+    if !usages.iter().any(|usage| usage == required_usage)
+        || usages.iter().any(|usage| !allowed_usages.contains(&usage.as_str()))
     {
-        return Err(SigningError::Usages { allowed: known });
+        return Err(SigningError::Usages { allowed: allowed_usages });
     }
 
     if signer == APISERVER_CLIENT {
@@ -225,7 +226,7 @@ fn validate_for_signer(
 pub async fn run_approver(client: Client, cache: Cache, ctx: Context, leading: CancellationToken) {
     let queue = Queue::<Key>::new(ctx.clock.clone());
     let sender = queue.clone();
-    cache.on_change::<CertificateSigningRequest>(move |change| sender.add(change.key.clone()));
+    cache.on_change::<CertificateSigningRequest>(move |patch| sender.add(patch.key.clone()));
     cache.wait_for_sync().await;
     cache.keys("CertificateSigningRequest").into_iter().for_each(|key| queue.add(key));
 
@@ -237,14 +238,14 @@ pub async fn run_approver(client: Client, cache: Cache, ctx: Context, leading: C
 
         let request = cache.get_by_key::<CertificateSigningRequest>(&key);
         let rule = request.as_ref().and_then(|request| Some((request, approval_rule(request)?)));
-        let done = match rule {
+        let decided = match rule {
             Some((request, rule)) => {
                 approve_one(&client, &cache, request, &rule, ctx.clock.now()).await
             }
             None => Ok(true),
         };
 
-        match done {
+        match decided {
             Ok(true) => queue.forget(&key),
             // The node may still be registering, or the RBAC grant may be on its way.
             Ok(false) => queue.retry(&key),
@@ -266,11 +267,11 @@ struct ApprovalRule {
     check: Check,
 }
 
-/// What the approver verifies in addition to the author's permission.
+/// What the approver verifies in addition to the requester's permission.
 #[derive(Debug, PartialEq, Eq)]
 enum Check {
     None,
-    /// The author may act as this node.
+    /// The requester may act as this node.
     Join {
         node: String,
     },
@@ -307,23 +308,24 @@ fn approval_rule(request: &CertificateSigningRequest) -> Option<ApprovalRule> {
     let csr = CertificateRequest::parse(&request.spec.request.0).ok()?;
     validate_for_signer(signer, &csr, request.spec.usages.as_deref().unwrap_or_default()).ok()?;
 
-    let own = csr.name == requester;
+    let is_self_request = csr.name == requester;
     let node = csr.name.strip_prefix(NODE_USER_PREFIX).unwrap_or_default().to_owned();
-    let has_only_a_name = csr.groups.is_empty() && csr.hosts.is_empty() && csr.other_san_count == 0;
+    let has_only_common_name =
+        csr.groups.is_empty() && csr.hosts.is_empty() && csr.other_san_count == 0;
     let (subresource, message) = match signer {
-        KUBELET_CLIENT if own => (
+        KUBELET_CLIENT if is_self_request => (
             "selfnodeclient",
             "Auto approving self kubelet client certificate after SubjectAccessReview.",
         ),
         KUBELET_CLIENT => {
             ("nodeclient", "Auto approving kubelet client certificate after SubjectAccessReview.")
         }
-        KUBELET_SERVING if own => (
+        KUBELET_SERVING if is_self_request => (
             "selfnodeserver",
             "Auto approving self kubelet server certificate after SubjectAccessReview.",
         ),
-        APISERVER_CLIENT if is_node_component(&csr.name) && has_only_a_name => {
-            ("nodepart", "Auto approving certificate of a node's part after SubjectAccessReview.")
+        APISERVER_CLIENT if is_node_component(&csr.name) && has_only_common_name => {
+            ("nodepart", "Auto approving node component certificate after SubjectAccessReview.")
         }
         _ => return None,
     };
@@ -332,7 +334,7 @@ fn approval_rule(request: &CertificateSigningRequest) -> Option<ApprovalRule> {
     let is_admin = request.spec.groups.iter().flatten().any(|g| g == auth::identity::MASTERS);
     let check = match signer {
         KUBELET_SERVING => Check::Serving { node, hosts: csr.hosts },
-        KUBELET_CLIENT if !own && !is_admin => Check::Join { node },
+        KUBELET_CLIENT if !is_self_request && !is_admin => Check::Join { node },
         _ => Check::None,
     };
     Some(ApprovalRule { subresource, message, check })
@@ -357,14 +359,14 @@ async fn approve_one(
             node_identity::decide_serving(client, cache, request, node, hosts).await?
         }
     };
-    let change = match verdict {
+    let patch = match verdict {
         Verdict::Approve => approval_patch(request, rule, now),
         Verdict::Deny(message) => condition_patch(request, "Denied", "AutoDenied", &message, now),
         Verdict::Pending => return Ok(false),
     };
 
     let name = request.metadata.name.as_deref().unwrap_or_default();
-    client.patch::<CertificateSigningRequest>("", name, "approval", Patch::Merge(change)).await?;
+    client.patch::<CertificateSigningRequest>("", name, "approval", Patch::Merge(patch)).await?;
     Ok(true)
 }
 
@@ -488,8 +490,8 @@ mod tests {
 
     #[test]
     fn node_renewal_needs_selfnodeclient() {
-        let own = request(KUBELET_CLIENT, &NODE_USAGES, json!([]));
-        assert_eq!(approval_rule(&own).unwrap().subresource, "selfnodeclient");
+        let is_self_request = request(KUBELET_CLIENT, &NODE_USAGES, json!([]));
+        assert_eq!(approval_rule(&is_self_request).unwrap().subresource, "selfnodeclient");
         assert!(approval_rule(&request(APISERVER_CLIENT, &NODE_USAGES, json!([]))).is_none());
         assert!(approval_rule(&request(KUBELET_CLIENT, &NODE_USAGES, approved())).is_none());
     }
@@ -499,8 +501,8 @@ mod tests {
         fn a_request_is_approved_once_and_keeps_its_other_conditions(others in 0..3_usize) {
             let conditions = vec![json!({"type": "Other", "status": "True"}); others];
             let before = request(KUBELET_CLIENT, &NODE_USAGES, json!(conditions));
-            let change = approval_patch(&before, &approval_rule(&before).unwrap(), Timestamp::UNIX_EPOCH);
-            let after = crate::controllers::apply_merge_patch(&*before, &change);
+            let patch = approval_patch(&before, &approval_rule(&before).unwrap(), Timestamp::UNIX_EPOCH);
+            let after = crate::controllers::apply_merge_patch(&*before, &patch);
             assert!(approval_rule(&after).is_none());
             assert_eq!(after.status.unwrap().conditions.unwrap().len(), others + 1);
         }

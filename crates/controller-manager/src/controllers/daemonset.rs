@@ -132,11 +132,11 @@ impl Controller for DaemonSetController {
             let new = changed.new_as::<Node>();
 
             // Ignore heartbeats: only the spec and labels affect eligibility.
-            let same = old.zip(new).is_some_and(|(old, new)| {
+            let unchanged = old.zip(new).is_some_and(|(old, new)| {
                 old.spec == new.spec && old.metadata.labels == new.metadata.labels
             });
 
-            if same {
+            if unchanged {
                 return Vec::new();
             }
 
@@ -153,9 +153,9 @@ impl Controller for DaemonSetController {
 
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         let revisions = cache.by_index::<ControllerRevision>("owner", uid);
-        let owned: BTreeSet<_> = revisions.iter().map(|r| r.metadata.uid.clone()).collect();
+        let owned_uids: BTreeSet<_> = revisions.iter().map(|r| r.metadata.uid.clone()).collect();
         let others = cache.by_index::<ControllerRevision>("namespace", &key.namespace);
-        let others = others.iter().filter(|r| !owned.contains(&r.metadata.uid));
+        let others = others.iter().filter(|r| !owned_uids.contains(&r.metadata.uid));
 
         Some(DaemonSetState {
             nodes: cached_node_eligibility(cache, uid, &set),
@@ -249,9 +249,9 @@ impl Controller for DaemonSetController {
             plan = plan.requeue_after(Duration::from_secs(wait.unsigned_abs()));
         }
 
-        let live =
+        let live_hashes =
             owned.iter().map(|pod| pod_revision_hash(pod)).chain([newest.hash.as_str()]).collect();
-        plan = history::prune(plan, &state.revisions, &live, spec.revision_history_limit);
+        plan = history::prune(plan, &state.revisions, &live_hashes, spec.revision_history_limit);
         update_status(plan, state, &by_node, &newest.hash, now)
     }
 
@@ -280,9 +280,12 @@ fn relabel_duplicate_revision_pods(
     history: &[Arc<ControllerRevision>],
     newest: &UpdateRevision,
 ) -> Plan {
-    let kept = history.iter().find(|r| r.metadata.name.as_ref() == Some(&newest.name));
-    let same = history.iter().filter(|r| kept.is_some_and(|kept| kept.data == r.data));
-    let hashes: Vec<_> = same.map(|r| history::hash(r)).filter(|h| *h != newest.hash).collect();
+    let newest_revision = history.iter().find(|r| r.metadata.name.as_ref() == Some(&newest.name));
+    let duplicates = history
+        .iter()
+        .filter(|r| newest_revision.is_some_and(|newest_revision| newest_revision.data == r.data));
+    let hashes: Vec<_> =
+        duplicates.map(|r| history::hash(r)).filter(|h| *h != newest.hash).collect();
 
     Plan::new().push_each(
         owned.iter().filter(|pod| hashes.contains(&pod_revision_hash(pod))),
@@ -330,7 +333,7 @@ fn group_by_node(owned: &[Arc<Pod>]) -> PodsByNode<'_> {
 
 fn compute_node_eligibility(set: &DaemonSet, nodes: &[Arc<Node>]) -> Arc<[NodeEligibility]> {
     let spec = set.spec.as_ref().and_then(|s| s.template.spec.clone()).unwrap_or_default();
-    let named = spec.node_name.as_deref().filter(|n| !n.is_empty());
+    let pinned_node = spec.node_name.as_deref().filter(|n| !n.is_empty());
     let tolerations = daemon_tolerations(&spec);
 
     let eligibility = |node: &Arc<Node>| {
@@ -338,7 +341,7 @@ fn compute_node_eligibility(set: &DaemonSet, nodes: &[Arc<Node>]) -> Arc<[NodeEl
         let taints = node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
         let has_untolerated_taint =
             |effect: &str| taints.iter().any(|t| t.effect == effect && !tolerates(&tolerations, t));
-        let should_continue_running = named.is_none_or(|n| n == name)
+        let should_continue_running = pinned_node.is_none_or(|n| n == name)
             && matches_node_selector_and_affinity(&spec, node)
             && !has_untolerated_taint("NoExecute");
 
@@ -352,21 +355,22 @@ fn compute_node_eligibility(set: &DaemonSet, nodes: &[Arc<Node>]) -> Arc<[NodeEl
     nodes.iter().map(eligibility).collect()
 }
 
+/// Returns the template's tolerations plus the default ones, which never expire.
 fn daemon_tolerations(spec: &PodSpec) -> Vec<Toleration> {
-    let mut all = spec.tolerations.clone().unwrap_or_default();
+    let mut tolerations = spec.tolerations.clone().unwrap_or_default();
     let network = ("node.kubernetes.io/network-unavailable", "NoSchedule");
-    let more = (spec.host_network == Some(true)).then_some(network);
+    let host_network_toleration = (spec.host_network == Some(true)).then_some(network);
 
-    for (key, effect) in DEFAULT_TOLERATIONS.into_iter().chain(more) {
-        let known = |t: &Toleration| {
+    for (key, effect) in DEFAULT_TOLERATIONS.into_iter().chain(host_network_toleration) {
+        let is_same = |t: &Toleration| {
             t.key.as_deref() == Some(key)
                 && t.effect.as_deref() == Some(effect)
                 && t.operator.as_deref() == Some("Exists")
         };
-        all.iter_mut().filter(|t| known(t)).for_each(|t| t.toleration_seconds = None);
+        tolerations.iter_mut().filter(|t| is_same(t)).for_each(|t| t.toleration_seconds = None);
 
-        if !all.iter().any(known) {
-            all.push(Toleration {
+        if !tolerations.iter().any(is_same) {
+            tolerations.push(Toleration {
                 key: Some(key.to_owned()),
                 operator: Some("Exists".to_owned()),
                 effect: Some(effect.to_owned()),
@@ -375,7 +379,7 @@ fn daemon_tolerations(spec: &PodSpec) -> Vec<Toleration> {
         }
     }
 
-    all
+    tolerations
 }
 
 /// The daemon pods to create and delete.
@@ -429,11 +433,11 @@ impl<'a> DaemonSetSync<'a> {
         let mut delete = Vec::new();
         let mut wait = None::<i64>;
         let surging = self.rolling_update_limits().max_surge > 0;
-        let mut known = BTreeSet::new();
+        let mut existing_nodes = BTreeSet::new();
 
         for eligibility in self.nodes {
             let name = eligibility.node.as_str();
-            known.insert(name);
+            existing_nodes.insert(name);
 
             let pods = self.by_node.get(name).map(Vec::as_slice).unwrap_or_default();
             if !eligibility.should_continue_running {
@@ -463,6 +467,8 @@ impl<'a> DaemonSetSync<'a> {
                 }
             }
 
+            // Delete duplicates, keeping the oldest pod. A surge allows one old and one updated
+            // pod.
             if surging {
                 let (new, old): (Vec<&Pod>, Vec<&Pod>) =
                     running.iter().copied().partition(|p| pod_revision_hash(p) == self.hash);
@@ -474,7 +480,8 @@ impl<'a> DaemonSetSync<'a> {
         }
 
         // PodGC deletes bound pods of deleted nodes. Unscheduled ones are deleted here.
-        let on_deleted_nodes = self.by_node.iter().filter(|(name, _)| !known.contains(**name));
+        let on_deleted_nodes =
+            self.by_node.iter().filter(|(name, _)| !existing_nodes.contains(**name));
         let is_unscheduled = |p: &&Pod| {
             !Self::is_terminating(p)
                 && p.spec.as_ref().is_none_or(|s| s.node_name.as_deref().unwrap_or("").is_empty())
@@ -484,13 +491,14 @@ impl<'a> DaemonSetSync<'a> {
             on_deleted_nodes.flat_map(|(_, pods)| pods.iter().copied()).filter(is_unscheduled),
         );
 
+        // Requeue when the next ready pod becomes available.
         for pod in self.by_node.values().flatten().filter(|p| is_ready(p)) {
             let min_ready_s = self.set.spec.as_ref().and_then(|s| s.min_ready_seconds);
-            let left =
+            let until_available =
                 seconds_until_available(pod, min_ready_s.unwrap_or(0), self.now).unwrap_or(0);
 
-            if left > 0 {
-                wait = Some(wait.map_or(left, |w| w.min(left)));
+            if until_available > 0 {
+                wait = Some(wait.map_or(until_available, |w| w.min(until_available)));
             }
         }
 
@@ -508,27 +516,28 @@ impl<'a> DaemonSetSync<'a> {
         for eligibility in self.nodes.iter().filter(|eligibility| eligibility.should_run) {
             let name = eligibility.node.as_str();
             let pods = self.by_node.get(name).map(Vec::as_slice).unwrap_or_default();
-            let latest_pod = |new: bool| {
+            let latest_pod = |updated: bool| {
                 pods.iter().copied().rev().find(|p| {
                     // Count a failed new pod until it is deleted, or replacements would be created
                     // in a hot loop.
                     !Self::is_terminating(p)
-                        && (new || !matches!(phase(p), "Failed" | "Succeeded"))
-                        && (pod_revision_hash(p) == self.hash) == new
+                        && (updated || !matches!(phase(p), "Failed" | "Succeeded"))
+                        && (pod_revision_hash(p) == self.hash) == updated
                 })
             };
 
+            // Classify the node by its latest old and updated pod.
             match (latest_pod(false), latest_pod(true)) {
                 (Some(old), None) if !self.is_available(old) => {
                     unavailable += 1;
                     unavailable_old.push((name, old));
                 }
                 (Some(old), None) => available_old.push((name, old)),
-                (None, new) if max_surge == 0 => {
-                    unavailable += i32::from(!new.is_some_and(|pod| self.is_available(pod)));
+                (None, updated) if max_surge == 0 => {
+                    unavailable += i32::from(!updated.is_some_and(|pod| self.is_available(pod)));
                 }
-                (Some(old), Some(new)) if max_surge > 0 => {
-                    if !self.is_available(old) || self.is_available(new) {
+                (Some(old), Some(updated)) if max_surge > 0 => {
+                    if !self.is_available(old) || self.is_available(updated) {
                         delete.push(old);
                     } else {
                         surged += 1;
@@ -539,13 +548,14 @@ impl<'a> DaemonSetSync<'a> {
             }
         }
 
-        let (left, surging) = if max_surge > 0 {
+        // Unavailable old pods are always replaced. Available ones count against the limit.
+        let (budget, surging) = if max_surge > 0 {
             (max_surge - surged, true)
         } else {
             (max_unavailable - unavailable, false)
         };
 
-        let allowed = available_old.into_iter().take(usize::try_from(left).unwrap_or(0));
+        let allowed = available_old.into_iter().take(usize::try_from(budget).unwrap_or(0));
         for (name, old) in unavailable_old.into_iter().chain(allowed) {
             if surging {
                 create.push(name);

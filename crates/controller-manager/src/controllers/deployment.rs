@@ -53,7 +53,7 @@ pub struct DeploymentState {
     /// Matching ReplicaSets without a controller.
     orphans: Vec<Arc<ReplicaSet>>,
     /// Whether pods of old ReplicaSets still run. The Recreate strategy waits for them.
-    old_pods: bool,
+    has_old_pods: bool,
     /// The name for the new ReplicaSet is already in use (a hash collision).
     collision: bool,
 }
@@ -103,7 +103,7 @@ impl Controller for DeploymentController {
         });
 
         let new = find_new_replica_set(&deployment, &sets).map(|set| set.metadata.uid.clone());
-        let old_pods =
+        let has_old_pods =
             sets.iter().filter(|set| Some(&set.metadata.uid) != new.as_ref()).any(|set| {
                 let pods =
                     cache.by_index::<Pod>("owner", set.metadata.uid.as_deref().unwrap_or_default());
@@ -120,7 +120,7 @@ impl Controller for DeploymentController {
                 && selects_object(selector(&deployment), &**set)
         });
 
-        Some(DeploymentState { deployment, sets, orphans, old_pods, collision })
+        Some(DeploymentState { deployment, sets, orphans, has_old_pods, collision })
     }
 
     fn reconcile(state: &DeploymentState, now: Timestamp) -> Plan {
@@ -156,11 +156,11 @@ impl Controller for DeploymentController {
         }
 
         let mut plan = Plan::new();
-        let wanted = spec.replicas.unwrap_or(1);
-        let scaled = |set: &Arc<ReplicaSet>| {
+        let spec_replicas = spec.replicas.unwrap_or(1);
+        let is_scaling_event = |set: &Arc<ReplicaSet>| {
             replicas(set) > 0
                 && annotation(set, DESIRED_REPLICAS_ANNOTATION)
-                    .is_some_and(|desired| desired != wanted)
+                    .is_some_and(|desired| desired != spec_replicas)
         };
 
         plan = if spec.paused == Some(true) {
@@ -179,7 +179,7 @@ impl Controller for DeploymentController {
             } else {
                 plan
             }
-        } else if state.sets.iter().any(scaled) {
+        } else if state.sets.iter().any(is_scaling_event) {
             scale_proportionally(plan, state)
         } else {
             rollout(plan, state, spec)
@@ -189,8 +189,12 @@ impl Controller for DeploymentController {
     }
 
     fn on_error(state: &DeploymentState, error: &Error, now: Timestamp) -> Plan {
-        let is_new = find_new_replica_set(&state.deployment, &state.sets).is_none();
-        if is_new { status::report_create_failure(state, error, now) } else { Plan::new() }
+        let is_missing_replica_set = find_new_replica_set(&state.deployment, &state.sets).is_none();
+        if is_missing_replica_set {
+            status::report_create_failure(state, error, now)
+        } else {
+            Plan::new()
+        }
     }
 }
 
@@ -279,7 +283,7 @@ pub(crate) fn resolve_fenceposts(spec: &DeploymentSpec) -> RollingUpdateLimits {
     }
 
     let rolling = strategy.and_then(|s| s.rolling_update.as_ref());
-    let share = |value: Option<&IntOrString>, round_up: bool| match value {
+    let resolve = |value: Option<&IntOrString>, round_up: bool| match value {
         Some(IntOrString::Int(count)) => *count,
         Some(IntOrString::String(text)) => {
             let percent: i32 = text.trim_end_matches('%').parse().unwrap_or(0);
@@ -290,8 +294,8 @@ pub(crate) fn resolve_fenceposts(spec: &DeploymentSpec) -> RollingUpdateLimits {
         None => 1,
     };
 
-    let surge = share(rolling.and_then(|r| r.max_surge.as_ref()), true);
-    let mut unavailable = share(rolling.and_then(|r| r.max_unavailable.as_ref()), false);
+    let surge = resolve(rolling.and_then(|r| r.max_surge.as_ref()), true);
+    let mut unavailable = resolve(rolling.and_then(|r| r.max_unavailable.as_ref()), false);
     if surge == 0 && unavailable == 0 {
         // A rollout cannot progress if both are zero.
         unavailable = 1;
@@ -314,7 +318,7 @@ fn scale_actions(state: &DeploymentState, set: &ReplicaSet, count: i32) -> Optio
         return None;
     }
 
-    let change = json!({
+    let patch = json!({
         "metadata": {"annotations": {DESIRED_REPLICAS_ANNOTATION: desired.to_string(), MAX_REPLICAS_ANNOTATION: maximum.to_string()}},
         "spec": {"replicas": count}
     });
@@ -324,15 +328,15 @@ fn scale_actions(state: &DeploymentState, set: &ReplicaSet, count: i32) -> Optio
     let message = format!("Scaled {direction} replica set {name} from {current} to {count}");
     let event = Action::event(&*state.deployment, "Normal", "ScalingReplicaSet", message);
 
-    Some([Action::merge_if_unchanged(set, change), event])
+    Some([Action::merge_if_unchanged(set, patch), event])
 }
 
 fn scale_replica_set(plan: Plan, state: &DeploymentState, set: &ReplicaSet, count: i32) -> Plan {
     let current = replicas(set);
     match scale_actions(state, set, count) {
         None => plan,
-        Some([change, event]) if current != count => plan.push(change).push(event),
-        Some([change, _]) => plan.push(change),
+        Some([patch, event]) if current != count => plan.push(patch).push(event),
+        Some([patch, _]) => plan.push(patch),
     }
 }
 
@@ -352,12 +356,12 @@ fn rollout(plan: Plan, state: &DeploymentState, spec: &DeploymentSpec) -> Plan {
             plan
         };
 
-        if recreate && (total > 0 || state.old_pods) {
+        if recreate && (total > 0 || state.has_old_pods) {
             return plan;
         }
 
-        let first = (desired.saturating_add(surge) - total).clamp(0, desired);
-        return create_replica_set(plan, state, spec, first);
+        let initial_replicas = (desired.saturating_add(surge) - total).clamp(0, desired);
+        return create_replica_set(plan, state, spec, initial_replicas);
     };
 
     let plan = sync_new_replica_set(plan, state, new);
@@ -369,7 +373,7 @@ fn rollout(plan: Plan, state: &DeploymentState, spec: &DeploymentSpec) -> Plan {
 
     if recreate {
         let plan = old.iter().fold(plan, |plan, set| scale_replica_set(plan, state, set, 0));
-        let waiting = old.iter().any(|set| replicas(set) > 0) || state.old_pods;
+        let waiting = old.iter().any(|set| replicas(set) > 0) || state.has_old_pods;
         return if waiting {
             plan
         } else {
@@ -377,6 +381,7 @@ fn rollout(plan: Plan, state: &DeploymentState, spec: &DeploymentSpec) -> Plan {
         };
     }
 
+    // Scale the new ReplicaSet up as far as `maxSurge` allows. Otherwise scale the old ones down.
     let surge_headroom = desired.saturating_add(surge) - total;
     let count = replicas(new).saturating_add(surge_headroom.max(0)).min(desired);
     if count != replicas(new) || replicas(new) > desired {
@@ -404,22 +409,22 @@ fn scale_down_old_replica_sets(
     minimum: i32,
     total: i32,
 ) -> Plan {
-    let missing_new = (replicas(new) - available(new)).max(0);
-    let mut spare = (total - minimum).saturating_sub(missing_new).max(0);
+    let new_unavailable = (replicas(new) - available(new)).max(0);
+    let mut scale_down_budget = (total - minimum).saturating_sub(new_unavailable).max(0);
     let mut counts: Vec<i32> = old.iter().map(|set| replicas(set)).collect();
 
     for (set, count) in old.iter().zip(&mut counts) {
-        let unhealthy = (*count - available(set)).clamp(0, spare);
+        let unhealthy = (*count - available(set)).clamp(0, scale_down_budget);
         *count -= unhealthy;
-        spare -= unhealthy;
+        scale_down_budget -= unhealthy;
     }
 
     let total_available: i32 = state.sets.iter().map(|set| available(set)).sum();
-    let mut spare = (total_available - minimum).clamp(0, spare);
+    let mut scale_down_budget = (total_available - minimum).clamp(0, scale_down_budget);
     for (set, count) in old.iter().zip(&mut counts) {
-        let take = (*count).min(available(set)).min(spare);
-        *count -= take;
-        spare -= take;
+        let reduction = (*count).min(available(set)).min(scale_down_budget);
+        *count -= reduction;
+        scale_down_budget -= reduction;
     }
 
     for (set, count) in old.iter().zip(counts) {
@@ -441,8 +446,8 @@ fn scale_proportionally(plan: Plan, state: &DeploymentState) -> Plan {
         state.sets.iter().filter(|set| replicas(set) > 0).collect();
 
     if let [] | [_] = running.as_slice() {
-        let only = running.first().copied().or(new).or(state.sets.last());
-        return only.map_or(plan.clone(), |set| scale_replica_set(plan, state, set, desired));
+        let target = running.first().copied().or(new).or(state.sets.last());
+        return target.map_or(plan.clone(), |set| scale_replica_set(plan, state, set, desired));
     }
 
     let saturated = |set: &Arc<ReplicaSet>| {
@@ -474,14 +479,16 @@ fn scale_proportionally(plan: Plan, state: &DeploymentState) -> Plan {
     }
 
     running.sort_by_key(|set| std::cmp::Reverse(replicas(set)));
-    let before = state.deployment.status.as_ref().and_then(|s| s.replicas);
+    let status_replicas = state.deployment.status.as_ref().and_then(|s| s.replicas);
     let mut distributed: i32 = 0;
     let mut counts: Vec<i32> = Vec::with_capacity(running.len());
 
     for set in &running {
+        // The ReplicaSet's share is its fraction of the previous maximum, applied to the new one
+        // and rounded.
         let maximum = annotation(set, MAX_REPLICAS_ANNOTATION)
             .filter(|m| *m > 0)
-            .or(before)
+            .or(status_replicas)
             .unwrap_or(0)
             .max(1);
 
@@ -524,7 +531,7 @@ fn create_replica_set(
 ) -> Plan {
     let deployment = &*state.deployment;
     let hash = hash(deployment);
-    let number = next_revision(state, None).to_string();
+    let revision_number = next_revision(state, None).to_string();
     let mut template = spec.template.clone();
     let labels = template.metadata.get_or_insert_default().labels.get_or_insert_default();
 
@@ -535,7 +542,7 @@ fn create_replica_set(
 
     let mut annotations = annotations_to_copy(deployment);
     let desired = spec.replicas.unwrap_or(1);
-    annotations.insert(REVISION_ANNOTATION.into(), number.clone());
+    annotations.insert(REVISION_ANNOTATION.into(), revision_number.clone());
     annotations.insert(DESIRED_REPLICAS_ANNOTATION.into(), desired.to_string());
 
     annotations.insert(
@@ -551,11 +558,11 @@ fn create_replica_set(
     set.metadata.annotations = Some(annotations);
     set.metadata.owner_references = Some(vec![controller_ref(deployment)]);
 
-    let inner = set.spec.get_or_insert_default();
-    inner.replicas = Some(count);
-    inner.min_ready_seconds = spec.min_ready_seconds;
-    inner.selector = selector;
-    inner.template = Some(template);
+    let set_spec = set.spec.get_or_insert_default();
+    set_spec.replicas = Some(count);
+    set_spec.min_ready_seconds = spec.min_ready_seconds;
+    set_spec.selector = selector;
+    set_spec.template = Some(template);
 
     let message = format!("Scaled up replica set {name} from 0 to {count}");
     let plan = plan.push(Action::create(&set));
@@ -564,7 +571,7 @@ fn create_replica_set(
     } else {
         plan
     };
-    set_deployment_revision(plan, deployment, &number)
+    set_deployment_revision(plan, deployment, &revision_number)
 }
 
 fn annotations_to_copy(deployment: &Deployment) -> BTreeMap<String, String> {
@@ -575,66 +582,69 @@ fn annotations_to_copy(deployment: &Deployment) -> BTreeMap<String, String> {
 
 /// Sets the Deployment's revision annotation through the status subresource, which does not bump
 /// the generation.
-fn set_deployment_revision(plan: Plan, deployment: &Deployment, number: &str) -> Plan {
+fn set_deployment_revision(plan: Plan, deployment: &Deployment, revision_number: &str) -> Plan {
     let annotations = deployment.metadata.annotations.as_ref();
-    if annotations.and_then(|a| a.get(REVISION_ANNOTATION)).is_some_and(|n| n == number) {
+    if annotations.and_then(|a| a.get(REVISION_ANNOTATION)).is_some_and(|n| n == revision_number) {
         return plan;
     }
 
-    let change = json!({"metadata": {"annotations": {REVISION_ANNOTATION: number}}});
-    plan.push(Action::patch(deployment, "status", Patch::Merge(change)))
+    let patch = json!({"metadata": {"annotations": {REVISION_ANNOTATION: revision_number}}});
+    plan.push(Action::patch(deployment, "status", Patch::Merge(patch)))
 }
 
 /// Gives the new ReplicaSet the highest revision, also after a rollback, and syncs its annotations
 /// and `minReadySeconds`.
 fn sync_new_replica_set(plan: Plan, state: &DeploymentState, new: &ReplicaSet) -> Plan {
     let next = next_revision(state, Some(new));
-    let own = revision(new);
-    let number = own.max(next).to_string();
-    let mut change = serde_json::Map::new();
+    let current_revision = revision(new);
+    let revision_number = current_revision.max(next).to_string();
+    let mut patch = serde_json::Map::new();
     let mut annotations: Value = json!(annotations_to_copy(&state.deployment));
-    let present = new.metadata.annotations.clone().unwrap_or_default();
+    let existing = new.metadata.annotations.clone().unwrap_or_default();
 
-    if own < next {
-        annotations[REVISION_ANNOTATION] = json!(number);
-        if let Some(history) = append_revision_history(&present, own) {
+    if current_revision < next {
+        annotations[REVISION_ANNOTATION] = json!(revision_number);
+        if let Some(history) = append_revision_history(&existing, current_revision) {
             annotations[REVISION_HISTORY_ANNOTATION] = json!(history);
         }
     }
 
     let differs = annotations.as_object().is_some_and(|desired| {
-        desired.iter().any(|(k, v)| present.get(k).map(String::as_str) != v.as_str())
+        desired.iter().any(|(k, v)| existing.get(k).map(String::as_str) != v.as_str())
     });
 
     if differs {
-        change.insert("metadata".into(), json!({ "annotations": annotations }));
+        patch.insert("metadata".into(), json!({ "annotations": annotations }));
     }
 
     let desired = state.deployment.spec.as_ref().and_then(|s| s.min_ready_seconds);
     if new.spec.as_ref().and_then(|s| s.min_ready_seconds).unwrap_or(0) != desired.unwrap_or(0) {
-        change.insert("spec".into(), json!({ "minReadySeconds": desired.unwrap_or(0) }));
+        patch.insert("spec".into(), json!({ "minReadySeconds": desired.unwrap_or(0) }));
     }
 
-    let plan = if change.is_empty() { plan } else { plan.push(Action::merge(new, change.into())) };
-    set_deployment_revision(plan, &state.deployment, &number)
+    let plan = if patch.is_empty() { plan } else { plan.push(Action::merge(new, patch.into())) };
+    set_deployment_revision(plan, &state.deployment, &revision_number)
 }
 
 /// Returns the revision history with the outgoing revision appended, dropping the oldest entries to
 /// fit.
-fn append_revision_history(present: &BTreeMap<String, String>, own: i64) -> Option<String> {
-    present.get(REVISION_ANNOTATION)?;
-    let own = own.to_string();
-    let known = present
+fn append_revision_history(
+    existing: &BTreeMap<String, String>,
+    current_revision: i64,
+) -> Option<String> {
+    existing.get(REVISION_ANNOTATION)?;
+    let current_revision = current_revision.to_string();
+    let history = existing
         .get(REVISION_HISTORY_ANNOTATION)
         .map(String::as_str)
-        .filter(|known| !known.is_empty());
+        .filter(|history| !history.is_empty());
 
-    let Some(mut known) = known else { return Some(own) };
-    while known.len() + 1 + own.len() > HISTORY_BYTES_MAX {
-        known = known.split_once(',')?.1;
+    let Some(mut history) = history else { return Some(current_revision) };
+    while history.len() + 1 + current_revision.len() > HISTORY_BYTES_MAX {
+        history = history.split_once(',')?.1;
     }
 
-    Some(format!("{known},{own}"))
+    Some(format!("{history},{current_revision}"))
 }
 
 /// Deletes empty old ReplicaSets beyond `revisionHistoryLimit`.
@@ -650,8 +660,8 @@ fn cleanup_old_replica_sets(plan: Plan, old: &[&Arc<ReplicaSet>], spec: &Deploym
         .collect();
     empty.sort_by_key(|set| revision(set));
 
-    let extra = empty.len().saturating_sub(keep);
-    plan.push_each(empty.into_iter().take(extra), Action::delete)
+    let excess = empty.len().saturating_sub(keep);
+    plan.push_each(empty.into_iter().take(excess), Action::delete)
 }
 
 /// Requeues after `seconds`, and at least one second.

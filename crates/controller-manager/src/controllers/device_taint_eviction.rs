@@ -89,12 +89,12 @@ impl Controller for DeviceTaintEvictionController {
 
     fn observe(cache: &Cache, key: &Key) -> Option<DeviceTaintState> {
         let pod = cache.get_by_key::<Pod>(key)?;
-        let used = index_by_resource_claim(&pod);
-        if used.is_empty() || is_terminal(&pod) || pod.metadata.deletion_timestamp.is_some() {
+        let claim_keys = index_by_resource_claim(&pod);
+        if claim_keys.is_empty() || is_terminal(&pod) || pod.metadata.deletion_timestamp.is_some() {
             return None;
         }
 
-        let claims = used.iter().filter_map(|claim| claim.split_once('/'));
+        let claims = claim_keys.iter().filter_map(|claim| claim.split_once('/'));
         let claims = claims.filter_map(|(ns, name)| cache.get::<ResourceClaim>(ns, name));
         let mut taints = Vec::new();
 
@@ -110,9 +110,9 @@ impl Controller for DeviceTaintEvictionController {
                 let slices = slices.iter().filter(|s| Some(s.spec.pool.generation) == newest);
                 let devices = slices.flat_map(|slice| slice.spec.devices.iter().flatten());
                 let device = devices.filter(|device| device.name == result.device);
-                let found = device.flat_map(|device| device.taints.iter().flatten());
+                let device_taints = device.flat_map(|device| device.taints.iter().flatten());
                 let tolerations = result.tolerations.clone().unwrap_or_default();
-                taints.extend(found.map(|taint| AllocatedTaint {
+                taints.extend(device_taints.map(|taint| AllocatedTaint {
                     taint: taint.clone(),
                     tolerations: tolerations.clone(),
                 }));
@@ -128,17 +128,17 @@ impl Controller for DeviceTaintEvictionController {
         });
         match delays.min() {
             None => Plan::new(),
-            Some(left) if left > 0 => {
-                Plan::new().requeue_after(Duration::from_secs(left.unsigned_abs()))
+            Some(remaining) if remaining > 0 => {
+                Plan::new().requeue_after(Duration::from_secs(remaining.unsigned_abs()))
             }
             Some(_) => {
                 let pod = &*state.pod;
                 let reason = "DeletionByDeviceTaintManager";
                 let message = "Device Taint manager: deleting due to NoExecute taint";
-                let marking = "Marking for deletion";
+                let event_message = "Marking for deletion";
 
                 Plan::new()
-                    .push(Action::event(pod, "Normal", "DeviceTaintManagerEviction", marking))
+                    .push(Action::event(pod, "Normal", "DeviceTaintManagerEviction", event_message))
                     .push(mark_disruption_target(pod, reason, message, None, now))
                     .push(Action::delete(pod))
             }
@@ -157,16 +157,16 @@ fn seconds_until_eviction(
     }
 
     let tolerated = tolerations.iter().filter(|toleration| {
-        let has = |value: &Option<String>, wanted: &str| {
-            value.as_deref().is_none_or(|value| value.is_empty() || value == wanted)
+        let matches_field = |value: &Option<String>, expected: &str| {
+            value.as_deref().is_none_or(|value| value.is_empty() || value == expected)
         };
         let exists = toleration.operator.as_deref() == Some("Exists");
-        let same = toleration.value.as_deref().unwrap_or_default()
+        let same_value = toleration.value.as_deref().unwrap_or_default()
             == taint.value.as_deref().unwrap_or_default();
 
-        has(&toleration.effect, &taint.effect)
-            && has(&toleration.key, &taint.key)
-            && (exists || same)
+        matches_field(&toleration.effect, &taint.effect)
+            && matches_field(&toleration.key, &taint.key)
+            && (exists || same_value)
     });
 
     let seconds: Vec<Option<i64>> = tolerated.map(|t| t.toleration_seconds).collect();

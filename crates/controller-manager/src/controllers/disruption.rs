@@ -63,10 +63,10 @@ fn pdbs_for_pod(cache: &Cache, changed: &Delta<'_>) -> Vec<Key> {
     let old = changed.old_as::<Pod>();
     let new = changed.new_as::<Pod>();
     let pdbs = cache.by_index::<PodDisruptionBudget>("namespace", &changed.key.namespace);
-    let concerned =
+    let matching =
         pdbs.iter().filter(|b| [old, new].into_iter().flatten().any(|p| selects_pod(b, p)));
 
-    concerned.map(|pdb| Key::from_meta(&pdb.metadata)).collect()
+    matching.map(|pdb| Key::from_meta(&pdb.metadata)).collect()
 }
 
 /// Returns all PDBs in the namespace if a workload's generation, and so possibly its scale,
@@ -99,31 +99,31 @@ impl Controller for DisruptionController {
 
         let mut scales: BTreeMap<String, i32> = BTreeMap::new();
         let mut poll_after = None;
-        let absolute = |b: &PodDisruptionBudget| {
+        let has_absolute_min = |b: &PodDisruptionBudget| {
             let min_available = b.spec.as_ref().and_then(|s| s.min_available.as_ref());
             matches!(min_available, Some(IntOrString::Int(_)))
         };
 
         let mut scale_error = None;
-        for pod in pods.iter().filter(|_| !absolute(&pdb)) {
+        for pod in pods.iter().filter(|_| !has_absolute_min(&pdb)) {
             let mut owners = pod.metadata.owner_references.iter().flatten();
             let Some(owner) = owners.find(|o| o.controller == Some(true)) else { continue };
-            let found = if is_cached(owner) {
+            let owner_scale = if is_cached(owner) {
                 cached_scale(cache, &key.namespace, owner)
             } else {
-                let known = scale::lookup_scale(owner, &key.namespace);
+                let polled = scale::lookup_scale(owner, &key.namespace);
                 let wait =
-                    if known.is_some() { SCALE_REFRESH_INTERVAL } else { INITIAL_SCALE_POLL };
+                    if polled.is_some() { SCALE_REFRESH_INTERVAL } else { INITIAL_SCALE_POLL };
                 poll_after = Some(poll_after.map_or(wait, |soonest: Duration| soonest.min(wait)));
-                known.flatten().map(|count| OwnerScale { uid: owner.uid.clone(), replicas: count })
+                polled.flatten().map(|count| OwnerScale { uid: owner.uid.clone(), replicas: count })
             };
 
-            if found.is_none() {
-                let text = format!("the scale of {} {:?} is not known", owner.kind, owner.name);
-                scale_error = Some(text).max(scale_error);
+            if owner_scale.is_none() {
+                let message = format!("the scale of {} {:?} is not known", owner.kind, owner.name);
+                scale_error = Some(message).max(scale_error);
             }
 
-            scales.extend(found.map(|scale| (scale.uid, scale.replicas)));
+            scales.extend(owner_scale.map(|scale| (scale.uid, scale.replicas)));
         }
 
         Some(DisruptionState {
@@ -171,10 +171,10 @@ impl Controller for DisruptionController {
             0
         };
 
-        let known = pdb.status.iter().flat_map(|s| s.disrupted_pods.iter().flatten());
+        let recorded = pdb.status.iter().flat_map(|s| s.disrupted_pods.iter().flatten());
 
         // A merge patch removes map entries only if they are set to null.
-        let gone: Map<String, Value> = known
+        let removed_entries: Map<String, Value> = recorded
             .map(|(name, _)| name)
             .filter(|name| !disrupted.contains(name.as_str()))
             .map(|name| (name.clone(), Value::Null))
@@ -185,9 +185,9 @@ impl Controller for DisruptionController {
         plan = plan.push_each(timed_out, |pod| {
             let namespace = pdb.metadata.namespace.as_deref().unwrap_or_default();
             let name = pdb.metadata.name.as_deref().unwrap_or_default();
-            let text =
+            let message =
                 format!("Pod was expected by PDB {namespace}/{name} to be deleted but it wasn't");
-            Action::event(pod, "Warning", "NotDeleted", text)
+            Action::event(pod, "Warning", "NotDeleted", message)
         });
 
         for wait in [recheck, state.poll_after].into_iter().flatten() {
@@ -201,7 +201,7 @@ impl Controller for DisruptionController {
                 "desiredHealthy": desired,
                 "expectedPods": expected,
                 "disruptionsAllowed": allowed,
-                "disruptedPods": if gone.is_empty() { json!({}) } else { Value::Object(gone) },
+                "disruptedPods": if removed_entries.is_empty() { json!({}) } else { Value::Object(removed_entries) },
                 "observedGeneration": pdb.metadata.generation,
                 "conditions": conditions(state, allowed > 0, now),
             }),
@@ -216,23 +216,23 @@ fn selection_event(state: &DisruptionState) -> Option<Action> {
     }
 
     let spec = state.pdb.spec.as_ref()?;
-    let counted = spec.max_unavailable.is_none()
+    let needs_no_scale = spec.max_unavailable.is_none()
         && !matches!(spec.min_available, Some(IntOrString::String(_)));
-    let owned = |pod: &Arc<Pod>| {
+    let has_controller = |pod: &Arc<Pod>| {
         pod.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true))
     };
 
-    if counted || state.pods.iter().all(owned) {
+    if needs_no_scale || state.pods.iter().all(has_controller) {
         return None;
     }
 
-    let text = format!(
+    let message = format!(
         "Pods selected by this PodDisruptionBudget (selector: {}) were found to be unmanaged. As a result, the status of \
          the PDB cannot be calculated correctly, which may result in undefined behavior. To account for these pods \
          please set \".spec.minAvailable\" field of the PDB to an integer value.",
         selector_query(spec.selector.as_ref())
     );
-    Some(Action::event(&*state.pdb, "Warning", "UnmanagedPods", text))
+    Some(Action::event(&*state.pdb, "Warning", "UnmanagedPods", message))
 }
 
 /// Returns whether the owner's kind has an informer. The group is checked because custom resources
@@ -297,17 +297,17 @@ fn disrupted_pods(state: &DisruptionState, now: Timestamp) -> DisruptedPods<'_> 
 
     for pod in state.pods.iter().filter(|p| p.metadata.deletion_timestamp.is_none()) {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
-        let Some(at) = recorded.and_then(|recorded| recorded.get(name)) else { continue };
-        let left = at.0.as_second() + DELETION_TIMEOUT_SECONDS - now.as_second();
+        let Some(evicted_at) = recorded.and_then(|recorded| recorded.get(name)) else { continue };
+        let remaining = evicted_at.0.as_second() + DELETION_TIMEOUT_SECONDS - now.as_second();
 
-        if left <= 0 {
+        if remaining <= 0 {
             timed_out.push(&**pod);
             continue;
         }
 
         names.insert(name);
-        let left = Duration::from_secs(left.unsigned_abs());
-        recheck = Some(recheck.map_or(left, |soonest| soonest.min(left)));
+        let remaining = Duration::from_secs(remaining.unsigned_abs());
+        recheck = Some(recheck.map_or(remaining, |soonest| soonest.min(remaining)));
     }
 
     DisruptedPods { evicting: names, timed_out, recheck }
@@ -326,7 +326,7 @@ fn conditions(state: &DisruptionState, allowed: bool, now: Timestamp) -> Vec<Con
     let old = conditions.clone().find(|c| c.type_ == "DisruptionAllowed");
     let since = old.filter(|c| c.status == status).map(|c| c.last_transition_time.clone());
 
-    let own = Condition {
+    let disruption_allowed = Condition {
         type_: "DisruptionAllowed".to_owned(),
         status: status.to_owned(),
         reason: reason.to_owned(),
@@ -336,7 +336,7 @@ fn conditions(state: &DisruptionState, allowed: bool, now: Timestamp) -> Vec<Con
     };
 
     let others = conditions.filter(|c| c.type_ != "DisruptionAllowed").cloned();
-    std::iter::once(own).chain(others).collect()
+    std::iter::once(disruption_allowed).chain(others).collect()
 }
 
 #[cfg(test)]
@@ -421,9 +421,9 @@ mod tests {
 
     #[test]
     fn disrupted_pod_is_unhealthy_until_timeout() {
-        let at = |s: i64| Timestamp::from_second(s).unwrap().to_string();
+        let evicted_at = |s: i64| Timestamp::from_second(s).unwrap().to_string();
         let status = |s: i64| {
-            json!({"disruptedPods": {"a": at(s)}, "disruptionsAllowed": 0,
+            json!({"disruptedPods": {"a": evicted_at(s)}, "disruptionsAllowed": 0,
             "currentHealthy": 0, "desiredHealthy": 0, "expectedPods": 0})
         };
 

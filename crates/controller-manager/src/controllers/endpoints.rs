@@ -91,9 +91,9 @@ pub(super) fn published_pods_max(service: &Service) -> usize {
 /// Returns the pod's IP of a family, `IPv4` or `IPv6`.
 pub(super) fn pod_ip<'a>(pod: &'a Pod, family: &str) -> Option<&'a str> {
     let status = pod.status.as_ref()?;
-    let all = status.pod_ips.iter().flatten().map(|ip| ip.ip.as_str());
-    let mut all = all.chain(status.pod_ip.as_deref()).filter(|ip| !ip.is_empty());
-    all.find(|ip| ip_family(ip) == family)
+    let ips = status.pod_ips.iter().flatten().map(|ip| ip.ip.as_str());
+    let mut ips = ips.chain(status.pod_ip.as_deref()).filter(|ip| !ip.is_empty());
+    ips.find(|ip| ip_family(ip) == family)
 }
 
 /// Returns the IP family of an address.
@@ -210,19 +210,19 @@ pub(super) fn last_change_trigger_time<'a>(
         condition(pod, "Ready").and_then(|c| c.last_transition_time.as_ref()).map(|t| t.0)
     };
     let created = service.metadata.creation_timestamp.as_ref().filter(|_| published.is_none());
-    let first = changed_pods.filter_map(transition_time).chain(created.map(|t| t.0)).min()?;
+    let earliest = changed_pods.filter_map(transition_time).chain(created.map(|t| t.0)).min()?;
 
-    Some(apimachinery::time::format(first))
+    Some(apimachinery::time::format(earliest))
 }
 
 fn published_pods(endpoints: &Endpoints) -> PublishedPods {
     let subsets = endpoints.subsets.iter().flatten();
     let uid = |a: &EndpointAddress| a.target_ref.as_ref().and_then(|t| t.uid.clone());
-    let all = subsets.flat_map(|subset| {
+    let pods = subsets.flat_map(|subset| {
         let ready = subset.addresses.iter().flatten().map(move |a| (uid(a), true));
         ready.chain(subset.not_ready_addresses.iter().flatten().map(move |a| (uid(a), false)))
     });
-    all.collect()
+    pods.collect()
 }
 
 /// Maintains the Endpoints object of each Service with a selector.
@@ -273,7 +273,7 @@ impl Controller for EndpointController {
             endpoints.metadata.labels = Some(labels);
 
             let truncated = truncated.then(|| (OVER_CAPACITY.to_owned(), "truncated".to_owned()));
-            let trigger_time = trigger_time.map(|at| (TRIGGER_TIME_ANNOTATION.to_owned(), at));
+            let trigger_time = trigger_time.map(|time| (TRIGGER_TIME_ANNOTATION.to_owned(), time));
             let annotations: BTreeMap<String, String> =
                 truncated.into_iter().chain(trigger_time).collect();
             endpoints.metadata.annotations = Some(annotations).filter(|a| !a.is_empty());
@@ -281,29 +281,29 @@ impl Controller for EndpointController {
             return Plan::new().push(Action::create(&endpoints));
         };
 
-        let marked = old.metadata.annotations.as_ref().and_then(|a| a.get(OVER_CAPACITY));
-        let same = old.subsets.clone().unwrap_or_default() == subsets
+        let over_capacity = old.metadata.annotations.as_ref().and_then(|a| a.get(OVER_CAPACITY));
+        let unchanged = old.subsets.clone().unwrap_or_default() == subsets
             && old.metadata.labels.as_ref() == Some(&labels)
-            && marked.is_some() == truncated;
+            && over_capacity.is_some() == truncated;
 
-        if same {
+        if unchanged {
             return Plan::new();
         }
 
         // Remove labels that the Service no longer has.
-        let mut merged = json!(labels);
+        let mut label_patch = json!(labels);
         for name in old.metadata.labels.iter().flatten().map(|(name, _)| name) {
             if !labels.contains_key(name) {
-                merged[name] = Value::Null;
+                label_patch[name] = Value::Null;
             }
         }
 
-        let mark = if truncated { json!("truncated") } else { Value::Null };
-        let change = json!({
-            "metadata": {"labels": merged, "annotations": {OVER_CAPACITY: mark, TRIGGER_TIME_ANNOTATION: trigger_time}},
+        let over_capacity_value = if truncated { json!("truncated") } else { Value::Null };
+        let patch = json!({
+            "metadata": {"labels": label_patch, "annotations": {OVER_CAPACITY: over_capacity_value, TRIGGER_TIME_ANNOTATION: trigger_time}},
             "subsets": subsets,
         });
-        Plan::new().push(Action::merge(&**old, change))
+        Plan::new().push(Action::merge(&**old, patch))
     }
 }
 
@@ -325,11 +325,11 @@ impl Controller for EndpointsCleanupController {
         }
 
         // Endpoints managed by others may exist without a Service.
-        let ours = |endpoints: &Arc<Endpoints>| {
+        let is_managed = |endpoints: &Arc<Endpoints>| {
             let labels = endpoints.metadata.labels.as_ref();
-            labels.and_then(|l| l.get(MANAGED_BY)).is_some_and(|by| by == MANAGER)
+            labels.and_then(|l| l.get(MANAGED_BY)).is_some_and(|manager| manager == MANAGER)
         };
-        cache.get_by_key::<Endpoints>(key).filter(ours)
+        cache.get_by_key::<Endpoints>(key).filter(is_managed)
     }
 
     fn reconcile(endpoints: &Self::State, _: Timestamp) -> Plan {
@@ -357,7 +357,7 @@ fn build_subsets(state: &EndpointsState) -> (Vec<EndpointSubset>, bool) {
     let limit = ENDPOINTS_MAX.min(published_pods_max(service));
     let truncated = pods.len() > limit;
     for pod in pods.into_iter().take(limit) {
-        let entry = EndpointAddress {
+        let endpoint_address = EndpointAddress {
             ip: address(pod).unwrap_or_default(),
             hostname: hostname(service, pod),
             node_name: pod.spec.as_ref().and_then(|s| s.node_name.clone()),
@@ -365,7 +365,8 @@ fn build_subsets(state: &EndpointsState) -> (Vec<EndpointSubset>, bool) {
         };
 
         let (ready, unready) = groups.entry(resolve_ports(service, pod)).or_default();
-        if publishes_not_ready(service) || is_ready(pod) { ready } else { unready }.push(entry);
+        if publishes_not_ready(service) || is_ready(pod) { ready } else { unready }
+            .push(endpoint_address);
     }
 
     let non_empty = |list: Vec<EndpointAddress>| Some(list).filter(|l| !l.is_empty());
@@ -437,22 +438,25 @@ mod tests {
 
     #[test]
     fn trigger_time_is_earliest_unpublished_change() {
-        let at = |s: i64| format!("2026-01-01T00:00:{s:02}Z");
+        let time = |s: i64| format!("2026-01-01T00:00:{s:02}Z");
         let pod = |name: &str, ready: &str, since: i64| -> Pod {
             serde_json::from_value(json!({"metadata": {"uid": name}, "status": {"conditions": [
-                {"type": "Ready", "status": ready, "lastTransitionTime": at(since)}]}}))
+                {"type": "Ready", "status": ready, "lastTransitionTime": time(since)}]}}))
             .unwrap()
         };
 
-        let service = json!({"metadata": {"creationTimestamp": at(5)}});
+        let service = json!({"metadata": {"creationTimestamp": time(5)}});
         let service: Service = serde_json::from_value(service).unwrap();
         let pods = [pod("a", "True", 10), pod("b", "True", 30), pod("c", "False", 20)];
         let readiness = || pods.iter().map(|pod| (pod, is_ready(pod)));
-        assert_eq!(last_change_trigger_time(&service, None, readiness()), Some(at(5)));
+        assert_eq!(last_change_trigger_time(&service, None, readiness()), Some(time(5)));
 
         let mut published =
             PublishedPods::from([(Some("a".to_owned()), true), (Some("c".to_owned()), true)]);
-        assert_eq!(last_change_trigger_time(&service, Some(&published), readiness()), Some(at(20)));
+        assert_eq!(
+            last_change_trigger_time(&service, Some(&published), readiness()),
+            Some(time(20))
+        );
         published.extend([(Some("b".to_owned()), true), (Some("c".to_owned()), false)]);
 
         assert_eq!(

@@ -29,7 +29,7 @@ use crate::pod_control::{is_ready, is_terminal};
 pub(crate) mod hints;
 pub mod mirroring;
 
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
+const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 
@@ -41,7 +41,7 @@ const SLICES_MAX: usize = 2000;
 
 /// Total size, as JSON, of the metadata and ports that each slice of a Service repeats.
 const REPEATED_BYTES_MAX: usize = 8 << 20;
-const ZONE: &str = "topology.kubernetes.io/zone";
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// A pod that a Service selects.
 #[derive(Debug)]
@@ -77,7 +77,7 @@ fn managed_slices(cache: &Cache, key: &Key, manager: &str) -> Vec<Arc<EndpointSl
 fn service_for_slice(_: &Cache, changed: &Delta<'_>) -> Vec<Key> {
     let slice = changed.latest_as::<EndpointSlice>();
     let labels = slice.and_then(|s| s.metadata.labels.as_ref());
-    let service = labels.and_then(|l| l.get(SERVICE_NAME));
+    let service = labels.and_then(|l| l.get(SERVICE_NAME_LABEL));
     service.map(|name| Key::new(changed.key.namespace.clone(), name.clone())).into_iter().collect()
 }
 
@@ -223,7 +223,7 @@ fn pod_to_endpoint(service: &Service, pod: &Pod, node: Option<&Node>, ip: &str) 
             terminating: Some(terminating),
         }),
         node_name: pod.spec.as_ref().and_then(|s| s.node_name.clone()),
-        zone: labels.and_then(|labels| labels.get(ZONE).cloned()),
+        zone: labels.and_then(|labels| labels.get(ZONE_LABEL).cloned()),
         hostname: hostname(service, pod),
         target_ref: Some(pod_reference(pod)),
         ..Endpoint::default()
@@ -234,7 +234,7 @@ fn pod_to_endpoint(service: &Service, pod: &Pod, node: Option<&Node>, ip: &str) 
 fn slice_template(service: &Service) -> EndpointSlice {
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     let name = service.metadata.name.clone().unwrap_or_default();
-    labels.insert(SERVICE_NAME.into(), name.clone());
+    labels.insert(SERVICE_NAME_LABEL.into(), name.clone());
     labels.insert(MANAGED_BY.into(), MANAGER.into());
 
     if is_headless(service) {
@@ -319,52 +319,56 @@ fn reconcile_slices(
                 && ports.iter().all(|port| group_ports.contains(&port_key(port)))
         };
 
-        let (same, others) = unmatched.into_iter().partition(|slice| matches_group(slice));
+        let (matching, others) = unmatched.into_iter().partition(|slice| matches_group(slice));
         unmatched = others;
 
         if group.endpoints.is_empty() {
             // Reuse any slice of the family as the placeholder.
-            let any = unmatched.iter().position(|slice| slice.address_type == group.family);
-            let kept = same.first().copied().or_else(|| any.map(|at| unmatched.remove(at)));
-            unmatched.extend(same.into_iter().skip(1));
+            let reusable = unmatched.iter().position(|slice| slice.address_type == group.family);
+            let placeholder =
+                matching.first().copied().or_else(|| reusable.map(|at| unmatched.remove(at)));
+            unmatched.extend(matching.into_iter().skip(1));
 
             let empty = build_slice(template, &group.family, &[], Vec::new());
-            plan = match kept {
-                Some(kept) => plan.push_optional(patch_if_changed(kept, &empty)),
+            plan = match placeholder {
+                Some(placeholder) => plan.push_optional(patch_if_changed(placeholder, &empty)),
                 None => plan.push(Action::create(&empty)),
             };
 
             continue;
         }
 
-        plan = distribute_endpoints(plan, &same, group, template);
+        plan = distribute_endpoints(plan, &matching, group, template);
     }
 
     plan.push_each(unmatched, |slice| Action::delete(&**slice))
 }
 
+/// Spreads one group's endpoints over its `matching` slices, and creates slices for the rest.
 fn distribute_endpoints(
     mut plan: Plan,
-    same: &[&Arc<EndpointSlice>],
+    matching: &[&Arc<EndpointSlice>],
     group: EndpointGroup,
     template: &EndpointSlice,
 ) -> Plan {
     let mut new: BTreeMap<_, Endpoint> =
         group.endpoints.into_iter().map(|endpoint| (endpoint_key(&endpoint), endpoint)).collect();
-    let mut kept: Vec<(&Arc<EndpointSlice>, Vec<Endpoint>, bool)> = Vec::new();
+    // Each slice with the endpoints that it keeps, and whether that already changes it.
+    let mut existing: Vec<(&Arc<EndpointSlice>, Vec<Endpoint>, bool)> = Vec::new();
 
-    for slice in same {
+    for slice in matching {
         let old = slice.endpoints.as_deref().unwrap_or_default();
         let retained: Vec<Endpoint> =
             old.iter().filter_map(|e| new.remove(&endpoint_key(e))).collect();
-        let changes = retained != old;
-        kept.push((slice, retained, changes));
+        let is_changed = retained != old;
+        existing.push((slice, retained, is_changed));
     }
 
     // Fill slices that change anyway first, fullest first.
-    kept.sort_by_key(|(_, retained, changes)| (!changes, std::cmp::Reverse(retained.len())));
+    existing
+        .sort_by_key(|(_, retained, is_changed)| (!is_changed, std::cmp::Reverse(retained.len())));
     let mut new: Vec<Endpoint> = new.into_values().collect();
-    for (slice, mut endpoints, _) in kept {
+    for (slice, mut endpoints, _) in existing {
         let free = SLICE_ENDPOINTS_MAX.saturating_sub(endpoints.len()).min(new.len());
         endpoints.extend(new.drain(..free));
         plan = if endpoints.is_empty() {
@@ -416,8 +420,8 @@ fn patch_if_changed(old: &Arc<EndpointSlice>, desired: &EndpointSlice) -> Option
         return None;
     }
 
-    let replaced = |old: &Option<BTreeMap<String, String>>,
-                    new: &Option<BTreeMap<String, String>>| {
+    let replacement_patch = |old: &Option<BTreeMap<String, String>>,
+                             new: &Option<BTreeMap<String, String>>| {
         let mut map = json!(new.clone().unwrap_or_default());
         for name in old.iter().flatten().map(|(name, _)| name) {
             if !new.as_ref().is_some_and(|new| new.contains_key(name)) {
@@ -428,15 +432,15 @@ fn patch_if_changed(old: &Arc<EndpointSlice>, desired: &EndpointSlice) -> Option
         map
     };
 
-    let change = json!({
+    let patch = json!({
         "metadata": {
-            "labels": replaced(&old.metadata.labels, &desired.metadata.labels),
-            "annotations": replaced(&old.metadata.annotations, &desired.metadata.annotations),
+            "labels": replacement_patch(&old.metadata.labels, &desired.metadata.labels),
+            "annotations": replacement_patch(&old.metadata.annotations, &desired.metadata.annotations),
         },
         "endpoints": desired.endpoints,
         "ports": desired.ports,
     });
-    Some(Action::merge(&**old, change))
+    Some(Action::merge(&**old, patch))
 }
 
 #[cfg(test)]

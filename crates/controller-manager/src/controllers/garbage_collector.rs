@@ -31,8 +31,8 @@ use super::resource_quota::DirtyQuotas;
 use crate::partial_object::decode_metadata;
 use owners::{GcError, OwnerResolver};
 
-const ORPHAN: &str = "orphan";
-const FOREGROUND: &str = "foregroundDeletion";
+const ORPHAN_FINALIZER: &str = "orphan";
+const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
 
 /// Discovery interval when no CRD changes.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
@@ -169,8 +169,10 @@ impl DependencyGraph {
     /// Splits a node's owners into those that are in the graph and those that are not.
     fn classify_owners<'n>(&self, node: &'n GraphNode) -> ClassifiedOwners<'n> {
         let present = |owner: &&OwnerRef| {
-            let found = self.nodes.get(&owner.uid).map(|owner| owner.key.namespace.as_str());
-            found.is_some_and(|namespace| namespace.is_empty() || *namespace == node.key.namespace)
+            let owner_namespace =
+                self.nodes.get(&owner.uid).map(|owner| owner.key.namespace.as_str());
+            owner_namespace
+                .is_some_and(|namespace| namespace.is_empty() || *namespace == node.key.namespace)
         };
 
         let (present, missing): (Vec<&OwnerRef>, Vec<&OwnerRef>) =
@@ -181,8 +183,8 @@ impl DependencyGraph {
     /// Returns whether the owner is in another namespace than the object at `key`, which makes the
     /// reference invalid.
     fn is_in_other_namespace(&self, owner: &OwnerRef, key: &Key) -> bool {
-        let found = self.nodes.get(&owner.uid).map(|owner| owner.key.namespace.as_str());
-        found.is_some_and(|namespace| !namespace.is_empty() && namespace != key.namespace)
+        let owner_namespace = self.nodes.get(&owner.uid).map(|owner| owner.key.namespace.as_str());
+        owner_namespace.is_some_and(|namespace| !namespace.is_empty() && namespace != key.namespace)
     }
 
     /// Returns the missing owners whose deletion was not observed.
@@ -206,15 +208,15 @@ impl DependencyGraph {
         self.unlink(uid);
 
         // A former owner may have been waiting for this reference to be removed.
-        let before = self.nodes.get(uid).map(|old| old.owners.clone()).unwrap_or_default();
-        self.dirty.extend(before.into_iter().map(|owner| owner.uid));
+        let former_owners = self.nodes.get(uid).map(|old| old.owners.clone()).unwrap_or_default();
+        self.dirty.extend(former_owners.into_iter().map(|owner| owner.uid));
 
         for owner in &node.owners {
             self.dependents.entry(owner.uid.clone()).or_default().insert(uid.to_owned());
             self.dirty.insert(owner.uid.clone());
         }
 
-        if node.waits_for(FOREGROUND) {
+        if node.waits_for(FOREGROUND_FINALIZER) {
             // Queue the dependents, which may get no event of their own.
             self.dirty.extend(self.dependents.get(uid).into_iter().flatten().cloned());
         }
@@ -245,17 +247,17 @@ impl DependencyGraph {
     fn forget(&mut self, uid: &str) -> bool {
         self.unlink(uid);
         let node = self.nodes.remove(uid);
-        let known = node.is_some();
+        let was_present = node.is_some();
         self.dirty.extend(node.into_iter().flat_map(|node| node.owners).map(|o| o.uid));
         self.dirty.extend(self.dependents.get(uid).into_iter().flatten().cloned());
 
-        known
+        was_present
     }
 
     /// Returns the UIDs of all objects of a kind.
     fn uids_of_kind(&self, kind: &Kind) -> Vec<String> {
-        let found = self.nodes.iter().filter(|(_, node)| *node.kind == *kind);
-        found.map(|(uid, _)| uid.clone()).collect()
+        let matching = self.nodes.iter().filter(|(_, node)| *node.kind == *kind);
+        matching.map(|(uid, _)| uid.clone()).collect()
     }
 
     /// Requeues objects whose owners' kinds were unknown.
@@ -266,10 +268,10 @@ impl DependencyGraph {
     /// Requeues objects with owners that are not in the graph. Such an owner may have been deleted
     /// between a lookup and the start of a watch, which produces no event.
     fn requeue_missing_owners(&mut self) {
-        let unseen = |owner: &OwnerRef| !self.nodes.contains_key(&owner.uid);
-        let lost = self.nodes.iter().filter(|(_, node)| node.owners.iter().any(unseen));
-        let lost: Vec<String> = lost.map(|(uid, _)| uid.clone()).collect();
-        self.dirty.extend(lost);
+        let is_missing = |owner: &OwnerRef| !self.nodes.contains_key(&owner.uid);
+        let dangling = self.nodes.iter().filter(|(_, node)| node.owners.iter().any(is_missing));
+        let dangling: Vec<String> = dangling.map(|(uid, _)| uid.clone()).collect();
+        self.dirty.extend(dangling);
     }
 
     fn unlink(&mut self, uid: &str) {
@@ -283,7 +285,7 @@ impl DependencyGraph {
         }
     }
 
-    fn children(&self, uid: &str) -> impl Iterator<Item = (&String, &GraphNode)> {
+    fn dependents_of(&self, uid: &str) -> impl Iterator<Item = (&String, &GraphNode)> {
         let uids = self.dependents.get(uid).into_iter().flatten();
         uids.filter_map(|uid| self.nodes.get_key_value(uid))
     }
@@ -291,10 +293,10 @@ impl DependencyGraph {
     /// Returns the actions to take for one object.
     fn decide(&self, uid: &str) -> Vec<GcAction> {
         let Some(node) = self.nodes.get(uid) else { return Vec::new() };
-        if node.waits_for(ORPHAN) {
+        if node.waits_for(ORPHAN_FINALIZER) {
             return self.orphan_dependents(uid, node);
         }
-        if node.waits_for(FOREGROUND) {
+        if node.waits_for(FOREGROUND_FINALIZER) {
             return self.finish_foreground_deletion(uid, node);
         }
         if node.deleting || node.owners.is_empty() {
@@ -303,8 +305,10 @@ impl DependencyGraph {
 
         let ClassifiedOwners { present, missing } = self.classify_owners(node);
         let unconfirmed = self.unconfirmed_owners(&missing);
+        // A solid owner exists and is not waiting for its dependents. One is enough to keep the
+        // object.
         let (waiting, solid): (Vec<&OwnerRef>, Vec<&OwnerRef>) =
-            present.into_iter().partition(|o| self.nodes[&o.uid].waits_for(FOREGROUND));
+            present.into_iter().partition(|o| self.nodes[&o.uid].waits_for(FOREGROUND_FINALIZER));
         let kind = node.kind.clone();
         let key = node.key.clone();
         let uid = uid.to_owned();
@@ -319,30 +323,32 @@ impl DependencyGraph {
             return vec![GcAction::RemoveOwners { kind, key, uid, owners, unconfirmed }];
         }
 
-        let mut steps = Vec::new();
-        let waits = !waiting.is_empty() && self.children(&uid).next().is_some();
-        if waits && self.children(&uid).any(|(_, child)| child.waits_for(FOREGROUND)) {
+        let mut actions = Vec::new();
+        let waits_for_dependents = !waiting.is_empty() && self.dependents_of(&uid).next().is_some();
+        if waits_for_dependents
+            && self.dependents_of(&uid).any(|(_, child)| child.waits_for(FOREGROUND_FINALIZER))
+        {
             // Break a possible ownership cycle, in which each object would wait for the next.
-            steps.push(GcAction::Unblock { kind, key, uid: uid.clone() });
+            actions.push(GcAction::Unblock { kind, key, uid: uid.clone() });
         }
 
         // A propagation policy replaces the other policies' finalizers, so repeat the one that the
         // object already has.
-        let has = |finalizer| node.finalizers.iter().any(|f| f == finalizer);
-        let propagation = match waits || has(FOREGROUND) {
+        let has_finalizer = |finalizer| node.finalizers.iter().any(|f| f == finalizer);
+        let propagation = match waits_for_dependents || has_finalizer(FOREGROUND_FINALIZER) {
             true => "Foreground",
-            false if has(ORPHAN) => "Orphan",
+            false if has_finalizer(ORPHAN_FINALIZER) => "Orphan",
             false => "Background",
         };
-        steps.push(GcAction::Delete { node: node.clone(), uid, propagation, unconfirmed });
+        actions.push(GcAction::Delete { node: node.clone(), uid, propagation, unconfirmed });
 
-        steps
+        actions
     }
 
     /// Orphan deletion: removes the owner from its dependents, then removes the finalizer.
     fn orphan_dependents(&self, uid: &str, node: &GraphNode) -> Vec<GcAction> {
-        let mut steps: Vec<GcAction> = self
-            .children(uid)
+        let mut actions: Vec<GcAction> = self
+            .dependents_of(uid)
             .map(|(child, n)| GcAction::RemoveOwners {
                 kind: n.kind.clone(),
                 key: n.key.clone(),
@@ -352,18 +358,18 @@ impl DependencyGraph {
             })
             .collect();
 
-        if steps.is_empty() {
-            steps.push(remove_finalizer(uid, node, ORPHAN));
+        if actions.is_empty() {
+            actions.push(remove_finalizer(uid, node, ORPHAN_FINALIZER));
         }
-        steps
+        actions
     }
 
     /// Foreground deletion: removes the finalizer once no blocking dependents remain.
     fn finish_foreground_deletion(&self, uid: &str, node: &GraphNode) -> Vec<GcAction> {
         let blocking = self
-            .children(uid)
+            .dependents_of(uid)
             .any(|(_, child)| child.owners.iter().any(|o| o.uid == uid && o.block_owner_deletion));
-        if blocking { Vec::new() } else { vec![remove_finalizer(uid, node, FOREGROUND)] }
+        if blocking { Vec::new() } else { vec![remove_finalizer(uid, node, FOREGROUND_FINALIZER)] }
     }
 }
 
@@ -422,39 +428,39 @@ pub async fn run(
     });
 
     let mut monitors: BTreeMap<Kind, MonitorHandle> = BTreeMap::new();
-    let mut refresh = Instant::now();
-    let mut changed = false;
+    let mut next_discovery = Instant::now();
+    let mut crds_changed = false;
 
     // Retry all failures on one timer, so that retries cannot crowd out other work.
     let mut failed = Vec::new();
-    let mut retry = Instant::now();
+    let mut next_retry = Instant::now();
     let [mut discovery_backoff, mut retry_backoff] =
         [(); 2].map(|()| Backoff::new(INITIAL_BACKOFF, DISCOVERY_RECHECK));
 
     loop {
         tokio::select! {
             () = leading.cancelled() => return,
-            () = tokio::time::sleep_until(refresh) => match gc.client.resources().await {
+            () = tokio::time::sleep_until(next_discovery) => match gc.client.resources().await {
                 Ok(kinds) => {
                     gc.kinds.set(&kinds);
                     let kinds = collectable(kinds).into_keys().collect();
                     sync_monitors(&gc, kinds, &mut monitors, &ctx, &leading);
                     gc.graph.lock().requeue_unknown_owner_kinds();
                     gc.work_available.notify_one();
-                    let next = if std::mem::take(&mut changed) { DISCOVERY_RECHECK } else { DISCOVERY_INTERVAL };
-                    refresh = Instant::now() + next;
+                    let next = if std::mem::take(&mut crds_changed) { DISCOVERY_RECHECK } else { DISCOVERY_INTERVAL };
+                    next_discovery = Instant::now() + next;
                 }
                 Err(error) => {
                     tracing::info!(%error, "API discovery failed, will retry");
-                    refresh = Instant::now() + discovery_backoff.delay();
+                    next_discovery = Instant::now() + discovery_backoff.delay();
                 }
             },
             () = gc.discovery_stale.notified() => {
                 // Never postpone the refresh, or a stream of CRD changes would starve it.
-                refresh = refresh.min(Instant::now() + DISCOVERY_DELAY);
-                changed = true;
+                next_discovery = next_discovery.min(Instant::now() + DISCOVERY_DELAY);
+                crds_changed = true;
             }
-            () = tokio::time::sleep_until(retry), if !failed.is_empty() => {
+            () = tokio::time::sleep_until(next_retry), if !failed.is_empty() => {
                 gc.graph.lock().dirty.extend(failed.drain(..));
                 gc.work_available.notify_one();
             }
@@ -464,7 +470,7 @@ pub async fn run(
                     continue;
                 }
                 if failed.is_empty() {
-                    retry = Instant::now() + retry_backoff.delay();
+                    next_retry = Instant::now() + retry_backoff.delay();
                 }
                 let round = leading.run_until_cancelled(collect(&gc, &monitors));
                 failed.extend(round.await.into_iter().flatten());
@@ -518,48 +524,51 @@ fn sync_monitors(
 /// Returns one version of each collectable resource, with the revision of its last change if that
 /// was requested.
 fn collectable(kinds: Vec<pb::ResourceKind>) -> BTreeMap<Kind, i64> {
-    let mut seen = BTreeSet::new();
+    let mut seen_resources = BTreeSet::new();
     kinds
         .into_iter()
         .filter(|k| ["delete", "list", "watch"].iter().all(|v| k.verbs.iter().any(|w| w == v)))
         .filter_map(|k| Some((k.resource?, k.changed)))
         .filter(|(r, _)| !IGNORED_RESOURCES.contains(&r.resource.as_str()))
-        .filter(|(r, _)| seen.insert((r.group.clone(), r.resource.clone())))
-        .map(|(r, at)| (Kind { group: r.group, version: r.version, resource: r.resource }, at))
+        .filter(|(r, _)| seen_resources.insert((r.group.clone(), r.resource.clone())))
+        .map(|(r, revision)| {
+            (Kind { group: r.group, version: r.version, resource: r.resource }, revision)
+        })
         .collect()
 }
 
 /// Processes all dirty objects. Returns the UIDs that failed.
 async fn collect(gc: &GarbageCollector, monitors: &BTreeMap<Kind, MonitorHandle>) -> Vec<String> {
-    let steps: Vec<(String, Vec<GcAction>)> = {
+    let actions: Vec<(String, Vec<GcAction>)> = {
         let mut graph = gc.graph.lock();
         let dirty = std::mem::take(&mut graph.dirty);
         dirty.into_iter().map(|uid| (graph.decide(&uid), uid)).map(|(s, uid)| (uid, s)).collect()
     };
 
-    let steps = steps.into_iter().filter(|(_, steps)| !steps.is_empty());
-    let (mut owners, others): (Vec<_>, Vec<_>) =
-        steps.partition(|(_, steps)| matches!(steps[..], [GcAction::RemoveFinalizer { .. }]));
+    // Remove finalizers last, once the watches have caught up, so that no dependent is missed.
+    let actions = actions.into_iter().filter(|(_, actions)| !actions.is_empty());
+    let (mut finalizing, others): (Vec<_>, Vec<_>) =
+        actions.partition(|(_, actions)| matches!(actions[..], [GcAction::RemoveFinalizer { .. }]));
     let mut failed = process_items(gc, others).await;
 
-    if owners.is_empty() {
+    if finalizing.is_empty() {
         return failed;
     }
 
     let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up(gc, monitors)).await;
 
     // Leave objects whose decision has changed to the next round.
-    owners.retain(|(uid, steps)| gc.graph.lock().decide(uid) == *steps);
+    finalizing.retain(|(uid, actions)| gc.graph.lock().decide(uid) == *actions);
     if caught_up != Ok(Some(())) {
         // A missed dependent is deleted later. That is acceptable for foreground deletion, but not
         // for orphaning.
-        let orphans = |(_, steps): &mut (String, Vec<GcAction>)| {
-            matches!(steps[..], [GcAction::RemoveFinalizer { finalizer: ORPHAN, .. }])
+        let orphans = |(_, actions): &mut (String, Vec<GcAction>)| {
+            matches!(actions[..], [GcAction::RemoveFinalizer { finalizer: ORPHAN_FINALIZER, .. }])
         };
-        failed.extend(owners.extract_if(.., orphans).map(|(uid, _)| uid));
+        failed.extend(finalizing.extract_if(.., orphans).map(|(uid, _)| uid));
     }
 
-    failed.extend(process_items(gc, owners).await);
+    failed.extend(process_items(gc, finalizing).await);
     failed
 }
 
@@ -568,35 +577,45 @@ async fn collect(gc: &GarbageCollector, monitors: &BTreeMap<Kind, MonitorHandle>
 async fn catch_up(gc: &GarbageCollector, monitors: &BTreeMap<Kind, MonitorHandle>) -> Option<()> {
     let kinds = gc.client.last_changes().await;
     let kinds = kinds.inspect_err(|error| tracing::info!(%error, "API discovery failed")).ok()?;
-    let mut is_known = true;
+    let mut is_current = true;
 
     for (kind, changed) in collectable(kinds) {
         let mut synced_revision = 0;
         if let Some(mut watch) = monitors.get(&kind).map(|it| it.synced_revision.clone()) {
-            synced_revision =
-                watch.wait_for(|at| *at == 0 || *at >= changed).await.map_or(0, |at| *at);
+            synced_revision = watch
+                .wait_for(|revision| *revision == 0 || *revision >= changed)
+                .await
+                .map_or(0, |revision| *revision);
         }
 
-        is_known &= synced_revision >= changed;
+        is_current &= synced_revision >= changed;
     }
 
-    is_known.then_some(())
+    is_current.then_some(())
 }
 
 /// Executes the actions of many objects concurrently. Returns the UIDs that failed.
-async fn process_items(gc: &GarbageCollector, steps: Vec<(String, Vec<GcAction>)>) -> Vec<String> {
-    let results = futures::stream::iter(steps).map(|(uid, steps)| process_item(gc, uid, steps));
+async fn process_items(
+    gc: &GarbageCollector,
+    actions: Vec<(String, Vec<GcAction>)>,
+) -> Vec<String> {
+    let results =
+        futures::stream::iter(actions).map(|(uid, actions)| process_item(gc, uid, actions));
     results.buffer_unordered(MAX_CONCURRENT_ACTIONS).filter_map(std::future::ready).collect().await
 }
 
 /// Executes the actions of one object. Returns its UID on failure.
-async fn process_item(gc: &GarbageCollector, uid: String, steps: Vec<GcAction>) -> Option<String> {
+async fn process_item(
+    gc: &GarbageCollector,
+    uid: String,
+    actions: Vec<GcAction>,
+) -> Option<String> {
     let mut failed = false;
-    for step in steps {
-        tracing::debug!(?step, "executing garbage collection action");
-        match execute_action(gc, &step).await {
+    for action in actions {
+        tracing::debug!(?action, "executing garbage collection action");
+        match execute_action(gc, &action).await {
             Err(GcError::Api(error)) if !error.is_not_found() => {
-                tracing::info!(?step, %error, "garbage collection action failed, will retry");
+                tracing::info!(?action, %error, "garbage collection action failed, will retry");
                 failed = true;
             }
             Err(GcError::UnknownKind) => {
@@ -609,20 +628,26 @@ async fn process_item(gc: &GarbageCollector, uid: String, steps: Vec<GcAction>) 
     failed.then_some(uid)
 }
 
-async fn execute_action(gc: &GarbageCollector, step: &GcAction) -> Result<(), GcError> {
+async fn execute_action(gc: &GarbageCollector, action: &GcAction) -> Result<(), GcError> {
     let client = &gc.client;
-    if let GcAction::Delete { node: GraphNode { kind, key, .. }, uid, unconfirmed: gone, .. }
-    | GcAction::RemoveOwners { kind, key, uid, unconfirmed: gone, .. } = step
+    // Confirm with the API server that the missing owners are really gone.
+    if let GcAction::Delete {
+        node: GraphNode { kind, key, .. },
+        uid,
+        unconfirmed: unconfirmed_owners,
+        ..
+    }
+    | GcAction::RemoveOwners { kind, key, uid, unconfirmed: unconfirmed_owners, .. } = action
     {
-        for owner in gone {
+        for owner in unconfirmed_owners {
             if gc.graph.lock().is_in_other_namespace(owner, key) {
-                let about = gc.kinds.reference(kind, key, uid);
+                let reference = gc.kinds.reference(kind, key, uid);
                 let OwnerRef { api_version, kind, name, uid, .. } = owner;
                 let namespace = &key.namespace;
-                let text = format!(
+                let message = format!(
                     "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}] does not exist in namespace {namespace:?}"
                 );
-                gc.recorder.record(about, "Warning", "OwnerRefInvalidNamespace", text);
+                gc.recorder.record(reference, "Warning", "OwnerRefInvalidNamespace", message);
             }
 
             if gc.kinds.owner_exists(client, owner, &key.namespace).await? {
@@ -632,7 +657,7 @@ async fn execute_action(gc: &GarbageCollector, step: &GcAction) -> Result<(), Gc
         }
     }
 
-    match step {
+    match action {
         GcAction::Delete {
             node: GraphNode { kind, key, revision, owners, .. },
             uid,
@@ -657,16 +682,16 @@ async fn execute_action(gc: &GarbageCollector, step: &GcAction) -> Result<(), Gc
             match delete(*revision).await {
                 // The object may have gained an owner, so retry only if its owners are unchanged.
                 Err(error) if error.is_conflict() => {
-                    let now = GraphNode::from_object(
+                    let current = GraphNode::from_object(
                         kind,
                         &client.get_raw(kind, &key.namespace, &key.name).await?,
                     );
 
-                    if now.owners == *owners {
-                        delete(now.revision).await?;
+                    if current.owners == *owners {
+                        delete(current.revision).await?;
                     }
                 }
-                done => drop(done?),
+                result => drop(result?),
             }
         }
         GcAction::RemoveFinalizer { kind, key, uid, finalizer } => {
@@ -732,7 +757,7 @@ impl ResourceMonitor {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                done = self.watch_once(&mut backoff) => if let Err(error) = done {
+                result = self.watch_once(&mut backoff) => if let Err(error) = result {
                     tracing::debug!(kind = %self.kind, %error, "watch failed, will retry");
                 },
             }
@@ -751,7 +776,7 @@ impl ResourceMonitor {
             ["deletionTimestamp", "finalizers", "ownerReferences"].map(|f| format!("metadata.{f}"));
         let scope = Scope { projection: projection.into(), ..Scope::default() };
         let mut events = self.gc.client.watch_raw(&self.kind, &scope, 0).await?;
-        let mut seen = Some(BTreeSet::new());
+        let mut initial_uids = Some(BTreeSet::new());
 
         while let Some(event) = events.next().await {
             let Ok(event) = event else { return Ok(()) };
@@ -759,14 +784,14 @@ impl ResourceMonitor {
 
             let revision = event.object.as_ref().map_or(0, |object| object.revision);
             if event.initial_done {
-                if let Some(seen) = seen.take() {
+                if let Some(initial_uids) = initial_uids.take() {
                     // Objects missing from the initial list were deleted while no watch was
                     // running.
                     let mut graph = self.gc.graph.lock();
-                    let known = graph.uids_of_kind(&self.kind);
-                    known
+                    let graph_uids = graph.uids_of_kind(&self.kind);
+                    graph_uids
                         .iter()
-                        .filter(|uid| !seen.contains(*uid))
+                        .filter(|uid| !initial_uids.contains(*uid))
                         .for_each(|uid| graph.remove(uid));
 
                     graph.requeue_missing_owners();
@@ -777,19 +802,19 @@ impl ResourceMonitor {
                 continue;
             }
 
-            let kind = event.r#type();
+            let event_type = event.r#type();
             let Some(object) = event.object.filter(|o| !o.uid.is_empty()) else {
                 self.synced_revision.send_replace(revision);
                 continue;
             };
 
             let mut graph = self.gc.graph.lock();
-            if kind == pb::watch_event::Type::Deleted {
+            if event_type == pb::watch_event::Type::Deleted {
                 graph.remove(&object.uid);
                 self.gc.dirty_quotas.mark(&object.namespace);
             } else {
-                if let Some(seen) = &mut seen {
-                    seen.insert(object.uid.clone());
+                if let Some(initial_uids) = &mut initial_uids {
+                    initial_uids.insert(object.uid.clone());
                 }
                 graph.upsert(&object.uid, GraphNode::from_object(&self.kind, &object));
             }
@@ -799,7 +824,7 @@ impl ResourceMonitor {
             }
 
             drop(graph);
-            if seen.is_none() {
+            if initial_uids.is_none() {
                 self.synced_revision.send_replace(revision);
             }
 
@@ -836,18 +861,22 @@ mod tests {
         }
     }
 
-    fn steps(graph: &DependencyGraph, uid: &str) -> Vec<String> {
-        let name = |step: &GcAction| match step {
+    fn actions(graph: &DependencyGraph, uid: &str) -> Vec<String> {
+        let name = |action: &GcAction| match action {
             GcAction::Delete {
                 node: GraphNode { key, .. },
                 propagation,
-                unconfirmed: gone,
+                unconfirmed: unconfirmed_owners,
                 ..
-            } if gone.is_empty() => {
+            } if unconfirmed_owners.is_empty() => {
                 format!("delete {} {propagation}", key.name)
             }
-            GcAction::Delete { node: GraphNode { key, .. }, unconfirmed: gone, .. } => {
-                format!("ask for {}, delete {}", gone[0].uid, key.name)
+            GcAction::Delete {
+                node: GraphNode { key, .. },
+                unconfirmed: unconfirmed_owners,
+                ..
+            } => {
+                format!("ask for {}, delete {}", unconfirmed_owners[0].uid, key.name)
             }
             GcAction::RemoveFinalizer { key, .. } => format!("unfinalize {}", key.name),
             GcAction::RemoveOwners { key, owners, .. } => {
@@ -864,10 +893,10 @@ mod tests {
         let mut graph = DependencyGraph::default();
         graph.upsert("owner", node("owner", &[], None));
         graph.upsert("child", node("child", &[("owner", true)], None));
-        assert!(steps(&graph, "child").is_empty());
+        assert!(actions(&graph, "child").is_empty());
         graph.remove("owner");
         assert!(graph.dirty.contains("child"));
-        assert_eq!(steps(&graph, "child"), ["delete child Background"]);
+        assert_eq!(actions(&graph, "child"), ["delete child Background"]);
     }
 
     #[test]
@@ -875,14 +904,14 @@ mod tests {
         let mut graph = DependencyGraph::default();
         graph.upsert("b", node("b", &[], None));
         graph.upsert("child", node("child", &[("a", false), ("b", false)], None));
-        assert_eq!(steps(&graph, "child"), ["disown child a"]);
+        assert_eq!(actions(&graph, "child"), ["disown child a"]);
     }
 
     #[test]
     fn unobserved_owner_is_confirmed_first() {
         let mut graph = DependencyGraph::default();
         graph.upsert("child", node("child", &[("owner", true)], None));
-        assert_eq!(steps(&graph, "child"), ["ask for owner, delete child"]);
+        assert_eq!(actions(&graph, "child"), ["ask for owner, delete child"]);
 
         // An owner in another namespace does not count.
         let mut elsewhere = node("owner", &[], None);
@@ -891,13 +920,13 @@ mod tests {
 
         let child = graph.nodes["child"].clone();
         assert!(graph.is_in_other_namespace(&child.owners[0], &child.key));
-        assert_eq!(steps(&graph, "child"), ["ask for owner, delete child"]);
+        assert_eq!(actions(&graph, "child"), ["ask for owner, delete child"]);
 
         let mut cluster = node("owner", &[], None);
         cluster.key = Key::new("", "owner");
         graph.upsert("owner", cluster);
         assert!(!graph.is_in_other_namespace(&child.owners[0], &child.key));
-        assert!(steps(&graph, "child").is_empty());
+        assert!(actions(&graph, "child").is_empty());
     }
 
     #[test]
@@ -910,7 +939,7 @@ mod tests {
         let kind = graph.nodes["owner"].kind.clone();
         assert_eq!(graph.uids_of_kind(&kind).len(), 2);
         assert!(graph.forget("owner") && graph.dirty.contains("child"));
-        assert_eq!(steps(&graph, "child"), ["ask for owner, delete child"]);
+        assert_eq!(actions(&graph, "child"), ["ask for owner, delete child"]);
     }
 
     #[test]
@@ -926,12 +955,12 @@ mod tests {
     #[test]
     fn foreground_deletion_waits_for_blocking_dependents() {
         let mut graph = DependencyGraph::default();
-        graph.upsert("owner", node("owner", &[], Some(FOREGROUND)));
+        graph.upsert("owner", node("owner", &[], Some(FOREGROUND_FINALIZER)));
         graph.upsert("child", node("child", &[("owner", true)], None));
-        assert!(steps(&graph, "owner").is_empty());
-        assert_eq!(steps(&graph, "child"), ["delete child Background"]);
+        assert!(actions(&graph, "owner").is_empty());
+        assert_eq!(actions(&graph, "child"), ["delete child Background"]);
         graph.remove("child");
-        assert_eq!(steps(&graph, "owner"), ["unfinalize owner"]);
+        assert_eq!(actions(&graph, "owner"), ["unfinalize owner"]);
     }
 
     #[test]
@@ -940,37 +969,37 @@ mod tests {
         graph.upsert("owner", node("owner", &[], None));
         graph.upsert("child", node("child", &[("owner", true)], None));
         graph.dirty.clear();
-        graph.upsert("owner", node("owner", &[], Some(FOREGROUND)));
+        graph.upsert("owner", node("owner", &[], Some(FOREGROUND_FINALIZER)));
         assert!(graph.dirty.contains("child"));
     }
 
     #[test]
     fn ownership_cycle_does_not_deadlock() {
         let mut graph = DependencyGraph::default();
-        graph.upsert("a", node("a", &[("c", true)], Some(FOREGROUND)));
+        graph.upsert("a", node("a", &[("c", true)], Some(FOREGROUND_FINALIZER)));
         graph.upsert("b", node("b", &[("a", true)], None));
         graph.upsert("c", node("c", &[("b", true)], None));
-        assert_eq!(steps(&graph, "b"), ["delete b Foreground"]);
-        graph.upsert("b", node("b", &[("a", true)], Some(FOREGROUND)));
-        assert_eq!(steps(&graph, "c"), ["unblock c", "delete c Foreground"]);
-        graph.upsert("c", node("c", &[("b", false)], Some(FOREGROUND)));
-        assert_eq!(steps(&graph, "b"), ["unfinalize b"]);
+        assert_eq!(actions(&graph, "b"), ["delete b Foreground"]);
+        graph.upsert("b", node("b", &[("a", true)], Some(FOREGROUND_FINALIZER)));
+        assert_eq!(actions(&graph, "c"), ["unblock c", "delete c Foreground"]);
+        graph.upsert("c", node("c", &[("b", false)], Some(FOREGROUND_FINALIZER)));
+        assert_eq!(actions(&graph, "b"), ["unfinalize b"]);
         graph.remove("b");
-        assert_eq!(steps(&graph, "a"), ["unfinalize a"]);
+        assert_eq!(actions(&graph, "a"), ["unfinalize a"]);
     }
 
     #[test]
     fn dependents_are_orphaned_before_finalizer_removal() {
         let mut graph = DependencyGraph::default();
-        graph.upsert("owner", node("owner", &[], Some(ORPHAN)));
+        graph.upsert("owner", node("owner", &[], Some(ORPHAN_FINALIZER)));
         graph.upsert("child", node("child", &[("owner", true)], None));
-        assert_eq!(steps(&graph, "owner"), ["disown child owner"]);
+        assert_eq!(actions(&graph, "owner"), ["disown child owner"]);
         graph.dirty.clear();
         graph.upsert("child", node("child", &[], None));
 
         // The owner may get no event of its own.
         assert!(graph.dirty.contains("owner"));
-        assert_eq!(steps(&graph, "owner"), ["unfinalize owner"]);
+        assert_eq!(actions(&graph, "owner"), ["unfinalize owner"]);
     }
 
     proptest::proptest! {
@@ -979,7 +1008,7 @@ mod tests {
         #[test]
         fn only_objects_without_owners_are_collected(owners in proptest::array::uniform6(0..64_u8), deleted in 0..64_u8) {
             let names = ["a", "b", "c", "d", "e", "f"];
-            let named = |set: u8| (0..6).filter(move |at| set >> at & 1 == 1).map(move |at| names[at]);
+            let named = |set: u8| (0..6).filter(move |revision| set >> revision & 1 == 1).map(move |revision| names[revision]);
             let mut graph = DependencyGraph::default();
             for (name, set) in names.iter().zip(owners) {
                 graph.upsert(name, node(name, &Vec::from_iter(named(set).map(|o| (o, true))), None));
@@ -999,9 +1028,9 @@ mod tests {
                 assert!(graph.decide(&uid).is_empty(), "one round should be enough");
             }
             assert!(names.iter().all(|name| graph.decide(name).is_empty()));
-            let follow = |gone: u8, at: usize| gone | u8::from(owners[at] != 0 && owners[at] & !gone == 0) << at;
-            let gone = (0..6).cycle().take(36).fold(deleted, follow);
-            assert_eq!(BTreeSet::from_iter(graph.nodes.keys().map(String::as_str)), BTreeSet::from_iter(named(!gone)));
+            let follow = |unconfirmed_owners: u8, revision: usize| unconfirmed_owners | u8::from(owners[revision] != 0 && owners[revision] & !unconfirmed_owners == 0) << revision;
+            let unconfirmed_owners = (0..6).cycle().take(36).fold(deleted, follow);
+            assert_eq!(BTreeSet::from_iter(graph.nodes.keys().map(String::as_str)), BTreeSet::from_iter(named(!unconfirmed_owners)));
         }
     }
 }

@@ -81,8 +81,8 @@ pub fn is_finished(job: &Job) -> bool {
 
 /// Returns whether `spec.managedBy` names another controller.
 fn is_externally_managed(job: &Job) -> bool {
-    let by = job.spec.as_ref().and_then(|s| s.managed_by.as_deref());
-    by.is_some_and(|by| by != "kubernetes.io/job-controller")
+    let manager = job.spec.as_ref().and_then(|s| s.managed_by.as_deref());
+    manager.is_some_and(|manager| manager != "kubernetes.io/job-controller")
 }
 
 impl Controller for JobController {
@@ -153,13 +153,14 @@ fn delete_after_ttl(plan: Plan, job: &Job, spec: &JobSpec, now: Timestamp) -> Pl
     }
 
     let conditions = job.status.iter().flat_map(|s| s.conditions.iter().flatten());
-    let ends = conditions.filter(|c| matches!(c.type_.as_str(), "Complete" | "Failed"));
-    let ended = ends.filter(|c| c.status == "True").find_map(|c| c.last_transition_time.as_ref());
-    let Some(ended) = ended else { return plan };
-    let left = ended.0.as_second() + i64::from(ttl_s) - now.as_second();
+    let terminal = conditions.filter(|c| matches!(c.type_.as_str(), "Complete" | "Failed"));
+    let finished_at =
+        terminal.filter(|c| c.status == "True").find_map(|c| c.last_transition_time.as_ref());
+    let Some(finished_at) = finished_at else { return plan };
+    let remaining = finished_at.0.as_second() + i64::from(ttl_s) - now.as_second();
 
-    if left > 0 {
-        return plan.requeue_after(Duration::from_secs(left.unsigned_abs()));
+    if remaining > 0 {
+        return plan.requeue_after(Duration::from_secs(remaining.unsigned_abs()));
     }
 
     let options = DeleteOptions { propagation: "Foreground", ..DeleteOptions::default() };
@@ -228,7 +229,7 @@ impl<'a> JobSync<'a> {
             |p: &&Arc<Pod>| p.metadata.deletion_timestamp.is_some() && !is_terminal(p);
         let terminating = self.pods.iter().filter(is_terminating).count();
         let mut pod_changes = Plan::new();
-        let mut alive = active.len();
+        let mut remaining_active = active.len();
 
         if outcome.is_some() {
             // Keep the finalizers, so that the deleted pods are counted.
@@ -236,26 +237,31 @@ impl<'a> JobSync<'a> {
             pod_changes = pod_changes.push_each(to_delete, |pod| {
                 Action::delete(*pod).with_event(self.job, "SuccessfulDelete", "Deleted pod: {}")
             });
-            alive = active.len().saturating_sub(BURST_PODS);
+            remaining_active = active.len().saturating_sub(BURST_PODS);
         } else if status_has_condition(self.status, "Suspended") || self.is_suspended() {
             if self.is_suspended() {
                 pod_changes = self.delete_uncounted(pod_changes, active.clone());
-                alive = 0;
+                remaining_active = 0;
             }
         } else {
             pod_changes = self.manage_pods(pod_changes, &counts, &active, terminating);
         }
 
-        let waiting = !counts.uncounted_succeeded.is_empty() || !counts.uncounted_failed.is_empty();
+        // The Job has settled once no pod runs, terminates or is still to be counted.
+        let has_uncounted =
+            !counts.uncounted_succeeded.is_empty() || !counts.uncounted_failed.is_empty();
         let tracked = self.pods.iter().any(|pod| {
             is_tracked(pod) && !counts.to_untrack.iter().any(|r| r.metadata.uid == pod.metadata.uid)
         });
-        let is_settled =
-            alive == 0 && active.is_empty() && terminating == 0 && !waiting && !tracked;
-        let record = self.record_failures().filter(|_| outcome.is_none());
+        let is_settled = remaining_active == 0
+            && active.is_empty()
+            && terminating == 0
+            && !has_uncounted
+            && !tracked;
+        let backoff_patch = self.record_failures().filter(|_| outcome.is_none());
         let plan = self
             .update_status(plan, &counts, outcome, is_settled, terminating)
-            .push_optional(record);
+            .push_optional(backoff_patch);
         let plan = plan.push_each(&counts.to_untrack, |pod| untrack(pod));
         let mut plan = Plan { actions: [plan.actions, pod_changes.actions].concat(), ..plan };
 
@@ -315,6 +321,7 @@ impl<'a> JobSync<'a> {
         counts
     }
 
+    /// Accounts for one tracked pod. If the Job is `finishing`, a terminating pod counts as failed.
     fn count_pod(&self, pod: &Arc<Pod>, finishing: bool, counts: &mut PodCounts) {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         let index = indexes::completion_index(pod).filter(|index| *index < self.completions());
@@ -336,20 +343,20 @@ impl<'a> JobSync<'a> {
             return;
         }
 
-        let ended = is_terminal(pod) || pod.metadata.deletion_timestamp.is_some();
-        if !(self.has_failed(pod) || finishing && ended) {
+        let is_ending = is_terminal(pod) || pod.metadata.deletion_timestamp.is_some();
+        if !(self.has_failed(pod) || finishing && is_ending) {
             return;
         }
 
-        let verdict = policy::match_failure_policy(self.spec, pod);
-        if let FailureAction::FailJob(message) = &verdict {
+        let failure_action = policy::match_failure_policy(self.spec, pod);
+        if let FailureAction::FailJob(message) = &failure_action {
             counts.fail_job_message.get_or_insert_with(|| message.clone());
         }
 
         if let (Some(limit), Some(index)) = (self.spec.backoff_limit_per_index, index) {
             let failures =
-                indexes::failures_before(pod) + i32::from(verdict != FailureAction::Ignore);
-            if verdict == FailureAction::FailIndex || failures > limit {
+                indexes::failures_before(pod) + i32::from(failure_action != FailureAction::Ignore);
+            if failure_action == FailureAction::FailIndex || failures > limit {
                 counts.failed_indexes.insert(index);
             } else if !self.has_replacement(pod, index)
                 && !counts.completed.contains(index)
@@ -360,7 +367,7 @@ impl<'a> JobSync<'a> {
             }
         }
 
-        if verdict != FailureAction::Ignore && !counts.uncounted_failed.contains(&uid) {
+        if failure_action != FailureAction::Ignore && !counts.uncounted_failed.contains(&uid) {
             if counts.uncounted_failed.len() >= UNCOUNTED_MAX {
                 return;
             }
@@ -410,18 +417,18 @@ impl<'a> JobSync<'a> {
         }
 
         let failed = |reason, text: &str| Some(FinishedCondition::failed(reason, text));
-        let all_failed =
+        let total_failed =
             counts.failed + i32::try_from(counts.uncounted_failed.len()).unwrap_or(i32::MAX);
         let limit = self.spec.backoff_limit.unwrap_or(6);
 
-        if all_failed > limit || self.restarts_exceed(limit) {
+        if total_failed > limit || self.restarts_exceed(limit) {
             return failed("BackoffLimitExceeded", "Job has reached the specified backoff limit");
         }
         if self.time_until_deadline() == Some(Duration::ZERO) {
             return failed("DeadlineExceeded", "Job was active longer than specified deadline");
         }
 
-        let done = counts.completed.len();
+        let completed_count = counts.completed.len();
         let failed_count = counts.failed_indexes.len();
         let completions = usize::try_from(self.completions()).unwrap_or(0);
 
@@ -432,7 +439,7 @@ impl<'a> JobSync<'a> {
                 return failed("MaxFailedIndexesExceeded", message);
             }
 
-            if failed_count > 0 && done + failed_count >= completions {
+            if failed_count > 0 && completed_count + failed_count >= completions {
                 return failed("FailedIndexes", "Job has failed indexes");
             }
         }
@@ -441,13 +448,13 @@ impl<'a> JobSync<'a> {
             return Some(FinishedCondition::complete("SuccessPolicy", message));
         }
 
-        let all_succeeded =
+        let total_succeeded =
             counts.succeeded + i32::try_from(counts.uncounted_succeeded.len()).unwrap_or(0);
         let complete = match self.spec.completions {
             _ if self.is_suspended() && self.spec.completions != Some(0) => false,
             // Wait for surplus pods to be removed, because they must not be counted.
-            Some(wanted) => all_succeeded >= wanted && self.active_pods().is_empty(),
-            None => all_succeeded > 0 && self.active_pods().is_empty(),
+            Some(desired) => total_succeeded >= desired && self.active_pods().is_empty(),
+            None => total_succeeded > 0 && self.active_pods().is_empty(),
         };
 
         let message = "Reached expected number of succeeded pods";
@@ -480,8 +487,8 @@ impl<'a> JobSync<'a> {
         }
 
         let start_time = self.status.start_time.as_ref()?.0.as_second();
-        let left = start_time + self.spec.active_deadline_seconds? - self.now.as_second();
-        Some(Duration::from_secs(u64::try_from(left).unwrap_or(0)))
+        let remaining = start_time + self.spec.active_deadline_seconds? - self.now.as_second();
+        Some(Duration::from_secs(u64::try_from(remaining).unwrap_or(0)))
     }
 
     /// Deletes pods without counting them.
@@ -506,39 +513,39 @@ impl<'a> JobSync<'a> {
         active: &[&Pod],
         terminating: usize,
     ) -> Plan {
-        let all_succeeded =
+        let total_succeeded =
             counts.succeeded + i32::try_from(counts.uncounted_succeeded.len()).unwrap_or(0);
         let parallelism = self.spec.parallelism.unwrap_or(1);
-        let wanted = match self.spec.completions {
-            None if all_succeeded > 0 => i32::try_from(active.len()).unwrap_or(i32::MAX),
+        let desired = match self.spec.completions {
+            None if total_succeeded > 0 => i32::try_from(active.len()).unwrap_or(i32::MAX),
             None => parallelism,
             Some(completions) => {
                 let failed_count = i32::try_from(counts.failed_indexes.len()).unwrap_or(0);
-                (completions - all_succeeded - failed_count).min(parallelism).max(0)
+                (completions - total_succeeded - failed_count).min(parallelism).max(0)
             }
         };
-        let wanted = usize::try_from(wanted).unwrap_or(0);
+        let desired = usize::try_from(desired).unwrap_or(0);
 
         // Surplus pods are those with an invalid or duplicate index, then the lowest ranked.
-        let mut extra: Vec<&Pod> = Vec::new();
+        let mut surplus: Vec<&Pod> = Vec::new();
         if self.is_indexed() {
             let mut seen_indexes = BTreeSet::new();
-            extra.extend(active.iter().copied().filter(|pod| {
+            surplus.extend(active.iter().copied().filter(|pod| {
                 let index = indexes::completion_index(pod);
                 index.is_none_or(|i| i >= self.completions() || !seen_indexes.insert(i))
             }));
         }
 
         let mut ranked: Vec<&Pod> = active.to_vec();
-        ranked.retain(|p| !extra.iter().any(|e| e.metadata.uid == p.metadata.uid));
+        ranked.retain(|p| !surplus.iter().any(|e| e.metadata.uid == p.metadata.uid));
         rank_for_deletion(&mut ranked);
-        extra.extend(ranked.iter().copied().take(ranked.len().saturating_sub(wanted)));
-        if !extra.is_empty() {
-            return self.delete_uncounted(plan, extra);
+        surplus.extend(ranked.iter().copied().take(ranked.len().saturating_sub(desired)));
+        if !surplus.is_empty() {
+            return self.delete_uncounted(plan, surplus);
         }
 
         let not_yet_replaceable = if self.replaces_only_failed_pods() { terminating } else { 0 };
-        let missing = wanted.saturating_sub(active.len() + not_yet_replaceable).min(BURST_PODS);
+        let missing = desired.saturating_sub(active.len() + not_yet_replaceable).min(BURST_PODS);
         if missing == 0 {
             return plan;
         }
@@ -560,13 +567,14 @@ impl<'a> JobSync<'a> {
         plan.push_each(std::iter::repeat_n(self.create_pod(None), missing), |create| create)
     }
 
+    /// Creates up to `missing` pods for the lowest pending indexes that are not backing off.
     fn create_indexed_pods(&self, plan: Plan, counts: &PodCounts, missing: usize) -> Plan {
         let per_index = self.spec.backoff_limit_per_index.is_some();
         if !per_index && let Some(wait) = self.remaining_backoff(None) {
             return plan.requeue_after(wait);
         }
 
-        let busy: BTreeSet<i32> = self
+        let active_indexes: BTreeSet<i32> = self
             .pods
             .iter()
             .filter(|p| !is_terminal(p) && !self.has_failed(p))
@@ -574,8 +582,9 @@ impl<'a> JobSync<'a> {
             .collect();
 
         let finished = counts.completed.union(&counts.failed_indexes);
-        let pending =
-            finished.missing_below(self.completions()).filter(|index| !busy.contains(index));
+        let pending = finished
+            .missing_below(self.completions())
+            .filter(|index| !active_indexes.contains(index));
         let mut batch = CreationBatch::default();
         let mut plan = plan;
         let mut created = 0;
@@ -672,8 +681,9 @@ impl<'a> JobSync<'a> {
         let active = self.active_pods();
         let ready = active.iter().filter(|p| is_ready(p)).count();
         let null_if_zero = |n: usize| if n == 0 { Value::Null } else { json!(n) };
-        let count = |n: i32| if n == 0 { Value::Null } else { json!(n) };
-        let list = |uids: &[String]| if uids.is_empty() { Value::Null } else { json!(uids) };
+        let count_or_null = |n: i32| if n == 0 { Value::Null } else { json!(n) };
+        let uids_or_null =
+            |uids: &[String]| if uids.is_empty() { Value::Null } else { json!(uids) };
         let update = self.update_conditions(counts, outcome.as_ref(), is_settled);
 
         let start_time = match &self.status.start_time {
@@ -690,15 +700,15 @@ impl<'a> JobSync<'a> {
                 "active": null_if_zero(active.len()),
                 "ready": ready,
                 "terminating": terminating,
-                "succeeded": count(counts.succeeded),
-                "failed": count(counts.failed),
+                "succeeded": count_or_null(counts.succeeded),
+                "failed": count_or_null(counts.failed),
                 "startTime": start_time,
                 "completionTime": update.completion_time,
                 "completedIndexes": if indexed { indexes_json(&counts.completed) } else { Value::Null },
                 "failedIndexes": if per_index { json!(indexes::format_indexes(&counts.failed_indexes)) } else { Value::Null },
                 "uncountedTerminatedPods": {
-                    "succeeded": list(&counts.uncounted_succeeded),
-                    "failed": list(&counts.uncounted_failed),
+                    "succeeded": uids_or_null(&counts.uncounted_succeeded),
+                    "failed": uids_or_null(&counts.uncounted_failed),
                 },
                 "conditions": update.conditions,
             }),
@@ -741,7 +751,7 @@ impl<'a> JobSync<'a> {
             if is_settled && !just_decided {
                 set(result.terminal_condition(), "True", reason, message);
                 if *result == JobResult::Complete {
-                    if self.spec.completions.is_some_and(|wanted| counts.succeeded > wanted) {
+                    if self.spec.completions.is_some_and(|desired| counts.succeeded > desired) {
                         let text = "Too many succeeded pods running after completion count reached";
                         events.push(Action::event(
                             self.job,
@@ -807,7 +817,7 @@ fn known_reason(reason: &str) -> &'static str {
         "JobSuspended",
     ];
 
-    REASONS.into_iter().find(|known| *known == reason).unwrap_or_default()
+    REASONS.into_iter().find(|candidate| *candidate == reason).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -118,12 +118,12 @@ async fn sync_namespace(client: &Client, clock: &Clock, name: &str) -> Result<bo
     let mut remaining = RemainingContent::default();
     remaining.delete_all_content(client, name).await;
 
-    let present = namespace.status.as_ref().and_then(|s| s.conditions.clone()).unwrap_or_default();
-    let conditions = remaining.conditions(&present, clock.now());
-    if conditions != present {
+    let existing = namespace.status.as_ref().and_then(|s| s.conditions.clone()).unwrap_or_default();
+    let conditions = remaining.conditions(&existing, clock.now());
+    if conditions != existing {
         let uid = &namespace.metadata.uid;
-        let change = json!({"metadata": {"uid": uid}, "status": {"conditions": conditions}});
-        namespace = client.patch("", name, "status", Patch::Merge(change)).await?;
+        let patch = json!({"metadata": {"uid": uid}, "status": {"conditions": conditions}});
+        namespace = client.patch("", name, "status", Patch::Merge(patch)).await?;
     }
 
     if !remaining.is_empty() {
@@ -156,14 +156,17 @@ impl RemainingContent {
     /// Deletes all namespaced objects. Other resources wait until the pods are gone, because pods
     /// may depend on them.
     async fn delete_all_content(&mut self, client: &Client, name: &str) {
-        let rows = match client.resources().await {
-            Ok(rows) => rows,
+        let resources = match client.resources().await {
+            Ok(resources) => resources,
             Err(error) => return self.discovery_error = Some(error.to_string()),
         };
 
-        let has = |row: &ResourceKind, verb: &str| row.verbs.iter().any(|v| v == verb);
-        let kinds = rows.into_iter().filter(|r| r.namespaced && has(r, "list") && has(r, "delete"));
-        let kinds = kinds.filter_map(|row| row.resource).map(|r| Kind {
+        let supports =
+            |resource: &ResourceKind, verb: &str| resource.verbs.iter().any(|v| v == verb);
+        let kinds = resources
+            .into_iter()
+            .filter(|r| r.namespaced && supports(r, "list") && supports(r, "delete"));
+        let kinds = kinds.filter_map(|resource| resource.resource).map(|r| Kind {
             group: r.group,
             version: r.version,
             resource: r.resource,
@@ -234,16 +237,16 @@ impl RemainingContent {
                 Some(("ContentDeletionFailed", message))
             }
             "NamespaceContentRemaining" if !self.objects.is_empty() => {
-                let all =
+                let details =
                     list(&self.objects, |kind, n| format!("{kind} has {n} resource instances"));
-                Some(("SomeResourcesRemain", format!("Some resources are remaining: {all}")))
+                Some(("SomeResourcesRemain", format!("Some resources are remaining: {details}")))
             }
             "NamespaceFinalizersRemaining" if !self.by_finalizer.is_empty() => {
-                let all = list(&self.by_finalizer, |finalizer, n| {
+                let details = list(&self.by_finalizer, |finalizer, n| {
                     format!("{finalizer} in {n} resource instances")
                 });
                 let message =
-                    format!("Some content in the namespace has finalizers remaining: {all}");
+                    format!("Some content in the namespace has finalizers remaining: {details}");
 
                 Some(("SomeFinalizersRemain", message))
             }
@@ -254,35 +257,35 @@ impl RemainingContent {
     /// Returns the new conditions, preserving those of other types.
     fn conditions(
         &self,
-        present: &[NamespaceCondition],
+        existing: &[NamespaceCondition],
         now: Timestamp,
     ) -> Vec<NamespaceCondition> {
         // API timestamps have second precision.
         let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
-        let mut all = present.to_vec();
+        let mut updated = existing.to_vec();
         for [kind, ok_reason, ok_message] in CONDITIONS {
             let problem = self.problem_for(kind);
             let status = if problem.is_some() { "True" } else { "False" };
             let (reason, message) = problem.unwrap_or((ok_reason, ok_message.to_owned()));
-            let known = all.iter().position(|c| c.type_ == kind);
-            let since = known.map(|at| &all[at]).filter(|c| c.status == status);
+            let position = updated.iter().position(|c| c.type_ == kind);
+            let unchanged = position.map(|at| &updated[at]).filter(|c| c.status == status);
 
-            let next = NamespaceCondition {
+            let condition = NamespaceCondition {
                 type_: kind.to_owned(),
                 status: status.to_owned(),
                 reason: Some(reason.to_owned()),
                 message: Some(message),
-                last_transition_time: since
+                last_transition_time: unchanged
                     .map_or(Some(Time(now)), |c| c.last_transition_time.clone()),
             };
 
-            match known {
-                Some(at) => all[at] = next,
-                None => all.push(next),
+            match position {
+                Some(at) => updated[at] = condition,
+                None => updated.push(condition),
             }
         }
 
-        all
+        updated
     }
 }
 
@@ -305,8 +308,8 @@ mod tests {
         let first = remaining.conditions(&[], at(10));
         let summary = |all: &[NamespaceCondition], kind: &str| {
             let one = all.iter().find(|c| c.type_ == kind).unwrap().clone();
-            let since = one.last_transition_time.unwrap().0.as_second();
-            format!("{} {since} {} {}", one.status, one.reason.unwrap(), one.message.unwrap())
+            let unchanged = one.last_transition_time.unwrap().0.as_second();
+            format!("{} {unchanged} {} {}", one.status, one.reason.unwrap(), one.message.unwrap())
         };
 
         assert_eq!(

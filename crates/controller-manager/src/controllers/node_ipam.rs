@@ -60,13 +60,13 @@ pub(crate) fn cluster_cidrs() -> Vec<String> {
 impl ClusterCidr {
     /// Parses one CIDR. Nodes get a /24 (IPv4) or /64 (IPv6), or one sixteenth of a smaller CIDR.
     fn parse(cidr: &str) -> anyhow::Result<Self> {
-        let bad =
+        let invalid =
             || anyhow::anyhow!("{cidr:?} is not a CIDR such as 10.244.0.0/16 or fd00:244::/56");
 
         // `IpNet::from_str` would accept octets with leading zeros, which are ambiguous.
-        let (base, prefix) = cidr.trim().split_once('/').ok_or_else(bad)?;
-        let base: IpAddr = base.parse().map_err(|_| bad())?;
-        let prefix: u8 = prefix.parse().map_err(|_| bad())?;
+        let (base, prefix) = cidr.trim().split_once('/').ok_or_else(invalid)?;
+        let base: IpAddr = base.parse().map_err(|_| invalid())?;
+        let prefix: u8 = prefix.parse().map_err(|_| invalid())?;
         let default_prefix = if base.is_ipv4() { 24 } else { 64 };
         let min_prefix = default_prefix - 16; // Upstream also allows at most 2^16 node CIDRs.
         let fits = (min_prefix..=default_prefix).contains(&prefix);
@@ -90,8 +90,8 @@ const MAX_ALLOCATIONS_PER_SYNC: usize = 2048;
 
 /// Indexes nodes by pod CIDR, or under the empty string if they have none.
 pub fn index_by_pod_cidr(node: &Node) -> Vec<String> {
-    let cluster = node.spec.as_ref().and_then(|spec| spec.pod_cidrs.clone());
-    cluster.filter(|cluster| !cluster.is_empty()).unwrap_or_else(|| vec![String::new()])
+    let pod_cidrs = node.spec.as_ref().and_then(|spec| spec.pod_cidrs.clone());
+    pod_cidrs.filter(|pod_cidrs| !pod_cidrs.is_empty()).unwrap_or_else(|| vec![String::new()])
 }
 
 /// The nodes that need CIDRs, and the CIDRs in use.
@@ -125,7 +125,7 @@ impl Controller for NodeIpamController {
 
         let allocated =
             cache.count::<Node>().saturating_sub(cache.count_by_index::<Node>("pod-cidr", ""));
-        if cluster.iter().any(|range| allocated >= range.node_cidr_count()) {
+        if cluster.iter().any(|cluster_cidr| allocated >= cluster_cidr.node_cidr_count()) {
             // Thousands of nodes may be waiting, so avoid listing them for each one.
             let in_use = BTreeSet::new();
             return Some(NodeIpamState { cluster, waiting: vec![node], in_use, exhausted: true });
@@ -143,8 +143,8 @@ impl Controller for NodeIpamController {
     }
 
     fn reconcile(state: &NodeIpamState, _: Timestamp) -> Plan {
-        let free = |range: &ClusterCidr| {
-            range.node_cidrs().filter(|subnet| !state.in_use.contains(subnet))
+        let free = |cluster_cidr: &ClusterCidr| {
+            cluster_cidr.node_cidrs().filter(|subnet| !state.in_use.contains(subnet))
         };
         let mut free: Vec<_> = state.cluster.iter().map(free).collect();
         let mut plan = Plan::new();
@@ -159,8 +159,8 @@ impl Controller for NodeIpamController {
                     .requeue_after(EXHAUSTED_RETRY_INTERVAL);
             };
 
-            let change = json!({"spec": {"podCIDR": cidrs[0], "podCIDRs": cidrs}});
-            plan = plan.push(Action::merge_if_unchanged(&**node, change));
+            let patch = json!({"spec": {"podCIDR": cidrs[0], "podCIDRs": cidrs}});
+            plan = plan.push(Action::merge_if_unchanged(&**node, patch));
         }
 
         plan
@@ -199,13 +199,13 @@ mod tests {
 
     #[test]
     fn node_cidrs_are_allocated_in_order() {
-        for (range, wanted) in [
+        for (cluster_cidr, wanted) in [
             ("10.244.0.0/16", ["10.244.0.0/24", "10.244.1.0/24"]),
             ("10.244.7.7/24", ["10.244.7.0/28", "10.244.7.16/28"]),
             ("fd00:244::/48", ["fd00:244::/64", "fd00:244:0:1::/64"]),
             ("fd00:244::9/62", ["fd00:244::/66", "fd00:244:0:0:4000::/66"]),
         ] {
-            let cidrs: Vec<String> = parse(range).unwrap()[0].node_cidrs().take(2).collect();
+            let cidrs: Vec<String> = parse(cluster_cidr).unwrap()[0].node_cidrs().take(2).collect();
             assert_eq!(cidrs, wanted);
         }
     }
@@ -213,7 +213,11 @@ mod tests {
     #[test]
     fn cluster_cidrs_allow_one_per_family() {
         let families = |text: &str| -> Vec<bool> {
-            parse(text).unwrap().iter().map(|range| range.cidr.addr().is_ipv6()).collect()
+            parse(text)
+                .unwrap()
+                .iter()
+                .map(|cluster_cidr| cluster_cidr.cidr.addr().is_ipv6())
+                .collect()
         };
         assert_eq!(families("fd00:244::/56, 10.244.0.0/16"), [true, false]);
 

@@ -143,11 +143,11 @@ impl NodeHealthTracker {
     /// Records when taints without `timeAdded` were first observed.
     fn record_taint_times(&self, name: &str, node: Option<&Node>) {
         let mut taint_times = self.taint_times.lock();
-        let known = taint_times.remove(name).unwrap_or_default();
+        let recorded = taint_times.remove(name).unwrap_or_default();
         let unstamped =
             node.into_iter().flat_map(no_execute_taints).filter(|t| t.time_added.is_none());
         let stamped: Vec<Taint> =
-            unstamped.map(|taint| with_time_added(taint, &known, self.clock.now())).collect();
+            unstamped.map(|taint| with_time_added(taint, &recorded, self.clock.now())).collect();
 
         if !stamped.is_empty() {
             taint_times.insert(name.to_owned(), stamped);
@@ -166,9 +166,9 @@ pub(super) fn timed_no_execute_taints(node: &Node) -> Vec<Taint> {
         && let Some(tracker) = NODE_HEALTH.read().clone()
     {
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        let known = tracker.taint_times.lock().get(name).cloned().unwrap_or_default();
+        let recorded = tracker.taint_times.lock().get(name).cloned().unwrap_or_default();
         let now = tracker.clock.now();
-        taints = taints.iter().map(|taint| with_time_added(taint, &known, now)).collect();
+        taints = taints.iter().map(|taint| with_time_added(taint, &recorded, now)).collect();
     }
 
     taints
@@ -179,11 +179,11 @@ pub(super) fn no_execute_taints(node: &Node) -> impl Iterator<Item = &Taint> {
     taints.iter().filter(|taint| taint.effect == "NoExecute")
 }
 
-/// Fills in `timeAdded` from the matching taint in `known`, or with `now`.
-fn with_time_added(taint: &Taint, known: &[Taint], now: Timestamp) -> Taint {
-    let same = |other: &&Taint| other.key == taint.key && other.value == taint.value;
-    let before = known.iter().find(same).and_then(|other| other.time_added.clone());
-    let time_added = taint.time_added.clone().or(before).or(Some(Time(now)));
+/// Fills in `timeAdded` from the matching taint in `recorded`, or with `now`.
+fn with_time_added(taint: &Taint, recorded: &[Taint], now: Timestamp) -> Taint {
+    let is_same = |other: &&Taint| other.key == taint.key && other.value == taint.value;
+    let recorded_time = recorded.iter().find(is_same).and_then(|other| other.time_added.clone());
+    let time_added = taint.time_added.clone().or(recorded_time).or(Some(Time(now)));
     Taint { time_added, ..taint.clone() }
 }
 
@@ -250,14 +250,14 @@ impl ZoneStates {
 impl ZoneState {
     /// Returns the interval between evictions, or `None` if they are suspended.
     fn eviction_interval(&self) -> Option<Duration> {
-        let all = self.ready + self.not_ready;
+        let total = self.ready + self.not_ready;
         let partially_disrupted = self.ready > 0
             && self.not_ready > UNHEALTHY_ZONE_NODES
-            && self.not_ready * 100 >= all * UNHEALTHY_ZONE_PERCENT;
+            && self.not_ready * 100 >= total * UNHEALTHY_ZONE_PERCENT;
 
         match partially_disrupted {
             false => Some(EVICTION_INTERVAL),
-            true if all > LARGE_ZONE_NODES => Some(SECONDARY_EVICTION_INTERVAL),
+            true if total > LARGE_ZONE_NODES => Some(SECONDARY_EVICTION_INTERVAL),
             true => None,
         }
     }
@@ -364,7 +364,7 @@ pub(super) fn is_out_of_service(node: &Node) -> bool {
 fn unknown_conditions(node: &Node, now: Timestamp) -> Value {
     let kinds = ["MemoryPressure", "DiskPressure", "PIDPressure", "Ready"];
     let other_conditions = conditions(node).iter().filter(|c| !kinds.contains(&c.type_.as_str()));
-    let mut list: Vec<NodeCondition> = other_conditions.cloned().collect();
+    let mut updated: Vec<NodeCondition> = other_conditions.cloned().collect();
 
     for kind in kinds {
         let old = conditions(node).iter().find(|c| c.type_ == kind);
@@ -374,7 +374,7 @@ fn unknown_conditions(node: &Node, now: Timestamp) -> Value {
             None => ("NodeStatusNeverUpdated", "Kubelet never posted node status."),
         };
 
-        list.push(NodeCondition {
+        updated.push(NodeCondition {
             type_: kind.to_owned(),
             status: "Unknown".to_owned(),
             reason: Some(reason.to_owned()),
@@ -384,29 +384,29 @@ fn unknown_conditions(node: &Node, now: Timestamp) -> Value {
         });
     }
 
-    json!({ "conditions": list })
+    json!({ "conditions": updated })
 }
 
 /// Returns the patch that aligns the node's taints with its conditions, if they differ.
 fn sync_taints(node: &Node, ready: &str, evict: bool, now: Timestamp) -> Option<Action> {
-    let present = node.spec.as_ref().and_then(|s| s.taints.clone()).unwrap_or_default();
-    let mut wanted: Vec<(&str, &str)> = Vec::new();
+    let current = node.spec.as_ref().and_then(|s| s.taints.clone()).unwrap_or_default();
+    let mut desired: Vec<(&str, &str)> = Vec::new();
     let not_ready = match ready {
         "True" => None,
         "Unknown" => Some(UNREACHABLE),
         _ => Some(NOT_READY),
     };
-    wanted.extend(not_ready.map(|key| (key, "NoSchedule")));
-    wanted.extend(not_ready.filter(|_| evict).map(|key| (key, "NoExecute")));
+    desired.extend(not_ready.map(|key| (key, "NoSchedule")));
+    desired.extend(not_ready.filter(|_| evict).map(|key| (key, "NoExecute")));
 
     for (kind, taint) in CONDITION_TAINTS {
         if conditions(node).iter().any(|c| c.type_ == kind && c.status == "True") {
-            wanted.push((taint, "NoSchedule"));
+            desired.push((taint, "NoSchedule"));
         }
     }
 
     if node.spec.as_ref().and_then(|s| s.unschedulable) == Some(true) {
-        wanted.push((UNSCHEDULABLE, "NoSchedule"));
+        desired.push((UNSCHEDULABLE, "NoSchedule"));
     }
 
     let is_managed = |key: &str| {
@@ -414,15 +414,15 @@ fn sync_taints(node: &Node, ready: &str, evict: bool, now: Timestamp) -> Option<
             || CONDITION_TAINTS.iter().any(|(_, taint)| *taint == key)
     };
 
-    let mut next: Vec<Taint> = present
+    let mut updated: Vec<Taint> = current
         .iter()
-        .filter(|t| !is_managed(&t.key) || wanted.contains(&(t.key.as_str(), t.effect.as_str())))
+        .filter(|t| !is_managed(&t.key) || desired.contains(&(t.key.as_str(), t.effect.as_str())))
         .cloned()
         .collect();
 
-    for (key, effect) in wanted {
-        if !next.iter().any(|t| t.key == key && t.effect == effect) {
-            next.push(Taint {
+    for (key, effect) in desired {
+        if !updated.iter().any(|t| t.key == key && t.effect == effect) {
+            updated.push(Taint {
                 key: key.into(),
                 effect: effect.into(),
                 time_added: (effect == "NoExecute").then_some(Time(now)),
@@ -431,11 +431,11 @@ fn sync_taints(node: &Node, ready: &str, evict: bool, now: Timestamp) -> Option<
         }
     }
 
-    if next == present {
+    if updated == current {
         return None;
     }
 
-    let taints = if next.is_empty() { Value::Null } else { json!(next) };
+    let taints = if updated.is_empty() { Value::Null } else { json!(updated) };
     Some(Action::merge_if_unchanged(node, json!({"spec": {"taints": taints}})))
 }
 

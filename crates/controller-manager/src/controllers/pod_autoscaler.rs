@@ -74,7 +74,7 @@ pub async fn run(
 
         let hpas = cache.list::<HorizontalPodAutoscaler>();
         let uid = |hpa: &HorizontalPodAutoscaler| hpa.metadata.uid.clone().unwrap_or_default();
-        histories.retain(|known, _| hpas.iter().any(|hpa| uid(hpa) == *known));
+        histories.retain(|history_uid, _| hpas.iter().any(|hpa| uid(hpa) == *history_uid));
 
         if hpas.is_empty() {
             continue;
@@ -137,21 +137,24 @@ impl RestMapper {
         client: &Client,
         hpas: &[Arc<HorizontalPodAutoscaler>],
     ) -> Result<(), client::Error> {
-        let known = |hpa: &Arc<HorizontalPodAutoscaler>| {
+        let is_mapped = |hpa: &Arc<HorizontalPodAutoscaler>| {
             let target = &hpa.spec.scale_target_ref;
             self.resource_for(target.api_version.as_deref().unwrap_or_default(), &target.kind)
                 .is_some()
         };
 
-        if hpas.iter().all(known) {
+        if hpas.iter().all(is_mapped) {
             return Ok(());
         }
 
-        for row in client.resources().await? {
-            let named = row.resource.unwrap_or_default();
-            let kind =
-                Kind { group: named.group, version: named.version, resource: named.resource };
-            self.0.entry((kind.group.clone(), row.kind)).or_insert(kind);
+        for discovered in client.resources().await? {
+            let api_resource = discovered.resource.unwrap_or_default();
+            let kind = Kind {
+                group: api_resource.group,
+                version: api_resource.version,
+                resource: api_resource.resource,
+            };
+            self.0.entry((kind.group.clone(), discovered.kind)).or_insert(kind);
         }
 
         Ok(())
@@ -228,7 +231,7 @@ impl HorizontalController<'_> {
     ) -> Plan {
         let spec = &hpa.spec;
         let now = self.ctx.clock.now();
-        let mut report = StatusBuilder::new(hpa, now);
+        let mut status_builder = StatusBuilder::new(hpa, now);
 
         let target = Key::new(
             hpa.metadata.namespace.clone().unwrap_or_default(),
@@ -241,71 +244,77 @@ impl HorizontalController<'_> {
                 let message = format!(
                     "the HPA controller was unable to get the target's current scale: {error}"
                 );
-                report.set_condition("AbleToScale", false, "FailedGetScale", &message);
-                report.warn("FailedGetScale", error.to_string());
-                return report.into_plan();
+                status_builder.set_condition("AbleToScale", false, "FailedGetScale", &message);
+                status_builder.warn("FailedGetScale", error.to_string());
+                return status_builder.into_plan();
             }
         };
 
         let got = "the HPA controller was able to get the target's current scale";
-        report.set_condition("AbleToScale", true, "SucceededGetScale", got);
-        report.current = scale.spec_replicas;
+        status_builder.set_condition("AbleToScale", true, "SucceededGetScale", got);
+        status_builder.current = scale.spec_replicas;
         history.selector = Some(scale.selector.clone());
 
-        let Recommendation { replicas: wanted, reason } = match self
-            .compute_replicas_for_metrics(spec, &scale, &target.namespace, &mut report)
+        let Recommendation { replicas: recommended, reason } = match self
+            .compute_replicas_for_metrics(spec, &scale, &target.namespace, &mut status_builder)
             .await
         {
-            Ok(wanted) => wanted,
+            Ok(recommended) => recommended,
             Err(error) => {
-                report.warn("FailedComputeMetricsReplicas", error.to_string());
-                return report.into_plan();
+                status_builder.warn("FailedComputeMetricsReplicas", error.to_string());
+                return status_builder.into_plan();
             }
         };
 
+        // Apply the scaling behavior to a proposal. Without one, only enforce the replica bounds.
         let mut desired = scale.spec_replicas;
-        if let Some(proposed) = wanted {
+        if let Some(proposed) = recommended {
             let normalized = history.normalize_replicas(
                 spec,
                 scale.spec_replicas,
                 proposed,
                 self.ctx.clock.monotonic(),
             );
-            report.set_behavior_conditions(&normalized);
+            status_builder.set_behavior_conditions(&normalized);
             desired = normalized.replicas;
         } else if let Some(bound) = clamp_if_out_of_bounds(spec, scale.spec_replicas) {
             desired = bound;
         }
 
         if desired == scale.spec_replicas {
-            report.desired = desired;
-            return report.into_plan();
+            status_builder.desired = desired;
+            return status_builder.into_plan();
         }
 
-        let scaled = Plan::new().push(Action::scale(scale.kind, target, desired));
-        if let Some(error) = executor.run(scaled).await.error {
+        let scale_plan = Plan::new().push(Action::scale(scale.kind, target, desired));
+        if let Some(error) = executor.run(scale_plan).await.error {
             let message =
                 format!("the HPA controller was unable to update the target scale: {error}");
-            report.set_condition("AbleToScale", false, "FailedUpdateScale", &message);
+            status_builder.set_condition("AbleToScale", false, "FailedUpdateScale", &message);
 
-            report.warn(
+            status_builder.warn(
                 "FailedRescale",
                 format!("New size: {desired}; reason: {reason}; error: {error}"),
             );
 
-            return report.into_plan();
+            return status_builder.into_plan();
         }
 
         history.record_scale_event(scale.spec_replicas, desired, self.ctx.clock.monotonic());
         let message =
             format!("the HPA controller was able to update the target scale to {desired}");
-        report.set_condition("AbleToScale", true, "SucceededRescale", &message);
-        report.last_scale_time = Some(now);
-        report.desired = desired;
+        status_builder.set_condition("AbleToScale", true, "SucceededRescale", &message);
+        status_builder.last_scale_time = Some(now);
+        status_builder.desired = desired;
 
-        let text = format!("New size: {desired}; reason: {reason}");
-        report.events.push(Action::event(hpa, "Normal", "SuccessfulRescale", text));
-        report.into_plan()
+        let event_message = format!("New size: {desired}; reason: {reason}");
+        status_builder.events.push(Action::event(
+            hpa,
+            "Normal",
+            "SuccessfulRescale",
+            event_message,
+        ));
+        status_builder.into_plan()
     }
 
     async fn get_scale(
@@ -313,11 +322,11 @@ impl HorizontalController<'_> {
         hpa: &HorizontalPodAutoscaler,
         target: &Key,
     ) -> Result<Scale, GetScaleError> {
-        let named = &hpa.spec.scale_target_ref;
-        let version = named.api_version.as_deref().unwrap_or_default();
-        let kind = self.mapper.resource_for(version, &named.kind).ok_or_else(|| {
+        let target_ref = &hpa.spec.scale_target_ref;
+        let version = target_ref.api_version.as_deref().unwrap_or_default();
+        let kind = self.mapper.resource_for(version, &target_ref.kind).ok_or_else(|| {
             let group = version.split_once('/').map_or("", |(group, _)| group);
-            GetScaleError::UnknownKind { kind: named.kind.clone(), group: group.to_owned() }
+            GetScaleError::UnknownKind { kind: target_ref.kind.clone(), group: group.to_owned() }
         })?;
 
         let scale = self.client.get_scale(kind, target).await?;
@@ -338,11 +347,11 @@ impl HorizontalController<'_> {
         spec: &HorizontalPodAutoscalerSpec,
         scale: &Scale,
         namespace: &str,
-        report: &mut StatusBuilder<'_>,
+        status_builder: &mut StatusBuilder<'_>,
     ) -> Result<Recommendation, RecommendationError> {
         if scale.spec_replicas == 0 && spec.min_replicas != Some(0) {
             let message = "scaling is disabled since the replica count of the target is zero";
-            report.set_condition("ScalingActive", false, "ScalingDisabled", message);
+            status_builder.set_condition("ScalingActive", false, "ScalingDisabled", message);
             return Ok(Recommendation::default());
         }
 
@@ -353,7 +362,7 @@ impl HorizontalController<'_> {
             return Ok(Recommendation { replicas: None, reason });
         }
 
-        let pods = self.select_pods(scale, namespace, report)?;
+        let pods = self.select_pods(scale, namespace, status_builder)?;
         let target = ScaleTarget {
             client: self.client,
             cache: self.cache,
@@ -374,7 +383,7 @@ impl HorizontalController<'_> {
             results.push(target.evaluate(metric).await);
         }
 
-        report.combine_metric_results(results)
+        status_builder.combine_metric_results(results)
     }
 
     /// Returns the target's pods. Fails if the selector is invalid or another HPA selects the same
@@ -383,19 +392,19 @@ impl HorizontalController<'_> {
         &self,
         scale: &Scale,
         namespace: &str,
-        report: &mut StatusBuilder<'_>,
+        status_builder: &mut StatusBuilder<'_>,
     ) -> Result<Vec<Arc<Pod>>, RecommendationError> {
         if scale.selector.is_empty() {
             let error = RecommendationError::SelectorRequired;
-            report.warn("SelectorRequired", error.to_string());
+            status_builder.warn("SelectorRequired", error.to_string());
             let missing = "the HPA target's scale is missing a selector";
-            report.set_condition("ScalingActive", false, "InvalidSelector", missing);
+            status_builder.set_condition("ScalingActive", false, "InvalidSelector", missing);
             return Err(error);
         }
 
         let mut reject = |reason: &'static str, error: RecommendationError| {
-            report.warn(reason, error.to_string());
-            report.set_condition("ScalingActive", false, reason, &error.to_string());
+            status_builder.warn(reason, error.to_string());
+            status_builder.set_condition("ScalingActive", false, reason, &error.to_string());
             error
         };
 
@@ -408,23 +417,24 @@ impl HorizontalController<'_> {
             selector.matches_with(|key| labels.and_then(|l| l.get(key)).map(String::as_str))
         };
 
-        let required = selector.requirements.iter().filter_map(|one| match &one.op {
-            Op::In(values) if values.len() == 1 => Some((&one.key, &values[0])),
-            _ => None,
-        });
+        let required =
+            selector.requirements.iter().filter_map(|requirement| match &requirement.op {
+                Op::In(values) if values.len() == 1 => Some((&requirement.key, &values[0])),
+                _ => None,
+            });
 
         let mut pods = crate::pod_control::candidate_pods(self.cache, namespace, required);
         pods.retain(|pod| selects(&selector, pod));
 
-        let others = self.selectors.iter().filter(|(key, other)| {
+        let selecting_hpas = self.selectors.iter().filter(|(key, other)| {
             key.namespace == namespace && pods.iter().any(|pod| selects(other, pod))
         });
-        let others: Vec<String> =
-            others.map(|(key, _)| format!("{{{} {}}}", key.name, key.namespace)).collect();
+        let selecting_hpas: Vec<String> =
+            selecting_hpas.map(|(key, _)| format!("{{{} {}}}", key.name, key.namespace)).collect();
 
-        if others.len() > 1 {
+        if selecting_hpas.len() > 1 {
             let selector = scale.selector.clone();
-            let error = RecommendationError::AmbiguousSelector { selector, hpas: others };
+            let error = RecommendationError::AmbiguousSelector { selector, hpas: selecting_hpas };
             return Err(reject("AmbiguousSelector", error));
         }
 
@@ -441,15 +451,16 @@ fn clamp_if_out_of_bounds(spec: &HorizontalPodAutoscalerSpec, current: i64) -> O
 
 fn tolerance(spec: &HorizontalPodAutoscalerSpec) -> Tolerance {
     let behavior = spec.behavior.as_ref();
-    let given = |rules: Option<&k8s_openapi::api::autoscaling::v2::HPAScalingRules>| {
-        let text = rules.and_then(|rules| rules.tolerance.as_ref());
-        text.and_then(|text| Quantity::parse(&text.0).ok())
+    let tolerance_of = |rules: Option<&k8s_openapi::api::autoscaling::v2::HPAScalingRules>| {
+        let event_message = rules.and_then(|rules| rules.tolerance.as_ref());
+        event_message
+            .and_then(|event_message| Quantity::parse(&event_message.0).ok())
             .map_or(DEFAULT_TOLERANCE, Quantity::as_f64)
     };
 
     Tolerance {
-        up: given(behavior.and_then(|b| b.scale_up.as_ref())),
-        down: given(behavior.and_then(|b| b.scale_down.as_ref())),
+        up: tolerance_of(behavior.and_then(|b| b.scale_up.as_ref())),
+        down: tolerance_of(behavior.and_then(|b| b.scale_down.as_ref())),
     }
 }
 
@@ -483,8 +494,8 @@ impl<'a> StatusBuilder<'a> {
 
     fn set_condition(&mut self, kind: &str, is_true: bool, reason: &str, message: &str) {
         let status = if is_true { "True" } else { "False" };
-        let at = self.conditions.iter().position(|c| c.type_ == kind);
-        let since = match at.map(|at| &self.conditions[at]) {
+        let position = self.conditions.iter().position(|c| c.type_ == kind);
+        let since = match position.map(|position| &self.conditions[position]) {
             Some(old) if old.status == status => old.last_transition_time.clone(),
             _ => Some(Time(self.now)),
         };
@@ -496,8 +507,8 @@ impl<'a> StatusBuilder<'a> {
             message: Some(message.to_owned()),
             last_transition_time: since,
         };
-        match at {
-            Some(at) => self.conditions[at] = condition,
+        match position {
+            Some(position) => self.conditions[position] = condition,
             None => self.conditions.push(condition),
         }
     }
@@ -507,8 +518,8 @@ impl<'a> StatusBuilder<'a> {
         &mut self,
         results: Vec<Result<MetricResult, MetricError>>,
     ) -> Result<Recommendation, RecommendationError> {
-        let mut max: Option<(i64, String)> = None;
-        let mut first: Option<MetricError> = None;
+        let mut highest: Option<(i64, String)> = None;
+        let mut first_error: Option<MetricError> = None;
         let mut invalid = 0;
         let total = results.len();
 
@@ -516,35 +527,36 @@ impl<'a> StatusBuilder<'a> {
             match result {
                 Ok(metric) => {
                     self.metrics.push(metric.status);
-                    if max.as_ref().is_none_or(|(proposed, _)| metric.replicas > *proposed) {
-                        max = Some((metric.replicas, metric.name));
+                    if highest.as_ref().is_none_or(|(proposed, _)| metric.replicas > *proposed) {
+                        highest = Some((metric.replicas, metric.name));
                     }
                 }
-                Err(failed) => {
+                Err(error) => {
                     // Keep a placeholder, so that status entries line up with `spec.metrics`.
                     self.metrics.push(MetricStatus::default());
-                    self.warn(failed.reason, failed.message.clone());
+                    self.warn(error.reason, error.message.clone());
                     invalid += 1;
-                    first.get_or_insert(failed);
+                    first_error.get_or_insert(error);
                 }
             }
         }
 
         // Never scale down while a metric is unavailable.
-        let would_scale_down = max.as_ref().is_none_or(|(proposed, _)| *proposed < self.current);
-        if let Some(first) = first.filter(|_| would_scale_down) {
+        let would_scale_down =
+            highest.as_ref().is_none_or(|(proposed, _)| *proposed < self.current);
+        if let Some(first_error) = first_error.filter(|_| would_scale_down) {
             let message =
-                format!("the HPA was unable to compute the replica count: {}", first.message);
-            self.set_condition("ScalingActive", false, first.reason, &message);
+                format!("the HPA was unable to compute the replica count: {}", first_error.message);
+            self.set_condition("ScalingActive", false, first_error.reason, &message);
 
             return Err(RecommendationError::InvalidMetrics {
                 invalid,
                 total,
-                first: first.full_message,
+                first: first_error.full_message,
             });
         }
 
-        let Some((proposed, name)) = max else { return Ok(Recommendation::default()) };
+        let Some((proposed, name)) = highest else { return Ok(Recommendation::default()) };
         let message =
             format!("the HPA was able to successfully calculate a replica count from {name}");
         self.set_condition("ScalingActive", true, "ValidMetricFound", &message);
@@ -576,8 +588,8 @@ impl<'a> StatusBuilder<'a> {
             "conditions": self.conditions,
         });
 
-        if let Some(scaled) = self.last_scale_time {
-            status["lastScaleTime"] = json!(Time(scaled));
+        if let Some(scale_time) = self.last_scale_time {
+            status["lastScaleTime"] = json!(Time(scale_time));
         }
 
         let old_status = json!(self.hpa.status);
@@ -624,11 +636,11 @@ mod tests {
         #[test]
         fn highest_proposal_wins_and_status_converges(all in proptest::array::uniform3(0..9_i64), current in 0..9_i64) {
             let plan = |hpa: &HorizontalPodAutoscaler, second: i64| {
-                let mut report = StatusBuilder::new(hpa, Timestamp::from_second(second).unwrap());
-                report.current = current;
+                let mut status_builder = StatusBuilder::new(hpa, Timestamp::from_second(second).unwrap());
+                status_builder.current = current;
                 let results = all.map(|proposed| Ok(MetricResult { replicas: proposed, name: String::new(), status: MetricStatus::default() }));
-                assert_eq!(report.combine_metric_results(Vec::from(results)).unwrap().replicas, all.into_iter().max());
-                report.into_plan()
+                assert_eq!(status_builder.combine_metric_results(Vec::from(results)).unwrap().replicas, all.into_iter().max());
+                status_builder.into_plan()
             };
             let hpa = HorizontalPodAutoscaler::default();
             let first = plan(&hpa, 1);

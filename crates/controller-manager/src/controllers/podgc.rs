@@ -76,8 +76,8 @@ pub async fn run(
         ));
 
         let runs = plans.map(|plan| executor.run(plan)).buffer_unordered(MAX_CONCURRENT_DELETIONS);
-        runs.for_each(|done| async move {
-            if let Some(error) = done.error {
+        runs.for_each(|outcome| async move {
+            if let Some(error) = outcome.error {
                 tracing::info!(%error, "failed to garbage collect pod, will retry");
             }
         })
@@ -126,14 +126,14 @@ fn expired_quarantines(
 ) -> Vec<String> {
     let existing: BTreeSet<&str> =
         nodes.iter().filter_map(|node| node.metadata.name.as_deref()).collect();
-    let named: BTreeSet<&str> = pods
+    let absent: BTreeSet<&str> = pods
         .iter()
         .map(|pod| node_name_of(pod))
         .filter(|n| !n.is_empty() && !existing.contains(n))
         .collect();
-    missing.retain(|name, _| named.contains(name.as_str()));
+    missing.retain(|name, _| absent.contains(name.as_str()));
 
-    for name in named {
+    for name in absent {
         if !missing.contains_key(name) {
             missing.insert(name.to_owned(), now);
         }
@@ -175,24 +175,24 @@ fn plan_deletions(
                 )),
             ));
         } else if terminating && out_of_service.contains(node) {
-            let fail = failed_phase_if_active(pod).map(|phase| {
+            let status_update = failed_phase_if_active(pod).map(|phase| {
                 let message = "PodGC: node is out of service";
                 mark_disruption_target(pod, "DeletionByPodGC", message, Some(phase), now)
             });
-            plans.push(force_delete(pod, fail));
+            plans.push(force_delete(pod, status_update));
         } else if terminating && node.is_empty() {
             // Mark the pod failed, or its Job would wait for it forever.
-            let fail = failed_phase_if_active(pod)
+            let status_update = failed_phase_if_active(pod)
                 .map(|phase| Action::status(&**pod, serde_json::json!({"phase": phase})));
-            plans.push(force_delete(pod, fail));
+            plans.push(force_delete(pod, status_update));
         } else if is_terminal(pod) && !terminating {
             terminated.push(pod);
         }
     }
 
     terminated.sort_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|t| t.0));
-    let too_many = terminated.len().saturating_sub(threshold);
-    plans.extend(terminated.into_iter().take(too_many).map(|pod| force_delete(pod, None)));
+    let excess = terminated.len().saturating_sub(threshold);
+    plans.extend(terminated.into_iter().take(excess).map(|pod| force_delete(pod, None)));
     plans
 }
 
@@ -201,9 +201,9 @@ fn failed_phase_if_active(pod: &Pod) -> Option<&'static str> {
     (!is_terminal(pod)).then_some("Failed")
 }
 
-fn force_delete(pod: &Pod, first: Option<Action>) -> Plan {
+fn force_delete(pod: &Pod, status_update: Option<Action>) -> Plan {
     let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
-    Plan::new().push_optional(first).push(Action::delete_with(pod, options))
+    Plan::new().push_optional(status_update).push(Action::delete_with(pod, options))
 }
 
 #[cfg(test)]
@@ -304,8 +304,8 @@ mod tests {
             });
             let (mut pods, deleted_nodes) = (pods(rows.collect()), BTreeSet::from(["lost".to_owned()]));
             let round = |pods: &[Arc<Pod>]| lines(&plan_deletions(pods, &[], &deleted_nodes, usize::from(threshold / 32), Timestamp::UNIX_EPOCH));
-            let first = round(&pods);
-            pods.retain(|pod| !first.contains(&Action::delete(&**pod).to_string()));
+            let status_update = round(&pods);
+            pods.retain(|pod| !status_update.contains(&Action::delete(&**pod).to_string()));
             assert!(round(&pods).is_empty());
         }
 

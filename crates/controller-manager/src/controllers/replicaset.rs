@@ -203,8 +203,8 @@ impl ReplicaSpec<'_> {
         let desired = usize::try_from(self.replicas).unwrap_or(0);
 
         if owner.metadata().deletion_timestamp.is_none() {
-            let have = active.len() + orphans.len();
-            let mut missing = desired.saturating_sub(have).min(CREATIONS_MAX);
+            let current = active.len() + orphans.len();
+            let mut missing = desired.saturating_sub(current).min(CREATIONS_MAX);
             if missing > 0 {
                 let limit = PendingPodLimit::new(&owned, &self.template);
                 missing = missing.min(limit.available());
@@ -219,12 +219,12 @@ impl ReplicaSpec<'_> {
             }
 
             let mut ranked = active;
-            let extra = have.saturating_sub(desired).min(BURST_PODS);
-            if extra > 0 {
+            let surplus = current.saturating_sub(desired).min(BURST_PODS);
+            if surplus > 0 {
                 rank_for_deletion(&mut ranked);
             }
 
-            plan = plan.push_each(ranked.into_iter().take(extra), |pod| {
+            plan = plan.push_each(ranked.into_iter().take(surplus), |pod| {
                 Action::delete(pod).with_event(owner, "SuccessfulDelete", "Deleted pod: {}")
             });
         }
@@ -260,21 +260,21 @@ impl ReplicaSpec<'_> {
         failure: Option<(&str, &Error)>,
         now: Timestamp,
     ) -> Vec<ReplicaSetCondition> {
-        let mut all = self.conditions.clone();
-        let known = all.iter().position(|c| c.type_ == REPLICA_FAILURE);
-        match (failure, known) {
-            (Some((reason, error)), None) => all.push(ReplicaSetCondition {
+        let mut conditions = self.conditions.clone();
+        let position = conditions.iter().position(|c| c.type_ == REPLICA_FAILURE);
+        match (failure, position) {
+            (Some((reason, error)), None) => conditions.push(ReplicaSetCondition {
                 type_: REPLICA_FAILURE.to_owned(),
                 status: "True".to_owned(),
                 reason: Some(reason.to_owned()),
                 message: Some(error.to_string()),
                 last_transition_time: Some(Time(now)),
             }),
-            (None, Some(at)) => drop(all.remove(at)),
+            (None, Some(index)) => drop(conditions.remove(index)),
             _ => {}
         }
 
-        all
+        conditions
     }
 
     fn update_status<T: Object>(

@@ -65,7 +65,7 @@ fn is_pod_done(pod: &Pod) -> bool {
 }
 
 pub(crate) fn is_reserved(claim: &ResourceClaim, pod: &Pod) -> bool {
-    reserved_for(claim).iter().any(|user| pod.metadata.uid.as_ref() == Some(&user.uid))
+    reserved_for(claim).iter().any(|consumer| pod.metadata.uid.as_ref() == Some(&consumer.uid))
 }
 
 fn reserved_for(claim: &ResourceClaim) -> &[ResourceClaimConsumerReference] {
@@ -117,18 +117,18 @@ impl Controller for ResourceClaimController {
         }
 
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let mut found = cache.by_index::<ResourceClaim>("owner", uid);
-        let named = pod_resource_claims(&pod)
+        let mut claims = cache.by_index::<ResourceClaim>("owner", uid);
+        let names = pod_resource_claims(&pod)
             .iter()
             .filter_map(|claim| claim.resource_claim_name.as_deref());
 
-        found.extend(named.filter_map(|name| cache.get::<ResourceClaim>(&key.namespace, name)));
-        let named = pod_resource_claims(&pod)
+        claims.extend(names.filter_map(|name| cache.get::<ResourceClaim>(&key.namespace, name)));
+        let names = pod_resource_claims(&pod)
             .iter()
             .filter_map(|c| c.resource_claim_template_name.as_deref());
-        let templates = named.filter_map(|name| cache.get(&key.namespace, name)).collect();
+        let templates = names.filter_map(|name| cache.get(&key.namespace, name)).collect();
 
-        Some(PodClaimsState { pod, claims: found, templates })
+        Some(PodClaimsState { pod, claims, templates })
     }
 
     fn reconcile(state: &PodClaimsState, _: Timestamp) -> Plan {
@@ -143,20 +143,20 @@ impl Controller for ResourceClaimController {
 
         let mut plan = Plan::new();
         let mut batch = CreationBatch::default();
-        let mut recorded: BTreeMap<&str, &str> = BTreeMap::new();
+        let mut generated_names: BTreeMap<&str, &str> = BTreeMap::new();
         for pod_claim in pod_resource_claims(pod) {
             let Some(template) = &pod_claim.resource_claim_template_name else { continue };
             if let Some(generated) = state.generated_claim(pod_claim) {
-                recorded.insert(
+                generated_names.insert(
                     &pod_claim.name,
                     generated.metadata.name.as_deref().unwrap_or_default(),
                 );
                 continue;
             }
 
-            let named =
+            let has_template_name =
                 |t: &&Arc<ResourceClaimTemplate>| t.metadata.name.as_ref() == Some(template);
-            let action = match state.templates.iter().find(named) {
+            let action = match state.templates.iter().find(has_template_name) {
                 Some(_) if batch.is_full() => continue,
                 Some(template) => {
                     batch.add(Action::create(&claim_from_template(pod, pod_claim, template)))
@@ -173,18 +173,19 @@ impl Controller for ResourceClaimController {
 
             plan = plan.push(action);
         }
+        // Record the names of the generated claims in the pod's status.
         let statuses = pod.status.as_ref().and_then(|s| s.resource_claim_statuses.as_deref());
-        let known: BTreeMap<&str, &str> = statuses
+        let in_status: BTreeMap<&str, &str> = statuses
             .unwrap_or_default()
             .iter()
             .filter_map(|s| Some((s.name.as_str(), s.resource_claim_name.as_deref()?)))
             .collect();
-        if recorded.iter().any(|(name, claim)| known.get(name) != Some(claim)) {
-            let list = recorded
+        if generated_names.iter().any(|(name, claim)| in_status.get(name) != Some(claim)) {
+            let list = generated_names
                 .iter()
                 .map(|(name, claim)| json!({"name": name, "resourceClaimName": claim}));
-            let change = json!({"status": {"resourceClaimStatuses": list.collect::<Vec<Value>>()}});
-            plan = plan.push(Action::patch(pod, "status", Patch::Strategic(change)));
+            let patch = json!({"status": {"resourceClaimStatuses": list.collect::<Vec<Value>>()}});
+            plan = plan.push(Action::patch(pod, "status", Patch::Strategic(patch)));
         }
         if pod.spec.as_ref().is_none_or(|s| s.node_name.is_none()) {
             // The scheduler reserves the claims of the pods it binds.
@@ -200,17 +201,20 @@ impl Controller for ResourceClaimController {
             allocated && !is_reserved(claim, pod) && reserved_for(claim).len() < MAX_RESERVED_FOR
         });
         plan.push_each(unreserved, |claim| {
-            let mut users = json!(reserved_for(claim));
-            let user =
+            let mut consumers = json!(reserved_for(claim));
+            let consumer =
                 json!({"resource": "pods", "name": pod.metadata.name, "uid": pod.metadata.uid});
-            users.as_array_mut().into_iter().for_each(|users| users.push(user.clone()));
-            Action::status(&**claim, json!({"reservedFor": users}))
+            consumers
+                .as_array_mut()
+                .into_iter()
+                .for_each(|consumers| consumers.push(consumer.clone()));
+            Action::status(&**claim, json!({"reservedFor": consumers}))
         })
     }
 }
 
 impl PodClaimsState {
-    /// Returns whether the claims from the pod's templates exceed [`POD_CLAIMS_BYTES_MAX`].
+    /// Returns whether the claims from the pod's templates exceed `POD_CLAIMS_BYTES_MAX`.
     fn claims_are_too_large(&self) -> bool {
         // `templates` has one entry for each claim, also if several claims use the same template.
         let mut bytes = 0;
@@ -224,13 +228,13 @@ impl PodClaimsState {
     fn generated_claim(&self, pod_claim: &PodResourceClaim) -> Option<&Arc<ResourceClaim>> {
         self.claims.iter().find(|claim| {
             let meta = &claim.metadata;
-            let ours = meta.owner_references.iter().flatten().any(|owner| {
+            let is_owned = meta.owner_references.iter().flatten().any(|owner| {
                 owner.controller == Some(true) && Some(&owner.uid) == self.pod.metadata.uid.as_ref()
             });
             let claim_name =
                 meta.annotations.as_ref().and_then(|a| a.get(POD_CLAIM_NAME_ANNOTATION));
 
-            ours && claim_name == Some(&pod_claim.name) && meta.deletion_timestamp.is_none()
+            is_owned && claim_name == Some(&pod_claim.name) && meta.deletion_timestamp.is_none()
         })
     }
 }
@@ -246,8 +250,9 @@ fn claim_from_template(
 
     if prefix.len() > PREFIX_BYTES_MAX {
         // Shorten both names proportionally.
-        let part = |text: &str| text[..text.len() * PREFIX_BYTES_MAX / prefix.len()].to_owned();
-        prefix = format!("{}-{}", part(pod_name), part(name));
+        let shorten =
+            |message: &str| message[..message.len() * PREFIX_BYTES_MAX / prefix.len()].to_owned();
+        prefix = format!("{}-{}", shorten(pod_name), shorten(name));
     }
 
     let mut claim = ResourceClaim { spec: template.spec.spec.clone(), ..ResourceClaim::default() };
@@ -297,7 +302,7 @@ impl Controller for ResourceClaimReleaseController {
         let claim = cache.get_by_key::<ResourceClaim>(key)?;
         let owners = claim.metadata.owner_references.iter().flatten();
         let owners = owners.filter(|o| o.controller == Some(true) && o.kind == "Pod");
-        let names = reserved_for(&claim).iter().map(|user| &user.name);
+        let names = reserved_for(&claim).iter().map(|consumer| &consumer.name);
         let names = names.chain(owners.map(|owner| &owner.name));
         let pods =
             names.filter_map(|name| Some((name.clone(), cache.get::<Pod>(&key.namespace, name)?)));
@@ -308,27 +313,27 @@ impl Controller for ResourceClaimReleaseController {
 
     fn reconcile(state: &ClaimReleaseState, _: Timestamp) -> Plan {
         let claim = &*state.claim;
-        let users = reserved_for(claim);
+        let consumers = reserved_for(claim);
         let mut plan = Plan::new();
         let mut remaining = Vec::new();
 
-        for user in users {
-            let is_core_group = user.api_group.as_deref().unwrap_or_default().is_empty();
-            let stays = match state.pods.get(&user.name) {
-                _ if !is_core_group || user.resource != "pods" => true,
-                Some(pod) => pod.metadata.uid.as_ref() == Some(&user.uid) && !is_pod_done(pod),
+        for consumer in consumers {
+            let is_core_group = consumer.api_group.as_deref().unwrap_or_default().is_empty();
+            let keep = match state.pods.get(&consumer.name) {
+                _ if !is_core_group || consumer.resource != "pods" => true,
+                Some(pod) => pod.metadata.uid.as_ref() == Some(&consumer.uid) && !is_pod_done(pod),
                 None => false,
             };
-            remaining.extend(stays.then_some(user));
+            remaining.extend(keep.then_some(consumer));
         }
 
         let finalizers = claim.metadata.finalizers.clone().unwrap_or_default();
         let protected = finalizers.iter().any(|f| f == FINALIZER);
         let allocated = claim.status.as_ref().is_some_and(|s| s.allocation.is_some());
         let deleting = claim.metadata.deletion_timestamp.is_some();
-        let released = remaining.is_empty() && protected && (!users.is_empty() || deleting);
+        let released = remaining.is_empty() && protected && (!consumers.is_empty() || deleting);
 
-        if remaining.len() < users.len() || released && allocated {
+        if remaining.len() < consumers.len() || released && allocated {
             let mut status = json!({"reservedFor": remaining});
             if released {
                 // Deallocate, so that the devices are free and the next consumer is not tied to
@@ -341,8 +346,10 @@ impl Controller for ResourceClaimReleaseController {
         }
 
         if released {
-            let rest: Vec<&String> = finalizers.iter().filter(|f| *f != FINALIZER).collect();
-            plan = plan.push(Action::merge(claim, json!({"metadata": {"finalizers": rest}})));
+            let other_finalizers: Vec<&String> =
+                finalizers.iter().filter(|f| *f != FINALIZER).collect();
+            plan = plan
+                .push(Action::merge(claim, json!({"metadata": {"finalizers": other_finalizers}})));
         }
 
         // Delete a generated claim when its pod finishes, even if the pod object remains.

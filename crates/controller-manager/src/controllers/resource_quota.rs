@@ -114,8 +114,9 @@ fn register_handlers(cache: &Cache, dirty: &Arc<DirtyQuotas>) {
 
     cache.on_change::<Service>(move |changed| {
         // A change of type may release node ports.
-        let kind = |service: Option<&Service>| service?.spec.as_ref()?.type_.clone();
-        if changed.old.is_some() && kind(changed.old_as()) != kind(changed.new_as()) {
+        let service_type = |service: Option<&Service>| service?.spec.as_ref()?.type_.clone();
+        if changed.old.is_some() && service_type(changed.old_as()) != service_type(changed.new_as())
+        {
             services.mark(&changed.key.namespace);
         }
     });
@@ -129,26 +130,33 @@ fn register_handlers(cache: &Cache, dirty: &Arc<DirtyQuotas>) {
 async fn sync_quota(client: &Client, quota: &ResourceQuota) -> Result<(), client::Error> {
     let namespace = quota.metadata.namespace.as_deref().unwrap_or_default();
     let name = quota.metadata.name.as_deref().unwrap_or_default();
-    let mut fresh: ResourceQuota = client.get(namespace, name).await?;
-    let hard = fresh.spec.as_ref().and_then(|s| s.hard.clone()).unwrap_or_default();
+    let mut latest: ResourceQuota = client.get(namespace, name).await?;
+    let hard = latest.spec.as_ref().and_then(|s| s.hard.clone()).unwrap_or_default();
     let mut listed = Vec::new();
     let kinds: BTreeSet<(&str, &str)> = hard.keys().map(|name| tracked_resource(name)).collect();
-    let rows = client.resources().await?;
+    let api_resources = client.resources().await?;
 
     for (group, plural) in kinds {
-        let row = rows.iter().filter_map(|row| row.resource.clone());
-        let Some(row) = row.into_iter().find(|r| r.group == group && r.resource == plural) else {
+        let api_resource =
+            api_resources.iter().filter_map(|api_resource| api_resource.resource.clone());
+        let Some(api_resource) =
+            api_resource.into_iter().find(|r| r.group == group && r.resource == plural)
+        else {
             continue;
         };
 
-        let kind = Kind { group: row.group, version: row.version, resource: row.resource };
+        let kind = Kind {
+            group: api_resource.group,
+            version: api_resource.version,
+            resource: api_resource.resource,
+        };
         let scope = Scope { namespace: namespace.to_owned(), ..Scope::default() };
         listed.push((group, plural, client.list_raw(&kind, &scope).await?.0));
     }
 
-    let Some(status) = calculate_status(&fresh, &listed) else { return Ok(()) };
-    fresh.status = Some(status);
-    client.update(&fresh, "status").await?;
+    let Some(status) = calculate_status(&latest, &listed) else { return Ok(()) };
+    latest.status = Some(status);
+    client.update(&latest, "status").await?;
     Ok(())
 }
 
@@ -172,8 +180,9 @@ fn calculate_status(
     }
 
     let used = sum.into_iter().map(|(name, q)| (name, Quantity(q.to_string()))).collect();
-    let limits = !hard.is_empty();
-    let status = ResourceQuotaStatus { hard: limits.then_some(hard), used: limits.then_some(used) };
+    let has_limits = !hard.is_empty();
+    let status =
+        ResourceQuotaStatus { hard: has_limits.then_some(hard), used: has_limits.then_some(used) };
     (quota.status.as_ref() != Some(&status)).then_some(status)
 }
 
@@ -182,10 +191,10 @@ fn to_api_value(quota: &ResourceQuota) -> Value {
     apimachinery::codec::json::parse(&text).unwrap_or_default()
 }
 
-/// Adds `more` to `sum`, only for the resources already in `sum`.
-fn add_usage(sum: &mut Usage, more: &Usage) {
+/// Adds `usage` to `sum`, only for the resources already in `sum`.
+fn add_usage(sum: &mut Usage, usage: &Usage) {
     for (name, total) in sum.iter_mut() {
-        if let Some(amount) = more.get(name) {
+        if let Some(amount) = usage.get(name) {
             *total = total.plus(*amount);
         }
     }

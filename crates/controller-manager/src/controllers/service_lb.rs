@@ -67,7 +67,7 @@ impl AddressPools {
     /// # Errors
     ///
     /// Names the first invalid entry.
-    pub fn parse(texts: &[String]) -> anyhow::Result<Self> {
+    pub fn parse(entries: &[String]) -> anyhow::Result<Self> {
         let pool = |text: &String| {
             parse_pool(text).with_context(|| {
                 format!(
@@ -76,7 +76,7 @@ impl AddressPools {
                 )
             })
         };
-        Ok(Self(texts.iter().map(pool).collect::<Result<_, _>>()?))
+        Ok(Self(entries.iter().map(pool).collect::<Result<_, _>>()?))
     }
 
     /// Sets the pools that the controller allocates from. Only the first call has an effect.
@@ -124,9 +124,11 @@ impl AddressPools {
                 let numbers = pools
                     .iter()
                     .flat_map(|pool| address_to_bits(*pool.start())..=address_to_bits(*pool.end()));
-                let mut all = numbers.map(|number| address_from_bits(ipv4, number).to_string());
+                let mut candidates =
+                    numbers.map(|number| address_from_bits(ipv4, number).to_string());
 
-                all.find(|address| !taken.contains(address))
+                candidates
+                    .find(|address| !taken.contains(address))
                     .ok_or(AllocationError::Exhausted)
                     .map(Some)
             }
@@ -190,8 +192,8 @@ fn is_traffic_policy_local(service: &Service) -> bool {
 /// Returns the ingress IPs in the Service's status.
 fn ingress_ips(service: &Service) -> BTreeSet<String> {
     let status = service.status.as_ref().and_then(|s| s.load_balancer.as_ref());
-    let present = status.into_iter().flat_map(|s| s.ingress.iter().flatten());
-    present.filter_map(|i| i.ip.clone()).collect()
+    let ingress = status.into_iter().flat_map(|s| s.ingress.iter().flatten());
+    ingress.filter_map(|i| i.ip.clone()).collect()
 }
 
 /// Sort key for conflicts: Services that already have addresses win, then older ones.
@@ -208,11 +210,11 @@ fn has_port_conflict(service: &Service, others: &[Arc<Service>]) -> bool {
         ports.map(|port| (protocol(port.protocol.as_ref()), port.port)).collect()
     };
 
-    let own = ports(service);
+    let service_ports = ports(service);
     let own_precedence = precedence(service);
-    others
-        .iter()
-        .any(|s| is_managed(s) && precedence(s) < own_precedence && !ports(s).is_disjoint(&own))
+    others.iter().any(|s| {
+        is_managed(s) && precedence(s) < own_precedence && !ports(s).is_disjoint(&service_ports)
+    })
 }
 
 /// Allocates one address for each of the Service's IP families that has a pool.
@@ -231,9 +233,10 @@ fn allocate_from_pools(
     let mut chosen = BTreeSet::new();
 
     for family in ip_families(service) {
-        let wanted = requested.take_if(|requested| ip_family(requested) == family);
-        let had = current.iter().find(|had| ip_family(had) == family).map(String::as_str);
-        chosen.extend(pools.allocate(&family, wanted, had, &taken)?);
+        let requested_ip = requested.take_if(|requested| ip_family(requested) == family);
+        let previous =
+            current.iter().find(|previous| ip_family(previous) == family).map(String::as_str);
+        chosen.extend(pools.allocate(&family, requested_ip, previous, &taken)?);
     }
 
     match requested {
@@ -250,19 +253,19 @@ fn node_ips(
     with_pods: Option<&BTreeSet<String>>,
     families: &[String],
 ) -> BTreeSet<String> {
-    let serves = |node: &&Arc<Node>| {
+    let is_candidate = |node: &&Arc<Node>| {
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        with_pods.is_none_or(|with| with.contains(name))
+        with_pods.is_none_or(|node_names| node_names.contains(name))
     };
 
-    let all = nodes.iter().filter(serves).flat_map(|node| {
+    let ips = nodes.iter().filter(is_candidate).flat_map(|node| {
         let addresses = eligible_addresses(node).into_iter().flatten();
         let internal: Vec<_> = addresses.filter(|a| a.type_ == "InternalIP").collect();
-        let of =
+        let first_of_family =
             |family: &String| internal.iter().find(|a| ip_family(&a.address) == family).copied();
-        families.iter().filter_map(of).map(|a| a.address.clone()).collect::<Vec<_>>()
+        families.iter().filter_map(first_of_family).map(|a| a.address.clone()).collect::<Vec<_>>()
     });
-    all.collect()
+    ips.collect()
 }
 
 /// Returns the node's addresses if it is Ready and not excluded. The result is stable across
@@ -295,17 +298,17 @@ impl Controller for ServiceLbController {
         Trigger::own("Service"),
         // Requeue Services that wait for a released address or port, or that must give one up.
         Trigger::keys("Service", |cache, changed| {
-            let both = [changed.old_as::<Service>(), changed.new_as::<Service>()];
+            let versions = [changed.old_as::<Service>(), changed.new_as::<Service>()];
             let [old_spec, new_spec] =
-                both.map(|side| side.filter(|s| is_managed(s)).map(|s| &s.spec));
+                versions.map(|service| service.filter(|s| is_managed(s)).map(|s| &s.spec));
 
             if old_spec != new_spec {
                 return managed_services(cache);
             }
 
-            let had = changed.old_as::<Service>().map(ingress_ips).unwrap_or_default();
+            let previous = changed.old_as::<Service>().map(ingress_ips).unwrap_or_default();
             let current = changed.new_as::<Service>().map(ingress_ips).unwrap_or_default();
-            let lost = !had.is_subset(&current);
+            let lost = !previous.is_subset(&current);
             let waiting = |key: &Key| {
                 cache.get_by_key::<Service>(key).is_some_and(|s| ingress_ips(&s).is_empty())
             };
@@ -317,9 +320,9 @@ impl Controller for ServiceLbController {
             }
         }),
         Trigger::keys("Node", |cache, changed| {
-            let same = changed.old_as::<Node>().and_then(eligible_addresses)
+            let unchanged = changed.old_as::<Node>().and_then(eligible_addresses)
                 == changed.new_as::<Node>().and_then(eligible_addresses);
-            if same { Vec::new() } else { managed_services(cache) }
+            if unchanged { Vec::new() } else { managed_services(cache) }
         }),
         Trigger::keys("EndpointSlice", |cache, changed| {
             let slice = changed.latest_as::<EndpointSlice>();
@@ -346,7 +349,7 @@ impl Controller for ServiceLbController {
         match pools {
             _ if !is_managed(&service) => {}
             Some(pools) => match allocate_from_pools(&service, &cache.list(), pools) {
-                Ok(found) => addresses = found,
+                Ok(allocated) => addresses = allocated,
                 Err(reason) => allocation_error = Some(reason),
             },
             None if class.is_some() => allocation_error = Some(AllocationError::NoPools),
@@ -354,8 +357,8 @@ impl Controller for ServiceLbController {
             None => {
                 let with_pods = is_traffic_policy_local(&service).then(|| {
                     let service = format!("{}/{}", key.namespace, key.name);
-                    let own = cache.by_index::<EndpointSlice>("service", &service);
-                    let ready = own
+                    let slices = cache.by_index::<EndpointSlice>("service", &service);
+                    let ready = slices
                         .iter()
                         .flat_map(|slice| slice.endpoints.iter().flatten())
                         .filter(|e| e.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true));
@@ -429,12 +432,12 @@ mod tests {
         ];
 
         let ipv4 = ["IPv4".to_owned()];
-        let both = ["IPv4", "IPv6"].map(str::to_owned);
+        let versions = ["IPv4", "IPv6"].map(str::to_owned);
         let all = node_ips(&nodes, None, &ipv4);
         assert_eq!(all, ["10.0.0.1", "10.0.0.4"].map(str::to_owned).into());
 
         let with_pods = BTreeSet::from(["2".to_owned(), "4".to_owned()]);
-        let local = node_ips(&nodes, Some(&with_pods), &both);
+        let local = node_ips(&nodes, Some(&with_pods), &versions);
         assert_eq!(local, ["10.0.0.4", "2001:db8::4"].map(str::to_owned).into());
     }
 
@@ -446,30 +449,30 @@ mod tests {
         let all = [a.clone(), b.clone(), other.clone()];
         assert_eq!([&a, &b, &other].map(|s| has_port_conflict(s, &all)), [false, true, false]);
 
-        let mut had = (*b).clone();
+        let mut previous = (*b).clone();
         let status = json!({"loadBalancer": {"ingress": [{"ip": "1.2.3.4"}]}});
-        had.status = serde_json::from_value(status).unwrap();
+        previous.status = serde_json::from_value(status).unwrap();
 
-        let all = [a.clone(), Arc::new(had)];
+        let all = [a.clone(), Arc::new(previous)];
         assert_eq!([&all[0], &all[1]].map(|s| has_port_conflict(s, &all)), [true, false]);
     }
 
     #[test]
     fn pools_allocate_each_address_once() {
-        let text = |texts: &[&str]| texts.iter().map(ToString::to_string).collect::<Vec<_>>();
+        let text = |entries: &[&str]| entries.iter().map(ToString::to_string).collect::<Vec<_>>();
         let pools = AddressPools::parse(&text(&["192.0.2.8/30", "192.0.2.20-192.0.2.21"])).unwrap();
-        let with = |uid: &str, more: Value, ip: Option<&str>| {
+        let node_names = |uid: &str, more: Value, ip: Option<&str>| {
             let mut service = (*service(uid, more)).clone();
             let status = json!({"loadBalancer": {"ingress": ip.map(|ip| vec![json!({"ip": ip})])}});
             service.status = serde_json::from_value(status).unwrap();
             Arc::new(service)
         };
 
-        let [a, b] =
-            [("a", "192.0.2.9"), ("b", "192.0.2.20")].map(|(n, ip)| with(n, json!({}), Some(ip)));
-        let new = with("c", json!({}), None);
+        let [a, b] = [("a", "192.0.2.9"), ("b", "192.0.2.20")]
+            .map(|(n, ip)| node_names(n, json!({}), Some(ip)));
+        let new = node_names("c", json!({}), None);
         let all = [a.clone(), b.clone(), new.clone()];
-        let text_of = |found: BTreeSet<String>| Vec::from_iter(found).join(" ");
+        let text_of = |allocated: BTreeSet<String>| Vec::from_iter(allocated).join(" ");
         let get = |service: &Service| allocate_from_pools(service, &all, &pools).map(text_of);
 
         assert_eq!(get(&a).as_deref(), Ok("192.0.2.9"));
@@ -477,9 +480,12 @@ mod tests {
         assert_eq!(get(&new).as_deref(), Ok("192.0.2.10"));
 
         // If two Services have the same address, the newer one gets another.
-        assert_eq!(get(&with("b", json!({}), Some("192.0.2.9"))).as_deref(), Ok("192.0.2.10"));
+        assert_eq!(
+            get(&node_names("b", json!({}), Some("192.0.2.9"))).as_deref(),
+            Ok("192.0.2.10")
+        );
         let requests =
-            |ip: &str| get(&with("c", json!({"loadBalancerIP": ip}), Some("192.0.2.10")));
+            |ip: &str| get(&node_names("c", json!({"loadBalancerIP": ip}), Some("192.0.2.10")));
         assert_eq!(requests("192.0.2.21").as_deref(), Ok("192.0.2.21"));
         assert!(requests("192.0.2.9").unwrap_err().to_string().contains("another Service"));
         assert!(requests("192.0.2.8").unwrap_err().to_string().contains("no pool"));
@@ -502,27 +508,37 @@ mod tests {
 
     #[test]
     fn each_family_has_its_pools() {
-        let pools = |texts: &[&str]| {
-            AddressPools::parse(&texts.iter().map(ToString::to_string).collect::<Vec<_>>()).unwrap()
+        let pools = |entries: &[&str]| {
+            AddressPools::parse(&entries.iter().map(ToString::to_string).collect::<Vec<_>>())
+                .unwrap()
         };
-        let of = |families: &[&str], ip: &str| {
+        let first_of_family = |families: &[&str], ip: &str| {
             service("a", json!({"ipFamilies": families, "loadBalancerIP": ip}))
         };
         let get = |pools: &AddressPools, service: &Service| {
-            allocate_from_pools(service, &[], pools).map(|found| Vec::from_iter(found).join(" "))
+            allocate_from_pools(service, &[], pools)
+                .map(|allocated| Vec::from_iter(allocated).join(" "))
         };
         let six = pools(&["fd00:7::/64"]);
-        let both = pools(&["fd00:7::/64", "192.0.2.8/30"]);
+        let versions = pools(&["fd00:7::/64", "192.0.2.8/30"]);
 
-        assert_eq!(get(&six, &of(&["IPv6"], "")).as_deref(), Ok("fd00:7::1"));
-        assert_eq!(get(&both, &of(&["IPv4", "IPv6"], "")).as_deref(), Ok("192.0.2.9 fd00:7::1"));
-        assert_eq!(get(&six, &of(&["IPv4", "IPv6"], "")).as_deref(), Ok("fd00:7::1"));
-        assert!(get(&six, &of(&["IPv4"], "")).unwrap_err().to_string().contains("no pool"));
-
-        let requested = of(&["IPv4", "IPv6"], "fd00:7::77");
-        assert_eq!(get(&both, &requested).as_deref(), Ok("192.0.2.9 fd00:7::77"));
+        assert_eq!(get(&six, &first_of_family(&["IPv6"], "")).as_deref(), Ok("fd00:7::1"));
+        assert_eq!(
+            get(&versions, &first_of_family(&["IPv4", "IPv6"], "")).as_deref(),
+            Ok("192.0.2.9 fd00:7::1")
+        );
+        assert_eq!(get(&six, &first_of_family(&["IPv4", "IPv6"], "")).as_deref(), Ok("fd00:7::1"));
         assert!(
-            get(&both, &of(&["IPv4"], "fd00:7::77")).unwrap_err().to_string().contains("families")
+            get(&six, &first_of_family(&["IPv4"], "")).unwrap_err().to_string().contains("no pool")
+        );
+
+        let requested = first_of_family(&["IPv4", "IPv6"], "fd00:7::77");
+        assert_eq!(get(&versions, &requested).as_deref(), Ok("192.0.2.9 fd00:7::77"));
+        assert!(
+            get(&versions, &first_of_family(&["IPv4"], "fd00:7::77"))
+                .unwrap_err()
+                .to_string()
+                .contains("families")
         );
     }
 
@@ -545,11 +561,11 @@ mod tests {
         assert_eq!(state(service("a", json!({"loadBalancerClass": "x/y"})), &[]), nothing);
         assert_eq!(state(service("a", json!({})), &[]), nothing);
 
-        let mut had = (*service("a", json!({"type": "ClusterIP"}))).clone();
-        had.status =
+        let mut previous = (*service("a", json!({"type": "ClusterIP"}))).clone();
+        previous.status =
             serde_json::from_value(json!({"loadBalancer": {"ingress": [{"ip": "1.2.3.4"}]}}))
                 .unwrap();
-        assert!(state(Arc::new(had), &[]).contains("Null"));
+        assert!(state(Arc::new(previous), &[]).contains("Null"));
     }
 
     #[test]

@@ -91,26 +91,26 @@ impl Controller for RootCaPublisher {
         ))
     }
 
-    fn reconcile((key, present, certificate): &Self::State, _: Timestamp) -> Plan {
+    fn reconcile((key, existing, certificate): &Self::State, _: Timestamp) -> Plan {
         let mut data = json!({"ca.crt": certificate});
-        match present {
-            Some(map) if json!(map.data) == data => Plan::new(),
-            Some(map) => {
+        match existing {
+            Some(config_map) if json!(config_map.data) == data => Plan::new(),
+            Some(config_map) => {
                 // A merge patch removes keys only if they are set to null.
-                for (other, _) in
-                    map.data.iter().flatten().filter(|(name, _)| name.as_str() != "ca.crt")
+                for (extra_key, _) in
+                    config_map.data.iter().flatten().filter(|(name, _)| name.as_str() != "ca.crt")
                 {
-                    data[other] = serde_json::Value::Null;
+                    data[extra_key] = serde_json::Value::Null;
                 }
 
-                Plan::new().push(Action::merge(&**map, json!({ "data": data })))
+                Plan::new().push(Action::merge(&**config_map, json!({ "data": data })))
             }
             None => {
-                let mut map = ConfigMap::default();
-                map.metadata.name = Some(ROOT_CA_CONFIG_MAP.into());
-                map.metadata.namespace = Some(key.name.clone());
-                map.data = Some([("ca.crt".to_owned(), (*certificate).to_owned())].into());
-                Plan::new().push(Action::create(&map))
+                let mut config_map = ConfigMap::default();
+                config_map.metadata.name = Some(ROOT_CA_CONFIG_MAP.into());
+                config_map.metadata.namespace = Some(key.name.clone());
+                config_map.data = Some([("ca.crt".to_owned(), (*certificate).to_owned())].into());
+                Plan::new().push(Action::create(&config_map))
             }
         }
     }
@@ -133,10 +133,12 @@ mod tests {
     #[test]
     fn root_ca_is_published_and_repaired() {
         let plan = |existing: Option<&str>| {
-            let map = existing.map(|ca| json!({"metadata": {"namespace": "ns", "name": ROOT_CA_CONFIG_MAP}, "data": {"ca.crt": ca}}));
-            let map = map.map(|map| Arc::new(serde_json::from_value::<ConfigMap>(map).unwrap()));
+            let config_map = existing.map(|ca| json!({"metadata": {"namespace": "ns", "name": ROOT_CA_CONFIG_MAP}, "data": {"ca.crt": ca}}));
+            let config_map = config_map.map(|config_map| {
+                Arc::new(serde_json::from_value::<ConfigMap>(config_map).unwrap())
+            });
             actions(RootCaPublisher::reconcile(
-                &(Key::new("", "ns"), map, "ours"),
+                &(Key::new("", "ns"), config_map, "ours"),
                 Timestamp::UNIX_EPOCH,
             ))
         };

@@ -51,20 +51,21 @@ impl Controller for ServiceCidrController {
             return Some(ServiceCidrState { cidr, in_use: false });
         }
 
-        let all = cache.list::<ServiceCIDR>();
-        let others: Vec<IpNet> = all
+        let service_cidrs = cache.list::<ServiceCIDR>();
+        let other_ranges: Vec<IpNet> = service_cidrs
             .iter()
             .filter(|other| other.metadata.deletion_timestamp.is_none())
             .flat_map(|other| parsed_cidrs(other))
             .collect();
 
-        let own: Vec<IpNet> = parsed_cidrs(&cidr).collect();
+        let ranges: Vec<IpNet> = parsed_cidrs(&cidr).collect();
         let addresses = cache.list::<IPAddress>();
         let in_use = addresses
             .iter()
             .filter_map(|address| address.metadata.name.as_deref()?.parse().ok())
             .any(|ip: IpAddr| {
-                own.iter().any(|r| r.contains(&ip)) && !others.iter().any(|r| r.contains(&ip))
+                ranges.iter().any(|r| r.contains(&ip))
+                    && !other_ranges.iter().any(|r| r.contains(&ip))
             });
         Some(ServiceCidrState { cidr, in_use })
     }
@@ -76,10 +77,10 @@ impl Controller for ServiceCidrController {
             Action::merge_if_unchanged(&**cidr, json!({"metadata": {"finalizers": finalizers}}))
         };
         let Some(since) = &cidr.metadata.deletion_timestamp else {
-            let mut wanted = finalizers;
-            wanted.push(FINALIZER.to_owned());
+            let mut with_finalizer = finalizers;
+            with_finalizer.push(FINALIZER.to_owned());
             return Plan::new()
-                .push_optional((!has_finalizer).then(|| set_finalizers(wanted)))
+                .push_optional((!has_finalizer).then(|| set_finalizers(with_finalizer)))
                 .push_optional(mark_ready(cidr, now));
         };
 
@@ -110,15 +111,16 @@ impl Controller for ServiceCidrController {
 }
 
 fn terminating_cidrs(cache: &Cache) -> Vec<Key> {
-    let all = cache.list::<ServiceCIDR>();
-    let terminating = all.iter().filter(|cidr| cidr.metadata.deletion_timestamp.is_some());
+    let service_cidrs = cache.list::<ServiceCIDR>();
+    let terminating =
+        service_cidrs.iter().filter(|cidr| cidr.metadata.deletion_timestamp.is_some());
     terminating.map(|cidr| Key::from_meta(&cidr.metadata)).collect()
 }
 
 fn mark_ready(cidr: &ServiceCIDR, now: Timestamp) -> Option<Action> {
-    let default = cidr.metadata.name.as_deref() == Some(DEFAULT_SERVICE_CIDR);
+    let is_default = cidr.metadata.name.as_deref() == Some(DEFAULT_SERVICE_CIDR);
     let subject =
-        if default { "Kubernetes default Service CIDR" } else { "Kubernetes Service CIDR" };
+        if is_default { "Kubernetes default Service CIDR" } else { "Kubernetes Service CIDR" };
     set_ready_condition(cidr, "True", "", &format!("{subject} is ready"), now)
 }
 
@@ -132,8 +134,8 @@ fn set_ready_condition(
 ) -> Option<Action> {
     let mut conditions =
         cidr.status.as_ref().and_then(|s| s.conditions.clone()).unwrap_or_default();
-    let present = conditions.iter().find(|c| c.type_ == READY);
-    if present.is_some_and(|c| c.status == status) {
+    let existing = conditions.iter().find(|c| c.type_ == READY);
+    if existing.is_some_and(|c| c.status == status) {
         return None;
     }
 
@@ -160,11 +162,12 @@ mod tests {
     use super::*;
 
     fn cidr(more: serde_json::Value) -> Arc<ServiceCIDR> {
-        let mut all = json!({"metadata": {"name": "more"}, "spec": {"cidrs": ["10.1.0.0/24"]}});
+        let mut service_cidrs =
+            json!({"metadata": {"name": "more"}, "spec": {"cidrs": ["10.1.0.0/24"]}});
         for (key, value) in more.as_object().into_iter().flatten() {
-            all[key] = value.clone();
+            service_cidrs[key] = value.clone();
         }
-        Arc::new(serde_json::from_value(all).unwrap())
+        Arc::new(serde_json::from_value(service_cidrs).unwrap())
     }
 
     fn plan(cidr: &Arc<ServiceCIDR>, in_use: bool) -> String {
@@ -209,7 +212,7 @@ mod tests {
 
     #[test]
     fn cidr_contains_works_for_both_families() {
-        for (range, ip, wanted) in [
+        for (range, ip, with_finalizer) in [
             ("10.1.0.0/24", "10.1.0.255", true),
             ("10.1.0.0/24", "10.1.1.0", false),
             ("0.0.0.0/0", "10.1.1.0", true),
@@ -221,7 +224,7 @@ mod tests {
             let service_cidr = cidr(json!({"spec": {"cidrs": [range]}}));
             let ip: IpAddr = ip.parse().unwrap();
             let covered = parsed_cidrs(&service_cidr).any(|cidr| cidr.contains(&ip));
-            assert_eq!(covered, wanted, "{range} {ip}");
+            assert_eq!(covered, with_finalizer, "{range} {ip}");
         }
     }
 }

@@ -28,8 +28,8 @@ use crate::pod_control::{
     potential_adopters, scaled_int_or_percent, seconds_until_available, selects_object,
 };
 
-const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
-const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
+const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
+const POD_INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
 
 /// Delay between batches that contain only claims. Unlike pods, claims do not wake the controller.
 const CLAIM_BATCH_INTERVAL: Duration = Duration::from_secs(5);
@@ -95,9 +95,9 @@ impl Controller for StatefulSetController {
         let set = cache.get_by_key::<StatefulSet>(key)?;
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         let revisions = cache.by_index::<ControllerRevision>("owner", uid);
-        let owned: BTreeSet<_> = revisions.iter().map(|r| r.metadata.uid.clone()).collect();
+        let owned_uids: BTreeSet<_> = revisions.iter().map(|r| r.metadata.uid.clone()).collect();
         let others = cache.by_index::<ControllerRevision>("namespace", &key.namespace);
-        let others = others.iter().filter(|r| !owned.contains(&r.metadata.uid));
+        let others = others.iter().filter(|r| !owned_uids.contains(&r.metadata.uid));
 
         // Adopt terminal pods too, because they occupy names that the StatefulSet needs.
         let mut orphans = cache.by_index::<Pod>("orphans", &key.namespace);
@@ -177,8 +177,8 @@ impl Controller for StatefulSetController {
         // The previous revision stays current until all pods are updated.
         let current = status.current_revision.clone().filter(|name| !name.is_empty());
         let previous = current.and_then(|name| {
-            let named = |r: &&Arc<ControllerRevision>| r.metadata.name.as_deref() == Some(&name);
-            let revision = state.revisions.iter().find(named)?;
+            let has_name = |r: &&Arc<ControllerRevision>| r.metadata.name.as_deref() == Some(&name);
+            let revision = state.revisions.iter().find(has_name)?;
             Some((name.clone(), history::template(revision)?))
         });
 
@@ -202,8 +202,9 @@ impl Controller for StatefulSetController {
         let names =
             owned.iter().map(|pod| pod_revision_hash(pod)).chain([current.as_str(), &update.name]);
         let prefix = format!("{}-", sync.name());
-        let live = names.filter_map(|name| name.strip_prefix(&prefix)).collect();
-        let mut plan = history::prune(plan, &state.revisions, &live, spec.revision_history_limit);
+        let live_hashes = names.filter_map(|name| name.strip_prefix(&prefix)).collect();
+        let mut plan =
+            history::prune(plan, &state.revisions, &live_hashes, spec.revision_history_limit);
 
         if set.metadata.deletion_timestamp.is_none() {
             plan = sync.update_pods(plan);
@@ -266,7 +267,8 @@ impl<'a> StatefulSetSync<'a> {
         self.pods_by_ordinal.get(&pod_ordinal).copied()
     }
 
-    /// Returns the pods with a wanted ordinal, in order. There can be billions of wanted ordinals.
+    /// Returns the pods with a desired ordinal, in order. Iterates over pods, because there can be
+    /// billions of desired ordinals.
     fn desired_pods(&self) -> impl DoubleEndedIterator<Item = (i32, &'a Pod)> {
         let desired = self.desired_ordinals();
         let pods = self.pods_by_ordinal.iter().map(|(ordinal, pod)| (*ordinal, *pod));
@@ -316,8 +318,8 @@ impl<'a> StatefulSetSync<'a> {
 
     /// Returns the revision for a new pod with this ordinal.
     fn revision(&self, pod_ordinal: i32) -> Revision<'a> {
-        let old = self.is_rolling_update() && pod_ordinal < self.partition_ordinal();
-        if old { self.current } else { self.update }
+        let is_below_partition = self.is_rolling_update() && pod_ordinal < self.partition_ordinal();
+        if is_below_partition { self.current } else { self.update }
     }
 
     /// Plans pod and PVC changes: one step with `OrderedReady`, all possible steps with `Parallel`.
@@ -382,11 +384,11 @@ impl<'a> StatefulSetSync<'a> {
                 continue;
             }
 
-            let label = pod.metadata.labels.as_ref().and_then(|labels| labels.get(POD_NAME));
+            let label = pod.metadata.labels.as_ref().and_then(|labels| labels.get(POD_NAME_LABEL));
             if !terminating && label != pod.metadata.name.as_ref() {
                 plan = plan.push(Action::merge(
                     pod,
-                    json!({"metadata": {"labels": {POD_NAME: pod.metadata.name}}}),
+                    json!({"metadata": {"labels": {POD_NAME_LABEL: pod.metadata.name}}}),
                 ));
             }
 
@@ -502,8 +504,8 @@ impl<'a> StatefulSetSync<'a> {
 
         let labels = metadata.labels.get_or_insert_default();
         labels.insert(REVISION_HASH_LABEL.to_owned(), revision.to_owned());
-        labels.insert(POD_NAME.to_owned(), name.clone());
-        labels.insert(POD_INDEX.to_owned(), pod_ordinal.to_string());
+        labels.insert(POD_NAME_LABEL.to_owned(), name.clone());
+        labels.insert(POD_INDEX_LABEL.to_owned(), pod_ordinal.to_string());
 
         let mut spec = template.spec.unwrap_or_default();
         spec.hostname = Some(name.clone());
@@ -533,23 +535,23 @@ impl<'a> StatefulSetSync<'a> {
     /// Deletes surplus pods, highest ordinal first. Returns `Break` if later steps must wait.
     fn scale_down(&self, mut plan: Plan) -> ControlFlow<Plan, Plan> {
         let desired = self.desired_ordinals();
-        let mut extra: Vec<(i32, &Pod)> = self
+        let mut condemned: Vec<(i32, &Pod)> = self
             .pods
             .iter()
             .filter_map(|pod| Some((ordinal(self.set, pod)?, &**pod)))
             .filter(|(pod_ordinal, _)| !desired.contains(pod_ordinal))
             .collect();
-        extra.sort_by_key(|(pod_ordinal, _)| std::cmp::Reverse(*pod_ordinal));
+        condemned.sort_by_key(|(pod_ordinal, _)| std::cmp::Reverse(*pod_ordinal));
 
-        let all = self.pods.iter().map(|p| &**p);
+        let replicas = self.pods.iter().map(|p| &**p);
 
         // Do not wait for terminal pods, which never become available.
         let is_unhealthy = |pod: &Pod| !self.is_available(pod) && !is_terminal(pod);
-        let unhealthy = all.filter(|pod| is_unhealthy(pod));
+        let unhealthy = replicas.filter(|pod| is_unhealthy(pod));
         let first_unhealthy = unhealthy.min_by_key(|pod| ordinal(self.set, pod));
         let first_unhealthy = first_unhealthy.and_then(|pod| pod.metadata.uid.as_deref());
 
-        for (_, pod) in extra {
+        for (_, pod) in condemned {
             if pod.metadata.deletion_timestamp.is_some() {
                 if self.is_ordered() {
                     return ControlFlow::Break(plan);
@@ -557,8 +559,8 @@ impl<'a> StatefulSetSync<'a> {
                 continue;
             }
 
-            let first = first_unhealthy == pod.metadata.uid.as_deref();
-            if self.is_ordered() && is_unhealthy(pod) && !first {
+            let is_first_unhealthy = first_unhealthy == pod.metadata.uid.as_deref();
+            if self.is_ordered() && is_unhealthy(pod) && !is_first_unhealthy {
                 return ControlFlow::Break(plan);
             }
 
@@ -574,9 +576,9 @@ impl<'a> StatefulSetSync<'a> {
     /// Deletes outdated pods, highest ordinal first, within `maxUnavailable`.
     fn rolling_update(&self, mut plan: Plan) -> Plan {
         let first_updated = self.partition_ordinal();
-        let all = || self.desired_pods().map(|(_, pod)| pod);
-        let missing = self.desired_ordinals().len() - all().count();
-        let unhealthy = all().filter(|pod| !self.is_available(pod)).count() + missing;
+        let replicas = || self.desired_pods().map(|(_, pod)| pod);
+        let missing = self.desired_ordinals().len() - replicas().count();
+        let unhealthy = replicas().filter(|pod| !self.is_available(pod)).count() + missing;
         let mut budget =
             usize::try_from(self.max_unavailable()).unwrap_or(1).saturating_sub(unhealthy);
 
@@ -614,13 +616,14 @@ impl<'a> StatefulSetSync<'a> {
         let when_deleted = deletes(policy.and_then(|p| p.when_deleted.as_ref()));
         let when_scaled = deletes(policy.and_then(|p| p.when_scaled.as_ref()));
 
-        let ours = |owner: &OwnerReference| {
+        let is_managed_owner = |owner: &OwnerReference| {
             owner.kind == "StatefulSet" && owner.name == self.name()
                 || owner.kind == "Pod" && owner.name.starts_with(&format!("{}-", self.name()))
         };
 
         let others = claim.metadata.owner_references.iter().flatten();
-        let mut owners: Vec<OwnerReference> = others.filter(|o| !ours(o)).cloned().collect();
+        let mut owners: Vec<OwnerReference> =
+            others.filter(|o| !is_managed_owner(o)).cloned().collect();
         match condemned {
             _ if owners.iter().any(|owner| owner.controller == Some(true)) => {}
             Some(pod) if when_scaled => owners.push(controller_ref(pod)),
@@ -649,9 +652,9 @@ impl<'a> StatefulSetSync<'a> {
             let uids = |owners: &[OwnerReference]| -> BTreeSet<String> {
                 owners.iter().map(|o| o.uid.clone()).collect()
             };
-            let present = claim.metadata.owner_references.clone().unwrap_or_default();
+            let existing = claim.metadata.owner_references.clone().unwrap_or_default();
 
-            (uids(&owners) != uids(&present)).then(|| {
+            (uids(&owners) != uids(&existing)).then(|| {
                 let owners = if owners.is_empty() { Value::Null } else { json!(owners) };
                 Action::merge_if_unchanged(
                     &**claim,

@@ -123,13 +123,13 @@ pub async fn run(
 
 /// Runs all unfinished migrations. A failure does not block the others.
 async fn migrate_all(client: &Client, executor: &Executor, ctx: &Context) -> Result<(), Error> {
-    let all = match client.list_raw(&migration_resource(), &Scope::default()).await {
+    let migrations = match client.list_raw(&migration_resource(), &Scope::default()).await {
         Err(error) if error.is_not_found() => return Ok(()),
         listed => listed?.0,
     };
 
     let mut failure = None;
-    for object in all {
+    for object in migrations {
         let migration: Migration = decode(&object)?;
         if is_finished(&migration) {
             continue;
@@ -154,8 +154,8 @@ async fn rewrite_objects(client: &Client, target: &GroupResource) -> Result<Prog
     let GroupResource { group, resource } = target;
     let crd = match client.get_raw(&crd_resource(), "", &format!("{resource}.{group}")).await {
         Err(error) if error.is_not_found() => None,
-        found => {
-            let object = found?;
+        result => {
+            let object = result?;
             let mut crd: Box<Crd> = decode(&object)?;
             crd.metadata.resource_version = Some(object.revision.to_string());
             Some(crd)
@@ -167,8 +167,8 @@ async fn rewrite_objects(client: &Client, target: &GroupResource) -> Result<Prog
         return Ok(Progress::Failed("the resource is not served, or cannot be patched".into()));
     };
 
-    let names = Scope { projection: vec!["metadata.name".into()], ..Scope::default() };
-    for object in client.list_raw(&kind, &names).await?.0 {
+    let names_only = Scope { projection: vec!["metadata.name".into()], ..Scope::default() };
+    for object in client.list_raw(&kind, &names_only).await?.0 {
         let key = Key::new(object.namespace, object.name);
         match client.patch_raw(&kind, &key, "", Patch::Merge(json!({}))).await {
             Err(error) if error.is_invalid() || error.code() == 403 => {
@@ -236,11 +236,18 @@ fn patch_status(kind: Kind, meta: &ObjectMeta, patch: Value) -> Action {
 }
 
 /// Finds any patchable version of the resource. The API server converts to the storage version.
-fn find_served_resource(rows: Vec<pb::ResourceKind>, group: &str, resource: &str) -> Option<Kind> {
-    let rows = rows.into_iter().filter(|row| row.verbs.iter().any(|verb| verb == "patch"));
-    let found =
-        rows.filter_map(|row| row.resource).find(|r| r.group == group && r.resource == resource)?;
-    Some(Kind { group: found.group, version: found.version, resource: found.resource })
+fn find_served_resource(
+    resources: Vec<pb::ResourceKind>,
+    group: &str,
+    resource: &str,
+) -> Option<Kind> {
+    let resources = resources
+        .into_iter()
+        .filter(|discovered| discovered.verbs.iter().any(|verb| verb == "patch"));
+    let served = resources
+        .filter_map(|discovered| discovered.resource)
+        .find(|r| r.group == group && r.resource == resource)?;
+    Some(Kind { group: served.group, version: served.version, resource: served.resource })
 }
 
 fn is_finished(migration: &Migration) -> bool {
@@ -296,32 +303,33 @@ mod tests {
     fn stored_versions_are_trimmed_before_success() {
         let versions = json!([{"name": "v1", "storage": false}, {"name": "v2", "storage": true}]);
         let crd = json!({"metadata": {"resourceVersion": "7"}, "spec": {"versions": versions}});
-        let all = patches(&json!({}), &Progress::Rewritten(serde_json::from_value(crd).unwrap()));
+        let migrations =
+            patches(&json!({}), &Progress::Rewritten(serde_json::from_value(crd).unwrap()));
 
         assert_eq!(
-            all[0],
+            migrations[0],
             json!({"metadata": {"resourceVersion": "7"}, "status": {"storedVersions": ["v2"]}})
         );
 
-        assert!(has_condition(&all[1], "Succeeded"));
+        assert!(has_condition(&migrations[1], "Succeeded"));
     }
 
     #[test]
     fn failure_is_reported_without_trimming() {
-        let all = patches(&json!({}), &Progress::Failed("why".into()));
-        assert_eq!(all.len(), 1);
-        assert!(has_condition(&all[0], "Failed"));
-        assert_eq!(all[0]["status"]["conditions"][0]["message"], "why");
+        let migrations = patches(&json!({}), &Progress::Failed("why".into()));
+        assert_eq!(migrations.len(), 1);
+        assert!(has_condition(&migrations[0], "Failed"));
+        assert_eq!(migrations[0]["status"]["conditions"][0]["message"], "why");
     }
 
     proptest::proptest! {
         #[test]
         fn migration_converges_and_keeps_first_outcome(steps in proptest::array::uniform6(0..3_usize)) {
-            let all = [Progress::Started, Progress::Rewritten(None), Progress::Failed(String::new())];
+            let migrations = [Progress::Started, Progress::Rewritten(None), Progress::Failed(String::new())];
             let (mut migration, mut state) = (json!({}), 0);
             for step in steps {
-                migration = patches(&migration, &all[step]).pop().unwrap_or(migration);
-                assert!(patches(&migration, &all[step]).is_empty());
+                migration = patches(&migration, &migrations[step]).pop().unwrap_or(migration);
+                assert!(patches(&migration, &migrations[step]).is_empty());
                 state = if state == 0 { step } else { state };
                 let conditions = ["Running", "Succeeded", "Failed"].map(|kind| has_condition(&migration, kind));
                 assert_eq!(conditions, [state == 0, state == 1, state == 2]);

@@ -77,11 +77,11 @@ impl Controller for TaintEvictionController {
         if ready_status(node) == "Unknown"
             && condition(pod, "Ready").is_some_and(|c| c.status == "True")
         {
-            let at = apimachinery::time::format(now);
-            let change = json!({"status": {"conditions": [
-                {"type": "Ready", "status": "False", "lastTransitionTime": at}
+            let transition_time = apimachinery::time::format(now);
+            let patch = json!({"status": {"conditions": [
+                {"type": "Ready", "status": "False", "lastTransitionTime": transition_time}
             ]}});
-            plan = plan.push(Action::patch(pod, "status", Patch::Strategic(change)));
+            plan = plan.push(Action::patch(pod, "status", Patch::Strategic(patch)));
         }
 
         if pod.metadata.deletion_timestamp.is_some() {
@@ -90,11 +90,14 @@ impl Controller for TaintEvictionController {
 
         match seconds_until_eviction(pod, &state.taints, now) {
             None => plan,
-            Some(left) if left > 0 => plan.requeue_after(Duration::from_secs(left.unsigned_abs())),
+            Some(remaining) if remaining > 0 => {
+                plan.requeue_after(Duration::from_secs(remaining.unsigned_abs()))
+            }
             Some(_) => {
                 let message = "Taint manager: deleting due to NoExecute taint";
-                let marking = format!("Marking for deletion Pod {}", Key::from_meta(&pod.metadata));
-                plan.push(Action::event(pod, "Normal", "TaintManagerEviction", marking))
+                let event_message =
+                    format!("Marking for deletion Pod {}", Key::from_meta(&pod.metadata));
+                plan.push(Action::event(pod, "Normal", "TaintManagerEviction", event_message))
                     .push(mark_disruption_target(pod, "DeletionByTaintManager", message, None, now))
                     .push(Action::delete(pod))
             }
@@ -109,9 +112,9 @@ fn seconds_until_eviction(pod: &Pod, taints: &[Taint], now: Timestamp) -> Option
     let scheduled_at = scheduled_at.or(pod.metadata.creation_timestamp.as_ref());
 
     let delays = taints.iter().filter_map(|taint| {
-        let first = tolerations.iter().find(|t| tolerates(std::slice::from_ref(t), taint));
-        let Some(first) = first else { return Some(0) };
-        let seconds = first.toleration_seconds?;
+        let toleration = tolerations.iter().find(|t| tolerates(std::slice::from_ref(t), taint));
+        let Some(toleration) = toleration else { return Some(0) };
+        let seconds = toleration.toleration_seconds?;
         let since = taint.time_added.as_ref().map_or(now, |t| t.0);
         let since = scheduled_at.map_or(since, |scheduled_at| since.max(scheduled_at.0));
 
@@ -140,14 +143,14 @@ mod tests {
 
     #[test]
     fn pod_is_evicted_after_toleration_seconds() {
-        let at = |s| Timestamp::from_second(s).unwrap();
+        let transition_time = |s| Timestamp::from_second(s).unwrap();
         let state = new_state();
         assert_eq!(
-            TaintEvictionController::reconcile(&state, at(100)).requeue_after,
+            TaintEvictionController::reconcile(&state, transition_time(100)).requeue_after,
             Some(Duration::from_secs(200))
         );
 
-        let lines: Vec<String> = TaintEvictionController::reconcile(&state, at(301))
+        let lines: Vec<String> = TaintEvictionController::reconcile(&state, transition_time(301))
             .actions
             .iter()
             .map(ToString::to_string)
@@ -158,6 +161,9 @@ mod tests {
             ["event p TaintManagerEviction", "patch pods/status ns/p", "delete pods ns/p"]
         );
 
-        assert_eq!(seconds_until_eviction(&Pod::default(), &state.taints, at(100)), Some(0));
+        assert_eq!(
+            seconds_until_eviction(&Pod::default(), &state.taints, transition_time(100)),
+            Some(0)
+        );
     }
 }

@@ -68,20 +68,21 @@ impl Controller for TtlController {
 
     fn reconcile(state: &NodeTtlState, now: Timestamp) -> Plan {
         let created = state.node.metadata.creation_timestamp.as_ref();
-        let left = created.map(|index| MIN_NODE_AGE - now.duration_since(index.0));
-        if let Some(left) =
-            left.and_then(|left| left.try_into().ok()).filter(|l| *l > Duration::ZERO)
+        let remaining = created.map(|time| MIN_NODE_AGE - now.duration_since(time.0));
+        if let Some(remaining) = remaining
+            .and_then(|remaining| remaining.try_into().ok())
+            .filter(|l| *l > Duration::ZERO)
         {
-            return Plan::new().requeue_after(left);
+            return Plan::new().requeue_after(remaining);
         }
 
-        let wanted = state.ttl_s.to_string();
+        let ttl = state.ttl_s.to_string();
         let annotations = state.node.metadata.annotations.as_ref();
-        if annotations.and_then(|a| a.get(TTL_ANNOTATION)) == Some(&wanted) {
+        if annotations.and_then(|a| a.get(TTL_ANNOTATION)) == Some(&ttl) {
             return Plan::new();
         }
 
-        let metadata = json!({"annotations": {TTL_ANNOTATION: wanted}});
+        let metadata = json!({"annotations": {TTL_ANNOTATION: ttl}});
         Plan::new().push(Action::merge(&*state.node, json!({ "metadata": metadata })))
     }
 }

@@ -9,7 +9,7 @@ use crate::world::{SimulatedCluster, WorkItem};
 
 /// Returns how many consecutive plans may contain writes. Workloads in these tests have at most
 /// four pods.
-fn rounds_max(controller: &str) -> usize {
+fn max_rounds(controller: &str) -> usize {
     match controller {
         // The new and old ReplicaSets are scaled alternately, which takes two rounds per pod.
         "deployment" => 4 + 2 * 4,
@@ -49,14 +49,14 @@ pub(crate) fn converge(
         }
 
         rounds.push(Vec::from_iter(plan.actions.iter().map(ToString::to_string)));
-        assert!(rounds.len() <= rounds_max(name), "{name} does not converge on {key}: {rounds:?}");
+        assert!(rounds.len() <= max_rounds(name), "{name} does not converge on {key}: {rounds:?}");
 
         let before = world.snapshot();
         world.execute_plan(work, plan, usize::MAX);
         invariant(world);
 
         for earlier in &states {
-            for path in reverted("", [earlier, &before, &world.snapshot()]) {
+            for path in reverted_paths("", [earlier, &before, &world.snapshot()]) {
                 assert!(may_undo(name, &path), "{name} undoes {path}: {rounds:?}");
             }
         }
@@ -65,15 +65,18 @@ pub(crate) fn converge(
     }
 }
 
-/// Returns the paths that changed back to an earlier value.
-fn reverted(path: &str, states: [&Value; 3]) -> Vec<String> {
+/// Returns the paths that changed back to an earlier value. `states` holds an earlier snapshot, and
+/// those before and after the last round.
+fn reverted_paths(path: &str, states: [&Value; 3]) -> Vec<String> {
     match states {
         [_, before, after] if before == after => Vec::new(),
         [earlier, _, after] if earlier == after => vec![path.to_owned()],
         [_, Value::Object(before), Value::Object(after)] => {
             let keys = before.keys().chain(after.keys().filter(|key| !before.contains_key(*key)));
-            keys.flat_map(|key| reverted(&format!("{path}.{key}"), states.map(|state| &state[key])))
-                .collect()
+            keys.flat_map(|key| {
+                reverted_paths(&format!("{path}.{key}"), states.map(|state| &state[key]))
+            })
+            .collect()
         }
         _ => Vec::new(),
     }
@@ -84,5 +87,5 @@ fn reverted_detects_undone_changes() {
     let earlier = json!({"a": {"back": 1, "on": 1}, "gone": {}});
     let before = json!({"a": {"back": 2, "on": 2}, "gone": {"x": 1}, "made": {}});
     let after = json!({"a": {"back": 1, "on": 3}});
-    assert_eq!(reverted("", [&earlier, &before, &after]), [".a.back", ".made"]);
+    assert_eq!(reverted_paths("", [&earlier, &before, &after]), [".a.back", ".made"]);
 }

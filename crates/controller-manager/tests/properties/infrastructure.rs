@@ -11,27 +11,28 @@ fn deletions(objects: &[Write]) -> Vec<Write> {
     objects.iter().map(|(path, _)| (*path, Value::Null)).collect()
 }
 
-fn service(more: Value) -> Value {
+fn service(spec_overrides: Value) -> Value {
     let spec = json!({"clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9"], "ipFamilies": ["IPv4"],
         "ipFamilyPolicy": "SingleStack", "ports": [{"port": 80}]});
-    with_spec(json!({"spec": spec}), more)
+    with_spec(json!({"spec": spec}), spec_overrides)
 }
 
-fn sorted<'a>(all: impl Iterator<Item = &'a Value>) -> Vec<&'a str> {
-    let mut all: Vec<_> = all.map(text).collect();
-    all.sort_unstable();
-    all
+fn sorted<'a>(strings: impl Iterator<Item = &'a Value>) -> Vec<&'a str> {
+    let mut strings: Vec<_> = strings.map(text).collect();
+    strings.sort_unstable();
+    strings
 }
 
-fn in_slices(world: &SimulatedCluster) -> Vec<&str> {
-    let all = world.list("endpointslices").into_iter().flat_map(|slice| items(&slice["endpoints"]));
-    sorted(all.map(|endpoint| &endpoint["addresses"][0]))
+fn slice_addresses(world: &SimulatedCluster) -> Vec<&str> {
+    let endpoints =
+        world.list("endpointslices").into_iter().flat_map(|slice| items(&slice["endpoints"]));
+    sorted(endpoints.map(|endpoint| &endpoint["addresses"][0]))
 }
 
-fn in_endpoints(world: &SimulatedCluster) -> Vec<&str> {
-    let all = items(&world.get("endpoints", "x")["subsets"])
+fn endpoints_addresses(world: &SimulatedCluster) -> Vec<&str> {
+    let addresses = items(&world.get("endpoints", "x")["subsets"])
         .flat_map(|subset| items(&subset["addresses"]));
-    sorted(all.map(|address| &address["ip"]))
+    sorted(addresses.map(|address| &address["ip"]))
 }
 
 #[test]
@@ -61,7 +62,7 @@ fn endpoints_are_the_pods_that_are_selected() {
                 return assert!(world.list("endpoints").is_empty());
             }
             let pods = sorted(active_pods(world).into_iter().map(|pod| &pod["status"]["podIP"]));
-            assert_eq!((in_slices(world), in_endpoints(world)), (pods.clone(), pods));
+            assert_eq!((slice_addresses(world), endpoints_addresses(world)), (pods.clone(), pods));
         },
     }
     .check();
@@ -70,21 +71,21 @@ fn endpoints_are_the_pods_that_are_selected() {
 #[test]
 fn user_managed_endpoints_are_mirrored() {
     let subset = |ip, port| json!({"addresses": [{"ip": ip}], "ports": [{"port": port}]});
-    let written = |subsets: &[Value]| ("endpoints/x", json!({"subsets": subsets}));
+    let endpoints_write = |subsets: &[Value]| ("endpoints/x", json!({"subsets": subsets}));
     let one = subset("192.0.2.1", 80);
     let two = subset("192.0.2.2", 81);
 
     ControllerProperty {
         controllers: &["endpointslice-mirroring"],
-        objects: vec![("services/x", service(json!({}))), written(&[])],
+        objects: vec![("services/x", service(json!({}))), endpoints_write(&[])],
         changes: vec![
-            written(&[]),
-            written(&[one.clone(), two.clone()]),
-            written(&[one]),
-            written(&[two]),
+            endpoints_write(&[]),
+            endpoints_write(&[one.clone(), two.clone()]),
+            endpoints_write(&[one]),
+            endpoints_write(&[two]),
         ],
         invariant: |_| {},
-        when_idle: |world| assert_eq!(in_slices(world), in_endpoints(world)),
+        when_idle: |world| assert_eq!(slice_addresses(world), endpoints_addresses(world)),
     }
     .check();
 }
@@ -94,11 +95,11 @@ fn pool_addresses_are_never_duplicated_or_leaked() {
     let objects = ["services/x", "services/y", "services/z"]
         .map(|path| (path, service(json!({"type": "LoadBalancer"}))));
     fn assigned_ips(world: &SimulatedCluster) -> Vec<&str> {
-        let all = world
+        let ingresses = world
             .list("services")
             .into_iter()
             .flat_map(|s| items(&s["status"]["loadBalancer"]["ingress"]));
-        sorted(all.map(|point| &point["ip"]))
+        sorted(ingresses.map(|ingress| &ingress["ip"]))
     }
 
     ControllerProperty {
@@ -107,6 +108,7 @@ fn pool_addresses_are_never_duplicated_or_leaked() {
         objects: objects.into(),
         invariant: |world| assert!(assigned_ips(world).is_sorted_by(|a, b| a < b)),
         when_idle: |world| {
+            // The pool has two addresses.
             assert_eq!(assigned_ips(world).len(), world.list("services").len().min(2))
         },
     }
@@ -128,9 +130,9 @@ fn service_cidr_outlives_its_addresses() {
         objects,
         invariant: |_| {},
         when_idle: |world| {
-            for range in world.list("servicecidrs") {
-                assert_ne!(is_ready(range), is_terminating(range));
-                assert!(is_ready(range) || !world.list("ipaddresses").is_empty());
+            for service_cidr in world.list("servicecidrs") {
+                assert_ne!(is_ready(service_cidr), is_terminating(service_cidr));
+                assert!(is_ready(service_cidr) || !world.list("ipaddresses").is_empty());
             }
         },
     }
@@ -159,6 +161,7 @@ fn nodes_get_unique_cidrs_and_unready_nodes_are_evicted() {
         when_idle: |world| {
             assert_eq!(pod_cidrs(world).len(), world.list("nodes").len());
             for node in world.list("nodes") {
+                // A node that is not ready has one `NoSchedule` and one `NoExecute` taint.
                 assert_eq!(
                     items(&node["spec"]["taints"]).len(),
                     if is_ready(node) { 0 } else { 2 },
@@ -182,14 +185,15 @@ fn volume(size: &str) -> Value {
 
 #[test]
 fn volumes_bind_once_and_protection_is_released() {
-    let uses = json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "small"}}]});
+    let pod_spec =
+        json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "small"}}]});
     let objects = vec![
         ("persistentvolumes/one", volume("1Gi")),
         ("persistentvolumes/two", volume("2Gi")),
         ("persistentvolumeclaims/small", claim("1Gi")),
         ("persistentvolumeclaims/large", claim("2Gi")),
         ("volumeattributesclasses/x", json!({"driverName": "d", "parameters": {"k": "v"}})),
-        ("pods/p", with_spec(pod("one"), uses)),
+        ("pods/p", with_spec(pod("one"), pod_spec)),
     ];
 
     ControllerProperty {
@@ -208,14 +212,21 @@ fn volumes_bind_once_and_protection_is_released() {
         when_idle: |world| {
             for claim in world.list("persistentvolumeclaims") {
                 let volume = world.get("persistentvolumes", text(&claim["spec"]["volumeName"]));
-                let is_own = volume["spec"]["claimRef"]["uid"] == claim["metadata"]["uid"];
-                assert_eq!(claim["status"]["phase"] == "Bound", is_own, "{claim} {volume}");
+                let refers_to_claim = volume["spec"]["claimRef"]["uid"] == claim["metadata"]["uid"];
+                // A claim is `Bound` exactly when its volume refers back to it.
+                assert_eq!(
+                    claim["status"]["phase"] == "Bound",
+                    refers_to_claim,
+                    "{claim} {volume}"
+                );
 
+                // Only a claim that a pod uses may remain terminating.
                 assert!(
                     !is_terminating(claim)
                         || (name(claim) == "small" && !world.list("pods").is_empty())
                 );
 
+                // No claim waits while a large enough volume is available.
                 assert!(
                     claim["status"]["phase"] != "Pending"
                         || is_terminating(claim)
@@ -223,6 +234,7 @@ fn volumes_bind_once_and_protection_is_released() {
                 );
             }
 
+            // Only a bound volume may remain terminating.
             assert!(
                 world
                     .list("persistentvolumes")
@@ -238,14 +250,14 @@ fn volumes_bind_once_and_protection_is_released() {
 
 #[test]
 fn single_attach_volume_is_on_one_node_that_needs_it() {
-    let user = |node| {
+    let pod_on_node = |node| {
         with_spec(
             pod("one"),
             json!({"nodeName": node, "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "x"}}]}),
         )
     };
 
-    let pods = vec![("pods/p", user("a")), ("pods/q", user("b"))];
+    let pods = vec![("pods/p", pod_on_node("a")), ("pods/q", pod_on_node("b"))];
     ControllerProperty {
         controllers: &["persistentvolume-attach-detach"],
         changes: deletions(&pods),
@@ -259,11 +271,11 @@ fn single_attach_volume_is_on_one_node_that_needs_it() {
         .concat(),
         invariant: |world| assert!(world.list("volumeattachments").len() <= 1),
         when_idle: |world| {
-            let attached = world.list("volumeattachments");
+            let attachments = world.list("volumeattachments");
             let pods = active_pods(world);
-            assert_eq!(attached.is_empty(), pods.is_empty());
-            assert!(attached.iter().all(|at| {
-                pods.iter().any(|pod| pod["spec"]["nodeName"] == at["spec"]["nodeName"])
+            assert_eq!(attachments.is_empty(), pods.is_empty());
+            assert!(attachments.iter().all(|attachment| {
+                pods.iter().any(|pod| pod["spec"]["nodeName"] == attachment["spec"]["nodeName"])
             }));
         },
     }
@@ -273,12 +285,12 @@ fn single_attach_volume_is_on_one_node_that_needs_it() {
 #[test]
 fn local_path_claim_reaches_requested_size() {
     let class = json!({"provisioner": persistent_volume::PROVISIONER, "allowVolumeExpansion": true, "volumeBindingMode": "WaitForFirstConsumer"});
-    let mut first = with_spec(claim("1Gi"), json!({"storageClassName": "x"}));
-    first["metadata"] = json!({"annotations": {"volume.kubernetes.io/selected-node": "a"}});
+    let mut initial_claim = with_spec(claim("1Gi"), json!({"storageClassName": "x"}));
+    initial_claim["metadata"] = json!({"annotations": {"volume.kubernetes.io/selected-node": "a"}});
 
     ControllerProperty {
         controllers: &["persistentvolume-expander"],
-        objects: vec![("storageclasses/x", class), ("persistentvolumeclaims/x", first)],
+        objects: vec![("storageclasses/x", class), ("persistentvolumeclaims/x", initial_claim)],
         changes: vec![
             ("persistentvolumeclaims/x", claim("2Gi")),
             ("persistentvolumeclaims/x", json!({})),
@@ -300,11 +312,11 @@ fn a_pod_gets_one_claim_of_each_template() {
         "volumes": [{"name": "v", "ephemeral": {"volumeClaimTemplate": claim("1Gi")}}]});
 
     fn owned_count(world: &SimulatedCluster, resource: &str) -> usize {
-        let pod = &world.get("pods", "p")["metadata"]["uid"];
+        let pod_uid = &world.get("pods", "p")["metadata"]["uid"];
         world
             .list(resource)
             .iter()
-            .filter(|claim| claim["metadata"]["ownerReferences"][0]["uid"] == *pod)
+            .filter(|claim| claim["metadata"]["ownerReferences"][0]["uid"] == *pod_uid)
             .count()
     }
 
@@ -388,7 +400,7 @@ fn no_pod_keeps_a_no_execute_tainted_device() {
     let claim = json!({"spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "c"}}]}},
         "status": {"allocation": {"devices": {"results": results}},
             "reservedFor": [{"apiGroup": "a.io", "resource": "others", "name": "o", "uid": "o"}]}});
-    let uses =
+    let pod_spec =
         json!({"nodeName": "a", "resourceClaims": [{"name": "d", "resourceClaimName": "x"}]});
 
     ControllerProperty {
@@ -396,7 +408,7 @@ fn no_pod_keeps_a_no_execute_tainted_device() {
         objects: vec![
             slice("NoSchedule"),
             ("resourceclaims/x", claim),
-            ("pods/p", with_spec(pod("one"), uses)),
+            ("pods/p", with_spec(pod("one"), pod_spec)),
         ],
         changes: vec![slice("NoSchedule"), slice("NoExecute")],
         invariant: |_| {},
@@ -422,8 +434,8 @@ fn only_approved_valid_csrs_are_signed() {
         ("certificatesigningrequests/bad", request("server auth")),
     ];
 
-    let at = "2030-01-01T00:00:00Z";
-    let approved = json!({"status": {"conditions": [{"type": "Approved", "status": "True", "lastUpdateTime": at, "lastTransitionTime": at}]}});
+    let timestamp = "2030-01-01T00:00:00Z";
+    let approved = json!({"status": {"conditions": [{"type": "Approved", "status": "True", "lastUpdateTime": timestamp, "lastTransitionTime": timestamp}]}});
     ControllerProperty {
         controllers: &["certificatesigningrequest-signing"],
         changes: objects

@@ -31,14 +31,18 @@ pub(crate) struct ControllerProperty {
     pub(crate) when_idle: fn(&SimulatedCluster),
 }
 
+/// One step of a random history. Indexes are taken modulo the number of candidates.
 #[derive(Debug, Clone)]
 enum Step {
     Reconcile(usize),
+    /// Reconciles a queued key, but crashes after the given number of actions.
     CrashAfter(usize, usize),
     RunUntilIdle,
     Change(usize),
+    /// Creates each initial object that does not exist.
     Recreate,
     Pod(usize, PodEvent),
+    /// Advances the clock by this many seconds.
     Wait(u64),
 }
 
@@ -56,6 +60,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     use PodEvent::{Deleted, Failed, Proceeds, Succeeded, Unready};
     let pod_events =
         prop::sample::select(&[Proceeds, Proceeds, Unready, Failed, Succeeded, Deleted][..]);
+    // 840 is divisible by 1 to 8, so indexes into short lists are uniform.
     let any = || 0..840_usize;
 
     let step = prop_oneof![
@@ -113,9 +118,10 @@ impl ControllerProperty {
     }
 
     fn apply_step(&self, step: &Step, world: &mut SimulatedCluster) {
-        let mut write = |(path, change): &Write, is_new: bool| {
+        // Creations apply only to missing objects, and changes only to existing ones.
+        let mut write = |(path, change): &Write, is_create: bool| {
             let (resource, name) = path.split_once('/').unwrap();
-            if world.get(resource, name).is_null() == is_new {
+            if world.get(resource, name).is_null() == is_create {
                 world.write(resource, name, change);
             }
         };
@@ -128,6 +134,8 @@ impl ControllerProperty {
             Step::Pod(which, event) => apply_pod_event(world, which, event),
             Step::Wait(seconds) => world.advance(seconds),
             Step::RunUntilIdle => {
+                // The cluster is idle if the queue is empty, and stays empty after every pod has
+                // made progress.
                 let is_idle = |round| {
                     !self.reconcile_one(world, round, usize::MAX) && {
                         (0..world.list("pods").len())
@@ -146,20 +154,22 @@ impl ControllerProperty {
         }
     }
 
+    /// Reconciles one queued key, executing at most `max_actions` actions. Returns `false` if the
+    /// queue is empty.
     fn reconcile_one(
         &self,
         world: &mut SimulatedCluster,
         index: usize,
-        actions_max: usize,
+        max_actions: usize,
     ) -> bool {
         let work = world.dequeue(index);
         match &work {
-            Some(work) if world.check_convergence && actions_max == usize::MAX => {
+            Some(work) if world.check_convergence && max_actions == usize::MAX => {
                 converge(world, work, self.invariant)
             }
             Some(work) => {
                 let plan = world.plan(work);
-                world.execute_plan(work, plan, actions_max);
+                world.execute_plan(work, plan, max_actions);
             }
             None => {}
         }
@@ -170,13 +180,15 @@ impl ControllerProperty {
 }
 
 /// Simulates what the scheduler, the node agent or a user does to a pod.
-fn apply_pod_event(world: &mut SimulatedCluster, which: usize, event: PodEvent) {
+fn apply_pod_event(world: &mut SimulatedCluster, index: usize, event: PodEvent) {
     let pods = world.list("pods");
-    let Some(pod) = pods.get(which % pods.len().max(1)).copied().cloned() else { return };
+    let Some(pod) = pods.get(index % pods.len().max(1)).copied().cloned() else { return };
+    // A daemon pod names its node through node affinity.
     let required =
         &pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-    let wanted = &required["nodeSelectorTerms"][0]["matchFields"][0]["values"][0];
-    let node = pod["spec"]["nodeName"].as_str().or(wanted.as_str()).unwrap_or("a");
+    let affinity_node = &required["nodeSelectorTerms"][0]["matchFields"][0]["values"][0];
+    let node = pod["spec"]["nodeName"].as_str().or(affinity_node.as_str()).unwrap_or("a");
+    // Derive a unique IP address from the counter at the end of the UID.
     let number: u32 = text(&pod["metadata"]["uid"])[24..].parse().unwrap();
     let ip = std::net::Ipv4Addr::from(10 << 24 | number);
 
@@ -214,9 +226,10 @@ pub(crate) fn pod(image: &str) -> Value {
     json!({"metadata": {"labels": {"app": "x"}}, "spec": {"containers": [{"name": "c", "image": image}]}})
 }
 
-/// Returns `object` with the fields of `more` added to its spec.
-pub(crate) fn with_spec(mut object: Value, more: Value) -> Value {
-    more.as_object()
+/// Returns `object` with the fields of `overrides` added to its spec.
+pub(crate) fn with_spec(mut object: Value, overrides: Value) -> Value {
+    overrides
+        .as_object()
         .into_iter()
         .flatten()
         .for_each(|(key, value)| object["spec"][key] = value.clone());
@@ -257,6 +270,7 @@ pub(crate) fn is_terminal(pod: &Value) -> bool {
 
 /// Returns the application's pods that are neither terminal nor terminating.
 pub(crate) fn active_pods(world: &SimulatedCluster) -> Vec<&Value> {
-    let own = world.list("pods").into_iter().filter(|pod| pod["metadata"]["labels"]["app"] == "x");
-    own.filter(|pod| !is_terminal(pod) && !is_terminating(pod)).collect()
+    let app_pods =
+        world.list("pods").into_iter().filter(|pod| pod["metadata"]["labels"]["app"] == "x");
+    app_pods.filter(|pod| !is_terminal(pod) && !is_terminating(pod)).collect()
 }

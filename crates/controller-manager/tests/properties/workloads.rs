@@ -7,20 +7,22 @@ use serde_json::{Value, json};
 use crate::property::*;
 use crate::world::SimulatedCluster;
 
-fn set(more: Value) -> Value {
+/// Returns a workload with a selector and a pod template, plus the spec fields in `spec_overrides`.
+fn workload(spec_overrides: Value) -> Value {
     with_spec(
         json!({"spec": {"selector": {"matchLabels": {"app": "x"}}, "template": pod("one")}}),
-        more,
+        spec_overrides,
     )
 }
 
-fn specs(path: &'static str, changes: Value) -> Vec<Write> {
+/// Returns one write to `path` for each spec patch in the array `changes`.
+fn spec_writes(path: &'static str, changes: Value) -> Vec<Write> {
     items(&changes).map(|spec| (path, json!({"spec": spec}))).collect()
 }
 
 /// Returns writes that scale to at most four replicas and change the template.
 fn scale_and_rollout_writes(path: &'static str) -> Vec<Write> {
-    specs(
+    spec_writes(
         path,
         json!([{"replicas": 0}, {"replicas": 2}, {"replicas": 4}, {"template": pod("one")}, {"template": pod("two")}, {"template": pod("three")}]),
     )
@@ -28,12 +30,12 @@ fn scale_and_rollout_writes(path: &'static str) -> Vec<Write> {
 
 fn assert_fully_available(world: &SimulatedCluster, resource: &str) {
     let set = world.get(resource, "x");
-    let found = [
+    let counts = [
         active_pods(world).len(),
         count(&set["status"]["readyReplicas"]),
         count(&set["status"]["availableReplicas"]),
     ];
-    assert_eq!(found, [count(&set["spec"]["replicas"]); 3], "{set}");
+    assert_eq!(counts, [count(&set["spec"]["replicas"]); 3], "{set}");
     assert_eq!(set["status"]["observedGeneration"], set["metadata"]["generation"]);
 }
 
@@ -50,7 +52,7 @@ fn replica_set_reaches_replicas_including_adopted_pods() {
     ControllerProperty {
         controllers: &["replicaset"],
         objects: vec![
-            ("replicasets/x", set(json!({"minReadySeconds": 5}))),
+            ("replicasets/x", workload(json!({"minReadySeconds": 5}))),
             ("pods/stray", pod("one")),
         ],
         changes: [scale_and_rollout_writes("replicasets/x"), vec![label("x"), label("y")]].concat(),
@@ -64,7 +66,7 @@ fn replica_set_reaches_replicas_including_adopted_pods() {
 fn replication_controller_reaches_replicas() {
     ControllerProperty {
         controllers: &["replicationcontroller"],
-        objects: vec![("replicationcontrollers/x", set(json!({"selector": {"app": "x"}})))],
+        objects: vec![("replicationcontrollers/x", workload(json!({"selector": {"app": "x"}})))],
         changes: scale_and_rollout_writes("replicationcontrollers/x"),
         invariant: |world| assert!(active_pods(world).len() <= 4),
         when_idle: |world| assert_fully_available(world, "replicationcontrollers"),
@@ -76,7 +78,10 @@ fn replication_controller_reaches_replicas() {
 fn deployment_respects_surge_and_history_limit() {
     ControllerProperty {
         controllers: &["deployment"],
-        objects: vec![("deployments/x", set(json!({"replicas": 4, "revisionHistoryLimit": 1})))],
+        objects: vec![(
+            "deployments/x",
+            workload(json!({"replicas": 4, "revisionHistoryLimit": 1})),
+        )],
         changes: scale_and_rollout_writes("deployments/x"),
         invariant: |world| {
             let sets = world.list("replicasets");
@@ -97,7 +102,7 @@ fn a_deployment_that_recreates_never_runs_two_revisions() {
         controllers: &["deployment"],
         objects: vec![(
             "deployments/x",
-            set(json!({"strategy": {"type": "Recreate", "rollingUpdate": null}})),
+            workload(json!({"strategy": {"type": "Recreate", "rollingUpdate": null}})),
         )],
         changes: scale_and_rollout_writes("deployments/x"),
         invariant: |world| {
@@ -127,7 +132,7 @@ fn stateful_set_has_all_ordinals_with_claims() {
             controllers: &["statefulset"],
             objects: vec![(
                 "statefulsets/x",
-                set(json!({"podManagementPolicy": policy, "volumeClaimTemplates": [claim]})),
+                workload(json!({"podManagementPolicy": policy, "volumeClaimTemplates": [claim]})),
             )],
             changes: scale_and_rollout_writes("statefulsets/x"),
             invariant: |world| {
@@ -152,23 +157,26 @@ fn stateful_set_has_all_ordinals_with_claims() {
 fn daemon_set_has_one_pod_per_eligible_node() {
     let surge = |surge: i32| json!({"updateStrategy": {"rollingUpdate": {"maxSurge": surge, "maxUnavailable": 1 - surge}}});
     let taints = json!([{"taints": [{"key": "k", "effect": "NoExecute"}]}, {"taints": null}]);
-    let rolls = json!([{"template": pod("one")}, {"template": pod("two")}, surge(0), surge(1)]);
+    let rollouts = json!([{"template": pod("one")}, {"template": pod("two")}, surge(0), surge(1)]);
 
     ControllerProperty {
         controllers: &["daemonset"],
-        objects: vec![("daemonsets/x", set(json!({})))],
-        changes: [specs("daemonsets/x", rolls), specs("nodes/b", taints)].concat(),
+        objects: vec![("daemonsets/x", workload(json!({})))],
+        changes: [spec_writes("daemonsets/x", rollouts), spec_writes("nodes/b", taints)].concat(),
         invariant: |world| assert!(active_pods(world).len() <= 2 * 2),
         when_idle: |world| {
             assert_rolled_out(world, "daemonsets");
-            let mut on: Vec<_> =
+            let mut pod_nodes: Vec<_> =
                 active_pods(world).iter().map(|pod| text(&pod["spec"]["nodeName"])).collect();
-            on.sort_unstable();
+            pod_nodes.sort_unstable();
 
-            let open =
+            let untainted_nodes =
                 world.list("nodes").into_iter().filter(|node| node["spec"]["taints"].is_null());
-            assert_eq!(on, Vec::from_iter(open.map(name)));
-            assert_eq!(count(&world.get("daemonsets", "x")["status"]["numberAvailable"]), on.len());
+            assert_eq!(pod_nodes, Vec::from_iter(untainted_nodes.map(name)));
+            assert_eq!(
+                count(&world.get("daemonsets", "x")["status"]["numberAvailable"]),
+                pod_nodes.len()
+            );
         },
     }
     .check();
@@ -185,15 +193,15 @@ fn job_runs_remaining_completions_and_releases_finalizers() {
         let job = json!({"template": job_template(), "manualSelector": true, "completions": 3, "backoffLimit": 2, "completionMode": mode});
         ControllerProperty {
             controllers: &["job", "job-orphaned-pods"],
-            objects: vec![("jobs/x", set(job)), ("pods/stray", stray.clone())],
-            changes: specs("jobs/x", json!([{"parallelism": 1}, {"parallelism": 2}, {"suspend": true}, {"suspend": false}])),
+            objects: vec![("jobs/x", workload(job)), ("pods/stray", stray.clone())],
+            changes: spec_writes("jobs/x", json!([{"parallelism": 1}, {"parallelism": 2}, {"suspend": true}, {"suspend": false}])),
             invariant: |world| assert!(active_pods(world).len() <= 2),
             when_idle: |world| {
                 let job = world.get("jobs", "x");
-                let left = 3_usize.saturating_sub(count(&job["status"]["succeeded"]));
+                let remaining = 3_usize.saturating_sub(count(&job["status"]["succeeded"]));
                 let is_stopped = has_condition(job, "Failed") || job["spec"]["suspend"] == true;
-                assert_eq!(active_pods(world).len(), if is_stopped { 0 } else { left.min(count(&job["spec"]["parallelism"])) }, "{job}");
-                assert!(is_stopped || has_condition(job, "Complete") == (left == 0), "{job}");
+                assert_eq!(active_pods(world).len(), if is_stopped { 0 } else { remaining.min(count(&job["spec"]["parallelism"])) }, "{job}");
+                assert!(is_stopped || has_condition(job, "Complete") == (remaining == 0), "{job}");
                 assert!(world.list("pods").iter().all(|pod| !is_terminal(pod) || pod["metadata"]["finalizers"].is_null()));
             },
         }
@@ -216,7 +224,7 @@ fn forbid_cron_job_never_has_two_active_jobs() {
     ControllerProperty {
         controllers: &["cronjob"],
         objects: vec![("cronjobs/x", json!({"spec": spec}))],
-        changes: specs(
+        changes: spec_writes(
             "cronjobs/x",
             json!([{"suspend": true}, {"suspend": false}, {"schedule": "*/2 * * * *"}]),
         ),
@@ -233,27 +241,30 @@ fn forbid_cron_job_never_has_two_active_jobs() {
 
 #[test]
 fn pdb_allows_disruptions_above_min_available() {
-    let budget = json!({"spec": {"minAvailable": 1, "selector": {"matchLabels": {"app": "x"}}}});
+    let pdb = json!({"spec": {"minAvailable": 1, "selector": {"matchLabels": {"app": "x"}}}});
     let long_ago = "2020-01-01T00:00:00Z";
-    let marked = json!([{"type": "DisruptionTarget", "status": "True", "lastTransitionTime": long_ago}, {"type": "Ready", "status": "True"}]);
-    let budgets =
-        specs("poddisruptionbudgets/x", json!([{"minAvailable": 1}, {"minAvailable": 3}]));
+    let stale_conditions = json!([{"type": "DisruptionTarget", "status": "True", "lastTransitionTime": long_ago}, {"type": "Ready", "status": "True"}]);
+    let pdb_writes =
+        spec_writes("poddisruptionbudgets/x", json!([{"minAvailable": 1}, {"minAvailable": 3}]));
 
     ControllerProperty {
         controllers: &["disruption", "stale-disruption"],
-        objects: vec![("statefulsets/x", set(json!({}))), ("poddisruptionbudgets/x", budget)],
+        objects: vec![("statefulsets/x", workload(json!({}))), ("poddisruptionbudgets/x", pdb)],
         changes: [
             scale_and_rollout_writes("statefulsets/x"),
-            budgets,
-            vec![("pods/x-0", json!({"status": {"phase": "Running", "conditions": marked}}))],
+            pdb_writes,
+            vec![(
+                "pods/x-0",
+                json!({"status": {"phase": "Running", "conditions": stale_conditions}}),
+            )],
         ]
         .concat(),
         invariant: |_| {},
         when_idle: |world| {
-            let budget = world.get("poddisruptionbudgets", "x");
-            let spare =
-                active_pods(world).len().saturating_sub(count(&budget["spec"]["minAvailable"]));
-            assert_eq!(count(&budget["status"]["disruptionsAllowed"]), spare);
+            let pdb = world.get("poddisruptionbudgets", "x");
+            let expected_allowed =
+                active_pods(world).len().saturating_sub(count(&pdb["spec"]["minAvailable"]));
+            assert_eq!(count(&pdb["status"]["disruptionsAllowed"]), expected_allowed);
             assert!(!has_condition(world.get("pods", "x-0"), "DisruptionTarget"));
         },
     }

@@ -34,6 +34,7 @@ pub(crate) struct SimulatedCluster {
     cache: Cache,
     clock: Clock,
     queue: Arc<Mutex<BTreeSet<WorkItem>>>,
+    /// Requeued work, ordered by the monotonic time at which it is due.
     delayed: BTreeSet<(Duration, WorkItem)>,
     /// Whether each key is reconciled to convergence without interleaving.
     pub(crate) check_convergence: bool,
@@ -42,10 +43,11 @@ pub(crate) struct SimulatedCluster {
 }
 
 fn find_resource(resource: &str) -> &'static Resource {
-    CATALOG.all().iter().find(|row| row.plural == resource).expect(resource)
+    CATALOG.all().iter().find(|api_resource| api_resource.plural == resource).expect(resource)
 }
 
-fn tree(value: &Value) -> Tree {
+/// Converts a `serde_json` value to the API server's own JSON type.
+fn to_tree(value: &Value) -> Tree {
     apimachinery::codec::json::parse(value.to_string().as_bytes()).unwrap()
 }
 
@@ -57,10 +59,13 @@ impl SimulatedCluster {
         NodeHealthTracker::start(&cache, &clock);
 
         let queue = Arc::<Mutex<BTreeSet<WorkItem>>>::default();
-        for (number, ControllerDescriptor { controller, .. }) in CONTROLLERS.iter().enumerate() {
+        for (controller_index, ControllerDescriptor { controller, .. }) in
+            CONTROLLERS.iter().enumerate()
+        {
             let queue = queue.clone();
-            controller
-                .add_event_handlers(&cache, move |_, key| queue.lock().extend([(number, key)]));
+            controller.add_event_handlers(&cache, move |_, key| {
+                queue.lock().extend([(controller_index, key)])
+            });
         }
 
         let (objects, delayed, acted) = Default::default();
@@ -68,7 +73,11 @@ impl SimulatedCluster {
     }
 
     pub(crate) fn list(&self, resource: &str) -> Vec<&Value> {
-        self.objects.iter().filter(|((of, _), _)| of == resource).map(|(_, one)| one).collect()
+        self.objects
+            .iter()
+            .filter(|((plural, _), _)| plural == resource)
+            .map(|(_, object)| object)
+            .collect()
     }
 
     /// Returns an object, or null if it does not exist.
@@ -82,13 +91,13 @@ impl SimulatedCluster {
 
     /// Creates or merge-patches an object, including its status. `null` deletes it.
     pub(crate) fn write(&mut self, resource: &str, name: &str, change: &Value) {
-        let row = find_resource(resource);
-        let old = tree(self.get(resource, name));
+        let api_resource = find_resource(resource);
+        let old = to_tree(self.get(resource, name));
         if change.is_null() {
-            return self.delete(row, name, None);
+            return self.delete(api_resource, name, None);
         }
 
-        if row.kind == "PersistentVolumeClaim"
+        if api_resource.kind == "PersistentVolumeClaim"
             && old["status"]["phase"].text() == "Pending"
             && change["spec"].is_object()
         {
@@ -96,12 +105,12 @@ impl SimulatedCluster {
         }
 
         let mut new = if old.is_null() {
-            self.prepare_new_object(row, &json!({"metadata": {"name": name}}))
+            self.prepare_new_object(api_resource, &json!({"metadata": {"name": name}}))
         } else {
             old.clone()
         };
-        patch::merge::apply(&mut new, tree(change));
-        api::defaults::finalize_for_storage(&mut new, row);
+        patch::merge::apply(&mut new, to_tree(change));
+        api::defaults::finalize_for_storage(&mut new, api_resource);
 
         if !old.is_null() && new["spec"] != old["spec"] {
             apimachinery::meta::set_field(
@@ -111,14 +120,14 @@ impl SimulatedCluster {
             );
         }
 
-        self.store(row, new);
+        self.store(api_resource, new);
     }
 
-    fn prepare_new_object(&self, row: &Resource, body: &Value) -> Tree {
-        let mut new = tree(body);
+    fn prepare_new_object(&self, api_resource: &Resource, body: &Value) -> Tree {
+        let mut new = to_tree(body);
         let uid = format!("00000000-0000-4000-8000-{:012}", self.revision);
-        new.set("apiVersion", row.api_version());
-        new.set("kind", row.kind.as_ref());
+        new.set("apiVersion", api_resource.api_version());
+        new.set("kind", api_resource.kind.as_ref());
 
         // Add the finalizers that admission would add.
         for (kind, short) in [
@@ -126,40 +135,43 @@ impl SimulatedCluster {
             ("PersistentVolumeClaim", "pvc"),
             ("VolumeAttributesClass", "vac"),
         ] {
-            if row.kind == kind && new["metadata"]["finalizers"].is_null() {
+            if api_resource.kind == kind && new["metadata"]["finalizers"].is_null() {
                 apimachinery::meta::set_field(
                     &mut new,
                     "finalizers",
-                    tree(&json!([format!("kubernetes.io/{short}-protection")])),
+                    to_tree(&json!([format!("kubernetes.io/{short}-protection")])),
                 );
             }
         }
 
         let random = [0, 4, 8, 12, 16].map(|bits| (self.revision >> bits & 15) as u8);
-        let birth =
+        let create_context =
             strategy::CreateContext { uid: &uid, namespace: "ns", now: self.clock.now(), random };
-        strategy::prepare_for_create(&mut new, row, birth);
+        strategy::prepare_for_create(&mut new, api_resource, create_context);
 
         new
     }
 
-    fn delete(&mut self, row: &Resource, name: &str, grace_s: Option<i64>) {
-        let old = self.get(&row.plural, name);
+    /// Marks an object as terminating. By default, only a running pod gets a grace period.
+    fn delete(&mut self, api_resource: &Resource, name: &str, grace_s: Option<i64>) {
+        let old = self.get(&api_resource.plural, name);
         if old["metadata"]["deletionTimestamp"].is_null() && !old.is_null() {
-            let runs = old["status"]["phase"] == "Running";
-            let grace_s = grace_s.unwrap_or(i64::from(runs));
-            let mark =
+            let is_running = old["status"]["phase"] == "Running";
+            let grace_s = grace_s.unwrap_or(i64::from(is_running));
+            let deletion_fields =
                 json!({"deletionTimestamp": self.now(), "deletionGracePeriodSeconds": grace_s});
-            self.write(&row.plural, name, &json!({"metadata": mark}));
+            self.write(&api_resource.plural, name, &json!({"metadata": deletion_fields}));
         }
     }
 
-    fn store(&mut self, row: &Resource, new: Tree) {
+    /// Stores an object and notifies the cache. It is removed once it has no grace period and no
+    /// finalizers left.
+    fn store(&mut self, api_resource: &Resource, new: Tree) {
         let name = apimachinery::meta::name(&new).to_owned();
         let namespace = apimachinery::meta::namespace(&new).to_owned();
         let mut new: Value = serde_json::from_slice(&new.to_bytes()).unwrap();
 
-        if new == *self.get(&row.plural, &name) {
+        if new == *self.get(&api_resource.plural, &name) {
             return;
         }
 
@@ -169,14 +181,17 @@ impl SimulatedCluster {
 
         let removed = meta["deletionGracePeriodSeconds"] == 0 && meta["finalizers"].is_null();
         let uid = meta["uid"].clone();
-        let key = (row.plural.to_string(), name.clone());
+        let key = (api_resource.plural.to_string(), name.clone());
         let json = new.to_string().into();
         drop(if removed { self.objects.remove(&key) } else { self.objects.insert(key, new) });
 
         let object =
             Some(Object { name, namespace, revision: self.revision, json, ..Object::default() });
         let r#type = if removed { Type::Deleted } else { Type::Modified }.into();
-        self.cache.apply_event(&row.kind, WatchEvent { r#type, object, ..WatchEvent::default() });
+        self.cache.apply_event(
+            &api_resource.kind,
+            WatchEvent { r#type, object, ..WatchEvent::default() },
+        );
 
         // Stand in for the garbage collector.
         let dependents = self
@@ -190,38 +205,43 @@ impl SimulatedCluster {
     }
 
     /// Removes one item from the work queue.
-    pub(crate) fn dequeue(&self, which: usize) -> Option<WorkItem> {
+    pub(crate) fn dequeue(&self, index: usize) -> Option<WorkItem> {
         let mut queue = self.queue.lock();
-        let work = queue.iter().nth(which % queue.len().max(1)).cloned()?;
+        let work = queue.iter().nth(index % queue.len().max(1)).cloned()?;
         queue.take(&work)
     }
 
-    pub(crate) fn plan(&self, (number, key): &WorkItem) -> Plan {
-        (CONTROLLERS[*number].controller.reconcile)(&self.cache, key, None, self.clock.now())
-            .unwrap_or_default()
+    pub(crate) fn plan(&self, (controller_index, key): &WorkItem) -> Plan {
+        (CONTROLLERS[*controller_index].controller.reconcile)(
+            &self.cache,
+            key,
+            None,
+            self.clock.now(),
+        )
+        .unwrap_or_default()
     }
 
     /// Returns the objects that are not terminating, by UID and without their status.
     pub(crate) fn snapshot(&self) -> Value {
-        let mut all = json!({});
-        for one in self.objects.values().filter(|one| !is_terminating(one)) {
-            let uid = text(&one["metadata"]["uid"]);
-            all[uid] = one.clone();
-            all[uid]["status"] = Value::Null;
+        let mut objects_by_uid = json!({});
+        for object in self.objects.values().filter(|object| !is_terminating(object)) {
+            let uid = text(&object["metadata"]["uid"]);
+            objects_by_uid[uid] = object.clone();
+            objects_by_uid[uid]["status"] = Value::Null;
         }
 
-        all
+        objects_by_uid
     }
 
-    /// Executes a plan, simulating a crash after `actions_max` actions.
-    pub(crate) fn execute_plan(&mut self, work: &WorkItem, plan: Plan, actions_max: usize) {
+    /// Executes a plan, simulating a crash after `max_actions` actions.
+    pub(crate) fn execute_plan(&mut self, work: &WorkItem, plan: Plan, max_actions: usize) {
         let controller = &CONTROLLERS[work.0].controller;
         self.delayed
             .extend(plan.requeue_after.map(|wait| (self.clock.monotonic() + wait, work.clone())));
 
         for (nth, action) in plan.actions.into_iter().enumerate() {
             self.acted.insert(controller.name);
-            if nth >= actions_max || !self.execute(action.op) {
+            if nth >= max_actions || !self.execute(action.op) {
                 self.queue.lock().insert(work.clone());
                 break;
             }
@@ -232,18 +252,19 @@ impl SimulatedCluster {
     fn execute(&mut self, op: Op) -> bool {
         let (kind, key, is_status, patch) = match op {
             Op::Event { .. } => return true,
-            Op::Delete { kind, key, options: how } => {
-                self.delete(find_resource(&kind.resource), &key.name, how.grace_period_seconds);
+            Op::Delete { kind, key, options } => {
+                self.delete(find_resource(&kind.resource), &key.name, options.grace_period_seconds);
                 return true;
             }
             Op::Create { kind, body, .. } => {
-                let row = find_resource(&kind.resource);
-                let new = self.prepare_new_object(row, &body);
-                let errors = validation::validate_create(row, &new);
+                let api_resource = find_resource(&kind.resource);
+                let new = self.prepare_new_object(api_resource, &body);
+                let errors = validation::validate_create(api_resource, &new);
                 assert!(errors.is_empty(), "{body}: {errors:?}");
 
-                let is_free = self.get(&row.plural, apimachinery::meta::name(&new)).is_null();
-                return is_free.then(|| self.store(row, new)).is_some();
+                let is_free =
+                    self.get(&api_resource.plural, apimachinery::meta::name(&new)).is_null();
+                return is_free.then(|| self.store(api_resource, new)).is_some();
             }
             Op::Status { kind, key, resource_version, mut patch, .. } => {
                 patch["metadata"] = json!({"resourceVersion": resource_version});
@@ -254,32 +275,33 @@ impl SimulatedCluster {
             }
         };
 
-        let row = find_resource(&kind.resource);
-        let old = tree(self.get(&kind.resource, &key.name));
+        let api_resource = find_resource(&kind.resource);
+        let old = to_tree(self.get(&kind.resource, &key.name));
         let mut new = old.clone();
 
         match &patch {
             _ if old.is_null() => return false,
-            Patch::Merge(change) => patch::merge::apply(&mut new, tree(change)),
+            Patch::Merge(change) => patch::merge::apply(&mut new, to_tree(change)),
             Patch::Strategic(change) => {
-                new = patch::strategic::apply(new, &tree(change), &row.schema).unwrap()
+                new = patch::strategic::apply(new, &to_tree(change), &api_resource.schema).unwrap()
             }
             other => panic!("unsupported patch type: {other:?}"),
         }
 
+        // A patch that carries a stale `resourceVersion` conflicts.
         if new["metadata"]["resourceVersion"] != old["metadata"]["resourceVersion"] {
             return false;
         }
 
         let errors = if is_status {
-            strategy::prepare_for_status_update(&mut new, &old, row);
-            validation::validate_status_update(row, &new, &old)
+            strategy::prepare_for_status_update(&mut new, &old, api_resource);
+            validation::validate_status_update(api_resource, &new, &old)
         } else {
-            strategy::prepare_for_update(&mut new, &old, row);
-            validation::validate_update(row, &new, &old)
+            strategy::prepare_for_update(&mut new, &old, api_resource);
+            validation::validate_update(api_resource, &new, &old)
         };
         assert!(errors.is_empty(), "{kind} {patch:?}: {errors:?}");
-        self.store(row, new);
+        self.store(api_resource, new);
 
         true
     }
@@ -297,11 +319,11 @@ impl SimulatedCluster {
 
     /// Returns the writes that controllers would make if woken. Any entry is a missed wakeup.
     pub(crate) fn pending_writes(&self) -> Vec<(&str, Op)> {
-        let all = CONTROLLERS.iter().flat_map(|ControllerDescriptor { controller, .. }| {
+        let writes = CONTROLLERS.iter().flat_map(|ControllerDescriptor { controller, .. }| {
             let plan = |key| (controller.reconcile)(&self.cache, &key, None, self.clock.now());
             let plans = controller.keys(&self.cache).into_iter().filter_map(plan);
             plans.flat_map(|plan| plan.actions).map(|action| (controller.name, action.op))
         });
-        all.filter(|(_, op)| !matches!(op, Op::Event { .. })).collect()
+        writes.filter(|(_, op)| !matches!(op, Op::Event { .. })).collect()
     }
 }

@@ -20,9 +20,9 @@ const FRAME_HEADER_BYTES: usize = 9;
 
 /// The maximum frame size. The server never advertises a larger one.
 const MAX_FRAME_BYTES: usize = 16 << 10;
-const HEADERS: u8 = 1;
-const PADDED: u8 = 0x8;
-const PRIORITY: u8 = 0x20;
+const FRAME_TYPE_HEADERS: u8 = 1;
+const FLAG_PADDED: u8 = 0x8;
+const FLAG_PRIORITY: u8 = 0x20;
 
 /// The index of `:authority` in the HPACK static table.
 const AUTHORITY_INDEX: usize = 1;
@@ -101,6 +101,8 @@ impl FrameRewriter {
         }
     }
 
+    /// Inspects the frame at `offset`, and repairs it if it is a HEADERS frame. Returns as `step`
+    /// does.
     fn process_frame(&mut self, offset: usize, out: &mut Vec<u8>) -> Option<usize> {
         let buffered = &self.buffered[offset..];
         let head: [u8; FRAME_HEADER_BYTES] = buffered.get(..FRAME_HEADER_BYTES)?.try_into().ok()?;
@@ -109,7 +111,10 @@ impl FrameRewriter {
         let flags = head[4];
 
         // The affected clients never send padded or prioritized HEADERS frames.
-        if kind != HEADERS || flags & (PADDED | PRIORITY) != 0 || length > MAX_FRAME_BYTES {
+        if kind != FRAME_TYPE_HEADERS
+            || flags & (FLAG_PADDED | FLAG_PRIORITY) != 0
+            || length > MAX_FRAME_BYTES
+        {
             self.state = State::Frames(FRAME_HEADER_BYTES + length);
             return Some(0);
         }
@@ -148,15 +153,15 @@ fn repair_header_block(block: &[u8]) -> Option<Vec<u8>> {
         };
 
         let is_literal = bits != 7 && bits != 5;
-        let (name, value_at) = decode_integer(block, offset, bits)?;
-        offset = value_at;
+        let (name_index, value_offset) = decode_integer(block, offset, bits)?;
+        offset = value_offset;
 
         if !is_literal {
             continue;
         }
 
-        let mut is_authority = name == AUTHORITY_INDEX;
-        if name == 0 {
+        let mut is_authority = name_index == AUTHORITY_INDEX;
+        if name_index == 0 {
             let (text, next) = decode_string(block, offset)?;
             is_authority = text == b":authority";
             offset = next;
@@ -171,6 +176,8 @@ fn repair_header_block(block: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
+/// Returns `block` with the string at `from..to` replaced by a sanitized `value`, or `None` if the
+/// authority is already valid.
 fn replace_authority(block: &[u8], from: usize, to: usize, mut value: Vec<u8>) -> Option<Vec<u8>> {
     if value.is_empty() || Authority::try_from(value.as_slice()).is_ok() {
         return None;
@@ -258,9 +265,9 @@ fn huffman_decode(bytes: &[u8]) -> Option<Vec<u8>> {
     loop {
         let mut code = 0_usize;
         let mut length = 0;
-        let mut first = 0_usize;
+        let mut first_code = 0_usize;
         let mut last_length = 0;
-        let mut found = None;
+        let mut symbol = None;
 
         for (code_length, symbols) in HUFFMAN_SYMBOLS {
             while length < code_length {
@@ -274,18 +281,18 @@ fn huffman_decode(bytes: &[u8]) -> Option<Vec<u8>> {
                 length += 1;
             }
 
-            first <<= code_length - last_length;
+            first_code <<= code_length - last_length;
             last_length = code_length;
-            found = code.checked_sub(first).and_then(|index| symbols.get(index));
+            symbol = code.checked_sub(first_code).and_then(|index| symbols.get(index));
 
-            if found.is_some() {
+            if symbol.is_some() {
                 break;
             }
 
-            first += symbols.len();
+            first_code += symbols.len();
         }
 
-        text.push(*found?);
+        text.push(*symbol?);
     }
 }
 
@@ -402,7 +409,7 @@ mod tests {
         let mut block = vec![0x83, 0x86, 0x84, 0x41];
         push_length(&mut block, authority.len());
         let rest = [&[0x40, 12][..], b"grpc-timeout", &[2], b"1S"].concat();
-        frame(HEADERS, &[&block, authority, &rest].concat())
+        frame(FRAME_TYPE_HEADERS, &[&block, authority, &rest].concat())
     }
 
     fn client_stream(authority: &[u8]) -> Vec<u8> {

@@ -138,7 +138,7 @@ fn pooled_channel(pool: ConnectionPool<tonic::transport::Channel>) -> Channel {
 
             // The stream is in use until the response body is dropped.
             let hold_permit = move |frame| {
-                let _held = &permit;
+                let _permit = &permit;
                 frame
             };
             Ok(response.map(|body| Body::new(body.map_frame(hold_permit))))
@@ -179,7 +179,7 @@ impl ServerList {
     /// Returns the server after `url`, wrapping around.
     fn next_after(&self, url: &str) -> Option<String> {
         let urls = self.0.read();
-        let index = urls.iter().position(|known| known == url).map_or(0, |index| index + 1);
+        let index = urls.iter().position(|candidate| candidate == url).map_or(0, |index| index + 1);
         urls.get(index).or_else(|| urls.first()).cloned()
     }
 }

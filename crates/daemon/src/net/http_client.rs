@@ -82,10 +82,10 @@ impl HttpEndpoint<'_> {
     fn connection_key(&self) -> anyhow::Result<ConnectionKey> {
         let uri: Uri = self.url.parse().with_context(|| format!("URL {:?}", self.url))?;
         let host = uri.host().context("the URL has no host")?.trim_matches(['[', ']']).to_owned();
-        let secure = uri.scheme_str() == Some("https");
-        let port = uri.port_u16().unwrap_or(if secure { 443 } else { 80 });
+        let is_https = uri.scheme_str() == Some("https");
+        let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
 
-        let tls = if secure {
+        let tls = if is_https {
             Some(self.tls.context("an https URL requires a CA certificate")?.clone())
         } else {
             None
@@ -194,7 +194,7 @@ impl ConnectionKey {
 /// Returns the host's trusted root CAs.
 fn system_roots() -> Arc<RootCertStore> {
     static SYSTEM_ROOTS: OnceLock<Arc<RootCertStore>> = OnceLock::new();
-    let read = || {
+    let load_roots = || {
         let mut roots = RootCertStore::empty();
         let loaded = rustls_native_certs::load_native_certs();
         for error in &loaded.errors {
@@ -205,7 +205,7 @@ fn system_roots() -> Arc<RootCertStore> {
         tracing::debug!(known = roots.len(), ignored, "loaded system CA certificates");
         Arc::new(roots)
     };
-    SYSTEM_ROOTS.get_or_init(read).clone()
+    SYSTEM_ROOTS.get_or_init(load_roots).clone()
 }
 
 /// Builds a rustls client configuration. An empty CA bundle means the system roots, and
@@ -289,7 +289,7 @@ impl ServerCertVerifier for Verifier {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
                 Ok(ServerCertVerified::assertion())
             }
-            verdict => verdict,
+            result => result,
         }
     }
 

@@ -113,7 +113,7 @@ impl StreamDriver {
                     tokio::spawn(job);
                 }
                 Poll::Ready(Some(job)) => self.jobs.push(AssertUnwindSafe(job).catch_unwind()),
-                end => break end.is_ready(),
+                poll => break poll.is_ready(),
             }
         };
         while let Poll::Ready(Some(_)) = self.jobs.poll_next_unpin(cx) {}

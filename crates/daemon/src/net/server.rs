@@ -40,8 +40,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// down resets all its watches at once.
 const MAX_PENDING_RESET_STREAMS: usize = 256;
 
-/// The HTTP/2 flow-control windows, per stream and per connection.
+/// The HTTP/2 flow-control window of one stream.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+/// The HTTP/2 flow-control window of one connection.
 const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 
 /// Maximum data buffered per stream for a slow client.

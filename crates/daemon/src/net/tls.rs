@@ -137,7 +137,7 @@ pub fn install_provider() {
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != preferred);
 
     // Another daemon in this process may have installed it already.
-    let _already = provider.install_default();
+    let _already_installed = provider.install_default();
 }
 
 /// Seeds the crypto provider's random number generator, which takes about 50 ms. Calling this

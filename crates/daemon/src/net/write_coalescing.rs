@@ -126,15 +126,15 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<I> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let bytes: usize = bufs.iter().map(|buf| buf.len()).sum();
-        let first = bufs.iter().find_map(|buf| buf.first());
+        let first_byte = bufs.iter().find_map(|buf| buf.first());
 
         // In HTTP/2, a server starts with a frame whose first length byte is zero, and a client
         // with the preface `PRI`. An HTTP/1 response starts with neither.
-        if this.is_http2.is_none() && first == Some(&b'P') {
+        if this.is_http2.is_none() && first_byte == Some(&b'P') {
             this.min_delay_polls = MAX_DELAY_POLLS;
         }
 
-        let is_http2 = *this.is_http2.get_or_insert(matches!(first, Some(0 | b'P')));
+        let is_http2 = *this.is_http2.get_or_insert(matches!(first_byte, Some(0 | b'P')));
         let is_direct = !is_http2 || bytes >= MAX_BUFFER_BYTES;
         if is_direct || this.buffer.len() == MAX_BUFFER_BYTES {
             ready!(this.write_buffer(cx))?;
@@ -157,20 +157,20 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<I> {
             return Pin::new(&mut this.io).poll_write_vectored(cx, bufs);
         }
 
-        let before = this.buffer.len();
-        let capacity = if before + bytes > INITIAL_BUFFER_BYTES {
+        let buffered_len = this.buffer.len();
+        let capacity = if buffered_len + bytes > INITIAL_BUFFER_BYTES {
             MAX_BUFFER_BYTES
         } else {
             INITIAL_BUFFER_BYTES
         };
-        this.buffer.reserve(capacity - before);
+        this.buffer.reserve(capacity - buffered_len);
 
         for buf in bufs.iter().flat_map(|buf| buf.chunks(MAX_COPY_BYTES)) {
             this.buffer.extend_from_slice(&buf[..buf.len().min(capacity - this.buffer.len())]);
         }
 
         this.has_new_data = true;
-        Poll::Ready(Ok(this.buffer.len() - before))
+        Poll::Ready(Ok(this.buffer.len() - buffered_len))
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -36,7 +36,8 @@ pub type ResolversByDomain = BTreeMap<String, Vec<SocketAddr>>;
 /// The forwarder and its response cache.
 pub(super) struct Forwarder {
     pub(super) servers: ResolversByDomain,
-    forwarded: Semaphore,
+    /// Limits the number of concurrent upstream queries.
+    query_permits: Semaphore,
     /// Cached responses with their expiry times.
     cache: Mutex<HashMap<(String, RecordType), (ResponseSections, Duration)>>,
     /// When each resolver last timed out.
@@ -55,7 +56,7 @@ impl ResponseSections {
         let is_answer = matches!(self.code, ResponseCode::NoError | ResponseCode::NXDomain);
         let cacheable = is_answer && self.records().count() <= CACHE_RECORDS_MAX;
         let ttls = self.records().map(|record| match &record.data {
-            RData::SOA(start) => record.ttl.min(start.minimum),
+            RData::SOA(soa) => record.ttl.min(soa.minimum),
             _ => record.ttl,
         });
 
@@ -69,17 +70,18 @@ impl Forwarder {
     pub(super) fn new(mut servers: ResolversByDomain, clock: Clock) -> Self {
         servers.retain(|_, servers| !servers.is_empty());
         let (cache, timed_out) = Default::default();
-        Self { servers, forwarded: Semaphore::new(FORWARDED_MAX), cache, timed_out, clock }
+        Self { servers, query_permits: Semaphore::new(FORWARDED_MAX), cache, timed_out, clock }
     }
 
     /// Resolves a query from the cache, or through the resolvers of the longest matching domain.
     pub(super) async fn resolve(&self, question: Question) -> ResponseSections {
         let key = (normalize_name(question.name()), question.query_type());
         let now = self.clock.monotonic();
-        let cached = self.cache.lock().get(&key).filter(|(_, until)| now < *until).cloned();
+        let cached =
+            self.cache.lock().get(&key).filter(|(_, expires_at)| now < *expires_at).cloned();
 
-        if let Some((mut sections, until)) = cached {
-            let remaining_s = u32::try_from(until.saturating_sub(now).as_secs()).unwrap_or(0);
+        if let Some((mut sections, expires_at)) = cached {
+            let remaining_s = u32::try_from(expires_at.saturating_sub(now).as_secs()).unwrap_or(0);
             sections.records().for_each(|record| record.ttl = remaining_s);
             return sections;
         }
@@ -100,6 +102,7 @@ impl Forwarder {
         sections
     }
 
+    /// Returns the resolvers of the longest domain that contains `name`.
     fn resolvers_for(&self, name: &str) -> Option<&Vec<SocketAddr>> {
         let domains = std::iter::successors(Some(name), |name| Some(name.split_once('.')?.1));
         domains.chain([""]).find_map(|domain| self.servers.get(domain))
@@ -111,7 +114,7 @@ impl Forwarder {
         servers: &[SocketAddr],
         question: Question,
     ) -> ResponseSections {
-        let Ok(_permit) = self.forwarded.try_acquire() else {
+        let Ok(_permit) = self.query_permits.try_acquire() else {
             tracing::warn!(most = FORWARDED_MAX, "too many concurrent upstream queries");
             return ResponseSections::failed(ResponseCode::ServFail);
         };
@@ -161,13 +164,13 @@ async fn exchange(server: SocketAddr, question: Question) -> anyhow::Result<Mess
     message.set_edns(edns);
 
     let bytes = message.to_vec().context("cannot encode query")?;
-    let any: SocketAddr = match server {
+    let bind_address: SocketAddr = match server {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
 
     // A new socket per query randomizes the source port, which makes spoofing hard.
-    let socket = UdpSocket::bind(any).await.context("cannot open socket")?;
+    let socket = UdpSocket::bind(bind_address).await.context("cannot open socket")?;
     socket.connect(server).await.context("connect")?;
     socket.send(&bytes).await.context("cannot send query")?;
 
@@ -198,6 +201,6 @@ async fn exchange(server: SocketAddr, question: Question) -> anyhow::Result<Mess
     Ok(response)
 }
 
-fn matches_query(response: &Message, question: &Message) -> bool {
-    response.metadata.id == question.metadata.id && response.queries == question.queries
+fn matches_query(response: &Message, query: &Message) -> bool {
+    response.metadata.id == query.metadata.id && response.queries == query.queries
 }

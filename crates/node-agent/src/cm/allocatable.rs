@@ -109,26 +109,30 @@ pub(crate) struct ThresholdMet {
     pub grace_seconds: Option<i64>,
 }
 
+/// Parses a map from signal name to threshold. `setting` names the config key in errors.
 fn parse_thresholds(
-    key: &str,
-    texts: &BTreeMap<String, String>,
+    setting: &str,
+    thresholds: &BTreeMap<String, String>,
 ) -> anyhow::Result<BTreeMap<EvictionSignal, Threshold>> {
     let parse_entry = |(name, text): (&String, &String)| {
-        let known = SIGNALS.iter().find(|(known, _)| known == name);
-        let (_, signal) = known.with_context(|| {
-            format!("{key}: {name:?} is not one of {}", SIGNALS.map(|(name, _)| name).join(", "))
+        let entry = SIGNALS.iter().find(|(entry, _)| entry == name);
+        let (_, signal) = entry.with_context(|| {
+            format!(
+                "{setting}: {name:?} is not one of {}",
+                SIGNALS.map(|(name, _)| name).join(", ")
+            )
         })?;
         let threshold = Threshold::parse(text);
 
         Ok((
             *signal,
             threshold.with_context(|| {
-                format!("{key}: {name}: {text:?} is neither a quantity nor a percentage")
+                format!("{setting}: {name}: {text:?} is neither a quantity nor a percentage")
             })?,
         ))
     };
 
-    texts.iter().map(parse_entry).collect()
+    thresholds.iter().map(parse_entry).collect()
 }
 
 impl NodeAllocatableConfig {
@@ -138,11 +142,11 @@ impl NodeAllocatableConfig {
     /// If a setting is invalid. The message names it.
     pub(crate) fn parse(config: AllocatableSettings<'_>) -> anyhow::Result<Self> {
         let mut reserved = [0_i64; 4];
-        for (key, list) in
+        for (key, reservations) in
             [("system_reserved", config.system_reserved), ("kube_reserved", config.kube_reserved)]
         {
-            for (name, text) in list {
-                let Some(index) = RESERVABLE_RESOURCES.iter().position(|known| known == name)
+            for (name, text) in reservations {
+                let Some(index) = RESERVABLE_RESOURCES.iter().position(|resource| resource == name)
                 else {
                     bail!("{key}: {name:?} is not one of {}", RESERVABLE_RESOURCES.join(", "));
                 };
@@ -161,7 +165,7 @@ impl NodeAllocatableConfig {
             reserved[0] = cpus * 1000;
         }
 
-        let graces = config.eviction_soft_grace_period_s;
+        let grace_periods = config.eviction_soft_grace_period_s;
         let mut soft = BTreeMap::new();
         for (signal, threshold) in parse_thresholds("eviction_soft", config.eviction_soft)? {
             let name = SIGNALS
@@ -169,14 +173,16 @@ impl NodeAllocatableConfig {
                 .find(|(_, candidate)| *candidate == signal)
                 .map_or("", |(name, _)| name);
 
-            let grace_seconds = graces.get(name);
+            let grace_seconds = grace_periods.get(name);
             let grace_seconds = grace_seconds.with_context(|| {
                 format!("eviction_soft_grace_period_s: a grace period is required for {name}")
             })?;
             soft.insert(signal, (threshold, Duration::from_secs((*grace_seconds).into())));
         }
 
-        if let Some(name) = graces.keys().find(|name| !config.eviction_soft.contains_key(*name)) {
+        if let Some(name) =
+            grace_periods.keys().find(|name| !config.eviction_soft.contains_key(*name))
+        {
             bail!("eviction_soft_grace_period_s: {name:?} has no threshold in eviction_soft");
         }
 
@@ -214,14 +220,18 @@ impl NodeAllocatableConfig {
     #[must_use]
     pub fn allocatable(&self, machine: &MachineInfo) -> [i64; 3] {
         let MachineInfo { cpus, memory_bytes, disk_bytes, .. } = *machine;
-        let memory = self.reserved_memory(memory_bytes);
+        let reserved_memory_bytes = self.reserved_memory(memory_bytes);
 
         // Memory reserved for huge pages is not available as regular memory.
-        let huge: i64 = machine.huge_pages.values().sum();
-        let disk =
+        let huge_page_bytes: i64 = machine.huge_pages.values().sum();
+        let reserved_disk_bytes =
             self.reserved[2].saturating_add(self.hard_threshold(EvictionSignal::Disk, disk_bytes));
-        [cpus * 1000 - self.reserved[0], memory_bytes - huge - memory, disk_bytes - disk]
-            .map(|remaining| remaining.max(0))
+        [
+            cpus * 1000 - self.reserved[0],
+            memory_bytes - huge_page_bytes - reserved_memory_bytes,
+            disk_bytes - reserved_disk_bytes,
+        ]
+        .map(|remaining| remaining.max(0))
     }
 
     /// Returns the bytes of memory that are not allocatable.
@@ -291,6 +301,7 @@ impl PressureTracker {
                 EvictionSignal::Pids => (machine.pids_free, machine.pids),
             };
 
+            // Track since when the soft threshold has been met without interruption.
             let threshold = allocatable_config.hard_threshold(signal, capacity);
             let soft = allocatable_config
                 .soft
@@ -316,6 +327,7 @@ impl PressureTracker {
             // Set the node condition without waiting for the grace period, so that no more pods are
             // scheduled.
             self.last_observed.extend(soft.map(|_| (signal, now)));
+            // A hard threshold evicts at once, and a soft one after its grace period.
             if capacity > 0 && available < threshold {
                 thresholds_met.push(ThresholdMet {
                     signal,
@@ -350,7 +362,7 @@ mod tests {
     use super::*;
     use crate::config::Config;
 
-    fn texts(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    fn thresholds(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect()
     }
 
@@ -370,9 +382,9 @@ mod tests {
     #[test]
     fn reservations_reduce_allocatable() {
         let mut config = Config {
-            system_reserved: texts(&[("cpu", "500m"), ("memory", "1Gi"), ("pid", "100")]),
-            kube_reserved: texts(&[("memory", "1Gi"), ("ephemeral-storage", "5Gi")]),
-            eviction_hard: texts(&[("memory.available", "25%")]),
+            system_reserved: thresholds(&[("cpu", "500m"), ("memory", "1Gi"), ("pid", "100")]),
+            kube_reserved: thresholds(&[("memory", "1Gi"), ("ephemeral-storage", "5Gi")]),
+            eviction_hard: thresholds(&[("memory.available", "25%")]),
             ..Config::default()
         };
 
@@ -390,7 +402,7 @@ mod tests {
             Some(8 << 30)
         );
 
-        config.kube_reserved = texts(&[("memory", "8Gi")]);
+        config.kube_reserved = thresholds(&[("memory", "8Gi")]);
         let error_text =
             config.allocatable_config().unwrap().cgroup_limits(&machine()).unwrap_err().to_string();
         assert!(error_text.contains("9663676416 of memory are reserved"), "{error_text}");
@@ -399,7 +411,7 @@ mod tests {
     #[test]
     fn soft_threshold_honors_grace_and_transition_periods() {
         let config = Config {
-            eviction_soft: texts(&[("memory.available", "1Gi")]),
+            eviction_soft: thresholds(&[("memory.available", "1Gi")]),
             eviction_soft_grace_period_s: [("memory.available".to_owned(), 60)].into(),
             eviction_pressure_transition_period_s: 300,
             ..Config::default()
@@ -416,9 +428,9 @@ mod tests {
                 Duration::from_secs(second),
             );
 
-            let graces: Vec<Option<i64>> =
+            let grace_periods: Vec<Option<i64>> =
                 thresholds_met.iter().map(|met| met.grace_seconds).collect();
-            (graces, pressure.active_signals().len())
+            (grace_periods, pressure.active_signals().len())
         };
 
         assert_eq!(observe_at(0, 500 << 20), (vec![], 1));
@@ -439,7 +451,7 @@ mod tests {
     fn invalid_settings_are_named_in_errors() {
         let error_text = |config: Config| config.allocatable_config().unwrap_err().to_string();
         let hard =
-            |name, text| Config { eviction_hard: texts(&[(name, text)]), ..Config::default() };
+            |name, text| Config { eviction_hard: thresholds(&[(name, text)]), ..Config::default() };
 
         assert!(
             error_text(hard("memory.free", "1"))
@@ -449,22 +461,24 @@ mod tests {
         assert!(error_text(hard("memory.available", "101%")).contains("neither a quantity"));
         assert!(error_text(hard("memory.available", "-5Mi")).contains("neither a quantity"));
 
-        let soft = texts(&[("pid.available", "9")]);
+        let soft = thresholds(&[("pid.available", "9")]);
         let soft = error_text(Config { eviction_soft: soft, ..Config::default() });
         assert_eq!(
             soft,
             "eviction_soft_grace_period_s: a grace period is required for pid.available"
         );
 
-        let reserved = texts(&[("memory", "lots")]);
+        let reserved = thresholds(&[("memory", "lots")]);
         let reserved = error_text(Config { system_reserved: reserved, ..Config::default() });
         assert_eq!(reserved, "system_reserved: memory: \"lots\" is not a valid quantity");
     }
 
     #[test]
     fn imagefs_has_separate_thresholds() {
-        let config =
-            Config { eviction_hard: texts(&[("imagefs.available", "60%")]), ..Config::default() };
+        let config = Config {
+            eviction_hard: thresholds(&[("imagefs.available", "60%")]),
+            ..Config::default()
+        };
         let allocatable_config = config.allocatable_config().unwrap();
 
         let pressure_for = |disk_bytes: i64| {

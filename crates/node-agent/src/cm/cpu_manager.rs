@@ -89,14 +89,16 @@ pub fn take_by_topology(free: &CpuSet, cpus: &[Cpu], count: usize) -> Option<Cpu
     }
 
     let mut taken = CpuSet::new();
+    // Take whole sockets, then whole cores, starting on the socket with the fewest free CPUs.
     for by_core in [false, true] {
         let group = |cpu: &Cpu| (cpu.socket, if by_core { cpu.core } else { 0 });
         let mut members: BTreeMap<(u32, u32), Vec<u32>> = BTreeMap::new();
         cpus.iter().for_each(|cpu| members.entry(group(cpu)).or_default().push(cpu.id));
         members.retain(|_, ids| ids.iter().all(|id| free.contains(id) && !taken.contains(id)));
 
-        let packing_order =
-            |of: u32| cpus.iter().filter(|cpu| cpu.socket == of && free.contains(&cpu.id)).count();
+        let packing_order = |socket_id: u32| {
+            cpus.iter().filter(|cpu| cpu.socket == socket_id && free.contains(&cpu.id)).count()
+        };
         let mut members: Vec<_> = members.into_iter().collect();
         members.sort_by_key(|((socket, core), _)| (packing_order(*socket), *socket, *core));
 
@@ -107,6 +109,7 @@ pub fn take_by_topology(free: &CpuSet, cpus: &[Cpu], count: usize) -> Option<Cpu
         }
     }
 
+    // Fill up with single threads, preferring sockets and cores that are already partly used.
     let free: Vec<&Cpu> =
         cpus.iter().filter(|cpu| free.contains(&cpu.id) && !taken.contains(&cpu.id)).collect();
     let packing_order = |cpu: &Cpu| {
@@ -115,9 +118,9 @@ pub fn take_by_topology(free: &CpuSet, cpus: &[Cpu], count: usize) -> Option<Cpu
         (socket.count(), cpu.socket, core, cpu.core, cpu.id)
     };
 
-    let mut singles = free.clone();
-    singles.sort_by_key(|cpu| packing_order(cpu));
-    taken.extend(singles.iter().map(|cpu| cpu.id).take(count - taken.len()));
+    let mut threads = free.clone();
+    threads.sort_by_key(|cpu| packing_order(cpu));
+    taken.extend(threads.iter().map(|cpu| cpu.id).take(count - taken.len()));
     (taken.len() == count).then_some(taken)
 }
 

@@ -86,8 +86,10 @@ impl DeviceManager {
     /// Creates a manager for the plugins that register in `dir`.
     #[must_use]
     pub fn new(dir: PathBuf) -> Self {
-        let known = std::fs::read_to_string(dir.join(KNOWN_RESOURCES_FILE)).unwrap_or_default();
-        let plugins = known.lines().map(|resource| (resource.to_owned(), DevicePlugin::default()));
+        let known_resources =
+            std::fs::read_to_string(dir.join(KNOWN_RESOURCES_FILE)).unwrap_or_default();
+        let plugins =
+            known_resources.lines().map(|resource| (resource.to_owned(), DevicePlugin::default()));
         Self { plugins: Mutex::new(plugins.collect()), dir, ..Self::default() }
     }
 
@@ -137,14 +139,17 @@ impl DeviceManager {
     /// Returns `allocatedResourcesStatus` for each container of a pod that has devices.
     pub(crate) fn allocated_resources_status(
         &self,
-        pod: BTreeMap<String, Assignment>,
+        assignments: BTreeMap<String, Assignment>,
     ) -> BTreeMap<String, Vec<ResourceStatus>> {
         let plugins = self.plugins.lock();
         let device = |resource: &str, id: String| {
             // A device that the plugin has not reported yet was healthy when it was assigned.
-            let known = plugins.get(resource).and_then(|plugin| plugin.devices.get(&id));
-            let health =
-                if known.is_some_and(|known| !known.healthy) { "Unhealthy" } else { HEALTHY };
+            let reported = plugins.get(resource).and_then(|plugin| plugin.devices.get(&id));
+            let health = if reported.is_some_and(|reported| !reported.healthy) {
+                "Unhealthy"
+            } else {
+                HEALTHY
+            };
             ResourceHealth { resource_id: id, health: Some(health.to_owned()), message: None }
         };
 
@@ -153,7 +158,8 @@ impl DeviceManager {
             name: resource,
         };
 
-        let with_devices = pod.into_iter().filter(|(_, allocation)| !allocation.devices.is_empty());
+        let with_devices =
+            assignments.into_iter().filter(|(_, allocation)| !allocation.devices.is_empty());
         with_devices
             .map(|(name, allocation)| (name, allocation.devices.into_iter().map(status).collect()))
             .collect()
@@ -209,6 +215,7 @@ impl DeviceManager {
         Ok(())
     }
 
+    /// Returns the socket and options of the plugin that provides `resource`.
     fn plugin_endpoint(
         &self,
         resource: &str,
@@ -261,14 +268,15 @@ impl DeviceManager {
         let mut plugin = DevicePluginClient::new(crate::runtime::unix_channel(&socket));
         match plugin.get_preferred_allocation(request).await {
             Ok(reply) => {
-                let chosen = reply.into_inner().container_responses.pop().unwrap_or_default();
-                let chosen: BTreeSet<String> = chosen.device_i_ds.into_iter().collect();
-                if chosen.len() == ids.len() && chosen.iter().all(|id| available.contains(id)) {
+                let preferred = reply.into_inner().container_responses.pop().unwrap_or_default();
+                let preferred: BTreeSet<String> = preferred.device_i_ds.into_iter().collect();
+                if preferred.len() == ids.len() && preferred.iter().all(|id| available.contains(id))
+                {
                     allocations.replace_devices(
                         container.pod_uid,
                         container.name,
                         resource,
-                        &chosen,
+                        &preferred,
                     );
                 }
             }
@@ -288,8 +296,8 @@ impl DeviceManager {
                 self.update(resource, generation, |plugin| plugin.options = options.into_inner());
             }
 
-            let mut lists = plugin.list_and_watch(pb::Empty {}).await?.into_inner();
-            while let Some(list) = lists.message().await? {
+            let mut updates = plugin.list_and_watch(pb::Empty {}).await?.into_inner();
+            while let Some(list) = updates.message().await? {
                 let devices = list.devices.into_iter().map(convert_device).collect();
                 if !self.update(resource, generation, |plugin| plugin.devices = devices) {
                     return Ok(());
@@ -336,6 +344,7 @@ fn convert_device(device: pb::Device) -> (String, topology_manager::PluginDevice
     (device.id, topology_manager::PluginDevice { healthy: device.health == HEALTHY, nodes })
 }
 
+/// Calls `Allocate`, and then `PreStartContainer` if `pre_start` is true.
 async fn call_allocate(
     socket: &Path,
     ids: Vec<String>,
@@ -375,6 +384,7 @@ impl Registration for RegistrationService {
             return Err(Status::invalid_argument(message));
         }
 
+        // The name must be an extended resource, and the socket must be in the plugin directory.
         let resource = registration.resource_name;
         let has_domain = resource.split_once('/').is_some_and(|(domain, _)| domain.contains('.'));
         if !has_domain || resource.contains("kubernetes.io/") {

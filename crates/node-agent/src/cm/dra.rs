@@ -214,16 +214,20 @@ impl DraManager {
             return Ok(());
         }
 
+        // Record the pod as a user of its claims before calling the drivers, so that a crash cannot
+        // leak prepared devices.
         let keys: Vec<String> = claim_infos.keys().cloned().collect();
         let _guards = self.lock_claims(&keys).await;
         let batches = self.update_checkpoint(|claim_cache| {
             claim_info::add_pod(claim_cache, uid(pod), claim_infos)
         })?;
+        // Call each driver once. Each result holds the claim's cache key, the driver name and the
+        // devices.
         let mut prepared: Vec<(String, String, Vec<PreparedDevice>)> = Vec::new();
 
-        for (driver, requested) in batches {
+        for (driver, claims) in batches {
             const CALL: &str = "NodePrepareResources";
-            let request = pb::NodePrepareResourcesRequest { claims: to_proto_claims(&requested) };
+            let request = pb::NodePrepareResourcesRequest { claims: to_proto_claims(&claims) };
             let mut plugin = self.driver_client(&driver)?;
             let reply = plugin.node_prepare_resources(with_timeout(request, CALL_TIMEOUT));
             let reply = reply
@@ -231,13 +235,9 @@ impl DraManager {
                 .map_err(|status| DraError::Call { call: CALL, source: status.into() })?;
             let mut reply = reply.into_inner().claims;
 
-            check_results(
-                CALL,
-                &requested,
-                reply.iter().map(|(uid, result)| (uid, &result.error)),
-            )?;
+            check_results(CALL, &claims, reply.iter().map(|(uid, result)| (uid, &result.error)))?;
 
-            for ClaimRef { key, uid } in requested {
+            for ClaimRef { key, uid } in claims {
                 let devices = reply.remove(&uid).unwrap_or_default().devices.into_iter();
                 let devices = devices.map(|device| PreparedDevice {
                     requests: device.request_names,
@@ -284,10 +284,10 @@ impl DraManager {
     ///
     /// # Errors
     /// If a driver is missing or fails. The pod then keeps its claims.
-    pub(crate) async fn unprepare_resources(&self, pod: &str) -> Result<(), DraError> {
+    pub(crate) async fn unprepare_resources(&self, pod_uid: &str) -> Result<(), DraError> {
         let keys: Vec<String> = {
             let claim_cache = self.claim_cache.lock();
-            let pod_claims = claim_cache.iter().filter(|(_, claim)| claim.pods.contains(pod));
+            let pod_claims = claim_cache.iter().filter(|(_, claim)| claim.pods.contains(pod_uid));
             pod_claims.map(|(key, _)| key.clone()).collect()
         };
 
@@ -297,11 +297,11 @@ impl DraManager {
 
         let _guards = self.lock_claims(&keys).await;
         let batches: ClaimsByDriver =
-            claim_info::claims_to_unprepare(&self.claim_cache.lock(), pod);
+            claim_info::claims_to_unprepare(&self.claim_cache.lock(), pod_uid);
 
-        for (driver, requested) in batches {
+        for (driver, claims) in batches {
             const CALL: &str = "NodeUnprepareResources";
-            let request = pb::NodeUnprepareResourcesRequest { claims: to_proto_claims(&requested) };
+            let request = pb::NodeUnprepareResourcesRequest { claims: to_proto_claims(&claims) };
             let mut plugin = self.driver_client(&driver)?;
             let reply = plugin.node_unprepare_resources(with_timeout(request, CALL_TIMEOUT));
             let reply = reply
@@ -309,15 +309,11 @@ impl DraManager {
                 .map_err(|status| DraError::Call { call: CALL, source: status.into() })?;
             let reply = reply.into_inner().claims;
 
-            check_results(
-                CALL,
-                &requested,
-                reply.iter().map(|(uid, result)| (uid, &result.error)),
-            )?;
+            check_results(CALL, &claims, reply.iter().map(|(uid, result)| (uid, &result.error)))?;
         }
 
         self.update_checkpoint(|claim_cache| {
-            claim_info::remove_pod(claim_cache, pod);
+            claim_info::remove_pod(claim_cache, pod_uid);
             Ok(())
         })
     }
@@ -337,12 +333,12 @@ impl DraManager {
         change: impl FnOnce(&mut ClaimInfoCache) -> Result<T, ClaimError>,
     ) -> Result<T, DraError> {
         let mut claim_cache = self.claim_cache.lock();
-        let mut new = claim_cache.clone();
-        let result = change(&mut new)?;
+        let mut updated = claim_cache.clone();
+        let result = change(&mut updated)?;
 
-        if new != *claim_cache {
-            checkpoint::write(&self.checkpoint_path, &new)?;
-            *claim_cache = new;
+        if updated != *claim_cache {
+            checkpoint::write(&self.checkpoint_path, &updated)?;
+            *claim_cache = updated;
         }
 
         Ok(result)
@@ -443,12 +439,12 @@ fn to_proto_claims(requested: &[ClaimRef]) -> Vec<pb::Claim> {
 /// Checks that the driver returned a successful result for every requested claim.
 fn check_results<'a>(
     call: &'static str,
-    requested: &[ClaimRef],
+    claims: &[ClaimRef],
     results: impl ExactSizeIterator<Item = (&'a String, &'a String)>,
 ) -> Result<(), DraError> {
-    let missing = requested.len().saturating_sub(results.len());
+    let missing = claims.len().saturating_sub(results.len());
     for (uid, error) in results {
-        let Some(ClaimRef { key, .. }) = requested.iter().find(|claim| claim.uid == *uid) else {
+        let Some(ClaimRef { key, .. }) = claims.iter().find(|claim| claim.uid == *uid) else {
             return Err(DraError::UnknownClaim { call, uid: uid.clone() });
         };
 
@@ -471,12 +467,12 @@ mod tests {
 
     #[test]
     fn every_claim_needs_successful_result() {
-        let requested = [("ns/a", "1"), ("ns/b", "2")]
+        let claims = [("ns/a", "1"), ("ns/b", "2")]
             .map(|(key, uid)| ClaimRef { key: key.to_owned(), uid: uid.to_owned() });
         let check_with = |results: &[(&str, &str)]| {
             let results: Vec<(String, String)> =
                 results.iter().map(|(uid, error)| ((*uid).into(), (*error).into())).collect();
-            check_results("Call", &requested, results.iter().map(|(uid, error)| (uid, error)))
+            check_results("Call", &claims, results.iter().map(|(uid, error)| (uid, error)))
                 .map_err(|error| error.to_string())
         };
         assert_eq!(check_with(&[("1", ""), ("2", "")]), Ok(()));

@@ -99,12 +99,14 @@ impl PodCgroupManager {
             return Ok(());
         }
 
+        // Sum the requests of active pods. `memory_requests` is indexed by whether the pod is
+        // Guaranteed.
         let mut cpu_milli = 0_i64;
-        let mut memory = [0_i64; 2];
+        let mut memory_requests = [0_i64; 2];
         for pod in self.cache.list::<Pod>().iter().filter(|pod| is_active(pod)) {
             let class = pod.spec.as_ref().map_or(QosClass::BestEffort, qos_class);
             let [cpu, bytes, _] = standard_requests(pod);
-            memory[usize::from(class == QosClass::Guaranteed)] += bytes;
+            memory_requests[usize::from(class == QosClass::Guaranteed)] += bytes;
             cpu_milli += if class == QosClass::Burstable { cpu } else { 0 };
         }
 
@@ -113,20 +115,19 @@ impl PodCgroupManager {
         // Write zero if protection is off, because the cgroup keeps the values from an earlier
         // configuration.
         let protection_factor = i64::from(self.node.memory_qos.protect_requests);
-        let [low, min] = memory.map(|bytes| Some(bytes * protection_factor));
+        let [memory_low, memory_min] = memory_requests.map(|bytes| Some(bytes * protection_factor));
         let class =
             |shares: i64| CgroupLimits { cpu_shares: Some(shares), ..CgroupLimits::default() };
-        let root_limits =
-            CgroupLimits { memory_min: min, memory_low: low, ..CgroupLimits::default() };
-        let burstable = CgroupLimits { memory_low: low, ..class(resources::cpu_shares(cpu_milli)) };
+        let root_limits = CgroupLimits { memory_min, memory_low, ..CgroupLimits::default() };
+        let burstable = CgroupLimits { memory_low, ..class(resources::cpu_shares(cpu_milli)) };
         let qos_limits = [root_limits, burstable, class(resources::cpu_shares(0))];
-        let mut last = self.qos_cgroup_limits.lock();
+        let mut last_written = self.qos_cgroup_limits.lock();
 
-        if *last != Some(qos_limits) {
+        if *last_written != Some(qos_limits) {
             for (path, limits) in cgroup::qos_class_paths(root).iter().zip(&qos_limits) {
                 cgroup::create_or_update(path, limits)?;
             }
-            *last = Some(qos_limits);
+            *last_written = Some(qos_limits);
         }
 
         Ok(())

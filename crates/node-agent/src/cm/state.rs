@@ -82,6 +82,7 @@ impl AssignmentState {
                 .with_context(|| checkpoint_path.display().to_string())?,
         };
 
+        // Reject a checkpoint that was written for other hardware or other reserved CPUs.
         let host_cpus: CpuSet = machine.cpus.iter().map(|cpu| cpu.id).collect();
         let assigned_containers = || assignments.values().flat_map(BTreeMap::values);
         let assigned: CpuSet =
@@ -144,9 +145,10 @@ impl AssignmentState {
     }
 
     /// Releases the resources assigned to a pod.
-    pub(crate) fn release(&self, pod: &str) {
-        if let Err(error) = self.update_checkpoint(|assignments| drop(assignments.remove(pod))) {
-            tracing::warn!(pod, %error, "failed to release exclusive resources");
+    pub(crate) fn release(&self, pod_uid: &str) {
+        if let Err(error) = self.update_checkpoint(|assignments| drop(assignments.remove(pod_uid)))
+        {
+            tracing::warn!(pod_uid, %error, "failed to release exclusive resources");
         }
     }
 
@@ -156,22 +158,23 @@ impl AssignmentState {
     }
 
     /// Returns the assignments of a pod, by container name.
-    pub(crate) fn for_pod(&self, pod: &str) -> BTreeMap<String, Assignment> {
-        self.assignments.lock().get(pod).cloned().unwrap_or_default()
+    pub(crate) fn for_pod(&self, pod_uid: &str) -> BTreeMap<String, Assignment> {
+        self.assignments.lock().get(pod_uid).cloned().unwrap_or_default()
     }
 
     /// Replaces a container's devices of one resource with `ids`, unless another container has
     /// taken any of them.
     pub(crate) fn replace_devices(
         &self,
-        pod: &str,
-        name: &str,
+        pod_uid: &str,
+        container: &str,
         resource: &str,
         ids: &BTreeSet<String>,
     ) {
-        let swapped = self.update_checkpoint(|assignments| {
+        let result = self.update_checkpoint(|assignments| {
             let taken: BTreeSet<String> = devices_in_use(assignments, resource).cloned().collect();
-            let assigned = assignments.get_mut(pod).and_then(|containers| containers.get_mut(name));
+            let assigned =
+                assignments.get_mut(pod_uid).and_then(|containers| containers.get_mut(container));
             let assigned = assigned.and_then(|assigned| assigned.devices.get_mut(resource));
             let is_free = |assigned: &[String], id| assigned.contains(id) || !taken.contains(id);
 
@@ -182,8 +185,8 @@ impl AssignmentState {
             }
         });
 
-        if let Err(error) = swapped {
-            tracing::warn!(pod, %error, "failed to record preferred device allocation");
+        if let Err(error) = result {
+            tracing::warn!(pod_uid, %error, "failed to record preferred device allocation");
         }
     }
 
@@ -193,23 +196,28 @@ impl AssignmentState {
     }
 
     /// Sets the container's cpuset and memory nodes in `limits`.
-    pub(crate) fn apply_cpuset(&self, pod: &str, container: &str, limits: &mut LinuxResources) {
-        limits.cpus = self.container_cpuset(pod, container);
-        let nodes =
-            self.assignments.lock().get(pod).and_then(|pod| Some(pod.get(container)?.nodes));
+    pub(crate) fn apply_cpuset(&self, pod_uid: &str, container: &str, limits: &mut LinuxResources) {
+        limits.cpus = self.container_cpuset(pod_uid, container);
+        let nodes = self
+            .assignments
+            .lock()
+            .get(pod_uid)
+            .and_then(|pod_uid| Some(pod_uid.get(container)?.nodes));
         limits.memory_nodes = cpu_manager::format_cpuset(&mask_to_set(nodes.unwrap_or(0)));
     }
 
     /// Returns the container's exclusive CPUs or the shared pool, or an empty string for no
     /// restriction.
-    fn container_cpuset(&self, pod: &str, container: &str) -> String {
+    fn container_cpuset(&self, pod_uid: &str, container: &str) -> String {
         if !self.machine.static_cpu_policy {
             return String::new();
         }
 
         let assignments = self.assignments.lock();
-        let assigned =
-            assignments.get(pod).and_then(|pod| pod.get(container)).map(|assigned| &assigned.cpus);
+        let assigned = assignments
+            .get(pod_uid)
+            .and_then(|pod_uid| pod_uid.get(container))
+            .map(|assigned| &assigned.cpus);
         let assigned = assigned.filter(|assigned| !assigned.is_empty());
 
         assigned.map_or_else(
@@ -224,12 +232,12 @@ impl AssignmentState {
         change: impl FnOnce(&mut Assignments) -> T,
     ) -> Result<T, CheckpointError> {
         let mut assignments = self.assignments.lock();
-        let mut new = assignments.clone();
-        let result = change(&mut new);
+        let mut updated = assignments.clone();
+        let result = change(&mut updated);
 
-        if *assignments != new {
-            checkpoint::write(&self.checkpoint_path, &new)?;
-            *assignments = new;
+        if *assignments != updated {
+            checkpoint::write(&self.checkpoint_path, &updated)?;
+            *assignments = updated;
             self.changed.notify_one();
         }
 
@@ -304,8 +312,8 @@ fn discover_memory(
     dir: &Path,
     reserved_memory: i64,
 ) -> anyhow::Result<BTreeMap<u32, AmountsByResource>> {
-    let numbers: Vec<u32> = numa_nodes(dir).collect();
-    let reserved_memory = reserved_memory / i64::try_from(numbers.len().max(1)).unwrap_or(1);
+    let node_ids: Vec<u32> = numa_nodes(dir).collect();
+    let reserved_memory = reserved_memory / i64::try_from(node_ids.len().max(1)).unwrap_or(1);
     let node_memory = |node: u32| {
         let dir = dir.join(format!("node{node}"));
 
@@ -319,7 +327,7 @@ fn discover_memory(
 
         Ok((node, pages.chain([("memory".to_owned(), regular)]).collect()))
     };
-    numbers.into_iter().map(node_memory).collect()
+    node_ids.into_iter().map(node_memory).collect()
 }
 
 /// Returns the online CPUs that are in the root cpuset, which may be restricted if the node is

@@ -77,13 +77,13 @@ impl TopologyPolicy {
     /// Parses an upstream policy name.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
-        let all = [
+        let policies = [
             ("none", Self::NoAlignment),
             ("best-effort", Self::BestEffort),
             ("restricted", Self::Restricted),
             ("single-numa-node", Self::SingleNumaNode),
         ];
-        all.into_iter().find(|(known, _)| *known == name).map(|(_, policy)| policy)
+        policies.into_iter().find(|(policy_name, _)| *policy_name == name).map(|(_, policy)| policy)
     }
 }
 
@@ -119,15 +119,17 @@ pub fn mask_to_set(nodes: NumaMask) -> CpuSet {
     (0..NumaMask::BITS).filter(|node| nodes >> node & 1 == 1).collect()
 }
 
-/// Returns a hint for each subset of `all` that `fits_now`. A hint is preferred if it is as narrow
-/// as any set that `fits_when_empty`.
+/// Returns a hint for each subset of `all_nodes` that `fits_now`. A hint is preferred if it is as
+/// narrow as any set that `fits_when_empty`.
 fn generate_hints(
-    all: NumaMask,
+    all_nodes: NumaMask,
     fits_when_empty: impl Fn(NumaMask) -> bool,
     fits_now: impl Fn(NumaMask) -> bool,
 ) -> Vec<TopologyHint> {
-    let next = |set: &NumaMask| Some((set - 1) & all).filter(|set| *set != 0);
-    let sets = || std::iter::successors(Some(all).filter(|all| *all != 0), next);
+    // `(set - 1) & all_nodes` enumerates the non-empty subsets in descending order.
+    let next_subset = |set: &NumaMask| Some((set - 1) & all_nodes).filter(|set| *set != 0);
+    let sets =
+        || std::iter::successors(Some(all_nodes).filter(|all_nodes| *all_nodes != 0), next_subset);
     let min_width = sets().filter(|set| fits_when_empty(*set)).map(NumaMask::count_ones).min();
     let candidates = sets().filter(|set| fits_now(*set));
     candidates.map(|set| (set, Some(set.count_ones()) == min_width)).collect()
@@ -137,18 +139,18 @@ fn generate_hints(
 /// the result.
 fn merge_hints(
     policy: TopologyPolicy,
-    all: NumaMask,
+    all_nodes: NumaMask,
     provider_hints: &[Vec<TopologyHint>],
 ) -> Option<NumaMask> {
     if policy == TopologyPolicy::NoAlignment || provider_hints.is_empty() {
-        return Some(all);
+        return Some(all_nodes);
     }
 
-    let mut merged = BTreeSet::from([(all, true)]);
+    let mut merged = BTreeSet::from([(all_nodes, true)]);
     for hints in provider_hints {
         // A resource without hints accepts any nodes. Its allocation then fails with a specific
         // error.
-        let hints = if hints.is_empty() { &[(all, false)][..] } else { hints };
+        let hints = if hints.is_empty() { &[(all_nodes, false)][..] } else { hints };
         let combine = |(set, preferred): &TopologyHint| {
             let intersect = move |(other, other_preferred): &TopologyHint| {
                 (set & other, *preferred && *other_preferred)
@@ -168,7 +170,7 @@ fn merge_hints(
         (!preferred, !preferred && size < widest, size, *set)
     };
 
-    let (set, preferred) = merged.into_iter().min_by_key(rank).unwrap_or((all, false));
+    let (set, preferred) = merged.into_iter().min_by_key(rank).unwrap_or((all_nodes, false));
     match policy {
         TopologyPolicy::NoAlignment | TopologyPolicy::BestEffort => Some(set),
         TopologyPolicy::Restricted => preferred.then_some(set),
@@ -176,8 +178,8 @@ fn merge_hints(
     }
 }
 
-fn unexpected_admission_error(what: impl std::fmt::Display) -> AdmitError {
-    let text = format!("Allocate failed due to {what}, which is unexpected");
+fn unexpected_admission_error(cause: impl std::fmt::Display) -> AdmitError {
+    let text = format!("Allocate failed due to {cause}, which is unexpected");
     AdmitError::unexpected(text)
 }
 
@@ -217,13 +219,13 @@ impl ResourceTopology {
         let is_requested = |(_, amount): &(String, i64)| *amount > 0;
         let cpus = aggregate(&|container| cpu_manager::exclusive_cpu_count(spec, container));
         let memory = self.memory.values().flat_map(BTreeMap::keys).collect::<BTreeSet<_>>();
-        let pinned = self.static_memory_policy && qos_class(spec) == QosClass::Guaranteed;
+        let pins_memory = self.static_memory_policy && qos_class(spec) == QosClass::Guaranteed;
 
         ResourceRequest {
             cpus: if self.static_cpu_policy { usize::try_from(cpus).unwrap_or(0) } else { 0 },
             memory: memory
                 .into_iter()
-                .filter(|_| pinned)
+                .filter(|_| pins_memory)
                 .map(amount)
                 .filter(is_requested)
                 .collect(),
@@ -238,17 +240,18 @@ impl ResourceTopology {
         devices: &DevicesByResource,
         existing: &[&Assignment],
     ) -> Result<NumaMask, AdmitError> {
-        let all = self.all_numa_nodes();
+        let all_nodes = self.all_numa_nodes();
         let mut provider_hints = Vec::new();
         if request.cpus > 0 {
             let free = self.free_cpus(existing);
-            let on = |set: NumaMask| self.cpus.iter().filter(move |cpu| set >> cpu.node & 1 == 1);
+            let cpus_on =
+                |set: NumaMask| self.cpus.iter().filter(move |cpu| set >> cpu.node & 1 == 1);
             let fits_now =
-                |set| on(set).filter(|cpu| free.contains(&cpu.id)).count() >= request.cpus;
+                |set| cpus_on(set).filter(|cpu| free.contains(&cpu.id)).count() >= request.cpus;
 
             provider_hints.push(generate_hints(
-                all,
-                |set| on(set).count() >= request.cpus,
+                all_nodes,
+                |set| cpus_on(set).count() >= request.cpus,
                 fits_now,
             ));
         }
@@ -271,10 +274,10 @@ impl ResourceTopology {
                 |set| enough(devices.values().filter(|d| d.nodes & set != 0).count());
             let fits_now =
                 |set| enough(free.iter().filter(|id| devices[**id].nodes & set != 0).count());
-            provider_hints.push(generate_hints(all, fits_when_empty, fits_now));
+            provider_hints.push(generate_hints(all_nodes, fits_when_empty, fits_now));
         }
 
-        merge_hints(self.policy, all, &provider_hints).ok_or_else(|| {
+        merge_hints(self.policy, all_nodes, &provider_hints).ok_or_else(|| {
             let text = "Resources cannot be allocated with Topology locality";
             AdmitError::new("TopologyAffinityError", text)
         })
@@ -288,8 +291,8 @@ impl ResourceTopology {
         existing: &[&Assignment],
     ) -> Vec<TopologyHint> {
         let capacity = |set: NumaMask, name: &String| -> i64 {
-            let on = self.memory.iter().filter(|(node, _)| set >> *node & 1 == 1);
-            on.filter_map(|(_, amounts)| amounts.get(name)).sum()
+            let node_memory = self.memory.iter().filter(|(node, _)| set >> *node & 1 == 1);
+            node_memory.filter_map(|(_, amounts)| amounts.get(name)).sum()
         };
 
         let fits_when_empty =
@@ -311,8 +314,8 @@ impl ResourceTopology {
     fn free_cpus(&self, existing: &[&Assignment]) -> CpuSet {
         let in_use: BTreeSet<&u32> =
             existing.iter().flat_map(|assignment| &assignment.cpus).collect();
-        let all = self.cpus.iter().map(|cpu| cpu.id);
-        all.filter(|id| !in_use.contains(id) && !self.reserved.contains(id)).collect()
+        let cpu_ids = self.cpus.iter().map(|cpu| cpu.id);
+        cpu_ids.filter(|id| !in_use.contains(id) && !self.reserved.contains(id)).collect()
     }
 
     /// Allocates a request, preferring the NUMA nodes in `affinity`.
@@ -333,20 +336,20 @@ impl ResourceTopology {
             let taken = cpu_manager::take_by_topology(&aligned, &self.cpus, aligned_count)
                 .unwrap_or_default();
 
-            let rest = cpu_manager::take_by_topology(
+            let unaligned = cpu_manager::take_by_topology(
                 &(&free - &taken),
                 &self.cpus,
                 request.cpus - aligned_count,
             );
 
-            let rest = rest.ok_or_else(|| {
+            let unaligned = unaligned.ok_or_else(|| {
                 unexpected_admission_error(format_args!(
                     "not enough cpus available to satisfy request: requested={}, available={}",
                     request.cpus,
                     free.len()
                 ))
             })?;
-            assignment.cpus = &taken | &rest;
+            assignment.cpus = &taken | &unaligned;
         }
 
         if !request.memory.is_empty() {
@@ -373,6 +376,7 @@ impl ResourceTopology {
         for (resource, count) in &request.devices {
             let devices = &devices[resource];
             let mut free = free_devices(resource, devices, existing);
+            // Prefer aligned devices, then devices without NUMA affinity, then the rest.
             free.sort_by_key(|id| match devices[*id].nodes {
                 _ if self.policy == TopologyPolicy::NoAlignment => 0,
                 0 => 1,
@@ -417,29 +421,32 @@ impl ResourceTopology {
         };
 
         let mut allocated: Vec<(ContainerType, &str, Assignment)> = Vec::new();
-        for (role, container) in containers(spec) {
+        for (container_type, container) in containers(spec) {
             let request = self.build_request(spec, devices, |amount| amount(container));
 
             // Later containers may reuse the resources of init containers.
             let long_running = allocated
                 .iter()
-                .filter(|(role, ..)| *role != ContainerType::Init)
+                .filter(|(container_type, ..)| *container_type != ContainerType::Init)
                 .map(|(.., assignment)| assignment);
 
             let existing: Vec<&Assignment> = others.iter().copied().chain(long_running).collect();
             let affinity = pod_affinity
                 .map_or_else(|| self.numa_affinity(&request, devices, &existing), Ok)?;
             let assignment = self.allocate_container(&request, affinity, devices, &existing)?;
-            let before = allocated.iter_mut().filter(|(role, ..)| *role == ContainerType::Init);
+            // Memory that this container reuses is no longer counted for the init containers.
+            let init_containers = allocated
+                .iter_mut()
+                .filter(|(container_type, ..)| *container_type == ContainerType::Init);
 
-            for (.., init) in before.filter(|(.., init)| init.nodes == assignment.nodes) {
+            for (.., init) in init_containers.filter(|(.., init)| init.nodes == assignment.nodes) {
                 for (name, amount) in &mut init.memory {
                     *amount = (*amount - assignment.memory.get(name).unwrap_or(&0)).max(0);
                 }
             }
 
             if assignment != Assignment::default() {
-                allocated.push((role, &container.name, assignment));
+                allocated.push((container_type, &container.name, assignment));
             }
         }
 
@@ -457,7 +464,7 @@ fn add_node(nodes: NumaMask, node: u32) -> NumaMask {
 /// Returns the healthy, unassigned devices of a resource.
 fn free_devices<'a>(
     resource: &str,
-    all: &'a BTreeMap<String, PluginDevice>,
+    devices: &'a BTreeMap<String, PluginDevice>,
     existing: &[&Assignment],
 ) -> Vec<&'a String> {
     let in_use: BTreeSet<&String> = existing
@@ -466,7 +473,8 @@ fn free_devices<'a>(
         .flatten()
         .collect();
 
-    all.iter()
+    devices
+        .iter()
         .filter(|(id, device)| device.healthy && !in_use.contains(id))
         .map(|(id, _)| id)
         .collect()
@@ -496,10 +504,10 @@ mod tests {
 
     /// Builds a pod from container limits given as CPUs, GiB of memory and device count.
     fn pod(init: &[(&str, i64, i64)], apps: &[(&str, i64, i64)]) -> Pod {
-        let containers = |role: &str, list: &[(&str, i64, i64)]| -> Vec<Value> {
+        let containers = |container_type: &str, list: &[(&str, i64, i64)]| -> Vec<Value> {
             let each = list.iter().enumerate().map(|(i, (cpu, gib, test_devices))| {
                 let limits = json!({"cpu": cpu, "memory": format!("{gib}Gi"), "example.com/toy": test_devices.to_string()});
-                json!({"name": format!("{role}{i}"), "resources": {"limits": limits}})
+                json!({"name": format!("{container_type}{i}"), "resources": {"limits": limits}})
             });
             each.collect()
         };

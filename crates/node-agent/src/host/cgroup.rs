@@ -45,6 +45,7 @@ pub fn is_v2() -> bool {
     Path::new(CGROUP_MOUNT).join("cgroup.controllers").exists()
 }
 
+/// Returns the path of a child cgroup. The name of a systemd slice repeats that of its parent.
 fn child_path(parent: &str, name: &str) -> String {
     match systemd::stem(parent) {
         Some(stem) => format!("{parent}/{stem}-{}", systemd::slice_name(name)),
@@ -155,7 +156,7 @@ pub async fn kill_and_remove(path: &str) -> io::Result<()> {
         let pids = processes(path)?;
         for pid in &pids {
             // The process may have exited already.
-            let _gone = kill(Pid::from_raw(*pid), Signal::SIGKILL);
+            let _ignored = kill(Pid::from_raw(*pid), Signal::SIGKILL);
         }
 
         if pids.is_empty() {
@@ -277,6 +278,7 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
     }
 }
 
+/// Creates a cgroup v2 directory, enabling the controllers on each ancestor, and sets its limits.
 fn create_or_update_v2(path: &str, limits: &CgroupLimits) -> io::Result<()> {
     let mut dir = PathBuf::from(CGROUP_MOUNT);
     for part in path.split('/').filter(|part| !part.is_empty()) {
@@ -313,6 +315,7 @@ fn create_or_update_v2(path: &str, limits: &CgroupLimits) -> io::Result<()> {
     Ok(())
 }
 
+/// Writes `value`, unless it is `None` or the controller does not provide the file.
 fn write_if_present(file: &Path, value: Option<String>) -> io::Result<()> {
     match value {
         Some(value) if file.exists() => fs::write(file, value),

@@ -43,25 +43,25 @@ pub enum CniProvider {
 /// (RFC 7348) overhead. Otherwise large packets would rely on path MTU discovery, whose ICMP
 /// messages are often dropped.
 pub(crate) fn pod_mtu(node: IpAddr) -> Option<u32> {
-    let is_node = |address: SockaddrStorage| match node {
+    let is_node_address = |address: SockaddrStorage| match node {
         IpAddr::V4(node) => address.as_sockaddr_in().is_some_and(|addr| addr.ip() == node),
         IpAddr::V6(node) => address.as_sockaddr_in6().is_some_and(|addr| addr.ip() == node),
     };
 
     let mut interfaces = nix::ifaddrs::getifaddrs().ok()?;
     let link = interfaces
-        .find(|link| link.address.is_some_and(is_node) && !node.is_loopback())?
+        .find(|link| link.address.is_some_and(is_node_address) && !node.is_loopback())?
         .interface_name;
 
     // Prefer `/proc`: sysfs reflects the network namespace that mounted it, which may not be ours.
     let read = |dir| std::fs::read_to_string(format!("{dir}/{link}/mtu")).ok()?.trim().parse().ok();
-    let bytes: u32 = ["/proc/sys/net/ipv6/conf", "/sys/class/net"].into_iter().find_map(read)?;
-    Some(bytes.saturating_sub(if node.is_ipv4() { 50 } else { 70 }).max(MIN_MTU))
+    let link_mtu: u32 = ["/proc/sys/net/ipv6/conf", "/sys/class/net"].into_iter().find_map(read)?;
+    Some(link_mtu.saturating_sub(if node.is_ipv4() { 50 } else { 70 }).max(MIN_MTU))
 }
 
 /// Returns the CNI conflist for the given pod CIDRs, one per address family.
 #[must_use]
-pub fn render_conflist(cidrs: &[String], mtu: Option<u32>, state: &Path) -> String {
+pub fn render_conflist(cidrs: &[String], mtu: Option<u32>, ipam_dir: &Path) -> String {
     let subnets: Vec<_> = cidrs.iter().map(|cidr| json!([{"subnet": cidr}])).collect();
     let routes: Vec<_> = cidrs
         .iter()
@@ -88,7 +88,7 @@ pub fn render_conflist(cidrs: &[String], mtu: Option<u32>, state: &Path) -> Stri
             "type": "host-local",
             "ranges": subnets,
             "routes": routes,
-            "dataDir": state,
+            "dataDir": ipam_dir,
         },
     }));
 
@@ -97,8 +97,8 @@ pub fn render_conflist(cidrs: &[String], mtu: Option<u32>, state: &Path) -> Stri
 
 /// Copies the standard plugins that `dir` lacks. containerd searches only one directory, and
 /// third-party networks delegate to the standard plugins.
-pub(crate) fn install_missing_plugins(dir: &Path, standard: &Path) -> io::Result<()> {
-    for plugin in std::fs::read_dir(standard).into_iter().flatten().flatten() {
+pub(crate) fn install_missing_plugins(dir: &Path, standard_dir: &Path) -> io::Result<()> {
+    for plugin in std::fs::read_dir(standard_dir).into_iter().flatten().flatten() {
         let target = dir.join(plugin.file_name());
         let temp_path = dir.join(".new");
         if !target.exists() {

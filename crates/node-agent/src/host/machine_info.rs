@@ -49,25 +49,25 @@ impl MachineInfo {
     /// are left empty. Blocks briefly.
     #[must_use]
     pub fn read(data_dir: &Path) -> Self {
-        let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-        let line = |path: &str| text(path).trim().to_owned();
-        let meminfo = text("/proc/meminfo");
+        let read_file = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
+        let read_trimmed = |path: &str| read_file(path).trim().to_owned();
+        let meminfo = read_file("/proc/meminfo");
 
         // If the directory does not exist yet, use its nearest existing ancestor.
         let existing_dir = data_dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("/"));
         let disk = nix::sys::statvfs::statvfs(existing_dir).ok();
         let bytes = |blocks: u64, size: u64| i64::try_from(blocks * size).unwrap_or(i64::MAX);
-        let number = |text: String| text.parse::<i64>().unwrap_or(0);
+        let number = |read_file: String| read_file.parse::<i64>().unwrap_or(0);
         let inodes = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         let pid_limits = ["pid_max", "threads-max"]
-            .map(|name| number(line(&format!("/proc/sys/kernel/{name}"))));
+            .map(|name| number(read_trimmed(&format!("/proc/sys/kernel/{name}"))));
         let pids = pid_limits[0].min(pid_limits[1]);
 
         // In `0.20 0.18 0.12 1/80 11206`, `1/80` is the number of runnable and total threads.
-        let load = line("/proc/loadavg");
+        let load = read_trimmed("/proc/loadavg");
         let threads = load.split(['/', ' ']).nth(4).unwrap_or_default().to_owned();
-        let uuid = line("/sys/class/dmi/id/product_uuid");
-        let machine_id = line("/etc/machine-id");
+        let uuid = read_trimmed("/sys/class/dmi/id/product_uuid");
+        let machine_id = read_trimmed("/etc/machine-id");
 
         Self {
             cpus: std::thread::available_parallelism().map_or(1, |n| n.get() as i64),
@@ -81,16 +81,16 @@ impl MachineInfo {
             pids,
             pids_free: pids - number(threads),
             huge_pages: read_huge_pages(Path::new("/sys/kernel/mm/hugepages")),
-            apparmor: line("/sys/module/apparmor/parameters/enabled") == "Y"
+            apparmor: read_trimmed("/sys/module/apparmor/parameters/enabled") == "Y"
                 && Path::new("/sys/kernel/security/apparmor").exists(),
             system_uuid: if uuid.is_empty() { machine_id.clone() } else { uuid },
             machine_id,
-            boot_id: line("/proc/sys/kernel/random/boot_id"),
-            kernel: line("/proc/sys/kernel/osrelease"),
-            os: os_name(&text("/etc/os-release")),
+            boot_id: read_trimmed("/proc/sys/kernel/random/boot_id"),
+            kernel: read_trimmed("/proc/sys/kernel/osrelease"),
+            os: os_name(&read_file("/etc/os-release")),
             resolver: bypass_resolved_stub(
-                parse_resolv_conf(&text("/etc/resolv.conf")),
-                &text("/run/systemd/resolve/resolv.conf"),
+                parse_resolv_conf(&read_file("/etc/resolv.conf")),
+                &read_file("/run/systemd/resolve/resolv.conf"),
             ),
         }
     }

@@ -41,11 +41,13 @@ pub fn unmount_below(dir: &Path) -> anyhow::Result<()> {
 
     let mounts = daemon::mounts::MountTable::read().context("cannot read mounts")?;
     let mut points: Vec<&Path> = mounts.at_or_below(&dir).collect();
+    // Make subPath mounts private first, so that unmounting below them does not propagate to the
+    // volume.
     for point in &points {
         if point
             .ancestors()
             .nth(2)
-            .is_some_and(|above| above.ends_with(crate::host::mounts::SUB_PATHS_DIR))
+            .is_some_and(|ancestor| ancestor.ends_with(crate::host::mounts::SUB_PATHS_DIR))
         {
             make_private(point)
                 .with_context(|| format!("cannot make {} private", point.display()))?;

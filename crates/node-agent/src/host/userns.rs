@@ -36,21 +36,23 @@ pub(crate) fn allocate_id_range(pod_dir: &Path) -> io::Result<u32> {
 
     fs::create_dir_all(pod_dir)?;
     let mut taken = BTreeSet::new();
-    for other in fs::read_dir(pod_dir.parent().unwrap_or(pod_dir))? {
-        taken.extend(read_id_range(&other?.path())?);
+    for entry in fs::read_dir(pod_dir.parent().unwrap_or(pod_dir))? {
+        taken.extend(read_id_range(&entry?.path())?);
     }
 
     // The first range belongs to the host.
     let mut candidates = (1..u32::MAX / IDS_PER_POD).map(|n| n * IDS_PER_POD);
-    let first = candidates.find(|first| !taken.contains(first));
-    let first = first.ok_or_else(|| io::Error::other("no user ids are left for another pod"))?;
-    let ids = json!([{"hostId": first, "containerId": 0, "length": IDS_PER_POD}]);
-    let text = json!({"uidMappings": ids, "gidMappings": ids}).to_string();
+    let first_host_id = candidates.find(|first_host_id| !taken.contains(first_host_id));
+    let first_host_id =
+        first_host_id.ok_or_else(|| io::Error::other("no user ids are left for another pod"))?;
+    let mappings = json!([{"hostId": first_host_id, "containerId": 0, "length": IDS_PER_POD}]);
+    let text = json!({"uidMappings": mappings, "gidMappings": mappings}).to_string();
 
     auth::cert_dir::write_file(&pod_dir.join(MAPPINGS_FILE), &text).map_err(io::Error::other)?;
-    Ok(first)
+    Ok(first_host_id)
 }
 
+/// Returns the first host ID recorded in a pod's directory, or `None` if the pod has no range.
 fn read_id_range(pod_dir: &Path) -> io::Result<Option<u32>> {
     let text = match fs::read(pod_dir.join(MAPPINGS_FILE)) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
@@ -59,15 +61,17 @@ fn read_id_range(pod_dir: &Path) -> io::Result<Option<u32>> {
         read => read?,
     };
 
-    let ids: Value = serde_json::from_slice(&text)?;
-    let first = ids["uidMappings"][0]["hostId"].as_u64().and_then(|first| first.try_into().ok());
+    let mappings: Value = serde_json::from_slice(&text)?;
+    let first_host_id = mappings["uidMappings"][0]["hostId"]
+        .as_u64()
+        .and_then(|first_host_id| first_host_id.try_into().ok());
     let invalid = || {
         io::Error::other(format!(
             "{} has no valid ID mapping",
             pod_dir.join(MAPPINGS_FILE).display()
         ))
     };
-    first.ok_or_else(invalid).map(Some)
+    first_host_id.ok_or_else(invalid).map(Some)
 }
 
 #[cfg(test)]
@@ -77,16 +81,16 @@ mod tests {
     #[test]
     fn id_ranges_are_unique_and_reused_after_removal() {
         let dir = tempfile::tempdir().unwrap();
-        let first = |pod: &str| allocate_id_range(&dir.path().join(pod)).unwrap();
+        let first_host_id = |pod: &str| allocate_id_range(&dir.path().join(pod)).unwrap();
         fs::write(dir.path().join("a-file"), "").unwrap();
 
         assert_eq!(
-            [first("a"), first("b"), first("a")],
+            [first_host_id("a"), first_host_id("b"), first_host_id("a")],
             [IDS_PER_POD, 2 * IDS_PER_POD, IDS_PER_POD]
         );
 
         fs::remove_dir_all(dir.path().join("a")).unwrap();
-        assert_eq!([first("c"), first("d")], [IDS_PER_POD, 3 * IDS_PER_POD]);
+        assert_eq!([first_host_id("c"), first_host_id("d")], [IDS_PER_POD, 3 * IDS_PER_POD]);
         fs::write(dir.path().join("d").join(MAPPINGS_FILE), "{}").unwrap();
 
         let error = super::allocate_id_range(&dir.path().join("e")).unwrap_err();

@@ -66,18 +66,20 @@ fn normalize_registry(registry: &str) -> String {
 fn registry_matches(registry: &str, image: &str) -> bool {
     let [(pattern, prefix), (host, path)] =
         [registry, image].map(|text| text.split_at(text.find('/').unwrap_or(text.len())));
-    let [pattern_label, labels] = [pattern, host].map(|host| host.split_inclusive(['.', ':']));
+    let [pattern_labels, labels] = [pattern, host].map(|host| host.split_inclusive(['.', ':']));
 
-    let label_matches = |(pattern_label, label): (&str, &str)| match pattern_label.split_once('*') {
+    let label_matches = |(pattern_labels, label): (&str, &str)| match pattern_labels.split_once('*')
+    {
         Some((head, tail)) => label.strip_prefix(head).is_some_and(|rest| rest.ends_with(tail)),
-        None => pattern_label == label,
+        None => pattern_labels == label,
     };
 
-    pattern_label.clone().count() == labels.clone().count()
-        && pattern_label.zip(labels).all(label_matches)
+    pattern_labels.clone().count() == labels.clone().count()
+        && pattern_labels.zip(labels).all(label_matches)
         && path.strip_prefix(prefix).is_some_and(|rest| rest.starts_with(['/', ':', '@']))
 }
 
+/// Reads `username` and `password` from an auth entry, or else its base64 `auth` field.
 fn parse_credentials(entry: &Value) -> Option<RegistryCredentials> {
     let text = |key: &str| entry[key].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
     if let Some(pair) = text("username").zip(text("password")) {

@@ -206,12 +206,15 @@ fn is_dynamically_linked(binary: &[u8]) -> bool {
         usize::try_from(bytes.map_or(0, u64::from_le_bytes)).unwrap_or(0)
     };
 
-    let start = u64_at(0x20);
-    let size = usize::from(u16_at(0x36));
+    // Read `e_phoff`, `e_phentsize` and `e_phnum` from the ELF64 header. `PT_INTERP` is type 3.
+    let headers_offset = u64_at(0x20);
+    let header_size = usize::from(u16_at(0x36));
     let count = u16_at(0x38);
-    (0..usize::from(count)).any(|i| u16_at(start.saturating_add(i * size)) == 3)
+    (0..usize::from(count)).any(|i| u16_at(headers_offset.saturating_add(i * header_size)) == 3)
 }
 
+/// Builds the image's only layer in memory: the binary, the standard directories and a minimal user
+/// database.
 fn build_layer(entrypoint: &str, mut binary: &File) -> std::io::Result<Blob> {
     let mut tar = tar::Builder::new(File::from(memfd_create("layer", MFdFlags::MFD_CLOEXEC)?));
     let mut append =
@@ -225,10 +228,10 @@ fn build_layer(entrypoint: &str, mut binary: &File) -> std::io::Result<Blob> {
             tar.append_data(&mut header, path, body)
         };
 
-    for (folder, mode) in
+    for (dir, mode) in
         [("dev/", 0o755), ("etc/", 0o755), ("proc/", 0o755), ("sys/", 0o755), ("tmp/", 0o1777)]
     {
-        append(folder, tar::EntryType::Directory, mode, 0, &mut std::io::empty())?;
+        append(dir, tar::EntryType::Directory, mode, 0, &mut std::io::empty())?;
     }
 
     let passwd = "root:x:0:0:root:/:/sbin/nologin\nnobody:x:65534:65534:nobody:/:/sbin/nologin\n";
@@ -245,8 +248,10 @@ fn build_layer(entrypoint: &str, mut binary: &File) -> std::io::Result<Blob> {
 #[must_use]
 pub fn uppercase_error_suffix(text: &str) -> String {
     let is_lowercase = |part: &str| !part.contains(|c: char| c.is_ascii_uppercase());
-    let host = |head: &str| head.contains(['.', ':']) || head == "localhost" || !is_lowercase(head);
-    let rest = text.split_once('/').filter(|(head, _)| host(head)).map_or(text, |(_, rest)| rest);
+    let is_host =
+        |head: &str| head.contains(['.', ':']) || head == "localhost" || !is_lowercase(head);
+    let rest =
+        text.split_once('/').filter(|(head, _)| is_host(head)).map_or(text, |(_, rest)| rest);
     let path = rest.split(':').next().unwrap_or(rest);
 
     if is_lowercase(path) {
@@ -261,24 +266,24 @@ pub fn uppercase_error_suffix(text: &str) -> String {
 #[must_use]
 pub fn is_valid_reference(text: &str) -> bool {
     let (name, digest) = text.split_once('@').map_or((text, None), |(n, d)| (n, Some(d)));
-    let hex = |h: &str| h.len() >= 32 && h.bytes().all(|b| b.is_ascii_hexdigit());
+    let is_hex_digest = |h: &str| h.len() >= 32 && h.bytes().all(|b| b.is_ascii_hexdigit());
     let (path, tag) = match name.rsplit_once(':') {
         Some((path, tag)) if !tag.contains('/') => (path, Some(tag)),
         _ => (name, None),
     };
 
-    let word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
+    let is_word_byte = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
     let is_tag = |tag: &str| {
         tag.len() <= 128
-            && tag.bytes().next().is_some_and(word)
-            && tag.bytes().all(|b| word(b) || b == b'.' || b == b'-')
+            && tag.bytes().next().is_some_and(is_word_byte)
+            && tag.bytes().all(|b| is_word_byte(b) || b == b'.' || b == b'-')
     };
 
     let (head, rest) = path.split_once('/').unwrap_or(("", path));
     let is_host = head.contains(['.', ':']) || head == "localhost";
-    let host = |b: u8| b.is_ascii_alphanumeric() || b".-:[]".contains(&b);
+    let is_host_byte = |b: u8| b.is_ascii_alphanumeric() || b".-:[]".contains(&b);
 
-    let is_part = |part: &str| {
+    let is_path_component = |part: &str| {
         let is_lowercase = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
         let ends = [part.bytes().next(), part.bytes().last()];
         ends.iter().all(|end| end.is_some_and(is_lowercase))
@@ -287,9 +292,9 @@ pub fn is_valid_reference(text: &str) -> bool {
 
     let path = if is_host { rest } else { path };
     tag.is_none_or(is_tag)
-        && digest.is_none_or(|d| d.split_once(':').is_some_and(|(_, h)| hex(h)))
-        && (!is_host || head.bytes().all(host))
-        && path.split('/').all(is_part)
+        && digest.is_none_or(|d| d.split_once(':').is_some_and(|(_, h)| is_hex_digest(h)))
+        && (!is_host || head.bytes().all(is_host_byte))
+        && path.split('/').all(is_path_component)
 }
 
 /// Adds the default registry and tag to an image reference, giving the name that the runtime
@@ -363,8 +368,10 @@ impl Archive {
         let index: Value = serde_json::from_slice(&files["index.json"].read_json()?)
             .context("archive: index.json")?;
         for item in index["manifests"].as_array().into_iter().flatten() {
-            let names = &item["annotations"];
-            let name = names[NAME_ANNOTATION].as_str().or(names[SHORT_NAME_ANNOTATION].as_str());
+            let annotations = &item["annotations"];
+            let name = annotations[NAME_ANNOTATION]
+                .as_str()
+                .or(annotations[SHORT_NAME_ANNOTATION].as_str());
             let Some(name) = name else { continue };
             let digest = item["digest"].as_str().unwrap_or_default().to_owned();
             ensure!(self.blobs.contains_key(&digest), "archive: {name} lacks its manifest");
@@ -611,6 +618,7 @@ async fn write_images(channel: &Channel, archive: &Archive, lease: &str) -> anyh
     Ok(())
 }
 
+/// Streams one blob into containerd's content store. A blob that already exists is not an error.
 async fn write_blob(
     channel: &Channel,
     archive: &Archive,

@@ -57,6 +57,8 @@ impl ImagePuller {
         }
     }
 
+    /// Returns the record that shows that `credential` pulled the image with this ID. `None` is an
+    /// anonymous pull.
     fn record_path(&self, id: &str, credential: Option<&RegistryCredentials>) -> PathBuf {
         let identity = credential.map(|(user, password)| format!("{id} {user:?} {password}"));
         self.dir.join(hash_name(id)).join(hash_name(&identity.unwrap_or_default()))
@@ -95,9 +97,9 @@ impl ImagePuller {
         .await;
 
         let _permit = self.pull_slots.acquire().await?;
-        let is_first = !credentials.is_empty() && runtime.image(name).await?.is_none();
+        let is_first_pull = !credentials.is_empty() && runtime.image(name).await?.is_none();
         let intent =
-            is_first.then(|| PullIntent(self.dir.join(hash_name(&normalize_reference(name)))));
+            is_first_pull.then(|| PullIntent(self.dir.join(hash_name(&normalize_reference(name)))));
         intent.iter().try_for_each(|intent| write_record(&intent.0))?;
 
         let mut remaining = credentials.iter();

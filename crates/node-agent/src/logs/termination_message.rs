@@ -47,17 +47,17 @@ fn read_tail(path: &Path, max_bytes: u64) -> String {
 
 /// Extracts the text of the last lines of a CRI log.
 fn message_from_log(log: &str) -> String {
-    let parts = |line: &str| -> Option<String> {
-        let mut parts = line.splitn(4, ' ').skip(2);
-        let flag = parts.next()?;
-        let text = parts.next()?;
+    let line_text = |line: &str| -> Option<String> {
+        let mut line_text = line.splitn(4, ' ').skip(2);
+        let flag = line_text.next()?;
+        let text = line_text.next()?;
 
         // A partial line has no newline.
         let newline = if flag == "P" { "" } else { "\n" };
         Some(format!("{text}{newline}"))
     };
 
-    let lines: Vec<String> = log.lines().filter_map(parts).collect();
+    let lines: Vec<String> = log.lines().filter_map(line_text).collect();
     let text = lines[lines.len().saturating_sub(MAX_LOG_MESSAGE_LINES)..].concat().into_bytes();
     String::from_utf8_lossy(&text[text.len().saturating_sub(MAX_LOG_MESSAGE_BYTES)..]).into_owned()
 }

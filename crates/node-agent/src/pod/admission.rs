@@ -107,11 +107,11 @@ pub fn admit_under_pressure(pod: &Pod, pressure: &[EvictionSignal]) -> Result<()
 pub fn admit(
     pod: &Pod,
     others: &[Arc<Pod>],
-    api_node: Option<&Node>,
+    node_object: Option<&Node>,
     node: &NodeInfo,
 ) -> Result<(), AdmitError> {
-    check_predicates(pod, api_node, node)?;
-    if let Some(shortage) = insufficient_resources(pod, others, api_node, node).first() {
+    check_predicates(pod, node_object, node)?;
+    if let Some(shortage) = insufficient_resources(pod, others, node_object, node).first() {
         return Err(AdmitError::new(format!("OutOf{}", shortage.resource), shortage.to_message()));
     }
 
@@ -132,7 +132,7 @@ pub fn admit(
 /// The reason and message for the pod's status.
 pub fn check_predicates(
     pod: &Pod,
-    api_node: Option<&Node>,
+    node_object: Option<&Node>,
     node: &NodeInfo,
 ) -> Result<(), AdmitError> {
     let Some(spec) = &pod.spec else { return Ok(()) };
@@ -143,7 +143,8 @@ pub fn check_predicates(
     }
 
     let context = spec.security_context.as_ref();
-    let features = api_node.and_then(|api_node| api_node.status.as_ref()?.features.as_ref());
+    let features =
+        node_object.and_then(|node_object| node_object.status.as_ref()?.features.as_ref());
     let strict = features.and_then(|features| features.supplemental_groups_policy);
 
     if has_strict_groups_policy(context) && strict != Some(true) {
@@ -158,17 +159,19 @@ pub fn check_predicates(
         return reject("AppArmor", "Cannot enforce AppArmor: AppArmor is not enabled on the host");
     }
 
-    let Some(api_node) = api_node else { return Ok(()) };
-    if !matches_node_selector_and_affinity(spec, api_node) {
+    let Some(node_object) = node_object else { return Ok(()) };
+    if !matches_node_selector_and_affinity(spec, node_object) {
         let text = "node(s) didn't match Pod's node affinity/selector";
         return Err(predicate_error("NodeAffinity", text));
     }
 
-    let taints = api_node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+    let taints =
+        node_object.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let tolerations = spec.tolerations.as_deref().unwrap_or_default();
-    let evicts = |taint: &&Taint| taint.effect == "NoExecute" && !tolerates(tolerations, taint);
+    let is_untolerated =
+        |taint: &&Taint| taint.effect == "NoExecute" && !tolerates(tolerations, taint);
 
-    if !is_static(pod) && taints.iter().any(|taint| evicts(&taint)) {
+    if !is_static(pod) && taints.iter().any(|taint| is_untolerated(&taint)) {
         let text = "node(s) had taints that the pod didn't tolerate";
         return Err(predicate_error("TaintToleration", text));
     }
@@ -192,8 +195,11 @@ fn predicate_error(name: &str, message: &str) -> AdmitError {
 
 /// Returns the host ports that a pod uses.
 fn host_ports(pod: &Pod) -> Vec<HostPort> {
-    let running =
-        pod.spec.iter().flat_map(containers).filter(|(role, _)| *role != ContainerType::Init);
+    let running = pod
+        .spec
+        .iter()
+        .flat_map(containers)
+        .filter(|(container_type, _)| *container_type != ContainerType::Init);
     let ports = running.flat_map(|(_, c)| c.ports.iter().flatten()).filter_map(|port| {
         let number = port.host_port.filter(|number| *number > 0)?;
         let address = port.host_ip.clone().filter(|ip| ip != "0.0.0.0");
@@ -256,7 +262,7 @@ impl InsufficientResource {
 pub fn insufficient_resources(
     pod: &Pod,
     others: &[Arc<Pod>],
-    api_node: Option<&Node>,
+    node_object: Option<&Node>,
     node: &NodeInfo,
 ) -> Vec<InsufficientResource> {
     let others = others.iter().filter(|other| uid(other) != uid(pod) && is_active(other));
@@ -267,7 +273,8 @@ pub fn insufficient_resources(
     let mut capacities: Vec<(&str, i64)> = pod_slots.into_iter().collect();
 
     capacities.extend(STANDARD_RESOURCES.into_iter().zip(node.allocatable));
-    let allocatable = api_node.and_then(|api_node| api_node.status.as_ref()?.allocatable.as_ref());
+    let allocatable =
+        node_object.and_then(|node_object| node_object.status.as_ref()?.allocatable.as_ref());
     for name in allocatable.into_iter().flat_map(|list| list.keys()) {
         let amount = quantity(allocatable, name).map_or(0, Quantity::value);
 
@@ -326,6 +333,7 @@ pub fn pod_request(pod: &Pod, resource: &str) -> i64 {
     total.total()
 }
 
+/// Returns why one of the pod's sysctls is forbidden, or `None` if all are allowed.
 fn forbidden_sysctl(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> Option<String> {
     let sysctls = spec.security_context.as_ref()?.sysctls.as_ref()?;
     sysctls.iter().find_map(|sysctl| {
@@ -337,7 +345,7 @@ fn forbidden_sysctl(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> Option<String
             .map(|(_, linux_namespace)| *linux_namespace);
 
         let allowed = node.unsafe_sysctls.iter().any(|allowed| match allowed.strip_suffix('*') {
-            Some(start) => name.starts_with(start),
+            Some(prefix) => name.starts_with(prefix),
             None => *allowed == name,
         });
 
@@ -365,10 +373,10 @@ fn forbidden_sysctl(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> Option<String
 #[must_use]
 pub fn with_allocated_resources(pod: &Pod) -> Option<Pod> {
     let status = pod.status.as_ref().filter(|_| is_active(pod))?;
-    let lists = [&status.container_statuses, &status.init_container_statuses];
+    let status_lists = [&status.container_statuses, &status.init_container_statuses];
     let allocated = |container: &Container| -> Option<ResourceRequirements> {
-        let named = |s: &&ContainerStatus| s.name == container.name;
-        let status = lists.into_iter().flatten().flatten().find(named)?;
+        let has_name = |s: &&ContainerStatus| s.name == container.name;
+        let status = status_lists.into_iter().flatten().flatten().find(has_name)?;
         let allocated = status.resources.clone()?;
         (!same_cpu_and_memory(Some(&allocated), container.resources.as_ref())).then_some(allocated)
     };
@@ -475,7 +483,7 @@ mod tests {
 
         let others = [Arc::new(with_port("a", "10.0.0.1", "TCP"))];
         let reason =
-            |pod: &Pod, api_node: Option<&Node>| admit(pod, &others, api_node, &node()).err();
+            |pod: &Pod, node_object: Option<&Node>| admit(pod, &others, node_object, &node()).err();
         let message = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
 
         assert_eq!(
@@ -486,12 +494,12 @@ mod tests {
         assert_eq!(reason(&with_port("b", "127.0.0.1", "TCP"), None), None);
         assert_eq!(reason(&with_port("b", "10.0.0.1", "UDP"), None), None);
 
-        let api_node = |taints: Value| -> Node {
+        let node_object = |taints: Value| -> Node {
             serde_json::from_value(json!({"metadata": {"name": "n"}, "spec": {"taints": taints}}))
                 .unwrap()
         };
 
-        let tainted = api_node(json!([{"key": "k", "effect": "NoExecute"}]));
+        let tainted = node_object(json!([{"key": "k", "effect": "NoExecute"}]));
         let name = |found: Option<AdmitError>| found.map(|error| error.reason);
         assert_eq!(
             name(reason(&pod_requesting("b", "1"), Some(&tainted))).as_deref(),
@@ -501,14 +509,14 @@ mod tests {
         assert_eq!(
             reason(
                 &pod_requesting("b", "1"),
-                Some(&api_node(json!([{"key": "k", "effect": "NoSchedule"}])))
+                Some(&node_object(json!([{"key": "k", "effect": "NoSchedule"}])))
             ),
             None
         );
 
         let with_selector = pod("b", json!({"containers": [], "nodeSelector": {"disk": "ssd"}}));
         assert_eq!(
-            name(reason(&with_selector, Some(&api_node(Value::Null)))).as_deref(),
+            name(reason(&with_selector, Some(&node_object(Value::Null)))).as_deref(),
             Some("NodeAffinity")
         );
     }
@@ -544,11 +552,11 @@ mod tests {
         assert_eq!(rejection("kernel.shm_rmid_forced", false), None);
         assert_eq!(rejection("kernel/msgmax", false), None);
 
-        let text = "forbidden sysctl: \"fs.mount-max\" not allowlisted";
-        assert_eq!(rejection("fs.mount-max", false).as_deref(), Some(text));
+        let message = "forbidden sysctl: \"fs.mount-max\" not allowlisted";
+        assert_eq!(rejection("fs.mount-max", false).as_deref(), Some(message));
 
-        let text = "forbidden sysctl: \"net.ipv4.tcp_rmem\" not allowed with host Net enabled";
-        assert_eq!(rejection("net.ipv4.tcp_rmem", true).as_deref(), Some(text));
+        let message = "forbidden sysctl: \"net.ipv4.tcp_rmem\" not allowed with host Net enabled";
+        assert_eq!(rejection("net.ipv4.tcp_rmem", true).as_deref(), Some(message));
     }
 
     #[test]

@@ -23,6 +23,7 @@ pub struct CrashLoopBackoff {
 }
 
 impl CrashLoopBackoff {
+    /// Returns whether the last restart was so long before `at` that the delay starts over.
     fn has_expired(&self, at: Timestamp) -> bool {
         let since = self.updated.map(|updated| at.duration_since(updated).as_secs());
         since.is_none_or(|s| s > RESET_AFTER_SECONDS)

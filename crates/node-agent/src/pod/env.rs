@@ -211,18 +211,18 @@ fn distinct_env_from(container: &Container) -> Vec<&EnvFromSource> {
 fn apply_env_from(
     container: &Container,
     sources: &EnvSources,
-    out: &mut Environment,
+    env: &mut Environment,
 ) -> Result<(), SetupError> {
     let is_valid_key = |key: &str| !key.is_empty() && !key.contains('=');
     for env_from in distinct_env_from(container) {
         let prefix = env_from.prefix.as_deref().unwrap_or_default();
         if let Some(r) = &env_from.config_map_ref {
             match sources.config_maps.get(&r.name) {
-                Some(map) => {
+                Some(config_map) => {
                     for (key, value) in
-                        map.data.iter().flatten().filter(|(key, _)| is_valid_key(key))
+                        config_map.data.iter().flatten().filter(|(key, _)| is_valid_key(key))
                     {
-                        out.set(format!("{prefix}{key}"), value.clone())?;
+                        env.set(format!("{prefix}{key}"), value.clone())?;
                     }
                 }
                 None if r.optional == Some(true) => {}
@@ -237,7 +237,7 @@ fn apply_env_from(
                         secret.data.iter().flatten().filter(|(key, _)| is_valid_key(key))
                     {
                         let value = String::from_utf8_lossy(&value.0).into_owned();
-                        out.set(format!("{prefix}{key}"), value)?;
+                        env.set(format!("{prefix}{key}"), value)?;
                     }
                 }
                 None if r.optional == Some(true) => {}
@@ -271,12 +271,12 @@ fn resolve_value_from(
 
     let ns = namespace(pod);
     if let Some(r) = &source.config_map_key_ref {
-        let Some(map) = sources.config_maps.get(&r.name) else {
+        let Some(config_map) = sources.config_maps.get(&r.name) else {
             let missing = EnvError::ConfigMapNotFound(r.name.clone());
             return if r.optional == Some(true) { Ok(None) } else { Err(missing) };
         };
 
-        return match map.data.as_ref().and_then(|data| data.get(&r.key)) {
+        return match config_map.data.as_ref().and_then(|data| data.get(&r.key)) {
             Some(value) => Ok(Some(value.clone())),
             None if r.optional == Some(true) => Ok(None),
             None => Err(EnvError::KeyNotFound {
@@ -429,24 +429,24 @@ fn service_variables(
     service_links: bool,
     limit_bytes: usize,
 ) -> Result<Environment, LimitError> {
-    let mut out = Environment::new(limit_bytes);
-    let mut chosen: BTreeMap<String, &Service> = BTreeMap::new();
+    let mut env = Environment::new(limit_bytes);
+    let mut visible_services: BTreeMap<String, &Service> = BTreeMap::new();
     for service in services {
         let meta = &service.metadata;
-        let ns = meta.namespace.as_deref().unwrap_or("default");
+        let service_namespace = meta.namespace.as_deref().unwrap_or("default");
         let name = meta.name.as_deref();
         let Some(name) = name else { continue };
-        let is_api_server = ns == "default" && name == "kubernetes";
+        let is_api_server = service_namespace == "default" && name == "kubernetes";
 
         // A Service in the pod's namespace takes precedence over `default/kubernetes`.
-        if service_links && ns == namespace {
-            chosen.insert(name.to_owned(), service);
+        if service_links && service_namespace == namespace {
+            visible_services.insert(name.to_owned(), service);
         } else if is_api_server {
-            chosen.entry(name.to_owned()).or_insert(service);
+            visible_services.entry(name.to_owned()).or_insert(service);
         }
     }
 
-    for (name, service) in chosen {
+    for (name, service) in visible_services {
         let Some(spec) = &service.spec else { continue };
         let ip = spec.cluster_ip.as_deref().unwrap_or_default();
         if ip.is_empty() || ip == "None" {
@@ -455,7 +455,7 @@ fn service_variables(
 
         let prefix = name.to_uppercase().replace(['-', '.'], "_");
         let host = if ip.contains(':') { format!("[{ip}]") } else { ip.to_owned() };
-        out.set(format!("{prefix}_SERVICE_HOST"), ip.to_owned())?;
+        env.set(format!("{prefix}_SERVICE_HOST"), ip.to_owned())?;
 
         for (i, port) in spec.ports.iter().flatten().enumerate() {
             let protocol = port.protocol.as_deref().unwrap_or("TCP");
@@ -463,24 +463,24 @@ fn service_variables(
             let url = format!("{}://{host}:{number}", protocol.to_lowercase());
 
             if i == 0 {
-                out.set(format!("{prefix}_SERVICE_PORT"), number.to_string())?;
-                out.set(format!("{prefix}_PORT"), url.clone())?;
+                env.set(format!("{prefix}_SERVICE_PORT"), number.to_string())?;
+                env.set(format!("{prefix}_PORT"), url.clone())?;
             }
 
             if let Some(name) = port.name.as_deref().filter(|name| !name.is_empty()) {
                 let name = name.to_uppercase().replace(['-', '.'], "_");
-                out.set(format!("{prefix}_SERVICE_PORT_{name}"), number.to_string())?;
+                env.set(format!("{prefix}_SERVICE_PORT_{name}"), number.to_string())?;
             }
 
             let link = format!("{prefix}_PORT_{number}_{}", protocol.to_uppercase());
-            out.set(link.clone(), url)?;
-            out.set(format!("{link}_PROTO"), protocol.to_lowercase())?;
-            out.set(format!("{link}_PORT"), number.to_string())?;
-            out.set(format!("{link}_ADDR"), ip.to_owned())?;
+            env.set(link.clone(), url)?;
+            env.set(format!("{link}_PROTO"), protocol.to_lowercase())?;
+            env.set(format!("{link}_PORT"), number.to_string())?;
+            env.set(format!("{link}_ADDR"), ip.to_owned())?;
         }
     }
 
-    Ok(out)
+    Ok(env)
 }
 
 #[cfg(test)]

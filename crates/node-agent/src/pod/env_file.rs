@@ -34,6 +34,7 @@ pub fn lookup(text: &str, key: &str) -> Result<Option<String>, EnvFileError> {
         }
 
         let mut value = String::new();
+        // A quoted value may span several lines.
         if let Some(mut rest) = rest.strip_prefix('\'') {
             let mut current_line = start_line;
             let after = loop {

@@ -100,8 +100,8 @@ impl EvictionSignal {
 #[must_use]
 pub fn has_storage_limit(pod: &Pod) -> bool {
     let Some(spec) = &pod.spec else { return false };
-    let dirs = spec.volumes.iter().flatten().filter_map(|v| v.empty_dir.as_ref());
-    dirs.into_iter().any(|dir| dir.size_limit.is_some())
+    let empty_dirs = spec.volumes.iter().flatten().filter_map(|v| v.empty_dir.as_ref());
+    empty_dirs.into_iter().any(|dir| dir.size_limit.is_some())
         || containers(spec).any(|(_, c)| storage_limit(c).is_some())
 }
 
@@ -113,15 +113,16 @@ fn storage_limit(container: &Container) -> Option<Quantity> {
 #[must_use]
 pub fn check_storage_limits(pod: &Pod, usage: &PodUsage) -> Option<String> {
     let spec = pod.spec.as_ref()?;
+    // Check each emptyDir, then the pod's total, then each container.
     for volume in spec.volumes.iter().flatten() {
-        let max = volume.empty_dir.as_ref().and_then(|dir| dir.size_limit.as_ref());
-        let Some(max) = max.and_then(|message| Quantity::parse(&message.0).ok()) else { continue };
+        let limit = volume.empty_dir.as_ref().and_then(|dir| dir.size_limit.as_ref());
+        let Some(limit) = limit.and_then(|text| Quantity::parse(&text.0).ok()) else { continue };
         let consumed = usage.volumes.get(&volume.name).copied().unwrap_or(0);
 
-        if max.value() > 0 && consumed > max.value() {
+        if limit.value() > 0 && consumed > limit.value() {
             let name = &volume.name;
             return Some(format!(
-                "Usage of EmptyDir volume {name:?} exceeds the limit \"{max}\". "
+                "Usage of EmptyDir volume {name:?} exceeds the limit \"{limit}\". "
             ));
         }
     }
@@ -141,12 +142,12 @@ pub fn check_storage_limits(pod: &Pod, usage: &PodUsage) -> Option<String> {
         ));
     }
 
-    spec.containers.iter().zip(limits).find_map(|(container, max)| {
+    spec.containers.iter().zip(limits).find_map(|(container, limit)| {
         let name = &container.name;
-        let max = max?;
-        let overage = usage.disk.get(name).copied().unwrap_or(0) > max.value();
-        overage.then(|| {
-            format!("Container {name} exceeded its local ephemeral storage limit \"{max}\". ")
+        let limit = limit?;
+        let is_exceeded = usage.disk.get(name).copied().unwrap_or(0) > limit.value();
+        is_exceeded.then(|| {
+            format!("Container {name} exceeded its local ephemeral storage limit \"{limit}\". ")
         })
     })
 }

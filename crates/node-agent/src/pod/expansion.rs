@@ -58,8 +58,8 @@ pub fn expand<'a>(
 /// Returns the value of `name` in `variables`, which must be sorted by name.
 #[must_use]
 pub fn lookup<'a>(variables: &'a [(String, String)], name: &str) -> Option<&'a str> {
-    let at = variables.binary_search_by(|(known, _)| known.as_str().cmp(name)).ok()?;
-    Some(&variables[at].1)
+    let index = variables.binary_search_by(|(candidate, _)| candidate.as_str().cmp(name)).ok()?;
+    Some(&variables[index].1)
 }
 
 /// Returns the bytes that a variable takes in `execve(2)`.

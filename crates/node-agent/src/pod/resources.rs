@@ -149,6 +149,8 @@ fn cpu_quota(milli: i64) -> i64 {
     (milli.saturating_mul(CPU_PERIOD_US) / 1000).max(MIN_CPU_QUOTA_US)
 }
 
+/// Returns the OOM score adjustment. A Burstable container is killed later the larger its share of
+/// the node's memory is.
 fn oom_score_adj(spec: &PodSpec, memory_request: i64, node_memory: i64) -> i64 {
     if spec.priority_class_name.as_deref() == Some("system-node-critical") {
         return -997;
@@ -188,9 +190,9 @@ pub fn container_limits(spec: &PodSpec, container: &Container, node_memory: i64)
     // Pod-level requests beyond those of the containers are split evenly among them.
     let pod_request =
         quantity(pod_level_resources(spec).and_then(|(requests, _)| requests), "memory");
-    let spare = pod_request
+    let unclaimed_bytes = pod_request
         .map_or(0, |total| (total.value() - effective_amount(spec, memory_request)).max(0));
-    let share = spare / i64::try_from(containers(spec).count().max(1)).unwrap_or(1);
+    let share = unclaimed_bytes / i64::try_from(containers(spec).count().max(1)).unwrap_or(1);
 
     LinuxResources {
         cpu_period_us: if cpu_limit.is_some() { CPU_PERIOD_US } else { 0 },
@@ -223,6 +225,7 @@ pub fn linux_resources(spec: &PodSpec, container: &Container, node: &NodeInfo) -
         result.unified.push((protection_file(qos_class(spec)), request));
     }
 
+    // Throttle between the request and the limit, rounded down to a page.
     let ceiling = if limit > 0 { limit } else { node.allocatable[1] };
     let high = request + ((ceiling - request) as f64 * node.memory_qos.throttling_factor) as i64;
     if high / PAGE_BYTES * PAGE_BYTES > request {
@@ -262,11 +265,11 @@ pub fn swap_limit(spec: &PodSpec, container: &Container, node_memory: i64, node_
 pub fn format_binary_quantity(bytes: i64) -> String {
     let mut number = bytes;
     let mut unit = "";
-    for next in ["Ki", "Mi", "Gi"] {
+    for larger_unit in ["Ki", "Mi", "Gi"] {
         if number == 0 || number % 1024 != 0 {
             break;
         }
-        (number, unit) = (number / 1024, next);
+        (number, unit) = (number / 1024, larger_unit);
     }
 
     format!("{number}{unit}")
@@ -333,7 +336,11 @@ pub fn status_resources(spec: &PodSpec, is_running: bool) -> ResourceRequirement
     limits.retain(|name, _| {
         let mut limited =
             containers(spec).map(|(_, c)| quantity(requests_and_limits(c).1, name).is_some());
-        if is_running { limited.all(|is| is) } else { limited.any(|is| is) }
+        if is_running {
+            limited.all(|has_limit| has_limit)
+        } else {
+            limited.any(|has_limit| has_limit)
+        }
     });
 
     let [requests, limits] = [requests, limits].map(|list| (!list.is_empty()).then_some(list));
@@ -369,6 +376,7 @@ fn format_like(other: &Text, milli: i64) -> Text {
     })
 }
 
+/// Sums the requests or limits that `list_of` selects over all containers, plus the pod overhead.
 fn sum_resources(spec: &PodSpec, list_of: fn(&Container) -> Option<&ResourceList>) -> ResourceList {
     let entries = containers(spec).filter_map(|(_, c)| list_of(c)).chain(&spec.overhead).flatten();
     let sums = entries.map(|(name, text)| {
@@ -395,8 +403,8 @@ pub fn pod_limits(spec: &PodSpec) -> LinuxResources {
     let limit = |name: &str| {
         let limit_for =
             |c: &Container| quantity(requests_and_limits(c).1, name).map(|q| value(name, q));
-        let all = containers(spec).all(|(_, c)| limit_for(c).is_some());
-        let sum = || all.then(|| effective_amount(spec, |c| limit_for(c).unwrap_or(0)));
+        let all_limited = containers(spec).all(|(_, c)| limit_for(c).is_some());
+        let sum = || all_limited.then(|| effective_amount(spec, |c| limit_for(c).unwrap_or(0)));
         let pod_limit = quantity(pod_level.1, name).map(|q| value(name, q));
 
         pod_limit.or_else(sum).map_or(0, |limit| limit.saturating_add(overhead(name)))

@@ -255,6 +255,7 @@ pub struct SecuritySettings {
     pub read_only_paths: Vec<String>,
 }
 
+/// The paths hidden from a container, unless it is privileged or sets `procMount: Unmasked`.
 const MASKED_PATHS: &[&str] = &[
     "/proc/asound",
     "/proc/acpi",
@@ -415,7 +416,7 @@ fn supplemental_groups(context: &PodSecurityContext) -> Vec<i64> {
 /// Builds a pod's resolver settings from its `dnsPolicy` and `dnsConfig`.
 fn dns_settings(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> DnsSettings {
     let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
-    let cluster = match policy {
+    let uses_cluster_dns = match policy {
         "ClusterFirst" => !host_network(pod),
         "ClusterFirstWithHostNet" => true,
         _ => false,
@@ -423,7 +424,7 @@ fn dns_settings(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> DnsSettings {
 
     let mut dns = if policy == "None" {
         DnsSettings::default()
-    } else if cluster && !node.cluster_dns.is_empty() {
+    } else if uses_cluster_dns && !node.cluster_dns.is_empty() {
         let domain = &node.cluster_domain;
         let mut searches = vec![
             format!("{}.svc.{domain}", namespace(pod)),
@@ -439,15 +440,15 @@ fn dns_settings(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> DnsSettings {
     };
 
     if let Some(dns_config) = &spec.dns_config {
-        let add = |list: &mut Vec<String>, more: Option<&Vec<String>>| {
-            for item in more.into_iter().flatten() {
+        let append_unique = |list: &mut Vec<String>, additions: Option<&Vec<String>>| {
+            for item in additions.into_iter().flatten() {
                 if !list.contains(item) {
                     list.push(item.clone());
                 }
             }
         };
-        add(&mut dns.servers, dns_config.nameservers.as_ref());
-        add(&mut dns.searches, dns_config.searches.as_ref());
+        append_unique(&mut dns.servers, dns_config.nameservers.as_ref());
+        append_unique(&mut dns.searches, dns_config.searches.as_ref());
 
         for option in dns_config.options.iter().flatten() {
             let Some(name) = &option.name else { continue };
@@ -559,6 +560,7 @@ pub fn resolve_recursive_read_only(
     Err(RecursiveReadOnlyError { volume: mount.name.clone(), conflict })
 }
 
+/// Merges the pod's and the container's security contexts. The container's fields win.
 fn effective_security(
     pod: &Pod,
     spec: &PodSpec,

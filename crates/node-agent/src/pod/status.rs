@@ -40,8 +40,8 @@ pub fn generate_pod_status(
     // A deleted pod with no running containers will never run again.
     let is_terminated =
         pod.metadata.deletion_timestamp.is_some() && !runtime_pod.has_running_containers();
-    let is_cleared = super::sync::is_evicted(pod) && runtime_pod.containers.is_empty();
-    let Some(spec) = pod.spec.as_ref().filter(|_| !is_cleared) else { return old };
+    let is_cleaned_up_eviction = super::sync::is_evicted(pod) && runtime_pod.containers.is_empty();
+    let Some(spec) = pod.spec.as_ref().filter(|_| !is_cleaned_up_eviction) else { return old };
 
     let builder = StatusBuilder {
         pod,
@@ -81,8 +81,8 @@ pub fn generate_pod_status(
         .collect();
 
     let conditions = builder.conditions(&old, &phase, &init, &app);
-    for part in [&mut app, &mut ephemeral] {
-        part.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
+    for statuses_of_type in [&mut app, &mut ephemeral] {
+        statuses_of_type.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
     }
 
     // A rejected pod never has container statuses, even after an agent restart.
@@ -97,9 +97,10 @@ pub fn generate_pod_status(
         .filter(|c| !never_admitted || !conditions::KUBELET_CONDITIONS.contains(&c.type_.as_str()))
         .collect();
 
-    let list = |part: Vec<(ContainerType, ContainerStatus)>| {
-        let list: Vec<ContainerStatus> = part.into_iter().map(|(_, status)| status).collect();
-        (!list.is_empty() && !rejected).then_some(list)
+    let to_status_list = |statuses_of_type: Vec<(ContainerType, ContainerStatus)>| {
+        let to_status_list: Vec<ContainerStatus> =
+            statuses_of_type.into_iter().map(|(_, status)| status).collect();
+        (!to_status_list.is_empty() && !rejected).then_some(to_status_list)
     };
 
     let ips = builder.pod_ips(&old);
@@ -116,9 +117,9 @@ pub fn generate_pod_status(
     PodStatus {
         phase: Some(phase),
         conditions: (!conditions.is_empty()).then_some(conditions),
-        init_container_statuses: list(init),
-        container_statuses: list(app),
-        ephemeral_container_statuses: list(ephemeral),
+        init_container_statuses: to_status_list(init),
+        container_statuses: to_status_list(app),
+        ephemeral_container_statuses: to_status_list(ephemeral),
         host_ip: node.ips.first().filter(|_| !never_admitted).cloned(),
         host_ips: (!never_admitted)
             .then(|| node.ips.iter().map(|ip| HostIP { ip: ip.clone() }).collect()),
@@ -158,8 +159,10 @@ fn mark_containers_terminated(
         }
 
         let mut previous = previous.into_iter().flatten().flatten();
-        if let Some(end) = previous.find(|s| s.name == status.name && exit_code_of(s).is_some()) {
-            status.clone_from(end);
+        if let Some(previous_status) =
+            previous.find(|s| s.name == status.name && exit_code_of(s).is_some())
+        {
+            status.clone_from(previous_status);
             continue;
         }
 
@@ -191,17 +194,16 @@ struct StatusBuilder<'a> {
 impl StatusBuilder<'_> {
     /// Returns whether a container has exited and will not be restarted.
     fn has_finished(&self, name: &str) -> bool {
-        let run = self
-            .runtime_pod
-            .latest(name)
-            .filter(|run| run.state == RuntimeState::Exited && self.pod_restart.is_current(run));
+        let instance = self.runtime_pod.latest(name).filter(|instance| {
+            instance.state == RuntimeState::Exited && self.pod_restart.is_current(instance)
+        });
 
         let spec = containers(self.spec).find(|(_, c)| c.name == name);
-        let is_finished = |(run, (container_type, c)): (&RuntimeContainer, _)| {
-            !should_restart(self.spec, container_type, c, run)
+        let is_finished = |(instance, (container_type, c)): (&RuntimeContainer, _)| {
+            !should_restart(self.spec, container_type, c, instance)
         };
 
-        run.zip(spec).is_some_and(is_finished)
+        instance.zip(spec).is_some_and(is_finished)
     }
 
     fn is_terminal(&self) -> bool {
@@ -217,15 +219,15 @@ impl StatusBuilder<'_> {
                 ContainerType::App | ContainerType::Ephemeral => false,
                 ContainerType::Init => {
                     // If a regular container exists, all init containers must have succeeded.
-                    let done =
+                    let has_succeeded =
                         latest.is_some_and(|r| r.state == RuntimeState::Exited && r.exit_code == 0);
-                    !done && !self.any_app_ran()
+                    !has_succeeded && !self.has_app_container_instance()
                 }
                 ContainerType::Sidecar => {
-                    let up = latest.is_some_and(|r| {
+                    let is_started = latest.is_some_and(|r| {
                         r.state == RuntimeState::Running && self.has_started(c, r)
                     });
-                    !up && !self.any_app_ran()
+                    !is_started && !self.has_app_container_instance()
                 }
             }
         });
@@ -237,10 +239,12 @@ impl StatusBuilder<'_> {
         self.incomplete_init_containers().is_empty()
     }
 
-    fn any_app_ran(&self) -> bool {
+    fn has_app_container_instance(&self) -> bool {
         self.spec.containers.iter().any(|c| self.runtime_pod.latest(&c.name).is_some())
     }
 
+    /// Computes the pod phase. `is_terminated` is true for a deleted pod without running
+    /// containers. Upstream: `getPhase`.
     fn phase(&self, statuses: &[(ContainerType, ContainerStatus)], is_terminated: bool) -> String {
         if self.pod_state.evicted.is_some() {
             return "Failed".to_owned();
@@ -273,8 +277,8 @@ impl StatusBuilder<'_> {
 
         if is_terminated && running == 0 {
             // A container that never ran has not succeeded.
-            let all = stopped > 0 && waiting == 0 && succeeded == stopped;
-            return if all { "Succeeded" } else { "Failed" }.to_owned();
+            let all_succeeded = stopped > 0 && waiting == 0 && succeeded == stopped;
+            return if all_succeeded { "Succeeded" } else { "Failed" }.to_owned();
         }
 
         let phase = match (waiting, running, stopped) {
@@ -309,7 +313,7 @@ fn is_running(status: &ContainerStatus) -> bool {
 }
 
 fn exit_code_of(status: &ContainerStatus) -> Option<i32> {
-    status.state.as_ref()?.terminated.as_ref().map(|end| end.exit_code)
+    status.state.as_ref()?.terminated.as_ref().map(|terminated| terminated.exit_code)
 }
 
 /// Returns whether a container has terminated at least once.
@@ -393,10 +397,15 @@ mod tests {
 
     fn condition(status: &PodStatus, kind: &str) -> String {
         let existing = status.conditions.iter().flatten().find(|c| c.type_ == kind).unwrap();
-        let part = |text: &Option<String>| text.clone().unwrap_or_default();
-        format!("{} {} {}", existing.status, part(&existing.reason), part(&existing.message))
-            .trim()
-            .to_owned()
+        let statuses_of_type = |text: &Option<String>| text.clone().unwrap_or_default();
+        format!(
+            "{} {} {}",
+            existing.status,
+            statuses_of_type(&existing.reason),
+            statuses_of_type(&existing.message)
+        )
+        .trim()
+        .to_owned()
     }
 
     fn reason(state: Option<&ContainerState>) -> String {

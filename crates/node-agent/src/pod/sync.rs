@@ -148,9 +148,9 @@ pub fn compute_pod_actions(
         ..PodActions::default()
     };
 
-    let deleted =
+    let deletion_deadline =
         pod.metadata.deletion_timestamp.as_ref().map(|time| pod_state.deadline.unwrap_or(time.0));
-    if let Some(deadline) = deleted {
+    if let Some(deadline) = deletion_deadline {
         let is_forced = pod.metadata.deletion_grace_period_seconds == Some(0);
         let min_grace = if is_forced { 0 } else { MIN_GRACE_SECONDS };
         let grace = deadline.duration_since(now).as_secs().max(min_grace);
@@ -306,10 +306,10 @@ fn plan_termination(
         .map(|(_, container)| container.name.as_str())
         .collect();
 
-    let rank = |name: &str| sidecars.iter().position(|sidecar| *sidecar == name);
+    let sidecar_index = |name: &str| sidecars.iter().position(|sidecar| *sidecar == name);
     let running: Vec<&RuntimeContainer> = runtime_pod.containers.iter().filter(alive).collect();
     let (running_sidecars, main): (Vec<&RuntimeContainer>, Vec<&RuntimeContainer>) =
-        running.into_iter().partition(|instance| rank(&instance.name).is_some());
+        running.into_iter().partition(|instance| sidecar_index(&instance.name).is_some());
 
     if !main.is_empty() {
         main.iter().for_each(|instance| {
@@ -318,7 +318,8 @@ fn plan_termination(
         return false;
     }
 
-    if let Some(last) = running_sidecars.iter().max_by_key(|instance| rank(&instance.name)) {
+    if let Some(last) = running_sidecars.iter().max_by_key(|instance| sidecar_index(&instance.name))
+    {
         plan_stop(last, grace_seconds, KillReason::Ending, pod_state, now, actions);
         return false;
     }
@@ -421,18 +422,22 @@ fn resize_method(
         return None;
     }
 
+    // Each resize key holds the CPU settings and the memory settings.
     let old = instance.limits.split_once(' ')?;
     let new = desired.split_once(' ')?;
-    let restarts = |resource: &str| {
+    let requires_restart = |resource: &str| {
         let mut policies = container.resize_policy.iter().flatten();
         policies.any(|p| p.resource_name == resource && p.restart_policy == "RestartContainer")
     };
 
-    let restart = (old.0 != new.0 && restarts("cpu")) || (old.1 != new.1 && restarts("memory"));
+    let restart = (old.0 != new.0 && requires_restart("cpu"))
+        || (old.1 != new.1 && requires_restart("memory"));
     Some(if restart { ResizeMethod::Restart } else { ResizeMethod::InPlace })
 }
 
 impl ContainerPlanner<'_> {
+    /// Plans the containers in start order, stopping at the first init container or sidecar that is
+    /// not done.
     fn plan_containers(&mut self) {
         for container in ephemeral_containers(self.spec) {
             // An ephemeral container is not restarted, and is kept after it exits.
@@ -566,14 +571,14 @@ impl ContainerPlanner<'_> {
 
         // A completed container is not rerun in a new sandbox, unless it was stopped to replace the
         // sandbox.
-        let earlier = latest.filter(|instance| {
+        let from_old_sandbox = latest.filter(|instance| {
             container_type == ContainerType::App
                 && self.pod_restart.is_current(instance)
                 && instance.stop_reason != Some(KillReason::Sandbox)
         });
 
         if let Some(instance) =
-            instance.or(earlier).filter(|instance| instance.state == RuntimeState::Exited)
+            instance.or(from_old_sandbox).filter(|instance| instance.state == RuntimeState::Exited)
             && !should_restart(self.spec, container_type, container, instance)
         {
             return;
@@ -584,8 +589,8 @@ impl ContainerPlanner<'_> {
             return self.actions.resync_within(wait);
         }
 
-        let cause = self.pod_restart.trigger.filter(|cause| cause.name == container.name);
-        let last_exit = instance.or(cause).and_then(|instance| instance.finished_at);
+        let trigger = self.pod_restart.trigger.filter(|trigger| trigger.name == container.name);
+        let last_exit = instance.or(trigger).and_then(|instance| instance.finished_at);
         let backoff = self.pod_state.backoff.get(&container.name);
 
         if let Some(wait) = backoff.zip(last_exit).and_then(|(b, at)| b.remaining(at, self.now)) {

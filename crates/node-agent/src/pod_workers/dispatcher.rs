@@ -60,6 +60,8 @@ impl PodDispatcher {
             .spawn_loop("runtime events", async move { dispatcher.run_runtime_event_loop().await });
     }
 
+    /// Dispatches the pods whenever they change. Pods from the API server are included once the
+    /// cache has synced.
     async fn run_pod_loop(self: &Arc<Self>) {
         let mut synced =
             tokio::time::timeout(CACHE_SYNC_TIMEOUT, self.cache.wait_for_sync()).await.is_ok();
@@ -161,16 +163,18 @@ impl PodDispatcher {
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         loop {
             let mut events = self.deps.runtime.events();
-            let mut wait = INITIAL_RELIST_DELAY;
+            let mut relist_delay = INITIAL_RELIST_DELAY;
 
             // Keep one timer across events, or a busy node would never relist.
-            let mut relist = Box::pin(tokio::time::sleep(wait));
+            let mut relist = Box::pin(tokio::time::sleep(relist_delay));
             loop {
                 let event = tokio::select! {
                     event = events.next() => event,
                     () = &mut relist => {
                         relist.set(tokio::time::sleep(RELIST_PERIOD));
-                        if std::mem::replace(&mut wait, RELIST_PERIOD) == INITIAL_RELIST_DELAY {
+                        // After the first relist, wake every worker, because events from before the
+                        // subscription are lost.
+                        if std::mem::replace(&mut relist_delay, RELIST_PERIOD) == INITIAL_RELIST_DELAY {
                             self.deps.workers.wake_where(|_| true);
                         }
                         self.relist().await;
@@ -198,14 +202,14 @@ impl PodDispatcher {
     /// Delivers a container exit or OOM event to the worker of its pod.
     async fn dispatch_runtime_event(self: &Arc<Self>, event: RuntimeEvent) {
         let (RuntimeEvent::Exit { container, .. } | RuntimeEvent::Oom { container }) = &event;
-        let mut owner = self.deps.workers.pod_of_container(container);
-        if owner.is_none() {
+        let mut pod_uid = self.deps.workers.pod_of_container(container);
+        if pod_uid.is_none() {
             // The container exited before its worker had observed it.
             self.relist().await;
-            owner = self.deps.workers.pod_of_container(container);
+            pod_uid = self.deps.workers.pod_of_container(container);
         }
 
-        if let Some(updates) = owner.and_then(|uid| self.deps.workers.get(&uid)) {
+        if let Some(updates) = pod_uid.and_then(|uid| self.deps.workers.get(&uid)) {
             updates.record_runtime_event(event);
         }
     }

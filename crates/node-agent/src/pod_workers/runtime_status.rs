@@ -54,6 +54,8 @@ impl PodWorker {
             waited += EXIT_POLL_INTERVAL;
         };
 
+        // Merge in what only this worker knows: stop reasons, resized limits and termination
+        // messages. Forget removed containers.
         self.deps.workers.index_containers(&self.uid, &runtime_pod);
         self.state
             .resized
@@ -130,6 +132,8 @@ impl PodWorker {
         }
     }
 
+    /// Sets the reason `OOMKilled` if the container died of SIGKILL (exit code 137) after an OOM
+    /// event.
     fn mark_oom_killed(&self, container: &mut RuntimeContainer) {
         if container.exit_code == 137 && self.updates.had_oom_event(&container.id) {
             container.reason = "OOMKilled".to_owned();

@@ -187,11 +187,11 @@ pub(crate) struct ContainerStarter {
 /// them only from version 2.
 fn apply_recursive_read_only(spec: &mut serde_json::Value, mounts: &[runtime_config::Mount]) {
     for mount in spec["mounts"].as_array_mut().into_iter().flatten() {
-        let recursive = |mount_spec: &&runtime_config::Mount| {
+        let is_recursive_mount = |mount_spec: &&runtime_config::Mount| {
             mount_spec.recursive && mount["destination"] == mount_spec.container_path
         };
 
-        if mounts.iter().any(|mount_spec| recursive(&mount_spec))
+        if mounts.iter().any(|mount_spec| is_recursive_mount(&mount_spec))
             && let Some(options) = mount["options"].as_array_mut()
         {
             options.push("rro".into());
@@ -270,9 +270,9 @@ impl ContainerStarter {
     /// Returns the first host ID of the pod's user namespace, if it has one.
     fn userns_base(&self, pod: &Pod) -> Result<Option<u32>, SandboxError> {
         let dir = self.deps.volumes.pod_dir(uid(pod));
-        let first = crate::host::userns::uses_user_namespace(pod)
+        let first_host_id = crate::host::userns::uses_user_namespace(pod)
             .then(|| crate::host::userns::allocate_id_range(&dir));
-        first.transpose().map_err(SandboxError::UserNamespace)
+        first_host_id.transpose().map_err(SandboxError::UserNamespace)
     }
 
     /// Returns the runtime handler of the pod's RuntimeClass, or an empty string for the default.
@@ -307,12 +307,12 @@ impl ContainerStarter {
         let count = config_maps.len() + secrets.len();
         limits::check_count(count, REFERENCED_OBJECTS_MAX, "ConfigMaps and Secrets")?;
         for name in config_maps {
-            if let Some(map) = self
+            if let Some(config_map) = self
                 .fetch_referenced(&self.config_maps, &deps.config_maps, namespace, &name)
                 .await?
             {
-                self.count_referenced(&mut sources, &*map)?;
-                sources.config_maps.insert(name, map);
+                self.count_referenced(&mut sources, &*config_map)?;
+                sources.config_maps.insert(name, config_map);
             }
         }
         for name in secrets {
@@ -364,26 +364,26 @@ impl ContainerStarter {
         namespace: &str,
         name: &str,
     ) -> Result<Option<Arc<T>>, SetupError> {
-        let old = cached.lock().get(name).cloned();
+        let cached_copy = cached.lock().get(name).cloned();
         let request = self.deps.client.get::<T>(namespace, name);
-        let limit = if old.is_some() { REREAD_TIMEOUT } else { Duration::MAX };
+        let timeout = if cached_copy.is_some() { REREAD_TIMEOUT } else { Duration::MAX };
 
-        match tokio::time::timeout(limit, request).await {
-            Ok(Ok(new)) => {
-                let new = interner.intern(new);
-                cached.lock().insert(name.to_owned(), new.clone());
-                Ok(Some(new))
+        match tokio::time::timeout(timeout, request).await {
+            Ok(Ok(object)) => {
+                let object = interner.intern(object);
+                cached.lock().insert(name.to_owned(), object.clone());
+                Ok(Some(object))
             }
             Ok(Err(error)) if error.is_not_found() => {
                 cached.lock().remove(name);
                 Ok(None)
             }
-            Ok(Err(error)) if error.is_forbidden() || old.is_none() => {
+            Ok(Err(error)) if error.is_forbidden() || cached_copy.is_none() => {
                 Err(SetupError::Failed(error.to_string()))
             }
             Ok(Err(_)) | Err(_) => {
                 self.volumes_stale.set();
-                Ok(old)
+                Ok(cached_copy)
             }
         }
     }
@@ -398,11 +398,12 @@ impl ContainerStarter {
         placement: ContainerPlacement<'_>,
     ) -> Result<(), StartFailure> {
         let ContainerPlacement { sandbox, target_id, ips } = placement;
-        let name = container.image.clone().unwrap_or_default();
+        let image_name = container.image.clone().unwrap_or_default();
         let image = self
-            .ensure_image(pod, container, &name, container.image_pull_policy.as_deref())
+            .ensure_image(pod, container, &image_name, container.image_pull_policy.as_deref())
             .await?;
 
+        // Set up the volumes before the environment, which may read files from them.
         let mut sources = self.fetch_sources(pod, ips.clone()).await?;
         let deps = self.deps.clone();
         let mut volumes = deps.volumes.prepare(pod, &deps.node, &sources).await?;
@@ -432,6 +433,7 @@ impl ContainerStarter {
 
         config.command = expand(container.command.as_deref())?;
         config.args = expand(container.args.as_deref())?;
+        // Add mounts and devices.
         config.mounts =
             deps.volumes.container_mounts(pod, container, &volumes, &env, &deps.node)?;
         config.devices = crate::volumes::container_devices(pod, container, &volumes)?;
@@ -490,9 +492,9 @@ impl ContainerStarter {
         let runtime = &self.deps.runtime;
         let id = runtime.create_container(sandbox, config, sandbox_spec).await;
         let id = id.map_err(|error| failed(error.description().to_owned()))?;
-        let recursive = config.mounts.iter().any(|mount| mount.recursive);
+        let has_recursive_mount = config.mounts.iter().any(|mount| mount.recursive);
 
-        if recursive || !edits.is_empty() {
+        if has_recursive_mount || !edits.is_empty() {
             let change = |spec: &mut serde_json::Value| {
                 apply_recursive_read_only(spec, &config.mounts);
                 let mut edits = edits.iter();
@@ -595,17 +597,17 @@ impl ContainerStarter {
         config: &mut runtime_config::ContainerRunSpec,
     ) -> std::io::Result<()> {
         let dir = self.deps.volumes.pod_dir(uid(pod));
-        let messages = dir.join("containers").join(&container.name);
-        std::fs::create_dir_all(&messages)?;
+        let container_dir = dir.join("containers").join(&container.name);
+        std::fs::create_dir_all(&container_dir)?;
 
-        let message = messages.join(config.attempt.to_string());
-        std::fs::write(&message, "")?;
+        let message_file = container_dir.join(config.attempt.to_string());
+        std::fs::write(&message_file, "")?;
 
         let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o666);
-        std::fs::set_permissions(&message, permissions)?;
+        std::fs::set_permissions(&message_file, permissions)?;
         config.mounts.push(Mount {
             relabel: true,
-            host_path: message.display().to_string(),
+            host_path: message_file.display().to_string(),
             container_path: config.message_path.clone(),
             ..Mount::default()
         });
@@ -627,6 +629,7 @@ impl ContainerStarter {
         Ok(())
     }
 
+    /// Renders the pod's `/etc/hosts`, including its `hostAliases`.
     fn render_hosts_file(&self, pod: &Pod, ips: &[String]) -> String {
         let mut contents = if host_network(pod) {
             let host_file = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
@@ -728,11 +731,11 @@ impl ContainerStarter {
             return Err(StartFailure::new("InvalidImageName", message));
         }
 
-        let present =
+        let local_image =
             runtime.image(name).await.map_err(|error| StartFailure::inspect_error(name, &error))?;
         let puller = &self.deps.puller;
         let is_unrestricted =
-            present.as_ref().is_some_and(|image| puller.may_use_image(image, &[]));
+            local_image.as_ref().is_some_and(|image| puller.may_use_image(image, &[]));
 
         let credentials = match is_unrestricted && policy != "Always" {
             true => Vec::new(),
@@ -746,7 +749,7 @@ impl ContainerStarter {
                 || puller.may_use_image(image, &credentials)
         };
 
-        match (present.filter(allowed), policy) {
+        match (local_image.filter(allowed), policy) {
             (Some(image), "IfNotPresent" | "Never") => {
                 let message = format!(
                     "Container image {name:?} already present on machine and can be accessed by the pod"
@@ -794,7 +797,7 @@ impl ContainerStarter {
         }
 
         self.pull_failures.remove(name);
-        let took = self.deps.clock.monotonic().saturating_sub(started);
+        let elapsed = self.deps.clock.monotonic().saturating_sub(started);
         let image =
             runtime.image(name).await.map_err(|error| StartFailure::inspect_error(name, &error))?;
 
@@ -808,9 +811,9 @@ impl ContainerStarter {
         let image = image.ok_or_else(missing)?;
         self.authorized_images.insert(image.id.clone());
 
-        let took = format!("{:.3}s", took.as_secs_f64());
+        let elapsed = format!("{:.3}s", elapsed.as_secs_f64());
         let message = format!(
-            "Successfully pulled image {name:?} in {took} ({took} including waiting). \
+            "Successfully pulled image {name:?} in {elapsed} ({elapsed} including waiting). \
              Image size: {} bytes.",
             image.bytes
         );

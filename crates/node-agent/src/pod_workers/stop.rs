@@ -94,8 +94,9 @@ impl PodWorker {
         instance: &RuntimeContainer,
         grace: Duration,
     ) {
-        let found = find_container(pod, &instance.name).filter(|(_, c)| c.lifecycle.is_some());
-        let Some((_, container)) = found else { return };
+        let with_lifecycle =
+            find_container(pod, &instance.name).filter(|(_, c)| c.lifecycle.is_some());
+        let Some((_, container)) = with_lifecycle else { return };
         let deps = self.deps.clone();
         let id = instance.id.clone();
         let ip = runtime_pod.sandboxes.first().and_then(|s| s.ips.first());

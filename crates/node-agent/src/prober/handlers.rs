@@ -177,8 +177,8 @@ pub async fn run_probe(
     }
 
     let failed = |error: HandlerError| ProbeError::Failed(error.to_string());
-    if let Some(get) = &probe.http_get {
-        return http_get(get, container, ip, timeout, 200..400).await.map_err(failed);
+    if let Some(action) = &probe.http_get {
+        return http_get(action, container, ip, timeout, 200..400).await.map_err(failed);
     }
 
     if let Some(tcp) = &probe.tcp_socket {
@@ -222,9 +222,9 @@ pub async fn run_hook(
         });
     }
 
-    if let Some(get) = &handler.http_get {
+    if let Some(action) = &handler.http_get {
         // Any HTTP status counts as success for a hook.
-        return http_get(get, container, ip, HOOK_TIMEOUT, 0..u16::MAX).await.map(drop);
+        return http_get(action, container, ip, HOOK_TIMEOUT, 0..u16::MAX).await.map(drop);
     }
 
     if let Some(sleep) = &handler.sleep {
@@ -349,18 +349,18 @@ impl Target {
 /// Sends an HTTP GET, following same-host redirects. Returns a warning if it stopped at a redirect
 /// to another host.
 async fn http_get(
-    get: &HTTPGetAction,
+    action: &HTTPGetAction,
     container: &Container,
     ip: &str,
     timeout: Duration,
     success_codes: std::ops::Range<u16>,
 ) -> Result<Option<String>, HandlerError> {
-    let host = get.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(ip);
-    let path = get.path.as_deref().filter(|p| !p.is_empty()).unwrap_or("/");
+    let host = action.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(ip);
+    let path = action.path.as_deref().filter(|p| !p.is_empty()).unwrap_or("/");
     let first = Target {
-        tls: get.scheme.as_deref() == Some("HTTPS"),
+        tls: action.scheme.as_deref() == Some("HTTPS"),
         host: host.to_owned(),
-        port: resolve_port(&get.port, container)?,
+        port: resolve_port(&action.port, container)?,
         path: if path.starts_with('/') { path.to_owned() } else { format!("/{path}") },
     };
 
@@ -368,7 +368,7 @@ async fn http_get(
     let exchange = async {
         let mut target = first.clone();
         for _ in 0..MAX_REDIRECTS {
-            let response = get_once(get, &target, timeout).await?;
+            let response = get_once(action, &target, timeout).await?;
             let next = response.location.as_deref().and_then(|to| target.resolve_redirect(to));
             match next {
                 Some(next) if next.host == first.host => target = next,
@@ -392,14 +392,15 @@ async fn http_get(
     }
 }
 
+/// Sends one GET request without following redirects.
 async fn get_once(
-    get: &HTTPGetAction,
+    action: &HTTPGetAction,
     target: &Target,
     timeout: Duration,
 ) -> Result<ProbeResponse, HandlerError> {
     let Target { tls, host, port, path } = target;
-    let request =
-        build_request(get, path, &join_host_port(host, *port)).map_err(HandlerError::protocol)?;
+    let request = build_request(action, path, &join_host_port(host, *port))
+        .map_err(HandlerError::protocol)?;
     let stream = dial(host, *port, timeout).await?;
 
     if !tls {
@@ -419,8 +420,8 @@ async fn get_once(
 
 type Request = http::Request<Empty<Bytes>>;
 
-fn build_request(get: &HTTPGetAction, path: &str, authority: &str) -> http::Result<Request> {
-    let custom_headers = || get.http_headers.iter().flatten();
+fn build_request(action: &HTTPGetAction, path: &str, authority: &str) -> http::Result<Request> {
+    let custom_headers = || action.http_headers.iter().flatten();
     let path = percent_encoding::utf8_percent_encode(path, PATH_ENCODE_SET);
     let mut request = http::Request::get(path.to_string());
 
@@ -474,13 +475,13 @@ async fn send_request(
     let exchange = async {
         let (head, mut body) =
             sender.send_request(request).await.map_err(convert_error)?.into_parts();
-        let mut text = Vec::new();
+        let mut body_bytes = Vec::new();
 
         // Ignore body errors, because many servers do not close the connection cleanly.
-        while text.len() < MAX_RESPONSE_BYTES
+        while body_bytes.len() < MAX_RESPONSE_BYTES
             && let Some(Ok(frame)) = body.frame().await
         {
-            text.extend(frame.data_ref().into_iter().flatten());
+            body_bytes.extend(frame.data_ref().into_iter().flatten());
         }
 
         let code = head.status.as_u16();
@@ -491,7 +492,7 @@ async fn send_request(
         Ok(ProbeResponse {
             code,
             location,
-            body: String::from_utf8_lossy(&text).trim_end().to_owned(),
+            body: String::from_utf8_lossy(&body_bytes).trim_end().to_owned(),
         })
     };
 
@@ -545,7 +546,7 @@ mod tests {
         serde_json::from_value(json!({"name": "c", "ports": ports})).unwrap()
     }
 
-    fn get(port: u16) -> HTTPGetAction {
+    fn action(port: u16) -> HTTPGetAction {
         let headers =
             json!([{"name": "X-A", "value": "b\r\nEvil: 1"}, {"name": "host", "value": "h"}]);
         serde_json::from_value(json!({"port": port, "path": "ready", "httpHeaders": headers}))
@@ -602,7 +603,7 @@ mod tests {
             ("HTTP/1.1 500 Oh\r\n\r\n", Err("HTTP probe failed with statuscode: 500".to_owned())),
         ] {
             let (port, serve) = serve_once(response).await;
-            let get = get(port);
+            let get = action(port);
             let container = container();
             let (sent, got) =
                 tokio::join!(serve, http_get(&get, &container, "127.0.0.1", timeout, 200..400));
@@ -645,7 +646,7 @@ mod tests {
             String::from_utf8_lossy(&buffer[..n]).into_owned()
         };
 
-        let get = HTTPGetAction { scheme: Some("HTTPS".to_owned()), ..get(port) };
+        let get = HTTPGetAction { scheme: Some("HTTPS".to_owned()), ..action(port) };
         let container = container();
         let timeout = Duration::from_secs(10);
         let (sent, got) =
@@ -666,7 +667,7 @@ mod tests {
             dial("127.0.0.1", closed_port, timeout).await.map(drop).unwrap_err().to_string();
         assert_eq!(error, format!("dial tcp 127.0.0.1:{closed_port}: connect: connection refused"));
 
-        let get = get(closed_port);
+        let get = action(closed_port);
         let container = container();
         let error = http_get(&get, &container, "127.0.0.1", timeout, 200..400)
             .await

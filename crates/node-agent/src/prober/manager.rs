@@ -121,7 +121,7 @@ impl ProbeManager {
         is_active: bool,
     ) {
         let Some(spec) = &pod.spec else { return };
-        let ids: Vec<&str> = runtime_pod
+        let running_ids: Vec<&str> = runtime_pod
             .containers
             .iter()
             .filter(|instance| instance.state == RuntimeState::Running)
@@ -129,8 +129,8 @@ impl ProbeManager {
             .collect();
 
         self.running.retain(|(id, probe_type), token| {
-            let keep =
-                ids.contains(&id.as_str()) && (is_active || *probe_type == ProbeType::Readiness);
+            let keep = running_ids.contains(&id.as_str())
+                && (is_active || *probe_type == ProbeType::Readiness);
             if !keep {
                 token.cancel();
             }
@@ -138,16 +138,18 @@ impl ProbeManager {
             keep
         });
 
-        self.results.by_container_id.lock().retain(|id, _| ids.contains(&id.as_str()));
+        self.results.by_container_id.lock().retain(|id, _| running_ids.contains(&id.as_str()));
         let ip = runtime_pod.sandboxes.first().and_then(|s| s.ips.first().cloned());
         let ip = ip.or_else(|| self.prober.node.ips.first().cloned()).unwrap_or_default();
 
-        for (role, container) in containers(spec).filter(|(role, _)| *role != ContainerType::Init) {
+        for (container_type, container) in
+            containers(spec).filter(|(container_type, _)| *container_type != ContainerType::Init)
+        {
             let instance = runtime_pod
                 .latest(&container.name)
                 .filter(|instance| instance.state == RuntimeState::Running);
             let Some(instance) = instance else { continue };
-            debug_assert!(role != ContainerType::Init);
+            debug_assert!(container_type != ContainerType::Init);
 
             let probes = [
                 (ProbeType::Startup, &container.startup_probe),
@@ -204,6 +206,7 @@ struct ProbeWorker {
 }
 
 impl ProbeWorker {
+    /// Waits for the startup probe and the initial delay, and then probes every `periodSeconds`.
     async fn run_loop(self) {
         let seconds = |value: Option<i32>, default: u64| {
             Duration::from_secs(value.and_then(|v| u64::try_from(v).ok()).unwrap_or(default))
@@ -250,8 +253,8 @@ impl ProbeWorker {
                     let message = format!(
                         "{probe_type} probe errored and resulted in unknown state: {error}"
                     );
-                    let of = object_ref(&self.pod, Some(name));
-                    self.prober.events.record(of, "Warning", "Unhealthy", message);
+                    let event_ref = object_ref(&self.pod, Some(name));
+                    self.prober.events.record(event_ref, "Warning", "Unhealthy", message);
                     tokio::time::sleep(period).await;
                     continue;
                 }

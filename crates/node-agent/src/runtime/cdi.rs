@@ -138,7 +138,7 @@ fn resolve_edits_in(
     device_ids: &[String],
 ) -> Result<Vec<ContainerEdits>, CdiError> {
     let mut files = Vec::new();
-    let mut problems = Vec::new();
+    let mut invalid_specs = Vec::new();
 
     // Maps each device to its directory's rank and its file's index. Two definitions in one
     // directory conflict, leaving `None`.
@@ -148,7 +148,7 @@ fn resolve_edits_in(
             let file = match read_spec(&path) {
                 Ok(file) => file,
                 Err(problem) => {
-                    problems.push(problem);
+                    invalid_specs.push(problem);
                     continue;
                 }
             };
@@ -166,15 +166,16 @@ fn resolve_edits_in(
 
     let mut resolved = Vec::new();
     let mut missing = Vec::new();
-    let mut used = BTreeSet::new();
+    let mut used_files = BTreeSet::new();
 
+    // A file's common edits apply once, before those of its first device.
     for id in device_ids {
         let Some((_, Some(file_index))) = devices_by_id.get(id) else {
             missing.push(id.clone());
             continue;
         };
 
-        if used.insert(*file_index) {
+        if used_files.insert(*file_index) {
             resolved.push(files[*file_index].container_edits.clone());
         }
 
@@ -187,7 +188,7 @@ fn resolve_edits_in(
         return Ok(resolved);
     }
 
-    Err(CdiError::Unresolvable { devices: missing, skipped: problems })
+    Err(CdiError::Unresolvable { devices: missing, skipped: invalid_specs })
 }
 
 fn spec_files(dir: &Path) -> Vec<PathBuf> {
@@ -221,8 +222,9 @@ pub(crate) fn apply(
 ) -> Result<(), CdiError> {
     for variable in &edits.env {
         let name = variable.split('=').next().unwrap_or_default();
-        let same = |old: &Value| old.as_str().and_then(|old| old.split('=').next()) == Some(name);
-        upsert(&mut spec["process"]["env"], json!(variable), same);
+        let is_replaced =
+            |old: &Value| old.as_str().and_then(|old| old.split('=').next()) == Some(name);
+        upsert(&mut spec["process"]["env"], json!(variable), is_replaced);
     }
 
     for node in &edits.device_nodes {
@@ -269,17 +271,18 @@ pub(crate) fn apply(
 }
 
 /// Appends `entry` to a JSON array, removing the entries that `same` matches.
-fn upsert(list: &mut Value, entry: Value, same: impl Fn(&Value) -> bool) {
+fn upsert(list: &mut Value, entry: Value, is_replaced: impl Fn(&Value) -> bool) {
     if !list.is_array() {
         *list = json!([]);
     }
 
     if let Some(list) = list.as_array_mut() {
-        list.retain(|old| !same(old));
+        list.retain(|old| !is_replaced(old));
         list.push(entry);
     }
 }
 
+/// Adds a device node to an OCI spec, with the device cgroup rule that allows access to it.
 fn add_device_node(
     spec: &mut Value,
     node: &DeviceNode,

@@ -30,6 +30,7 @@ const STOP_SIGNAL_ANNOTATION: &str = "io.ironclad.container.stopSignal";
 const MESSAGE_PATH_ANNOTATION: &str = "io.kubernetes.container.terminationMessagePath";
 const MESSAGE_POLICY_ANNOTATION: &str = "io.kubernetes.container.terminationMessagePolicy";
 
+/// Converts a CRI timestamp, in which 0 means unset.
 pub(super) fn timestamp_from_nanos(nanoseconds: i64) -> Option<Timestamp> {
     let time = Timestamp::from_nanosecond(i128::from(nanoseconds)).ok();
     time.filter(|_| nanoseconds > 0)
@@ -126,7 +127,9 @@ fn pod_labels(spec: &SandboxSpec) -> HashMap<String, String> {
 }
 
 fn namespace_options(spec: &SandboxSpec) -> cri::NamespaceOption {
-    let node_or = |host: bool, other| if host { cri::NamespaceMode::Node } else { other };
+    let node_or = |uses_host: bool, default_mode| {
+        if uses_host { cri::NamespaceMode::Node } else { default_mode }
+    };
     let pid = if spec.share_pid { cri::NamespaceMode::Pod } else { cri::NamespaceMode::Container };
     cri::NamespaceOption {
         network: node_or(spec.host_network, cri::NamespaceMode::Pod).into(),

@@ -56,25 +56,27 @@ impl Runtime {
 
     /// Polls the runtime and emits one exit event for each container or sandbox that has stopped.
     pub(super) fn poll_exit_events(self) -> BoxStream<'static, Result<RuntimeEvent>> {
-        let relists = stream::try_unfold((self, BTreeSet::new()), |(runtime, known)| async move {
-            tokio::time::sleep(RELIST_PERIOD).await;
-            let exited = runtime.exited_ids().await?;
-            let mut events = Vec::new();
+        let relists =
+            stream::try_unfold((self, BTreeSet::new()), |(runtime, already_reported)| async move {
+                tokio::time::sleep(RELIST_PERIOD).await;
+                let exited = runtime.exited_ids().await?;
+                let mut events = Vec::new();
 
-            for id in exited.difference(&known) {
-                let container =
-                    runtime.container_status(id, "").await?.map(|(_, container)| container);
-                let (exit_code, finished_at) = container
-                    .map_or((0, None), |container| (container.exit_code, container.finished_at));
+                for id in exited.difference(&already_reported) {
+                    let container =
+                        runtime.container_status(id, "").await?.map(|(_, container)| container);
+                    let (exit_code, finished_at) = container.map_or((0, None), |container| {
+                        (container.exit_code, container.finished_at)
+                    });
 
-                events.push(Ok(RuntimeEvent::Exit {
-                    container: id.clone(),
-                    exit_info: ContainerExit { exit_code, finished_at },
-                }));
-            }
+                    events.push(Ok(RuntimeEvent::Exit {
+                        container: id.clone(),
+                        exit_info: ContainerExit { exit_code, finished_at },
+                    }));
+                }
 
-            Result::Ok(Some((stream::iter(events), (runtime, exited))))
-        });
+                Result::Ok(Some((stream::iter(events), (runtime, exited))))
+            });
 
         Box::pin(relists.try_flatten())
     }

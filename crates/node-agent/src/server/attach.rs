@@ -30,12 +30,13 @@ const PROTOCOL_V4: &str = "v4.channel.k8s.io";
 
 /// This protocol version can close a single stream.
 const PROTOCOL_V5: &str = "v5.channel.k8s.io";
-const CLOSE: u8 = 255;
-const STDIN: u8 = 0;
-const STDOUT: u8 = 1;
-const STDERR: u8 = 2;
-const ERROR: u8 = 3;
-const RESIZE: u8 = 4;
+/// Channel numbers. Each message starts with one.
+const CLOSE_CHANNEL: u8 = 255;
+const STDIN_CHANNEL: u8 = 0;
+const STDOUT_CHANNEL: u8 = 1;
+const STDERR_CHANNEL: u8 = 2;
+const ERROR_CHANNEL: u8 = 3;
+const RESIZE_CHANNEL: u8 = 4;
 
 type Socket = WebSocketStream<TcpStream>;
 type Sink = SplitSink<Socket, Message>;
@@ -75,7 +76,7 @@ impl StreamSession {
         spec: &Container,
         stdin: bool,
     ) -> anyhow::Result<Self> {
-        let [has_stdin, tty, once] =
+        let [has_stdin, tty, stdin_once] =
             [spec.stdin, spec.tty, spec.stdin_once].map(|flag| flag == Some(true));
         let (output, _) = connect(&runtime.attach(id, tty, true).await?).await?;
 
@@ -83,7 +84,7 @@ impl StreamSession {
             true => Some(connect(&runtime.attach(id, tty, false).await?).await?.0),
             false => None,
         };
-        Ok(Self::new(output, input, once && !tty, None))
+        Ok(Self::new(output, input, stdin_once && !tty, None))
     }
 
     /// Runs a command through CRI `Exec`. Used for runtimes other than containerd.
@@ -123,9 +124,9 @@ impl Outputs {
             match data.first() {
                 // An empty message announces the start of the session.
                 Some(_) if data.len() == 1 => {}
-                Some(&STDOUT) => return Ok(Some(Output::Stdout(data.slice(1..)))),
-                Some(&STDERR) => return Ok(Some(Output::Stderr(data.slice(1..)))),
-                Some(&ERROR) => {
+                Some(&STDOUT_CHANNEL) => return Ok(Some(Output::Stdout(data.slice(1..)))),
+                Some(&STDERR_CHANNEL) => return Ok(Some(Output::Stderr(data.slice(1..)))),
+                Some(&ERROR_CHANNEL) => {
                     return parse_exit_code(&data[1..])
                         .map(|code| self.is_exec.then_some(Output::ExitCode(code)));
                 }
@@ -140,15 +141,15 @@ impl Inputs {
     async fn forward(&mut self, input: Input) -> anyhow::Result<bool> {
         let (socket, channel, data) = match input {
             Input::Stdin(data) if self.exec_is_v5.is_some() => {
-                (Some(&mut self.output), STDIN, data)
+                (Some(&mut self.output), STDIN_CHANNEL, data)
             }
             Input::StdinClosed(_) if self.exec_is_v5 == Some(true) => {
-                (Some(&mut self.output), CLOSE, Bytes::from_static(&[STDIN]))
+                (Some(&mut self.output), CLOSE_CHANNEL, Bytes::from_static(&[STDIN_CHANNEL]))
             }
-            Input::Stdin(data) => (self.input.as_mut(), STDIN, data),
+            Input::Stdin(data) => (self.input.as_mut(), STDIN_CHANNEL, data),
             Input::Resize(size) => {
                 let text = format!("{{\"Width\":{},\"Height\":{}}}", size.width, size.height);
-                (Some(&mut self.output), RESIZE, text.into())
+                (Some(&mut self.output), RESIZE_CHANNEL, text.into())
             }
             Input::StdinClosed(_) => {
                 let Some(mut input) = self.input.take() else { return Ok(true) };
@@ -194,8 +195,9 @@ pub(crate) async fn relay(
 
     let forward_output = async {
         while let Some(output) = outputs.next().await? {
-            let last = matches!(output, Output::ExitCode(_));
-            if output_tx.send(Ok(pb::ExecOutput { output: Some(output) })).await.is_err() || last {
+            let is_last = matches!(output, Output::ExitCode(_));
+            if output_tx.send(Ok(pb::ExecOutput { output: Some(output) })).await.is_err() || is_last
+            {
                 break;
             }
         }

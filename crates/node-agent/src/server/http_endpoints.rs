@@ -26,10 +26,10 @@ use crate::server::{NodeService, runtime_error_to_status};
 use crate::stats::{self, PodNetworkStats};
 use crate::volumes::stats::fs_stats;
 
-const JSON: &str = "application/json";
-const TEXT: &str = "text/plain; charset=utf-8";
-const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const JSON_CONTENT_TYPE: &str = "application/json";
+const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
+const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 impl NodeService {
     /// Returns the body and content type of the endpoint at `path`, given without a leading slash.
@@ -42,7 +42,7 @@ impl NodeService {
         only_cpu_and_memory: bool,
     ) -> Result<(String, &'static str), Status> {
         match path {
-            "healthz" => Ok(("ok".to_owned(), TEXT)),
+            "healthz" => Ok(("ok".to_owned(), TEXT_CONTENT_TYPE)),
             "pods" | "runningpods" => {
                 let pods = self.cache.list::<Pod>();
                 let is_selected = |pod: &Pod| {
@@ -55,30 +55,33 @@ impl NodeService {
                 let list =
                     json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": pods});
 
-                Ok((list.to_string(), JSON))
+                Ok((list.to_string(), JSON_CONTENT_TYPE))
             }
-            "configz" => Ok((self.configz().to_string(), JSON)),
+            "configz" => Ok((self.configz().to_string(), JSON_CONTENT_TYPE)),
             "metrics" => {
                 let kubelet_metrics = stats::kubelet_metrics(
                     &self.cache.list::<Pod>(),
                     &self.volume_stats(true).await,
                 );
-                Ok((kubelet_metrics + &self.ctx.metrics.render(), OPEN_METRICS))
+                Ok((kubelet_metrics + &self.ctx.metrics.render(), OPENMETRICS_CONTENT_TYPE))
             }
             "stats/summary" => {
-                Ok((self.stats_summary(only_cpu_and_memory).await?.to_string(), JSON))
+                Ok((self.stats_summary(only_cpu_and_memory).await?.to_string(), JSON_CONTENT_TYPE))
             }
-            "metrics/probes" => Ok((self.probe_metrics.render(), METRICS)),
-            "metrics/resource" => Ok((stats::resource_metrics(&self.sample().await?), METRICS)),
+            "metrics/probes" => Ok((self.probe_metrics.render(), PROMETHEUS_CONTENT_TYPE)),
+            "metrics/resource" => {
+                Ok((stats::resource_metrics(&self.sample().await?), PROMETHEUS_CONTENT_TYPE))
+            }
             "metrics/cadvisor" => {
                 let (images, traffic) = self.network_stats().await?;
                 let sample = self.sample().await?;
-                Ok((stats::cadvisor_metrics(&sample, &images, &traffic), METRICS))
+                Ok((stats::cadvisor_metrics(&sample, &images, &traffic), PROMETHEUS_CONTENT_TYPE))
             }
             _ => Err(Status::not_found("404 page not found")),
         }
     }
 
+    /// Builds `/stats/summary`. CPU rates are computed against the previous request's sample.
     async fn stats_summary(&self, only_cpu_and_memory: bool) -> Result<Value, Status> {
         let sample = self.sample().await?;
         let previous = self.last_sample.lock().replace(sample.clone());
@@ -87,20 +90,21 @@ impl NodeService {
         }
 
         let (_, traffic) = self.network_stats().await.unwrap_or_default();
-        let mut page = stats::summary(&self.node.name, &sample, previous.as_ref(), &traffic);
+        let mut summary = stats::summary(&self.node.name, &sample, previous.as_ref(), &traffic);
         let volumes = self.volume_stats(false).await;
         let time = apimachinery::time::format(sample.timestamp);
-        let disk = |dir: &std::path::Path| dir.ancestors().find_map(|dir| fs_stats(dir, &time));
+        let fs_stats_of =
+            |dir: &std::path::Path| dir.ancestors().find_map(|dir| fs_stats(dir, &time));
 
-        page["node"]["fs"] = json!(disk(self.node.log_dir.as_ref()));
-        page["node"]["runtime"] = json!({"imageFs": disk(&self.node.image_dir)});
+        summary["node"]["fs"] = json!(fs_stats_of(self.node.log_dir.as_ref()));
+        summary["node"]["runtime"] = json!({"imageFs": fs_stats_of(&self.node.image_dir)});
 
-        for pod in page["pods"].as_array_mut().into_iter().flatten() {
+        for pod in summary["pods"].as_array_mut().into_iter().flatten() {
             let pod_volumes = volumes.iter().filter(|(uid, _)| pod["podRef"]["uid"] == *uid);
             pod["volume"] = pod_volumes.map(|(_, stats)| stats.clone()).collect();
         }
 
-        Ok(page)
+        Ok(summary)
     }
 
     async fn volume_stats(&self, only_claims: bool) -> Vec<(String, Value)> {
@@ -167,18 +171,22 @@ pub(crate) async fn handle_request<B>(
 
     let (code, text, content_type) =
         match authorize(&service.client, &service.node.name, &head, path).await {
-            Err(HttpError { code, text }) => (code, text, TEXT),
-            Ok(()) if head.method != Method::GET => {
-                (StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed".to_owned(), TEXT)
-            }
+            Err(HttpError { code, text }) => (code, text, TEXT_CONTENT_TYPE),
+            Ok(()) if head.method != Method::GET => (
+                StatusCode::METHOD_NOT_ALLOWED,
+                "405: Method Not Allowed".to_owned(),
+                TEXT_CONTENT_TYPE,
+            ),
             Ok(()) => match service.render_endpoint(path, only_cpu_and_memory).await {
                 Ok((text, content_type)) => (StatusCode::OK, text, content_type),
                 Err(status) if status.code() == Code::NotFound => {
-                    (StatusCode::NOT_FOUND, format!("{}\n", status.message()), TEXT)
+                    (StatusCode::NOT_FOUND, format!("{}\n", status.message()), TEXT_CONTENT_TYPE)
                 }
-                Err(status) => {
-                    (StatusCode::INTERNAL_SERVER_ERROR, status.message().to_owned(), TEXT)
-                }
+                Err(status) => (
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    status.message().to_owned(),
+                    TEXT_CONTENT_TYPE,
+                ),
             },
         };
 

@@ -31,14 +31,14 @@ const PROGRESS_QUEUE_SIZE: usize = 4;
 pub struct ImageService {
     runtime: Runtime,
     ctx: Context,
-    scratch: PathBuf,
+    scratch_dir: PathBuf,
 }
 
 impl ImageService {
     /// Creates the service. Uploaded archives are stored temporarily in `scratch`.
     #[must_use]
-    pub fn new(runtime: Runtime, ctx: Context, scratch: PathBuf) -> Self {
-        Self { runtime, ctx, scratch }
+    pub fn new(runtime: Runtime, ctx: Context, scratch_dir: PathBuf) -> Self {
+        Self { runtime, ctx, scratch_dir }
     }
 
     /// Wraps the service in a gRPC server.
@@ -55,9 +55,9 @@ impl ImageService {
         let io_error = |e: std::io::Error| {
             Status::internal(format!("failed to store the uploaded archive: {e}"))
         };
-        std::fs::create_dir_all(&self.scratch).map_err(io_error)?;
+        std::fs::create_dir_all(&self.scratch_dir).map_err(io_error)?;
 
-        let path = self.scratch.join(format!("image-{:016x}.tar", rand::random::<u64>()));
+        let path = self.scratch_dir.join(format!("image-{:016x}.tar", rand::random::<u64>()));
         let mut options = tokio::fs::OpenOptions::new();
         let open = options.read(true).write(true).create_new(true).open(&path).await;
         let mut file = open.map_err(io_error)?;
@@ -109,7 +109,7 @@ impl ImageService {
             }
         };
 
-        let last = match pulled {
+        let final_reply = match pulled {
             Ok(id) => {
                 tracing::info!(image = params.image, "image pulled");
                 Ok(pb::PullImageReply { id, ..Default::default() })
@@ -119,7 +119,7 @@ impl ImageService {
         };
 
         // The client may have disconnected.
-        drop(progress_tx.send(last).await);
+        drop(progress_tx.send(final_reply).await);
     }
 }
 

@@ -36,30 +36,33 @@ pub fn has_data(dir: &Path) -> bool {
 }
 
 /// Makes `dir` contain exactly `files`, readable by `group`, and returns whether anything changed.
-/// `stamp` names the new data directory.
+/// `timestamp` names the new data directory.
 ///
 /// # Errors
+///
 /// If a path escapes the directory, or on an I/O error.
-pub fn write(dir: &Path, files: &Payload, group: Option<u32>, stamp: &str) -> io::Result<bool> {
+pub fn write(dir: &Path, files: &Payload, group: Option<u32>, timestamp: &str) -> io::Result<bool> {
     let normalize = |path: &str| path.trim_start_matches("./").to_owned();
     let files: &Payload =
         &files.iter().map(|(path, file)| (normalize(path), file.clone())).collect();
 
     for path in files.keys() {
-        let inside = Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
-        if !inside || path.is_empty() || path.starts_with("..") {
+        let stays_inside =
+            Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
+        if !stays_inside || path.is_empty() || path.starts_with("..") {
             let text = format!("invalid path {path:?}");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
     }
 
     fs::create_dir_all(dir)?;
-    let old = fs::read_link(dir.join(DATA_LINK)).ok();
-    if old.is_some() && is_up_to_date(&dir.join(DATA_LINK), files)? {
+    let old_data_dir = fs::read_link(dir.join(DATA_LINK)).ok();
+    if old_data_dir.is_some() && is_up_to_date(&dir.join(DATA_LINK), files)? {
         return Ok(false);
     }
 
-    let name = format!("..{stamp}");
+    // Write the new files to a directory of their own.
+    let name = format!("..{timestamp}");
     let new_dir = dir.join(&name);
     if new_dir.exists() {
         fs::remove_dir_all(&new_dir)?;
@@ -74,6 +77,7 @@ pub fn write(dir: &Path, files: &Payload, group: Option<u32>, stamp: &str) -> io
 
     // Containers mount the volume read-only. A tmpfs keeps its sticky bit.
     set_owner_and_mode(dir, None, group, fs::metadata(dir)?.permissions().mode() | 0o777)?;
+    // Switch readers over with one atomic rename of the symlink.
     let link = dir.join(NEW_DATA_LINK);
     if link.symlink_metadata().is_ok() {
         fs::remove_file(&link)?;
@@ -83,8 +87,10 @@ pub fn write(dir: &Path, files: &Payload, group: Option<u32>, stamp: &str) -> io
     fs::rename(&link, dir.join(DATA_LINK))?;
     update_visible_links(dir, files)?;
 
-    if let Some(old) = old.filter(|old| *old != Path::new(&name)) {
-        fs::remove_dir_all(dir.join(old))?;
+    if let Some(old_data_dir) =
+        old_data_dir.filter(|old_data_dir| *old_data_dir != Path::new(&name))
+    {
+        fs::remove_dir_all(dir.join(old_data_dir))?;
     }
 
     Ok(true)
@@ -126,17 +132,17 @@ fn set_owner_and_mode(
 }
 
 /// Returns whether the current files have the same paths and contents as `files`.
-fn is_up_to_date(data: &Path, files: &Payload) -> io::Result<bool> {
+fn is_up_to_date(data_dir: &Path, files: &Payload) -> io::Result<bool> {
     let mut present = BTreeSet::new();
-    let data = fs::canonicalize(data)?;
-    list_files(&data, &data, &mut present)?;
+    let data_dir = fs::canonicalize(data_dir)?;
+    list_files(&data_dir, &data_dir, &mut present)?;
 
     if !present.iter().eq(files.keys()) {
         return Ok(false);
     }
 
     for (path, file) in files {
-        if fs::read(data.join(path))? != *file.data {
+        if fs::read(data_dir.join(path))? != *file.data {
             return Ok(false);
         }
     }
@@ -146,24 +152,24 @@ fn is_up_to_date(data: &Path, files: &Payload) -> io::Result<bool> {
 
 /// Returns the size in bytes of each file that `dir` holds, by its relative path.
 pub(super) fn file_sizes(dir: &Path) -> io::Result<BTreeMap<String, usize>> {
-    let data = fs::canonicalize(dir.join(DATA_LINK))?;
+    let data_dir = fs::canonicalize(dir.join(DATA_LINK))?;
     let mut paths = BTreeSet::new();
-    list_files(&data, &data, &mut paths)?;
+    list_files(&data_dir, &data_dir, &mut paths)?;
 
     let with_size = |path: String| {
-        let size = fs::metadata(data.join(&path))?.len();
+        let size = fs::metadata(data_dir.join(&path))?.len();
         Ok((path, usize::try_from(size).unwrap_or(usize::MAX)))
     };
     paths.into_iter().map(with_size).collect()
 }
 
-fn list_files(root: &Path, dir: &Path, out: &mut BTreeSet<String>) -> io::Result<()> {
+fn list_files(root: &Path, dir: &Path, paths: &mut BTreeSet<String>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            list_files(root, &path, out)?;
-        } else if let Ok(inside) = path.strip_prefix(root) {
-            out.insert(inside.to_string_lossy().into_owned());
+            list_files(root, &path, paths)?;
+        } else if let Ok(relative) = path.strip_prefix(root) {
+            paths.insert(relative.to_string_lossy().into_owned());
         }
     }
 
@@ -180,11 +186,11 @@ pub(super) fn create_nested_mount_points(
     for (_, container) in pod.spec.iter().flat_map(crate::pod::containers) {
         let mounts = || container.volume_mounts.iter().flatten();
         for outer in mounts().filter(|m| m.name == volume && m.sub_path.is_none()) {
-            let inside =
+            let nested_paths =
                 mounts().flat_map(|m| Path::new(&m.mount_path).strip_prefix(&outer.mount_path));
             let is_safe =
                 |path: &&Path| path.iter().all(|part| !part.as_encoded_bytes().starts_with(b".."));
-            let mount_points = inside.filter(is_safe).map(|path| dir.join(path));
+            let mount_points = nested_paths.filter(is_safe).map(|path| dir.join(path));
             mount_points
                 .filter(|mount_point| !mount_point.exists())
                 .try_for_each(fs::create_dir_all)?;

@@ -215,7 +215,7 @@ impl VolumeManager {
         source: &CsiVolume,
     ) -> Result<PathBuf, VolumeError> {
         let driver_spec = match self.client.get::<CSIDriver>("", &source.driver).await {
-            Ok(fetched) => fetched.spec,
+            Ok(csi_driver) => csi_driver.spec,
             Err(error) if error.is_not_found() => CSIDriverSpec::default(),
             Err(error) => return Err(error.into()),
         };
@@ -229,7 +229,8 @@ impl VolumeManager {
         let volume_dir = self.pod_dir(uid(pod)).join(PLUGIN_DIR).join(&source.name);
         let (staging, target) = self.paths(uid(pod), &volume_dir, &record);
         let _guard = self.drivers.lock_volume(&record.unique_name()).await;
-        let mounted = if source.is_block { Ok(is_device(&target)) } else { is_mounted(&target) };
+        let mounted =
+            if source.is_block { Ok(is_block_device(&target)) } else { is_mounted(&target) };
 
         // The agent may have been killed after the mount but before applying `fsGroup`.
         let marker = format!("csi~{}", source.name);
@@ -240,6 +241,7 @@ impl VolumeManager {
             return Ok(target);
         }
 
+        // Record the volume before calling the driver. This also lists it in `status.volumesInUse`.
         let driver = self.drivers.get(&source.driver)?;
         write_volume_data(&volume_dir.join(VOLUME_DATA_FILE), &record)?;
         self.drivers.volumes_changed.notify_one();
@@ -348,13 +350,13 @@ impl VolumeManager {
         let volume_dir = self.pod_dir(uid(pod)).join(PLUGIN_DIR).join(&source.name);
         let (staging, target) = self.paths(uid(pod), &volume_dir, &record);
         let _guard = self.drivers.lock_volume(&record.unique_name()).await;
-        let staged = driver.has_capability(Ability::StageUnstageVolume);
+        let needs_staging = driver.has_capability(Ability::StageUnstageVolume);
 
         let request = pb::NodeExpandVolumeRequest {
             volume_id: source.handle.clone(),
             volume_path: self.drivers.driver_path(&target),
             capacity_range: Some(pb::CapacityRange { required_bytes: bytes, limit_bytes: 0 }),
-            staging_target_path: if staged {
+            staging_target_path: if needs_staging {
                 self.drivers.driver_path(&staging)
             } else {
                 String::new()
@@ -375,17 +377,17 @@ impl VolumeManager {
         driver_spec: &CSIDriverSpec,
     ) -> Result<HashMap<String, String>, VolumeError> {
         let mut context = HashMap::new();
-        let mut put = |key: &str, value: &str| {
+        let mut insert_context = |key: &str, value: &str| {
             context.insert(format!("csi.storage.k8s.io/{key}"), value.to_owned());
         };
 
         if driver_spec.pod_info_on_mount == Some(true) {
             let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
-            put("pod.name", name(pod));
-            put("pod.namespace", namespace(pod));
-            put("pod.uid", uid(pod));
-            put("serviceAccount.name", account.unwrap_or_default());
-            put("ephemeral", if source.inline { "true" } else { "false" });
+            insert_context("pod.name", name(pod));
+            insert_context("pod.namespace", namespace(pod));
+            insert_context("pod.uid", uid(pod));
+            insert_context("serviceAccount.name", account.unwrap_or_default());
+            insert_context("ephemeral", if source.inline { "true" } else { "false" });
         }
 
         let mut tokens = Map::new();
@@ -398,19 +400,20 @@ impl VolumeManager {
             };
 
             let token = self.request_token(pod, &projection, self.clock.now()).await?;
-            let text = String::from_utf8_lossy(&token.text).into_owned();
-            let expires_at = apimachinery::time::format(token.expires);
+            let text = String::from_utf8_lossy(&token.token).into_owned();
+            let expires_at = apimachinery::time::format(token.expires_at);
             let token = json!({"token": text, "expirationTimestamp": expires_at});
             tokens.insert(token_request.audience.clone(), token);
         }
 
         if !tokens.is_empty() {
-            put("serviceAccount.tokens", &Value::Object(tokens).to_string());
+            insert_context("serviceAccount.tokens", &Value::Object(tokens).to_string());
         }
 
         Ok(context)
     }
 
+    /// Returns the data of a CSI secret as strings, or an empty map if there is no reference.
     async fn fetch_secret(
         &self,
         secret: Option<&SecretReference>,
@@ -419,9 +422,9 @@ impl VolumeManager {
             return Ok(HashMap::new());
         };
 
-        let fetched =
+        let result =
             self.client.get::<Secret>(namespace.as_deref().unwrap_or_default(), name).await;
-        let data = fetched?.data.unwrap_or_default();
+        let data = result?.data.unwrap_or_default();
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
 
         Ok(data.into_iter().map(|(key, value)| (key, text(value.0))).collect())
@@ -505,13 +508,13 @@ impl VolumeManager {
     }
 }
 
-fn is_device(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|fetched| fetched.file_type().is_block_device())
+fn is_block_device(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_block_device())
 }
 
 /// Returns the directories of a pod's CSI volumes.
-fn csi_volume_dirs(pod: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(pod.join(PLUGIN_DIR)).into_iter().flatten().flatten();
+fn csi_volume_dirs(pod_dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(pod_dir.join(PLUGIN_DIR)).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).collect()
 }
 
@@ -522,9 +525,9 @@ fn read_volume_data(volume_dir: &Path) -> io::Result<VolumeData> {
 /// Writes a record atomically.
 fn write_volume_data(path: &Path, record: &VolumeData) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let new = path.with_extension("new");
-    fs::write(&new, serde_json::to_vec(record)?)?;
-    fs::rename(new, path)
+    let temp_path = path.with_extension("new");
+    fs::write(&temp_path, serde_json::to_vec(record)?)?;
+    fs::rename(temp_path, path)
 }
 
 /// Waits until a volume is attached and returns its publish context. It polls, because a node may
@@ -546,8 +549,8 @@ async fn wait_for_attachment(
                 }
                 "it is being detached".to_owned()
             }
-            Ok(fetched) => {
-                let error = fetched.status.and_then(|status| status.attach_error?.message);
+            Ok(attachment) => {
+                let error = attachment.status.and_then(|status| status.attach_error?.message);
                 error.unwrap_or_else(|| "its driver has not attached it yet".to_owned())
             }
             Err(error) => error.to_string(),

@@ -46,7 +46,7 @@ pub(super) fn pv_size(volume: &PersistentVolume) -> i64 {
 fn expansion_action(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
-    known_bytes: i64,
+    last_size_bytes: i64,
 ) -> ExpansionAction {
     let status = claim.status.clone().unwrap_or_default();
     let states = status.allocated_resource_statuses.unwrap_or_default();
@@ -58,7 +58,7 @@ fn expansion_action(
             let is_shared = modes.into_iter().any(|mode| mode == "ReadWriteMany");
             let pvc_is_updated = storage_bytes(status.capacity.as_ref()) >= pv_size(volume);
 
-            if is_shared && pvc_is_updated && known_bytes < pv_size(volume) {
+            if is_shared && pvc_is_updated && last_size_bytes < pv_size(volume) {
                 ExpansionAction::ExpandLocally
             } else {
                 ExpansionAction::Nothing
@@ -76,8 +76,8 @@ fn resize_conditions(claim: &PersistentVolumeClaim, error: Option<(&str, Timesta
         None => !RESIZE_CONDITIONS.contains(&c.type_.as_str()),
     };
 
-    let mut new: Vec<PersistentVolumeClaimCondition> = old.filter(keep).cloned().collect();
-    new.extend(error.map(|(error, now)| PersistentVolumeClaimCondition {
+    let mut conditions: Vec<PersistentVolumeClaimCondition> = old.filter(keep).cloned().collect();
+    conditions.extend(error.map(|(error, now)| PersistentVolumeClaimCondition {
         type_: RESIZE_CONDITIONS[3].to_owned(),
         status: "True".to_owned(),
         last_transition_time: Some(Time(now)),
@@ -85,7 +85,7 @@ fn resize_conditions(claim: &PersistentVolumeClaim, error: Option<(&str, Timesta
         ..Default::default()
     }));
 
-    json!(new)
+    json!(conditions)
 }
 
 /// Patches the PVC's status, with a `resourceVersion` precondition.
@@ -113,7 +113,7 @@ impl VolumeManager {
         &self,
         pod: &Pod,
         volume: &Volume,
-        known_bytes: i64,
+        last_size_bytes: i64,
     ) -> Result<Option<i64>, VolumeError> {
         let name = pvc::claim_name(pod, volume).unwrap_or_default();
         let (pvc, pv) = pvc::get_bound_volume(&self.client, pod, volume, &name).await?;
@@ -121,7 +121,7 @@ impl VolumeManager {
             return Ok(None);
         };
 
-        self.expand(pod, pvc, &pv, &source, known_bytes).await
+        self.expand(pod, pvc, &pv, &source, last_size_bytes).await
     }
 
     /// Like `expand_if_needed`, for a claim and volume that have already been fetched.
@@ -131,17 +131,18 @@ impl VolumeManager {
         mut pvc: PersistentVolumeClaim,
         volume: &PersistentVolume,
         source: &csi::CsiVolume,
-        known_bytes: i64,
+        last_size_bytes: i64,
     ) -> Result<Option<i64>, VolumeError> {
-        let action = expansion_action(&pvc, volume, known_bytes);
+        let action = expansion_action(&pvc, volume, last_size_bytes);
         let size = pv_size(volume);
         if action == ExpansionAction::Nothing {
-            return Ok(Some(known_bytes));
+            return Ok(Some(last_size_bytes));
         }
 
         if action == ExpansionAction::ExpandAndUpdatePvc {
-            let state = json!({"allocatedResourceStatuses": {"storage": "NodeResizeInProgress"}});
-            pvc = patch_pvc_status(&self.client, &pvc, state).await?;
+            let status_patch =
+                json!({"allocatedResourceStatuses": {"storage": "NodeResizeInProgress"}});
+            pvc = patch_pvc_status(&self.client, &pvc, status_patch).await?;
         }
 
         let name = volume.metadata.name.as_deref().unwrap_or_default();
@@ -165,12 +166,12 @@ impl VolumeManager {
                 if action == ExpansionAction::ExpandAndUpdatePvc {
                     let capacity = volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref());
                     let storage = capacity.and_then(|capacity| capacity.get("storage"));
-                    let state = json!({
+                    let status_patch = json!({
                         "capacity": {"storage": storage},
                         "conditions": resize_conditions(&pvc, None),
                         "allocatedResourceStatuses": {"storage": null},
                     });
-                    patch_pvc_status(&self.client, &pvc, state).await?;
+                    patch_pvc_status(&self.client, &pvc, status_patch).await?;
                 }
 
                 Ok(Some(size))
@@ -201,12 +202,13 @@ impl VolumeManager {
         );
 
         if !is_transient {
-            let mut state = json!({"conditions": resize_conditions(pvc, Some((&error.to_string(), self.clock.now())))});
+            let mut status_patch = json!({"conditions": resize_conditions(pvc, Some((&error.to_string(), self.clock.now())))});
             if matches!(status.code(), Code::InvalidArgument | Code::OutOfRange | Code::NotFound) {
-                state["allocatedResourceStatuses"] = json!({"storage": "NodeResizeInfeasible"});
+                status_patch["allocatedResourceStatuses"] =
+                    json!({"storage": "NodeResizeInfeasible"});
             }
 
-            patch_pvc_status(&self.client, pvc, state).await?;
+            patch_pvc_status(&self.client, pvc, status_patch).await?;
         }
 
         // A driver without online expansion is called again when the next pod mounts the volume.
@@ -235,7 +237,7 @@ mod tests {
     fn expansion_action_follows_pvc_status() {
         let volume = json!({"spec": {"capacity": {"storage": "2Gi"}}});
         let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
-        for (mode, state, capacity, known_bytes, want) in [
+        for (mode, state, capacity, last_size_bytes, want) in [
             (
                 "ReadWriteOnce",
                 Some("NodeResizePending"),
@@ -269,8 +271,8 @@ mod tests {
             ("ReadWriteMany", None, "1Gi", 1 << 30, ExpansionAction::Nothing),
             ("ReadWriteMany", None, "2Gi", 2 << 30, ExpansionAction::Nothing),
         ] {
-            let actual = expansion_action(&claim(mode, state, capacity), &volume, known_bytes);
-            assert_eq!(actual, want, "{mode} {state:?} {capacity} {known_bytes}");
+            let actual = expansion_action(&claim(mode, state, capacity), &volume, last_size_bytes);
+            assert_eq!(actual, want, "{mode} {state:?} {capacity} {last_size_bytes}");
         }
     }
 

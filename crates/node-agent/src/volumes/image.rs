@@ -92,14 +92,16 @@ pub(super) async fn remove_image_view(channel: &Channel, key: &str) -> anyhow::R
     }
 }
 
-fn mount_snapshot(entry: &Mount, dir: &Path) -> anyhow::Result<()> {
+/// Mounts a snapshot view read-only at `dir`. containerd describes a single layer as a bind mount,
+/// and several as an overlay.
+fn mount_snapshot(snapshot_mount: &Mount, dir: &Path) -> anyhow::Result<()> {
     let none = None::<&str>;
-    let is_one_layer = matches!(entry.r#type.as_str(), "bind" | "");
+    let is_one_layer = matches!(snapshot_mount.r#type.as_str(), "bind" | "");
     let label = has_selinux().then_some(CONTAINER_FILE_CONTEXT);
 
     if is_one_layer && label.is_none() {
         let bind = MsFlags::MS_BIND | MsFlags::MS_REC;
-        mount(Some(entry.source.as_str()), dir, none, bind, none)?;
+        mount(Some(snapshot_mount.source.as_str()), dir, none, bind, none)?;
         let read_only_flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
         return mount(none, dir, none, read_only_flags, none)
             .context("cannot make the volume read-only");
@@ -107,8 +109,8 @@ fn mount_snapshot(entry: &Mount, dir: &Path) -> anyhow::Result<()> {
 
     // A bind mount cannot take an SELinux label, and an overlay needs two layers, so use the empty
     // target as the second.
-    let lower_dirs = [format!("lowerdir={}:{}", entry.source, dir.display())];
-    let options = if is_one_layer { &lower_dirs[..] } else { &entry.options };
+    let lower_dirs = [format!("lowerdir={}:{}", snapshot_mount.source, dir.display())];
+    let options = if is_one_layer { &lower_dirs[..] } else { &snapshot_mount.options };
     let options = options.iter().map(String::as_str).filter(|option| *option != "ro");
     let options = options.chain(label).collect::<Vec<_>>().join(",");
 
@@ -142,11 +144,11 @@ async fn ensure_unpacked(channel: &Channel, name: &str, lease: &str) -> anyhow::
     }
 
     let config = read_json_blob(channel, &json_string(&manifest["config"]["digest"])).await?;
-    let diffs = config["rootfs"]["diff_ids"].as_array().cloned().unwrap_or_default();
+    let diff_ids = config["rootfs"]["diff_ids"].as_array().cloned().unwrap_or_default();
     let layers = manifest["layers"].as_array().cloned().unwrap_or_default();
     let mut parent = String::new();
 
-    for (diff, layer) in diffs.iter().zip(&layers) {
+    for (diff, layer) in diff_ids.iter().zip(&layers) {
         let chain = chain_id(&parent, &json_string(diff));
         unpack_layer(channel, &chain, &parent, layer, lease)
             .await
@@ -168,6 +170,7 @@ fn chain_id(parent: &str, diff: &str) -> String {
     format!("sha256:{hex}")
 }
 
+/// Applies one layer on top of `parent` and commits it as the snapshot `chain`, unless that exists.
 async fn unpack_layer(
     channel: &Channel,
     chain: &str,

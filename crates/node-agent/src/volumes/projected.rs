@@ -91,10 +91,10 @@ pub fn resolve_volume<'a>(
     volume: &Volume,
     node: &NodeInfo,
     sources: &'a EnvSources,
-    tokens: &FetchedProjections,
+    projections: &FetchedProjections,
     quota: &mut ProjectionQuota,
 ) -> Result<VolumeContent<'a>, SetupError> {
-    let projector = Projector { pod, node, sources, tokens };
+    let projector = Projector { pod, node, sources, projections };
     let mut files = PayloadBuilder::new(&volume.name, quota);
     if let Some(v) = &volume.empty_dir {
         let limit = v.size_limit.as_ref();
@@ -110,10 +110,10 @@ pub fn resolve_volume<'a>(
 
         // A tmpfs counts towards the pod's memory, so cap it at the pod's limit and node
         // allocatable.
-        let caps = pod.spec.as_ref().map_or(0, |spec| pod_limits(spec).memory_bytes);
-        let caps = [Some(caps), Some(node.allocatable[1])].into_iter();
-        let caps = caps.filter(|_| medium == Medium::Memory);
-        let size_limit = caps.chain([bytes]).flatten().filter(|bytes| *bytes > 0).min();
+        let memory_caps = pod.spec.as_ref().map_or(0, |spec| pod_limits(spec).memory_bytes);
+        let memory_caps = [Some(memory_caps), Some(node.allocatable[1])].into_iter();
+        let memory_caps = memory_caps.filter(|_| medium == Medium::Memory);
+        let size_limit = memory_caps.chain([bytes]).flatten().filter(|bytes| *bytes > 0).min();
         return Ok(VolumeContent::EmptyDir { medium, bytes: size_limit });
     }
 
@@ -208,11 +208,12 @@ fn page_size(pod: &Pod, medium: &str) -> Result<String, VolumeError> {
 
     let requested_sizes: BTreeSet<&str> =
         lists.flat_map(|list| list.keys()).filter_map(|n| n.strip_prefix("hugepages-")).collect();
-    let named = medium.strip_prefix("HugePages-");
-    let mut fitting =
-        requested_sizes.into_iter().filter(|size| named.is_none_or(|named| named == *size));
+    let medium_size = medium.strip_prefix("HugePages-");
+    let mut matching = requested_sizes
+        .into_iter()
+        .filter(|size| medium_size.is_none_or(|medium_size| medium_size == *size));
 
-    match (fitting.next(), fitting.next()) {
+    match (matching.next(), matching.next()) {
         (Some(size), None) => Ok(size.to_owned()),
         (None, _) => Err(VolumeError::NoHugePages(medium.to_owned())),
         _ => Err(VolumeError::AmbiguousHugePages(medium.to_owned())),
@@ -230,7 +231,7 @@ struct Projector<'a, 'p> {
     pod: &'p Pod,
     node: &'p NodeInfo,
     sources: &'a EnvSources,
-    tokens: &'p FetchedProjections,
+    projections: &'p FetchedProjections,
 }
 
 impl<'a> Projector<'a, '_> {
@@ -328,7 +329,7 @@ impl<'a> Projector<'a, '_> {
         }
 
         if let Some(v) = &source.service_account_token {
-            let token = self.tokens.get(&v.path);
+            let token = self.projections.get(&v.path);
             let token = token.ok_or_else(|| format!("no token for {}", namespace(self.pod)))?;
             let mut token = projected_file(token.clone(), mode);
 
@@ -342,7 +343,7 @@ impl<'a> Projector<'a, '_> {
         }
 
         if let Some(v) = &source.cluster_trust_bundle
-            && let Some(certificates) = self.tokens.get(&v.path)
+            && let Some(certificates) = self.projections.get(&v.path)
         {
             files.insert(&v.path, projected_file(certificates.clone(), mode))?;
         }
@@ -408,12 +409,14 @@ impl<'a> KeyValueSource<'a> {
     }
 }
 
+/// Projects the keys that `items` selects, or all keys if it is empty. `missing_key_error` words
+/// the error for an absent key.
 fn project_items<'a>(
     data: KeyValueSource<'a>,
     items: Option<&[KeyToPath]>,
     mode: i32,
     optional: bool,
-    missing: impl Fn(&str) -> String,
+    missing_key_error: impl Fn(&str) -> String,
     files: &mut PayloadBuilder<'a, '_>,
 ) -> Result<(), SetupError> {
     let Some(items) = items.filter(|items| !items.is_empty()) else {
@@ -428,7 +431,7 @@ fn project_items<'a>(
                 files.insert(&item.path, projected_file(value, item.mode.unwrap_or(mode)))?
             }
             None if optional => {}
-            None => return Err(missing(&item.key).into()),
+            None => return Err(missing_key_error(&item.key).into()),
         }
     }
 

@@ -44,14 +44,16 @@ pub(super) fn check_volume_mode(
     volume: &Volume,
     is_block: bool,
 ) -> Result<(), VolumeError> {
-    let mounted = |c: &Container| c.volume_mounts.iter().flatten().any(|m| m.name == volume.name);
-    let mapped = |c: &Container| c.volume_devices.iter().flatten().any(|d| d.name == volume.name);
+    let is_used_as_mount =
+        |c: &Container| c.volume_mounts.iter().flatten().any(|m| m.name == volume.name);
+    let is_used_as_device =
+        |c: &Container| c.volume_devices.iter().flatten().any(|d| d.name == volume.name);
     let mut pod_containers = pod.spec.iter().flat_map(containers).map(|(_, container)| container);
 
     let (mode, field, mismatch) = if is_block {
-        ("Block", "volumeMounts", pod_containers.any(mounted))
+        ("Block", "volumeMounts", pod_containers.any(is_used_as_mount))
     } else {
-        ("Filesystem", "volumeDevices", pod_containers.any(mapped))
+        ("Filesystem", "volumeDevices", pod_containers.any(is_used_as_device))
     };
 
     if !mismatch {

@@ -51,14 +51,14 @@ impl ProjectionQuota {
     ///
     /// A volume may always keep its size, so tokens are still renewed in a pod that is over quota.
     pub(super) fn available_bytes(&self, volume: &str) -> usize {
-        let own = self.bytes_by_volume.get(volume).copied().unwrap_or(0);
+        let current_bytes = self.bytes_by_volume.get(volume).copied().unwrap_or(0);
         if self.is_exceeded {
             // Fail early, or each of a thousand volumes would be built up to the limit.
-            return own;
+            return current_bytes;
         }
 
-        let others = self.bytes_by_volume.values().sum::<usize>() - own;
-        own.max(self.limit_bytes.saturating_sub(others))
+        let other_volumes_bytes = self.bytes_by_volume.values().sum::<usize>() - current_bytes;
+        current_bytes.max(self.limit_bytes.saturating_sub(other_volumes_bytes))
     }
 
     /// Records the new size of a volume.

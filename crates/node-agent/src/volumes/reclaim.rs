@@ -12,8 +12,9 @@ use serde_json::json;
 
 use super::pvc::LOCAL_PATH_PROVISIONER;
 
-/// The finalizer that this controller removes, and the label that assigns a volume to a node.
+/// The finalizer that this controller removes.
 const FINALIZER: &str = LOCAL_PATH_PROVISIONER;
+/// The label that assigns a volume to a node.
 const NODE_LABEL: &str = "ironclad.io/node";
 
 /// Reclaims the deleted volumes of node `name` until shutdown.
@@ -27,7 +28,7 @@ pub async fn run(client: Client, name: String, ctx: Context) -> anyhow::Result<(
     let queue = Queue::<Key>::new(ctx.clock.clone());
     let handler_queue = queue.clone();
 
-    cache.on_change::<PersistentVolume>(move |patch| handler_queue.add(patch.key.clone()));
+    cache.on_change::<PersistentVolume>(move |change| handler_queue.add(change.key.clone()));
     tokio::select! {
         () = ctx.shutdown.cancelled() => return Ok(()),
         () = cache.wait_for_sync() => {}

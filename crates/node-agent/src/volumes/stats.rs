@@ -34,7 +34,7 @@ impl VolumeManager {
         pods: Vec<Arc<Pod>>,
         only_claims: bool,
     ) -> Vec<(String, Value)> {
-        let volumes = self.clone();
+        let manager = self.clone();
         let time = apimachinery::time::format(self.clock.now());
         let measured = async {
             let guard = self.stats_lock.clone().lock_owned().await;
@@ -47,7 +47,7 @@ impl VolumeManager {
                     let selected = pod_volumes
                         .filter(|volume| !only_claims || pvc::claim_name(pod, volume).is_some());
                     let stats =
-                        selected.filter_map(|volume| volumes.measure_volume(pod, volume, &time));
+                        selected.filter_map(|volume| manager.measure_volume(pod, volume, &time));
                     results.extend(stats.map(|stats| (uid(pod).to_owned(), stats)));
                 }
 
@@ -63,14 +63,14 @@ impl VolumeManager {
     fn measure_volume(&self, pod: &Pod, volume: &Volume, time: &str) -> Option<Value> {
         let path = self.volume_path(pod, volume).filter(|path| path.is_dir())?;
         let mut stats = fs_stats(&path, time)?;
-        let disk = path.metadata().ok()?.dev();
+        let device = path.metadata().ok()?.dev();
         stats["name"] = json!(volume.name);
 
         if let Some(name) = pvc::claim_name(pod, volume) {
             stats["pvcRef"] = json!({"name": name, "namespace": namespace(pod)});
-        } else if disk == self.root.metadata().ok()?.dev() {
+        } else if device == self.root.metadata().ok()?.dev() {
             // The volume shares the node's file system, so measure the directory.
-            let size = crate::host::disk_usage::disk_usage(&path, disk);
+            let size = crate::host::disk_usage::disk_usage(&path, device);
             stats["usedBytes"] = json!(size.bytes);
             stats["inodesUsed"] = json!(size.inodes);
         }
@@ -85,8 +85,9 @@ impl VolumeManager {
         }
 
         let plugin_dirs = self.pod_dir(uid(pod)).join("volumes").read_dir().ok()?.flatten();
-        let dir =
-            plugin_dirs.map(|kind| kind.path().join(&volume.name)).find(|dir| dir.exists())?;
+        let dir = plugin_dirs
+            .map(|plugin_dir| plugin_dir.path().join(&volume.name))
+            .find(|dir| dir.exists())?;
         Some(if volume.csi.is_some() { dir.join("mount") } else { dir })
     }
 }

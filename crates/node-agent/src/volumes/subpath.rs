@@ -33,28 +33,30 @@ pub fn read_env_files(
     let mut files = BTreeMap::new();
     let mut total_bytes = 0;
 
-    for file in sources.filter_map(|source| source.file_key_ref.as_ref()) {
-        let name = (file.volume_name.clone(), file.path.clone());
-        if files.contains_key(&name) {
+    for file_ref in sources.filter_map(|source| source.file_key_ref.as_ref()) {
+        let key = (file_ref.volume_name.clone(), file_ref.path.clone());
+        if files.contains_key(&key) {
             continue;
         }
 
-        let missing =
-            || format!("cannot find the volume {:?} referenced by FileKeyRef", file.volume_name);
-        let volume = volumes.get(&file.volume_name).ok_or_else(missing)?;
-        let text = read_file_beneath(volume, &file.path);
-        let text = text.map_err(|error| format!("env file {:?}: {error}", file.path))?;
+        let missing = || {
+            format!("cannot find the volume {:?} referenced by FileKeyRef", file_ref.volume_name)
+        };
+        let volume = volumes.get(&file_ref.volume_name).ok_or_else(missing)?;
+        let text = read_file_beneath(volume, &file_ref.path);
+        let text = text.map_err(|error| format!("env file {:?}: {error}", file_ref.path))?;
 
         total_bytes += text.as_ref().map_or(0, String::len);
         if total_bytes > ENV_FILES_BYTES_MAX {
             return Err(LimitError::size("the container's env files", ENV_FILES_BYTES_MAX).into());
         }
-        files.extend(text.map(|text| (name, text)));
+        files.extend(text.map(|text| (key, text)));
     }
 
     Ok(files)
 }
 
+/// Reads a regular file inside a volume. Returns `None` if it does not exist.
 fn read_file_beneath(volume: &Path, path: &str) -> io::Result<Option<String>> {
     // Use `O_PATH`, because merely opening a FIFO or device can block or have side effects.
     let file = match open_beneath(&File::open(volume)?, Path::new(path), OFlag::O_PATH) {
@@ -80,6 +82,7 @@ pub(super) fn proc_fd_path(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
+/// Opens `path` relative to the volume. The kernel fails with `EXDEV` if it resolves outside.
 fn open_beneath(volume: &File, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
     let flags = OFlag::O_CLOEXEC | flags;
     openat2(volume, path, OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_BENEATH))

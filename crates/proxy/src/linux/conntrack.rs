@@ -55,18 +55,18 @@ pub fn stale_udp_frontends<A: Address>(
         return new.frontends.keys().filter(|frontend| is_udp(frontend)).copied().collect();
     };
 
-    let before = old.frontends.keys().filter(|frontend| !new.frontends.contains_key(*frontend));
-    let frontends = before.chain(new.frontends.keys()).filter(|frontend| is_udp(frontend));
-    let targets = |model: &ServiceModel<A>, frontend: &Frontend<A>| {
+    let removed = old.frontends.keys().filter(|frontend| !new.frontends.contains_key(*frontend));
+    let frontends = removed.chain(new.frontends.keys()).filter(|frontend| is_udp(frontend));
+    let endpoints_of = |model: &ServiceModel<A>, frontend: &Frontend<A>| {
         model.frontends.get(frontend).map(|b| b.endpoints.clone()).unwrap_or_default()
     };
 
     let stale = |frontend: &&Frontend<A>| {
-        let before = targets(old, frontend);
-        let after = targets(new, frontend);
+        let removed = endpoints_of(old, frontend);
+        let after = endpoints_of(new, frontend);
         // An endpoint was removed, or the first one was added and unreplied entries would bypass
         // it.
-        before.iter().any(|t| !after.contains(t)) || (before.is_empty() && !after.is_empty())
+        removed.iter().any(|t| !after.contains(t)) || (removed.is_empty() && !after.is_empty())
     };
     frontends.filter(stale).copied().collect()
 }
@@ -85,9 +85,9 @@ pub fn is_stale<A: Address>(
             Frontend::NodePort(_, port) => entry.original_destination.1 == *port,
         };
 
-        let targets =
+        let endpoints =
             model.frontends.get(frontend).map(|b| b.endpoints.as_slice()).unwrap_or_default();
-        matches_frontend && !targets.iter().any(|t| (t.address, t.port) == entry.reply_source)
+        matches_frontend && !endpoints.iter().any(|t| (t.address, t.port) == entry.reply_source)
     })
 }
 
@@ -161,9 +161,9 @@ pub(crate) fn removed_tcp_endpoints<A: Address>(
             frontend
         {
             let after = new.frontends.get(frontend).into_iter().flat_map(|after| &after.endpoints);
-            let stay: BTreeSet<A> = after.map(|target| target.address).collect();
+            let remaining: BTreeSet<A> = after.map(|target| target.address).collect();
             removed.extend(
-                before.endpoints.iter().map(|t| t.address).filter(|pod| !stay.contains(pod)),
+                before.endpoints.iter().map(|t| t.address).filter(|pod| !remaining.contains(pod)),
             );
         }
     }

@@ -89,8 +89,8 @@ pub(crate) fn send_request(
 pub(crate) fn send_on(socket: Socket, messages: &[u8], count: usize) -> anyhow::Result<Socket> {
     // A response that overflows the buffer is dropped, which would hide the batch's outcome.
     let receive_bytes = count * ACKNOWLEDGEMENT_BYTES + RESPONSE_BUFFER_BYTES;
-    let sent = messages.len() + RESPONSE_BUFFER_BYTES;
-    setsockopt(&socket, sockopt::SndBufForce, &sent)
+    let send_bytes = messages.len() + RESPONSE_BUFFER_BYTES;
+    setsockopt(&socket, sockopt::SndBufForce, &send_bytes)
         .context("cannot set the netlink send buffer size")?;
     setsockopt(&socket, sockopt::RcvBufForce, &receive_bytes)
         .context("cannot set the netlink receive buffer size")?;

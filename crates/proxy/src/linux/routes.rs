@@ -67,17 +67,19 @@ pub(crate) async fn link_index(handle: &Handle, name: &str) -> Option<u32> {
     links.try_next().await.ok().flatten().map(|link| link.header.index)
 }
 
-async fn loopback(handle: &Handle) -> anyhow::Result<u32> {
+async fn loopback_index(handle: &Handle) -> anyhow::Result<u32> {
     link_index(handle, "lo").await.context("there is no lo")
 }
 
 /// Returns this host's addresses, except IPVS Service IPs and IPv6 link-local addresses.
 pub(crate) fn local_addresses<A: Address>() -> anyhow::Result<BTreeSet<A>> {
     let interfaces = nix::ifaddrs::getifaddrs().context("cannot list addresses")?;
-    let own = interfaces.filter(|interface| interface.interface_name != DUMMY_INTERFACE);
-    let own = own.filter_map(|interface| Some(socket_address(&interface.address?)?.ip()));
-    let own = own.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
-    Ok(own.filter_map(A::from_ip).collect())
+    let addresses = interfaces.filter(|interface| interface.interface_name != DUMMY_INTERFACE);
+    let addresses =
+        addresses.filter_map(|interface| Some(socket_address(&interface.address?)?.ip()));
+    let addresses =
+        addresses.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
+    Ok(addresses.filter_map(A::from_ip).collect())
 }
 
 /// Converts a socket address, if it is IPv4 or IPv6.
@@ -135,7 +137,7 @@ pub(crate) async fn add_service_route(
     cidr: IpNet,
     source: Option<IpAddr>,
 ) -> anyhow::Result<()> {
-    let index = loopback(handle).await?;
+    let index = loopback_index(handle).await?;
     let mut route = RouteMessageBuilder::<IpAddr>::new()
         .destination_prefix(cidr.addr(), cidr.prefix_len())?
         .output_interface(index);
@@ -200,8 +202,8 @@ pub async fn remove_service_routes(cidrs: &str, ctx: &Context) -> anyhow::Result
 /// Fails if the pod has no route.
 pub(crate) async fn enable_route_localnet(handle: &Handle, pod: Ipv4Addr) -> anyhow::Result<()> {
     let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(pod, 32).build();
-    let mut found = handle.route().get(route).execute();
-    let route = found.try_next().await.context("cannot look up the pod's route")?;
+    let mut routes = handle.route().get(route).execute();
+    let route = routes.try_next().await.context("cannot look up the pod's route")?;
 
     let output_index = route.iter().flat_map(|route| &route.attributes).find_map(|a| match a {
         RouteAttribute::Oif(index) => Some(*index),
@@ -223,7 +225,7 @@ pub(crate) fn host_prefix_len(address: IpAddr) -> u8 {
 /// Fails if the kernel rejects the change.
 pub async fn add_loopback_address(address: IpAddr, ctx: &Context) -> anyhow::Result<()> {
     let handle = connect_rtnetlink(ctx)?;
-    let index = loopback(&handle).await?;
+    let index = loopback_index(&handle).await?;
     let request = handle.address().add(index, address, host_prefix_len(address)).replace();
     request.execute().await.with_context(|| format!("cannot add {address} to lo"))?;
 
@@ -241,16 +243,18 @@ pub async fn add_loopback_address(address: IpAddr, ctx: &Context) -> anyhow::Res
 /// Fails if it exists and cannot be removed.
 pub async fn remove_loopback_address(address: IpAddr, ctx: &Context) -> anyhow::Result<()> {
     let handle = connect_rtnetlink(ctx)?;
-    let index = loopback(&handle).await?;
-    let mut found = handle.address().get().set_link_index_filter(index).execute();
+    let index = loopback_index(&handle).await?;
+    let mut addresses = handle.address().get().set_link_index_filter(index).execute();
 
-    while let Some(message) = found.try_next().await.context("cannot list addresses")? {
-        let is = |attribute: &AddressAttribute| match attribute {
-            AddressAttribute::Local(own) | AddressAttribute::Address(own) => *own == address,
+    while let Some(message) = addresses.try_next().await.context("cannot list addresses")? {
+        let matches_address = |attribute: &AddressAttribute| match attribute {
+            AddressAttribute::Local(assigned) | AddressAttribute::Address(assigned) => {
+                *assigned == address
+            }
             _ => false,
         };
 
-        if message.attributes.iter().any(is) {
+        if message.attributes.iter().any(matches_address) {
             handle.address().del(message).execute().await.context("cannot remove the address")?;
         }
     }

@@ -43,15 +43,17 @@ const INTERFACE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// The hardware address of an interface.
 type Mac = [u8; 6];
 
-/// An ARP or NDP message about an IP.
+/// An ARP or NDP message about an IP. `Requester` is the address to which a reply is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NeighborMessage<Asker> {
-    /// The sender owns the IP.
+pub(crate) enum NeighborMessage<Requester> {
+    /// The sender owns the IP: a gratuitous ARP or an unsolicited Neighbor Advertisement.
     Announce,
-    /// The sender releases the IP, or a new host probes whether it is free.
+    /// The sender releases the IP, or a new host probes whether it is free. In ARP both are the
+    /// same packet, so the owner responds by announcing the IP again.
     Release,
-    /// When received, a request for the IP's MAC address. When sent, the reply to that requester.
-    Request(Asker),
+    /// Address resolution. When received, it is an ARP request or Neighbor Solicitation. When sent,
+    /// it is the reply to that requester.
+    Request(Requester),
 }
 
 /// A received message and its origin.
@@ -75,8 +77,9 @@ pub(crate) trait NeighborProtocol: Address + Hash {
     /// Returns the subnet of an interface with this address and netmask.
     fn network(address: &SockaddrStorage, mask: &SockaddrStorage) -> Option<Cidr<Self>>;
 
-    /// Joins or leaves the multicast group for this IP's requests, if the protocol has one.
-    fn set_membership(self, _socket: &UdpSocket, _link: &LinkAddr, _begin: bool) {}
+    /// Joins (`join` is true) or leaves the multicast group for this IP's requests, if the protocol
+    /// has one.
+    fn set_membership(self, _socket: &UdpSocket, _link: &LinkAddr, _join: bool) {}
 
     /// Sends a message about this IP from `local_mac`.
     fn send(
@@ -117,25 +120,25 @@ fn claim_backoff(address: impl Hash, local_mac: Mac) -> Duration {
 impl<A: NeighborProtocol> Claims<A> {
     /// Sets the candidate IPs and their local MAC addresses. Returns the owned IPs that are
     /// released.
-    fn set_candidates(&mut self, wanted: &BTreeMap<A, Mac>, now: Duration) -> Vec<(A, Mac)> {
+    fn set_candidates(&mut self, candidates: &BTreeMap<A, Mac>, now: Duration) -> Vec<(A, Mac)> {
         let mut released = Vec::new();
         self.0.retain(|address, claim| {
-            let stays = wanted.get(address) == Some(&claim.local_mac);
-            if !stays && claim.is_owner {
+            let keep = candidates.get(address) == Some(&claim.local_mac);
+            if !keep && claim.is_owner {
                 released.push((*address, claim.local_mac));
             }
-            stays
+            keep
         });
 
-        for (address, local_mac) in wanted {
-            let at = now + INITIAL_LISTEN + claim_backoff(*address, *local_mac);
-            let new = || Claim {
+        for (address, local_mac) in candidates {
+            let first_announcement = now + INITIAL_LISTEN + claim_backoff(*address, *local_mac);
+            let new_claim = || Claim {
                 local_mac: *local_mac,
                 is_owner: false,
-                next_announcement: at,
+                next_announcement: first_announcement,
                 last_owner: None,
             };
-            self.0.entry(*address).or_insert_with(new);
+            self.0.entry(*address).or_insert_with(new_claim);
         }
 
         released
@@ -175,8 +178,9 @@ impl<A: NeighborProtocol> Claims<A> {
             tracing::info!(%address, "another node took over load balancer IP");
         }
 
-        let at = now + TAKEOVER_TIMEOUT + claim_backoff(address, claim.local_mac);
-        (claim.is_owner, claim.next_announcement, claim.last_owner) = (false, at, Some(from));
+        let takeover_time = now + TAKEOVER_TIMEOUT + claim_backoff(address, claim.local_mac);
+        (claim.is_owner, claim.next_announcement, claim.last_owner) =
+            (false, takeover_time, Some(from));
     }
 
     /// Handles the owner's release of an IP, so that takeover need not wait for the timeout.
@@ -198,46 +202,47 @@ type Links<A> = BTreeMap<A, (LinkAddr, Mac)>;
 
 /// Finds the interface and MAC address for each IP that is on a local subnet.
 fn find_links<A: NeighborProtocol>(addresses: &BTreeSet<A>) -> anyhow::Result<Links<A>> {
-    let mut hardware = BTreeMap::new();
+    let mut link_addresses = BTreeMap::new();
     let mut networks = Vec::new();
     for interface in getifaddrs().context("cannot list interfaces")? {
         let Some(address) = interface.address else { continue };
-        if let Some(link) = address.as_link_addr() {
-            hardware.insert(interface.interface_name, *link);
+        if let Some(find_link) = address.as_link_addr() {
+            link_addresses.insert(interface.interface_name, *find_link);
         } else if let Some(network) = interface.netmask.and_then(|m| A::network(&address, &m)) {
             networks.push((interface.interface_name, network));
         }
     }
 
-    let link = |address: &A| {
-        let single = 8 * address.bytes().len();
-        let on = |(_, network): &&(String, Cidr<A>)| {
-            usize::from(network.prefix) < single && network.contains(*address)
+    let find_link = |address: &A| {
+        let host_prefix_len = 8 * address.bytes().len();
+        let contains_address = |(_, network): &&(String, Cidr<A>)| {
+            usize::from(network.prefix) < host_prefix_len && network.contains(*address)
         };
-        let (name, _) = networks.iter().find(on)?;
-        let link = *hardware.get(name)?;
+        let (name, _) = networks.iter().find(contains_address)?;
+        let find_link = *link_addresses.get(name)?;
 
-        Some((*address, (link, link.addr()?)))
+        Some((*address, (find_link, find_link.addr()?)))
     };
-    Ok(addresses.iter().filter_map(link).collect())
+    Ok(addresses.iter().filter_map(find_link).collect())
 }
 
 /// Starts the announcer and returns the sender for its candidate IPs. It opens no socket until
 /// there are any.
 pub(crate) fn start<A: NeighborProtocol>(ctx: &Context) -> watch::Sender<BTreeSet<A>> {
-    let (sender, wanted) = watch::channel(BTreeSet::new());
-    ctx.tasks.spawn_critical("load balancer announcer", run::<A>(wanted, ctx.clone()));
+    let (sender, receiver) = watch::channel(BTreeSet::new());
+    ctx.tasks.spawn_critical("load balancer announcer", run::<A>(receiver, ctx.clone()));
     sender
 }
 
+/// Runs the election and answers address resolution requests until shutdown.
 async fn run<A: NeighborProtocol>(
-    mut wanted: watch::Receiver<BTreeSet<A>>,
+    mut candidate_ips: watch::Receiver<BTreeSet<A>>,
     ctx: Context,
 ) -> anyhow::Result<()> {
-    while wanted.borrow_and_update().is_empty() {
+    while candidate_ips.borrow_and_update().is_empty() {
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
-            changed = wanted.changed() => if changed.is_err() {
+            changed = candidate_ips.changed() => if changed.is_err() {
                 return Ok(()); // The sync loop has exited.
             },
         }
@@ -255,36 +260,39 @@ async fn run<A: NeighborProtocol>(
             send_message(&socket, &links, address, NeighborMessage::Announce);
         }
 
-        let wait = claims.next_deadline().map_or(Duration::MAX, |at| at.saturating_sub(now));
+        let wait =
+            claims.next_deadline().map_or(Duration::MAX, |deadline| deadline.saturating_sub(now));
         let candidates = tokio::select! {
             biased; // Check shutdown first, so that owned IPs are released.
             () = ctx.shutdown.cancelled() => BTreeSet::new(),
-            changed = wanted.changed() => {
+            changed = candidate_ips.changed() => {
                 if changed.is_err() {
                     return Ok(());
                 }
-                wanted.borrow_and_update().clone()
+                candidate_ips.borrow_and_update().clone()
             }
             received = receive(&socket) => {
                 let received = received.context("cannot receive ARP or NDP message")?;
                 handle_message(&mut claims, &links, &socket, received, ctx.clock.monotonic());
                 continue;
             }
-            _ = refresh.tick() => wanted.borrow().clone(),
+            _ = refresh.tick() => candidate_ips.borrow().clone(),
             () = tokio::time::sleep(wait) => continue,
         };
 
-        let before = std::mem::replace(&mut links, self::find_links(&candidates)?);
-        for (old, new, begin) in [(&before, &links, false), (&links, &before, true)] {
-            for (address, (link, _)) in old.iter().filter(|(address, _)| !new.contains_key(address))
+        // Leave the multicast groups of removed IPs, and join those of new ones.
+        let old_links = std::mem::replace(&mut links, self::find_links(&candidates)?);
+        for (these, excluded, join) in [(&old_links, &links, false), (&links, &old_links, true)] {
+            for (address, (link, _)) in
+                these.iter().filter(|(address, _)| !excluded.contains_key(address))
             {
-                address.set_membership(&socket, link, begin);
+                address.set_membership(&socket, link, join);
             }
         }
 
         let macs = links.iter().map(|(address, (_, mac))| (*address, *mac)).collect();
         for (address, _) in claims.set_candidates(&macs, ctx.clock.monotonic()) {
-            send_message(&socket, &before, address, NeighborMessage::Release);
+            send_message(&socket, &old_links, address, NeighborMessage::Release);
         }
         if ctx.shutdown.is_cancelled() {
             return Ok(());
@@ -317,6 +325,7 @@ fn handle_message<A: NeighborProtocol>(
     }
 }
 
+/// Sends a message on the interface whose subnet contains `address`. Failures are only logged.
 fn send_message<A: NeighborProtocol>(
     socket: &UdpSocket,
     links: &Links<A>,
@@ -330,7 +339,7 @@ fn send_message<A: NeighborProtocol>(
     }
 }
 
-/// The next message about an address.
+/// Waits for the next relevant ARP or NDP message.
 async fn receive<A: NeighborProtocol>(socket: &UdpSocket) -> std::io::Result<ReceivedMessage<A>> {
     loop {
         match socket.async_io(Interest::READABLE, || Ok(A::recv(socket)?)).await {

@@ -84,7 +84,7 @@ pub struct Ruleset<A = Ipv4Addr> {
 /// The key of an endpoint in an endpoint map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EndpointSlot<A = Ipv4Addr> {
-    /// The frontend.
+    /// The frontend whose traffic is balanced.
     pub frontend: Frontend<A>,
     /// The number of endpoints, if a static rule makes the choice.
     pub endpoint_count: Option<u32>,
@@ -97,8 +97,8 @@ impl<A> Default for Ruleset<A> {
         let sets = BTreeMap::new();
         let chains = BTreeMap::new();
         let verdicts = BTreeMap::new();
-        let targets = BTreeMap::new();
-        Self { sets, chains, verdicts, endpoints: targets, set_members: BTreeSet::new() }
+        let endpoints = BTreeMap::new();
+        Self { sets, chains, verdicts, endpoints, set_members: BTreeSet::new() }
     }
 }
 
@@ -209,20 +209,24 @@ fn affinity_rules<A: Address>(
     let mut chain_rules = Vec::new();
 
     // The timeout is part of the name, because a set cannot change its own.
-    let set = |target: &ServiceEndpoint<A>| {
+    let set_name = |target: &ServiceEndpoint<A>| {
         format!("{chain}-{}-{}-{timeout_s}s", target.address, target.port)
     };
 
     for target in &backend.endpoints {
-        rules.sets.insert(set(target), timeout_s);
-        chain_rules.push(Rule::AffinityHit { set: set(target), timeout_s, target: target.clone() });
+        rules.sets.insert(set_name(target), timeout_s);
+        chain_rules.push(Rule::AffinityHit {
+            set: set_name(target),
+            timeout_s,
+            target: target.clone(),
+        });
     }
 
     // Divide by the number of remaining endpoints, so that each gets an equal share.
-    let left = (1..=u32::try_from(backend.endpoints.len()).unwrap_or(u32::MAX)).rev();
-    for (one_in, target) in left.zip(&backend.endpoints) {
+    let remaining = (1..=u32::try_from(backend.endpoints.len()).unwrap_or(u32::MAX)).rev();
+    for (one_in, target) in remaining.zip(&backend.endpoints) {
         chain_rules.push(Rule::AffinityAssign {
-            set: set(target),
+            set: set_name(target),
             timeout_s,
             one_in,
             target: target.clone(),
@@ -240,6 +244,7 @@ pub fn diff<A: Address>(old: &Ruleset<A>, new: &Ruleset<A>) -> Vec<RulesetOp<A>>
     let added_sets = new.sets.iter().filter(|(name, _)| !old.sets.contains_key(*name));
     ops.extend(added_sets.map(|(name, timeout_s)| RulesetOp::AddSet(name.clone(), *timeout_s)));
 
+    // A changed chain is flushed and refilled.
     for (name, chain_rules) in &new.chains {
         match old.chains.get(name) {
             Some(before) if before == chain_rules => continue,
@@ -262,11 +267,12 @@ pub fn diff<A: Address>(old: &Ruleset<A>, new: &Ruleset<A>) -> Vec<RulesetOp<A>>
         }
     }
 
-    let [off, on] = [(old, new), (new, old)].map(|(one, other)| {
+    // Update the set members and endpoint maps.
+    let [removed_members, added_members] = [(old, new), (new, old)].map(|(one, other)| {
         one.set_members.difference(&other.set_members).copied().collect::<Vec<_>>()
     });
-    ops.extend((!off.is_empty()).then_some(RulesetOp::RemoveFromSets(off)));
-    ops.extend((!on.is_empty()).then_some(RulesetOp::AddToSets(on)));
+    ops.extend((!removed_members.is_empty()).then_some(RulesetOp::RemoveFromSets(removed_members)));
+    ops.extend((!added_members.is_empty()).then_some(RulesetOp::AddToSets(added_members)));
 
     let only_in = |one: &Ruleset<A>,
                    other: &Ruleset<A>|
@@ -280,6 +286,7 @@ pub fn diff<A: Address>(old: &Ruleset<A>, new: &Ruleset<A>) -> Vec<RulesetOp<A>>
     ops.extend((!removed.is_empty()).then_some(RulesetOp::RemoveEndpoints(removed)));
     ops.extend((!added.is_empty()).then_some(RulesetOp::AddEndpoints(added)));
 
+    // Chains and sets are deleted last, once nothing refers to them.
     for name in old.chains.keys().filter(|name| !new.chains.contains_key(*name)) {
         ops.extend([RulesetOp::FlushChain(name.clone()), RulesetOp::RemoveChain(name.clone())]);
     }

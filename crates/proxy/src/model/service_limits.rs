@@ -66,17 +66,17 @@ impl ServiceLimits {
     ///
     /// Successive frontends get different endpoints, so that all pods receive traffic.
     pub(crate) fn fit<A: Clone>(&mut self, backend: &Backend<A>) -> Backend<A> {
-        let mut targets = backend.endpoints.as_slice();
-        if targets.len() > self.entries_per_frontend {
+        let mut endpoints = backend.endpoints.as_slice();
+        if endpoints.len() > self.entries_per_frontend {
             let start =
-                (self.offset % targets.len()).min(targets.len() - self.entries_per_frontend);
-            targets = &targets[start..start + self.entries_per_frontend];
+                (self.offset % endpoints.len()).min(endpoints.len() - self.entries_per_frontend);
+            endpoints = &endpoints[start..start + self.entries_per_frontend];
             self.offset += self.entries_per_frontend;
             self.is_exceeded = true;
         }
 
         Backend {
-            endpoints: targets.to_vec(),
+            endpoints: endpoints.to_vec(),
             source_ranges: backend.source_ranges.clone(),
             ..*backend
         }

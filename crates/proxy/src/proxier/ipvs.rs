@@ -19,6 +19,7 @@ use crate::proxier::nftables::IpFamily;
 
 mod netlink;
 
+/// The weight of every real server that is not draining.
 const WEIGHT: u32 = 1;
 
 /// The sysctls that IPVS mode requires.
@@ -79,10 +80,11 @@ fn desired_table<A: IpFamily>(
             }
         };
 
-        let pods = backend.endpoints.iter().map(|target| (target.clone(), WEIGHT)).collect();
+        let real_servers =
+            backend.endpoints.iter().map(|target| (target.clone(), WEIGHT)).collect();
         let scheduler = scheduler.to_owned();
         let persistence_s = backend.affinity_s.unwrap_or(0);
-        let service = VirtualServerConfig { scheduler, persistence_s, real_servers: pods };
+        let service = VirtualServerConfig { scheduler, persistence_s, real_servers };
 
         for address in addresses {
             // The cluster DNS address is its own endpoint on every node.
@@ -176,10 +178,10 @@ impl<A: IpFamily> IpvsProxier<A> {
 
         let handle = connect_rtnetlink(ctx)?;
         if link_index(&handle, DUMMY_INTERFACE).await.is_none() {
-            let new = LinkDummy::new(DUMMY_INTERFACE).build();
+            let link = LinkDummy::new(DUMMY_INTERFACE).build();
             handle
                 .link()
-                .add(new)
+                .add(link)
                 .execute()
                 .await
                 .with_context(|| format!("cannot create {DUMMY_INTERFACE}"))?;
@@ -257,13 +259,13 @@ impl<A: IpFamily> IpvsProxier<A> {
 
         for address in addresses {
             let address = address.into();
-            let new = self
+            let result = self
                 .handle
                 .address()
                 .add(self.dummy_index, address, routes::host_prefix_len(address))
                 .execute()
                 .await;
-            new.with_context(|| format!("cannot add {address} to {DUMMY_INTERFACE}"))?;
+            result.with_context(|| format!("cannot add {address} to {DUMMY_INTERFACE}"))?;
         }
 
         Ok(())

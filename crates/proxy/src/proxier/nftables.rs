@@ -41,8 +41,9 @@ pub(crate) const USERSPACE_VETH: &str = "ironclad.svc";
 // 32-bit registers, from nftables' `enum nft_registers`.
 pub(crate) const R0: u32 = 8;
 pub(crate) const R1: u32 = 9;
-pub(crate) const VERDICT: u32 = 0;
-const JUMP: i32 = -3;
+/// The register that holds the verdict.
+pub(crate) const NFT_REG_VERDICT: u32 = 0;
+const NFT_JUMP: i32 = -3;
 
 /// An nftables data type: the ID that `nft` displays it by, and its length in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -65,7 +66,7 @@ pub trait IpFamily: Address {
 
     /// Offset of the source address in the IP header. The destination follows it.
     #[doc(hidden)]
-    const SOURCE: u32;
+    const SADDR_OFFSET: u32;
 
     /// The ICMP code for "port unreachable".
     #[doc(hidden)]
@@ -83,7 +84,7 @@ pub trait IpFamily: Address {
 impl IpFamily for Ipv4Addr {
     const PROTOCOL: ProtoFamily = ProtoFamily::Ipv4;
     const TYPE: DataType = ADDRESS;
-    const SOURCE: u32 = 12;
+    const SADDR_OFFSET: u32 = 12;
     const PORT_UNREACHABLE: u32 = 3;
     const LOOPBACK: Cidr = Cidr { base: Ipv4Addr::LOCALHOST, prefix: 8 };
 
@@ -95,7 +96,7 @@ impl IpFamily for Ipv4Addr {
 impl IpFamily for Ipv6Addr {
     const PROTOCOL: ProtoFamily = ProtoFamily::Ipv6;
     const TYPE: DataType = DataType(8, 16);
-    const SOURCE: u32 = 8;
+    const SADDR_OFFSET: u32 = 8;
     const PORT_UNREACHABLE: u32 = 4;
     const LOOPBACK: Cidr<Self> = Cidr { base: Ipv6Addr::LOCALHOST, prefix: 128 };
 
@@ -106,7 +107,9 @@ impl IpFamily for Ipv6Addr {
 
 /// Builds a concatenated type. Each part takes six bits of the ID and whole registers.
 fn concat_types(types: &[DataType]) -> DataType {
-    types.iter().fold(DataType(0, 0), |all, next| DataType(all.0 << 6 | next.0, all.1 + next.1))
+    types.iter().fold(DataType(0, 0), |concatenated, next| {
+        DataType(concatenated.0 << 6 | next.0, concatenated.1 + next.1)
+    })
 }
 
 /// Returns the first register after an address loaded at `R0`.
@@ -121,10 +124,10 @@ const PROTOCOL: DataType = DataType(12, 4);
 const BYTE: DataType = PROTOCOL;
 pub(crate) const VERDICTS: DataType = DataType(0xffff_ff00, 16);
 
-/// Flags of a set.
-const MAP: u32 = 8;
-const TIMEOUT: u32 = 16;
-const DYNAMIC: u32 = 32;
+/// Set flags, from `enum nft_set_flags`.
+const NFT_SET_MAP: u32 = 8;
+const NFT_SET_TIMEOUT: u32 = 16;
+const NFT_SET_EVAL: u32 = 32;
 
 /// Capacity of a session affinity set. Further clients are served without affinity.
 const CLIENTS_MAX: u32 = 65_536;
@@ -132,10 +135,10 @@ const CLIENTS_MAX: u32 = 65_536;
 /// An nftables expression, as its kernel name and attributes.
 pub(crate) struct Expr {
     name: &'static CStr,
-    numbers: Vec<(u32, u32)>,
-    bytes: Vec<(u32, Vec<u8>)>,
-    text: Option<(u32, CString)>,
-    wide: Option<(u32, u64)>,
+    u32_attributes: Vec<(u32, u32)>,
+    data_attributes: Vec<(u32, Vec<u8>)>,
+    string_attribute: Option<(u32, CString)>,
+    u64_attribute: Option<(u32, u64)>,
 }
 
 impl Expression for Expr {
@@ -144,20 +147,20 @@ impl Expression for Expr {
         unsafe {
             let expr = NonNull::new(sys::nftnl_expr_alloc(self.name.as_ptr()))
                 .expect("nftnl allocates expressions it knows by name");
-            for (attribute, number) in &self.numbers {
+            for (attribute, number) in &self.u32_attributes {
                 sys::nftnl_expr_set_u32(expr.as_ptr(), attr(*attribute), *number);
             }
 
-            for (attribute, bytes) in &self.bytes {
+            for (attribute, bytes) in &self.data_attributes {
                 let length = u32::try_from(bytes.len()).unwrap_or(0);
                 let data = bytes.as_ptr().cast::<c_void>();
                 sys::nftnl_expr_set(expr.as_ptr(), attr(*attribute), data, length);
             }
 
-            if let Some((attribute, text)) = &self.text {
+            if let Some((attribute, text)) = &self.string_attribute {
                 sys::nftnl_expr_set_str(expr.as_ptr(), attr(*attribute), text.as_ptr());
             }
-            if let Some((attribute, number)) = self.wide {
+            if let Some((attribute, number)) = self.u64_attribute {
                 sys::nftnl_expr_set_u64(expr.as_ptr(), attr(attribute), number);
             }
 
@@ -222,15 +225,17 @@ impl Set {
         key: DataType,
         value: Option<DataType>,
     ) -> Self {
-        let flags = if value.is_some() { MAP } else { 0 };
+        let flags = if value.is_some() { NFT_SET_MAP } else { 0 };
         let family = A::PROTOCOL;
         let name = name.to_owned();
         Self { family, table: TABLE, name, id, flags, key, value, timeout_s: 0 }
     }
 
-    /// Returns the verdict map for Service IPs or node ports, with or without endpoints.
-    fn verdict_map<A: IpFamily>(addresses: bool, served: bool) -> Self {
-        let (name, id) = match (addresses, served) {
+    /// Returns a verdict map. It is keyed by Service IP if `is_service_ip` is true, and otherwise
+    /// by node port. It holds the frontends with endpoints if `has_endpoints` is true, and
+    /// otherwise those to reject.
+    fn verdict_map<A: IpFamily>(is_service_ip: bool, has_endpoints: bool) -> Self {
+        let (name, id) = match (is_service_ip, has_endpoints) {
             (true, true) => (c"services", 1),
             (false, true) => (c"node-ports", 2),
             (true, false) => (c"unserved", 3),
@@ -238,13 +243,13 @@ impl Set {
         };
 
         let key = [A::TYPE, PROTOCOL, PORT];
-        let key = concat_types(if addresses { &key } else { &key[1..] });
+        let key = concat_types(if is_service_ip { &key } else { &key[1..] });
         Self::named::<A>(name, id, key, Some(VERDICTS))
     }
 
     fn for_verdict<A: IpFamily>(frontend: &Frontend<A>, verdict: &Verdict) -> Self {
-        let served = matches!(verdict, Verdict::Chain(_));
-        Self::verdict_map::<A>(matches!(frontend, Frontend::Address(..)), served)
+        let has_endpoints = matches!(verdict, Verdict::Chain(_));
+        Self::verdict_map::<A>(matches!(frontend, Frontend::Address(..)), has_endpoints)
     }
 
     /// The set of all pairs of equal bytes, for hairpin detection. nftables cannot compare two
@@ -259,7 +264,7 @@ impl Set {
 
     fn affinity_clients<A: IpFamily>(name: &str, timeout_s: u32, id: u32) -> anyhow::Result<Self> {
         let name = CString::new(name).context("name of a set")?;
-        let flags = TIMEOUT | DYNAMIC;
+        let flags = NFT_SET_TIMEOUT | NFT_SET_EVAL;
         Ok(Self { flags, timeout_s, ..Self::named::<A>(&name, id, A::TYPE, None) })
     }
 
@@ -294,7 +299,8 @@ impl Set {
         Self::named::<A>(&name, id, key, Some(concat_types(&[A::TYPE, PORT])))
     }
 
-    fn raw(&self, part: &SetOp<'_>) -> *mut sys::nftnl_set {
+    /// Allocates the libnftnl set that describes `op`. The caller must free it.
+    fn raw(&self, op: &SetOp<'_>) -> *mut sys::nftnl_set {
         // SAFETY: all names end in NUL and are copied.
         unsafe {
             let set = sys::nftnl_set_alloc();
@@ -307,7 +313,7 @@ impl Set {
             sys::nftnl_set_set_str(set, attr(sys::NFTNL_SET_NAME), self.name.as_ptr());
             number(sys::NFTNL_SET_FAMILY, self.family as u32);
 
-            if matches!(part, SetOp::Delete) {
+            if matches!(op, SetOp::Delete) {
                 return set;
             }
 
@@ -327,11 +333,11 @@ impl Set {
                 sys::nftnl_set_set_u64(set, attr(sys::NFTNL_SET_TIMEOUT), timeout_ms);
             }
 
-            if let SetOp::AddElements(elements) | SetOp::DeleteElements(elements) = part {
+            if let SetOp::AddElements(elements) | SetOp::DeleteElements(elements) = op {
                 for (key, value) in *elements {
                     // Deletion needs only the key.
                     let value =
-                        if matches!(part, SetOp::AddElements(_)) { value } else { &Value::None };
+                        if matches!(op, SetOp::AddElements(_)) { value } else { &Value::None };
                     sys::nftnl_set_elem_add(set, raw_element(key, value));
                 }
             }
@@ -359,7 +365,7 @@ fn raw_element(key: &[u8], value: &Value) -> *mut sys::nftnl_set_elem {
             Value::Bytes(value) => bytes(sys::NFTNL_SET_ELEM_DATA, value),
             Value::Jump(chain) => {
                 let verdict = attr(sys::NFTNL_SET_ELEM_VERDICT);
-                sys::nftnl_set_elem_set_u32(element, verdict, JUMP.cast_unsigned());
+                sys::nftnl_set_elem_set_u32(element, verdict, NFT_JUMP.cast_unsigned());
                 let name = attr(sys::NFTNL_SET_ELEM_CHAIN);
                 sys::nftnl_set_elem_set_str(element, name, chain.as_ptr());
             }
@@ -373,8 +379,10 @@ fn raw_element(key: &[u8], value: &Value) -> *mut sys::nftnl_set_elem {
 // keep the number of elements of one message below what fits.
 unsafe impl NlMsg for SetMessage<'_> {
     unsafe fn write(&self, buffer: *mut c_void, sequence: u32, _: MsgType) {
-        let Self(set, part) = self;
-        let (kind, flags) = match part {
+        let Self(set, op) = self;
+        // The message types are `NFT_MSG_NEWSET`, `NFT_MSG_DELSET`, `NFT_MSG_NEWSETELEM` and
+        // `NFT_MSG_DELSETELEM`.
+        let (kind, flags) = match op {
             SetOp::Create => (9, libc::NLM_F_CREATE),
             SetOp::Delete => (11, 0),
             SetOp::AddElements(_) => (12, libc::NLM_F_CREATE),
@@ -382,13 +390,13 @@ unsafe impl NlMsg for SetMessage<'_> {
         };
 
         let flags = u16::try_from(flags | libc::NLM_F_ACK).unwrap_or(0);
-        let raw = set.raw(part);
+        let raw = set.raw(op);
 
         // SAFETY: the buffer is the batch's, of the maximum size of a message; the set lives until it is freed here.
         unsafe {
             let family = set.family as u16;
             let header = sys::nftnl_nlmsg_build_hdr(buffer.cast(), kind, family, flags, sequence);
-            if matches!(part, SetOp::Create | SetOp::Delete) {
+            if matches!(op, SetOp::Create | SetOp::Delete) {
                 sys::nftnl_set_nlmsg_build_payload(header, raw);
             } else {
                 sys::nftnl_set_elems_nlmsg_build_payload(header, raw);
@@ -410,11 +418,11 @@ const REGISTERS_BYTES: usize = 16;
 /// Set elements per netlink message, well within one batch page.
 const ELEMENTS_PER_MESSAGE: usize = 200;
 
-/// Adds elements to a set if `put` is set, and otherwise deletes them.
-pub(crate) fn update_elements(batch: &mut Batch, set: &Set, put: bool, elements: &[Element]) {
+/// Adds elements to a set if `add` is true, and otherwise deletes them.
+pub(crate) fn update_elements(batch: &mut Batch, set: &Set, add: bool, elements: &[Element]) {
     for chunk in elements.chunks(ELEMENTS_PER_MESSAGE) {
-        let part = if put { SetOp::AddElements(chunk) } else { SetOp::DeleteElements(chunk) };
-        batch.add(&SetMessage(set, part), MsgType::Add);
+        let op = if add { SetOp::AddElements(chunk) } else { SetOp::DeleteElements(chunk) };
+        batch.add(&SetMessage(set, op), MsgType::Add);
     }
 }
 
@@ -485,8 +493,9 @@ pub fn rebuild<A: IpFamily>(rules: &Ruleset<A>, networks: ClusterCidrs<A>) -> an
     })
 }
 
+/// Creates the sets and maps, the static rules that use them, and then `rules`.
 fn fill<A: IpFamily>(
-    mut writer: Transaction,
+    mut transaction: Transaction,
     rules: &Ruleset<A>,
     networks: ClusterCidrs<A>,
 ) -> anyhow::Result<()> {
@@ -494,7 +503,7 @@ fn fill<A: IpFamily>(
     let verdict_maps =
         both.iter().flat_map(|addresses| both.map(|s| Set::verdict_map::<A>(*addresses, s)));
 
-    let lists = [
+    let frontend_sets = [
         FrontendSet::MasqueradeAll,
         FrontendSet::MasqueradeExternal,
         FrontendSet::RandomEndpoint,
@@ -503,17 +512,21 @@ fn fill<A: IpFamily>(
     ]
     .map(Set::frontend_set::<A>);
 
-    let targets = (1..=STATIC_RULE_ENDPOINTS_MAX)
+    let endpoint_maps = (1..=STATIC_RULE_ENDPOINTS_MAX)
         .map(EndpointMap::ByCount)
         .chain((0..ENDPOINT_MAP_SHARDS).map(EndpointMap::Shard));
     let others = [Set::hairpin_bytes::<A>(), Set::neighbor_nodes::<A>()];
 
-    for set in verdict_maps.chain(lists).chain(others).chain(targets.map(Set::endpoint_map::<A>)) {
-        writer.set(&set, SetOp::Create);
+    for set in verdict_maps
+        .chain(frontend_sets)
+        .chain(others)
+        .chain(endpoint_maps.map(Set::endpoint_map::<A>))
+    {
+        transaction.set(&set, SetOp::Create);
     }
 
-    static_rules::add_static_rules(writer.batch, writer.table, networks);
-    ruleset::diff(&Ruleset::default(), rules).iter().try_for_each(|op| writer.write(op))
+    static_rules::add_static_rules(transaction.batch, transaction.table, networks);
+    ruleset::diff(&Ruleset::default(), rules).iter().try_for_each(|op| transaction.write(op))
 }
 
 /// Applies changes in one transaction.
@@ -527,8 +540,8 @@ pub fn apply<A: IpFamily>(ops: &[RulesetOp<A>]) -> anyhow::Result<()> {
 
     let table = Table::new(TABLE, A::PROTOCOL);
     let mut batch = Batch::new();
-    let mut writer = Transaction::new(&mut batch, &table);
-    ops.iter().try_for_each(|op| writer.write(op))?;
+    let mut transaction = Transaction::new(&mut batch, &table);
+    ops.iter().try_for_each(|op| transaction.write(op))?;
 
     commit_batch(&batch.finalize())
 }
@@ -539,9 +552,9 @@ pub(crate) fn update_neighbors<A: IpFamily>(
     new: &BTreeSet<A>,
 ) -> anyhow::Result<()> {
     let mut batch = Batch::new();
-    for (put, nodes) in [(false, old.difference(new)), (true, new.difference(old))] {
+    for (add, nodes) in [(false, old.difference(new)), (true, new.difference(old))] {
         let elements: Vec<Element> = nodes.map(|node| (node.bytes(), Value::None)).collect();
-        update_elements(&mut batch, &Set::neighbor_nodes::<A>(), put, &elements);
+        update_elements(&mut batch, &Set::neighbor_nodes::<A>(), add, &elements);
     }
 
     commit_batch(&batch.finalize())
@@ -552,45 +565,45 @@ impl<'a> Transaction<'a> {
         Self { batch, table, next_id: 100 }
     }
 
-    fn id(&mut self) -> u32 {
+    fn allocate_set_id(&mut self) -> u32 {
         self.next_id += 1;
         self.next_id
     }
 
-    fn set(&mut self, set: &Set, part: SetOp<'_>) {
-        self.batch.add(&SetMessage(set, part), MsgType::Add);
+    fn set(&mut self, set: &Set, op: SetOp<'_>) {
+        self.batch.add(&SetMessage(set, op), MsgType::Add);
     }
 
     fn write<A: IpFamily>(&mut self, op: &RulesetOp<A>) -> anyhow::Result<()> {
-        let named = |name: &str| CString::new(name).context("name of a chain");
+        let chain_name = |name: &str| CString::new(name).context("name of a chain");
         match op {
             RulesetOp::AddSet(name, timeout_s) => {
-                let set = Set::affinity_clients::<A>(name, *timeout_s, self.id())?;
+                let set = Set::affinity_clients::<A>(name, *timeout_s, self.allocate_set_id())?;
                 self.set(&set, SetOp::Create);
             }
             RulesetOp::RemoveSet(name) => {
                 self.set(&Set::affinity_clients::<A>(name, 0, 0)?, SetOp::Delete)
             }
             RulesetOp::AddChain(name) => {
-                self.batch.add(&Chain::new(named(name)?.as_c_str(), self.table), MsgType::Add);
+                self.batch.add(&Chain::new(chain_name(name)?.as_c_str(), self.table), MsgType::Add);
             }
             RulesetOp::RemoveChain(name) => {
-                self.batch.add(&Chain::new(named(name)?.as_c_str(), self.table), MsgType::Del);
+                self.batch.add(&Chain::new(chain_name(name)?.as_c_str(), self.table), MsgType::Del);
             }
             RulesetOp::FlushChain(name) => {
                 // Deleting a rule without a handle flushes the chain.
-                let chain = Chain::new(named(name)?.as_c_str(), self.table);
+                let chain = Chain::new(chain_name(name)?.as_c_str(), self.table);
                 self.batch.add(&Rule::new(&chain), MsgType::Del);
             }
-            RulesetOp::FillChain(name, steps) => {
-                let chain = Chain::new(named(name)?.as_c_str(), self.table);
-                for step in steps {
+            RulesetOp::FillChain(name, rules) => {
+                let chain = Chain::new(chain_name(name)?.as_c_str(), self.table);
+                for step in rules {
                     self.add_service_rule(&chain, step)?;
                 }
             }
             RulesetOp::AddVerdict(frontend, verdict) => {
                 let chain = match verdict {
-                    Verdict::Chain(name) => named(name)?,
+                    Verdict::Chain(name) => chain_name(name)?,
                     Verdict::Reject => REJECT_CHAIN.to_owned(),
                 };
 
@@ -601,8 +614,8 @@ impl<'a> Transaction<'a> {
                 let element = [(frontend_key(frontend), Value::None)];
                 self.set(&Set::for_verdict(frontend, verdict), SetOp::DeleteElements(&element));
             }
-            RulesetOp::AddToSets(all) | RulesetOp::RemoveFromSets(all) => {
-                for chunk in all.chunk_by(|a, b| a.0 == b.0) {
+            RulesetOp::AddToSets(members) | RulesetOp::RemoveFromSets(members) => {
+                for chunk in members.chunk_by(|a, b| a.0 == b.0) {
                     let elements: Vec<_> = chunk
                         .iter()
                         .map(|(_, frontend)| (full_frontend_key(frontend), Value::None))
@@ -623,45 +636,51 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
-    /// Adds endpoints to their maps if `put` is set, and otherwise deletes them.
+    /// Adds endpoints to their maps if `add` is true, and otherwise deletes them.
     fn update_endpoints<A: IpFamily>(
         &mut self,
-        all: &[(EndpointSlot<A>, ServiceEndpoint<A>)],
-        put: bool,
+        endpoints: &[(EndpointSlot<A>, ServiceEndpoint<A>)],
+        add: bool,
     ) {
         let mut shards: BTreeMap<EndpointMap, Vec<Element>> = BTreeMap::new();
-        for (EndpointSlot { frontend, endpoint_count: among, index: drawn }, target) in all {
-            let key = [full_frontend_key(frontend), drawn.to_ne_bytes().to_vec()].concat();
+        for (EndpointSlot { frontend, endpoint_count: count, index: slot_index }, target) in
+            endpoints
+        {
+            let key = [full_frontend_key(frontend), slot_index.to_ne_bytes().to_vec()].concat();
             let [high, low] = target.port.to_be_bytes();
             let value = [target.address.bytes(), vec![high, low, 0, 0]].concat();
-            let map = among.map_or_else(|| endpoint_shard(frontend), EndpointMap::ByCount);
+            let map = count.map_or_else(|| endpoint_shard(frontend), EndpointMap::ByCount);
             shards.entry(map).or_default().push((key, Value::Bytes(value)));
         }
 
         for (shard, elements) in shards {
-            update_elements(self.batch, &Set::endpoint_map::<A>(shard), put, &elements);
+            update_elements(self.batch, &Set::endpoint_map::<A>(shard), add, &elements);
         }
     }
 
+    /// Appends one rule to a frontend's chain.
     fn add_service_rule<A: IpFamily>(
         &mut self,
         chain: &Chain<'_>,
-        step: &ruleset::Rule<A>,
+        service_rule: &ruleset::Rule<A>,
     ) -> anyhow::Result<()> {
         let mut rule: Vec<Expr> = Vec::new();
-        match step {
+        match service_rule {
             ruleset::Rule::SourceRanges(ranges) => {
+                // `ip saddr != CIDR ... drop`
                 for cidr in ranges {
                     rule.extend(match_cidr(source::<A>, *cidr, true));
                 }
-                rule.push(network_policy::verdict(network_policy::DROP));
+                rule.push(network_policy::verdict(network_policy::NF_DROP));
             }
             ruleset::Rule::AffinityHit { set, timeout_s, target } => {
+                // `ip saddr @SET update @SET { ip saddr } dnat to ENDPOINT`
                 let set = Set::affinity_clients::<A>(set, *timeout_s, 0)?;
                 rule.extend([source::<A>(R0), lookup(&set, R0, None), update_dynset(&set, R0)]);
                 rule.extend(dnat_to(target));
             }
             ruleset::Rule::AffinityAssign { set, timeout_s, one_in, target } => {
+                // `numgen random mod N == 0 update @SET { ip saddr } dnat to ENDPOINT`
                 if *one_in > 1 {
                     let zero = 0_u32.to_ne_bytes();
                     rule.extend([random(*one_in, R0), compare(R0, &zero, false)]);
@@ -688,17 +707,22 @@ impl<'a> Transaction<'a> {
     }
 }
 
-/// Matches packets whose `end` address is inside a CIDR, or outside it if `not` is set.
-pub(crate) fn match_cidr<A: IpFamily>(end: fn(u32) -> Expr, cidr: Cidr<A>, not: bool) -> [Expr; 3] {
-    [end(R0), mask(R0, &cidr.netmask()), compare(R0, &cidr.network_bytes(), not)]
+/// Matches packets whose address, as loaded by `load_address`, is inside a CIDR, or outside it if
+/// `negate` is true.
+pub(crate) fn match_cidr<A: IpFamily>(
+    load_address: fn(u32) -> Expr,
+    cidr: Cidr<A>,
+    negate: bool,
+) -> [Expr; 3] {
+    [load_address(R0), mask(R0, &cidr.netmask()), compare(R0, &cidr.network_bytes(), negate)]
 }
 
 /// DNATs to a random one of `count` endpoints of the frontend whose key is in the first registers.
 fn dnat_random<A: IpFamily>(count: u32, map: EndpointMap) -> impl Iterator<Item = Expr> {
     let slot_register = register_after_address::<A>() + 2;
     let target = [random(count, slot_register), lookup(&Set::endpoint_map::<A>(map), R0, Some(R0))];
-    let choice = (count > 1).then(|| syn_retry::mark_retryable(slot_register));
-    target.into_iter().chain(choice.into_iter().flatten()).chain([dnat::<A>()])
+    let retry_mark = (count > 1).then(|| syn_retry::mark_retryable(slot_register));
+    target.into_iter().chain(retry_mark.into_iter().flatten()).chain([dnat::<A>()])
 }
 
 fn dnat_to<A: IpFamily>(target: &ServiceEndpoint<A>) -> [Expr; 3] {

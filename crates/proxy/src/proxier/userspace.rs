@@ -86,21 +86,22 @@ impl<A> Default for FrontendBalancer<A> {
 impl<A: IpFamily> FrontendBalancer<A> {
     /// Returns the endpoints to try, best first. Empty if the client is outside the source ranges.
     fn choose(&mut self, client: A, now: Duration) -> Vec<ServiceEndpoint<A>> {
-        let Backend { endpoints: targets, source_ranges: sources, .. } = &self.backend;
+        let Backend { endpoints, source_ranges: sources, .. } = &self.backend;
         if !sources.is_empty() && !sources.iter().any(|range| range.contains(client)) {
             return Vec::new();
         }
 
-        let mut order = targets.clone();
+        let mut order = endpoints.clone();
         if !order.is_empty() {
             self.next_index = (self.next_index + 1) % order.len();
             order.rotate_left(self.next_index);
         }
 
-        let sticky = self.clients.get(&client).filter(|(_, until)| *until > now);
-        if let Some(at) = sticky.and_then(|(pod, _)| order.iter().position(|target| target == pod))
+        let sticky = self.clients.get(&client).filter(|(_, expires_at)| *expires_at > now);
+        if let Some(index) =
+            sticky.and_then(|(pod, _)| order.iter().position(|target| target == pod))
         {
-            order[..=at].rotate_right(1);
+            order[..=index].rotate_right(1);
         }
 
         order
@@ -111,7 +112,7 @@ impl<A: IpFamily> FrontendBalancer<A> {
         let Some(timeout_s) = self.backend.affinity_s else { return };
         if self.clients.len() >= CLIENTS_MAX && now >= self.last_sweep + AFFINITY_SWEEP_INTERVAL {
             self.last_sweep = now;
-            self.clients.retain(|_, (_, until)| *until > now);
+            self.clients.retain(|_, (_, expires_at)| *expires_at > now);
         }
 
         if self.clients.len() < CLIENTS_MAX || self.clients.contains_key(&client) {
@@ -136,14 +137,17 @@ impl<A: IpFamily> ProxyState<A> {
 
     fn record_affinity(&self, frontend: &Frontend<A>, client: A, pod: &ServiceEndpoint<A>) {
         let now = self.ctx.clock.monotonic();
-        if let Some(open) = self.frontends.lock().get_mut(frontend) {
-            open.record_affinity(client, pod.clone(), now);
+        if let Some(balancer) = self.frontends.lock().get_mut(frontend) {
+            balancer.record_affinity(client, pod.clone(), now);
         }
     }
 
     /// Returns whether a frontend still has this endpoint.
     fn has_endpoint(&self, frontend: &Frontend<A>, pod: &ServiceEndpoint<A>) -> bool {
-        self.frontends.lock().get(frontend).is_some_and(|open| open.backend.endpoints.contains(pod))
+        self.frontends
+            .lock()
+            .get(frontend)
+            .is_some_and(|balancer| balancer.backend.endpoints.contains(pod))
     }
 }
 
@@ -189,11 +193,11 @@ impl<A: IpFamily> UserspaceProxy<A> {
         let wanted = frontends_to_serve(model, |address| {
             nodes.contains(&address) && !local_ips.contains(&address)
         });
-        let (stay, removed): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(&mut self.sockets)
+        let (kept, removed): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(&mut self.sockets)
             .into_iter()
             .partition(|(f, _)| wanted.contains_key(f));
 
-        self.sockets = stay;
+        self.sockets = kept;
         for socket in removed.into_values() {
             socket.abort();
             // Wait only for the listener to close. Its connections continue.
@@ -202,21 +206,22 @@ impl<A: IpFamily> UserspaceProxy<A> {
 
         let frontends: Vec<Frontend<A>> = wanted.keys().copied().collect();
         {
-            let mut open = self.shared.frontends.lock();
-            open.retain(|frontend, _| wanted.contains_key(frontend));
+            let mut balancers = self.shared.frontends.lock();
+            balancers.retain(|frontend, _| wanted.contains_key(frontend));
             for (frontend, backend) in wanted {
-                open.entry(frontend).or_default().backend = backend;
+                balancers.entry(frontend).or_default().backend = backend;
             }
         }
 
-        let outside = |frontend: &Frontend<A>| match frontend {
+        // Addresses that this host does not have are bound inside the Service network namespace.
+        let non_local_address = |frontend: &Frontend<A>| match frontend {
             Frontend::Address(address, ..) if !local_ips.contains(address) => Some(*address),
             _ => None,
         };
 
-        let foreign = frontends.iter().filter_map(outside);
+        let non_local = frontends.iter().filter_map(non_local_address);
         self.netns
-            .sync_addresses(foreign.filter(|a| !self.services.contains(*a)).collect())
+            .sync_addresses(non_local.filter(|a| !self.services.contains(*a)).collect())
             .await?;
 
         let mut failed = BTreeSet::new();
@@ -225,7 +230,7 @@ impl<A: IpFamily> UserspaceProxy<A> {
                 continue;
             }
 
-            match self.open_listener(frontend, outside(&frontend).is_some()).await {
+            match self.open_listener(frontend, non_local_address(&frontend).is_some()).await {
                 Ok(socket) => drop(self.sockets.insert(frontend, socket)),
                 Err(error) => {
                     if !self.failed.contains(&frontend) {
@@ -282,39 +287,40 @@ impl<A: IpFamily> UserspaceProxy<A> {
 
 /// Binds a single-family socket, so that the other family can use the same port. UDP sockets report
 /// each datagram's destination address.
-fn bind(at: SocketAddr, protocol: Protocol) -> nix::Result<OwnedFd> {
-    let family = if at.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+fn bind(address: SocketAddr, protocol: Protocol) -> nix::Result<OwnedFd> {
+    let family = if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     let kind = if protocol == Protocol::Udp { SockType::Datagram } else { SockType::Stream };
-    let new = socket::socket(family, kind, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?;
+    let fd = socket::socket(family, kind, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?;
 
-    if at.is_ipv6() {
-        setsockopt(&new, sockopt::Ipv6V6Only, &true)?;
+    if address.is_ipv6() {
+        setsockopt(&fd, sockopt::Ipv6V6Only, &true)?;
     }
 
     match kind {
-        SockType::Stream => setsockopt(&new, sockopt::ReuseAddr, &true)?,
-        _ if at.is_ipv4() => setsockopt(&new, sockopt::Ipv4PacketInfo, &true)?,
-        _ => setsockopt(&new, sockopt::Ipv6RecvPacketInfo, &true)?,
+        SockType::Stream => setsockopt(&fd, sockopt::ReuseAddr, &true)?,
+        _ if address.is_ipv4() => setsockopt(&fd, sockopt::Ipv4PacketInfo, &true)?,
+        _ => setsockopt(&fd, sockopt::Ipv6RecvPacketInfo, &true)?,
     }
 
-    socket::bind(new.as_raw_fd(), &SockaddrStorage::from(at))?;
+    socket::bind(fd.as_raw_fd(), &SockaddrStorage::from(address))?;
     if kind == SockType::Stream {
-        socket::listen(&new, Backlog::MAXCONN)?;
+        socket::listen(&fd, Backlog::MAXCONN)?;
     }
 
-    Ok(new)
+    Ok(fd)
 }
 
 /// Selects the frontends that need a listener. Skips SCTP, other nodes' addresses, and frontends
 /// that are their own endpoint, such as the cluster DNS.
 fn frontends_to_serve<A: IpFamily>(
     model: ServiceModel<A>,
-    others: impl Fn(A) -> bool,
+    is_other_node: impl Fn(A) -> bool,
 ) -> BTreeMap<Frontend<A>, Backend<A>> {
     let needed = |frontend: &Frontend<A>, backend: &Backend<A>| match *frontend {
         Frontend::Address(_, Protocol::Sctp, _) | Frontend::NodePort(Protocol::Sctp, _) => false,
         Frontend::Address(address, _, port) => {
-            !others(address) && !backend.endpoints.contains(&ServiceEndpoint { address, port })
+            !is_other_node(address)
+                && !backend.endpoints.contains(&ServiceEndpoint { address, port })
         }
         Frontend::NodePort(..) => true,
     };
@@ -338,6 +344,7 @@ fn connections_max() -> anyhow::Result<usize> {
     Ok(limit.clamp(1, CONNECTIONS_MAX))
 }
 
+/// Accepts TCP connections on a frontend and proxies each in its own task.
 async fn accept<A: IpFamily>(
     shared: Arc<ProxyState<A>>,
     frontend: Frontend<A>,

@@ -26,6 +26,7 @@ fn node(name: &str, overrides: &Value) -> Arc<Node> {
     Arc::new(serde_json::from_value(node).unwrap())
 }
 
+/// Recursively overwrites the fields of `to` with those of `from`.
 fn merge(to: &mut Value, from: &Value) {
     match from.as_object() {
         Some(members) => members.iter().for_each(|(key, value)| merge(&mut to[key], value)),
@@ -95,10 +96,10 @@ fn replicas_of_one_controller_are_spread() {
     let owner = json!({"metadata": {"ownerReferences": [
         {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "r", "controller": true}
     ]}});
-    let seen: Vec<_> = (0..4)
+    let selected_nodes: Vec<_> = (0..4)
         .map(|i| schedule(&mut snapshot, &pod(&format!("p{i}"), "100m", &owner)).unwrap())
         .collect();
-    assert_eq!(seen, ["a", "b", "a", "b"]);
+    assert_eq!(selected_nodes, ["a", "b", "a", "b"]);
 }
 
 #[test]
@@ -122,8 +123,8 @@ fn empty_cluster_reports_no_nodes_available() {
 #[test]
 fn node_selector_restricts_feasible_nodes() {
     let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
-    let wanted = json!({"spec": {"nodeSelector": {"kubernetes.io/hostname": "b"}}});
-    assert_eq!(schedule(&mut snapshot, &pod("p", "1", &wanted)).unwrap(), "b");
+    let node_selector = json!({"spec": {"nodeSelector": {"kubernetes.io/hostname": "b"}}});
+    assert_eq!(schedule(&mut snapshot, &pod("p", "1", &node_selector)).unwrap(), "b");
 }
 
 #[test]
@@ -131,16 +132,16 @@ fn node_affinity_by_name_skips_other_nodes() {
     let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
     let term =
         json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["b"]}]});
-    let wanted = json!({"spec": {"affinity": {"nodeAffinity": {
+    let node_affinity = json!({"spec": {"affinity": {"nodeAffinity": {
         "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}}}});
 
-    assert_eq!(schedule(&mut snapshot, &pod("p", "1", &wanted)).unwrap(), "b");
-    let full = schedule(&mut snapshot, &pod("q", "2", &wanted)).unwrap_err();
+    assert_eq!(schedule(&mut snapshot, &pod("p", "1", &node_affinity)).unwrap(), "b");
+    let message = schedule(&mut snapshot, &pod("q", "2", &node_affinity)).unwrap_err();
     assert!(
-        full.starts_with(
+        message.starts_with(
             "0/2 nodes are available: 1 Insufficient cpu, 1 node(s) didn't satisfy plugin(s) [NodeAffinity]."
         ),
-        "{full}"
+        "{message}"
     );
 }
 
@@ -168,8 +169,8 @@ fn pod_anti_affinity_is_symmetric() {
 #[test]
 fn first_self_affine_pod_schedules_anywhere_and_others_follow() {
     let mut snapshot = snapshot(&[("a", zone("1")), ("b", zone("2"))]);
-    let alone = schedule(&mut snapshot, &pod("p", "0", &pod_affinity("x", "z"))).unwrap_err();
-    assert!(alone.contains("2 node(s) didn't match pod affinity rules"), "{alone}");
+    let message = schedule(&mut snapshot, &pod("p", "0", &pod_affinity("x", "z"))).unwrap_err();
+    assert!(message.contains("2 node(s) didn't match pod affinity rules"), "{message}");
 
     let self_affine = labelled(pod_affinity("x", "z"), "x");
     let first = schedule(&mut snapshot, &pod("q", "0", &self_affine)).unwrap();
@@ -306,16 +307,18 @@ fn read_write_once_pod_claim_is_exclusive() {
     let key = Key::new("ns", "c");
     snapshot.storage.update_claim(&key, serde_json::from_value(claim).ok().as_ref());
     snapshot.storage.update_volume("v", serde_json::from_value(volume).ok().as_ref());
-    let uses =
+    let with_claim =
         json!({"spec": {"volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "c"}}]}});
-    add_pod(&mut snapshot, &pod("first", "1", &uses), "a");
+    // While one pod uses the claim, a second is rejected on every node.
+    add_pod(&mut snapshot, &pod("first", "1", &with_claim), "a");
     add_pod(&mut snapshot, &pod("other", "1", &json!({})), "b");
-    let message = schedule(&mut snapshot, &pod("second", "1", &uses)).unwrap_err();
-    let wanted = "0/2 nodes are available: 2 node has pod using PersistentVolumeClaim with the same name and \
+    let message = schedule(&mut snapshot, &pod("second", "1", &with_claim)).unwrap_err();
+    let expected = "0/2 nodes are available: 2 node has pod using PersistentVolumeClaim with the same name and \
         ReadWriteOncePod access mode.";
-    assert!(message.starts_with(wanted), "{message}");
+    assert!(message.starts_with(expected), "{message}");
 
-    let mut important = uses.clone();
+    // A pod with higher priority can preempt the claim's user.
+    let mut important = with_claim.clone();
     important["spec"]["priority"] = json!(10);
     let pod_info = snapshot.pod_info(&pod("important", "1", &important));
     let ScheduleResult::Unschedulable(fit_error) = schedule_pod(&pod_info, &snapshot, 0).result
@@ -326,9 +329,10 @@ fn read_write_once_pod_claim_is_exclusive() {
         fit_error.preemptions.into_iter().next().expect("expected the first pod to be preemptible");
     assert_eq!((preemption.node.as_str(), preemption.victims[0].key.name.as_str()), ("a", "first"));
 
+    // Removing the user frees the claim.
     snapshot.remove_pod(&Key::new("ns", "first"));
     assert!(snapshot.nodes_using_claim(&key).is_empty());
-    schedule(&mut snapshot, &pod("second", "1", &uses)).unwrap();
+    schedule(&mut snapshot, &pod("second", "1", &with_claim)).unwrap();
     assert_eq!(snapshot.nodes_using_claim(&key).len(), 1);
 }
 
@@ -352,9 +356,9 @@ fn failure_message_explains_why_preemption_failed() {
 fn image_locality_and_preferred_anti_affinity_affect_selection() {
     let image = json!({"status": {"images": [{"names": ["big:1"], "sizeBytes": 900_000_000}]}});
     let mut snapshot = snapshot(&[("a", json!({})), ("b", image)]);
-    let mut wanted = pod("p", "0", &json!({}));
-    wanted.spec.as_mut().unwrap().containers[0].image = Some("big:1".into());
-    assert_eq!(schedule(&mut snapshot, &wanted).unwrap(), "b");
+    let mut image_pod = pod("p", "0", &json!({}));
+    image_pod.spec.as_mut().unwrap().containers[0].image = Some("big:1".into());
+    assert_eq!(schedule(&mut snapshot, &image_pod).unwrap(), "b");
 
     let soft = json!({"spec": {"affinity": {"podAntiAffinity": {
         "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm":
@@ -377,7 +381,8 @@ fn requested_to_capacity_ratio_interpolates_shape() {
 
     let fit =
         SCORE_PLUGINS.iter().position(|scorer| scorer.plugin.name() == "NodeResourcesFit").unwrap();
-    for (cpu, wanted) in [("100m", 10), ("800m", 50), ("1200m", 90), ("1400m", 45), ("2", 0)] {
+    // Columns: CPU request on a node with 2 CPUs, expected score.
+    for (cpu, expected) in [("100m", 10), ("800m", 50), ("1200m", 90), ("1400m", 45), ("2", 0)] {
         let pod_info = PodInfo {
             profile: Arc::new(profile.clone()),
             ..snapshot.pod_info(&pod("p", cpu, &json!({})))
@@ -385,7 +390,7 @@ fn requested_to_capacity_ratio_interpolates_shape() {
 
         assert_eq!(
             run_score_plugins(&pod_info, &snapshot, &[0])[0].plugin_scores[fit],
-            wanted,
+            expected,
             "{cpu}"
         );
     }
@@ -398,13 +403,15 @@ fn balanced_allocation_prefers_the_node_that_the_pod_evens_out() {
     add_pod(&mut snapshot, &pod("m", "0", &memory), "b");
 
     let pod_info = snapshot.pod_info(&pod("p", "1", &json!({})));
-    let at = SCORE_PLUGINS
+    let plugin_index = SCORE_PLUGINS
         .iter()
         .position(|scorer| scorer.plugin.name().ends_with("BalancedAllocation"))
         .unwrap();
 
     assert_eq!(
-        [0, 1].map(|node| run_score_plugins(&pod_info, &snapshot, &[node])[0].plugin_scores[at]),
+        [0, 1]
+            .map(|node| run_score_plugins(&pod_info, &snapshot, &[node])[0].plugin_scores
+                [plugin_index]),
         [62, 87]
     );
 }
@@ -426,7 +433,7 @@ fn pods() -> impl Strategy<Value = Vec<Value>> {
         }})),
     ];
 
-    let one = (rule, app(), 0..900_i32, any::<bool>(), 0..3_i32).prop_map(
+    let random_pod = (rule, app(), 0..900_i32, any::<bool>(), 0..3_i32).prop_map(
         |(rule, app, cpu, tolerant, port)| {
             let mut overrides = labelled(rule, app);
             if tolerant {
@@ -442,12 +449,13 @@ fn pods() -> impl Strategy<Value = Vec<Value>> {
         },
     );
 
-    prop::collection::vec(one, 1..25)
+    prop::collection::vec(random_pod, 1..25)
 }
 
+/// Generates random nodes that vary in zone, taints, CPU and whether they are cordoned.
 fn nodes() -> impl Strategy<Value = Vec<Value>> {
     let zone = prop::sample::select(vec!["1", "2", "3"]);
-    let one = (zone, any::<bool>(), 1..4_i32, prop::bool::weighted(0.2)).prop_map(
+    let random_node = (zone, any::<bool>(), 1..4_i32, prop::bool::weighted(0.2)).prop_map(
         |(z, tainted, cpu, cordoned)| {
             let mut overrides = zone_node(z);
             overrides["spec"]["unschedulable"] = json!(cordoned);
@@ -460,16 +468,17 @@ fn nodes() -> impl Strategy<Value = Vec<Value>> {
             overrides
         },
     );
-    prop::collection::vec(one, 1..7)
+    prop::collection::vec(random_node, 1..7)
 }
 
 fn zone_node(name: &str) -> Value {
     json!({"metadata": {"labels": {"z": name}}, "spec": {}, "status": {"allocatable": {}}})
 }
 
-/// A naive implementation of the filters on JSON: returns whether `pod` may run on node `at`, given
-/// the pods in `placed`.
-fn is_feasible(nodes: &[Value], placed: &[(Value, usize)], pod: &Value, at: usize) -> bool {
+/// A naive implementation of the filters on JSON: returns whether `pod` may run on node
+/// `node_index`, given the pods in `placed`.
+fn is_feasible(nodes: &[Value], placed: &[(Value, usize)], pod: &Value, node_index: usize) -> bool {
+    // The only topology keys are the zone and the hostname, for which the index stands in.
     let label = |node: usize, key: &Value| -> Value {
         if key == "z" { nodes[node]["metadata"]["labels"]["z"].clone() } else { json!(node) }
     };
@@ -486,33 +495,37 @@ fn is_feasible(nodes: &[Value], placed: &[(Value, usize)], pod: &Value, at: usiz
     let terms = |pod: &Value, kind: &str| -> Vec<Value> {
         pod["spec"]["affinity"][kind][required].as_array().cloned().unwrap_or_default()
     };
-    let on_node = || placed.iter().filter(|(_, node)| *node == at).map(|(other, _)| other);
+    // NodeResourcesFit, NodePorts and TaintToleration.
+    let on_node = || placed.iter().filter(|(_, node)| *node == node_index).map(|(other, _)| other);
     let capacity: i64 =
-        nodes[at]["status"]["allocatable"]["cpu"].as_str().unwrap().parse::<i64>().unwrap() * 1000;
+        nodes[node_index]["status"]["allocatable"]["cpu"].as_str().unwrap().parse::<i64>().unwrap()
+            * 1000;
     let port = |pod: &Value| pod["spec"]["containers"][0]["ports"][0]["hostPort"].as_i64();
     let tolerates = pod["spec"]["tolerations"].is_array();
     let fits = on_node().map(cpu).sum::<i64>() + cpu(pod) <= capacity || cpu(pod) == 0;
     let port_free = port(pod).is_none() || on_node().all(|other| port(other) != port(pod));
-    let untainted = tolerates || !nodes[at]["spec"]["taints"].is_array();
+    let untainted = tolerates || !nodes[node_index]["spec"]["taints"].is_array();
+    // InterPodAffinity: anti-affinity in both directions, then affinity.
     let same_domain = |term: &Value, node: usize| {
-        label(node, &term["topologyKey"]) == label(at, &term["topologyKey"])
+        label(node, &term["topologyKey"]) == label(node_index, &term["topologyKey"])
     };
-    let anti_own = terms(pod, "podAntiAffinity").iter().all(|t| {
+    let satisfies_anti_affinity = terms(pod, "podAntiAffinity").iter().all(|t| {
         !placed.iter().any(|(other, node)| term_matches(t, other) && same_domain(t, *node))
     });
 
-    let anti_others = placed.iter().all(|(other, node)| {
+    let satisfies_existing_anti_affinity = placed.iter().all(|(other, node)| {
         !terms(other, "podAntiAffinity")
             .iter()
             .any(|t| term_matches(t, pod) && same_domain(t, *node))
     });
 
-    let wanted = terms(pod, "podAffinity");
-    let affinity = wanted.iter().all(|t| {
+    let affinity_terms = terms(pod, "podAffinity");
+    let affinity = affinity_terms.iter().all(|t| {
         placed.iter().any(|(other, node)| term_matches(t, other) && same_domain(t, *node))
             || (term_matches(t, pod) && !placed.iter().any(|(other, _)| term_matches(t, other)))
     });
 
+    // PodTopologySpread.
     let constraints =
         pod["spec"]["topologySpreadConstraints"].as_array().cloned().unwrap_or_default();
     let spread = constraints.iter().all(|c| {
@@ -523,27 +536,37 @@ fn is_feasible(nodes: &[Value], placed: &[(Value, usize)], pod: &Value, at: usiz
             i64::try_from(placed.iter().filter(in_domain).count()).unwrap()
         };
 
-        let own = label(at, &c["topologyKey"]);
+        let node_domain = label(node_index, &c["topologyKey"]);
         let min_count =
             (0..nodes.len()).map(|n| count(&label(n, &c["topologyKey"]))).min().unwrap();
-        count(&own) + i64::from(term_matches(c, pod)) - min_count <= c["maxSkew"].as_i64().unwrap()
+        count(&node_domain) + i64::from(term_matches(c, pod)) - min_count
+            <= c["maxSkew"].as_i64().unwrap()
     });
 
-    let open = tolerates || nodes[at]["spec"]["unschedulable"] == false;
-    let chosen = pod["spec"]["nodeSelector"].get("z").is_none_or(|z| *z == label(at, &json!("z")))
-        && pod["spec"].get("nodeName").is_none_or(|name| *name == format!("n{at}"));
-    let reads = |pod: &Value| pod["spec"]["volumes"][0]["iscsi"]["readOnly"].as_bool();
-    let disk_free = on_node().all(|other| reads(pod).zip(reads(other)).is_none_or(|(a, b)| a && b));
-    let node_fits = open && chosen && disk_free && fits && port_free;
+    // NodeUnschedulable, NodeAffinity, NodeName and VolumeRestrictions.
+    let schedulable = tolerates || nodes[node_index]["spec"]["unschedulable"] == false;
+    let matches_selector =
+        pod["spec"]["nodeSelector"].get("z").is_none_or(|z| *z == label(node_index, &json!("z")))
+            && pod["spec"].get("nodeName").is_none_or(|name| *name == format!("n{node_index}"));
+    let is_read_only = |pod: &Value| pod["spec"]["volumes"][0]["iscsi"]["readOnly"].as_bool();
+    let disk_free = on_node()
+        .all(|other| is_read_only(pod).zip(is_read_only(other)).is_none_or(|(a, b)| a && b));
+    let node_fits = schedulable && matches_selector && disk_free && fits && port_free;
 
-    node_fits && untainted && anti_own && anti_others && affinity && spread
+    node_fits
+        && untainted
+        && satisfies_anti_affinity
+        && satisfies_existing_anti_affinity
+        && affinity
+        && spread
 }
 
 /// Returns one plugin's scores for the first two nodes.
 fn plugin_scores(snapshot: &Snapshot, pod_info: &PodInfo, plugin: &str) -> [i64; 2] {
-    let at = SCORE_PLUGINS.iter().position(|scorer| scorer.plugin.name() == plugin).unwrap();
+    let plugin_index =
+        SCORE_PLUGINS.iter().position(|scorer| scorer.plugin.name() == plugin).unwrap();
     let scores = run_score_plugins(pod_info, snapshot, &[0, 1]);
-    [scores[0].plugin_scores[at], scores[1].plugin_scores[at]]
+    [scores[0].plugin_scores[plugin_index], scores[1].plugin_scores[plugin_index]]
 }
 
 proptest! {
@@ -584,23 +607,23 @@ proptest! {
             let forward = run_score_plugins(&pod_info, &snapshot, &Vec::from_iter(0..nodes.len()));
             let backward = run_score_plugins(&pod_info, &snapshot, &Vec::from_iter((0..nodes.len()).rev()));
             prop_assert!(forward.iter().eq(backward.iter().rev()));
-            prop_assert!(forward.iter().flat_map(|score| score.plugin_scores).all(|by| (0..=100).contains(&by)));
+            prop_assert!(forward.iter().flat_map(|score| score.plugin_scores).all(|points| (0..=100).contains(&points)));
             snapshot.add_pod(&pod_info, &format!("n{}", i % nodes.len()));
         }
     }
 
     /// A bound volume restricts its pod by both its zone label and its node affinity.
     #[test]
-    fn bound_volume_restricts_pod_to_its_zone(of_node in "[12]", label in "[12]", affinity in "[12]") {
+    fn bound_volume_restricts_pod_to_its_zone(node_zone in "[12]", label in "[12]", affinity in "[12]") {
         use crate::framework::pod_info::LABEL_ZONE;
-        let mut snapshot = snapshot(&[("a", json!({"metadata": {"labels": {LABEL_ZONE: of_node}}}))]);
+        let mut snapshot = snapshot(&[("a", json!({"metadata": {"labels": {LABEL_ZONE: node_zone}}}))]);
         let claim = json!({"metadata": {"annotations": {"pv.kubernetes.io/bind-completed": "yes"}}, "spec": {"volumeName": "v"}});
         let terms = json!([{"matchExpressions": [{"key": LABEL_ZONE, "operator": "In", "values": [affinity]}]}]);
         let volume = json!({"metadata": {"labels": {LABEL_ZONE: label}}, "spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}});
         snapshot.storage.update_claim(&Key::new("ns", "c"), serde_json::from_value(claim).ok().as_ref());
         snapshot.storage.update_volume("v", serde_json::from_value(volume).ok().as_ref());
-        let uses = json!({"spec": {"volumes": [{"persistentVolumeClaim": {"claimName": "c"}}]}});
-        prop_assert_eq!(schedule(&mut snapshot, &pod("p", "0", &uses)).is_ok(), of_node == label && of_node == affinity);
+        let with_claim = json!({"spec": {"volumes": [{"persistentVolumeClaim": {"claimName": "c"}}]}});
+        prop_assert_eq!(schedule(&mut snapshot, &pod("p", "0", &with_claim)).is_ok(), node_zone == label && node_zone == affinity);
     }
 
     /// All victims have lower priority, and removing them makes their node feasible.
@@ -665,10 +688,10 @@ proptest! {
             }
         }
         let (soft, app) = ("preferredDuringSchedulingIgnoredDuringExecution", json!({"matchLabels": {"app": "x"}}));
-        let near = json!([{"weight": 1, "podAffinityTerm": {"labelSelector": app, "topologyKey": "z"}}]);
+        let affinity_terms = json!([{"weight": 1, "podAffinityTerm": {"labelSelector": app, "topologyKey": "z"}}]);
         let spread = json!([{"maxSkew": 1, "topologyKey": "z", "whenUnsatisfiable": "ScheduleAnyway", "labelSelector": app}]);
         let pod_info = snapshot.pod_info(&pod("p", "0", &json!({"spec": {"containers": [{"image": "a:1"}, {"image": "b:1"}],
-            "affinity": {"nodeAffinity": {soft: preferred}, "podAffinity": {soft: near}}, "topologySpreadConstraints": spread}})));
+            "affinity": {"nodeAffinity": {soft: preferred}, "podAffinity": {soft: affinity_terms}}, "topologySpreadConstraints": spread}})));
         let increasing = ["NodeAffinity", "InterPodAffinity", "ImageLocality"].map(|plugin| (plugin, a.cmp(&b)));
         let decreasing = ["TaintToleration", "PodTopologySpread", "NodeResourcesFit"].map(|plugin| (plugin, b.cmp(&a)));
         for (plugin, order) in increasing.into_iter().chain(decreasing) {
@@ -682,15 +705,16 @@ proptest! {
         use crate::framework::profile::ScoringStrategy::{LeastAllocated, MostAllocated, RequestedToCapacityRatio};
         let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
         let mut pod_info = snapshot.pod_info(&pod("p", &format!("{}m", percent * 20), &json!({})));
-        let line = RequestedToCapacityRatio(vec![
+        let ratio = RequestedToCapacityRatio(vec![
             ShapePoint { utilization: 0, score: 0 },
             ShapePoint { utilization: 50, score: 100 },
         ]);
-        for (strategy, wanted) in [(LeastAllocated, 100 - percent), (MostAllocated, percent), (line, percent.min(50) * 2)] {
+        // Columns: strategy, expected score.
+        for (strategy, requested) in [(LeastAllocated, 100 - percent), (MostAllocated, percent), (ratio, percent.min(50) * 2)] {
             let fit = &mut Arc::make_mut(&mut pod_info.profile).fit;
             fit.strategy = strategy;
             fit.resources = vec![ResourceWeight::new("cpu", 1)];
-            prop_assert_eq!(plugin_scores(&snapshot, &pod_info, "NodeResourcesFit"), [wanted; 2]);
+            prop_assert_eq!(plugin_scores(&snapshot, &pod_info, "NodeResourcesFit"), [requested; 2]);
         }
     }
 
@@ -704,16 +728,17 @@ proptest! {
     }
 
     #[test]
-    fn preemption_victim_set_is_minimal(sizes in prop::array::uniform5(300..400_i32), wanted in 501..2000_i32) {
+    fn preemption_victim_set_is_minimal(sizes in prop::array::uniform5(300..400_i32), requested in 501..2000_i32) {
         let mut snapshot = snapshot(&[("a", json!({}))]);
         for (i, size) in sizes.iter().enumerate() {
             add_pod(&mut snapshot, &pod(&i.to_string(), &format!("{size}m"), &json!({})), "a");
         }
-        let pod_info = snapshot.pod_info(&pod("p", &format!("{wanted}m"), &json!({"spec": {"priority": 1}})));
+        let pod_info = snapshot.pod_info(&pod("p", &format!("{requested}m"), &json!({"spec": {"priority": 1}})));
         let ScheduleResult::Unschedulable(fit_error) = schedule_pod(&pod_info, &snapshot, 0).result else { panic!("expected the pod to be unschedulable") };
         let victims = fit_error.preemptions[0].victims.iter();
         let freed: Vec<i32> = victims.map(|victim| sizes[victim.key.name.parse::<usize>().unwrap()]).collect();
-        let slack = 2000 - sizes.iter().sum::<i32>() + freed.iter().sum::<i32>() - wanted;
+        // Sparing any one victim would leave too little CPU.
+        let slack = 2000 - sizes.iter().sum::<i32>() + freed.iter().sum::<i32>() - requested;
         prop_assert!(freed.iter().all(|size| (0..*size).contains(&slack)));
     }
 }

@@ -109,7 +109,7 @@ pub(crate) fn find_plugin(name: &str) -> Option<&'static PluginDescriptor> {
 
 impl PluginDescriptor {
     fn implements(&self, point: &str) -> bool {
-        point == "multiPoint" || self.points.split(' ').any(|own| own == point)
+        point == "multiPoint" || self.points.split(' ').any(|name| name == point)
     }
 }
 
@@ -145,8 +145,8 @@ impl SchedulerConfiguration {
         let version = &decoded.value["apiVersion"];
         let kind = &decoded.value["kind"];
         if (version.text(), kind.text()) != (API_VERSION, KIND) {
-            let found = format!("no kind {kind} is registered for version {version}");
-            return Err(ConfigError(vec![format!("{found}: expected {API_VERSION} {KIND}")]));
+            let problem = format!("no kind {kind} is registered for version {version}");
+            return Err(ConfigError(vec![format!("{problem}: expected {API_VERSION} {KIND}")]));
         }
 
         let value = decode_typed(decoded.value, KIND)?;
@@ -303,16 +303,16 @@ fn contains(list: &PluginList, registered: &PluginDescriptor) -> bool {
 /// Returns the plugins of an extension point in execution order. The extension point's own list
 /// takes precedence over `multiPoint`, which takes precedence over the defaults.
 fn plugins_at_extension_point(point: &str, plugins: &Value) -> PluginList {
-    let multi = &plugins["multiPoint"];
-    let configured = enabled_plugins(multi);
-    let defaults = PLUGINS.iter().filter(|registered| !is_disabled(multi, registered.name));
+    let multi_point = &plugins["multiPoint"];
+    let configured = enabled_plugins(multi_point);
+    let defaults = PLUGINS.iter().filter(|registered| !is_disabled(multi_point, registered.name));
 
-    let replaced = |registered: &'static PluginDescriptor| {
+    let with_configured_weight = |registered: &'static PluginDescriptor| {
         let configured = configured.iter().find(|(other, _)| other.name == registered.name);
         configured.copied().unwrap_or((registered, registered.weight))
     };
 
-    let mut from_multi_point: PluginList = defaults.map(replaced).collect();
+    let mut from_multi_point: PluginList = defaults.map(with_configured_weight).collect();
     for (registered, weight) in configured {
         if !contains(&from_multi_point, registered) {
             from_multi_point.push((registered, weight));
@@ -324,14 +324,16 @@ fn plugins_at_extension_point(point: &str, plugins: &Value) -> PluginList {
         registered.implements(point) && !is_disabled(set, registered.name)
     });
 
-    let (mut first, last): (PluginList, PluginList) = enabled_plugins(set)
+    // Plugins that override a `multiPoint` entry come first, then the other `multiPoint` plugins,
+    // then the rest.
+    let (mut ordered, appended): (PluginList, PluginList) = enabled_plugins(set)
         .into_iter()
         .partition(|(registered, _)| contains(&from_multi_point, registered));
-    from_multi_point.retain(|(registered, _)| !contains(&first, registered));
-    first.extend(from_multi_point);
-    first.extend(last);
+    from_multi_point.retain(|(registered, _)| !contains(&ordered, registered));
+    ordered.extend(from_multi_point);
+    ordered.extend(appended);
 
-    first
+    ordered
 }
 
 /// Sets the profile's filters, score weights and preemption from its plugin lists.

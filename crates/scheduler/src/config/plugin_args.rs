@@ -38,11 +38,12 @@ pub(crate) fn parse_plugin_config(
         let kind = format!("{plugin}Args");
         let args = &config["args"];
         let path = format!("{path}.args");
-        let found = args["kind"].text();
+        let actual_kind = args["kind"].text();
 
-        if !found.is_empty() && found != kind {
-            let text = format!("args for plugin {plugin} were not of type {kind}, got {found}");
-            errs.invalid(format!("{path}.kind"), found, text);
+        if !actual_kind.is_empty() && actual_kind != kind {
+            let text =
+                format!("args for plugin {plugin} were not of type {kind}, got {actual_kind}");
+            errs.invalid(format!("{path}.kind"), actual_kind, text);
             continue;
         }
 
@@ -266,8 +267,8 @@ fn parse_node_resources_fit_args(
             ScoringStrategy::RequestedToCapacityRatio(points)
         }
         other => {
-            let known = ["LeastAllocated", "MostAllocated", "RequestedToCapacityRatio"];
-            return errs.not_supported(format!("{path}.type"), other, &known);
+            let supported = ["LeastAllocated", "MostAllocated", "RequestedToCapacityRatio"];
+            return errs.not_supported(format!("{path}.type"), other, &supported);
         }
     };
 
@@ -325,15 +326,15 @@ fn parse_topology_spread_args(
         _ => errs.not_supported(type_path, kind, &["System", "List"]),
     }
 
-    for (i, c) in list.iter().enumerate() {
+    for (i, constraint) in list.iter().enumerate() {
         let path = format!("{path}.defaultConstraints[{i}]");
-        let key = c["topologyKey"].text();
-        let when = c["whenUnsatisfiable"].text();
+        let key = constraint["topologyKey"].text();
+        let when = constraint["whenUnsatisfiable"].text();
 
-        if c["maxSkew"].as_int().unwrap_or(0) <= 0 {
+        if constraint["maxSkew"].as_int().unwrap_or(0) <= 0 {
             errs.invalid(
                 format!("{path}.maxSkew"),
-                c["maxSkew"].clone(),
+                constraint["maxSkew"].clone(),
                 "not in valid range (0, inf)",
             );
         }
@@ -349,27 +350,29 @@ fn parse_topology_spread_args(
             "" => errs.required(format!("{path}.whenUnsatisfiable"), "can not be empty"),
             "DoNotSchedule" | "ScheduleAnyway" => {}
             _ => {
-                let known = ["DoNotSchedule", "ScheduleAnyway"];
-                errs.not_supported(format!("{path}.whenUnsatisfiable"), when, &known);
+                let supported = ["DoNotSchedule", "ScheduleAnyway"];
+                errs.not_supported(format!("{path}.whenUnsatisfiable"), when, &supported);
             }
         }
 
-        if !c["labelSelector"].is_null() {
+        if !constraint["labelSelector"].is_null() {
             let text = "constraint must not define a selector, as they deduced for each pod";
             errs.forbidden(format!("{path}.labelSelector"), text);
         }
 
-        let same = |other: &Value| {
+        let is_duplicate = |other: &Value| {
             other["topologyKey"].text() == key && other["whenUnsatisfiable"].text() == when
         };
 
-        if list[..i].iter().any(same) {
+        if list[..i].iter().any(is_duplicate) {
             errs.duplicate(path, format!("{{{key}, {when}}}"));
         }
     }
 
     if kind == "List" {
-        let read = |c: &Value| deserialize_optional::<TopologySpreadConstraint>(path, c, errs);
+        let read = |constraint: &Value| {
+            deserialize_optional::<TopologySpreadConstraint>(path, constraint, errs)
+        };
         profile.default_spread_constraints = Some(list.iter().filter_map(read).collect());
     }
 }

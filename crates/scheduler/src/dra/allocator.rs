@@ -63,7 +63,7 @@ pub(crate) fn alternatives(request: &DeviceRequest) -> impl Iterator<Item = Alte
         capacity: exact.capacity.as_ref(),
     });
 
-    let others = request.first_available.iter().flatten().map(|sub| Alternative {
+    let subrequests = request.first_available.iter().flatten().map(|sub| Alternative {
         name: format!("{}/{}", request.name, sub.name),
         class: &sub.device_class_name,
         selectors: sub.selectors.as_deref().unwrap_or_default(),
@@ -72,7 +72,7 @@ pub(crate) fn alternatives(request: &DeviceRequest) -> impl Iterator<Item = Alte
         tolerations: sub.tolerations.as_deref().unwrap_or_default(),
         capacity: sub.capacity.as_ref(),
     });
-    exactly.chain(others)
+    exactly.chain(subrequests)
 }
 
 /// A device that is accessible from the node.
@@ -182,12 +182,12 @@ pub(crate) fn allocate(
 fn is_accessible_from(
     node: &Node,
     name: Option<&str>,
-    all: Option<bool>,
+    all_nodes: Option<bool>,
     selector: Option<&NodeSelector>,
 ) -> bool {
     match name {
         Some(name) if !name.is_empty() => node.metadata.name.as_deref() == Some(name),
-        _ if all == Some(true) => true,
+        _ if all_nodes == Some(true) => true,
         _ => selector.is_some_and(|selector| selector_matches(selector, node)),
     }
 }
@@ -214,13 +214,13 @@ fn gather_candidates<'a>(devices: &'a DraCache, node: &Node) -> NodeDevices<'a> 
         }
     }
 
-    let mut found = Vec::new();
+    let mut candidates = Vec::new();
     let mut counters = SharedCounters::default();
     let mut pool_problem = None;
 
     for ((driver, pool), slices) in pools {
         let slice_count = slices.first().map_or(0, |slice| slice.spec.pool.resource_slice_count);
-        let all = || {
+        let pool_devices = || {
             slices
                 .iter()
                 .copied()
@@ -230,7 +230,7 @@ fn gather_candidates<'a>(devices: &'a DraCache, node: &Node) -> NodeDevices<'a> 
         let mut names = BTreeSet::new();
         let state = if usize::try_from(slice_count) != Ok(slices.len()) {
             "being updated"
-        } else if !all().all(|(_, device)| names.insert(&device.name)) {
+        } else if !pool_devices().all(|(_, device)| names.insert(&device.name)) {
             "invalid"
         } else {
             ""
@@ -243,7 +243,7 @@ fn gather_candidates<'a>(devices: &'a DraCache, node: &Node) -> NodeDevices<'a> 
         }
 
         counters.add_pool(driver, pool, &slices, &devices.allocated_devices);
-        for (slice, device) in all() {
+        for (slice, device) in pool_devices() {
             let spec = &slice.spec;
             let selector = device.node_selector.as_ref();
             let accessible = if spec.per_device_node_selection == Some(true) {
@@ -259,12 +259,12 @@ fn gather_candidates<'a>(devices: &'a DraCache, node: &Node) -> NodeDevices<'a> 
 
             if accessible {
                 let id = DeviceId::new(driver, pool, &device.name);
-                found.push(Candidate { id, device, slice });
+                candidates.push(Candidate { id, device, slice });
             }
         }
     }
 
-    NodeDevices { candidates: found, counters, pool_problem }
+    NodeDevices { candidates, counters, pool_problem }
 }
 
 impl Allocator<'_> {
@@ -277,12 +277,12 @@ impl Allocator<'_> {
 
         for alternative in 0..alternatives.len() {
             let index = RequestIndex { claim, request, alternative };
-            let done = match self.alternative(index).count {
+            let satisfied = match self.alternative(index).count {
                 Some(count) => self.allocate_count(index, count, 0)?,
                 None => self.allocate_all(index)?,
             };
 
-            if done {
+            if satisfied {
                 return Ok(true);
             }
         }
@@ -349,7 +349,7 @@ impl Allocator<'_> {
             });
         }
 
-        let before = self.picked.len();
+        let rollback_len = self.picked.len();
         for candidate in 0..self.candidates.len() {
             if !self.matches_selectors(index, candidate)? {
                 continue;
@@ -359,18 +359,20 @@ impl Allocator<'_> {
             let share =
                 self.try_consume(index, candidate).filter(|_| allocated < MAX_DEVICES_PER_CLAIM);
             let Some(share) = share else {
-                self.picked.truncate(before);
+                self.picked.truncate(rollback_len);
                 return Ok(false);
             };
 
             self.picked.push(PickedDevice { candidate, request: index, share });
         }
 
-        if self.picked.len() > before && self.allocate_request(index.claim, index.request + 1)? {
+        if self.picked.len() > rollback_len
+            && self.allocate_request(index.claim, index.request + 1)?
+        {
             return Ok(true);
         }
 
-        self.picked.truncate(before);
+        self.picked.truncate(rollback_len);
         Ok(false)
     }
 
@@ -380,8 +382,8 @@ impl Allocator<'_> {
         index: RequestIndex,
         candidate: usize,
     ) -> Result<bool, AllocationError> {
-        if let Some(known) = self.selector_cache.get(&(index, candidate)) {
-            return Ok(*known);
+        if let Some(cached) = self.selector_cache.get(&(index, candidate)) {
+            return Ok(*cached);
         }
 
         let alternative = self.alternative(index);
@@ -433,10 +435,12 @@ impl Allocator<'_> {
         let alternative = self.alternative(index);
         let Candidate { id, device, .. } = &self.candidates[candidate];
         let share = consumed_capacity(device, alternative.capacity)?;
-        let mut same = self.picked.iter().filter(|picked| picked.candidate == candidate);
+        let mut same_device = self.picked.iter().filter(|picked| picked.candidate == candidate);
 
+        // Admin access ignores other claims. Otherwise the device needs free capacity and shared
+        // counters.
         let free = if alternative.admin_access {
-            same.all(|picked| picked.request.claim != index.claim)
+            same_device.all(|picked| picked.request.claim != index.claim)
         } else {
             let others = self.picked.iter().filter(|p| !self.alternative(p.request).admin_access);
             let others = others.map(|picked| &self.candidates[picked.candidate]);
@@ -446,7 +450,7 @@ impl Allocator<'_> {
                 id,
                 device,
                 &share,
-                same.map(|picked| &picked.share),
+                same_device.map(|picked| &picked.share),
             ) && (self.devices.allocated_devices.is_allocated(id)
                 || self.counters.can_consume(id, device, others))
         };
@@ -532,11 +536,12 @@ impl Allocator<'_> {
         };
 
         let mut chosen = picks.iter().map(|picked| &self.candidates[picked.candidate]);
-        let bound = chosen.clone().any(|candidate| candidate.device.binds_to_node == Some(true));
+        let binds_to_node =
+            chosen.clone().any(|candidate| candidate.device.binds_to_node == Some(true));
 
         AllocationResult {
             devices: Some(devices),
-            node_selector: if bound {
+            node_selector: if binds_to_node {
                 Some(single_node_selector(self.node))
             } else {
                 node_selector(&mut chosen)
@@ -563,14 +568,15 @@ impl Allocator<'_> {
         }
 
         let spec = &self.claims[claim].object.spec.devices;
-        let all = self.claims[claim].requests.len();
+        let request_count = self.claims[claim].requests.len();
 
         // An empty request list means all requests.
         let entry =
             |source: &str, names: Vec<String>, opaque: &Option<OpaqueDeviceConfiguration>| {
                 DeviceAllocationConfiguration {
                     source: source.to_owned(),
-                    requests: Some(names).filter(|names| !names.is_empty() && names.len() != all),
+                    requests: Some(names)
+                        .filter(|names| !names.is_empty() && names.len() != request_count),
                     opaque: opaque.clone(),
                 }
             };
@@ -600,12 +606,12 @@ impl Allocator<'_> {
 }
 
 fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
-    let is = |wanted: &Option<String>, found: &str| {
-        wanted.as_deref().is_none_or(|wanted| wanted.is_empty() || wanted == found)
+    let field_matches = |expected: &Option<String>, actual: &str| {
+        expected.as_deref().is_none_or(|expected| expected.is_empty() || expected == actual)
     };
 
-    is(&toleration.effect, &taint.effect)
-        && is(&toleration.key, &taint.key)
+    field_matches(&toleration.effect, &taint.effect)
+        && field_matches(&toleration.key, &taint.key)
         && match toleration.operator.as_deref() {
             Some("Exists") => true,
             None | Some("" | "Equal") => {
@@ -620,14 +626,14 @@ fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
 /// driver's domain.
 fn lookup_attribute<'a>(candidate: &Candidate<'a>, name: &str) -> Option<&'a DeviceAttribute> {
     let attributes = candidate.device.attributes.as_ref()?;
-    let short = name.split_once('/').filter(|(domain, _)| *domain == candidate.id.driver);
-    attributes.get(name).or_else(|| attributes.get(short?.1))
+    let unqualified = name.split_once('/').filter(|(domain, _)| *domain == candidate.id.driver);
+    attributes.get(name).or_else(|| attributes.get(unqualified?.1))
 }
 
 /// Builds a CEL map of values by domain and then by name.
-fn cel_map_by_domain(driver: &str, all: impl Iterator<Item = (String, Val)>) -> Val {
+fn cel_map_by_domain(driver: &str, entries: impl Iterator<Item = (String, Val)>) -> Val {
     let mut domains: BTreeMap<String, Vec<(String, Val)>> = BTreeMap::new();
-    for (name, val) in all {
+    for (name, val) in entries {
         let (domain, name) = name.split_once('/').unwrap_or((driver, name.as_str()));
         domains.entry(domain.to_owned()).or_default().push((name.to_owned(), val));
     }

@@ -28,7 +28,7 @@ pub(super) struct DeviceUsage {
 
 impl DeviceUsage {
     /// Returns the counter, shared or exclusive, that this allocation belongs to.
-    fn holders(&mut self, result: &DeviceRequestAllocationResult) -> &mut usize {
+    fn allocation_count(&mut self, result: &DeviceRequestAllocationResult) -> &mut usize {
         if result.share_id.is_some() { &mut self.shares } else { &mut self.exclusive }
     }
 }
@@ -42,7 +42,7 @@ impl AllocatedDevices {
     pub(super) fn add(&mut self, result: &DeviceRequestAllocationResult) {
         let id = DeviceId::new(&result.driver, &result.pool, &result.device);
         let usage = self.0.entry(id).or_default();
-        *usage.holders(result) += 1;
+        *usage.allocation_count(result) += 1;
 
         for (name, amount) in result.consumed_capacity.iter().flatten() {
             let sum = usage.consumed.entry(name.clone()).or_insert(Quantity::ZERO);
@@ -54,8 +54,8 @@ impl AllocatedDevices {
     pub(super) fn release(&mut self, result: &DeviceRequestAllocationResult) {
         let id = DeviceId::new(&result.driver, &result.pool, &result.device);
         let Some(usage) = self.0.get_mut(&id) else { return };
-        let holders = usage.holders(result);
-        *holders = holders.saturating_sub(1);
+        let allocation_count = usage.allocation_count(result);
+        *allocation_count = allocation_count.saturating_sub(1);
 
         for (name, amount) in result.consumed_capacity.iter().flatten() {
             let sum = usage.consumed.entry(name.clone()).or_insert(Quantity::ZERO);
@@ -72,13 +72,13 @@ impl AllocatedDevices {
         self.0.contains_key(id)
     }
 
-    /// Returns whether the device can provide `wanted` in addition to its existing allocations and
-    /// those `picked` in this search.
+    /// Returns whether the device can provide `requested` in addition to its existing allocations
+    /// and those `picked` in this search.
     pub(super) fn has_capacity<'a>(
         &self,
         id: &DeviceId,
         device: &Device,
-        wanted: &'a ConsumedCapacity,
+        requested: &'a ConsumedCapacity,
         picked: impl Iterator<Item = &'a ConsumedCapacity>,
     ) -> bool {
         let usage = self.0.get(id);
@@ -90,7 +90,7 @@ impl AllocatedDevices {
         }
 
         let mut sum = usage.map(|usage| usage.consumed.clone()).unwrap_or_default();
-        for (name, amount) in picked.chain([wanted]).flatten() {
+        for (name, amount) in picked.chain([requested]).flatten() {
             let sum = sum.entry(name.clone()).or_insert(Quantity::ZERO);
             *sum = sum.plus(*amount);
         }
@@ -114,10 +114,10 @@ pub(super) fn to_api_quantities(share: &ConsumedCapacity) -> BTreeMap<String, Te
 
 /// Derives a share's UUID from the claim's UID and the share's index in the claim, which together
 /// are unique.
-pub(super) fn share_id(claim: &str, number: usize) -> String {
+pub(super) fn share_id(claim_uid: &str, number: usize) -> String {
     let half = |salt: u8| {
         let mut hasher = DefaultHasher::new();
-        (salt, claim, number).hash(&mut hasher);
+        (salt, claim_uid, number).hash(&mut hasher);
         hasher.finish()
     };
 
@@ -147,8 +147,10 @@ pub(super) fn consumed_capacity(
         return Some(ConsumedCapacity::new());
     }
 
-    let has = |name: &String| device.capacity.as_ref().is_some_and(|all| all.contains_key(name));
-    if !requested.into_iter().flatten().all(|(name, _)| has(name)) {
+    let has_capacity_name = |name: &String| {
+        device.capacity.as_ref().is_some_and(|capacities| capacities.contains_key(name))
+    };
+    if !requested.into_iter().flatten().all(|(name, _)| has_capacity_name(name)) {
         return None;
     }
 
@@ -190,10 +192,11 @@ fn apply_request_policy(
     if let Some(step) =
         range.step.as_ref().map(parse_quantity).filter(|step| step.milli_value() > 0)
     {
-        let over = amount.minus(parse_quantity(&range.min)).milli_value().unsigned_abs();
+        let above_min = amount.minus(parse_quantity(&range.min)).milli_value().unsigned_abs();
         let step = step.milli_value().unsigned_abs();
-        let over = i64::try_from(over.div_ceil(step).saturating_mul(step)).unwrap_or(i64::MAX);
-        amount = parse_quantity(&range.min).plus(Quantity::from_milli(over));
+        let above_min =
+            i64::try_from(above_min.div_ceil(step).saturating_mul(step)).unwrap_or(i64::MAX);
+        amount = parse_quantity(&range.min).plus(Quantity::from_milli(above_min));
     }
 
     let fits = range.max.as_ref().is_none_or(|max| amount <= parse_quantity(max));
@@ -245,7 +248,7 @@ impl SharedCounters {
             let id = DeviceId::new(driver, pool, &device.name);
             if usage.is_allocated(&id) {
                 for (key, amount) in consumed_counters(driver, pool, device) {
-                    self.0.entry(key).and_modify(|left| *left = left.minus(amount));
+                    self.0.entry(key).and_modify(|remaining| *remaining = remaining.minus(amount));
                 }
             }
         }
@@ -272,6 +275,6 @@ impl SharedCounters {
         }
 
         consumed_counters(&id.driver, &id.pool, device)
-            .all(|(key, _)| self.0.get(&key).is_some_and(|left| spent[&key] <= *left))
+            .all(|(key, _)| self.0.get(&key).is_some_and(|remaining| spent[&key] <= *remaining))
     }
 }

@@ -108,7 +108,7 @@ fn to_reply(explanation: &Explanation) -> pb::WhyReply {
     };
 
     let candidates = explanation.feasible.iter().take(MAX_NODES_PER_LIST);
-    let refusals = explanation.rejected.iter().map(|((plugin, reason), nodes)| Refusal {
+    let rejections = explanation.rejected.iter().map(|((plugin, reason), nodes)| Refusal {
         plugin: plugin.name().to_owned(),
         reason: reason.clone(),
         count: saturating_u32(nodes.len()),
@@ -126,7 +126,7 @@ fn to_reply(explanation: &Explanation) -> pb::WhyReply {
                 plugins: by_plugin(&score.plugin_scores),
             })
             .collect(),
-        refusals: refusals.collect(),
+        refusals: rejections.collect(),
         hints: explanation
             .hints
             .iter()

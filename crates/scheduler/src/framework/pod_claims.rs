@@ -87,18 +87,18 @@ impl ExtendedResources {
 
             for (resource, count) in requested.scalar.into_iter().filter(|(_, count)| *count > 0) {
                 let next_index = next_index.entry(resource.clone()).or_default();
-                let uses = *next_index..next_index.saturating_add(count);
+                let indices = *next_index..next_index.saturating_add(count);
 
                 // Later containers reuse the devices of a regular init container.
                 if long_running {
-                    *next_index = uses.end;
+                    *next_index = indices.end;
                 }
 
                 resources
                     .unclaimed
                     .entry(resource)
                     .or_default()
-                    .push(ContainerDevices { container: container.name.clone(), indices: uses });
+                    .push(ContainerDevices { container: container.name.clone(), indices });
             }
         }
 

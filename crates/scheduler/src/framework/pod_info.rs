@@ -84,8 +84,8 @@ impl Resources {
     /// Iterates over the non-zero resources.
     pub fn iter(&self) -> impl Iterator<Item = (&str, i64)> {
         let scalar = self.scalar.iter().map(|(name, amount)| (name.as_str(), *amount));
-        let all = [("cpu", self.cpu), ("memory", self.memory)].into_iter().chain(scalar);
-        all.filter(|(_, amount)| *amount != 0)
+        let amounts = [("cpu", self.cpu), ("memory", self.memory)].into_iter().chain(scalar);
+        amounts.filter(|(_, amount)| *amount != 0)
     }
 
     /// Sets the quantity of one resource.
@@ -112,14 +112,14 @@ impl Resources {
         self.combine(other, i64::max);
     }
 
-    /// Replaces each quantity with `operation(own, other)`.
+    /// Replaces each quantity with `operation(current, other)`.
     fn combine(&mut self, other: &Self, operation: impl Fn(i64, i64) -> i64) {
         self.cpu = operation(self.cpu, other.cpu);
         self.memory = operation(self.memory, other.memory);
 
         for (name, amount) in &other.scalar {
             match self.scalar.get_mut(name) {
-                Some(own) => *own = operation(*own, *amount),
+                Some(current) => *current = operation(*current, *amount),
                 None => drop(self.scalar.insert(name.clone(), operation(0, *amount))),
             }
         }
@@ -370,9 +370,9 @@ pub type Services = HashMap<String, BTreeMap<String, BTreeMap<String, String>>>;
 
 fn contains_all_labels(
     labels: &BTreeMap<String, String>,
-    wanted: &BTreeMap<String, String>,
+    required: &BTreeMap<String, String>,
 ) -> bool {
-    wanted.iter().all(|(key, value)| labels.get(key) == Some(value))
+    required.iter().all(|(key, value)| labels.get(key) == Some(value))
 }
 
 impl SpreadSelector {
@@ -391,25 +391,25 @@ impl SpreadSelector {
 
         let in_namespace = meta.namespace.as_ref().and_then(|namespace| services.get(namespace));
         let selectors = in_namespace.into_iter().flat_map(BTreeMap::values);
-        let own = selectors
+        let matching = selectors
             .filter(|s| meta.labels.as_ref().is_some_and(|labels| contains_all_labels(labels, s)));
-        let labels: BTreeMap<String, String> = own.flat_map(BTreeMap::clone).collect();
+        let labels: BTreeMap<String, String> = matching.flat_map(BTreeMap::clone).collect();
 
         (same_controller || !labels.is_empty()).then_some(Self::Default { labels, same_controller })
     }
 }
 
 impl SpreadConstraint {
-    /// Returns whether this constraint of a pod with signature `own` counts a pod with signature
-    /// `other`.
+    /// Returns whether this constraint of a pod with signature `incoming` counts a pod with
+    /// signature `other`.
     #[must_use]
-    pub fn counts_pod(&self, own: &PodSignature, other: &PodSignature) -> bool {
-        own.namespace == other.namespace
+    pub fn counts_pod(&self, incoming: &PodSignature, other: &PodSignature) -> bool {
+        incoming.namespace == other.namespace
             && !other.terminating
             && match &self.selector {
                 SpreadSelector::Labels(selector) => matches_labels(selector, &other.labels),
                 SpreadSelector::Default { labels, same_controller } => {
-                    (!*same_controller || own.controller_uid == other.controller_uid)
+                    (!*same_controller || incoming.controller_uid == other.controller_uid)
                         && contains_all_labels(&other.labels, labels)
                 }
             }
@@ -474,16 +474,17 @@ fn controller_uid(pod: &Pod) -> String {
 
 /// Converts an API label selector to the internal type. `None` selects nothing.
 #[must_use]
-pub fn convert_selector(object: Option<&meta::LabelSelector>) -> LabelSelector {
-    let Some(object) = object else {
+pub fn convert_selector(selector: Option<&meta::LabelSelector>) -> LabelSelector {
+    let Some(selector) = selector else {
         return LabelSelector { requirements: Vec::new(), matches_nothing: true };
     };
 
-    let plain = object.match_labels.iter().flatten();
-    let mut requirements: Vec<Requirement> =
-        plain.map(|(k, v)| Requirement { key: k.clone(), op: Op::In(vec![v.clone()]) }).collect();
+    let match_labels = selector.match_labels.iter().flatten();
+    let mut requirements: Vec<Requirement> = match_labels
+        .map(|(k, v)| Requirement { key: k.clone(), op: Op::In(vec![v.clone()]) })
+        .collect();
 
-    for expression in object.match_expressions.iter().flatten() {
+    for expression in selector.match_expressions.iter().flatten() {
         let values = expression.values.clone().unwrap_or_default();
         let op = match expression.operator.as_str() {
             "In" => Op::In(values),
@@ -570,8 +571,8 @@ impl PodInfo {
 
 /// Adds the implicit `:latest` tag, so that the name matches those in `node.status.images`.
 fn normalize_image_name(image: &str) -> String {
-    let last = image.rsplit('/').next().unwrap_or_default();
-    if last.contains(':') || last.contains('@') {
+    let last_segment = image.rsplit('/').next().unwrap_or_default();
+    if last_segment.contains(':') || last_segment.contains('@') {
         image.to_owned()
     } else {
         format!("{image}:latest")
@@ -591,9 +592,10 @@ fn pod_signature(pod: &Pod, topology: &mut impl FnMut(&str) -> usize) -> PodSign
             namespaces.insert(namespace.clone());
         }
 
-        let by_labels = term.namespace_selector.as_ref().map(|s| self::convert_selector(Some(s)));
+        let namespace_selector =
+            term.namespace_selector.as_ref().map(|s| self::convert_selector(Some(s)));
         let topology = topology(&term.topology_key);
-        AffinityTerm { topology, selector, namespaces, namespace_selector: by_labels, weight }
+        AffinityTerm { topology, selector, namespaces, namespace_selector, weight }
     };
 
     let affinity = pod.spec.as_ref().and_then(|s| s.affinity.as_ref());
@@ -634,9 +636,9 @@ fn parse_spread_constraints(
     profile: &Profile,
     topology: &mut impl FnMut(&str) -> usize,
 ) -> Vec<SpreadConstraint> {
-    let own = constraints.as_deref().filter(|list| !list.is_empty());
+    let specified = constraints.as_deref().filter(|list| !list.is_empty());
     let parse = |c: &TopologySpreadConstraint| {
-        let pod_selector = match (own, default_selector) {
+        let pod_selector = match (specified, default_selector) {
             (None, Some(default_selector)) => default_selector.clone(),
             _ => SpreadSelector::Labels(convert_selector(c.label_selector.as_ref())),
         };
@@ -655,8 +657,8 @@ fn parse_spread_constraints(
         }
     };
 
-    match (own, &profile.default_spread_constraints) {
-        (Some(own), _) => own.iter().map(parse).collect(),
+    match (specified, &profile.default_spread_constraints) {
+        (Some(specified), _) => specified.iter().map(parse).collect(),
         (None, _) if default_selector.is_none() => Vec::new(),
         (None, Some(list)) => list.iter().map(parse).collect(),
         (None, None) => SYSTEM_DEFAULT_CONSTRAINTS.iter().map(parse).collect(),

@@ -118,11 +118,12 @@ fn apply_resize_status(spec: &mut PodSpec, status: &mut PodStatus) {
         .flatten()
         .any(|c| c.type_ == "PodResizePending" && c.reason.as_deref() == Some("Infeasible"));
 
-    let statuses = [status.container_statuses.take(), status.init_container_statuses.take()];
-    for statuses in statuses.into_iter().flatten().flatten() {
+    let container_status =
+        [status.container_statuses.take(), status.init_container_statuses.take()];
+    for container_status in container_status.into_iter().flatten().flatten() {
         let mut items = spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten());
         let Some((container, actual)) =
-            items.find(|c| c.name == statuses.name).zip(statuses.resources)
+            items.find(|c| c.name == container_status.name).zip(container_status.resources)
         else {
             continue;
         };

@@ -110,8 +110,8 @@ impl NodeInfo {
 
     /// Removes a pod and its requests from the node.
     pub fn remove(&mut self, key: &Key) {
-        let Some(at) = self.pods.iter().position(|p| p.key == *key) else { return };
-        let pod = self.pods.swap_remove(at);
+        let Some(position) = self.pods.iter().position(|p| p.key == *key) else { return };
+        let pod = self.pods.swap_remove(position);
 
         self.requested.subtract(&pod.requests.resources);
         self.non_zero_requested.cpu -= pod.requests.non_zero.cpu;
@@ -325,8 +325,8 @@ impl Snapshot {
     /// Adds or updates a node.
     pub fn upsert_node(&mut self, node: Arc<Node>) {
         let name = node.metadata.name.clone().unwrap_or_default();
-        let known = self.node_indices.get(&name).copied();
-        let id = known.unwrap_or_else(|| {
+        let existing = self.node_indices.get(&name).copied();
+        let id = existing.unwrap_or_else(|| {
             let id = self.free_indices.pop().unwrap_or(self.nodes.len());
             if id == self.nodes.len() {
                 self.nodes.push(None);
@@ -343,7 +343,7 @@ impl Snapshot {
         }
 
         self.update_images(id, Some(&node));
-        let state = self.nodes[id].get_or_insert_with(|| NodeInfo {
+        let node_info = self.nodes[id].get_or_insert_with(|| NodeInfo {
             index: id,
             node: node.clone(),
             cordoned_or_tainted: false,
@@ -355,7 +355,7 @@ impl Snapshot {
             ports: BTreeMap::new(),
             pods: Vec::new(),
         });
-        state.set_node(&node);
+        node_info.set_node(&node);
 
         if self.pods_on_missing_nodes.remove(&name).is_some() {
             // Pod events may arrive before the event for their node.
@@ -378,8 +378,10 @@ impl Snapshot {
         for class in self.classes.iter_mut().flatten() {
             class.pods_per_node.remove(&id);
         }
-        if let Some(state) = self.nodes[id].take().filter(|state| !state.pods.is_empty()) {
-            self.pods_on_missing_nodes.insert(name.to_owned(), state.pods.len());
+        if let Some(node_info) =
+            self.nodes[id].take().filter(|node_info| !node_info.pods.is_empty())
+        {
+            self.pods_on_missing_nodes.insert(name.to_owned(), node_info.pods.len());
         }
 
         self.free_indices.push(id);
@@ -470,8 +472,8 @@ impl Snapshot {
         for claim in &assigned.requests.claims {
             let claim = Key::new(key.namespace.clone(), claim.clone());
             let Some(users) = self.claim_users.get_mut(&claim) else { continue };
-            if let Some(at) = users.iter().position(|node| *node == assigned.node) {
-                users.swap_remove(at);
+            if let Some(position) = users.iter().position(|node| *node == assigned.node) {
+                users.swap_remove(position);
             }
             if users.is_empty() {
                 self.claim_users.remove(&claim);
@@ -528,16 +530,17 @@ impl Snapshot {
             return;
         };
 
-        let (Some(state), Some(class)) = (&mut self.nodes[id], &mut self.classes[assigned.class])
+        let (Some(node_info), Some(class)) =
+            (&mut self.nodes[id], &mut self.classes[assigned.class])
         else {
             return;
         };
 
         if change == PodChange::Added {
-            state.add(assigned.clone());
+            node_info.add(assigned.clone());
             *class.pods_per_node.entry(id).or_default() += 1;
         } else {
-            state.remove(&assigned.key);
+            node_info.remove(&assigned.key);
             if let Some(count) = class.pods_per_node.get_mut(&id) {
                 *count -= 1;
                 if *count == 0 {
@@ -702,8 +705,8 @@ mod tests {
         assert_eq!((used(&snapshot), snapshot.classes().count()), (1000, 1));
         snapshot.remove_pod(&Key::new("ns", "p"));
 
-        let state = snapshot.node(0).unwrap();
-        assert!(state.ports.is_empty() && state.pods.is_empty());
+        let node_info = snapshot.node(0).unwrap();
+        assert!(node_info.ports.is_empty() && node_info.pods.is_empty());
         assert_eq!((used(&snapshot), snapshot.classes().count()), (0, 0));
         snapshot.remove_node("n");
         assert!(snapshot.image("a:1").is_none());

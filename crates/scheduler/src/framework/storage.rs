@@ -63,7 +63,7 @@ pub(crate) struct ClaimInfo {
 #[derive(Debug, Clone)]
 pub(crate) struct VolumeInfo {
     pub(crate) name: String,
-    pub(crate) version: String,
+    pub(crate) resource_version: String,
     pub(crate) claim: Option<Key>,
     /// Distinguishes the referenced claim from a later one with the same name.
     pub(crate) claim_uid: Option<String>,
@@ -172,7 +172,7 @@ impl StorageCache {
 
         let info = VolumeInfo {
             name: name.to_owned(),
-            version: volume.metadata.resource_version.clone().unwrap_or_default(),
+            resource_version: volume.metadata.resource_version.clone().unwrap_or_default(),
             available: claim.is_none()
                 && phase == Some("Available")
                 && volume.metadata.deletion_timestamp.is_none(),
@@ -268,12 +268,12 @@ impl StorageCache {
     /// class's provisioner.
     #[must_use]
     pub fn handle(&self, claim: &Key) -> Option<CsiVolumeHandle> {
-        let known = self.claims.get(claim)?;
-        if let Some(volume) = self.volumes.get(&known.volume) {
+        let info = self.claims.get(claim)?;
+        if let Some(volume) = self.volumes.get(&info.volume) {
             return volume.handle.clone();
         }
 
-        let class = self.classes.get(&known.class)?;
+        let class = self.classes.get(&info.class)?;
         Some(CsiVolumeHandle {
             driver: class.provisioner.clone(),
             handle: format!("claim {claim}"),

@@ -103,7 +103,7 @@ pub struct ClaimReservation {
 impl<'a> ClaimState<'a> {
     /// Looks up and checks the pod's claims.
     #[must_use]
-    pub fn new(devices: &'a DraCache, pod: &PodInfo) -> Self {
+    pub fn assumed_claim(devices: &'a DraCache, pod: &PodInfo) -> Self {
         let mut state = Self::default();
         let result = pod
             .resource_claims
@@ -135,7 +135,7 @@ impl<'a> FilterPlugin<'a> for DynamicResources<'a> {
         }
 
         let devices = &snapshot.devices;
-        Some(Self { pod, devices, claims: ClaimState::new(devices, pod) })
+        Some(Self { pod, devices, claims: ClaimState::assumed_claim(devices, pod) })
     }
 
     fn filter(&self, node: &NodeInfo) -> Result<(), Rejection> {
@@ -172,7 +172,7 @@ impl ScorePlugin for DynamicResources<'_> {
         if pod.resource_claims.is_empty() {
             return Vec::new();
         }
-        let claim_state = ClaimState::new(&snapshot.devices, pod);
+        let claim_state = ClaimState::assumed_claim(&snapshot.devices, pod);
         normalize(score_each_node(snapshot, nodes, |node| {
             score_node(&snapshot.devices, &claim_state, &node.node)
         }))
@@ -257,18 +257,18 @@ fn score_node(devices: &DraCache, claim_state: &ClaimState<'_>, node: &Node) -> 
 /// The DynamicResources Reserve step: allocates the pod's claims on the node and assumes the
 /// result.
 pub fn reserve(devices: &mut DraCache, pod_info: &PodInfo, node: &Node) {
-    let claim_state = ClaimState::new(devices, pod_info);
+    let claim_state = ClaimState::assumed_claim(devices, pod_info);
     let unallocated: Vec<Arc<ResourceClaim>> =
         claim_state.unallocated.iter().map(|c| (*c).clone()).collect();
     let allocated: Vec<_> = claim_state.allocated.iter().map(|c| ((*c).clone(), None)).collect();
-    let chosen =
+    let allocations =
         allocate(devices, &claim_state.unallocated, node).ok().flatten().unwrap_or_default();
-    let chosen = unallocated.into_iter().zip(chosen.into_iter().map(Some));
+    let allocations = unallocated.into_iter().zip(allocations.into_iter().map(Some));
 
-    for (claim, allocation) in chosen.chain(allocated) {
+    for (claim, allocation) in allocations.chain(allocated) {
         let key = Key::from_meta(&claim.metadata);
-        let mut new = ResourceClaim::clone(&claim);
-        let status = new.status.get_or_insert_default();
+        let mut assumed_claim = ResourceClaim::clone(&claim);
+        let status = assumed_claim.status.get_or_insert_default();
         let consumers = status.reserved_for.get_or_insert_default();
 
         if consumers.iter().any(|c| c.uid == pod_info.uid) {
@@ -287,7 +287,7 @@ pub fn reserve(devices: &mut DraCache, pod_info: &PodInfo, node: &Node) {
         }
 
         devices.informer_claims.entry(key.clone()).or_insert(claim);
-        devices.set_claim(&key, Some(Arc::new(new)));
+        devices.set_claim(&key, Some(Arc::new(assumed_claim)));
     }
 }
 
@@ -302,25 +302,27 @@ pub fn reservations(devices: &DraCache, pod_info: &PodInfo) -> Vec<ClaimReservat
     });
 
     let pending_base = |key: &Key| {
-        let before = devices.informer_claims.get(key)?;
-        let reserved = consumers(before).iter().any(|c| c.uid == pod_info.uid);
-        (!reserved).then_some(before)
+        let persisted = devices.informer_claims.get(key)?;
+        let reserved = consumers(persisted).iter().any(|c| c.uid == pod_info.uid);
+        (!reserved).then_some(persisted)
     };
 
     let reservation = |key: Key| {
-        let before = pending_base(&key)?;
-        let after = devices.claims.get(&key)?;
+        let persisted = pending_base(&key)?;
+        let assumed = devices.claims.get(&key)?;
 
         // When several pods share a claim, the first one writes the allocation.
-        let first = allocation(before).is_none()
-            && consumers(after).get(consumers(before).len()).is_some_and(|c| c.uid == pod_info.uid);
+        let writes_allocation = allocation(persisted).is_none()
+            && consumers(assumed)
+                .get(consumers(persisted).len())
+                .is_some_and(|c| c.uid == pod_info.uid);
 
-        let finalizers = before.metadata.finalizers.iter().flatten();
+        let finalizers = persisted.metadata.finalizers.iter().flatten();
         Some(ClaimReservation {
-            uid: before.metadata.uid.clone().unwrap_or_default(),
-            resource_version: before.metadata.resource_version.clone().unwrap_or_default(),
+            uid: persisted.metadata.uid.clone().unwrap_or_default(),
+            resource_version: persisted.metadata.resource_version.clone().unwrap_or_default(),
             has_finalizer: finalizers.into_iter().any(|f| f == FINALIZER),
-            allocation: allocation(after).filter(|_| first).cloned(),
+            allocation: allocation(assumed).filter(|_| writes_allocation).cloned(),
             claim: key,
         })
     };
@@ -331,8 +333,8 @@ pub fn reservations(devices: &DraCache, pod_info: &PodInfo) -> Vec<ClaimReservat
 /// The DynamicResources Unreserve step: reverts the pod's assumed claims.
 pub fn unreserve(devices: &mut DraCache, pod_info: &PodInfo) {
     for reservation in reservations(devices, pod_info) {
-        if let Some(before) = devices.informer_claims.remove(&reservation.claim) {
-            devices.set_claim(&reservation.claim, Some(before));
+        if let Some(persisted) = devices.informer_claims.remove(&reservation.claim) {
+            devices.set_claim(&reservation.claim, Some(persisted));
         }
     }
 }

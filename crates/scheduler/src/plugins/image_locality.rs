@@ -19,8 +19,8 @@ impl ScorePlugin for ImageLocality {
     /// Prefers nodes that already have the pod's images. Each image is scaled
     /// by the fraction of nodes that have it, so that pods do not pile up on a few nodes.
     fn score(pod: &PodInfo, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
-        let known: Vec<_> = pod.images.iter().filter_map(|name| snapshot.image(name)).collect();
-        if known.is_empty() {
+        let images: Vec<_> = pod.images.iter().filter_map(|name| snapshot.image(name)).collect();
+        if images.is_empty() {
             return Vec::new();
         }
 
@@ -29,7 +29,7 @@ impl ScorePlugin for ImageLocality {
             MAX_IMAGE_BYTES_PER_CONTAINER * i64::try_from(pod.images.len()).unwrap_or(1).max(1);
 
         let score = |id: &usize| {
-            let present = known.iter().filter(|image| image.nodes.contains(id));
+            let present = images.iter().filter(|image| image.nodes.contains(id));
             let bytes: i64 = present
                 .map(|i| {
                     i.bytes / node_count

@@ -103,10 +103,10 @@ impl<'a> InterPodAffinity<'a> {
     /// Updates only the anti-affinity counts. A nominated pod may never arrive, so it repels other
     /// pods but does not satisfy their affinity.
     fn update_anti_affinity(&mut self, other: &PodSignature, node: usize, change: PodChange) {
-        let Self { signature: own, snapshot, .. } = *self;
+        let Self { signature: incoming, snapshot, .. } = *self;
 
         for (term, anti_affinity_counts) in
-            own.anti_affinity.iter().zip(&mut self.anti_affinity_counts)
+            incoming.anti_affinity.iter().zip(&mut self.anti_affinity_counts)
         {
             if term.matches(other, &snapshot.namespaces) {
                 anti_affinity_counts.add(snapshot, node, change.delta());
@@ -114,7 +114,7 @@ impl<'a> InterPodAffinity<'a> {
         }
 
         for term in &other.anti_affinity {
-            if term.matches(own, &snapshot.namespaces) {
+            if term.matches(incoming, &snapshot.namespaces) {
                 counts_for_topology(
                     &mut self.existing_anti_affinity_counts,
                     term.topology,
@@ -209,16 +209,16 @@ impl ScorePlugin for InterPodAffinity<'_> {
 /// The PreScore step: sums the weights of the pod's preferred terms, and of
 /// existing pods' terms that match it, per domain. Returns `None` if no term applies.
 fn pre_score(pod_info: &PodInfo, snapshot: &Snapshot) -> Option<Vec<DomainCounts>> {
-    let own = &pod_info.signature;
+    let incoming = &pod_info.signature;
     let args = pod_info.profile.inter_pod_affinity;
-    if args.ignore_existing_preferred_terms && own.preferred.is_empty() {
+    if args.ignore_existing_preferred_terms && incoming.preferred.is_empty() {
         return None;
     }
 
     let mut sums: Vec<DomainCounts> = Vec::new();
     for class in snapshot.classes() {
         let other = &class.signature;
-        for term in &own.preferred {
+        for term in &incoming.preferred {
             if term.matches(other, &snapshot.namespaces) {
                 let sum = counts_for_topology(&mut sums, term.topology, snapshot);
                 sum.add_class(snapshot, class, i64::from(term.weight));
@@ -231,7 +231,7 @@ fn pre_score(pod_info: &PodInfo, snapshot: &Snapshot) -> Option<Vec<DomainCounts
         let preferred = other.preferred.iter().map(|term| (term, i64::from(term.weight)));
 
         for (term, weight) in required.chain(preferred) {
-            if term.matches(own, &snapshot.namespaces) {
+            if term.matches(incoming, &snapshot.namespaces) {
                 counts_for_topology(&mut sums, term.topology, snapshot)
                     .add_class(snapshot, class, weight);
             }

@@ -52,14 +52,14 @@ fn balance(usages: impl Iterator<Item = ResourceUsage> + Clone) -> i64 {
 /// Returns the population standard deviation. Two values use upstream's shortcut, which rounds
 /// differently.
 fn standard_deviation(fractions: impl Iterator<Item = f64> + Clone) -> f64 {
-    let mut first = fractions.clone();
-    match (first.next(), first.next(), first.next()) {
+    let mut values = fractions.clone();
+    match (values.next(), values.next(), values.next()) {
         (_, None, _) => 0.0,
         (Some(a), Some(b), None) => (a - b).abs() / 2.0,
         _ => {
             let count = fractions.clone().count() as f64;
             let mean = fractions.clone().sum::<f64>() / count;
-            (fractions.map(|part| (part - mean).powi(2)).sum::<f64>() / count).sqrt()
+            (fractions.map(|fraction| (fraction - mean).powi(2)).sum::<f64>() / count).sqrt()
         }
     }
 }

@@ -51,13 +51,13 @@ impl<'a> FilterPlugin<'a> for NodeVolumeLimits<'a> {
     fn filter(&self, node: &NodeInfo) -> Result<(), Rejection> {
         let Some(limits) = self.storage.attach_limits.get(node.name()) else { return Ok(()) };
         let in_use = self.volumes_in_use(node);
-        let new: BTreeSet<_> =
+        let to_attach: BTreeSet<_> =
             self.volumes.iter().filter(|volume| !in_use.contains(volume)).collect();
 
         // Only drivers that would attach another volume can exceed their limit.
-        for CsiVolumeHandle { driver, .. } in &new {
-            let all = in_use.iter().chain(new.iter().copied());
-            let count = all.filter(|volume| volume.driver == *driver).count();
+        for CsiVolumeHandle { driver, .. } in &to_attach {
+            let after_attach = in_use.iter().chain(to_attach.iter().copied());
+            let count = after_attach.filter(|volume| volume.driver == *driver).count();
             if limits.get(driver).is_some_and(|limit| count > *limit) {
                 let reason = "node(s) exceed max volume count";
                 return Err(Rejection::unschedulable(Plugin::NodeVolumeLimits, reason));

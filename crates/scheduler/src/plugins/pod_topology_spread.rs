@@ -230,9 +230,9 @@ impl ScorePlugin for PodTopologySpread<'_> {
         };
         let raw_scores = plugin.raw_scores(nodes);
 
-        let known = || raw_scores.iter().flatten().copied();
-        let min = known().min().unwrap_or(0);
-        let max = known().max().unwrap_or(0);
+        let present_scores = || raw_scores.iter().flatten().copied();
+        let min = present_scores().min().unwrap_or(0);
+        let max = present_scores().max().unwrap_or(0);
 
         let normalized = |pods: Option<i64>| match pods {
             None => 0,
@@ -248,7 +248,7 @@ impl ConstraintCounts {
     /// domains.
     fn update_global_min(&mut self, snapshot: &Snapshot) {
         let topology = snapshot.topology(self.constraint.topology);
-        let mut seen = vec![false; topology.domain_count()];
+        let mut domain_counted = vec![false; topology.domain_count()];
         let mut global_min = i64::MAX;
         let mut domains = 0;
 
@@ -258,8 +258,8 @@ impl ConstraintCounts {
             };
 
             let domain = domain as usize;
-            if !seen[domain] {
-                seen[domain] = true;
+            if !domain_counted[domain] {
+                domain_counted[domain] = true;
                 domains += 1;
                 global_min = global_min.min(self.pods.count_for_node(snapshot, id).unwrap_or(0));
             }

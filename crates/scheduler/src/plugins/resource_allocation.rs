@@ -57,7 +57,7 @@ pub(super) fn score_each_node_memoized<'a>(
         return score_each_node(snapshot, nodes, score_node);
     }
 
-    let mut last = None;
+    let mut cached = None;
     let score = |id: &usize| {
         let Some(node) = snapshot.node(*id) else { return 0 };
         let amounts = (
@@ -65,9 +65,9 @@ pub(super) fn score_each_node_memoized<'a>(
             [&node.requested, &node.allocatable].map(|a| (a.cpu, a.memory)),
         );
 
-        match last {
-            Some((known, score)) if known == amounts => score,
-            _ => last.insert((amounts, score_node(node))).1,
+        match cached {
+            Some((cached_amounts, score)) if cached_amounts == amounts => score,
+            _ => cached.insert((amounts, score_node(node))).1,
         }
     };
     nodes.iter().map(score).collect()

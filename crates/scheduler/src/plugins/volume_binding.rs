@@ -172,7 +172,7 @@ fn find_conflict(
     }
 
     let name = node.metadata.name.as_deref().unwrap_or_default();
-    let mut taken: Vec<&str> = Vec::new();
+    let mut chosen_volumes: Vec<&str> = Vec::new();
     for claim in &pod_claims.unbound {
         if !claim.selected_node.is_empty() {
             if claim.selected_node != name {
@@ -191,8 +191,8 @@ fn find_conflict(
         }
 
         // Prefer an existing volume, and fall back to dynamic provisioning.
-        if let Some(volume) = find_matching_volume(storage, claim, node, &taken) {
-            taken.push(&volume.name);
+        if let Some(volume) = find_matching_volume(storage, claim, node, &chosen_volumes) {
+            chosen_volumes.push(&volume.name);
             continue;
         }
 
@@ -204,10 +204,10 @@ fn find_conflict(
         }
 
         let labels = node.metadata.labels.as_ref().unwrap_or(const { &BTreeMap::new() });
-        let has_capacity = |entry: &StorageCapacity| {
-            entry.bytes >= claim.bytes
-                && entry.class == claim.class
-                && matches_labels(&entry.nodes, labels)
+        let has_capacity = |capacity: &StorageCapacity| {
+            capacity.bytes >= claim.bytes
+                && capacity.class == claim.class
+                && matches_labels(&capacity.nodes, labels)
         };
 
         if storage.capacity_drivers.contains(&class.provisioner)
@@ -226,12 +226,12 @@ fn find_matching_volume<'a>(
     storage: &'a StorageCache,
     claim: &ClaimInfo,
     node: &Node,
-    taken: &[&str],
+    chosen_volumes: &[&str],
 ) -> Option<&'a VolumeInfo> {
     let fits = |volume: &&VolumeInfo| {
         (volume.available || volume.claim.as_ref() == Some(&claim.key))
             && volume.claim_uid.as_ref().is_none_or(|uid| *uid == claim.uid)
-            && !taken.contains(&volume.name.as_str())
+            && !chosen_volumes.contains(&volume.name.as_str())
             && volume.class == claim.class
             && volume.bytes >= claim.bytes
             && volume.volume_mode == claim.volume_mode
@@ -262,16 +262,16 @@ pub fn binding_actions(
     }
 
     let name = node.metadata.name.as_deref().unwrap_or_default();
-    let mut taken: Vec<&str> = Vec::new();
+    let mut chosen_volumes: Vec<&str> = Vec::new();
     let mut actions = Vec::new();
 
     for claim in pod_claims.unbound {
-        actions.push(match find_matching_volume(storage, claim, node, &taken) {
+        actions.push(match find_matching_volume(storage, claim, node, &chosen_volumes) {
             Some(volume) if volume.claim.is_none() => {
-                taken.push(&volume.name);
+                chosen_volumes.push(&volume.name);
                 BindingAction::PreBindVolume {
                     volume: volume.name.clone(),
-                    version: volume.version.clone(),
+                    version: volume.resource_version.clone(),
                     claim: claim.key.clone(),
                     uid: claim.uid.clone(),
                 }
@@ -285,8 +285,8 @@ pub fn binding_actions(
     actions
 }
 
-fn matches_node(nodes: Option<&NodeSelector>, node: &Node) -> bool {
-    nodes.is_none_or(|nodes| selector_matches(nodes, node))
+fn matches_node(selector: Option<&NodeSelector>, node: &Node) -> bool {
+    selector.is_none_or(|selector| selector_matches(selector, node))
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ fn volume_matches_zone(volume: &VolumeInfo, node: &Node) -> bool {
     TOPOLOGY_LABELS.iter().all(|name| label(name).is_none())
         || TOPOLOGY_LABELS.iter().all(|name| match (volume.labels.get(*name), label(name)) {
             (None, _) => true,
-            (Some(zones), Some(own)) => zones.split("__").any(|zone| zone == own),
+            (Some(zones), Some(node_zone)) => zones.split("__").any(|zone| zone == node_zone),
             (Some(_), None) => false,
         })
 }

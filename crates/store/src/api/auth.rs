@@ -85,7 +85,8 @@ impl Services {
 
     async fn user_for_token(&self, token: &str) -> Result<String, RequestError> {
         let server = &self.server;
-        let find = || server.tokens.lock().authenticate(token, server.clock.monotonic());
+        let lookup_user = || server.tokens.lock().authenticate(token, server.clock.monotonic());
+        // A token ends with the index of the Raft entry that issued it.
         let index = token.rsplit_once('.').and_then(|(_, index)| index.parse::<u64>().ok());
         let index = index.ok_or(AuthError::InvalidToken)?;
 
@@ -94,7 +95,7 @@ impl Services {
             server.linearizable_read().await?;
         }
 
-        Ok(find().ok_or(AuthError::InvalidToken)?)
+        Ok(lookup_user().ok_or(AuthError::InvalidToken)?)
     }
 
     /// Returns the request body if the caller is a known user.
@@ -142,9 +143,9 @@ impl Services {
         self.server.linearizable_read().await?;
 
         let applied = self.server.applied.read();
-        let found =
+        let result =
             read(&applied.auth, &proposer, request.into_inner()).map_err(RequestError::Auth)?;
-        Ok((Some(self.server.header(applied.mvcc.revision())), found))
+        Ok((Some(self.server.header(applied.mvcc.revision())), result))
     }
 
     async fn hash_password(&self, password: String) -> Result<String, Status> {
@@ -153,6 +154,8 @@ impl Services {
         hashed.map_err(|error| Status::internal(error.to_string()))
     }
 
+    /// Verifies the password and proposes a session. Returns the token, or `OldRevision` if the
+    /// auth store changed during the check.
     async fn authenticate_once(&self, user: &str, password: &str) -> Result<String, RequestError> {
         let (stored_hash, revision) = {
             let auth = &self.server.applied.read().auth;
@@ -160,12 +163,12 @@ impl Services {
                 return Err(AuthError::NotEnabled.into());
             }
 
-            let account = auth.users.get(user).ok_or(AuthError::Failed)?;
-            if account.no_password {
+            let user_entry = auth.users.get(user).ok_or(AuthError::Failed)?;
+            if user_entry.no_password {
                 return Err(AuthError::NoPasswordUser.into());
             }
 
-            (account.password.clone(), auth.revision())
+            (user_entry.password.clone(), auth.revision())
         };
 
         let password = password.to_owned();

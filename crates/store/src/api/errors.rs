@@ -30,15 +30,15 @@ pub fn mvcc_status(error: Error) -> Status {
 }
 
 impl From<RequestError> for Status {
-    fn from(rejection: RequestError) -> Self {
-        match rejection {
+    fn from(request_error: RequestError) -> Self {
+        match request_error {
             RequestError::Mvcc(error) => mvcc_status(error),
             RequestError::Members(error) => member_status(error),
             RequestError::Auth(error) => auth_status(error),
-            RequestError::NotLeader => Self::failed_precondition(rejection.to_string()),
-            RequestError::TooMany => Self::resource_exhausted(rejection.to_string()),
+            RequestError::NotLeader => Self::failed_precondition(request_error.to_string()),
+            RequestError::TooMany => Self::resource_exhausted(request_error.to_string()),
             RequestError::Timeout | RequestError::LeaderLost | RequestError::Stopped => {
-                Self::unavailable(rejection.to_string())
+                Self::unavailable(request_error.to_string())
             }
         }
     }

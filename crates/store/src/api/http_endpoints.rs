@@ -54,14 +54,14 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let Some(page) = HttpEndpoint::from_path(request.uri().path()) else {
-            let grpc = request.headers().get(header::CONTENT_TYPE);
-            if grpc.is_some_and(|kind| kind.as_bytes().starts_with(GRPC_CONTENT_TYPE)) {
+        let Some(endpoint) = HttpEndpoint::from_path(request.uri().path()) else {
+            let content_type = request.headers().get(header::CONTENT_TYPE);
+            if content_type.is_some_and(|kind| kind.as_bytes().starts_with(GRPC_CONTENT_TYPE)) {
                 return Either::Right(self.routes.call(request));
             }
 
-            let missing = text_response(StatusCode::NOT_FOUND, "404 page not found\n");
-            return Either::Left(Box::pin(std::future::ready(Ok(missing))));
+            let not_found = text_response(StatusCode::NOT_FOUND, "404 page not found\n");
+            return Either::Left(Box::pin(std::future::ready(Ok(not_found))));
         };
 
         let method = request.method().clone();
@@ -77,16 +77,18 @@ where
                 return Ok(rejection);
             }
 
-            Ok(match page {
+            Ok(match endpoint {
                 HttpEndpoint::Health => {
                     health_response(&query, &alarms(&server), check_read(&server, &query).await)
                 }
-                HttpEndpoint::Live(only) => {
-                    checks_response(&query, &[("serializable_read", Ok(()))], only)
+                HttpEndpoint::Live(single_check) => {
+                    checks_response(&query, &[("serializable_read", Ok(()))], single_check)
                 }
-                HttpEndpoint::Ready(only) => {
-                    checks_response(&query, &readiness(&server, &query, only).await, only)
-                }
+                HttpEndpoint::Ready(single_check) => checks_response(
+                    &query,
+                    &readiness(&server, &query, single_check).await,
+                    single_check,
+                ),
                 HttpEndpoint::Version => {
                     let text = format!(
                         "{{\"etcdserver\":\"{VERSION}\",\"etcdcluster\":\"{VERSION}\",\
@@ -100,8 +102,9 @@ where
     }
 }
 
-/// The names of etcd's liveness and readiness checks.
+/// The names of etcd's liveness checks.
 const LIVEZ_CHECKS: [&str; 1] = ["serializable_read"];
+/// The names of etcd's readiness checks.
 const READYZ_CHECKS: [&str; 3] = ["data_corruption", "serializable_read", "linearizable_read"];
 
 #[derive(Debug, Clone, Copy)]
@@ -126,18 +129,18 @@ impl HttpEndpoint {
 
     fn from_check_path(path: &str) -> Option<Self> {
         let path = path.strip_prefix('/')?;
-        let (page, check) = path.split_once('/').unwrap_or((path, ""));
-        let (page, names): (fn(_) -> Self, _) = match page {
+        let (endpoint, check) = path.split_once('/').unwrap_or((path, ""));
+        let (endpoint, names): (fn(_) -> Self, _) = match endpoint {
             "livez" => (Self::Live, &LIVEZ_CHECKS[..]),
             "readyz" => (Self::Ready, &READYZ_CHECKS[..]),
             _ => return None,
         };
 
         if check.is_empty() {
-            return Some(page(None));
+            return Some(endpoint(None));
         }
 
-        names.iter().find(|name| **name == check).map(|name| page(Some(name)))
+        names.iter().find(|name| **name == check).map(|name| endpoint(Some(name)))
     }
 }
 
@@ -199,22 +202,26 @@ async fn check_read(server: &Server, query: &HealthQuery) -> Result<(), CheckErr
     server.linearizable_read().await.map_err(CheckError::Read)
 }
 
+/// Runs the readiness checks and returns their results in the order of `READYZ_CHECKS`.
 async fn readiness(
     server: &Server,
     query: &HealthQuery,
-    only: Option<&str>,
+    single_check: Option<&str>,
 ) -> [(&'static str, Result<(), CheckError>); 3] {
     let corrupt = alarms(server).contains(&AlarmType::Corrupt);
     let corruption = if corrupt { Err(CheckError::Corrupt) } else { Ok(()) };
 
     // Skip the slow linearizable check unless it is requested.
-    let [.., last] = READYZ_CHECKS;
-    let wanted = only.map_or_else(|| !query.excludes(last), |only| only == last);
+    let [.., linearizable_name] = READYZ_CHECKS;
+    let check_linearizable = single_check.map_or_else(
+        || !query.excludes(linearizable_name),
+        |single_check| single_check == linearizable_name,
+    );
     let linearizable =
-        if wanted { check_read(server, &HealthQuery::default()).await } else { Ok(()) };
-    let [first, second, last] = READYZ_CHECKS;
+        if check_linearizable { check_read(server, &HealthQuery::default()).await } else { Ok(()) };
+    let [corruption_name, serializable_name, linearizable_name] = READYZ_CHECKS;
 
-    [(first, corruption), (second, Ok(())), (last, linearizable)]
+    [(corruption_name, corruption), (serializable_name, Ok(())), (linearizable_name, linearizable)]
 }
 
 /// Renders the legacy `/health` response, which reports the first failure.
@@ -242,11 +249,13 @@ fn health_response(
 fn checks_response(
     query: &HealthQuery,
     checks: &[(&str, Result<(), CheckError>)],
-    only: Option<&str>,
+    single_check: Option<&str>,
 ) -> Response<Body> {
     let mut text = String::new();
     let mut code = StatusCode::OK;
-    let is_selected = |name: &str| only.map_or_else(|| !query.excludes(name), |only| only == name);
+    let is_selected = |name: &str| {
+        single_check.map_or_else(|| !query.excludes(name), |single_check| single_check == name)
+    };
 
     for (name, result) in checks.iter().filter(|(name, _)| is_selected(name)) {
         match result {
@@ -268,8 +277,8 @@ fn checks_response(
 fn text_response(code: StatusCode, text: &str) -> Response<Body> {
     let mut response = Response::new(Body::new(text.to_owned()));
     *response.status_mut() = code;
-    let plain = HeaderValue::from_static("text/plain; charset=utf-8");
-    response.headers_mut().insert(header::CONTENT_TYPE, plain);
+    let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     response
 }
 
@@ -291,8 +300,8 @@ mod tests {
         assert_eq!(code("exclude=NOSPACE", &Err(CheckError::NoLeader)), 503);
 
         let failed = [("a", Ok(())), ("b", Err(CheckError::Corrupt))];
-        let code = |query, only| {
-            checks_response(&HealthQuery::parse(query), &failed, only).status().as_u16()
+        let code = |query, single_check| {
+            checks_response(&HealthQuery::parse(query), &failed, single_check).status().as_u16()
         };
         assert_eq!(code(None, None), 503);
         assert_eq!(code(Some("exclude=b"), None), 200);

@@ -81,7 +81,7 @@ impl Maintenance for Services {
         self.require_user(request).await?;
         let server = &self.server;
         let applied = server.applied.read();
-        let size = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
+        let to_i64 = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         let in_use = applied.mvcc.bytes() as u64;
 
         let errors = applied
@@ -94,16 +94,16 @@ impl Maintenance for Services {
         let mut response = Response::new(StatusResponse {
             header: Some(server.header(applied.mvcc.revision())),
             version: VERSION.to_owned(),
-            db_size: size(server.backend.size_on_disk().max(in_use)),
+            db_size: to_i64(server.backend.size_on_disk().max(in_use)),
             leader,
             raft_index: server.committed.load(Ordering::Relaxed),
             raft_term: server.term.load(Ordering::Relaxed),
             raft_applied_index: applied.entry_id.index,
             errors: no_leader_error.into_iter().chain(errors).collect(),
-            db_size_in_use: size(in_use),
+            db_size_in_use: to_i64(in_use),
             is_learner: applied.members.get(server.identity.member).is_some_and(|m| m.is_learner),
             storage_version: VERSION.to_owned(),
-            db_size_quota: size(server.quota_bytes),
+            db_size_quota: to_i64(server.quota_bytes),
             downgrade_info: Some(DowngradeInfo::default()),
         });
 
@@ -135,15 +135,15 @@ impl Maintenance for Services {
         request: Request<HashKvRequest>,
     ) -> Result<Response<HashKvResponse>, Status> {
         self.ensure_voter()?;
-        let requested = self.require_admin(request).await?.revision;
+        let requested_revision = self.require_admin(request).await?.revision;
         let HistoryHash { hash, revision, compact_revision } =
-            compute_hash(self, requested).await?;
+            compute_hash(self, requested_revision).await?;
 
         Ok(Response::new(HashKvResponse {
             header: Some(self.server.header(revision)),
             hash,
             compact_revision,
-            hash_revision: if requested == 0 { revision } else { requested },
+            hash_revision: if requested_revision == 0 { revision } else { requested_revision },
         }))
     }
 
@@ -161,21 +161,21 @@ impl Maintenance for Services {
         let runtime = tokio::runtime::Handle::current();
 
         self.ctx.tasks.spawn_blocking(move || {
-            let mut replaced = server.rebuild_pending.subscribe();
+            let mut rebuild_pending = server.rebuild_pending.subscribe();
             let _rebuild_guard = server.rebuild_lock.read();
-            let _held = server.backend.read_guard();
+            let _backend_guard = server.backend.read_guard();
 
             // The clone shares keys and values, so it is cheap and a slow client blocks no writer.
             let applied = server.applied.read().clone();
             let started = server.clock.monotonic();
             let mut sent_bytes = 0;
 
-            let sent = backup::write(&applied, &*server.backend, |part| {
-                sent_bytes += part.blob.len() as u64;
+            let sent = backup::write(&applied, &*server.backend, |chunk| {
+                sent_bytes += chunk.blob.len() as u64;
                 if is_too_slow(server.clock.monotonic().saturating_sub(started), sent_bytes) {
                     return Err(io::Error::other("the client is too slow"));
                 }
-                runtime.block_on(send_chunk(part, &sender, &mut replaced))
+                runtime.block_on(send_chunk(chunk, &sender, &mut rebuild_pending))
             });
 
             if let Err(error) = sent {
@@ -264,17 +264,17 @@ fn is_too_slow(elapsed: Duration, bytes: u64) -> bool {
 /// Sends a chunk to the client. Aborts on timeout, or if a snapshot from the leader is waiting to
 /// replace the backend.
 async fn send_chunk(
-    part: backup::BackupChunk,
+    chunk: backup::BackupChunk,
     sender: &Sender<backup::BackupChunk>,
-    replaced: &mut watch::Receiver<bool>,
+    rebuild_pending: &mut watch::Receiver<bool>,
 ) -> io::Result<()> {
     tokio::select! {
-        sent = tokio::time::timeout(CHUNK_TIMEOUT, sender.send(part)) => match sent {
+        sent = tokio::time::timeout(CHUNK_TIMEOUT, sender.send(chunk)) => match sent {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(io::Error::other("the client disconnected")),
             Err(_) => Err(io::Error::other("the client is too slow")),
         },
-        _ = replaced.wait_for(|replaced| *replaced) => {
+        _ = rebuild_pending.wait_for(|rebuild_pending| *rebuild_pending) => {
             Err(io::Error::other("a snapshot from the leader replaced the state"))
         }
     }
@@ -282,23 +282,23 @@ async fn send_chunk(
 
 /// Streams the chunks, ending with an error if the backup is incomplete.
 fn chunk_stream(
-    parts: Receiver<backup::BackupChunk>,
+    chunks: Receiver<backup::BackupChunk>,
 ) -> impl Stream<Item = Result<SnapshotResponse, Status>> + Send {
-    let all = (parts, true);
-    futures::stream::unfold(all, |(mut parts, more)| async move {
-        if !more {
+    let initial_state = (chunks, true);
+    futures::stream::unfold(initial_state, |(mut chunks, has_more)| async move {
+        if !has_more {
             return None;
         }
 
-        let Some(part) = parts.recv().await else {
+        let Some(chunk) = chunks.recv().await else {
             let message = "etcdserver: the snapshot stream was interrupted, retry the request";
-            return Some((Err(Status::unavailable(message)), (parts, false)));
+            return Some((Err(Status::unavailable(message)), (chunks, false)));
         };
 
-        let backup::BackupChunk { blob, remaining_bytes } = part;
+        let backup::BackupChunk { blob, remaining_bytes } = chunk;
         let version = VERSION.to_owned();
         let response = SnapshotResponse { header: None, remaining_bytes, blob, version };
-        Some((Ok(response), (parts, remaining_bytes > 0)))
+        Some((Ok(response), (chunks, remaining_bytes > 0)))
     })
 }
 
@@ -310,24 +310,26 @@ struct HistoryHash {
     compact_revision: i64,
 }
 
-/// Hashes the store up to `requested` (0 for the current revision). Returns the hash, the current
-/// revision and the compaction revision.
-async fn compute_hash(services: &Services, requested: i64) -> Result<HistoryHash, Status> {
+/// Hashes the history up to `requested_revision` (0 for the current revision).
+async fn compute_hash(services: &Services, requested_revision: i64) -> Result<HistoryHash, Status> {
     let state = services.server.applied.read().mvcc.clone();
     let revision = state.revision();
     let compacted = state.compacted();
 
-    if requested > revision {
+    if requested_revision > revision {
         return Err(mvcc_status(Error::FutureRevision));
     }
-    if requested > 0 && requested < compacted {
+    if requested_revision > 0 && requested_revision < compacted {
         return Err(mvcc_status(Error::Compacted));
     }
 
-    let at = if requested == 0 { revision } else { requested };
+    let hash_revision = if requested_revision == 0 { revision } else { requested_revision };
     let server = services.server.clone();
-    let hashed =
-        services.ctx.tasks.spawn_blocking(move || mvcc::hash(&state, &*server.backend, at)).await;
+    let hashed = services
+        .ctx
+        .tasks
+        .spawn_blocking(move || mvcc::hash(&state, &*server.backend, hash_revision))
+        .await;
     let hash = hashed.map_err(|error| Status::internal(error.to_string()))?.map_err(mvcc_status)?;
 
     Ok(HistoryHash { hash, revision, compact_revision: compacted })
@@ -339,7 +341,7 @@ mod tests {
 
     use super::*;
 
-    fn part(remaining_bytes: u64) -> backup::BackupChunk {
+    fn chunk(remaining_bytes: u64) -> backup::BackupChunk {
         backup::BackupChunk { blob: bytes::Bytes::from_static(b"x"), remaining_bytes }
     }
 
@@ -377,10 +379,10 @@ mod tests {
     async fn stalled_backup_does_not_block_snapshot_install() {
         let (sender, _unread) = tokio::sync::mpsc::channel(1);
         let replacing = watch::Sender::new(false);
-        let mut replaced = replacing.subscribe();
-        send_chunk(part(1), &sender, &mut replaced).await.unwrap();
+        let mut rebuild_pending = replacing.subscribe();
+        send_chunk(chunk(1), &sender, &mut rebuild_pending).await.unwrap();
 
-        let full = send_chunk(part(0), &sender, &mut replaced);
+        let full = send_chunk(chunk(0), &sender, &mut rebuild_pending);
         tokio::pin!(full);
         assert!(futures::poll!(&mut full).is_pending());
         replacing.send_replace(true);
@@ -390,12 +392,12 @@ mod tests {
     #[tokio::test]
     async fn incomplete_backup_ends_with_error() {
         for (last, complete) in [(0, true), (1, false)] {
-            let (sender, parts) = tokio::sync::mpsc::channel(2);
-            sender.send(part(2)).await.unwrap();
-            sender.send(part(last)).await.unwrap();
+            let (sender, chunks) = tokio::sync::mpsc::channel(2);
+            sender.send(chunk(2)).await.unwrap();
+            sender.send(chunk(last)).await.unwrap();
             drop(sender);
 
-            let responses: Vec<_> = chunk_stream(parts).collect().await;
+            let responses: Vec<_> = chunk_stream(chunks).collect().await;
             assert_eq!(responses.iter().all(Result::is_ok), complete, "{responses:?}");
         }
     }

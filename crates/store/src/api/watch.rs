@@ -100,7 +100,7 @@ impl WatchStream {
         let mut progress = tokio::time::interval_at(tokio::time::Instant::now() + period, period);
         let shutdown = self.services.ctx.shutdown.clone();
         let sink = self.sink.clone();
-        let mut open = true;
+        let mut requests_open = true;
 
         loop {
             self.collect_unsynced();
@@ -116,13 +116,13 @@ impl WatchStream {
                 biased;
                 () = shutdown.cancelled() => break,
                 () = sink.queue.closed() => break,
-                request = requests.next(), if open => match request {
+                request = requests.next(), if requests_open => match request {
                     Some(Ok(request)) => if let Err(error) = self.handle(request).await {
                         sink.close_with_error(error);
                         break;
                     },
                     Some(Err(_)) => break,
-                    None => open = false, // The client may half-close and keep receiving.
+                    None => requests_open = false, // The client may half-close and keep receiving.
                 },
                 () = sink.wake.notified() => {}
                 _ = progress.tick() => self.notify_idle_watchers(),
@@ -137,11 +137,12 @@ impl WatchStream {
         Some(self.services.server.header(revision))
     }
 
+    /// Marks the watchers that the registry evicted for falling behind as unsynced.
     fn collect_unsynced(&mut self) {
-        for (watch, next) in std::mem::take(&mut *self.sink.unsynced.lock()) {
+        for (watch, next_revision) in std::mem::take(&mut *self.sink.unsynced.lock()) {
             // The watcher may have been canceled in the meantime.
             if let Some(state) = self.watchers.get_mut(&watch.id) {
-                *state = WatcherState::Unsynced(Box::new(watch), next);
+                *state = WatcherState::Unsynced(Box::new(watch), next_revision);
             }
         }
     }
@@ -177,8 +178,8 @@ impl WatchStream {
         }
 
         let proposer = self.services.identify(&self.credentials).await?;
-        let first = Bytes::from_static(&[0]); // An empty key means the smallest key.
-        let key = if request.key.is_empty() { &first } else { &request.key };
+        let smallest_key = Bytes::from_static(&[0]); // An empty key means the smallest key.
+        let key = if request.key.is_empty() { &smallest_key } else { &request.key };
         Ok(server.applied.read().auth.authorize_read(&proposer, key, &request.range_end)?)
     }
 
@@ -188,6 +189,7 @@ impl WatchStream {
             return self.reject_create("mvcc: watcher range is empty");
         }
 
+        // ID 0 asks the server to choose an unused one.
         if watch.id == 0 {
             while self.watchers.contains_key(&self.next_id) {
                 self.next_id += 1;
@@ -211,10 +213,11 @@ impl WatchStream {
         };
         self.sink.send_unbounded(created);
 
-        let next = if watch.start_revision <= 0 { published + 1 } else { watch.start_revision };
-        let state = match registry.register(&watch, next, &self.sink) {
-            Some(ticket) => WatcherState::Synced(ticket),
-            None => WatcherState::Unsynced(Box::new(watch), next),
+        let next_revision =
+            if watch.start_revision <= 0 { published + 1 } else { watch.start_revision };
+        let state = match registry.register(&watch, next_revision, &self.sink) {
+            Some(handle) => WatcherState::Synced(handle),
+            None => WatcherState::Unsynced(Box::new(watch), next_revision),
         };
         self.watchers.insert(id, state);
     }
@@ -237,8 +240,8 @@ impl WatchStream {
         let server = &self.services.server;
         let mut registry = server.watchers.lock();
 
-        if let WatcherState::Synced(ticket) = state {
-            registry.unregister(ticket);
+        if let WatcherState::Synced(handle) = state {
+            registry.unregister(handle);
         }
 
         self.sink.send_unbounded(WatchResponse {
@@ -269,8 +272,8 @@ impl WatchStream {
     fn notify_idle_watchers(&self) {
         let mut registry = self.services.server.watchers.lock();
         for (id, state) in &self.watchers {
-            let WatcherState::Synced(ticket) = state else { continue };
-            if registry.take_idle(*ticket) {
+            let WatcherState::Synced(handle) = state else { continue };
+            if registry.take_idle(*handle) {
                 let header = self.header(registry.published());
                 self.sink.send_unbounded(WatchResponse {
                     header,
@@ -289,11 +292,11 @@ impl WatchStream {
                 return;
             }
 
-            let Some(WatcherState::Unsynced(watch, next)) = self.watchers.get(&id) else {
+            let Some(WatcherState::Unsynced(watch, next_revision)) = self.watchers.get(&id) else {
                 continue;
             };
 
-            let state = self.advance(watch, *next);
+            let state = self.advance(watch, *next_revision);
             match state {
                 Some(state) => drop(self.watchers.insert(id, state)),
                 None => drop(self.watchers.remove(&id)),
@@ -303,31 +306,34 @@ impl WatchStream {
 
     /// Replays one chunk of history and returns the watcher's new state. Cancels it and returns
     /// `None` if the history is compacted or unreadable.
-    fn advance(&self, watch: &WatchSpec, next: i64) -> Option<WatcherState> {
+    fn advance(&self, watch: &WatchSpec, next_revision: i64) -> Option<WatcherState> {
         let server = &self.services.server;
 
         // Applied revisions can be ahead of published ones. Those arrive later as live events.
         let published = server.watchers.lock().published();
-        let (history, reached) = match server.history(next, CHUNK_BYTES, watch.prev_kv) {
-            Ok(found) => found,
-            Err(failure) => {
-                let (compact_revision, reason) = match failure {
-                    HistoryError::Compacted(revision) => (revision, crate::mvcc::Error::Compacted),
-                    HistoryError::Backend(error) => (0, error),
-                };
+        let (history, resume_revision) =
+            match server.history(next_revision, CHUNK_BYTES, watch.prev_kv) {
+                Ok(chunk) => chunk,
+                Err(failure) => {
+                    let (compact_revision, reason) = match failure {
+                        HistoryError::Compacted(revision) => {
+                            (revision, crate::mvcc::Error::Compacted)
+                        }
+                        HistoryError::Backend(error) => (0, error),
+                    };
 
-                self.sink.send_unbounded(WatchResponse {
-                    header: self.header(published),
-                    watch_id: watch.id,
-                    canceled: true,
-                    compact_revision,
-                    cancel_reason: reason.to_string(),
-                    ..Default::default()
-                });
+                    self.sink.send_unbounded(WatchResponse {
+                        header: self.header(published),
+                        watch_id: watch.id,
+                        canceled: true,
+                        compact_revision,
+                        cancel_reason: reason.to_string(),
+                        ..Default::default()
+                    });
 
-                return None;
-            }
-        };
+                    return None;
+                }
+            };
 
         let published_changes = history.iter().take_while(|changes| changes.main <= published);
         let events: Vec<Event> = published_changes
@@ -337,7 +343,7 @@ impl WatchStream {
             .map(|event| watch.project_event(event))
             .collect();
 
-        let next = reached.min(published + 1).max(next);
+        let next_revision = resume_revision.min(published + 1).max(next_revision);
         if !events.is_empty() {
             let header = server.header(published);
             for response in watch.responses(header, events) {
@@ -345,18 +351,18 @@ impl WatchStream {
             }
         }
 
-        let ticket = server.watchers.lock().register(watch, next, &self.sink);
-        Some(match ticket {
-            Some(ticket) => WatcherState::Synced(ticket),
-            None => WatcherState::Unsynced(Box::new(watch.clone()), next),
+        let handle = server.watchers.lock().register(watch, next_revision, &self.sink);
+        Some(match handle {
+            Some(handle) => WatcherState::Synced(handle),
+            None => WatcherState::Unsynced(Box::new(watch.clone()), next_revision),
         })
     }
 
     fn unregister_all(&mut self) {
         let mut registry = self.services.server.watchers.lock();
         for state in std::mem::take(&mut self.watchers).into_values() {
-            if let WatcherState::Synced(ticket) = state {
-                registry.unregister(ticket);
+            if let WatcherState::Synced(handle) = state {
+                registry.unregister(handle);
             }
         }
     }

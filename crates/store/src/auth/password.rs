@@ -24,11 +24,12 @@ pub fn hash(password: &str, salt: [u8; SALT_BYTES]) -> String {
 #[must_use]
 pub fn matches(password: &str, stored: &str) -> bool {
     let mut parts = stored.split(':');
-    let kind = parts.next();
+    let algorithm = parts.next();
     let rounds = parts.next().and_then(|n| n.parse().ok());
     let salt = parts.next().and_then(unhex);
     let hash = parts.next().and_then(unhex);
-    let (Some("pbkdf2-sha512"), Some(rounds), Some(salt), Some(hash)) = (kind, rounds, salt, hash)
+    let (Some("pbkdf2-sha512"), Some(rounds), Some(salt), Some(hash)) =
+        (algorithm, rounds, salt, hash)
     else {
         return false;
     };

@@ -39,7 +39,7 @@ fn add_role(auth: &mut AuthStore, name: &str, permissions: &[(Type, &'static str
 
 /// Builds a store in which `ann` can read and write `a` to `c` through two roles, read from `x`
 /// onwards, and write `k`.
-fn sample() -> AuthStore {
+fn sample_store() -> AuthStore {
     let mut auth = AuthStore::default();
     add_role(&mut auth, "left", &[(Type::Readwrite, "a", "b"), (Type::Write, "k", "")]);
     add_role(&mut auth, "right", &[(Type::Readwrite, "b", "c"), (Type::Read, "x", "\0")]);
@@ -60,9 +60,10 @@ fn put(key: &'static str) -> PutRequest {
 
 #[test]
 fn permissions_are_merged_across_roles() {
-    let auth = sample();
+    let auth = sample_store();
     let ann = as_user(&auth, "ann");
-    for (key, end, allowed) in [
+    // Columns: key, range end, whether `ann` may read the range.
+    for (key, range_end, allowed) in [
         ("a", "", true),
         ("a", "b", true),
         ("a", "c", true),
@@ -76,8 +77,8 @@ fn permissions_are_merged_across_roles() {
         ("y", "z", true),
         ("a", "\0", false),
     ] {
-        let read = auth.authorize_read(&ann, &key.into(), &end.into());
-        assert_eq!(read.is_ok(), allowed, "{key:?} to {end:?}: {read:?}");
+        let read = auth.authorize_read(&ann, &key.into(), &range_end.into());
+        assert_eq!(read.is_ok(), allowed, "{key:?} to {range_end:?}: {read:?}");
     }
 
     assert_eq!(auth.authorize_read(&as_user(&auth, "root"), &"a".into(), &"\0".into()), Ok(()));
@@ -94,39 +95,40 @@ fn permissions_are_merged_across_roles() {
 
 #[test]
 fn prev_kv_and_leased_keys_require_permission() {
-    let auth = sample();
+    let auth = sample_store();
     let ann = as_user(&auth, "ann");
     let mut leases = Leases::default();
     leases.grant(7, 10).unwrap();
     leases.attach(&"secret".into(), 0, 7);
 
-    let allow = |op: Op| auth.authorize(&ann, &op, &leases);
-    assert_eq!(allow(Op::Put(put("k"))), Ok(()));
+    let authorize = |op: Op| auth.authorize(&ann, &op, &leases);
+    assert_eq!(authorize(Op::Put(put("k"))), Ok(()));
 
-    let shown = PutRequest { prev_kv: true, ..put("k") };
-    assert_eq!(allow(Op::Put(shown.clone())), Err(AuthError::Denied));
+    let with_prev_kv = PutRequest { prev_kv: true, ..put("k") };
+    assert_eq!(authorize(Op::Put(with_prev_kv.clone())), Err(AuthError::Denied));
 
     let leased = PutRequest { lease: 7, ..put("k") };
-    assert_eq!(allow(Op::Put(leased.clone())), Err(AuthError::Denied));
+    assert_eq!(authorize(Op::Put(leased.clone())), Err(AuthError::Denied));
 
-    for hidden in [shown, leased, put("z")] {
+    // A forbidden put is rejected even in the failure branch of a nested transaction.
+    for forbidden in [with_prev_kv, leased, put("z")] {
         let op = |request| RequestOp { request: Some(request) };
         let inner =
-            TxnRequest { failure: vec![op(Request::RequestPut(hidden))], ..Default::default() };
+            TxnRequest { failure: vec![op(Request::RequestPut(forbidden))], ..Default::default() };
         let outer =
             TxnRequest { success: vec![op(Request::RequestTxn(inner))], ..Default::default() };
-        assert_eq!(allow(Op::Txn(outer)), Err(AuthError::Denied));
+        assert_eq!(authorize(Op::Txn(outer)), Err(AuthError::Denied));
     }
 
-    let end = wire::etcdserverpb::LeaseRevokeRequest { id: 7 };
-    assert_eq!(allow(Op::Revoke(end)), Err(AuthError::Denied));
-    assert_eq!(auth.authorize(&Proposer::Store, &Op::Revoke(end), &leases), Ok(()));
-    assert_eq!(allow(Op::Compact(Default::default())), Err(AuthError::Denied));
+    let revoke = wire::etcdserverpb::LeaseRevokeRequest { id: 7 };
+    assert_eq!(authorize(Op::Revoke(revoke)), Err(AuthError::Denied));
+    assert_eq!(auth.authorize(&Proposer::Store, &Op::Revoke(revoke), &leases), Ok(()));
+    assert_eq!(authorize(Op::Compact(Default::default())), Err(AuthError::Denied));
 }
 
 #[test]
 fn stale_auth_revision_is_rejected() {
-    let mut auth = sample();
+    let mut auth = sample_store();
     let ann = as_user(&auth, "ann");
     add_user(&mut auth, "bob", &[]);
 
@@ -140,8 +142,8 @@ fn stale_auth_revision_is_rejected() {
     );
 
     let session = Session { revision: auth.revision(), ..session };
-    let begun = TokenEffect::Issue("ann".into(), "s".into());
-    assert_eq!(apply_op(&mut auth, AuthOp::Authenticate(session)), Ok(begun));
+    let issued = TokenEffect::Issue("ann".into(), "s".into());
+    assert_eq!(apply_op(&mut auth, AuthOp::Authenticate(session)), Ok(issued));
 
     assert_eq!(
         apply_op(&mut auth, AuthOp::Disable(AuthDisableRequest {})),
@@ -159,7 +161,7 @@ fn auth_protects_root_while_enabled() {
     add_user(&mut auth, "root", &[]);
     assert_eq!(apply_op(&mut auth, enable), Err(AuthError::NoRootRole));
 
-    let mut auth = sample();
+    let mut auth = sample_store();
     let before = auth.revision();
     let name = ROOT.to_owned();
     let role = ROOT.to_owned();
@@ -173,8 +175,8 @@ fn auth_protects_root_while_enabled() {
     }
 
     assert_eq!(auth.revision(), before);
-    let left = AuthRoleDeleteRequest { role: "left".into() };
-    apply_op(&mut auth, AuthOp::RoleDelete(left)).unwrap();
+    let delete_role = AuthRoleDeleteRequest { role: "left".into() };
+    apply_op(&mut auth, AuthOp::RoleDelete(delete_role)).unwrap();
     assert_eq!(auth.users["ann"].roles, ["right"]);
     assert_eq!(auth.revision(), before + 1);
     assert_eq!(AuthStore::decode(auth.encode_to_vec().as_slice()), Ok(auth));

@@ -78,12 +78,12 @@ type SourceChannel = InterceptedService<Channel, TokenInterceptor>;
 /// The parsed command line.
 #[derive(Debug, Default, PartialEq)]
 struct ImportArgs {
-    from: Vec<String>,
-    files: TlsPaths,
+    source_urls: Vec<String>,
+    tls_files: TlsPaths,
     user: String,
     password_file: String,
     without_passwords: bool,
-    raise: Option<i64>,
+    revision_bump: Option<i64>,
     settings: Vec<String>,
 }
 
@@ -112,12 +112,12 @@ pub fn run(args: &[String]) -> anyhow::Result<()> {
     snapshot::prepare_data_dir(dir)?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let (mark, applied) = runtime.block_on(read_source(&args))?;
+    let (source_id, applied) = runtime.block_on(read_source(&args))?;
     let revision = snapshot::create_store(
         &config,
-        mark,
+        source_id,
         applied,
-        args.raise.unwrap_or(DEFAULT_REVISION_BUMP),
+        args.revision_bump.unwrap_or(DEFAULT_REVISION_BUMP),
     )?;
     println!("imported to {} at revision {revision}", dir.display());
 
@@ -128,47 +128,51 @@ fn parse(args: &[String]) -> anyhow::Result<ImportArgs> {
     let mut parsed = ImportArgs::default();
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
-        let (flag, inline) =
+        let (flag, inline_value) =
             arg.split_once('=').map_or((arg.as_str(), None), |(f, v)| (f, Some(v)));
         let mut value = || {
-            let next = inline.map(str::to_owned).or_else(|| rest.next().cloned());
+            let next = inline_value.map(str::to_owned).or_else(|| rest.next().cloned());
             next.with_context(|| format!("{flag} needs a value"))
         };
 
         match flag {
-            "--from" => parsed.from = bootstrap::parse_urls(&value()?).context("--from")?,
-            "--cacert" => parsed.files.ca = value()?,
-            "--cert" => parsed.files.cert = value()?,
-            "--key" => parsed.files.key = value()?,
+            "--from" => parsed.source_urls = bootstrap::parse_urls(&value()?).context("--from")?,
+            "--cacert" => parsed.tls_files.ca = value()?,
+            "--cert" => parsed.tls_files.cert = value()?,
+            "--key" => parsed.tls_files.key = value()?,
             "--user" => parsed.user = value()?,
             "--password-file" => parsed.password_file = value()?,
             "--without-passwords" => parsed.without_passwords = true,
             "--raise" => {
                 let bump = value()?;
                 let bump = bump.parse().ok().filter(|bump: &i64| *bump >= 1);
-                parsed.raise = Some(bump.context("--raise must be an integer of at least 1")?);
+                parsed.revision_bump =
+                    Some(bump.context("--raise must be an integer of at least 1")?);
             }
             "--config" | "--set" => parsed.settings.extend([flag.to_owned(), value()?]),
             _ => bail!("{HELP}"),
         }
     }
 
-    ensure!(!parsed.from.is_empty(), "{HELP}");
+    ensure!(!parsed.source_urls.is_empty(), "{HELP}");
     ensure!(
         parsed.user.is_empty() == parsed.password_file.is_empty(),
         "--user and --password-file go together"
     );
 
-    let secure = parsed.from.iter().any(|url| url.starts_with("https://"));
-    ensure!(!secure || !parsed.files.ca.is_empty(), "--from has https, so --cacert is needed");
+    let uses_tls = parsed.source_urls.iter().any(|url| url.starts_with("https://"));
+    ensure!(
+        !uses_tls || !parsed.tls_files.ca.is_empty(),
+        "--from has https, so --cacert is needed"
+    );
     Ok(parsed)
 }
 
 /// Reads all keys, leases, users and roles from the source.
 async fn read_source(args: &ImportArgs) -> anyhow::Result<(EntryId, StateMachine)> {
-    let TlsPaths { ca, cert, key } = &args.files;
-    let files = TlsFiles { ca: ca.clone(), cert: cert.clone(), key: key.clone() };
-    let channel = connect_any(&args.from, files.client()?.as_ref()).await?;
+    let TlsPaths { ca, cert, key } = &args.tls_files;
+    let tls_files = TlsFiles { ca: ca.clone(), cert: cert.clone(), key: key.clone() };
+    let channel = connect_any(&args.source_urls, tls_files.client()?.as_ref()).await?;
 
     let password = match args.password_file.as_str() {
         "" => String::new(),
@@ -176,7 +180,7 @@ async fn read_source(args: &ImportArgs) -> anyhow::Result<(EntryId, StateMachine
     };
 
     let login = Login { name: &args.user, password: password.trim_end_matches(['\r', '\n']) };
-    let (source, enabled) = login.log_in(channel).await?;
+    let (source, auth_enabled) = login.log_in(channel).await?;
     let mut keys = KeySnapshot::default();
     keys.read(&source).await?;
 
@@ -184,24 +188,24 @@ async fn read_source(args: &ImportArgs) -> anyhow::Result<(EntryId, StateMachine
     let count = keys.records.len();
     eprintln!("{count} keys and {} leases at revision {}", leases.len(), keys.revision);
 
-    let auth = read_auth(&source, &login, enabled, args.without_passwords).await?;
-    let summary =
+    let auth = read_auth(&source, &login, auth_enabled, args.without_passwords).await?;
+    let metadata =
         MvccMetadata { revision: keys.revision, compacted: -1, leases, alarms: Vec::new() };
-    let mut mvcc = MvccStore::from_metadata(&summary);
+    let mut mvcc = MvccStore::from_metadata(&metadata);
     keys.records.sort_unstable_by_key(|kv| kv.mod_revision);
 
-    let mut at = Revision { main: 0, sub: 0 };
+    let mut last_revision = Revision { main: 0, sub: 0 };
     for kv in keys.records {
         // The order within a transaction is not exposed, but neither is the history that would
         // reveal it.
-        let sub = if kv.mod_revision == at.main { at.sub + 1 } else { 0 };
-        at = Revision { main: kv.mod_revision, sub };
+        let sub = if kv.mod_revision == last_revision.main { last_revision.sub + 1 } else { 0 };
+        last_revision = Revision { main: kv.mod_revision, sub };
 
         let put = Event { r#type: EventType::Put.into(), kv: Some(kv), prev_kv: None };
-        mvcc.load(at, &put);
+        mvcc.load(last_revision, &put);
     }
 
-    Ok((keys.mark, StateMachine { mvcc, auth, ..StateMachine::default() }))
+    Ok((keys.source_id, StateMachine { mvcc, auth, ..StateMachine::default() }))
 }
 
 /// Connects to the first reachable member.
@@ -260,7 +264,7 @@ impl Login<'_> {
         let password = self.password.to_owned();
         let mut client = AuthClient::new(channel.clone());
 
-        let (token, enabled) =
+        let (token, auth_enabled) =
             match client.authenticate(AuthenticateRequest { name, password }).await {
                 Ok(response) => (Some(response.into_inner().token.parse()?), true),
                 Err(status) if status.message() == AUTH_NOT_ENABLED => (None, false),
@@ -268,7 +272,7 @@ impl Login<'_> {
                 Err(_) if self.name.is_empty() => (None, true),
                 Err(status) => bail!("log in as {}: {}", self.name, describe_status(&status)),
             };
-        Ok((InterceptedService::new(channel, TokenInterceptor(token)), enabled))
+        Ok((InterceptedService::new(channel, TokenInterceptor(token)), auth_enabled))
     }
 }
 
@@ -276,7 +280,9 @@ impl Login<'_> {
 #[derive(Default)]
 struct KeySnapshot {
     revision: i64,
-    mark: EntryId,
+    /// The source's cluster ID (in `index`) and Raft term, from which the new cluster ID is
+    /// derived.
+    source_id: EntryId,
     records: Vec<KeyValue>,
     leases: BTreeSet<i64>,
 }
@@ -284,14 +290,14 @@ struct KeySnapshot {
 impl KeySnapshot {
     async fn read(&mut self, source: &SourceChannel) -> anyhow::Result<()> {
         let mut client = KvClient::new(source.clone()).max_decoding_message_size(PAGE_BYTES_MAX);
-        let mut from = Bytes::from_static(&[0]);
+        let mut start_key = Bytes::from_static(&[0]);
         let mut limit = FIRST_PAGE_KEYS;
         let mut total = 0;
-        let mut reported = 0;
+        let mut progress_steps = 0;
 
         loop {
             let request = RangeRequest {
-                key: from.clone(),
+                key: start_key.clone(),
                 range_end: Bytes::from_static(&[0]),
                 limit,
                 revision: self.revision,
@@ -312,19 +318,20 @@ impl KeySnapshot {
             if self.revision == 0 {
                 let header = header.context("response has no header")?;
                 self.revision = header.revision;
-                self.mark = EntryId { index: header.cluster_id, term: header.raft_term };
+                self.source_id = EntryId { index: header.cluster_id, term: header.raft_term };
                 total = count;
             }
             limit = next_limit(&kvs).min(limit * PAGE_RESIZE_FACTOR);
             self.add_page(kvs);
             let fetched = self.records.len();
-            if fetched / PROGRESS_INTERVAL_KEYS > reported {
-                reported = fetched / PROGRESS_INTERVAL_KEYS;
+            if fetched / PROGRESS_INTERVAL_KEYS > progress_steps {
+                progress_steps = fetched / PROGRESS_INTERVAL_KEYS;
                 eprintln!("{fetched} of {total} keys");
             }
             let last = self.records.last().filter(|_| more);
             let Some(last) = last else { break };
-            from = Bytes::from([last.key.as_ref(), &[0]].concat());
+            // Continue with the smallest key after the last one.
+            start_key = Bytes::from([last.key.as_ref(), &[0]].concat());
         }
 
         let fetched = i64::try_from(self.records.len())?;
@@ -410,41 +417,46 @@ async fn read_leases(
 async fn read_auth(
     source: &SourceChannel,
     login: &Login<'_>,
-    enabled: bool,
+    auth_enabled: bool,
     without_passwords: bool,
 ) -> anyhow::Result<AuthStore> {
-    let failed =
+    let to_error =
         |status: Status| anyhow::anyhow!("read users and roles: {}", describe_status(&status));
     let mut client = AuthClient::new(source.clone());
     let mut auth = AuthStore::default();
-    let mut change = |op: AuthOp| auth.apply(&AuthChange { op: Some(op) }).map(drop);
-    let roles = client.role_list(AuthRoleListRequest {}).await.map_err(failed)?.into_inner().roles;
+    let mut apply_change = |op: AuthOp| auth.apply(&AuthChange { op: Some(op) }).map(drop);
+    let roles =
+        client.role_list(AuthRoleListRequest {}).await.map_err(to_error)?.into_inner().roles;
 
     for name in roles {
         let request = AuthRoleGetRequest { role: name.clone() };
-        let role = client.role_get(request).await.map_err(failed)?.into_inner();
-        change(AuthOp::RoleAdd(AuthRoleAddRequest { name: name.clone() }))?;
+        let role = client.role_get(request).await.map_err(to_error)?.into_inner();
+        apply_change(AuthOp::RoleAdd(AuthRoleAddRequest { name: name.clone() }))?;
 
         for perm in role.perm {
             let grant = AuthRoleGrantPermissionRequest { name: name.clone(), perm: Some(perm) };
-            change(AuthOp::RoleGrant(grant)).with_context(|| format!("role {name}"))?;
+            apply_change(AuthOp::RoleGrant(grant)).with_context(|| format!("role {name}"))?;
         }
     }
 
-    let users = client.user_list(AuthUserListRequest {}).await.map_err(failed)?.into_inner().users;
-    let others: Vec<&str> =
-        users.iter().map(String::as_str).filter(|name| !enabled || *name != login.name).collect();
+    let users =
+        client.user_list(AuthUserListRequest {}).await.map_err(to_error)?.into_inner().users;
+    let users_without_password: Vec<&str> = users
+        .iter()
+        .map(String::as_str)
+        .filter(|name| !auth_enabled || *name != login.name)
+        .collect();
 
     ensure!(
-        others.is_empty() || without_passwords,
+        users_without_password.is_empty() || without_passwords,
         "passwords cannot be read, so these users need new ones: {}; pass \
              --without-passwords to continue",
-        others.join(", ")
+        users_without_password.join(", ")
     );
 
     let mut root_can_log_in = false;
     for name in &users {
-        let has_password = enabled && *name == login.name;
+        let has_password = auth_enabled && *name == login.name;
         let hashed_password = if has_password {
             let salt: [u8; SALT_BYTES] = rand::random();
             password::hash(login.password, salt)
@@ -452,30 +464,30 @@ async fn read_auth(
             String::new()
         };
 
-        let new = AuthUserAddRequest {
+        let add_request = AuthUserAddRequest {
             name: name.clone(),
             hashed_password,
             ..AuthUserAddRequest::default()
         };
-        change(AuthOp::UserAdd(new))?;
+        apply_change(AuthOp::UserAdd(add_request))?;
 
         let request = AuthUserGetRequest { name: name.clone() };
-        let user = client.user_get(request).await.map_err(failed)?.into_inner();
+        let user = client.user_get(request).await.map_err(to_error)?.into_inner();
         for role in user.roles {
             root_can_log_in |= has_password && role == ROOT;
             let grant = AuthUserGrantRoleRequest { user: name.clone(), role };
-            change(AuthOp::UserGrant(grant)).with_context(|| format!("user {name}"))?;
+            apply_change(AuthOp::UserGrant(grant)).with_context(|| format!("user {name}"))?;
         }
     }
 
-    if enabled {
+    if auth_enabled {
         ensure!(
             root_can_log_in,
             "the source has authentication enabled: pass --user and --password-file for a \
                  user with the role root, so that passwords can be set in the new store"
         );
 
-        change(AuthOp::Enable(AuthEnableRequest {})).context("authentication")?;
+        apply_change(AuthOp::Enable(AuthEnableRequest {})).context("authentication")?;
     }
 
     Ok(auth)
@@ -493,8 +505,11 @@ mod tests {
     #[test]
     fn import_args_are_validated() {
         let found = parse_line("--from=http://h:1,http://g:2/ --raise 7 --set a=b=c").unwrap();
-        assert_eq!(found.from, ["http://g:2", "http://h:1"]);
-        assert_eq!((found.raise, found.settings), (Some(7), vec!["--set".into(), "a=b=c".into()]));
+        assert_eq!(found.source_urls, ["http://g:2", "http://h:1"]);
+        assert_eq!(
+            (found.revision_bump, found.settings),
+            (Some(7), vec!["--set".into(), "a=b=c".into()])
+        );
 
         for (text, expected) in [
             ("", HELP),

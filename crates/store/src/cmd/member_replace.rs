@@ -39,10 +39,11 @@ const HELP: &str = "usage: ironclad-store member replace OLD_ID --peer-urls URL[
 /// # Errors
 /// Fails if the arguments are invalid or the replacement fails.
 pub fn run(args: &[String]) -> anyhow::Result<()> {
-    let [verb, old, rest @ ..] = args else { bail!("{HELP}") };
+    let [verb, old_id, rest @ ..] = args else { bail!("{HELP}") };
     ensure!(verb == "replace", "{HELP}");
 
-    let old = u64::from_str_radix(old, 16).with_context(|| format!("member id {old:?}"))?;
+    let old_id =
+        u64::from_str_radix(old_id, 16).with_context(|| format!("member id {old_id:?}"))?;
     let mut urls = Vec::new();
     let mut endpoints = Vec::new();
     let mut settings = Vec::new();
@@ -68,15 +69,16 @@ pub fn run(args: &[String]) -> anyhow::Result<()> {
 
     let config = load::<Config>("store", &parse_args(settings)?)?.daemon;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime
-        .block_on(async { replace(&ClusterEndpoints::new(&config, endpoints)?, old, &urls).await })
+    runtime.block_on(async {
+        replace(&ClusterEndpoints::new(&config, endpoints)?, old_id, &urls).await
+    })
 }
 
-async fn replace(cluster: &ClusterEndpoints, old: u64, urls: &[String]) -> anyhow::Result<()> {
-    let mut reported = false;
+async fn replace(cluster: &ClusterEndpoints, old_id: u64, urls: &[String]) -> anyhow::Result<()> {
+    let mut wait_reported = false;
     let mut failures = 0;
     loop {
-        match cluster.advance(old, urls).await {
+        match cluster.advance(old_id, urls).await {
             Ok(ReplaceProgress::Done) => break,
             Ok(ReplaceProgress::Added(id)) => {
                 println!(
@@ -86,10 +88,10 @@ async fn replace(cluster: &ClusterEndpoints, old: u64, urls: &[String]) -> anyho
                 failures = 0;
             }
             Ok(ReplaceProgress::Waiting(reason)) => {
-                if !reported {
+                if !wait_reported {
                     println!("waiting: {reason}");
                 }
-                (reported, failures) = (true, 0);
+                (wait_reported, failures) = (true, 0);
             }
             // Replacing the leader causes an election, and its last response may be lost.
             Err(status) if is_transient(&status) && failures < TRANSIENT_FAILURES_MAX => {
@@ -101,7 +103,7 @@ async fn replace(cluster: &ClusterEndpoints, old: u64, urls: &[String]) -> anyho
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
-    println!("member {old:x} was removed; its host can be shut down");
+    println!("member {old_id:x} was removed; its host can be shut down");
     Ok(())
 }
 
@@ -127,16 +129,16 @@ enum ReplaceStep {
 }
 
 /// Derives the next step from the current member list.
-fn next_step(members: &[Member], old: u64, urls: &[String]) -> ReplaceStep {
+fn next_step(members: &[Member], old_id: u64, urls: &[String]) -> ReplaceStep {
     let new = members.iter().find(|member| member.peer_ur_ls == urls);
-    let is_old = members.iter().any(|member| member.id == old);
+    let old_is_member = members.iter().any(|member| member.id == old_id);
     match new {
-        Some(new) if new.id == old => ReplaceStep::Reject(MemberError::AddressExists),
-        Some(new) if new.is_learner && is_old => ReplaceStep::Swap(new.id),
+        Some(new) if new.id == old_id => ReplaceStep::Reject(MemberError::AddressExists),
+        Some(new) if new.is_learner && old_is_member => ReplaceStep::Swap(new.id),
         // The change is committed, and the leader will remove the old member.
-        Some(_) if is_old => ReplaceStep::Wait,
+        Some(_) if old_is_member => ReplaceStep::Wait,
         Some(new) if !new.is_learner => ReplaceStep::Done,
-        None if is_old => ReplaceStep::Add,
+        None if old_is_member => ReplaceStep::Add,
         _ => ReplaceStep::Reject(MemberError::NotFound),
     }
 }
@@ -159,9 +161,9 @@ impl ClusterEndpoints {
     }
 
     /// Performs the next step, if it is possible now.
-    async fn advance(&self, old: u64, urls: &[String]) -> Result<ReplaceProgress, Status> {
+    async fn advance(&self, old_id: u64, urls: &[String]) -> Result<ReplaceProgress, Status> {
         let members = self.members().await?;
-        let steps = match next_step(&members, old, urls) {
+        let steps = match next_step(&members, old_id, urls) {
             ReplaceStep::Done => return Ok(ReplaceProgress::Done),
             ReplaceStep::Wait => {
                 return Ok(ReplaceProgress::Waiting("the old member is being removed".to_owned()));
@@ -170,17 +172,17 @@ impl ClusterEndpoints {
             ReplaceStep::Add => {
                 vec![Step::Add(NewMember { peer_urls: urls.to_vec(), is_learner: true })]
             }
-            ReplaceStep::Swap(new) => vec![Step::Promote(new), Step::Remove(old)],
+            ReplaceStep::Swap(new) => vec![Step::Promote(new), Step::Remove(old_id)],
         };
 
         let steps = steps.into_iter().map(|step| ChangeStep { step: Some(step) }).collect();
         let request = ChangeRequest { steps };
-        let changed = self.call_any(async |channel| {
+        let change_call = self.call_any(async |channel| {
             let mut client = MembersClient::new(channel);
             client.change(request.clone()).await
         });
 
-        match changed.await {
+        match change_call.await {
             Ok(response) => Ok(match response.added.first() {
                 Some(id) => ReplaceProgress::Added(*id),
                 None => ReplaceProgress::Waiting("the old member is being removed".to_owned()),
@@ -193,10 +195,10 @@ impl ClusterEndpoints {
     }
 
     async fn members(&self) -> Result<Vec<Member>, Status> {
-        let listed = self.call_any(async |channel| {
+        let list_call = self.call_any(async |channel| {
             ClusterClient::new(channel).member_list(MemberListRequest { linearizable: true }).await
         });
-        Ok(listed.await?.members)
+        Ok(list_call.await?.members)
     }
 
     /// Tries the call on each endpoint until one is reachable.
@@ -204,17 +206,17 @@ impl ClusterEndpoints {
         &self,
         call: impl AsyncFn(Channel) -> Result<tonic::Response<T>, Status>,
     ) -> Result<T, Status> {
-        let mut last = Status::unavailable("no endpoints");
+        let mut last_error = Status::unavailable("no endpoints");
         for channel in &self.channels {
             let result = tokio::time::timeout(REQUEST_TIMEOUT, call(channel.clone())).await;
             match result.map_err(|_| Status::deadline_exceeded("request timed out")) {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
-                Ok(Err(status)) | Err(status) if is_transient(&status) => last = status,
+                Ok(Err(status)) | Err(status) if is_transient(&status) => last_error = status,
                 Ok(Err(status)) | Err(status) => return Err(status),
             }
         }
 
-        Err(last)
+        Err(last_error)
     }
 }
 

@@ -146,10 +146,10 @@ fn status(file: &Path, args: &[String]) -> anyhow::Result<()> {
 
 fn restore(file: &Path, config: &Config, bump: i64) -> anyhow::Result<()> {
     let dir = Path::new(&config.data_dir);
-    let old = backup::read(file).with_context(|| file.display().to_string())?;
+    let backup_state = backup::read(file).with_context(|| file.display().to_string())?;
     prepare_data_dir(dir)?;
 
-    let revision = create_store(config, old.entry_id, old, bump)?;
+    let revision = create_store(config, backup_state.entry_id, backup_state, bump)?;
     println!("restored {} at revision {revision}", dir.display());
     Ok(())
 }
@@ -157,19 +157,19 @@ fn restore(file: &Path, config: &Config, bump: i64) -> anyhow::Result<()> {
 /// Claims a directory that is empty or left over from an interrupted attempt. No member starts in
 /// it until `create_store` finishes.
 pub(crate) fn prepare_data_dir(dir: &Path) -> anyhow::Result<()> {
-    let incomplete = dir.join(join::INCOMPLETE);
-    let found = SystemDisk.list(dir)?;
+    let incomplete_marker = dir.join(join::INCOMPLETE_MARKER);
+    let existing_paths = SystemDisk.list(dir)?;
     ensure!(
-        found.is_empty() || found.contains(&incomplete),
+        existing_paths.is_empty() || existing_paths.contains(&incomplete_marker),
         "{} is not empty: a new store needs a directory of its own",
         dir.display()
     );
 
     SystemDisk.create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    SystemDisk.create(&incomplete)?.sync()?;
+    SystemDisk.create(&incomplete_marker)?.sync()?;
     SystemDisk.sync_dir(dir)?;
 
-    for path in found.into_iter().filter(|path| *path != incomplete) {
+    for path in existing_paths.into_iter().filter(|path| *path != incomplete_marker) {
         let path = path.as_path();
         if path.is_dir() { std::fs::remove_dir_all(path)? } else { SystemDisk.remove(path)? }
     }
@@ -187,11 +187,11 @@ pub(crate) fn create_store(
 ) -> anyhow::Result<i64> {
     let dir = Path::new(&config.data_dir);
     let members = join::init_restored_member(config, source, state.mvcc.revision())?;
-    let mut new = StateMachine { members, entry_id: EntryId { index: 1, term: 1 }, ..state };
-    new.mvcc.bump_revision(bump);
-    snapshot::save(&SystemDisk, &dir.join("snapshots"), &new, &())?;
-    SystemDisk.remove(&dir.join(join::INCOMPLETE))?;
+    let mut new_state = StateMachine { members, entry_id: EntryId { index: 1, term: 1 }, ..state };
+    new_state.mvcc.bump_revision(bump);
+    snapshot::save(&SystemDisk, &dir.join("snapshots"), &new_state, &())?;
+    SystemDisk.remove(&dir.join(join::INCOMPLETE_MARKER))?;
     SystemDisk.sync_dir(dir)?;
 
-    Ok(new.mvcc.revision())
+    Ok(new_state.mvcc.revision())
 }

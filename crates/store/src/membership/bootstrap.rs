@@ -35,18 +35,18 @@ pub enum MemberListError {
 /// Fails if the list is malformed or contains a duplicate URL.
 pub fn parse(list: &str) -> Result<Vec<InitialMember>, MemberListError> {
     let mut members: Vec<InitialMember> = Vec::new();
-    let mut seen = BTreeSet::new();
+    let mut seen_urls = BTreeSet::new();
     for pair in list.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
         let (name, url) =
             pair.split_once('=').ok_or_else(|| MemberListError::InvalidPair(pair.to_owned()))?;
         let url = check_url(url)?;
 
-        if !seen.insert(url.clone()) {
+        if !seen_urls.insert(url.clone()) {
             return Err(MemberListError::DuplicateUrl(url));
         }
 
-        match members.iter_mut().find(|known| known.name == name) {
-            Some(known) => known.urls.push(url),
+        match members.iter_mut().find(|member| member.name == name) {
+            Some(member) => member.urls.push(url),
             None => members.push(InitialMember { name: name.to_owned(), urls: vec![url] }),
         }
     }
@@ -120,14 +120,14 @@ mod tests {
 
     #[test]
     fn member_list_errors_name_the_invalid_item() {
-        let named = |name: &str, urls: &[&str]| InitialMember {
+        let member = |name: &str, urls: &[&str]| InitialMember {
             name: name.to_owned(),
             urls: urls.iter().map(|url| (*url).to_owned()).collect(),
         };
 
         assert_eq!(
             parse("a=http://h:2,b=https://[::1]:3/, a=http://h:1").unwrap(),
-            [named("a", &["http://h:1", "http://h:2"]), named("b", &["https://[::1]:3"])]
+            [member("a", &["http://h:1", "http://h:2"]), member("b", &["https://[::1]:3"])]
         );
 
         assert_eq!(parse("").unwrap(), []);

@@ -34,8 +34,9 @@ pub fn hash(mvcc: &MvccStore, backend: &dyn Backend, at: i64) -> Result<u32, Err
             !compacted || readable
         };
 
-        let wanted = history.versions.iter().filter(|v| v.revision.main <= at && is_hashed(v));
-        versions.extend(wanted.map(|version| (key, version)));
+        let hashed_versions =
+            history.versions.iter().filter(|v| v.revision.main <= at && is_hashed(v));
+        versions.extend(hashed_versions.map(|version| (key, version)));
     }
 
     versions.sort_unstable_by_key(|(_, version)| version.revision);

@@ -18,9 +18,10 @@ const REVOKE: u8 = 6;
 const ALARM: u8 = 7;
 const AUTH: u8 = 8;
 
-/// Prefix bytes that identify the proposer. Anonymous clients have no prefix.
-const STORE: u8 = 64;
-const USER: u8 = 65;
+/// Prefix byte of an operation that the store itself proposed. Anonymous clients have no prefix.
+const STORE_PREFIX: u8 = 64;
+/// Prefix byte of an authenticated user's operation, followed by the auth revision and user name.
+const USER_PREFIX: u8 = 65;
 
 /// An operation that changes the state.
 #[derive(Debug, Clone, PartialEq)]
@@ -83,9 +84,9 @@ impl Op {
         let mut bytes = Vec::with_capacity(op.len() + 32);
         match proposer {
             Proposer::Client(caller) if caller.revision == 0 => return op,
-            Proposer::Store => bytes.push(STORE),
+            Proposer::Store => bytes.push(STORE_PREFIX),
             Proposer::Client(AuthInfo { user, revision }) => {
-                bytes.push(USER);
+                bytes.push(USER_PREFIX);
                 bytes.put_u64_le(*revision);
                 // The request size limit keeps the length far below `u32::MAX`.
                 bytes.put_u32_le(u32::try_from(user.len()).unwrap_or(u32::MAX));
@@ -103,11 +104,11 @@ impl Op {
     /// Fails if the entry was not produced by `encode_with_proposer`.
     pub fn decode_with_proposer(mut entry: Bytes) -> Result<(Proposer, Self), OpError> {
         let proposer = match entry.first() {
-            Some(&STORE) => {
+            Some(&STORE_PREFIX) => {
                 entry.advance(1);
                 Proposer::Store
             }
-            Some(&USER) => {
+            Some(&USER_PREFIX) => {
                 entry.advance(1);
                 Proposer::Client(decode_auth_info(&mut entry).ok_or(OpError::Caller)?)
             }

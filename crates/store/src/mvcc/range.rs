@@ -56,7 +56,7 @@ impl RangeResult {
             kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
         }
 
-        Ok(RangeResponse { header: None, kvs, more, count: count(total) })
+        Ok(RangeResponse { header: None, kvs, more, count: to_i64(total) })
     }
 }
 
@@ -82,16 +82,16 @@ pub fn find_page(
     request: &RangeRequest,
     bytes_max: usize,
 ) -> Result<RangeResult, Error> {
-    let at = if request.revision <= 0 { window.current } else { request.revision };
-    if at > window.current {
+    let revision = if request.revision <= 0 { window.current } else { request.revision };
+    if revision > window.current {
         return Err(Error::FutureRevision);
     }
-    if at < window.compacted {
+    if revision < window.compacted {
         return Err(Error::Compacted);
     }
 
     let key_range = KeyRange::new(request.key.clone(), request.range_end.clone());
-    let live = index.live(&key_range, at);
+    let live = index.live(&key_range, revision);
     if request.count_only {
         return Ok(RangeResult { total: live.count(), ..RangeResult::default() });
     }
@@ -101,8 +101,8 @@ pub fn find_page(
 
     // With a sort target but no sort order, etcd applies the limit before sorting.
     let unsorted = order.is_none() || request.sort_order() == SortOrder::None;
-    let in_order = unsorted && !has_revision_filter(request);
-    let mut fetch = if in_order { limit.saturating_add(1) } else { usize::MAX };
+    let can_stop_at_limit = unsorted && !has_revision_filter(request);
+    let mut fetch_limit = if can_stop_at_limit { limit.saturating_add(1) } else { usize::MAX };
     let needs_value = !request.keys_only || order.is_some_and(|o| o.0 == SortTarget::Value);
     let mut total = 0;
     let mut kvs = Vec::new();
@@ -111,7 +111,7 @@ pub fn find_page(
 
     for (key, version) in live {
         total += 1;
-        if !matches_revision_filter(request, version) || kvs.len() >= fetch {
+        if !matches_revision_filter(request, version) || kvs.len() >= fetch_limit {
             continue;
         }
         let mut kv = version.without_value(key);
@@ -124,9 +124,10 @@ pub fn find_page(
         kvs.push(kv);
 
         bytes += key.len() + if needs_value { version.size as usize } else { 0 };
+        // Once the byte budget is reached, lower the limit to end the page here.
         if bytes >= bytes_max && order.is_none() && kvs.len() < limit {
             limit = kvs.len();
-            fetch = limit + 1;
+            fetch_limit = limit + 1;
         }
     }
 
@@ -153,21 +154,21 @@ pub fn load_value(version: &KeyVersion, backend: &dyn Backend) -> Result<Bytes, 
 #[derive(Debug, Default)]
 pub struct EvictedValues {
     positions: Vec<usize>,
-    wanted: Vec<(Revision, u32)>,
+    locations: Vec<(Revision, u32)>,
 }
 
 impl EvictedValues {
     /// Adds the key-value at `position` in the result.
     pub fn push(&mut self, position: usize, version: &KeyVersion) {
         self.positions.push(position);
-        self.wanted.push((version.revision, version.size));
+        self.locations.push((version.revision, version.size));
     }
 
     /// Keeps only the positions before `position`. They were added in ascending order.
     fn truncate(&mut self, position: usize) {
-        let left = self.positions.partition_point(|p| *p < position);
-        self.positions.truncate(left);
-        self.wanted.truncate(left);
+        let kept = self.positions.partition_point(|p| *p < position);
+        self.positions.truncate(kept);
+        self.locations.truncate(kept);
     }
 
     /// Loads the values into `kvs`.
@@ -178,7 +179,7 @@ impl EvictedValues {
         if self.positions.is_empty() {
             return Ok(());
         }
-        for (position, value) in self.positions.into_iter().zip(backend.values(&self.wanted)) {
+        for (position, value) in self.positions.into_iter().zip(backend.values(&self.locations)) {
             kvs[position].value = value.ok_or(Error::Corrupt)?;
         }
 
@@ -186,7 +187,7 @@ impl EvictedValues {
     }
 }
 
-fn count(n: usize) -> i64 {
+fn to_i64(n: usize) -> i64 {
     i64::try_from(n).unwrap_or(i64::MAX)
 }
 
@@ -198,7 +199,8 @@ fn has_revision_filter(request: &RangeRequest) -> bool {
 }
 
 fn matches_revision_filter(request: &RangeRequest, version: &KeyVersion) -> bool {
-    let within = |at: i64, min: i64, max: i64| at >= min && (max == 0 || at <= max);
+    let within =
+        |revision: i64, min: i64, max: i64| revision >= min && (max == 0 || revision <= max);
     within(version.revision.main, request.min_mod_revision, request.max_mod_revision)
         && within(version.create_revision, request.min_create_revision, request.max_create_revision)
 }

@@ -42,8 +42,8 @@ pub fn decode_revision(bytes: &[u8]) -> Option<Revision> {
 /// Encodes an event as a type byte followed by the key-value.
 pub fn encode(event: &Event, out: &mut Vec<u8>) {
     let Some(kv) = &event.kv else { return };
-    let put = event.r#type == i32::from(EventType::Put);
-    out.push(if put { PUT } else { TOMBSTONE });
+    let is_put = event.r#type == i32::from(EventType::Put);
+    out.push(if is_put { PUT } else { TOMBSTONE });
     kv.encode_raw(out);
 }
 
@@ -82,20 +82,20 @@ impl MvccMetadata {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        let mut put = |n: i64| out.extend_from_slice(&n.to_le_bytes());
-        put(self.revision);
-        put(self.compacted);
-        put(i64::try_from(self.leases.len()).unwrap_or(0));
+        let mut put_i64 = |n: i64| out.extend_from_slice(&n.to_le_bytes());
+        put_i64(self.revision);
+        put_i64(self.compacted);
+        put_i64(i64::try_from(self.leases.len()).unwrap_or(0));
 
         for (id, ttl_s) in &self.leases {
-            put(*id);
-            put(*ttl_s);
+            put_i64(*id);
+            put_i64(*ttl_s);
         }
 
-        put(i64::try_from(self.alarms.len()).unwrap_or(0));
+        put_i64(i64::try_from(self.alarms.len()).unwrap_or(0));
         for (member, kind) in &self.alarms {
-            put(member.cast_signed());
-            put(i64::from(*kind));
+            put_i64(member.cast_signed());
+            put_i64(i64::from(*kind));
         }
 
         out
@@ -169,10 +169,11 @@ impl MvccStore {
 
     fn add(&mut self, at: Revision, event: &Event, kv: &KeyValue, size: u32) {
         let key = self.index.intern_key(&kv.key);
-        let put = event.r#type == i32::from(EventType::Put);
-        let old = self.index.history(&key).and_then(|h| h.live_at(i64::MAX)).map_or(0, |v| v.lease);
+        let is_put = event.r#type == i32::from(EventType::Put);
+        let old_lease =
+            self.index.history(&key).and_then(|h| h.live_at(i64::MAX)).map_or(0, |v| v.lease);
 
-        let version = if put {
+        let version = if is_put {
             KeyVersion {
                 revision: at,
                 create_revision: kv.create_revision,
@@ -187,11 +188,11 @@ impl MvccStore {
 
         let lease = version.lease;
         self.push(&key, version);
-        self.leases.attach(&key, old, lease);
+        self.leases.attach(&key, old_lease, lease);
 
-        if !put {
+        if !is_put {
             // Compaction must visit the tombstone even if nothing supersedes it.
-            self.stale.push_back((at.main, key.clone()));
+            self.compaction_queue.push_back((at.main, key.clone()));
         }
     }
 

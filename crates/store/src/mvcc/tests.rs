@@ -51,7 +51,7 @@ fn op(step: &Step) -> Op {
         Step::Delete(a, b) => Op::Delete(delete(a, b)),
         Step::Compact(n) => Op::Compact(CompactionRequest { revision: n.into(), physical: false }),
         Step::Txn(a, version, b, c) => {
-            let one = |request| vec![RequestOp { request: Some(request) }];
+            let single_op = |request| vec![RequestOp { request: Some(request) }];
             Op::Txn(TxnRequest {
                 compare: vec![Compare {
                     target: CompareTarget::Version.into(),
@@ -59,38 +59,39 @@ fn op(step: &Step) -> Op {
                     target_union: Some(TargetUnion::Version(version)),
                     ..Default::default()
                 }],
-                success: one(Request::RequestPut(put(b, 7))),
-                failure: one(Request::RequestDeleteRange(delete(c, c))),
+                success: single_op(Request::RequestPut(put(b, 7))),
+                failure: single_op(Request::RequestDeleteRange(delete(c, c))),
             })
         }
     }
 }
 
+/// Maps each key to (value, create revision, mod revision, version).
 type Pairs = BTreeMap<u8, (u8, i64, i64, i64)>;
 
-/// The key-values of every revision, as (value, create revision, mod revision, version).
+/// The complete key-values of every revision, starting with revision 1.
 struct Model {
     revisions: Vec<Pairs>,
     compacted: i64,
 }
 
 impl Model {
-    fn now(&self) -> Pairs {
+    fn latest(&self) -> Pairs {
         self.revisions.last().cloned().unwrap_or_default()
     }
 
     fn put(&mut self, k: u8, value: u8) {
-        let mut pairs = self.now();
-        let main = self.revisions.len() as i64 + 1;
-        let (create, version) = pairs.get(&k).map_or((main, 1), |old| (old.1, old.3 + 1));
-        pairs.insert(k, (value, create, main, version));
+        let mut pairs = self.latest();
+        let revision = self.revisions.len() as i64 + 1;
+        let (create, version) = pairs.get(&k).map_or((revision, 1), |old| (old.1, old.3 + 1));
+        pairs.insert(k, (value, create, revision, version));
         self.revisions.push(pairs);
     }
 
     fn delete(&mut self, from: u8, to: u8) {
-        let mut pairs = self.now();
+        let mut pairs = self.latest();
         pairs.retain(|k, _| *k < from || *k >= to);
-        if pairs != self.now() {
+        if pairs != self.latest() {
             self.revisions.push(pairs);
         }
     }
@@ -100,7 +101,7 @@ impl Model {
             Step::Put(k, v) => self.put(k, v),
             Step::Delete(a, b) => self.delete(a, if b > a { b } else { a + 1 }),
             Step::Txn(a, version, b, c) => {
-                if self.now().get(&a).map_or(0, |p| p.3) == version {
+                if self.latest().get(&a).map_or(0, |p| p.3) == version {
                     self.put(b, 7);
                 } else {
                     self.delete(c, c + 1);
@@ -116,7 +117,7 @@ impl Model {
     }
 }
 
-fn all_at(mvcc: &MvccStore, revision: i64) -> Result<Pairs, Error> {
+fn read_all_at(mvcc: &MvccStore, revision: i64) -> Result<Pairs, Error> {
     let everything = Bytes::from_static(&[0]);
     let request = RangeRequest {
         key: everything.clone(),
@@ -149,7 +150,7 @@ proptest! {
         }
         for (i, pairs) in model.revisions.iter().enumerate() {
             let revision = i as i64 + 1;
-            let read = all_at(&mvcc, revision);
+            let read = read_all_at(&mvcc, revision);
             if revision < model.compacted {
                 prop_assert_eq!(read, Err(Error::Compacted));
             } else {
@@ -157,7 +158,7 @@ proptest! {
             }
         }
         let future = mvcc.revision() + 1;
-        prop_assert_eq!(all_at(&mvcc, future), Err(Error::FutureRevision));
+        prop_assert_eq!(read_all_at(&mvcc, future), Err(Error::FutureRevision));
     }
 
     #[test]
@@ -178,9 +179,9 @@ proptest! {
         prop_assert_eq!(loaded.index(), mvcc.index());
         prop_assert_eq!(loaded.bytes(), mvcc.bytes());
         // A later compaction must remove the same versions from both.
-        let last = Op::Compact(CompactionRequest { revision: mvcc.revision(), physical: false });
-        loaded.apply(&last, &());
-        mvcc.apply(&last, &());
+        let compaction = Op::Compact(CompactionRequest { revision: mvcc.revision(), physical: false });
+        loaded.apply(&compaction, &());
+        mvcc.apply(&compaction, &());
         prop_assert_eq!(loaded.index(), mvcc.index());
     }
 }
@@ -200,7 +201,7 @@ fn lease_revoke_deletes_only_attached_keys() {
     let outcome = mvcc.apply(&Op::Revoke(LeaseRevokeRequest { id: 5 }), &());
     assert_eq!(outcome.changes.unwrap().events.len(), 2);
     assert_eq!(mvcc.revision(), before + 1);
-    assert_eq!(all_at(&mvcc, 0).unwrap().keys().collect::<Vec<_>>(), [&1]);
+    assert_eq!(read_all_at(&mvcc, 0).unwrap().keys().collect::<Vec<_>>(), [&1]);
 }
 
 #[test]
@@ -218,20 +219,23 @@ fn failed_txn_changes_nothing() {
 
 #[test]
 fn txn_rejects_duplicate_writes_within_a_branch() {
-    let p = |n| RequestOp { request: Some(Request::RequestPut(put(n, 0))) };
-    let d = |a, b| RequestOp { request: Some(Request::RequestDeleteRange(delete(a, b))) };
-    let t = |success, failure| RequestOp {
+    let put_op = |n| RequestOp { request: Some(Request::RequestPut(put(n, 0))) };
+    let delete_op = |a, b| RequestOp { request: Some(Request::RequestDeleteRange(delete(a, b))) };
+    let txn_op = |success, failure| RequestOp {
         request: Some(Request::RequestTxn(TxnRequest { success, failure, ..Default::default() })),
     };
     let check = |success| validate::validate_txn(&TxnRequest { success, ..Default::default() });
 
-    assert_eq!(check(vec![p(0), p(0)]), Err(Error::DuplicateKey));
-    assert_eq!(check(vec![p(1), d(0, 3)]), Err(Error::DuplicateKey));
-    assert_eq!(check(vec![d(0, 3), d(0, 2)]), Ok(()));
-    assert_eq!(check(vec![t(vec![p(0)], vec![p(0)])]), Ok(()));
-    assert_eq!(check(vec![t(vec![p(0)], vec![]), p(0)]), Err(Error::DuplicateKey));
-    assert_eq!(check(vec![t(vec![d(0, 2)], vec![]), p(1)]), Err(Error::DuplicateKey));
-    assert_eq!(check((0..129).map(|_| d(0, 1)).collect()), Err(Error::TooManyOps));
+    assert_eq!(check(vec![put_op(0), put_op(0)]), Err(Error::DuplicateKey));
+    assert_eq!(check(vec![put_op(1), delete_op(0, 3)]), Err(Error::DuplicateKey));
+    assert_eq!(check(vec![delete_op(0, 3), delete_op(0, 2)]), Ok(()));
+    assert_eq!(check(vec![txn_op(vec![put_op(0)], vec![put_op(0)])]), Ok(()));
+    assert_eq!(check(vec![txn_op(vec![put_op(0)], vec![]), put_op(0)]), Err(Error::DuplicateKey));
+    assert_eq!(
+        check(vec![txn_op(vec![delete_op(0, 2)], vec![]), put_op(1)]),
+        Err(Error::DuplicateKey)
+    );
+    assert_eq!(check((0..129).map(|_| delete_op(0, 1)).collect()), Err(Error::TooManyOps));
 }
 
 #[test]
@@ -243,12 +247,13 @@ fn range_page_ends_at_the_byte_limit_and_reports_more() {
         mvcc.apply(&Op::Put(put), &());
     }
 
-    for (bytes_max, limit, keys, more) in
+    // Columns: byte limit, key limit, expected keys, expected `more`.
+    for (max_bytes, limit, keys, more) in
         [(1, 0, 1, true), (1500, 0, 2, true), (1500, 1, 1, true), (4000, 9, 4, false)]
     {
         let request =
             RangeRequest { key: "a".into(), range_end: "z".into(), limit, ..Default::default() };
-        let page = mvcc.find(&request, bytes_max).unwrap().finish(&()).unwrap();
-        assert_eq!((page.kvs.len(), page.more, page.count), (keys, more, 4), "{bytes_max} bytes");
+        let page = mvcc.find(&request, max_bytes).unwrap().finish(&()).unwrap();
+        assert_eq!((page.kvs.len(), page.more, page.count), (keys, more, 4), "{max_bytes} bytes");
     }
 }

@@ -62,8 +62,8 @@ impl<'a> WriteTxn<'a> {
     }
 
     pub(super) fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Error> {
-        let view = RevisionWindow { current: self.revision(), compacted: self.mvcc.compacted };
-        let mut response = range::find(&self.mvcc.index, view, request)?.finish(self.backend)?;
+        let window = RevisionWindow { current: self.revision(), compacted: self.mvcc.compacted };
+        let mut response = range::find(&self.mvcc.index, window, request)?.finish(self.backend)?;
         response.header = self.header();
         Ok(response)
     }
@@ -75,8 +75,9 @@ impl<'a> WriteTxn<'a> {
         let at = self.next_revision();
         let key = self.mvcc.index.intern_key(&request.key);
         let old = self.mvcc.index.history(&request.key).and_then(|h| h.live_at(i64::MAX));
-        let read = request.prev_kv || request.ignore_value;
-        let (prev, has_value) = old.map(|old| self.key_value(&key, old, read)).transpose()?.unzip();
+        let needs_value = request.prev_kv || request.ignore_value;
+        let (prev, has_value) =
+            old.map(|old| self.key_value(&key, old, needs_value)).transpose()?.unzip();
 
         let lease = match &prev {
             Some(prev) if request.ignore_lease => prev.lease,
@@ -131,14 +132,14 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Returns a key-value and whether its value is present. An evicted value is loaded only if
-    /// `read` is set.
+    /// `needs_value` is set.
     fn key_value(
         &self,
         key: &Bytes,
         version: &KeyVersion,
-        read: bool,
+        needs_value: bool,
     ) -> Result<(KeyValue, bool), Error> {
-        let has_value = read || version.value.is_some();
+        let has_value = needs_value || version.value.is_some();
         let value =
             if has_value { range::load_value(version, self.backend)? } else { Bytes::new() };
         Ok((KeyValue { value, ..version.without_value(key) }, has_value))
@@ -248,6 +249,7 @@ fn branch<'r>(request: &'r TxnRequest, path: &TxnPath) -> &'r [RequestOp] {
     if path.succeeded { &request.success } else { &request.failure }
 }
 
+/// Evaluates the comparisons of a transaction and of the nested transactions on the chosen branch.
 fn choose_path(
     mvcc: &MvccStore,
     backend: &dyn Backend,
@@ -352,12 +354,12 @@ fn version_matches(
     backend: &dyn Backend,
 ) -> Result<bool, Error> {
     let ordering = match (compare.target(), &compare.target_union) {
-        (CompareTarget::Value, wanted) => {
-            let wanted = match wanted {
+        (CompareTarget::Value, expected) => {
+            let expected = match expected {
                 Some(TargetUnion::Value(value)) => value.as_ref(),
                 _ => &[],
             };
-            range::load_value(version, backend)?.as_ref().cmp(wanted)
+            range::load_value(version, backend)?.as_ref().cmp(expected)
         }
         (CompareTarget::Version, Some(TargetUnion::Version(v))) => version.version.cmp(v),
         (CompareTarget::Create, Some(TargetUnion::CreateRevision(v))) => {

@@ -109,7 +109,7 @@ struct WriteSet {
 
 impl WriteSet {
     fn is_deleted(&self, key: &Bytes) -> bool {
-        self.deletes.iter().any(|span| span.contains(key))
+        self.deletes.iter().any(|key_range| key_range.contains(key))
     }
 
     fn put(&mut self, key: &Bytes) -> Result<(), Error> {

@@ -130,7 +130,7 @@ impl RaftNode {
     /// # Errors
     /// Fails if Raft rejects the initial state, which is a bug.
     pub fn new(start: RaftStartState) -> Result<Self, RaftNodeError> {
-        let alone = start.conf.voters == [start.id] && start.conf.outgoing.is_empty();
+        let is_sole_voter = start.conf.voters == [start.id] && start.conf.outgoing.is_empty();
         let config = raft::Config {
             id: start.id,
             election_tick: ELECTION_TICKS,
@@ -151,7 +151,7 @@ impl RaftNode {
         let mut node = Self { raw, ready: None, seed };
         node.reseed_election_timeout();
 
-        if alone {
+        if is_sole_voter {
             node.raw.campaign()?;
         }
 
@@ -238,11 +238,11 @@ impl RaftNode {
     }
 
     /// Reports whether a snapshot reached a member.
-    pub fn report_snapshot(&mut self, id: u64, arrived: bool) {
-        let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+    pub fn report_snapshot(&mut self, id: u64, delivered: bool) {
+        let status = if delivered { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.raw.report_snapshot(id, status);
 
-        if !arrived {
+        if !delivered {
             // The file may have been deleted, so request a new snapshot.
             self.raw.mut_store().latest_snapshot = None;
         }
@@ -267,7 +267,7 @@ impl RaftNode {
 
         let mut ready = self.raw.ready();
         let entries = ready.take_entries();
-        let mut effects = RaftReady {
+        let mut work = RaftReady {
             messages: encode_messages(ready.take_messages()),
             snapshot: None,
             entries: entries.iter().map(from_raft).collect(),
@@ -279,7 +279,7 @@ impl RaftNode {
         let store = self.raw.mut_store();
         let snapshot = ready.snapshot().get_metadata();
         if snapshot.index > 0 {
-            effects.snapshot = Some(EntryId { index: snapshot.index, term: snapshot.term });
+            work.snapshot = Some(EntryId { index: snapshot.index, term: snapshot.term });
             store.restore(snapshot.index, snapshot.term, snapshot.get_conf_state().clone());
         }
 
@@ -289,7 +289,7 @@ impl RaftNode {
         }
 
         self.ready = Some(ready);
-        Some(effects)
+        Some(work)
     }
 
     /// Reports that the last `Ready` is durable. Configuration changes from it and from the result
@@ -303,13 +303,13 @@ impl RaftNode {
         }
 
         let mut messages = encode_messages(ready.take_persisted_messages());
-        let mut light = self.raw.advance_append(ready);
-        if let Some(commit) = light.commit_index() {
+        let mut light_ready = self.raw.advance_append(ready);
+        if let Some(commit) = light_ready.commit_index() {
             self.raw.mut_store().hard_state.commit = commit;
         }
 
-        messages.extend(encode_messages(light.take_messages()));
-        let committed = light.take_committed_entries().iter().map(from_raft).collect();
+        messages.extend(encode_messages(light_ready.take_messages()));
+        let committed = light_ready.take_committed_entries().iter().map(from_raft).collect();
         PersistedReady { messages, committed }
     }
 
@@ -383,10 +383,10 @@ impl RaftNode {
 
     /// Replaces Raft's random election timeout with one derived from our seed and the term.
     fn reseed_election_timeout(&mut self) {
-        let drawn = mix(self.seed ^ mix(self.raw.raft.term)) % ELECTION_TICKS as u64;
-        let wanted = ELECTION_TICKS + usize::try_from(drawn).unwrap_or(0);
-        if self.raw.raft.randomized_election_timeout() != wanted {
-            self.raw.raft.set_randomized_election_timeout(wanted);
+        let jitter = mix(self.seed ^ mix(self.raw.raft.term)) % ELECTION_TICKS as u64;
+        let timeout_ticks = ELECTION_TICKS + usize::try_from(jitter).unwrap_or(0);
+        if self.raw.raft.randomized_election_timeout() != timeout_ticks {
+            self.raw.raft.set_randomized_election_timeout(timeout_ticks);
         }
     }
 }
@@ -411,8 +411,8 @@ pub fn snapshot_of(message: &Bytes) -> Result<Option<EntryId>, RaftNodeError> {
 
 fn snapshot_id(message: &Message) -> Option<EntryId> {
     let metadata = message.get_snapshot().get_metadata();
-    let carries = message.get_msg_type() == MessageType::MsgSnapshot;
-    carries.then_some(EntryId { index: metadata.index, term: metadata.term })
+    let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
+    is_snapshot.then_some(EntryId { index: metadata.index, term: metadata.term })
 }
 
 /// The splitmix64 mixing function.
@@ -442,6 +442,8 @@ fn encode_messages(messages: Vec<Message>) -> Vec<OutgoingMessage> {
     messages.into_iter().filter(|message| message.to != INVALID_ID).map(encode).collect()
 }
 
+/// Returns (request ID, read index). The context holds the member ID and then the request ID, 8
+/// bytes each.
 fn parse_read_state(state: &raft::ReadState) -> (u64, u64) {
     let mut id = [0; 8];
     id.iter_mut().zip(state.request_ctx.iter().skip(8)).for_each(|(to, from)| *to = *from);
@@ -495,17 +497,21 @@ struct MemoryStorage {
 
 impl MemoryStorage {
     fn new(start: RaftStartState) -> Self {
-        let EntryId { index: first, term: first_term } = start.log_start;
+        let EntryId { index: start_index, term: start_term } = start.log_start;
         let mut hard_state = HardState {
             term: start.hard_state.term,
             vote: start.hard_state.vote,
-            commit: start.hard_state.commit.max(first).max(start.applied),
+            commit: start.hard_state.commit.max(start_index).max(start.applied),
             ..Default::default()
         };
 
-        let entries: VecDeque<RaftEntry> =
-            start.entries.into_iter().filter(|entry| entry.index > first).map(to_raft).collect();
-        let last = entries.back().map_or((first, first_term), |e| (e.index, e.term));
+        let entries: VecDeque<RaftEntry> = start
+            .entries
+            .into_iter()
+            .filter(|entry| entry.index > start_index)
+            .map(to_raft)
+            .collect();
+        let last = entries.back().map_or((start_index, start_term), |e| (e.index, e.term));
         hard_state.commit = hard_state.commit.min(last.0);
         hard_state.term = hard_state.term.max(last.1);
 
@@ -523,7 +529,7 @@ impl MemoryStorage {
         Self {
             hard_state,
             conf_history: [(start.applied, conf)].into(),
-            log_start: (first, first_term),
+            log_start: (start_index, start_term),
             entries,
             bytes,
             latest_snapshot: None,
@@ -625,20 +631,20 @@ impl Storage for MemoryStorage {
 
     /// Returns snapshot metadata for a lagging member. The transport sends the file separately.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        let fits = |entry_id: &EntryId| {
+        let is_recent_enough = |entry_id: &EntryId| {
             entry_id.index >= request_index && entry_id.index >= self.log_start.0
         };
 
-        let found = self
+        let candidate = self
             .latest_snapshot
-            .filter(fits)
+            .filter(is_recent_enough)
             .and_then(|entry_id| Some((entry_id, self.conf_at(entry_id.index)?)));
 
         // A member ignores a snapshot whose configuration does not include it.
         let includes_peer = |conf: &ConfState| {
             [&conf.voters, &conf.learners, &conf.voters_outgoing].iter().any(|s| s.contains(&to))
         };
-        let Some((entry_id, conf)) = found.filter(|(_, conf)| includes_peer(conf)) else {
+        let Some((entry_id, conf)) = candidate.filter(|(_, conf)| includes_peer(conf)) else {
             self.snapshot_requested.set(true);
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         };
@@ -664,9 +670,9 @@ mod tests {
     fn settle(node: &mut RaftNode) -> (Vec<Entry>, Vec<Entry>) {
         let mut written = Vec::new();
         let mut committed = Vec::new();
-        while let Some(effects) = node.next_ready() {
-            written.extend(effects.entries);
-            committed.extend(effects.committed);
+        while let Some(work) = node.next_ready() {
+            written.extend(work.entries);
+            committed.extend(work.committed);
             committed.extend(node.on_persisted().committed);
             node.advance_apply();
         }
@@ -692,8 +698,8 @@ mod tests {
         settle(&mut node);
         node.propose(b"x".to_vec()).unwrap();
 
-        let effects = node.next_ready().unwrap();
-        assert!(effects.committed.is_empty());
+        let work = node.next_ready().unwrap();
+        assert!(work.committed.is_empty());
         assert_eq!(node.on_persisted().committed.len(), 1);
     }
 

@@ -35,19 +35,22 @@ const QUEUED_PROPOSALS_MAX: usize = 4096;
 
 /// Number of applied entries retained for lagging followers.
 pub const CATCH_UP_ENTRIES: usize = 10_000;
+/// Bytes of in-memory entries above which the log is compacted regardless of the entry count.
 const CATCH_UP_BYTES: usize = 64 << 20;
 
 /// A learner can be promoted once its match index reaches this percentage of the leader's.
 const IN_SYNC_PERCENT: u64 = 90;
 
+/// Size of the header of every entry: proposer ID, request ID and type byte.
 const ENVELOPE_BYTES: usize = 17;
-const OPERATION: u8 = 0;
+/// Envelope type of a state machine operation.
+const ENVELOPE_OPERATION: u8 = 0;
 
 /// Envelope type of a single-step membership change, used by WAL format 2.
-const STEP: u8 = 1;
+const ENVELOPE_MEMBER_STEP: u8 = 1;
 
 /// Envelope type of a membership change with any number of steps.
-const MEMBERS: u8 = 2;
+const ENVELOPE_MEMBER_CHANGE: u8 = 2;
 
 /// An input to the replica. Requests start with their request ID.
 #[derive(Debug)]
@@ -175,7 +178,7 @@ impl<D: Disk> Replica<D> {
     /// Creates a replica. `members` and `applied` come from the state machine. `incarnation` must
     /// differ on each start, so that responses to an earlier run are ignored.
     #[must_use]
-    pub fn new(
+    pub fn hard_state(
         (id, incarnation): (u64, u64),
         node: RaftNode,
         wal: Wal<D>,
@@ -249,47 +252,49 @@ impl<D: Disk> Replica<D> {
         self.propose_queued(&mut output);
         self.request_read_index();
 
-        while let Some(effects) = self.node.next_ready() {
-            effects.messages.into_iter().for_each(&mut *send);
-            if let Some(entry_id) = effects.snapshot {
-                let arrived =
-                    self.received_snapshot.take().filter(|(arrived, _)| *arrived == entry_id);
-                let (_, members) = arrived.ok_or(ReplicaError::NoSnapshot(entry_id.index))?;
+        while let Some(ready) = self.node.next_ready() {
+            ready.messages.into_iter().for_each(&mut *send);
+            if let Some(entry_id) = ready.snapshot {
+                let received =
+                    self.received_snapshot.take().filter(|(received, _)| *received == entry_id);
+                let (_, members) = received.ok_or(ReplicaError::NoSnapshot(entry_id.index))?;
                 self.members = members;
                 self.wal.save_snapshot(entry_id);
             }
 
-            for entry in &effects.entries {
+            for entry in &ready.entries {
                 self.wal.append(entry);
+                // The 40 bytes approximate the WAL record and entry headers.
                 output.logged_bytes += entry.data.len() + 40;
             }
 
             // A change of only the commit index need not be durable, because a restart relearns it.
-            if let Some(new) =
-                effects.hard_state.filter(|v| (v.term, v.vote) != self.persisted_vote)
+            if let Some(hard_state) =
+                ready.hard_state.filter(|v| (v.term, v.vote) != self.persisted_vote)
             {
-                self.wal.save_hard_state(new);
-                self.persisted_vote = (new.term, new.vote);
+                self.wal.save_hard_state(hard_state);
+                self.persisted_vote = (hard_state.term, hard_state.vote);
             }
 
             self.wal.sync()?;
-            if let Some(entry_id) = effects.snapshot {
+            if let Some(entry_id) = ready.snapshot {
                 (self.delivered_index, self.last_conf_index) = (entry_id.index, entry_id.index);
                 output.work.push(ApplyTask::Install(entry_id));
             }
 
-            let after = self.node.on_persisted();
+            let persisted = self.node.on_persisted();
             let committed: Vec<Entry> =
-                effects.committed.into_iter().chain(after.committed).collect();
+                ready.committed.into_iter().chain(persisted.committed).collect();
             self.persist_conf_commit(&committed)?;
-            after.messages.into_iter().for_each(&mut *send);
+            persisted.messages.into_iter().for_each(&mut *send);
             self.deliver_committed(committed, &mut output)?;
             self.node.advance_apply();
-            self.confirm_reads(&effects.reads);
+            self.confirm_reads(&ready.reads);
             self.propose_queued(&mut output);
             self.request_read_index();
         }
 
+        // Release the reads whose index has now been handed to the apply loop.
         while self.reads.confirmed.front().is_some_and(|(index, _)| *index <= self.delivered_index)
         {
             for request_id in self
@@ -306,6 +311,7 @@ impl<D: Disk> Replica<D> {
             }
         }
 
+        // Drop the deadlines of requests that have completed.
         let pending = &self.pending;
         while self
             .deadlines
@@ -332,8 +338,8 @@ impl<D: Disk> Replica<D> {
     /// Persists the commit index of configuration changes before reporting it to peers. Removed
     /// members then exit, and could not help to commit the change again.
     fn persist_conf_commit(&mut self, committed: &[Entry]) -> Result<(), WalError> {
-        let conf_changes = committed.iter().rfind(|entry| entry.kind != EntryKind::Operation);
-        if let Some(last) = conf_changes {
+        let last_conf_change = committed.iter().rfind(|entry| entry.kind != EntryKind::Operation);
+        if let Some(last) = last_conf_change {
             self.last_conf_index = last.index;
             self.wal.save_commit(last.index);
             self.wal.sync()?;
@@ -364,7 +370,7 @@ impl<D: Disk> Replica<D> {
                 self.enqueue_proposal(request_id, QueuedProposal::Operation(data), output);
             }
             ReplicaInput::ProposeAsLeader(request_id, term, data) => {
-                let data = envelope(self.id, request_id, OPERATION, &data);
+                let data = envelope(self.id, request_id, ENVELOPE_OPERATION, &data);
                 let is_leader = self.node.is_leader() && self.node.term() == term;
                 if is_leader && self.node.propose(data).is_ok() {
                     self.track_request(request_id);
@@ -391,7 +397,7 @@ impl<D: Disk> Replica<D> {
                 }
             }
             ReplicaInput::Unreachable(id) => self.node.report_unreachable(id),
-            ReplicaInput::SnapshotSent(id, arrived) => self.node.report_snapshot(id, arrived),
+            ReplicaInput::SnapshotSent(id, delivered) => self.node.report_snapshot(id, delivered),
             ReplicaInput::Snapshot(entry_id) => self.node.set_snapshot(entry_id),
             ReplicaInput::Release(entry_id) => self.wal.release(entry_id.index)?,
         }
@@ -408,13 +414,13 @@ impl<D: Disk> Replica<D> {
     }
 
     fn track_request(&mut self, request_id: u64) {
-        let until = self.ticks + REQUEST_TIMEOUT_TICKS;
-        self.pending.insert(request_id, until);
-        self.deadlines.push_back((until, request_id));
+        let deadline = self.ticks + REQUEST_TIMEOUT_TICKS;
+        self.pending.insert(request_id, deadline);
+        self.deadlines.push_back((deadline, request_id));
     }
 
     fn expire_requests(&mut self, output: &mut ReplicaOutput) {
-        while self.deadlines.front().is_some_and(|(until, _)| *until <= self.ticks) {
+        while self.deadlines.front().is_some_and(|(deadline, _)| *deadline <= self.ticks) {
             let Some((_, request_id)) = self.deadlines.pop_front() else { break };
             if self.pending.remove(&request_id).is_some() {
                 output.failed.push((request_id, RequestError::Timeout));
@@ -448,7 +454,7 @@ impl<D: Disk> Replica<D> {
         while let Some((request_id, queued)) = self.queued.pop_front() {
             let proposed = match &queued {
                 QueuedProposal::Operation(data) => {
-                    self.node.propose(envelope(self.id, request_id, OPERATION, data))
+                    self.node.propose(envelope(self.id, request_id, ENVELOPE_OPERATION, data))
                 }
                 QueuedProposal::Change(change) => match self.validate_change(change) {
                     Ok(()) => self.propose_change(request_id, change),
@@ -473,7 +479,7 @@ impl<D: Disk> Replica<D> {
         request_id: u64,
         change: &MembershipChange,
     ) -> Result<(), RaftNodeError> {
-        let data = envelope(self.id, request_id, MEMBERS, &change.encode_to_vec());
+        let data = envelope(self.id, request_id, ENVELOPE_MEMBER_CHANGE, &change.encode_to_vec());
         match self.members.raft_changes(change)[..] {
             [] => self.node.propose(data),
             ref conf_changes => self.node.propose_conf_change(conf_changes, data),
@@ -484,7 +490,7 @@ impl<D: Disk> Replica<D> {
     /// leadership. Other leaving members are removed once a quorum of the remaining voters has
     /// persisted the commit.
     fn remove_leaving_members(&mut self) {
-        let Some(first) = self.members.leaving.first().copied() else { return };
+        let Some(leaving_id) = self.members.leaving.first().copied() else { return };
         if self.members.is_joint() || !self.node.is_leader() {
             return;
         }
@@ -501,12 +507,12 @@ impl<D: Disk> Replica<D> {
             voters.iter().filter(|id| self.node.known_committed(**id) >= self.last_conf_index);
 
         if informed.count() >= quorum(voters.len()) {
-            let change = MembershipChange::from_ops([MemberOp::Remove(first)]).encode_to_vec();
+            let change = MembershipChange::from_ops([MemberOp::Remove(leaving_id)]).encode_to_vec();
 
             // No request waits for this. If it is dropped, the next tick retries.
-            let _later = self.node.propose_conf_change(
-                &[RoleChange::Removed(first)],
-                envelope(0, 0, MEMBERS, &change),
+            let _retried_next_tick = self.node.propose_conf_change(
+                &[RoleChange::Removed(leaving_id)],
+                envelope(0, 0, ENVELOPE_MEMBER_CHANGE, &change),
             );
         }
     }
@@ -520,8 +526,8 @@ impl<D: Disk> Replica<D> {
 
     /// Checks that a change preserves the quorum, following etcd's strict reconfiguration check.
     fn validate_change(&self, change: &MembershipChange) -> Result<(), RequestError> {
-        let mut after = self.members.clone();
-        after.apply(change)?;
+        let mut new_members = self.members.clone();
+        new_members.apply(change)?;
 
         if change.ops().all(|op| matches!(op, MemberOp::Publish(_))) {
             return Ok(());
@@ -530,6 +536,7 @@ impl<D: Disk> Replica<D> {
             return Err(RequestError::NotLeader);
         }
 
+        // A learner must have caught up before it is promoted.
         let in_sync =
             |id: &u64| self.node.matched(*id) * 100 >= self.node.matched(self.id) * IN_SYNC_PERCENT;
         let mut promoted = change.ops().filter_map(|op| match op {
@@ -542,30 +549,32 @@ impl<D: Disk> Replica<D> {
         }
 
         let voters = self.members.voters();
-        let remaining = after.voters();
+        let remaining = new_members.voters();
         let single_step = change.steps.len() == 1;
-        let adds = remaining.iter().any(|id| self.members.get(*id).is_none());
-        let removes: Vec<&u64> = voters.iter().filter(|id| !remaining.contains(id)).collect();
+        let adds_voter = remaining.iter().any(|id| self.members.get(*id).is_none());
+        let removed_voters: Vec<&u64> =
+            voters.iter().filter(|id| !remaining.contains(id)).collect();
 
-        if !adds && removes.is_empty() {
+        if !adds_voter && removed_voters.is_empty() {
             return Ok(());
         }
 
-        let started = |id: &&u64| self.members.get(**id).is_some_and(|m| !m.name.is_empty());
-        let running = remaining.iter().filter(started).count();
+        // A member has started once it has published its name.
+        let is_started = |id: &&u64| self.members.get(**id).is_some_and(|m| !m.name.is_empty());
+        let started_count = remaining.iter().filter(is_started).count();
 
         // etcd allows adding a second member to a single one, although the quorum then needs both.
-        let is_second_member = single_step && adds && voters.len() == 1 && running == 1;
-        if !is_second_member && running < quorum(remaining.len()) {
+        let is_second_member = single_step && adds_voter && voters.len() == 1 && started_count == 1;
+        if !is_second_member && started_count < quorum(remaining.len()) {
             return Err(MemberError::NotEnoughStarted.into());
         }
 
         let active = remaining.iter().filter(|id| self.is_active(**id)).count();
-        let healthy = match removes[..] {
+        let healthy = match removed_voters[..] {
             // Adding a voter requires all voters to be active. Removing an inactive one is always
             // safe.
-            _ if single_step && adds => voters.iter().all(|id| self.is_active(*id)),
-            [gone] if single_step && !self.is_active(*gone) => true,
+            _ if single_step && adds_voter => voters.iter().all(|id| self.is_active(*id)),
+            [removed_id] if single_step && !self.is_active(*removed_id) => true,
             _ => active >= quorum(remaining.len()),
         };
         if healthy { Ok(()) } else { Err(MemberError::Unhealthy.into()) }
@@ -575,8 +584,9 @@ impl<D: Disk> Replica<D> {
     fn transferee(&self) -> Option<u64> {
         let node = &self.node;
         let others = self.members.voters().into_iter();
-        let ready = others.filter(|id| *id != self.id && node.is_leader() && self.is_active(*id));
-        ready.max_by_key(|id| node.matched(*id))
+        let candidates =
+            others.filter(|id| *id != self.id && node.is_leader() && self.is_active(*id));
+        candidates.max_by_key(|id| node.matched(*id))
     }
 
     /// Hands committed entries to the apply loop, matched with their pending requests.
@@ -606,9 +616,9 @@ impl<D: Disk> Replica<D> {
     /// Fails proposals from terms before `term`. Any that survived would have committed before this
     /// term's first entry.
     fn fail_stale_proposals(&mut self, term: u64, output: &mut ReplicaOutput) {
-        while let Some((proposed, request_id)) = self.proposed.front().copied() {
+        while let Some((proposal_term, request_id)) = self.proposed.front().copied() {
             let is_pending = self.pending.contains_key(&request_id);
-            if is_pending && proposed >= term {
+            if is_pending && proposal_term >= term {
                 return;
             }
 
@@ -628,14 +638,15 @@ impl<D: Disk> Replica<D> {
         Ok((request_id.filter(|_| origin == self.id), payload))
     }
 
+    /// Sends a `ReadIndex` request for the waiting reads, unless a current one is in flight.
     fn request_read_index(&mut self) {
         let reads = &mut self.reads;
         let node = &mut self.node;
         let leader = (node.leader(), node.term());
 
-        let is_stale = |&(_, at, requested): &(u64, u64, (u64, u64))| {
+        let is_stale = |&(_, sent_at, leader_at_send): &(u64, u64, (u64, u64))| {
             // The request timed out, or the leader has changed.
-            self.ticks >= at + READ_RETRY_TICKS || requested != leader
+            self.ticks >= sent_at + READ_RETRY_TICKS || leader_at_send != leader
         };
 
         if reads.in_flight.as_ref().is_some_and(is_stale) {
@@ -658,7 +669,7 @@ impl<D: Disk> Replica<D> {
     fn confirm_reads(&mut self, read_states: &[(u64, u64)]) {
         for &(read_id, index) in read_states {
             // The response to an older request is too stale for reads that joined the newer one.
-            if self.reads.in_flight.is_some_and(|(requested, ..)| requested == read_id) {
+            if self.reads.in_flight.is_some_and(|(in_flight_id, ..)| in_flight_id == read_id) {
                 self.reads.in_flight = None;
                 self.reads.confirmed.push_back((index, std::mem::take(&mut self.reads.batched)));
             }
@@ -718,9 +729,9 @@ pub(crate) fn decode_entry(
     let origin = data.get_u64_le();
     let request_id = data.get_u64_le();
     let payload = match data.get_u8() {
-        OPERATION => EntryPayload::Operation(data),
-        kind @ (STEP | MEMBERS) => {
-            let change = if kind == STEP {
+        ENVELOPE_OPERATION => EntryPayload::Operation(data),
+        kind @ (ENVELOPE_MEMBER_STEP | ENVELOPE_MEMBER_CHANGE) => {
+            let change = if kind == ENVELOPE_MEMBER_STEP {
                 MembershipStep::decode(data).map(|step| MembershipChange { steps: vec![step] })
             } else {
                 MembershipChange::decode(data)

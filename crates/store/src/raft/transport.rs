@@ -186,7 +186,7 @@ impl Transport {
 
             let queue = peer.queue.clone();
             let stop = peer.stop.clone();
-            let reached = peer.channel.clone();
+            let active_channel = peer.channel.clone();
             let sender = shared.clone();
             let id = member.id;
 
@@ -194,7 +194,7 @@ impl Transport {
             shared.ctx.tasks.spawn(async move {
                 tokio::select! {
                     () = stop.cancelled() => {}
-                    () = sender.run_sender(id, &channels, &queue, &reached) => {}
+                    () = sender.run_sender(id, &channels, &queue, &active_channel) => {}
                 }
             });
         }
@@ -205,7 +205,7 @@ impl Transport {
     /// Queues a message for best-effort delivery.
     pub fn send(&self, message: OutgoingMessage) {
         let to = message.to;
-        let lost = {
+        let dropped = {
             let peer_table = self.shared.peer_table.read();
             let peer = peer_table.peers.get(&to);
             match (peer, message.snapshot) {
@@ -218,7 +218,7 @@ impl Transport {
             }
         };
 
-        if lost {
+        if dropped {
             self.shared.try_deliver(ReplicaInput::Unreachable(to));
         }
     }
@@ -277,6 +277,7 @@ impl TransportInner {
         request
     }
 
+    /// Streams messages to one peer forever, cycling through its URLs with backoff.
     async fn run_sender(
         &self,
         id: u64,
@@ -287,7 +288,8 @@ impl TransportInner {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut logged = false;
         for channel in channels.iter().cycle() {
-            let (reached, end) = self.stream_messages(id, channel, queue, active_channel).await;
+            let (reached, end_status) =
+                self.stream_messages(id, channel, queue, active_channel).await;
             if reached {
                 backoff.reset();
                 logged = false;
@@ -296,9 +298,9 @@ impl TransportInner {
             self.deliver(ReplicaInput::Unreachable(id)).await;
             self.metrics.failed(id);
 
-            let error = end.message();
+            let error = end_status.message();
             let to = hex(id);
-            let rejected = end.code() == tonic::Code::FailedPrecondition;
+            let rejected = end_status.code() == tonic::Code::FailedPrecondition;
 
             if rejected && error == REMOVED_MESSAGE {
                 self.removed.cancel();
@@ -322,8 +324,8 @@ impl TransportInner {
         active_channel: &Mutex<Channel>,
     ) -> (bool, Status) {
         let generation = queue.start_stream();
-        let waiting = (queue.clone(), self.metrics.sent(id));
-        let batches = futures::stream::unfold(waiting, move |(queue, sent)| async move {
+        let stream_state = (queue.clone(), self.metrics.sent(id));
+        let batches = futures::stream::unfold(stream_state, move |(queue, sent)| async move {
             let messages = queue.next(generation).await?;
             sent.inc_by(total_bytes(&messages));
             Some((Batch { messages }, (queue, sent)))
@@ -339,14 +341,16 @@ impl TransportInner {
                 active_channel.lock().clone_from(channel);
 
                 let mut active_channel = response.into_inner();
-                let end = tokio::select! {
-                    end = active_channel.message() => end,
+                let end_status = tokio::select! {
+                    end_status = active_channel.message() => end_status,
                     never = self.probe(id, channel) => match never {},
                 };
 
                 (
                     true,
-                    end.err().unwrap_or_else(|| Status::unavailable("the peer closed the stream")),
+                    end_status
+                        .err()
+                        .unwrap_or_else(|| Status::unavailable("the peer closed the stream")),
                 )
             }
         }
@@ -376,17 +380,17 @@ impl TransportInner {
         let entry_id = message.snapshot.unwrap_or_default();
         let path = self.snapshots.join(snapshot::file_name(entry_id));
         let head = Head { index: entry_id.index, term: entry_id.term, message: message.bytes };
-        let (chunks, ready) = tokio::sync::mpsc::channel(CHUNKS_MAX);
+        let (chunk_sender, chunk_receiver) = tokio::sync::mpsc::channel(CHUNKS_MAX);
 
         let reading = self.ctx.tasks.spawn_blocking(move || {
             let mut head = Some(head);
             snapshot::read_chunks(&daemon::SystemDisk, &path, CHUNK_BYTES, |data| {
                 // The receiver is dropped if the call fails.
-                chunks.blocking_send(Chunk { head: head.take(), data }).is_ok()
+                chunk_sender.blocking_send(Chunk { head: head.take(), data }).is_ok()
             })
         });
 
-        let request = self.peer_request(message.to, ReceiverStream::new(ready));
+        let request = self.peer_request(message.to, ReceiverStream::new(chunk_receiver));
         let sent = self.client(channel).snapshot(request).await;
         let read = reading.await.map_err(|error| Status::internal(error.to_string()))?;
         read.map_err(|error| Status::internal(format!("read the snapshot: {error}")))?;
@@ -412,7 +416,7 @@ impl TransportInner {
 /// The outgoing message queue of one peer.
 #[derive(Default)]
 struct PeerQueue {
-    waiting: Mutex<QueueState>,
+    state: Mutex<QueueState>,
     notify: Notify,
 }
 
@@ -427,13 +431,13 @@ impl PeerQueue {
     /// Adds a message. Returns `false` if the queue is full.
     fn push(&self, message: Bytes) -> bool {
         {
-            let mut waiting = self.waiting.lock();
-            if waiting.bytes + message.len() > QUEUE_BYTES_MAX {
+            let mut state = self.state.lock();
+            if state.bytes + message.len() > QUEUE_BYTES_MAX {
                 return false;
             }
 
-            waiting.bytes += message.len();
-            waiting.messages.push(message);
+            state.bytes += message.len();
+            state.messages.push(message);
         }
 
         self.notify.notify_one();
@@ -443,9 +447,9 @@ impl PeerQueue {
     /// Starts a new stream generation, which ends the previous stream and discards stale messages.
     fn start_stream(&self) -> u64 {
         let generation = {
-            let mut waiting = self.waiting.lock();
-            *waiting = QueueState { generation: waiting.generation + 1, ..QueueState::default() };
-            waiting.generation
+            let mut state = self.state.lock();
+            *state = QueueState { generation: state.generation + 1, ..QueueState::default() };
+            state.generation
         };
         self.notify.notify_waiters();
 
@@ -457,15 +461,15 @@ impl PeerQueue {
         loop {
             let notify = self.notify.notified();
             {
-                let mut waiting = self.waiting.lock();
-                if waiting.generation != generation {
+                let mut state = self.state.lock();
+                if state.generation != generation {
                     // The notification may have been meant for the newer stream.
                     self.notify.notify_one();
                     return None;
                 }
 
-                if !waiting.messages.is_empty() {
-                    return Some(waiting.take());
+                if !state.messages.is_empty() {
+                    return Some(state.take());
                 }
             }
 
@@ -477,15 +481,15 @@ impl PeerQueue {
 impl QueueState {
     fn take(&mut self) -> Vec<Bytes> {
         let mut bytes = 0;
-        let full = self.messages.iter().position(|message| {
+        let last_index = self.messages.iter().position(|message| {
             bytes += message.len();
             bytes >= BATCH_BYTES
         });
 
-        let rest = full.map_or_else(Vec::new, |at| self.messages.split_off(at + 1));
-        let taken = std::mem::replace(&mut self.messages, rest);
-        self.bytes -= taken.iter().map(Bytes::len).sum::<usize>();
-        taken
+        let rest = last_index.map_or_else(Vec::new, |at| self.messages.split_off(at + 1));
+        let batch = std::mem::replace(&mut self.messages, rest);
+        self.bytes -= batch.iter().map(Bytes::len).sum::<usize>();
+        batch
     }
 }
 

@@ -21,16 +21,16 @@ use crate::storage::snapshot;
 use crate::storage::wal::{self, WalEnd};
 
 /// Marker file that exists while a restore or import is in progress.
-pub(crate) const INCOMPLETE: &str = "incomplete";
+pub(crate) const INCOMPLETE_MARKER: &str = "incomplete";
 
-/// The file in a data directory that holds the cluster ID, the member ID and the [`Stage`].
+/// The file in a data directory that holds the cluster ID, the member ID and the `Stage`.
 pub(crate) const MEMBER_FILE: &str = "member";
 
 /// Timeout for one `MemberList` call.
 const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How many times every member is tried when joining.
-const ROUNDS_MAX: usize = 20;
+const JOIN_ROUNDS_MAX: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
@@ -77,7 +77,7 @@ pub async fn resolve_identity(
 ) -> anyhow::Result<Bootstrap> {
     let dir = Path::new(&config.data_dir);
     ensure!(
-        !dir.join(INCOMPLETE).exists(),
+        !dir.join(INCOMPLETE_MARKER).exists(),
         "{}: a restore or import into this directory did not finish; run it again, or \
              remove the directory",
         dir.display()
@@ -85,18 +85,18 @@ pub async fn resolve_identity(
 
     let file = dir.join(MEMBER_FILE);
     let recorded = read_member_file(&file)?;
-    let known = recorded.map(|recorded| recorded.identity);
+    let recorded_identity = recorded.map(|recorded| recorded.identity);
     let stage = determine_stage(&DataDir::new(dir), recorded)?;
 
     // Until its first snapshot arrives, a joining member has no peer addresses on disk and must ask
     // again.
     let joining = config.initial_cluster_state == "existing"
         && snapshot::list(&SystemDisk, &dir.join("snapshots"))?.is_empty();
-    let start = if joining {
+    let bootstrap_info = if joining {
         Bootstrap { stage, ..join(config, tls, ctx).await? }
     } else {
-        let (identity, members) = new_cluster(config, known)?;
-        if known.is_none() && stage.is_some() {
+        let (identity, members) = new_cluster(config, recorded_identity)?;
+        if recorded_identity.is_none() && stage.is_some() {
             ensure_not_bootstrapped(config, identity, tls).await?;
         }
 
@@ -108,27 +108,27 @@ pub async fn resolve_identity(
         Bootstrap { identity, existing_members: Membership::default(), initial_state, stage }
     };
 
-    if let Some(known) = known {
+    if let Some(recorded_identity) = recorded_identity {
         ensure!(
-            known == start.identity,
+            recorded_identity == bootstrap_info.identity,
             "{}: the data belongs to member {:x} of cluster {:x}, but the configuration is \
                  for member {:x} of cluster {:x}",
             dir.display(),
-            known.member,
-            known.cluster,
-            start.identity.member,
-            start.identity.cluster
+            recorded_identity.member,
+            recorded_identity.cluster,
+            bootstrap_info.identity.member,
+            bootstrap_info.identity.cluster
         );
     }
 
     if stage == Some(Stage::New) {
-        write_member_file(&file, start.identity, Stage::New)?;
+        write_member_file(&file, bootstrap_info.identity, Stage::New)?;
     }
 
-    Ok(start)
+    Ok(bootstrap_info)
 }
 
-/// Determines [`Start::stage`] from the member file and the files beside it.
+/// Determines `Bootstrap::stage` from the member file and the files beside it.
 fn determine_stage(dir: &DataDir, recorded: Option<MemberFile>) -> anyhow::Result<Option<Stage>> {
     let snapshots = snapshot::list(&SystemDisk, &dir.snapshots)?;
     let has_run = wal::has_segments(&SystemDisk, &dir.wal)?
@@ -147,22 +147,25 @@ fn determine_stage(dir: &DataDir, recorded: Option<MemberFile>) -> anyhow::Resul
 
 /// Returns the identity and initial membership for a new cluster. All members compute the same
 /// membership, so it needs no replication.
-fn new_cluster(config: &Config, known: Option<Identity>) -> anyhow::Result<(Identity, Membership)> {
+fn new_cluster(
+    config: &Config,
+    recorded_identity: Option<Identity>,
+) -> anyhow::Result<(Identity, Membership)> {
     let token = &config.initial_cluster_token;
-    let named = config.initial_members()?;
-    let as_member = |named: crate::membership::bootstrap::InitialMember| Member {
-        id: member_id(&named.urls, token, None),
-        name: named.name,
-        peer_ur_ls: named.urls,
+    let initial = config.initial_members()?;
+    let as_member = |initial: crate::membership::bootstrap::InitialMember| Member {
+        id: member_id(&initial.urls, token, None),
+        name: initial.name,
+        peer_ur_ls: initial.urls,
         ..Member::default()
     };
 
-    let mut members: Vec<Member> = named.into_iter().map(as_member).collect();
+    let mut members: Vec<Member> = initial.into_iter().map(as_member).collect();
     let local_id = members.iter().find(|member| member.name == config.name).map_or(0, |m| m.id);
     let derived = Identity { cluster: cluster_id(members.iter().map(|m| m.id)), member: local_id };
 
-    let identity = match known {
-        Some(known) => known,
+    let identity = match recorded_identity {
+        Some(recorded_identity) => recorded_identity,
         // Only members that bootstrap together must derive the same IDs. Random IDs ensure that a
         // cluster recreated at the same address is not mistaken for the old one by its members.
         None if config.peer.listen.is_empty() || config.initial_cluster.is_empty() => {
@@ -185,12 +188,13 @@ fn new_cluster(config: &Config, known: Option<Identity>) -> anyhow::Result<(Iden
 /// Fails if the member configuration is invalid or disk I/O fails.
 pub fn init_restored_member(
     config: &Config,
-    mark: EntryId,
+    source_id: EntryId,
     revision: i64,
 ) -> anyhow::Result<Membership> {
     let (identity, members) = new_cluster(config, None)?;
-    let saved = mark.index ^ mark.term.rotate_left(32) ^ revision.cast_unsigned().rotate_left(16);
-    let cluster = cluster_id([identity.cluster, saved]);
+    let source_hash =
+        source_id.index ^ source_id.term.rotate_left(32) ^ revision.cast_unsigned().rotate_left(16);
+    let cluster = cluster_id([identity.cluster, source_hash]);
     let dir = Path::new(&config.data_dir);
     SystemDisk.create_dir(dir)?;
     write_member_file(&dir.join(MEMBER_FILE), Identity { cluster, ..identity }, Stage::New)?;
@@ -206,7 +210,7 @@ async fn join(
 ) -> anyhow::Result<Bootstrap> {
     let local_urls = config.peer.urls()?;
     let mut backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX);
-    for _ in 0..ROUNDS_MAX {
+    for _ in 0..JOIN_ROUNDS_MAX {
         for url in other_peer_urls(config)? {
             match fetch_members(&url, tls).await {
                 Err(error) => {
@@ -217,19 +221,19 @@ async fn join(
                     );
                 }
                 Ok((cluster, members)) => {
-                    let found =
+                    let local_member =
                         members.members.iter().find(|member| member.peer_ur_ls == local_urls);
-                    let found = found.with_context(|| {
+                    let local_member = local_member.with_context(|| {
                         format!(
                             "cluster {cluster:x} has no member at {}; add it first",
                             local_urls.join(",")
                         )
                     })?;
 
-                    let identity = Identity { cluster, member: found.id };
+                    let identity = Identity { cluster, member: local_member.id };
                     tracing::info!(
                         cluster = format!("{cluster:x}"),
-                        member = format!("{:x}", found.id),
+                        member = format!("{:x}", local_member.id),
                         "joining a cluster"
                     );
 
@@ -269,9 +273,9 @@ async fn ensure_not_bootstrapped(
             identity.cluster
         );
 
-        let known = members.get(identity.member);
+        let listed_member = members.get(identity.member);
         ensure!(
-            known.is_some_and(|member| member.client_ur_ls.is_empty()),
+            listed_member.is_some_and(|member| member.client_ur_ls.is_empty()),
             "member {:x} has already been bootstrapped, but its data are gone: remove it from the \
              cluster and add it again",
             identity.member
@@ -282,8 +286,8 @@ async fn ensure_not_bootstrapped(
 }
 
 fn other_peer_urls(config: &Config) -> anyhow::Result<Vec<String>> {
-    let named = config.initial_members()?;
-    Ok(named.into_iter().filter(|n| n.name != config.name).flat_map(|n| n.urls).collect())
+    let initial = config.initial_members()?;
+    Ok(initial.into_iter().filter(|n| n.name != config.name).flat_map(|n| n.urls).collect())
 }
 
 async fn fetch_members(url: &str, tls: Option<&ClientTls>) -> anyhow::Result<(u64, Membership)> {
@@ -304,9 +308,11 @@ fn read_member_file(path: &Path) -> anyhow::Result<Option<MemberFile>> {
 
     let text = std::fs::read_to_string(path)?;
     let mut fields = text.split_whitespace();
-    let mut number = || fields.next().and_then(|w| u64::from_str_radix(w, 16).ok());
+    let mut next_hex = || fields.next().and_then(|w| u64::from_str_radix(w, 16).ok());
 
-    if let (Some(1), Some(cluster), Some(member)) = (number(), number(), number()) {
+    // The file holds the format version, the cluster ID and the member ID in hex, and then the
+    // stage.
+    if let (Some(1), Some(cluster), Some(member)) = (next_hex(), next_hex(), next_hex()) {
         let stage = match fields.next() {
             Some("new") => Stage::New,
             Some(_) => Stage::Started,
@@ -319,13 +325,17 @@ fn read_member_file(path: &Path) -> anyhow::Result<Option<MemberFile>> {
 }
 
 /// Writes the member file. Older versions ignore the stage.
-pub(crate) fn write_member_file(path: &Path, new: Identity, stage: Stage) -> anyhow::Result<()> {
+pub(crate) fn write_member_file(
+    path: &Path,
+    identity: Identity,
+    stage: Stage,
+) -> anyhow::Result<()> {
     if let Some(dir) = path.parent() {
         SystemDisk.create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
 
     let stage = if stage == Stage::New { "new" } else { "started" };
-    let text = format!("1 {:016x} {:016x} {stage}\n", new.cluster, new.member);
+    let text = format!("1 {:016x} {:016x} {stage}\n", identity.cluster, identity.member);
     Ok(SystemDisk.replace(path, text.as_bytes())?)
 }
 

@@ -33,13 +33,13 @@ pub struct ServerMetrics {
 impl Default for ServerMetrics {
     fn default() -> Self {
         // Buckets from 1 ms to 8 s, as in etcd.
-        let seconds = || Histogram::new(exponential_buckets(0.001, 2.0, 14));
+        let new_histogram = || Histogram::new(exponential_buckets(0.001, 2.0, 14));
         Self {
             leader_changes: Counter::default(),
             pending: Gauge::default(),
             failed: Counter::default(),
-            wal_sync_seconds: seconds(),
-            backend_commit_seconds: seconds(),
+            wal_sync_seconds: new_histogram(),
+            backend_commit_seconds: new_histogram(),
         }
     }
 }
@@ -88,42 +88,42 @@ impl EncodeMetric for ScrapeGauge {
 /// Registers a member's metrics.
 pub fn register(registry: &Metrics, server: &Arc<Server>) {
     let gauge = |compute: fn(&Server) -> i64| ScrapeGauge { server: server.clone(), compute };
-    let has_leader = gauge(|e| i64::from(e.leader.load(Ordering::Relaxed) != 0));
+    let has_leader = gauge(|s| i64::from(s.leader.load(Ordering::Relaxed) != 0));
     registry.register("etcd_server_has_leader", "Whether the cluster has a leader", has_leader);
 
-    let is_leader = gauge(|e| i64::from(e.leader.load(Ordering::Relaxed) == e.identity.member));
+    let is_leader = gauge(|s| i64::from(s.leader.load(Ordering::Relaxed) == s.identity.member));
     registry.register("etcd_server_is_leader", "Whether this member is the leader", is_leader);
 
-    let is_learner = gauge(|e| {
-        i64::from(e.members.borrow().get(e.identity.member).is_some_and(|m| m.is_learner))
+    let is_learner = gauge(|s| {
+        i64::from(s.members.borrow().get(s.identity.member).is_some_and(|m| m.is_learner))
     });
     registry.register("etcd_server_is_learner", "Whether this member is a learner", is_learner);
 
     let help = "Index of the last committed entry";
-    let committed = gauge(|e| saturating_i64(e.committed.load(Ordering::Relaxed)));
+    let committed = gauge(|s| saturating_i64(s.committed.load(Ordering::Relaxed)));
     registry.register("etcd_server_proposals_committed_total", help, committed);
 
     let help = "Index of the last applied entry";
-    let applied = gauge(|e| saturating_i64(e.applied.read().entry_id.index));
+    let applied = gauge(|s| saturating_i64(s.applied.read().entry_id.index));
     registry.register("etcd_server_proposals_applied_total", help, applied);
 
     let help = "Storage quota in bytes";
-    let quota = gauge(|e| saturating_i64(e.quota_bytes));
+    let quota = gauge(|s| saturating_i64(s.quota_bytes));
     registry.register("etcd_server_quota_backend_bytes", help, quota);
 
     let help = "Size of the backend on disk in bytes, or the size in use if larger";
-    let total = gauge(|e| saturating_i64(e.backend.size_on_disk().max(bytes_in_use(e))));
+    let total = gauge(|s| saturating_i64(s.backend.size_on_disk().max(bytes_in_use(s))));
     registry.register("etcd_mvcc_db_total_size_in_bytes", help, total);
 
     let help = "Size in bytes of keys and values at all retained revisions";
-    let used = gauge(|e| saturating_i64(bytes_in_use(e)));
+    let used = gauge(|s| saturating_i64(bytes_in_use(s)));
     registry.register("etcd_mvcc_db_total_size_in_use_in_bytes", help, used);
 
     let help = "Number of keys in the index";
-    let keys = gauge(|e| i64::try_from(e.applied.read().mvcc.index().len()).unwrap_or(i64::MAX));
+    let keys = gauge(|s| i64::try_from(s.applied.read().mvcc.index().len()).unwrap_or(i64::MAX));
     registry.register("etcd_debugging_mvcc_keys_total", help, keys);
 
-    let revision = gauge(|e| e.applied.read().mvcc.revision());
+    let revision = gauge(|s| s.applied.read().mvcc.revision());
     registry.register(
         "etcd_debugging_mvcc_current_revision",
         "Current revision of the store",
@@ -131,10 +131,10 @@ pub fn register(registry: &Metrics, server: &Arc<Server>) {
     );
 
     let help = "Revision of the last compaction, or -1 if there was none";
-    let compacted = gauge(|e| e.applied.read().mvcc.compacted());
+    let compacted = gauge(|s| s.applied.read().mvcc.compacted());
     registry.register("etcd_debugging_mvcc_compact_revision", help, compacted);
 
-    let watchers = gauge(|e| i64::try_from(e.watchers.lock().len()).unwrap_or(i64::MAX));
+    let watchers = gauge(|s| i64::try_from(s.watchers.lock().len()).unwrap_or(i64::MAX));
     let help = "Number of synced watchers";
     registry.register("etcd_debugging_mvcc_watcher_total", help, watchers);
     register_counters(registry, &server.metrics);

@@ -104,7 +104,7 @@ impl ApplyState {
     /// Merges a batch into the unflushed changes.
     fn add(&self, batch: Box<ApplyBatch>) {
         match &mut *self.unflushed.lock() {
-            Some(before) => before.merge(*batch),
+            Some(unflushed) => unflushed.merge(*batch),
             none => *none = Some(batch),
         }
     }
@@ -140,7 +140,7 @@ enum Waiter {
 
 /// The callers waiting for a result, by request ID.
 struct PendingRequests {
-    next: u64,
+    next_id: u64,
     waiters: BTreeMap<u64, Waiter>,
 }
 
@@ -180,8 +180,8 @@ impl PendingRequests {
     }
 
     fn register(&mut self, waiter: Waiter) -> u64 {
-        let request_id = self.next;
-        self.next = self.next.wrapping_add(1);
+        let request_id = self.next_id;
+        self.next_id = self.next_id.wrapping_add(1);
         self.waiters.insert(request_id, waiter);
         request_id
     }
@@ -222,7 +222,7 @@ pub fn raft_thread(
     (jobs, apply_state): (&SyncSender<ApplyJob>, &ApplyState),
     send: &mut dyn FnMut(OutgoingMessage),
 ) -> anyhow::Result<()> {
-    let mut pending = PendingRequests { next: incarnation, waiters: BTreeMap::new() };
+    let mut pending = PendingRequests { next_id: incarnation, waiters: BTreeMap::new() };
     let mut inputs = Vec::new();
     let mut last_tick = server.clock.monotonic();
 
@@ -235,6 +235,7 @@ pub fn raft_thread(
             anyhow::bail!(crate::raft::transport::removed_error());
         }
 
+        // Wait for a request, or until the next tick is due.
         let first = if replica.needs_ticks() {
             let now = server.clock.monotonic();
 
@@ -255,6 +256,7 @@ pub fn raft_thread(
             request
         };
 
+        // Batch all other waiting requests into the same WAL sync.
         let mut bytes = 0;
         let mut next = Some(first);
         while let Some(request) = next {
@@ -272,8 +274,8 @@ fn publish_status(server: &Server, replica: &Replica, output: &ReplicaOutput) {
     server.logged_bytes.fetch_add(output.logged_bytes as u64, Ordering::Relaxed);
     server.term.store(node.term(), Ordering::Relaxed);
 
-    let before = server.leader.swap(node.leader(), Ordering::Relaxed);
-    if node.leader() != 0 && node.leader() != before {
+    let previous_leader = server.leader.swap(node.leader(), Ordering::Relaxed);
+    if node.leader() != 0 && node.leader() != previous_leader {
         server.metrics.leader_changes.inc();
     }
 
@@ -331,8 +333,8 @@ pub fn apply_thread(
     };
 
     loop {
-        let reached = apply_state.unflushed.lock().as_ref().map(|batch| batch.entry_id);
-        let job = match reached {
+        let unflushed_id = apply_state.unflushed.lock().as_ref().map(|batch| batch.entry_id);
+        let job = match unflushed_id {
             None => jobs.recv().map_err(RecvTimeoutError::from),
             Some(_) => jobs.recv_timeout(BACKEND_FLUSH_DELAY),
         };
@@ -344,7 +346,7 @@ pub fn apply_thread(
             }
             Ok(ApplyJob::ReleaseReads(readers)) => {
                 for reader in readers {
-                    let _gone = reader.send(Ok(()));
+                    let _receiver_dropped = reader.send(Ok(()));
                 }
             }
             Ok(ApplyJob::Install(entry_id)) => {
@@ -356,7 +358,8 @@ pub fn apply_thread(
                 backend_jobs.send(BackendJob::Snapshot)?;
             }
             Err(RecvTimeoutError::Timeout) => {
-                flush(&|batch| Some(batch.entry_id) == reached)?;
+                // Flush only if nothing was applied inline while this thread waited.
+                flush(&|batch| Some(batch.entry_id) == unflushed_id)?;
                 continue;
             }
             Err(RecvTimeoutError::Disconnected) => return Ok(flush(&|_| true)?),
@@ -423,13 +426,13 @@ fn update_tokens(server: &Server, batch: &ApplyBatch) {
     if let Some(auth) = &batch.auth {
         server.auth_enabled.store(auth.enabled, Ordering::Release);
     }
-    if batch.sessions.is_empty() {
+    if batch.token_effects.is_empty() {
         return;
     }
 
     let now = server.clock.monotonic();
     let mut tokens = server.tokens.lock();
-    for change in &batch.sessions {
+    for change in &batch.token_effects {
         match change {
             TokenEffect::Unchanged => {}
             TokenEffect::Issue(user, token) => tokens.insert(token.clone(), user.clone(), now),
@@ -462,36 +465,37 @@ fn install_snapshot(
     entry_id: EntryId,
     backend_jobs: &SyncSender<BackendJob>,
 ) -> anyhow::Result<()> {
-    let found = snapshot::list(&SystemDisk, &server.snapshot_dir)?;
-    let path = found.into_iter().find(|(found, _)| *found == entry_id).map(|(_, path)| path);
+    let snapshots = snapshot::list(&SystemDisk, &server.snapshot_dir)?;
+    let path =
+        snapshots.into_iter().find(|(snapshots, _)| *snapshots == entry_id).map(|(_, path)| path);
     let path =
         path.with_context(|| format!("the snapshot of entry {} is missing", entry_id.index))?;
-    let new = snapshot::load(&SystemDisk, &path).context("cannot read the leader's snapshot")?;
+    let state = snapshot::load(&SystemDisk, &path).context("cannot read the leader's snapshot")?;
 
     tracing::info!(
         index = entry_id.index,
-        revision = new.mvcc.revision(),
+        revision = state.mvcc.revision(),
         "installing snapshot from the leader"
     );
 
-    let revision = new.mvcc.revision();
+    let revision = state.mvcc.revision();
     let now = server.clock.monotonic();
-    *server.lessor.lock() = Lessor::new(new.mvcc.leases(), now);
-    server.members.send_replace(new.members.clone());
+    *server.lessor.lock() = Lessor::new(state.mvcc.leases(), now);
+    server.members.send_replace(state.members.clone());
 
     // Token changes in the skipped entries are unknown, so clients must authenticate again.
     server.tokens.lock().invalidate_all();
-    server.auth_enabled.store(new.auth.enabled, Ordering::Release);
+    server.auth_enabled.store(state.auth.enabled, Ordering::Release);
 
     {
         // The new state holds all values in memory. Evict them only after the backend is rebuilt.
         server.rebuild_pending.send_replace(true);
         let _rebuild_guard = server.rebuild_lock.write();
         server.rebuild_pending.send_replace(false);
-        *server.applied.write() = new.clone();
+        *server.applied.write() = state.clone();
 
         let (done, wait) = std::sync::mpsc::sync_channel(1);
-        backend_jobs.send(BackendJob::Rebuild(Box::new(new), done))?;
+        backend_jobs.send(BackendJob::Rebuild(Box::new(state), done))?;
         wait.recv().context("the backend thread has exited")?;
         server.applied.write().mvcc.evict_all_values();
     }
@@ -516,8 +520,9 @@ pub fn backend_thread(
 ) -> anyhow::Result<()> {
     let mut next = None;
     while let Some(job) = next.take().or_else(|| jobs.recv().ok()) {
-        let wanted = match job {
+        let request = match job {
             BackendJob::Commit(mut batch) => {
+                // Merge the queued batches into one backend commit.
                 while batch.bytes < BATCH_BYTES_MAX
                     && let Ok(more) = jobs.try_recv()
                 {
@@ -543,14 +548,14 @@ pub fn backend_thread(
             BackendJob::Rebuild(applied, done) => {
                 server.backend.rebuild(&applied)?;
                 server.persisted_revision.store(applied.mvcc.revision(), Ordering::Release);
-                let _gone = done.send(());
+                let _receiver_dropped = done.send(());
                 continue;
             }
             BackendJob::Snapshot => SnapshotRequest::Now,
         };
 
         // If the snapshot thread is busy, the next batch or the waiting peer asks again.
-        let _busy = snapshots.try_send(wanted);
+        let _busy = snapshots.try_send(request);
     }
 
     // The snapshot thread may still be reading, so it closes the backend. If it has failed, the
@@ -564,26 +569,26 @@ pub fn backend_thread(
 ///
 /// # Errors
 /// Fails on disk errors.
-pub fn snapshot_thread(server: &Server, wanted: &Receiver<SnapshotRequest>) -> anyhow::Result<()> {
+pub fn snapshot_thread(server: &Server, request: &Receiver<SnapshotRequest>) -> anyhow::Result<()> {
     let newest = snapshot::list(&SystemDisk, &server.snapshot_dir)?;
-    let mut last = newest.first().map_or(EntryId::default(), |(entry_id, _)| *entry_id);
+    let mut last_snapshot_id = newest.first().map_or(EntryId::default(), |(entry_id, _)| *entry_id);
     let mut snapshot_bytes = 0;
 
-    while let Ok(wanted) = wanted.recv() {
-        if wanted == SnapshotRequest::Close {
+    while let Ok(request) = request.recv() {
+        if request == SnapshotRequest::Close {
             return Ok(server.backend.close()?);
         }
 
         let entry_id = server.applied.read().entry_id;
-        let entries = entry_id.index.saturating_sub(last.index);
-        let logged = server.logged_bytes.load(Ordering::Relaxed);
-        let due = entries >= server.snapshot_entries || logged >= SNAPSHOT_LOG_BYTES;
-        let due = due && logged >= snapshot_bytes;
+        let entries = entry_id.index.saturating_sub(last_snapshot_id.index);
+        let logged_bytes = server.logged_bytes.load(Ordering::Relaxed);
+        let due = entries >= server.snapshot_entries || logged_bytes >= SNAPSHOT_LOG_BYTES;
+        let due = due && logged_bytes >= snapshot_bytes;
 
-        if due || (wanted == SnapshotRequest::Now && entries > 0) {
+        if due || (request == SnapshotRequest::Now && entries > 0) {
             server.logged_bytes.store(0, Ordering::Relaxed);
             match save_snapshot(server) {
-                Ok(saved) => (last, snapshot_bytes) = saved,
+                Ok(saved) => (last_snapshot_id, snapshot_bytes) = saved,
                 // Continue without the snapshot, and retry after the same amount of WAL growth.
                 Err(error) if wal::is_full(&error) => {
                     tracing::warn!(%error, "skipping snapshot because the disk is full");
@@ -592,10 +597,11 @@ pub fn snapshot_thread(server: &Server, wanted: &Receiver<SnapshotRequest>) -> a
             }
         }
 
-        if due || wanted == SnapshotRequest::Now {
+        if due || request == SnapshotRequest::Now {
             // Raft's previous snapshot may have been deleted. If this message is dropped, Raft asks
             // again.
-            let _lost = server.send_request(RaftRequest::Step(ReplicaInput::Snapshot(last)));
+            let _dropped =
+                server.send_request(RaftRequest::Step(ReplicaInput::Snapshot(last_snapshot_id)));
         }
     }
 
@@ -605,7 +611,7 @@ pub fn snapshot_thread(server: &Server, wanted: &Receiver<SnapshotRequest>) -> a
 /// Saves a snapshot and releases the WAL segments that two snapshots cover.
 fn save_snapshot(server: &Server) -> io::Result<(EntryId, u64)> {
     let _rebuild_guard = server.rebuild_lock.read();
-    let _held = server.backend.read_guard();
+    let _backend_guard = server.backend.read_guard();
     let applied = server.applied.read().clone();
     let bytes = snapshot::save(&SystemDisk, &server.snapshot_dir, &applied, &*server.backend)?;
     tracing::info!(index = applied.entry_id.index, bytes, "saved snapshot");
@@ -613,7 +619,7 @@ fn save_snapshot(server: &Server) -> io::Result<(EntryId, u64)> {
     // Keep the WAL back to the older snapshot. If this message is dropped, the next snapshot
     // releases more.
     if let [_, (older, _), ..] = snapshot::list(&SystemDisk, &server.snapshot_dir)?[..] {
-        let _lost = server.send_request(RaftRequest::Step(ReplicaInput::Release(older)));
+        let _dropped = server.send_request(RaftRequest::Step(ReplicaInput::Release(older)));
     }
 
     Ok((applied.entry_id, bytes))

@@ -132,12 +132,12 @@ pub fn recover_at_least<D: Disk>(
         None => scan.verify_successor(disk, wal_dir)?,
     }
 
-    let begin = scan.recovered.snapshot;
-    if applied.entry_id.index < begin.index {
+    let wal_start = scan.recovered.snapshot;
+    if applied.entry_id.index < wal_start.index {
         applied = snapshot::load_newest(disk, snapshots)?;
     }
     let entry_id = applied.entry_id;
-    let first = scan.recovered.entries.first().map_or(begin.index + 1, |first| first.index);
+    let first = scan.recovered.entries.first().map_or(wal_start.index + 1, |first| first.index);
     if first > entry_id.index + 1 {
         let wal = wal_dir.to_owned();
         let snapshots = snapshots.to_owned();
@@ -147,17 +147,17 @@ pub fn recover_at_least<D: Disk>(
     // Entries are synced before they are applied. A snapshot can be ahead of the WAL only if it is
     // the initial one or came from another member.
     let has_peers = applied.members.members.len() > 1;
-    let own_snapshot_index = if has_peers || entry_id.index <= 1 { 0 } else { entry_id.index };
-    let required = applied_index.max(own_snapshot_index);
+    let local_snapshot_index = if has_peers || entry_id.index <= 1 { 0 } else { entry_id.index };
+    let required_index = applied_index.max(local_snapshot_index);
     let last = scan.last_index();
-    if last < required {
+    if last < required_index {
         let path = scan.continuation_path(wal_dir);
-        return Err(RecoveryError::WalBehindState { path, last, applied: required });
+        return Err(RecoveryError::WalBehindState { path, last, applied: required_index });
     }
 
-    let (mut log, RecoveredWal { mut entries, hard_state, torn_bytes, .. }) =
+    let (mut wal_writer, RecoveredWal { mut entries, hard_state, torn_bytes, .. }) =
         scan.open(disk, wal_dir, sizes)?;
-    log.track_end(end.map_or(has_peers, |end| end.has_peers))?;
+    wal_writer.track_end(end.map_or(has_peers, |end| end.has_peers))?;
 
     let conflicts = entries.iter().any(|e| e.index == entry_id.index && e.term != entry_id.term);
     if conflicts || last < entry_id.index {
@@ -165,11 +165,11 @@ pub fn recover_at_least<D: Disk>(
         // are either unacknowledged or in the snapshot, and must not be joined to new entries at
         // the next start.
         entries.clear();
-        log.save_snapshot(entry_id);
-        log.sync()?;
+        wal_writer.save_snapshot(entry_id);
+        wal_writer.sync()?;
     }
     let log_start = trim_applied_entries(&mut entries, entry_id);
-    Ok(Recovery { applied, wal: log, hard_state, log_start, entries, torn_bytes })
+    Ok(Recovery { applied, wal: wal_writer, hard_state, log_start, entries, torn_bytes })
 }
 
 /// Drops all but the most recent applied entries, and returns the ID of the entry preceding those

@@ -50,7 +50,7 @@ pub(crate) enum SalvageError {
 /// A crash at any step leaves a directory that can be salvaged again.
 pub(crate) fn run(
     dir: &DataDir,
-    state: &mut DiskBackend,
+    backend: &mut DiskBackend,
     initial: Option<&StateMachine>,
 ) -> Result<u64, SalvageError> {
     let end = WalEnd::read(&SystemDisk, &dir.wal)?;
@@ -61,10 +61,10 @@ pub(crate) fn run(
     // Only the end marker can confirm that a member without any state had no peers.
     let fallback = || initial.filter(|_| end.is_some()).cloned();
     let mut applied =
-        newest_state(dir, state)?.or_else(fallback).ok_or(SalvageError::NothingLeft)?;
+        newest_state(dir, backend)?.or_else(fallback).ok_or(SalvageError::NothingLeft)?;
 
     let wal = Scan::read_until_damage(&SystemDisk, &dir.wal, applied.entry_id.index + 1)?;
-    replay(&mut applied, &wal.entries, state)?;
+    replay(&mut applied, &wal.entries, backend)?;
     let [member] = &applied.members.members[..] else { return Err(SalvageError::HasPeers) };
     let member_id = member.id;
 
@@ -78,7 +78,7 @@ pub(crate) fn run(
     applied.entry_id =
         EntryId { index: last_index + 1, term: applied.entry_id.term.max(wal.hard_state.term) + 1 };
     applied.mvcc.bump_revision(RESTORE_REVISION_BUMP);
-    snapshot::save(&SystemDisk, &dir.snapshots, &applied, state)?;
+    snapshot::save(&SystemDisk, &dir.snapshots, &applied, backend)?;
     replace_wal(dir, applied.entry_id)?;
 
     tracing::warn!(
@@ -93,11 +93,12 @@ pub(crate) fn run(
 /// The applied state or the newest readable snapshot, whichever is further.
 fn newest_state(
     dir: &DataDir,
-    state: &mut DiskBackend,
+    backend: &mut DiskBackend,
 ) -> Result<Option<StateMachine>, SalvageError> {
     // The new snapshot needs every value, so reject a state that cannot produce one.
-    let cached = state.load()?;
-    let cached = cached.filter(|cached| cached.mvcc.for_each_record(state, |_, _| Ok(())).is_ok());
+    let cached = backend.load()?;
+    let cached =
+        cached.filter(|cached| cached.mvcc.for_each_record(backend, |_, _| Ok(())).is_ok());
     let cached_index = cached.as_ref().map_or(0, |cached| cached.entry_id.index);
 
     let snapshots = snapshot::list(&SystemDisk, &dir.snapshots)?;
@@ -118,7 +119,7 @@ fn newest_state(
 fn replay(
     applied: &mut StateMachine,
     entries: &[Entry],
-    state: &DiskBackend,
+    backend: &DiskBackend,
 ) -> Result<(), ReplicaError> {
     let mut members = applied.members.clone();
 
@@ -131,7 +132,7 @@ fn replay(
         let entry_id = EntryId { index: entry.index, term: entry.term };
         applied.apply(
             &CommittedEntry { entry_id, request_id: None, payload },
-            state,
+            backend,
             &mut ApplyBatch::default(),
         )?;
     }
@@ -139,7 +140,7 @@ fn replay(
     Ok(())
 }
 
-/// Moves the damaged WAL aside and starts one that continues from the snapshot at `mark`.
+/// Moves the damaged WAL aside and starts one that continues from the snapshot at `entry_id`.
 fn replace_wal(dir: &DataDir, entry_id: EntryId) -> Result<(), SalvageError> {
     let ignore_missing = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -151,7 +152,7 @@ fn replace_wal(dir: &DataDir, entry_id: EntryId) -> Result<(), SalvageError> {
     ignore_missing(SystemDisk.remove(&WalEnd::path(&dir.wal)))?;
     SystemDisk.sync_dir(&dir.root)?;
 
-    let (mut log, _) = Wal::open(&SystemDisk, &dir.wal, WalSizes::default())?;
-    log.save_snapshot(entry_id);
-    Ok(log.sync()?)
+    let (mut wal, _) = Wal::open(&SystemDisk, &dir.wal, WalSizes::default())?;
+    wal.save_snapshot(entry_id);
+    Ok(wal.sync()?)
 }

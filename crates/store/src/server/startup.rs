@@ -36,40 +36,40 @@ impl DataDir {
 /// A member's data, ready to run.
 pub(crate) struct LoadedMember {
     pub(crate) identity: Identity,
-    pub(crate) state: DiskBackend,
+    pub(crate) backend: DiskBackend,
     pub(crate) recovered: Recovery,
 }
 
-/// Opens the state, snapshots and WAL in `config.data_dir`, creating them for a new member.
+/// Opens the backend, snapshots and WAL in `config.data_dir`, creating them for a new member.
 ///
 /// # Errors
-/// When data is missing or damaged and the loss is not accepted, or the disk fails.
-pub(crate) fn load(config: &Config, start: &join::Bootstrap) -> anyhow::Result<LoadedMember> {
+/// Fails if data is missing or damaged and the loss is not accepted, or on disk errors.
+pub(crate) fn load(config: &Config, bootstrap: &join::Bootstrap) -> anyhow::Result<LoadedMember> {
     let dir = DataDir::new(Path::new(&config.data_dir));
     SystemDisk
         .create_dir(&dir.snapshots)
         .with_context(|| format!("cannot create {}", dir.snapshots.display()))?;
 
-    let mut state = DiskBackend::open(&dir.root)?;
-    let found = match recover_intact(&dir, start, &mut state) {
+    let mut backend = DiskBackend::open(&dir.root)?;
+    let result = match recover_intact(&dir, bootstrap, &mut backend) {
         Ok(recovered) => {
             if config.accept_data_loss {
                 tracing::info!("accept_data_loss is set, but no data is missing");
             }
-            Ok((start.identity, recovered))
+            Ok((bootstrap.identity, recovered))
         }
         Err(error) if !error.is_data_loss() => return Err(error.into()),
         Err(loss) if config.accept_data_loss => {
             tracing::warn!(error = %loss, "accepting data loss");
-            recover_salvaged(config, &dir, start, &mut state)
+            recover_salvaged(config, &dir, bootstrap, &mut backend)
                 .with_context(|| format!("{loss}, and the loss cannot be accepted"))
         }
         Err(loss) => Err(PermanentError(format!("{loss}. {DATA_LOSS_ADVICE}")).into()),
     };
 
     // The state may be the only copy of the lost writes. Keep it usable for the next attempt.
-    let (identity, recovered) = found.inspect_err(|_| {
-        if let Err(error) = state.close() {
+    let (identity, recovered) = result.inspect_err(|_| {
+        if let Err(error) = backend.close() {
             tracing::warn!(%error, "failed to close the state");
         }
     })?;
@@ -80,25 +80,25 @@ pub(crate) fn load(config: &Config, start: &join::Bootstrap) -> anyhow::Result<L
             "truncated a torn write at the end of the WAL"
         );
     }
-    if start.stage != Some(Stage::Started) {
+    if bootstrap.stage != Some(Stage::Started) {
         join::write_member_file(&dir.root.join(MEMBER_FILE), identity, Stage::Started)?;
     }
-    Ok(LoadedMember { identity, state, recovered })
+    Ok(LoadedMember { identity, backend, recovered })
 }
 
 /// Recovers a data directory from which nothing is missing, and rebuilds the state if necessary.
 fn recover_intact(
     dir: &DataDir,
-    start: &join::Bootstrap,
-    state: &mut DiskBackend,
+    bootstrap: &join::Bootstrap,
+    backend: &mut DiskBackend,
 ) -> Result<Recovery, RecoveryError> {
     let has_wal = wal::has_segments(&SystemDisk, &dir.wal)?;
-    match start.stage {
+    match bootstrap.stage {
         None => return Err(RecoveryError::MemberFileMissing(dir.root.join(MEMBER_FILE))),
         Some(Stage::New) => {
             let is_empty = !has_wal && snapshot::list(&SystemDisk, &dir.snapshots)?.is_empty();
-            if is_empty && start.initial_state.entry_id.index > 0 {
-                snapshot::save(&SystemDisk, &dir.snapshots, &start.initial_state, state)?;
+            if is_empty && bootstrap.initial_state.entry_id.index > 0 {
+                snapshot::save(&SystemDisk, &dir.snapshots, &bootstrap.initial_state, backend)?;
             }
         }
         Some(_) if !has_wal => return Err(RecoveryError::WalMissing(dir.wal.clone())),
@@ -110,20 +110,20 @@ fn recover_intact(
     }
 
     // An unverified state is rebuilt, but it still shows how far the WAL must reach.
-    let applied_index = state.applied_index()?;
-    let cached = if state.is_verified() { state.load()? } else { None };
+    let applied_index = backend.applied_index()?;
+    let cached = if backend.is_verified() { backend.load()? } else { None };
     let cached_entry_id = cached.as_ref().map(|cached| cached.entry_id);
 
     let wal = (dir.wal.as_path(), WalSizes::default());
     let mut recovered = recover_at_least(&SystemDisk, wal, &dir.snapshots, cached, applied_index)?;
     if cached_entry_id != Some(recovered.applied.entry_id) {
-        rebuild_state(state, &mut recovered)?;
+        rebuild_backend(backend, &mut recovered)?;
     } else if recovered.applied.entry_id.index > 0
         && snapshot::list(&SystemDisk, &dir.snapshots)?.is_empty()
     {
         // The state is the only copy, and a crash would discard it.
         tracing::warn!(path = %dir.snapshots.display(), "all snapshots are missing; writing a new one");
-        snapshot::save(&SystemDisk, &dir.snapshots, &recovered.applied, state)?;
+        snapshot::save(&SystemDisk, &dir.snapshots, &recovered.applied, backend)?;
     }
     Ok(recovered)
 }
@@ -132,25 +132,28 @@ fn recover_intact(
 fn recover_salvaged(
     config: &Config,
     dir: &DataDir,
-    start: &join::Bootstrap,
-    state: &mut DiskBackend,
+    bootstrap: &join::Bootstrap,
+    backend: &mut DiskBackend,
 ) -> anyhow::Result<(Identity, Recovery)> {
     // Without a snapshot, a member whose settings list other members must not start alone.
-    let initial = (config.initial_members()?.len() == 1).then_some(&start.initial_state);
-    let member = salvage::run(dir, state, initial)?;
+    let initial = (config.initial_members()?.len() == 1).then_some(&bootstrap.initial_state);
+    let member = salvage::run(dir, backend, initial)?;
 
     let mut recovered =
         recover(&SystemDisk, (&dir.wal, WalSizes::default()), &dir.snapshots, None)?;
-    rebuild_state(state, &mut recovered)?;
-    Ok((Identity { member, ..start.identity }, recovered))
+    rebuild_backend(backend, &mut recovered)?;
+    Ok((Identity { member, ..bootstrap.identity }, recovered))
 }
 
-fn rebuild_state(state: &mut DiskBackend, recovered: &mut Recovery) -> Result<(), RecoveryError> {
-    if !state.is_verified() {
-        state.recreate()?;
+fn rebuild_backend(
+    backend: &mut DiskBackend,
+    recovered: &mut Recovery,
+) -> Result<(), RecoveryError> {
+    if !backend.is_verified() {
+        backend.recreate()?;
     }
 
-    state.rebuild(&recovered.applied)?;
+    backend.rebuild(&recovered.applied)?;
     recovered.applied.mvcc.evict_all_values();
     Ok(())
 }

@@ -21,7 +21,7 @@ type Queued = (Result<WatchResponse, Status>, usize);
 #[derive(Debug)]
 pub struct WatchSink {
     pub(crate) queue: UnboundedSender<Queued>,
-    queued: AtomicUsize,
+    queued_bytes: AtomicUsize,
     pub(crate) unsynced: Mutex<Vec<(WatchSpec, i64)>>,
     pub(crate) wake: Notify,
 }
@@ -31,7 +31,7 @@ impl WatchSink {
         let (queue, receiver) = unbounded_channel();
         let sink = Self {
             queue,
-            queued: AtomicUsize::new(0),
+            queued_bytes: AtomicUsize::new(0),
             unsynced: Mutex::default(),
             wake: Notify::new(),
         };
@@ -40,7 +40,7 @@ impl WatchSink {
 
     /// Queues all fragments of a response. Returns `false`, queuing nothing, if the queue is full.
     pub fn try_send(&self, responses: Vec<WatchResponse>) -> bool {
-        if self.queued.load(Ordering::Relaxed) > QUEUE_BYTES_MAX {
+        if self.queued_bytes.load(Ordering::Relaxed) > QUEUE_BYTES_MAX {
             return false;
         }
         responses.into_iter().for_each(|response| self.send_unbounded(response));
@@ -57,7 +57,7 @@ impl WatchSink {
     /// Queues a response regardless of the size limit.
     pub(crate) fn send_unbounded(&self, response: WatchResponse) {
         let bytes = response.encoded_len();
-        self.queued.fetch_add(bytes, Ordering::Relaxed);
+        self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         // The queue is closed if the client disconnected, which the stream task detects itself.
         drop(self.queue.send((Ok(response), bytes)));
     }
@@ -68,11 +68,11 @@ impl WatchSink {
     }
 
     pub(crate) fn has_room(&self) -> bool {
-        self.queued.load(Ordering::Relaxed) < QUEUE_BYTES_MAX / 2
+        self.queued_bytes.load(Ordering::Relaxed) < QUEUE_BYTES_MAX / 2
     }
 
     pub(crate) fn on_dequeued(&self, bytes: usize) {
-        let before = self.queued.fetch_sub(bytes, Ordering::Relaxed);
+        let before = self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
         if before >= QUEUE_BYTES_MAX / 2 {
             self.wake.notify_one();
         }

@@ -31,16 +31,18 @@ use crate::mvcc::{self, Backend, LARGE_BYTES, MvccStore, Revision, RevisionEvent
 use crate::storage::block::{self, Block, BlockBuilder};
 use integrity::Integrity;
 
-const BLOCK: u8 = b'b';
-const VALUES: u8 = b'v';
-const LEASE: u8 = b'l';
-const ALARM: u8 = b'a';
+/// Key prefix of event blocks, followed by the block's first revision.
+const EVENTS_PREFIX: u8 = b'b';
+/// Key prefix of the blocks that hold large values.
+const VALUES_PREFIX: u8 = b'v';
+const LEASE_PREFIX: u8 = b'l';
+const ALARM_PREFIX: u8 = b'a';
 
 /// Key of the applied index. The name changes with each layout, so that an older backend looks
 /// empty and is rebuilt.
 const APPLIED_KEY: &[u8] = b"mark 4";
-const MEMBERS: &[u8] = b"p";
-const AUTH: &[u8] = b"u";
+const MEMBERS_KEY: &[u8] = b"p";
+const AUTH_KEY: &[u8] = b"u";
 const KEY_BYTES: usize = 1 + REVISION_BYTES;
 const CACHE_BYTES: u64 = 16 << 20;
 const STATE_DIR: &str = "state";
@@ -120,7 +122,7 @@ impl DiskBackend {
 
         let integrity = integrity::check(&state_dir, &mark_file);
         integrity::mark_open(&mark_file)?;
-        let mut state = Self {
+        let mut backend = Self {
             db: RwLock::new(None),
             dir: state_dir,
             mark_file,
@@ -131,28 +133,28 @@ impl DiskBackend {
         };
 
         if integrity != Integrity::Unusable {
-            let opened = std::panic::catch_unwind(AssertUnwindSafe(|| open_database(&state.dir)));
+            let opened = std::panic::catch_unwind(AssertUnwindSafe(|| open_database(&backend.dir)));
             match opened.map_err(|_| BackendError::Panicked).and_then(|db| Ok(db?)) {
-                Ok(db) => *state.db.get_mut() = Some(db),
+                Ok(db) => *backend.db.get_mut() = Some(db),
                 Err(error) => tracing::warn!(%error, "state is damaged; rebuilding it"),
             }
         }
-        if state.is_closed() {
-            state.recreate()?;
+        if backend.is_closed() {
+            backend.recreate()?;
         }
-        Ok(state)
+        Ok(backend)
     }
 
-    /// Whether a state was ever opened below `dir`.
+    /// Returns whether a backend was ever opened below `dir`.
     #[must_use]
     pub fn exists(dir: &Path) -> bool {
         dir.join(MARK_FILE).exists() || dir.join(STATE_DIR).exists()
     }
 
-    /// Replaces the state with an empty one.
+    /// Replaces the backend with an empty one.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on disk errors.
     pub fn recreate(&mut self) -> Result<(), BackendError> {
         *self.db.get_mut() = None;
         self.integrity = Integrity::Unusable;
@@ -174,13 +176,13 @@ impl DiskBackend {
         self.integrity == Integrity::Verified && !self.damaged.is_cancelled()
     }
 
-    /// Whether [`State::close`] was called.
+    /// Returns whether `close` was called.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.db().is_err()
     }
 
-    /// Notes that data is missing from the state, so that the next start rebuilds it.
+    /// Records that data is missing from the backend, so that the next start rebuilds it.
     pub fn report_damage(&self) {
         self.damaged.cancel();
     }
@@ -200,9 +202,9 @@ impl DiskBackend {
     /// # Errors
     /// When reading stalls.
     pub fn applied_index(&self) -> Result<u64, BackendError> {
-        let mark =
-            self.read_at_startup(|db, _| Ok(db.get(APPLIED_KEY)?.and_then(|m| decode_mark(&m))))?;
-        Ok(mark.map_or(0, |(mark, _)| mark.index))
+        let applied_id = self
+            .read_at_startup(|db, _| Ok(db.get(APPLIED_KEY)?.and_then(|m| decode_applied(&m))))?;
+        Ok(applied_id.map_or(0, |(applied_id, _)| applied_id.index))
     }
 
     /// Reads the whole state. Returns `None` if it is empty or damaged.
@@ -227,36 +229,36 @@ impl DiskBackend {
                 tracing::warn!(%error, "state is damaged; rebuilding it");
                 Ok(None)
             }
-            found => found,
+            other => other,
         }
     }
 
     fn read_all(db: &sled::Db, progress: &AtomicU64) -> Result<Option<StateMachine>, BackendError> {
-        let Some(mark) = db.get(APPLIED_KEY)? else { return Ok(None) };
-        let Some((mark, mut metadata)) = decode_mark(&mark) else { return Ok(None) };
-        for item in db.scan_prefix([LEASE]) {
+        let Some(applied_id) = db.get(APPLIED_KEY)? else { return Ok(None) };
+        let Some((applied_id, mut metadata)) = decode_applied(&applied_id) else { return Ok(None) };
+        for item in db.scan_prefix([LEASE_PREFIX]) {
             progress.fetch_add(1, Ordering::Relaxed);
             let (key, value) = item?;
             metadata.leases.extend(read_i64(&key[1..]).zip(read_i64(&value)));
         }
 
-        for item in db.scan_prefix([ALARM]) {
+        for item in db.scan_prefix([ALARM_PREFIX]) {
             let (key, _) = item?;
             let kind = key.get(9..).and_then(read_i64).and_then(|n| i32::try_from(n).ok());
             let member = key.get(1..9).and_then(read_i64).map(i64::cast_unsigned);
             metadata.alarms.extend(member.zip(kind));
         }
 
-        let members = db.get(MEMBERS)?.and_then(|bytes| Membership::decode(&*bytes).ok());
+        let members = db.get(MEMBERS_KEY)?.and_then(|bytes| Membership::decode(&*bytes).ok());
         let Some(members) = members else { return Ok(None) };
-        let auth = match db.get(AUTH)? {
+        let auth = match db.get(AUTH_KEY)? {
             Some(bytes) => AuthStore::decode(&*bytes).ok(),
             None => Some(AuthStore::default()),
         };
 
         let Some(auth) = auth else { return Ok(None) };
         let mut mvcc = MvccStore::from_metadata(&metadata);
-        for item in db.scan_prefix([BLOCK]) {
+        for item in db.scan_prefix([EVENTS_PREFIX]) {
             progress.fetch_add(1, Ordering::Relaxed);
             let (_, block) = item?;
             let Some(block) = block::decompress(&block) else { return Ok(None) };
@@ -267,7 +269,7 @@ impl DiskBackend {
             }
         }
 
-        Ok(Some(StateMachine { mvcc, members, auth, entry_id: mark }))
+        Ok(Some(StateMachine { mvcc, members, auth, entry_id: applied_id }))
     }
 
     /// Replaces the backend's contents with a complete state.
@@ -275,7 +277,7 @@ impl DiskBackend {
     /// # Errors
     /// Fails on disk errors.
     pub fn rebuild(&self, applied: &StateMachine) -> Result<(), BackendError> {
-        let StateMachine { mvcc, members, auth, entry_id: mark } = applied;
+        let StateMachine { mvcc, members, auth, entry_id: applied_id } = applied;
 
         // Remove the applied index first, so that a partial rebuild never looks complete.
         self.db()?.remove(APPLIED_KEY)?;
@@ -297,7 +299,7 @@ impl DiskBackend {
         self.db()?.apply_batch(writer.finish())?;
         let metadata = mvcc.metadata();
         self.write(&ApplyBatch {
-            entry_id: *mark,
+            entry_id: *applied_id,
             members: Some(members.clone()),
             auth: Some(auth.clone()),
             revision: metadata.revision,
@@ -327,7 +329,7 @@ impl DiskBackend {
 
         let mut batch = writer.finish();
         for (id, ttl_s) in &applied_batch.leases {
-            let key = [&[LEASE][..], &id.to_be_bytes()].concat();
+            let key = [&[LEASE_PREFIX][..], &id.to_be_bytes()].concat();
             match ttl_s {
                 Some(ttl_s) => batch.insert(key, &ttl_s.to_be_bytes()),
                 None => batch.remove(key),
@@ -336,18 +338,18 @@ impl DiskBackend {
 
         for ((member, kind), raised) in &applied_batch.alarms {
             let kind = i64::from(*kind).to_be_bytes();
-            let key = [&[ALARM][..], &member.to_be_bytes(), &kind].concat();
+            let key = [&[ALARM_PREFIX][..], &member.to_be_bytes(), &kind].concat();
             if *raised { batch.insert(key, &[]) } else { batch.remove(key) }
         }
 
         if let Some(members) = &applied_batch.members {
-            batch.insert(MEMBERS, members.encode_to_vec());
+            batch.insert(MEMBERS_KEY, members.encode_to_vec());
         }
         if let Some(auth) = &applied_batch.auth {
-            batch.insert(AUTH, auth.encode_to_vec());
+            batch.insert(AUTH_KEY, auth.encode_to_vec());
         }
 
-        batch.insert(APPLIED_KEY, encode_mark(applied_batch));
+        batch.insert(APPLIED_KEY, encode_applied(applied_batch));
         self.db()?.apply_batch(batch)?;
         self.delete_revisions(removed)
     }
@@ -372,10 +374,11 @@ impl DiskBackend {
             removed.append(&mut deferred.removed);
         }
 
-        self.delete_in_family(BLOCK, &removed)?;
-        self.delete_in_family(VALUES, &removed)
+        self.delete_in_family(EVENTS_PREFIX, &removed)?;
+        self.delete_in_family(VALUES_PREFIX, &removed)
     }
 
+    /// Rewrites the blocks of one key prefix without the `removed` revisions.
     fn delete_in_family(
         &self,
         family: u8,
@@ -386,9 +389,10 @@ impl DiskBackend {
         let mut next = removed.first().copied();
 
         while let Some(at) = next {
-            let found = self.find_block(family, at)?;
-            let last = found.as_ref().and_then(|(_, block)| block::records(block).last());
-            let Some(((key, block), (last, _))) = found.as_ref().zip(last).filter(|f| f.1.0 >= at)
+            let containing = self.find_block(family, at)?;
+            let last = containing.as_ref().and_then(|(_, block)| block::records(block).last());
+            let Some(((key, block), (last, _))) =
+                containing.as_ref().zip(last).filter(|f| f.1.0 >= at)
             else {
                 // No block contains this revision, so skip to the next block.
                 let after = (
@@ -396,9 +400,12 @@ impl DiskBackend {
                     Bound::Excluded([family + 1; KEY_BYTES]),
                 );
 
-                let Some((begin, _)) = self.db()?.range(after).next().transpose()? else { break };
-                let begin = begin.get(1..).and_then(record::decode_revision).unwrap_or(at);
-                next = removed.range(begin..).next().copied();
+                let Some((block_start, _)) = self.db()?.range(after).next().transpose()? else {
+                    break;
+                };
+                let block_start =
+                    block_start.get(1..).and_then(record::decode_revision).unwrap_or(at);
+                next = removed.range(block_start..).next().copied();
                 continue;
             };
 
@@ -423,35 +430,35 @@ impl DiskBackend {
 
     /// Returns the block of `family` that would contain revision `at`, with its key.
     fn find_block(&self, family: u8, at: Revision) -> sled::Result<Option<(sled::IVec, Vec<u8>)>> {
-        let found =
+        let stored =
             self.db()?.range(&[family][..]..=&block_key(family, at)[..]).next_back().transpose()?;
-        found.map(|(key, block)| Ok((key, decompress_block(&block)?))).transpose()
+        stored.map(|(key, block)| Ok((key, decompress_block(&block)?))).transpose()
     }
 
     /// Reads one value, reusing the most recently read block if possible.
     fn read_value(
         &self,
         (at, size): (Revision, u32),
-        last: &mut Option<(u8, Vec<u8>)>,
+        last_block: &mut Option<(u8, Vec<u8>)>,
     ) -> sled::Result<Option<Bytes>> {
-        let family = if size as usize >= LARGE_BYTES { VALUES } else { BLOCK };
-        let within = |block: &Vec<u8>| {
-            block::records(block).find(|(found, _)| *found == at).map(|(_, bytes)| {
-                if family == VALUES {
+        let family = if size as usize >= LARGE_BYTES { VALUES_PREFIX } else { EVENTS_PREFIX };
+        let find_value = |block: &Vec<u8>| {
+            block::records(block).find(|(revision, _)| *revision == at).map(|(_, bytes)| {
+                if family == VALUES_PREFIX {
                     return Some(Bytes::copy_from_slice(bytes));
                 }
                 block::decode_record(bytes)?.0.kv.map(|kv| kv.value)
             })
         };
 
-        let cached = last.as_ref().filter(|(of, _)| *of == family);
-        if let Some(value) = cached.and_then(|(_, block)| within(block)) {
+        let cached = last_block.as_ref().filter(|(cached_family, _)| *cached_family == family);
+        if let Some(value) = cached.and_then(|(_, block)| find_value(block)) {
             return Ok(value);
         }
 
         let Some((_, block)) = self.find_block(family, at)? else { return Ok(None) };
-        let value = within(&block).flatten();
-        *last = Some((family, block));
+        let value = find_value(&block).flatten();
+        *last_block = Some((family, block));
         Ok(value)
     }
 
@@ -462,14 +469,15 @@ impl DiskBackend {
         main: i64,
         events: Vec<(Revision, Event, u32)>,
     ) -> sled::Result<Option<RevisionEvents>> {
-        let mut last = None;
+        let mut last_block = None;
         let mut filled = Vec::with_capacity(events.len());
         for (at, mut event, size) in events {
             if let Some(kv) = event.kv.as_mut().filter(|_| size as usize >= LARGE_BYTES) {
                 // The value is lost, unless it was just compacted. The caller checks for compaction
                 // first.
-                let lost = || sled::Error::ReportableBug(format!("no value of {at:?}"));
-                kv.value = self.read_value((at, size), &mut last)?.ok_or_else(lost)?;
+                let missing_value = || sled::Error::ReportableBug(format!("no value of {at:?}"));
+                kv.value =
+                    self.read_value((at, size), &mut last_block)?.ok_or_else(missing_value)?;
             }
 
             filled.push(event);
@@ -488,14 +496,15 @@ impl DiskBackend {
         let to = Revision { main: to, sub: u32::MAX };
 
         // The first revision may be in the middle of a block.
-        let first = self.find_block(BLOCK, from)?;
-        let first = first.map_or_else(|| block_key(BLOCK, from).to_vec(), |(key, _)| key.to_vec());
-        let mut all: Vec<RevisionEvents> = Vec::new();
+        let first = self.find_block(EVENTS_PREFIX, from)?;
+        let first =
+            first.map_or_else(|| block_key(EVENTS_PREFIX, from).to_vec(), |(key, _)| key.to_vec());
+        let mut revisions: Vec<RevisionEvents> = Vec::new();
         let mut main = from.main;
         let mut events = Vec::new();
         let mut bytes = 0;
 
-        for item in self.db()?.range(first..=block_key(BLOCK, to).to_vec()) {
+        for item in self.db()?.range(first..=block_key(EVENTS_PREFIX, to).to_vec()) {
             let (_, block) = item?;
             for (at, record) in block::records(&decompress_block(&block)?) {
                 if at < from || at > to {
@@ -503,9 +512,9 @@ impl DiskBackend {
                 }
 
                 if at.main != main {
-                    all.extend(self.assemble_events(main, std::mem::take(&mut events))?);
+                    revisions.extend(self.assemble_events(main, std::mem::take(&mut events))?);
                     if bytes >= bytes_max {
-                        return Ok(all);
+                        return Ok(revisions);
                     }
                     main = at.main;
                 }
@@ -516,8 +525,8 @@ impl DiskBackend {
             }
         }
 
-        all.extend(self.assemble_events(main, events)?);
-        Ok(all)
+        revisions.extend(self.assemble_events(main, events)?);
+        Ok(revisions)
     }
 
     /// Returns the size on disk in bytes.
@@ -545,21 +554,21 @@ impl DiskBackend {
 }
 
 impl Backend for DiskBackend {
-    fn values(&self, wanted: &[(Revision, u32)]) -> Vec<Option<Bytes>> {
-        let mut order: Vec<usize> = (0..wanted.len()).collect();
+    fn values(&self, locations: &[(Revision, u32)]) -> Vec<Option<Bytes>> {
+        let mut order: Vec<usize> = (0..locations.len()).collect();
 
         // Read in revision order, so that each block is loaded once.
-        order.sort_unstable_by_key(|i| wanted[*i].0);
-        let mut values = vec![None; wanted.len()];
-        let mut last = None;
+        order.sort_unstable_by_key(|i| locations[*i].0);
+        let mut values = vec![None; locations.len()];
+        let mut last_block = None;
 
         if self.is_closed() {
             return values;
         }
 
         for i in order {
-            values[i] = self.read_value(wanted[i], &mut last).unwrap_or_else(|error| {
-                tracing::error!(%error, main = wanted[i].0.main, "failed to read an evicted value from the backend");
+            values[i] = self.read_value(locations[i], &mut last_block).unwrap_or_else(|error| {
+                tracing::error!(%error, main = locations[i].0.main, "failed to read an evicted value from the backend");
                 None
             });
         }
@@ -597,11 +606,11 @@ struct BlockWriter {
 impl BlockWriter {
     fn add(&mut self, at: Revision, event: &Event) {
         let block = self.changes.add(at, |out| block::encode_record(event, out));
-        self.put(BLOCK, block);
+        self.put(EVENTS_PREFIX, block);
 
         if let Some(value) = block::large_value(event) {
             let block = self.values.add(at, |out| out.extend_from_slice(value));
-            self.put(VALUES, block);
+            self.put(VALUES_PREFIX, block);
         }
     }
 
@@ -616,8 +625,8 @@ impl BlockWriter {
     fn finish(mut self) -> sled::Batch {
         let changes = self.changes.take();
         let values = self.values.take();
-        self.put(BLOCK, changes);
-        self.put(VALUES, values);
+        self.put(EVENTS_PREFIX, changes);
+        self.put(VALUES_PREFIX, values);
         self.batch
     }
 }
@@ -654,7 +663,9 @@ fn read_i64(bytes: &[u8]) -> Option<i64> {
     Some(i64::from_be_bytes(bytes.get(..8)?.try_into().ok()?))
 }
 
-fn encode_mark(applied_batch: &ApplyBatch) -> Vec<u8> {
+/// Encodes the value of `APPLIED_KEY`: index, term, revision and compaction revision, each 8 bytes
+/// big-endian.
+fn encode_applied(applied_batch: &ApplyBatch) -> Vec<u8> {
     let numbers = [
         applied_batch.entry_id.index.cast_signed(),
         applied_batch.entry_id.term.cast_signed(),
@@ -664,15 +675,15 @@ fn encode_mark(applied_batch: &ApplyBatch) -> Vec<u8> {
     numbers.map(i64::to_be_bytes).concat()
 }
 
-fn decode_mark(bytes: &[u8]) -> Option<(EntryId, MvccMetadata)> {
-    let mark = EntryId {
+fn decode_applied(bytes: &[u8]) -> Option<(EntryId, MvccMetadata)> {
+    let applied_id = EntryId {
         index: read_i64(bytes)?.cast_unsigned(),
         term: read_i64(bytes.get(8..)?)?.cast_unsigned(),
     };
 
     let revision = read_i64(bytes.get(16..)?)?;
     let compacted = read_i64(bytes.get(24..)?)?;
-    Some((mark, MvccMetadata { revision, compacted, ..MvccMetadata::default() }))
+    Some((applied_id, MvccMetadata { revision, compacted, ..MvccMetadata::default() }))
 }
 
 fn sync_recursive(dir: &Path) -> io::Result<()> {
@@ -709,26 +720,26 @@ mod tests {
     #[test]
     fn compacted_values_are_deleted_after_last_read_guard() {
         let dir = tempfile::tempdir().unwrap();
-        let state = DiskBackend::open(dir.path()).unwrap();
+        let backend = DiskBackend::open(dir.path()).unwrap();
         let at = |main: i64| Revision { main, sub: 0 };
         let changes = vec![put(2, b"old"), put(3, b"older"), put(4, b"new")];
-        state.write(&ApplyBatch { changes, revision: 4, ..ApplyBatch::default() }).unwrap();
+        backend.write(&ApplyBatch { changes, revision: 4, ..ApplyBatch::default() }).unwrap();
 
         let forget = |main: i64| {
             let removed = vec![at(main)];
-            state.write(&ApplyBatch { removed, revision: 4, ..ApplyBatch::default() }).unwrap();
+            backend.write(&ApplyBatch { removed, revision: 4, ..ApplyBatch::default() }).unwrap();
         };
 
-        let one = state.read_guard();
-        let other = state.read_guard();
+        let one = backend.read_guard();
+        let other = backend.read_guard();
         forget(2);
-        assert_eq!(state.value(at(2), 0).as_deref(), Some(&b"old"[..]));
+        assert_eq!(backend.value(at(2), 0).as_deref(), Some(&b"old"[..]));
         drop(one);
         forget(3);
-        assert!(state.value(at(2), 0).is_some() && state.value(at(3), 0).is_some());
+        assert!(backend.value(at(2), 0).is_some() && backend.value(at(3), 0).is_some());
         drop(other);
-        state.write(&ApplyBatch { revision: 4, ..ApplyBatch::default() }).unwrap();
-        assert!(state.value(at(2), 0).is_none() && state.value(at(3), 0).is_none());
-        assert_eq!(state.value(at(4), 0).as_deref(), Some(&b"new"[..]));
+        backend.write(&ApplyBatch { revision: 4, ..ApplyBatch::default() }).unwrap();
+        assert!(backend.value(at(2), 0).is_none() && backend.value(at(3), 0).is_none());
+        assert_eq!(backend.value(at(4), 0).as_deref(), Some(&b"new"[..]));
     }
 }

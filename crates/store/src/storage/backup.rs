@@ -43,14 +43,14 @@ pub fn write(
     let padding = bytes.next_multiple_of(SECTOR_BYTES) - bytes;
     let remaining = bytes + padding + DIGEST_BYTES;
     let buffer = BytesMut::with_capacity(CHUNK_BYTES);
-    let mut parts = ChunkWriter { buffer, remaining, digest: Context::new(&SHA256), send };
+    let mut writer = ChunkWriter { buffer, remaining, digest: Context::new(&SHA256), send };
 
-    snapshot::write(applied, backend, &mut parts)?;
-    io::copy(&mut io::repeat(0).take(padding), &mut parts)?;
+    snapshot::write(applied, backend, &mut writer)?;
+    io::copy(&mut io::repeat(0).take(padding), &mut writer)?;
 
-    let digest = parts.digest.clone().finish();
-    parts.write_all(digest.as_ref())?;
-    parts.flush()
+    let digest = writer.digest.clone().finish();
+    writer.write_all(digest.as_ref())?;
+    writer.flush()
 }
 
 /// Verifies the digest of a backup file and loads its state.
@@ -70,10 +70,10 @@ pub fn read(path: &Path) -> io::Result<StateMachine> {
     let mut buffer = vec![0; CHUNK_BYTES];
 
     while remaining > 0 {
-        let part = buffer.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
-        file.read_exact(&mut buffer[..part])?;
-        digest.update(&buffer[..part]);
-        remaining -= part as u64;
+        let chunk_len = buffer.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
+        file.read_exact(&mut buffer[..chunk_len])?;
+        digest.update(&buffer[..chunk_len]);
+        remaining -= chunk_len as u64;
     }
 
     let mut expected = [0; DIGEST_BYTES as usize];
@@ -142,20 +142,21 @@ mod tests {
     #[test]
     fn backup_round_trips_and_rejects_corruption() {
         let applied = sample();
-        let mut parts = Vec::new();
-        write(&applied, &(), |part| {
-            parts.push(part);
+        let mut writer = Vec::new();
+        write(&applied, &(), |chunk_len| {
+            writer.push(chunk_len);
             Ok(())
         })
         .unwrap();
 
-        let mut bytes: Vec<u8> = parts.iter().flat_map(|part| part.blob.clone()).collect();
+        let mut bytes: Vec<u8> =
+            writer.iter().flat_map(|chunk_len| chunk_len.blob.clone()).collect();
         assert_eq!(bytes.len() % 512, 32);
 
         let mut remaining = bytes.len() as u64;
-        for part in &parts {
-            remaining -= part.blob.len() as u64;
-            assert_eq!(part.remaining_bytes, remaining);
+        for chunk_len in &writer {
+            remaining -= chunk_len.blob.len() as u64;
+            assert_eq!(chunk_len.remaining_bytes, remaining);
         }
 
         let dir = tempfile::tempdir().unwrap();

@@ -70,13 +70,15 @@ impl BlockBuilder {
     /// full.
     pub fn add(&mut self, revision: Revision, write: impl FnOnce(&mut Vec<u8>)) -> Option<Block> {
         self.first.get_or_insert(revision);
-        let head = self.bytes.len();
+        let header_offset = self.bytes.len();
         self.bytes.extend_from_slice(&record::encode_revision(revision));
         self.bytes.extend_from_slice(&[0; 4]);
         write(&mut self.bytes);
 
-        let len = u32::try_from(self.bytes.len() - head - HEADER_BYTES).unwrap_or(u32::MAX);
-        self.bytes[head + REVISION_BYTES..head + HEADER_BYTES].copy_from_slice(&len.to_be_bytes());
+        let len =
+            u32::try_from(self.bytes.len() - header_offset - HEADER_BYTES).unwrap_or(u32::MAX);
+        self.bytes[header_offset + REVISION_BYTES..header_offset + HEADER_BYTES]
+            .copy_from_slice(&len.to_be_bytes());
         if self.bytes.len() < BLOCK_BYTES { None } else { self.take() }
     }
 
@@ -95,9 +97,9 @@ pub fn compress(block: &[u8]) -> Vec<u8> {
 /// Decompresses a stored block. Returns `None` if it is corrupt.
 #[must_use]
 pub fn decompress(stored: &[u8]) -> Option<Vec<u8>> {
-    let (size, packed) = lz4_flex::block::uncompressed_size(stored).ok()?;
-    let possible = size <= packed.len().saturating_mul(RATIO_MAX);
-    let block = possible.then(|| lz4_flex::decompress(packed, size).ok())??;
+    let (size, compressed) = lz4_flex::block::uncompressed_size(stored).ok()?;
+    let is_plausible = size <= compressed.len().saturating_mul(RATIO_MAX);
+    let block = is_plausible.then(|| lz4_flex::decompress(compressed, size).ok())??;
     (block.len() == size).then_some(block)
 }
 

@@ -7,7 +7,7 @@ use daemon::{PermanentError, private_files};
 
 use crate::config::Config;
 
-/// The entries of a data directory. Anything else in it is not ours to change.
+/// The entries that the store creates in a data directory. It leaves all others unchanged.
 const ENTRIES: [&str; 6] = ["log", "log.end", "member", "snapshots", "state", "state.mark"];
 
 /// Returns whether `dir` holds a member's identity, WAL or snapshots.

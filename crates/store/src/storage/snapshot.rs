@@ -105,17 +105,17 @@ impl<D: Disk> SnapshotReader<D> {
     /// When it is not a snapshot of a format that this version reads.
     pub fn open(disk: &D, path: &Path) -> io::Result<Self> {
         let mut input = BufReader::with_capacity(BUFFER_BYTES, disk.open(path)?);
-        let mut head = [0; 24];
-        input.read_exact(&mut head)?;
+        let mut header = [0; 24];
+        input.read_exact(&mut header)?;
 
-        let number = |at: usize| {
+        let read_u64 = |at: usize| {
             let mut bytes = [0; 8];
-            bytes.copy_from_slice(&head[at..at + 8]);
+            bytes.copy_from_slice(&header[at..at + 8]);
             u64::from_le_bytes(bytes)
         };
 
-        let format = u16::from_le_bytes([head[6], head[7]]);
-        if &head[..6] != MAGIC {
+        let format = u16::from_le_bytes([header[6], header[7]]);
+        if &header[..6] != MAGIC {
             return Err(damaged(path, "it is not a snapshot"));
         }
 
@@ -126,7 +126,7 @@ impl<D: Disk> SnapshotReader<D> {
             return Err(damaged(path, &text));
         }
 
-        Ok(Self { input, blocks: 0, entry_id: EntryId { index: number(8), term: number(16) } })
+        Ok(Self { input, blocks: 0, entry_id: EntryId { index: read_u64(8), term: read_u64(16) } })
     }
 
     /// Reads the next block, or `None` at the end.
@@ -134,13 +134,14 @@ impl<D: Disk> SnapshotReader<D> {
     /// # Errors
     /// Fails if a block is corrupt or the file is truncated.
     pub fn read_block(&mut self) -> io::Result<Option<Bytes>> {
-        let mut head = [0; 8];
-        self.input.read_exact(&mut head)?;
+        let mut header = [0; 8];
+        self.input.read_exact(&mut header)?;
 
-        let len = u32::from_le_bytes([head[0], head[1], head[2], head[3]]);
-        let crc = u32::from_le_bytes([head[4], head[5], head[6], head[7]]);
+        let len = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
+        let crc = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);
         let corrupt = || io::Error::new(io::ErrorKind::InvalidData, "snapshot: damaged block");
 
+        // The maximum length marks the trailer.
         if len == u32::MAX {
             let valid = crc == checksum(self.blocks, &self.blocks.to_le_bytes());
             return if valid { Ok(None) } else { Err(corrupt()) };
@@ -193,11 +194,11 @@ pub fn write(
     backend: &dyn Backend,
     out: &mut dyn Write,
 ) -> io::Result<u64> {
-    let begin = encode_header(applied.entry_id);
-    out.write_all(&begin)?;
+    let header = encode_header(applied.entry_id);
+    out.write_all(&header)?;
 
     let mut count = 0;
-    let mut bytes = begin.len() as u64;
+    let mut bytes = header.len() as u64;
     for_each_block(applied, backend, |block| {
         out.write_all(&block_header(count, block)?)?;
         count += 1;
@@ -256,7 +257,7 @@ pub fn load_newest<D: Disk>(disk: &D, dir: &Path) -> io::Result<StateMachine> {
     let mut failure = None;
     for (_, path) in snapshots {
         match load(disk, &path) {
-            Ok(read) => return Ok(read),
+            Ok(state) => return Ok(state),
             Err(error) => {
                 let path = path.display();
                 tracing::error!(%path, %error, "cannot use a snapshot");
@@ -281,11 +282,11 @@ pub fn is_damage(error: &io::Error) -> bool {
 /// When it is damaged.
 pub fn load<D: Disk>(disk: &D, path: &Path) -> io::Result<StateMachine> {
     let mut reader = SnapshotReader::open(disk, path)?;
-    let summary = reader.read_block()?.and_then(|block| MvccMetadata::decode(&block));
+    let metadata = reader.read_block()?.and_then(|block| MvccMetadata::decode(&block));
     let members = reader.read_block()?.and_then(|block| Membership::decode(block).ok());
     let auth = reader.read_block()?.and_then(|block| AuthStore::decode(block).ok());
     let mut mvcc =
-        MvccStore::from_metadata(&summary.ok_or_else(|| damaged(path, "invalid metadata block"))?);
+        MvccStore::from_metadata(&metadata.ok_or_else(|| damaged(path, "invalid metadata block"))?);
     let members = members.ok_or_else(|| damaged(path, "invalid membership block"))?;
     let auth = auth.ok_or_else(|| damaged(path, "invalid auth block"))?;
 
@@ -322,7 +323,7 @@ pub fn file_name(entry_id: EntryId) -> String {
     format!("{:016x}-{:016x}.snap", entry_id.index, entry_id.term)
 }
 
-/// Reads a snapshot file in chunks until `take` returns `false`.
+/// Reads a snapshot file in chunks until `consume` returns `false`.
 ///
 /// # Errors
 /// Fails if the file is missing or unreadable.
@@ -330,7 +331,7 @@ pub fn read_chunks<D: Disk>(
     disk: &D,
     path: &Path,
     chunk_bytes: usize,
-    mut take: impl FnMut(Bytes) -> bool,
+    mut consume: impl FnMut(Bytes) -> bool,
 ) -> io::Result<()> {
     let mut file = disk.open(path)?;
     loop {
@@ -338,7 +339,7 @@ pub fn read_chunks<D: Disk>(
         let read = file.read(&mut chunk)?;
         chunk.truncate(read);
 
-        if read == 0 || !take(chunk.into()) {
+        if read == 0 || !consume(chunk.into()) {
             return Ok(());
         }
     }
@@ -363,8 +364,8 @@ pub fn receive<D: Disk>(
     }
 
     file.sync()?;
-    let (found, members) = read_membership(disk, &temp_path)?;
-    if found != entry_id {
+    let (actual_id, members) = read_membership(disk, &temp_path)?;
+    if actual_id != entry_id {
         return Err(damaged(
             &temp_path,
             "the snapshot's index and term differ from the announced ones",
@@ -384,7 +385,7 @@ pub fn receive<D: Disk>(
 /// # Errors
 /// When the disk fails.
 pub fn list<D: Disk>(disk: &D, dir: &Path) -> io::Result<Vec<(EntryId, PathBuf)>> {
-    let mut found = Vec::new();
+    let mut snapshots = Vec::new();
     for path in disk.list(dir)? {
         let name = path.file_name().and_then(|n| n.to_str()).and_then(|n| n.strip_suffix(".snap"));
         let entry_id = name.and_then(|name| name.split_once('-')).and_then(|(index, term)| {
@@ -393,13 +394,13 @@ pub fn list<D: Disk>(disk: &D, dir: &Path) -> io::Result<Vec<(EntryId, PathBuf)>
         });
 
         if let Some(entry_id) = entry_id {
-            found.push((entry_id, path));
+            snapshots.push((entry_id, path));
         }
     }
 
-    found.sort();
-    found.reverse();
-    Ok(found)
+    snapshots.sort();
+    snapshots.reverse();
+    Ok(snapshots)
 }
 
 /// Computes a block's checksum, which also covers its position in the file.

@@ -231,8 +231,8 @@ impl<D: Disk> Wal<D> {
         Self::open_from(disk, dir, sizes, 0)
     }
 
-    /// Opens the WAL, skipping segments that hold only entries before index `needed`. They stay on
-    /// disk until released.
+    /// Opens the WAL, skipping segments that hold only entries before index `first_needed`. They
+    /// stay on disk until released.
     ///
     /// # Errors
     /// As for `open`, except that corruption in skipped segments goes undetected.
@@ -240,9 +240,9 @@ impl<D: Disk> Wal<D> {
         disk: &D,
         dir: &Path,
         sizes: WalSizes,
-        needed: u64,
+        first_needed: u64,
     ) -> Result<(Self, RecoveredWal), WalError> {
-        Scan::read(disk, dir, needed)?.open(disk, dir, sizes)
+        Scan::read(disk, dir, first_needed)?.open(disk, dir, sizes)
     }
 
     /// Keeps the [`WalEnd`] marker up to date from now on.
@@ -298,9 +298,13 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Buffers the hard state for the next sync.
-    pub fn save_hard_state(&mut self, vote: RaftHardState) {
-        self.hard_state = vote;
-        let body = [vote.term.to_le_bytes(), vote.vote.to_le_bytes(), vote.commit.to_le_bytes()];
+    pub fn save_hard_state(&mut self, hard_state: RaftHardState) {
+        self.hard_state = hard_state;
+        let body = [
+            hard_state.term.to_le_bytes(),
+            hard_state.vote.to_le_bytes(),
+            hard_state.commit.to_le_bytes(),
+        ];
         self.record(KIND_HARD_STATE, &[body.as_flattened()]);
     }
 
@@ -313,9 +317,9 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Buffers a record that a snapshot replaces all entries so far.
-    pub fn save_snapshot(&mut self, mark: EntryId) {
-        self.last_index = mark.index;
-        let body = [mark.index.to_le_bytes(), mark.term.to_le_bytes()];
+    pub fn save_snapshot(&mut self, entry_id: EntryId) {
+        self.last_index = entry_id.index;
+        let body = [entry_id.index.to_le_bytes(), entry_id.term.to_le_bytes()];
         self.record(KIND_SNAPSHOT, &[body.as_flattened()]);
     }
 
@@ -385,15 +389,19 @@ impl<D: Disk> Wal<D> {
         encode_record(&mut self.buffer, self.sequence, self.synced, kind, parts);
     }
 
+    /// Writes the buffered records as whole blocks, starting with the current partial block. Does
+    /// not sync.
     fn write(&mut self) -> Result<(), WalError> {
-        let at = self.offset - self.partial_block.len();
+        let position = self.offset - self.partial_block.len();
         self.offset += self.buffer.len();
 
-        let used = self.offset - at;
+        let used = self.offset - position;
         let end = self.offset.next_multiple_of(BLOCK_BYTES);
-        let blocks =
-            zero_padded(&[&self.partial_block, &self.buffer], end.min(self.preallocated) - at);
-        let written = self.file.write_at(&blocks, at as u64);
+        let blocks = zero_padded(
+            &[&self.partial_block, &self.buffer],
+            end.min(self.preallocated) - position,
+        );
+        let written = self.file.write_at(&blocks, position as u64);
 
         blocks[used - used % BLOCK_BYTES..used].clone_into(&mut self.partial_block);
         self.buffer.clear();
@@ -401,6 +409,8 @@ impl<D: Disk> Wal<D> {
         written.map_err(io_error("write", &self.path))
     }
 
+    /// Extends the segment with zeros to one preallocation step beyond `end`. A full disk is an
+    /// error only if the records do not fit.
     fn preallocate(&mut self, end: usize) -> Result<(), WalError> {
         // A zeroed record header must always follow the last record.
         let needed = end + RECORD_HEADER_BYTES;
@@ -485,19 +495,19 @@ fn segment_path(dir: &Path, sequence: u32) -> PathBuf {
 }
 
 fn list_segments<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<(u32, PathBuf)>, WalError> {
-    let mut found = Vec::new();
+    let mut segments = Vec::new();
     for path in disk.list(dir).map_err(io_error("list", dir))? {
         let is_segment = path.extension().is_some_and(|e| e == "wal");
         let stem = path.file_stem().and_then(|stem| stem.to_str());
-        let number = stem.and_then(|stem| u32::from_str_radix(stem, 16).ok());
+        let sequence = stem.and_then(|stem| u32::from_str_radix(stem, 16).ok());
 
-        if let (true, Some(number)) = (is_segment, number) {
-            found.push((number, path));
+        if let (true, Some(sequence)) = (is_segment, sequence) {
+            segments.push((sequence, path));
         }
     }
 
-    found.sort();
-    Ok(found)
+    segments.sort();
+    Ok(segments)
 }
 
 /// Creates and syncs an empty segment under a temporary name.
@@ -509,8 +519,8 @@ fn create_segment<D: Disk>(
 ) -> Result<(D::File, PathBuf), WalError> {
     let path = dir.join(format!("{sequence:08x}.unfinished"));
     let file = disk.create(&path).map_err(io_error("create", &path))?;
-    let first = zero_padded(&[&segment_header(sequence)], sizes.preallocate_bytes);
-    file.write_at(&first, 0).map_err(io_error("write", &path))?;
+    let contents = zero_padded(&[&segment_header(sequence)], sizes.preallocate_bytes);
+    file.write_at(&contents, 0).map_err(io_error("write", &path))?;
     file.sync().map_err(io_error("sync", &path))?;
 
     Ok((file, path))
@@ -556,48 +566,49 @@ struct Record<'a> {
     next: usize,
 }
 
-fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
+fn read_u32(bytes: &[u8], position: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(bytes.get(position..position + 4)?.try_into().ok()?))
 }
 
-fn read_u64(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
+fn read_u64(bytes: &[u8], position: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(bytes.get(position..position + 8)?.try_into().ok()?))
 }
 
-/// The record at `at`, if there is a valid one.
-fn record_at(bytes: &[u8], sequence: u32, at: usize) -> Option<Record<'_>> {
-    let len = read_u32(bytes, at)? as usize;
-    let kind = read_u32(bytes, at + 12)?;
+/// Returns the record at `position`, if there is a valid one.
+fn record_at(bytes: &[u8], sequence: u32, position: usize) -> Option<Record<'_>> {
+    let len = read_u32(bytes, position)? as usize;
+    let kind = read_u32(bytes, position + 12)?;
     if kind == 0 {
         return None;
     }
 
-    let body = bytes.get(at + RECORD_HEADER_BYTES..(at + RECORD_HEADER_BYTES).checked_add(len)?)?;
+    let body = bytes
+        .get(position + RECORD_HEADER_BYTES..(position + RECORD_HEADER_BYTES).checked_add(len)?)?;
     let mut crc = crc32fast::Hasher::new_with_initial(sequence);
-    crc.update(&bytes[at..at + 4]);
-    crc.update(&bytes[at + 8..at + 16]);
+    crc.update(&bytes[position..position + 4]);
+    crc.update(&bytes[position + 8..position + 16]);
     crc.update(body);
 
-    let valid = read_u32(bytes, at + 4)? == crc.finalize();
-    let next = (at + RECORD_HEADER_BYTES + len).next_multiple_of(8);
-    valid.then_some(Record { synced: read_u32(bytes, at + 8)? as usize, kind, body, next })
+    let valid = read_u32(bytes, position + 4)? == crc.finalize();
+    let next = (position + RECORD_HEADER_BYTES + len).next_multiple_of(8);
+    valid.then_some(Record { synced: read_u32(bytes, position + 8)? as usize, kind, body, next })
 }
 
-/// Returns the last surviving index of each leading segment that holds nothing from `needed`
+/// Returns the last surviving index of each leading segment that holds nothing from `first_needed`
 /// onwards.
 fn skippable_segments<D: Disk>(
     disk: &D,
-    names: &[(u32, PathBuf)],
-    needed: u64,
+    segments: &[(u32, PathBuf)],
+    first_needed: u64,
 ) -> Result<Vec<u64>, WalError> {
-    let first_indexes: Vec<Option<u64>> = names
+    let first_indexes: Vec<Option<u64>> = segments
         .iter()
         .map(|(_, path)| first_index(disk, path).map_err(io_error("read", path)))
         .collect::<Result<_, _>>()?;
 
     // Entries are contiguous from a segment's first entry onwards.
     let read_from =
-        first_indexes.iter().rposition(|first| first.is_some_and(|first| first <= needed));
+        first_indexes.iter().rposition(|first| first.is_some_and(|first| first <= first_needed));
     let last_index_of =
         |i: usize| first_indexes[i + 1..].iter().flatten().next().map_or(0, |next| next - 1);
 
@@ -610,15 +621,17 @@ fn first_index<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<u64>> {
     let mut bytes = Vec::new();
     disk.open(path)?.take(FIRST_ENTRY_SCAN_BYTES).read_to_end(&mut bytes)?;
 
-    let mut at = HEADER_BYTES;
-    while let Some((len, kind)) = read_u32(&bytes, at).zip(read_u32(&bytes, at + 12)) {
+    let mut position = HEADER_BYTES;
+    while let Some((len, kind)) = read_u32(&bytes, position).zip(read_u32(&bytes, position + 12)) {
         match kind {
             KIND_HARD_STATE => {
-                at = (at + RECORD_HEADER_BYTES).saturating_add(len as usize).next_multiple_of(8)
+                position = (position + RECORD_HEADER_BYTES)
+                    .saturating_add(len as usize)
+                    .next_multiple_of(8)
             }
             KIND_ENTRY | KIND_COMPRESSED => {
                 return Ok(
-                    read_u64(&bytes, at + RECORD_HEADER_BYTES + 8).filter(|first| *first > 0)
+                    read_u64(&bytes, position + RECORD_HEADER_BYTES + 8).filter(|first| *first > 0)
                 );
             }
             _ => break,
@@ -632,13 +645,13 @@ fn first_index<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<u64>> {
 fn read_segment<D: Disk>(
     disk: &D,
     path: &Path,
-    number: u32,
+    sequence: u32,
     is_last: bool,
     recovered: &mut RecoveredWal,
 ) -> Result<Tail, WalError> {
     let bytes = disk.read(path).map_err(io_error("read", path))?;
     let corrupt = |offset| WalError::Corrupt { path: path.to_owned(), offset };
-    if bytes.get(..6) != Some(MAGIC) || read_u32(&bytes, 8) != Some(number) {
+    if bytes.get(..6) != Some(MAGIC) || read_u32(&bytes, 8) != Some(sequence) {
         return Err(corrupt(0));
     }
 
@@ -647,13 +660,13 @@ fn read_segment<D: Disk>(
         return Err(WalError::Format { path: path.to_owned(), found: format });
     }
 
-    let mut at = HEADER_BYTES;
+    let mut position = HEADER_BYTES;
     let mut decompressor = Decompressor::new();
     let mut entry_bytes = 0;
 
     let tail = |offset, entry_bytes, is_sealed| Tail {
         path: path.to_owned(),
-        sequence: number,
+        sequence,
         format,
         is_sealed,
         offset,
@@ -662,15 +675,15 @@ fn read_segment<D: Disk>(
         partial_block: partial_block(&bytes, offset),
     };
 
-    while let Some(record) = record_at(&bytes, number, at) {
+    while let Some(record) = record_at(&bytes, sequence, position) {
         match record.kind {
-            KIND_SEAL => return Ok(tail(at, entry_bytes, true)),
+            KIND_SEAL => return Ok(tail(position, entry_bytes, true)),
             KIND_HARD_STATE => {
                 let body = record.body;
                 let (Some(term), Some(vote), Some(commit)) =
                     (read_u64(body, 0), read_u64(body, 8), read_u64(body, 16))
                 else {
-                    return Err(corrupt(at));
+                    return Err(corrupt(position));
                 };
 
                 recovered.hard_state = RaftHardState { term, vote, commit };
@@ -679,41 +692,42 @@ fn read_segment<D: Disk>(
                 let (Some(index), Some(term)) =
                     (read_u64(record.body, 0), read_u64(record.body, 8))
                 else {
-                    return Err(corrupt(at));
+                    return Err(corrupt(position));
                 };
 
                 recovered.snapshot = EntryId { index, term };
                 recovered.entries.clear();
             }
             KIND_ENTRY | KIND_COMPRESSED => {
-                let entry = read_entry(&record, &mut decompressor).ok_or_else(|| corrupt(at))?;
+                let entry =
+                    read_entry(&record, &mut decompressor).ok_or_else(|| corrupt(position))?;
                 entry_bytes += entry.data.len();
                 push_recovered_entry(entry, path, recovered)?;
             }
-            _ => return Err(corrupt(at)),
+            _ => return Err(corrupt(position)),
         }
 
-        at = record.next;
+        position = record.next;
     }
 
     if !is_last {
-        return Err(corrupt(at));
+        return Err(corrupt(position));
     }
 
     // An invalid record is a torn write, unless a later record shows that it had been synced.
-    let was_synced = (at..bytes.len())
+    let was_synced = (position..bytes.len())
         .step_by(8)
-        .filter_map(|later| record_at(&bytes, number, later))
-        .any(|record| record.synced > at);
+        .filter_map(|later| record_at(&bytes, sequence, later))
+        .any(|record| record.synced > position);
 
     if was_synced {
-        return Err(corrupt(at));
+        return Err(corrupt(position));
     }
 
-    // A file that was cut within the padding of a record ends before `at`.
-    let rest = bytes.get(at..).unwrap_or_default();
+    // A file that was cut within the padding of a record ends before `position`.
+    let rest = bytes.get(position..).unwrap_or_default();
     recovered.torn_bytes = rest.iter().rposition(|b| *b != 0).map_or(0, |last| last + 1);
-    Ok(tail(at, entry_bytes, false))
+    Ok(tail(position, entry_bytes, false))
 }
 
 fn read_entry(record: &Record, decompressor: &mut Decompressor) -> Option<Entry> {
@@ -753,20 +767,20 @@ fn push_recovered_entry(
     Ok(())
 }
 
-/// Writes a seal record at `at` and zeroes the rest of the segment.
+/// Writes a seal record at `position` and zeroes the rest of the segment.
 fn seal<D: Disk>(
     disk: &D,
     path: &Path,
-    number: u32,
-    at: usize,
+    sequence: u32,
+    position: usize,
     len: usize,
 ) -> Result<(), WalError> {
     let mut tail = Vec::new();
-    encode_record(&mut tail, number, at, KIND_SEAL, &[]);
-    tail.resize(tail.len().max(len.saturating_sub(at)), 0);
+    encode_record(&mut tail, sequence, position, KIND_SEAL, &[]);
+    tail.resize(tail.len().max(len.saturating_sub(position)), 0);
 
     let file = disk.open_read_write(path).map_err(io_error("open", path))?;
-    file.write_at(&tail, at as u64).map_err(io_error("write", path))?;
+    file.write_at(&tail, position as u64).map_err(io_error("write", path))?;
     file.sync().map_err(io_error("sync", path))
 }
 

@@ -12,7 +12,7 @@ use super::member::SimMember;
 use super::world::World;
 
 /// Liveness bound: some write must be acknowledged after this time, when all faults have healed.
-const PROGRESS: Duration = Duration::from_secs(13);
+const LAST_WRITE_MIN_TIME: Duration = Duration::from_secs(13);
 
 /// Returns all invariant violations of a finished simulation.
 pub fn violations(world: &World) -> Vec<String> {
@@ -36,7 +36,7 @@ pub fn violations(world: &World) -> Vec<String> {
     problems.extend(check_leases(world));
     problems.extend(check_members(world));
 
-    if world.history.last_write < PROGRESS {
+    if world.history.last_write < LAST_WRITE_MIN_TIME {
         problems.push(format!("no write since {:?}", world.history.last_write));
     }
 
@@ -64,8 +64,9 @@ fn check_ranges(world: &World) -> Vec<String> {
             }
         }
 
-        let wanted = state.values().filter(|kv| kv.key.len() == 1);
-        if !wanted.eq(read.kvs.iter()) {
+        // Range reads cover only the one-letter keys, not the leased ones.
+        let expected = state.values().filter(|kv| kv.key.len() == 1);
+        if !expected.eq(read.kvs.iter()) {
             problems.push(format!("at revision {revision} a read found {:?}", read.kvs));
         }
     }
@@ -76,9 +77,10 @@ fn check_ranges(world: &World) -> Vec<String> {
 /// Checks that each watcher received every event, except those reported as compacted.
 fn check_watches(world: &World) -> Vec<String> {
     let mut problems = Vec::new();
-    for (watcher, listener) in &world.listeners {
-        let was_compacted =
-            |main: i64| listener.missed.iter().any(|(from, to)| (*from..*to).contains(&main));
+    for (watcher, watch_client) in &world.watch_clients {
+        let was_compacted = |revision: i64| {
+            watch_client.compacted_ranges.iter().any(|(from, to)| (*from..*to).contains(&revision))
+        };
         let expected: Vec<_> = world
             .changes
             .values()
@@ -87,7 +89,9 @@ fn check_watches(world: &World) -> Vec<String> {
             .map(|event| wire::mvccpb::Event { prev_kv: None, ..event })
             .collect();
 
-        if let Err(violation) = linearizability::check_watch_events(&expected, &listener.received) {
+        if let Err(violation) =
+            linearizability::check_watch_events(&expected, &watch_client.received)
+        {
             problems.push(format!("watcher {watcher}: {violation}"));
         }
     }
@@ -99,7 +103,7 @@ fn check_watches(world: &World) -> Vec<String> {
 fn check_leases(world: &World) -> Vec<String> {
     let mut problems = Vec::new();
     for (id, lease) in &world.history.leases {
-        if lease.renewed.is_some() && lease.ended.is_none() {
+        if lease.renewed_at.is_some() && lease.revoked_at.is_none() {
             problems.push(format!("lease {id} outlived its time: {lease:?}"));
         }
 

@@ -20,10 +20,10 @@ use super::member::{ClientResponse, Request};
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
 /// Prefix of keys that are attached to a lease.
-const LEASED: &str = "lease-";
+const LEASED_KEY_PREFIX: &str = "lease-";
 
 /// Maximum speed of a member's clock, as a percentage of real time.
-pub const RATE_PERCENT_MAX: u64 = 110;
+pub const MAX_CLOCK_RATE_PERCENT: u64 = 110;
 
 /// An operation that a client performs.
 #[derive(Debug, Clone)]
@@ -34,7 +34,7 @@ pub enum ClientOp {
     RangeAll,
     /// Write two keys in one transaction.
     PutBoth(u64, u64),
-    /// Grant a lease.
+    /// Grant a lease with this ID and TTL in seconds.
     Grant(i64, i64),
     /// Write a key attached to a lease.
     Attach(i64),
@@ -51,18 +51,20 @@ pub struct Lease {
     pub ttl_s: i64,
     /// Start time of the last successful grant or renewal. `None` if the lease is not known to be
     /// live.
-    pub renewed: Option<Duration>,
+    pub renewed_at: Option<Duration>,
     /// Its key was written.
     pub attached: bool,
     /// When it was revoked.
-    pub ended: Option<Duration>,
+    pub revoked_at: Option<Duration>,
 }
 
 /// The history that clients observed.
 #[derive(Debug, Default)]
 pub struct ClientHistory {
-    instant: u64,
-    value: u64,
+    /// A logical clock that orders all calls and responses.
+    logical_time: u64,
+    /// The last value handed out. Every write uses a unique one.
+    last_value: u64,
     /// The operations on each key.
     pub operations: BTreeMap<&'static str, Vec<Operation>>,
     /// The timing and revision of each response.
@@ -76,7 +78,7 @@ pub struct ClientHistory {
     /// When the last write was acknowledged.
     pub last_write: Duration,
     /// The last value seen, for swaps.
-    seen: BTreeMap<&'static str, Option<u64>>,
+    last_read: BTreeMap<&'static str, Option<u64>>,
 }
 
 /// A request awaiting its response.
@@ -86,25 +88,26 @@ pub struct Pending {
     pub request_id: u64,
     op: ClientOp,
     called: u64,
-    at: Duration,
+    started_at: Duration,
 }
 
 impl ClientHistory {
-    fn instant(&mut self) -> u64 {
-        self.instant += 1;
-        self.instant
+    fn next_logical_time(&mut self) -> u64 {
+        self.logical_time += 1;
+        self.logical_time
     }
 
     fn next_value(&mut self) -> u64 {
-        self.value += 1;
-        self.value
+        self.last_value += 1;
+        self.last_value
     }
 
-    /// Picks a client's next operation. `busy` is false near the end, so that leases can expire.
-    pub fn choose(&mut self, rng: &mut Rng, busy: bool) -> ClientOp {
+    /// Picks a client's next operation. `use_leases` is false near the end, so that leases can
+    /// expire.
+    pub fn choose(&mut self, rng: &mut Rng, use_leases: bool) -> ClientOp {
         let key = KEYS[rng.index(KEYS.len())];
         let live_leases: Vec<i64> =
-            self.leases.iter().filter(|(_, l)| l.renewed.is_some()).map(|(id, _)| *id).collect();
+            self.leases.iter().filter(|(_, l)| l.renewed_at.is_some()).map(|(id, _)| *id).collect();
         let lease = rng.pick(&live_leases).copied();
 
         match (rng.in_range(0..100), lease) {
@@ -113,25 +116,30 @@ impl ClientHistory {
             (53..55, _) => ClientOp::Compact(0),
             (55..60, _) => ClientOp::SingleKey(key, Call::Delete),
             (60..70, _) => {
-                let from = self.seen.get(key).copied().flatten();
+                let from = self.last_read.get(key).copied().flatten();
                 ClientOp::SingleKey(key, Call::Swap(from, self.next_value()))
             }
             (70..75, _) => ClientOp::PutBoth(self.next_value(), self.next_value()),
             (75..80, _) => ClientOp::Compact(i64::try_from(rng.in_range(0..4)).unwrap_or(0)),
-            (80..85, _) if busy && live_leases.len() < 4 => {
+            (80..85, _) if use_leases && live_leases.len() < 4 => {
                 let ttl_s = i64::try_from(rng.in_range(2..4)).unwrap_or(2);
                 ClientOp::Grant(i64::try_from(self.next_value()).unwrap_or(1), ttl_s)
             }
-            (85..90, Some(id)) if busy => ClientOp::Attach(id),
-            (90.., Some(id)) if busy => ClientOp::KeepAlive(id),
+            (85..90, Some(id)) if use_leases => ClientOp::Attach(id),
+            (90.., Some(id)) if use_leases => ClientOp::KeepAlive(id),
             _ => ClientOp::RangeAll,
         }
     }
 
     /// Builds the request for an operation and records its start.
-    pub fn call(&mut self, request_id: u64, op: ClientOp, at: Duration) -> (Pending, Request) {
+    pub fn call(
+        &mut self,
+        request_id: u64,
+        op: ClientOp,
+        started_at: Duration,
+    ) -> (Pending, Request) {
         let request = match &op {
-            ClientOp::SingleKey(key, Call::Get) => Request::Range(one(key)),
+            ClientOp::SingleKey(key, Call::Get) => Request::Range(get_request(key)),
             ClientOp::SingleKey(key, Call::Put(value)) => {
                 Request::Change(Op::Put(put(key, *value)))
             }
@@ -157,7 +165,7 @@ impl ClientHistory {
                 Request::Change(Op::Grant(LeaseGrantRequest { id: *id, ttl: *ttl_s }))
             }
             ClientOp::Attach(id) => {
-                let key = format!("{LEASED}{id}").into();
+                let key = format!("{LEASED_KEY_PREFIX}{id}").into();
                 let put = PutRequest { key, lease: *id, ..Default::default() };
                 Request::Change(Op::Put(put))
             }
@@ -168,8 +176,8 @@ impl ClientHistory {
             }
         };
 
-        let called = self.instant();
-        (Pending { request_id, op, called, at }, request)
+        let called = self.next_logical_time();
+        (Pending { request_id, op, called, started_at }, request)
     }
 
     /// Records a response, or `None` for a timeout.
@@ -183,7 +191,7 @@ impl ClientHistory {
             return;
         }
 
-        let answered = self.instant();
+        let answered = self.next_logical_time();
         if let Some(ClientResponse::Changed(Ok(reply))) = &response
             && let Some((revision, wrote)) = reply_revision(reply)
         {
@@ -200,22 +208,27 @@ impl ClientHistory {
 
         match (&pending.op, response) {
             (ClientOp::SingleKey(key, call), response) => {
-                let answer = response.and_then(|response| answer(*call, &response));
-                if let Some(Response::Found(found)) = answer {
-                    self.seen.insert(key, found);
+                let outcome = response.and_then(|response| to_checker_response(*call, &response));
+                if let Some(Response::Found(found)) = outcome {
+                    self.last_read.insert(key, found);
                 }
-                self.record_operation(key, pending, *call, answer.map(|answer| (answered, answer)));
+                self.record_operation(
+                    key,
+                    pending,
+                    *call,
+                    outcome.map(|outcome| (answered, outcome)),
+                );
             }
             (ClientOp::PutBoth(one, two), response) => {
-                let answer = response.map(|_| (answered, Response::Done));
-                self.record_operation("a", pending, Call::Put(*one), answer);
-                self.record_operation("b", pending, Call::Put(*two), answer);
+                let outcome = response.map(|_| (answered, Response::Done));
+                self.record_operation("a", pending, Call::Put(*one), outcome);
+                self.record_operation("b", pending, Call::Put(*two), outcome);
             }
             (ClientOp::RangeAll, Some(ClientResponse::Range(Ok(range)))) => self.ranges.push(range),
             (ClientOp::Grant(id, _), Some(ClientResponse::Changed(Ok(_))))
             | (ClientOp::KeepAlive(id), Some(ClientResponse::Alive(true))) => {
                 let lease = self.leases.entry(*id).or_default();
-                lease.renewed = lease.renewed.max(Some(pending.at));
+                lease.renewed_at = lease.renewed_at.max(Some(pending.started_at));
             }
             (ClientOp::Attach(id), Some(ClientResponse::Changed(Ok(_)))) => {
                 self.leases.entry(*id).or_default().attached = true;
@@ -231,13 +244,18 @@ impl ClientHistory {
         call: Call,
         answered: Option<(u64, Response)>,
     ) {
-        let operation = Operation { called: pending.called, call, answered };
+        let operation = Operation { called: pending.called, call, completion: answered };
         self.operations.entry(key).or_default().push(operation);
     }
 
     fn stamp(&mut self, pending: &Pending, answered: u64, revision: i64, wrote: bool) {
         self.revision = self.revision.max(revision);
-        self.stamps.push(RevisionStamp { called: pending.called, answered, revision, wrote });
+        self.stamps.push(RevisionStamp {
+            called: pending.called,
+            returned: answered,
+            revision,
+            wrote,
+        });
     }
 }
 
@@ -245,31 +263,31 @@ impl Lease {
     /// Returns the earliest time at which the lease may expire.
     pub fn safe_until(&self) -> Option<Duration> {
         let ttl = Duration::from_secs(u64::try_from(self.ttl_s).unwrap_or(0));
-        let shortest = ttl * 100 / u32::try_from(RATE_PERCENT_MAX).unwrap_or(100);
-        self.renewed.map(|renewed| renewed + shortest)
+        let shortest = ttl * 100 / u32::try_from(MAX_CLOCK_RATE_PERCENT).unwrap_or(100);
+        self.renewed_at.map(|renewed| renewed + shortest)
     }
 }
 
-fn one(key: &str) -> RangeRequest {
+fn get_request(key: &str) -> RangeRequest {
     RangeRequest { key: key.to_owned().into(), ..Default::default() }
 }
 
-fn text(value: u64) -> Bytes {
+fn encode_value(value: u64) -> Bytes {
     value.to_string().into()
 }
 
 /// Parses a stored value as a number.
-pub fn value(bytes: &Bytes) -> Option<u64> {
+pub fn parse_value(bytes: &Bytes) -> Option<u64> {
     std::str::from_utf8(bytes).ok()?.parse().ok()
 }
 
 fn put(key: &str, value: u64) -> PutRequest {
-    PutRequest { key: key.to_owned().into(), value: text(value), ..Default::default() }
+    PutRequest { key: key.to_owned().into(), value: encode_value(value), ..Default::default() }
 }
 
 fn swap(key: &str, from: Option<u64>, to: u64) -> TxnRequest {
     let (target, union) = match from {
-        Some(from) => (CompareTarget::Value, TargetUnion::Value(text(from))),
+        Some(from) => (CompareTarget::Value, TargetUnion::Value(encode_value(from))),
         None => (CompareTarget::Create, TargetUnion::CreateRevision(0)),
     };
 
@@ -296,10 +314,11 @@ fn reply_revision(reply: &Reply) -> Option<(i64, bool)> {
     Some((header.as_ref()?.revision, wrote))
 }
 
-fn answer(call: Call, response: &ClientResponse) -> Option<Response> {
+/// Converts a response for the linearizability checker. `None` means that the outcome is unknown.
+fn to_checker_response(call: Call, response: &ClientResponse) -> Option<Response> {
     match (call, response) {
         (Call::Get, ClientResponse::Range(Ok(range))) => {
-            Some(Response::Found(range.kvs.first().and_then(|kv| value(&kv.value))))
+            Some(Response::Found(range.kvs.first().and_then(|kv| parse_value(&kv.value))))
         }
         (Call::Swap(..), ClientResponse::Changed(Ok(Reply::Txn(txn)))) => {
             Some(Response::Swapped(txn.succeeded))

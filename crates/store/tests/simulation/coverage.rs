@@ -7,13 +7,18 @@ pub struct Coverage {
     pub partitions: u64,
     pub leaders: u64,
     pub writes: u64,
+    /// Lease revocations.
     pub expired: u64,
+    /// Watches canceled by a compaction.
     pub compacted: u64,
     pub events: u64,
     pub snapshots: u64,
+    /// Applied membership changes.
     pub members: u64,
+    /// Joint configurations entered.
     pub joint: u64,
     pub removed: u64,
+    /// Times that a leader applied its own removal.
     pub leavers: u64,
 }
 
@@ -37,8 +42,8 @@ impl Coverage {
 
     pub fn add(&mut self, other: &Self) {
         let mut other = *other;
-        for (sum, more) in self.counters().into_iter().zip(other.counters()) {
-            *sum += *more;
+        for (sum, count) in self.counters().into_iter().zip(other.counters()) {
+            *sum += *count;
         }
     }
 

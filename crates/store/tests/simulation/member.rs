@@ -100,9 +100,9 @@ pub enum WatchMessage {
 pub struct PeerMessage {
     /// The recipient's ID.
     pub to: u64,
-    /// The message.
+    /// The encoded Raft message.
     pub bytes: Bytes,
-    /// The file, if there is one.
+    /// The last entry ID and the contents of the snapshot file, if this is a snapshot message.
     pub file: Option<(EntryId, Bytes)>,
 }
 
@@ -123,6 +123,7 @@ pub struct Effects {
 
 enum WatcherState {
     Synced,
+    /// Catching up from history. Holds the next revision to send.
     Unsynced(i64),
 }
 
@@ -133,8 +134,10 @@ pub struct SimMember {
     replica: Replica<SimDisk>,
     /// The state machine.
     pub applied: StateMachine,
-    before: Option<StateMachine>,
-    saved: EntryId,
+    /// The state before the last entry. Kept only for `Bug::ShortSnapshot`.
+    previous_state: Option<StateMachine>,
+    /// The last entry of the newest snapshot.
+    last_snapshot: EntryId,
     lessor: Lessor,
     registry: WatcherRegistry<u64>,
     watchers: BTreeMap<u64, (WatchSpec, WatcherState)>,
@@ -163,7 +166,7 @@ pub fn member_info(id: u64, is_learner: bool) -> Known {
 }
 
 impl SimMember {
-    /// Starts a member on what its disk holds.
+    /// Starts a member by recovering from its disk.
     pub fn start(
         disk: &SimDisk,
         id: u64,
@@ -175,32 +178,31 @@ impl SimMember {
         disk.create_dir(Path::new("/member"))?;
 
         let recovered = recover(disk, logs, snapshots, None).map_err(io::Error::other)?;
-        let Recovery { applied, wal: log, hard_state: vote, log_start: before, entries, .. } =
-            recovered;
+        let Recovery { applied, wal: log, hard_state, log_start, entries, .. } = recovered;
         let members = applied.members.clone();
         let entry_id = applied.entry_id;
 
         let start = RaftStartState {
             id,
             conf: members.raft_config(),
-            hard_state: vote,
-            log_start: before,
+            hard_state,
+            log_start,
             entries,
             applied: entry_id.index,
             seed: rng.next_u64(),
         };
 
         let node = RaftNode::new(start).map_err(io::Error::other)?;
-        let replica = Replica::new((id, rng.next_u64()), node, log, members, entry_id.index);
+        let replica = Replica::hard_state((id, rng.next_u64()), node, log, members, entry_id.index);
         Ok(Self {
             disk: disk.clone(),
             bug,
             replica,
             registry: WatcherRegistry::new(applied.mvcc.revision()),
-            before: (bug == Some(Bug::ShortSnapshot)).then(|| applied.clone()),
+            previous_state: (bug == Some(Bug::ShortSnapshot)).then(|| applied.clone()),
             lessor: Lessor::new(applied.mvcc.leases(), now),
             applied,
-            saved: entry_id,
+            last_snapshot: entry_id,
             watchers: BTreeMap::new(),
             reads: BTreeMap::new(),
             deferred: Vec::new(),
@@ -226,7 +228,7 @@ impl SimMember {
     /// Processes inputs at `now` on the member's own clock.
     pub fn step(&mut self, mut inputs: Vec<ReplicaInput>, now: Duration) -> io::Result<Effects> {
         inputs.append(&mut self.deferred);
-        inputs.extend(self.expired(now));
+        inputs.extend(self.revoke_expired_leases(now));
 
         let mut effects = Effects::default();
         let mut outgoing = Vec::new();
@@ -260,7 +262,7 @@ impl SimMember {
         }
 
         self.catch_up(&mut effects);
-        self.snapshot(output.wants_snapshot)?;
+        self.maybe_snapshot(output.wants_snapshot)?;
         effects.busy = self.disk.take_busy();
         Ok(effects)
     }
@@ -272,8 +274,8 @@ impl SimMember {
         file: &[u8],
         bytes: Bytes,
     ) -> io::Result<ReplicaInput> {
-        let pieces = file.chunks(1000).map(Bytes::copy_from_slice);
-        let members = snapshot::receive(&self.disk, Path::new(SNAPSHOTS), entry_id, pieces)?;
+        let chunks = file.chunks(1000).map(Bytes::copy_from_slice);
+        let members = snapshot::receive(&self.disk, Path::new(SNAPSHOTS), entry_id, chunks)?;
         Ok(ReplicaInput::SnapshotReceived(entry_id, members, bytes))
     }
 
@@ -306,7 +308,7 @@ impl SimMember {
             node.term(),
             node.committed(),
             self.applied.entry_id,
-            self.saved,
+            self.last_snapshot,
             self.applied.members.raft_config(),
             self.applied.members.removed
         )
@@ -328,7 +330,7 @@ impl SimMember {
             return Ok(Some(PeerMessage { to, bytes, file: None }));
         };
 
-        match self.disk.read(&path(entry_id)) {
+        match self.disk.read(&snapshot_path(entry_id)) {
             Ok(file) => Ok(Some(PeerMessage { to, bytes, file: Some((entry_id, file.into())) })),
             // A newer snapshot replaced the file. Report the transfer as failed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -339,9 +341,10 @@ impl SimMember {
         }
     }
 
-    fn expired(&mut self, now: Duration) -> Vec<ReplicaInput> {
-        let follows = self.bug == Some(Bug::FollowerExpiry);
-        if !self.is_primary_lessor() && !follows {
+    /// Returns proposals that revoke the expired leases.
+    fn revoke_expired_leases(&mut self, now: Duration) -> Vec<ReplicaInput> {
+        let expires_as_follower = self.bug == Some(Bug::FollowerExpiry);
+        if !self.is_primary_lessor() && !expires_as_follower {
             return Vec::new();
         }
 
@@ -349,7 +352,7 @@ impl SimMember {
         let revoke = |id: i64| {
             let request_id = INTERNAL_REQUEST | id.cast_unsigned();
             let op = Op::Revoke(LeaseRevokeRequest { id }).encode();
-            if follows {
+            if expires_as_follower {
                 ReplicaInput::Propose(request_id, op)
             } else {
                 ReplicaInput::ProposeAsLeader(request_id, term, op)
@@ -368,16 +371,16 @@ impl SimMember {
         let mut leader_changed = false;
         for committed in entries {
             if self.bug == Some(Bug::ShortSnapshot) {
-                self.before = Some(self.applied.clone());
+                self.previous_state = Some(self.applied.clone());
             }
 
-            let known = batch.changes.len();
+            let change_count = batch.changes.len();
             leader_changed |= matches!(committed.payload, EntryPayload::Noop);
 
             let reply = self.applied.apply(&committed, &(), &mut batch);
             let reply = reply.map_err(io::Error::other)?.map(ClientResponse::Changed);
             effects.responses.extend(committed.request_id.zip(reply));
-            effects.applied.push((committed, batch.changes.get(known).cloned()));
+            effects.applied.push((committed, batch.changes.get(change_count).cloned()));
         }
 
         self.lessor.apply_changes(&batch.leases, leader_changed, now);
@@ -386,9 +389,9 @@ impl SimMember {
     }
 
     fn install(&mut self, entry_id: EntryId, now: Duration) -> io::Result<()> {
-        self.applied = snapshot::load(&self.disk, &path(entry_id))?;
+        self.applied = snapshot::load(&self.disk, &snapshot_path(entry_id))?;
         self.lessor = Lessor::new(self.applied.mvcc.leases(), now);
-        self.saved = entry_id;
+        self.last_snapshot = entry_id;
 
         for behind in self.registry.skip_to(self.applied.mvcc.revision()) {
             self.watchers
@@ -414,8 +417,9 @@ impl SimMember {
             true
         });
 
-        for lost in behind {
-            self.watchers.insert(lost.stream, (lost.watch, WatcherState::Unsynced(lost.next)));
+        for unsynced in behind {
+            self.watchers
+                .insert(unsynced.stream, (unsynced.watch, WatcherState::Unsynced(unsynced.next)));
         }
     }
 
@@ -432,6 +436,7 @@ impl SimMember {
         effects.responses.push((request_id, response));
     }
 
+    /// Sends each unsynced watcher one chunk of history, and registers those that have caught up.
     fn catch_up(&mut self, effects: &mut Effects) {
         let behind = |(id, (_, state)): (&u64, &(WatchSpec, WatcherState))| match state {
             WatcherState::Unsynced(next) => Some((*id, *next)),
@@ -476,38 +481,41 @@ impl SimMember {
             return Err(self.applied.mvcc.compacted());
         }
 
-        let found = self
+        let changes = self
             .applied
             .mvcc
             .recent_changes(from, HISTORY_BYTES)
             .unwrap_or_else(|| self.stored_history(from));
 
-        let next = found.last().map_or(self.applied.mvcc.revision() + 1, |last| last.main + 1);
-        Ok((found, next.max(from)))
+        let next = changes.last().map_or(self.applied.mvcc.revision() + 1, |last| last.main + 1);
+        Ok((changes, next.max(from)))
     }
 
     /// Rebuilds history that is not buffered after a restart. Production reads it from the backend.
     fn stored_history(&self, from: i64) -> Vec<RevisionEvents> {
-        let mut all: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
+        let mut by_revision: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
         let add = |at: Revision, event: &Event| {
             if at.main >= from {
-                all.entry(at.main).or_default().push(event.clone());
+                by_revision.entry(at.main).or_default().push(event.clone());
             }
             Ok(())
         };
         self.applied.mvcc.for_each_record(&(), add).expect("memory has every value");
 
-        all.into_iter()
+        by_revision
+            .into_iter()
             .map(|(main, events)| RevisionEvents { main, events: events.into() })
             .collect()
     }
 
-    fn snapshot(&mut self, wanted: bool) -> io::Result<()> {
+    /// Saves a snapshot if enough entries were applied since the last one, or if Raft has
+    /// `requested` one.
+    fn maybe_snapshot(&mut self, requested: bool) -> io::Result<()> {
         let entry_id = self.applied.entry_id;
-        let due = entry_id.index >= self.saved.index + SNAPSHOT_ENTRIES;
-        if due || (wanted && entry_id > self.saved) {
+        let due = entry_id.index >= self.last_snapshot.index + SNAPSHOT_ENTRIES;
+        if due || (requested && entry_id > self.last_snapshot) {
             let dir = Path::new(SNAPSHOTS);
-            let mut applied = self.before.as_ref().unwrap_or(&self.applied).clone();
+            let mut applied = self.previous_state.as_ref().unwrap_or(&self.applied).clone();
             applied.entry_id = entry_id;
 
             match snapshot::save(&self.disk, dir, &applied, &()) {
@@ -515,22 +523,22 @@ impl SimMember {
                 saved => saved?,
             };
 
-            self.saved = entry_id;
+            self.last_snapshot = entry_id;
             if let [_, (older, _), ..] = snapshot::list(&self.disk, dir)?[..] {
                 self.deferred.push(ReplicaInput::Release(older));
             }
         }
 
-        if due || wanted {
+        if due || requested {
             // Raft's previous snapshot may have been deleted.
-            self.deferred.push(ReplicaInput::Snapshot(self.saved));
+            self.deferred.push(ReplicaInput::Snapshot(self.last_snapshot));
         }
 
         Ok(())
     }
 }
 
-fn path(entry_id: EntryId) -> PathBuf {
+fn snapshot_path(entry_id: EntryId) -> PathBuf {
     Path::new(SNAPSHOTS).join(snapshot::file_name(entry_id))
 }
 

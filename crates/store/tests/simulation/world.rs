@@ -19,7 +19,7 @@ use testkit::sim::{EventQueue, Network, Rng, SimDisk};
 use wire::etcdserverpb::WatchCreateRequest;
 use wire::mvccpb::Event as Happening;
 
-use super::clients::{ClientHistory, Pending, RATE_PERCENT_MAX};
+use super::clients::{ClientHistory, MAX_CLOCK_RATE_PERCENT, Pending};
 use super::member::{
     Bug, ClientResponse, Effects, PeerMessage, Request, SimMember, WatchMessage, bootstrap_disk,
     member_info, random_power_cut,
@@ -30,8 +30,9 @@ const TICK: Duration = Duration::from_millis(100);
 const CLIENTS: usize = 4;
 const WATCHERS: u64 = 2;
 
-/// Time at which fault injection stops. Clients stop at `CLIENTS_UNTIL`, and the run at `END`.
+/// Time at which fault injection stops.
 const FAULTS_UNTIL: Duration = Duration::from_secs(10);
+/// Time at which clients stop sending requests.
 const CLIENTS_UNTIL: Duration = Duration::from_secs(15);
 const END: Duration = Duration::from_secs(19);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,10 +47,11 @@ enum Event {
         message: PeerMessage,
     },
     SnapshotSent {
-        at: u64,
+        sender: u64,
         to: u64,
         arrived: bool,
     },
+    /// Promotes the first list of members and removes the second.
     Promote(Vec<u64>, Vec<u64>),
     Client(usize),
     Timeout(usize, u64),
@@ -65,8 +67,9 @@ enum Event {
 /// A simulated host with a disk and a clock. Its member may be down.
 struct SimHost {
     disk: SimDisk,
-    /// The clock's offset. `rate_percent` is its speed.
+    /// The offset of the host's clock from simulated time.
     clock_offset: Duration,
+    /// The speed of the host's clock, as a percentage of simulated time.
     rate_percent: u64,
     member: Option<SimMember>,
     busy_until: Duration,
@@ -77,7 +80,7 @@ impl SimHost {
         Self {
             disk: SimDisk::default(),
             clock_offset: Duration::from_secs(rng.in_range(0..1000)),
-            rate_percent: rng.in_range(200 - RATE_PERCENT_MAX..RATE_PERCENT_MAX + 1),
+            rate_percent: rng.in_range(200 - MAX_CLOCK_RATE_PERCENT..MAX_CLOCK_RATE_PERCENT + 1),
             member: None,
             busy_until: Duration::ZERO,
         }
@@ -97,18 +100,18 @@ struct Client {
 #[derive(Default)]
 pub struct WatchClient {
     /// The member that serves it.
-    at: Option<u64>,
+    member: Option<u64>,
     /// The first revision that it has not received.
     next: i64,
     /// Every event, in order.
     pub received: Vec<Happening>,
     /// Revision ranges that were reported as compacted.
-    pub missed: Vec<(i64, i64)>,
+    pub compacted_ranges: Vec<(i64, i64)>,
 }
 
 /// The complete state of one simulation.
 pub struct World {
-    agenda: EventQueue<Event>,
+    event_queue: EventQueue<Event>,
     rng: Rng,
     network: Network,
     hosts: BTreeMap<u64, SimHost>,
@@ -116,14 +119,17 @@ pub struct World {
     next_request_id: u64,
     bug: Option<Bug>,
     pub history: ClientHistory,
-    pub listeners: BTreeMap<u64, WatchClient>,
-    /// Every entry and every change that some member applied.
+    pub watch_clients: BTreeMap<u64, WatchClient>,
+    /// Every entry that some member applied, by index.
     entries: BTreeMap<u64, (EntryId, Bytes)>,
     /// Members that were removed.
     removed: BTreeSet<u64>,
+    /// The events of every revision that some member applied.
     pub changes: BTreeMap<i64, RevisionEvents>,
     pub coverage: Coverage,
+    /// A hash of the run, used to check that it is deterministic.
     pub trace: u64,
+    /// The highest term in which a leader was seen.
     term: u64,
     pub violations: Vec<String>,
 }
@@ -133,7 +139,7 @@ impl World {
     pub fn new(seed: u64, bug: Option<Bug>) -> Self {
         let mut rng = Rng::new(seed);
         let size = if rng.chance(70) { 3 } else { 5 };
-        let mut agenda = EventQueue::default();
+        let mut event_queue = EventQueue::default();
         let ids: Vec<u64> = (1..=size).collect();
         let mut hosts = BTreeMap::new();
 
@@ -146,25 +152,26 @@ impl World {
             }
 
             hosts.insert(*id, host);
-            agenda.schedule_after(Duration::ZERO, Event::Restart(*id));
-            agenda.schedule_after(Duration::from_millis(rng.in_range(0..100)), Event::Tick(*id));
+            event_queue.schedule_after(Duration::ZERO, Event::Restart(*id));
+            event_queue
+                .schedule_after(Duration::from_millis(rng.in_range(0..100)), Event::Tick(*id));
         }
 
         let client = |_| Client { rng: rng.fork(), pending: None };
         let clients: Vec<Client> = (0..CLIENTS).map(client).collect();
         for client in 0..CLIENTS {
-            agenda.schedule_after(Duration::from_secs(1), Event::Client(client));
+            event_queue.schedule_after(Duration::from_secs(1), Event::Client(client));
         }
         for watcher in 0..WATCHERS {
-            agenda.schedule_after(Duration::from_secs(1), Event::Watch(watcher));
+            event_queue.schedule_after(Duration::from_secs(1), Event::Watch(watcher));
         }
 
-        agenda.schedule_after(Duration::from_secs(2), Event::InjectFault);
-        agenda.schedule_after(FAULTS_UNTIL, Event::Heal);
+        event_queue.schedule_after(Duration::from_secs(2), Event::InjectFault);
+        event_queue.schedule_after(FAULTS_UNTIL, Event::Heal);
 
-        let listener = || WatchClient { next: 1, ..WatchClient::default() };
+        let watch_client = || WatchClient { next: 1, ..WatchClient::default() };
         Self {
-            agenda,
+            event_queue,
             network: Network::new(rng.fork()),
             rng,
             hosts,
@@ -172,7 +179,7 @@ impl World {
             next_request_id: 0,
             bug,
             history: ClientHistory::default(),
-            listeners: (0..WATCHERS).map(|watcher| (watcher, listener())).collect(),
+            watch_clients: (0..WATCHERS).map(|watcher| (watcher, watch_client())).collect(),
             entries: BTreeMap::new(),
             removed: BTreeSet::new(),
             changes: BTreeMap::new(),
@@ -185,8 +192,8 @@ impl World {
 
     /// Runs to the end, or to the first violation.
     pub fn run(&mut self) {
-        while self.violations.is_empty() && self.agenda.now() < END {
-            let Some(event) = self.agenda.next_event() else { return };
+        while self.violations.is_empty() && self.event_queue.now() < END {
+            let Some(event) = self.event_queue.next_event() else { return };
             self.handle_event(event);
         }
     }
@@ -201,31 +208,32 @@ impl World {
             Event::Tick(id) => {
                 let rate = self.hosts[&id].rate_percent;
                 let tick = TICK * 100 / u32::try_from(rate).unwrap_or(100);
-                self.agenda.schedule_after(tick, Event::Tick(id));
+                self.event_queue.schedule_after(tick, Event::Tick(id));
                 self.step(id, vec![ReplicaInput::Tick]);
             }
             Event::Deliver { from, message } => self.deliver(from, message),
-            Event::SnapshotSent { at, to, arrived } => {
-                let wait = self.hosts[&at].busy_until.saturating_sub(self.agenda.now());
+            Event::SnapshotSent { sender: at, to, arrived } => {
+                let wait = self.hosts[&at].busy_until.saturating_sub(self.event_queue.now());
                 if wait.is_zero() {
                     self.step(at, vec![ReplicaInput::SnapshotSent(to, arrived)]);
                 } else {
-                    self.agenda.schedule_after(wait, Event::SnapshotSent { at, to, arrived });
+                    self.event_queue
+                        .schedule_after(wait, Event::SnapshotSent { sender: at, to, arrived });
                 }
             }
             Event::Promote(new, old) => self.promote(new, old),
             Event::Client(client) => self.issue_request(client),
             Event::Timeout(client, request_id) => self.complete_request(client, request_id, None),
             Event::Response(request_id, response) => {
-                let waits =
+                let is_waiting =
                     |c: &Client| c.pending.as_ref().is_some_and(|p| p.request_id == request_id);
-                if let Some(client) = self.clients.iter().position(waits) {
+                if let Some(client) = self.clients.iter().position(is_waiting) {
                     self.complete_request(client, request_id, Some(response));
                 }
             }
-            Event::InjectFault if self.agenda.now() < FAULTS_UNTIL => {
+            Event::InjectFault if self.event_queue.now() < FAULTS_UNTIL => {
                 let next = Duration::from_millis(self.rng.in_range(200..1500));
-                self.agenda.schedule_after(next, Event::InjectFault);
+                self.event_queue.schedule_after(next, Event::InjectFault);
                 self.inject_fault();
             }
             Event::InjectFault => {}
@@ -236,8 +244,9 @@ impl World {
         }
     }
 
+    /// Mixes an event and the current time into `trace`.
     fn trace_event(&mut self, numbers: &[u64]) {
-        let now = u64::try_from(self.agenda.now().as_nanos()).unwrap_or(0);
+        let now = u64::try_from(self.event_queue.now().as_nanos()).unwrap_or(0);
         for number in numbers.iter().chain([&now]) {
             self.trace = (self.trace ^ number).wrapping_mul(0x0100_0000_01b3).rotate_left(7);
         }
@@ -245,7 +254,7 @@ impl World {
 
     /// Runs one step of a member.
     fn step(&mut self, id: u64, inputs: Vec<ReplicaInput>) {
-        let now = self.agenda.now();
+        let now = self.event_queue.now();
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let local = host.now(now);
 
@@ -271,14 +280,14 @@ impl World {
     fn deliver(&mut self, from: u64, message: PeerMessage) {
         let to = message.to;
         let arrived = self.network.is_open(from, to);
-        let now = self.agenda.now();
+        let now = self.event_queue.now();
         let host = self.hosts.get_mut(&to).filter(|m| m.member.is_some() && arrived);
 
         if let Some(host) = &host
             && host.busy_until > now
         {
             let wait = host.busy_until - now;
-            return self.agenda.schedule_after(wait, Event::Deliver { from, message });
+            return self.event_queue.schedule_after(wait, Event::Deliver { from, message });
         }
 
         self.trace_event(&[1, from, to, message.bytes.len() as u64]);
@@ -291,8 +300,8 @@ impl World {
 
         let member = self.hosts.get(&to).and_then(|m| m.member.as_ref()).filter(|_| arrived);
         let input = member.map(|member| member.receive_snapshot(entry_id, &file, message.bytes));
-        let sent = Event::SnapshotSent { at: from, to, arrived: matches!(input, Some(Ok(_))) };
-        self.agenda.schedule_after(Duration::from_millis(50), sent);
+        let sent = Event::SnapshotSent { sender: from, to, arrived: matches!(input, Some(Ok(_))) };
+        self.event_queue.schedule_after(Duration::from_millis(50), sent);
 
         match input {
             Some(Ok(input)) => {
@@ -308,25 +317,25 @@ impl World {
         let busy = effects.busy;
         for message in effects.messages {
             let mut delays = self.network.send(id, message.to);
-            if !may_repeat(&message.bytes) {
+            if !may_duplicate(&message.bytes) {
                 delays.truncate(1);
-                let twice = self.bug == Some(Bug::RepeatedProposal);
-                delays.extend(delays.first().filter(|_| twice).map(|way| *way + TICK * 3));
+                let duplicates = self.bug == Some(Bug::RepeatedProposal);
+                delays.extend(delays.first().filter(|_| duplicates).map(|way| *way + TICK * 3));
             }
 
             if delays.is_empty() && message.file.is_some() {
-                let lost = Event::SnapshotSent { at: id, to: message.to, arrived: false };
-                self.agenda.schedule_after(busy + TICK, lost);
+                let lost = Event::SnapshotSent { sender: id, to: message.to, arrived: false };
+                self.event_queue.schedule_after(busy + TICK, lost);
             }
 
             for delay in delays {
                 let message = message.clone();
-                self.agenda.schedule_after(busy + delay, Event::Deliver { from: id, message });
+                self.event_queue.schedule_after(busy + delay, Event::Deliver { from: id, message });
             }
         }
 
         for (request_id, response) in effects.responses {
-            self.agenda.schedule_after(busy, Event::Response(request_id, response));
+            self.event_queue.schedule_after(busy, Event::Response(request_id, response));
         }
         for (committed, changes) in effects.applied {
             self.check_applied(id, committed, changes);
@@ -351,75 +360,78 @@ impl World {
             if members.is_joint() && !self.entries.contains_key(&entry_id.index) {
                 self.coverage.joint += 1;
                 let soon = Duration::from_millis(self.rng.in_range(0..40));
-                self.agenda.schedule_after(soon, Event::FaultDuringJoint);
+                self.event_queue.schedule_after(soon, Event::FaultDuringJoint);
             }
 
             // Count the removals of a leader.
-            let leads = self.hosts[&id].member.as_ref().is_some_and(SimMember::is_leader);
-            let goes = members.leaving.contains(&id) || members.removed.contains(&id);
-            self.coverage.leavers += u64::from(leads && goes);
+            let is_leader = self.hosts[&id].member.as_ref().is_some_and(SimMember::is_leader);
+            let is_leaving = members.leaving.contains(&id) || members.removed.contains(&id);
+            self.coverage.leavers += u64::from(is_leader && is_leaving);
 
             let early = members.leaving.iter().filter(|_| self.bug == Some(Bug::SingleQuorum));
             for removed in members.removed.iter().chain(early) {
                 // Shut the member down as soon as any member has applied its removal.
                 if self.removed.insert(*removed) {
                     self.coverage.removed += 1;
-                    self.agenda.schedule_after(Duration::ZERO, Event::Restart(*removed));
+                    self.event_queue.schedule_after(Duration::ZERO, Event::Restart(*removed));
                 }
             }
         }
 
+        // Every member must apply the same entry at an index, and produce the same events.
         let payload = match committed.payload {
             EntryPayload::Operation(bytes) => bytes,
             _ => Bytes::new(),
         };
 
-        let first = !self.entries.contains_key(&entry_id.index);
-        let same =
+        let is_first_apply = !self.entries.contains_key(&entry_id.index);
+        let recorded =
             self.entries.entry(entry_id.index).or_insert_with(|| (entry_id, payload.clone()));
 
-        if *same != (entry_id, payload.clone()) {
-            let text = format!("member {id} applied {entry_id:?} {payload:?}, another {same:?}");
+        if *recorded != (entry_id, payload.clone()) {
+            let text =
+                format!("member {id} applied {entry_id:?} {payload:?}, another {recorded:?}");
             self.violations.push(text);
         }
 
         if let Some(changes) = changes {
-            let same = self.changes.entry(changes.main).or_insert_with(|| changes.clone());
-            if *same != changes {
-                let text = format!("member {id} changed {changes:?}, another {same:?}");
+            let recorded = self.changes.entry(changes.main).or_insert_with(|| changes.clone());
+            if *recorded != changes {
+                let text = format!("member {id} changed {changes:?}, another {recorded:?}");
                 self.violations.push(text);
             }
         }
 
-        if let (true, Ok(Op::Revoke(request))) = (first, Op::decode(payload)) {
-            let now = self.agenda.now();
+        // When a revocation is first applied, the lease must have had its full TTL.
+        if let (true, Ok(Op::Revoke(request))) = (is_first_apply, Op::decode(payload)) {
+            let now = self.event_queue.now();
             let lease = self.history.leases.entry(request.id).or_default();
             if lease.safe_until().is_some_and(|until| now < until) {
                 let text = format!("lease {} ended at {now:?}, too early: {lease:?}", request.id);
                 self.violations.push(text);
             }
 
-            lease.ended = lease.ended.or(Some(now));
-            lease.renewed = None;
+            lease.revoked_at = lease.revoked_at.or(Some(now));
+            lease.renewed_at = None;
             self.coverage.expired += 1;
         }
     }
 
     fn record_watch_message(&mut self, watcher: u64, watch_message: WatchMessage) {
-        let Some(listener) = self.listeners.get_mut(&watcher) else { return };
+        let Some(watch_client) = self.watch_clients.get_mut(&watcher) else { return };
         match watch_message {
             WatchMessage::Events(events) => {
                 self.coverage.events += events.len() as u64;
                 let last = events.last().and_then(|e| e.kv.as_ref()).map(|kv| kv.mod_revision);
-                listener.next = listener.next.max(last.unwrap_or(0) + 1);
-                listener.received.extend(events);
+                watch_client.next = watch_client.next.max(last.unwrap_or(0) + 1);
+                watch_client.received.extend(events);
             }
             WatchMessage::Compacted(first) => {
                 self.coverage.compacted += 1;
-                listener.missed.push((listener.next, first));
-                listener.next = first;
-                listener.at = None;
-                self.agenda.schedule_after(Duration::from_millis(50), Event::Watch(watcher));
+                watch_client.compacted_ranges.push((watch_client.next, first));
+                watch_client.next = first;
+                watch_client.member = None;
+                self.event_queue.schedule_after(Duration::from_millis(50), Event::Watch(watcher));
             }
         }
     }
@@ -427,31 +439,33 @@ impl World {
     /// Resumes a disconnected watcher on a random member.
     fn connect_watcher(&mut self, watcher: u64) {
         let up: Vec<u64> = self.members().map(|(id, _)| id).collect();
-        let Some(listener) = self.listeners.get_mut(&watcher) else { return };
-        if listener.at.is_some() {
+        let Some(watch_client) = self.watch_clients.get_mut(&watcher) else { return };
+        if watch_client.member.is_some() {
             return;
         }
 
         let Some(id) = self.rng.pick(&up).copied() else {
-            return self.agenda.schedule_after(Duration::from_millis(300), Event::Watch(watcher));
+            return self
+                .event_queue
+                .schedule_after(Duration::from_millis(300), Event::Watch(watcher));
         };
 
-        listener.at = Some(id);
+        watch_client.member = Some(id);
         let request = WatchCreateRequest {
             key: [0].to_vec().into(),
             range_end: [0].to_vec().into(),
-            start_revision: listener.next,
+            start_revision: watch_client.next,
             ..Default::default()
         };
 
         let watch = WatchSpec::new(1, &request);
         if let Some(member) = self.hosts.get_mut(&id).and_then(|m| m.member.as_mut()) {
-            member.watch(watcher, watch, listener.next);
+            member.watch(watcher, watch, watch_client.next);
         }
     }
 
     fn issue_request(&mut self, client: usize) {
-        let now = self.agenda.now();
+        let now = self.event_queue.now();
         if now >= CLIENTS_UNTIL {
             return;
         }
@@ -465,21 +479,21 @@ impl World {
         let request_id = self.next_request_id;
         let (pending, request) = self.history.call(request_id, op, now);
         self.clients[client].pending = Some(pending);
-        self.agenda.schedule_after(REQUEST_TIMEOUT, Event::Timeout(client, request_id));
+        self.event_queue.schedule_after(REQUEST_TIMEOUT, Event::Timeout(client, request_id));
         self.send_request(id, request_id, request);
     }
 
     fn send_request(&mut self, id: u64, request_id: u64, request: Request) {
-        let now = self.agenda.now();
+        let now = self.event_queue.now();
         let host = self.hosts.get_mut(&id).filter(|host| host.busy_until <= now);
         let member = host.and_then(|host| host.member.as_mut());
 
         match member.map(|member| member.submit(request_id, request)) {
             Some(Ok(input)) => self.step(id, vec![input]),
-            Some(Err(response)) => {
-                self.agenda.schedule_after(Duration::ZERO, Event::Response(request_id, *response))
-            }
-            None => self.agenda.schedule_after(
+            Some(Err(response)) => self
+                .event_queue
+                .schedule_after(Duration::ZERO, Event::Response(request_id, *response)),
+            None => self.event_queue.schedule_after(
                 Duration::ZERO,
                 Event::Response(request_id, ClientResponse::Rejected),
             ),
@@ -502,14 +516,16 @@ impl World {
             self.coverage.writes += 1;
         }
 
-        self.history.record_response(&pending, response, self.agenda.now());
-        let think = Duration::from_millis(self.clients[client].rng.in_range(5..150));
-        self.agenda.schedule_after(think, Event::Client(client));
+        self.history.record_response(&pending, response, self.event_queue.now());
+        let think_time = Duration::from_millis(self.clients[client].rng.in_range(5..150));
+        self.event_queue.schedule_after(think_time, Event::Client(client));
     }
 
+    /// Injects one random fault: a crash, partition, lossy network, slow or full disk, leadership
+    /// transfer or membership change.
     fn inject_fault(&mut self) {
-        let all: Vec<u64> = self.hosts.keys().copied().collect();
-        let id = self.rng.pick(&all).copied().unwrap_or(1);
+        let ids: Vec<u64> = self.hosts.keys().copied().collect();
+        let id = self.rng.pick(&ids).copied().unwrap_or(1);
         let kind = self.rng.in_range(0..17);
         self.trace_event(&[4, id, kind]);
 
@@ -520,14 +536,14 @@ impl World {
                 let disk = &self.hosts[&id].disk;
                 disk.cut_after(disk.steps() + self.rng.in_range(1..8));
             }
-            4 => self.network.partition(&[id], &all),
+            4 => self.network.partition(&[id], &ids),
             5 | 15 => {
                 let leader = self.leader().unwrap_or(id);
                 self.coverage.partitions += 1;
-                self.network.partition(&[leader], &all);
+                self.network.partition(&[leader], &ids);
             }
             6 => {
-                let to = self.rng.pick(&all).copied().unwrap_or(1);
+                let to = self.rng.pick(&ids).copied().unwrap_or(1);
                 self.network.block(id, to);
             }
             7 => {
@@ -552,12 +568,12 @@ impl World {
                 self.step(leader, vec![ReplicaInput::TransferToBest]);
             }
             12 => self.hosts[&id].disk.set_free(self.rng.in_range(0..20_000)),
-            13 if all.len() < 7 && self.agenda.now() + CLIENTS_UNTIL / 4 < FAULTS_UNTIL => {
-                self.join()
+            13 if ids.len() < 7 && self.event_queue.now() + CLIENTS_UNTIL / 4 < FAULTS_UNTIL => {
+                self.add_members()
             }
-            14 if all.len() - self.removed.len() > 3 => {
+            14 if ids.len() - self.removed.len() > 3 => {
                 let leader = self.leader().filter(|_| self.rng.chance(50));
-                self.change([MemberOp::Remove(leader.unwrap_or(id))]);
+                self.propose_membership_change([MemberOp::Remove(leader.unwrap_or(id))]);
             }
             _ => {}
         }
@@ -566,20 +582,20 @@ impl World {
     /// Injects crashes and partitions during a joint change, which would otherwise finish too
     /// quickly to be hit.
     fn disrupt_joint_change(&mut self) {
-        if self.agenda.now() >= FAULTS_UNTIL || self.rng.chance(40) {
+        if self.event_queue.now() >= FAULTS_UNTIL || self.rng.chance(40) {
             return;
         }
 
-        let all: Vec<u64> = self.hosts.keys().copied().collect();
-        let crashes = self.rng.in_range(0..70);
-        let cuts = self.rng.chance(40);
+        let ids: Vec<u64> = self.hosts.keys().copied().collect();
+        let crash_percent = self.rng.in_range(0..70);
+        let partitions = self.rng.chance(40);
 
-        for id in &all {
-            if self.rng.chance(crashes) {
+        for id in &ids {
+            if self.rng.chance(crash_percent) {
                 self.crash(*id);
             }
-            if cuts && self.rng.chance(50) {
-                self.network.partition(&[*id], &all);
+            if partitions && self.rng.chance(50) {
+                self.network.partition(&[*id], &ids);
             }
         }
     }
@@ -596,23 +612,23 @@ impl World {
 
         // The clock may jump across a restart.
         host.clock_offset += Duration::from_secs(self.rng.in_range(0..5));
-        let down = Duration::from_millis(self.rng.in_range(100..3000));
-        self.agenda.schedule_after(down, Event::Restart(id));
+        let downtime = Duration::from_millis(self.rng.in_range(100..3000));
+        self.event_queue.schedule_after(downtime, Event::Restart(id));
         self.reconnect_watchers(id);
     }
 
     /// Reconnects the watchers of a member that went down.
     fn reconnect_watchers(&mut self, id: u64) {
-        let left = self.listeners.iter_mut().filter(|(_, l)| l.at == Some(id));
-        for (watcher, listener) in left {
-            listener.at = None;
-            let away = Duration::from_millis(self.rng.in_range(50..2500));
-            self.agenda.schedule_after(away, Event::Watch(*watcher));
+        let disconnected = self.watch_clients.iter_mut().filter(|(_, l)| l.member == Some(id));
+        for (watcher, watch_client) in disconnected {
+            watch_client.member = None;
+            let reconnect_delay = Duration::from_millis(self.rng.in_range(50..2500));
+            self.event_queue.schedule_after(reconnect_delay, Event::Watch(*watcher));
         }
     }
 
     fn restart(&mut self, id: u64) {
-        let now = self.agenda.now();
+        let now = self.event_queue.now();
         let rng = self.rng.fork();
         let Some(host) = self.hosts.get_mut(&id) else { return };
 
@@ -639,49 +655,51 @@ impl World {
 
         if disk.is_cut() || full {
             disk.restart(random_power_cut(&mut self.rng));
-            self.agenda.schedule_after(Duration::from_millis(300), Event::Restart(id));
+            self.event_queue.schedule_after(Duration::from_millis(300), Event::Restart(id));
         } else {
             self.violations.push(format!("member {id} cannot start: {error}"));
         }
     }
 
     /// Adds new members, possibly replacing existing ones.
-    fn join(&mut self) {
-        let all: Vec<u64> = self.hosts.keys().copied().collect();
-        let last = all.last().copied().unwrap_or(0);
+    fn add_members(&mut self) {
+        let ids: Vec<u64> = self.hosts.keys().copied().collect();
+        let last = ids.last().copied().unwrap_or(0);
         let new: Vec<u64> = (last + 1..=last + self.rng.in_range(1..3)).collect();
-        let mut stay: Vec<u64> = all.into_iter().filter(|id| !self.removed.contains(id)).collect();
+        let mut remaining: Vec<u64> =
+            ids.into_iter().filter(|id| !self.removed.contains(id)).collect();
         let mut old = Vec::new();
 
         // Up to a majority may be replaced at once, including the leader.
         for _ in 0..self.rng.in_range(0..4) {
-            if stay.len() + new.len() > 3 {
-                old.push(stay.swap_remove(self.rng.index(stay.len())));
+            if remaining.len() + new.len() > 3 {
+                old.push(remaining.swap_remove(self.rng.index(remaining.len())));
             }
         }
 
         for id in &new {
             let host = SimHost::new(&mut self.rng);
             self.hosts.insert(*id, host);
-            self.agenda.schedule_after(Duration::ZERO, Event::Restart(*id));
-            self.agenda.schedule_after(TICK, Event::Tick(*id));
+            self.event_queue.schedule_after(Duration::ZERO, Event::Restart(*id));
+            self.event_queue.schedule_after(TICK, Event::Tick(*id));
         }
 
-        self.change(new.iter().map(|id| MemberOp::Add(member_info(*id, true))));
-        self.agenda.schedule_after(TICK, Event::Promote(new, old));
+        self.propose_membership_change(new.iter().map(|id| MemberOp::Add(member_info(*id, true))));
+        self.event_queue.schedule_after(TICK, Event::Promote(new, old));
     }
 
     /// Promotes the new members and removes the old ones in one change, retrying until the learners
     /// are in sync.
     fn promote(&mut self, new: Vec<u64>, old: Vec<u64>) {
-        let knows = |member: &SimMember| {
+        let learner_flags = |member: &SimMember| {
             let known = new.iter().filter_map(|id| member.applied.members.get(*id));
             let learners: Vec<bool> = known.map(|known| known.is_learner).collect();
             (!learners.is_empty()).then_some(learners)
         };
 
-        let seen = self.members().filter(|(id, _)| !new.contains(id)).find_map(|(_, m)| knows(m));
-        match seen {
+        let flags =
+            self.members().filter(|(id, _)| !new.contains(id)).find_map(|(_, m)| learner_flags(m));
+        match flags {
             Some(learners) if !learners.contains(&true) => return,
             Some(_) => {
                 // Skip IDs that are not members, or the change would be rejected forever.
@@ -690,18 +708,23 @@ impl World {
                 };
                 let known =
                     |ids: &[u64]| -> Vec<u64> { ids.iter().copied().filter(is_member).collect() };
-                let come = known(&new);
-                let leave = known(&old);
-                let promoted = come.into_iter().map(MemberOp::Promote);
-                self.change(promoted.chain(leave.into_iter().map(MemberOp::Remove)));
+                let to_promote = known(&new);
+                let to_remove = known(&old);
+                let promoted = to_promote.into_iter().map(MemberOp::Promote);
+                self.propose_membership_change(
+                    promoted.chain(to_remove.into_iter().map(MemberOp::Remove)),
+                );
             }
-            None => self.change(new.iter().map(|id| MemberOp::Add(member_info(*id, true)))),
+            None => self.propose_membership_change(
+                new.iter().map(|id| MemberOp::Add(member_info(*id, true))),
+            ),
         }
 
-        self.agenda.schedule_after(TICK * 3, Event::Promote(new, old));
+        self.event_queue.schedule_after(TICK * 3, Event::Promote(new, old));
     }
 
-    fn change(&mut self, steps: impl IntoIterator<Item = MemberOp>) {
+    /// Sends a membership change to the leader, if there is one.
+    fn propose_membership_change(&mut self, steps: impl IntoIterator<Item = MemberOp>) {
         self.next_request_id += 1;
         let request_id = self.next_request_id;
         if let Some(leader) = self.leader() {
@@ -718,20 +741,21 @@ impl World {
         leaders.max_by_key(|(_, member)| member.term()).map(|(id, _)| id)
     }
 
+    /// Ends all network and disk faults, and restarts the members that are down.
     fn heal(&mut self) {
         self.network.heal();
-        let all: Vec<u64> = self.hosts.keys().copied().collect();
-        for id in all {
+        let ids: Vec<u64> = self.hosts.keys().copied().collect();
+        for id in ids {
             self.hosts[&id].disk.set_delay(Duration::ZERO);
             self.hosts[&id].disk.set_free(u64::MAX);
-            self.agenda.schedule_after(Duration::ZERO, Event::Restart(id));
+            self.event_queue.schedule_after(Duration::ZERO, Event::Restart(id));
         }
     }
 }
 
 /// Returns whether a message may be duplicated. Forwarded proposals may not, because they would be
 /// appended twice. The real transport delivers at most once.
-fn may_repeat(bytes: &Bytes) -> bool {
+fn may_duplicate(bytes: &Bytes) -> bool {
     let message = Message::parse_from_bytes(bytes).expect("a valid Raft message");
     message.get_msg_type() != MessageType::MsgPropose
 }

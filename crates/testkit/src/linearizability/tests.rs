@@ -3,12 +3,14 @@
 use super::*;
 use crate::sim::Rng;
 
-fn done(called: u64, answered: u64, call: Call, response: Response) -> Operation {
-    Operation { called, call, answered: Some((answered, response)) }
+/// Returns an operation with a known response. The times are logical.
+fn completed(called: u64, answered: u64, call: Call, response: Response) -> Operation {
+    Operation { called, call, completion: Some((answered, response)) }
 }
 
-fn lost(called: u64, call: Call) -> Operation {
-    Operation { called, call, answered: None }
+/// Returns an operation whose response never arrived, so it may or may not have taken effect.
+fn unacknowledged(called: u64, call: Call) -> Operation {
+    Operation { called, call, completion: None }
 }
 
 const GET: Call = Call::Get;
@@ -20,64 +22,66 @@ fn found(value: u64) -> Response {
 
 #[test]
 fn concurrent_operations_may_have_either_order() {
-    let write = done(1, 10, Call::Put(1), DONE);
-    for seen in [Response::Found(None), found(1)] {
-        check_linearizable(&[write, done(2, 3, GET, seen)]).unwrap();
+    let write = completed(1, 10, Call::Put(1), DONE);
+    for history in [Response::Found(None), found(1)] {
+        check_linearizable(&[write, completed(2, 3, GET, history)]).unwrap();
     }
 
     // Once a read has seen the write, later reads must see it too.
-    let seen = [write, done(2, 3, GET, found(1)), done(4, 5, GET, Response::Found(None))];
-    check_linearizable(&seen).unwrap_err();
+    let history =
+        [write, completed(2, 3, GET, found(1)), completed(4, 5, GET, Response::Found(None))];
+    check_linearizable(&history).unwrap_err();
 }
 
 #[test]
 fn stale_read_is_detected() {
-    let one = done(1, 2, Call::Put(1), DONE);
-    let two = done(3, 4, Call::Put(2), DONE);
-    check_linearizable(&[one, two, done(5, 6, GET, found(2))]).unwrap();
-    check_linearizable(&[one, two, done(5, 6, GET, found(1))]).unwrap_err();
-    check_linearizable(&[one, two, done(3, 6, GET, found(1))]).unwrap();
+    let one = completed(1, 2, Call::Put(1), DONE);
+    let two = completed(3, 4, Call::Put(2), DONE);
+    check_linearizable(&[one, two, completed(5, 6, GET, found(2))]).unwrap();
+    check_linearizable(&[one, two, completed(5, 6, GET, found(1))]).unwrap_err();
+    check_linearizable(&[one, two, completed(3, 6, GET, found(1))]).unwrap();
 }
 
 #[test]
 fn lost_write_is_detected() {
-    let write = done(1, 2, Call::Put(1), DONE);
-    check_linearizable(&[write, done(3, 4, GET, Response::Found(None))]).unwrap_err();
-    let deleted = done(2, 5, Call::Delete, DONE);
-    check_linearizable(&[write, deleted, done(3, 4, GET, Response::Found(None))]).unwrap();
+    let write = completed(1, 2, Call::Put(1), DONE);
+    check_linearizable(&[write, completed(3, 4, GET, Response::Found(None))]).unwrap_err();
+    let deleted = completed(2, 5, Call::Delete, DONE);
+    check_linearizable(&[write, deleted, completed(3, 4, GET, Response::Found(None))]).unwrap();
 }
 
 #[test]
 fn read_of_unwritten_value_is_detected() {
-    check_linearizable(&[done(3, 4, GET, found(7))]).unwrap_err();
-    check_linearizable(&[done(3, 4, GET, found(7)), lost(1, Call::Put(7))]).unwrap();
-    check_linearizable(&[done(3, 4, GET, found(7)), lost(5, Call::Put(7))]).unwrap_err();
+    check_linearizable(&[completed(3, 4, GET, found(7))]).unwrap_err();
+    check_linearizable(&[completed(3, 4, GET, found(7)), unacknowledged(1, Call::Put(7))]).unwrap();
+    check_linearizable(&[completed(3, 4, GET, found(7)), unacknowledged(5, Call::Put(7))])
+        .unwrap_err();
 }
 
 #[test]
 fn unacknowledged_write_applies_at_most_once() {
-    let unknown = lost(1, Call::Put(1));
-    let other = done(2, 3, Call::Put(2), DONE);
-    let early = done(4, 5, GET, found(2));
-    check_linearizable(&[unknown, other, early]).unwrap();
+    let lost_write = unacknowledged(1, Call::Put(1));
+    let acknowledged_write = completed(2, 3, Call::Put(2), DONE);
+    let early = completed(4, 5, GET, found(2));
+    check_linearizable(&[lost_write, acknowledged_write, early]).unwrap();
 
-    let late = done(6, 7, GET, found(1));
-    check_linearizable(&[unknown, other, early, late]).unwrap();
+    let late = completed(6, 7, GET, found(1));
+    check_linearizable(&[lost_write, acknowledged_write, early, late]).unwrap();
 
-    let back = done(8, 9, GET, found(2));
-    check_linearizable(&[unknown, other, early, late, back]).unwrap_err();
+    let reverted_read = completed(8, 9, GET, found(2));
+    check_linearizable(&[lost_write, acknowledged_write, early, late, reverted_read]).unwrap_err();
 }
 
 #[test]
 fn two_swaps_of_one_value_cannot_both_succeed() {
-    let start = done(1, 2, Call::Put(1), DONE);
-    let swap = |to, won| done(3, 10, Call::Swap(Some(1), to), Response::Swapped(won));
+    let start = completed(1, 2, Call::Put(1), DONE);
+    let swap = |to, won| completed(3, 10, Call::Swap(Some(1), to), Response::Swapped(won));
     check_linearizable(&[start, swap(2, true), swap(3, false)]).unwrap();
     check_linearizable(&[start, swap(2, true), swap(3, true)]).unwrap_err();
     check_linearizable(&[start, swap(2, false), swap(3, false)]).unwrap_err();
 
     // An operation whose response was lost may have won the race.
-    let third = lost(2, Call::Swap(Some(1), 4));
+    let third = unacknowledged(2, Call::Swap(Some(1), 4));
     check_linearizable(&[start, swap(2, false), swap(3, false), third]).unwrap();
 }
 
@@ -87,16 +91,16 @@ fn register_histories_pass_and_corrupted_ones_fail() {
     let mut caught = 0;
     for seed in 0..300 {
         let mut rng = Rng::new(seed);
-        let mut history = register(&mut rng);
+        let mut history = generate_history(&mut rng);
         check_linearizable(&history).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
 
         let reads: Vec<usize> = (0..history.len())
-            .filter(|at| matches!(history[*at].answered, Some((_, Response::Found(_)))))
+            .filter(|index| matches!(history[*index].completion, Some((_, Response::Found(_)))))
             .collect();
-        let at = *rng.pick(&reads).unwrap();
-        let answered = history[at].answered.unwrap().0;
+        let index = *rng.pick(&reads).unwrap();
+        let answered = history[index].completion.unwrap().0;
 
-        history[at].answered = Some((answered, found(rng.in_range(1_000..2_000))));
+        history[index].completion = Some((answered, found(rng.in_range(1_000..2_000))));
         caught += usize::from(check_linearizable(&history).is_err());
     }
 
@@ -104,18 +108,19 @@ fn register_histories_pass_and_corrupted_ones_fail() {
 }
 
 /// Generates sixty operations by six clients on a register. A tenth of the responses are lost.
-fn register(rng: &mut Rng) -> Vec<Operation> {
-    let mut free = [0u64; 6];
+fn generate_history(rng: &mut Rng) -> Vec<Operation> {
+    // The time at which each client's previous operation returned.
+    let mut idle_at = [0u64; 6];
     let mut value = None;
     let mut now = 0;
-    let mut history = vec![done(0, 1, GET, Response::Found(None))];
+    let mut history = vec![completed(0, 1, GET, Response::Found(None))];
 
     for new in 1..60 {
-        let client = rng.index(free.len());
+        let client = rng.index(idle_at.len());
 
         // An operation takes effect between its call and its response.
         now += rng.in_range(1..10);
-        let called = (now - rng.in_range(0..now.min(20))).max(free[client]) * 100;
+        let called = (now - rng.in_range(0..now.min(20))).max(idle_at[client]) * 100;
         let call = match rng.in_range(0..10) {
             0..5 => GET,
             5..8 => Call::Put(new),
@@ -131,16 +136,17 @@ fn register(rng: &mut Rng) -> Vec<Operation> {
             Call::Swap(..) => (value, Response::Swapped(false)),
         };
 
-        let known = rng.chance(90);
-        if known || rng.chance(50) {
+        // An operation whose response is lost takes effect half of the time.
+        let acknowledged = rng.chance(90);
+        if acknowledged || rng.chance(50) {
             value = after;
         }
 
         let end = now + 1 + rng.in_range(0..20);
-        free[client] = end;
+        idle_at[client] = end;
 
-        let answered = known.then_some((end * 100, response));
-        history.push(Operation { called: called.min(now * 100 - 1), call, answered });
+        let answered = acknowledged.then_some((end * 100, response));
+        history.push(Operation { called: called.min(now * 100 - 1), call, completion: answered });
         now += 1;
     }
 
@@ -150,7 +156,7 @@ fn register(rng: &mut Rng) -> Vec<Operation> {
 #[test]
 fn revision_regression_is_detected() {
     let stamp =
-        |called, revision, wrote| RevisionStamp { called, answered: called + 2, revision, wrote };
+        |called, revision, wrote| RevisionStamp { called, returned: called + 2, revision, wrote };
     let write = stamp(1, 5, true);
     let read = stamp(10, 5, false);
     check_revision_order(&[write, read, stamp(20, 6, true)]).unwrap();

@@ -41,9 +41,9 @@ struct DiskState {
     generation: u64,
     steps: u64,
     cut_at: u64,
-    free: u64,
-    delay: Duration,
-    busy: Duration,
+    free_bytes: u64,
+    sync_delay: Duration,
+    sync_time: Duration,
     syncs: u64,
     ignore_syncs: bool,
 }
@@ -93,9 +93,9 @@ impl Default for SimDisk {
             generation: 0,
             steps: 0,
             cut_at: u64::MAX,
-            free: u64::MAX,
-            delay: Duration::ZERO,
-            busy: Duration::ZERO,
+            free_bytes: u64::MAX,
+            sync_delay: Duration::ZERO,
+            sync_time: Duration::ZERO,
             syncs: 0,
             ignore_syncs: false,
         })))
@@ -128,21 +128,21 @@ impl SimDisk {
     }
 
     /// Simulates a power loss and reboot. Files must be reopened.
-    pub fn restart(&self, cut: PowerLoss) {
+    pub fn restart(&self, power_loss: PowerLoss) {
         let mut state = self.0.lock();
         state.cut_at = u64::MAX;
         state.generation += 1;
-        state.discard_unsynced(cut);
+        state.discard_unsynced(power_loss);
     }
 
     /// Sets the free space in bytes.
     pub fn set_free(&self, bytes: u64) {
-        self.0.lock().free = bytes;
+        self.0.lock().free_bytes = bytes;
     }
 
     /// Sets the simulated duration of each sync.
-    pub fn set_delay(&self, delay: Duration) {
-        self.0.lock().delay = delay;
+    pub fn set_delay(&self, sync_delay: Duration) {
+        self.0.lock().sync_delay = sync_delay;
     }
 
     /// Makes later file syncs report success without making anything durable.
@@ -153,7 +153,7 @@ impl SimDisk {
     /// Returns and resets the time spent in syncs.
     #[must_use]
     pub fn take_busy(&self) -> Duration {
-        std::mem::take(&mut self.0.lock().busy)
+        std::mem::take(&mut self.0.lock().sync_time)
     }
 
     /// Flips one bit of a file.
@@ -169,7 +169,7 @@ impl SimDisk {
         Ok(())
     }
 
-    fn add(&self, path: &Path) -> io::Result<SimFile> {
+    fn create_file(&self, path: &Path) -> io::Result<SimFile> {
         let mut state = self.0.lock();
         state.step()?;
 
@@ -178,13 +178,13 @@ impl SimDisk {
         state.files.insert(file, Content::default());
         state.apply_dir_op(DirOp::Add(path.to_owned(), file), path)?;
 
-        Ok(SimFile { disk: self.clone(), file, at: 0, generation: state.generation })
+        Ok(SimFile { disk: self.clone(), file, offset: 0, generation: state.generation })
     }
 
-    fn existing(&self, path: &Path) -> io::Result<SimFile> {
+    fn open_file(&self, path: &Path) -> io::Result<SimFile> {
         let state = self.0.lock();
         let file = state.find(path)?;
-        Ok(SimFile { disk: self.clone(), file, at: 0, generation: state.generation })
+        Ok(SimFile { disk: self.clone(), file, offset: 0, generation: state.generation })
     }
 }
 
@@ -218,43 +218,45 @@ impl DiskState {
         let dirs = &self.dirs;
 
         // Free the files that no current, durable or pending directory entry refers to.
-        let named = |file: &u64| {
+        let is_referenced = |file: &u64| {
             dirs.values().any(|dir| {
-                let mut all = dir.names.values().chain(dir.durable.values());
-                all.any(|named| named == file) || dir.pending.iter().any(|n| n.refers_to(*file))
+                let mut entries = dir.names.values().chain(dir.durable.values());
+                entries.any(|is_referenced| is_referenced == file)
+                    || dir.pending.iter().any(|n| n.refers_to(*file))
             })
         };
 
         let mut freed = 0;
         files.retain(|file, content| {
-            let keep = named(file);
+            let keep = is_referenced(file);
             freed += if keep { 0 } else { content.bytes.len() as u64 };
             keep
         });
 
-        self.free = self.free.saturating_add(freed);
+        self.free_bytes = self.free_bytes.saturating_add(freed);
         Ok(())
     }
 
-    fn write(&mut self, file: u64, bytes: &[u8], at: usize) -> io::Result<()> {
+    fn write(&mut self, file: u64, bytes: &[u8], offset: usize) -> io::Result<()> {
         self.step()?;
         let content = self.files.get_mut(&file).ok_or(ErrorKind::NotFound)?;
-        let more = (at + bytes.len()).saturating_sub(content.bytes.len()) as u64;
-        let fits = bytes.len() - usize::try_from(more.saturating_sub(self.free)).unwrap_or(0);
-        self.free = self.free.saturating_sub(more);
-        content.write(&bytes[..fits], at);
+        let growth = (offset + bytes.len()).saturating_sub(content.bytes.len()) as u64;
+        let writable =
+            bytes.len() - usize::try_from(growth.saturating_sub(self.free_bytes)).unwrap_or(0);
+        self.free_bytes = self.free_bytes.saturating_sub(growth);
+        content.write(&bytes[..writable], offset);
 
-        if fits < bytes.len() {
+        if writable < bytes.len() {
             return Err(ErrorKind::StorageFull.into());
         }
 
         Ok(())
     }
 
-    /// Discards unsynced data according to `cut`.
-    fn discard_unsynced(&mut self, mut cut: PowerLoss) {
+    /// Discards unsynced data according to `power_loss`.
+    fn discard_unsynced(&mut self, mut power_loss: PowerLoss) {
         for dir in self.dirs.values_mut() {
-            let persisted = match &mut cut {
+            let persisted = match &mut power_loss {
                 PowerLoss::Lost => 0,
                 PowerLoss::Persisted => dir.pending.len(),
                 PowerLoss::Torn(rng) => rng.index(dir.pending.len() + 1),
@@ -266,12 +268,12 @@ impl DiskState {
             dir.names = dir.durable.clone();
         }
 
-        let named: Vec<u64> =
+        let live_files: Vec<u64> =
             self.dirs.values().flat_map(|dir| dir.names.values().copied()).collect();
-        self.files.retain(|file, _| named.contains(file));
+        self.files.retain(|file, _| live_files.contains(file));
 
         for content in self.files.values_mut() {
-            content.discard_unsynced(&mut cut);
+            content.discard_unsynced(&mut power_loss);
         }
     }
 }
@@ -279,7 +281,7 @@ impl DiskState {
 impl DirOp {
     fn refers_to(&self, file: u64) -> bool {
         match self {
-            Self::Add(_, named) | Self::Rename(_, _, named) => *named == file,
+            Self::Add(_, target) | Self::Rename(_, _, target) => *target == file,
             Self::Remove(_) => false,
         }
     }
@@ -292,13 +294,13 @@ impl Content {
         self.bytes[start..end].to_vec()
     }
 
-    fn write(&mut self, bytes: &[u8], at: usize) {
-        let end = at + bytes.len();
+    fn write(&mut self, bytes: &[u8], offset: usize) {
+        let end = offset + bytes.len();
         if bytes.is_empty() {
             return;
         }
 
-        for number in at / SECTOR_BYTES..=(end - 1) / SECTOR_BYTES {
+        for number in offset / SECTOR_BYTES..=(end - 1) / SECTOR_BYTES {
             let before = self.sector(number);
             self.dirty.entry(number).or_default().push(before);
         }
@@ -307,7 +309,7 @@ impl Content {
             self.bytes.resize(end, 0);
         }
 
-        self.bytes[at..end].copy_from_slice(bytes);
+        self.bytes[offset..end].copy_from_slice(bytes);
     }
 
     fn sync(&mut self) {
@@ -315,26 +317,26 @@ impl Content {
         self.dirty.clear();
     }
 
-    fn discard_unsynced(&mut self, cut: &mut PowerLoss) {
+    fn discard_unsynced(&mut self, power_loss: &mut PowerLoss) {
         let mut len = self.durable_len;
         for (number, versions) in std::mem::take(&mut self.dirty) {
             let newest = self.sector(number);
-            let persisted = match cut {
+            let persisted = match power_loss {
                 PowerLoss::Lost => 0,
                 PowerLoss::Persisted => versions.len(),
                 PowerLoss::Torn(rng) => rng.index(versions.len() + 1),
             };
 
-            let left = versions.get(persisted).unwrap_or(&newest);
+            let surviving = versions.get(persisted).unwrap_or(&newest);
             let start = number * SECTOR_BYTES;
             if persisted > 0 {
-                len = len.max(start + left.len());
+                len = len.max(start + surviving.len());
             }
 
             let end = (start + SECTOR_BYTES).min(self.bytes.len());
             let sector = &mut self.bytes[start..end];
             sector.fill(0);
-            sector[..left.len()].copy_from_slice(left);
+            sector[..surviving.len()].copy_from_slice(surviving);
         }
 
         self.bytes.truncate(len);
@@ -346,15 +348,15 @@ impl Disk for SimDisk {
     type File = SimFile;
 
     fn create(&self, path: &Path) -> io::Result<SimFile> {
-        self.add(path)
+        self.create_file(path)
     }
 
     fn open(&self, path: &Path) -> io::Result<SimFile> {
-        self.existing(path)
+        self.open_file(path)
     }
 
     fn open_read_write(&self, path: &Path) -> io::Result<SimFile> {
-        self.existing(path)
+        self.open_file(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -398,7 +400,7 @@ impl Disk for SimDisk {
     }
 
     fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
-        Ok(self.0.lock().free)
+        Ok(self.0.lock().free_bytes)
     }
 }
 
@@ -407,31 +409,31 @@ impl Disk for SimDisk {
 pub struct SimFile {
     disk: SimDisk,
     file: u64,
-    at: usize,
+    offset: usize,
     generation: u64,
 }
 
 impl SimFile {
-    fn with_state<T>(&self, act: impl FnOnce(&mut DiskState) -> io::Result<T>) -> io::Result<T> {
+    fn with_state<T>(&self, action: impl FnOnce(&mut DiskState) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.disk.0.lock();
         if state.generation != self.generation {
             return Err(io::Error::other("opened before the power was cut"));
         }
-        act(&mut state)
+        action(&mut state)
     }
 }
 
 impl Read for SimFile {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let at = self.at;
+        let offset = self.offset;
         let count = self.with_state(|state| {
             let content = state.files.get(&self.file).ok_or(ErrorKind::NotFound)?;
-            let rest = content.bytes.get(at..).unwrap_or_default();
+            let rest = content.bytes.get(offset..).unwrap_or_default();
             let count = rest.len().min(buffer.len());
             buffer[..count].copy_from_slice(&rest[..count]);
             Ok(count)
         })?;
-        self.at += count;
+        self.offset += count;
 
         Ok(count)
     }
@@ -439,8 +441,8 @@ impl Read for SimFile {
 
 impl Write for SimFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.with_state(|state| state.write(self.file, bytes, self.at))?;
-        self.at += bytes.len();
+        self.with_state(|state| state.write(self.file, bytes, self.offset))?;
+        self.offset += bytes.len();
         Ok(bytes.len())
     }
 
@@ -450,16 +452,16 @@ impl Write for SimFile {
 }
 
 impl DiskFile for SimFile {
-    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        let at = usize::try_from(at).map_err(io::Error::other)?;
-        self.with_state(|state| state.write(self.file, bytes, at))
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let offset = usize::try_from(offset).map_err(io::Error::other)?;
+        self.with_state(|state| state.write(self.file, bytes, offset))
     }
 
     fn sync(&self) -> io::Result<()> {
         self.with_state(|state| {
             state.step()?;
             state.syncs += 1;
-            state.busy += state.delay;
+            state.sync_time += state.sync_delay;
 
             let ignore_syncs = state.ignore_syncs;
             let content = state.files.get_mut(&self.file).ok_or(ErrorKind::NotFound)?;
@@ -520,8 +522,8 @@ mod tests {
             seen.insert((bytes[0], bytes[SECTOR_BYTES], bytes[2 * SECTOR_BYTES]));
         }
 
-        let all = [(1, 1), (2, 1), (3, 1), (1, 2), (2, 2), (3, 2)].map(|(a, b)| (a, b, 1));
-        assert_eq!(seen, all.into());
+        let entries = [(1, 1), (2, 1), (3, 1), (1, 2), (2, 2), (3, 2)].map(|(a, b)| (a, b, 1));
+        assert_eq!(seen, entries.into());
     }
 
     #[test]

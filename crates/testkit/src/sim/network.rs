@@ -44,12 +44,12 @@ impl Network {
         self.blocked.insert((from, to));
     }
 
-    /// Partitions `some` from the other members in both directions.
-    pub fn partition(&mut self, some: &[u64], all: &[u64]) {
-        for one in some {
-            for other in all.iter().filter(|other| !some.contains(other)) {
-                self.block(*one, *other);
-                self.block(*other, *one);
+    /// Partitions `isolated` from the other `members` in both directions.
+    pub fn partition(&mut self, isolated: &[u64], members: &[u64]) {
+        for member in isolated {
+            for other in members.iter().filter(|other| !isolated.contains(other)) {
+                self.block(*member, *other);
+                self.block(*other, *member);
             }
         }
     }

@@ -17,7 +17,8 @@ use serde_json::Value;
 
 use super::{check_no_leaks, deployment, env_or, pod_resources};
 
-const AWAY_S: u64 = 5;
+/// Default length of an outage in seconds. The `AWAY_S` environment variable overrides it.
+const DEFAULT_OUTAGE_SECONDS: u64 = 5;
 
 pub(super) async fn survives_read_only_disk() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
@@ -59,19 +60,21 @@ pub(super) async fn survives_read_only_disk() -> anyhow::Result<()> {
     on_node("mount --make-rprivate $0; umount --lazy $0")?;
     reported?;
 
+    // With the disk writable again, the node catches up.
     wait_for_restart(&watcher, &pods[1]).await?;
     watcher.wait_for_ready_pods("web", 3).await?;
     println!("{} requests to the pod that was left alone, none failed", load.stop().await?);
 
     // Some orphans are only collected after minutes, so check for leaks only in long runs.
-    if env_or("AWAY_S", AWAY_S)? > AWAY_S {
+    if env_or("AWAY_S", DEFAULT_OUTAGE_SECONDS)? > DEFAULT_OUTAGE_SECONDS {
         check_no_leaks(&watcher, cluster.dir(), &before).await?;
     }
     drop(watcher);
     cluster.purge()
 }
 
-/// Stops the API server for `AWAY_S` seconds.
+/// Stops the API server for a while and checks that the node keeps running and restarting
+/// containers.
 pub(super) async fn survives_api_server_outage() -> anyhow::Result<()> {
     let mut daemons = DaemonProcesses::prepare()?;
     for daemon in ["store", "apiserver", "scheduler", "controller-manager", "node-agent"] {
@@ -87,8 +90,9 @@ pub(super) async fn survives_api_server_outage() -> anyhow::Result<()> {
     let pods = watcher.wait_for_ready_pods("web", 2).await?;
     let load = LoadGenerator::start(&address(&pods[0])?);
 
+    // The node restarts a killed container while the API server is down.
     daemons.kill("apiserver")?;
-    tokio::time::sleep(Duration::from_secs(env_or("AWAY_S", AWAY_S)?)).await;
+    tokio::time::sleep(Duration::from_secs(env_or("AWAY_S", DEFAULT_OUTAGE_SECONDS)?)).await;
     kill_container(&pods[1])?;
     let killed = address(&pods[1])?;
     eventually("the container has exited", async || {
@@ -99,6 +103,7 @@ pub(super) async fn survives_api_server_outage() -> anyhow::Result<()> {
         .await?;
     daemons.start("apiserver")?;
 
+    // Once the API server is back, the status catches up and no pod has been replaced.
     wait_for_restart(&watcher, &pods[1]).await?;
     let uids = |pods: &[Value]| pods.iter().map(|pod| uid(pod).to_owned()).collect::<BTreeSet<_>>();
     ensure!(
@@ -127,8 +132,9 @@ fn kill_container(pod: &Value) -> anyhow::Result<()> {
 async fn wait_for_restart(watcher: &ClusterWatcher, pod: &Value) -> anyhow::Result<()> {
     watcher
         .wait_for("the pod whose container was killed is ready again", |watcher| {
-            let now = watcher.get::<Pod>("default", name(pod))?;
-            (is_ready(&now) && container_status(&now, "web")["restartCount"] != 0).then_some(())
+            let current = watcher.get::<Pod>("default", name(pod))?;
+            (is_ready(&current) && container_status(&current, "web")["restartCount"] != 0)
+                .then_some(())
         })
         .await
 }

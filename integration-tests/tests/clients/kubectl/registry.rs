@@ -20,15 +20,15 @@ pub(crate) fn serve(path: &Path, user: &str, password: &str) -> anyhow::Result<S
     let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
     let name = format!("{}/web:1", listener.local_addr()?);
     let archive = Arc::new(pack(&name, path, "web")?);
-    let wanted = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
+    let expected_authorization = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
 
     std::thread::Builder::new().name("registry".to_owned()).spawn(move || {
         for stream in listener.incoming().flatten() {
             let archive = archive.clone();
-            let wanted = wanted.clone();
+            let expected_authorization = expected_authorization.clone();
             std::thread::spawn(move || {
                 // The client may have disconnected.
-                let _gone = handle_request(&stream, &archive, &wanted);
+                let _gone = handle_request(&stream, &archive, &expected_authorization);
             });
         }
     })?;
@@ -37,18 +37,22 @@ pub(crate) fn serve(path: &Path, user: &str, password: &str) -> anyhow::Result<S
 }
 
 /// Handles one request.
-fn handle_request(mut stream: &TcpStream, archive: &Archive, wanted: &str) -> anyhow::Result<()> {
+fn handle_request(
+    mut stream: &TcpStream,
+    archive: &Archive,
+    expected_authorization: &str,
+) -> anyhow::Result<()> {
     let mut lines = BufReader::new(stream).lines();
-    let first = lines.next().context("no request")??;
-    let mut words = first.split([' ', '?']);
-    let verb = words.next().unwrap_or_default();
+    let request_line = lines.next().context("no request")??;
+    let mut words = request_line.split([' ', '?']);
+    let method = words.next().unwrap_or_default();
     let path = words.next().unwrap_or_default();
     let mut authorized = false;
 
     for line in lines {
         let line = line?;
         authorized |= line.split_once(": ").is_some_and(|(key, value)| {
-            key.eq_ignore_ascii_case("authorization") && value == wanted
+            key.eq_ignore_ascii_case("authorization") && value == expected_authorization
         });
 
         if line.is_empty() {
@@ -56,20 +60,21 @@ fn handle_request(mut stream: &TcpStream, archive: &Archive, wanted: &str) -> an
         }
     }
 
-    let (state, head, body) = if authorized { route(path, archive) } else { unauthorized() };
+    let (status, head, body) = if authorized { route(path, archive) } else { unauthorized() };
     let length = body.len();
     write!(
         stream,
-        "HTTP/1.1 {state}\r\n{head}Connection: close\r\nContent-Length: {length}\r\n\r\n"
+        "HTTP/1.1 {status}\r\n{head}Connection: close\r\nContent-Length: {length}\r\n\r\n"
     )?;
 
-    if verb != "HEAD" {
+    if method != "HEAD" {
         stream.write_all(&body)?;
     }
 
     Ok(())
 }
 
+/// The HTTP status, extra header lines and body.
 type Response = (&'static str, String, Vec<u8>);
 
 fn unauthorized() -> Response {
@@ -81,8 +86,8 @@ fn route(path: &str, archive: &Archive) -> Response {
         return ("404 Not Found", String::new(), Vec::new());
     };
 
-    let wanted = path.rsplit('/').next().unwrap_or_default();
-    let digest = if path.ends_with("/manifests/1") { &root.digest } else { wanted };
+    let reference = path.rsplit('/').next().unwrap_or_default();
+    let digest = if path.ends_with("/manifests/1") { &root.digest } else { reference };
     match archive.blobs.get(digest).map(|blob| blob.read_at(0, usize::MAX)) {
         Some(Ok(bytes)) => {
             let kind =

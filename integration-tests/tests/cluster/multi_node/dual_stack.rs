@@ -99,7 +99,7 @@ fn add_ipv6_gateway(host: &NetnsHost, (port, network): (&str, &str)) -> anyhow::
 /// `NODES`.
 async fn serve(watcher: &ClusterWatcher, policy: &str) -> anyhow::Result<Vec<Probe>> {
     let labels = json!({"app": "web"});
-    let ips = json!([{"name": "DRAIN_SECONDS", "value": "0"},
+    let env = json!([{"name": "DRAIN_SECONDS", "value": "0"},
         {"name": "IPS", "valueFrom": {"fieldRef": {"fieldPath": "status.podIPs"}}}]);
 
     watcher.create::<DaemonSet>(json!({
@@ -107,18 +107,18 @@ async fn serve(watcher: &ClusterWatcher, policy: &str) -> anyhow::Result<Vec<Pro
         "spec": {"selector": {"matchLabels": labels}, "template": {
             "metadata": {"labels": labels},
             "spec": {"containers": [{
-                "name": "web", "image": "ironclad/demo:0.1.0", "imagePullPolicy": "IfNotPresent", "env": ips,
+                "name": "web", "image": "ironclad/demo:0.1.0", "imagePullPolicy": "IfNotPresent", "env": env,
             }]},
         }},
     }))
     .await?;
 
     let ports = json!([{"port": 80, "targetPort": PORT}]);
-    for (name, more) in [("web", json!({})), ("peers", json!({"clusterIP": "None"}))] {
+    for (name, extra_spec) in [("web", json!({})), ("peers", json!({"clusterIP": "None"}))] {
         let mut spec = json!({"selector": labels, "ports": ports, "ipFamilyPolicy": policy});
         spec.as_object_mut()
             .context("a spec")?
-            .extend(more.as_object().cloned().unwrap_or_default());
+            .extend(extra_spec.as_object().cloned().unwrap_or_default());
 
         let metadata = json!({"name": name, "namespace": "default"});
         watcher.create::<Service>(json!({"metadata": metadata, "spec": spec})).await?;
@@ -132,20 +132,20 @@ async fn serve(watcher: &ClusterWatcher, policy: &str) -> anyhow::Result<Vec<Pro
 /// Checks that every pod resolves and reaches the others over IPv6.
 async fn check_ipv6_connectivity(pods: &[Probe]) -> anyhow::Result<()> {
     for pod in pods {
-        let who = || -> anyhow::Result<BTreeSet<String>> {
+        let responding_pods = || -> anyhow::Result<BTreeSet<String>> {
             let request =
                 format!("for n in $(seq {REQUESTS}); do curl -6sS --max-time 3 http://web/; done");
             let pages = pod.run(&request)?;
             let pods = pages.lines().filter_map(|line| line.strip_prefix("pod: "));
             Ok(pods.map(str::to_owned).collect())
         };
-        wait_for_all_backends("by the name of a Service", who).await?;
+        wait_for_all_backends("by the name of a Service", responding_pods).await?;
 
         let listed = pod.run("getent ahostsv6 peers.default")?;
         for other in pods {
-            let six = other.ipv6_address()?;
-            ensure!(listed.contains(&six.to_string()), "{six} is not in {listed}");
-            ensure!(pod.reaches(six)?, "{six} is not reached");
+            let ipv6 = other.ipv6_address()?;
+            ensure!(listed.contains(&ipv6.to_string()), "{ipv6} is not in {listed}");
+            ensure!(pod.reaches(ipv6)?, "{ipv6} is not reached");
         }
     }
 
@@ -154,19 +154,19 @@ async fn check_ipv6_connectivity(pods: &[Probe]) -> anyhow::Result<()> {
 
 /// Waits until the other two pods' reachability of the first pod over IPv6 equals `wanted`.
 async fn wait_for_reachability(
-    what: &str,
+    description: &str,
     pods: &[Probe],
     wanted: [bool; 2],
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + LAG_MAX;
     let first = pods[0].ipv6_address()?;
     loop {
-        let found = [pods[1].reaches(first)?, pods[2].reaches(first)?];
-        if found == wanted {
+        let reachable = [pods[1].reaches(first)?, pods[2].reaches(first)?];
+        if reachable == wanted {
             return Ok(());
         }
 
-        ensure!(Instant::now() < deadline, "{what}: {found:?}");
+        ensure!(Instant::now() < deadline, "{description}: {reachable:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -178,21 +178,23 @@ async fn check_network_policies(watcher: &ClusterWatcher, pods: &[Probe]) -> any
         watcher.create::<NetworkPolicy>(policy).await
     };
 
+    // An `ipBlock` admits only the pod on `near`, and only over IPv6.
     let near = pods[1].ipv6_address()?;
     policy("near", json!([{"ipBlock": {"cidr": format!("{near}/128")}}])).await?;
     wait_for_reachability("only one address is let in", pods, [true, false]).await?;
 
-    if let Some(four) = pods[0].addresses.iter().find(|ip| ip.is_ipv4()) {
-        ensure!(!pods[1].reaches(*four)?, "a block of IPv6 lets IPv4 in");
+    if let Some(ipv4) = pods[0].addresses.iter().find(|ip| ip.is_ipv4()) {
+        ensure!(!pods[1].reaches(*ipv4)?, "a block of IPv6 lets IPv4 in");
     }
 
+    // A second policy admits all the pods by label.
     policy("pods", json!([{"podSelector": {"matchLabels": {"app": "web"}}}])).await?;
     wait_for_reachability("pods are let in by their labels", pods, [true, true]).await
 }
 
 fn join(cluster: &Cluster, near: NetnsHost, far: NetnsHost) -> anyhow::Result<[JoinedHost; 2]> {
-    let words = join_command(cluster)?;
-    Ok([JoinedHost::new("near", near, &words)?, JoinedHost::new("far", far, &words)?])
+    let command = join_command(cluster)?;
+    Ok([JoinedHost::new("near", near, &command)?, JoinedHost::new("far", far, &command)?])
 }
 
 /// A dual-stack cluster. One host has only an IPv4 address, over which its pods' IPv6 traffic is
@@ -209,6 +211,7 @@ pub(super) async fn dual_stack_cluster() -> anyhow::Result<()> {
     let watcher = cluster.watcher().await?;
     let [near, far] = join(&cluster, near, far)?;
     wait_for_ready_nodes(&watcher, &NODES).await?;
+    // Pods reach each other over IPv6, routed directly or through VXLAN.
     let pods = serve(&watcher, "RequireDualStack").await?;
     check_ipv6_connectivity(&pods).await?;
     let routes = near.host.run("ip", &["-6", "route"])?;
@@ -218,11 +221,11 @@ pub(super) async fn dual_stack_cluster() -> anyhow::Result<()> {
     // Check the pod's MTU, hosts file and downward API addresses.
     let link = pods[1].run("ip link show eth0")?;
     ensure!(link.contains("mtu 1450 "), "no room for the tunnel: {link}");
-    let own: Vec<String> = pods[1].addresses.iter().map(ToString::to_string).collect();
+    let pod_ips: Vec<String> = pods[1].addresses.iter().map(ToString::to_string).collect();
     let hosts = read_to_string(format!("/proc/{}/root/etc/hosts", pods[1].pid))?;
-    ensure!(own.len() == 2 && own.iter().all(|ip| hosts.contains(ip.as_str())), "{hosts}");
+    ensure!(pod_ips.len() == 2 && pod_ips.iter().all(|ip| hosts.contains(ip.as_str())), "{hosts}");
     let environment = read_to_string(format!("/proc/{}/environ", pods[1].pid))?;
-    ensure!(environment.contains(&format!("IPS={}", own.join(","))), "{environment}");
+    ensure!(environment.contains(&format!("IPS={}", pod_ips.join(","))), "{environment}");
     let pod = watcher.list::<Pod>().into_iter().find(|pod| pod["spec"]["nodeName"] == "near");
     let hosts = pod.context("no pod")?["status"]["hostIPs"].clone();
     let wanted = [format!("{}.2", NEAR.1), format!("{}:2", NEAR_V6.1)].map(|ip| json!({"ip": ip}));
@@ -238,10 +241,13 @@ pub(super) async fn dual_stack_cluster() -> anyhow::Result<()> {
     check_no_snat_to_node(&near, &format!("{}.2", NEAR.1), &pods)?;
     check_no_snat_to_node(&far, &format!("{}.2", FAR.1), &pods)?;
     let host = near.host.namespace();
-    let no_node = format!("{}:9", NEAR_V6.1);
-    near.host.run("ip", &addr_add_args(&format!("{no_node}/64"), "eth0"))?;
-    let outside =
-        observed_source(&from.network(), host.trim_start_matches("--net="), no_node.parse()?)?;
+    let non_node_address = format!("{}:9", NEAR_V6.1);
+    near.host.run("ip", &addr_add_args(&format!("{non_node_address}/64"), "eth0"))?;
+    let outside = observed_source(
+        &from.network(),
+        host.trim_start_matches("--net="),
+        non_node_address.parse()?,
+    )?;
     ensure!(outside.to_string() == format!("{}:1", NEAR_V6.1), "outside, a pod is {outside}");
 
     check_network_policies(&watcher, &pods).await?;
@@ -251,14 +257,14 @@ pub(super) async fn dual_stack_cluster() -> anyhow::Result<()> {
 
 /// An IPv6-only cluster.
 pub(super) async fn ipv6_only_cluster() -> anyhow::Result<()> {
-    let plug = |place: (&str, &str)| -> anyhow::Result<NetnsHost> {
-        let host = NetnsHost::new(place.0, &format!("{}:2/64", place.1))?;
-        add_ipv6_gateway(&host, place)?;
+    let add_ipv6_host = |subnet: (&str, &str)| -> anyhow::Result<NetnsHost> {
+        let host = NetnsHost::new(subnet.0, &format!("{}:2/64", subnet.1))?;
+        add_ipv6_gateway(&host, subnet)?;
         Ok(host)
     };
 
-    let near = plug(NEAR_V6)?;
-    let far = plug(FAR_V6)?;
+    let near = add_ipv6_host(NEAR_V6)?;
+    let far = add_ipv6_host(FAR_V6)?;
     let cidr_args = ["--service-cidr", "fd00:96::/112", "--pod-cidr", "fd00:244::/56"];
     let cluster = Cluster::with_node()?.with_args(&cidr_args);
     cluster.up()?;
@@ -281,10 +287,11 @@ pub(super) async fn ipv6_only_cluster() -> anyhow::Result<()> {
         ensure!(output.contains("gitVersion"), "{output}");
     }
 
-    let own = binary_path("ironclad")?.display().to_string();
+    // The API server reaches every node agent over IPv6.
+    let binary = binary_path("ironclad")?.display().to_string();
     let dir = cluster.dir().display().to_string();
     for pod in watcher.pods("web") {
-        let output = host::output(&own, &["logs", name(&pod), "--data-dir", &dir])?;
+        let output = host::output(&binary, &["logs", name(&pod), "--data-dir", &dir])?;
         ensure!(output.contains("listening"), "{}: {output}", name(&pod));
     }
 

@@ -20,12 +20,12 @@ pub(super) async fn worker_recovers_from_partition() -> anyhow::Result<()> {
     let watcher = cluster.watcher().await?;
     let near = JoinedHost::new("near", near, &join_command(&cluster)?)?;
     wait_for_ready_nodes(&watcher, &["n1", "near"]).await?;
-    let cordon = |on| {
+    let cordon = |unschedulable| {
         watcher.client.patch::<Node>(
             "",
             "n1",
             "",
-            Patch::Merge(json!({"spec": {"unschedulable": on}})),
+            Patch::Merge(json!({"spec": {"unschedulable": unschedulable}})),
         )
     };
     let with_short_toleration = |name| {
@@ -34,6 +34,7 @@ pub(super) async fn worker_recovers_from_partition() -> anyhow::Result<()> {
         set["spec"]["template"]["spec"]["tolerations"] = json!([toleration]);
         set
     };
+    // Cordon the first node so that the Deployment and the StatefulSet land on the worker.
     cordon(true).await?;
     watcher.create::<Deployment>(with_short_toleration("web")).await?;
     watcher.create::<StatefulSet>(with_short_toleration("db")).await?;
@@ -44,8 +45,9 @@ pub(super) async fn worker_recovers_from_partition() -> anyhow::Result<()> {
     watcher.wait_for_ready_pods("both", 2).await?;
     expose(&watcher, "web").await?;
     let address = expose(&watcher, "both").await?;
-    let throughout = LoadGenerator::start(&address);
+    let overall_load = LoadGenerator::start(&address);
 
+    // Partition the worker by dropping everything that it sends.
     near.host.run("nft", &["add table inet cut; add chain inet cut out { type filter hook postrouting priority 0; policy drop; }"])?;
 
     // Half of these first go to the unreachable pod and would time out long before the control
@@ -55,33 +57,36 @@ pub(super) async fn worker_recovers_from_partition() -> anyhow::Result<()> {
     watcher
         .wait_for("each Service has only endpoints on the reachable node", |watcher| {
             let slices = watcher.list::<EndpointSlice>();
-            let all = slices.iter().filter_map(|slice| slice["endpoints"].as_array()).flatten();
-            let serving = all
+            let endpoints =
+                slices.iter().filter_map(|slice| slice["endpoints"].as_array()).flatten();
+            let serving = endpoints
                 .filter(|e| e["conditions"]["serving"] == true)
                 .filter_map(|e| e["nodeName"].as_str());
 
             serving.eq(["n1", "n1"]).then_some(())
         })
         .await?;
+    // The StatefulSet pod is not replaced while it may still be running.
     ensure!(
         watcher.get::<Pod>("default", "db-0").iter().map(uid).eq([uid(&db[0])]),
         "a pod that may still run was replaced"
     );
 
-    let all_answered = async || {
+    let all_succeed = async || {
         let many = futures::future::try_join_all((0..20).map(|_| fetch(&address, "/")));
         tokio::time::timeout(std::time::Duration::from_secs(1), many).await?
     };
-    eventually("the proxy has applied the change", all_answered).await?;
-    let healing = LoadGenerator::start(&address);
+    eventually("the proxy has applied the change", all_succeed).await?;
+    // Heal the partition. The evicted pods are replaced, and the old `db-0` has stopped by then.
+    let recovery_load = LoadGenerator::start(&address);
     near.host.run("nft", &["delete table inet cut"])?;
     wait_for_replacements(&watcher, "db", 1, &db).await?;
-    let old = host::container_processes(
+    let old_pids = host::container_processes(
         container_status(&db[0], "c")["containerID"].as_str().unwrap_or_default(),
     );
-    ensure!(old.unwrap_or_default().is_empty(), "db-0 runs twice");
+    ensure!(old_pids.unwrap_or_default().is_empty(), "db-0 runs twice");
     wait_for_replacements(&watcher, "web", 1, &web).await?;
-    println!("{} requests since the loss was noticed, none failed", healing.stop().await?);
-    throughout.report("a worker with one of two backends is cut off").await?;
+    println!("{} requests since the loss was noticed, none failed", recovery_load.stop().await?);
+    overall_load.report("a worker with one of two backends is cut off").await?;
     Ok(())
 }

@@ -45,6 +45,7 @@ pub(super) async fn worker() -> anyhow::Result<()> {
     disk_full::wait_for_renewal(&pki.join("node.crt")).await?;
     disk_full::wait_for_renewal(&pki.join("node-serving.crt")).await?;
 
+    // A purged worker has lost its key, so its Node must be deleted before it can rejoin.
     worker.ironclad(&["down", "--purge"])?;
     expect_error(worker.ironclad(&join), "kubectl delete node kubernetes")?;
     admin.delete::<Node>("", "kubernetes", DeleteOptions::default()).await?;

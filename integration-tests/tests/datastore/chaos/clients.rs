@@ -42,7 +42,7 @@ const PROGRESS_WRITES: usize = 30;
 
 /// Lease TTL and keep-alive interval.
 const TTL_S: i64 = 4;
-const RENEW: Duration = Duration::from_secs(1);
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The error for writes while the NOSPACE alarm is raised.
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
@@ -62,6 +62,7 @@ pub struct Lease {
 /// Everything that clients observed.
 #[derive(Debug, Default)]
 pub struct Observations {
+    /// A logical clock that orders calls and responses.
     instant: u64,
     /// Operations by key.
     pub operations: BTreeMap<String, Vec<Operation>>,
@@ -74,7 +75,7 @@ pub struct Observations {
     /// Leases by ID.
     pub leases: BTreeMap<i64, Lease>,
     /// The last value read per key, for compare-and-swap.
-    seen: BTreeMap<String, Option<u64>>,
+    last_read: BTreeMap<String, Option<u64>>,
 }
 
 /// What all clients share.
@@ -87,7 +88,7 @@ pub struct Clients {
     pub rejected: AtomicUsize,
     stop: AtomicBool,
     /// The last revision that watchers must receive, or 0 while writes continue.
-    goal: AtomicI64,
+    final_revision: AtomicI64,
 }
 
 #[derive(Debug, Clone)]
@@ -132,7 +133,7 @@ impl Clients {
             acknowledged: AtomicUsize::new(0),
             rejected: AtomicUsize::new(0),
             stop: AtomicBool::new(false),
-            goal: AtomicI64::new(0),
+            final_revision: AtomicI64::new(0),
         })
     }
 
@@ -153,7 +154,7 @@ impl Clients {
 
     /// Sets the revision after which watchers finish.
     pub fn set_final_revision(&self, revision: i64) {
-        self.goal.store(revision, Ordering::Relaxed);
+        self.final_revision.store(revision, Ordering::Relaxed);
     }
 
     /// Waits for `PROGRESS_WRITES` more acknowledged writes, calling `meanwhile` on each poll.
@@ -195,6 +196,7 @@ impl Clients {
         }
     }
 
+    /// Picks a random action. Every written value is unique, so a read identifies its write.
     fn choose(&self, rng: &mut Rng) -> Action {
         let value = self.calls.fetch_add(1, Ordering::Relaxed);
         let round = format!("d/{:05}/", value / ROUND_CALLS);
@@ -205,7 +207,7 @@ impl Clients {
             30..60 => Action::SingleKey(key, Call::Put(value)),
             60..67 => Action::SingleKey(key, Call::Delete),
             67..82 => {
-                let from = self.observations().seen.get(&key).copied().flatten();
+                let from = self.observations().last_read.get(&key).copied().flatten();
                 Action::SingleKey(key, Call::Swap(from, value))
             }
             82..88 => Action::TwoKeyTxn(round, value, self.calls.fetch_add(1, Ordering::Relaxed)),
@@ -259,6 +261,8 @@ impl Clients {
         })
     }
 
+    /// Records an action that was called at logical time `called`. A failed write may still have
+    /// taken effect.
     fn record(&self, action: Action, called: u64, outcome: Result<Outcome, Status>) {
         if outcome.as_ref().is_err_and(is_no_space) {
             self.rejected.fetch_add(1, Ordering::Relaxed);
@@ -278,7 +282,7 @@ impl Clients {
         };
 
         if outcome.is_some() && !matches!(action, Action::RangeRead(_, false)) {
-            observations.stamps.push(RevisionStamp { called, answered, revision, wrote });
+            observations.stamps.push(RevisionStamp { called, returned: answered, revision, wrote });
         }
         if wrote {
             self.acknowledged.fetch_add(1, Ordering::Relaxed);
@@ -290,12 +294,13 @@ impl Clients {
                     observations.written.push((revision, key.clone().into(), written(call)));
                 }
 
-                let response = outcome.map(|outcome| (answered, to_history_answer(call, &outcome)));
+                let response =
+                    outcome.map(|outcome| (answered, to_history_response(call, &outcome)));
                 if let Some((_, Response::Found(found))) = response {
-                    observations.seen.insert(key.clone(), found);
+                    observations.last_read.insert(key.clone(), found);
                 }
 
-                let operation = Operation { called, call, answered: response };
+                let operation = Operation { called, call, completion: response };
                 observations.operations.entry(key).or_default().push(operation);
             }
             (Action::TwoKeyTxn(round, one, two), outcome) => {
@@ -311,7 +316,7 @@ impl Clients {
                     }
 
                     let operation =
-                        Operation { called, call: Call::Put(value), answered: response };
+                        Operation { called, call: Call::Put(value), completion: response };
                     observations.operations.entry(key).or_default().push(operation);
                 }
             }
@@ -333,7 +338,7 @@ impl Clients {
             }
 
             for _ in 0..picker.rng.in_range(1..10) {
-                tokio::time::sleep(RENEW).await;
+                tokio::time::sleep(RENEW_INTERVAL).await;
                 if picker.rng.chance(20) || self.renew(picker.index, id).await.is_err() {
                     picker.switch_member();
                 }
@@ -371,26 +376,28 @@ impl Clients {
 
     /// Records that a lease had `ttl` seconds left at some time after `called`.
     fn record_ttl(&self, id: i64, called: Instant, ttl: i64) -> anyhow::Result<()> {
-        let life = Duration::from_secs(u64::try_from(ttl)?);
-        ensure!(!life.is_zero(), "lease {id} has expired");
+        let remaining = Duration::from_secs(u64::try_from(ttl)?);
+        ensure!(!remaining.is_zero(), "lease {id} has expired");
 
         let mut observations = self.observations();
         let lease = observations.leases.entry(id).or_default();
-        lease.safe_until = lease.safe_until.max(Some(called + life));
+        lease.safe_until = lease.safe_until.max(Some(called + remaining));
         Ok(())
     }
 
     /// Records all events and their arrival times up to the final revision, failing over between
     /// members.
     pub async fn watch(self: Arc<Self>, mut picker: MemberPicker) -> (Vec<Change>, Vec<Instant>) {
-        let mut outcome: (Vec<Change>, Vec<Instant>) = Default::default();
+        let mut received: (Vec<Change>, Vec<Instant>) = Default::default();
         loop {
-            let ended = self.watch_through(picker.index, &mut outcome).await;
-            let goal = self.goal.load(Ordering::Relaxed);
-            if goal != 0 && outcome.0.last().is_some_and(|change| change.0 >= goal) {
-                return outcome;
+            let result = self.watch_through(picker.index, &mut received).await;
+            let last_revision = self.final_revision.load(Ordering::Relaxed);
+            if last_revision != 0
+                && received.0.last().is_some_and(|change| change.0 >= last_revision)
+            {
+                return received;
             }
-            if ended.is_err() {
+            if result.is_err() {
                 picker.switch_member();
             }
 
@@ -398,18 +405,21 @@ impl Clients {
         }
     }
 
+    /// Watches through one member, resuming after the last event in `received`.
     async fn watch_through(
         &self,
         index: usize,
-        outcome: &mut (Vec<Change>, Vec<Instant>),
+        received: &mut (Vec<Change>, Vec<Instant>),
     ) -> anyhow::Result<()> {
-        let next = outcome.0.last().map_or(1, |change| change.0 + 1);
+        let next = received.0.last().map_or(1, |change| change.0 + 1);
         let mut events = Box::pin(watch(self.channel(index), next));
         let mut events = tokio::time::timeout(REQUEST_TIMEOUT, &mut events).await??;
 
         loop {
-            let goal = self.goal.load(Ordering::Relaxed);
-            if goal != 0 && outcome.0.last().is_some_and(|change| change.0 >= goal) {
+            let last_revision = self.final_revision.load(Ordering::Relaxed);
+            if last_revision != 0
+                && received.0.last().is_some_and(|change| change.0 >= last_revision)
+            {
                 return Ok(());
             }
 
@@ -422,8 +432,8 @@ impl Clients {
             ensure!(!response.canceled, "cancelled: {}", response.cancel_reason);
 
             let now = Instant::now();
-            outcome.0.extend(response.events.into_iter().map(change));
-            outcome.1.resize(outcome.0.len(), now);
+            received.0.extend(response.events.into_iter().map(change));
+            received.1.resize(received.0.len(), now);
         }
     }
 }
@@ -506,7 +516,7 @@ fn written(call: Call) -> Option<Bytes> {
     }
 }
 
-fn to_history_answer(call: Call, outcome: &Outcome) -> Response {
+fn to_history_response(call: Call, outcome: &Outcome) -> Response {
     match (call, outcome) {
         (_, Outcome::Range(range)) => {
             Response::Found(range.kvs.first().and_then(|kv| value(&kv.value)))

@@ -22,7 +22,7 @@ use super::clients::{Clients, REQUEST_TIMEOUT};
 const HOLD_MS: std::ops::Range<u64> = 500..3000;
 
 /// How long the disk stays completely full.
-const FULL: Duration = Duration::from_secs(2);
+const DISK_FULL_DURATION: Duration = Duration::from_secs(2);
 
 /// More entries than members retain for a lagging follower, and the clients that write them.
 const LAG_ENTRIES: usize = 2 * store::raft::replica::CATCH_UP_ENTRIES;
@@ -88,11 +88,12 @@ impl Nemesis<'_> {
         Ok(())
     }
 
+    /// Injects `fault` into member `index`, checks that writes continue, and then undoes it.
     async fn inject(&mut self, fault: Fault, index: usize) -> anyhow::Result<()> {
         match fault {
             Fault::Kill(_) => self.cluster.kill(index)?,
             Fault::Stop(_) => self.cluster.signal(index, Signal::SIGSTOP)?,
-            Fault::Partition(_, cut) => self.cluster.partition(index, cut)?,
+            Fault::Partition(_, direction) => self.cluster.partition(index, direction)?,
             Fault::FullDisk => return self.full_disk(index).await,
             Fault::KillAll => {
                 for member in 0..MEMBERS {
@@ -137,12 +138,13 @@ impl Nemesis<'_> {
         let clients = self.clients;
         clients.wait_for_progress("the other members accept writes", async || Ok(())).await?;
 
-        let left = Arc::new(AtomicUsize::new(LAG_ENTRIES));
+        let remaining = Arc::new(AtomicUsize::new(LAG_ENTRIES));
         let mut writing = JoinSet::new();
         for client in 0..LAG_CLIENTS {
-            let left = left.clone();
-            let through = (index + 1 + client % (MEMBERS - 1)) % MEMBERS;
-            writing.spawn(append_noop_entries(KvClient::new(clients.channel(through)), left));
+            let remaining = remaining.clone();
+            let via_member = (index + 1 + client % (MEMBERS - 1)) % MEMBERS;
+            writing
+                .spawn(append_noop_entries(KvClient::new(clients.channel(via_member)), remaining));
         }
 
         tokio::time::timeout(WAIT_TIMEOUT, writing.join_all()).await.context("entries")?;
@@ -162,25 +164,25 @@ impl Nemesis<'_> {
     /// Fills a member's disk below its reserve, then completely, then frees it.
     async fn full_disk(&mut self, index: usize) -> anyhow::Result<()> {
         let clients = self.clients;
-        let refused = self.clients.rejected.load(Ordering::Relaxed);
+        let rejected_before = self.clients.rejected.load(Ordering::Relaxed);
         self.cluster.fill_disk(index, NetnsStoreCluster::reserve_bytes() / 2)?;
 
         eventually("writes are rejected", async || {
-            ensure!(clients.rejected.load(Ordering::Relaxed) > refused, "none was");
+            ensure!(clients.rejected.load(Ordering::Relaxed) > rejected_before, "none was");
             Ok(())
         })
         .await?;
 
         ensure!(!alarms(clients).await?.is_empty(), "no alarm");
         self.cluster.fill_disk(index, 0)?;
-        tokio::time::sleep(FULL).await;
+        tokio::time::sleep(DISK_FULL_DURATION).await;
         self.cluster.free_disk(index)?;
 
         let cluster = &mut *self.cluster;
         clients
             .wait_for_progress("writes succeed after space is freed", async || {
-                if let Some(how) = cluster.exit_status(index)? {
-                    eprintln!("m{index} exited: {how}");
+                if let Some(exit_status) = cluster.exit_status(index)? {
+                    eprintln!("m{index} exited: {exit_status}");
                     cluster.start(index)?;
                 }
 
@@ -210,12 +212,13 @@ impl Nemesis<'_> {
 }
 
 /// Appends no-op log entries by deleting a key that does not exist.
-async fn append_noop_entries(mut client: KvClient<Channel>, left: Arc<AtomicUsize>) {
-    let take = || left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+async fn append_noop_entries(mut client: KvClient<Channel>, remaining: Arc<AtomicUsize>) {
+    let take =
+        || remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
     while take().is_ok() {
         let delete = DeleteRangeRequest { key: "nothing".into(), ..Default::default() };
         if client.delete_range(delete).await.is_err() {
-            left.fetch_add(1, Ordering::Relaxed);
+            remaining.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -225,22 +228,22 @@ async fn status(clients: &Clients, index: usize) -> anyhow::Result<(u64, u64, u6
     let mut client = MaintenanceClient::new(clients.channel(index));
     let request = client.status(StatusRequest {});
     let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await??.into_inner();
-    let own = response.header.as_ref().map_or(0, |header| header.member_id);
-    Ok((own, response.leader, response.raft_term))
+    let member_id = response.header.as_ref().map_or(0, |header| header.member_id);
+    Ok((member_id, response.leader, response.raft_term))
 }
 
 /// Waits for a leader and returns the one with the highest term.
 async fn leader(clients: &Clients) -> anyhow::Result<usize> {
     eventually("a leader is elected", async || {
-        let mut leads = None;
+        let mut latest_leader = None;
         for index in 0..MEMBERS {
-            let Ok((own, leader, term)) = status(clients, index).await else { continue };
-            if own == leader {
-                leads = leads.max(Some((term, index)));
+            let Ok((member_id, leader, term)) = status(clients, index).await else { continue };
+            if member_id == leader {
+                latest_leader = latest_leader.max(Some((term, index)));
             }
         }
 
-        leads.map(|(_, index)| index).context("no leader")
+        latest_leader.map(|(_, index)| index).context("no leader")
     })
     .await
 }
@@ -257,16 +260,16 @@ async fn alarm_call(
 ) -> anyhow::Result<Vec<AlarmMember>> {
     let alarm = if alarm_member.alarm == 0 { AlarmType::None.into() } else { alarm_member.alarm };
     let request = AlarmRequest { action: action.into(), member_id: alarm_member.member_id, alarm };
-    let mut last = anyhow::anyhow!("no member was contacted");
+    let mut last_error = anyhow::anyhow!("no member was contacted");
 
     for index in 0..MEMBERS {
         let mut client = MaintenanceClient::new(clients.channel(index));
         match tokio::time::timeout(REQUEST_TIMEOUT, client.alarm(request)).await {
             Ok(Ok(response)) => return Ok(response.into_inner().alarms),
-            Ok(Err(status)) => last = status.into(),
-            Err(late) => last = late.into(),
+            Ok(Err(status)) => last_error = status.into(),
+            Err(elapsed) => last_error = elapsed.into(),
         }
     }
 
-    Err(last)
+    Err(last_error)
 }

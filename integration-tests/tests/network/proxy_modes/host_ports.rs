@@ -37,11 +37,12 @@ pub(crate) fn host_ports(mode: ProxyMode) {
         netns.serve();
     }
 
-    let everywhere = json!({"hostPort": 80});
-    put(&api, &five, "Running", everywhere.clone());
+    // Pod 5 has a host port on all addresses, and pod 6 has one on loopback only.
+    let wildcard_port = json!({"hostPort": 80});
+    put(&api, &five, "Running", wildcard_port.clone());
     put(&api, &six, "Running", json!({"hostPort": 81, "hostIP": Ipv4Addr::LOCALHOST}));
 
-    let at = Ipv4Addr::LOCALHOST;
+    let loopback = Ipv4Addr::LOCALHOST;
     let refused = std::io::ErrorKind::ConnectionRefused;
     let inner = api.clone();
 
@@ -57,7 +58,7 @@ pub(crate) fn host_ports(mode: ProxyMode) {
             })
         });
 
-        for (from, port, pod) in [(NODE, 80, 5), (at, 80, 5), (at, 81, 6)] {
+        for (from, port, pod) in [(NODE, 80, 5), (loopback, 80, 5), (loopback, 81, 6)] {
             assert_eq!(probe(from, port).unwrap().0, pod, "{from}:{port}\n{}", rules());
         }
 
@@ -69,10 +70,11 @@ pub(crate) fn host_ports(mode: ProxyMode) {
             ip("route del local 127.0.0.0/8 dev lo table local");
             ip("route del local 127.0.0.1 dev lo table local");
             ip("route add 127.0.0.1 via 169.254.1.1 dev eth0");
-            assert!(probe(at, 81).is_err());
+            assert!(probe(loopback, 81).is_err());
         });
 
-        put(&inner, &five, "Succeeded", everywhere);
+        // The port is released when the pod terminates.
+        put(&inner, &five, "Succeeded", wildcard_port);
         eventually("the port is free", || {
             client.run(|| probe(NODE, 80)).err().filter(|e| e.kind() == refused)
         });

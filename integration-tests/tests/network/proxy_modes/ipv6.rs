@@ -20,19 +20,19 @@ fn pod(last: u8) -> (Netns, Ipv6Addr) {
     ip(&format!("addr add fe80::1/64 dev {link} nodad"));
     ip(&format!("route add {address}/128 dev {link}"));
 
-    let own = address.clone();
+    let pod_ip = address.clone();
     netns.run(move || {
-        ip(&format!("addr add {own}/128 dev eth0 nodad"));
+        ip(&format!("addr add {pod_ip}/128 dev eth0 nodad"));
         ip("route add default via fe80::1 dev eth0");
 
-        let socket = UdpSocket::bind((own.as_str(), 8080)).unwrap();
+        let socket = UdpSocket::bind((pod_ip.as_str(), 8080)).unwrap();
         std::thread::spawn(move || {
             while let Ok((_, client)) = socket.recv_from(&mut [0]) {
                 socket.send_to(&[last], client).unwrap();
             }
         });
 
-        let listener = TcpListener::bind((own.as_str(), 8080)).unwrap();
+        let listener = TcpListener::bind((pod_ip.as_str(), 8080)).unwrap();
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 stream.unwrap().write_all(&[last]).unwrap();
@@ -45,12 +45,12 @@ fn pod(last: u8) -> (Netns, Ipv6Addr) {
 
 /// IPv6 Services reach their endpoints and reject connections when there are none.
 pub(super) fn services_reach_endpoints(mode: ProxyMode) {
-    let cluster = Ipv6Addr::from_str("fd00:96::9").unwrap();
+    let cluster_ip = Ipv6Addr::from_str("fd00:96::9").unwrap();
     let pods = [5, 6].map(pod);
     ip("addr add fd00::1/128 dev lo nodad");
 
     let probe = move || {
-        let mut stream = TcpStream::connect_timeout(&(cluster, 80).into(), TIMEOUT)?;
+        let mut stream = TcpStream::connect_timeout(&(cluster_ip, 80).into(), TIMEOUT)?;
         let mut reply = [0];
         stream.read_exact(&mut reply).map(|()| reply[0])
     };
@@ -58,7 +58,7 @@ pub(super) fn services_reach_endpoints(mode: ProxyMode) {
     let api = FakeApi::new();
     let put = |affinity: &str, pods: &[Ipv6Addr]| {
         let metadata = json!({"name": "web", "namespace": "ns"});
-        let ips = json!([CLUSTER_IP, cluster]);
+        let ips = json!([CLUSTER_IP, cluster_ip]);
         let ports = json!([{"port": 80, "nodePort": 30080}, {"port": 53, "protocol": "UDP"}]);
         let spec = json!({"clusterIP": CLUSTER_IP, "clusterIPs": ips, "sessionAffinity": affinity, "ports": ports});
         api.put("", "services", json!({"metadata": metadata, "spec": spec}));
@@ -97,13 +97,14 @@ pub(super) fn services_reach_endpoints(mode: ProxyMode) {
 
         let _stop = stop.drop_guard();
         eventually("the proxy has started", || health.has_started().then_some(()));
+        // The Service works over TCP, its NodePort and UDP, from the node and from a pod.
         eventually("IPv6 is served", || probe().ok());
         TcpStream::connect("[fd00::1]:30080").unwrap().read_exact(&mut [0]).unwrap();
 
         let socket = UdpSocket::bind("[::]:0").unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        socket.send_to(b"?", (cluster, 53)).unwrap();
-        assert_eq!(socket.recv_from(&mut [0]).unwrap().1, (cluster, 53).into());
+        socket.send_to(b"?", (cluster_ip, 53)).unwrap();
+        assert_eq!(socket.recv_from(&mut [0]).unwrap().1, (cluster_ip, 53).into());
         assert_eq!(distinct_backends(&|| probe().unwrap()), [5, 6].into(), "{}", rules());
 
         assert_eq!(
@@ -113,6 +114,7 @@ pub(super) fn services_reach_endpoints(mode: ProxyMode) {
             rules()
         );
 
+        // Session affinity pins a client to one pod.
         put("ClientIP", &addresses);
         eventually("a client keeps its pod", || {
             (distinct_backends(&|| probe().unwrap()).len() == 1).then_some(())

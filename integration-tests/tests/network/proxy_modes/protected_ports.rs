@@ -7,7 +7,7 @@ use serde_json::json;
 use testkit::fake_api::FakeApi;
 
 use super::netns::{Netns, greet_and_echo, ip, probe};
-use super::{BALANCER, CLIENT, CLUSTER_IP, NODE, eventually, rules, with_daemon};
+use super::{CLIENT, CLUSTER_IP, LOAD_BALANCER_IP, NODE, eventually, rules, with_daemon};
 
 /// A control-plane host that is not a node. Its API server has a non-default port.
 const CONTROL_PLANE: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 3);
@@ -19,8 +19,9 @@ const SECONDARY: Ipv4Addr = Ipv4Addr::new(192, 168, 78, 1);
 /// A cluster IP that is also an address of this host, as that of the node-local DNS server is.
 const DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 
-/// What the listeners of hosts, and the pod, answer with.
+/// The ID that the hosts' listeners reply with.
 const HOST: u8 = 1;
+/// The ID that the pod replies with.
 const POD: u8 = 5;
 
 fn listen(address: Ipv4Addr, port: u16) {
@@ -46,7 +47,7 @@ fn put_objects(api: &FakeApi, pod: Ipv4Addr) {
         "metadata": {"namespace": "ns", "name": "web"},
         "spec": {
             "clusterIP": CLUSTER_IP,
-            "externalIPs": [NODE, SECONDARY, CONTROL_PLANE, BALANCER],
+            "externalIPs": [NODE, SECONDARY, CONTROL_PLANE, LOAD_BALANCER_IP],
             "ports": numbers.map(|port| json!({"name": format!("p{port}"), "port": port})),
         },
     });
@@ -88,14 +89,17 @@ pub(crate) fn stay_with_the_host(mode: ProxyMode) {
 
     let observer = api.clone();
     let check = move || {
-        let response =
-            |address, port| client.run(move || probe(address, port).ok()).map(|(who, _)| who);
+        let response = |address, port| {
+            client.run(move || probe(address, port).ok()).map(|(responder_id, _)| responder_id)
+        };
 
-        for (address, port) in [(NODE, 81), (NODE, 53), (CLUSTER_IP, 22), (BALANCER, 22)] {
+        // Unprotected ports and virtual addresses reach the pod.
+        for (address, port) in [(NODE, 81), (NODE, 53), (CLUSTER_IP, 22), (LOAD_BALANCER_IP, 22)] {
             eventually(&format!("the pod answers at {address}:{port}"), || {
-                response(address, port).filter(|who| *who == POD)
+                response(address, port).filter(|responder_id| *responder_id == POD)
             });
         }
+        // Protected ports on host addresses still reach the host.
         for (address, port) in
             [(NODE, 22), (SECONDARY, 22), (NODE, 2379), (CONTROL_PLANE, API_PORT), (DNS, 53)]
         {

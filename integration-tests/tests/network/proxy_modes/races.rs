@@ -39,13 +39,13 @@ pub(super) fn new_service(mode: ProxyMode) {
     let mut test_proxy = TestProxy::new(mode);
     test_proxy.set(ServiceModel::default());
 
-    let begin = || {
+    let start_connection = || {
         let request =
             || TcpStream::connect_timeout(&(CLUSTER_IP, 80).into(), 10 * TIMEOUT).map(drop);
         std::thread::spawn(request)
     };
 
-    let pending = [begin(), pod.run(begin)];
+    let pending = [start_connection(), pod.run(start_connection)];
     std::thread::sleep(SETTLE_TIME);
     test_proxy.set(model(&[&target], None, Masquerade::Always));
     assert_all_succeed(pending);
@@ -55,7 +55,7 @@ pub(super) fn new_service(mode: ProxyMode) {
 /// never bypassed.
 pub(super) fn first_service(mode: ProxyMode) {
     let five = Netns::new([10, 244, 0, 5].into());
-    let stranger = Netns::new(CLIENT);
+    let blocked_client = Netns::new(CLIENT);
     let target = five.serve();
     let mut test_proxy = TestProxy::new(mode);
     let mut limited = model(&[&target], None, Masquerade::Always);
@@ -65,33 +65,34 @@ pub(super) fn first_service(mode: ProxyMode) {
     let start_connecting = || {
         let (stop, stopped) = channel::<()>();
         let connector = std::thread::spawn(move || {
-            let goes_on = || stopped.try_recv() == Err(TryRecvError::Empty);
+            let is_running = || stopped.try_recv() == Err(TryRecvError::Empty);
             let connect = || TcpStream::connect_timeout(&(NODE, 30080).into(), SETTLE_TIME).ok();
-            let tries = std::iter::from_fn(|| goes_on().then(connect));
+            let tries = std::iter::from_fn(|| is_running().then(connect));
             tries.flatten().take(20).collect::<Vec<_>>()
         });
         (stop, connector)
     };
 
-    let clients = [start_connecting(), stranger.run(start_connecting)];
+    // An allowed and a blocked client connect in a loop while the Service is programmed.
+    let clients = [start_connecting(), blocked_client.run(start_connecting)];
     test_proxy.set(limited);
     std::thread::sleep(SETTLE_TIME);
 
-    let talk = |mut stream: TcpStream| {
+    let exchange = |mut stream: TcpStream| {
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(b"x")?;
         stream.read_exact(&mut [0; 6])
     };
 
-    let [own, strange] = clients.map(|(stop, connector)| {
+    let [allowed, blocked] = clients.map(|(stop, connector)| {
         drop(stop);
-        connector.join().unwrap().into_iter().map(talk).collect::<Vec<_>>()
+        connector.join().unwrap().into_iter().map(exchange).collect::<Vec<_>>()
     });
-    assert!(own.iter().all(Result::is_ok), "{own:?}");
+    assert!(allowed.iter().all(Result::is_ok), "{allowed:?}");
 
     // The userspace proxy must accept a connection to see its source.
-    let is_closed = |talked: &Result<()>| talked.is_err() && mode == ProxyMode::Userspace;
-    assert!(strange.iter().all(is_closed), "{strange:?}");
+    let is_closed = |result: &Result<()>| result.is_err() && mode == ProxyMode::Userspace;
+    assert!(blocked.iter().all(is_closed), "{blocked:?}");
 }
 
 /// Connections to a pod that no longer listens are retried on another.
@@ -125,17 +126,18 @@ pub(super) fn retry_limits() {
     let client = Netns::new(CLIENT);
     let dead = ServiceEndpoint { address: six.address, port: 8080 };
     let mut test_proxy = TestProxy::new(ProxyMode::Nftables);
-    for (pods, is_late) in [(&[&dead, &dead][..], true), (&[&dead], false)] {
+    for (pods, expect_retry) in [(&[&dead, &dead][..], true), (&[&dead], false)] {
         test_proxy.set(model(pods, None, Masquerade::Always));
-        let begun = Instant::now();
+        let started_at = Instant::now();
         assert_eq!(probe(CLUSTER_IP, 80).unwrap_err().kind(), ErrorKind::ConnectionRefused);
-        assert_eq!(begun.elapsed() > Duration::from_millis(900), is_late, "{}", rules());
+        assert_eq!(started_at.elapsed() > Duration::from_millis(900), expect_retry, "{}", rules());
     }
 
+    // An ICMP error that clears before the retry is not visible to the client.
     let alive = six.serve();
     test_proxy.set(model(&[&alive, &alive], None, Masquerade::Always));
-    let nft = |words: &'static str| {
-        six.run(move || std::process::Command::new("nft").arg(words).status().unwrap());
+    let nft = |command: &'static str| {
+        six.run(move || std::process::Command::new("nft").arg(command).status().unwrap());
     };
     nft(
         "add table ip t; add chain ip t c { type filter hook input priority 0; }; add rule ip t c reject with icmp type net-unreachable",

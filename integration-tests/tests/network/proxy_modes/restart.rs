@@ -40,7 +40,7 @@ pub(super) fn foreign_rules_are_removed() {
     let model = model(&[&five.serve()], None, Masquerade::Always);
     TestProxy::new(ProxyMode::Nftables).set(model.clone());
 
-    let ours = rules();
+    let original_rules = rules();
     for added in [
         "add chain ip ironclad theirs { type filter hook output priority 5; policy drop; }",
         "add rule ip ironclad output tcp dport { 80, 81 } drop",
@@ -48,14 +48,14 @@ pub(super) fn foreign_rules_are_removed() {
         assert!(Command::new("nft").arg(added).status().unwrap().success(), "{added}");
         TestProxy::new(ProxyMode::Nftables).set(model.clone());
         assert_eq!(probe(CLUSTER_IP, 80).unwrap().0, 5);
-        assert_eq!(rules().lines().count(), ours.lines().count(), "{}", rules());
+        assert_eq!(rules().lines().count(), original_rules.lines().count(), "{}", rules());
     }
 }
 
 /// No packet bypasses a NetworkPolicy.
 pub(super) fn no_packet_bypasses_policy() {
-    let spaces = [5, 6, 7].map(|last| Netns::new([10, 244, 0, last].into()));
-    let policies = allow_six_to_five(&spaces);
+    let namespaces = [5, 6, 7].map(|last| Netns::new([10, 244, 0, last].into()));
+    let policies = allow_six_to_five(&namespaces);
     let replace = || {
         proxy::proxier::nftables::network_policy::rebuild(
             &policies,
@@ -66,15 +66,15 @@ pub(super) fn no_packet_bypasses_policy() {
     replace().unwrap();
 
     let [five, six, seven] =
-        spaces.each_ref().map(|space| space.run(|| UdpSocket::bind("0.0.0.0:9").unwrap()));
-    let to = (spaces[0].address, 9);
+        namespaces.each_ref().map(|netns| netns.run(|| UdpSocket::bind("0.0.0.0:9").unwrap()));
+    let to = (namespaces[0].address, 9);
     send_while_replacing(replace, || assert_eq!(seven.send_to(b"?", to).unwrap(), 1));
     six.send_to(b"?", to).unwrap();
     five.set_read_timeout(Some(TIMEOUT)).unwrap();
 
     assert_eq!(
         five.recv_from(&mut [0]).unwrap().1.ip(),
-        spaces[1].address,
+        namespaces[1].address,
         "the first datagram received must be the allowed one"
     );
 }
@@ -83,9 +83,9 @@ pub(super) fn no_packet_bypasses_policy() {
 /// replacement, as with real proxy restarts.
 fn send_while_replacing(replace: impl Fn() -> anyhow::Result<()> + Send, send: impl Fn()) {
     std::thread::scope(|threads| {
-        let (sent, between) = sync_channel(0);
-        threads.spawn(move || between.iter().take(REPLACEMENTS).for_each(|()| replace().unwrap()));
-        while sent.try_send(()) != Err(TrySendError::Disconnected(())) {
+        let (trigger, triggers) = sync_channel(0);
+        threads.spawn(move || triggers.iter().take(REPLACEMENTS).for_each(|()| replace().unwrap()));
+        while trigger.try_send(()) != Err(TrySendError::Disconnected(())) {
             send();
         }
     });

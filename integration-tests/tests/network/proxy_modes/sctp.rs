@@ -23,9 +23,9 @@ fn sctp_socket() -> OwnedFd {
 pub(super) fn service_reaches_endpoint(mode: ProxyMode) {
     let pod = Netns::new([10, 244, 0, 5].into());
     let client = Netns::new(CLIENT);
-    let at = |address, port| SockaddrIn::from(SocketAddrV4::new(address, port));
+    let socket_address = |address, port| SockaddrIn::from(SocketAddrV4::new(address, port));
     let listener = pod.run(sctp_socket);
-    socket::bind(listener.as_raw_fd(), &at(pod.address, 8080)).unwrap();
+    socket::bind(listener.as_raw_fd(), &socket_address(pod.address, 8080)).unwrap();
     socket::listen(&listener, Backlog::MAXCONN).unwrap();
     let listener = TcpListener::from(listener);
     std::thread::spawn(move || {
@@ -36,20 +36,20 @@ pub(super) fn service_reaches_endpoint(mode: ProxyMode) {
         endpoints: vec![ServiceEndpoint { address: pod.address, port: 8080 }],
         ..Backend::default()
     };
-    let fronts = [
+    let frontends = [
         Frontend::Address(CLUSTER_IP, Protocol::Sctp, 80),
         Frontend::NodePort(Protocol::Sctp, 30080),
     ];
     let mut test_proxy = TestProxy::new(mode);
     test_proxy.set(ServiceModel {
-        frontends: fronts.map(|front| (front, backend.clone())).into(),
+        frontends: frontends.map(|frontend| (frontend, backend.clone())).into(),
         ..ServiceModel::default()
     });
-    for front in [at(CLUSTER_IP, 80), at(NODE, 30080)] {
+    for frontend in [socket_address(CLUSTER_IP, 80), socket_address(NODE, 30080)] {
         let mut stream = TcpStream::from(client.run(sctp_socket));
         let mut greeting = [0; 5];
         stream.set_write_timeout(Some(super::TIMEOUT * 5)).unwrap();
-        socket::connect(stream.as_raw_fd(), &front).unwrap();
+        socket::connect(stream.as_raw_fd(), &frontend).unwrap();
         stream.read_exact(&mut greeting).unwrap();
         assert_eq!(greeting[0], 5);
     }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use proxy::model::LocalNode;
 use serde_json::{Value, from_value, json};
 
-use super::{BALANCER, CLIENT, CLUSTER_IP, NODE, Netns, ProxyMode, ServiceModel, TestProxy, probe};
+use super::{
+    CLIENT, CLUSTER_IP, LOAD_BALANCER_IP, NODE, Netns, ProxyMode, ServiceModel, TestProxy, probe,
+};
 
 pub(super) fn local_traffic_policies(mode: ProxyMode) {
     let server = Netns::new([10, 244, 0, 5].into());
@@ -14,14 +16,16 @@ pub(super) fn local_traffic_policies(mode: ProxyMode) {
     server.serve();
 
     let service = json!({"metadata": {"name": "web"}, "spec": {
-        "clusterIP": CLUSTER_IP, "externalIPs": [BALANCER], "ports": [{"port": 80, "nodePort": 30080}],
+        "clusterIP": CLUSTER_IP, "externalIPs": [LOAD_BALANCER_IP], "ports": [{"port": 80, "nodePort": 30080}],
         "externalTrafficPolicy": "Local", "internalTrafficPolicy": "Local",
     }});
 
     let _served = serve(mode, service, &server);
-    pod.run(|| probe(BALANCER, 80)).unwrap();
+    // `externalTrafficPolicy` does not apply to pods or the node, but it does to external clients.
+    pod.run(|| probe(LOAD_BALANCER_IP, 80)).unwrap();
     probe(NODE, 30080).unwrap();
     assert!(external_client.run(|| probe(NODE, 30080)).is_err());
+    // `internalTrafficPolicy` drops cluster IP traffic, because no endpoint is local.
     assert!(pod.run(|| probe(CLUSTER_IP, 80)).is_err());
 }
 
@@ -34,11 +38,12 @@ pub(super) fn source_ranges(mode: ProxyMode) {
     let service = json!({"metadata": {"name": "web"}, "spec": {
         "type": "LoadBalancer", "clusterIP": CLUSTER_IP, "ports": [{"port": 80, "nodePort": 30080}],
         "loadBalancerSourceRanges": ["192.168.77.0/29"],
-    }, "status": {"loadBalancer": {"ingress": [{"ip": BALANCER}]}}});
+    }, "status": {"loadBalancer": {"ingress": [{"ip": LOAD_BALANCER_IP}]}}});
 
     let _served = serve(mode, service, &server);
-    allowed_client.run(|| probe(BALANCER, 80)).unwrap();
-    assert!(blocked_client.run(|| probe(BALANCER, 80)).is_err());
+    // Source ranges restrict the load balancer address but not the NodePort.
+    allowed_client.run(|| probe(LOAD_BALANCER_IP, 80)).unwrap();
+    assert!(blocked_client.run(|| probe(LOAD_BALANCER_IP, 80)).is_err());
     blocked_client.run(|| probe(NODE, 30080)).unwrap();
 }
 

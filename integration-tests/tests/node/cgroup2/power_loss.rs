@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod};
 use serde_json::json;
 
 const CONFIG_MAPS: usize = 20;
-const JUMP_S: i64 = 3600;
+const CLOCK_JUMP_SECONDS: i64 = 3600;
 
 /// Shifts the system clock by `seconds`.
 fn shift_clock(seconds: i64) -> anyhow::Result<()> {
@@ -57,16 +57,16 @@ pub(crate) async fn check_recovery(cluster: &Cluster) -> anyhow::Result<()> {
     watcher
         .wait_for("the pod runs again", |watcher| {
             let pods = watcher.pods("web");
-            let again = |pod| {
+            let has_restarted = |pod| {
                 integration_tests::is_ready(pod)
                     && container_status(pod, "web")["restartCount"] == 1
             };
-            (pods.len() == 1 && pods.iter().all(again)).then_some(())
+            (pods.len() == 1 && pods.iter().all(has_restarted)).then_some(())
         })
         .await?;
 
     // The image and volume are intact, and a clock jump does no harm.
-    shift_clock(JUMP_S)?;
+    shift_clock(CLOCK_JUMP_SECONDS)?;
     let mut new = super::pod("new", &json!({}), &["/demo", "write", "/files/word", "there"]);
     new["spec"]["volumes"] =
         json!([{"name": "files", "persistentVolumeClaim": {"claimName": "files"}}]);
@@ -74,7 +74,7 @@ pub(crate) async fn check_recovery(cluster: &Cluster) -> anyhow::Result<()> {
         json!([{"name": "files", "mountPath": "/files"}]);
     watcher.create::<Pod>(new).await?;
     watcher.wait_for_success("new").await?;
-    shift_clock(-JUMP_S)?;
+    shift_clock(-CLOCK_JUMP_SECONDS)?;
 
     // Pods with `restartPolicy: Never` have failed, and their exclusive CPUs are released.
     watcher

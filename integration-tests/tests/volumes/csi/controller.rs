@@ -42,11 +42,13 @@ impl Identity for FakeCsiDriver {
         _: Request<pb::GetPluginCapabilitiesRequest>,
     ) -> Reply<pb::GetPluginCapabilitiesResponse> {
         use plugin_capability::service::Type;
-        let all = [Type::ControllerService, Type::VolumeAccessibilityConstraints].map(|what| {
-            let service = plugin_capability::Service { r#type: what.into() };
-            pb::PluginCapability { service: Some(service) }
-        });
-        Ok(Response::new(pb::GetPluginCapabilitiesResponse { capabilities: all.into() }))
+        let capabilities = [Type::ControllerService, Type::VolumeAccessibilityConstraints].map(
+            |capability_type| {
+                let service = plugin_capability::Service { r#type: capability_type.into() };
+                pb::PluginCapability { service: Some(service) }
+            },
+        );
+        Ok(Response::new(pb::GetPluginCapabilitiesResponse { capabilities: capabilities.into() }))
     }
 }
 
@@ -134,12 +136,15 @@ impl Controller for FakeCsiDriver {
         _: Request<pb::ControllerGetCapabilitiesRequest>,
     ) -> Reply<pb::ControllerGetCapabilitiesResponse> {
         use ability::rpc::Type;
-        let all = [Type::CreateDeleteVolume, Type::PublishUnpublishVolume, Type::ExpandVolume].map(
-            |what| pb::ControllerServiceCapability {
-                rpc: Some(ability::Rpc { r#type: what.into() }),
-            },
-        );
-        Ok(Response::new(pb::ControllerGetCapabilitiesResponse { capabilities: all.into() }))
+        let capabilities =
+            [Type::CreateDeleteVolume, Type::PublishUnpublishVolume, Type::ExpandVolume].map(
+                |capability_type| pb::ControllerServiceCapability {
+                    rpc: Some(ability::Rpc { r#type: capability_type.into() }),
+                },
+            );
+        Ok(Response::new(pb::ControllerGetCapabilitiesResponse {
+            capabilities: capabilities.into(),
+        }))
     }
 }
 
@@ -200,8 +205,8 @@ async fn check_expansion(
         ("9Gi", "allocatedResourceStatuses", "ControllerResizeInfeasible"),
         ("3Gi", "capacity", "3Gi"),
     ] {
-        let more = Patch::Merge(json!({"spec": {"resources": {"requests": {"storage": size}}}}));
-        watcher.client.patch::<PersistentVolumeClaim>("default", "made", "", more).await?;
+        let resize = Patch::Merge(json!({"spec": {"resources": {"requests": {"storage": size}}}}));
+        watcher.client.patch::<PersistentVolumeClaim>("default", "made", "", resize).await?;
         wait_for(expected, async || {
             let claim = watcher.client.get::<PersistentVolumeClaim>("default", "made").await?;
             Ok(json!(claim.status)[field]["storage"] == expected)
@@ -225,8 +230,8 @@ pub(super) async fn check_provisioning(
 ) -> anyhow::Result<()> {
     let mut command = sidecar(cluster, watcher, &disks.disks).await?;
     wait_for("the sidecar rejects a driver that has not opted in", async || {
-        let refused = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await??;
-        Ok(String::from_utf8_lossy(&refused.stderr).contains("lacks the annotation"))
+        let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await??;
+        Ok(String::from_utf8_lossy(&output.stderr).contains("lacks the annotation"))
     })
     .await?;
     let opt_in = json!({"metadata": {"annotations": {"ironclad.io/csi-controller": "true"}}});
@@ -235,6 +240,8 @@ pub(super) async fn check_provisioning(
     let login = json!({"name": "login", "namespace": "csi"});
     watcher.create::<Secret>(json!({"metadata": login, "stringData": {"key": "a secret"}})).await?;
 
+    // The first consumer triggers provisioning, with the class's parameters and Secret and the
+    // node's topology.
     let volume_name = create_claim(watcher, "made", "WaitForFirstConsumer").await?;
     let pod = reader("made", json!({"persistentVolumeClaim": {"claimName": "made"}}));
     watcher.create::<Pod>(pod).await?;
@@ -254,8 +261,9 @@ pub(super) async fn check_provisioning(
 
     // A volume does not leak if its PVC is deleted while provisioning is in progress.
     fs::write(disks.disks.join(STALL), "")?;
-    let late = create_claim(watcher, "late", "Immediate").await?;
-    wait_for("the driver is at work", async || Ok(disks.disks.join(&late).exists())).await?;
+    let stalled_volume = create_claim(watcher, "late", "Immediate").await?;
+    wait_for("the driver is at work", async || Ok(disks.disks.join(&stalled_volume).exists()))
+        .await?;
     for name in ["made", "late"] {
         watcher
             .client
@@ -266,7 +274,10 @@ pub(super) async fn check_provisioning(
     wait_for("only the static volumes remain", async || {
         let volumes = watcher.client.list::<PersistentVolume>(&Scope::default()).await?.0;
         let is_there = |name: &str| disks.disks.join(name).exists();
-        Ok(volumes.len() == 2 && is_there("disk-1") && !is_there(&volume_name) && !is_there(&late))
+        Ok(volumes.len() == 2
+            && is_there("disk-1")
+            && !is_there(&volume_name)
+            && !is_there(&stalled_volume))
     })
     .await
 }

@@ -68,7 +68,7 @@ pub fn validate_mutating_policy(new: &Value, _: Option<&Value>, errs: &mut Field
     for (i, mutation) in mutations.iter().enumerate() {
         let field_path = format_args!("spec.mutations[{i}]");
         let patch_type = mutation["patchType"].text();
-        let (kind, other) = match patch_type {
+        let (patch_field, forbidden_field) = match patch_type {
             "ApplyConfiguration" => ("applyConfiguration", "jsonPatch"),
             "JSONPatch" => ("jsonPatch", "applyConfiguration"),
             _ => {
@@ -84,18 +84,27 @@ pub fn validate_mutating_policy(new: &Value, _: Option<&Value>, errs: &mut Field
             }
         };
 
-        if mutation[kind].is_null() {
-            let text = format!("must be specified when patchType is {patch_type}");
-            errs.required(format_args!("{field_path}.{kind}"), text);
+        if mutation[patch_field].is_null() {
+            let detail = format!("must be specified when patchType is {patch_type}");
+            errs.required(format_args!("{field_path}.{patch_field}"), detail);
         } else {
-            let text = (&mutation[kind]["expression"], "");
+            let detail = (&mutation[patch_field]["expression"], "");
             let names = variables_for(spec, &MUTATION_VARIABLES);
-            validate_expression(format_args!("{field_path}.{kind}.expression"), text, names, errs);
+            validate_expression(
+                format_args!("{field_path}.{patch_field}.expression"),
+                detail,
+                names,
+                errs,
+            );
         }
 
-        if !mutation[other].is_null() {
-            let text = format!("must not be specified when patchType is {patch_type}");
-            errs.invalid(format_args!("{field_path}.{other}"), format!("{{{other}}}"), text);
+        if !mutation[forbidden_field].is_null() {
+            let detail = format!("must not be specified when patchType is {patch_type}");
+            errs.invalid(
+                format_args!("{field_path}.{forbidden_field}"),
+                format!("{{{forbidden_field}}}"),
+                detail,
+            );
         }
     }
 
@@ -128,9 +137,9 @@ pub fn validate_validating_policy(new: &Value, _: Option<&Value>, errs: &mut Fie
     let rules = spec["validations"].items();
     let annotations = spec["auditAnnotations"].items();
     if rules.is_empty() && annotations.is_empty() {
-        let text = "validations or auditAnnotations must contain at least one item";
-        errs.required("spec.validations", text);
-        errs.required("spec.auditAnnotations", text);
+        let detail = "validations or auditAnnotations must contain at least one item";
+        errs.required("spec.validations", detail);
+        errs.required("spec.auditAnnotations", detail);
     }
 
     let names = variables_for(spec, &VALIDATION_VARIABLES);
@@ -145,17 +154,17 @@ pub fn validate_validating_policy(new: &Value, _: Option<&Value>, errs: &mut Fie
 
         for key in ["messageExpression", "message"] {
             let field_path = format_args!("{field_path}.{key}");
-            let text = &rule[key];
-            if text.text().is_empty() {
+            let detail = &rule[key];
+            if detail.text().is_empty() {
                 continue;
             }
 
-            if text.text().trim().is_empty() {
-                errs.invalid(field_path, text.clone(), "must be non-empty if specified");
+            if detail.text().trim().is_empty() {
+                errs.invalid(field_path, detail.clone(), "must be non-empty if specified");
             } else if key == "messageExpression" {
-                validate_expression(field_path, (text, ""), &names[1..], errs);
-            } else if text.text().trim().contains(['\n', '\r']) {
-                errs.invalid(field_path, text.clone(), "must not contain line breaks");
+                validate_expression(field_path, (detail, ""), &names[1..], errs);
+            } else if detail.text().trim().contains(['\n', '\r']) {
+                errs.invalid(field_path, detail.clone(), "must not contain line breaks");
             }
         }
 
@@ -168,8 +177,8 @@ pub fn validate_validating_policy(new: &Value, _: Option<&Value>, errs: &mut Fie
     }
 
     if annotations.len() > MAX_AUDIT_ANNOTATIONS {
-        let text = format!("must not have more than {MAX_AUDIT_ANNOTATIONS} auditAnnotations");
-        errs.invalid("spec.auditAnnotations", spec["auditAnnotations"].clone(), text);
+        let detail = format!("must not have more than {MAX_AUDIT_ANNOTATIONS} auditAnnotations");
+        errs.invalid("spec.auditAnnotations", spec["auditAnnotations"].clone(), detail);
     }
 
     let mut keys = BTreeSet::new();
@@ -188,8 +197,8 @@ pub fn validate_validating_policy(new: &Value, _: Option<&Value>, errs: &mut Fie
         let field = format_args!("{field_path}.valueExpression");
         let value = &annotation["valueExpression"];
         if value.text().trim().len() > MAX_VALUE_EXPRESSION_BYTES {
-            let text = format!("must not exceed {MAX_VALUE_EXPRESSION_BYTES} bytes in length");
-            errs.required(field, text);
+            let detail = format!("must not exceed {MAX_VALUE_EXPRESSION_BYTES} bytes in length");
+            errs.required(field, detail);
         } else {
             validate_expression(field, (value, "valueExpression is not specified"), names, errs);
         }
@@ -266,10 +275,10 @@ fn validate_policy_spec(spec: &Value, errs: &mut FieldErrors) {
             );
         }
 
-        let text = (&variable["expression"], EXPRESSION_MISSING);
+        let expression = (&variable["expression"], EXPRESSION_MISSING);
         validate_expression(
             format_args!("{field_path}.expression"),
-            text,
+            expression,
             variables_for(spec, &VALIDATION_VARIABLES),
             errs,
         );
@@ -279,14 +288,15 @@ fn validate_policy_spec(spec: &Value, errs: &mut FieldErrors) {
 /// Validates `spec.paramKind`.
 fn validate_param_kind(param_kind: &Value, errs: &mut FieldErrors) {
     let field_path = "spec.paramKind.apiVersion";
-    let text = param_kind["apiVersion"].text();
-    let (group, version) = text.split_once('/').unwrap_or(("", text));
-    let joined = |reasons: Vec<String>| Some(reasons.join(",")).filter(|text| !text.is_empty());
+    let message = param_kind["apiVersion"].text();
+    let (group, version) = message.split_once('/').unwrap_or(("", message));
+    let joined =
+        |reasons: Vec<String>| Some(reasons.join(",")).filter(|message| !message.is_empty());
 
-    if text.is_empty() {
+    if message.is_empty() {
         errs.required(field_path, "");
     } else if version.contains('/') {
-        errs.invalid(field_path, text, format!("unexpected GroupVersion string: {text}"));
+        errs.invalid(field_path, message, format!("unexpected GroupVersion string: {message}"));
     } else {
         if let Some(detail) =
             joined(names::validate_dns_subdomain(group)).filter(|_| !group.is_empty())
@@ -295,7 +305,7 @@ fn validate_param_kind(param_kind: &Value, errs: &mut FieldErrors) {
         }
 
         if version.is_empty() {
-            errs.invalid(field_path, text, "version must be specified");
+            errs.invalid(field_path, message, "version must be specified");
         } else if let Some(detail) = joined(names::validate_dns1035_label(version)) {
             errs.invalid(field_path, version, detail);
         }
@@ -306,8 +316,8 @@ fn validate_param_kind(param_kind: &Value, errs: &mut FieldErrors) {
     if kind.is_empty() {
         errs.required(field_path, "");
     } else if let Some(detail) = joined(names::validate_dns1035_label(&kind.to_lowercase())) {
-        let text = format!("may have mixed case, but should otherwise match: {detail}");
-        errs.invalid(field_path, kind, text);
+        let message = format!("may have mixed case, but should otherwise match: {detail}");
+        errs.invalid(field_path, kind, message);
     }
 }
 
@@ -347,18 +357,19 @@ fn validate_match_resources(field_path: FieldPath<'_>, resources: &Value, errs: 
 /// The error message for a missing expression.
 const EXPRESSION_MISSING: &str = "expression is not specified";
 
-/// Validates a CEL expression that may use `names`. `missing` is the error message if it is empty.
+/// Validates a CEL expression that may use the variables in `names`. `missing_message` is reported
+/// if it is empty.
 pub(crate) fn validate_expression(
     field_path: FieldPath<'_>,
-    (text, missing): (&Value, &str),
+    (expression, missing_message): (&Value, &str),
     names: &'static [&'static str],
     errs: &mut FieldErrors,
 ) {
-    if text.text().trim().is_empty() {
-        return errs.required(field_path, missing);
+    if expression.text().trim().is_empty() {
+        return errs.required(field_path, missing_message);
     }
-    if let Err(error) = cel::compile_cached(text.text(), names).as_ref() {
-        errs.invalid(field_path, text.clone(), format!("compilation failed: {error}"));
+    if let Err(error) = cel::compile_cached(expression.text(), names).as_ref() {
+        errs.invalid(field_path, expression.clone(), format!("compilation failed: {error}"));
     }
 }
 
@@ -376,10 +387,10 @@ pub fn validate_mutating_binding(new: &Value, _: Option<&Value>, errs: &mut Fiel
 fn validate_binding_spec(spec: &Value, errs: &mut FieldErrors) {
     match spec["policyName"].text() {
         "" => errs.required("spec.policyName", ""),
-        text => add_invalid(
+        detail => add_invalid(
             format_args!("spec.policyName"),
-            text,
-            names::validate_dns_subdomain(text),
+            detail,
+            names::validate_dns_subdomain(detail),
             errs,
         ),
     }
@@ -405,8 +416,8 @@ fn validate_binding_spec(spec: &Value, errs: &mut FieldErrors) {
 
         if !param_name.is_empty() && has_selector {
             for key in ["name", "selector"] {
-                let text = "name and selector are mutually exclusive";
-                errs.forbidden(format_args!("{field_path}.{key}"), text);
+                let detail = "name and selector are mutually exclusive";
+                errs.forbidden(format_args!("{field_path}.{key}"), detail);
             }
         } else if param_name.is_empty() && !has_selector {
             errs.required(field_path, "one of name or selector must be specified");
@@ -424,11 +435,11 @@ fn validate_binding_spec(spec: &Value, errs: &mut FieldErrors) {
 pub fn validate_validating_binding(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     validate_binding_spec(&new["spec"], errs);
     let field_path = "spec.validationActions";
-    let all = &new["spec"]["validationActions"];
-    let list = all.items();
+    let actions_value = &new["spec"]["validationActions"];
+    let actions = actions_value.items();
     let mut seen = BTreeSet::new();
 
-    for (i, action) in list.iter().enumerate() {
+    for (i, action) in actions.iter().enumerate() {
         let field_path = format_args!("{field_path}[{i}]");
         validate_optional_enum(field_path, action, &ACTIONS, errs);
         if !seen.insert(action.text()) {
@@ -439,10 +450,10 @@ pub fn validate_validating_binding(new: &Value, _: Option<&Value>, errs: &mut Fi
     if seen.contains("Deny") && seen.contains("Warn") {
         let detail = "must not contain both Deny and Warn (repeating the same validation failure information in the API \
                    response and headers serves no purpose)";
-        errs.invalid(field_path, all.clone(), detail);
+        errs.invalid(field_path, actions_value.clone(), detail);
     }
 
-    if list.is_empty() {
+    if actions.is_empty() {
         errs.required(field_path, "at least one validation action is required");
     }
 }

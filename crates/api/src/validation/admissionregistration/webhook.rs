@@ -23,9 +23,9 @@ pub fn validate_webhook_configuration(new: &Value, _: Option<&Value>, errs: &mut
         let field_path = format_args!("webhooks[{i}]");
         validate_webhook(field_path, hook, errs);
 
-        let n = hook["name"].text();
-        if !n.is_empty() && !names.insert(n) {
-            errs.duplicate(format!("{field_path}.name"), n);
+        let hook_name = hook["name"].text();
+        if !hook_name.is_empty() && !names.insert(hook_name) {
+            errs.duplicate(format!("{field_path}.name"), hook_name);
         }
     }
 }
@@ -36,8 +36,8 @@ fn validate_webhook(field_path: FieldPath<'_>, hook: &Value, errs: &mut FieldErr
         n => {
             let messages = names::validate_dns_subdomain(n);
             if messages.is_empty() && n.split('.').count() < 3 {
-                let text = "should be a domain with at least three segments separated by dots";
-                errs.invalid(format!("{field_path}.name"), n, text);
+                let detail = "should be a domain with at least three segments separated by dots";
+                errs.invalid(format!("{field_path}.name"), n, detail);
             }
 
             add_invalid(format_args!("{field_path}.name"), n, messages, errs);
@@ -72,8 +72,12 @@ fn validate_webhook(field_path: FieldPath<'_>, hook: &Value, errs: &mut FieldErr
     }
 
     if hook["timeoutSeconds"].as_int().is_some_and(|n| !(1..=30).contains(&n)) {
-        let text = "the timeout value must be between 1 and 30 seconds";
-        errs.invalid(format!("{field_path}.timeoutSeconds"), hook["timeoutSeconds"].clone(), text);
+        let detail = "the timeout value must be between 1 and 30 seconds";
+        errs.invalid(
+            format!("{field_path}.timeoutSeconds"),
+            hook["timeoutSeconds"].clone(),
+            detail,
+        );
     }
 
     for key in ["namespaceSelector", "objectSelector"] {
@@ -130,15 +134,15 @@ pub fn validate_api_service(new: &Value, _: Option<&Value>, errs: &mut FieldErro
     let expected = format!("{version}.{group}");
 
     if name != expected {
-        let text = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
-        errs.invalid("metadata.name", name, text);
+        let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
+        errs.invalid("metadata.name", name, detail);
     }
 
     if !group.is_empty() {
         add_invalid(format_args!("spec.group"), group, names::validate_dns_subdomain(group), errs);
     } else if version != "v1" {
-        let text = "only v1 may have an empty group and it better be legacy kube";
-        errs.required("spec.group", text);
+        let detail = "only v1 may have an empty group and it better be legacy kube";
+        errs.required("spec.group", detail);
     }
 
     add_invalid(
@@ -149,15 +153,15 @@ pub fn validate_api_service(new: &Value, _: Option<&Value>, errs: &mut FieldErro
     );
 
     for (key, max) in [("groupPriorityMinimum", 20000), ("versionPriority", 1000)] {
-        let given = spec[key].as_int().unwrap_or(0);
-        if !(1..=max).contains(&given) {
-            let text = format!("must be positive and less than {max}");
-            errs.invalid(format_args!("spec.{key}"), given, text);
+        let priority = spec[key].as_int().unwrap_or(0);
+        if !(1..=max).contains(&priority) {
+            let detail = format!("must be positive and less than {max}");
+            errs.invalid(format_args!("spec.{key}"), priority, detail);
         }
     }
 
     let service = &spec["service"];
-    let bundle = spec["caBundle"].text();
+    let ca_bundle = spec["caBundle"].text();
     let skip_tls_verify = spec["insecureSkipTLSVerify"].as_bool() == Some(true);
 
     if !service.is_null() {
@@ -168,22 +172,23 @@ pub fn validate_api_service(new: &Value, _: Option<&Value>, errs: &mut FieldErro
         }
 
         validate_service_port(format_args!("spec.service"), service, errs);
-        if skip_tls_verify && !bundle.is_empty() {
-            let text = "may not be true if caBundle is present";
-            errs.invalid("spec.insecureSkipTLSVerify", true, text);
+        if skip_tls_verify && !ca_bundle.is_empty() {
+            let detail = "may not be true if caBundle is present";
+            errs.invalid("spec.insecureSkipTLSVerify", true, detail);
         }
 
         return;
     }
 
-    if !bundle.is_empty() {
-        let size = format!("{} bytes", bundle.len() / 4 * 3);
+    if !ca_bundle.is_empty() {
+        // The bundle is base64, and the message gives its decoded size.
+        let size = format!("{} bytes", ca_bundle.len() / 4 * 3);
         errs.invalid("spec.caBundle", size, "local APIServices may not have a caBundle");
     }
 
     if skip_tls_verify {
-        let text = "local APIServices may not have insecureSkipTLSVerify";
-        errs.invalid("spec.insecureSkipTLSVerify", true, text);
+        let detail = "local APIServices may not have insecureSkipTLSVerify";
+        errs.invalid("spec.insecureSkipTLSVerify", true, detail);
     }
 }
 
@@ -244,8 +249,8 @@ fn validate_webhook_url(field_path: FieldPath<'_>, url: &str, errs: &mut FieldEr
 
 fn validate_service_port(field_path: FieldPath<'_>, service: &Value, errs: &mut FieldErrors) {
     if service["port"].as_int().is_some_and(|n| !(1..=65535).contains(&n)) {
-        let text = format!("port is not valid: {}", crate::validation::PORT_RANGE);
-        errs.invalid(format!("{field_path}.port"), service["port"].clone(), text);
+        let detail = format!("port is not valid: {}", crate::validation::PORT_RANGE);
+        errs.invalid(format!("{field_path}.port"), service["port"].clone(), detail);
     }
 }
 
@@ -301,17 +306,22 @@ pub(crate) fn validate_match_conditions(
     let mut seen = BTreeSet::new();
     for (i, c) in list.iter().enumerate() {
         let field = format_args!("{field_path}[{i}].name");
-        let n = c["name"].text();
-        let text = &c["expression"];
+        let condition_name = c["name"].text();
+        let expression = &c["expression"];
         let field_path = format_args!("{field_path}[{i}].expression");
-        super::policy::validate_expression(field_path, (text, ""), names, errs);
+        super::policy::validate_expression(field_path, (expression, ""), names, errs);
 
-        if n.is_empty() {
+        if condition_name.is_empty() {
             errs.required(field, "");
-        } else if !seen.insert(n) {
-            errs.duplicate(field, n);
+        } else if !seen.insert(condition_name) {
+            errs.duplicate(field, condition_name);
         } else {
-            add_invalid(field, n, names::validate_qualified_name(n), errs);
+            add_invalid(
+                field,
+                condition_name,
+                names::validate_qualified_name(condition_name),
+                errs,
+            );
         }
     }
 }
@@ -358,10 +368,10 @@ pub(crate) fn validate_wildcard_alone(
     noun: &str,
     errs: &mut FieldErrors,
 ) {
-    let all = list.items();
-    if all.len() > 1 && all.iter().any(|item| item.text() == "*") {
-        let text = format!("if '*' is present, must not specify other {noun}");
-        errs.invalid(field_path, list.clone(), text);
+    let items = list.items();
+    if items.len() > 1 && items.iter().any(|item| item.text() == "*") {
+        let detail = format!("if '*' is present, must not specify other {noun}");
+        errs.invalid(field_path, list.clone(), detail);
     }
 }
 
@@ -380,8 +390,8 @@ fn validate_rule_resources(field_path: FieldPath<'_>, v: &Value, errs: &mut Fiel
             errs.required(format!("{field_path}[{i}]"), "");
         }
 
-        let Some((resource, sub)) = text.split_once('/') else { continue };
-        for wildcard in [format!("{resource}/*"), format!("*/{sub}")] {
+        let Some((resource, subresource)) = text.split_once('/') else { continue };
+        for wildcard in [format!("{resource}/*"), format!("*/{subresource}")] {
             if wildcard != text && seen.contains(wildcard.as_str()) {
                 let detail = format!("if '{wildcard}' is present, must not specify {text}");
                 errs.invalid(format!("{field_path}[{i}]"), text, detail);
@@ -389,8 +399,8 @@ fn validate_rule_resources(field_path: FieldPath<'_>, v: &Value, errs: &mut Fiel
         }
     }
 
-    let has = |expected: &str| list.iter().any(|item| item.text() == expected);
-    if list.len() > 1 && has("*/*") {
+    let contains = |expected: &str| list.iter().any(|item| item.text() == expected);
+    if list.len() > 1 && contains("*/*") {
         errs.invalid(
             field_path,
             v.clone(),
@@ -399,7 +409,7 @@ fn validate_rule_resources(field_path: FieldPath<'_>, v: &Value, errs: &mut Fiel
     }
 
     let is_plain_resource = |item: &Value| item.text() != "*" && !item.text().contains('/');
-    if has("*") && list.iter().any(is_plain_resource) {
+    if contains("*") && list.iter().any(is_plain_resource) {
         let text = "if '*' is present, must not specify other resources without subresources";
         errs.invalid(field_path, v.clone(), text);
     }

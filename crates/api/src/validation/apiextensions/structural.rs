@@ -56,36 +56,36 @@ fn is_true(v: &Value, key: &str) -> bool {
     v[key].as_bool() == Some(true)
 }
 
-/// Validates the schema of a CRD version. `status` is set if the status subresource is enabled.
+/// Validates the schema of a CRD version. `has_status` is set if the status subresource is enabled.
 pub(crate) fn validate_crd_schema(
     field_path: FieldPath<'_>,
     root: &Value,
-    status: bool,
+    has_status: bool,
     errs: &mut FieldErrors,
 ) {
     if root.is_null() {
         return;
     }
-    if status {
+    if has_status {
         validate_root_with_status(field_path, root, errs);
     }
     if is_true(root, "nullable") {
         errs.forbidden(format!("{field_path}.nullable"), "nullable cannot be true at the root");
     }
 
-    let mut found = FieldErrors::new();
-    validate_structural(field_path, root, Level::Root, &mut found);
-    validate_completeness(Some(root), field_path, root, field_path, &mut found);
+    let mut structural_errs = FieldErrors::new();
+    validate_structural(field_path, root, Level::Root, &mut structural_errs);
+    validate_completeness(Some(root), field_path, root, field_path, &mut structural_errs);
 
-    if found.is_empty() {
-        validate_defaults(field_path, root, &mut found);
+    if structural_errs.is_empty() {
+        validate_defaults(field_path, root, &mut structural_errs);
     }
 
-    errs.extend(found);
+    errs.extend(structural_errs);
     validate_openapi(
         field_path,
         root,
-        &SchemaPosition { root: true, ..SchemaPosition::default() },
+        &SchemaPosition { is_root: true, ..SchemaPosition::default() },
         errs,
     );
 }
@@ -93,9 +93,9 @@ pub(crate) fn validate_crd_schema(
 fn validate_root_with_status(field_path: FieldPath<'_>, root: &Value, errs: &mut FieldErrors) {
     let kind = root["type"].text();
     if !kind.is_empty() && kind != "object" {
-        let text = "only \"object\" is allowed as the type at the root of the schema if the status subresource is \
+        let detail = "only \"object\" is allowed as the type at the root of the schema if the status subresource is \
                     enabled";
-        return errs.invalid(format!("{field_path}.type"), kind, text);
+        return errs.invalid(format!("{field_path}.type"), kind, detail);
     }
 
     let allowed = |key: &str| match key {
@@ -104,10 +104,10 @@ fn validate_root_with_status(field_path: FieldPath<'_>, root: &Value, errs: &mut
     };
 
     if root.members().any(|(key, v)| !allowed(key) && is_set(v)) {
-        let text = format!(
+        let detail = format!(
             "only [{ALLOWED_AT_ROOT}] fields are allowed at the root of the schema if the status subresource is enabled"
         );
-        errs.invalid(field_path, crate::go_format::to_go_field_names(root), text);
+        errs.invalid(field_path, crate::go_format::to_go_field_names(root), detail);
     }
 }
 
@@ -127,7 +127,7 @@ fn validate_structural(
     errs: &mut FieldErrors,
 ) {
     let kind = schema["type"].text();
-    let root = level == Level::Root;
+    let is_root = level == Level::Root;
     let additional = &schema["additionalProperties"];
 
     if kind == "array" && schema["items"].is_null() {
@@ -149,7 +149,7 @@ fn validate_structural(
         );
     }
 
-    if root && !additional.is_null() {
+    if is_root && !additional.is_null() {
         errs.forbidden(
             format!("{field_path}.additionalProperties"),
             "must not be used at the root",
@@ -160,20 +160,26 @@ fn validate_structural(
         .iter()
         .filter(|key| is_true(schema, key) && is_true(schema, INT_OR_STRING))
     {
-        let text = "must be false if x-kubernetes-int-or-string is true";
-        errs.invalid(format!("{field_path}.{key}"), true, text);
+        let detail = "must be false if x-kubernetes-int-or-string is true";
+        errs.invalid(format!("{field_path}.{key}"), true, detail);
     }
 
-    let first =
+    let skip_first_all_of =
         schema["allOf"].items().first().is_some_and(|part| is_int_or_string(&part["anyOf"]));
-    validate_value_validations(field_path, schema, is_int_or_string(&schema["anyOf"]), first, errs);
+    validate_value_validations(
+        field_path,
+        schema,
+        is_int_or_string(&schema["anyOf"]),
+        skip_first_all_of,
+        errs,
+    );
 
     let embedded = is_true(schema, EMBEDDED_RESOURCE);
-    let text = "must be object if x-kubernetes-embedded-resource is true";
+    let detail = "must be object if x-kubernetes-embedded-resource is true";
     match kind {
-        "" if embedded => errs.required(format!("{field_path}.type"), text),
+        "" if embedded => errs.required(format!("{field_path}.type"), detail),
         "object" => {}
-        _ if embedded => errs.invalid(format!("{field_path}.type"), kind, text),
+        _ if embedded => errs.invalid(format!("{field_path}.type"), kind, detail),
         "" if !is_true(schema, INT_OR_STRING) && !is_true(schema, PRESERVE_UNKNOWN_FIELDS) => {
             let position = match level {
                 Level::Root => "at the root",
@@ -185,22 +191,22 @@ fn validate_structural(
         _ => {}
     }
 
-    if root && !kind.is_empty() && kind != "object" {
+    if is_root && !kind.is_empty() && kind != "object" {
         errs.invalid(format!("{field_path}.type"), kind, "must be object at the root");
     }
-    if root || embedded {
-        validate_meta_fields(field_path, schema, root, errs);
+    if is_root || embedded {
+        validate_meta_fields(field_path, schema, is_root, errs);
     }
 
     if embedded && !additional.is_null() {
-        let text = "must not be used if x-kubernetes-embedded-resource is set";
-        errs.forbidden(format!("{field_path}.additionalProperties"), text);
+        let detail = "must not be used if x-kubernetes-embedded-resource is set";
+        errs.forbidden(format!("{field_path}.additionalProperties"), detail);
     }
 
     if embedded && !is_true(schema, PRESERVE_UNKNOWN_FIELDS) && schema["properties"].is_empty() {
-        let text = "must not be empty if x-kubernetes-embedded-resource is true without \
+        let detail = "must not be empty if x-kubernetes-embedded-resource is true without \
                     x-kubernetes-preserve-unknown-fields";
-        errs.required(format!("{field_path}.properties"), text);
+        errs.required(format!("{field_path}.properties"), detail);
     }
 }
 
@@ -208,14 +214,14 @@ fn validate_structural(
 fn validate_meta_fields(
     field_path: FieldPath<'_>,
     schema: &Value,
-    root: bool,
+    is_root: bool,
     errs: &mut FieldErrors,
 ) {
     for (key, kind) in [("kind", "string"), ("apiVersion", "string"), ("metadata", "object")] {
-        let found = &schema["properties"][key];
-        if !found.is_null() && found["type"].text() != kind {
+        let property = &schema["properties"][key];
+        if !property.is_null() && property["type"].text() != kind {
             let field_path = format_args!("{field_path}.properties[{key}].type");
-            errs.invalid(field_path, found["type"].text(), format!("must be {kind}"));
+            errs.invalid(field_path, property["type"].text(), format!("must be {kind}"));
         }
     }
 
@@ -224,19 +230,21 @@ fn validate_meta_fields(
         metadata["properties"].members().all(|(key, _)| matches!(key, "name" | "generateName"));
     let allowed = |key: &str| matches!(key, "type" | "default" | "properties");
 
-    if root && (!only_names || metadata.members().any(|(key, v)| !allowed(key) && is_set(v))) {
-        let text = "must not specify anything other than name and generateName, but metadata is implicitly specified";
-        errs.forbidden(format!("{field_path}.properties[metadata]"), text);
+    if is_root && (!only_names || metadata.members().any(|(key, v)| !allowed(key) && is_set(v))) {
+        let detail = "must not specify anything other than name and generateName, but metadata is implicitly specified";
+        errs.forbidden(format!("{field_path}.properties[metadata]"), detail);
     }
 }
 
 /// Returns whether an `anyOf` is the int-or-string form, the only one in which a combinator may
 /// specify types.
-fn is_int_or_string(any: &Value) -> bool {
-    *any == apimachinery::json!([{"type": "integer"}, {"type": "string"}])
+fn is_int_or_string(any_of: &Value) -> bool {
+    *any_of == apimachinery::json!([{"type": "integer"}, {"type": "string"}])
 }
 
-/// Validates a node's value validations: its combinators and `pattern`.
+/// Validates a node's value validations: its combinators and `pattern`. `skip_any` exempts the
+/// node's own `anyOf`, and `skip_first` that of its first `allOf` entry, for the int-or-string
+/// form.
 fn validate_value_validations(
     field_path: FieldPath<'_>,
     v: &Value,
@@ -257,9 +265,9 @@ fn validate_value_validations(
 
     let pattern = v["pattern"].text();
     if let Some(error) = regex_error(pattern) {
-        let text =
+        let detail =
             format!("must be a valid regular expression, but isn't: error parsing regexp: {error}");
-        errs.invalid(format!("{field_path}.pattern"), pattern, text);
+        errs.invalid(format!("{field_path}.pattern"), pattern, detail);
     }
 }
 
@@ -284,13 +292,16 @@ fn validate_nested(field_path: FieldPath<'_>, v: &Value, skip_any: bool, errs: &
     for (key, inner) in v["properties"].members() {
         validate_nested(format_args!("{field_path}.properties[{key}]"), inner, false, errs);
     }
-    for (key, what) in FORBIDDEN_IN_COMBINATORS.iter().filter(|(key, _)| is_set(&v[*key])) {
-        errs.forbidden(format!("{field_path}.{key}"), format!("must be {what} to be structural"));
+    for (key, expected) in FORBIDDEN_IN_COMBINATORS.iter().filter(|(key, _)| is_set(&v[*key])) {
+        errs.forbidden(
+            format!("{field_path}.{key}"),
+            format!("must be {expected} to be structural"),
+        );
     }
 
     if v["properties"].has("metadata") {
-        let text = "must not be specified in a nested context";
-        errs.forbidden(format!("{field_path}.properties[metadata]"), text);
+        let detail = "must not be specified in a nested context";
+        errs.forbidden(format!("{field_path}.properties[metadata]"), detail);
     }
 }
 
@@ -309,8 +320,8 @@ fn validate_completeness(
 
     let mut parts: Vec<(String, &Value)> = Vec::new();
     for list in ["allOf", "anyOf", "oneOf"] {
-        let each = v[list].items().iter().enumerate();
-        parts.extend(each.map(|(i, part)| (format!("{v_path}.{list}[{i}]"), part)));
+        let indexed = v[list].items().iter().enumerate();
+        parts.extend(indexed.map(|(i, part)| (format!("{v_path}.{list}[{i}]"), part)));
     }
 
     if v["not"].as_object().is_some() {
@@ -347,16 +358,16 @@ fn validate_defaults(field_path: FieldPath<'_>, schema: &Value, errs: &mut Field
             errs.invalid(field_path, value.clone(), "must not have unknown fields");
         }
 
-        let mut found = FieldErrors::new();
+        let mut default_errs = FieldErrors::new();
         crate::validation::custom_resource::validate_value(
             "",
             schema,
             (value, None),
-            &mut found,
+            &mut default_errs,
             0,
         );
 
-        for FieldError { field, reason } in found.iter() {
+        for FieldError { field, reason } in default_errs.iter() {
             let dot = if field.is_empty() { "" } else { "." };
             errs.push(format!("{field_path}{dot}{field}"), reason.clone());
         }
@@ -397,7 +408,7 @@ fn has_unknown_fields(schema: &Value, value: &Value) -> bool {
 /// The position of a schema node, for position-dependent rules.
 #[derive(Clone, Default)]
 struct SchemaPosition {
-    root: bool,
+    is_root: bool,
     /// Whether the node is inside `apiVersion`, `kind` or `metadata`.
     inside_meta: bool,
     /// If defaults are forbidden here, the reason.
@@ -479,7 +490,7 @@ fn validate_children(
     position: &SchemaPosition,
     errs: &mut FieldErrors,
 ) {
-    let base = SchemaPosition { root: false, ..position.clone() };
+    let base = SchemaPosition { is_root: false, ..position.clone() };
     if schema["additionalProperties"].as_object().is_some() {
         let mut inner = base.clone();
         if position.inside_meta {
@@ -497,11 +508,11 @@ fn validate_children(
 
     for (key, property) in schema["properties"].members() {
         let mut inner = base.clone();
-        if (position.root || is_true(schema, EMBEDDED_RESOURCE))
+        if (position.is_root || is_true(schema, EMBEDDED_RESOURCE))
             && matches!(key, "metadata" | "kind" | "apiVersion")
         {
             inner.inside_meta = true;
-            if position.root {
+            if position.is_root {
                 inner.no_default = Some(format!("in top-level {key}"));
             }
         }
@@ -527,11 +538,11 @@ fn validate_list_and_map_types(field_path: FieldPath<'_>, schema: &Value, errs: 
     let items = &schema["items"];
 
     for (key, expected) in [(MAP_TYPE, "object"), (LIST_TYPE, "array")] {
-        let text = format!("must be {expected} if {key} is specified");
+        let detail = format!("must be {expected} if {key} is specified");
         match kind {
             _ if !schema.has(key) || kind == expected => {}
-            "" => errs.required(format!("{field_path}.type"), text),
-            _ => errs.invalid(format!("{field_path}.type"), kind, text),
+            "" => errs.required(format!("{field_path}.type"), detail),
+            _ => errs.invalid(format!("{field_path}.type"), kind, detail),
         }
     }
 
@@ -543,20 +554,20 @@ fn validate_list_and_map_types(field_path: FieldPath<'_>, schema: &Value, errs: 
     );
 
     if kind == "array" && list == "set" {
-        let text = "must be atomic as item of a list with x-kubernetes-list-type=set";
+        let detail = "must be atomic as item of a list with x-kubernetes-list-type=set";
         match items["type"].text() {
             "array" if !matches!(items[LIST_TYPE].text(), "" | "atomic") => {
                 errs.invalid(
                     format!("{field_path}.items.{LIST_TYPE}"),
                     items[LIST_TYPE].clone(),
-                    text,
+                    detail,
                 );
             }
             "object" if items[MAP_TYPE].text() != "atomic" => {
                 errs.invalid(
                     format!("{field_path}.items.{MAP_TYPE}"),
                     items[LIST_TYPE].clone(),
-                    text,
+                    detail,
                 );
             }
             _ => {}
@@ -571,16 +582,18 @@ fn validate_list_and_map_types(field_path: FieldPath<'_>, schema: &Value, errs: 
     );
 
     if !schema[LIST_MAP_KEYS].is_empty() && list != "map" {
-        let text = "must be map if x-kubernetes-list-map-keys is non-empty";
+        let detail = "must be map if x-kubernetes-list-map-keys is non-empty";
         match schema.get(LIST_TYPE) {
-            None => errs.required(format!("{field_path}.{LIST_TYPE}"), text),
-            Some(found) => errs.invalid(format!("{field_path}.{LIST_TYPE}"), found.clone(), text),
+            None => errs.required(format!("{field_path}.{LIST_TYPE}"), detail),
+            Some(list_type) => {
+                errs.invalid(format!("{field_path}.{LIST_TYPE}"), list_type.clone(), detail)
+            }
         }
     }
 
     if matches!(list, "set" | "map") && is_true(items, "nullable") {
-        let text = format!("cannot be nullable when x-kubernetes-list-type is {list}");
-        errs.forbidden(format!("{field_path}.items.nullable"), text);
+        let detail = format!("cannot be nullable when x-kubernetes-list-type is {list}");
+        errs.forbidden(format!("{field_path}.items.nullable"), detail);
     }
 
     if list == "map" {
@@ -593,18 +606,18 @@ fn validate_list_map_keys(field_path: FieldPath<'_>, schema: &Value, errs: &mut 
     let keys = schema[LIST_MAP_KEYS].items();
     let items = &schema["items"];
     if keys.is_empty() {
-        let text = "must not be empty if x-kubernetes-list-type is map";
-        errs.required(format!("{field_path}.{LIST_MAP_KEYS}"), text);
+        let detail = "must not be empty if x-kubernetes-list-type is map";
+        errs.required(format!("{field_path}.{LIST_MAP_KEYS}"), detail);
     }
 
     if items.is_null() {
-        let text = "must have a schema if x-kubernetes-list-type is map";
-        return errs.required(format!("{field_path}.items"), text);
+        let detail = "must have a schema if x-kubernetes-list-type is map";
+        return errs.required(format!("{field_path}.items"), detail);
     }
 
     if items["type"].text() != "object" {
-        let text = "must be object if parent array's x-kubernetes-list-type is map";
-        return errs.invalid(format!("{field_path}.items.type"), items["type"].text(), text);
+        let detail = "must be object if parent array's x-kubernetes-list-type is map";
+        return errs.invalid(format!("{field_path}.items.type"), items["type"].text(), detail);
     }
 
     let required: BTreeSet<&str> = items["required"].items().iter().map(Value::text).collect();
@@ -620,37 +633,37 @@ fn validate_list_map_keys(field_path: FieldPath<'_>, schema: &Value, errs: &mut 
         let field = format_args!("{field_path}.items.properties[{key}]");
 
         if property.is_null() {
-            let text = "entries must all be names of item properties";
+            let detail = "entries must all be names of item properties";
             errs.invalid(
                 format!("{field_path}.{LIST_MAP_KEYS}"),
                 schema[LIST_MAP_KEYS].clone(),
-                text,
+                detail,
             );
         }
 
         if matches!(property["type"].text(), "array" | "object") {
-            let text = "must be a scalar type if parent array's x-kubernetes-list-type is map";
-            errs.invalid(format!("{field}.type"), "object", text);
+            let detail = "must be a scalar type if parent array's x-kubernetes-list-type is map";
+            errs.invalid(format!("{field}.type"), "object", detail);
         }
 
         if !seen.insert(key) {
-            let text = "must not contain duplicate entries";
+            let detail = "must not contain duplicate entries";
             errs.invalid(
                 format!("{field_path}.{LIST_MAP_KEYS}"),
                 schema[LIST_MAP_KEYS].clone(),
-                text,
+                detail,
             );
         }
 
         if !property.is_null() && !required.contains(key) && !property.has("default") {
-            let text = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required \
+            let detail = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required \
                         property";
-            errs.required(format!("{field}.default"), text);
+            errs.required(format!("{field}.default"), detail);
         }
 
         if is_true(property, "nullable") {
-            let text = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
-            errs.forbidden(format!("{field}.nullable"), text);
+            let detail = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
+            errs.forbidden(format!("{field}.nullable"), detail);
         }
     }
 }
@@ -662,32 +675,32 @@ fn validate_cel_rule(
     schema: &Value,
     errs: &mut FieldErrors,
 ) {
-    let has_line_breaks = |text: &str| text.contains(['\n', '\r']);
-    let text = rule["rule"].text().trim();
+    let has_line_breaks = |detail: &str| detail.contains(['\n', '\r']);
+    let detail = rule["rule"].text().trim();
     let message = rule["message"].text();
     let present = |key: &str| !rule[key].text().is_empty();
     let blank = |key: &str| present(key) && rule[key].text().trim().is_empty();
 
-    if text.is_empty() {
+    if detail.is_empty() {
         errs.required(format!("{field_path}.rule"), "rule is not specified");
     } else if blank("message") {
         errs.invalid(format!("{field_path}.message"), message, "must be non-empty if specified");
     } else if has_line_breaks(message.trim()) {
         errs.invalid(format!("{field_path}.message"), message, "must not contain line breaks");
-    } else if has_line_breaks(text) && !present("message") {
-        let text = "message must be specified if rule contains line breaks";
-        errs.required(format!("{field_path}.message"), text);
+    } else if has_line_breaks(detail) && !present("message") {
+        let detail = "message must be specified if rule contains line breaks";
+        errs.required(format!("{field_path}.message"), detail);
     }
 
     if let Some(error) =
-        Some(text).filter(|t| !t.is_empty()).and_then(|t| rule_compile_error(t, schema))
+        Some(detail).filter(|t| !t.is_empty()).and_then(|t| rule_compile_error(t, schema))
     {
-        errs.invalid(format!("{field_path}.rule"), text, error);
+        errs.invalid(format!("{field_path}.rule"), detail, error);
     }
 
     if blank("messageExpression") {
-        let text = "messageExpression must be non-empty if specified";
-        errs.required(format!("{field_path}.messageExpression"), text);
+        let detail = "messageExpression must be non-empty if specified";
+        errs.required(format!("{field_path}.messageExpression"), detail);
     }
 
     validate_optional_enum(format_args!("{field_path}.reason"), &rule["reason"], &REASONS, errs);
@@ -719,11 +732,11 @@ pub(crate) enum SchemaPathError {
 }
 
 /// Resolves a path such as `.spec.color` to its schema node. `['color']` is accepted only if
-/// `brackets` is set.
+/// `allow_brackets` is set.
 pub(crate) fn resolve_schema_path<'a>(
     root: &'a Value,
     path: &str,
-    brackets: bool,
+    allow_brackets: bool,
 ) -> Result<&'a Value, SchemaPathError> {
     let mut node = root;
     let mut rest = path;
@@ -732,7 +745,7 @@ pub(crate) fn resolve_schema_path<'a>(
             let end = after.find(['.', '[']).unwrap_or(after.len());
             rest = &after[end..];
             &after[..end]
-        } else if rest.starts_with('[') && !brackets {
+        } else if rest.starts_with('[') && !allow_brackets {
             return Err(SchemaPathError::ArrayNotation);
         } else if let Some((name, after)) = rest.strip_prefix("['").and_then(|r| r.split_once("']"))
         {
@@ -746,10 +759,10 @@ pub(crate) fn resolve_schema_path<'a>(
             return Err(SchemaPathError::UnexpectedEnd);
         }
 
-        let other =
-            node.get("additionalProperties").filter(|v| v.as_object().is_some() && brackets);
-        let found = node["properties"].get(name).or(other);
-        node = found.ok_or(SchemaPathError::UnknownField)?;
+        let additional =
+            node.get("additionalProperties").filter(|v| v.as_object().is_some() && allow_brackets);
+        let child = node["properties"].get(name).or(additional);
+        node = child.ok_or(SchemaPathError::UnknownField)?;
     }
 
     Ok(node)

@@ -84,8 +84,8 @@ pub(crate) fn validate_schedule(text: &str) -> Result<(), ScheduleError> {
         return Err(ScheduleError::FieldCount(fields.into_iter().map(str::to_owned).collect()));
     }
 
-    let mut all = fields.iter().zip(FIELDS);
-    all.try_for_each(|(field, bounds)| {
+    let mut fields_with_bounds = fields.iter().zip(FIELDS);
+    fields_with_bounds.try_for_each(|(field, bounds)| {
         field
             .split(',')
             .filter(|part| !part.is_empty())
@@ -104,11 +104,11 @@ fn validate_descriptor(text: &str) -> Result<(), ScheduleError> {
 
 fn validate_range(part: &str, bounds: FieldBounds) -> Result<(), ScheduleError> {
     let FieldBounds { min, max, names } = bounds;
-    let (ends, step) = part.split_once('/').map_or((part, None), |(e, s)| (e, Some(s)));
-    let (first, last) = ends.split_once('-').map_or((ends, None), |(f, l)| (f, Some(l)));
-    let number = |text: &str| {
-        let named = names.iter().position(|name| text.eq_ignore_ascii_case(name));
-        match named.and_then(|i| i64::try_from(i).ok()) {
+    let (range, step) = part.split_once('/').map_or((part, None), |(e, s)| (e, Some(s)));
+    let (first, last) = range.split_once('-').map_or((range, None), |(f, l)| (f, Some(l)));
+    let parse_value = |text: &str| {
+        let name_index = names.iter().position(|name| text.eq_ignore_ascii_case(name));
+        match name_index.and_then(|i| i64::try_from(i).ok()) {
             Some(i) => Ok(min + i),
             None => parse_non_negative(text),
         }
@@ -117,16 +117,16 @@ fn validate_range(part: &str, bounds: FieldBounds) -> Result<(), ScheduleError> 
     let (start, mut end) = match (first, last) {
         ("*" | "?", _) => (min, max),
         (_, Some(last)) if last.contains('-') => {
-            number(first)?;
+            parse_value(first)?;
             return Err(ScheduleError::TooManyHyphens(part.to_owned()));
         }
         (_, last) => {
-            let start = number(first)?;
-            (start, last.map_or(Ok(start), number)?)
+            let start = parse_value(first)?;
+            (start, last.map_or(Ok(start), parse_value)?)
         }
     };
 
-    let every = match step {
+    let step_size = match step {
         Some(step) if step.contains('/') => {
             return Err(ScheduleError::TooManySlashes(part.to_owned()));
         }
@@ -134,6 +134,7 @@ fn validate_range(part: &str, bounds: FieldBounds) -> Result<(), ScheduleError> 
         None => 1,
     };
 
+    // `N/step` means from `N` to the maximum.
     if step.is_some() && last.is_none() {
         end = max;
     }
@@ -144,7 +145,7 @@ fn validate_range(part: &str, bounds: FieldBounds) -> Result<(), ScheduleError> 
         Err(ScheduleError::AboveMaximum { end, max, range: part.to_owned() })
     } else if start > end {
         Err(ScheduleError::Reversed { start, end, range: part.to_owned() })
-    } else if every == 0 {
+    } else if step_size == 0 {
         Err(ScheduleError::ZeroStep(part.to_owned()))
     } else {
         Ok(())
@@ -168,27 +169,28 @@ fn is_known_zone(name: &str) -> bool {
 /// Validates an IANA time zone name.
 pub(crate) fn validate_time_zone(path: FieldPath<'_>, zone: &Value, errs: &mut FieldErrors) {
     let Some(text) = zone.as_str() else { return };
-    let part = |part: &str| {
-        let known = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | '+');
-        (1..=14).contains(&part.len())
-            && part.chars().all(known)
-            && !matches!(part, "." | "..")
-            && !part.starts_with('-')
+    let is_valid_component = |is_valid_component: &str| {
+        let is_allowed_char =
+            |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | '+');
+        (1..=14).contains(&is_valid_component.len())
+            && is_valid_component.chars().all(is_allowed_char)
+            && !matches!(is_valid_component, "." | "..")
+            && !is_valid_component.starts_with('-')
     };
 
-    let local = text.eq_ignore_ascii_case("local");
+    let is_local = text.eq_ignore_ascii_case("local");
     if text.is_empty() {
         errs.invalid(path, "", "timeZone must be nil or non-empty string");
         return;
     }
 
-    if local {
+    if is_local {
         let detail =
             "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones";
         errs.invalid(path, text, detail);
     }
 
-    if !text.split('/').all(part) || (text != "Local" && !is_known_zone(text)) {
+    if !text.split('/').all(is_valid_component) || (text != "Local" && !is_known_zone(text)) {
         errs.invalid(path, text, format!("unknown time zone {text}"));
     }
 }

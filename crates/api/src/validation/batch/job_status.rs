@@ -44,8 +44,8 @@ fn is_condition_true(job: &Value, kind: &str) -> bool {
     meta::condition(job, kind).is_some_and(|c| c["status"].text() == "True")
 }
 
-fn add_conditions_error(text: impl Into<String>, errs: &mut FieldErrors) {
-    errs.push("status.conditions", FieldReason::InvalidAs(String::new(), text.into()));
+fn add_conditions_error(detail: impl Into<String>, errs: &mut FieldErrors) {
+    errs.push("status.conditions", FieldReason::InvalidAs(String::new(), detail.into()));
 }
 
 /// Validates a Job status update.
@@ -56,29 +56,31 @@ pub fn validate_job_status(new: &Value, old: Option<&Value>, errs: &mut FieldErr
     }
 
     validate_uncounted_pods(&status["uncountedTerminatedPods"], errs);
-    for (one, other, text) in EXCLUSIVE_CONDITIONS {
-        if is_condition_true(new, one) && is_condition_true(new, other) {
-            add_conditions_error(text, errs);
+    for (condition, related_condition, detail) in EXCLUSIVE_CONDITIONS {
+        if is_condition_true(new, condition) && is_condition_true(new, related_condition) {
+            add_conditions_error(detail, errs);
         }
     }
 
-    for (one, other, text) in DEPENDENT_CONDITIONS {
-        if is_condition_true(new, one) && !is_condition_true(new, other) {
-            add_conditions_error(text, errs);
+    for (condition, related_condition, detail) in DEPENDENT_CONDITIONS {
+        if is_condition_true(new, condition) && !is_condition_true(new, related_condition) {
+            add_conditions_error(detail, errs);
         }
     }
 
-    let policy = new["spec"].has("successPolicy");
-    if policy && is_condition_true(new, "Complete") && !is_condition_true(new, "SuccessCriteriaMet")
+    let has_success_policy = new["spec"].has("successPolicy");
+    if has_success_policy
+        && is_condition_true(new, "Complete")
+        && !is_condition_true(new, "SuccessCriteriaMet")
     {
-        let text =
+        let detail =
             "cannot set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True";
-        add_conditions_error(text, errs);
+        add_conditions_error(detail, errs);
     }
 
     if status["ready"].as_int().unwrap_or(0) > status["active"].as_int().unwrap_or(0) {
-        let text = "cannot set more ready pods than active";
-        errs.invalid("status.ready", status["ready"].clone(), text);
+        let detail = "cannot set more ready pods than active";
+        errs.invalid("status.ready", status["ready"].clone(), detail);
     }
 
     validate_timestamps(new, errs);
@@ -115,14 +117,14 @@ fn validate_timestamps(new: &Value, errs: &mut FieldErrors) {
     match (end.is_null(), is_condition_true(new, "Complete")) {
         (true, true) => errs.required(field_path, "completionTime is required for Complete jobs"),
         (false, false) => {
-            let text = "cannot set completionTime when there is no Complete=True condition";
-            errs.invalid(field_path, end.clone(), text);
+            let detail = "cannot set completionTime when there is no Complete=True condition";
+            errs.invalid(field_path, end.clone(), detail);
         }
         _ => {}
     }
 
-    if let (Some(start), Some(ended)) = (parse(start.text()), parse(end.text()))
-        && ended < start
+    if let (Some(start), Some(completed_at)) = (parse(start.text()), parse(end.text()))
+        && completed_at < start
     {
         errs.invalid(field_path, end.clone(), "completionTime cannot be set before startTime");
     }
@@ -132,8 +134,8 @@ fn validate_timestamps(new: &Value, errs: &mut FieldErrors) {
 fn validate_finished_job(status: &Value, errs: &mut FieldErrors) {
     for key in ["active", "terminating"] {
         if status[key].as_int().is_some_and(|n| n > 0) {
-            let text = format!("{key}>0 is invalid for finished job");
-            errs.invalid(format!("status.{key}"), status[key].clone(), text);
+            let detail = format!("{key}>0 is invalid for finished job");
+            errs.invalid(format!("status.{key}"), status[key].clone(), detail);
         }
     }
 
@@ -143,59 +145,59 @@ fn validate_finished_job(status: &Value, errs: &mut FieldErrors) {
 
     let pods = &status["uncountedTerminatedPods"];
     if ["succeeded", "failed"].iter().any(|list| !pods[*list].is_empty()) {
-        let text = "uncountedTerminatedPods needs to be empty for finished job";
-        errs.invalid("status.uncountedTerminatedPods", to_go_field_names(pods), text);
+        let detail = "uncountedTerminatedPods needs to be empty for finished job";
+        errs.invalid("status.uncountedTerminatedPods", to_go_field_names(pods), detail);
     }
 }
 
 fn validate_indexes(new: &Value, errs: &mut FieldErrors) {
     let spec = &new["spec"];
     let status = &new["status"];
-    let done = &status["completedIndexes"];
+    let completed = &status["completedIndexes"];
     let failed = &status["failedIndexes"];
 
-    for (key, list) in [("completedIndexes", done), ("failedIndexes", failed)] {
+    for (key, list) in [("completedIndexes", completed), ("failedIndexes", failed)] {
         let applies = key == "completedIndexes" || spec.has("backoffLimitPerIndex");
         if let Some(completions) = spec["completions"].as_int().filter(|_| applies)
             && let Err(error) = count_indexes(list.text(), completions)
         {
-            let text = format!("error parsing {key}: {error}");
-            errs.invalid(format!("status.{key}"), list.clone(), text);
+            let detail = format!("error parsing {key}: {error}");
+            errs.invalid(format!("status.{key}"), list.clone(), detail);
         }
     }
 
     if let Some(completions) = spec["completions"].as_int()
-        && let Some(index) = first_overlap(done.text(), failed.text(), completions)
+        && let Some(index) = first_overlap(completed.text(), failed.text(), completions)
     {
-        let text = format!("failedIndexes and completedIndexes overlap at index: {index}");
-        errs.invalid("status.failedIndexes", failed.clone(), text);
+        let detail = format!("failedIndexes and completedIndexes overlap at index: {index}");
+        errs.invalid("status.failedIndexes", failed.clone(), detail);
     }
 
-    if !done.text().is_empty() && spec["completionMode"].text() != "Indexed" {
-        let text = "cannot set non-empty completedIndexes when non-indexed completion mode";
-        errs.invalid("status.completedIndexes", done.clone(), text);
+    if !completed.text().is_empty() && spec["completionMode"].text() != "Indexed" {
+        let detail = "cannot set non-empty completedIndexes when non-indexed completion mode";
+        errs.invalid("status.completedIndexes", completed.clone(), detail);
     }
 
     if !failed.is_null() && !spec.has("backoffLimitPerIndex") {
-        let text = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";
-        errs.invalid("status.failedIndexes", failed.clone(), text);
+        let detail = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";
+        errs.invalid("status.failedIndexes", failed.clone(), detail);
     }
 }
 
 /// Returns the first index that is in both lists. Unparsable intervals are skipped here and
 /// reported elsewhere.
-fn first_overlap(done: &str, failed: &str, completions: i64) -> Option<i64> {
-    let mut done = parse_intervals(done, completions).flatten().peekable();
+fn first_overlap(completed: &str, failed: &str, completions: i64) -> Option<i64> {
+    let mut completed = parse_intervals(completed, completions).flatten().peekable();
     let mut failed = parse_intervals(failed, completions).flatten().peekable();
     loop {
-        let (from, to) = *done.peek()?;
+        let (from, to) = *completed.peek()?;
         let (first, last) = *failed.peek()?;
         if from <= last && first <= to {
             return Some(from.max(first));
         }
 
         if from <= first {
-            done.next().map(drop)
+            completed.next().map(drop)
         } else {
             failed.next().map(drop)
         };
@@ -223,9 +225,9 @@ fn validate_status_transition(new: &Value, old: &Value, errs: &mut FieldErrors) 
         && !is_condition_true(old, "SuccessCriteriaMet")
         && is_condition_true(new, "SuccessCriteriaMet")
     {
-        let text =
+        let detail =
             "cannot set SuccessCriteriaMet=True for Job already has Complete=true conditions";
-        add_conditions_error(text, errs);
+        add_conditions_error(detail, errs);
     }
 
     let spec = &new["spec"];
@@ -237,8 +239,8 @@ fn validate_status_transition(new: &Value, old: &Value, errs: &mut FieldErrors) 
     for key in ["failed", "succeeded"].iter().filter(|key| **key == "failed" || !is_elastic) {
         let count = |status: &Value| status[*key].as_int().unwrap_or(0);
         if count(new_status) < count(old_status) {
-            let text = format!("cannot decrease the {key} counter");
-            errs.invalid(format!("status.{key}"), count(new_status), text);
+            let detail = format!("cannot decrease the {key} counter");
+            errs.invalid(format!("status.{key}"), count(new_status), detail);
         }
     }
 
@@ -253,8 +255,8 @@ fn validate_status_transition(new: &Value, old: &Value, errs: &mut FieldErrors) 
 
     let resumes = is_condition_true(old, "Suspended") && !is_condition_true(new, "Suspended");
     if changed("startTime") && spec["suspend"].as_bool() != Some(true) && !resumes {
-        let text = "field is immutable for unsuspended job once set";
-        errs.invalid("status.startTime", new_status["startTime"].clone(), text);
+        let detail = "field is immutable for unsuspended job once set";
+        errs.invalid("status.startTime", new_status["startTime"].clone(), detail);
     }
 }
 
@@ -280,16 +282,16 @@ mod tests {
     fn finished_job_status_is_consistent_and_final() {
         let start = "2020-01-01T00:00:00Z";
         let end = "2020-01-01T00:01:00Z";
-        let done = apimachinery::json!({"startTime": start, "completionTime": end, "succeeded": 1,
+        let completed = apimachinery::json!({"startTime": start, "completionTime": end, "succeeded": 1,
             "conditions": [{"type": "SuccessCriteriaMet", "status": "True"},
                 {"type": "Complete", "status": "True"}]});
         let running = apimachinery::json!({"startTime": start, "active": 1});
 
-        assert_eq!(error_fields(&running, &done), [""; 0]);
+        assert_eq!(error_fields(&running, &completed), [""; 0]);
         let expected = ["status.conditions", "status.conditions", "status.succeeded"];
-        assert_eq!(error_fields(&done, &running), expected);
+        assert_eq!(error_fields(&completed, &running), expected);
 
-        let mut early = done;
+        let mut early = completed;
         early.set("completionTime", "2019-01-01T00:00:00Z");
         early.set("active", 2_i64);
         assert_eq!(error_fields(&running, &early), ["status.completionTime", "status.active"]);

@@ -45,8 +45,8 @@ pub(crate) fn validate_tolerations(path: FieldPath<'_>, v: &Value, errs: &mut Fi
                 }
             }
             "Exists" if !toleration["value"].text().is_empty() => {
-                let text = "value must be empty when `operator` is 'Exists'";
-                errs.invalid(format!("{field_path}.operator"), toleration["value"].clone(), text);
+                let detail = "value must be empty when `operator` is 'Exists'";
+                errs.invalid(format!("{field_path}.operator"), toleration["value"].clone(), detail);
             }
             "Exists" => {}
             // These operators exist but are disabled by default in this version.
@@ -73,12 +73,12 @@ const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
 /// Validates a node affinity, from a pod or from the scheduler's `addedAffinity`.
-pub fn validate_node_affinity(path: FieldPath<'_>, a: &Value, errs: &mut FieldErrors) {
-    if a.has(REQUIRED) {
-        validate_node_selector(format_args!("{path}.{REQUIRED}"), &a[REQUIRED], errs);
+pub fn validate_node_affinity(path: FieldPath<'_>, affinity: &Value, errs: &mut FieldErrors) {
+    if affinity.has(REQUIRED) {
+        validate_node_selector(format_args!("{path}.{REQUIRED}"), &affinity[REQUIRED], errs);
     }
 
-    for (i, p) in a[PREFERRED].items().iter().enumerate() {
+    for (i, p) in affinity[PREFERRED].items().iter().enumerate() {
         let field_path = format_args!("{path}.{PREFERRED}[{i}]");
         validate_weight(field_path, p, errs);
         validate_node_selector_term(
@@ -90,14 +90,14 @@ pub fn validate_node_affinity(path: FieldPath<'_>, a: &Value, errs: &mut FieldEr
     }
 }
 
-pub(crate) fn validate_affinity(path: FieldPath<'_>, a: &Value, errs: &mut FieldErrors) {
-    validate_node_affinity(format_args!("{path}.nodeAffinity"), &a["nodeAffinity"], errs);
+pub(crate) fn validate_affinity(path: FieldPath<'_>, affinity: &Value, errs: &mut FieldErrors) {
+    validate_node_affinity(format_args!("{path}.nodeAffinity"), &affinity["nodeAffinity"], errs);
     for kind in ["podAffinity", "podAntiAffinity"] {
-        for (i, t) in a[kind][REQUIRED].items().iter().enumerate() {
+        for (i, t) in affinity[kind][REQUIRED].items().iter().enumerate() {
             validate_pod_affinity_term(format_args!("{path}.{kind}.{REQUIRED}[{i}]"), t, errs);
         }
 
-        for (i, t) in a[kind][PREFERRED].items().iter().enumerate() {
+        for (i, t) in affinity[kind][PREFERRED].items().iter().enumerate() {
             let field_path = format_args!("{path}.{kind}.{PREFERRED}[{i}]");
             validate_weight(field_path, t, errs);
             validate_pod_affinity_term(
@@ -113,8 +113,8 @@ pub(crate) fn validate_affinity(path: FieldPath<'_>, a: &Value, errs: &mut Field
 pub(crate) fn validate_node_selector(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     let terms = v["nodeSelectorTerms"].items();
     if terms.is_empty() {
-        let text = "must have at least one node selector term";
-        errs.required(format!("{field_path}.nodeSelectorTerms"), text);
+        let detail = "must have at least one node selector term";
+        errs.required(format!("{field_path}.nodeSelectorTerms"), detail);
     }
 
     for (i, t) in terms.iter().enumerate() {
@@ -214,36 +214,37 @@ fn validate_match_label_keys(field_path: FieldPath<'_>, term: &Value, errs: &mut
         term["mismatchLabelKeys"].items().iter().map(Value::text).collect();
     for (i, key) in term["matchLabelKeys"].items().iter().enumerate() {
         if mismatch_keys.contains(key.text()) {
-            let text = "exists in both matchLabelKeys and mismatchLabelKeys";
-            errs.invalid(format!("{field_path}.matchLabelKeys[{i}]"), key.clone(), text);
+            let detail = "exists in both matchLabelKeys and mismatchLabelKeys";
+            errs.invalid(format!("{field_path}.matchLabelKeys[{i}]"), key.clone(), detail);
         }
     }
 }
 
-/// Validates a node selector term. If `strict` is set, its values must be valid label values.
+/// Validates a node selector term. If `validate_values` is set, its values must be valid label
+/// values.
 fn validate_node_selector_term(
     field_path: FieldPath<'_>,
     term: &Value,
-    strict: bool,
+    validate_values: bool,
     errs: &mut FieldErrors,
 ) {
     for (j, expr) in term["matchExpressions"].items().iter().enumerate() {
         let field_path = format_args!("{field_path}.matchExpressions[{j}]");
-        let n = expr["values"].items().len();
+        let value_count = expr["values"].items().len();
         match expr["operator"].text() {
-            "In" | "NotIn" if n == 0 => {
+            "In" | "NotIn" if value_count == 0 => {
                 errs.required(
                     format!("{field_path}.values"),
                     "must be specified when `operator` is 'In' or 'NotIn'",
                 );
             }
-            "Exists" | "DoesNotExist" if n > 0 => {
-                let text = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
-                errs.forbidden(format!("{field_path}.values"), text);
+            "Exists" | "DoesNotExist" if value_count > 0 => {
+                let detail = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
+                errs.forbidden(format!("{field_path}.values"), detail);
             }
-            "Gt" | "Lt" if n != 1 => {
-                let text = "must be specified single value when `operator` is 'Lt' or 'Gt'";
-                errs.required(format!("{field_path}.values"), text);
+            "Gt" | "Lt" if value_count != 1 => {
+                let detail = "must be specified single value when `operator` is 'Lt' or 'Gt'";
+                errs.required(format!("{field_path}.values"), detail);
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
             op => {
@@ -258,7 +259,7 @@ fn validate_node_selector_term(
             errs,
         );
 
-        for (k, value) in expr["values"].items().iter().enumerate().filter(|_| strict) {
+        for (k, value) in expr["values"].items().iter().enumerate().filter(|_| validate_values) {
             let messages = names::validate_label_value(value.text());
             add_invalid(format_args!("{field_path}.values[{k}]"), value.text(), messages, errs);
         }
@@ -307,7 +308,7 @@ pub(crate) fn validate_topology_spread_constraints(
         )
     };
 
-    let last: BTreeMap<_, _> =
+    let last_index: BTreeMap<_, _> =
         list.iter().enumerate().map(|(i, constraint)| (pair(constraint), i)).collect();
     for (i, constraint) in list.iter().enumerate() {
         let field_path = format_args!("{path}[{i}]");
@@ -338,15 +339,15 @@ pub(crate) fn validate_topology_spread_constraints(
                 errs.invalid(field_path, n, "must be greater than zero");
             }
 
-            let when = constraint["whenUnsatisfiable"].text();
-            if when != "DoNotSchedule" {
-                let text = "can only use minDomains if whenUnsatisfiable=DoNotSchedule, not ";
-                errs.invalid(field_path, n, format!("{text}{when}"));
+            let when_unsatisfiable = constraint["whenUnsatisfiable"].text();
+            if when_unsatisfiable != "DoNotSchedule" {
+                let detail = "can only use minDomains if whenUnsatisfiable=DoNotSchedule, not ";
+                errs.invalid(field_path, n, format!("{detail}{when_unsatisfiable}"));
             }
         }
 
         // Upstream reports the first of two duplicates.
-        if last.get(&pair(constraint)).is_some_and(|last| *last > i) {
+        if last_index.get(&pair(constraint)).is_some_and(|last_index| *last_index > i) {
             let shown = format!(
                 "{{{}, {}}}",
                 constraint["topologyKey"].text(),

@@ -24,13 +24,14 @@ pub(crate) struct PodContext<'a> {
     pub is_pod: bool,
 }
 
-/// Validates a container list. `names` holds the names from the lists validated so far.
+/// Validates a container list, of init containers if `is_init` is set. `names` holds the names from
+/// the lists validated so far.
 pub(crate) fn validate_containers<'v>(
     path: FieldPath<'_>,
     list: &'v [Value],
     ctx: &PodContext<'_>,
     names: &mut BTreeSet<&'v str>,
-    init: bool,
+    is_init: bool,
     errs: &mut FieldErrors,
 ) {
     for (i, container) in list.iter().enumerate() {
@@ -38,29 +39,29 @@ pub(crate) fn validate_containers<'v>(
         validate_container(field_path, container, ctx, errs);
 
         let container_name = container["name"].text();
-        if (!init || !container_name.is_empty()) && !names.insert(container_name) {
+        if (!is_init || !container_name.is_empty()) && !names.insert(container_name) {
             errs.duplicate(format!("{field_path}.name"), container_name);
         }
 
-        let sidecar = init && container["restartPolicy"].text() == "Always";
+        let is_sidecar = is_init && container["restartPolicy"].text() == "Always";
         validate_restart_policy(field_path, container, errs);
 
         let long_running_fields = ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"];
-        if !init || sidecar {
+        if !is_init || is_sidecar {
             validate_probes_and_hooks(field_path, container, ctx, errs);
             continue;
         }
 
         for key in long_running_fields.iter().filter(|key| container.has(key)) {
-            let text = "may not be set for init containers without restartPolicy=Always";
-            errs.forbidden(format!("{field_path}.{key}"), text);
+            let detail = "may not be set for init containers without restartPolicy=Always";
+            errs.forbidden(format!("{field_path}.{key}"), detail);
         }
 
         for (j, p) in container["resizePolicy"].items().iter().enumerate() {
             if p["restartPolicy"].text() == "RestartContainer" {
                 let field = format_args!("{field_path}.resizePolicy[{j}].restartPolicy");
-                let text = "must not be set to 'RestartContainer' for non-sidecar initContainers";
-                errs.invalid(field, "RestartContainer", text);
+                let detail = "must not be set to 'RestartContainer' for non-sidecar initContainers";
+                errs.invalid(field, "RestartContainer", detail);
             }
         }
     }
@@ -79,17 +80,18 @@ const EPHEMERAL_FORBIDDEN_FIELDS: [&str; 9] = [
     "lifecycle",
 ];
 
-/// Validates ephemeral containers. `others` holds the names of the regular and init containers.
+/// Validates ephemeral containers. `other_names` holds the names of the regular and init
+/// containers.
 pub(crate) fn validate_ephemeral_containers(
     path: FieldPath<'_>,
     ctx: &PodContext<'_>,
-    others: &BTreeSet<&str>,
+    other_names: &BTreeSet<&str>,
     errs: &mut FieldErrors,
 ) {
-    let mut names = others.clone();
+    let mut names = other_names.clone();
     for (i, container) in ctx.spec["ephemeralContainers"].items().iter().enumerate() {
         let field_path = format!("{path}[{i}]");
-        let text = "cannot be set for an Ephemeral Container";
+        let detail = "cannot be set for an Ephemeral Container";
         validate_container(format_args!("{field_path}"), container, ctx, errs);
 
         if !names.insert(container["name"].text()) {
@@ -97,17 +99,17 @@ pub(crate) fn validate_ephemeral_containers(
         }
 
         let target = container["targetContainerName"].text();
-        if !target.is_empty() && !others.contains(target) {
+        if !target.is_empty() && !other_names.contains(target) {
             errs.not_found(format!("{field_path}.targetContainerName"), target);
         }
         for key in EPHEMERAL_FORBIDDEN_FIELDS.iter().filter(|key| !container[**key].is_empty()) {
-            errs.forbidden(format!("{field_path}.{key}"), text);
+            errs.forbidden(format!("{field_path}.{key}"), detail);
         }
 
         for (j, mount) in container["volumeMounts"].items().iter().enumerate() {
             for key in ["subPath", "subPathExpr"] {
                 if !mount[key].text().is_empty() {
-                    errs.forbidden(format!("{field_path}.volumeMounts[{j}].{key}"), text);
+                    errs.forbidden(format!("{field_path}.volumeMounts[{j}].{key}"), detail);
                 }
             }
         }
@@ -165,10 +167,15 @@ fn validate_probes_and_hooks(
     errs: &mut FieldErrors,
 ) {
     let grace_seconds = ctx.spec["terminationGracePeriodSeconds"].as_int();
-    for (key, liveness) in
+    for (key, is_liveness_or_startup) in
         [("livenessProbe", true), ("readinessProbe", false), ("startupProbe", true)]
     {
-        validate_probe(format_args!("{field_path}.{key}"), &container[key], liveness, errs);
+        validate_probe(
+            format_args!("{field_path}.{key}"),
+            &container[key],
+            is_liveness_or_startup,
+            errs,
+        );
     }
 
     for hook in ["postStart", "preStop"].iter().filter(|hook| container["lifecycle"].has(hook)) {
@@ -202,8 +209,8 @@ fn validate_container(
     if image.is_empty() {
         errs.required(format!("{field_path}.image"), "");
     } else if image.trim() != image && ctx.is_pod {
-        let text = "must not have leading or trailing whitespace";
-        errs.invalid(format!("{field_path}.image"), image, text);
+        let detail = "must not have leading or trailing whitespace";
+        errs.invalid(format!("{field_path}.image"), image, detail);
     }
 
     let policies = ["Always", "IfNotPresent", "Never"];
@@ -214,11 +221,11 @@ fn validate_container(
         errs,
     );
 
-    let messages = ["File", "FallbackToLogsOnError"];
+    let message_policies = ["File", "FallbackToLogsOnError"];
     validate_required_enum(
         format_args!("{field_path}.terminationMessagePolicy"),
         &container["terminationMessagePolicy"],
-        &messages,
+        &message_policies,
         errs,
     );
 
@@ -228,11 +235,11 @@ fn validate_container(
     validate_env_from(format_args!("{field_path}.envFrom"), &container["envFrom"], errs);
     validate_volume_mounts(field_path, container, ctx.volumes, errs);
 
-    let never = ctx.spec["restartPolicy"].text() == "Never";
+    let restart_never = ctx.spec["restartPolicy"].text() == "Never";
     validate_resize_policies(
         format_args!("{field_path}.resizePolicy"),
         &container["resizePolicy"],
-        never,
+        restart_never,
         errs,
     );
 
@@ -325,12 +332,12 @@ fn validate_resource_claims(
         if !declared.contains(claim_name) {
             let names: Vec<&str> = declared.iter().copied().collect();
             let list = match names.join(", ") {
-                none if none.is_empty() => " which is empty".to_owned(),
+                joined if joined.is_empty() => " which is empty".to_owned(),
                 list => format!(": {list}"),
             };
 
-            let text = format!("must be one of the names in pod.spec.resourceClaims{list}");
-            errs.push(field_path, FieldReason::NotFound(Value::from(claim_name), text));
+            let detail = format!("must be one of the names in pod.spec.resourceClaims{list}");
+            errs.push(field_path, FieldReason::NotFound(Value::from(claim_name), detail));
         }
     }
 }
@@ -393,10 +400,12 @@ pub(crate) fn validate_host_port_conflicts(
     }
 }
 
+/// Validates a probe. Liveness and startup probes require a `successThreshold` of 1, and only they
+/// may set a grace period.
 fn validate_probe(
     field_path: FieldPath<'_>,
     probe: &Value,
-    single_success: bool,
+    is_liveness_or_startup: bool,
     errs: &mut FieldErrors,
 ) {
     if probe.is_null() {
@@ -423,13 +432,13 @@ fn validate_probe(
         );
     }
 
-    if !single_success && probe.has("terminationGracePeriodSeconds") {
+    if !is_liveness_or_startup && probe.has("terminationGracePeriodSeconds") {
         let shown = probe["terminationGracePeriodSeconds"].clone();
-        let text = "must not be set for readinessProbes";
-        errs.invalid(format!("{field_path}.terminationGracePeriodSeconds"), shown, text);
+        let detail = "must not be set for readinessProbes";
+        errs.invalid(format!("{field_path}.terminationGracePeriodSeconds"), shown, detail);
     }
 
-    if single_success && probe["successThreshold"].as_int().unwrap_or(1) != 1 {
+    if is_liveness_or_startup && probe["successThreshold"].as_int().unwrap_or(1) != 1 {
         errs.invalid(
             format!("{field_path}.successThreshold"),
             probe["successThreshold"].clone(),
@@ -556,9 +565,9 @@ mod tests {
     fn only_sidecar_init_containers_may_have_probes() {
         let probed = apimachinery::json!({"livenessProbe": {"exec": {"command": ["a"]}}});
         assert_eq!(error_fields(probed.clone(), "Always"), ["c[0].livenessProbe"]);
-        let mut sidecar = probed;
-        sidecar.set("restartPolicy", "Always");
-        assert!(error_fields(sidecar, "Always").is_empty());
+        let mut is_sidecar = probed;
+        is_sidecar.set("restartPolicy", "Always");
+        assert!(error_fields(is_sidecar, "Always").is_empty());
     }
 
     #[test]

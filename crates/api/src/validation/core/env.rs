@@ -68,23 +68,23 @@ pub(crate) fn validate_env(path: FieldPath<'_>, v: &Value, errs: &mut FieldError
 }
 
 fn validate_value_from(field_path: FieldPath<'_>, env_var: &Value, errs: &mut FieldErrors) {
-    let from = &env_var["valueFrom"];
-    if from.has("fieldRef") {
+    let value_from = &env_var["valueFrom"];
+    if value_from.has("fieldRef") {
         validate_field_ref(
             format_args!("{field_path}.fieldRef"),
-            &from["fieldRef"],
+            &value_from["fieldRef"],
             &ENV_FIELD_PATHS,
             errs,
         );
     }
 
-    if from.has("resourceFieldRef") {
+    if value_from.has("resourceFieldRef") {
         let field = format_args!("{field_path}.resourceFieldRef");
-        validate_resource_field_ref(field, &from["resourceFieldRef"], false, errs);
+        validate_resource_field_ref(field, &value_from["resourceFieldRef"], false, errs);
     }
 
     for key in ["configMapKeyRef", "secretKeyRef"] {
-        let Some(reference) = from.get(key) else { continue };
+        let Some(reference) = value_from.get(key) else { continue };
         let n = reference["name"].text();
         add_invalid(
             format_args!("{field_path}.{key}.name"),
@@ -104,9 +104,9 @@ fn validate_value_from(field_path: FieldPath<'_>, env_var: &Value, errs: &mut Fi
         }
     }
 
-    if from.has("fileKeyRef") {
+    if value_from.has("fileKeyRef") {
         let field_path = format!("{field_path}.fileKeyRef");
-        let file = &from["fileKeyRef"];
+        let file = &value_from["fileKeyRef"];
         for key in ["key", "volumeName", "path"] {
             let field_path = format_args!("{field_path}.{key}");
             let text = file[key].text();
@@ -121,7 +121,7 @@ fn validate_value_from(field_path: FieldPath<'_>, env_var: &Value, errs: &mut Fi
         }
     }
 
-    match from.members().filter(|(_, v)| !v.is_null()).count() {
+    match value_from.members().filter(|(_, v)| !v.is_null()).count() {
         0 => errs.invalid(
             field_path,
             "",
@@ -155,12 +155,12 @@ pub(crate) fn validate_field_ref(
 
     let version = reference["apiVersion"].text();
     if version != "v1" {
-        let text = format!("error converting fieldPath: unsupported pod version: {version}");
-        errs.invalid(format!("{field_path}.fieldPath"), field, text);
+        let detail = format!("error converting fieldPath: unsupported pod version: {version}");
+        errs.invalid(format!("{field_path}.fieldPath"), field, detail);
         return;
     }
 
-    let unknown =
+    let unsupported_message =
         |field: &str| format!("error converting fieldPath: field label not supported: {field}");
     let subscript =
         field.split_once("['").and_then(|(p, rest)| Some((p, rest.strip_suffix("']")?)));
@@ -179,7 +179,7 @@ pub(crate) fn validate_field_ref(
             format!("error converting fieldPath: field label does not support subscript: {field}"),
         ),
         None if !DOWNWARD_API_FIELD_PATHS.contains(&field) => {
-            errs.invalid(format!("{field_path}.fieldPath"), field, unknown(field));
+            errs.invalid(format!("{field_path}.fieldPath"), field, unsupported_message(field));
         }
         None if !supported.contains(&field) => {
             errs.not_supported(format!("{field_path}.fieldPath"), field, supported);
@@ -213,12 +213,12 @@ pub(crate) fn validate_resource_field_ref(
         return;
     }
 
-    let shown = divisor.to_string();
+    let divisor_text = divisor.to_string();
     let kind = match resource.split_once('.').map(|(_, kind)| kind) {
-        Some("cpu") if matches!(shown.as_str(), "1m" | "1") => return,
+        Some("cpu") if matches!(divisor_text.as_str(), "1m" | "1") => return,
         Some("cpu") => {
-            let text = "only divisor's values 1m and 1 are supported with the cpu resource";
-            errs.invalid(format!("{field_path}.divisor"), resource, text);
+            let detail = "only divisor's values 1m and 1 are supported with the cpu resource";
+            errs.invalid(format!("{field_path}.divisor"), resource, detail);
             return;
         }
         Some("memory") => "memory",
@@ -227,12 +227,12 @@ pub(crate) fn validate_resource_field_ref(
         _ => return,
     };
 
-    if !SIZE_DIVISORS.contains(&shown.as_str()) {
-        let text = format!(
+    if !SIZE_DIVISORS.contains(&divisor_text.as_str()) {
+        let detail = format!(
             "only divisor's values {} are supported with the {kind} resource",
             SIZE_DIVISORS.join(", ")
         );
-        errs.invalid(format!("{field_path}.divisor"), resource, text);
+        errs.invalid(format!("{field_path}.divisor"), resource, detail);
     }
 }
 
@@ -249,10 +249,10 @@ pub(crate) fn validate_env_from(path: FieldPath<'_>, v: &Value, errs: &mut Field
             );
         }
 
-        let mut sources = 0;
+        let mut source_count = 0;
         for key in ["configMapRef", "secretRef"] {
             let Some(reference) = source.get(key) else { continue };
-            sources += 1;
+            source_count += 1;
 
             match reference["name"].text() {
                 "" => errs.required(format!("{field_path}.{key}.name"), ""),
@@ -266,7 +266,7 @@ pub(crate) fn validate_env_from(path: FieldPath<'_>, v: &Value, errs: &mut Field
         }
 
         // Upstream reports these on the list, without the item's index.
-        match sources {
+        match source_count {
             0 => errs.invalid(path, "", "must specify one of: `configMapRef` or `secretRef`"),
             1 => {}
             _ => errs.invalid(path, "", "may not have more than one field specified at a time"),
@@ -300,8 +300,8 @@ pub(crate) fn validate_resize_policies(
         }
 
         if restart_never && p["restartPolicy"].text() != "NotRequired" {
-            let text = "must be 'NotRequired' when pod `restartPolicy` is 'Never'";
-            errs.invalid(path, p["restartPolicy"].text(), text);
+            let detail = "must be 'NotRequired' when pod `restartPolicy` is 'Never'";
+            errs.invalid(path, p["restartPolicy"].text(), detail);
         }
     }
 }

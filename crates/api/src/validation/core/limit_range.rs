@@ -14,10 +14,10 @@ pub fn validate_limit_range(new: &Value, _: Option<&Value>, errs: &mut FieldErro
     for (i, item) in new["spec"]["limits"].items().iter().enumerate() {
         let field_path = format_args!("spec.limits[{i}]");
         let kind = item["type"].text();
-        let known = ["Pod", "Container", "PersistentVolumeClaim"];
+        let standard_types = ["Pod", "Container", "PersistentVolumeClaim"];
         let messages = names::validate_qualified_name(kind);
 
-        if messages.is_empty() && !known.contains(&kind) && !kind.contains('/') {
+        if messages.is_empty() && !standard_types.contains(&kind) && !kind.contains('/') {
             let text = "must be a standard limit type or fully qualified";
             errs.invalid(format!("{field_path}.type"), kind, text);
         }
@@ -103,6 +103,7 @@ fn validate_limit_range_item(field_path: FieldPath<'_>, item: &Value, errs: &mut
             }
         };
 
+        // Each bound is its field name and its wording in the message.
         let min = ("min", "min");
         let max = ("max", "max");
         let default_request = ("defaultRequest", "default request");
@@ -181,7 +182,7 @@ fn scope_allows_resource(scope: &str, resource: &str) -> bool {
 }
 
 fn validate_scopes(spec: &Value, errs: &mut FieldErrors) {
-    let list = &spec["scopes"];
+    let scopes = &spec["scopes"];
     let unsupported_count = |scope: &str| {
         let standard = spec["hard"]
             .members()
@@ -189,29 +190,29 @@ fn validate_scopes(spec: &Value, errs: &mut FieldErrors) {
         standard.filter(|(key, _)| !scope_allows_resource(scope, key)).count()
     };
 
-    for scope in list.items() {
+    for scope in scopes.items() {
         if errs.is_full() {
             return;
         }
         if !SCOPES.contains(&scope.text()) {
-            errs.invalid("spec.scopes", list.clone(), "unsupported scope");
+            errs.invalid("spec.scopes", scopes.clone(), "unsupported scope");
         }
         for _ in 0..unsupported_count(scope.text()) {
-            errs.invalid("spec.scopes", list.clone(), "unsupported scope applied to resource");
+            errs.invalid("spec.scopes", scopes.clone(), "unsupported scope applied to resource");
         }
     }
 
     let field_path = "spec.scopeSelector.matchExpressions";
     let expressions = &spec["scopeSelector"]["matchExpressions"];
     let scope_names: [Vec<&str>; 2] = [
-        list.items().iter().map(Value::text).collect(),
+        scopes.items().iter().map(Value::text).collect(),
         expressions.items().iter().map(|item| item["scopeName"].text()).collect(),
     ];
 
     for (names, field) in scope_names.iter().zip(["spec.scopes", field_path]) {
         for pair in [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]] {
             if pair.iter().all(|scope| names.contains(scope)) {
-                errs.invalid(field, list.clone(), "conflicting scopes");
+                errs.invalid(field, scopes.clone(), "conflicting scopes");
             }
         }
     }
@@ -267,14 +268,14 @@ pub fn validate_resource_quota(new: &Value, old: Option<&Value>, errs: &mut Fiel
     validate_scopes(&new["spec"], errs);
 
     if let Some(old) = old {
-        let key = |v: &Value| {
+        let sorted_scopes = |v: &Value| {
             let mut sorted: Vec<String> =
                 v["spec"]["scopes"].items().iter().map(|s| s.text().to_owned()).collect();
             sorted.sort();
             sorted
         };
 
-        if key(new) != key(old) {
+        if sorted_scopes(new) != sorted_scopes(old) {
             errs.invalid("spec.scopes", new["spec"]["scopes"].clone(), FIELD_IMMUTABLE);
         }
     }

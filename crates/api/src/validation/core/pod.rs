@@ -1,4 +1,4 @@
-//! Validation of pods and pod specs, and QoS class computation.
+//! Validation of pods and pod specs.
 //!
 //! Upstream: `ValidatePodSpec` in `pkg/apis/core/validation`.
 
@@ -80,11 +80,11 @@ pub(crate) const MIRROR_POD_ANNOTATION: &str = "kubernetes.io/config.mirror";
 /// Validates the annotations of a pod or template that the server interprets.
 pub(crate) fn validate_pod_annotations(
     field_path: FieldPath<'_>,
-    holder: &Value,
+    pod_or_template: &Value,
     spec: &Value,
     errs: &mut FieldErrors,
 ) {
-    if let Some(cost) = meta::annotation(holder, DELETION_COST_ANNOTATION)
+    if let Some(cost) = meta::annotation(pod_or_template, DELETION_COST_ANNOTATION)
         && (cost.parse::<i32>().is_err()
             || cost.starts_with('+')
             || (cost.len() > 1 && cost.starts_with('0')))
@@ -96,7 +96,7 @@ pub(crate) fn validate_pod_annotations(
         );
     }
 
-    if let Some(mirror) = meta::annotation(holder, MIRROR_POD_ANNOTATION)
+    if let Some(mirror) = meta::annotation(pod_or_template, MIRROR_POD_ANNOTATION)
         && !mirror.is_empty()
         && spec["nodeName"].text().is_empty()
     {
@@ -104,32 +104,33 @@ pub(crate) fn validate_pod_annotations(
         errs.invalid(format!("{field_path}[{MIRROR_POD_ANNOTATION}]"), mirror, text);
     }
 
-    validate_profile_annotations(field_path, holder, spec, errs);
+    validate_profile_annotations(field_path, pod_or_template, spec, errs);
 }
 
 /// Validates the legacy AppArmor and seccomp annotations.
 fn validate_profile_annotations(
     field_path: FieldPath<'_>,
-    holder: &Value,
+    pod_or_template: &Value,
     spec: &Value,
     errs: &mut FieldErrors,
 ) {
     // Only pods with legacy annotations need the container names.
     let names = LazyCell::new(|| {
         let lists = ["containers", "initContainers", "ephemeralContainers"];
-        let all = lists.iter().flat_map(|list| spec[*list].items());
-        all.map(|container| container["name"].text()).collect::<BTreeSet<_>>()
+        let containers = lists.iter().flat_map(|list| spec[*list].items());
+        containers.map(|container| container["name"].text()).collect::<BTreeSet<_>>()
     });
 
-    for (key, profile) in holder["metadata"]["annotations"].members() {
+    for (key, profile) in pod_or_template["metadata"]["annotations"].members() {
         let profile = profile.text();
-        let local = profile.strip_prefix("localhost/");
+        let localhost_path = profile.strip_prefix("localhost/");
         if let Some(container) = key.strip_prefix(APP_ARMOR_ANNOTATION_PREFIX) {
             if !names.contains(container) {
                 errs.invalid(format!("{field_path}[{key}]"), container, "container not found");
             }
 
-            if local.is_none() && !matches!(profile, "" | "runtime/default" | "unconfined") {
+            if localhost_path.is_none() && !matches!(profile, "" | "runtime/default" | "unconfined")
+            {
                 let text = format!("invalid AppArmor profile name: {profile:?}");
                 errs.invalid(format!("{field_path}[{key}]"), profile, text);
             }
@@ -137,7 +138,7 @@ fn validate_profile_annotations(
             || key.starts_with(SECCOMP_CONTAINER_ANNOTATION_PREFIX)
         {
             let field_path = format_args!("{field_path}.{key}");
-            if let Some(path) = local {
+            if let Some(path) = localhost_path {
                 super::volumes::validate_descending_path(field_path, path, errs);
             } else if !matches!(profile, "runtime/default" | "docker/default" | "unconfined") {
                 errs.invalid(field_path, profile, "must be a valid seccomp profile");
@@ -156,10 +157,10 @@ pub(crate) fn validate_pod_annotation_update(new: &Value, old: &Value, errs: &mu
     };
 
     let mut forbid = |key: &str, verb: &str| {
-        if let Some(what) = protected_kind(key) {
+        if let Some(description) = protected_kind(key) {
             errs.forbidden(
                 format!("metadata.annotations[{key}]"),
-                format!("may not {verb} {what}"),
+                format!("may not {verb} {description}"),
             );
         }
     };
@@ -213,12 +214,19 @@ fn validate_pod_spec(
     };
 
     let mut names = BTreeSet::new();
-    let list = pod_spec["containers"].items();
-    if list.is_empty() {
+    let containers = pod_spec["containers"].items();
+    if containers.is_empty() {
         errs.required(format!("{path}.containers"), "");
     }
 
-    validate_containers(format_args!("{path}.containers"), list, &ctx, &mut names, false, errs);
+    validate_containers(
+        format_args!("{path}.containers"),
+        containers,
+        &ctx,
+        &mut names,
+        false,
+        errs,
+    );
     validate_containers(
         format_args!("{path}.initContainers"),
         pod_spec["initContainers"].items(),
@@ -230,7 +238,7 @@ fn validate_pod_spec(
 
     validate_ephemeral_containers(format_args!("{path}.ephemeralContainers"), &ctx, &names, errs);
     validate_os_fields(path, pod_spec, errs);
-    validate_host_port_conflicts(format_args!("{path}.containers"), list, errs);
+    validate_host_port_conflicts(format_args!("{path}.containers"), containers, errs);
 
     for c in pod_spec["initContainers"].items() {
         validate_host_port_conflicts(
@@ -248,8 +256,13 @@ fn validate_pod_spec(
         errs,
     );
 
-    let dns = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
-    validate_required_enum(format_args!("{path}.dnsPolicy"), &pod_spec["dnsPolicy"], &dns, errs);
+    let dns_policies = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
+    validate_required_enum(
+        format_args!("{path}.dnsPolicy"),
+        &pod_spec["dnsPolicy"],
+        &dns_policies,
+        errs,
+    );
     validate_dns_config(path, pod_spec, errs);
     validate_labels(format_args!("{path}.nodeSelector"), &pod_spec["nodeSelector"], errs);
     validate_tolerations(format_args!("{path}.tolerations"), &pod_spec["tolerations"], errs);
@@ -261,7 +274,7 @@ fn validate_pod_spec(
         errs,
     );
 
-    validate_name_fields(path, pod_spec, errs);
+    validate_names_gates_and_host_aliases(path, pod_spec, errs);
     validate_active_deadline(path, pod_spec, errs);
     validate_pod_security_context(format_args!("{path}.securityContext"), pod_spec, errs);
     validate_host_users(path, pod_spec, errs);
@@ -289,7 +302,13 @@ fn validate_pod_spec(
     }
 }
 
-fn validate_name_fields(path: FieldPath<'_>, pod_spec: &Value, errs: &mut FieldErrors) {
+/// Validates the fields that hold a name: references to other objects, the hostname and subdomain,
+/// scheduling and readiness gates, and host aliases.
+fn validate_names_gates_and_host_aliases(
+    path: FieldPath<'_>,
+    pod_spec: &Value,
+    errs: &mut FieldErrors,
+) {
     for key in ["serviceAccountName", "nodeName", "priorityClassName", "runtimeClassName"] {
         let text = pod_spec[key].text();
         if !text.is_empty() || (key == "runtimeClassName" && pod_spec.has(key)) {
@@ -311,9 +330,9 @@ fn validate_name_fields(path: FieldPath<'_>, pod_spec: &Value, errs: &mut FieldE
 
     validate_hostname_override(format_args!("{path}.hostnameOverride"), pod_spec, errs);
     let mut gates = BTreeSet::new();
-    for (i, g) in pod_spec["schedulingGates"].items().iter().enumerate() {
+    for (i, gate) in pod_spec["schedulingGates"].items().iter().enumerate() {
         let field_path = format_args!("{path}.schedulingGates[{i}]");
-        let n = g["name"].text();
+        let n = gate["name"].text();
         add_invalid(field_path, n, names::validate_qualified_name(n), errs);
 
         if !gates.insert(n) {
@@ -321,8 +340,8 @@ fn validate_name_fields(path: FieldPath<'_>, pod_spec: &Value, errs: &mut FieldE
         }
     }
 
-    for (i, g) in pod_spec["readinessGates"].items().iter().enumerate() {
-        let n = g["conditionType"].text();
+    for (i, gate) in pod_spec["readinessGates"].items().iter().enumerate() {
+        let n = gate["conditionType"].text();
         add_invalid(
             format_args!("{path}.readinessGates[{i}].conditionType"),
             n,
@@ -370,10 +389,10 @@ fn validate_active_deadline(path: FieldPath<'_>, pod_spec: &Value, errs: &mut Fi
     }
 }
 
-fn validate_dns_config(path: FieldPath<'_>, s: &Value, errs: &mut FieldErrors) {
-    let config = &s["dnsConfig"];
+fn validate_dns_config(path: FieldPath<'_>, pod_spec: &Value, errs: &mut FieldErrors) {
+    let config = &pod_spec["dnsConfig"];
     let servers = config["nameservers"].items();
-    if s["dnsPolicy"].text() == "None" && servers.is_empty() {
+    if pod_spec["dnsPolicy"].text() == "None" && servers.is_empty() {
         let (field_path, text) = match config.is_null() {
             true => ("dnsConfig", "must provide `dnsConfig` when `dnsPolicy` is None"),
             false => (
@@ -398,17 +417,20 @@ fn validate_dns_config(path: FieldPath<'_>, s: &Value, errs: &mut FieldErrors) {
     }
 
     let searches = config["searches"].items();
-    let mut limit = |ok: bool, text: &str| {
-        if !ok {
+    let mut require = |holds: bool, text: &str| {
+        if !holds {
             errs.invalid(format!("{path}.dnsConfig.searches"), config["searches"].clone(), text);
         }
     };
 
-    let chars = searches.iter().map(|s| s.text().len() + 1).sum::<usize>();
-    limit(searches.len() <= 32, "must not have more than 32 search paths");
+    let search_list_chars =
+        searches.iter().map(|pod_spec| pod_spec.text().len() + 1).sum::<usize>();
+    require(searches.len() <= 32, "must not have more than 32 search paths");
 
     let text = "must not have more than 2048 characters (including spaces) in the search list";
-    limit(chars <= 2049, text);
+    // `search_list_chars` counts a space after every entry, including the last, so it may be one
+    // above the limit of 2048.
+    require(search_list_chars <= 2049, text);
 
     for (i, search) in searches.iter().enumerate() {
         // A trailing dot is allowed, and a single dot means no search domain.
@@ -454,11 +476,11 @@ fn validate_pod_resource_claims(path: FieldPath<'_>, pod_spec: &Value, errs: &mu
         }
 
         for key in ["resourceClaimName", "resourceClaimTemplateName"] {
-            if let Some(other) = c.get(key).map(Value::text) {
+            if let Some(source_name) = c.get(key).map(Value::text) {
                 add_invalid(
                     format_args!("{field_path}.{key}"),
-                    other,
-                    names::validate_dns_subdomain(other),
+                    source_name,
+                    names::validate_dns_subdomain(source_name),
                     errs,
                 );
             }
@@ -479,12 +501,12 @@ fn validate_host_network_ports(
 
     for (i, c) in pod_spec["containers"].items().iter().enumerate() {
         for (j, p) in c["ports"].items().iter().enumerate() {
-            let host = p["hostPort"].as_int().unwrap_or(0);
-            if (is_pod || host != 0) && host != p["containerPort"].as_int().unwrap_or(0) {
+            let host_port = p["hostPort"].as_int().unwrap_or(0);
+            if (is_pod || host_port != 0) && host_port != p["containerPort"].as_int().unwrap_or(0) {
                 let field_path = format_args!("{path}.containers[{i}].ports[{j}].hostPort");
                 errs.invalid(
                     field_path,
-                    host,
+                    host_port,
                     "must match `containerPort` when `hostNetwork` is true",
                 );
             }
@@ -516,19 +538,19 @@ fn validate_pod_level_resources(path: FieldPath<'_>, pod_spec: &Value, errs: &mu
 
     resources::validate_pod_resources(field_path, pod_level, errs);
     let parse = |v: &Value| v.as_str().and_then(|text| Quantity::parse(text).ok());
-    for which in ["requests", "limits"] {
-        let sums = crate::quota::containers_total(pod_spec, which);
+    for field_name in ["requests", "limits"] {
+        let sums = crate::quota::containers_total(pod_spec, field_name);
 
         // Container limits may add up to more than the pod's limit, except for huge pages.
         for (key, sum) in
-            sums.iter().filter(|(key, _)| which == "requests" || key.starts_with("hugepages-"))
+            sums.iter().filter(|(key, _)| field_name == "requests" || key.starts_with("hugepages-"))
         {
-            let v = &pod_level[which][key.as_str()];
+            let v = &pod_level[field_name][key.as_str()];
             if parse(v).is_some_and(|pod_value| *sum > pod_value) {
                 let detail = format!(
-                    "must be greater than or equal to aggregate container {which} of {sum}"
+                    "must be greater than or equal to aggregate container {field_name} of {sum}"
                 );
-                errs.invalid(format!("{field_path}.{which}[{key}]"), v.clone(), detail);
+                errs.invalid(format!("{field_path}.{field_name}[{key}]"), v.clone(), detail);
             }
         }
     }

@@ -17,15 +17,15 @@ pub fn validate_pod_status(new: &Value, old: Option<&Value>, errs: &mut FieldErr
     let Some(old) = old else { return };
     validate_pod_annotation_update(new, old, errs);
 
-    let new_status = &new["status"];
+    let generation = &new["status"];
     let old_status = &old["status"];
-    let negative =
-        |v: &Value| v["observedGeneration"].as_int().is_some_and(|new_status| new_status < 0);
+    let has_negative_generation =
+        |v: &Value| v["observedGeneration"].as_int().is_some_and(|generation| generation < 0);
 
-    for (i, condition) in new_status["conditions"].items().iter().enumerate() {
+    for (i, condition) in generation["conditions"].items().iter().enumerate() {
         let field_path = format!("status.conditions[{i}]");
         let kind = condition["type"].text();
-        if negative(condition) {
+        if has_negative_generation(condition) {
             let shown = condition["observedGeneration"].clone();
             errs.invalid(format!("{field_path}.observedGeneration"), shown, NON_NEGATIVE_INTEGER);
         }
@@ -40,7 +40,7 @@ pub fn validate_pod_status(new: &Value, old: Option<&Value>, errs: &mut FieldErr
         }
     }
 
-    let node = new_status["nominatedNodeName"].text();
+    let node = generation["nominatedNodeName"].text();
     if !node.is_empty() && node != old_status["nominatedNodeName"].text() {
         add_invalid(
             format_args!("status.nominatedNodeName"),
@@ -50,33 +50,33 @@ pub fn validate_pod_status(new: &Value, old: Option<&Value>, errs: &mut FieldErr
         );
 
         if !old["spec"]["nodeName"].text().is_empty() {
-            let text = "may not be set on pods that are already bound to a node";
-            errs.forbidden("status.nominatedNodeName", text);
+            let detail = "may not be set on pods that are already bound to a node";
+            errs.forbidden("status.nominatedNodeName", detail);
         }
     }
 
-    if negative(new_status) {
+    if has_negative_generation(generation) {
         errs.invalid(
             "status.observedGeneration",
-            new_status["observedGeneration"].clone(),
+            generation["observedGeneration"].clone(),
             NON_NEGATIVE_INTEGER,
         );
     }
 
-    if new_status["qosClass"] != old_status["qosClass"] {
-        errs.invalid("status.qosClass", new_status["qosClass"].text(), FIELD_IMMUTABLE);
+    if generation["qosClass"] != old_status["qosClass"] {
+        errs.invalid("status.qosClass", generation["qosClass"].text(), FIELD_IMMUTABLE);
     }
 
     for list in ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"] {
         validate_container_state_transitions(list, new, old, errs);
-        for (i, container) in new_status[list].items().iter().enumerate() {
+        for (i, container) in generation[list].items().iter().enumerate() {
             validate_container_status(format_args!("status.{list}[{i}]"), container, errs);
         }
     }
 
     validate_claim_statuses(new, errs);
-    validate_ips("pod", new_status, errs);
-    validate_ips("host", new_status, errs);
+    validate_ips("pod", generation, errs);
+    validate_ips("host", generation, errs);
 }
 
 /// Validates the user IDs and device health in a container status.
@@ -86,8 +86,8 @@ fn validate_container_status(field_path: FieldPath<'_>, container: &Value, errs:
         // IDs above the range are accepted, because an image may use them and its pod could
         // otherwise report no status.
         if v.as_int().is_some_and(|n| n < 0) {
-            let text = format!("must be between 0 and {}, inclusive", i32::MAX);
-            errs.invalid(format!("{field_path}.user.linux.{field}"), v.clone(), text);
+            let detail = format!("must be between 0 and {}, inclusive", i32::MAX);
+            errs.invalid(format!("{field_path}.user.linux.{field}"), v.clone(), detail);
         }
     };
     validate_id(format_args!("uid"), &user["uid"]);
@@ -113,12 +113,12 @@ fn validate_container_status(field_path: FieldPath<'_>, container: &Value, errs:
 
 /// Validates that a terminated container stays terminated unless its restart policy restarts it.
 fn validate_container_state_transitions(
-    list: &str,
+    status_list: &str,
     new: &Value,
     old: &Value,
     errs: &mut FieldErrors,
 ) {
-    if old["status"][list]
+    if old["status"][status_list]
         .items()
         .iter()
         .all(|old_container| !old_container["state"].has("terminated"))
@@ -127,23 +127,28 @@ fn validate_container_state_transitions(
     }
 
     let spec = &old["spec"];
-    let spec_list = match list {
+    let spec_list = match status_list {
         "containerStatuses" => "containers",
         "initContainerStatuses" => "initContainers",
         _ => "ephemeralContainers",
     };
 
-    let all = || ["containers", "initContainers"].into_iter().flat_map(|list| spec[list].items());
+    let all_containers = || {
+        ["containers", "initContainers"]
+            .into_iter()
+            .flat_map(|status_list| spec[status_list].items())
+    };
     let restarts_all = |rule: &Value| rule["action"].text() == "RestartAllContainers";
-    let has_restart_all = all().flat_map(|c| c["restartPolicyRules"].items()).any(restarts_all);
+    let has_restart_all =
+        all_containers().flat_map(|c| c["restartPolicyRules"].items()).any(restarts_all);
 
     if has_restart_all && spec_list != "ephemeralContainers" {
         return;
     }
 
     let containers = index_by_name(&spec[spec_list]);
-    let new_statuses = index_by_name(&new["status"][list]);
-    for (i, old_container) in old["status"][list].items().iter().enumerate() {
+    let new_statuses = index_by_name(&new["status"][status_list]);
+    for (i, old_container) in old["status"][status_list].items().iter().enumerate() {
         let terminated = &old_container["state"]["terminated"];
         let restarts = |code: i64| {
             let container = containers.get(old_container["name"].text());
@@ -159,8 +164,8 @@ fn validate_container_state_transitions(
 
         let current = new_statuses.get(old_container["name"].text());
         if current.is_some_and(|c| !c["state"].has("terminated")) {
-            let text = "may not be transitioned to non-terminated state";
-            errs.forbidden(format!("status.{list}[{i}].state"), text);
+            let detail = "may not be transitioned to non-terminated state";
+            errs.forbidden(format!("status.{status_list}[{i}].state"), detail);
         }
     }
 }
@@ -192,8 +197,8 @@ fn validate_claim_statuses(new: &Value, errs: &mut FieldErrors) {
     for (i, claim) in new["status"]["resourceClaimStatuses"].items().iter().enumerate() {
         let field_path = format_args!("status.resourceClaimStatuses[{i}]");
         if !declared.contains(claim["name"].text()) {
-            let text = "must match the name of an entry in `spec.resourceClaims`";
-            errs.invalid(format!("{field_path}.name"), claim["name"].text(), text);
+            let detail = "must match the name of an entry in `spec.resourceClaims`";
+            errs.invalid(format!("{field_path}.name"), claim["name"].text(), detail);
         }
 
         if !seen.insert(claim["name"].text()) {
@@ -216,7 +221,7 @@ fn validate_claim_statuses(new: &Value, errs: &mut FieldErrors) {
 fn validate_ips(prefix: &str, status: &Value, errs: &mut FieldErrors) {
     let singular = format!("{prefix}IP");
     let plural = format!("{prefix}IPs");
-    let first = status[singular.as_str()].text();
+    let singular_ip = status[singular.as_str()].text();
     let list = status[plural.as_str()].items();
     let field_path = format_args!("status.{plural}");
 
@@ -239,15 +244,15 @@ fn validate_ips(prefix: &str, status: &Value, errs: &mut FieldErrors) {
         errs.invalid(field_path, shown(), "may specify no more than one IP for each IP family");
     }
 
-    if first.is_empty() != list.is_empty() && prefix == "pod" {
+    if singular_ip.is_empty() != list.is_empty() && prefix == "pod" {
         errs.invalid(
             field_path,
             shown(),
             "podIP and podIPs must either both be set or both be unset",
         );
-    } else if list.first().is_some_and(|ip| ip["ip"].text() != first) {
-        let text = format!("must be equal to `{singular}`");
-        errs.invalid(format!("{field_path}[0].ip"), list[0]["ip"].text(), text);
+    } else if list.first().is_some_and(|ip| ip["ip"].text() != singular_ip) {
+        let detail = format!("must be equal to `{singular}`");
+        errs.invalid(format!("{field_path}[0].ip"), list[0]["ip"].text(), detail);
     }
 }
 

@@ -17,8 +17,9 @@ tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it
 pub fn validate_pod_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
     // A pod stored without pod-level request defaults gets them now, which must not count as a
     // change. An untouched spec stays raw JSON.
-    let differs = new["spec"] != old["spec"];
-    let mut defaulted_old = (differs && old["spec"].has("resources")).then(|| old["spec"].clone());
+    let spec_changed = new["spec"] != old["spec"];
+    let mut defaulted_old =
+        (spec_changed && old["spec"].has("resources")).then(|| old["spec"].clone());
     defaulted_old.iter_mut().for_each(crate::defaults::pod::default_pod_level_requests);
 
     let new_spec = &new["spec"];
@@ -41,8 +42,8 @@ pub fn validate_pod_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
 
     for list in ["containers", "initContainers"] {
         if new_spec[list].items().len() != old_spec[list].items().len() {
-            let text = "pod updates may not add or remove containers";
-            errs.forbidden(format!("spec.{list}"), text);
+            let detail = "pod updates may not add or remove containers";
+            errs.forbidden(format!("spec.{list}"), detail);
             return;
         }
 
@@ -62,16 +63,17 @@ pub fn validate_pod_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
     }
 
     if !only_adds_tolerations(new_spec, old_spec) {
-        let text = "existing toleration can not be modified except its tolerationSeconds";
-        errs.forbidden("spec.tolerations", text);
+        let detail = "existing toleration can not be modified except its tolerationSeconds";
+        errs.forbidden("spec.tolerations", detail);
     }
 
     let gates = crate::validation::field_values(old_spec["schedulingGates"].items(), "name");
     for (i, gate) in new_spec["schedulingGates"].items().iter().enumerate() {
         let name = gate["name"].text();
         if !gates.contains(name) {
-            let text = format!("only deletion is allowed, but found new scheduling gate '{name}'");
-            errs.forbidden(format!("spec.schedulingGates[{i}].name"), text);
+            let detail =
+                format!("only deletion is allowed, but found new scheduling gate '{name}'");
+            errs.forbidden(format!("spec.schedulingGates[{i}].name"), detail);
         }
     }
 
@@ -86,16 +88,16 @@ pub fn validate_pod_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
         }
     }
 
-    let mut keys = vec!["activeDeadlineSeconds", "tolerations", "schedulingGates"];
+    let mut mutable_keys = vec!["activeDeadlineSeconds", "tolerations", "schedulingGates"];
     if old_spec["terminationGracePeriodSeconds"].as_int().is_some_and(|s| s < 0)
         && new_spec["terminationGracePeriodSeconds"].as_int() == Some(1)
     {
-        keys.push("terminationGracePeriodSeconds");
+        mutable_keys.push("terminationGracePeriodSeconds");
     }
 
     if !old_spec["schedulingGates"].is_empty() {
         validate_gated_pod_scheduling_update(new_spec, old_spec, errs);
-        keys.push("nodeSelector");
+        mutable_keys.push("nodeSelector");
         restore_field(&mut munged, old_spec, &["affinity", "nodeAffinity"]);
 
         if munged["affinity"].is_empty() && !old_spec.has("affinity") {
@@ -103,7 +105,7 @@ pub fn validate_pod_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
         }
     }
 
-    keys.iter().for_each(|key| restore_field(&mut munged, old_spec, &[key]));
+    mutable_keys.iter().for_each(|key| restore_field(&mut munged, old_spec, &[key]));
     if munged != *old_spec {
         errs.forbidden(
             "spec",
@@ -132,10 +134,10 @@ fn validate_gated_pod_scheduling_update(
     let field_path = "spec.nodeSelector";
     for (key, v) in old_spec["nodeSelector"].members() {
         if new_spec["nodeSelector"].get(key) != Some(v) {
-            let text =
+            let detail =
                 "only additions to spec.nodeSelector are allowed (no mutations or deletions)";
             let shown = new_spec["nodeSelector"].clone();
-            errs.invalid(field_path, if shown.is_null() { Value::object() } else { shown }, text);
+            errs.invalid(field_path, if shown.is_null() { Value::object() } else { shown }, detail);
             break;
         }
     }
@@ -152,9 +154,9 @@ fn validate_gated_pod_scheduling_update(
     }
 
     if new.items().len() != old.items().len() {
-        let text = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
+        let detail = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
         let field = format_args!("{field_path}.{required}.nodeSelectorTerms");
-        errs.invalid(field, crate::go_format::to_go_field_names(&new), text);
+        errs.invalid(field, crate::go_format::to_go_field_names(&new), detail);
         return;
     }
 
@@ -168,31 +170,31 @@ fn validate_gated_pod_scheduling_update(
         });
 
         if loosened || (old.is_empty() && !new.is_empty()) {
-            let text = "only additions are allowed (no mutations or deletions)";
+            let detail = "only additions are allowed (no mutations or deletions)";
             let field = format_args!("{field_path}.{required}.nodeSelectorTerms[{i}]");
-            errs.invalid(field, crate::go_format::to_go_field_names(new), text);
+            errs.invalid(field, crate::go_format::to_go_field_names(new), detail);
         }
     }
 }
 
 /// Validates a change to `activeDeadlineSeconds`. Returns `false` if validation should stop.
-fn validate_deadline_update(n: &Value, o: &Value, errs: &mut FieldErrors) -> bool {
-    let new = n["activeDeadlineSeconds"].as_int();
-    let old = o["activeDeadlineSeconds"].as_int();
+fn validate_deadline_update(new_spec: &Value, old_spec: &Value, errs: &mut FieldErrors) -> bool {
+    let new = new_spec["activeDeadlineSeconds"].as_int();
+    let old = old_spec["activeDeadlineSeconds"].as_int();
     let path = "spec.activeDeadlineSeconds";
 
     match (new, old) {
-        (Some(n), _) if n < 0 || n > i64::from(i32::MAX) => {
-            errs.invalid(path, n, format!("must be between 0 and {}, inclusive", i32::MAX));
+        (Some(new_spec), _) if new_spec < 0 || new_spec > i64::from(i32::MAX) => {
+            errs.invalid(path, new_spec, format!("must be between 0 and {}, inclusive", i32::MAX));
             false
         }
-        (Some(n), Some(o)) if n > o => {
-            errs.invalid(path, n, "must be less than or equal to previous value");
+        (Some(new_spec), Some(old_spec)) if new_spec > old_spec => {
+            errs.invalid(path, new_spec, "must be less than or equal to previous value");
             false
         }
         (None, Some(_)) => {
-            let text = "must not update from a positive integer to nil value";
-            errs.invalid(path, Value::Null, text);
+            let detail = "must not update from a positive integer to nil value";
+            errs.invalid(path, Value::Null, detail);
             true
         }
         _ => true,
@@ -227,14 +229,14 @@ pub fn validate_ephemeral_containers_update(new: &Value, old: &Value, errs: &mut
         let name = old["name"].text();
         match current.get(name).copied() {
             None => {
-                let text = format!("existing ephemeral containers {name:?} may not be removed\n");
-                errs.forbidden(path, text);
+                let detail = format!("existing ephemeral containers {name:?} may not be removed\n");
+                errs.forbidden(path, detail);
             }
             Some(new) if new != old => {
                 let hunk = crate::validation::diff(old, new);
-                let text =
+                let detail =
                     format!("existing ephemeral containers {name:?} may not be changed{hunk}");
-                errs.forbidden(path, text);
+                errs.forbidden(path, detail);
             }
             Some(_) => {}
         }
@@ -258,8 +260,8 @@ pub fn validate_pod_resize(new: &Value, old: &Value, errs: &mut FieldErrors) {
         errs.invalid("spec", class, "Pod QOS Class may not change as a result of resizing");
     }
 
-    let mut running = old["status"]["containerStatuses"].items().iter();
-    if running.find(|c| c["state"].has("running")).is_some_and(|c| !c.has("resources")) {
+    let mut statuses = old["status"]["containerStatuses"].items().iter();
+    if statuses.find(|c| c["state"].has("running")).is_some_and(|c| !c.has("resources")) {
         errs.forbidden("spec", "Pod running on node without support for resize");
     }
 
@@ -289,8 +291,8 @@ pub fn validate_pod_resize(new: &Value, old: &Value, errs: &mut FieldErrors) {
             );
 
             if with_old_cpu_and_memory(c, old) != *old {
-                let all = format_args!("spec");
-                errs.forbidden(if list == "containers" { all } else { field_path }, message);
+                let spec_path = format_args!("spec");
+                errs.forbidden(if list == "containers" { spec_path } else { field_path }, message);
             }
 
             let mut policies = c["resizePolicy"].items().iter();
@@ -301,8 +303,8 @@ pub fn validate_pod_resize(new: &Value, old: &Value, errs: &mut FieldErrors) {
                 && c != old
                 && policies.any(|p| p["restartPolicy"].text() == "RestartContainer")
             {
-                let text = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
-                errs.forbidden(field_path, text);
+                let detail = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
+                errs.forbidden(field_path, detail);
             }
         }
     }

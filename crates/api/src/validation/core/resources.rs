@@ -114,10 +114,10 @@ pub(crate) fn validate_resource_quantity(
 const POD_LEVEL_RESOURCES: [&str; 3] = ["cpu", HUGEPAGES_PREFIX, "memory"];
 
 fn validate_pod_resource_name(field_path: FieldPath<'_>, key: &str, errs: &mut FieldErrors) {
-    let before = errs.len();
+    let errors_before = errs.len();
     validate_resource_name(field_path, key, errs);
 
-    if errs.len() == before
+    if errs.len() == errors_before
         && !key.starts_with(HUGEPAGES_PREFIX)
         && !POD_LEVEL_RESOURCES.contains(&key)
     {
@@ -160,7 +160,7 @@ fn validate_requirements(
     for (key, v) in requirements["requests"].members() {
         let Ok(request) = Quantity::parse(v.text()) else { continue };
         let limit =
-            requirements["limits"][key].as_str().and_then(|text| Quantity::parse(text).ok());
+            requirements["limits"][key].as_str().and_then(|detail| Quantity::parse(detail).ok());
         let field = format_args!("{field_path}.requests");
 
         match limit {
@@ -172,8 +172,8 @@ fn validate_requirements(
                 errs.invalid(field, v.clone(), format!("must be equal to {key} limit of {limit}"));
             }
             Some(limit) if request > limit => {
-                let text = format!("must be less than or equal to {key} limit of {limit}");
-                errs.invalid(field, v.clone(), text);
+                let detail = format!("must be less than or equal to {key} limit of {limit}");
+                errs.invalid(field, v.clone(), detail);
             }
             _ => {}
         }
@@ -204,8 +204,8 @@ fn validate_quantity_and_hugepages(
         key.strip_prefix(HUGEPAGES_PREFIX).and_then(|size| Quantity::parse(size).ok())
         && (size.value() == 0 || q.value() % size.value() != 0)
     {
-        let text = format!("{} is not positive integer multiple of {key}", v.text());
-        errs.invalid(field_path, v.clone(), text);
+        let detail = format!("{} is not positive integer multiple of {key}", v.text());
+        errs.invalid(field_path, v.clone(), detail);
     }
 }
 

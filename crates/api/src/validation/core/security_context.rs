@@ -43,7 +43,7 @@ const FORBIDDEN_ON_WINDOWS: [&[&str]; 3] = [
 
 /// Validates the fields that depend on `spec.os`, and the Windows options.
 pub(crate) fn validate_os_fields(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErrors) {
-    let forbid_fields =
+    let containers =
         |field_path: FieldPath<'_>, v: &Value, keys: &[&str], errs: &mut FieldErrors| {
             for key in keys.iter().filter(|key| v.has(key)) {
                 errs.forbidden(format!("{field_path}.{key}"), "cannot be set for a windows pod");
@@ -53,31 +53,31 @@ pub(crate) fn validate_os_fields(path: FieldPath<'_>, spec: &Value, errs: &mut F
     let lists = ["containers", "initContainers"];
     let container_contexts = || {
         lists.into_iter().flat_map(|list| {
-            let forbid_fields = spec[list].items().iter().enumerate();
-            forbid_fields.map(move |(i, c)| {
+            let containers = spec[list].items().iter().enumerate();
+            containers.map(move |(i, c)| {
                 (format!("{path}.{list}[{i}].securityContext"), &c["securityContext"])
             })
         })
     };
 
-    let own_context = (format!("{path}.securityContext"), &spec["securityContext"]);
+    let container_value = (format!("{path}.securityContext"), &spec["securityContext"]);
     match spec["os"]["name"].text() {
         "windows" => {
-            forbid_fields(path, spec, FORBIDDEN_ON_WINDOWS[0], errs);
-            forbid_fields(
-                format_args!("{}", &own_context.0),
-                own_context.1,
+            containers(path, spec, FORBIDDEN_ON_WINDOWS[0], errs);
+            containers(
+                format_args!("{}", &container_value.0),
+                container_value.1,
                 FORBIDDEN_ON_WINDOWS[1],
                 errs,
             );
 
             container_contexts().for_each(|(field_path, security)| {
-                forbid_fields(format_args!("{field_path}"), security, FORBIDDEN_ON_WINDOWS[2], errs)
+                containers(format_args!("{field_path}"), security, FORBIDDEN_ON_WINDOWS[2], errs)
             });
         }
         "linux" => {
             for (field_path, security) in
-                std::iter::once(own_context.clone()).chain(container_contexts())
+                std::iter::once(container_value.clone()).chain(container_contexts())
             {
                 if security.has("windowsOptions") {
                     let text = "windows options cannot be set for a linux pod";
@@ -88,7 +88,7 @@ pub(crate) fn validate_os_fields(path: FieldPath<'_>, spec: &Value, errs: &mut F
         _ => {}
     }
 
-    for (field_path, security) in std::iter::once(own_context).chain(container_contexts()) {
+    for (field_path, security) in std::iter::once(container_value).chain(container_contexts()) {
         if security.has("windowsOptions") {
             let options = &security["windowsOptions"];
             validate_windows_options(format_args!("{field_path}.windowsOptions"), options, errs);
@@ -98,12 +98,12 @@ pub(crate) fn validate_os_fields(path: FieldPath<'_>, spec: &Value, errs: &mut F
     let host_process = |v: &Value| v["windowsOptions"]["hostProcess"].as_bool();
     let pod_host_process = host_process(&spec["securityContext"]);
     for (field_path, security) in container_contexts() {
-        if let (Some(pod), Some(own_context)) = (pod_host_process, host_process(security))
-            && pod != own_context
+        if let (Some(pod), Some(container_value)) = (pod_host_process, host_process(security))
+            && pod != container_value
         {
             let text =
                 format!("pod hostProcess value must be identical if both are specified, was {pod}");
-            errs.invalid(format!("{field_path}.windowsOptions.hostProcess"), own_context, text);
+            errs.invalid(format!("{field_path}.windowsOptions.hostProcess"), container_value, text);
         }
     }
 
@@ -207,12 +207,12 @@ pub(crate) fn validate_pod_security_context(
     }
 
     validate_sysctls(format_args!("{field_path}.sysctls"), spec, errs);
-    for (key, known) in [
+    for (key, supported) in [
         ("fsGroupChangePolicy", ["Always", "OnRootMismatch"]),
         ("supplementalGroupsPolicy", ["Merge", "Strict"]),
         ("seLinuxChangePolicy", ["MountOption", "Recursive"]),
     ] {
-        validate_optional_enum(format_args!("{field_path}.{key}"), &context[key], &known, errs);
+        validate_optional_enum(format_args!("{field_path}.{key}"), &context[key], &supported, errs);
     }
 
     validate_profiles(field_path, context, errs);
@@ -298,8 +298,8 @@ pub(crate) fn validate_security_context(
 ) {
     validate_ids(field_path, context, &["runAsUser", "runAsGroup"], errs);
     if context["allowPrivilegeEscalation"].as_bool() == Some(false) {
-        let reject = |with: &str, errs: &mut FieldErrors| {
-            let text = format!("cannot set `allowPrivilegeEscalation` to false and {with}");
+        let reject = |conflict: &str, errs: &mut FieldErrors| {
+            let text = format!("cannot set `allowPrivilegeEscalation` to false and {conflict}");
             errs.invalid(field_path, crate::go_format::to_go_field_names(context), text);
         };
 
@@ -314,17 +314,17 @@ pub(crate) fn validate_security_context(
         }
     }
 
-    let mount = &context["procMount"];
+    let proc_mount = &context["procMount"];
     validate_optional_enum(
         format_args!("{field_path}.procMount"),
-        mount,
+        proc_mount,
         &["Default", "Unmasked"],
         errs,
     );
 
-    if host_users && mount.text() == "Unmasked" {
+    if host_users && proc_mount.text() == "Unmasked" {
         let text = "`hostUsers` must be false to use `Unmasked`";
-        errs.invalid(format!("{field_path}.procMount"), mount.clone(), text);
+        errs.invalid(format!("{field_path}.procMount"), proc_mount.clone(), text);
     }
 
     validate_profiles(field_path, context, errs);
@@ -341,27 +341,28 @@ fn validate_profiles(field_path: FieldPath<'_>, context: &Value, errs: &mut Fiel
 fn validate_profile(
     field_path: FieldPath<'_>,
     key: &str,
-    shown: &str,
+    profile_label: &str,
     profile: &Value,
     errs: &mut FieldErrors,
 ) {
-    let known = ["Localhost", "RuntimeDefault", "Unconfined"];
+    let supported = ["Localhost", "RuntimeDefault", "Unconfined"];
     let kind = profile["type"].text();
     if kind.is_empty() {
         errs.required(format!("{field_path}.type"), format!("type is required when {key} is set"));
-    } else if !known.contains(&kind) {
-        errs.not_supported(format!("{field_path}.type"), kind, &known);
+    } else if !supported.contains(&kind) {
+        errs.not_supported(format!("{field_path}.type"), kind, &supported);
     }
 
-    let file = &profile["localhostProfile"];
+    let localhost_profile = &profile["localhostProfile"];
     let field_path = format_args!("{field_path}.localhostProfile");
     if kind != "Localhost" {
-        if !file.is_null() && (shown == "seccomp" || known.contains(&kind)) {
-            let text = format!("can only be set when {shown} type is Localhost");
-            let value = if shown == "seccomp" {
+        if !localhost_profile.is_null() && (profile_label == "seccomp" || supported.contains(&kind))
+        {
+            let text = format!("can only be set when {profile_label} type is Localhost");
+            let value = if profile_label == "seccomp" {
                 crate::go_format::to_go_field_names(profile)
             } else {
-                file.clone()
+                localhost_profile.clone()
             };
             errs.invalid(field_path, value, text);
         }
@@ -369,13 +370,15 @@ fn validate_profile(
         return;
     }
 
-    if file.text().trim() != file.text() && shown == "AppArmor" {
-        errs.invalid(field_path, file.clone(), "must not be padded with whitespace");
-    } else if file.is_null() || (file.text().is_empty() && shown == "AppArmor") {
-        errs.required(field_path, format!("must be set when {shown} type is Localhost"));
-    } else if shown == "seccomp" {
-        super::volumes::validate_descending_path(field_path, file.text(), errs);
-    } else if file.text().len() > MAX_PROFILE_NAME_BYTES {
+    if localhost_profile.text().trim() != localhost_profile.text() && profile_label == "AppArmor" {
+        errs.invalid(field_path, localhost_profile.clone(), "must not be padded with whitespace");
+    } else if localhost_profile.is_null()
+        || (localhost_profile.text().is_empty() && profile_label == "AppArmor")
+    {
+        errs.required(field_path, format!("must be set when {profile_label} type is Localhost"));
+    } else if profile_label == "seccomp" {
+        super::volumes::validate_descending_path(field_path, localhost_profile.text(), errs);
+    } else if localhost_profile.text().len() > MAX_PROFILE_NAME_BYTES {
         errs.too_long(field_path, MAX_PROFILE_NAME_BYTES);
     }
 }

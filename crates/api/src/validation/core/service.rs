@@ -29,8 +29,8 @@ pub fn validate_service(new: &Value, old: Option<&Value>, errs: &mut FieldErrors
 
     for (i, p) in ports.iter().enumerate().filter(|_| kind == "LoadBalancer") {
         if p["port"].as_int() == Some(KUBELET_PORT) {
-            let text = "may not expose port 10250 externally since it is used by kubelet";
-            errs.invalid(format!("spec.ports[{i}]"), KUBELET_PORT, text);
+            let detail = "may not expose port 10250 externally since it is used by kubelet";
+            errs.invalid(format!("spec.ports[{i}]"), KUBELET_PORT, detail);
         }
     }
 
@@ -97,9 +97,9 @@ fn validate_service_annotations(new: &Value, errs: &mut FieldErrors) {
         meta::annotation(new, TOPOLOGY_MODE_ANNOTATION),
     ) && legacy != mode
     {
-        let text =
+        let detail =
             format!("must match annotations[{TOPOLOGY_HINTS_ANNOTATION}] when both are specified");
-        errs.invalid(format!("metadata.annotations[{TOPOLOGY_MODE_ANNOTATION}]"), mode, text);
+        errs.invalid(format!("metadata.annotations[{TOPOLOGY_MODE_ANNOTATION}]"), mode, detail);
     }
 
     let spec = &new["spec"];
@@ -144,8 +144,8 @@ pub fn validate_service_status(new: &Value, _: Option<&Value>, errs: &mut FieldE
                 errs.required(format!("{field_path}.ipMode"), "must be specified when `ip` is set");
             }
             Some(_) if ip.is_empty() => {
-                let text = "may not be specified when `ip` is not set";
-                errs.forbidden(format!("{field_path}.ipMode"), text);
+                let detail = "may not be specified when `ip` is not set";
+                errs.forbidden(format!("{field_path}.ipMode"), detail);
             }
             Some(mode) => {
                 validate_optional_enum(
@@ -167,8 +167,8 @@ pub fn validate_service_status(new: &Value, _: Option<&Value>, errs: &mut FieldE
             );
 
             if host.parse::<std::net::IpAddr>().is_ok() {
-                let text = "must be a DNS name, not an IP address";
-                errs.invalid(format!("{field_path}.hostname"), host, text);
+                let detail = "must be a DNS name, not an IP address";
+                errs.invalid(format!("{field_path}.hostname"), host, detail);
             }
         }
     }
@@ -271,14 +271,14 @@ fn validate_session_affinity(spec: &Value, errs: &mut FieldErrors) {
 fn validate_cluster_ips(spec: &Value, errs: &mut FieldErrors) {
     let field_path = "spec.clusterIPs";
     let ips = spec["clusterIPs"].items();
-    let first = spec["clusterIP"].text();
+    let cluster_ip = spec["clusterIP"].text();
 
     match ips.first() {
-        Some(_) if first.is_empty() => {
-            let text = "must be empty when `clusterIP` is not specified";
-            errs.invalid(field_path, spec["clusterIPs"].clone(), text);
+        Some(_) if cluster_ip.is_empty() => {
+            let detail = "must be empty when `clusterIP` is not specified";
+            errs.invalid(field_path, spec["clusterIPs"].clone(), detail);
         }
-        Some(ip) if ip.text() != first => {
+        Some(ip) if ip.text() != cluster_ip => {
             errs.invalid(
                 field_path,
                 spec["clusterIPs"].clone(),
@@ -313,8 +313,8 @@ fn validate_cluster_ips(spec: &Value, errs: &mut FieldErrors) {
         if i == 0 && ip.text() == "None" {
             if ips.len() > 1 {
                 valid = false;
-                let text = "'None' must be the first and only value";
-                errs.invalid(field_path, spec["clusterIPs"].clone(), text);
+                let detail = "'None' must be the first and only value";
+                errs.invalid(field_path, spec["clusterIPs"].clone(), detail);
             }
         } else if ip::validate_ip(format_args!("{field_path}[{i}]"), ip.text(), errs).is_none() {
             valid = false;
@@ -324,7 +324,7 @@ fn validate_cluster_ips(spec: &Value, errs: &mut FieldErrors) {
     if ips.len() > 2 {
         errs.invalid(field_path, spec["clusterIPs"].clone(), "may only hold up to 2 values");
     }
-    if valid && first != "None" {
+    if valid && cluster_ip != "None" {
         validate_dual_stack(spec, ips, families, errs);
     }
 }
@@ -332,18 +332,18 @@ fn validate_cluster_ips(spec: &Value, errs: &mut FieldErrors) {
 /// Validates that dual-stack cluster IPs are of different families, in the order of `ipFamilies`.
 fn validate_dual_stack(spec: &Value, ips: &[Value], families: &[Value], errs: &mut FieldErrors) {
     let is_ipv6 = |ip: &Value| ip.text().contains(':');
-    let both = ips.len() == 2 && is_ipv6(&ips[0]) != is_ipv6(&ips[1]);
-    if ips.len() > 1 && !both {
-        let text = "may specify no more than one IP for each IP family";
-        errs.invalid("spec.clusterIPs", spec["clusterIPs"].clone(), text);
+    let is_dual_stack = ips.len() == 2 && is_ipv6(&ips[0]) != is_ipv6(&ips[1]);
+    if ips.len() > 1 && !is_dual_stack {
+        let detail = "may specify no more than one IP for each IP family";
+        errs.invalid("spec.clusterIPs", spec["clusterIPs"].clone(), detail);
     }
 
     for (i, (ip, family)) in ips.iter().zip(families).enumerate() {
         let actual = if is_ipv6(ip) { "IPv6" } else { "IPv4" };
         if matches!(family.text(), "IPv4" | "IPv6") && family.text() != actual {
-            let text =
+            let detail =
                 format!("expected an {} value as indicated by `ipFamilies[{i}]`", family.text());
-            errs.invalid(format!("spec.clusterIPs[{i}]"), ip.clone(), text);
+            errs.invalid(format!("spec.clusterIPs[{i}]"), ip.clone(), detail);
         }
     }
 }
@@ -356,17 +356,17 @@ fn validate_traffic_fields(spec: &Value, kind: &str, errs: &mut FieldErrors) {
         errs,
     );
 
-    let known = ["PreferClose", "PreferSameZone", "PreferSameNode"];
+    let distributions = ["PreferClose", "PreferSameZone", "PreferSameNode"];
     validate_optional_enum(
         format_args!("spec.trafficDistribution"),
         &spec["trafficDistribution"],
-        &known,
+        &distributions,
         errs,
     );
 
     if kind != "LoadBalancer" && !spec["loadBalancerSourceRanges"].is_empty() {
-        let text = "may only be used when `type` is 'LoadBalancer'";
-        errs.forbidden("spec.LoadBalancerSourceRanges", text);
+        let detail = "may only be used when `type` is 'LoadBalancer'";
+        errs.forbidden("spec.LoadBalancerSourceRanges", detail);
     }
 
     for (i, c) in spec["loadBalancerSourceRanges"].items().iter().enumerate() {
@@ -380,8 +380,8 @@ fn validate_traffic_fields(spec: &Value, kind: &str, errs: &mut FieldErrors) {
     if kind != "LoadBalancer" {
         for key in ["allocateLoadBalancerNodePorts", "loadBalancerClass"] {
             if spec.has(key) {
-                let text = "may only be used when `type` is 'LoadBalancer'";
-                errs.forbidden(format!("spec.{key}"), text);
+                let detail = "may only be used when `type` is 'LoadBalancer'";
+                errs.forbidden(format!("spec.{key}"), detail);
             }
         }
     } else if let Some(class) = spec.get("loadBalancerClass") {
@@ -389,35 +389,35 @@ fn validate_traffic_fields(spec: &Value, kind: &str, errs: &mut FieldErrors) {
         add_invalid(format_args!("spec.loadBalancerClass"), class.text(), messages, errs);
     }
 
-    let external = &spec["externalTrafficPolicy"];
-    if !external.text().is_empty() {
+    let external_policy = &spec["externalTrafficPolicy"];
+    if !external_policy.text().is_empty() {
         if crate::service_type::is_externally_accessible(spec) {
             validate_required_enum(
                 format_args!("spec.externalTrafficPolicy"),
-                external,
+                external_policy,
                 &["Cluster", "Local"],
                 errs,
             );
         } else {
             errs.invalid(
                 "spec.externalTrafficPolicy",
-                external.clone(),
+                external_policy.clone(),
                 "may only be set for externally-accessible services",
             );
         }
     }
 
-    let health = spec["healthCheckNodePort"].as_int().unwrap_or(0);
-    if health != 0 && crate::service_type::needs_health_check_node_port(spec) {
+    let health_check_port = spec["healthCheckNodePort"].as_int().unwrap_or(0);
+    if health_check_port != 0 && crate::service_type::needs_health_check_node_port(spec) {
         validate_port_number(
             format_args!("spec.healthCheckNodePort"),
             &spec["healthCheckNodePort"],
             errs,
         );
-    } else if health != 0 {
-        let text =
+    } else if health_check_port != 0 {
+        let detail =
             "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
-        errs.invalid("spec.healthCheckNodePort", health, text);
+        errs.invalid("spec.healthCheckNodePort", health_check_port, detail);
     }
 }
 
@@ -440,9 +440,9 @@ fn validate_service_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
         );
     }
 
-    let health = crate::service_type::needs_health_check_node_port;
-    if health(new_spec)
-        && health(old_spec)
+    let needs_health_check = crate::service_type::needs_health_check_node_port;
+    if needs_health_check(new_spec)
+        && needs_health_check(old_spec)
         && new_spec["healthCheckNodePort"] != old_spec["healthCheckNodePort"]
     {
         errs.forbidden("spec.healthCheckNodePort", crate::validation::FIELD_IMMUTABLE);
@@ -454,14 +454,14 @@ fn validate_service_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
 fn validate_cluster_ip_update(new_spec: &Value, old_spec: &Value, errs: &mut FieldErrors) {
     let immutable_message = "may not change once set";
     let headless = |spec: &Value| spec["clusterIP"].text() == "None";
-    let single = new_spec["ipFamilyPolicy"].text() == "SingleStack";
+    let is_single_stack = new_spec["ipFamilyPolicy"].text() == "SingleStack";
 
     let lists = [
         ("clusterIPs", "secondary clusterIP", "primary clusterIP"),
         ("ipFamilies", "secondary ipFamily", "primary ipFamily"),
     ];
 
-    for (key, second, first) in lists {
+    for (key, secondary_label, primary_label) in lists {
         let skip = if key == "clusterIPs" {
             headless(new_spec) && headless(old_spec)
         } else {
@@ -477,7 +477,11 @@ fn validate_cluster_ip_update(new_spec: &Value, old_spec: &Value, errs: &mut Fie
         let field_path = format_args!("spec.{key}[0]");
 
         if new.is_empty() && !old.is_empty() {
-            errs.invalid(field_path, new_spec[key].clone(), format!("{first} can not be unset"));
+            errs.invalid(
+                field_path,
+                new_spec[key].clone(),
+                format!("{primary_label} can not be unset"),
+            );
         } else if new.len() == old.len() {
             for (i, _) in new.iter().zip(old).enumerate().filter(|(_, (a, b))| a != b) {
                 let i = if key == "clusterIPs" { i } else { 0 };
@@ -488,9 +492,10 @@ fn validate_cluster_ip_update(new_spec: &Value, old_spec: &Value, errs: &mut Fie
             errs.invalid(field_path, new_spec[key].clone(), immutable_message);
         }
 
-        if new.len() == 1 && old.len() == 2 && !single {
-            let text = format!("must be set to 'SingleStack' when releasing the {second}");
-            errs.invalid("spec.ipFamilyPolicy", new_spec["ipFamilyPolicy"].clone(), text);
+        if new.len() == 1 && old.len() == 2 && !is_single_stack {
+            let detail =
+                format!("must be set to 'SingleStack' when releasing the {secondary_label}");
+            errs.invalid("spec.ipFamilyPolicy", new_spec["ipFamilyPolicy"].clone(), detail);
         }
     }
 }

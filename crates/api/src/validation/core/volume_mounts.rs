@@ -14,13 +14,13 @@ pub(crate) fn validate_volume_mounts(
     errs: &mut FieldErrors,
 ) {
     let path = format_args!("{field_path}.volumeMounts");
-    let list = container["volumeMounts"].items();
+    let mounts = container["volumeMounts"].items();
     let devices = container["volumeDevices"].items();
-    let names = field_values(devices, "name");
-    let paths = field_values(devices, "devicePath");
-    let mut used = BTreeSet::new();
+    let device_names = field_values(devices, "name");
+    let device_paths = field_values(devices, "devicePath");
+    let mut seen_paths = BTreeSet::new();
 
-    for (i, mount) in list.iter().enumerate() {
+    for (i, mount) in mounts.iter().enumerate() {
         let field_path = format_args!("{path}[{i}]");
         let volume_name = mount["name"].text();
         let mount_path = mount["mountPath"].text();
@@ -35,7 +35,7 @@ pub(crate) fn validate_volume_mounts(
             errs.not_found(format!("{field_path}.name"), volume_name);
         }
 
-        if names.contains(volume_name) {
+        if device_names.contains(volume_name) {
             errs.invalid(
                 format!("{field_path}.name"),
                 volume_name,
@@ -43,19 +43,19 @@ pub(crate) fn validate_volume_mounts(
             );
         }
 
-        if paths.contains(mount_path) {
-            let text = "must not already exist as a path in volumeDevices";
-            errs.invalid(format!("{field_path}.mountPath"), mount_path, text);
+        if device_paths.contains(mount_path) {
+            let detail = "must not already exist as a path in volumeDevices";
+            errs.invalid(format!("{field_path}.mountPath"), mount_path, detail);
         }
 
-        if !used.insert(mount_path) {
+        if !seen_paths.insert(mount_path) {
             errs.invalid(format!("{field_path}.mountPath"), mount_path, "must be unique");
         }
 
         validate_descending_path(format_args!("{path}.subPath"), mount["subPath"].text(), errs);
         if !mount["subPath"].text().is_empty() && !mount["subPathExpr"].text().is_empty() {
-            let text = "subPathExpr and subPath are mutually exclusive";
-            errs.invalid(format!("{field_path}.subPathExpr"), mount["subPathExpr"].text(), text);
+            let detail = "subPathExpr and subPath are mutually exclusive";
+            errs.invalid(format!("{field_path}.subPathExpr"), mount["subPathExpr"].text(), detail);
         }
 
         validate_descending_path(
@@ -70,7 +70,7 @@ pub(crate) fn validate_volume_mounts(
     validate_volume_devices(
         format_args!("{field_path}.volumeDevices"),
         devices,
-        list,
+        mounts,
         volumes,
         errs,
     );
@@ -89,8 +89,8 @@ fn validate_mount_propagation(
 
     let privileged = container["securityContext"]["privileged"].as_bool() == Some(true);
     if mode.text() == "Bidirectional" && !privileged {
-        let text = "Bidirectional mount propagation is available only to privileged containers";
-        errs.forbidden(field_path, text);
+        let detail = "Bidirectional mount propagation is available only to privileged containers";
+        errs.forbidden(field_path, detail);
     }
 
     let field_path = format_args!("{path}.recursiveReadOnly");
@@ -103,8 +103,8 @@ fn validate_mount_propagation(
             }
 
             if !mode.is_null() && mode.text() != "None" {
-                let text = "may only be specified when mountPropagation is None or not specified";
-                errs.forbidden(field_path, text);
+                let detail = "may only be specified when mountPropagation is None or not specified";
+                errs.forbidden(field_path, detail);
             }
         }
         other => errs.not_supported(field_path, other, &["Disabled", "Enabled", "IfPossible"]),
@@ -148,15 +148,15 @@ fn validate_volume_devices(
         if device_path.is_empty() {
             errs.required(format!("{field_path}.devicePath"), "");
         } else if device_path.split('/').any(|part| part == "..") {
-            let text = "can not contain backsteps ('..')";
-            errs.invalid(format!("{field_path}.devicePath"), device_path, text);
+            let detail = "can not contain backsteps ('..')";
+            errs.invalid(format!("{field_path}.devicePath"), device_path, detail);
         } else if !paths.insert(device_path) {
             errs.invalid(format!("{field_path}.devicePath"), device_path, "must be unique");
         }
 
         if mount_paths.contains(device_path) {
-            let text = "must not already exist as a path in volumeMounts";
-            errs.invalid(format!("{field_path}.devicePath"), device_path, text);
+            let detail = "must not already exist as a path in volumeMounts";
+            errs.invalid(format!("{field_path}.devicePath"), device_path, detail);
         }
 
         if mounted.contains(volume_name) {

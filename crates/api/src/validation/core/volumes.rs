@@ -43,31 +43,31 @@ fn validate_file_path(field_path: FieldPath<'_>, text: &str, errs: &mut FieldErr
     }
 }
 
-/// Validates a pod's volumes and returns the valid ones. `pod` is the pod's name, or empty for a
-/// template.
+/// Validates a pod's volumes and returns the valid ones. `pod_name` is empty for a template.
 pub(crate) fn validate_volumes<'v>(
     path: FieldPath<'_>,
     v: &'v Value,
-    pod: &str,
+    pod_name: &str,
     errs: &mut FieldErrors,
 ) -> Volumes<'v> {
-    let claim = |volume: &Value| format!("{pod}-{}", volume["name"].text());
-    let ephemeral = v.items().iter().filter(|volume| !pod.is_empty() && volume.has("ephemeral"));
+    let claim = |volume: &Value| format!("{pod_name}-{}", volume["name"].text());
+    let ephemeral =
+        v.items().iter().filter(|volume| !pod_name.is_empty() && volume.has("ephemeral"));
     let generated_claims: BTreeSet<String> = ephemeral.map(claim).collect();
     let mut valid = Volumes::new();
 
     for (i, volume) in v.items().iter().enumerate() {
         let field_path = format_args!("{path}[{i}]");
         let volume_name = volume["name"].text();
-        let before = errs.len();
+        let errors_before = errs.len();
         validate_volume_source(field_path, volume, false, errs);
 
         // A template may leave the reference to the controller that creates its pods.
-        if volume.has("image") && !pod.is_empty() && volume["image"]["reference"].is_empty() {
+        if volume.has("image") && !pod_name.is_empty() && volume["image"]["reference"].is_empty() {
             errs.required(format!("{field_path}.image.reference"), "");
         }
 
-        if volume.has("ephemeral") && !pod.is_empty() && !volume_name.is_empty() {
+        if volume.has("ephemeral") && !pod_name.is_empty() && !volume_name.is_empty() {
             let claim = claim(volume);
             for reason in names::validate_dns_subdomain(&claim) {
                 errs.invalid(
@@ -94,7 +94,7 @@ pub(crate) fn validate_volumes<'v>(
         }
 
         // An invalid volume counts as missing for volume mounts.
-        if errs.len() == before {
+        if errs.len() == errors_before {
             valid.insert(volume_name, volume);
         }
 
@@ -146,22 +146,23 @@ const VOLUME_SOURCES: [VolumeSource; 31] = [
     ("image", &[], ""),
 ];
 
-/// Validates that a volume has exactly one valid source. `persistent` is set for a
+/// Validates that a volume has exactly one valid source. `is_persistent` is set for a
 /// PersistentVolume.
 pub(crate) fn validate_volume_source(
     field_path: FieldPath<'_>,
     v: &Value,
-    persistent: bool,
+    is_persistent: bool,
     errs: &mut FieldErrors,
 ) {
-    let mut found = VOLUME_SOURCES.iter().filter(|(key, ..)| v.has(key));
-    let Some(first) = found.next() else {
+    let mut sources = VOLUME_SOURCES.iter().filter(|(key, ..)| v.has(key));
+    let Some(first) = sources.next() else {
         errs.required(field_path, "must specify a volume type");
         return;
     };
 
-    validate_source_fields(field_path, first, v, persistent, errs);
-    for (key, ..) in found {
+    validate_source_fields(field_path, first, v, is_persistent, errs);
+    for (key, ..) in sources {
+        // These spellings, including the typo, are those of upstream's field paths.
         let shown = match *key {
             "downwardAPI" => "downwarAPI",
             "cephfs" => "cephFS",
@@ -175,7 +176,7 @@ fn validate_source_fields(
     field_path: FieldPath<'_>,
     definition: &VolumeSource,
     v: &Value,
-    persistent: bool,
+    is_persistent: bool,
     errs: &mut FieldErrors,
 ) {
     let (key, required, byte_field) = *definition;
@@ -210,14 +211,14 @@ fn validate_source_fields(
                 "must be an absolute path",
             );
         }
-        "iscsi" => validate_iscsi(field_path, source, persistent, errs),
+        "iscsi" => validate_iscsi(field_path, source, is_persistent, errs),
         "fc" => validate_fibre_channel(field_path, source, errs),
         "flocker" => validate_flocker(field_path, source, errs),
         "quobyte" => validate_quobyte(field_path, source, errs),
         "flexVolume" => validate_flex_volume(field_path, source, errs),
         "azureDisk" => validate_azure_disk(field_path, source, errs),
         "azureFile"
-            if persistent && source.get("secretNamespace").is_some_and(|n| n.is_empty()) =>
+            if is_persistent && source.get("secretNamespace").is_some_and(|n| n.is_empty()) =>
         {
             errs.required(format!("{field_path}.secretNamespace"), "");
         }
@@ -234,7 +235,7 @@ fn validate_source_fields(
             validate_secret_ref(
                 format_args!("{field_path}.secretRef"),
                 &source["secretRef"],
-                persistent,
+                is_persistent,
                 errs,
             );
 
@@ -253,11 +254,11 @@ fn validate_source_fields(
         "cinder" => validate_secret_ref(
             format_args!("{field_path}.secretRef"),
             &source["secretRef"],
-            persistent,
+            is_persistent,
             errs,
         ),
         "projected" => validate_projected_sources(field_path, source, errs),
-        "csi" => validate_csi(field_path, source, persistent, errs),
+        "csi" => validate_csi(field_path, source, is_persistent, errs),
         "ephemeral" if source.has("volumeClaimTemplate") => {
             let field_path = format_args!("{field_path}.volumeClaimTemplate");
             let template = &source["volumeClaimTemplate"];
@@ -303,7 +304,7 @@ fn validate_host_path(field_path: FieldPath<'_>, source: &Value, errs: &mut Fiel
     }
 
     validate_no_backsteps(format_args!("{field_path}.path"), source["path"].text(), errs);
-    let known = [
+    let supported = [
         "",
         "BlockDevice",
         "CharDevice",
@@ -313,7 +314,7 @@ fn validate_host_path(field_path: FieldPath<'_>, source: &Value, errs: &mut Fiel
         "FileOrCreate",
         "Socket",
     ];
-    validate_optional_enum(format_args!("{field_path}.type"), &source["type"], &known, errs);
+    validate_optional_enum(format_args!("{field_path}.type"), &source["type"], &supported, errs);
 }
 
 /// Matches iSCSI names in IQN, EUI or NAA format (RFC 3721).
@@ -329,16 +330,20 @@ static ISCSI_NAME: LazyLock<Option<Regex>> = LazyLock::new(|| {
 fn validate_iscsi(
     field_path: FieldPath<'_>,
     source: &Value,
-    persistent: bool,
+    is_persistent: bool,
     errs: &mut FieldErrors,
 ) {
-    let check_name = |key: &str, field: &str, errs: &mut FieldErrors| {
+    let regex = |key: &str, field: &str, errs: &mut FieldErrors| {
         let text = source[key].text();
-        let known = ["iqn", "eui", "naa"].iter().any(|p| text.starts_with(p));
+        let has_known_prefix = ["iqn", "eui", "naa"].iter().any(|p| text.starts_with(p));
         let missing = text.is_empty() && (key == "iqn" || !source.has(key));
 
-        if !missing && !ISCSI_NAME.as_ref().is_some_and(|check_name| check_name.is_match(text)) {
-            let detail = if known || persistent { "" } else { " starting with iqn, eui, or naa" };
+        if !missing && !ISCSI_NAME.as_ref().is_some_and(|regex| regex.is_match(text)) {
+            let detail = if has_known_prefix || is_persistent {
+                ""
+            } else {
+                " starting with iqn, eui, or naa"
+            };
             errs.invalid(
                 format!("{field_path}.{field}"),
                 text,
@@ -347,23 +352,23 @@ fn validate_iscsi(
         }
     };
 
-    check_name("iqn", "iqn", errs);
+    regex("iqn", "iqn", errs);
     if let Some(n) = source["lun"].as_int().filter(|n| !(0..=255).contains(n)) {
         errs.invalid(format!("{field_path}.lun"), n, "must be between 0 and 255, inclusive");
     }
 
-    let secure = ["chapAuthDiscovery", "chapAuthSession"];
-    if secure.iter().any(|key| source[*key].as_bool() == Some(true))
+    let chap_fields = ["chapAuthDiscovery", "chapAuthSession"];
+    if chap_fields.iter().any(|key| source[*key].as_bool() == Some(true))
         && source["secretRef"].is_null()
     {
         errs.required(format!("{field_path}.secretRef"), "");
     }
 
-    if persistent && source.has("secretRef") && source["secretRef"]["name"].text().is_empty() {
+    if is_persistent && source.has("secretRef") && source["secretRef"]["name"].text().is_empty() {
         errs.required(format!("{field_path}.secretRef.name"), "");
     }
 
-    check_name("initiatorName", "initiatorname", errs);
+    regex("initiatorName", "initiatorname", errs);
 }
 
 fn validate_fibre_channel(field_path: FieldPath<'_>, source: &Value, errs: &mut FieldErrors) {
@@ -434,8 +439,8 @@ fn validate_quobyte(field_path: FieldPath<'_>, source: &Value, errs: &mut FieldE
 
 fn validate_flex_volume(field_path: FieldPath<'_>, source: &Value, errs: &mut FieldErrors) {
     for (key, _) in source["options"].members() {
-        let owner = format!(".{}", key.split('/').next().unwrap_or(key).to_lowercase());
-        if owner.ends_with(".kubernetes.io") || owner.ends_with(".k8s.io") {
+        let domain = format!(".{}", key.split('/').next().unwrap_or(key).to_lowercase());
+        if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {
             let text = "kubernetes.io and k8s.io namespaces are reserved";
             errs.invalid(format!("{field_path}.options[{key}]"), key, text);
         }
@@ -476,13 +481,13 @@ type NameValidator = fn(&str) -> Vec<String>;
 fn validate_csi(
     field_path: FieldPath<'_>,
     source: &Value,
-    persistent: bool,
+    is_persistent: bool,
     errs: &mut FieldErrors,
 ) {
     let driver = source["driver"].text();
     validate_csi_name(format_args!("{field_path}.driver"), driver, errs);
 
-    if !persistent {
+    if !is_persistent {
         let secret = &source["nodePublishSecretRef"];
         let n = secret["name"].text();
         match secret.is_null() {
@@ -511,7 +516,7 @@ fn validate_csi(
         "nodePublishSecretRef",
         "nodeExpandSecretRef",
     ] {
-        for (field, check_name) in [
+        for (field, validator) in [
             ("name", names::validate_dns_subdomain as NameValidator),
             ("namespace", names::validate_dns_label),
         ] {
@@ -519,7 +524,7 @@ fn validate_csi(
             match source[key][field].text() {
                 _ if source[key].is_null() => {}
                 "" => errs.required(field_path, ""),
-                text => add_invalid(field_path, text, check_name(text), errs),
+                text => add_invalid(field_path, text, validator(text), errs),
             }
         }
     }
@@ -715,11 +720,11 @@ fn validate_downward_api_file(field_path: FieldPath<'_>, file: &Value, errs: &mu
     }
 
     match (file.has("fieldRef"), file.has("resourceFieldRef")) {
-        (true, both) => {
+        (true, has_resource_field_ref) => {
             let field = format_args!("{field_path}.fieldRef");
             super::env::validate_field_ref(field, &file["fieldRef"], &VOLUME_FIELD_PATHS, errs);
 
-            if both {
+            if has_resource_field_ref {
                 let text = "fieldRef and resourceFieldRef can not be specified simultaneously";
                 errs.invalid(field_path, "resource", text);
             }
@@ -740,9 +745,9 @@ fn validate_downward_api_file(field_path: FieldPath<'_>, file: &Value, errs: &mu
 mod tests {
     use super::*;
 
-    fn error_fields(volume: Value, persistent: bool) -> Vec<String> {
+    fn error_fields(volume: Value, is_persistent: bool) -> Vec<String> {
         let mut errs = FieldErrors::new();
-        validate_volume_source(format_args!("v"), &volume, persistent, &mut errs);
+        validate_volume_source(format_args!("v"), &volume, is_persistent, &mut errs);
         errs.iter().map(|e| e.field.clone()).collect()
     }
 
@@ -751,9 +756,9 @@ mod tests {
         for source in &VOLUME_SOURCES {
             let mut volume = Value::object();
             volume.set(source.0, Value::object());
-            let found = error_fields(volume, false);
+            let sources = error_fields(volume, false);
             let needs = matches!(source.0, "flocker" | "fc" | "quobyte") || !source.1.is_empty();
-            assert_eq!(!found.is_empty(), needs, "{} {found:?}", source.0);
+            assert_eq!(!sources.is_empty(), needs, "{} {sources:?}", source.0);
         }
 
         assert_eq!(error_fields(Value::object(), false), ["v"]);
@@ -784,8 +789,8 @@ mod tests {
             ),
         ];
 
-        for (volume, persistent, expected) in cases {
-            assert_eq!(error_fields(volume.clone(), persistent), expected, "{volume}");
+        for (volume, is_persistent, expected) in cases {
+            assert_eq!(error_fields(volume.clone(), is_persistent), expected, "{volume}");
         }
     }
 }

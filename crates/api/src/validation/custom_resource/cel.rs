@@ -68,9 +68,10 @@ fn add_reserved_word_aliases(schema: &Value, mut fields: Vec<(String, Val)>) -> 
 /// Converts a root or embedded resource. `apiVersion`, `kind`, `metadata.name` and
 /// `metadata.generateName` are visible without a schema.
 fn resource_to_cel_value(schema: &Value, value: &Value) -> Val {
-    let known = value.members().filter(|(_, child)| !child.is_null()).filter_map(|(key, child)| {
-        Some((escape_field_name(key), to_cel_value(schema["properties"].get(key)?, child)))
-    });
+    let declared =
+        value.members().filter(|(_, child)| !child.is_null()).filter_map(|(key, child)| {
+            Some((escape_field_name(key), to_cel_value(schema["properties"].get(key)?, child)))
+        });
 
     let names = ["name", "generateName"].iter().filter_map(|key| {
         let name = value["metadata"].get(key)?;
@@ -83,15 +84,15 @@ fn resource_to_cel_value(schema: &Value, value: &Value) -> Val {
         Some((key.to_owned(), to_cel_value(p, value["metadata"].get(key)?)))
     });
     let metadata = ("metadata".to_owned(), Val::map(names.chain(extra_metadata), false));
-    let kind = ["apiVersion", "kind"].map(|key| (key.to_owned(), Val::from(&value[key])));
-    let rest =
+    let type_meta = ["apiVersion", "kind"].map(|key| (key.to_owned(), Val::from(&value[key])));
+    let unknown_fields =
         value.members().filter(|(key, _)| is_embedded(schema) && !schema["properties"].has(key));
-    let rest = rest.map(|(key, child)| unknown_field_entry(key, child));
+    let unknown_fields = unknown_fields.map(|(key, child)| unknown_field_entry(key, child));
 
     Val::map(
         add_reserved_word_aliases(
             schema,
-            known.chain(kind).chain([metadata]).chain(rest).collect(),
+            declared.chain(type_meta).chain([metadata]).chain(unknown_fields).collect(),
         ),
         false,
     )
@@ -145,9 +146,10 @@ pub(crate) fn validate_rules(
             }
 
             for (i, item) in items.iter().enumerate() {
-                let same = |old: &&Value| keys.iter().all(|k| old[k.text()] == item[k.text()]);
+                let has_same_keys =
+                    |old: &&Value| keys.iter().all(|k| old[k.text()] == item[k.text()]);
                 let old_value = old.filter(|_| !keys.is_empty());
-                let old_value = old_value.and_then(|old| old.items().iter().find(same));
+                let old_value = old_value.and_then(|old| old.items().iter().find(has_same_keys));
                 validate_rules(&format!("{path}[{i}]"), &schema["items"], (item, old_value), errs);
             }
         }
@@ -169,8 +171,8 @@ fn evaluate_rule(
     // CRD validation rejects rules that do not compile, so such a rule predates that check and is
     // skipped.
     let Ok(program) = compiled.as_ref() else { return };
-    let optional = rule["optionalOldSelf"].as_bool() == Some(true);
-    if old.is_none() && !optional && program.references_variable("oldSelf") {
+    let is_old_self_optional = rule["optionalOldSelf"].as_bool() == Some(true);
+    if old.is_none() && !is_old_self_optional && program.references_variable("oldSelf") {
         return;
     }
 
@@ -181,7 +183,7 @@ fn evaluate_rule(
 
     let convert = if path.is_empty() { resource_to_cel_value } else { to_cel_value };
     let mut old_value = old.map_or(Val::Null, |old| convert(schema, old));
-    if optional {
+    if is_old_self_optional {
         old_value = Val::Optional(old.map(|_| Arc::new(old_value)));
     }
 
@@ -235,8 +237,8 @@ pub(crate) fn rule_compile_error(text: &str, schema: &Value) -> Option<String> {
         Err(error) => return Some(format!("compilation failed: {error}")),
     };
 
-    let known = RULE_VARIABLES.map(|name| (name, Type::from_crd_schema(schema)));
-    match program.type_of(text, &known) {
+    let variable_types = RULE_VARIABLES.map(|name| (name, Type::from_crd_schema(schema)));
+    match program.type_of(text, &variable_types) {
         Ok(Type::Dyn | Type::Primitive("bool")) => {}
         Ok(_) => return Some("compilation failed: must evaluate to a bool".to_owned()),
         Err(error) => return Some(format!("compilation failed: {error}")),

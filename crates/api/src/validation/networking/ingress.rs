@@ -126,46 +126,45 @@ pub fn validate_ingress_status(new: &Value, _: Option<&Value>, errs: &mut FieldE
     }
 }
 
-fn validate_ingress_path(field_path: FieldPath<'_>, p: &Value, errs: &mut FieldErrors) {
-    match p["pathType"].text() {
+fn validate_ingress_path(field_path: FieldPath<'_>, http_path: &Value, errs: &mut FieldErrors) {
+    match http_path["pathType"].text() {
         "" => {
             errs.required(format!("{field_path}.pathType"), "pathType must be specified");
             return;
         }
         "Exact" | "Prefix" => {
-            let path = p["path"].text();
+            let path = http_path["path"].text();
             let field = format_args!("{field_path}.path");
             if !path.starts_with('/') {
                 errs.invalid(field, path, "must be an absolute path");
             }
 
-            for bad in ["//", "/./", "/../", "%2f", "%2F"]
-                .iter()
-                .filter(|backend| path.contains(**backend))
+            for forbidden in
+                ["//", "/./", "/../", "%2f", "%2F"].iter().filter(|suffix| path.contains(**suffix))
             {
-                errs.invalid(field, path, format!("must not contain '{bad}'"));
+                errs.invalid(field, path, format!("must not contain '{forbidden}'"));
             }
 
-            for bad in ["/..", "/."].iter().filter(|backend| path.ends_with(**backend)) {
-                errs.invalid(field, path, format!("cannot end with '{bad}'"));
+            for forbidden in ["/..", "/."].iter().filter(|suffix| path.ends_with(**suffix)) {
+                errs.invalid(field, path, format!("cannot end with '{forbidden}'"));
             }
         }
         "ImplementationSpecific" => {
-            if !p["path"].text().is_empty() && !p["path"].text().starts_with('/') {
+            if !http_path["path"].text().is_empty() && !http_path["path"].text().starts_with('/') {
                 errs.invalid(
                     format!("{field_path}.path"),
-                    p["path"].clone(),
+                    http_path["path"].clone(),
                     "must be an absolute path",
                 );
             }
         }
         other => {
-            let known = ["Exact", "ImplementationSpecific", "Prefix"];
-            errs.not_supported(format!("{field_path}.pathType"), other, &known);
+            let supported = ["Exact", "ImplementationSpecific", "Prefix"];
+            errs.not_supported(format!("{field_path}.pathType"), other, &supported);
         }
     }
 
-    validate_ingress_backend(format_args!("{field_path}.backend"), &p["backend"], errs);
+    validate_ingress_backend(format_args!("{field_path}.backend"), &http_path["backend"], errs);
 }
 
 fn validate_ingress_backend(field_path: FieldPath<'_>, backend: &Value, errs: &mut FieldErrors) {

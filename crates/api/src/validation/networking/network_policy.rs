@@ -28,8 +28,8 @@ pub fn validate_network_policy(new: &Value, _: Option<&Value>, errs: &mut FieldE
 
     let types = spec["policyTypes"].items();
     if types.len() > 2 {
-        let text = "may not specify more than two policyTypes";
-        errs.invalid("spec.policyTypes", spec["policyTypes"].clone(), text);
+        let detail = "may not specify more than two policyTypes";
+        errs.invalid("spec.policyTypes", spec["policyTypes"].clone(), detail);
         return;
     }
 
@@ -38,42 +38,47 @@ pub fn validate_network_policy(new: &Value, _: Option<&Value>, errs: &mut FieldE
     }
 }
 
-fn validate_network_policy_port(field_path: FieldPath<'_>, p: &Value, errs: &mut FieldErrors) {
+fn validate_network_policy_port(field_path: FieldPath<'_>, port: &Value, errs: &mut FieldErrors) {
     let supported = ["TCP", "UDP", "SCTP"];
-    validate_optional_enum(format_args!("{field_path}.protocol"), &p["protocol"], &supported, errs);
+    validate_optional_enum(
+        format_args!("{field_path}.protocol"),
+        &port["protocol"],
+        &supported,
+        errs,
+    );
 
-    if p.has("port") {
-        validate_port_num_or_name(format_args!("{field_path}.port"), &p["port"], errs);
-        if let (Some(end), Some(start)) = (p["endPort"].as_int(), p["port"].as_int()) {
+    if port.has("port") {
+        validate_port_num_or_name(format_args!("{field_path}.port"), &port["port"], errs);
+        if let (Some(end), Some(start)) = (port["endPort"].as_int(), port["port"].as_int()) {
             if end < start {
-                let text = "must be greater than or equal to `port`";
-                errs.invalid(format!("{field_path}.endPort"), start, text);
+                let detail = "must be greater than or equal to `port`";
+                errs.invalid(format!("{field_path}.endPort"), start, detail);
             }
             crate::validation::validate_port_number(
                 format_args!("{field_path}.endPort"),
-                &p["endPort"],
+                &port["endPort"],
                 errs,
             );
-        } else if p.has("endPort") {
-            let text = "may not be specified when `port` is non-numeric";
-            errs.invalid(format!("{field_path}.endPort"), p["endPort"].clone(), text);
+        } else if port.has("endPort") {
+            let detail = "may not be specified when `port` is non-numeric";
+            errs.invalid(format!("{field_path}.endPort"), port["endPort"].clone(), detail);
         }
-    } else if p.has("endPort") {
-        let text = "may not be specified when `port` is not specified";
-        errs.invalid(format!("{field_path}.endPort"), p["endPort"].clone(), text);
+    } else if port.has("endPort") {
+        let detail = "may not be specified when `port` is not specified";
+        errs.invalid(format!("{field_path}.endPort"), port["endPort"].clone(), detail);
     }
 }
 
-fn validate_network_policy_peer(field_path: FieldPath<'_>, p: &Value, errs: &mut FieldErrors) {
+fn validate_network_policy_peer(field_path: FieldPath<'_>, peer: &Value, errs: &mut FieldErrors) {
     let selectors = ["podSelector", "namespaceSelector"];
-    let selected = selectors.iter().filter(|k| p.has(k)).count();
+    let selector_count = selectors.iter().filter(|k| peer.has(k)).count();
     for key in selectors {
-        validate_label_selector(format_args!("{field_path}.{key}"), &p[key], errs);
+        validate_label_selector(format_args!("{field_path}.{key}"), &peer[key], errs);
     }
 
-    let block = &p["ipBlock"];
+    let block = &peer["ipBlock"];
     if block.is_null() {
-        if selected == 0 {
+        if selector_count == 0 {
             errs.required(field_path, "must specify a peer");
         }
         return;
@@ -92,7 +97,7 @@ fn validate_network_policy_peer(field_path: FieldPath<'_>, p: &Value, errs: &mut
         }
     }
 
-    if selected > 0 {
+    if selector_count > 0 {
         errs.forbidden(field_path, "may not specify both ipBlock and another peer");
     }
 }

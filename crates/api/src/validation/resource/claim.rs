@@ -100,12 +100,13 @@ pub fn validate_resource_claim_status(new: &Value, old: Option<&Value>, errs: &m
         validate_device_status(field_path, device, errs);
 
         let id = device_key(device);
-        let text = || id.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("/");
+        let display_id =
+            || id.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("/");
         if !allocated.contains(&id) {
-            errs.invalid(field_path, text(), "must be an allocated device in the claim");
+            errs.invalid(field_path, display_id(), "must be an allocated device in the claim");
         }
         if !reported.insert(id) {
-            errs.duplicate(field_path, text());
+            errs.duplicate(field_path, display_id());
         }
     }
 
@@ -117,8 +118,8 @@ pub fn validate_resource_claim_status(new: &Value, old: Option<&Value>, errs: &m
             .iter()
             .any(|reference| !old_status["reservedFor"].items().contains(reference))
     {
-        let text = "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set";
-        errs.forbidden("status.reservedFor", text);
+        let display_id = "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set";
+        errs.forbidden("status.reservedFor", display_id);
     }
 
     match (old_status["allocation"].is_null(), status["allocation"].is_null()) {
@@ -182,18 +183,21 @@ fn validate_allocation(claim: &Value, errs: &mut FieldErrors) {
     let allocated = &claim["status"]["allocation"];
     let field_path = format_args!("status.allocation.devices");
 
-    let result = |field_path: FieldPath<'_>, result: &Value, errs: &mut FieldErrors| {
+    let validate_result = |field_path: FieldPath<'_>,
+                           validate_result: &Value,
+                           errs: &mut FieldErrors| {
         validate_request_ref(
             format_args!("{field_path}.request"),
-            &result["request"],
+            &validate_result["request"],
             &requests,
             errs,
         );
 
-        validate_device_id(field_path, result, errs);
-        validate_binding_conditions(field_path, result, errs);
+        validate_device_id(field_path, validate_result, errs);
+        validate_binding_conditions(field_path, validate_result, errs);
 
-        let tolerations = (format_args!("{field_path}.tolerations"), &result["tolerations"]);
+        let tolerations =
+            (format_args!("{field_path}.tolerations"), &validate_result["tolerations"]);
         validate_list(tolerations.0, tolerations.1, usize::MAX, errs, validate_device_toleration);
     };
 
@@ -203,7 +207,7 @@ fn validate_allocation(claim: &Value, errs: &mut FieldErrors) {
         &devices["results"],
         MAX_LIST_ITEMS,
         errs,
-        result,
+        validate_result,
     );
 
     validate_list(
@@ -253,8 +257,8 @@ pub fn validate_device_class(new: &Value, old: Option<&Value>, errs: &mut FieldE
     }
 
     let name = &spec["extendedResourceName"];
-    let extended = name.text().contains('/') && is_extended_resource(name.text());
-    if !extended && !name.is_null() {
+    let is_extended = name.text().contains('/') && is_extended_resource(name.text());
+    if !is_extended && !name.is_null() {
         let text = "must be a valid extended resource name";
         errs.invalid("spec.extendedResourceName", name.clone(), text);
     }
@@ -265,7 +269,8 @@ fn request_names(devices: &Value) -> Vec<String> {
     let names = devices["requests"].items().iter().flat_map(|request| {
         let name = request["name"].text();
         let subrequests = request["firstAvailable"].items().iter();
-        let subrequests = subrequests.map(move |sub| format!("{name}/{}", sub["name"].text()));
+        let subrequests =
+            subrequests.map(move |subrequest| format!("{name}/{}", subrequest["name"].text()));
         std::iter::once(name.to_owned()).chain(subrequests)
     });
     names.collect()
@@ -345,7 +350,7 @@ fn validate_device_claim(field_path: FieldPath<'_>, devices: &Value, errs: &mut 
         validate_device_request,
     );
 
-    let constraint = |field_path: FieldPath<'_>, item: &Value, errs: &mut FieldErrors| {
+    let validate_constraint = |field_path: FieldPath<'_>, item: &Value, errs: &mut FieldErrors| {
         let validate_ref = |field_path: FieldPath<'_>, name: &Value, errs: &mut FieldErrors| {
             validate_request_ref(field_path, name, &requests, errs)
         };
@@ -380,10 +385,10 @@ fn validate_device_claim(field_path: FieldPath<'_>, devices: &Value, errs: &mut 
         &devices["constraints"],
         MAX_LIST_ITEMS,
         errs,
-        constraint,
+        validate_constraint,
     );
 
-    let config = |field_path: FieldPath<'_>, item: &Value, errs: &mut FieldErrors| {
+    let validate_config = |field_path: FieldPath<'_>, item: &Value, errs: &mut FieldErrors| {
         validate_device_config(field_path, item, &requests, errs)
     };
 
@@ -392,7 +397,7 @@ fn validate_device_claim(field_path: FieldPath<'_>, devices: &Value, errs: &mut 
         &devices["config"],
         MAX_LIST_ITEMS,
         errs,
-        config,
+        validate_config,
     );
 }
 
@@ -422,8 +427,8 @@ fn validate_device_request(field_path: FieldPath<'_>, request: &Value, errs: &mu
                 MAX_SUBREQUESTS,
                 "name",
                 errs,
-                |field_path, sub, errs| {
-                    let n = sub["name"].text();
+                |field_path, subrequest, errs| {
+                    let n = subrequest["name"].text();
                     add_invalid(
                         format_args!("{field_path}.name"),
                         n,
@@ -431,7 +436,7 @@ fn validate_device_request(field_path: FieldPath<'_>, request: &Value, errs: &mu
                         errs,
                     );
 
-                    validate_exact_request(field_path, sub, errs);
+                    validate_exact_request(field_path, subrequest, errs);
                 },
             );
         }
@@ -496,9 +501,13 @@ fn validate_selectors(field_path: FieldPath<'_>, list: &Value, errs: &mut FieldE
     });
 }
 
-fn validate_device_toleration(field_path: FieldPath<'_>, t: &Value, errs: &mut FieldErrors) {
-    let key = t["key"].text();
-    let value = t["value"].text();
+fn validate_device_toleration(
+    field_path: FieldPath<'_>,
+    toleration: &Value,
+    errs: &mut FieldErrors,
+) {
+    let key = toleration["key"].text();
+    let value = toleration["value"].text();
     if !key.is_empty() {
         add_invalid(
             format_args!("{field_path}.key"),
@@ -508,7 +517,7 @@ fn validate_device_toleration(field_path: FieldPath<'_>, t: &Value, errs: &mut F
         );
     }
 
-    match t["operator"].text() {
+    match toleration["operator"].text() {
         "Exists" if !value.is_empty() => {
             errs.invalid(
                 format_args!("{field_path}.value"),
@@ -525,16 +534,16 @@ fn validate_device_toleration(field_path: FieldPath<'_>, t: &Value, errs: &mut F
         ),
         _ => validate_required_enum(
             format_args!("{field_path}.operator"),
-            &t["operator"],
+            &toleration["operator"],
             &["Equal", "Exists"],
             errs,
         ),
     }
 
-    if !t["effect"].text().is_empty() {
+    if !toleration["effect"].text().is_empty() {
         validate_required_enum(
             format_args!("{field_path}.effect"),
-            &t["effect"],
+            &toleration["effect"],
             &TAINT_EFFECTS,
             errs,
         );

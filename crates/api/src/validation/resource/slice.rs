@@ -48,19 +48,19 @@ pub fn validate_resource_slice(new: &Value, old: Option<&Value>, errs: &mut Fiel
         if let Some(old_spec) = old_spec
             && old_spec.at(path) != spec.at(path)
         {
-            let now = spec.at(path).cloned().unwrap_or_default();
-            errs.invalid(format_args!("spec.{}", path.join(".")), now, FIELD_IMMUTABLE);
+            let new_value = spec.at(path).cloned().unwrap_or_default();
+            errs.invalid(format_args!("spec.{}", path.join(".")), new_value, FIELD_IMMUTABLE);
         }
     }
 
     let selection_fields = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
-    let text = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
+    let detail = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
     match validate_node_selection(format_args!("spec"), spec, &selection_fields, errs).as_slice() {
-        [] => errs.required("spec", text),
+        [] => errs.required("spec", detail),
         [_] => {}
         several => {
-            let text = format!("{text}, but multiple fields are set");
-            errs.invalid("spec", format!("{{{}}}", several.join(", ")), text);
+            let detail = format!("{detail}, but multiple fields are set");
+            errs.invalid("spec", format!("{{{}}}", several.join(", ")), detail);
         }
     }
 
@@ -121,11 +121,11 @@ fn validate_node_selection(
                 validate_node_selector(field_path, value, errs);
                 let terms = &value["nodeSelectorTerms"];
                 if is_slice && terms.items().len() != 1 {
-                    let text = "must have exactly one node selector term";
+                    let detail = "must have exactly one node selector term";
                     errs.invalid(
                         format_args!("{field_path}.nodeSelectorTerms"),
                         terms.clone(),
-                        text,
+                        detail,
                     );
                 }
             }
@@ -139,9 +139,10 @@ fn validate_node_selection(
 }
 
 fn validate_devices(list: &Value, per_device_selection: bool, errs: &mut FieldErrors) {
-    let is_large = |dev: &Value| !dev["taints"].is_empty() || !dev["consumesCounters"].is_empty();
-    let large = list.items().iter().any(is_large);
-    let max = if large { MAX_DEVICES_WITH_TAINTS_OR_COUNTERS } else { MAX_DEVICES };
+    let has_taints_or_counters =
+        |device: &Value| !device["taints"].is_empty() || !device["consumesCounters"].is_empty();
+    let uses_lower_limit = list.items().iter().any(has_taints_or_counters);
+    let max = if uses_lower_limit { MAX_DEVICES_WITH_TAINTS_OR_COUNTERS } else { MAX_DEVICES };
 
     validate_set(
         format_args!("spec.devices"),
@@ -154,50 +155,50 @@ fn validate_devices(list: &Value, per_device_selection: bool, errs: &mut FieldEr
             let selection_fields = ["nodeName", "nodeSelector", "allNodes"];
             if !per_device_selection {
                 if selection_fields.iter().any(|key| !entry[*key].is_null()) {
-                    let text = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is \
+                    let detail = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is \
                             set to true in the ResourceSlice spec";
-                    errs.invalid(field_path, Value::Null, text);
+                    errs.invalid(field_path, Value::Null, detail);
                 }
 
                 return;
             }
 
-            let text = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when \
+            let detail = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when \
                     `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
             match validate_node_selection(field_path, entry, &selection_fields, errs).as_slice() {
-                [] => errs.required(field_path, text),
+                [] => errs.required(field_path, detail),
                 [_] => {}
-                several => errs.invalid(field_path, format!("{{{}}}", several.join(", ")), text),
+                several => errs.invalid(field_path, format!("{{{}}}", several.join(", ")), detail),
             }
         },
     );
 }
 
-fn validate_device(field_path: FieldPath<'_>, dev: &Value, errs: &mut FieldErrors) {
-    let n = dev["name"].text();
+fn validate_device(field_path: FieldPath<'_>, device: &Value, errs: &mut FieldErrors) {
+    let n = device["name"].text();
     add_invalid(format_args!("{field_path}.name"), n, names::validate_dns_label(n), errs);
 
-    let fields = dev["attributes"].members().count() + dev["capacity"].members().count();
-    if fields > MAX_ATTRIBUTES_AND_CAPACITIES {
-        let text = format!(
+    let field_count = device["attributes"].members().count() + device["capacity"].members().count();
+    if field_count > MAX_ATTRIBUTES_AND_CAPACITIES {
+        let detail = format!(
             "the total number of attributes and capacities must not exceed {MAX_ATTRIBUTES_AND_CAPACITIES}"
         );
-        errs.invalid(field_path, i64::try_from(fields).unwrap_or(i64::MAX), text);
+        errs.invalid(field_path, i64::try_from(field_count).unwrap_or(i64::MAX), detail);
     }
 
-    for (key, value) in dev["attributes"].members() {
+    for (key, value) in device["attributes"].members() {
         validate_attribute_name(format_args!("{field_path}.attributes"), key, errs);
         validate_attribute(format_args!("{field_path}.attributes[{key}]"), value, errs);
     }
 
-    for (key, value) in dev["capacity"].members() {
+    for (key, value) in device["capacity"].members() {
         validate_attribute_name(format_args!("{field_path}.capacity"), key, errs);
         let field_path = format_args!("{field_path}.capacity[{key}].requestPolicy");
         let policy = &value["requestPolicy"];
 
         match policy.is_null() {
             true => {}
-            false if dev["allowMultipleAllocations"] != Value::Bool(true) => {
+            false if device["allowMultipleAllocations"] != Value::Bool(true) => {
                 errs.forbidden(field_path, "allowMultipleAllocations must be true");
             }
             false => {
@@ -208,7 +209,7 @@ fn validate_device(field_path: FieldPath<'_>, dev: &Value, errs: &mut FieldError
 
     validate_list(
         format_args!("{field_path}.taints"),
-        &dev["taints"],
+        &device["taints"],
         MAX_TAINTS,
         errs,
         |field_path, taint, errs| {
@@ -240,16 +241,16 @@ fn validate_device(field_path: FieldPath<'_>, dev: &Value, errs: &mut FieldError
     let consumed = format_args!("{field_path}.consumesCounters");
     validate_set(
         consumed,
-        &dev["consumesCounters"],
+        &device["consumesCounters"],
         MAX_COUNTER_SETS,
         "counterSet",
         errs,
-        |field_path, from, errs| {
-            validate_counters(field_path, "counterSet", from, errs);
+        |field_path, consumption, errs| {
+            validate_counters(field_path, "counterSet", consumption, errs);
         },
     );
 
-    validate_binding_conditions(field_path, dev, errs);
+    validate_binding_conditions(field_path, device, errs);
 }
 
 /// Validates a counter set, whose name is in the field `key`.
@@ -260,11 +261,11 @@ fn validate_counters(field_path: FieldPath<'_>, key: &str, v: &Value, errs: &mut
     }
 
     let field_path = format_args!("{field_path}.counters");
-    let all = &v["counters"];
-    match all.members().count() {
+    let counters = &v["counters"];
+    match counters.members().count() {
         0 => errs.required(field_path, ""),
         n if n > MAX_COUNTERS => errs.too_many(field_path, n, MAX_COUNTERS),
-        _ => all
+        _ => counters
             .members()
             .for_each(|(n, _)| add_invalid(field_path, n, names::validate_dns_label(n), errs)),
     }
@@ -274,8 +275,8 @@ fn validate_attribute(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErro
     for (key, value) in v.members().filter(|(key, _)| matches!(*key, "string" | "version")) {
         let field_path = format_args!("{field_path}.{key}");
         if key == "version" && semver::Version::parse(value.text()).is_err() {
-            let text = "must be a string compatible with semver.org spec 2.0.0";
-            errs.invalid(field_path, value.clone(), text);
+            let detail = "must be a string compatible with semver.org spec 2.0.0";
+            errs.invalid(field_path, value.clone(), detail);
         }
 
         if value.text().len() > MAX_ATTRIBUTE_VALUE_BYTES {
@@ -310,9 +311,9 @@ fn validate_request_policy(
     let kind = match (values.is_empty(), range.is_null()) {
         (true, true) => return,
         (false, false) => {
-            let text = "exactly one policy can be specified, cannot specify \"validValues\" and \"validRange\" at the \
+            let detail = "exactly one policy can be specified, cannot specify \"validValues\" and \"validRange\" at the \
                         same time";
-            return errs.forbidden(field_path, text);
+            return errs.forbidden(field_path, detail);
         }
         (false, true) => "validValues",
         (true, false) => "validRange",
@@ -352,21 +353,21 @@ fn validate_valid_values(
 ) {
     for (i, pair) in values.items().windows(2).enumerate() {
         if quantity_or_zero(&pair[0]) > quantity_or_zero(&pair[1]) {
-            let text = "values must be sorted in ascending order";
-            errs.invalid(format_args!("{field_path}[{}]", i + 1), pair[1].clone(), text);
+            let detail = "values must be sorted in ascending order";
+            errs.invalid(format_args!("{field_path}[{}]", i + 1), pair[1].clone(), detail);
         }
     }
 
     validate_set(field_path, values, MAX_VALID_VALUES, "", errs, |field_path, value, errs| {
         if quantity_or_zero(value) > capacity {
-            let text = format!("option is larger than capacity value: {capacity}");
-            errs.invalid(field_path, value.clone(), text);
+            let detail = format!("option is larger than capacity value: {capacity}");
+            errs.invalid(field_path, value.clone(), detail);
         }
     });
 
     if !values.items().iter().any(|value| quantity_or_zero(value) == quantity_or_zero(default)) {
-        let text = "default value is not valid according to the requestPolicy";
-        errs.invalid(field_path, default.clone(), text);
+        let detail = "default value is not valid according to the requestPolicy";
+        errs.invalid(field_path, default.clone(), detail);
     }
 }
 
@@ -470,7 +471,7 @@ mod tests {
 
         let bad = apimachinery::json!([{"name": "a", "attributes": {"v": {"version": "1.2"}, "a b": {"int": 1, "bool": true}}},
             {"name": "a", "allNodes": true, "capacity": {"m": {"value": "1", "requestPolicy": {}}}}]);
-        let fields = [
+        let field_count = [
             "[0].attributes",
             "[0].attributes[a b]",
             "[0].attributes[v].version",
@@ -478,7 +479,7 @@ mod tests {
             "[1]",
             "[1]",
         ];
-        assert_eq!(with(bad), fields.map(|field| format!("spec.devices{field}")));
+        assert_eq!(with(bad), field_count.map(|field| format!("spec.devices{field}")));
     }
 
     #[test]

@@ -41,6 +41,7 @@ pub(super) fn new_certificate_request(
 }
 
 /// Checks that the user has `verb` on the signer, either by its full name or as `<domain>/*`.
+/// `action` describes the operation in the error message.
 pub(super) fn authorize_signer(
     attrs: &AdmissionAttributes<'_>,
     verb: &str,

@@ -25,15 +25,15 @@ impl MutatingPlugin for DefaultTolerationSeconds {
         }
 
         for key in [NOT_READY, UNREACHABLE] {
-            let present = attrs.object.at(&["spec", "tolerations"]).map(Value::items);
-            let covered = present.unwrap_or_default().iter().any(|t| {
+            let tolerations = attrs.object.at(&["spec", "tolerations"]).map(Value::items);
+            let is_tolerated = tolerations.unwrap_or_default().iter().any(|t| {
                 let toleration_key = t.str_at(&["key"]).unwrap_or("");
                 let effect = t.str_at(&["effect"]).unwrap_or("");
                 (toleration_key.is_empty() || toleration_key == key)
                     && (effect.is_empty() || effect == "NoExecute")
             });
 
-            if covered {
+            if is_tolerated {
                 continue;
             }
 

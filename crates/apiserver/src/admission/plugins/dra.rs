@@ -81,18 +81,18 @@ fn validate_admin_access(
     if namespace.is_none_or(|namespace| {
         apimachinery::meta::label(&namespace, ADMIN_ACCESS_LABEL) != Some("true")
     }) {
-        let text = format!(
+        let message = format!(
             "admin access to devices requires the `{ADMIN_ACCESS_LABEL}: true` label on the containing namespace"
         );
-        errors.forbidden(format_args!("{path}[{i}].adminAccess"), text);
+        errors.forbidden(format_args!("{path}[{i}].adminAccess"), message);
     }
 }
 
 /// Authorizes a status update against the synthetic `binding` and `driver` subresources.
 fn authorize_status_update(attrs: &AdmissionAttributes<'_>, errors: &mut FieldErrors) {
     let new = &attrs.object["status"];
-    let none = Value::Null;
-    let old = attrs.old.map_or(&none, |old| &old["status"]);
+    let null = Value::Null;
+    let old = attrs.old.map_or(&null, |old| &old["status"]);
 
     if old["allocation"].is_null() {
         let results = &new["allocation"]["devices"]["results"];
@@ -104,11 +104,11 @@ fn authorize_status_update(attrs: &AdmissionAttributes<'_>, errors: &mut FieldEr
     if ["allocation", "reservedFor"].iter().any(|key| old[*key] != new[*key]) {
         let attributes = Attributes { subresource: "binding", namespace: "", name: "", ..base };
         if let Err(error) = attrs.authorizer.check(&attrs.request.user, &attributes) {
-            let text = format!(
+            let message = format!(
                 "changing status.allocation or status.reservedFor requires resource=\"resourceclaims/binding\", \
                  verb=\"{verb}\" permission: {error}"
             );
-            errors.forbidden("status.allocation", text);
+            errors.forbidden("status.allocation", message);
         }
     }
 
@@ -117,10 +117,11 @@ fn authorize_status_update(attrs: &AdmissionAttributes<'_>, errors: &mut FieldEr
         return;
     }
 
+    // A driver that runs on the allocated node may use the narrower `associated-node` verb.
     let mut verbs = vec![format!("arbitrary-node:{verb}")];
     let token_node = attrs.request.user.extra.get(NODE_NAME_EXTRA_KEY).map(Vec::as_slice);
-    if let (Some([node]), Some(only)) = (token_node, single_node_name(&new["allocation"]))
-        && node == only
+    if let (Some([node]), Some(allocated_node)) = (token_node, single_node_name(&new["allocation"]))
+        && node == allocated_node
         && attrs.request.user.name.starts_with("system:serviceaccount:")
     {
         verbs.insert(0, format!("associated-node:{verb}"));
@@ -134,11 +135,11 @@ fn authorize_status_update(attrs: &AdmissionAttributes<'_>, errors: &mut FieldEr
 
         let denials: Vec<ApiError> = verbs.iter().map_while(|verb| check(verb).err()).collect();
         if let Some(error) = denials.first().filter(|_| denials.len() == verbs.len()) {
-            let text = format!(
+            let message = format!(
                 "changing status.devices requires resource=\"resourceclaims/driver\", verb=\"[{}]\" permission: {error}",
                 verbs.join(" ")
             );
-            errors.forbidden("status.devices", text);
+            errors.forbidden("status.devices", message);
         }
     }
 }
@@ -146,8 +147,10 @@ fn authorize_status_update(attrs: &AdmissionAttributes<'_>, errors: &mut FieldEr
 /// Returns the drivers whose device status entries were added, changed or removed.
 fn changed_drivers<'v>(new: &'v Value, old: &'v Value) -> BTreeSet<&'v str> {
     let drivers_only_in = |list: &'v Value, baseline: &'v Value| {
-        let known: BTreeSet<String> = baseline.items().iter().map(ToString::to_string).collect();
-        let changed = list.items().iter().filter(move |item| !known.contains(&item.to_string()));
+        let baseline_entries: BTreeSet<String> =
+            baseline.items().iter().map(ToString::to_string).collect();
+        let changed =
+            list.items().iter().filter(move |item| !baseline_entries.contains(&item.to_string()));
         changed.map(|item| item["driver"].text())
     };
     drivers_only_in(new, old).chain(drivers_only_in(old, new)).collect()

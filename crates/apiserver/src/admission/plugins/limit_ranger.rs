@@ -15,13 +15,14 @@ use super::{MutatingPlugin, ValidatingPlugin};
 use crate::admission::AdmissionAttributes;
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
+/// The container lists of a pod spec, each with its label in the annotation.
 const CONTAINER_LISTS: [(&str, &str); 2] =
     [("containers", "container"), ("initContainers", "init container")];
 
 fn limit_ranges(attrs: &AdmissionAttributes<'_>) -> Vec<Arc<Value>> {
     let cache = attrs.storage.cache.resource("limitranges");
-    let found = cache.list(&format!("{}/", attrs.request.namespace), "");
-    found.into_iter().map(|(_, entry)| entry.parsed()).collect()
+    let entries = cache.list(&format!("{}/", attrs.request.namespace), "");
+    entries.into_iter().map(|(_, entry)| entry.parsed()).collect()
 }
 
 fn limit_items(range: &Value) -> &[Value] {
@@ -40,7 +41,7 @@ impl MutatingPlugin for LimitRanger {
         }
 
         for range in limit_ranges(attrs) {
-            let containers: Vec<&Value> =
+            let container_limits: Vec<&Value> =
                 limit_items(&range).iter().filter(|l| l["type"].text() == "Container").collect();
             let mut notes = Vec::new();
 
@@ -48,20 +49,25 @@ impl MutatingPlugin for LimitRanger {
                 let Some(items) = attrs.object.at_mut(&["spec", list]) else { continue };
                 for container in items.items_mut() {
                     let name = container["name"].text().to_owned();
-                    for (from, to, kind) in
+                    for (default_field, target_field, kind) in
                         [("defaultRequest", "requests", "request"), ("default", "limits", "limit")]
                     {
-                        let mut set: Vec<String> = Vec::new();
-                        for (key, value) in containers.iter().flat_map(|l| l[from].members()) {
-                            if container.at(&["resources", to, key]).is_none() {
-                                container.set_at(&["resources", to, key], value.clone());
-                                set.push(key.to_owned());
+                        let mut defaulted: Vec<String> = Vec::new();
+                        for (key, value) in
+                            container_limits.iter().flat_map(|l| l[default_field].members())
+                        {
+                            if container.at(&["resources", target_field, key]).is_none() {
+                                container.set_at(&["resources", target_field, key], value.clone());
+                                defaulted.push(key.to_owned());
                             }
                         }
 
-                        set.sort();
-                        if !set.is_empty() {
-                            notes.push(format!("{} {kind} for {label} {name}", set.join(", ")));
+                        defaulted.sort();
+                        if !defaulted.is_empty() {
+                            notes.push(format!(
+                                "{} {kind} for {label} {name}",
+                                defaulted.join(", ")
+                            ));
                         }
                     }
                 }
@@ -81,20 +87,20 @@ impl MutatingPlugin for LimitRanger {
 impl ValidatingPlugin for LimitRanger {
     /// Rejects a pod or PersistentVolumeClaim that is out of bounds.
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-        let pod = attrs.is_create_of("", "pods") || attrs.request.subresource == "resize";
+        let is_pod = attrs.is_create_of("", "pods") || attrs.request.subresource == "resize";
 
         // Skip terminating claims, so that one that predates the LimitRange can still have its
         // finalizers removed.
         let terminating =
             attrs.old.is_some_and(|old| apimachinery::meta::deletion_timestamp(old).is_some());
-        let claim = attrs.is_resource("", "persistentvolumeclaims") && !terminating;
+        let is_claim = attrs.is_resource("", "persistentvolumeclaims") && !terminating;
 
-        if !pod && !claim {
+        if !is_pod && !is_claim {
             return Ok(());
         }
 
         for range in limit_ranges(attrs) {
-            let mut errors: Vec<String> = if pod {
+            let mut errors: Vec<String> = if is_pod {
                 limit_items(&range)
                     .iter()
                     .flat_map(|limit| pod_errors(limit, &attrs.object["spec"]))
@@ -139,9 +145,9 @@ fn quantity(value: &Value) -> Option<Quantity> {
 }
 
 /// Returns the pod's total `requests` or `limits` as a resource list.
-fn pod_total(spec: &Value, which: &str) -> Value {
+fn pod_total(spec: &Value, field: &str) -> Value {
     let mut total = Value::Object(Map::default());
-    for (key, amount) in api::quota::pod_total(spec, which) {
+    for (key, amount) in api::quota::pod_total(spec, field) {
         total.set(&key, amount.to_string());
     }
     total

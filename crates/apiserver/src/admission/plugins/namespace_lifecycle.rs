@@ -35,9 +35,9 @@ impl ValidatingPlugin for NamespaceLifecycle {
         let is_namespace = attrs.resource.group.is_empty() && attrs.resource.plural == "namespaces";
         if is_namespace && IMMORTAL_NAMESPACES.contains(&name) {
             let mut error = attrs.forbidden("this namespace may not be deleted");
-            if let ApiError::Forbidden { name: shown, .. } = &mut error {
-                shown.clear();
-                shown.push_str(name);
+            if let ApiError::Forbidden { name: error_name, .. } = &mut error {
+                error_name.clear();
+                error_name.push_str(name);
             }
 
             return Err(error);
@@ -95,14 +95,14 @@ async fn check_namespace(attrs: &AdmissionAttributes<'_>) -> Result<Precondition
     let name = &attrs.request.namespace;
     let is_terminating = |entry: &Entry| entry.parsed()["status"]["phase"].text() == "Terminating";
 
-    let found = match storage.resource_cache(&namespaces).get(name) {
+    let namespace_entry = match storage.resource_cache(&namespaces).get(name) {
         Some(entry) if !is_terminating(&entry) => Some(entry),
         // The namespace may have just been created or recreated. Wait until the watch cache has it,
         // because other plugins read its labels there.
         _ => Box::pin(storage.get_consistent(&namespaces, "", name)).await?,
     };
 
-    let Some(entry) = found else {
+    let Some(entry) = namespace_entry else {
         return Err(ApiError::NotFound {
             resource: namespaces.resource_name(),
             name: name.clone(),

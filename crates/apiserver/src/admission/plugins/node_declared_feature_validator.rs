@@ -16,14 +16,16 @@ pub(super) struct NodeDeclaredFeatureValidator;
 #[async_trait]
 impl ValidatingPlugin for NodeDeclaredFeatureValidator {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-        let Some(PodResize { old, node }) = PodResize::of(attrs)? else { return Ok(()) };
+        let Some(PodResize { old, node }) = PodResize::from_attributes(attrs)? else {
+            return Ok(());
+        };
 
-        let has = |feature: &str| {
+        let is_declared = |feature: &str| {
             node["status"]["declaredFeatures"].items().iter().any(|it| it.text() == feature)
         };
         let needed =
             apimachinery::node_features::required_for_resize(&old["spec"], &attrs.object["spec"]);
-        let missing = needed.filter(|feature| !has(feature)).collect::<Vec<_>>().join(", ");
+        let missing = needed.filter(|feature| !is_declared(feature)).collect::<Vec<_>>().join(", ");
 
         if !missing.is_empty() {
             let node_name = apimachinery::meta::name(&node);

@@ -128,6 +128,7 @@ fn admit_pod(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
         )));
     }
 
+    // Nodes are stored under `minions`, as upstream.
     let uid = attrs.storage.cache.resource("minions").get(node).map(|entry| entry.parse());
     let uid = uid.map(|node_object| apimachinery::meta::uid(&node_object).to_owned());
     validate_mirror_pod(attrs.object, node, uid.as_deref())
@@ -135,7 +136,7 @@ fn admit_pod(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
 
 /// NodeRestriction: a node may create only mirror pods that it owns and that reference no other API
 /// objects.
-fn validate_mirror_pod(pod: &Value, node: &str, uid: Option<&str>) -> Decision {
+fn validate_mirror_pod(pod: &Value, node: &str, node_uid: Option<&str>) -> Decision {
     if apimachinery::meta::annotation(pod, MIRROR_POD_ANNOTATION).is_none() {
         return Err(Denial(format!(
             "pod does not have {MIRROR_POD_ANNOTATION:?} annotation, node {node:?} can only create mirror pods"
@@ -171,9 +172,11 @@ fn validate_mirror_pod(pod: &Value, node: &str, uid: Option<&str>) -> Decision {
     }
 
     let owner_uid = owner["uid"].text();
-    if uid.is_some_and(|uid| uid != owner_uid) {
-        let uid = uid.unwrap_or_default();
-        return Err(Denial(format!("node {node} UID mismatch: expected {owner_uid} got {uid}")));
+    if node_uid.is_some_and(|node_uid| node_uid != owner_uid) {
+        let node_uid = node_uid.unwrap_or_default();
+        return Err(Denial(format!(
+            "node {node} UID mismatch: expected {owner_uid} got {node_uid}"
+        )));
     }
 
     let reference_prefix = format!("node {node:?} can not create pods that reference");
@@ -277,11 +280,11 @@ fn admit_node(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
 
     // Every node routes a pod CIDR to its owner, so only the IPAM controller may assign one.
     let old_spec = &attrs.old.unwrap_or(&Value::Null)["spec"];
-    let changes = |field: &str| {
+    let field_changed = |field: &str| {
         let new = &attrs.object["spec"][field];
         *new != old_spec[field] && !(new.is_empty() && old_spec[field].is_empty())
     };
-    if changes("podCIDR") || changes("podCIDRs") {
+    if field_changed("podCIDR") || field_changed("podCIDRs") {
         return Err(Denial(format!("node {node:?} is not allowed to set its own podCIDR")));
     }
 
@@ -317,20 +320,20 @@ fn forbidden_labels(new: &Value, old: &Value) -> Vec<String> {
     let is_within =
         |domain: &str, root: &str| domain == root || domain.ends_with(&format!(".{root}"));
 
-    let mut found: Vec<String> = changed
+    let mut forbidden: Vec<String> = changed
         .filter(|key| {
             let domain = key.split_once('/').map_or("", |(domain, _)| domain);
-            let kubernetes = is_within(domain, "kubernetes.io") || is_within(domain, "k8s.io");
+            let is_reserved = is_within(domain, "kubernetes.io") || is_within(domain, "k8s.io");
             let allowed = KUBELET_LABELS.contains(key)
                 || KUBELET_LABEL_NAMESPACES.iter().any(|root| is_within(domain, root));
-            is_within(domain, RESTRICTED_LABEL_NAMESPACE) || (kubernetes && !allowed)
+            is_within(domain, RESTRICTED_LABEL_NAMESPACE) || (is_reserved && !allowed)
         })
         .map(str::to_owned)
         .collect();
-    found.sort_unstable();
-    found.dedup();
+    forbidden.sort_unstable();
+    forbidden.dedup();
 
-    found
+    forbidden
 }
 
 /// NodeRestriction: a node may update only the resize-related status fields of a
@@ -399,13 +402,13 @@ pub(crate) fn admit_token_request(
     pod: Option<&Value>,
     node: &str,
 ) -> Result<(), Denial> {
-    let bound = &token_request["spec"]["boundObjectRef"];
-    let is_pod = bound["kind"].text() == "Pod" && bound["apiVersion"].text() == "v1";
-    if !is_pod || bound["name"].text().is_empty() {
+    let bound_ref = &token_request["spec"]["boundObjectRef"];
+    let is_pod = bound_ref["kind"].text() == "Pod" && bound_ref["apiVersion"].text() == "v1";
+    if !is_pod || bound_ref["name"].text().is_empty() {
         return Err(Denial("node requested token not bound to a pod".to_owned()));
     }
 
-    let uid = bound["uid"].text();
+    let uid = bound_ref["uid"].text();
     if uid.is_empty() {
         return Err(Denial("node requested token with a pod binding without a uid".to_owned()));
     }

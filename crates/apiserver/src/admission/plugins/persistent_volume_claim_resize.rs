@@ -22,30 +22,30 @@ impl ValidatingPlugin for PersistentVolumeClaimResize {
             return Ok(());
         };
 
-        let size = |claim: &Value| {
+        let requested_size = |claim: &Value| {
             let text = claim.str_at(&["spec", "resources", "requests", "storage"])?.to_owned();
             Quantity::parse(&text).ok()
         };
 
-        if size(attrs.object) <= size(old) {
+        if requested_size(attrs.object) <= requested_size(old) {
             return Ok(());
         }
         if old.str_at(&["status", "phase"]) != Some("Bound") {
             return Err(attrs.forbidden("Only bound persistent volume claims can be expanded"));
         }
 
-        let class =
+        let class_name_of =
             |claim: &Value| claim.str_at(&["spec", "storageClassName"]).unwrap_or("").to_owned();
-        let name = class(old);
+        let class_name = class_name_of(old);
 
-        let found = attrs
+        let storage_class = attrs
             .storage
             .resource_cache(&attrs.storage.resource("storage.k8s.io", "v1", "storageclasses"))
-            .get(&name);
+            .get(&class_name);
 
-        let expands =
-            found.is_some_and(|c| c.parse().bool_at(&["allowVolumeExpansion"]) == Some(true));
-        if !name.is_empty() && name == class(attrs.object) && expands {
+        let allows_expansion = storage_class
+            .is_some_and(|c| c.parse().bool_at(&["allowVolumeExpansion"]) == Some(true));
+        if !class_name.is_empty() && class_name == class_name_of(attrs.object) && allows_expansion {
             return Ok(());
         }
 

@@ -19,14 +19,18 @@ pub(super) struct PodResizeValidator;
 #[async_trait]
 impl ValidatingPlugin for PodResizeValidator {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-        let Some(PodResize { node, .. }) = PodResize::of(attrs)? else { return Ok(()) };
+        let Some(PodResize { node, .. }) = PodResize::from_attributes(attrs)? else {
+            return Ok(());
+        };
 
         let requests = api::quota::pod_total(&attrs.object["spec"], "requests");
         let shortfall = |name: &str| {
             let amount = if name == "cpu" { Quantity::milli_value } else { Quantity::value };
-            let has = amount(Quantity::parse(node["status"]["allocatable"][name].text()).ok()?);
+            let allocatable =
+                amount(Quantity::parse(node["status"]["allocatable"][name].text()).ok()?);
             let requested = amount(*requests.get(name)?);
-            (requested > has).then(|| format!("{name}, requested: {requested}, allocatable: {has}"))
+            (requested > allocatable)
+                .then(|| format!("{name}, requested: {requested}, allocatable: {allocatable}"))
         };
 
         let shortfall =
@@ -52,9 +56,11 @@ impl<'a> PodResize<'a> {
     /// # Errors
     ///
     /// Returns 403 if the pod's node does not exist.
-    pub(super) fn of(attrs: &AdmissionAttributes<'a>) -> Result<Option<Self>, ApiError> {
-        let resized = attrs.resource.plural == "pods" && attrs.request.subresource == "resize";
-        let Some(old) = attrs.old.filter(|_| resized) else { return Ok(None) };
+    pub(super) fn from_attributes(
+        attrs: &AdmissionAttributes<'a>,
+    ) -> Result<Option<Self>, ApiError> {
+        let is_resize = attrs.resource.plural == "pods" && attrs.request.subresource == "resize";
+        let Some(old) = attrs.old.filter(|_| is_resize) else { return Ok(None) };
 
         let name = attrs.object.str_at(&["spec", "nodeName"]).unwrap_or("");
         if name.is_empty() || attrs.is_spec_unchanged() {

@@ -46,8 +46,8 @@ fn pod_template<'a>(attrs: &'a AdmissionAttributes<'_>) -> Option<&'a Value> {
     attrs.object.at(path)
 }
 
-fn format_violations(found: &[Violation]) -> String {
-    let parts = found.iter().map(|v| match v.detail.as_str() {
+fn format_violations(violations: &[Violation]) -> String {
+    let parts = violations.iter().map(|v| match v.detail.as_str() {
         "" => v.reason.to_owned(),
         detail => format!("{} ({detail})", v.reason),
     });
@@ -87,6 +87,7 @@ impl ValidatingPlugin for PodSecurity {
         };
         let (enforced, version) = namespace_policy(&namespace, "enforce");
 
+        // Only pods are rejected. A workload's template can only cause a warning.
         if is_pod {
             let violated = violated(enforced, &version);
             if !violated.is_empty() {
@@ -146,6 +147,7 @@ fn validate_namespace(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
     let new_policy = namespace_policy(attrs.object, "enforce");
     let old_policy = namespace_policy(old, "enforce");
 
+    // Existing pods need no check if the level stayed the same or became more permissive.
     if new_policy.0 == Level::Privileged
         || new_policy == old_policy
         || (new_policy.1 == old_policy.1 && new_policy.0 < old_policy.0)
@@ -161,16 +163,16 @@ fn validate_namespace(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
         std::collections::BTreeMap::new();
     for (_, entry) in pods.into_iter().take(MAX_PODS_TO_CHECK) {
         let pod = entry.parse();
-        let violated =
+        let violations =
             check_pod(new_policy.0, minor_version(&new_policy.1), &pod["metadata"], &pod["spec"]);
 
-        if violated.is_empty() {
+        if violations.is_empty() {
             continue;
         }
 
-        let reasons: Vec<&str> = violated.iter().map(|v| v.reason).collect();
-        let first = || (apimachinery::meta::name(&pod).to_owned(), 0);
-        groups.entry(reasons.join(", ")).or_insert_with(first).1 += 1;
+        let reasons: Vec<&str> = violations.iter().map(|v| v.reason).collect();
+        let new_group = || (apimachinery::meta::name(&pod).to_owned(), 0);
+        groups.entry(reasons.join(", ")).or_insert_with(new_group).1 += 1;
     }
 
     if groups.is_empty() {
@@ -187,12 +189,12 @@ fn validate_namespace(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
         .collect();
     lines.sort();
 
-    let head = format!(
+    let summary = format!(
         "existing pods in namespace {name:?} violate the new PodSecurity enforce level \"{}:{}\"",
         new_policy.0.name(),
         new_policy.1
     );
-    attrs.request.warnings.add(std::iter::once(head).chain(lines));
+    attrs.request.warnings.add(std::iter::once(summary).chain(lines));
 
     Ok(())
 }

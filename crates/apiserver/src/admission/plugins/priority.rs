@@ -70,17 +70,17 @@ fn resolve_priority(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError>
         Some(class.parsed())
     };
 
-    let value = class.as_ref().and_then(|c| c.int_at(&["value"])).unwrap_or(0);
+    let priority = class.as_ref().and_then(|c| c.int_at(&["value"])).unwrap_or(0);
     let policy = class
         .as_ref()
         .and_then(|c| c.str_at(&["preemptionPolicy"]))
         .unwrap_or("PreemptLowerPriority")
         .to_owned();
 
-    if let Some(given) = attrs.object.int_at(&["spec", "priority"]).filter(|g| *g != value) {
+    if let Some(requested) = attrs.object.int_at(&["spec", "priority"]).filter(|g| *g != priority) {
         return Err(attrs.forbidden(format!(
-            "the integer value of priority ({given}) must not be provided in pod spec; priority admission controller \
-             computed {value} from the given PriorityClass name"
+            "the integer value of priority ({requested}) must not be provided in pod spec; priority admission controller \
+             computed {priority} from the given PriorityClass name"
         )));
     }
 
@@ -89,10 +89,10 @@ fn resolve_priority(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError>
         attrs.object.set_at(&["spec", "priorityClassName"], name);
     }
 
-    attrs.object.set_at(&["spec", "priority"], value);
+    attrs.object.set_at(&["spec", "priority"], priority);
     match attrs.object.str_at(&["spec", "preemptionPolicy"]) {
-        Some(given) if given != policy => Err(attrs.forbidden(format!(
-            "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; priority admission \
+        Some(requested) if requested != policy => Err(attrs.forbidden(format!(
+            "the string value of PreemptionPolicy ({requested}) must not be provided in pod spec; priority admission \
              controller computed {policy} from the given PriorityClass name"
         ))),
         _ => {
@@ -105,8 +105,8 @@ fn resolve_priority(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError>
 /// Rejects deletion of the system PriorityClasses. Upstream does this in the PriorityClass
 /// registry.
 fn protect_system_priority_classes(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    let classes = attrs.is_resource("scheduling.k8s.io", "priorityclasses");
-    if classes && apimachinery::meta::name(attrs.object).starts_with("system-") {
+    let is_priority_class = attrs.is_resource("scheduling.k8s.io", "priorityclasses");
+    if is_priority_class && apimachinery::meta::name(attrs.object).starts_with("system-") {
         return Err(attrs.forbidden("this is a system priority class and cannot be deleted"));
     }
     Ok(())
@@ -127,9 +127,9 @@ fn validate_single_default_priority(attrs: &AdmissionAttributes<'_>) -> Result<(
         .into_iter()
         .find(|class| is_default(class) && apimachinery::meta::name(class) != name)
     {
-        Some(other) => Err(attrs.forbidden(format!(
+        Some(current_default) => Err(attrs.forbidden(format!(
             "PriorityClass {} is already marked as default. Only one default can exist",
-            apimachinery::meta::name(&other)
+            apimachinery::meta::name(&current_default)
         ))),
         None => Ok(()),
     }

@@ -20,9 +20,9 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 /// Maximum number of individual permissions checked. A rule expands to the product of its lists.
 const MAX_PERMISSIONS: usize = 100_000;
 
-/// Limits on the error message: the number of missing permissions listed, and the length of each
-/// value.
+/// Maximum number of missing permissions listed in the error message.
 const MAX_REPORTED_PERMISSIONS: usize = 1000;
+/// Maximum length of each value in the error message.
 const MAX_REPORTED_CHARS: usize = 256;
 
 #[derive(Debug)]

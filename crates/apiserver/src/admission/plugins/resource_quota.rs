@@ -51,14 +51,14 @@ pub(crate) fn charge_quota(
 
     let quotas = storage.resource("", "v1", "resourcequotas");
     let prefix = format!("{}/", apimachinery::meta::namespace(object));
-    let found = storage.resource_cache(&quotas).list(&prefix, "");
+    let quota_entries = storage.resource_cache(&quotas).list(&prefix, "");
 
-    if found.is_empty() {
+    if quota_entries.is_empty() {
         return Ok(());
     }
 
     let new_usage = object_usage(group, plural, object);
-    for (_, entry) in found {
+    for (_, entry) in quota_entries {
         let mut quota = entry.parse();
         if !matches_scopes(&quota, plural, object) {
             continue;
@@ -89,16 +89,16 @@ pub(crate) fn charge_quota(
         }
 
         let used = check_and_add(&quota, &delta).map_err(|error| forbidden(error.to_string()))?;
-        let prior = quota.clone();
+        let old_quota = quota.clone();
         for (key, amount) in used {
             quota.set_at(&["status", "used", &key], amount.to_string());
         }
 
         let writer = FieldManager { manager: MANAGER, subresource: "status", now };
-        api::managedfields::track_update(Some(&prior), &mut quota, &quotas, writer);
+        api::managedfields::track_update(Some(&old_quota), &mut quota, &quotas, writer);
 
         let key = keys::object_key(&quotas, apimachinery::meta::namespace(&quota), &name);
-        extras.expect.push(Precondition { key: key.clone(), revision: entry.revision });
+        extras.preconditions.push(Precondition { key: key.clone(), revision: entry.revision });
 
         let value = encode_for_storage_version(&quotas, &quota);
         extras.writes.push(Write::Put { key, value, lease: 0 });
@@ -109,25 +109,25 @@ pub(crate) fn charge_quota(
 
 /// Returns the increase in usage of the resources that the quota limits.
 fn usage_increase(new_usage: &Usage, old_usage: Option<&Usage>, hard: &Value) -> Usage {
-    let mut out = Usage::new();
+    let mut increases = Usage::new();
     for (key, amount) in new_usage.iter().filter(|(key, _)| hard.has(key)) {
         let previous =
             old_usage.and_then(|old_usage| old_usage.get(key)).copied().unwrap_or(Quantity::ZERO);
         let increase = amount.minus(previous);
 
         if increase > Quantity::ZERO {
-            out.insert(key.clone(), increase);
+            increases.insert(key.clone(), increase);
         }
     }
 
-    out
+    increases
 }
 
 /// Returns the new usage totals if they are within the quota.
 fn check_and_add(quota: &Value, delta: &Usage) -> Result<Usage, QuotaError> {
     let name = apimachinery::meta::name(quota);
-    let amount = |part: &str, key: &str| {
-        let text = quota.str_at(&["status", part, key])?;
+    let amount = |status_field: &str, key: &str| {
+        let text = quota.str_at(&["status", status_field, key])?;
         Quantity::parse(text).ok()
     };
 
@@ -145,7 +145,8 @@ fn check_and_add(quota: &Value, delta: &Usage) -> Result<Usage, QuotaError> {
     }
 
     let used = |key: &str| amount("used", key).unwrap_or(Quantity::ZERO);
-    let total: Usage = delta.iter().map(|(k, more)| (k.clone(), used(k).plus(*more))).collect();
+    let total: Usage =
+        delta.iter().map(|(k, increase)| (k.clone(), used(k).plus(*increase))).collect();
     let exceeded: Vec<&String> = total
         .iter()
         .filter(|(key, sum)| amount("hard", key).is_some_and(|hard| **sum > hard))
@@ -156,15 +157,15 @@ fn check_and_add(quota: &Value, delta: &Usage) -> Result<Usage, QuotaError> {
         return Ok(total);
     }
 
-    let list = |value_of: &dyn Fn(&str) -> String| {
+    let format_exceeded = |value_of: &dyn Fn(&str) -> String| {
         exceeded.iter().map(|key| format!("{key}={}", value_of(key))).collect::<Vec<_>>().join(",")
     };
 
     Err(QuotaError::Exceeded {
         quota: name.to_owned(),
-        requested: list(&|key| delta[key].to_string()),
-        used: list(&|key| used(key).to_string()),
-        limited: list(&|key| amount("hard", key).unwrap_or(Quantity::ZERO).to_string()),
+        requested: format_exceeded(&|key| delta[key].to_string()),
+        used: format_exceeded(&|key| used(key).to_string()),
+        limited: format_exceeded(&|key| amount("hard", key).unwrap_or(Quantity::ZERO).to_string()),
     })
 }
 

@@ -73,11 +73,11 @@ impl ValidatingPlugin for RuntimeClass {
         }
 
         let class = runtime_class(attrs)?;
-        let defined = class.as_ref().and_then(|c| c.at(&["overhead", "podFixed"]));
+        let class_overhead = class.as_ref().and_then(|c| c.at(&["overhead", "podFixed"]));
         let from_pod = attrs.object.at(&["spec", "overhead"]).filter(|o| !o.is_null());
 
-        match (defined, from_pod) {
-        (Some(defined), from_pod) if from_pod != Some(defined) => {
+        match (class_overhead, from_pod) {
+        (Some(class_overhead), from_pod) if from_pod != Some(class_overhead) => {
             Err(attrs.forbidden(OVERHEAD_MISMATCH))
         }
         (None, Some(_)) => Err(attrs.forbidden(
@@ -90,12 +90,12 @@ impl ValidatingPlugin for RuntimeClass {
 
 fn runtime_class(attrs: &AdmissionAttributes<'_>) -> Result<Option<Arc<Value>>, ApiError> {
     let Some(name) = attrs.object.str_at(&["spec", "runtimeClassName"]) else { return Ok(None) };
-    let found = attrs
+    let cached = attrs
         .storage
         .resource_cache(&attrs.storage.resource("node.k8s.io", "v1", "runtimeclasses"))
         .get(name);
 
-    match found {
+    match cached {
         Some(entry) => Ok(Some(entry.parsed())),
         None => Err(attrs.forbidden(format!("pod rejected: RuntimeClass {name:?} not found"))),
     }

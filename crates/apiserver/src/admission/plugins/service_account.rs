@@ -41,12 +41,13 @@ impl MutatingPlugin for ServiceAccount {
         let accounts = storage.resource("", "v1", "serviceaccounts");
         let namespace = &attrs.request.namespace;
 
-        let found = match storage.resource_cache(&accounts).get(&format!("{namespace}/{name}")) {
-            Some(entry) => Some(entry),
-            None => storage.get_from_store(&accounts, namespace, &name).await?,
-        };
+        let account_entry =
+            match storage.resource_cache(&accounts).get(&format!("{namespace}/{name}")) {
+                Some(entry) => Some(entry),
+                None => storage.get_from_store(&accounts, namespace, &name).await?,
+            };
 
-        let Some(account) = found.map(|entry| entry.parsed()) else {
+        let Some(account) = account_entry.map(|entry| entry.parsed()) else {
             return Err(attrs.forbidden(format!(
                 "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
             )));

@@ -36,9 +36,10 @@ const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
 /// The storage key of the front-proxy CA.
 const FRONT_PROXY_CA_KEY: &str = "/registry/ironclad/front-proxy";
 
-/// The intervals between availability checks: while something is unavailable, and otherwise.
+/// The interval between availability checks while an APIService is unavailable.
 const UNAVAILABLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The interval between availability checks while all APIServices are available.
 const AVAILABLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -91,12 +92,12 @@ pub(crate) fn start(
             };
 
             let interval = if needs_retry { UNAVAILABLE_CHECK_INTERVAL } else { AVAILABLE_CHECK_INTERVAL };
-            let wait = needs_retry || !aggregator.all().is_empty();
+            let needs_polling = needs_retry || !aggregator.remote_services().is_empty();
             tokio::select! {
                 () = ctx.shutdown.cancelled() => return Ok(()),
                 changed = services.changed() => if changed.is_err() { return Ok(()) },
                 changed = crds.changed() => if changed.is_err() { return Ok(()) },
-                () = tokio::time::sleep(interval), if wait => {}
+                () = tokio::time::sleep(interval), if needs_polling => {}
             }
         }
     });
@@ -123,9 +124,9 @@ async fn reconcile(
         || record(publish_authentication_config(registry, aggregator, client_ca).await);
     record(sync_local_api_services(registry).await);
 
-    let all = check_remote_api_services(registry, aggregator).await;
-    needs_retry |= all.iter().any(|remote| remote.resources.is_err());
-    aggregator.remote.store(Arc::new(all));
+    let remotes = check_remote_api_services(registry, aggregator).await;
+    needs_retry |= remotes.iter().any(|remote| remote.resources.is_err());
+    aggregator.remote.store(Arc::new(remotes));
     needs_retry
 }
 
@@ -137,7 +138,7 @@ async fn publish_authentication_config(
     client_ca: &str,
 ) -> anyhow::Result<()> {
     let ca = load_or_create_front_proxy_ca(registry).await?;
-    let mut map =
+    let mut config_map =
         new_object("v1", "ConfigMap", "kube-system", "extension-apiserver-authentication");
 
     for (key, value) in [
@@ -149,11 +150,11 @@ async fn publish_authentication_config(
         ("requestheader-uid-headers", r#"["X-Remote-Uid"]"#),
         ("requestheader-username-headers", r#"["X-Remote-User"]"#),
     ] {
-        map.set_at(&["data", key], value);
+        config_map.set_at(&["data", key], value);
     }
 
-    let _present = aggregator.front_proxy.set(FrontProxyCerts { ca, pair: Mutex::default() });
-    create_or_replace(registry, map).await
+    let _already_set = aggregator.front_proxy.set(FrontProxyCerts { ca, pair: Mutex::default() });
+    create_or_replace(registry, config_map).await
 }
 
 /// Loads the front-proxy CA from the store. The first API server to start creates it.
@@ -162,10 +163,10 @@ async fn load_or_create_front_proxy_ca(
 ) -> anyhow::Result<CertificateAuthority> {
     let key = bytes::Bytes::from_static(FRONT_PROXY_CA_KEY.as_bytes());
     loop {
-        let (found, _) =
+        let (stored, _) =
             registry.storage.etcd.get(&key).await.context("failed to read the front-proxy CA")?;
-        if let Some(found) = found {
-            let pair = apimachinery::codec::json::parse(&found.value)
+        if let Some(stored) = stored {
+            let pair = apimachinery::codec::json::parse(&stored.value)
                 .map_err(|e| anyhow::anyhow!("{e}"))?;
             let text = |key: &str| pair[key].text().to_owned();
 
@@ -177,8 +178,8 @@ async fn load_or_create_front_proxy_ca(
 
         let generated =
             CertificateAuthority::generate("front-proxy-ca", registry.clock.now().as_second())?;
-        let CertKeyPair { cert, key: secret } = generated.pair().clone();
-        let value = json!({"cert": cert, "key": secret}).to_bytes().into();
+        let CertKeyPair { cert, key: private_key } = generated.pair().clone();
+        let value = json!({"cert": cert, "key": private_key}).to_bytes().into();
         let write = Write::Put { key: key.clone(), value, lease: 0 };
         let expect = Precondition { key: key.clone(), revision: 0 };
 
@@ -225,7 +226,7 @@ async fn sync_local_api_services(registry: &Arc<Registry>) -> anyhow::Result<()>
 
 /// Builds the APIServices for the locally served groups.
 fn local_api_services(catalog: &Catalog) -> Vec<Value> {
-    let mut all = Vec::new();
+    let mut services = Vec::new();
     for group in catalog.groups().iter().filter(|group| group.name != GROUP) {
         let priorities = GROUP_PRIORITIES.iter().find(|(name, ..)| *name == group.name);
         for (i, version) in group.versions.iter().enumerate() {
@@ -233,6 +234,8 @@ fn local_api_services(catalog: &Catalog) -> Vec<Value> {
             let custom = resources.any(|resource: &Arc<Resource>| resource.custom);
             let position = i64::try_from(group.versions.len() - i).unwrap_or(1);
 
+            // A built-in version that is not its group's last gets a fixed higher priority. Other
+            // groups rank their versions by position.
             let (group_priority, version_priority) = match priorities {
                 Some((_, group_priority, version_priority)) => {
                     (*group_priority, if position > 1 { 30 } else { *version_priority })
@@ -259,11 +262,11 @@ fn local_api_services(catalog: &Catalog) -> Vec<Value> {
             service.set_at(&["spec", "version"], version.as_ref());
             service.set_at(&["spec", "groupPriorityMinimum"], group_priority);
             service.set_at(&["spec", "versionPriority"], version_priority);
-            all.push(service);
+            services.push(service);
         }
     }
 
-    all
+    services
 }
 
 /// Checks all remote APIServices concurrently and updates their `Available` conditions.
@@ -285,9 +288,9 @@ async fn check_availability(
     aggregator: &Aggregator,
     service: Arc<Value>,
 ) -> Arc<RemoteApiService> {
-    let text = |key: &str| service["spec"][key].text().to_owned();
-    let group = text("group");
-    let version = text("version");
+    let spec_field = |key: &str| service["spec"][key].text().to_owned();
+    let group = spec_field("group");
+    let version = spec_field("version");
     let resources = discover(aggregator, &service, &format!("/apis/{group}/{version}")).await;
 
     let reason = match &resources {
@@ -326,22 +329,27 @@ async fn discover(
 
     let target = ProxyTarget::resolve(aggregator, service, path);
     let target = target.map_err(|error| Availability::new("MissingEndpoints", error.message()))?;
-    let failed = |reason: String| {
+    let discovery_failure = |reason: String| {
         let text = format!("failing or missing response from {}: {reason}", target.url);
         Availability::new("FailedDiscoveryCheck", text)
     };
 
     let headers =
         [("x-remote-user", "system:kube-aggregator"), ("x-remote-group", auth::identity::MASTERS)];
-    let response = target.callee().request(Method::GET, &headers, Vec::new(), CHECK_TIMEOUT).await;
-    let (status, body) = response.map_err(|error| failed(format!("{error:#}")))?;
+    let response =
+        target.http_endpoint().request(Method::GET, &headers, Vec::new(), CHECK_TIMEOUT).await;
+    let (status, body) = response.map_err(|error| discovery_failure(format!("{error:#}")))?;
 
     if !status.is_success() {
-        return Err(failed(format!("bad status from {}: {}", target.url, status.as_u16())));
+        return Err(discovery_failure(format!(
+            "bad status from {}: {}",
+            target.url,
+            status.as_u16()
+        )));
     }
 
-    let mut list =
-        apimachinery::codec::json::parse(&body).map_err(|error| failed(error.message()))?;
+    let mut list = apimachinery::codec::json::parse(&body)
+        .map_err(|error| discovery_failure(error.message()))?;
     Ok(list.remove("resources").unwrap_or_default())
 }
 
@@ -354,14 +362,16 @@ async fn set_available_condition(
 ) -> Result<(), ApiError> {
     let status = if available { "True" } else { "False" };
     let current = apimachinery::meta::condition(&service, "Available");
-    let text = |key: &str| current.map_or("", |current| current[key].text());
+    let condition_field = |key: &str| current.map_or("", |current| current[key].text());
 
-    if [text("status"), text("reason"), text("message")] == [status, reason, message] {
+    if [condition_field("status"), condition_field("reason"), condition_field("message")]
+        == [status, reason, message]
+    {
         return Ok(());
     }
 
-    let since = match text("lastTransitionTime") {
-        since if text("status") == status => since.to_owned(),
+    let since = match condition_field("lastTransitionTime") {
+        since if condition_field("status") == status => since.to_owned(),
         _ => apimachinery::time::format(registry.clock.now()),
     };
 
@@ -389,8 +399,8 @@ mod tests {
     fn local_api_services_use_upstream_priorities() {
         let priorities_of = |name: &str| {
             let all = local_api_services(&Catalog::builtin());
-            let found = all.iter().find(|service| apimachinery::meta::name(service) == name);
-            found.map(|s| {
+            let stored = all.iter().find(|service| apimachinery::meta::name(service) == name);
+            stored.map(|s| {
                 [&s["spec"]["groupPriorityMinimum"], &s["spec"]["versionPriority"]]
                     .map(Value::as_int)
             })

@@ -22,11 +22,12 @@ pub(super) struct Authorization {
 
 impl Filter for Authorization {
     async fn handle(&self, request: HttpRequest, next: &Next) -> HttpResponse {
-        let decision =
-            request_user(request.extensions()).and_then(|user| match &*RequestInfo::of(&request) {
+        let decision = request_user(request.extensions()).and_then(|user| {
+            match &*RequestInfo::for_request(&request) {
                 RequestInfo::Rest(rest) => self.authorize_rest(&user, rest),
                 RequestInfo::Grpc(method) => self.authorize_grpc(&user, *method),
-            });
+            }
+        });
 
         match decision {
             Ok(()) => next.run(request).await,

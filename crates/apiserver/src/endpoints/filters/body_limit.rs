@@ -27,7 +27,8 @@ const GRPC_HEADER_BYTES: usize = 5;
 /// Maximum size of a gRPC request body. The message limit is gRPC's default.
 const MAX_GRPC_BODY_BYTES: usize = GRPC_HEADER_BYTES + (4 << 20);
 
-/// The same for anonymous users. A gRPC body is read before its resource is authorized.
+/// Maximum size of an anonymous user's gRPC request body, which is read before its resource is
+/// authorized.
 const MAX_ANONYMOUS_GRPC_BODY_BYTES: usize = 16 << 10;
 
 /// Maximum number of items in a gRPC batch.
@@ -46,10 +47,12 @@ const TOTAL_BUDGET_KIB: usize = 64 << 10;
 /// The half of the budget reserved for the first `HEAD_BYTES` of each body, so that a few large
 /// stalled bodies cannot starve small ones.
 const HEAD_BUDGET_KIB: usize = TOTAL_BUDGET_KIB / 2;
+/// How much of each body is charged to `HEAD_BUDGET_KIB`.
 const HEAD_BYTES: usize = 64 << 10;
 
-/// Limits on the bytes and time spent draining the body of a rejected request.
+/// Maximum number of bytes drained from the body of a rejected request.
 const MAX_DRAIN_BYTES: usize = 256 << 10;
+/// Maximum time spent draining the body of a rejected request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The `Retry-After` value when the budget is exhausted.
@@ -69,7 +72,7 @@ impl Filter for BodyLimit {
         // The permit is held until the response is ready.
         let mut permit = self.budget.permit();
 
-        let read = match &*RequestInfo::of(&request) {
+        let read = match &*RequestInfo::for_request(&request) {
             RequestInfo::Rest(info) if self.is_local_write(info) => {
                 permit.read(std::mem::take(request.body_mut())).await
             }

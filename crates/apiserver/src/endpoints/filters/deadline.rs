@@ -36,7 +36,7 @@ impl Filter for Deadline {
 
 /// Returns the time that a request may take, or `None` if it is long-running.
 fn request_timeout(request: &HttpRequest) -> Result<Option<Duration>, ApiError> {
-    let info = RequestInfo::of(request);
+    let info = RequestInfo::for_request(request);
     if info.is_long_running() {
         return Ok(None);
     }

@@ -32,7 +32,7 @@ impl Impersonation {
 
         // Constrained impersonation depends on the action, which a gRPC call names only in its
         // body. Such a call therefore needs the `impersonate` verb.
-        let info = RequestInfo::of(request);
+        let info = RequestInfo::for_request(request);
         let action = match &*info {
             RequestInfo::Rest(rest) => Some(rest.attributes()),
             RequestInfo::Grpc(_) => None,

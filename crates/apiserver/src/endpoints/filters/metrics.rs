@@ -22,7 +22,7 @@ pub(super) struct RequestMetrics {
 
 impl Filter for RequestMetrics {
     async fn handle(&self, request: HttpRequest, next: &Next) -> HttpResponse {
-        let info = RequestInfo::of(&request);
+        let info = RequestInfo::for_request(&request);
         let started = self.clock.monotonic();
         let response = next.run(request).await;
 

@@ -10,7 +10,7 @@ pub(super) struct ParseRequestInfo;
 
 impl Filter for ParseRequestInfo {
     async fn handle(&self, mut request: HttpRequest, next: &Next) -> HttpResponse {
-        let info = RequestInfo::of(&request);
+        let info = RequestInfo::for_request(&request);
         request.extensions_mut().insert(info);
         next.run(request).await
     }

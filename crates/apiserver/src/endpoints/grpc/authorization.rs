@@ -58,13 +58,13 @@ impl CallAuthorizer {
     pub(super) fn authorize_objects(&self, call: ObjectCall) -> Result<Request, ApiError> {
         let ObjectCall { user, key, subresource, action } = call;
         let key = key.ok_or_else(|| ApiError::bad_request("key is required"))?;
-        let name = key.resource.unwrap_or_default();
+        let gvr = key.resource.unwrap_or_default();
 
-        let check_as_given = |action: &Action| {
+        let check_unresolved = |action: &Action| {
             let attributes = Attributes {
                 verb: action.verb(),
-                group: &name.group,
-                resource: &name.resource,
+                group: &gvr.group,
+                resource: &gvr.resource,
                 subresource: &subresource,
                 namespace: &key.namespace,
                 name: &key.name,
@@ -74,13 +74,13 @@ impl CallAuthorizer {
             self.authorizer.check_with_selector(&user, attributes)
         };
 
-        let Some(resource) = self.storage.find_resource(&name.group, &name.version, &name.resource)
+        let Some(resource) = self.storage.find_resource(&gvr.group, &gvr.version, &gvr.resource)
         else {
             // Authorize first, so that a 404 does not reveal which resources exist.
-            check_as_given(&action)?;
+            check_unresolved(&action)?;
             return Err(ApiError::NotFound {
-                resource: ResourceName::new(name.group, "resources"),
-                name: name.resource,
+                resource: ResourceName::new(gvr.group, "resources"),
+                name: gvr.resource,
             });
         };
 
@@ -94,7 +94,7 @@ impl CallAuthorizer {
 
         // A cluster-scoped resource drops the namespace. Saying so would reveal that it exists.
         if !key.namespace.is_empty() {
-            check_as_given(&request.action)?;
+            check_unresolved(&request.action)?;
         }
         Err(denied)
     }

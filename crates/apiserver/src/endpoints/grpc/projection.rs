@@ -11,15 +11,16 @@ use wire::apiserver as pb;
 
 use crate::storage::cacher::entry::metadata_brace;
 
-/// Maximum number of fields in a projection, and maximum depth of each field path.
+/// Maximum number of field paths in a projection.
 const MAX_PROJECTION_FIELDS: usize = 100;
 
+/// Maximum number of segments in a field path.
 const MAX_FIELD_DEPTH: usize = 32;
 
 /// Selects the fields of an object that are sent to the client.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Projection {
-    pub(crate) keep: FieldFilter,
+    pub(crate) filter: FieldFilter,
     /// If table cells are requested, the resource that defines the columns and the clock for ages.
     pub(crate) cells: Option<(Arc<Resource>, daemon::Clock)>,
 }
@@ -27,32 +28,35 @@ pub(crate) struct Projection {
 impl Projection {
     pub(crate) fn all_fields() -> Self {
         let mut projection = Self::default();
-        projection.keep.set(&[""; 0], true);
+        projection.filter.set(&[""; 0], true);
         projection
     }
 
     /// Keeps only the given dotted paths and the identifying metadata. An empty list keeps
-    /// everything.
-    pub(crate) fn from_fields(fields: &[String], managed_fields: bool) -> Self {
+    /// everything. `metadata.managedFields` is dropped unless `keep_managed_fields` is set.
+    pub(crate) fn from_fields(fields: &[String], keep_managed_fields: bool) -> Self {
         let mut projection = Self::all_fields();
         if !fields.is_empty() {
-            projection.keep = FieldFilter::default();
-            let always = ["name", "namespace", "uid", "resourceVersion"].map(|f| ["metadata", f]);
-            always.iter().for_each(|path| projection.keep.set(path, true));
+            projection.filter = FieldFilter::default();
+            let identity_paths =
+                ["name", "namespace", "uid", "resourceVersion"].map(|f| ["metadata", f]);
+            identity_paths.iter().for_each(|path| projection.filter.set(path, true));
 
             for field in ["apiVersion", "kind"].into_iter().chain(fields.iter().map(String::as_str))
             {
-                projection.keep.set(&field.split('.').collect::<Vec<_>>(), true);
+                projection.filter.set(&field.split('.').collect::<Vec<_>>(), true);
             }
         }
 
-        if !managed_fields {
-            projection.keep.set(&["metadata", "managedFields"], false);
+        if !keep_managed_fields {
+            projection.filter.set(&["metadata", "managedFields"], false);
         }
 
         projection
     }
 
+    /// Builds the gRPC object from stored JSON. Table cells are computed before any field is
+    /// dropped.
     pub(crate) fn apply(&self, json: Bytes, warnings: Vec<String>) -> Result<pb::Object, ApiError> {
         let mut cells = Vec::new();
         if let Some((resource, clock)) = &self.cells {
@@ -64,7 +68,7 @@ impl Projection {
         }
 
         let json =
-            if self.keep.keeps_everything() { json } else { self.keep.project(&json).into() };
+            if self.filter.keeps_everything() { json } else { self.filter.project(&json).into() };
         let mut object = pb::Object { warnings, cells, ..pb::Object::default() };
 
         for (name, value) in metadata_members(&json) {
@@ -108,8 +112,8 @@ pub(crate) fn item_reply(json: &[u8]) -> pb::ItemReply {
 
 fn decode_string(json: &[u8]) -> String {
     match json {
-        [b'"', plain @ .., b'"'] if !plain.contains(&b'\\') => {
-            String::from_utf8_lossy(plain).into()
+        [b'"', unescaped @ .., b'"'] if !unescaped.contains(&b'\\') => {
+            String::from_utf8_lossy(unescaped).into()
         }
         _ => apimachinery::codec::json::parse(json)
             .map(|value| value.text().to_owned())
@@ -126,8 +130,8 @@ fn cell_text(cell: &Value) -> String {
 
 /// Rejects a projection that is too expensive, since every field is looked up in every object.
 pub(crate) fn check_fields(fields: &[String]) -> Result<(), ApiError> {
-    let deep = |field: &String| field.split('.').nth(MAX_FIELD_DEPTH).is_some();
-    if fields.len() <= MAX_PROJECTION_FIELDS && !fields.iter().any(deep) {
+    let is_too_deep = |field: &String| field.split('.').nth(MAX_FIELD_DEPTH).is_some();
+    if fields.len() <= MAX_PROJECTION_FIELDS && !fields.iter().any(is_too_deep) {
         return Ok(());
     }
 
@@ -142,14 +146,14 @@ mod tests {
 
     #[test]
     fn projection_size_is_limited() {
-        let deep = |names: usize| vec!["a"; names].join(".");
+        let is_too_deep = |names: usize| vec!["a"; names].join(".");
         let is_rejected = |fields: Vec<String>| check_fields(&fields).is_err();
         assert!(!is_rejected(vec!["spec".to_owned(); MAX_PROJECTION_FIELDS]));
         assert!(is_rejected(vec!["spec".to_owned(); MAX_PROJECTION_FIELDS + 1]));
 
         assert!(
-            !is_rejected(vec![deep(MAX_FIELD_DEPTH)])
-                && is_rejected(vec![deep(MAX_FIELD_DEPTH + 1)])
+            !is_rejected(vec![is_too_deep(MAX_FIELD_DEPTH)])
+                && is_rejected(vec![is_too_deep(MAX_FIELD_DEPTH + 1)])
         );
     }
 }

@@ -20,7 +20,7 @@ use crate::endpoints::request_info::{StreamingSubresource, Verb};
 use crate::endpoints::streaming::location::{ContainerLocation, locate_container};
 use crate::request::Request;
 
-type Streamed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Streams `first` and then the client's remaining messages, ending when the client disconnects.
 fn prepend_first<T: Send + 'static>(first: T, input: Streaming<T>) -> impl Stream<Item = T> + Send {
@@ -108,20 +108,20 @@ impl GrpcService {
 }
 
 /// Converts a node agent's error to the status that the REST API would return.
-fn from_agent_status(from: &Status) -> Status {
-    to_grpc_status(&crate::egress::node_client::agent_error(from))
+fn from_agent_status(status: &Status) -> Status {
+    to_grpc_status(&crate::egress::node_client::agent_error(status))
 }
 
-fn forward_stream<T: 'static>(stream: Streaming<T>) -> Reply<Streamed<T>> {
+fn forward_stream<T: 'static>(stream: Streaming<T>) -> Reply<ResponseStream<T>> {
     Reply::new(Box::pin(stream.map(|item| item.map_err(|error| from_agent_status(&error)))))
 }
 
 #[tonic::async_trait]
 impl Node for GrpcService {
-    type LogsStream = Streamed<pb::LogChunk>;
-    type ExecStream = Streamed<pb::ExecOutput>;
-    type AttachStream = Streamed<pb::ExecOutput>;
-    type PortForwardStream = Streamed<pb::PortForwardOutput>;
+    type LogsStream = ResponseStream<pb::LogChunk>;
+    type ExecStream = ResponseStream<pb::ExecOutput>;
+    type AttachStream = ResponseStream<pb::ExecOutput>;
+    type PortForwardStream = ResponseStream<pb::PortForwardOutput>;
 
     async fn logs(&self, call: Call<pb::LogsRequest>) -> Result<Reply<Self::LogsStream>, Status> {
         let user = authenticated_user(&call)?;
@@ -221,7 +221,7 @@ impl GrpcService {
 
 #[tonic::async_trait]
 impl Images for GrpcService {
-    type PullStream = Streamed<pb::PullImageReply>;
+    type PullStream = ResponseStream<pb::PullImageReply>;
 
     async fn list(
         &self,

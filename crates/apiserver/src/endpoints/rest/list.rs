@@ -40,20 +40,27 @@ type ItemTransform = Box<dyn Fn(Value) -> Value + Send + Sync>;
 pub(super) async fn list_response(
     resource: &Arc<Resource>,
     list: List,
-    Accepted { transform: form, format }: Accepted,
+    Accepted { transform: response_transform, format }: Accepted,
     query: &Query,
     now: Timestamp,
 ) -> Result<HttpResponse, ApiError> {
-    let (mut envelope, transform) = list_envelope(resource.clone(), form, query, now)?;
+    let (mut envelope, transform) =
+        list_envelope(resource.clone(), response_transform, query, now)?;
     envelope.set("metadata", list_metadata(&list));
 
-    let member = if matches!(form, ResponseTransform::Table { .. }) { "rows" } else { "items" };
+    let items_key = if matches!(response_transform, ResponseTransform::Table { .. }) {
+        "rows"
+    } else {
+        "items"
+    };
     Ok(match format {
-        Format::Protobuf => protobuf_list(resource, form, &envelope, list.items, transform).await?,
+        Format::Protobuf => {
+            protobuf_list(resource, response_transform, &envelope, list.items, transform).await?
+        }
         Format::Yaml => {
             let mut head = yaml::encode(&envelope);
             let empty_list = if list.items.is_empty() { " []" } else { "" };
-            head.extend(format!("{member}:{empty_list}\n").bytes());
+            head.extend(format!("{items_key}:{empty_list}\n").bytes());
 
             stream_items("application/yaml", head, list.items, b"", move |item, out| {
                 let item = transform(json::parse(&item.bytes).unwrap_or_default());
@@ -61,22 +68,27 @@ pub(super) async fn list_response(
             })
         }
         Format::Json => {
+            // Reopen the envelope by dropping its closing brace.
             let mut head = envelope.to_bytes();
             head.pop();
-            head.extend(format!(",\"{member}\":[").bytes());
+            head.extend(format!(",\"{items_key}\":[").bytes());
 
-            let version = format!("{{\"apiVersion\":\"{}\",", resource.api_version());
-            let kind = Finder::new(&format!("\"kind\":\"{}\",", resource.kind)).into_owned();
+            let api_version_prefix = format!("{{\"apiVersion\":\"{}\",", resource.api_version());
+            let kind_finder = Finder::new(&format!("\"kind\":\"{}\",", resource.kind)).into_owned();
             let is_custom = resource.custom;
             let mut separator = None;
 
             stream_items("application/json", head, list.items, b"]}", move |item, out| {
                 out.extend(separator.replace(b','));
-                match form {
+                match response_transform {
                     ResponseTransform::Plain if is_custom => out.extend_from_slice(&item.bytes),
                     ResponseTransform::Plain
-                        if write_without_type_meta(&item.bytes, version.as_bytes(), &kind, out) => {
-                    }
+                        if write_without_type_meta(
+                            &item.bytes,
+                            api_version_prefix.as_bytes(),
+                            &kind_finder,
+                            out,
+                        ) => {}
                     _ => transform(item.parse()).write_to(out),
                 }
             })
@@ -87,11 +99,11 @@ pub(super) async fn list_response(
 /// Returns the list object without its items, and the transform for each item.
 fn list_envelope(
     resource: Arc<Resource>,
-    form: ResponseTransform,
+    response_transform: ResponseTransform,
     query: &Query,
     now: Timestamp,
 ) -> Result<(Value, ItemTransform), ApiError> {
-    Ok(match form {
+    Ok(match response_transform {
         ResponseTransform::Table { beta } => {
             let mut envelope = response::new_table(beta);
             let include = response::parse_include_object(query)?;
@@ -141,12 +153,12 @@ fn list_metadata(list: &List) -> Value {
 /// front. Encodings of complete objects are cached and shared between readers.
 async fn protobuf_list(
     resource: &Resource,
-    form: ResponseTransform,
+    response_transform: ResponseTransform,
     envelope: &Value,
     items: Vec<Arc<Entry>>,
     transform: ItemTransform,
 ) -> Result<HttpResponse, ApiError> {
-    let name = if form == ResponseTransform::Plain {
+    let name = if response_transform == ResponseTransform::Plain {
         &resource.schema.name
     } else {
         response::PARTIAL_TYPE
@@ -159,7 +171,7 @@ async fn protobuf_list(
 
     for item in items {
         tokio::task::consume_budget().await;
-        messages.push(if form == ResponseTransform::Plain {
+        messages.push(if response_transform == ResponseTransform::Plain {
             let complete = item.protobuf(|object| protobuf::encode(object, item_type));
             complete.slice_ref(protobuf::decode_envelope(complete)?.raw)
         } else {
@@ -183,7 +195,8 @@ fn stream_items<T: Send + 'static>(
     mut write: impl FnMut(T, &mut Vec<u8>) + Send + 'static,
 ) -> HttpResponse {
     let mut items = items.into_iter();
-    let mut fill = move |out: &mut Vec<u8>| {
+    // Returns whether more chunks follow.
+    let mut fill_chunk = move |out: &mut Vec<u8>| {
         while out.len() < CHUNK_BYTES {
             let Some(item) = items.next() else {
                 out.extend_from_slice(tail);
@@ -195,14 +208,14 @@ fn stream_items<T: Send + 'static>(
         true
     };
 
-    let mut has_more = fill(&mut head);
+    let mut has_more = fill_chunk(&mut head);
     if !has_more {
         return full_response(StatusCode::OK, content_type, head);
     }
 
     let rest = std::iter::from_fn(move || {
         let mut chunk = has_more.then(|| Vec::with_capacity(CHUNK_BYTES.next_power_of_two()))?;
-        has_more = fill(&mut chunk);
+        has_more = fill_chunk(&mut chunk);
         Some(chunk)
     });
 
@@ -218,21 +231,23 @@ fn stream_items<T: Send + 'static>(
 /// `false` if the item does not.
 fn write_without_type_meta(
     item: &[u8],
-    version: &[u8],
-    kind: &Finder<'_>,
+    api_version_prefix: &[u8],
+    kind_finder: &Finder<'_>,
     out: &mut Vec<u8>,
 ) -> bool {
     const METADATA: &[u8] = b"\"metadata\":{";
-    let Some(rest) = item.strip_prefix(version) else { return false };
-    let length = kind.needle().len();
-    let mut kinds = kind.find_iter(rest);
-    let Some(at) = kinds.find(|at| rest[at + length..].starts_with(METADATA)) else {
+    let Some(rest) = item.strip_prefix(api_version_prefix) else { return false };
+    let length = kind_finder.needle().len();
+    let mut kinds = kind_finder.find_iter(rest);
+    let Some(kind_offset) =
+        kinds.find(|kind_offset| rest[kind_offset + length..].starts_with(METADATA))
+    else {
         return false;
     };
 
     out.extend_from_slice(b"{");
-    out.extend_from_slice(&rest[..at]);
-    out.extend_from_slice(&rest[at + length..]);
+    out.extend_from_slice(&rest[..kind_offset]);
+    out.extend_from_slice(&rest[kind_offset + length..]);
     true
 }
 
@@ -244,8 +259,8 @@ mod tests {
     fn type_meta_is_stripped_without_parsing() {
         let mut out = Vec::new();
         let item = br#"{"apiVersion":"v1","data":{"kind":"ConfigMap","x":"y"},"kind":"ConfigMap","metadata":{"name":"a"}}"#;
-        let kind = Finder::new(b"\"kind\":\"ConfigMap\",");
-        assert!(write_without_type_meta(item, b"{\"apiVersion\":\"v1\",", &kind, &mut out));
+        let kind_finder = Finder::new(b"\"kind\":\"ConfigMap\",");
+        assert!(write_without_type_meta(item, b"{\"apiVersion\":\"v1\",", &kind_finder, &mut out));
 
         let bare = br#"{"data":{"kind":"ConfigMap","x":"y"},"metadata":{"name":"a"}}"#;
         assert_eq!(&out[..], bare);

@@ -43,10 +43,13 @@ pub(super) fn not_acceptable() -> ApiError {
 /// # Errors
 ///
 /// Returns 406 if there is none.
-pub(crate) fn negotiate_response(header: Option<&str>, custom: bool) -> Result<Accepted, ApiError> {
+pub(crate) fn negotiate_response(
+    header: Option<&str>,
+    is_custom_resource: bool,
+) -> Result<Accepted, ApiError> {
     let is_supported = |a: &Accepted| match (a.format, a.transform) {
         (Format::Protobuf, ResponseTransform::Table { .. }) => false,
-        (Format::Protobuf, ResponseTransform::Plain) => !custom,
+        (Format::Protobuf, ResponseTransform::Plain) => !is_custom_resource,
         _ => true,
     };
     parse_accept(header).into_iter().find(is_supported).ok_or_else(not_acceptable)

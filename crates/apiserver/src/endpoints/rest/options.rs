@@ -13,6 +13,7 @@ use crate::request::{DeleteOptions, FieldValidation, ListOptions, WatchOptions, 
 
 /// Parses `ListOptions`, for a list or for the initial state of a watch.
 pub(crate) fn list_options(query: &Query, is_watch: bool) -> Result<ListOptions, ApiError> {
+    // A list ignores `timeoutSeconds`, but rejects a malformed value.
     query.int("timeoutSeconds")?;
     if !is_watch && query.get("sendInitialEvents").is_some() {
         let mut errors = apimachinery::error::FieldErrors::new();
@@ -65,14 +66,14 @@ pub(crate) fn write_options(parts: &Parts, query: &Query) -> Result<WriteOptions
         "" | "Warn" => FieldValidation::Warn,
         "Ignore" => FieldValidation::Ignore,
         "Strict" => FieldValidation::Strict,
-        other => {
-            errors.not_supported("fieldValidation", other, &["", "Ignore", "Strict", "Warn"]);
+        unsupported => {
+            errors.not_supported("fieldValidation", unsupported, &["", "Ignore", "Strict", "Warn"]);
             FieldValidation::Warn
         }
     };
 
-    let given = query.text("fieldManager");
-    if given.len() > 128 {
+    let field_manager = query.text("fieldManager");
+    if field_manager.len() > 128 {
         errors.too_long("fieldManager", 128);
     }
     if !errors.is_empty() {
@@ -81,9 +82,12 @@ pub(crate) fn write_options(parts: &Parts, query: &Query) -> Result<WriteOptions
 
     let user_agent =
         parts.headers.get(header::USER_AGENT).and_then(|v| v.to_str().ok()).unwrap_or("");
-    let manager_given = !given.is_empty();
-    let manager =
-        if manager_given { given } else { user_agent.split('/').next().unwrap_or("").to_owned() };
+    let manager_given = !field_manager.is_empty();
+    let manager = if manager_given {
+        field_manager
+    } else {
+        user_agent.split('/').next().unwrap_or("").to_owned()
+    };
     let manager = if manager.is_empty() { "unknown".to_owned() } else { manager };
 
     Ok(WriteOptions {
@@ -120,9 +124,10 @@ pub(crate) fn delete_options(
         options.propagation = text(&["propagationPolicy"]).or(options.propagation);
         options.orphan = value.bool_at(&["orphanDependents"]).or(options.orphan);
 
-        let given = value.at(&["dryRun"]).map(apimachinery::Value::items).unwrap_or_default();
-        let given = given.iter().filter_map(apimachinery::Value::as_str);
-        options.dry_run_given.extend(given.map(str::to_owned));
+        let dry_run_values =
+            value.at(&["dryRun"]).map(apimachinery::Value::items).unwrap_or_default();
+        let dry_run_values = dry_run_values.iter().filter_map(apimachinery::Value::as_str);
+        options.dry_run_given.extend(dry_run_values.map(str::to_owned));
     }
 
     options.dry_run = !options.dry_run_given.is_empty();

@@ -56,9 +56,9 @@ const STATUS_TYPE: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Status";
 pub(super) const PARTIAL_TYPE: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.PartialObjectMetadata";
 pub(crate) const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
-/// The total number of warning characters per response, and the length that each warning is cut to
-/// once the total is exceeded.
+/// Maximum total number of warning characters in a response.
 const MAX_TOTAL_WARNING_CHARS: usize = 4096;
+/// The length that each warning is cut to if the total would be exceeded.
 const MAX_WARNING_CHARS: usize = 256;
 
 /// Adds `Warning` headers (RFC 7234 code 299).
@@ -119,9 +119,10 @@ fn encode(value: &Value, request: &Request, code: StatusCode, format: Format) ->
         Format::Protobuf => {
             let (version, kind) = apimachinery::meta::type_meta(value);
             let (group, version) = apimachinery::meta::split_api_version(version);
-            let own_kind = api::catalog::subresource_body_resource(group, version, kind);
-            let ty =
-                own_kind.as_ref().map_or(&request.resource.schema, |own_kind| &own_kind.schema);
+            let body_resource = api::catalog::subresource_body_resource(group, version, kind);
+            let ty = body_resource
+                .as_ref()
+                .map_or(&request.resource.schema, |body_resource| &body_resource.schema);
 
             full_response(code, PROTOBUF, protobuf::encode(value, ty))
         }
@@ -178,11 +179,11 @@ fn render_object(
     })
 }
 
-/// Builds the 406 error for requesting `PartialObjectMetadata` of a list, or its list form of a
-/// single object.
-pub(super) fn partial_metadata_mismatch(resource: &Resource, list: bool) -> ApiError {
+/// Builds the 406 error for requesting `PartialObjectMetadata` of a list (`is_list`), or its list
+/// form of a single object.
+pub(super) fn partial_metadata_mismatch(resource: &Resource, is_list: bool) -> ApiError {
     let (requested_suffix, description, kind_suffix) =
-        if list { ("", "a list", "List") } else { ("List", "not a list", "") };
+        if is_list { ("", "a list", "List") } else { ("List", "not a list", "") };
     let kind = resource.internal_name();
     ApiError::NotAcceptable(format!(
         "you requested PartialObjectMetadata{requested_suffix}, but the requested object is {description} (*{kind}{kind_suffix})"
@@ -251,9 +252,9 @@ fn encode_protobuf(name: &str, value: &Value) -> Result<Vec<u8>, ApiError> {
 pub(crate) fn protobuf_event(
     event: &WatchEvent,
     resource: &Resource,
-    form: ResponseTransform,
+    transform: ResponseTransform,
 ) -> Vec<u8> {
-    if let ResponseTransform::Metadata { beta, .. } = form {
+    if let ResponseTransform::Metadata { beta, .. } = transform {
         let object = encode_protobuf(PARTIAL_TYPE, &partial_metadata(&event.entry.parse(), beta));
         return frame_event(event.kind.name(), &object.unwrap_or_default());
     }
@@ -328,12 +329,12 @@ mod tests {
             initial_end: false,
         };
 
-        for (form, kind) in [
+        for (transform, kind) in [
             (ResponseTransform::Plain, "Pod"),
             (ResponseTransform::Metadata { beta: false, list: false }, "PartialObjectMetadata"),
         ] {
             let pod = catalog.find_kind("", "v1", "Pod").unwrap();
-            let framed = protobuf_event(&event, pod, form);
+            let framed = protobuf_event(&event, pod, transform);
             let at = framed.windows(4).position(|four| four == protobuf::MAGIC).unwrap();
             let envelope = protobuf::decode_envelope(&framed[at..]).unwrap();
             assert_eq!(envelope.kind, kind);

@@ -65,6 +65,7 @@ pub(crate) fn watch_response(
     };
 
     let is_websocket = upgrade::is_websocket(parts);
+    // A WebSocket carries one event per message, so events are not batched.
     let chunk_bytes = if is_websocket { 0 } else { CHUNK_BYTES };
     let encoder = WatchEncoder {
         encoded_events: encoded_events.clone(),
@@ -80,12 +81,12 @@ pub(crate) fn watch_response(
     let chunks = chunks.take_until(ctx.shutdown.clone().cancelled_owned());
 
     if is_websocket {
-        let message = move |event: Bytes| match accepted.format {
+        let to_message = move |event: Bytes| match accepted.format {
             // WebSocket messages need no length prefix.
             Format::Protobuf => Message::Binary(event.slice(size_of::<u32>()..)),
             _ => Message::text(String::from_utf8_lossy(&event).into_owned()),
         };
-        return upgrade::stream_over_websocket(ctx, parts, |_| chunks.map(message));
+        return upgrade::stream_over_websocket(ctx, parts, |_| chunks.map(to_message));
     }
 
     let body = StreamBody::new(chunks.map(Frame::data).map(Ok::<_, std::convert::Infallible>));
@@ -131,11 +132,11 @@ impl WatchStream {
                 event = self.watcher.next() => event,
             };
 
-            let (chunk, last) = match event {
+            let (chunk, is_last) = match event {
                 Err(error) => (self.encoder.encode_error(&error), true),
                 Ok(event) => self.encoder.encode_batch(&mut self.watcher, event),
             };
-            self.finished = last;
+            self.finished = is_last;
             return Some(chunk);
         }
     }
@@ -146,22 +147,24 @@ impl WatchStream {
 #[derive(Debug, Default)]
 pub(crate) struct EncodedEventCache([Mutex<Option<EncodedChunk>>; 8]);
 
+/// The format, the events, and their encoding.
 type EncodedChunk = (Format, Vec<WatchEvent>, Bytes);
 
 impl EncodedEventCache {
     fn slot(&self, events: &[WatchEvent]) -> &Mutex<Option<EncodedChunk>> {
-        let [low, ..] = events.first().map_or(0, |first| first.entry.revision).to_le_bytes();
-        &self.0[usize::from(low) % self.0.len()]
+        let [low_byte, ..] = events.first().map_or(0, |first| first.entry.revision).to_le_bytes();
+        &self.0[usize::from(low_byte) % self.0.len()]
     }
 
     fn find(&self, format: Format, events: &[WatchEvent]) -> Option<Bytes> {
         let slot = self.slot(events).lock();
         let (_, cached, bytes) = slot.as_ref().filter(|(cached, ..)| *cached == format)?;
-        let same = |(a, b): (&WatchEvent, &WatchEvent)| {
+        let is_same_event = |(a, b): (&WatchEvent, &WatchEvent)| {
             a.kind == b.kind && Arc::ptr_eq(&a.entry, &b.entry)
         };
 
-        (cached.len() == events.len() && cached.iter().zip(events).all(same)).then(|| bytes.clone())
+        (cached.len() == events.len() && cached.iter().zip(events).all(is_same_event))
+            .then(|| bytes.clone())
     }
 
     fn insert(&self, format: Format, events: Vec<WatchEvent>, bytes: Bytes) {
@@ -225,8 +228,8 @@ impl WatchEncoder {
 
     fn write_event(&mut self, watcher: &Watcher, event: &WatchEvent, out: &mut BytesMut) {
         if self.accepted.format == Format::Protobuf {
-            let form = self.accepted.transform;
-            out.extend_from_slice(&response::protobuf_event(event, &watcher.resource, form));
+            let transform = self.accepted.transform;
+            out.extend_from_slice(&response::protobuf_event(event, &watcher.resource, transform));
             return;
         }
 

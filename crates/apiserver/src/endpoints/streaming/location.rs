@@ -49,9 +49,9 @@ pub(crate) async fn locate_container_if_scheduled(
     request: &Request,
     container: Option<&str>,
 ) -> Result<ContainerLocation, ApiError> {
-    let found =
+    let entry =
         storage.get_consistent(&request.resource, &request.namespace, &request.name).await?;
-    let pod = found.ok_or_else(|| request.not_found())?.parse();
+    let pod = entry.ok_or_else(|| request.not_found())?.parse();
 
     let container = match container {
         Some(requested) => resolve_container_name(&pod, &request.name, requested)?,
@@ -73,8 +73,8 @@ fn resolve_container_name(
         .filter_map(|c| c.str_at(&["name"]))
         .collect();
 
-    let main = pod.at(&["spec", "containers"]).map(Value::items).unwrap_or_default();
-    match (requested, main) {
+    let regular_containers = pod.at(&["spec", "containers"]).map(Value::items).unwrap_or_default();
+    match (requested, regular_containers) {
         ("", [only]) => Ok(only.str_at(&["name"]).unwrap_or("").to_owned()),
         ("", _) => Err(ApiError::BadRequest(format!(
             "a container name must be specified for pod {pod_name}, choose one of: [{}]",

@@ -91,22 +91,22 @@ pub(crate) async fn serve_port_forward(
 }
 
 pub(crate) fn parse_ports(query: &Query) -> Result<Vec<u16>, ApiError> {
-    let texts = query.all("ports");
-    let texts: Vec<&str> =
-        texts.iter().flat_map(|t| t.split(',')).filter(|t| !t.is_empty()).collect();
+    let port_strings = query.all("ports");
+    let port_strings: Vec<&str> =
+        port_strings.iter().flat_map(|t| t.split(',')).filter(|t| !t.is_empty()).collect();
 
-    if texts.is_empty() || texts.len() > MAX_PORTS {
+    if port_strings.is_empty() || port_strings.len() > MAX_PORTS {
         return Err(ApiError::BadRequest(format!(
             "query parameter \"ports\" is required, with at most {MAX_PORTS} ports"
         )));
     }
 
-    texts.into_iter().map(parse_port).collect()
+    port_strings.into_iter().map(parse_port).collect()
 }
 
 fn parse_port(text: &str) -> Result<u16, ApiError> {
-    let bad = || ApiError::BadRequest(format!("unable to parse {text:?} as a port"));
-    text.parse().ok().filter(|port| *port > 0).ok_or_else(bad)
+    let invalid_port = || ApiError::BadRequest(format!("unable to parse {text:?} as a port"));
+    text.parse().ok().filter(|port| *port > 0).ok_or_else(invalid_port)
 }
 
 /// The writer for one stream or channel to the client.
@@ -126,7 +126,7 @@ impl StreamWriter {
     async fn send(&self, bytes: &[u8]) -> bool {
         let frame = match self.id {
             StreamId::Stream(id) => spdy::data_frame(id, bytes, false),
-            StreamId::Channel(number) => [&[number], bytes].concat(),
+            StreamId::Channel(channel_number) => [&[channel_number], bytes].concat(),
         };
         self.frames.send(frame).await.is_ok()
     }
@@ -149,17 +149,17 @@ impl Stream {
 /// Pairs data and error streams by request ID and serves each pair, until the client stops opening
 /// streams.
 async fn serve_stream_pairs(target: ForwardTarget, mut streams: mpsc::Receiver<Stream>) {
-    let mut waiting: HashMap<String, Stream> = HashMap::new();
+    let mut unpaired: HashMap<String, Stream> = HashMap::new();
     let mut running = FuturesUnordered::new();
     loop {
         tokio::select! {
             stream = streams.recv() => {
                 let Some(stream) = stream else { return };
-                if waiting.len() + running.len() >= spdy::MAX_STREAMS {
+                if unpaired.len() + running.len() >= spdy::MAX_STREAMS {
                     return;
                 }
-                let request = stream.header("requestid").to_owned();
-                match (waiting.remove(&request), stream.header("streamtype")) {
+                let request_id = stream.header("requestid").to_owned();
+                match (unpaired.remove(&request_id), stream.header("streamtype")) {
                     (Some(error), "data") if error.header("streamtype") == "error" => {
                         running.push(serve_stream_pair(target.clone(), stream, error));
                     }
@@ -167,7 +167,7 @@ async fn serve_stream_pairs(target: ForwardTarget, mut streams: mpsc::Receiver<S
                         running.push(serve_stream_pair(target.clone(), data, stream));
                     }
                     _ => {
-                        waiting.insert(request, stream);
+                        unpaired.insert(request_id, stream);
                     }
                 }
             }
@@ -245,16 +245,18 @@ async fn relay_connection(
 /// Serves a channel-based WebSocket. Channel 2n carries the data of the nth port and 2n+1 its
 /// errors. Each starts with the port number.
 async fn serve_channels(socket: Socket, ports: &[u16], target: &ForwardTarget) {
-    let (mut send, mut receive) = socket.split();
+    let (mut sink, mut source) = socket.split();
     let (frames, mut outgoing) = mpsc::channel::<Vec<u8>>(MAX_QUEUED_FRAMES);
     let mut inputs = Vec::new();
     let mut running = FuturesUnordered::new();
-    for (number, port) in (0_u8..).step_by(2).zip(ports) {
+    for (channel_number, port) in (0_u8..).step_by(2).zip(ports) {
         let (sender, input) = mpsc::channel(MAX_QUEUED_FRAMES);
-        let writer =
-            |number| StreamWriter { id: StreamId::Channel(number), frames: frames.clone() };
-        let data = writer(number);
-        let error = writer(number + 1);
+        let writer = |channel_number| StreamWriter {
+            id: StreamId::Channel(channel_number),
+            frames: frames.clone(),
+        };
+        let data = writer(channel_number);
+        let error = writer(channel_number + 1);
         let target = target.clone();
         let port = *port;
 
@@ -268,7 +270,7 @@ async fn serve_channels(socket: Socket, ports: &[u16], target: &ForwardTarget) {
     }
     drop(frames);
     let reading = async {
-        while let Some(Ok(message)) = receive.next().await {
+        while let Some(Ok(message)) = source.next().await {
             let data = match message {
                 Message::Binary(data) => data,
                 Message::Close(_) => return,
@@ -284,12 +286,12 @@ async fn serve_channels(socket: Socket, ports: &[u16], target: &ForwardTarget) {
     };
     let writing = async {
         while let Some(frame) = outgoing.recv().await {
-            if send.send(Message::Binary(frame.into())).await.is_err() {
+            if sink.send(Message::Binary(frame.into())).await.is_err() {
                 return;
             }
         }
 
-        let _disconnected = send.close().await;
+        let _disconnected = sink.close().await;
     };
     let forwarding = async { while running.next().await.is_some() {} };
     tokio::select! {
@@ -299,7 +301,7 @@ async fn serve_channels(socket: Socket, ports: &[u16], target: &ForwardTarget) {
 
     // Dropping the connections to the pod must not wait for a slow client.
     drop(running);
-    upgrade::close_websocket(send, receive).await;
+    upgrade::close_websocket(sink, source).await;
 }
 
 #[cfg(test)]
@@ -310,8 +312,8 @@ mod tests {
     fn ports_parse_from_repeated_or_comma_separated_values() {
         let read = |text: &str| parse_ports(&Query::new(text)).map_err(|error| error.status().0);
         assert_eq!(read("ports=80&ports=81,82"), Ok(vec![80, 81, 82]));
-        for bad in ["", "ports=", "ports=0", "ports=x", "ports=70000"] {
-            assert_eq!(read(bad), Err(400), "{bad}");
+        for invalid_port in ["", "ports=", "ports=0", "ports=x", "ports=70000"] {
+            assert_eq!(read(invalid_port), Err(400), "{invalid_port}");
         }
     }
 }

@@ -51,35 +51,38 @@ pub(crate) async fn serve_proxy(
 ) -> Result<HttpResponse, ApiError> {
     let namespaced = request.resource.namespaced;
     let is_read = matches!(parts.method, Method::GET | Method::HEAD);
-    let rest = match path_remainder(parts.uri.path(), if namespaced { 7 } else { 5 }) {
+    // The path has 7 segments up to `proxy` for a namespaced resource, and 5 for a node.
+    let proxy_path = match path_remainder(parts.uri.path(), if namespaced { 7 } else { 5 }) {
         // Redirect to add the trailing slash, without which relative links break.
         None if is_read => return Ok(redirect_with_slash(&parts.uri)),
-        rest => rest.unwrap_or_default(),
+        proxy_path => proxy_path.unwrap_or_default(),
     };
 
     if request.resource.plural == "nodes" {
         let query = Query::new(parts.uri.query().unwrap_or_default());
-        return proxy_to_node(nodes, request, rest, query.flag("only_cpu_and_memory")).await;
+        return proxy_to_node(nodes, request, proxy_path, query.flag("only_cpu_and_memory")).await;
     }
 
     let (scheme, name, port) = split_scheme_name_port(&request.name)?;
-    let found = storage.get_consistent(&request.resource, &request.namespace, name).await?;
-    let missing =
+    let entry = storage.get_consistent(&request.resource, &request.namespace, name).await?;
+    let not_found =
         || ApiError::NotFound { resource: request.resource.resource_name(), name: name.to_owned() };
-    let object = found.ok_or_else(missing)?.parse();
+    let object = entry.ok_or_else(not_found)?.parse();
 
     let address = if request.resource.plural == "pods" {
         pod_address(&object, port)?
     } else {
         let address = service_resolver::resolve_endpoint(&storage.cache, &object, port)?;
-        let allowed =
-            address.parse::<std::net::SocketAddr>().is_ok_and(|to| is_proxyable_ip(to.ip()));
+        let allowed = address
+            .parse::<std::net::SocketAddr>()
+            .is_ok_and(|socket_address| is_proxyable_ip(socket_address.ip()));
         allowed.then_some(address).ok_or_else(|| service_resolver::no_endpoints(name))?
     };
 
     let query = parts.uri.query().map(|q| format!("?{q}")).unwrap_or_default();
-    let url = format!("{scheme}://{address}/{rest}{query}");
-    let prefix = parts.uri.path().strip_suffix(rest).unwrap_or_default().trim_end_matches('/');
+    let url = format!("{scheme}://{address}/{proxy_path}{query}");
+    let prefix =
+        parts.uri.path().strip_suffix(proxy_path).unwrap_or_default().trim_end_matches('/');
 
     // Pods usually have self-signed certificates, so they are not verified.
     let tls = ClientTls { ca: String::new(), identity: None, server_name: None };
@@ -132,17 +135,22 @@ async fn rewrite_response(
 ) -> Result<HttpResponse, ApiError> {
     let (mut head, body) = response.into_parts();
     let text = |value: &HeaderValue| value.to_str().unwrap_or_default().to_owned();
-    let strip_origin = |to| str::strip_prefix(to, origin).filter(|path| path.starts_with('/'));
+    let strip_origin =
+        |location_url| str::strip_prefix(location_url, origin).filter(|path| path.starts_with('/'));
     let location = head.headers.get(header::LOCATION).map(text);
 
-    if let Some(to) = &location
-        && let Ok(to) = HeaderValue::from_str(&rewrite_url(strip_origin(to).unwrap_or(to), prefix))
+    if let Some(location_url) = &location
+        && let Ok(location_url) = HeaderValue::from_str(&rewrite_url(
+            strip_origin(location_url).unwrap_or(location_url),
+            prefix,
+        ))
     {
-        head.headers.insert(header::LOCATION, to);
+        head.headers.insert(header::LOCATION, location_url);
     }
 
-    let kind = head.headers.get(header::CONTENT_TYPE).map(text).unwrap_or_default();
-    if !kind.starts_with("text/html") || head.headers.contains_key(header::CONTENT_ENCODING) {
+    let content_type = head.headers.get(header::CONTENT_TYPE).map(text).unwrap_or_default();
+    if !content_type.starts_with("text/html") || head.headers.contains_key(header::CONTENT_ENCODING)
+    {
         return Ok(http::Response::from_parts(head, body));
     }
 
@@ -158,8 +166,8 @@ async fn rewrite_response(
 
 /// Prepends `prefix` to a root-relative URL.
 fn rewrite_url(address: &str, prefix: &str) -> String {
-    let from_root = address.starts_with('/') && !address.starts_with("//");
-    if from_root && !address.starts_with(prefix) {
+    let is_root_relative = address.starts_with('/') && !address.starts_with("//");
+    if is_root_relative && !address.starts_with(prefix) {
         return format!("{prefix}{address}");
     }
     address.to_owned()
@@ -169,18 +177,19 @@ fn rewrite_url(address: &str, prefix: &str) -> String {
 fn rewrite_html(page: &str, prefix: &str) -> String {
     let mut out = String::with_capacity(page.len() + 256);
     let mut rest = page;
-    let next = |rest: &str| {
-        let mut ends = rest.match_indices('=').map(|(at, _)| at + 1);
+    let next_attribute_end = |rest: &str| {
+        let mut ends = rest.match_indices('=').map(|(offset, _)| offset + 1);
         ends.find(|end| URL_ATTRIBUTES.iter().any(|name| rest[..*end].ends_with(name)))
     };
 
-    while let Some(at) = next(rest) {
-        let quote = rest[at..].chars().next().filter(|c| matches!(c, '"' | '\''));
-        let from = at + usize::from(quote.is_some());
-        let end = rest[from..].find(|c| Some(c) == quote || (quote.is_none() && " >".contains(c)));
-        let end = from + end.unwrap_or(rest.len() - from);
-        out.push_str(&rest[..from]);
-        out.push_str(&rewrite_url(&rest[from..end], prefix));
+    while let Some(offset) = next_attribute_end(rest) {
+        let quote = rest[offset..].chars().next().filter(|c| matches!(c, '"' | '\''));
+        let url_start = offset + usize::from(quote.is_some());
+        let end =
+            rest[url_start..].find(|c| Some(c) == quote || (quote.is_none() && " >".contains(c)));
+        let end = url_start + end.unwrap_or(rest.len() - url_start);
+        out.push_str(&rest[..url_start]);
+        out.push_str(&rewrite_url(&rest[url_start..end], prefix));
         rest = &rest[end..];
     }
 
@@ -253,11 +262,12 @@ pub(crate) async fn proxy_request(
         }
     });
 
-    let to: Uri = backend.url.parse().map_err(|_| ApiError::BadRequest("invalid path".into()))?;
+    let backend_uri: Uri =
+        backend.url.parse().map_err(|_| ApiError::BadRequest("invalid path".into()))?;
     let mut outgoing = http::Request::new(body);
     *outgoing.method_mut() = parts.method.clone();
 
-    let path = to.path_and_query().map_or("/", |path| path.as_str());
+    let path = backend_uri.path_and_query().map_or("/", |path| path.as_str());
     *outgoing.uri_mut() = path.parse().map_err(|_| ApiError::BadRequest("invalid path".into()))?;
     outgoing.headers_mut().clone_from(&parts.headers);
 
@@ -276,7 +286,7 @@ pub(crate) async fn proxy_request(
 
     // Request an uncompressed response, so that links can be rewritten.
     headers.remove(header::ACCEPT_ENCODING);
-    let authority = to.authority().map_or("", |authority| authority.as_str());
+    let authority = backend_uri.authority().map_or("", |authority| authority.as_str());
     let overrides = [
         (header::HOST, authority),
         (HeaderName::from_static("x-forwarded-uri"), parts.uri.path()),
@@ -337,11 +347,11 @@ async fn relay(client: OnUpgrade, server: OnUpgrade, shutdown: CancellationToken
 async fn proxy_to_node(
     nodes: &NodeConnections,
     request: &Request,
-    rest: &str,
+    proxy_path: &str,
     only_cpu_and_memory: bool,
 ) -> Result<HttpResponse, ApiError> {
     let node = request.name.split(':').next().unwrap_or_default().to_owned();
-    let page = rest.trim_matches('/').to_owned();
+    let page = proxy_path.trim_matches('/').to_owned();
     let stats_request = StatsRequest { page, node: node.clone(), only_cpu_and_memory };
 
     let reply = match nodes.shared_client(&node)?.stats(stats_request).await {
@@ -357,8 +367,8 @@ async fn proxy_to_node(
     };
 
     let mut response = full_response(StatusCode::OK, "text/plain", reply.body);
-    if let Ok(kind) = HeaderValue::from_str(&reply.content_type) {
-        response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    if let Ok(content_type) = HeaderValue::from_str(&reply.content_type) {
+        response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     }
 
     Ok(response)

@@ -69,7 +69,7 @@ const SPDY_PROTOCOLS: [&str; 1] = ["v4.channel.k8s.io"];
 struct RemoteCommand {
     agent: AgentClient,
     start: Start,
-    exec: bool,
+    is_exec: bool,
 }
 
 /// Upgrades the connection and relays it to the node agent in a background task.
@@ -95,12 +95,12 @@ pub(crate) async fn serve_remote_command(
         tty: query.flag("tty"),
     };
 
-    let exec = request.subresource == "exec";
-    if exec && start.command.is_empty() {
+    let is_exec = request.subresource == "exec";
+    if is_exec && start.command.is_empty() {
         return Err(ApiError::BadRequest("you must specify at least 1 command".into()));
     }
 
-    let remote = RemoteCommand { agent: nodes.dedicated_client(&location.node)?, start, exec };
+    let remote = RemoteCommand { agent: nodes.dedicated_client(&location.node)?, start, is_exec };
     let on_upgrade = upgrade::take_upgrade(parts)?;
     let response = negotiated.response();
 
@@ -129,12 +129,12 @@ impl RemoteCommand {
         let first = futures::stream::iter([exec_input(Input::Start(self.start))]);
         let stream = first.chain(ReceiverStream::new(inputs));
 
-        let outputs = if self.exec {
+        let outputs = if self.is_exec {
             self.agent.exec(stream).await?
         } else {
             self.agent.attach(stream).await?
         };
-        Ok((input, Outputs { stream: outputs.into_inner(), expects_exit_code: self.exec }))
+        Ok((input, Outputs { stream: outputs.into_inner(), expects_exit_code: self.is_exec }))
     }
 }
 
@@ -172,14 +172,14 @@ async fn next_output(outputs: &mut Outputs) -> (u8, Bytes, bool) {
 
 /// Relays WebSocket messages until the command exits or the client disconnects.
 async fn serve_websocket(socket: Socket, protocol: &'static str, remote: RemoteCommand) {
-    let (mut send, mut receive) = socket.split();
-    relay_messages(&mut send, &mut receive, protocol, remote).await;
-    upgrade::close_websocket(send, receive).await;
+    let (mut sink, mut source) = socket.split();
+    relay_messages(&mut sink, &mut source, protocol, remote).await;
+    upgrade::close_websocket(sink, source).await;
 }
 
 async fn relay_messages(
-    send: &mut SplitSink<Socket, Message>,
-    receive: &mut SplitStream<Socket>,
+    sink: &mut SplitSink<Socket, Message>,
+    source: &mut SplitStream<Socket>,
     protocol: &'static str,
     remote: RemoteCommand,
 ) {
@@ -190,10 +190,10 @@ async fn relay_messages(
             // The client may have disconnected already.
             if let Some(encoded) = encode_output(protocol, ERROR, &failure_status(status.message()))
             {
-                let _disconnected = send.send(encoded).await;
+                let _disconnected = sink.send(encoded).await;
             }
 
-            let _disconnected = send.send(normal_close()).await;
+            let _disconnected = sink.send(normal_close()).await;
             return;
         }
     };
@@ -201,11 +201,13 @@ async fn relay_messages(
     // Read and write concurrently, because a command may block on output before it reads more
     // input.
     let reading = async {
-        while let Some(Ok(received)) = receive.next().await
+        while let Some(Ok(received)) = source.next().await
             && !received.is_close()
         {
-            if let Some(next) = parse_client_message(&decode_base64_message(protocol, received)) {
-                let _ended = input.send(exec_input(next)).await;
+            if let Some(client_input) =
+                parse_client_message(&decode_base64_message(protocol, received))
+            {
+                let _ended = input.send(exec_input(client_input)).await;
             }
         }
     };
@@ -213,19 +215,19 @@ async fn relay_messages(
     let writing = async {
         let mut bytes_since_pong = 0;
         loop {
-            let (channel, data, last) = next_output(&mut outputs).await;
+            let (channel, data, is_last) = next_output(&mut outputs).await;
 
             bytes_since_pong += data.len();
             if bytes_since_pong >= PONG_INTERVAL_BYTES {
-                send.send(Message::Pong(Bytes::new())).await?;
+                sink.send(Message::Pong(Bytes::new())).await?;
                 bytes_since_pong = 0;
             }
 
             if let Some(encoded) = encode_output(protocol, channel, &data) {
-                send.send(encoded).await?;
+                sink.send(encoded).await?;
             }
-            if last {
-                return send.send(normal_close()).await;
+            if is_last {
+                return sink.send(normal_close()).await;
             }
         }
     };
@@ -286,8 +288,8 @@ pub(crate) fn parse_client_message(message: &Message) -> Option<Input> {
 
 fn parse_resize(data: &[u8]) -> Option<Input> {
     let size = apimachinery::codec::json::parse(data).ok()?;
-    let side = |key: &str| size.int_at(&[key]).and_then(|n| u32::try_from(n).ok());
-    Some(Input::Resize(Resize { width: side("Width")?, height: side("Height")? }))
+    let dimension = |key: &str| size.int_at(&[key]).and_then(|n| u32::try_from(n).ok());
+    Some(Input::Resize(Resize { width: dimension("Width")?, height: dimension("Height")? }))
 }
 
 /// Waits for the client's SPDY streams, then relays them until the command exits.
@@ -305,11 +307,11 @@ async fn serve_spdy(remote: RemoteCommand, mut opened: mpsc::Receiver<Stream>) {
     .collect();
 
     let mut streams: Vec<Stream> = Vec::new();
-    let has = |streams: &[Stream], name: &str| {
+    let has_stream = |streams: &[Stream], name: &str| {
         streams.iter().any(|stream| stream.header("streamtype") == name)
     };
 
-    while !required.iter().all(|name| has(&streams, name)) {
+    while !required.iter().all(|name| has_stream(&streams, name)) {
         match tokio::time::timeout(STREAM_CREATION_TIMEOUT, opened.recv()).await {
             Ok(Some(stream)) => streams.push(stream),
             Ok(None) | Err(_) => return,
@@ -319,11 +321,15 @@ async fn serve_spdy(remote: RemoteCommand, mut opened: mpsc::Receiver<Stream>) {
     let stream_ids: Vec<(String, u32)> =
         streams.iter().map(|s| (s.header("streamtype").to_owned(), s.id)).collect();
     let Some(frames) = streams.first().map(|stream| stream.frames.clone()) else { return };
-    let id = |name: &str| stream_ids.iter().find(|(kind, _)| kind == name).map(|(_, id)| *id);
+    let stream_id = |name: &str| {
+        stream_ids.iter().find(|(kind, _)| kind == name).map(|(_, stream_id)| *stream_id)
+    };
 
     let session = async {
         match remote.run().await {
-            Err(status) => send_data(&frames, id("error"), &failure_status(status.message())).await,
+            Err(status) => {
+                send_data(&frames, stream_id("error"), &failure_status(status.message())).await
+            }
             Ok((input, mut outputs)) => {
                 let reading =
                     streams.into_iter().map(|stream| forward_input(stream, input.clone()));
@@ -333,15 +339,15 @@ async fn serve_spdy(remote: RemoteCommand, mut opened: mpsc::Receiver<Stream>) {
                 // session.
                 let writing = async {
                     loop {
-                        let (channel, data, last) = next_output(&mut outputs).await;
+                        let (channel, data, is_last) = next_output(&mut outputs).await;
                         let name = match channel {
                             STDOUT => "stdout",
                             STDERR => "stderr",
                             _ => "error",
                         };
-                        send_data(&frames, id(name), &data).await;
+                        send_data(&frames, stream_id(name), &data).await;
 
-                        if last {
+                        if is_last {
                             return;
                         }
                     }
@@ -363,9 +369,9 @@ async fn serve_spdy(remote: RemoteCommand, mut opened: mpsc::Receiver<Stream>) {
     };
 
     session.await;
-    for (_, id) in &stream_ids {
+    for (_, stream_id) in &stream_ids {
         // The client may have disconnected.
-        let _disconnected = frames.send(spdy::data_frame(*id, &[], true)).await;
+        let _disconnected = frames.send(spdy::data_frame(*stream_id, &[], true)).await;
     }
 }
 
@@ -378,14 +384,14 @@ async fn send_data(frames: &mpsc::Sender<Vec<u8>>, stream: Option<u32>, data: &[
 
 /// Forwards a `stdin` or `resize` stream to the command.
 async fn forward_input(mut stream: Stream, input: mpsc::Sender<ExecInput>) {
-    let resizes = stream.header("streamtype") == "resize";
-    if !resizes && stream.header("streamtype") != "stdin" {
+    let is_resize_stream = stream.header("streamtype") == "resize";
+    if !is_resize_stream && stream.header("streamtype") != "stdin" {
         return;
     }
 
     let mut line = Vec::new();
     while let Some(data) = stream.input.recv().await {
-        if !resizes {
+        if !is_resize_stream {
             if input.send(exec_input(Input::Stdin(data))).await.is_err() {
                 return;
             }
@@ -409,7 +415,7 @@ async fn forward_input(mut stream: Stream, input: mpsc::Sender<ExecInput>) {
         }
     }
 
-    if !resizes {
+    if !is_resize_stream {
         // The command may have exited.
         let _ended = input.send(exec_input(Input::StdinClosed(true))).await;
     }

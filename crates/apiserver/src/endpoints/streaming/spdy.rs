@@ -105,12 +105,15 @@ impl Decoder {
 
     /// Returns the next frame, or `None` if more bytes are needed.
     fn next(&mut self) -> Result<Option<Frame>, Error> {
+        // Every frame has an 8-byte header: the control bit with version and type (or a stream ID),
+        // then the flags and a 24-bit length.
         let Some(head) = self.buffer.get(..8) else { return Ok(None) };
-        let word =
-            |at: usize| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-        let first = word(0);
+        let u32_at = |offset: usize| {
+            u32::from_be_bytes([head[offset], head[offset + 1], head[offset + 2], head[offset + 3]])
+        };
+        let first_word = u32_at(0);
         let flags = head[4];
-        let length = (word(4) & 0x00ff_ffff) as usize;
+        let length = (u32_at(4) & 0x00ff_ffff) as usize;
 
         if length > MAX_FRAME_BYTES {
             return Err(Error::Protocol("frame too large"));
@@ -121,22 +124,22 @@ impl Decoder {
             return Ok(None);
         }
 
-        let control = head[0] & CONTROL != 0;
+        let is_control = head[0] & CONTROL != 0;
         self.buffer.advance(8);
 
         let mut body = self.buffer.split_to(length).freeze();
         let fin = flags & FLAG_FIN != 0;
-        if !control {
-            return Ok(Some(Frame::Data { stream: first, data: body, fin }));
+        if !is_control {
+            return Ok(Some(Frame::Data { stream: first_word, data: body, fin }));
         }
-        if (first >> 16) & 0x7fff != u32::from(VERSION) {
+        if (first_word >> 16) & 0x7fff != u32::from(VERSION) {
             return Err(Error::Protocol("not version 3"));
         }
 
         let mut read_u32 = || {
             if body.len() < 4 { Err(Error::Protocol("short frame")) } else { Ok(body.get_u32()) }
         };
-        let kind = (first & 0xffff) as u16;
+        let kind = (first_word & 0xffff) as u16;
 
         Ok(Some(match kind {
             SYN_STREAM => {
@@ -164,23 +167,26 @@ impl Decoder {
     }
 
     fn decode_headers(&mut self, block: &[u8]) -> Result<Vec<(String, String)>, Error> {
-        let bad = |_| Error::Protocol("headers cannot be decompressed");
-        let mut plain = Vec::with_capacity(MAX_HEADER_BYTES);
-        let mut at = 0;
+        let decompress_error = |_| Error::Protocol("headers cannot be decompressed");
+        let mut decompressed = Vec::with_capacity(MAX_HEADER_BYTES);
+        let mut offset = 0;
 
-        while at < block.len() {
+        while offset < block.len() {
             let before = self.inflate.total_in();
-            let result =
-                self.inflate.decompress_vec(&block[at..], &mut plain, FlushDecompress::Sync);
+            let result = self.inflate.decompress_vec(
+                &block[offset..],
+                &mut decompressed,
+                FlushDecompress::Sync,
+            );
             let consumed = self.inflate.total_in() - before;
-            at += usize::try_from(consumed).unwrap_or(0);
+            offset += usize::try_from(consumed).unwrap_or(0);
 
             match result {
                 Err(error) if error.needs_dictionary().is_some() => {
-                    self.inflate.set_dictionary(&dictionary()).map_err(bad)?;
+                    self.inflate.set_dictionary(&dictionary()).map_err(decompress_error)?;
                 }
                 result => {
-                    result.map_err(bad)?;
+                    result.map_err(decompress_error)?;
                     if consumed == 0 {
                         return Err(Error::Protocol("headers too large"));
                     }
@@ -188,25 +194,26 @@ impl Decoder {
             }
         }
 
-        parse_header_block(&plain).ok_or(Error::Protocol("malformed headers"))
+        parse_header_block(&decompressed).ok_or(Error::Protocol("malformed headers"))
     }
 }
 
-fn parse_header_block(mut plain: &[u8]) -> Option<Vec<(String, String)>> {
-    fn text(from: &mut &[u8]) -> Option<String> {
-        let length = from.try_get_u32().ok()? as usize;
-        let (text, rest) = from.split_at_checked(length)?;
-        *from = rest;
+/// Parses a decompressed header block: a 32-bit count, then length-prefixed names and values.
+fn parse_header_block(mut decompressed: &[u8]) -> Option<Vec<(String, String)>> {
+    fn read_string(input: &mut &[u8]) -> Option<String> {
+        let length = input.try_get_u32().ok()? as usize;
+        let (text, rest) = input.split_at_checked(length)?;
+        *input = rest;
         String::from_utf8(text.to_vec()).ok()
     }
 
-    let count = plain.try_get_u32().ok()?;
-    let mut found = Vec::new();
+    let count = decompressed.try_get_u32().ok()?;
+    let mut headers = Vec::new();
     for _ in 0..count {
-        found.push((text(&mut plain)?, text(&mut plain)?));
+        headers.push((read_string(&mut decompressed)?, read_string(&mut decompressed)?));
     }
 
-    Some(found)
+    Some(headers)
 }
 
 fn control_frame(kind: u16, body: &[u8]) -> Vec<u8> {
@@ -242,8 +249,8 @@ struct ReplyEncoder {
 impl ReplyEncoder {
     fn new() -> Result<Self, Error> {
         let mut deflate = Compress::new(Compression::fast(), true);
-        let set = deflate.set_dictionary(&dictionary());
-        set.map_err(|_| Error::Protocol("failed to set the compression dictionary"))?;
+        let result = deflate.set_dictionary(&dictionary());
+        result.map_err(|_| Error::Protocol("failed to set the compression dictionary"))?;
         Ok(Self { deflate })
     }
 
@@ -252,8 +259,9 @@ impl ReplyEncoder {
         let mut body = Vec::with_capacity(64);
         body.extend_from_slice(&stream.to_be_bytes());
 
-        let none = 0_u32.to_be_bytes();
-        let written = self.deflate.compress_vec(&none, &mut body, FlushCompress::Sync);
+        let empty_header_block = 0_u32.to_be_bytes();
+        let written =
+            self.deflate.compress_vec(&empty_header_block, &mut body, FlushCompress::Sync);
         written.map_err(|_| Error::Protocol("headers cannot be compressed"))?;
         Ok(control_frame(SYN_REPLY, &body))
     }
@@ -304,8 +312,8 @@ where
         let reading = receive(&mut read, frames, opened);
         let handling = handle(streams);
         tokio::select! {
-            end = reading => return end,
-            end = &mut writing => return Ok(end?),
+            result = reading => return result,
+            result = &mut writing => return Ok(result?),
             () = handling => {}
         }
     }
@@ -314,6 +322,8 @@ where
     Ok(super::upgrade::linger(read, writing).await?)
 }
 
+/// Reads frames until the client disconnects: accepts new streams, routes data to them and answers
+/// pings.
 async fn receive(
     read: &mut (impl AsyncRead + Unpin),
     frames: mpsc::Sender<Vec<u8>>,
@@ -390,16 +400,16 @@ mod tests {
 
     /// Encodes a SYN_STREAM frame as a client would.
     fn open(deflate: &mut Compress, stream: u32, headers: &[(&str, &str)]) -> Vec<u8> {
-        let mut plain = u32::try_from(headers.len()).unwrap().to_be_bytes().to_vec();
+        let mut decompressed = u32::try_from(headers.len()).unwrap().to_be_bytes().to_vec();
         for text in headers.iter().flat_map(|(key, value)| [key, value]) {
-            plain.extend_from_slice(&u32::try_from(text.len()).unwrap().to_be_bytes());
-            plain.extend_from_slice(text.as_bytes());
+            decompressed.extend_from_slice(&u32::try_from(text.len()).unwrap().to_be_bytes());
+            decompressed.extend_from_slice(text.as_bytes());
         }
 
         let mut body = [stream.to_be_bytes(), [0; 4]].concat();
         body.extend_from_slice(&[0, 0]);
         body.reserve(1024);
-        deflate.compress_vec(&plain, &mut body, FlushCompress::Sync).unwrap();
+        deflate.compress_vec(&decompressed, &mut body, FlushCompress::Sync).unwrap();
 
         control_frame(SYN_STREAM, &body)
     }

@@ -78,32 +78,32 @@ pub(crate) fn negotiate_upgrade(
     websocket: &[&'static str],
     spdy: &[&'static str],
 ) -> Result<UpgradeProtocol, ApiError> {
-    let text = |name: &str| {
+    let header_values = |name: &str| {
         let values = parts.headers.get_all(name).iter().filter_map(|v| v.to_str().ok());
         values.collect::<Vec<_>>().join(",")
     };
 
-    let choose = |served: &[&'static str], offered: &str| {
-        let found = served.iter().find(|p| offered.split(',').any(|o| o.trim() == **p));
-        found.copied().ok_or_else(|| {
+    let choose = |supported: &[&'static str], offered: &str| {
+        let chosen = supported.iter().find(|p| offered.split(',').any(|o| o.trim() == **p));
+        chosen.copied().ok_or_else(|| {
             let offered: Vec<&str> = offered.split(',').map(str::trim).collect();
             ApiError::BadRequest(format!(
                 "unable to upgrade: unable to negotiate protocol: client supports {offered:?}, \
-                 server accepts {served:?}"
+                 server accepts {supported:?}"
             ))
         })
     };
 
-    let upgrade = text("upgrade").to_ascii_lowercase();
-    let key = text("sec-websocket-key");
+    let upgrade = header_values("upgrade").to_ascii_lowercase();
+    let key = header_values("sec-websocket-key");
     match upgrade.as_str() {
         "websocket" if !key.is_empty() => {
-            let protocol = choose(websocket, &text("sec-websocket-protocol"))?;
+            let protocol = choose(websocket, &header_values("sec-websocket-protocol"))?;
             Ok(UpgradeProtocol::WebSocket { key, protocol })
         }
-        "spdy/3.1" => {
-            Ok(UpgradeProtocol::Spdy { protocol: choose(spdy, &text(STREAM_PROTOCOL_HEADER))? })
-        }
+        "spdy/3.1" => Ok(UpgradeProtocol::Spdy {
+            protocol: choose(spdy, &header_values(STREAM_PROTOCOL_HEADER))?,
+        }),
         _ => Err(ApiError::BadRequest("Upgrade request required".into())),
     }
 }
@@ -172,16 +172,13 @@ pub(crate) async fn linger(
         let _closed = tokio::io::copy(&mut input, &mut tokio::io::sink()).await;
     };
 
-    let both = futures::future::join(finish_writing, discard_input);
-    tokio::time::timeout(LINGER_TIMEOUT, both).await?.0
+    let write_and_drain = futures::future::join(finish_writing, discard_input);
+    tokio::time::timeout(LINGER_TIMEOUT, write_and_drain).await?.0
 }
 
 /// Closes a WebSocket's connection after its last message, without losing unread output.
-pub(crate) async fn close_websocket(
-    send: SplitSink<Socket, Message>,
-    receive: SplitStream<Socket>,
-) {
-    let Ok(mut socket) = send.reunite(receive) else { return };
+pub(crate) async fn close_websocket(sink: SplitSink<Socket, Message>, source: SplitStream<Socket>) {
+    let Ok(mut socket) = sink.reunite(source) else { return };
     let (input, mut output) = tokio::io::split(socket.get_mut());
 
     if let Err(error) = linger(input, output.shutdown()).await {
@@ -284,7 +281,7 @@ impl AsyncRead for Tunnel {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<std::io::Result<()>> {
         while self.remaining.is_empty() {
             match std::task::ready!(Pin::new(&mut self.socket).poll_next(cx)) {
@@ -295,8 +292,8 @@ impl AsyncRead for Tunnel {
             }
         }
 
-        let count = self.remaining.len().min(into.remaining());
-        into.put_slice(&self.remaining[..count]);
+        let count = self.remaining.len().min(buf.remaining());
+        buf.put_slice(&self.remaining[..count]);
         self.remaining.advance(count);
         Poll::Ready(Ok(()))
     }

@@ -18,9 +18,9 @@ pub(crate) fn before_delete(object: &mut Value, now: jiff::Timestamp) {
     }
 
     apimachinery::meta::set_field(object, "deletionTimestamp", apimachinery::time::format(now));
-    let text =
+    let message =
         "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon";
-    naming::set_terminating(object, true, ("InstanceDeletionPending", text), now);
+    naming::set_terminating(object, true, ("InstanceDeletionPending", message), now);
 }
 
 #[cfg(test)]

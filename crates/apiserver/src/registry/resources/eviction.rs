@@ -59,11 +59,11 @@ impl Registry {
             ..DeleteOptions::default()
         };
 
-        let found = self
+        let entry = self
             .storage
             .get_consistent(&request.resource, &request.namespace, &request.name)
             .await?;
-        let pod = found.ok_or_else(|| request.not_found())?.parse();
+        let pod = entry.ok_or_else(|| request.not_found())?.parse();
         let phase = pod.str_at(&["status", "phase"]);
         let ignores_pdb = matches!(phase, Some("Succeeded" | "Failed" | "Pending"))
             || apimachinery::meta::deletion_timestamp(&pod).is_some();
@@ -90,9 +90,9 @@ impl Registry {
         options: &WriteOptions,
     ) -> Result<(), ApiError> {
         let now = apimachinery::time::format(self.clock.now());
-        let status = Request { subresource: "status".into(), ..request.derived() };
+        let status_request = Request { subresource: "status".into(), ..request.derived() };
         let change = |old: Option<&Value>| {
-            let old = old.ok_or_else(|| status.not_found())?;
+            let old = old.ok_or_else(|| status_request.not_found())?;
             delete::check_preconditions(&request.resource, old, delete)?;
 
             if effect == Some(PdbEffect::Exempt) && is_ready(old) {
@@ -105,8 +105,9 @@ impl Registry {
             Ok(UpdatedObject::unconditional(with_disruption_condition(old, &now)))
         };
 
-        let marked =
-            self.guaranteed_update(&status, change, &FieldTracking::None, options.dry_run).await?;
+        let marked = self
+            .guaranteed_update(&status_request, change, &FieldTracking::None, options.dry_run)
+            .await?;
         if let Outcome::Object { object, .. } = marked
             && delete.version.is_some()
             && !options.dry_run
@@ -153,7 +154,7 @@ impl Registry {
         }
 
         let now = apimachinery::time::format(self.clock.now());
-        let status = Request {
+        let status_request = Request {
             resource: pdbs,
             subresource: "status".into(),
             name: apimachinery::meta::name(&pdb).to_owned(),
@@ -161,7 +162,7 @@ impl Registry {
         };
 
         let change = |old: Option<&Value>| {
-            let old = old.ok_or_else(|| status.not_found())?;
+            let old = old.ok_or_else(|| status_request.not_found())?;
             check_pdb(old, true)?;
 
             let allowed = old.int_at(&["status", "disruptionsAllowed"]).unwrap_or(0);
@@ -172,25 +173,30 @@ impl Registry {
             Ok(UpdatedObject::unconditional(object))
         };
 
-        self.guaranteed_update(&status, change, &FieldTracking::Update(options), options.dry_run)
-            .await?;
+        self.guaranteed_update(
+            &status_request,
+            change,
+            &FieldTracking::Update(options),
+            options.dry_run,
+        )
+        .await?;
         Ok(Some(PdbEffect::Decrements))
     }
 }
 
 /// Checks whether the PDB allows the eviction of a pod with this readiness.
-fn check_pdb(pdb: &Value, ready: bool) -> Result<PdbEffect, ApiError> {
-    let number = |name: &str| pdb.int_at(&["status", name]).unwrap_or(0);
-    let healthy = number("currentHealthy");
-    let desired = number("desiredHealthy");
-    let always = pdb.str_at(&["spec", "unhealthyPodEvictionPolicy"]) == Some("AlwaysAllow");
+fn check_pdb(pdb: &Value, is_pod_ready: bool) -> Result<PdbEffect, ApiError> {
+    let status_count = |name: &str| pdb.int_at(&["status", name]).unwrap_or(0);
+    let healthy = status_count("currentHealthy");
+    let desired = status_count("desiredHealthy");
+    let always_allow = pdb.str_at(&["spec", "unhealthyPodEvictionPolicy"]) == Some("AlwaysAllow");
 
-    if !ready && (always || desired > 0 && healthy >= desired) {
+    if !is_pod_ready && (always_allow || desired > 0 && healthy >= desired) {
         return Ok(PdbEffect::Exempt);
     }
 
     let name = apimachinery::meta::name(pdb);
-    if number("observedGeneration") < pdb.int_at(&["metadata", "generation"]).unwrap_or(0) {
+    if status_count("observedGeneration") < pdb.int_at(&["metadata", "generation"]).unwrap_or(0) {
         return Err(ApiError::DisruptionBudget {
             cause_message: format!(
                 "The disruption budget {name} is still being processed by the server."
@@ -199,7 +205,7 @@ fn check_pdb(pdb: &Value, ready: bool) -> Result<PdbEffect, ApiError> {
         });
     }
 
-    if number("disruptionsAllowed") <= 0 {
+    if status_count("disruptionsAllowed") <= 0 {
         return Err(ApiError::DisruptionBudget {
             cause_message: format!(
                 "The disruption budget {name} needs {desired} healthy pods and has {healthy} currently"
@@ -222,12 +228,15 @@ fn is_ready(pod: &Value) -> bool {
 
 /// Returns a copy of the pod with the `DisruptionTarget` condition.
 fn with_disruption_condition(pod: &Value, now: &str) -> Value {
-    let of_type = |c: &Value| c.str_at(&["type"]) == Some("DisruptionTarget");
-    let old = conditions(pod).iter().find(|c| of_type(c) && c.str_at(&["status"]) == Some("True"));
+    let is_disruption_target = |c: &Value| c.str_at(&["type"]) == Some("DisruptionTarget");
+    let old = conditions(pod)
+        .iter()
+        .find(|c| is_disruption_target(c) && c.str_at(&["status"]) == Some("True"));
     let since = old.and_then(|c| c.str_at(&["lastTransitionTime"])).unwrap_or(now);
-    let mut list: Vec<Value> = conditions(pod).iter().filter(|c| !of_type(c)).cloned().collect();
+    let mut new_conditions: Vec<Value> =
+        conditions(pod).iter().filter(|c| !is_disruption_target(c)).cloned().collect();
 
-    list.push(apimachinery::json!({
+    new_conditions.push(apimachinery::json!({
         "type": "DisruptionTarget",
         "status": "True",
         "reason": "EvictionByEvictionAPI",
@@ -236,6 +245,6 @@ fn with_disruption_condition(pod: &Value, now: &str) -> Value {
     }));
 
     let mut pod = pod.clone();
-    pod.set_at(&["status", "conditions"], list);
+    pod.set_at(&["status", "conditions"], new_conditions);
     pod
 }

@@ -44,7 +44,7 @@ const SCRAPE_CONCURRENCY: usize = 32;
 #[derive(Clone, Debug, Default)]
 struct Sample {
     /// The time of the sample on this server's monotonic clock.
-    at: Duration,
+    taken_at: Duration,
     node: Usage,
     /// The name and usage of each container, by pod UID.
     pods: HashMap<String, Vec<(String, Usage)>>,
@@ -78,9 +78,9 @@ pub(crate) struct ResourceMetrics {
 
 impl Sample {
     /// Parses a `stats/summary` response.
-    fn parse(page: &[u8], at: Duration) -> Option<Self> {
-        let page = apimachinery::codec::json::parse(page).ok()?;
-        let used = |value: &Value| Usage {
+    fn parse(summary: &[u8], taken_at: Duration) -> Option<Self> {
+        let summary = apimachinery::codec::json::parse(summary).ok()?;
+        let parse_usage = |value: &Value| Usage {
             cpu_ns: value.int_at(&["cpu", "usageCoreNanoSeconds"]).unwrap_or(0),
             memory_bytes: value.int_at(&["memory", "workingSetBytes"]).unwrap_or(0),
         };
@@ -89,19 +89,20 @@ impl Sample {
             value.at(&[name]).map(Value::items).unwrap_or_default().to_vec()
         };
 
-        let pods = items(&page, "pods").into_iter().filter_map(|pod| {
+        let pods = items(&summary, "pods").into_iter().filter_map(|pod| {
             let containers = items(&pod, "containers");
-            let containers =
-                containers.iter().filter_map(|c| Some((c.str_at(&["name"])?.to_owned(), used(c))));
+            let containers = containers
+                .iter()
+                .filter_map(|c| Some((c.str_at(&["name"])?.to_owned(), parse_usage(c))));
             Some((pod.str_at(&["podRef", "uid"])?.to_owned(), containers.collect()))
         });
-        Some(Self { at, node: used(page.at(&["node"])?), pods: pods.collect() })
+        Some(Self { taken_at, node: parse_usage(summary.at(&["node"])?), pods: pods.collect() })
     }
 }
 
 impl SamplePair {
     fn window(&self) -> Duration {
-        self.after.at.saturating_sub(self.before.at)
+        self.after.taken_at.saturating_sub(self.before.taken_at)
     }
 
     /// Computes the CPU rate and current memory. Returns `None` without an earlier sample.
@@ -124,7 +125,7 @@ impl SamplePair {
     fn pod(&self, uid: &str) -> Option<Value> {
         let before = self.before.pods.get(uid)?;
         let containers = self.after.pods.get(uid)?.iter().map(|(name, after)| {
-            let before = before.iter().find(|(n, _)| n == name).map(|(_, used)| used);
+            let before = before.iter().find(|(n, _)| n == name).map(|(_, parse_usage)| parse_usage);
             let mut container = Value::Object(Map::default());
             container.set("name", name.as_str());
             container.set("usage", self.usage(before, after)?);
@@ -156,8 +157,8 @@ impl ResourceMetrics {
             }
         };
 
-        let single = matches!(request.action, Action::Get { .. });
-        let found: Vec<Arc<Entry>> = if single {
+        let is_get = matches!(request.action, Action::Get { .. });
+        let selected: Vec<Arc<Entry>> = if is_get {
             let key = cache_key(&subjects, &request.namespace, &request.name);
             self.storage.resource_cache(&subjects).get(&key).into_iter().collect()
         } else {
@@ -174,15 +175,19 @@ impl ResourceMetrics {
                 .collect()
         };
 
-        let found: Vec<Value> =
-            found.iter().filter(|entry| filter.matches(entry)).map(|entry| entry.parse()).collect();
+        let selected: Vec<Value> = selected
+            .iter()
+            .filter(|entry| filter.matches(entry))
+            .map(|entry| entry.parse())
+            .collect();
         let node_of = |object: &Value| {
             let path: &[&str] =
                 if is_node_metrics { &["metadata", "name"] } else { &["spec", "nodeName"] };
             object.str_at(path).unwrap_or_default().to_owned()
         };
 
-        let nodes: BTreeSet<String> = found.iter().map(node_of).filter(|n| !n.is_empty()).collect();
+        let nodes: BTreeSet<String> =
+            selected.iter().map(node_of).filter(|n| !n.is_empty()).collect();
         let samples = futures::stream::iter(nodes).map(|node| async move {
             let pair = self.sample_node(&node).await?;
             Some((node, pair))
@@ -194,12 +199,12 @@ impl ResourceMetrics {
             .collect()
             .await;
 
-        let metrics = found.iter().filter_map(|subject| {
+        let metrics = selected.iter().filter_map(|subject| {
             build_metrics(&request.resource, subject, samples.get(&node_of(subject))?)
         });
         let mut items = metrics.map(|object| Entry::from_object(&object, revision));
 
-        if single {
+        if is_get {
             let entry = items.next().ok_or_else(|| request.not_found())?;
             return Ok(Outcome::object(entry.bytes.clone(), false));
         }
@@ -217,11 +222,13 @@ impl ResourceMetrics {
         let last = slot.take();
 
         let before = match last {
-            Some(pair) if now.saturating_sub(pair.after.at) < CACHE_TTL => {
+            Some(pair) if now.saturating_sub(pair.after.taken_at) < CACHE_TTL => {
                 *slot = Some(pair.clone());
                 return Some(pair);
             }
-            Some(pair) if now.saturating_sub(pair.after.at) < MAX_WINDOW => pair.after.clone(),
+            Some(pair) if now.saturating_sub(pair.after.taken_at) < MAX_WINDOW => {
+                pair.after.clone()
+            }
             _ => {
                 let first = self.scrape_node(node).await;
                 if first.is_none() {

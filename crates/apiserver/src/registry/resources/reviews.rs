@@ -33,8 +33,8 @@ pub(crate) async fn create_review(
     }
 
     let mut errors = apimachinery::error::FieldErrors::new();
-    if let Some(rules) = resource.validator {
-        rules(&object, None, &mut errors);
+    if let Some(validate) = resource.validator {
+        validate(&object, None, &mut errors);
     }
 
     if !errors.is_empty() {
@@ -147,10 +147,17 @@ fn review_access(registry: &Registry, user: &User, object: &Value) -> Value {
         status.set("reason", reason);
     }
 
-    let raw = |key: &str| object.str_at(&["spec", "resourceAttributes", key, "rawSelector"]);
+    let raw_selector =
+        |key: &str| object.str_at(&["spec", "resourceAttributes", key, "rawSelector"]);
     let selector_errors = [
-        ("fieldSelector", raw("fieldSelector").is_some_and(|t| FieldSelector::parse(t).is_err())),
-        ("labelSelector", raw("labelSelector").is_some_and(|t| LabelSelector::parse(t).is_err())),
+        (
+            "fieldSelector",
+            raw_selector("fieldSelector").is_some_and(|t| FieldSelector::parse(t).is_err()),
+        ),
+        (
+            "labelSelector",
+            raw_selector("labelSelector").is_some_and(|t| LabelSelector::parse(t).is_err()),
+        ),
     ];
 
     for (key, _) in selector_errors.iter().filter(|(_, invalid)| *invalid) {
@@ -163,7 +170,7 @@ fn review_access(registry: &Registry, user: &User, object: &Value) -> Value {
 
 /// Returns the status of a TokenReview.
 fn review_token(registry: &Registry, object: &Value) -> Value {
-    let text = object.str_at(&["spec", "token"]).unwrap_or("");
+    let token = object.str_at(&["spec", "token"]).unwrap_or("");
     let requested: Vec<String> = object
         .at(&["spec", "audiences"])
         .map(Value::items)
@@ -176,18 +183,19 @@ fn review_token(registry: &Registry, object: &Value) -> Value {
     let api_audiences = &registry.authenticator.audiences;
     let audiences = if requested.is_empty() { api_audiences.clone() } else { requested };
     let mut status = Value::Object(Map::default());
-    let known = registry.authenticator.static_tokens.get(text);
+    let static_user = registry.authenticator.static_tokens.get(token);
 
-    let found = match known.filter(|_| audiences.iter().any(|a| api_audiences.contains(a))) {
-        Some(user) => Ok((user.clone(), api_audiences.clone())),
-        None => registry.authenticator.verify_service_account_token(text, &audiences).map(
-            |(user, claims)| {
-                (user, audiences.into_iter().filter(|a| claims.aud.contains(a)).collect())
-            },
-        ),
-    };
+    let authenticated =
+        match static_user.filter(|_| audiences.iter().any(|a| api_audiences.contains(a))) {
+            Some(user) => Ok((user.clone(), api_audiences.clone())),
+            None => registry.authenticator.verify_service_account_token(token, &audiences).map(
+                |(user, claims)| {
+                    (user, audiences.into_iter().filter(|a| claims.aud.contains(a)).collect())
+                },
+            ),
+        };
 
-    match found {
+    match authenticated {
         Ok((user, audiences)) => {
             status.set("authenticated", Value::Bool(true));
             status.set("user", user_info(&user));
@@ -196,8 +204,12 @@ fn review_token(registry: &Registry, object: &Value) -> Value {
         Err(failure) => {
             status.set("user", Value::Object(Map::default()));
             let detail = failure.to_string();
-            let general = "invalid bearer token".to_owned();
-            let error = if detail.is_empty() { general } else { format!("[{general}, {detail}]") };
+            let base_message = "invalid bearer token".to_owned();
+            let error = if detail.is_empty() {
+                base_message
+            } else {
+                format!("[{base_message}, {detail}]")
+            };
             status.set("error", error);
         }
     }
@@ -209,7 +221,7 @@ fn review_token(registry: &Registry, object: &Value) -> Value {
 fn review_rules(registry: &Registry, user: &User, object: &Value) -> Value {
     let namespace = object.str_at(&["spec", "namespace"]).unwrap_or("");
     let rules: Vec<PolicyRule> = registry.authorizer.with_policy(|policy| {
-        let everything = PolicyRule {
+        let all_resources = PolicyRule {
             verbs: vec!["*".into()],
             groups: vec!["*".into()],
             resources: vec!["*".into()],
@@ -224,7 +236,7 @@ fn review_rules(registry: &Registry, user: &User, object: &Value) -> Value {
 
         let granted = policy.rules(user, namespace).cloned();
         if user.in_group(auth::identity::MASTERS) {
-            [everything, all_paths].into_iter().chain(granted).collect()
+            [all_resources, all_paths].into_iter().chain(granted).collect()
         } else {
             granted.collect()
         }

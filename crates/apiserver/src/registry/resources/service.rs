@@ -33,7 +33,7 @@ const NODE_PORTS_PREFIX: &str = "ironclad";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ServiceCidr(IpNet);
 
-/// At most 2 to this power addresses of a CIDR are allocatable.
+/// A CIDR has at most `2^MAX_HOST_BITS` allocatable addresses.
 const MAX_HOST_BITS: u8 = 24;
 
 impl ServiceCidr {
@@ -66,6 +66,7 @@ impl ServiceCidr {
         }
     }
 
+    /// Returns whether `address` is allocatable. The first and last addresses of the CIDR are not.
     fn contains(self, address: IpAddr) -> bool {
         let offset = match (address, self.0.network()) {
             (IpAddr::V4(a), IpAddr::V4(base)) => u32::from(a).wrapping_sub(base.into()).into(),
@@ -81,13 +82,13 @@ impl ServiceCidr {
         let is_free = |offset: &u32| allocated.get(&self.address_at(*offset).to_string()).is_none();
 
         // The lower band is used last, to keep it free for static allocation (KEP-3070).
-        let dynamic = (self.size() / 16).clamp(16, 256).min(self.size() / 2);
-        let random = std::iter::repeat_with(|| rand::random_range(dynamic..self.size() - 1));
-        let found = random.take(RANDOM_PROBES).find(is_free);
+        let dynamic_start = (self.size() / 16).clamp(16, 256).min(self.size() / 2);
+        let random = std::iter::repeat_with(|| rand::random_range(dynamic_start..self.size() - 1));
+        let free_offset = random.take(RANDOM_PROBES).find(is_free);
 
-        found
-            .or_else(|| (dynamic..self.size() - 1).find(is_free))
-            .or_else(|| (2..dynamic).find(is_free))
+        free_offset
+            .or_else(|| (dynamic_start..self.size() - 1).find(is_free))
+            .or_else(|| (2..dynamic_start).find(is_free))
             .map(|offset| self.address_at(offset))
     }
 }
@@ -126,10 +127,10 @@ impl ServiceNetwork {
             _ => anyhow::bail!("{cidrs:?} {expected_format}"),
         };
 
-        let bad = || anyhow::anyhow!("{ports:?} is not a port range such as 30000-32767");
-        let (from, to) = ports.split_once('-').ok_or_else(bad)?;
+        let invalid_range = || anyhow::anyhow!("{ports:?} is not a port range such as 30000-32767");
+        let (from, to) = ports.split_once('-').ok_or_else(invalid_range)?;
         let node_ports: RangeInclusive<u16> =
-            from.parse().map_err(|_| bad())?..=to.parse().map_err(|_| bad())?;
+            from.parse().map_err(|_| invalid_range())?..=to.parse().map_err(|_| invalid_range())?;
         anyhow::ensure!(
             !node_ports.is_empty(),
             "{ports:?} is not a port range: the first port is above the last"
@@ -216,7 +217,7 @@ pub(crate) fn allocate(
     service: &mut Value,
     old: Option<&Value>,
 ) -> Result<TxnExtras, ApiError> {
-    let mut claims = TxnExtras::default();
+    let mut extras = TxnExtras::default();
     if service_type(service) == "ExternalName" {
         service.remove_at(&["spec", "ipFamilies"]);
         service.remove_at(&["spec", "ipFamilyPolicy"]);
@@ -229,9 +230,9 @@ pub(crate) fn allocate(
         )?;
     }
 
-    allocate_cluster_ips(registry, service, old, &mut claims)?;
-    allocate_node_ports(registry, service, old, &mut claims)?;
-    Ok(claims)
+    allocate_cluster_ips(registry, service, old, &mut extras)?;
+    allocate_node_ports(registry, service, old, &mut extras)?;
+    Ok(extras)
 }
 
 /// Defaults and validates `ipFamilyPolicy` and `ipFamilies` for a cluster with the given `primary`
@@ -243,7 +244,7 @@ fn init_ip_families(
     primary: &'static str,
     dual_stack: bool,
 ) -> Result<(), ApiError> {
-    let other = |family: &str| if family == "IPv4" { "IPv6" } else { "IPv4" };
+    let other_family = |family: &str| if family == "IPv4" { "IPv6" } else { "IPv4" };
     let spec = &service["spec"];
     let headless_without_selector =
         spec["clusterIP"].text() == "None" && spec["selector"].is_empty();
@@ -275,7 +276,7 @@ fn init_ip_families(
     }
 
     for (i, family) in spec["ipFamilies"].items().iter().enumerate() {
-        if family.text() == other(primary) && !allows_both && policy_is_valid {
+        if family.text() == other_family(primary) && !allows_both && policy_is_valid {
             let field = format!("spec.ipFamilies[{i}]");
             errors.invalid(field, family.clone(), "not configured on this cluster");
         }
@@ -285,22 +286,24 @@ fn init_ip_families(
         return Err(ApiError::invalid("", "Service", apimachinery::meta::name(service), errors));
     }
 
-    let mut listed = spec["ipFamilies"].items().to_vec();
-    let given = spec["clusterIPs"].items().iter().map(Value::text).filter(|ip| *ip != "None");
-    let given: Vec<Value> =
-        given.map(|ip| if ip.contains(':') { "IPv6".into() } else { "IPv4".into() }).collect();
+    // Infer the families from the cluster IPs, then add or drop the second one to match the policy.
+    let mut requested_families = spec["ipFamilies"].items().to_vec();
+    let ip_families = spec["clusterIPs"].items().iter().map(Value::text).filter(|ip| *ip != "None");
+    let ip_families: Vec<Value> = ip_families
+        .map(|ip| if ip.contains(':') { "IPv6".into() } else { "IPv4".into() })
+        .collect();
 
-    if listed.len() < given.len() {
-        listed = given;
+    if requested_families.len() < ip_families.len() {
+        requested_families = ip_families;
     }
 
-    let families = match (listed.as_slice(), allows_both && policy != "SingleStack") {
-        ([], true) => vec![primary.into(), other(primary).into()],
+    let families = match (requested_families.as_slice(), allows_both && policy != "SingleStack") {
+        ([], true) => vec![primary.into(), other_family(primary).into()],
         ([], false) => vec![primary.into()],
-        ([one], true) => vec![one.clone(), other(one.text()).into()],
+        ([only_family], true) => vec![only_family.clone(), other_family(only_family.text()).into()],
         // A dual-stack Service is downgraded to single-stack.
-        ([one, _], false) => vec![one.clone()],
-        (given, _) => given.to_vec(),
+        ([only_family, _], false) => vec![only_family.clone()],
+        (ip_families, _) => ip_families.to_vec(),
     };
     service.set_at(&["spec", "ipFamilyPolicy"], policy);
     service.set_at(&["spec", "ipFamilies"], Value::Array(families));
@@ -308,23 +311,25 @@ fn init_ip_families(
     Ok(())
 }
 
+/// Assigns one cluster IP for each IP family, and adds the IPAddress creations and deletions to
+/// `extras`.
 fn allocate_cluster_ips(
     registry: &Registry,
     service: &mut Value,
     old: Option<&Value>,
-    claims: &mut TxnExtras,
+    extras: &mut TxnExtras,
 ) -> Result<(), ApiError> {
     let previous = old.map(cluster_ips).unwrap_or_default();
-    let first = service.str_at(&["spec", "clusterIP"]).unwrap_or("").to_owned();
-    if first == "None" && service.at(&["spec", "clusterIPs"]).is_none() {
+    let cluster_ip = service.str_at(&["spec", "clusterIP"]).unwrap_or("").to_owned();
+    if cluster_ip == "None" && service.at(&["spec", "clusterIPs"]).is_none() {
         service.set_at(&["spec", "clusterIPs"], Value::Array(vec!["None".into()]));
     }
 
     let mut assigned = Vec::new();
-    if service_type(service) != "ExternalName" && first != "None" {
-        let given = cluster_ips(service);
+    if service_type(service) != "ExternalName" && cluster_ip != "None" {
+        let requested_ips = cluster_ips(service);
         for (i, family) in service["spec"]["ipFamilies"].items().iter().enumerate() {
-            let address = match given.get(i) {
+            let address = match requested_ips.get(i) {
                 Some(address) if previous.contains(address) => address.clone(),
                 Some(address) => validate_requested_ip(registry, service, address)?.to_string(),
                 None => {
@@ -350,13 +355,13 @@ fn allocate_cluster_ips(
     }
 
     for address in assigned.iter().filter(|address| !previous.contains(*address)) {
-        claims.expect.push(Precondition { key: ip_key(address), revision: 0 });
+        extras.preconditions.push(Precondition { key: ip_key(address), revision: 0 });
         let value = ip_object(registry, address, service);
-        claims.writes.push(Write::Put { key: ip_key(address), value, lease: 0 });
+        extras.writes.push(Write::Put { key: ip_key(address), value, lease: 0 });
     }
 
     let released = previous.iter().filter(|address| !assigned.contains(*address));
-    claims.writes.extend(released.map(|ip| Write::Delete { key: ip_key(ip) }));
+    extras.writes.extend(released.map(|ip| Write::Delete { key: ip_key(ip) }));
     Ok(())
 }
 
@@ -412,8 +417,8 @@ fn ip_object(registry: &Registry, address: &str, service: &Value) -> Bytes {
     let family = if address.contains(':') { "IPv6" } else { "IPv4" };
     object.set_at(&["metadata", "labels", "ipaddress.kubernetes.io/ip-family"], family);
 
-    let managed = "ipaddress.kubernetes.io/managed-by";
-    object.set_at(&["metadata", "labels", managed], "ipallocator.k8s.io");
+    let managed_by_label = "ipaddress.kubernetes.io/managed-by";
+    object.set_at(&["metadata", "labels", managed_by_label], "ipallocator.k8s.io");
     object.set_at(&["spec", "parentRef", "resource"], "services");
     object.set_at(&["spec", "parentRef", "namespace"], apimachinery::meta::namespace(service));
     object.set_at(&["spec", "parentRef", "name"], apimachinery::meta::name(service));
@@ -427,48 +432,50 @@ fn ip_object(registry: &Registry, address: &str, service: &Value) -> Bytes {
     object.to_bytes().into()
 }
 
+/// Assigns node ports, and adds the creation and deletion of their keys to `extras`.
 fn allocate_node_ports(
     registry: &Registry,
     service: &mut Value,
     old: Option<&Value>,
-    claims: &mut TxnExtras,
+    extras: &mut TxnExtras,
 ) -> Result<(), ApiError> {
     let previous = old.map(node_ports).unwrap_or_default();
     assign_node_ports(registry, service, &previous)?;
 
     let desired = node_ports(service);
-    let touched = desired.len() + previous.iter().filter(|port| !desired.contains(port)).count();
-    if touched > MAX_NODE_PORTS_PER_WRITE {
+    let changed_count =
+        desired.len() + previous.iter().filter(|port| !desired.contains(port)).count();
+    if changed_count > MAX_NODE_PORTS_PER_WRITE {
         let mut errors = FieldErrors::new();
-        errors.too_many("spec.ports[*].nodePort", touched, MAX_NODE_PORTS_PER_WRITE);
+        errors.too_many("spec.ports[*].nodePort", changed_count, MAX_NODE_PORTS_PER_WRITE);
         return Err(ApiError::invalid("", "Service", apimachinery::meta::name(service), errors));
     }
 
     let owner =
         format!("{}/{}", apimachinery::meta::namespace(service), apimachinery::meta::name(service));
     let cache = registry.storage.cache.resource(NODE_PORTS_PREFIX);
-    let new: Vec<&i64> = desired.iter().filter(|port| !previous.contains(port)).collect();
+    let new_ports: Vec<&i64> = desired.iter().filter(|port| !previous.contains(port)).collect();
 
-    if new.len() > MAX_PORT_PRECONDITIONS {
-        claims
-            .expect
+    if new_ports.len() > MAX_PORT_PRECONDITIONS {
+        extras
+            .preconditions
             .push(Precondition { key: port_key(""), revision: registry.storage.cache.revision() });
     } else {
-        claims
-            .expect
-            .extend(new.iter().map(|port| Precondition { key: port_key(port), revision: 0 }));
+        extras
+            .preconditions
+            .extend(new_ports.iter().map(|port| Precondition { key: port_key(port), revision: 0 }));
     }
 
-    for port in new {
+    for port in new_ports {
         if cache.get(&format!("nodeports/{port}")).is_some() {
             return Err(node_port_error(service, *port, "provided port is already allocated"));
         }
         let value = Bytes::from(owner.clone());
-        claims.writes.push(Write::Put { key: port_key(*port), value, lease: 0 });
+        extras.writes.push(Write::Put { key: port_key(*port), value, lease: 0 });
     }
 
     let dropped = previous.iter().filter(|p| !desired.contains(p));
-    claims.writes.extend(dropped.map(|port| Write::Delete { key: port_key(*port) }));
+    extras.writes.extend(dropped.map(|port| Write::Delete { key: port_key(*port) }));
     Ok(())
 }
 
@@ -485,8 +492,8 @@ fn assign_node_ports(
     let mut used = node_ports(service);
     let range = &registry.service_network.node_ports;
     for port in &used {
-        let inside = u16::try_from(*port).is_ok_and(|p| range.contains(&p));
-        if !inside && !previous.contains(port) {
+        let is_in_range = u16::try_from(*port).is_ok_and(|p| range.contains(&p));
+        if !is_in_range && !previous.contains(port) {
             let message = format!(
                 "provided port is not in the valid range. The range of valid ports is {}-{}",
                 range.start(),
@@ -496,16 +503,16 @@ fn assign_node_ports(
         }
     }
 
-    let local = service.str_at(&["spec", "externalTrafficPolicy"]) == Some("Local");
-    let needs_health = local
+    let is_local_policy = service.str_at(&["spec", "externalTrafficPolicy"]) == Some("Local");
+    let needs_health_check_port = is_local_policy
         && service_type(service) == "LoadBalancer"
         && service.int_at(&["spec", "healthCheckNodePort"]).unwrap_or(0) == 0;
     let skip_allocation = service_type(service) == "LoadBalancer"
         && service.bool_at(&["spec", "allocateLoadBalancerNodePorts"]) == Some(false);
-    let full = || ApiError::Internal("failed to allocate a nodePort: range is full".into());
+    let range_full = || ApiError::Internal("failed to allocate a nodePort: range is full".into());
 
-    if needs_health {
-        let port = find_free_node_port(registry, &used).ok_or_else(full)?;
+    if needs_health_check_port {
+        let port = find_free_node_port(registry, &used).ok_or_else(range_full)?;
         used.push(port);
         service.set_at(&["spec", "healthCheckNodePort"], port);
     }
@@ -515,17 +522,18 @@ fn assign_node_ports(
     };
 
     // In a new Service, entries that differ only in protocol share one node port.
-    let pair = |entry: &Value| (entry["port"].as_int(), entry["nodePort"].as_int().unwrap_or(0));
-    let mut given: BTreeMap<_, _> =
-        ports.items().iter().map(pair).filter(|(_, node_port)| *node_port != 0).collect();
+    let port_pair =
+        |entry: &Value| (entry["port"].as_int(), entry["nodePort"].as_int().unwrap_or(0));
+    let mut node_port_by_port: BTreeMap<_, _> =
+        ports.items().iter().map(port_pair).filter(|(_, node_port)| *node_port != 0).collect();
 
     for entry in ports.items_mut() {
-        if let (port, 0) = pair(entry) {
-            let shared = given.get(&port).copied().filter(|_| previous.is_empty());
+        if let (port, 0) = port_pair(entry) {
+            let shared = node_port_by_port.get(&port).copied().filter(|_| previous.is_empty());
             let node_port =
-                shared.or_else(|| find_free_node_port(registry, &used)).ok_or_else(full)?;
+                shared.or_else(|| find_free_node_port(registry, &used)).ok_or_else(range_full)?;
             used.push(node_port);
-            given.insert(port, node_port);
+            node_port_by_port.insert(port, node_port);
             entry.set("nodePort", node_port);
         }
     }
@@ -589,13 +597,13 @@ pub(crate) async fn repair_ip_allocations(registry: &Registry) -> anyhow::Result
 
 /// Releases the IPs and node ports of a deleted Service.
 pub(crate) fn release(_: &Registry, service: &Value) -> TxnExtras {
-    let mut claims = TxnExtras::default();
+    let mut extras = TxnExtras::default();
     let addresses = cluster_ips(service).into_iter();
-    claims.writes.extend(addresses.map(|ip| Write::Delete { key: ip_key(&ip) }));
+    extras.writes.extend(addresses.map(|ip| Write::Delete { key: ip_key(&ip) }));
 
     let ports = node_ports(service).into_iter();
-    claims.writes.extend(ports.map(|port| Write::Delete { key: port_key(port) }));
-    claims
+    extras.writes.extend(ports.map(|port| Write::Delete { key: port_key(port) }));
+    extras
 }
 
 #[cfg(test)]
@@ -666,8 +674,8 @@ mod tests {
             ),
         ];
 
-        for (spec, one, two) in cases {
-            for (dual_stack, expected) in [(false, one), (true, two)] {
+        for (spec, only_family, two) in cases {
+            for (dual_stack, expected) in [(false, only_family), (true, two)] {
                 let mut service = Value::object();
                 service.set("spec", apimachinery::codec::json::parse(spec.as_bytes()).unwrap());
 
@@ -682,16 +690,19 @@ mod tests {
     #[test]
     fn service_cidrs_are_parsed_and_contain_their_addresses() {
         let network = ServiceNetwork::parse("10.96.7.0/16", "30000-32767").unwrap();
-        let inside = |range: ServiceCidr, text: &str| range.contains(text.parse().unwrap());
+        let is_in_range = |range: ServiceCidr, text: &str| range.contains(text.parse().unwrap());
         assert_eq!(network.kubernetes_service_ip().to_string(), "10.96.0.1");
-        assert!(inside(network.primary, "10.96.255.254") && network.secondary.is_none());
-        assert!(!inside(network.primary, "10.96.255.255") && !inside(network.primary, "10.97.0.1"));
+        assert!(is_in_range(network.primary, "10.96.255.254") && network.secondary.is_none());
+        assert!(
+            !is_in_range(network.primary, "10.96.255.255")
+                && !is_in_range(network.primary, "10.97.0.1")
+        );
 
         let both = ServiceNetwork::parse("10.96.0.0/16,fd00:96::/112", "30000-32767").unwrap();
         let six = both.secondary.unwrap();
         assert_eq!((six.address_at(9).to_string().as_str(), six.family()), ("fd00:96::9", "IPv6"));
-        assert!(inside(six, "fd00:96::fffe") && !inside(six, "fd00:96::1:1"));
-        assert!(!inside(six, "10.96.0.9") && !inside(network.primary, "fd00:96::9"));
+        assert!(is_in_range(six, "fd00:96::fffe") && !is_in_range(six, "fd00:96::1:1"));
+        assert!(!is_in_range(six, "10.96.0.9") && !is_in_range(network.primary, "fd00:96::9"));
 
         let ipv6_primary =
             ServiceNetwork::parse("fd00:96::/112,10.96.0.0/16", "30000-32767").unwrap();
@@ -700,10 +711,10 @@ mod tests {
             ("fd00:96::1", Some(network.primary))
         );
 
-        for bad in
+        for invalid_range in
             ["10.96.0.0", "fd00:96::/48", "10.96.0.0/16,10.97.0.0/16", "10.96.0.0/16,", "fd00::/8"]
         {
-            assert!(ServiceNetwork::parse(bad, "1-2").is_err(), "{bad}");
+            assert!(ServiceNetwork::parse(invalid_range, "1-2").is_err(), "{invalid_range}");
         }
 
         assert!(ServiceNetwork::parse("10.96.0.0/16", "x").is_err());

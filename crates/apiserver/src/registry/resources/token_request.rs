@@ -13,6 +13,7 @@ use crate::request::{Action, Object, Request};
 const MIN_EXPIRATION_SECONDS: i64 = 600;
 const YEAR_SECONDS: i64 = 365 * 86400;
 const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
+/// The lifetime that the ServiceAccount admission plugin requests for automatically mounted tokens.
 const PROJECTED_EXPIRATION_SECONDS: i64 = 3607;
 const MAX_EXPIRATION_SECONDS: i64 = 1 << 32;
 
@@ -174,7 +175,7 @@ fn is_audience_allowed(
     pod: &Value,
     audience: &str,
 ) -> bool {
-    let get = |plural, key: &str| {
+    let get_cached = |plural, key: &str| {
         registry
             .storage
             .cache
@@ -193,10 +194,12 @@ fn is_audience_allowed(
             volume["persistentVolumeClaim"]["claimName"].text()
         };
 
-        let claim = get("persistentvolumeclaims", &format!("{}/{claim}", request.namespace));
-        let bound = get("persistentvolumes", claim["spec"]["volumeName"].text());
-        let driver =
-            get("csidrivers", volume.get("csi").unwrap_or(&bound["spec"]["csi"])["driver"].text());
+        let claim = get_cached("persistentvolumeclaims", &format!("{}/{claim}", request.namespace));
+        let persistent_volume = get_cached("persistentvolumes", claim["spec"]["volumeName"].text());
+        let driver = get_cached(
+            "csidrivers",
+            volume.get("csi").unwrap_or(&persistent_volume["spec"]["csi"])["driver"].text(),
+        );
 
         let projected = volume["projected"]["sources"]
             .items()
@@ -279,26 +282,26 @@ async fn resolve_bound_object(
         "Pod" => "pods",
         "Secret" => "secrets",
         "Node" => "nodes",
-        other => {
+        unsupported => {
             let version = reference.str_at(&["apiVersion"]).unwrap_or("");
             let (group, version) = apimachinery::meta::split_api_version(version);
             return Err(ApiError::BadRequest(format!(
-                "cannot bind token to object of type {group}/{version}, Kind={other}"
+                "cannot bind token to object of type {group}/{version}, Kind={unsupported}"
             )));
         }
     };
 
     let resource = registry.storage.resource("", "v1", plural);
-    let found = registry.storage.get_consistent(&resource, &request.namespace, name).await?;
-    let object = found
+    let record = registry.storage.get_consistent(&resource, &request.namespace, name).await?;
+    let object = record
         .ok_or_else(|| ApiError::NotFound {
             resource: resource.resource_name(),
             name: name.to_owned(),
         })?
         .parse();
 
-    let found = apimachinery::meta::uid(&object);
-    if !uid.is_empty() && uid != found {
+    let record = apimachinery::meta::uid(&object);
+    if !uid.is_empty() && uid != record {
         return Err(ApiError::Conflict {
             resource: resource.resource_name(),
             name: name.to_owned(),
@@ -309,7 +312,7 @@ async fn resolve_bound_object(
         });
     }
 
-    let reference = BoundObjectRef { name: name.to_owned(), uid: found.to_owned() };
+    let reference = BoundObjectRef { name: name.to_owned(), uid: record.to_owned() };
     match plural {
         "pods" => {
             let account = object.str_at(&["spec", "serviceAccountName"]).unwrap_or("");

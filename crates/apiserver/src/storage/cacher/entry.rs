@@ -61,7 +61,7 @@ impl Entry {
     /// Returns the cached conversion with this ID, if there is one.
     pub(crate) fn cached_conversion(self: &Arc<Self>, id: &str) -> Option<Arc<Self>> {
         let conversions = self.conversions.lock();
-        let (_, converted) = conversions.iter().find(|(known, _)| known == id)?;
+        let (_, converted) = conversions.iter().find(|(cached_id, _)| cached_id == id)?;
         Some(converted.as_ref().unwrap_or(self).clone())
     }
 
@@ -123,26 +123,27 @@ impl Entry {
         extract: impl FnOnce(&Value) -> Value,
     ) -> &Arc<Value> {
         self.selectable_attrs.get_or_init(|| {
-            let part = apimachinery::codec::json::parse(&keep().borrow().project(&self.bytes));
-            Arc::new(extract(&part.unwrap_or_default()))
+            let projected = apimachinery::codec::json::parse(&keep().borrow().project(&self.bytes));
+            Arc::new(extract(&projected.unwrap_or_default()))
         })
     }
 }
 
 /// Inserts `resourceVersion` at the start of the top-level `metadata`, without parsing the object.
 pub(crate) fn splice_revision(json: &[u8], revision: i64) -> Bytes {
-    let mut number = itoa::Buffer::new();
-    let number = number.format(revision);
+    let mut revision_text = itoa::Buffer::new();
+    let revision_text = revision_text.format(revision);
     let Some(brace) = metadata_brace(json) else { return Bytes::copy_from_slice(json) };
-    let empty = json.get(brace + 1) == Some(&b'}');
-    let mut out = Vec::with_capacity(json.len() + number.len() + 20 + usize::from(!empty));
+    let is_metadata_empty = json.get(brace + 1) == Some(&b'}');
+    let mut out =
+        Vec::with_capacity(json.len() + revision_text.len() + 20 + usize::from(!is_metadata_empty));
 
     out.extend_from_slice(&json[..=brace]);
     out.extend_from_slice(b"\"resourceVersion\":\"");
-    out.extend_from_slice(number.as_bytes());
+    out.extend_from_slice(revision_text.as_bytes());
     out.push(b'"');
 
-    if !empty {
+    if !is_metadata_empty {
         out.push(b',');
     }
 
@@ -157,22 +158,26 @@ fn replace_revision(json: &[u8], revision: i64) -> Option<Bytes> {
     let from = metadata_brace(json)? + 1;
     let rest = json[from..].strip_prefix(MEMBER)?;
     let end = rest.iter().position(|b| *b == b'"')?;
-    let mut number = itoa::Buffer::new();
+    let mut revision_text = itoa::Buffer::new();
 
-    Some([&json[..from], MEMBER, number.format(revision).as_bytes(), &rest[end..]].concat().into())
+    Some(
+        [&json[..from], MEMBER, revision_text.format(revision).as_bytes(), &rest[end..]]
+            .concat()
+            .into(),
+    )
 }
 
 /// Returns the position of the `{` that opens the top-level `metadata`.
 pub(crate) fn metadata_brace(json: &[u8]) -> Option<usize> {
-    let mut at = 0;
+    let mut offset = 0;
     let mut depth = 0_usize;
-    while at < json.len() {
-        match json[at] {
+    while offset < json.len() {
+        match json[offset] {
             b'{' | b'[' => depth += 1,
             b'}' | b']' => depth = depth.checked_sub(1)?,
             b'"' => {
-                let end = string_end(json, at)?;
-                if depth == 1 && &json[at..=end] == b"\"metadata\"" {
+                let end = string_end(json, offset)?;
+                if depth == 1 && &json[offset..=end] == b"\"metadata\"" {
                     let rest = json[end + 1..].iter().position(|b| !b.is_ascii_whitespace())?;
                     if json[end + 1 + rest] == b':' {
                         let from = end + 2 + rest;
@@ -181,12 +186,12 @@ pub(crate) fn metadata_brace(json: &[u8]) -> Option<usize> {
                     }
                 }
 
-                at = end;
+                offset = end;
             }
             _ => {}
         }
 
-        at += 1;
+        offset += 1;
     }
 
     None

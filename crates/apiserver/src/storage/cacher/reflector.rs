@@ -81,11 +81,11 @@ struct Reflector {
 impl Reflector {
     /// Lists if necessary, then watches from the last revision until an error occurs.
     async fn list_and_watch(&mut self) -> anyhow::Result<()> {
-        let from = match self.resume {
+        let start_revision = match self.resume {
             Some(revision) => revision,
             None => list_all(&self.etcd, &self.cache).await.context("failed to list the store")?,
         };
-        self.resume = Some(from);
+        self.resume = Some(start_revision);
 
         if let Some(loaded) = self.loaded.take() {
             // The receiver is gone only during shutdown.
@@ -93,7 +93,10 @@ impl Reflector {
         }
 
         let (requests, stream) = mpsc::channel(4);
-        requests.send(watch_create_request(from + 1)).await.context("failed to open the watch")?;
+        requests
+            .send(watch_create_request(start_revision + 1))
+            .await
+            .context("failed to open the watch")?;
 
         let response = self.etcd.watch().watch(ReceiverStream::new(stream)).await;
         let response = response.context("failed to open the watch")?;
@@ -119,6 +122,7 @@ impl Reflector {
                 }
                 message = events.next() => Some(message.context("stream closed")?),
             };
+            // A reader needs a newer revision, so request a progress notification.
             let Some(message) = message else {
                 // Yield, so that readers arriving now share this progress request.
                 tokio::task::yield_now().await;
@@ -200,10 +204,10 @@ impl Fragments {
 
         let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
         let last = revision(message.events.last()?);
-        let complete = message.events.partition_point(|event| revision(event) < last);
-        self.pending = message.events.split_off(complete);
+        let complete_count = message.events.partition_point(|event| revision(event) < last);
+        self.pending = message.events.split_off(complete_count);
 
-        (complete > 0).then_some(message)
+        (complete_count > 0).then_some(message)
     }
 }
 
@@ -298,8 +302,8 @@ mod tests {
 
             let message =
                 WatchResponse { events: events.collect(), fragment, ..Default::default() };
-            let complete = fragments.complete_revisions(message)?;
-            Some((complete.events.len(), delivered_revision(&complete)?))
+            let complete_count = fragments.complete_revisions(message)?;
+            Some((complete_count.events.len(), delivered_revision(&complete_count)?))
         };
 
         assert_eq!(receive(&[5, 6, 7], true), Some((2, 6)));

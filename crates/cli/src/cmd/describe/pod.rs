@@ -14,9 +14,9 @@ pub(super) fn describe_pod(out: &mut PrefixWriter, pod: &Value) {
     }
 
     out.field(0, "Service Account", text_or_none(pod, &["spec", "serviceAccountName"]));
-    let host = pod.str_at(&["status", "hostIP"]).unwrap_or_default();
+    let host_ip = pod.str_at(&["status", "hostIP"]).unwrap_or_default();
     match pod.str_at(&["spec", "nodeName"]) {
-        Some(node) => out.field(0, "Node", format!("{node}/{host}")),
+        Some(node) => out.field(0, "Node", format!("{node}/{host_ip}")),
         None => out.field(0, "Node", "<none>"),
     }
 
@@ -76,21 +76,21 @@ fn describe_containers(
     owner: &Value,
     status: Option<&Value>,
 ) {
-    for (heading, list, states) in [
+    for (heading, spec_field, status_field) in [
         ("Init Containers", "initContainers", "initContainerStatuses"),
         ("Containers", "containers", "containerStatuses"),
         ("Ephemeral Containers", "ephemeralContainers", "ephemeralContainerStatuses"),
     ] {
-        let found = items(owner, &["spec", list]);
-        if !found.is_empty() {
+        let containers = items(owner, &["spec", spec_field]);
+        if !containers.is_empty() {
             out.line(level, &[&format!("{heading}:")]);
         }
 
-        for container in found {
+        for container in containers {
             let name = container.str_at(&["name"]).unwrap_or_default();
             let state = status.and_then(|pod| {
-                let mut all = items(pod, &["status", states]).iter();
-                all.find(|s| s.str_at(&["name"]) == Some(name))
+                let mut statuses = items(pod, &["status", status_field]).iter();
+                statuses.find(|s| s.str_at(&["name"]) == Some(name))
             });
             out.line(level + 1, &[&format!("{name}:")]);
             describe_container(out, level + 2, container, state);
@@ -115,15 +115,16 @@ fn describe_container(
 
     let ports = items(container, &["ports"]);
     for (heading, field) in [("Port", "containerPort"), ("Host Port", "hostPort")] {
-        let shown: Vec<String> = ports
+        let formatted_ports: Vec<String> = ports
             .iter()
             .map(|p| {
                 format!("{}/{}", p.int_at(&[field]).unwrap_or(0), text_or_none(p, &["protocol"]))
             })
             .collect();
 
-        let heading = if shown.len() > 1 { format!("{heading}s") } else { heading.to_owned() };
-        out.field(level, &heading, shown.join(", "));
+        let heading =
+            if formatted_ports.len() > 1 { format!("{heading}s") } else { heading.to_owned() };
+        out.field(level, &heading, formatted_ports.join(", "));
     }
 
     for (heading, field) in [("Command", "command"), ("Args", "args")] {
@@ -167,8 +168,9 @@ fn describe_container(
 
     for source in items(container, &["envFrom"]) {
         let kinds = [("configMapRef", "ConfigMap"), ("secretRef", "Secret")];
-        let found = kinds.iter().find_map(|(f, kind)| Some((source.str_at(&[f, "name"])?, kind)));
-        if let Some((name, kind)) = found {
+        let reference =
+            kinds.iter().find_map(|(f, kind)| Some((source.str_at(&[f, "name"])?, kind)));
+        if let Some((name, kind)) = reference {
             out.field(level, "Environment Variables from", format!("{name}  {kind}"));
         }
     }
@@ -177,6 +179,7 @@ fn describe_container(
     describe_mounts(out, level, container);
 }
 
+/// Writes a container state. Its only key is `waiting`, `running` or `terminated`.
 fn describe_state(out: &mut PrefixWriter, level: usize, heading: &str, state: Option<&Value>) {
     let Some((name, detail)) = state.and_then(|s| s.members().next()) else {
         out.field(level, heading, "Waiting");
@@ -202,12 +205,13 @@ fn describe_state(out: &mut PrefixWriter, level: usize, heading: &str, state: Op
     }
 
     for (heading, field) in [("Started", "startedAt"), ("Finished", "finishedAt")] {
-        if let Some(at) = detail.get(field) {
-            out.timestamp_field(level + 1, heading, Some(at));
+        if let Some(time) = detail.get(field) {
+            out.timestamp_field(level + 1, heading, Some(time));
         }
     }
 }
 
+/// Formats a probe on one line, as kubectl does.
 fn probe_line(probe: &Value) -> String {
     let number = |field: &str, default: i64| probe.int_at(&[field]).unwrap_or(default);
     let action = if let Some(http) = probe.get("httpGet") {
@@ -254,14 +258,14 @@ fn describe_environment(out: &mut PrefixWriter, level: usize, container: &Value)
     out.line(level, &["Environment:"]);
     for variable in variables {
         let name = text_or_none(variable, &["name"]);
-        let Some(from) = variable.get("valueFrom") else {
+        let Some(value_from) = variable.get("valueFrom") else {
             let value = variable.str_at(&["value"]).unwrap_or_default().replace('\n', " ");
             out.line(level + 1, &[&format!("{name}:"), &value]);
             continue;
         };
 
         let key = |field: &str, kind: &str| {
-            let source = from.get(field)?;
+            let source = value_from.get(field)?;
             let optional = source.bool_at(&["optional"]).unwrap_or(false);
             let key = text_or_none(source, &["key"]);
             let source_name = text_or_none(source, &["name"]);
@@ -272,7 +276,7 @@ fn describe_environment(out: &mut PrefixWriter, level: usize, container: &Value)
         };
 
         let field = || {
-            let source = from.get("fieldRef")?;
+            let source = value_from.get("fieldRef")?;
             Some(format!(
                 "({}:{})",
                 text_or_none(source, &["apiVersion"]),
@@ -280,12 +284,12 @@ fn describe_environment(out: &mut PrefixWriter, level: usize, container: &Value)
             ))
         };
 
-        let resource = || Some(text_or_none(from.get("resourceFieldRef")?, &["resource"]));
-        let shown = key("configMapKeyRef", "config map")
+        let resource = || Some(text_or_none(value_from.get("resourceFieldRef")?, &["resource"]));
+        let description = key("configMapKeyRef", "config map")
             .or_else(|| key("secretKeyRef", "secret"))
             .or_else(field)
             .or_else(resource);
-        out.field(level + 1, &name, shown.unwrap_or_default());
+        out.field(level + 1, &name, description.unwrap_or_default());
     }
 }
 
@@ -425,30 +429,30 @@ pub(super) fn describe_deployment(out: &mut PrefixWriter, object: &Value, sets: 
     }
 
     out.conditions(object, &[("Type", "type"), ("Status", "status"), ("Reason", "reason")]);
-    let (new, old) = replica_sets(object, sets);
+    let (new, old) = format_replica_sets(object, sets);
     out.field(0, "OldReplicaSets", old);
     out.field(0, "NewReplicaSet", new);
 }
 
-/// Formats the Deployment's newest ReplicaSet and its older ones.
-fn replica_sets(deployment: &Value, sets: &[Value]) -> (String, String) {
+/// Returns the formatted newest ReplicaSet of a Deployment, and then its older ones.
+fn format_replica_sets(deployment: &Value, sets: &[Value]) -> (String, String) {
     let revision = |set: &Value| -> i64 {
         let text = apimachinery::meta::annotation(set, "deployment.kubernetes.io/revision");
         text.and_then(|t| t.parse().ok()).unwrap_or(0)
     };
 
-    let owned = |set: &&Value| {
+    let is_owned = |set: &&Value| {
         let owner = apimachinery::meta::controller(set).and_then(|c| c.str_at(&["uid"]));
         owner == Some(apimachinery::meta::uid(deployment))
     };
 
-    let mut sets: Vec<&Value> = sets.iter().filter(owned).collect();
+    let mut sets: Vec<&Value> = sets.iter().filter(is_owned).collect();
     sets.sort_by_key(|set| revision(set));
 
     let line = |set: &Value| {
         let created = set.int_at(&["status", "replicas"]).unwrap_or(0);
-        let wanted = set.int_at(&["spec", "replicas"]).unwrap_or(0);
-        format!("{} ({created}/{wanted} replicas created)", apimachinery::meta::name(set))
+        let desired = set.int_at(&["spec", "replicas"]).unwrap_or(0);
+        format!("{} ({created}/{desired} replicas created)", apimachinery::meta::name(set))
     };
 
     let newest = sets.pop().map(line).unwrap_or_default();

@@ -55,20 +55,20 @@ impl PrefixWriter {
     }
 
     pub(super) fn annotations(&mut self, level: usize, object: &Value) {
-        let all = object.at(&["metadata", "annotations"]);
-        let shown = all
+        let annotations = object.at(&["metadata", "annotations"]);
+        let entries = annotations
             .into_iter()
             .flat_map(Value::members)
             .filter(|(key, _)| *key != "kubectl.kubernetes.io/last-applied-configuration")
             .map(|(key, value)| format!("{key}: {}", plain_text(value)))
             .collect::<Vec<_>>();
-        self.list(level, "Annotations", &shown);
+        self.list(level, "Annotations", &entries);
     }
 
     /// Writes a timestamp field, or `<unset>`.
-    pub(super) fn timestamp_field(&mut self, level: usize, heading: &str, at: Option<&Value>) {
-        let shown = at.and_then(Value::as_str).and_then(format_timestamp);
-        self.field(level, heading, shown.unwrap_or_else(|| "<unset>".to_owned()));
+    pub(super) fn timestamp_field(&mut self, level: usize, heading: &str, time: Option<&Value>) {
+        let formatted = time.and_then(Value::as_str).and_then(format_timestamp);
+        self.field(level, heading, formatted.unwrap_or_else(|| "<unset>".to_owned()));
     }
 
     /// Writes the conditions table. `columns` pairs each heading with its field.
@@ -80,9 +80,9 @@ impl PrefixWriter {
 
         self.line(0, &["Conditions:"]);
         let headings: Vec<&str> = columns.iter().map(|(heading, _)| *heading).collect();
-        let rules: Vec<String> = headings.iter().map(|h| "-".repeat(h.len())).collect();
+        let underlines: Vec<String> = headings.iter().map(|h| "-".repeat(h.len())).collect();
         self.line(1, &headings);
-        self.line(1, &rules.iter().map(String::as_str).collect::<Vec<_>>());
+        self.line(1, &underlines.iter().map(String::as_str).collect::<Vec<_>>());
 
         for condition in conditions {
             let cell = |field: &str| {
@@ -95,13 +95,14 @@ impl PrefixWriter {
         }
     }
 
+    /// Writes the events table, oldest first.
     pub(super) fn events(&mut self, mut events: Vec<Value>) {
         if events.is_empty() {
             self.field(0, "Events", "");
             return;
         }
 
-        let last = |event: &Value| {
+        let last_seen = |event: &Value| {
             let fields: [&[&str]; 4] = [
                 &["series", "lastObservedTime"],
                 &["lastTimestamp"],
@@ -109,24 +110,24 @@ impl PrefixWriter {
                 &["metadata", "creationTimestamp"],
             ];
 
-            let found = fields.iter().find_map(|path| event.str_at(path)).map(str::to_owned);
-            found.unwrap_or_default()
+            let time = fields.iter().find_map(|path| event.str_at(path)).map(str::to_owned);
+            time.unwrap_or_default()
         };
-        events.sort_by_key(last);
+        events.sort_by_key(last_seen);
         self.line(0, &["Events:"]);
         self.line(1, &["Type", "Reason", "Age", "From", "Message"]);
         self.line(1, &["----", "------", "----", "----", "-------"]);
 
         for event in &events {
             let count = event.int_at(&["series", "count"]).or(event.int_at(&["count"]));
-            let mut age = apimachinery::time::age(Some(&last(event)), self.now);
+            let mut age = apimachinery::time::age(Some(&last_seen(event)), self.now);
             if let Some(count) = count.filter(|count| *count > 1) {
                 let first = event.str_at(&["firstTimestamp"]).or(event.str_at(&["eventTime"]));
                 age = format!("{age} (x{count} over {})", apimachinery::time::age(first, self.now));
             }
 
-            let from = [&["source", "component"][..], &["reportingComponent"]];
-            let from = from.iter().find_map(|path| event.str_at(path)).unwrap_or_default();
+            let source = [&["source", "component"][..], &["reportingComponent"]];
+            let source = source.iter().find_map(|path| event.str_at(path)).unwrap_or_default();
             let event_field =
                 |field: &str| event.str_at(&[field]).unwrap_or_default().trim().to_owned();
 
@@ -136,7 +137,7 @@ impl PrefixWriter {
                     &event_field("type"),
                     &event_field("reason"),
                     &age,
-                    from,
+                    source,
                     &event_field("message"),
                 ],
             );
@@ -154,6 +155,7 @@ impl PrefixWriter {
         let max_columns = rows.iter().map(Vec::len).max().unwrap_or(0);
         let mut widths: Vec<Vec<usize>> = rows.iter().map(|row| vec![0; row.len()]).collect();
 
+        // A column is as wide as its widest cell within each run of adjacent lines that have it.
         for column in 0..max_columns {
             let mut start = 0;
             while start < rows.len() {
@@ -200,10 +202,10 @@ pub(super) fn describe_generic(out: &mut PrefixWriter, object: &Value) {
     out.field(0, "API Version", version);
     out.field(0, "Kind", kind);
 
-    let shown = ["name", "namespace", "labels", "annotations", "managedFields"];
+    let omitted_fields = ["name", "namespace", "labels", "annotations", "managedFields"];
     if let Some(metadata) = object.get("metadata") {
         let mut rest = metadata.clone();
-        shown.iter().for_each(|field| drop(rest.remove(field)));
+        omitted_fields.iter().for_each(|field| drop(rest.remove(field)));
         out.line(0, &["Metadata:"]);
         write_fields(out, 1, &rest, false);
     }
@@ -237,6 +239,8 @@ const VERBATIM_KEY_FIELDS: [&str; 9] = [
     "selector",
 ];
 
+/// Writes the members of `value` recursively. If `verbatim_keys` is true, keys are printed as they
+/// are instead of as headings.
 fn write_fields(out: &mut PrefixWriter, level: usize, value: &Value, verbatim_keys: bool) {
     for (key, value) in value.members() {
         let heading = if verbatim_keys { key.to_owned() } else { heading_for(key) };
@@ -342,7 +346,7 @@ pub(super) fn describe_service(out: &mut PrefixWriter, service: &Value, slices: 
 /// Formats the ready endpoints of a port: the first three, and a count of the rest.
 fn format_endpoints(port: &Value, slices: &[Value]) -> String {
     let name = port.str_at(&["name"]).unwrap_or_default();
-    let mut found = Vec::new();
+    let mut endpoints = Vec::new();
     for slice in slices {
         let target = items(slice, &["ports"])
             .iter()
@@ -353,16 +357,16 @@ fn format_endpoints(port: &Value, slices: &[Value]) -> String {
         let ready = |e: &&Value| e.bool_at(&["conditions", "ready"]) != Some(false);
         for endpoint in items(slice, &["endpoints"]).iter().filter(ready) {
             let addresses = items(endpoint, &["addresses"]).iter();
-            found.extend(addresses.map(|a| format!("{}:{target}", a.text())));
+            endpoints.extend(addresses.map(|a| format!("{}:{target}", a.text())));
         }
     }
 
-    found.sort();
-    let more = found.len().saturating_sub(3);
-    found.truncate(3);
+    endpoints.sort();
+    let omitted = endpoints.len().saturating_sub(3);
+    endpoints.truncate(3);
 
-    let list = found.join(",");
-    if more > 0 { format!("{list} + {more} more...") } else { list }
+    let list = endpoints.join(",");
+    if omitted > 0 { format!("{list} + {omitted} more...") } else { list }
 }
 
 pub(super) fn describe_node(out: &mut PrefixWriter, node: &Value, pods: &[Value]) {
@@ -427,11 +431,11 @@ pub(super) fn describe_node(out: &mut PrefixWriter, node: &Value, pods: &[Value]
 
 /// Writes the node's non-terminated pods and their requests and limits.
 fn describe_node_resources(out: &mut PrefixWriter, node: &Value, pods: &[Value]) {
-    let live: Vec<&Value> = pods
+    let active_pods: Vec<&Value> = pods
         .iter()
         .filter(|p| !matches!(p.str_at(&["status", "phase"]), Some("Succeeded" | "Failed")))
         .collect();
-    out.line(0, &[&format!("Non-terminated Pods:\t({} in total)", live.len())]);
+    out.line(0, &[&format!("Non-terminated Pods:\t({} in total)", active_pods.len())]);
 
     let columns = ["cpu", "memory"].map(|name| [(name, "requests"), (name, "limits")]).concat();
     out.line(
@@ -464,13 +468,14 @@ fn describe_node_resources(out: &mut PrefixWriter, node: &Value, pods: &[Value])
     let add = |sum: Option<Quantity>, amount: Quantity| sum.map_or(amount, |s| s.plus(amount));
     let with_percentage = |name: &str, sum: Option<Quantity>| {
         let Some(sum) = sum else { return "0 (0%)".to_owned() };
-        let all = amount(node, &["status", "allocatable", name]).map_or(0.0, Quantity::as_f64);
-        let part = if all > 0.0 { sum.as_f64() / all * 100.0 } else { 0.0 };
-        format!("{sum} ({part:.0}%)")
+        let allocatable =
+            amount(node, &["status", "allocatable", name]).map_or(0.0, Quantity::as_f64);
+        let percent = if allocatable > 0.0 { sum.as_f64() / allocatable * 100.0 } else { 0.0 };
+        format!("{sum} ({percent:.0}%)")
     };
 
     let mut totals = vec![None; columns.len()];
-    for pod in live {
+    for pod in active_pods {
         let mut cells = vec![
             apimachinery::meta::namespace(pod).to_owned(),
             apimachinery::meta::name(pod).to_owned(),

@@ -42,12 +42,12 @@ impl Schedule {
         };
 
         let text = spec.schedule.trim();
-        let bad =
+        let parse_error =
             |e: String| ("UnparseableSchedule", format!("unparseable schedule: {text:?} : {e}"));
 
         if let Some(every) = text.strip_prefix("@every ") {
             let every: SignedDuration =
-                every.trim().parse().map_err(|e: jiff::Error| bad(e.to_string()))?;
+                every.trim().parse().map_err(|e: jiff::Error| parse_error(e.to_string()))?;
             let every = every.max(SignedDuration::from_secs(1));
             return Ok(Self { kind: ScheduleKind::Every(every), zone });
         }
@@ -62,7 +62,7 @@ impl Schedule {
         });
 
         let cron = parser.sloppy_ranges(true).build().parse(&fields.collect::<Vec<_>>().join(" "));
-        let cron = cron.map_err(|e| bad(e.to_string()))?;
+        let cron = cron.map_err(|e| parse_error(e.to_string()))?;
         Ok(Self { kind: ScheduleKind::Cron(Box::new(cron)), zone })
     }
 
@@ -80,12 +80,12 @@ impl Schedule {
     /// Returns the start times after `from`, up to and including `to`.
     pub(super) fn due_between(&self, from: Timestamp, to: Timestamp) -> DueTimes {
         let mut due = DueTimes::default();
-        let mut at = from;
-        while let Some(next) = self.next(at)
+        let mut cursor = from;
+        while let Some(next) = self.next(cursor)
             && next <= to
         {
             due = DueTimes { last: Some(next), count: due.count + 1 };
-            at = next;
+            cursor = next;
 
             if due.count > MAX_MISSED_SCHEDULES {
                 // Too many to enumerate: jump to the most recent one.
@@ -97,12 +97,12 @@ impl Schedule {
         due
     }
 
-    /// Returns the last start time at or before `to`. `known` is any earlier start time.
-    fn most_recent(&self, known: Timestamp, to: Timestamp) -> Option<Timestamp> {
+    /// Returns the last start time at or before `to`. `earlier` is any earlier start time.
+    fn most_recent(&self, earlier: Timestamp, to: Timestamp) -> Option<Timestamp> {
         let to = to.as_second();
         match &self.kind {
             ScheduleKind::Every(every) => {
-                Timestamp::from_second(to - (to - known.as_second()) % every.as_secs()).ok()
+                Timestamp::from_second(to - (to - earlier.as_second()) % every.as_secs()).ok()
             }
             ScheduleKind::Cron(cron) => {
                 let zoned = Timestamp::from_second(to).ok()?.to_zoned(self.zone.clone());
@@ -122,13 +122,13 @@ mod tests {
         Schedule::parse(&CronJobSpec { schedule, time_zone, ..CronJobSpec::default() }).unwrap()
     }
 
-    fn at(text: &str) -> Timestamp {
+    fn cursor(text: &str) -> Timestamp {
         text.parse().unwrap()
     }
 
     #[test]
     fn next_start_honours_time_zone() {
-        let now = at("2026-03-28T12:00:00Z");
+        let now = cursor("2026-03-28T12:00:00Z");
         for (text, zone, next) in [
             ("*/15 * * * *", None, "2026-03-28T12:15:00Z"),
             ("5/20 * * * *", None, "2026-03-28T12:05:00Z"),
@@ -140,25 +140,31 @@ mod tests {
             // If both day of month and day of week are set, either may match.
             ("0 0 1 * 0", None, "2026-03-29T00:00:00Z"),
         ] {
-            assert_eq!(schedule(text, zone).next(now), Some(at(next)), "{text}");
+            assert_eq!(schedule(text, zone).next(now), Some(cursor(next)), "{text}");
         }
     }
 
     #[test]
     fn missed_starts_are_counted_and_latest_is_found() {
         let hourly = schedule("0 * * * *", None);
-        let due = hourly.due_between(at("2026-01-01T00:00:00Z"), at("2026-01-01T03:30:00Z"));
-        assert_eq!(due, DueTimes { last: Some(at("2026-01-01T03:00:00Z")), count: 3 });
+        let due =
+            hourly.due_between(cursor("2026-01-01T00:00:00Z"), cursor("2026-01-01T03:30:00Z"));
+        assert_eq!(due, DueTimes { last: Some(cursor("2026-01-01T03:00:00Z")), count: 3 });
 
         let uneven = schedule("* 0-3 1 1 *", None);
-        let due = uneven.due_between(at("2024-01-01T00:00:00Z"), at("2026-06-01T00:00:00Z"));
-        assert_eq!(due.last, Some(at("2026-01-01T03:59:00Z")));
+        let due =
+            uneven.due_between(cursor("2024-01-01T00:00:00Z"), cursor("2026-06-01T00:00:00Z"));
+        assert_eq!(due.last, Some(cursor("2026-01-01T03:59:00Z")));
 
         let minutely = schedule("* * * * *", None);
-        let due = minutely.due_between(at("2020-01-01T00:00:00Z"), at("2026-01-01T03:30:30Z"));
+        let due =
+            minutely.due_between(cursor("2020-01-01T00:00:00Z"), cursor("2026-01-01T03:30:30Z"));
         assert_eq!(
             due,
-            DueTimes { last: Some(at("2026-01-01T03:30:00Z")), count: MAX_MISSED_SCHEDULES + 1 }
+            DueTimes {
+                last: Some(cursor("2026-01-01T03:30:00Z")),
+                count: MAX_MISSED_SCHEDULES + 1
+            }
         );
     }
 

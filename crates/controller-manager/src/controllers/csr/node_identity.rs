@@ -50,8 +50,10 @@ pub(super) async fn decide_serving(
     node: &str,
     hosts: &[String],
 ) -> Result<Verdict, Error> {
-    let previous = proven_certificate(request).ok().filter(|held| held.user.node() == Some(node));
-    let previous_hosts = previous.map(|held| held.hosts).unwrap_or_default();
+    let previous = proven_certificate(request)
+        .ok()
+        .filter(|certificate| certificate.user.node() == Some(node));
+    let previous_hosts = previous.map(|certificate| certificate.hosts).unwrap_or_default();
 
     Ok(cluster_hosts(client, cache).await?.decide(node, hosts, &previous_hosts))
 }
@@ -75,6 +77,7 @@ async fn cluster_hosts(client: &Client, cache: &Cache) -> Result<ClusterHosts, E
     })
 }
 
+/// Returns the names and addresses of all API servers.
 async fn api_server_hosts(client: &Client) -> Result<Vec<String>, Error> {
     let recorded = optional(client.get::<ConfigMap>(CONFIG_MAP_NAMESPACE, CONFIG_MAP_NAME).await)?;
     let recorded = recorded.and_then(|map| map.data).unwrap_or_default();
@@ -90,13 +93,15 @@ async fn api_server_hosts(client: &Client) -> Result<Vec<String>, Error> {
     Ok(hosts)
 }
 
+/// Verifies the request's proof that the requester holds an earlier certificate, and returns that
+/// certificate.
 fn proven_certificate(
     request: &CertificateSigningRequest,
 ) -> Result<PreviousCertificate, ProofError> {
     let annotations = request.metadata.annotations.as_ref().ok_or(ProofError::Missing)?;
-    let authority = SIGNING_CA.read().clone().ok_or(ProofError::UnknownIssuer)?;
+    let ca = SIGNING_CA.read().clone().ok_or(ProofError::UnknownIssuer)?;
 
-    previous_certificate::verify(annotations, &request.spec.request.0, &authority.pair().cert)
+    previous_certificate::verify(annotations, &request.spec.request.0, &ca.pair().cert)
 }
 
 fn is_ready(node: &Node) -> bool {

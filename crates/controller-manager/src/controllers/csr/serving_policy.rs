@@ -101,7 +101,7 @@ impl ClusterHosts {
                 ));
             }
 
-            let is_renewal = previous.iter().any(|held| host.matches(held));
+            let is_renewal = previous.iter().any(|previous_host| host.matches(previous_host));
             if !self.is_reported_by(node, &host) || (self.is_contested(&host) && !is_renewal) {
                 verdict = Verdict::Pending;
             }
@@ -182,11 +182,14 @@ impl ClusterHosts {
 
     /// Returns whether `host` is the name of the registered Node, or an address in its status.
     fn is_reported_by(&self, node: &str, host: &Host) -> bool {
-        let Some(own) = self.nodes.iter().find(|own| name_of(own) == node) else { return false };
+        let Some(registered) = self.nodes.iter().find(|registered| name_of(registered) == node)
+        else {
+            return false;
+        };
 
         match host {
             Host::Name(name) => name == node,
-            Host::Address(_) => addresses_of(own).any(|text| host.matches(text)),
+            Host::Address(_) => addresses_of(registered).any(|text| host.matches(text)),
         }
     }
 

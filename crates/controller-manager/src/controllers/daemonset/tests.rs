@@ -11,15 +11,16 @@ struct Cluster {
     revisions: Vec<Arc<ControllerRevision>>,
     /// Whether new pods become ready.
     pods_become_ready: bool,
+    /// The number of pods created so far, used to name the next one.
     created: usize,
 }
 
-fn set(image: &str, rolling: serde_json::Value) -> DaemonSet {
+fn daemon_set(image: &str, rolling_update: serde_json::Value) -> DaemonSet {
     serde_json::from_value(json!({
         "metadata": {"name": "ds", "namespace": "ns", "uid": "d", "generation": 1},
         "spec": {
             "selector": {"matchLabels": {"app": "ds"}},
-            "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": rolling},
+            "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": rolling_update},
             "template": {
                 "metadata": {"labels": {"app": "ds"}},
                 "spec": {"containers": [{"name": "c", "image": image}]}
@@ -35,9 +36,9 @@ fn node(name: &str, taints: serde_json::Value) -> Arc<Node> {
 }
 
 impl Cluster {
-    fn new(nodes: &[&str], rolling: serde_json::Value) -> Self {
+    fn new(nodes: &[&str], rolling_update: serde_json::Value) -> Self {
         let nodes = nodes.iter().map(|name| node(name, json!([]))).collect();
-        let set = set("a", rolling);
+        let set = daemon_set("a", rolling_update);
         Self {
             set,
             nodes,
@@ -70,7 +71,7 @@ impl Cluster {
                         .push(Arc::new(serde_json::from_value(body.as_ref().clone()).unwrap()));
                 }
                 Op::Create { body, .. } => {
-                    self.create(serde_json::from_value(body.as_ref().clone()).unwrap())
+                    self.create_pod(serde_json::from_value(body.as_ref().clone()).unwrap())
                 }
                 Op::Delete { kind, key, .. } if kind.resource == "controllerrevisions" => {
                     self.revisions.retain(|r| r.metadata.name.as_deref() != Some(&key.name));
@@ -92,12 +93,14 @@ impl Cluster {
         }
 
         let newest = self.revisions.iter().max_by_key(|r| r.revision).unwrap();
-        let new =
+        let updated =
             self.pods.iter().filter(|p| pod_revision_hash(p) == history::hash(newest)).count();
-        (new, self.pods.len() - new)
+        (updated, self.pods.len() - updated)
     }
 
-    fn create(&mut self, mut pod: Pod) {
+    /// Adds a pod as the API server and the scheduler would: named, bound to its target node and
+    /// running.
+    fn create_pod(&mut self, mut pod: Pod) {
         self.created += 1;
         pod.metadata.name = Some(format!("ds-{}", self.created));
         pod.metadata.uid.clone_from(&pod.metadata.name);
@@ -114,7 +117,7 @@ impl Cluster {
         self.pods.push(Arc::new(pod));
     }
 
-    fn image(&mut self, image: &str) {
+    fn set_image(&mut self, image: &str) {
         let spec = self.set.spec.as_mut().unwrap();
         spec.template.spec.as_mut().unwrap().containers[0].image = Some(image.to_owned());
     }
@@ -138,7 +141,9 @@ fn no_schedule_blocks_and_no_execute_evicts_daemon_pods() {
     cluster
         .nodes
         .push(node("c", json!([{"key": "node.kubernetes.io/not-ready", "effect": "NoExecute"}])));
+    // Node `b` gets no pod. Daemon pods tolerate the `not-ready` taint of node `c`.
     assert_eq!(cluster.step(), (2, 0));
+    // A new `NoSchedule` taint leaves the running pod alone, but `NoExecute` evicts it.
     cluster.nodes[0] = node("a", json!([{"key": "k", "effect": "NoSchedule"}]));
     assert_eq!(cluster.step(), (2, 0));
     cluster.nodes[0] = node("a", json!([{"key": "k", "effect": "NoExecute"}]));
@@ -149,8 +154,9 @@ fn no_schedule_blocks_and_no_execute_evicts_daemon_pods() {
 fn rolling_update_respects_max_unavailable() {
     let mut cluster = Cluster::new(&["a", "b", "c", "d"], json!({"maxUnavailable": "50%"}));
     cluster.step();
-    cluster.image("b");
+    cluster.set_image("b");
 
+    // Each entry is (updated pods, old pods) after one reconcile.
     let counts: Vec<_> = (0..6).map(|_| cluster.step()).collect();
     assert_eq!(counts, [(0, 2), (2, 2), (2, 0), (4, 0), (4, 0), (4, 0)]);
     assert_eq!(cluster.revisions.len(), 2);
@@ -160,15 +166,16 @@ fn rolling_update_respects_max_unavailable() {
 fn broken_rollout_stalls_and_rollback_recovers() {
     let mut cluster = Cluster::new(&["a", "b", "c"], json!({"maxUnavailable": 1}));
     cluster.step();
-    cluster.image("broken");
+    cluster.set_image("broken");
     cluster.pods_become_ready = false;
 
     for _ in 0..5 {
         cluster.step();
     }
 
+    // The rollout stalls after one pod. Rolling back reuses the first revision under a new number.
     assert_eq!(cluster.step(), (1, 2));
-    cluster.image("a");
+    cluster.set_image("a");
     cluster.pods_become_ready = true;
 
     let counts: Vec<_> = (0..3).map(|_| cluster.step()).collect();
@@ -180,7 +187,7 @@ fn broken_rollout_stalls_and_rollback_recovers() {
 fn surge_keeps_old_pod_until_new_is_available() {
     let mut cluster = Cluster::new(&["a", "b"], json!({"maxSurge": 1, "maxUnavailable": 0}));
     cluster.step();
-    cluster.image("b");
+    cluster.set_image("b");
     let counts: Vec<_> = (0..5).map(|_| cluster.step()).collect();
     assert_eq!(counts, [(1, 2), (2, 1), (2, 0), (2, 0), (2, 0)]);
 }
@@ -189,12 +196,12 @@ fn surge_keeps_old_pod_until_new_is_available() {
 fn a_surge_does_not_replace_a_failed_pod_at_once() {
     let mut cluster = Cluster::new(&["a"], json!({"maxSurge": 1, "maxUnavailable": 0}));
     cluster.step();
-    cluster.image("b");
+    cluster.set_image("b");
     cluster.step();
 
-    let new = Arc::make_mut(cluster.pods.last_mut().unwrap());
-    new.status = serde_json::from_value(json!({"phase": "Failed"})).unwrap();
-    new.metadata.creation_timestamp = None;
+    let surge_pod = Arc::make_mut(cluster.pods.last_mut().unwrap());
+    surge_pod.status = serde_json::from_value(json!({"phase": "Failed"})).unwrap();
+    surge_pod.metadata.creation_timestamp = None;
     assert_eq!(cluster.step(), (1, 1));
 }
 
@@ -204,7 +211,7 @@ fn on_delete_strategy_waits_for_pod_deletion() {
     let strategy = cluster.set.spec.as_mut().unwrap().update_strategy.as_mut().unwrap();
     strategy.type_ = Some("OnDelete".into());
     cluster.step();
-    cluster.image("b");
+    cluster.set_image("b");
     assert_eq!(cluster.step(), (0, 1));
     cluster.pods.clear();
     assert_eq!(cluster.step(), (1, 0));
@@ -216,7 +223,7 @@ fn revision_history_is_pruned() {
     cluster.set.spec.as_mut().unwrap().revision_history_limit = Some(2);
 
     for image in ["a", "b", "c", "d", "e", "f"] {
-        cluster.image(image);
+        cluster.set_image(image);
         for _ in 0..4 {
             cluster.step();
         }
@@ -242,13 +249,21 @@ fn a_duplicate_revision_replaces_no_pod() {
 
 #[test]
 fn nodes_are_read_again_only_after_they_or_the_spec_have_changed() {
-    let read = |nodes: Vec<Node>, image: &str| {
+    // Returns the number of nodes in the cached result, which may be stale.
+    let cached_node_count = |nodes: Vec<Node>, image: &str| {
         let cache = Cache::fake().with_objects::<Node>(client::InformerSpec::all(), nodes);
-        cached_node_eligibility(&cache, "d", &Arc::new(set(image, json!({})))).len()
+        cached_node_eligibility(&cache, "d", &Arc::new(daemon_set(image, json!({})))).len()
     };
 
-    let one = || vec![Node::clone(&node("a", json!([])))];
-    assert_eq!([read(one(), "a"), read(vec![], "a"), read(vec![], "b")], [1, 1, 0]);
+    let one_node = || vec![Node::clone(&node("a", json!([])))];
+    assert_eq!(
+        [
+            cached_node_count(one_node(), "a"),
+            cached_node_count(vec![], "a"),
+            cached_node_count(vec![], "b")
+        ],
+        [1, 1, 0]
+    );
     invalidate_node_eligibility();
-    assert_eq!(read(one(), "b"), 1);
+    assert_eq!(cached_node_count(one_node(), "b"), 1);
 }

@@ -21,19 +21,19 @@ pub(super) fn plan(state: &DeploymentState) -> Option<Plan> {
     let requested = requested_revision(deployment)?;
     let name = deployment.metadata.name.as_deref().unwrap_or_default();
 
-    let mut change = json!({"metadata": {
+    let mut patch = json!({"metadata": {
         "resourceVersion": deployment.metadata.resource_version,
         "annotations": {ROLLBACK_TO: null},
     }});
 
-    let mut numbers: Vec<i64> = state.sets.iter().map(|set| revision(set)).collect();
-    numbers.sort_unstable();
+    let mut revisions: Vec<i64> = state.sets.iter().map(|set| revision(set)).collect();
+    revisions.sort_unstable();
 
-    let number =
-        if requested == 0 { numbers.iter().rev().nth(1).copied() } else { Some(requested) };
-    let set = state.sets.iter().find(|set| Some(revision(set)) == number);
+    let target_revision =
+        if requested == 0 { revisions.iter().rev().nth(1).copied() } else { Some(requested) };
+    let set = state.sets.iter().find(|set| Some(revision(set)) == target_revision);
 
-    let (kind, reason, message) = match (number, set) {
+    let (event_type, reason, message) = match (target_revision, set) {
         (None, _) => {
             let message = "Unable to find last revision.".to_owned();
             ("Warning", "DeploymentRollbackRevisionNotFound", message)
@@ -42,7 +42,7 @@ pub(super) fn plan(state: &DeploymentState) -> Option<Plan> {
             let message = "Unable to find the revision to rollback to.".to_owned();
             ("Warning", "DeploymentRollbackRevisionNotFound", message)
         }
-        (Some(number), Some(set)) => {
+        (Some(target_revision), Some(set)) => {
             let template = without_hash_label(set.spec.as_ref().and_then(|s| s.template.as_ref()));
             if template == without_hash_label(deployment.spec.as_ref().map(|s| &s.template)) {
                 let message = format!(
@@ -50,9 +50,10 @@ pub(super) fn plan(state: &DeploymentState) -> Option<Plan> {
                 );
                 ("Warning", "DeploymentRollbackTemplateUnchanged", message)
             } else {
-                change["spec"]["template"] = json!(template);
-                change["spec"]["template"]["$patch"] = json!("replace");
-                let message = format!("Rolled back deployment {name:?} to revision {number}");
+                patch["spec"]["template"] = json!(template);
+                patch["spec"]["template"]["$patch"] = json!("replace");
+                let message =
+                    format!("Rolled back deployment {name:?} to revision {target_revision}");
                 ("Normal", "DeploymentRollback", message)
             }
         }
@@ -60,7 +61,7 @@ pub(super) fn plan(state: &DeploymentState) -> Option<Plan> {
 
     Some(
         Plan::new()
-            .push(Action::strategic(deployment, change))
-            .push(Action::event(deployment, kind, reason, message)),
+            .push(Action::strategic(deployment, patch))
+            .push(Action::event(deployment, event_type, reason, message)),
     )
 }

@@ -26,8 +26,10 @@ pub(super) fn plan(plan: Plan, state: &DeploymentState, now: Timestamp) -> Plan 
     let counts = ReplicaCounts::new(state);
     set_available_condition(&mut conditions, state, counts.available);
 
-    let creates = plan.actions.iter().any(|action| matches!(action.op, Op::Create { .. }));
-    let requeue_seconds = set_progressing_condition(&mut conditions, state, &counts, creates);
+    let creates_replica_set =
+        plan.actions.iter().any(|action| matches!(action.op, Op::Create { .. }));
+    let requeue_seconds =
+        set_progressing_condition(&mut conditions, state, &counts, creates_replica_set);
     set_replica_failure_condition(&mut conditions, state);
 
     let plan = counts.write(plan, state, conditions);
@@ -79,7 +81,7 @@ impl ReplicaCounts {
 
     fn write(&self, plan: Plan, state: &DeploymentState, conditions: Conditions) -> Plan {
         let null_if_zero = |n: i32| if n == 0 { Value::Null } else { json!(n) };
-        let wanted = super::total_replicas(&state.sets);
+        let desired = super::total_replicas(&state.sets);
         plan.status(
             &*state.deployment,
             json!({
@@ -88,9 +90,9 @@ impl ReplicaCounts {
                 "updatedReplicas": null_if_zero(self.updated),
                 "readyReplicas": null_if_zero(self.ready),
                 "availableReplicas": null_if_zero(self.available),
-                "unavailableReplicas": null_if_zero((wanted - self.available).max(0)),
+                "unavailableReplicas": null_if_zero((desired - self.available).max(0)),
                 "terminatingReplicas": state.sets.iter().map(|set| terminating(set)).sum::<i32>(),
-                "conditions": conditions.all,
+                "conditions": conditions.items,
             }),
         )
     }
@@ -114,31 +116,34 @@ pub(super) fn is_complete(
     new: &ReplicaSet,
     sets: &[Arc<ReplicaSet>],
 ) -> bool {
-    let wanted = deployment.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1);
+    let desired = deployment.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1);
     let total: i32 = sets.iter().map(|set| status_replicas(set)).sum();
     let observed = |set: &ReplicaSet| {
         set.status.as_ref().and_then(|s| s.observed_generation) >= set.metadata.generation
     };
 
-    status_replicas(new) == wanted && total == wanted && available(new) == wanted && observed(new)
+    status_replicas(new) == desired
+        && total == desired
+        && available(new) == desired
+        && observed(new)
 }
 
 /// The Deployment's conditions under construction. Unknown condition types are preserved.
 struct Conditions {
-    all: Vec<DeploymentCondition>,
+    items: Vec<DeploymentCondition>,
     now: Timestamp,
 }
 
 impl Conditions {
     fn new(deployment: &Deployment, now: Timestamp) -> Self {
-        let all = deployment.status.as_ref().and_then(|s| s.conditions.clone());
+        let existing = deployment.status.as_ref().and_then(|s| s.conditions.clone());
         // API timestamps have second precision.
         let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
-        Self { all: all.unwrap_or_default(), now }
+        Self { items: existing.unwrap_or_default(), now }
     }
 
     fn get(&self, kind: &str) -> Option<&DeploymentCondition> {
-        self.all.iter().find(|c| c.type_ == kind)
+        self.items.iter().find(|c| c.type_ == kind)
     }
 
     fn reason(&self, kind: &str) -> &str {
@@ -154,11 +159,12 @@ impl Conditions {
 
     /// Sets a condition and always refreshes `lastUpdateTime`.
     fn refresh(&mut self, kind: &str, status: &str, reason: &str, message: String) {
-        let same = self.get(kind).filter(|c| c.status == status);
-        let since = same.and_then(|c| c.last_transition_time.clone()).unwrap_or(Time(self.now));
+        let unchanged = self.get(kind).filter(|c| c.status == status);
+        let since =
+            unchanged.and_then(|c| c.last_transition_time.clone()).unwrap_or(Time(self.now));
         self.remove(kind);
 
-        self.all.push(DeploymentCondition {
+        self.items.push(DeploymentCondition {
             type_: kind.to_owned(),
             status: status.to_owned(),
             reason: Some(reason.to_owned()),
@@ -169,7 +175,7 @@ impl Conditions {
     }
 
     fn remove(&mut self, kind: &str) {
-        self.all.retain(|c| c.type_ != kind);
+        self.items.retain(|c| c.type_ != kind);
     }
 }
 
@@ -179,25 +185,25 @@ fn set_available_condition(
     available_replicas: i32,
 ) {
     let spec = state.deployment.spec.clone().unwrap_or_default();
-    let (status, reason, has) = if available_replicas
+    let (status, reason, verb) = if available_replicas
         >= spec.replicas.unwrap_or(1) - resolve_fenceposts(&spec).max_unavailable
     {
         ("True", "MinimumReplicasAvailable", "has")
     } else {
         ("False", "MinimumReplicasUnavailable", "does not have")
     };
-    conditions.set(AVAILABLE, status, reason, format!("Deployment {has} minimum availability."));
+    conditions.set(AVAILABLE, status, reason, format!("Deployment {verb} minimum availability."));
 }
 
 /// Copies the ReplicaFailure condition from a ReplicaSet, preferring the new one.
 fn set_replica_failure_condition(conditions: &mut Conditions, state: &DeploymentState) {
     let new = find_new_replica_set(&state.deployment, &state.sets);
-    let mut all = new
+    let mut set_conditions = new
         .into_iter()
         .chain(&state.sets)
         .flat_map(|set| set.status.iter().flat_map(|s| s.conditions.iter().flatten()));
 
-    match all.find(|c| c.type_ == REPLICA_FAILURE) {
+    match set_conditions.find(|c| c.type_ == REPLICA_FAILURE) {
         Some(c) => {
             let reason = c.reason.as_deref();
             let message = c.message.clone();
@@ -214,7 +220,7 @@ fn set_progressing_condition(
     conditions: &mut Conditions,
     state: &DeploymentState,
     counts: &ReplicaCounts,
-    creates: bool,
+    creates_replica_set: bool,
 ) -> Option<i64> {
     let deployment = &*state.deployment;
     let spec = deployment.spec.as_ref()?;
@@ -223,9 +229,9 @@ fn set_progressing_condition(
         return None;
     };
 
-    let exceeded = "ProgressDeadlineExceeded";
+    let exceeded_reason = "ProgressDeadlineExceeded";
     if spec.paused == Some(true) {
-        if conditions.reason(PROGRESSING) != exceeded {
+        if conditions.reason(PROGRESSING) != exceeded_reason {
             let message = "Deployment is paused".to_owned();
             conditions.set(PROGRESSING, "Unknown", "DeploymentPaused", message);
         }
@@ -238,7 +244,7 @@ fn set_progressing_condition(
     }
 
     let new = find_new_replica_set(deployment, &state.sets);
-    if new.is_none() && creates {
+    if new.is_none() && creates_replica_set {
         let message =
             format!("Created new replica set {:?}", super::new_replica_set_name(deployment));
         conditions.set(PROGRESSING, "True", "NewReplicaSetCreated", message);
@@ -275,27 +281,27 @@ fn set_progressing_condition(
     }
 
     let last = conditions.get(PROGRESSING)?;
-    if last.reason.as_deref() == Some(exceeded) {
+    if last.reason.as_deref() == Some(exceeded_reason) {
         return None;
     }
 
     let since = last.last_update_time.as_ref().map_or(conditions.now, |t| t.0);
-    let left = i64::from(deadline_s) - (conditions.now.as_second() - since.as_second());
-    if left >= 0 {
-        return Some(left + 1);
+    let remaining = i64::from(deadline_s) - (conditions.now.as_second() - since.as_second());
+    if remaining >= 0 {
+        return Some(remaining + 1);
     }
 
     let message = format!("{kind} {name:?} has timed out progressing.");
-    conditions.set(PROGRESSING, "False", exceeded, message);
+    conditions.set(PROGRESSING, "False", exceeded_reason, message);
     None
 }
 
 /// Returns whether the rollout has advanced since the last status update.
 fn has_progressed(state: &DeploymentState, counts: &ReplicaCounts) -> bool {
     let status = state.deployment.status.clone().unwrap_or_default();
-    let before = status.replicas.unwrap_or(0) - status.updated_replicas.unwrap_or(0);
+    let old_replicas = status.replicas.unwrap_or(0) - status.updated_replicas.unwrap_or(0);
     counts.updated > status.updated_replicas.unwrap_or(0)
-        || counts.total - counts.updated < before
+        || counts.total - counts.updated < old_replicas
         || counts.ready > status.ready_replicas.unwrap_or(0)
         || counts.available > status.available_replicas.unwrap_or(0)
 }

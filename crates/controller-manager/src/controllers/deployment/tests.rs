@@ -33,42 +33,44 @@ fn apply_plan(plan: &Plan, sets: &mut Vec<Arc<ReplicaSet>>) {
             {
                 for set in sets.iter_mut().filter(|s| s.metadata.name.as_deref() == Some(&key.name))
                 {
-                    let mut new = (**set).clone();
+                    let mut updated = (**set).clone();
                     if let Some(count) = change["spec"]["replicas"].as_i64() {
-                        new.spec.get_or_insert_default().replicas = i32::try_from(count).ok();
+                        updated.spec.get_or_insert_default().replicas = i32::try_from(count).ok();
                     }
 
                     for (k, v) in
                         change["metadata"]["annotations"].as_object().into_iter().flatten()
                     {
-                        let annotations = new.metadata.annotations.get_or_insert_default();
+                        let annotations = updated.metadata.annotations.get_or_insert_default();
                         annotations.insert(k.clone(), v.as_str().unwrap_or_default().into());
                     }
 
-                    *set = Arc::new(new);
+                    *set = Arc::new(updated);
                 }
             }
             _ => {}
         }
     }
 
+    // Stand in for the ReplicaSet controller.
     for set in sets {
-        let mut new = (**set).clone();
-        let count = replicas(&new);
-        let status = new.status.get_or_insert_default();
+        let mut updated = (**set).clone();
+        let count = replicas(&updated);
+        let status = updated.status.get_or_insert_default();
         status.replicas = count;
         status.ready_replicas = Some(count);
         status.available_replicas = Some(count);
-        *set = Arc::new(new);
+        *set = Arc::new(updated);
     }
 }
 
+/// Reconciles and applies the plan. Returns the replica count of each ReplicaSet, oldest first.
 fn step(deployment: &Deployment, sets: &mut Vec<Arc<ReplicaSet>>) -> Vec<String> {
     let state = DeploymentState {
         deployment: Arc::new(deployment.clone()),
         sets: sets.clone(),
         orphans: Vec::new(),
-        old_pods: false,
+        has_old_pods: false,
         collision: false,
     };
 
@@ -120,6 +122,7 @@ fn rollback_annotation_restores_revision() {
         (0..8).for_each(|_| drop(step(&deployment(1, image), &mut sets)));
     }
 
+    // Returns the image that the rollback restores (`-` for none) and the event it records.
     let roll_back_to = |number: &str| {
         let mut deployment = deployment(1, "c");
         let request = (rollback::ROLLBACK_TO.to_owned(), number.to_owned());
@@ -129,7 +132,7 @@ fn rollback_annotation_restores_revision() {
             deployment: Arc::new(deployment),
             sets: sets.clone(),
             orphans: Vec::new(),
-            old_pods: false,
+            has_old_pods: false,
             collision: false,
         };
 
@@ -176,7 +179,7 @@ fn orphans_are_adopted_before_rollout() {
         deployment: Arc::new(deployment(1, "b")),
         sets: Vec::new(),
         orphans: sets,
-        old_pods: false,
+        has_old_pods: false,
         collision: false,
     };
 
@@ -190,8 +193,8 @@ fn orphans_are_adopted_before_rollout() {
 fn scaling_during_rollout_is_proportional() {
     // With a surge of 3, scaling from 10 to 30 replicas turns 8 and 5 into 20 and 13.
     let mut sets = Vec::new();
-    let rolling = |wanted: i32, image: &str| {
-        let mut deployment = deployment(wanted, image);
+    let rolling = |desired: i32, image: &str| {
+        let mut deployment = deployment(desired, image);
         let strategy = deployment.spec.as_mut().unwrap().strategy.as_mut().unwrap();
         strategy.rolling_update.as_mut().unwrap().max_surge = Some(IntOrString::Int(3));
         deployment
@@ -208,10 +211,10 @@ fn scaling_during_rollout_is_proportional() {
 
 #[test]
 fn revision_history_is_appended_and_bounded() {
-    let annotations = |known: &str| {
+    let annotations = |history: &str| {
         BTreeMap::from([
             (REVISION_ANNOTATION.to_owned(), "7".to_owned()),
-            (REVISION_HISTORY_ANNOTATION.to_owned(), known.to_owned()),
+            (REVISION_HISTORY_ANNOTATION.to_owned(), history.to_owned()),
         ])
     };
     assert_eq!(append_revision_history(&annotations(""), 7).as_deref(), Some("7"));
@@ -223,12 +226,16 @@ fn revision_history_is_appended_and_bounded() {
 }
 
 /// Reconciles, stores the status and returns the conditions as `type=status/reason`.
-fn conditions(deployment: &mut Deployment, sets: &[Arc<ReplicaSet>], now: i64) -> Vec<String> {
+fn reconcile_conditions(
+    deployment: &mut Deployment,
+    sets: &[Arc<ReplicaSet>],
+    now: i64,
+) -> Vec<String> {
     let state = DeploymentState {
         deployment: Arc::new(deployment.clone()),
         sets: sets.to_vec(),
         orphans: Vec::new(),
-        old_pods: false,
+        has_old_pods: false,
         collision: false,
     };
 
@@ -239,18 +246,24 @@ fn conditions(deployment: &mut Deployment, sets: &[Arc<ReplicaSet>], now: i64) -
         }
     }
 
-    let all = deployment.status.iter().flat_map(|s| s.conditions.iter().flatten());
-    all.map(|c| format!("{}={}/{}", c.type_, c.status, c.reason.as_deref().unwrap())).collect()
+    let status_conditions = deployment.status.iter().flat_map(|s| s.conditions.iter().flatten());
+    status_conditions
+        .map(|c| format!("{}={}/{}", c.type_, c.status, c.reason.as_deref().unwrap()))
+        .collect()
 }
 
 #[test]
 fn conditions_track_rollout_progress() {
     let mut sets = Vec::new();
     let mut web = deployment(2, "a");
-    let down = "Available=False/MinimumReplicasUnavailable";
-    assert_eq!(conditions(&mut web, &[], 0), [down, "Progressing=True/NewReplicaSetCreated"]);
+    let unavailable = "Available=False/MinimumReplicasUnavailable";
+    assert_eq!(
+        reconcile_conditions(&mut web, &[], 0),
+        [unavailable, "Progressing=True/NewReplicaSetCreated"]
+    );
     step(&web, &mut sets);
 
+    // The ReplicaSet cannot create its pods, and its failure is copied to the Deployment.
     let mut unready = sets.clone();
     Arc::make_mut(&mut unready[0]).status = serde_json::from_value(json!({"replicas": 2,
         "conditions": [{"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate"}]}))
@@ -258,33 +271,41 @@ fn conditions_track_rollout_progress() {
 
     let failed = "ReplicaFailure=True/FailedCreate";
     assert_eq!(
-        conditions(&mut web, &unready, 10),
-        [down, "Progressing=True/ReplicaSetUpdated", failed]
+        reconcile_conditions(&mut web, &unready, 10),
+        [unavailable, "Progressing=True/ReplicaSetUpdated", failed]
     );
 
+    // The 600-second progress deadline counts from the last progress, at second 10.
     Arc::make_mut(&mut unready[0]).status.as_mut().unwrap().conditions = None;
-    assert_eq!(conditions(&mut web, &unready, 610)[1], "Progressing=True/ReplicaSetUpdated");
     assert_eq!(
-        conditions(&mut web, &unready, 611),
-        [down, "Progressing=False/ProgressDeadlineExceeded"]
+        reconcile_conditions(&mut web, &unready, 610)[1],
+        "Progressing=True/ReplicaSetUpdated"
+    );
+    assert_eq!(
+        reconcile_conditions(&mut web, &unready, 611),
+        [unavailable, "Progressing=False/ProgressDeadlineExceeded"]
     );
 
-    let up = "Available=True/MinimumReplicasAvailable";
+    // The rollout completes, and is then paused and resumed.
+    let available = "Available=True/MinimumReplicasAvailable";
     let complete = "Progressing=True/NewReplicaSetAvailable";
-    assert_eq!(conditions(&mut web, &sets, 700), [up, complete]);
+    assert_eq!(reconcile_conditions(&mut web, &sets, 700), [available, complete]);
     web.spec.as_mut().unwrap().paused = Some(true);
-    assert_eq!(conditions(&mut web, &sets, 800), [up, "Progressing=Unknown/DeploymentPaused"]);
+    assert_eq!(
+        reconcile_conditions(&mut web, &sets, 800),
+        [available, "Progressing=Unknown/DeploymentPaused"]
+    );
     web.spec.as_mut().unwrap().paused = None;
-    assert_eq!(conditions(&mut web, &sets, 900), [up, complete]);
+    assert_eq!(reconcile_conditions(&mut web, &sets, 900), [available, complete]);
 }
 
 #[test]
 fn equal_quantities_give_equal_templates() {
-    let [binary, plain, decimal] = ["1Ki", "1024", "1k"].map(|memory| {
+    let [binary, unsuffixed, decimal] = ["1Ki", "1024", "1k"].map(|memory| {
 let template = json!({"spec": {"containers": [{"name": "c", "resources": {"limits": {"memory": memory}}}]}});
 normalized_template(Some(&serde_json::from_value::<PodTemplateSpec>(template).unwrap()))
 });
-    assert_eq!(binary, plain);
+    assert_eq!(binary, unsuffixed);
     assert_ne!(binary, decimal);
 }
 

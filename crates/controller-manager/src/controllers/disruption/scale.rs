@@ -72,14 +72,21 @@ pub async fn run(client: Client, leading: CancellationToken) {
 
 async fn fetch_pending_scales(client: &Client) -> Result<(), client::Error> {
     let pending = std::mem::take(&mut *SCALES.pending.lock());
-    let rows = client.resources().await?;
+    let api_resources = client.resources().await?;
     for (uid, ScaleTarget { group, kind, key }) in pending {
-        let row = rows.iter().filter(|row| row.kind == kind).filter_map(|row| row.resource.clone());
-        let row = row.into_iter().find(|resource| resource.group == group);
-        let count = match row {
+        let api_resource = api_resources
+            .iter()
+            .filter(|api_resource| api_resource.kind == kind)
+            .filter_map(|api_resource| api_resource.resource.clone());
+        let api_resource = api_resource.into_iter().find(|resource| resource.group == group);
+        let count = match api_resource {
             None => None,
-            Some(row) => {
-                let kind = Kind { group: row.group, version: row.version, resource: row.resource };
+            Some(api_resource) => {
+                let kind = Kind {
+                    group: api_resource.group,
+                    version: api_resource.version,
+                    resource: api_resource.resource,
+                };
                 match client.get_scale(&kind, &key).await {
                     Ok(object) => serde_json::from_slice::<Scale>(&object.json)
                         .ok()

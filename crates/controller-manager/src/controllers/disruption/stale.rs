@@ -49,16 +49,16 @@ impl Controller for StalePodDisruptionController {
             return Plan::new().requeue_after(STALE_AFTER - since);
         }
 
-        let at = apimachinery::time::format(now);
-        let change = json!({"status": {"conditions": [{
+        let transition_time = apimachinery::time::format(now);
+        let patch = json!({"status": {"conditions": [{
             "type": "DisruptionTarget",
             "status": "False",
             "reason": null,
             "message": null,
-            "lastTransitionTime": at,
+            "lastTransitionTime": transition_time,
             "observedGeneration": pod.metadata.generation,
         }]}});
-        Plan::new().push(Action::patch(&**pod, "status", Patch::Strategic(change)))
+        Plan::new().push(Action::patch(&**pod, "status", Patch::Strategic(patch)))
     }
 }
 

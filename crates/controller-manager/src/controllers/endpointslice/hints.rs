@@ -12,7 +12,7 @@ use client::{Cache, Key};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointHints, ForNode, ForZone};
 
-use super::ZONE;
+use super::ZONE_LABEL;
 use crate::controllers::node_lifecycle::ready_status;
 
 const TOPOLOGY_MODE_ANNOTATIONS: [&str; 2] =
@@ -49,13 +49,13 @@ fn hint_mode(service: &Service) -> HintMode {
 }
 
 fn zone_of(node: &Node) -> Option<&String> {
-    node.metadata.labels.as_ref()?.get(ZONE)
+    node.metadata.labels.as_ref()?.get(ZONE_LABEL)
 }
 
 /// Returns the zone and allocatable millicores of a Ready worker node.
 fn zone_and_cpu(node: &Node) -> Option<(&String, i64)> {
     let labels = node.metadata.labels.as_ref()?;
-    let zone = labels.get(ZONE)?;
+    let zone = labels.get(ZONE_LABEL)?;
     let is_control_plane = CONTROL_PLANE_LABELS.iter().any(|label| labels.contains_key(*label));
 
     if is_control_plane || ready_status(node) != "True" {
@@ -126,11 +126,11 @@ pub(super) fn assign_hints<'a>(
     let mut ready: Vec<&mut Endpoint> = endpoints.filter(|e| ready(e)).collect();
     match hint_mode(service) {
         HintMode::Disabled => {}
-        HintMode::SameZone => ready.iter_mut().for_each(|e| e.hints = own_zone(e)),
+        HintMode::SameZone => ready.iter_mut().for_each(|e| e.hints = same_zone_hints(e)),
         HintMode::SameNode => {
             for endpoint in ready {
                 let Some(name) = endpoint.node_name.clone() else { continue };
-                let mut hints = own_zone(endpoint).unwrap_or_default();
+                let mut hints = same_zone_hints(endpoint).unwrap_or_default();
                 hints.for_nodes = Some(vec![ForNode { name }]);
                 endpoint.hints = Some(hints);
             }
@@ -147,7 +147,7 @@ pub(super) fn assign_hints<'a>(
     }
 }
 
-fn own_zone(endpoint: &Endpoint) -> Option<EndpointHints> {
+fn same_zone_hints(endpoint: &Endpoint) -> Option<EndpointHints> {
     endpoint.zone.clone().map(for_zone)
 }
 
@@ -182,7 +182,7 @@ fn allocate_to_zones(
     let mut assigned: Vec<Option<&String>> = vec![None; endpoint_zones.len()];
 
     // Satisfy each zone from its own endpoints first, then from other zones' surplus.
-    for (at, local_zone) in endpoint_zones.iter().enumerate() {
+    for (index, local_zone) in endpoint_zones.iter().enumerate() {
         let local_zone = local_zone
             .as_ref()
             .and_then(|local_zone| minimums.get_key_value(local_zone))
@@ -193,7 +193,7 @@ fn allocate_to_zones(
             .filter(|remaining| **remaining > 0)
         {
             *remaining -= 1;
-            assigned[at] = local_zone;
+            assigned[index] = local_zone;
         }
     }
 
@@ -207,14 +207,14 @@ fn allocate_to_zones(
 
     // Remaining endpoints stay in their own zone, or fall back to the first zone.
     let first = zones.keys().next()?;
-    let rest = endpoint_zones
+    let fallback_zones = endpoint_zones
         .iter()
         .map(|local_zone| local_zone.as_ref().filter(|h| zones.contains_key(*h)));
 
     Some(
         assigned
             .into_iter()
-            .zip(rest)
+            .zip(fallback_zones)
             .map(|(zone, local_zone)| zone.or(local_zone).unwrap_or(first).clone())
             .collect(),
     )
@@ -258,7 +258,7 @@ mod tests {
         let nodes =
             [("a", "2", "True"), ("a", "2", "True"), ("a", "1", "True"), ("b", "2", "False")];
         let nodes = nodes.iter().enumerate().map(|(i, (zone, cpu, ready))| {
-            let node = json!({"metadata": {"name": i.to_string(), "labels": {ZONE: zone}},
+            let node = json!({"metadata": {"name": i.to_string(), "labels": {ZONE_LABEL: zone}},
                 "status": {"allocatable": {"cpu": cpu}, "conditions": [{"type": "Ready", "status": ready}]}});
             serde_json::from_value(node).unwrap()
         });

@@ -13,8 +13,8 @@ use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Ser
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 
 use super::{
-    EndpointGroup, MANAGED_BY, SERVICE_NAME, managed_slices, reconcile_slices, service_for_slice,
-    truncate_to_slice_limits, truncation_warning,
+    EndpointGroup, MANAGED_BY, SERVICE_NAME_LABEL, managed_slices, reconcile_slices,
+    service_for_slice, truncate_to_slice_limits, truncation_warning,
 };
 use crate::controllers::endpoints::{TRIGGER_TIME_ANNOTATION, ip_family};
 
@@ -49,10 +49,10 @@ impl Controller for EndpointSliceMirroringController {
 
     fn observe(cache: &Cache, key: &Key) -> Option<MirroringState> {
         let service = cache.get_by_key::<Service>(key);
-        let selects = |service: &Service| {
+        let has_selector = |service: &Service| {
             service.spec.as_ref().and_then(|s| s.selector.as_ref()).is_some_and(|s| !s.is_empty())
         };
-        let mirrored = service.is_some_and(|service| !selects(&service));
+        let mirrored = service.is_some_and(|service| !has_selector(&service));
         let endpoints = cache.get_by_key::<Endpoints>(key).filter(|e| mirrored && is_mirrored(e));
 
         Some(MirroringState { endpoints, slices: managed_slices(cache, key, MANAGER) })
@@ -67,9 +67,9 @@ impl Controller for EndpointSliceMirroringController {
         for subset in subsets {
             let ports: Vec<EndpointPort> = subset.ports.iter().flatten().map(port).collect();
             for family in ["IPv4", "IPv6"] {
-                let mut found: Vec<Endpoint> = addresses(subset).collect();
-                found.retain(|endpoint| ip_family(&endpoint.addresses[0]) == family);
-                if found.is_empty() {
+                let mut family_endpoints: Vec<Endpoint> = addresses(subset).collect();
+                family_endpoints.retain(|endpoint| ip_family(&endpoint.addresses[0]) == family);
+                if family_endpoints.is_empty() {
                     continue;
                 }
 
@@ -79,7 +79,7 @@ impl Controller for EndpointSliceMirroringController {
                         ports: ports.clone(),
                         endpoints: Vec::new(),
                     });
-                group.endpoints.append(&mut found);
+                group.endpoints.append(&mut family_endpoints);
             }
         }
 
@@ -95,8 +95,9 @@ fn is_mirrored(endpoints: &Endpoints) -> bool {
     let meta = &endpoints.metadata;
     let skipped =
         meta.labels.as_ref().and_then(|l| l.get(SKIP_MIRROR_LABEL)).is_some_and(|s| s == "true");
-    let lock = meta.annotations.as_ref().is_some_and(|a| a.contains_key(LEADER_ANNOTATION));
-    !skipped && !lock && meta.deletion_timestamp.is_none()
+    let is_leader_lock =
+        meta.annotations.as_ref().is_some_and(|a| a.contains_key(LEADER_ANNOTATION));
+    !skipped && !is_leader_lock && meta.deletion_timestamp.is_none()
 }
 
 fn addresses(subset: &EndpointSubset) -> impl Iterator<Item = Endpoint> {
@@ -129,7 +130,7 @@ fn port(port: &k8s_openapi::api::core::v1::EndpointPort) -> EndpointPort {
 fn slice_template(endpoints: &Endpoints) -> EndpointSlice {
     let name = endpoints.metadata.name.clone().unwrap_or_default();
     let mut labels = endpoints.metadata.labels.clone().unwrap_or_default();
-    labels.insert(SERVICE_NAME.into(), name.clone());
+    labels.insert(SERVICE_NAME_LABEL.into(), name.clone());
     labels.insert(MANAGED_BY.into(), MANAGER.into());
 
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();

@@ -9,7 +9,7 @@ fn new_state(pods: Value, slices: Vec<EndpointSlice>) -> EndpointSliceState {
     });
 
     let pods: Vec<Arc<Pod>> = serde_json::from_value(pods).unwrap();
-    let node = json!({"metadata": {"name": "n", "labels": {ZONE: "z"}}});
+    let node = json!({"metadata": {"name": "n", "labels": {ZONE_LABEL: "z"}}});
     let node: Arc<Node> = serde_json::from_value(node).unwrap();
 
     EndpointSliceState {
@@ -39,7 +39,7 @@ fn plan(state: &EndpointSliceState) -> Plan {
 }
 
 /// Returns the slices that a plan creates, each with a unique name.
-fn created(plan: &Plan) -> Vec<EndpointSlice> {
+fn created_slices(plan: &Plan) -> Vec<EndpointSlice> {
     let bodies = plan.actions.iter().filter_map(|action| match &action.op {
         client::plan::Op::Create { body, .. } => Some(body.as_ref().clone()),
         _ => None,
@@ -53,7 +53,7 @@ fn created(plan: &Plan) -> Vec<EndpointSlice> {
     named.collect()
 }
 
-fn lines(plan: &Plan) -> Vec<String> {
+fn action_lines(plan: &Plan) -> Vec<String> {
     plan.actions.iter().map(|a| a.to_string().replace(".discovery.k8s.io", "")).collect()
 }
 
@@ -64,7 +64,7 @@ fn endpoints(slice: &EndpointSlice) -> Vec<Endpoint> {
 #[test]
 fn ready_pods_are_ready_endpoints_at_their_own_ports() {
     let pods = json!([pod("b", "10.0.0.2", "False"), pod("a", "10.0.0.1", "True")]);
-    let slice = created(&plan(&new_state(pods, vec![]))).remove(0);
+    let slice = created_slices(&plan(&new_state(pods, vec![]))).remove(0);
     let ready: Vec<Option<bool>> =
         endpoints(&slice).iter().map(|e| e.conditions.as_ref().and_then(|c| c.ready)).collect();
     assert_eq!(ready, [Some(true), Some(false)]);
@@ -75,48 +75,58 @@ fn ready_pods_are_ready_endpoints_at_their_own_ports() {
 #[test]
 fn up_to_date_slices_are_not_written() {
     let pods = ready_pods(250);
-    let slices = created(&plan(&new_state(pods.clone(), vec![])));
+    let slices = created_slices(&plan(&new_state(pods.clone(), vec![])));
     assert_eq!(slices.iter().map(|s| endpoints(s).len()).collect::<Vec<_>>(), [100, 100, 50]);
-    let again = plan(&new_state(pods, slices));
-    assert!(again.is_empty(), "{again:?}");
+    let second_plan = plan(&new_state(pods, slices));
+    assert!(second_plan.is_empty(), "{second_plan:?}");
 }
 
 #[test]
 fn one_pod_more_or_less_changes_one_slice() {
-    let slices = created(&plan(&new_state(ready_pods(250), vec![])));
+    let slices = created_slices(&plan(&new_state(ready_pods(250), vec![])));
     assert_eq!(
-        lines(&plan(&new_state(ready_pods(251), slices.clone()))),
+        action_lines(&plan(&new_state(ready_pods(251), slices.clone()))),
         ["patch endpointslices ns/web-2"]
     );
 
-    let mut less = ready_pods(250);
-    less.as_array_mut().unwrap().remove(0);
+    let mut fewer_pods = ready_pods(250);
+    fewer_pods.as_array_mut().unwrap().remove(0);
     assert_eq!(
-        lines(&plan(&new_state(less.clone(), slices.clone()))),
+        action_lines(&plan(&new_state(fewer_pods.clone(), slices.clone()))),
         ["patch endpointslices ns/web-0"]
     );
 
     // A new endpoint goes to the slice that is already being updated for a removal.
-    less.as_array_mut().unwrap().push(pod("new", "10.9.9.9", "True"));
-    assert_eq!(lines(&plan(&new_state(less, slices.clone()))), ["patch endpointslices ns/web-0"]);
+    fewer_pods.as_array_mut().unwrap().push(pod("new", "10.9.9.9", "True"));
+    assert_eq!(
+        action_lines(&plan(&new_state(fewer_pods, slices.clone()))),
+        ["patch endpointslices ns/web-0"]
+    );
 
     // Endpoints never move between slices, and emptied slices are deleted.
-    let first: Vec<String> =
+    let first_slice_ips: Vec<String> =
         endpoints(&slices[0]).into_iter().map(|e| e.addresses[0].clone()).collect();
-    let mut left = ready_pods(250);
-    left.as_array_mut()
+    let mut remaining_pods = ready_pods(250);
+    remaining_pods
+        .as_array_mut()
         .unwrap()
-        .retain(|p| first.iter().any(|ip| p["status"]["podIP"] == json!(ip)));
+        .retain(|p| first_slice_ips.iter().any(|ip| p["status"]["podIP"] == json!(ip)));
 
-    let gone = plan(&new_state(left, slices));
-    assert_eq!(lines(&gone), ["delete endpointslices ns/web-1", "delete endpointslices ns/web-2"]);
+    let shrink_plan = plan(&new_state(remaining_pods, slices));
+    assert_eq!(
+        action_lines(&shrink_plan),
+        ["delete endpointslices ns/web-1", "delete endpointslices ns/web-2"]
+    );
 }
 
 #[test]
 fn service_without_pods_keeps_placeholder_slice() {
-    let slices = created(&plan(&new_state(ready_pods(150), vec![])));
+    let slices = created_slices(&plan(&new_state(ready_pods(150), vec![])));
     let plan = plan(&new_state(json!([]), slices));
-    assert_eq!(lines(&plan), ["patch endpointslices ns/web-0", "delete endpointslices ns/web-1"]);
+    assert_eq!(
+        action_lines(&plan),
+        ["patch endpointslices ns/web-0", "delete endpointslices ns/web-1"]
+    );
 }
 
 #[test]
@@ -124,7 +134,7 @@ fn terminating_pod_is_serving_but_not_ready() {
     let mut terminating = pod("a", "10.0.0.1", "True");
     terminating["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
 
-    let slice = created(&plan(&new_state(json!([terminating]), vec![]))).remove(0);
+    let slice = created_slices(&plan(&new_state(json!([terminating]), vec![]))).remove(0);
     let conditions = endpoints(&slice)[0].conditions.clone().unwrap();
     let actual = (conditions.ready, conditions.serving, conditions.terminating);
     assert_eq!(actual, (Some(false), Some(true), Some(true)));
@@ -132,14 +142,14 @@ fn terminating_pod_is_serving_but_not_ready() {
 
 #[test]
 fn each_family_has_slices_of_its_own() {
-    let mut both = pod("a", "10.0.0.1", "True");
-    both["status"]["podIPs"] = json!([{"ip": "10.0.0.1"}, {"ip": "fd00::1"}]);
+    let mut dual_stack_pod = pod("a", "10.0.0.1", "True");
+    dual_stack_pod["status"]["podIPs"] = json!([{"ip": "10.0.0.1"}, {"ip": "fd00::1"}]);
 
-    let mut state = new_state(json!([both]), vec![]);
+    let mut state = new_state(json!([dual_stack_pod]), vec![]);
     let families = vec!["IPv6".to_owned(), "IPv4".to_owned()];
     Arc::make_mut(&mut state.service).spec.as_mut().unwrap().ip_families = Some(families);
 
-    let slices = created(&plan(&state));
+    let slices = created_slices(&plan(&state));
     let actual: Vec<(String, String)> = slices
         .iter()
         .map(|s| (s.address_type.clone(), endpoints(s)[0].addresses[0].clone()))
@@ -161,7 +171,7 @@ fn user_managed_endpoints_are_mirrored() {
         slices,
     };
 
-    let slices = created(&EndpointSliceMirroringController::reconcile(
+    let slices = created_slices(&EndpointSliceMirroringController::reconcile(
         &state(Vec::new()),
         Timestamp::UNIX_EPOCH,
     ));
@@ -173,13 +183,16 @@ fn user_managed_endpoints_are_mirrored() {
 
     assert_eq!(slices[0].metadata.labels.as_ref().unwrap()["mine"], "yes");
     let slices: Vec<Arc<EndpointSlice>> = slices.into_iter().map(Arc::new).collect();
-    let again =
+    let second_plan =
         EndpointSliceMirroringController::reconcile(&state(slices.clone()), Timestamp::UNIX_EPOCH);
-    assert!(again.is_empty(), "{again:?}");
+    assert!(second_plan.is_empty(), "{second_plan:?}");
 
-    let gone = MirroringState { endpoints: None, slices };
+    // Deleting the Endpoints deletes both slices.
+    let without_endpoints = MirroringState { endpoints: None, slices };
     assert_eq!(
-        EndpointSliceMirroringController::reconcile(&gone, Timestamp::UNIX_EPOCH).actions.len(),
+        EndpointSliceMirroringController::reconcile(&without_endpoints, Timestamp::UNIX_EPOCH)
+            .actions
+            .len(),
         2
     );
 }
@@ -193,8 +206,8 @@ fn service_with_thousands_of_ports_publishes_fewer_pods() {
 
     let plan = plan(&state);
 
-    assert_eq!(endpoints(&created(&plan)[0]).len(), 20);
-    assert_eq!(lines(&plan).last().unwrap(), "event web TooManyEndpoints");
+    assert_eq!(endpoints(&created_slices(&plan)[0]).len(), 20);
+    assert_eq!(action_lines(&plan).last().unwrap(), "event web TooManyEndpoints");
 }
 
 #[test]
@@ -212,6 +225,6 @@ fn mirroring_does_not_copy_large_annotations_into_thousands_of_slices() {
     let plan =
         mirroring::EndpointSliceMirroringController::reconcile(&state, Timestamp::UNIX_EPOCH);
 
-    assert!((1..40).contains(&created(&plan).len()));
-    assert_eq!(lines(&plan).last().unwrap(), "event web TooManyEndpoints");
+    assert!((1..40).contains(&created_slices(&plan).len()));
+    assert_eq!(action_lines(&plan).last().unwrap(), "event web TooManyEndpoints");
 }

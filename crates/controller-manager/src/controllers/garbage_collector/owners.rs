@@ -49,8 +49,9 @@ impl OwnerResolver {
     fn find(&self, owner: &OwnerRef) -> Option<(Kind, bool)> {
         let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
         let mappings = self.0.lock();
-        let found = mappings.iter().find(|p| p.kind.group == group && p.kind_name == owner.kind)?;
-        Some((found.kind.clone(), found.namespaced))
+        let mapping =
+            mappings.iter().find(|p| p.kind.group == group && p.kind_name == owner.kind)?;
+        Some((mapping.kind.clone(), mapping.namespaced))
     }
 
     /// Builds the object reference for an event.
@@ -82,7 +83,7 @@ impl OwnerResolver {
 
         let namespace = if namespaced { namespace } else { "" };
         match client.get_raw(&kind, namespace, &owner.name).await {
-            Ok(found) => Ok(found.uid == owner.uid),
+            Ok(object) => Ok(object.uid == owner.uid),
             Err(error) if error.is_not_found() => Ok(false),
             Err(error) => Err(error.into()),
         }

@@ -32,7 +32,7 @@ impl JobSync<'_> {
     /// Returns the remaining backoff for the failures since the last success, or for those of one
     /// index.
     pub(super) fn remaining_backoff(&self, index: Option<i32>) -> Option<Duration> {
-        let (count, last): (i32, i64) = if let Some(index) = index {
+        let (count, last_failure): (i32, i64) = if let Some(index) = index {
             let failed = self
                 .pods
                 .iter()
@@ -48,8 +48,9 @@ impl JobSync<'_> {
         };
 
         let delay = (INITIAL_BACKOFF_SECONDS << (count - 1).clamp(0, 10)).min(MAX_BACKOFF_SECONDS);
-        let left = last.saturating_sub(self.now.as_second()).saturating_add(delay).min(delay);
-        (left > 0).then(|| Duration::from_secs(left.unsigned_abs()))
+        let remaining =
+            last_failure.saturating_sub(self.now.as_second()).saturating_add(delay).min(delay);
+        (remaining > 0).then(|| Duration::from_secs(remaining.unsigned_abs()))
     }
 
     /// Returns the patch that updates the failure annotation. It must precede the removal of pod
@@ -61,8 +62,8 @@ impl JobSync<'_> {
         }
 
         let text = (!failures.is_empty()).then(|| json!(failures).to_string());
-        let change = json!({"metadata": {"annotations": {RECENT_FAILURES_ANNOTATION: text}}});
-        Some(Action::patch(self.job, "status", Patch::Merge(change)))
+        let patch = json!({"metadata": {"annotations": {RECENT_FAILURES_ANNOTATION: text}}});
+        Some(Action::patch(self.job, "status", Patch::Merge(patch)))
     }
 
     fn recorded_failures(&self) -> RecentFailures {
@@ -71,7 +72,7 @@ impl JobSync<'_> {
             .metadata
             .annotations
             .as_ref()
-            .and_then(|all| all.get(RECENT_FAILURES_ANNOTATION));
+            .and_then(|annotations| annotations.get(RECENT_FAILURES_ANNOTATION));
 
         // Treat a corrupt annotation as empty.
         text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
@@ -79,31 +80,33 @@ impl JobSync<'_> {
 
     /// Returns the most recent failures since the last success.
     fn recent_failures(&self) -> RecentFailures {
-        let mut all = self.recorded_failures();
+        let mut failures = self.recorded_failures();
         let uncounted = || self.pods.iter().filter(|pod| is_tracked(pod));
 
         // Include failures that the policy ignores, or a pod that fails immediately would be
         // recreated in a hot loop.
         for pod in uncounted().filter(|pod| self.has_failed(pod)) {
-            all.entry(pod.metadata.name.clone().unwrap_or_default())
+            failures
+                .entry(pod.metadata.name.clone().unwrap_or_default())
                 .or_insert(self.finish_time(pod));
         }
 
         let succeeded = uncounted().filter(|pod| phase(pod) == "Succeeded");
-        let success = succeeded.map(|pod| self.finish_time(pod)).max();
-        let mut since: Vec<_> = all.into_iter().filter(|(_, at)| Some(*at) >= success).collect();
-        since.sort_by_key(|(_, at)| *at);
+        let last_success = succeeded.map(|pod| self.finish_time(pod)).max();
+        let mut recent: Vec<_> =
+            failures.into_iter().filter(|(_, at)| Some(*at) >= last_success).collect();
+        recent.sort_by_key(|(_, at)| *at);
 
-        since.into_iter().rev().take(FAILURES_MAX).collect()
+        recent.into_iter().rev().take(FAILURES_MAX).collect()
     }
 
     /// Returns when the pod finished, in Unix seconds: its last container exit, or the best
     /// available estimate.
     fn finish_time(&self, pod: &Pod) -> i64 {
         let statuses = pod.status.iter().flat_map(|s| s.container_statuses.iter().flatten());
-        let ends =
+        let exit_times =
             statuses.filter_map(|c| c.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref());
-        let last = ends.map(|t| t.0).max();
+        let last = exit_times.map(|t| t.0).max();
         let meta = &pod.metadata;
         let seconds = jiff::SignedDuration::from_secs;
         let grace = seconds(meta.deletion_grace_period_seconds.unwrap_or(0));

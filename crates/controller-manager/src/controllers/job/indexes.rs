@@ -62,9 +62,9 @@ pub(super) fn ignored_before(pod: &Pod) -> i32 {
 
 /// Returns the `generateName` for an index, truncating the Job name so that the index survives.
 pub(super) fn generate_name(job: &str, index: i32) -> String {
-    let end = format!("-{index}-");
-    let kept: String = job.chars().take(PREFIX_BYTES_MAX - end.len()).collect();
-    kept + &end
+    let suffix = format!("-{index}-");
+    let prefix: String = job.chars().take(PREFIX_BYTES_MAX - suffix.len()).collect();
+    prefix + &suffix
 }
 
 #[cfg(test)]

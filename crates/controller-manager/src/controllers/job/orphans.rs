@@ -19,7 +19,7 @@ const DELETE_FINALIZERS: &str = "$deleteFromPrimitiveList/finalizers";
 pub struct TrackedPod {
     pod: Arc<Pod>,
     /// Whether a controller will still count the pod.
-    counted: bool,
+    will_be_counted: bool,
 }
 
 /// Removes the tracking finalizer from orphaned Job pods.
@@ -48,21 +48,22 @@ impl Controller for OrphanedJobPodController {
         let pod = cache.get_by_key::<Pod>(key).filter(|pod| is_tracked(pod))?;
         let mut owners = pod.metadata.owner_references.iter().flatten();
         let Some(owner) = owners.find(|owner| owner.controller == Some(true)) else {
-            return Some(TrackedPod { pod, counted: false });
+            return Some(TrackedPod { pod, will_be_counted: false });
         };
 
         if owner.kind != "Job" || owner.api_version != "batch/v1" {
             // Another controller may use the finalizer in the same way.
-            return Some(TrackedPod { pod, counted: true });
+            return Some(TrackedPod { pod, will_be_counted: true });
         }
 
         let job = cache.get::<Job>(&key.namespace, &owner.name);
         let job = job.filter(|job| job.metadata.uid.as_deref() == Some(&owner.uid));
-        let counted = job.is_some_and(|job| is_externally_managed(&job) || !is_finished(&job));
-        Some(TrackedPod { pod, counted })
+        let will_be_counted =
+            job.is_some_and(|job| is_externally_managed(&job) || !is_finished(&job));
+        Some(TrackedPod { pod, will_be_counted })
     }
 
-    fn reconcile(TrackedPod { pod, counted }: &Self::State, _: Timestamp) -> Plan {
+    fn reconcile(TrackedPod { pod, will_be_counted }: &Self::State, _: Timestamp) -> Plan {
         // Require the resource version, because a Job may be adopting the pod concurrently.
         let version = &pod.metadata.resource_version;
         let release = || {
@@ -71,7 +72,7 @@ impl Controller for OrphanedJobPodController {
                 json!({"metadata": {"resourceVersion": version, DELETE_FINALIZERS: [JOB_TRACKING_FINALIZER]}}),
             )
         };
-        Plan::new().push_optional((!*counted).then(release))
+        Plan::new().push_optional((!*will_be_counted).then(release))
     }
 }
 
@@ -95,8 +96,8 @@ pub(super) fn track_adopted_pods(mut plan: Plan) -> Plan {
 
 /// Returns the patch that removes the tracking finalizer.
 pub(super) fn untrack(pod: &Pod) -> Action {
-    let gone = json!({"metadata": {DELETE_FINALIZERS: [JOB_TRACKING_FINALIZER]}});
-    Action::strategic(pod, gone)
+    let patch = json!({"metadata": {DELETE_FINALIZERS: [JOB_TRACKING_FINALIZER]}});
+    Action::strategic(pod, patch)
 }
 
 #[cfg(test)]

@@ -46,16 +46,16 @@ fn key(pod: &Pod) -> String {
 }
 
 fn match_exit_codes(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
-    let wanted = rule.on_exit_codes.as_ref()?;
+    let requirement = rule.on_exit_codes.as_ref()?;
     let status = pod.status.as_ref()?;
     let inits = status.init_container_statuses.iter().flatten();
-    let all = status.container_statuses.iter().flatten().chain(inits);
-    let named = |name: &str| wanted.container_name.as_deref().is_none_or(|n| n == name);
+    let containers = status.container_statuses.iter().flatten().chain(inits);
+    let is_selected = |name: &str| requirement.container_name.as_deref().is_none_or(|n| n == name);
 
-    all.filter(|c| named(&c.name)).find_map(|container| {
+    containers.filter(|c| is_selected(&c.name)).find_map(|container| {
         let code = container.state.as_ref()?.terminated.as_ref()?.exit_code;
-        let listed = wanted.values.contains(&code);
-        let matches = code != 0 && (listed == (wanted.operator == "In"));
+        let listed = requirement.values.contains(&code);
+        let matches = code != 0 && (listed == (requirement.operator == "In"));
 
         matches.then(|| {
             format!(
@@ -71,8 +71,8 @@ fn match_pod_conditions(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String
     let patterns = rule.on_pod_conditions.as_ref()?;
     patterns.iter().find_map(|pattern| {
         let condition = crate::pod_control::condition(pod, &pattern.type_)?;
-        let wanted = pattern.status.as_deref().unwrap_or("True");
-        (condition.status == wanted)
+        let expected = pattern.status.as_deref().unwrap_or("True");
+        (condition.status == expected)
             .then(|| format!("Pod {} has condition {}", key(pod), pattern.type_))
     })
 }
@@ -81,15 +81,16 @@ fn match_pod_conditions(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String
 pub(super) fn match_success_policy(spec: &JobSpec, succeeded: &IndexSet) -> Option<String> {
     let rules = spec.success_policy.as_ref()?.rules.iter().enumerate();
     for (index, rule) in rules {
-        let wanted = rule.succeeded_indexes.as_deref();
-        let named = wanted.map(|text| indexes::parse(Some(text), spec.completions.unwrap_or(0)));
-        let count = match &named {
-            Some(named) => named.intersection_len(succeeded),
+        let rule_text = rule.succeeded_indexes.as_deref();
+        let rule_indexes =
+            rule_text.map(|text| indexes::parse(Some(text), spec.completions.unwrap_or(0)));
+        let count = match &rule_indexes {
+            Some(rule_indexes) => rule_indexes.intersection_len(succeeded),
             None => succeeded.len(),
         };
 
         let needed = rule.succeeded_count.and_then(|n| usize::try_from(n).ok());
-        let needed = needed.or_else(|| named.map(|n| n.len())).unwrap_or(usize::MAX);
+        let needed = needed.or_else(|| rule_indexes.map(|n| n.len())).unwrap_or(usize::MAX);
         if count >= needed {
             return Some(format!("Matched rules at index {index}"));
         }

@@ -7,12 +7,16 @@ use proptest::prelude::*;
 struct Cluster {
     job: Job,
     pods: Vec<Arc<Pod>>,
+    /// The current time in Unix seconds.
     now: i64,
+    /// The number of pods created so far, used to name the next one.
     created: usize,
+    /// The reasons of recorded events, and `deleted` when the Job is deleted.
     events: Vec<String>,
 }
 
-fn cluster(more: Value) -> Cluster {
+/// Returns a cluster with one Job, whose spec fields are replaced by `spec_overrides`.
+fn cluster(spec_overrides: Value) -> Cluster {
     let mut job = json!({
         "metadata": {"name": "j", "namespace": "ns", "uid": "j"},
         "spec": {
@@ -25,7 +29,7 @@ fn cluster(more: Value) -> Cluster {
         }
     });
 
-    for (key, value) in more.as_object().into_iter().flatten() {
+    for (key, value) in spec_overrides.as_object().into_iter().flatten() {
         job["spec"][key] = value.clone();
     }
 
@@ -64,7 +68,7 @@ impl Cluster {
     }
 
     fn apply(&mut self, op: Op) {
-        let named = |pod: &Arc<Pod>, key: &Key| pod.metadata.name.as_deref() == Some(&key.name);
+        let has_name = |pod: &Arc<Pod>, key: &Key| pod.metadata.name.as_deref() == Some(&key.name);
         match op {
             Op::Create { body, .. } => {
                 let mut pod: Pod = serde_json::from_value(body.as_ref().clone()).unwrap();
@@ -72,9 +76,9 @@ impl Cluster {
                 pod.metadata.name = Some(format!("p{}", self.created));
                 pod.metadata.uid.clone_from(&pod.metadata.name);
 
-                let at = Timestamp::from_second(self.now).unwrap();
+                let timestamp = Timestamp::from_second(self.now).unwrap();
                 pod.metadata.creation_timestamp =
-                    Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at));
+                    Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(timestamp));
                 pod.status = serde_json::from_value(json!({"phase": "Running"})).unwrap();
                 self.pods.push(Arc::new(pod));
             }
@@ -82,17 +86,18 @@ impl Cluster {
                 let annotations = change["metadata"]["annotations"].clone();
                 self.job.metadata.annotations = serde_json::from_value(annotations).ok();
             }
+            // The only other patch removes a pod's tracking finalizer.
             Op::Patch { key, .. } => {
-                for pod in self.pods.iter_mut().filter(|p| named(p, &key)) {
+                for pod in self.pods.iter_mut().filter(|p| has_name(p, &key)) {
                     Arc::make_mut(pod).metadata.finalizers = None;
                 }
                 self.remove_deleted_pods();
             }
             Op::Delete { kind, key, .. } if kind.resource == "pods" => {
-                let at = Timestamp::from_second(self.now).unwrap();
-                for pod in self.pods.iter_mut().filter(|p| named(p, &key)) {
+                let timestamp = Timestamp::from_second(self.now).unwrap();
+                for pod in self.pods.iter_mut().filter(|p| has_name(p, &key)) {
                     Arc::make_mut(pod).metadata.deletion_timestamp =
-                        Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at));
+                        Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(timestamp));
                 }
 
                 self.remove_deleted_pods();
@@ -114,32 +119,33 @@ impl Cluster {
         self.pods.retain(|p| p.metadata.deletion_timestamp.is_none() || is_tracked(p));
     }
 
-    fn running(&self) -> Vec<String> {
+    fn running_pods(&self) -> Vec<String> {
         let running = self.pods.iter().filter(|p| phase(p) == "Running" && is_active(p));
         running.map(|p| p.metadata.name.clone().unwrap()).collect()
     }
 
     fn exit_pod(&mut self, name: &str, code: i32) {
         let phase = if code == 0 { "Succeeded" } else { "Failed" };
-        let at = Timestamp::from_second(self.now).unwrap().to_string();
+        let timestamp = Timestamp::from_second(self.now).unwrap().to_string();
         for pod in self.pods.iter_mut().filter(|p| p.metadata.name.as_deref() == Some(name)) {
             Arc::make_mut(pod).status = serde_json::from_value(json!({
                 "phase": phase,
                 "containerStatuses": [{"name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0,
-                    "state": {"terminated": {"exitCode": code, "finishedAt": at}}}]
+                    "state": {"terminated": {"exitCode": code, "finishedAt": timestamp}}}]
             }))
             .unwrap();
         }
     }
 
     fn exit_all_pods(&mut self, code: i32) {
-        self.running().into_iter().for_each(|name| self.exit_pod(&name, code));
+        self.running_pods().into_iter().for_each(|name| self.exit_pod(&name, code));
     }
 
     fn status(&self) -> JobStatus {
         self.job.status.clone().unwrap()
     }
 
+    /// Returns the Job's (active, succeeded, failed) counts.
     fn counts(&self) -> (i32, i32, i32) {
         let status = self.status();
         let n = |count: Option<i32>| count.unwrap_or(0);
@@ -147,9 +153,9 @@ impl Cluster {
     }
 
     /// Returns the reason of a true condition.
-    fn reason(&self, kind: &str) -> Option<String> {
+    fn condition_reason(&self, condition_type: &str) -> Option<String> {
         let conditions = self.status().conditions.unwrap_or_default();
-        conditions.into_iter().find(|c| c.type_ == kind && c.status == "True")?.reason
+        conditions.into_iter().find(|c| c.type_ == condition_type && c.status == "True")?.reason
     }
 }
 
@@ -164,7 +170,7 @@ fn runs_up_to_parallelism_until_completions() {
     cluster.exit_all_pods(0);
     cluster.converge();
     assert_eq!(cluster.counts(), (0, 3, 0));
-    assert_eq!(cluster.reason("Complete").as_deref(), Some("CompletionsReached"));
+    assert_eq!(cluster.condition_reason("Complete").as_deref(), Some("CompletionsReached"));
     assert_eq!(cluster.events, ["Completed"]);
     assert!(cluster.status().completion_time.is_some());
 }
@@ -187,12 +193,13 @@ fn failures_back_off_until_backoff_limit() {
     cluster.exit_all_pods(1);
     cluster.converge();
     assert_eq!(cluster.counts(), (0, 0, 2));
-    assert_eq!(cluster.reason("Failed").as_deref(), Some("BackoffLimitExceeded"));
+    assert_eq!(cluster.condition_reason("Failed").as_deref(), Some("BackoffLimitExceeded"));
 }
 
 #[test]
 fn backoff_survives_pod_deletion_and_resets_on_success() {
     let mut cluster = cluster(json!({"completions": 2}));
+    // Columns: exit code, expected backoff in seconds.
     for (code, wait_s) in [(1, 10), (1, 20), (1, 40), (0, 0), (1, 10)] {
         cluster.converge();
         cluster.exit_all_pods(code);
@@ -219,7 +226,7 @@ fn each_index_succeeds_once() {
     cluster.exit_all_pods(0);
     cluster.converge();
     assert_eq!(cluster.status().completed_indexes.as_deref(), Some("0-2"));
-    assert_eq!(cluster.reason("Complete").as_deref(), Some("CompletionsReached"));
+    assert_eq!(cluster.condition_reason("Complete").as_deref(), Some("CompletionsReached"));
     assert_eq!(cluster.created, 3);
 }
 
@@ -238,7 +245,7 @@ fn failed_index_does_not_block_others() {
     cluster.exit_all_pods(1);
     cluster.converge();
     assert_eq!(cluster.status().failed_indexes.as_deref(), Some("0"));
-    assert_eq!(cluster.reason("Failed").as_deref(), Some("FailedIndexes"));
+    assert_eq!(cluster.condition_reason("Failed").as_deref(), Some("FailedIndexes"));
     assert_eq!(cluster.counts(), (0, 1, 2));
 }
 
@@ -249,7 +256,7 @@ fn a_suspended_job_has_no_pods_and_counts_none() {
     cluster.job.spec.as_mut().unwrap().suspend = Some(true);
     cluster.converge();
     assert_eq!((cluster.counts(), cluster.pods.len()), ((0, 0, 0), 0));
-    assert_eq!(cluster.reason("Suspended").as_deref(), Some("JobSuspended"));
+    assert_eq!(cluster.condition_reason("Suspended").as_deref(), Some("JobSuspended"));
     assert!(cluster.status().start_time.is_none());
     cluster.job.spec.as_mut().unwrap().suspend = Some(false);
     cluster.converge();
@@ -273,7 +280,7 @@ fn pod_failure_policy_ignores_or_fails_job() {
     assert_eq!(cluster.counts(), (1, 0, 0));
     cluster.exit_all_pods(42);
     cluster.converge();
-    assert_eq!(cluster.reason("Failed").as_deref(), Some("PodFailurePolicy"));
+    assert_eq!(cluster.condition_reason("Failed").as_deref(), Some("PodFailurePolicy"));
 
     let conditions = cluster.status().conditions.unwrap();
     let message = conditions[0].message.as_deref();
@@ -291,8 +298,8 @@ fn success_policy_terminates_remaining_pods() {
     cluster.converge();
     cluster.exit_pod("p1", 0);
     cluster.converge();
-    assert_eq!(cluster.reason("Complete").as_deref(), Some("SuccessPolicy"));
-    assert_eq!(cluster.running().len(), 0);
+    assert_eq!(cluster.condition_reason("Complete").as_deref(), Some("SuccessPolicy"));
+    assert_eq!(cluster.running_pods().len(), 0);
 }
 
 #[test]
@@ -301,7 +308,7 @@ fn active_deadline_fails_job_and_ttl_deletes_it() {
     cluster.converge();
     cluster.now += 5;
     cluster.converge();
-    assert_eq!(cluster.reason("Failed").as_deref(), Some("DeadlineExceeded"));
+    assert_eq!(cluster.condition_reason("Failed").as_deref(), Some("DeadlineExceeded"));
     assert_eq!(cluster.counts(), (0, 0, 1));
     assert_eq!(cluster.plan().requeue_after, Some(Duration::from_secs(60)));
     cluster.now += 60;
@@ -376,7 +383,7 @@ proptest! {
         let (mut successes, mut failures) = (0, 0);
         for (limit, outcome) in steps {
             cluster.step(limit);
-            if let Some(name) = cluster.running().first().cloned() {
+            if let Some(name) = cluster.running_pods().first().cloned() {
                 match outcome {
                     0 => {
                         cluster.exit_pod(&name, 0);
@@ -389,6 +396,7 @@ proptest! {
                     _ => {}
                 }
             }
+            // Advance past the longest backoff.
             cluster.now += 700;
         }
         for _ in 0..40 {
@@ -398,11 +406,11 @@ proptest! {
         let (_, succeeded, failed) = cluster.counts();
         prop_assert_eq!((succeeded, failed), (successes, failures));
         prop_assert!(succeeded <= 5);
-        prop_assert_eq!(cluster.reason("Complete").is_some(), succeeded == 5);
+        prop_assert_eq!(cluster.condition_reason("Complete").is_some(), succeeded == 5);
     }
 }
 
-fn creations(plan: &Plan) -> usize {
+fn count_creates(plan: &Plan) -> usize {
     plan.actions.iter().filter(|action| matches!(action.op, Op::Create { .. })).count()
 }
 
@@ -413,7 +421,7 @@ fn success_policy_may_name_billions_of_indexes() {
         "completionMode": "Indexed", "completions": i32::MAX, "successPolicy": {"rules": [rule]},
     }));
 
-    assert_eq!(creations(&cluster.plan()), 1);
+    assert_eq!(count_creates(&cluster.plan()), 1);
 }
 
 #[test]
@@ -424,5 +432,5 @@ fn indexed_job_with_a_large_template_creates_pods_in_small_batches() {
     let template = cluster.job.spec.as_mut().unwrap().template.spec.as_mut().unwrap();
     template.containers[0].args = Some(vec!["x".repeat(500_000)]);
 
-    assert!((1..10).contains(&creations(&cluster.plan())));
+    assert!((1..10).contains(&count_creates(&cluster.plan())));
 }

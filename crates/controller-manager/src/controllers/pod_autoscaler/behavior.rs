@@ -53,29 +53,29 @@ const fn condition_reason(reason: &'static str, message: &'static str) -> Condit
 
 pub(super) const DESIRED_WITHIN_RANGE: ConditionReason =
     condition_reason("DesiredWithinRange", "the desired count is within the acceptable range");
-const UP_LIMIT: ConditionReason = condition_reason(
+const SCALE_UP_LIMIT: ConditionReason = condition_reason(
     "ScaleUpLimit",
     "the desired replica count is increasing faster than the maximum scale rate",
 );
-const DOWN_LIMIT: ConditionReason = condition_reason(
+const SCALE_DOWN_LIMIT: ConditionReason = condition_reason(
     "ScaleDownLimit",
     "the desired replica count is decreasing faster than the maximum scale rate",
 );
-const TOO_MANY: ConditionReason = condition_reason(
+const TOO_MANY_REPLICAS: ConditionReason = condition_reason(
     "TooManyReplicas",
     "the desired replica count is more than the maximum replica count",
 );
-const TOO_FEW: ConditionReason = condition_reason(
+const TOO_FEW_REPLICAS: ConditionReason = condition_reason(
     "TooFewReplicas",
     "the desired replica count is less than the minimum replica count",
 );
-const READY: ConditionReason =
+const READY_FOR_NEW_SCALE: ConditionReason =
     condition_reason("ReadyForNewScale", "recommended size matches current size");
-const DOWN_STABLE: ConditionReason = condition_reason(
+const SCALE_DOWN_STABILIZED: ConditionReason = condition_reason(
     "ScaleDownStabilized",
     "recent recommendations were higher than current one, applying the highest recent recommendation",
 );
-const UP_STABLE: ConditionReason = condition_reason(
+const SCALE_UP_STABILIZED: ConditionReason = condition_reason(
     "ScaleUpStabilized",
     "recent recommendations were lower than current one, applying the lowest recent recommendation",
 );
@@ -108,27 +108,27 @@ fn default_rules(percent: i32, pods: Option<i32>) -> HPAScalingRules {
 /// Returns the scale-up or scale-down rules with defaults applied.
 fn effective_rules(spec: &HorizontalPodAutoscalerSpec, direction: Direction) -> HPAScalingRules {
     let behavior = spec.behavior.as_ref();
-    let (given, mut defaults) = match direction {
+    let (configured, mut defaults) = match direction {
         Direction::Up => (behavior.and_then(|b| b.scale_up.clone()), default_rules(100, Some(4))),
         Direction::Down => (behavior.and_then(|b| b.scale_down.clone()), default_rules(100, None)),
     };
 
-    if let Some(given) = given {
-        defaults.policies = given.policies.filter(|p| !p.is_empty()).or(defaults.policies);
-        defaults.select_policy = given.select_policy;
-        defaults.stabilization_window_seconds = given.stabilization_window_seconds;
+    if let Some(configured) = configured {
+        defaults.policies = configured.policies.filter(|p| !p.is_empty()).or(defaults.policies);
+        defaults.select_policy = configured.select_policy;
+        defaults.stabilization_window_seconds = configured.stabilization_window_seconds;
     }
 
     defaults
 }
 
 fn stabilization_window(spec: &HorizontalPodAutoscalerSpec, direction: Direction) -> Duration {
-    let given = effective_rules(spec, direction).stabilization_window_seconds;
-    let defaults = match direction {
+    let configured = effective_rules(spec, direction).stabilization_window_seconds;
+    let default_window = match direction {
         Direction::Up => Duration::ZERO,
         Direction::Down => DEFAULT_DOWNSCALE_WINDOW,
     };
-    given.map_or(defaults, |s| Duration::from_secs(u64::try_from(s).unwrap_or(0)))
+    configured.map_or(default_window, |s| Duration::from_secs(u64::try_from(s).unwrap_or(0)))
 }
 
 impl ScalingHistory {
@@ -140,8 +140,8 @@ impl ScalingHistory {
         proposed: i64,
         now: Duration,
     ) -> NormalizedReplicas {
-        let up = stabilization_window(spec, Direction::Up);
-        let down = stabilization_window(spec, Direction::Down);
+        let up_window = stabilization_window(spec, Direction::Up);
+        let down_window = stabilization_window(spec, Direction::Down);
         if self.recommendations.is_empty() {
             // Seed an empty history with the current count, so that a restart does not cause an
             // immediate scale-down.
@@ -150,7 +150,7 @@ impl ScalingHistory {
 
         self.recommendations.push(Recommendation { at: now, replicas: proposed });
         self.recommendations.retain(|entry| {
-            now.saturating_sub(entry.at) < up.max(down).max(Duration::from_secs(1))
+            now.saturating_sub(entry.at) < up_window.max(down_window).max(Duration::from_secs(1))
         });
 
         let within = |window: Duration| {
@@ -160,14 +160,15 @@ impl ScalingHistory {
                 .map(|entry| entry.replicas)
         };
 
-        let lowest = within(up).fold(proposed, i64::min);
-        let highest = within(down).fold(proposed, i64::max);
+        // Scale up only to the lowest, and down only to the highest, recommendation in the window.
+        let lowest = within(up_window).fold(proposed, i64::min);
+        let highest = within(down_window).fold(proposed, i64::max);
         let stabilized = current.max(lowest).min(highest);
 
         let able_to_scale = match stabilized.cmp(&proposed) {
-            std::cmp::Ordering::Greater => DOWN_STABLE,
-            std::cmp::Ordering::Less => UP_STABLE,
-            std::cmp::Ordering::Equal => READY,
+            std::cmp::Ordering::Greater => SCALE_DOWN_STABILIZED,
+            std::cmp::Ordering::Less => SCALE_UP_STABILIZED,
+            std::cmp::Ordering::Equal => READY_FOR_NEW_SCALE,
         };
 
         let LimitedReplicas { replicas, limited_by } =
@@ -197,10 +198,10 @@ impl ScalingHistory {
         direction: Direction,
         now: Duration,
     ) -> i64 {
-        let up = direction == Direction::Up;
+        let is_scale_up = direction == Direction::Up;
         if spec.behavior.is_none() {
             // Without `spec.behavior`, a scale-up at most doubles and a scale-down is unlimited.
-            return if up { (current * 2).max(SCALE_UP_LIMIT_MINIMUM) } else { 0 };
+            return if is_scale_up { (current * 2).max(SCALE_UP_LIMIT_MINIMUM) } else { 0 };
         }
 
         let rules = effective_rules(spec, direction);
@@ -227,9 +228,9 @@ impl ScalingHistory {
         });
 
         // `Max` selects the policy that allows the largest change, `Min` the smallest.
-        let use_highest = (select == "Max") == up;
+        let use_highest = (select == "Max") == is_scale_up;
         let allowed = if use_highest { limits.max() } else { limits.min() }.unwrap_or(current);
-        if up { allowed.max(current) } else { allowed.min(current) }
+        if is_scale_up { allowed.max(current) } else { allowed.min(current) }
     }
 
     fn apply_limits(
@@ -245,23 +246,23 @@ impl ScalingHistory {
             let allowed = self.policy_limit(spec, current, Direction::Up, now);
             let ceiling = allowed.min(max);
             if stabilized > ceiling {
-                let reason = if max <= allowed { TOO_MANY } else { UP_LIMIT };
+                let reason = if max <= allowed { TOO_MANY_REPLICAS } else { SCALE_UP_LIMIT };
                 return LimitedReplicas { replicas: ceiling, limited_by: Some(reason) };
             }
         } else if stabilized < current {
             let allowed = self.policy_limit(spec, current, Direction::Down, now);
             let floor = allowed.max(min);
             if stabilized < floor {
-                let reason = if min >= allowed { TOO_FEW } else { DOWN_LIMIT };
+                let reason = if min >= allowed { TOO_FEW_REPLICAS } else { SCALE_DOWN_LIMIT };
                 return LimitedReplicas { replicas: floor, limited_by: Some(reason) };
             }
         }
 
         if stabilized < min {
-            return LimitedReplicas { replicas: min, limited_by: Some(TOO_FEW) };
+            return LimitedReplicas { replicas: min, limited_by: Some(TOO_FEW_REPLICAS) };
         }
         if stabilized > max {
-            return LimitedReplicas { replicas: max, limited_by: Some(TOO_MANY) };
+            return LimitedReplicas { replicas: max, limited_by: Some(TOO_MANY_REPLICAS) };
         }
 
         LimitedReplicas { replicas: stabilized, limited_by: None }
@@ -289,11 +290,11 @@ mod tests {
         let mut history = ScalingHistory::default();
         let spec = spec(Value::Null);
         let first = history.normalize_replicas(&spec, 1, 100, s(0));
-        assert_eq!((first.replicas, first.limited_by), (4, Some(UP_LIMIT)));
+        assert_eq!((first.replicas, first.limited_by), (4, Some(SCALE_UP_LIMIT)));
         assert_eq!(history.normalize_replicas(&spec, 4, 100, s(5)).replicas, 8);
 
         let third = history.normalize_replicas(&spec, 12, 100, s(30));
-        assert_eq!((third.replicas, third.limited_by), (20, Some(TOO_MANY)));
+        assert_eq!((third.replicas, third.limited_by), (20, Some(TOO_MANY_REPLICAS)));
     }
 
     #[test]
@@ -319,23 +320,26 @@ mod tests {
     fn scale_down_is_stabilized_for_five_minutes() {
         let mut history = ScalingHistory::default();
         let spec = spec(Value::Null);
-        assert_eq!(history.normalize_replicas(&spec, 10, 10, s(0)).able_to_scale, READY);
+        assert_eq!(
+            history.normalize_replicas(&spec, 10, 10, s(0)).able_to_scale,
+            READY_FOR_NEW_SCALE
+        );
 
         let held = history.normalize_replicas(&spec, 10, 3, s(100));
-        assert_eq!((held.replicas, held.able_to_scale), (10, DOWN_STABLE));
+        assert_eq!((held.replicas, held.able_to_scale), (10, SCALE_DOWN_STABILIZED));
         assert_eq!(history.normalize_replicas(&spec, 10, 3, s(299)).replicas, 10);
         assert_eq!(history.normalize_replicas(&spec, 10, 3, s(300)).replicas, 3);
 
         let min = history.normalize_replicas(&spec, 3, 0, s(900));
-        assert_eq!((min.replicas, min.limited_by), (2, Some(TOO_FEW)));
+        assert_eq!((min.replicas, min.limited_by), (2, Some(TOO_FEW_REPLICAS)));
     }
 
     #[test]
     fn policies_bound_each_direction() {
-        let down = json!({"scaleDown": {"stabilizationWindowSeconds": 0, "selectPolicy": "Min", "policies": [
+        let down_window = json!({"scaleDown": {"stabilizationWindowSeconds": 0, "selectPolicy": "Min", "policies": [
             {"type": "Pods", "value": 4, "periodSeconds": 60}, {"type": "Percent", "value": 10, "periodSeconds": 60}]}});
         let mut history = ScalingHistory::default();
-        assert_eq!(history.normalize_replicas(&spec(down), 20, 2, s(0)).replicas, 18);
+        assert_eq!(history.normalize_replicas(&spec(down_window), 20, 2, s(0)).replicas, 18);
 
         let never = json!({"scaleUp": {"selectPolicy": "Disabled"}});
         assert_eq!(
@@ -345,7 +349,7 @@ mod tests {
 
         let slow = json!({"scaleUp": {"stabilizationWindowSeconds": 60}});
         let held = ScalingHistory::default().normalize_replicas(&spec(slow), 5, 9, s(0));
-        assert_eq!((held.replicas, held.able_to_scale), (5, UP_STABLE));
+        assert_eq!((held.replicas, held.able_to_scale), (5, SCALE_UP_STABILIZED));
     }
 
     proptest::proptest! {

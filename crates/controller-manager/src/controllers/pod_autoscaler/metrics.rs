@@ -150,17 +150,17 @@ impl ScaleTarget<'_> {
         };
 
         if let Some(source) = &metric.resource {
-            let what = format!("{} resource metric value", source.name);
+            let description = format!("{} resource metric value", source.name);
             let result = self.evaluate_resource_metric(&source.name, None, &source.target).await;
-            return result.map_err(failed("FailedGetResourceMetric", what));
+            return result.map_err(failed("FailedGetResourceMetric", description));
         }
 
         if let Some(source) = &metric.container_resource {
-            let what = format!("{} container metric value", source.container);
+            let description = format!("{} container metric value", source.container);
             let result = self
                 .evaluate_resource_metric(&source.name, Some(&source.container), &source.target)
                 .await;
-            return result.map_err(failed("FailedGetContainerResourceMetric", what));
+            return result.map_err(failed("FailedGetContainerResourceMetric", description));
         }
 
         if let Some(source) = &metric.pods {
@@ -170,12 +170,12 @@ impl ScaleTarget<'_> {
 
         if let Some(source) = &metric.object {
             let result = self.evaluate_object_metric(source).await;
-            let part = format!("failed to get {} object metric: ", source.metric.name);
+            let context = format!("failed to get {} object metric: ", source.metric.name);
             let average = source.target.average_value.is_some();
             return result.map_err(|error| {
                 let message = error.to_string();
-                let part = if average { part.as_str() } else { "" };
-                let full_message = format!("failed to get object metric value: {part}{message}");
+                let context = if average { context.as_str() } else { "" };
+                let full_message = format!("failed to get object metric value: {context}{message}");
                 MetricError { reason: "FailedGetObjectMetric", message, full_message }
             });
         }
@@ -189,13 +189,13 @@ impl ScaleTarget<'_> {
         self.evaluate_external_metric(source).await.map_err(|error| {
             let message = error.to_string();
             let name = &source.metric.name;
-            let part = match source.target.average_value {
+            let context = match source.target.average_value {
                 Some(_) => format!("failed to get {name} external metric"),
                 None => format!("failed to get external metric {name}"),
             };
 
             let full_message =
-                format!("failed to get {name} external metric value: {part}: {message}");
+                format!("failed to get {name} external metric value: {context}: {message}");
             MetricError { reason: "FailedGetExternalMetric", message, full_message }
         })
     }
@@ -207,13 +207,15 @@ impl ScaleTarget<'_> {
         container: Option<&str>,
         target: &MetricTarget,
     ) -> Result<MetricResult, EvaluationError> {
-        let goal = match (parse_milli(target.average_value.as_ref()), target.average_utilization) {
-            (Some(average), _) => UsageTarget::Average(average),
-            (_, Some(percent)) => UsageTarget::Utilization(i64::from(percent).max(1)),
-            _ => return Err(EvaluationError::NoResourceTarget),
-        };
+        let target_value =
+            match (parse_milli(target.average_value.as_ref()), target.average_utilization) {
+                (Some(average), _) => UsageTarget::Average(average),
+                (_, Some(percent)) => UsageTarget::Utilization(i64::from(percent).max(1)),
+                _ => return Err(EvaluationError::NoResourceTarget),
+            };
 
-        let measure = if matches!(goal, UsageTarget::Average(_)) { "usage" } else { "utilization" };
+        let measure =
+            if matches!(target_value, UsageTarget::Average(_)) { "usage" } else { "utilization" };
         let failed = |error: EvaluationError| EvaluationError::Resource {
             resource: resource.to_owned(),
             measure,
@@ -237,14 +239,14 @@ impl ScaleTarget<'_> {
 
         let proposal = replica_calculator::calculate_replicas(
             &source,
-            goal,
+            target_value,
             self.spec_replicas,
             self.tolerance,
             self.now,
         );
         let proposal = proposal.map_err(|error| failed(error.into()))?;
 
-        Ok(resource_metric_result(resource, container, goal, proposal))
+        Ok(resource_metric_result(resource, container, target_value, proposal))
     }
 
     /// Evaluates a Pods metric.
@@ -262,18 +264,19 @@ impl ScaleTarget<'_> {
             let window = value
                 .int_at(&["windowSeconds"])
                 .map_or(DEFAULT_SAMPLE_WINDOW, SignedDuration::from_secs);
-            let at = value.str_at(&["timestamp"])?.parse().ok()?;
+            let timestamp = value.str_at(&["timestamp"])?.parse().ok()?;
 
-            Some((name, PodMetric { milli: metric_value(value)?, timestamp: at, window }))
+            Some((name, PodMetric { milli: metric_value(value)?, timestamp, window }))
         });
 
         let samples: HashMap<String, PodMetric> = samples.collect();
         let source = PodMetrics { resource: "", container: None, samples, pods: self.pods };
-        let goal = UsageTarget::Average(parse_milli(target.average_value.as_ref()).unwrap_or(1));
+        let target_value =
+            UsageTarget::Average(parse_milli(target.average_value.as_ref()).unwrap_or(1));
 
         let proposal = replica_calculator::calculate_replicas(
             &source,
-            goal,
+            target_value,
             self.spec_replicas,
             self.tolerance,
             self.now,
@@ -393,10 +396,10 @@ impl ScaleTarget<'_> {
         name: String,
         metric: &MetricIdentifier,
     ) -> Result<ValueProposal, EvaluationError> {
-        if let Some(goal) = parse_milli(target.average_value.as_ref()) {
+        if let Some(target_value) = parse_milli(target.average_value.as_ref()) {
             let proposal = replica_calculator::replicas_for_average_value(
                 value,
-                goal,
+                target_value,
                 self.status_replicas,
                 self.tolerance,
             );
@@ -408,8 +411,9 @@ impl ScaleTarget<'_> {
             });
         }
 
-        let goal = parse_milli(target.value.as_ref()).ok_or(EvaluationError::NoValueTarget)?;
-        let ratio = value as f64 / goal as f64;
+        let target_value =
+            parse_milli(target.value.as_ref()).ok_or(EvaluationError::NoValueTarget)?;
+        let ratio = value as f64 / target_value as f64;
         let replicas = replica_calculator::replicas_for_usage_ratio(
             ratio,
             self.spec_replicas,
@@ -426,8 +430,8 @@ impl ScaleTarget<'_> {
     fn served_version(&self, group: &str) -> Option<String> {
         let services = self.cache.list::<APIService>();
         let specs = services.iter().filter_map(|service| service.spec.as_ref());
-        let of_group = specs.filter(|spec| spec.group.as_deref() == Some(group));
-        of_group.filter_map(|spec| spec.version.clone()).max()
+        let group_specs = specs.filter(|spec| spec.group.as_deref() == Some(group));
+        group_specs.filter_map(|spec| spec.version.clone()).max()
     }
 
     /// Lists a custom metric for the objects at `path` that match `object_selector`.
@@ -515,10 +519,10 @@ fn external_metric_name(metric: &MetricIdentifier) -> String {
 /// Formats a selector the way Go prints it in upstream's messages.
 fn selector_text(selector: Option<&LabelSelector>) -> String {
     let Some(selector) = selector else { return "nil".to_owned() };
-    let plain =
+    let labels =
         selector.match_labels.iter().flatten().map(|(key, value)| format!("{key}: {value},"));
 
-    let other = selector.match_expressions.iter().flatten().map(|r| {
+    let expressions = selector.match_expressions.iter().flatten().map(|r| {
         let values = r.values.as_deref().unwrap_or_default().join(" ");
         format!(
             "LabelSelectorRequirement{{Key:{},Operator:{},Values:[{values}],}},",
@@ -528,8 +532,8 @@ fn selector_text(selector: Option<&LabelSelector>) -> String {
 
     format!(
         "&LabelSelector{{MatchLabels:map[string]string{{{}}},MatchExpressions:[]LabelSelectorRequirement{{{}}},}}",
-        plain.collect::<String>(),
-        other.collect::<String>()
+        labels.collect::<String>(),
+        expressions.collect::<String>()
     )
 }
 
@@ -537,10 +541,10 @@ fn selector_text(selector: Option<&LabelSelector>) -> String {
 fn pod_sample(metrics: &Tree, resource: &str, container: Option<&str>) -> Option<PodMetric> {
     let containers = metrics.at(&["containers"]).map(Tree::items).unwrap_or_default();
     let mut milli = None;
-    for measured in containers {
-        let name = measured.str_at(&["name"]);
-        if container.is_none_or(|wanted| name == Some(wanted)) {
-            let used = Quantity::parse(measured.str_at(&["usage", resource])?).ok()?;
+    for container_metrics in containers {
+        let name = container_metrics.str_at(&["name"]);
+        if container.is_none_or(|container_name| name == Some(container_name)) {
+            let used = Quantity::parse(container_metrics.str_at(&["usage", resource])?).ok()?;
             milli = Some(milli.unwrap_or(0) + used.milli_value());
         }
     }
@@ -555,11 +559,11 @@ fn pod_sample(metrics: &Tree, resource: &str, container: Option<&str>) -> Option
 fn resource_metric_result(
     resource: &str,
     container: Option<&str>,
-    goal: UsageTarget,
+    target_value: UsageTarget,
     proposal: ReplicaProposal,
 ) -> MetricResult {
     let current = current_value(proposal);
-    let name = match (goal, container) {
+    let name = match (target_value, container) {
         (UsageTarget::Average(_), _) => format!("{resource} resource"),
         (_, None) => format!("{resource} resource utilization (percentage of request)"),
         _ => format!("{resource} container resource utilization (percentage of request)"),

@@ -120,17 +120,17 @@ pub(super) fn replicas_for_usage_ratio(
 pub(super) fn replicas_for_average_value(
     value: i64,
     target: i64,
-    running: i64,
+    status_replicas: i64,
     tolerance: Tolerance,
 ) -> ReplicaProposal {
-    let ratio = value as f64 / (target as f64 * running as f64);
+    let ratio = value as f64 / (target as f64 * status_replicas as f64);
     let replicas = if tolerance.is_within(ratio) {
-        running
+        status_replicas
     } else {
         (value as f64 / target as f64).ceil() as i64
     };
 
-    let average_milli = (value as f64 / running.max(1) as f64).ceil() as i64;
+    let average_milli = (value as f64 / status_replicas.max(1) as f64).ceil() as i64;
     ReplicaProposal { replicas, utilization: None, average_milli }
 }
 
@@ -211,12 +211,12 @@ fn pod_request(metrics: &PodMetrics<'_>, pod: &Pod) -> Result<i64, CalculationEr
     let measured = containers
         .iter()
         .chain(sidecars)
-        .filter(|c| metrics.container.is_none_or(|wanted| c.name == wanted));
+        .filter(|c| metrics.container.is_none_or(|container_name| c.name == container_name));
 
     let mut sum = 0;
-    let mut found = false;
+    let mut has_container = false;
     for container in measured {
-        found = true;
+        has_container = true;
         let requests = container.resources.as_ref().and_then(|r| r.requests.as_ref());
         let request = requests.and_then(|r| r.get(metrics.resource));
         let quantity = request.and_then(|text| Quantity::parse(&text.0).ok());
@@ -231,8 +231,8 @@ fn pod_request(metrics: &PodMetrics<'_>, pod: &Pod) -> Result<i64, CalculationEr
     }
 
     match metrics.container {
-        Some(wanted) if !found => Err(CalculationError::MissingContainer {
-            container: wanted.to_owned(),
+        Some(container_name) if !has_container => Err(CalculationError::MissingContainer {
+            container: container_name.to_owned(),
             pod: pod_name(pod).to_owned(),
         }),
         _ => Ok(sum),
@@ -258,12 +258,12 @@ fn usage_ratio(
     let used: i64 = usage.values().sum();
     let count = usage.len().max(1) as i64;
     match target {
-        UsageTarget::Average(wanted) => Ok(Usage {
-            ratio: used as f64 / count as f64 / wanted as f64,
+        UsageTarget::Average(target_value) => Ok(Usage {
+            ratio: used as f64 / count as f64 / target_value as f64,
             utilization: None,
             average_milli: used / count,
         }),
-        UsageTarget::Utilization(wanted) => {
+        UsageTarget::Utilization(target_value) => {
             let requested: i64 = usage.keys().filter_map(|pod| requests.get(pod)).sum();
             if requested == 0 {
                 return Err(CalculationError::NoMatchingMetrics);
@@ -271,7 +271,7 @@ fn usage_ratio(
 
             let utilization = used * 100 / requested;
             Ok(Usage {
-                ratio: utilization as f64 / wanted as f64,
+                ratio: utilization as f64 / target_value as f64,
                 utilization: Some(utilization),
                 average_milli: used / count,
             })
@@ -296,14 +296,14 @@ pub(super) fn calculate_replicas(
     }
 
     let groups = group_pods(metrics, now);
-    let left_out: Vec<&str> =
+    let excluded: Vec<&str> =
         [&groups.unready, &groups.ignored].into_iter().flatten().copied().collect();
 
     let mut usage: HashMap<&str, i64> = metrics
         .pods
         .iter()
         .map(|pod| pod_name(pod))
-        .filter(|name| !left_out.contains(name))
+        .filter(|name| !excluded.contains(name))
         .filter_map(|name| Some((name, metrics.samples.get(name)?.milli)))
         .collect();
 
@@ -333,9 +333,9 @@ pub(super) fn calculate_replicas(
     // Recompute the ratio with conservative values for pods that have no usable sample.
     for pod in &groups.missing {
         let full_usage = match target {
-            UsageTarget::Average(wanted) => wanted,
-            UsageTarget::Utilization(wanted) => {
-                requests.get(pod).copied().unwrap_or(0) * wanted.max(100) / 100
+            UsageTarget::Average(target_value) => target_value,
+            UsageTarget::Utilization(target_value) => {
+                requests.get(pod).copied().unwrap_or(0) * target_value.max(100) / 100
             }
         };
         usage.insert(pod, if initial_ratio < 1.0 { full_usage } else { 0 });

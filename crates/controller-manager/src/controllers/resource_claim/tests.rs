@@ -39,12 +39,12 @@ impl Cluster {
     /// Runs both controllers once, applies their plans and returns the actions.
     fn step(&mut self) -> Vec<String> {
         let cache = self.cache();
-        let pod = Key::new("ns", "p");
+        let pod_key = Key::new("ns", "p");
         let now = Timestamp::UNIX_EPOCH;
         let mut plans = Vec::new();
 
         plans.extend(
-            ResourceClaimController::observe(&cache, &pod)
+            ResourceClaimController::observe(&cache, &pod_key)
                 .map(|s| ResourceClaimController::reconcile(&s, now)),
         );
 
@@ -87,6 +87,7 @@ impl Cluster {
         }
     }
 
+    /// Allocates the claim and reserves it for the pod, as the scheduler would.
     fn allocate(&mut self) {
         let status = json!({"allocation": {}, "reservedFor": [{"resource": "pods", "name": "p", "uid": "p"}]});
         self.claims[0].status = serde_json::from_value(status).unwrap();
@@ -94,7 +95,7 @@ impl Cluster {
     }
 }
 
-const NONE: [&str; 0] = [];
+const NO_ACTIONS: [&str; 0] = [];
 
 #[test]
 fn generated_claim_is_created_and_deleted_with_pod() {
@@ -105,9 +106,10 @@ fn generated_claim_is_created_and_deleted_with_pod() {
     assert_eq!(meta.annotations.as_ref().unwrap()[POD_CLAIM_NAME_ANNOTATION], "gpu");
     assert_eq!(meta.labels.as_ref().unwrap()["a"], "b");
     assert_eq!(cluster.step(), ["patch pods/status ns/p"]);
-    assert_eq!(cluster.step(), NONE);
+    assert_eq!(cluster.step(), NO_ACTIONS);
     cluster.allocate();
-    assert_eq!(cluster.step(), NONE);
+    assert_eq!(cluster.step(), NO_ACTIONS);
+    // When the pod finishes, its claim is deallocated, loses its finalizer and is deleted.
     cluster.pod.status.as_mut().unwrap().phase = Some("Succeeded".into());
 
     assert_eq!(
@@ -119,23 +121,24 @@ fn generated_claim_is_created_and_deleted_with_pod() {
         ]
     );
 
-    assert_eq!(cluster.step(), NONE);
+    assert_eq!(cluster.step(), NO_ACTIONS);
 }
 
 #[test]
 fn shared_claim_is_deallocated_after_last_pod() {
     let mut cluster = cluster();
-    let named = json!([{"name": "gpu", "resourceClaimName": "c"}]);
-    cluster.pod.spec.as_mut().unwrap().resource_claims = serde_json::from_value(named).unwrap();
+    let claim_refs = json!([{"name": "gpu", "resourceClaimName": "c"}]);
+    cluster.pod.spec.as_mut().unwrap().resource_claims =
+        serde_json::from_value(claim_refs).unwrap();
 
     let claim = json!({"metadata": {"name": "c", "namespace": "ns"}, "spec": {}});
     cluster.claims.push(serde_json::from_value(claim).unwrap());
-    assert_eq!(cluster.step(), NONE);
+    assert_eq!(cluster.step(), NO_ACTIONS);
     cluster.allocate();
     cluster.pod_exists = false;
     assert_eq!(cluster.step(), ["status resourceclaims ns/c", "patch resourceclaims ns/c"]);
     assert!(cluster.claims[0].status.as_ref().unwrap().allocation.is_none());
-    assert_eq!(cluster.step(), NONE);
+    assert_eq!(cluster.step(), NO_ACTIONS);
 }
 
 #[test]
@@ -148,7 +151,7 @@ fn claim_is_reserved_for_manually_bound_pod() {
     cluster.pod.spec.as_mut().unwrap().node_name = Some("n".into());
     assert_eq!(cluster.step(), ["status resourceclaims ns/p-gpu-x"]);
     assert!(is_reserved(&cluster.claims[0], &cluster.pod));
-    assert_eq!(cluster.step(), NONE);
+    assert_eq!(cluster.step(), NO_ACTIONS);
 }
 
 #[test]

@@ -112,26 +112,26 @@ fn decide(secret: &Secret, account: Option<&ServiceAccount>, now: Timestamp) -> 
     }
 
     let has = |key: &str| data_value(secret, key).is_some();
-    let current =
+    let has_current_ca =
         root_ca().is_empty() || data_value(secret, "ca.crt") == Some(root_ca().as_bytes());
-    let filled = uid.is_some() && has("token") && has("namespace") && current;
-    if filled { decide_cleanup(secret, account, now) } else { TokenAction::Populate }
+    let is_populated = uid.is_some() && has("token") && has("namespace") && has_current_ca;
+    if is_populated { decide_cleanup(secret, account, now) } else { TokenAction::Populate }
 }
 
 /// Decides whether an unused legacy token is invalidated or purged.
 fn decide_cleanup(secret: &Secret, account: &ServiceAccount, now: Timestamp) -> TokenAction {
     let meta = &secret.metadata;
     let is_old = |at: Timestamp| now.duration_since(at) > CLEANUP_PERIOD;
-    let long_ago = |label: &str| {
+    let label_is_old = |label: &str| {
         let day = meta.labels.as_ref()?.get(label)?;
         Some(format!("{day}T23:59:59Z").parse().is_ok_and(is_old))
     };
 
     let unused = account.secrets.iter().flatten().any(|listed| listed.name == meta.name)
         && meta.creation_timestamp.as_ref().is_some_and(|at| is_old(at.0))
-        && long_ago(LAST_USED) != Some(false);
+        && label_is_old(LAST_USED) != Some(false);
 
-    match long_ago(INVALID_SINCE) {
+    match label_is_old(INVALID_SINCE) {
         None if unused => TokenAction::Invalidate,
         Some(true) if unused => TokenAction::Purge,
         _ => TokenAction::Nothing,
@@ -168,9 +168,9 @@ async fn sync_secret(
             Ok(())
         }
         (TokenAction::Invalidate, _) => {
-            let change = invalidate_patch(secret, now);
+            let patch = invalidate_patch(secret, now);
             client
-                .patch::<Secret>(&key.namespace, &key.name, "", Patch::Merge(change))
+                .patch::<Secret>(&key.namespace, &key.name, "", Patch::Merge(patch))
                 .await
                 .map(drop)
         }
@@ -213,12 +213,12 @@ async fn populate(
     };
 
     let account_key = Key::from_meta(&account.metadata);
-    let reply: TokenRequest =
+    let response: TokenRequest =
         client.post::<ServiceAccount, _, _>(&account_key, "token", &request).await?;
-    let token = reply.status.and_then(|status| status.token).unwrap_or_default();
-    let change = populate_patch(secret, account, &token);
+    let token = response.status.and_then(|status| status.token).unwrap_or_default();
+    let patch = populate_patch(secret, account, &token);
 
-    client.patch::<Secret>(&key.namespace, &key.name, "", Patch::Merge(change)).await.map(drop)
+    client.patch::<Secret>(&key.namespace, &key.name, "", Patch::Merge(patch)).await.map(drop)
 }
 
 /// Returns the patch for `TokenAction::Populate`.
@@ -310,12 +310,12 @@ mod tests {
             let account: ServiceAccount = serde_json::from_value(json!({"metadata": {"uid": "1"}, "secrets": [{"name": "s"}]})).unwrap();
             let now: Timestamp = "2030-01-01T00:00:00Z".parse().unwrap();
             for _ in 0..2 {
-                let change = match decide(&secret, Some(&account), now) {
+                let patch = match decide(&secret, Some(&account), now) {
                     TokenAction::Populate => populate_patch(&secret, &account, "y"),
                     TokenAction::Invalidate => invalidate_patch(&secret, now),
                     _ => break,
                 };
-                secret = crate::controllers::apply_merge_patch(&secret, &change);
+                secret = crate::controllers::apply_merge_patch(&secret, &patch);
             }
             assert_eq!(decide(&secret, Some(&account), now), TokenAction::Nothing);
             assert_eq!(data_value(&secret, "token") == Some("x".as_bytes()), issued);

@@ -10,10 +10,11 @@ struct Cluster {
     claims: Vec<Arc<PersistentVolumeClaim>>,
     revisions: Vec<Arc<ControllerRevision>>,
     /// The image whose pods never become ready.
-    broken: &'static str,
+    broken_image: &'static str,
 }
 
-fn cluster(replicas: i32, more: Value) -> Cluster {
+/// Returns a cluster with one StatefulSet, whose spec fields are replaced by `spec_overrides`.
+fn cluster(replicas: i32, spec_overrides: Value) -> Cluster {
     let mut set = json!({
         "metadata": {"name": "web", "namespace": "ns", "uid": "s", "generation": 1},
         "spec": {
@@ -27,7 +28,7 @@ fn cluster(replicas: i32, more: Value) -> Cluster {
         }
     });
 
-    for (key, value) in more.as_object().into_iter().flatten() {
+    for (key, value) in spec_overrides.as_object().into_iter().flatten() {
         set["spec"][key] = value.clone();
     }
 
@@ -36,7 +37,7 @@ fn cluster(replicas: i32, more: Value) -> Cluster {
     let claims = Vec::new();
     let revisions = Vec::new();
 
-    Cluster { set, pods, claims, revisions, broken: "broken" }
+    Cluster { set, pods, claims, revisions, broken_image: "broken" }
 }
 
 impl Cluster {
@@ -53,7 +54,7 @@ impl Cluster {
         StatefulSetController::reconcile(&state, Timestamp::UNIX_EPOCH)
     }
 
-    /// Reconciles and applies the plan. Returns the ordinal and image of each pod.
+    /// Reconciles and applies the plan. Returns the ordinal and image of each pod, such as `0a 1b`.
     fn step(&mut self) -> String {
         for action in self.plan().actions {
             self.apply(action.op);
@@ -82,7 +83,7 @@ impl Cluster {
 
                     let image = pod.spec.as_ref().unwrap().containers[0].image.clone();
                     let ready =
-                        if image.as_deref() == Some(self.broken) { "False" } else { "True" };
+                        if image.as_deref() == Some(self.broken_image) { "False" } else { "True" };
                     pod.status = serde_json::from_value(json!({"phase": "Running",
                         "conditions": [{"type": "Ready", "status": ready}]}))
                     .unwrap();
@@ -127,12 +128,13 @@ impl Cluster {
         }
     }
 
-    fn spec(&mut self) -> &mut StatefulSetSpec {
+    fn spec_mut(&mut self) -> &mut StatefulSetSpec {
         self.set.spec.as_mut().unwrap()
     }
 
-    fn image(&mut self, image: &str) {
-        self.spec().template.spec.as_mut().unwrap().containers[0].image = Some(image.to_owned());
+    fn set_image(&mut self, image: &str) {
+        self.spec_mut().template.spec.as_mut().unwrap().containers[0].image =
+            Some(image.to_owned());
     }
 
     fn remove_pod(&mut self, name: &str) {
@@ -146,7 +148,7 @@ fn ordered_scaling_changes_one_pod_at_a_time() {
     assert_eq!(cluster.steps(4), ["0a", "0a 1a", "0a 1a 2a", "0a 1a 2a"]);
     cluster.step();
     assert!(cluster.plan().is_empty(), "{:?}", cluster.plan());
-    cluster.spec().replicas = Some(1);
+    cluster.spec_mut().replicas = Some(1);
     assert_eq!(cluster.steps(3), ["0a 1a", "0a", "0a"]);
 }
 
@@ -162,12 +164,13 @@ fn pod_has_stable_identity_and_claims() {
     assert_eq!((spec.hostname.as_deref(), spec.subdomain.as_deref()), (Some("web-5"), Some("web")));
 
     let labels = pod.metadata.labels.as_ref().unwrap();
-    assert_eq!((labels[POD_NAME].as_str(), labels[POD_INDEX].as_str()), ("web-5", "5"));
+    assert_eq!((labels[POD_NAME_LABEL].as_str(), labels[POD_INDEX_LABEL].as_str()), ("web-5", "5"));
     assert_eq!(labels[REVISION_HASH_LABEL], cluster.revisions[0].metadata.name.clone().unwrap());
 
     let claim = &spec.volumes.as_ref().unwrap()[0].persistent_volume_claim;
     assert_eq!(claim.as_ref().unwrap().claim_name, "data-web-5");
     assert_eq!(cluster.claims[0].metadata.name.as_deref(), Some("data-web-5"));
+    // A recreated pod reuses its claim.
     cluster.remove_pod("web-5");
     cluster.step();
     assert_eq!((cluster.pods.len(), cluster.claims.len()), (1, 1));
@@ -176,11 +179,11 @@ fn pod_has_stable_identity_and_claims() {
 #[test]
 fn unready_pod_blocks_only_ordered_creation() {
     let mut ordered = cluster(3, json!({}));
-    ordered.broken = "a";
+    ordered.broken_image = "a";
     assert_eq!(ordered.steps(3), ["0a", "0a", "0a"]);
 
     let mut parallel = cluster(3, json!({"podManagementPolicy": "Parallel"}));
-    parallel.broken = "a";
+    parallel.broken_image = "a";
     assert_eq!(parallel.steps(1), ["0a 1a 2a"]);
 }
 
@@ -188,7 +191,7 @@ fn unready_pod_blocks_only_ordered_creation() {
 fn rolling_update_proceeds_in_reverse_ordinal_order() {
     let mut cluster = cluster(3, json!({}));
     cluster.steps(4);
-    cluster.image("b");
+    cluster.set_image("b");
 
     assert_eq!(
         cluster.steps(8),
@@ -220,7 +223,7 @@ fn partition_keeps_lower_ordinals_on_current_revision() {
         json!({"updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"partition": 2}}}),
     );
     cluster.steps(4);
-    cluster.image("b");
+    cluster.set_image("b");
     assert_eq!(cluster.steps(4).last().unwrap(), "0a 1a 2b");
 
     // A pod below the partition is recreated from the current revision.
@@ -233,10 +236,10 @@ fn partition_keeps_lower_ordinals_on_current_revision() {
 #[test]
 fn rolling_update_uses_max_unavailable() {
     let rolling = json!({"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 2}});
-    let more = json!({"updateStrategy": rolling, "podManagementPolicy": "Parallel"});
-    let mut cluster = cluster(3, more);
+    let spec_overrides = json!({"updateStrategy": rolling, "podManagementPolicy": "Parallel"});
+    let mut cluster = cluster(3, spec_overrides);
     cluster.steps(2);
-    cluster.image("b");
+    cluster.set_image("b");
     assert_eq!(cluster.steps(4), ["0a", "0a 1b 2b", "1b 2b", "0b 1b 2b"]);
 }
 
@@ -244,7 +247,7 @@ fn rolling_update_uses_max_unavailable() {
 fn broken_revision_can_be_rolled_back() {
     let mut cluster = cluster(2, json!({}));
     cluster.steps(3);
-    cluster.image("broken");
+    cluster.set_image("broken");
     assert_eq!(cluster.steps(4).last().unwrap(), "0a 1broken");
 
     // A pod that becomes unready during the rollout is not moved to the broken revision.
@@ -252,7 +255,7 @@ fn broken_revision_can_be_rolled_back() {
     Arc::make_mut(&mut cluster.pods[0]).status.as_mut().unwrap().conditions = None;
     assert_eq!(cluster.steps(3), ["0a 1broken"; 3]);
     cluster.pods[0] = healthy;
-    cluster.image("a");
+    cluster.set_image("a");
     assert_eq!(cluster.steps(3), ["0a", "0a 1a", "0a 1a"]);
 }
 
@@ -260,7 +263,7 @@ fn broken_revision_can_be_rolled_back() {
 fn unready_pod_blocks_rolling_update() {
     let mut cluster = cluster(3, json!({}));
     cluster.steps(4);
-    cluster.image("b");
+    cluster.set_image("b");
 
     let healthy = cluster.pods[1].clone();
     Arc::make_mut(&mut cluster.pods[1]).status.as_mut().unwrap().conditions = None;
@@ -273,7 +276,7 @@ fn unready_pod_blocks_rolling_update() {
 fn on_delete_updates_what_is_deleted() {
     let mut cluster = cluster(2, json!({"updateStrategy": {"type": "OnDelete"}}));
     cluster.steps(3);
-    cluster.image("b");
+    cluster.set_image("b");
     assert_eq!(cluster.steps(2).last().unwrap(), "0a 1a");
     cluster.remove_pod("web-0");
     assert_eq!(cluster.step(), "0b 1a");
@@ -299,7 +302,9 @@ fn claim_owners_follow_retention_policy() {
         (vec!["StatefulSet".into()], vec!["StatefulSet".to_owned()])
     );
 
-    cluster.spec().replicas = Some(1);
+    // On scale-down, the removed pod becomes the owner of its claim, so that both are deleted
+    // together.
+    cluster.spec_mut().replicas = Some(1);
     cluster.step();
     assert_eq!(
         (owners(&cluster, 0), owners(&cluster, 1)),
@@ -307,7 +312,7 @@ fn claim_owners_follow_retention_policy() {
     );
 }
 
-fn creations(plan: &Plan, resource: &str) -> usize {
+fn count_creates(plan: &Plan, resource: &str) -> usize {
     let creates = |action: &&Action| matches!(&action.op, Op::Create { kind, .. } if kind.resource == resource);
     plan.actions.iter().filter(creates).count()
 }
@@ -332,8 +337,8 @@ fn pod_is_created_only_after_all_batches_of_its_claims() {
     let mut cluster = cluster(1, json!({"volumeClaimTemplates": templates}));
 
     let plan = cluster.plan();
-    assert!((1..TEMPLATES).contains(&creations(&plan, "persistentvolumeclaims")));
-    assert_eq!(creations(&plan, "pods"), 0);
+    assert!((1..TEMPLATES).contains(&count_creates(&plan, "persistentvolumeclaims")));
+    assert_eq!(count_creates(&plan, "pods"), 0);
     assert!(plan.requeue_after.is_some());
 
     cluster.steps(5);

@@ -144,12 +144,17 @@ impl Controller for AttachDetachController {
                     continue;
                 };
 
-                let need = desired.entry(attachment_name(csi, &key.name)).or_insert_with(|| {
-                    let attached_elsewhere = is_multi_attach_forbidden(&volume)
-                        && is_attached_elsewhere(cache, &volume, &key.name);
-                    VolumeToAttach { volume: volume.clone(), pods: Vec::new(), attached_elsewhere }
-                });
-                need.pods.push(pod.clone());
+                let to_attach =
+                    desired.entry(attachment_name(csi, &key.name)).or_insert_with(|| {
+                        let attached_elsewhere = is_multi_attach_forbidden(&volume)
+                            && is_attached_elsewhere(cache, &volume, &key.name);
+                        VolumeToAttach {
+                            volume: volume.clone(),
+                            pods: Vec::new(),
+                            attached_elsewhere,
+                        }
+                    });
+                to_attach.pods.push(pod.clone());
             }
         }
 
@@ -179,13 +184,13 @@ impl Controller for AttachDetachController {
             let volume =
                 index_by_volume(attachment).first().and_then(|name| state.volumes.get(name));
             let unique_volume = volume.and_then(|volume| csi_source(volume)).map(unique_name);
-            let need = state.desired.get(&name);
+            let to_attach = state.desired.get(&name);
 
             if attachment.metadata.deletion_timestamp.is_some() {
                 continue;
             }
 
-            if need.is_none() && !state.is_in_use(unique_volume.as_deref(), now) {
+            if to_attach.is_none() && !state.is_in_use(unique_volume.as_deref(), now) {
                 // Leave attachments that this controller did not create.
                 to_detach.extend(name.starts_with("csi-").then_some(attachment));
                 continue;
@@ -194,28 +199,27 @@ impl Controller for AttachDetachController {
             let status = attachment.status.as_ref();
             if status.is_some_and(|s| s.attached) {
                 events.extend(
-                    need.filter(|_| {
-                        unique_volume.as_ref().is_some_and(|u| !previously_attached.contains(u))
-                    })
-                    .map(|need| {
-                        (
-                            need,
-                            "Normal",
-                            "SuccessfulAttachVolume",
-                            "Attach succeeded",
-                            String::new(),
-                        )
-                    }),
+                    to_attach
+                        .filter(|_| {
+                            unique_volume.as_ref().is_some_and(|u| !previously_attached.contains(u))
+                        })
+                        .map(|to_attach| {
+                            (
+                                to_attach,
+                                "Normal",
+                                "SuccessfulAttachVolume",
+                                "Attach succeeded",
+                                String::new(),
+                            )
+                        }),
                 );
 
                 now_attached.extend(unique_volume);
             } else if let Some(error) = status.and_then(|s| s.attach_error.as_ref()) {
                 let detail = format!(": {}", error.message.as_deref().unwrap_or_default());
-                events.extend(
-                    need.map(|need| {
-                        (need, "Warning", "FailedAttachVolume", "Attach failed", detail)
-                    }),
-                );
+                events.extend(to_attach.map(|to_attach| {
+                    (to_attach, "Warning", "FailedAttachVolume", "Attach failed", detail)
+                }));
             }
         }
 
@@ -232,11 +236,12 @@ impl Controller for AttachDetachController {
         plan = plan.push_each(to_detach, |attachment| Action::delete(&**attachment));
         plan = state.requeue_for_force_detach(state.create_attachments(plan), now);
 
-        for (need, severity, reason, outcome, detail) in events {
-            let volume = need.volume.metadata.name.as_deref().unwrap_or_default();
-            let text = format!("AttachVolume.{outcome} for volume {volume:?} {detail}");
-            plan = plan
-                .push_each(&need.pods, |pod| Action::event(&**pod, severity, reason, text.clone()));
+        for (to_attach, event_type, reason, outcome, detail) in events {
+            let volume = to_attach.volume.metadata.name.as_deref().unwrap_or_default();
+            let message = format!("AttachVolume.{outcome} for volume {volume:?} {detail}");
+            plan = plan.push_each(&to_attach.pods, |pod| {
+                Action::event(&**pod, event_type, reason, message.clone())
+            });
         }
 
         plan
@@ -248,16 +253,16 @@ impl AttachDetachState {
     fn create_attachments(&self, mut plan: Plan) -> Plan {
         let exists =
             |name: &String| self.attachments.iter().any(|a| a.metadata.name.as_ref() == Some(name));
-        for (name, need) in self.desired.iter().filter(|(name, _)| !exists(name)) {
-            let volume = need.volume.metadata.name.clone().unwrap_or_default();
-            if need.attached_elsewhere {
-                let text = format!(
+        for (name, to_attach) in self.desired.iter().filter(|(name, _)| !exists(name)) {
+            let volume = to_attach.volume.metadata.name.clone().unwrap_or_default();
+            if to_attach.attached_elsewhere {
+                let message = format!(
                     "Multi-Attach error for volume {volume:?} Volume is already exclusively attached to \
                      one node and can't be attached to another"
                 );
 
-                plan = plan.push_each(&need.pods, |pod| {
-                    Action::event(&**pod, "Warning", "FailedAttachVolume", text.clone())
+                plan = plan.push_each(&to_attach.pods, |pod| {
+                    Action::event(&**pod, "Warning", "FailedAttachVolume", message.clone())
                 });
                 continue;
             }
@@ -265,7 +270,7 @@ impl AttachDetachState {
             let mut attachment = VolumeAttachment::default();
             attachment.metadata.name = Some(name.clone());
             attachment.spec.attacher =
-                csi_source(&need.volume).map(|c| c.driver.clone()).unwrap_or_default();
+                csi_source(&to_attach.volume).map(|c| c.driver.clone()).unwrap_or_default();
             attachment.spec.node_name.clone_from(&self.node_name);
             attachment.spec.source.persistent_volume_name = Some(volume);
             plan = plan.push(Action::create(&attachment));
@@ -278,7 +283,7 @@ impl AttachDetachState {
     fn requeue_for_force_detach(&self, plan: Plan, now: Timestamp) -> Plan {
         let Some(since) = self.node.as_deref().and_then(unready_since) else { return plan };
         match u64::try_from(since.as_second() + MAX_WAIT_FOR_UNMOUNT_SECONDS - now.as_second()) {
-            Ok(left) => plan.requeue_after(Duration::from_secs(left + 1)),
+            Ok(remaining) => plan.requeue_after(Duration::from_secs(remaining + 1)),
             Err(_) => plan,
         }
     }
@@ -301,8 +306,8 @@ impl AttachDetachState {
 /// Returns the volume names in the node's `status.volumesAttached`.
 fn volumes_attached(node: Option<&Node>) -> BTreeSet<String> {
     let status = node.and_then(|node| node.status.as_ref());
-    let all = status.iter().flat_map(|s| s.volumes_attached.iter().flatten());
-    all.map(|volume| volume.name.clone()).collect()
+    let attached = status.iter().flat_map(|s| s.volumes_attached.iter().flatten());
+    attached.map(|volume| volume.name.clone()).collect()
 }
 
 fn volume_of_claim(cache: &Cache, claim: &str) -> Option<Arc<PersistentVolume>> {

@@ -33,17 +33,17 @@ impl Controller for ExpandController {
         let capacity = claim.status.as_ref().and_then(|s| s.capacity.as_ref()?.get("storage"));
         let requested = claim.spec.as_ref().and_then(|s| s.resources.as_ref()?.requests.as_ref());
         let requested = requested.and_then(|requests| requests.get("storage"));
-        let size = |text: Option<&k8s_openapi::apimachinery::pkg::api::resource::Quantity>| {
-            text.and_then(|text| Quantity::parse(&text.0).ok())
-        };
+        let parse_size = |text: Option<
+            &k8s_openapi::apimachinery::pkg::api::resource::Quantity,
+        >| { text.and_then(|text| Quantity::parse(&text.0).ok()) };
         let (Some(capacity), Some(requested)) =
-            (size(capacity), requested.filter(|w| size(Some(w)).is_some()))
+            (parse_size(capacity), requested.filter(|w| parse_size(Some(w)).is_some()))
         else {
             return Plan::new();
         };
 
         let needs_growth = |current: Option<Quantity>| {
-            current.is_none_or(|current| size(Some(requested)) > Some(current))
+            current.is_none_or(|current| parse_size(Some(requested)) > Some(current))
         };
 
         if !needs_growth(Some(capacity)) {
@@ -51,7 +51,10 @@ impl Controller for ExpandController {
         }
 
         let annotations = volume.metadata.annotations.as_ref();
-        if annotations.and_then(|a| a.get(PROVISIONED_BY)).is_none_or(|by| by != PROVISIONER) {
+        if annotations
+            .and_then(|a| a.get(PROVISIONED_BY))
+            .is_none_or(|provisioner| provisioner != PROVISIONER)
+        {
             let text = "waiting for an external controller to expand this PVC";
             return Plan::new().push(Action::event(&**claim, "Normal", "ExternalExpanding", text));
         }
@@ -60,11 +63,11 @@ impl Controller for ExpandController {
             volume.spec.as_ref().and_then(|s| s.capacity.as_ref()?.get("storage"));
 
         // The binder copies the new capacity to the claim's status.
-        let change = json!({"spec": {"capacity": {"storage": requested}}});
-        Plan::new().push_optional(needs_growth(size(volume_capacity)).then(|| {
+        let patch = json!({"spec": {"capacity": {"storage": requested}}});
+        Plan::new().push_optional(needs_growth(parse_size(volume_capacity)).then(|| {
             let text =
                 format!("ExpandVolume succeeded for volume {}", Key::from_meta(&claim.metadata));
-            Action::merge(&**volume, change).with_event(&**claim, "VolumeResizeSuccessful", text)
+            Action::merge(&**volume, patch).with_event(&**claim, "VolumeResizeSuccessful", text)
         }))
     }
 }

@@ -46,8 +46,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 static LOCAL_PATH_ROOT: RwLock<String> = RwLock::new(String::new());
 
 /// Sets the node directory under which local-path volumes are created.
-pub fn set_local_path_root(base: &str) {
-    base.clone_into(&mut LOCAL_PATH_ROOT.write());
+pub fn set_local_path_root(local_path_root: &str) {
+    local_path_root.clone_into(&mut LOCAL_PATH_ROOT.write());
 }
 
 /// Indexes PVs by their `claimRef`, as `namespace/name`.
@@ -123,12 +123,12 @@ fn is_default(class: &StorageClass) -> bool {
 pub struct ClaimBindingState {
     claim: Arc<PersistentVolumeClaim>,
     /// The PV named by `spec.volumeName`.
-    named: Option<Arc<PersistentVolume>>,
+    named_volume: Option<Arc<PersistentVolume>>,
     /// Without `spec.volumeName`: the PVs pre-bound to the claim, and the free PVs of its class.
     volumes: Vec<Arc<PersistentVolume>>,
     class: Option<Arc<StorageClass>>,
     default_class: Option<String>,
-    base: String,
+    local_path_root: String,
 }
 
 /// Binds PVCs to PVs and triggers provisioning.
@@ -142,10 +142,10 @@ impl Controller for PersistentVolumeBinder {
         Trigger::own("PersistentVolumeClaim"),
         Trigger::keys("PersistentVolume", |cache, changed| {
             let volume = changed.latest_as::<PersistentVolume>();
-            let before = changed.old_as().and_then(claim_key);
+            let previous_claim = changed.old_as().and_then(claim_key);
             let mut keys =
                 volume.and_then(claim_key).map_or_else(|| unbound_claims(cache), |key| vec![key]);
-            keys.extend(before);
+            keys.extend(previous_claim);
 
             keys
         }),
@@ -159,7 +159,7 @@ impl Controller for PersistentVolumeBinder {
         let claim = cache.get_by_key::<PersistentVolumeClaim>(key)?;
         let spec = claim.spec.clone().unwrap_or_default();
         let name = spec.volume_name.filter(|name| !name.is_empty());
-        let named = name.as_ref().and_then(|name| cache.get::<PersistentVolume>("", name));
+        let named_volume = name.as_ref().and_then(|name| cache.get::<PersistentVolume>("", name));
         let class = spec.storage_class_name.unwrap_or_default();
         let mut volumes = Vec::new();
 
@@ -179,11 +179,11 @@ impl Controller for PersistentVolumeBinder {
 
         Some(ClaimBindingState {
             claim,
-            named,
+            named_volume,
             volumes,
             class,
             default_class,
-            base: LOCAL_PATH_ROOT.read().clone(),
+            local_path_root: LOCAL_PATH_ROOT.read().clone(),
         })
     }
 
@@ -200,12 +200,12 @@ impl Controller for PersistentVolumeBinder {
         }
 
         if let (None, Some(default)) = (&spec.storage_class_name, &state.default_class) {
-            let change = json!({"spec": {"storageClassName": default}});
-            return Plan::new().push(Action::merge_if_unchanged(claim, change));
+            let patch = json!({"spec": {"storageClassName": default}});
+            return Plan::new().push(Action::merge_if_unchanged(claim, patch));
         }
 
         if spec.volume_name.is_some_and(|name| !name.is_empty()) {
-            return match &state.named {
+            return match &state.named_volume {
                 Some(volume) => bind_named(claim, volume),
                 None => pending(claim),
             };
@@ -214,18 +214,18 @@ impl Controller for PersistentVolumeBinder {
         let delays_binding = state.class.as_ref().is_some_and(|class| {
             class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
         });
-        let selected = annotation(&annotations, SELECTED_NODE);
+        let selected_node = annotation(&annotations, SELECTED_NODE);
 
         if let Some(volume) = find_best_match(&state.volumes, claim, delays_binding) {
             return bind(claim, volume, true);
         }
 
-        if delays_binding && selected.is_none() {
+        if delays_binding && selected_node.is_none() {
             let message = "waiting for first consumer to be created before binding";
             return pending(claim).push(event(claim, "Normal", "WaitForFirstConsumer", message));
         }
 
-        provision(state, selected)
+        provision(state, selected_node)
     }
 }
 
@@ -237,11 +237,11 @@ fn unbound_claims(cache: &Cache) -> Vec<Key> {
 
 fn event(
     claim: &PersistentVolumeClaim,
-    severity: &'static str,
+    event_type: &'static str,
     reason: &str,
     message: &str,
 ) -> Action {
-    Action::event(claim, severity, reason, message)
+    Action::event(claim, event_type, reason, message)
 }
 
 fn set_claim_phase(claim: &PersistentVolumeClaim, phase: &str) -> Option<Action> {
@@ -259,11 +259,11 @@ fn sync_bound_claim(state: &ClaimBindingState) -> Plan {
     let claim = &*state.claim;
     let lost = |reason: &str, message: &str| {
         let lost = set_claim_phase(claim, "Lost");
-        let notice = lost.as_ref().map(|_| event(claim, "Warning", reason, message));
-        Plan::new().push_optional(lost).push_optional(notice).require_fresh_cache()
+        let claim_event = lost.as_ref().map(|_| event(claim, "Warning", reason, message));
+        Plan::new().push_optional(lost).push_optional(claim_event).require_fresh_cache()
     };
 
-    let Some(volume) = &state.named else {
+    let Some(volume) = &state.named_volume else {
         let message = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
         return lost("ClaimLost", message);
     };
@@ -317,31 +317,31 @@ fn bind(
 
     if reference.as_ref().and_then(|r| r.uid.as_ref()) != claim.metadata.uid.as_ref() {
         let meta = &claim.metadata;
-        let mut change = json!({"spec": {"claimRef": {
+        let mut patch = json!({"spec": {"claimRef": {
             "apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": meta.namespace,
             "name": meta.name, "uid": meta.uid, "resourceVersion": meta.resource_version,
         }}});
 
         if reference.is_none() {
-            change["metadata"] = json!({"annotations": {BOUND_BY_CONTROLLER: "yes"}});
+            patch["metadata"] = json!({"annotations": {BOUND_BY_CONTROLLER: "yes"}});
         }
 
-        plan = plan.push(Action::merge_if_unchanged(&**volume, change));
+        plan = plan.push(Action::merge_if_unchanged(&**volume, patch));
     }
 
     let annotations = claim.metadata.annotations.clone().unwrap_or_default();
     if claim_spec.volume_name != volume.metadata.name || !annotations.contains_key(BIND_COMPLETED) {
-        let mut change = json!({
+        let mut patch = json!({
             "metadata": {"annotations": {BIND_COMPLETED: "yes"}},
             "spec": {"volumeName": volume.metadata.name},
         });
 
         if by_controller {
-            change["metadata"]["annotations"][BOUND_BY_CONTROLLER] = json!("yes");
+            patch["metadata"]["annotations"][BOUND_BY_CONTROLLER] = json!("yes");
         }
 
         // The next reconcile updates the status.
-        return plan.push(Action::merge_if_unchanged(claim, change));
+        return plan.push(Action::merge_if_unchanged(claim, patch));
     }
 
     let mut status = json!({
@@ -370,7 +370,7 @@ fn bind(
 }
 
 /// Provisions a local-path volume, or hands the claim to an external provisioner.
-fn provision(state: &ClaimBindingState, selected: Option<&str>) -> Plan {
+fn provision(state: &ClaimBindingState, selected_node: Option<&str>) -> Plan {
     let claim = &*state.claim;
     let spec = claim.spec.clone().unwrap_or_default();
     let Some(name) = spec.storage_class_name.clone().filter(|name| !name.is_empty()) else {
@@ -383,7 +383,7 @@ fn provision(state: &ClaimBindingState, selected: Option<&str>) -> Plan {
         return pending(claim).push(event(claim, "Warning", "ProvisioningFailed", &message));
     };
 
-    match (class.provisioner.as_str(), selected) {
+    match (class.provisioner.as_str(), selected_node) {
         (NO_PROVISIONER, _) => {
             let message = "no persistent volumes available for this claim, and its storage class provisions none";
             pending(claim).push(event(claim, "Normal", "FailedBinding", message))
@@ -397,22 +397,22 @@ fn provision(state: &ClaimBindingState, selected: Option<&str>) -> Plan {
             );
             pending(claim).push(event(claim, "Warning", "ProvisioningFailed", &message))
         }
-        (other, _) => {
+        (external, _) => {
             let current = claim.metadata.annotations.clone().unwrap_or_default();
             let message = format!(
-                "Waiting for a volume to be created either by the external provisioner '{other}' or manually by the \
+                "Waiting for a volume to be created either by the external provisioner '{external}' or manually by the \
                  system administrator. If volume creation is delayed, please verify that the provisioner is running \
                  and correctly registered."
             );
 
-            let notice = event(claim, "Normal", "ExternalProvisioning", &message);
+            let claim_event = event(claim, "Normal", "ExternalProvisioning", &message);
             let plan = pending(claim);
-            if annotation(&current, STORAGE_PROVISIONER) == Some(other) {
-                return plan.push(notice);
+            if annotation(&current, STORAGE_PROVISIONER) == Some(external) {
+                return plan.push(claim_event);
             }
 
-            let change = json!({"metadata": {"annotations": {STORAGE_PROVISIONER: other, BETA_STORAGE_PROVISIONER: other}}});
-            plan.push(Action::merge(claim, change)).push(notice)
+            let patch = json!({"metadata": {"annotations": {STORAGE_PROVISIONER: external, BETA_STORAGE_PROVISIONER: external}}});
+            plan.push(Action::merge(claim, patch)).push(claim_event)
         }
     }
 }
@@ -444,7 +444,7 @@ fn local_path_volume(
             "storageClassName": class.metadata.name,
             "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Delete"),
             "volumeMode": "Filesystem",
-            "local": {"path": format!("{}/{name}", state.base)},
+            "local": {"path": format!("{}/{name}", state.local_path_root)},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [
                 {"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}
             ]}]}},
@@ -486,12 +486,12 @@ impl Controller for PersistentVolumeReclaimer {
     fn reconcile(state: &VolumeReclaimState, _: Timestamp) -> Plan {
         let volume = &*state.volume;
         let Some(spec) = &volume.spec else { return Plan::new() };
-        let reserved =
+        let claim_uid =
             spec.claim_ref.as_ref().and_then(|r| r.uid.as_ref()).filter(|uid| !uid.is_empty());
         let claim = state.claim.as_ref();
-        let same = claim.filter(|claim| claim.metadata.uid.as_ref() == reserved);
+        let bound_claim = claim.filter(|claim| claim.metadata.uid.as_ref() == claim_uid);
 
-        match (reserved, same) {
+        match (claim_uid, bound_claim) {
             (None, _) => set_phase(volume, "Available", ""),
             (Some(_), Some(claim)) => {
                 let name = claim.spec.as_ref().and_then(|s| s.volume_name.as_ref());
@@ -537,14 +537,15 @@ fn unbind_volume(volume: &PersistentVolume) -> Plan {
         return set_phase(volume, "Released", "");
     }
 
-    let change = if annotations.contains_key(BOUND_BY_CONTROLLER) {
+    let patch = if annotations.contains_key(BOUND_BY_CONTROLLER) {
         json!({"metadata": {"annotations": {BOUND_BY_CONTROLLER: null}}, "spec": {"claimRef": null}})
     } else {
         json!({"spec": {"claimRef": {"uid": null, "resourceVersion": null}}})
     };
-    Plan::new().push(Action::merge_if_unchanged(volume, change))
+    Plan::new().push(Action::merge_if_unchanged(volume, patch))
 }
 
+/// Marks a volume whose claim was deleted as `Released`, then applies its reclaim policy.
 fn reclaim_volume(volume: &PersistentVolume) -> Plan {
     let status = volume.status.as_ref();
     let is_released = status.and_then(|s| s.phase.as_deref()) == Some("Released");
@@ -571,9 +572,9 @@ fn reclaim_volume(volume: &PersistentVolume) -> Plan {
             let message = format!(
                 "error getting {plugin} volume plugin for volume {name:?}: no volume plugin matched"
             );
-            let notice = Action::event(volume, "Warning", "VolumeFailedDelete", message.clone());
+            let warning = Action::event(volume, "Warning", "VolumeFailedDelete", message.clone());
 
-            set_phase(volume, "Failed", &message).push(notice)
+            set_phase(volume, "Failed", &message).push(warning)
         }
         _ => Plan::new(),
     }

@@ -29,9 +29,10 @@ pub fn pod_pvc_keys(pod: &Pod) -> Vec<String> {
     let volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
 
     let names = volumes.filter_map(|volume| {
-        let named = volume.persistent_volume_claim.as_ref().map(|c| c.claim_name.clone());
+        let claim_name = volume.persistent_volume_claim.as_ref().map(|c| c.claim_name.clone());
         // The PVC of an ephemeral volume is named after the pod and the volume.
-        named.or_else(|| volume.ephemeral.as_ref().map(|_| format!("{pod_name}-{}", volume.name)))
+        claim_name
+            .or_else(|| volume.ephemeral.as_ref().map(|_| format!("{pod_name}-{}", volume.name)))
     });
     names.map(|name| format!("{namespace}/{name}")).collect()
 }
@@ -39,13 +40,14 @@ pub fn pod_pvc_keys(pod: &Pod) -> Vec<String> {
 /// Removes `finalizer` if the object is being deleted.
 fn remove_finalizer<T: Object>(object: &T, finalizer: &str) -> Plan {
     let metadata = object.metadata();
-    let all = metadata.finalizers.clone().unwrap_or_default();
-    if metadata.deletion_timestamp.is_none() || !all.iter().any(|f| f == finalizer) {
+    let finalizers = metadata.finalizers.clone().unwrap_or_default();
+    if metadata.deletion_timestamp.is_none() || !finalizers.iter().any(|f| f == finalizer) {
         return Plan::new();
     }
 
-    let rest: Vec<String> = all.into_iter().filter(|f| f != finalizer).collect();
-    Plan::new().push(Action::merge_if_unchanged(object, json!({"metadata": {"finalizers": rest}})))
+    let remaining: Vec<String> = finalizers.into_iter().filter(|f| f != finalizer).collect();
+    Plan::new()
+        .push(Action::merge_if_unchanged(object, json!({"metadata": {"finalizers": remaining}})))
 }
 
 /// How pods use a PVC.
@@ -99,11 +101,11 @@ impl Controller for PvcProtectionController {
 
     fn reconcile((claim, usage): &Self::State, now: Timestamp) -> Plan {
         let Some(deleted) = &claim.metadata.deletion_timestamp else { return Plan::new() };
-        let since = Duration::try_from(now.duration_since(deleted.0)).unwrap_or_default();
+        let elapsed = Duration::try_from(now.duration_since(deleted.0)).unwrap_or_default();
         match usage {
             PvcUsage::ScheduledPod => Plan::new(),
-            PvcUsage::UnscheduledPods if since < DELETION_PROPAGATION_DELAY => {
-                Plan::new().requeue_after(DELETION_PROPAGATION_DELAY - since)
+            PvcUsage::UnscheduledPods if elapsed < DELETION_PROPAGATION_DELAY => {
+                Plan::new().requeue_after(DELETION_PROPAGATION_DELAY - elapsed)
             }
             PvcUsage::UnscheduledPods | PvcUsage::Unused => {
                 remove_finalizer(&**claim, PVC_PROTECTION_FINALIZER).require_fresh_cache()

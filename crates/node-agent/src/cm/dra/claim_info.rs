@@ -167,7 +167,7 @@ pub fn validate_claim(
 ) -> Result<ClaimInfo, ClaimError> {
     let meta = &claim.metadata;
     let claim_name = meta.name.as_deref().unwrap_or_default();
-    let id = meta.uid.as_deref().unwrap_or_default();
+    let claim_uid = meta.uid.as_deref().unwrap_or_default();
     let mut owners = meta.owner_references.iter().flatten();
 
     if origin == ClaimOrigin::Generated
@@ -180,10 +180,10 @@ pub fn validate_claim(
     }
 
     let status = claim.status.clone().unwrap_or_default();
-    if !status.reserved_for.iter().flatten().any(|user| user.uid == uid(pod)) {
+    if !status.reserved_for.iter().flatten().any(|consumer| consumer.uid == uid(pod)) {
         return Err(ClaimError::NotReserved {
             pod: format!("{} ({})", name(pod), uid(pod)),
-            claim: format!("{claim_name} ({id})"),
+            claim: format!("{claim_name} ({claim_uid})"),
         });
     }
 
@@ -192,7 +192,7 @@ pub fn validate_claim(
     let devices = allocation.devices.into_iter().flat_map(|devices| devices.results);
     let drivers = devices.flatten().map(|device| (device.driver, Vec::new())).collect();
 
-    Ok(ClaimInfo { uid: id.to_owned(), drivers, ..ClaimInfo::default() })
+    Ok(ClaimInfo { uid: claim_uid.to_owned(), drivers, ..ClaimInfo::default() })
 }
 
 /// Records that a pod uses the given claims, and returns those that still need to be prepared.
@@ -201,7 +201,7 @@ pub fn validate_claim(
 /// If an older claim with the same name is still in the cache.
 pub fn add_pod(
     cache: &mut ClaimInfoCache,
-    pod: &str,
+    pod_uid: &str,
     claims: ClaimInfoCache,
 ) -> Result<ClaimsByDriver, ClaimError> {
     let mut by_driver = ClaimsByDriver::new();
@@ -212,7 +212,7 @@ pub fn add_pod(
             return Err(ClaimError::Replaced { name: name.to_owned(), uid: cached.uid.clone() });
         }
 
-        cached.pods.insert(pod.to_owned());
+        cached.pods.insert(pod_uid.to_owned());
         if !cached.prepared {
             for driver in cached.drivers.keys() {
                 by_driver
@@ -228,9 +228,9 @@ pub fn add_pod(
 
 /// Returns the claims that only this pod uses.
 #[must_use]
-pub fn claims_to_unprepare(cache: &ClaimInfoCache, pod: &str) -> ClaimsByDriver {
+pub fn claims_to_unprepare(cache: &ClaimInfoCache, pod_uid: &str) -> ClaimsByDriver {
     let mut by_driver = ClaimsByDriver::new();
-    for (key, claim) in cache.iter().filter(|(_, claim)| claim.pods.contains(pod)) {
+    for (key, claim) in cache.iter().filter(|(_, claim)| claim.pods.contains(pod_uid)) {
         for driver in claim.drivers.keys().filter(|_| claim.pods.len() == 1) {
             by_driver
                 .entry(driver.clone())
@@ -243,8 +243,8 @@ pub fn claims_to_unprepare(cache: &ClaimInfoCache, pod: &str) -> ClaimsByDriver 
 }
 
 /// Removes a pod from the cache, along with the claims that only it used.
-pub fn remove_pod(cache: &mut ClaimInfoCache, pod: &str) {
-    cache.retain(|_, claim| !claim.pods.remove(pod) || !claim.pods.is_empty());
+pub fn remove_pod(cache: &mut ClaimInfoCache, pod_uid: &str) {
+    cache.retain(|_, claim| !claim.pods.remove(pod_uid) || !claim.pods.is_empty());
 }
 
 /// Returns the CDI device IDs for the claims and requests that a container references.
@@ -257,13 +257,18 @@ pub fn container_cdi_devices(
     container: &Container,
 ) -> Result<Vec<String>, ClaimError> {
     let mut device_ids: Vec<String> = Vec::new();
-    let uses = container.resources.iter().flat_map(|resources| resources.claims.iter().flatten());
+    let claim_refs =
+        container.resources.iter().flat_map(|resources| resources.claims.iter().flatten());
     let mut requested = Vec::new();
 
-    for used in uses {
-        let Some(entry) = pod_claims(pod).find(|entry| entry.name == used.name) else { continue };
-        requested
-            .extend(resolve_claim_name(pod, entry)?.map(|(name, _)| (name, used.request.as_ref())));
+    // Collect the claim name and optional request name of everything that the container references.
+    for claim_ref in claim_refs {
+        let Some(entry) = pod_claims(pod).find(|entry| entry.name == claim_ref.name) else {
+            continue;
+        };
+        requested.extend(
+            resolve_claim_name(pod, entry)?.map(|(name, _)| (name, claim_ref.request.as_ref())),
+        );
     }
 
     if let Some(generated) = extended_resource_claim(pod) {
@@ -278,9 +283,11 @@ pub fn container_cdi_devices(
         let claim = cache.get(&cache_key(pod, &name)).filter(|claim| claim.pods.contains(uid(pod)));
         let claim = claim.ok_or_else(|| ClaimError::NotPrepared(name.clone()))?;
         let is_requested = |device: &&PreparedDevice| {
-            let all = request.is_none_or(String::is_empty);
+            let wants_all_requests = request.is_none_or(String::is_empty);
             let requests = &device.requests;
-            all || requests.is_empty() || requests.iter().any(|of| Some(of) == request)
+            wants_all_requests
+                || requests.is_empty()
+                || requests.iter().any(|device_request| Some(device_request) == request)
         };
 
         for id in

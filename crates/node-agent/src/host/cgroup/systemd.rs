@@ -25,7 +25,7 @@ pub(super) fn stem(path: &str) -> Option<&str> {
     path.rsplit('/').next()?.strip_suffix(SUFFIX)
 }
 
-/// Converts limits to systemd unit properties.
+/// Converts limits to systemd unit properties. `unified` is true on cgroup v2.
 pub(super) fn properties(limits: &CgroupLimits, unified: bool) -> Vec<String> {
     let candidates = [
         ("CPUWeight", limits.cpu_shares.filter(|_| unified).map(shares_to_weight), ""),
@@ -54,13 +54,13 @@ pub(super) fn start(stem: &str, properties: &[String]) -> io::Result<()> {
 
 /// Stops a slice and its descendants and removes their properties.
 pub(super) fn stop(stem: &str) -> io::Result<()> {
-    let is_ours = |entry: &fs::DirEntry| {
+    let belongs_to_slice = |entry: &fs::DirEntry| {
         let name = entry.file_name();
         name.to_string_lossy().strip_prefix(stem).is_some_and(|rest| rest.starts_with(['-', '.']))
     };
 
     let entries = fs::read_dir(SETTINGS_DIR).into_iter().flatten().flatten();
-    let settings: Vec<_> = entries.filter(is_ours).collect();
+    let settings: Vec<_> = entries.filter(belongs_to_slice).collect();
     if !settings.is_empty() {
         systemctl("stop", stem, &[])?;
     }

@@ -19,6 +19,7 @@ pub(super) const KUBELET_CONDITIONS: [&str; 5] =
 pub(super) const RESIZE_CONDITIONS: [&str; 2] = ["PodResizePending", "PodResizeInProgress"];
 
 impl StatusBuilder<'_> {
+    /// Returns the old conditions with those that the kubelet owns recomputed.
     pub(super) fn conditions(
         &self,
         old: &PodStatus,
@@ -83,7 +84,7 @@ impl StatusBuilder<'_> {
             ));
         }
 
-        let resizes = |c: &ContainerSpec| {
+        let is_resizing = |c: &ContainerSpec| {
             let instance = self
                 .runtime_pod
                 .latest(&c.name)
@@ -91,7 +92,7 @@ impl StatusBuilder<'_> {
             instance.is_some_and(|instance| self.is_resize_in_progress(c, instance))
         };
 
-        if containers(self.spec).any(|(_, c)| resizes(c)) {
+        if containers(self.spec).any(|(_, c)| is_resizing(c)) {
             let message = self.pod_state.resize_error.clone();
             let reason = message.as_ref().map(|_| "Error");
             conditions
@@ -138,9 +139,14 @@ impl StatusBuilder<'_> {
         ConditionState::false_with_reason("ContainersNotInitialized", Some(message))
     }
 
-    fn ready_condition(&self, containers: &ConditionState, old: &PodStatus) -> ConditionState {
-        if !containers.is_true {
-            return containers.clone();
+    /// Computes `Ready` from `ContainersReady` and the pod's readiness gates.
+    fn ready_condition(
+        &self,
+        containers_ready: &ConditionState,
+        old: &PodStatus,
+    ) -> ConditionState {
+        if !containers_ready.is_true {
+            return containers_ready.clone();
         }
 
         let mut messages = Vec::new();
@@ -195,7 +201,8 @@ fn containers_ready_condition(
         _ => {}
     }
 
-    let sidecars = init.iter().filter(|(role, _)| *role == ContainerType::Sidecar);
+    let sidecars =
+        init.iter().filter(|(container_type, _)| *container_type == ContainerType::Sidecar);
     let unready: Vec<&str> =
         sidecars.chain(app).filter(|(_, s)| !s.ready).map(|(_, s)| s.name.as_str()).collect();
 

@@ -91,8 +91,8 @@ impl StatusBuilder<'_> {
             }
             RuntimeState::Created => (self.initial_waiting_state(container), previous),
             RuntimeState::Unknown => {
-                let unknown = "the container's state is not known to the runtime";
-                (waiting_state("ContainerStatusUnknown", unknown), previous)
+                let message = "the container's state is not known to the runtime";
+                (waiting_state("ContainerStatusUnknown", message), previous)
             }
             RuntimeState::Exited => {
                 let terminated_state = to_terminated_state(instance, self.node);
@@ -183,6 +183,7 @@ impl StatusBuilder<'_> {
             && instance.limits != container_limits(self.spec, container, 0).resize_key()
     }
 
+    /// Returns whether a running container has passed its startup probe, or has none.
     pub(super) fn has_started(
         &self,
         container: &ContainerSpec,

@@ -115,22 +115,25 @@ impl Runtime {
 }
 
 fn decode_event(envelope: &containerd_client::types::Envelope) -> Option<RuntimeEvent> {
-    let any = envelope.event.as_ref()?;
+    let payload = envelope.event.as_ref()?;
     match envelope.topic.as_str() {
         "/tasks/exit" => {
-            let exit = containerd_client::events::TaskExit::decode(any.value.as_slice()).ok()?;
+            let exit =
+                containerd_client::events::TaskExit::decode(payload.value.as_slice()).ok()?;
 
             // The exit of an exec process carries the exec ID instead.
             let is_main_process = exit.id == exit.container_id;
-            let at = exit.exited_at.and_then(|at| jiff::Timestamp::new(at.seconds, at.nanos).ok());
+            let finished_at = exit.exited_at.and_then(|finished_at| {
+                jiff::Timestamp::new(finished_at.seconds, finished_at.nanos).ok()
+            });
             let exit_info =
-                ContainerExit { exit_code: exit.exit_status.cast_signed(), finished_at: at };
+                ContainerExit { exit_code: exit.exit_status.cast_signed(), finished_at };
 
             is_main_process
                 .then_some(RuntimeEvent::Exit { container: exit.container_id, exit_info })
         }
         "/tasks/oom" => {
-            let oom = containerd_client::events::TaskOom::decode(any.value.as_slice()).ok()?;
+            let oom = containerd_client::events::TaskOom::decode(payload.value.as_slice()).ok()?;
             Some(RuntimeEvent::Oom { container: oom.container_id })
         }
         _ => None,

@@ -357,6 +357,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         unmount_inside(&self.dir.join("root/tmpmounts"))
     }
 
+    /// Stops our containerd with SIGTERM, and then with SIGKILL if it does not exit in time.
     async fn terminate(&self) -> anyhow::Result<()> {
         let Some(pid) = self.pid().filter(|pid| self.is_our_process(*pid)) else { return Ok(()) };
         for signal in [Signal::SIGTERM, Signal::SIGKILL] {
@@ -392,14 +393,14 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         shims: &BTreeMap<String, i32>,
         network_files: &[PathBuf],
     ) -> anyhow::Result<()> {
-        let known = crate::runtime::containerd::exec::list_network_namespaces(
+        let netns_by_id = crate::runtime::containerd::exec::list_network_namespaces(
             &crate::runtime::unix_channel(&self.socket()),
         )
         .await?;
 
-        let leaked = shims.iter().filter(|(id, _)| !known.contains_key(*id));
+        let leaked = shims.iter().filter(|(id, _)| !netns_by_id.contains_key(*id));
         kill_shims(&leaked.map(|(id, pid)| (id.clone(), *pid)).collect()).await;
-        release_leaked_networks(network_files, &known)
+        release_leaked_networks(network_files, &netns_by_id)
     }
 
     /// Returns the PIDs of our containerd's shims, by sandbox or container ID.
@@ -418,24 +419,25 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
     }
 }
 
-/// Releases the network namespaces and IP addresses of unknown sandboxes. `known` maps IDs to
-/// network namespace paths.
+/// Releases the network namespaces and IP addresses of unknown sandboxes. `netns_by_id` maps the
+/// IDs that containerd knows to network namespace paths.
 fn release_leaked_networks(
     network_files: &[PathBuf],
-    known: &BTreeMap<String, PathBuf>,
+    netns_by_id: &BTreeMap<String, PathBuf>,
 ) -> anyhow::Result<()> {
     for path in network_files {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let leaked = if name.parse::<IpAddr>().is_ok() {
             // host-local writes the sandbox ID on the first line. The file may be empty after a
             // power failure.
-            let is_leaked =
-                |text: String| text.lines().next().is_none_or(|id| !known.contains_key(id.trim()));
+            let is_leaked = |text: String| {
+                text.lines().next().is_none_or(|id| !netns_by_id.contains_key(id.trim()))
+            };
             std::fs::read_to_string(path).is_ok_and(is_leaked)
         } else {
             // With user namespaces, the runtime creates the network after the sandbox and does not
             // record the path, so also check for processes.
-            let is_recorded = known.values().any(|network| network == path);
+            let is_recorded = netns_by_id.values().any(|network| network == path);
             name.starts_with("cni-") && !is_recorded && !netns_has_processes(path)
         };
 
@@ -452,18 +454,18 @@ fn release_leaked_networks(
 /// Returns whether any process is in the network namespace mounted at `path`.
 fn netns_has_processes(path: &Path) -> bool {
     let inode = |path: PathBuf| path.metadata().ok().map(|metadata| metadata.ino());
-    let Some(network) = inode(path.to_owned()) else { return false };
+    let Some(target_inode) = inode(path.to_owned()) else { return false };
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     processes
         .filter_map(|entry| inode(entry.path().join("ns/net")))
-        .any(|netns_inode| netns_inode == network)
+        .any(|netns_inode| netns_inode == target_inode)
 }
 
 async fn kill_shims(shims: &BTreeMap<String, i32>) {
     for pid in shims.values() {
         tracing::warn!(pid, "killing leaked shim");
         // The process may have exited already.
-        let _gone = kill(Pid::from_raw(*pid), Signal::SIGKILL);
+        let _ignored = kill(Pid::from_raw(*pid), Signal::SIGKILL);
     }
 
     if !shims.is_empty() {
@@ -474,7 +476,7 @@ async fn kill_shims(shims: &BTreeMap<String, i32>) {
 /// Reaps `pid` if it is our child and has exited.
 fn reap(pid: i32) {
     // It does not matter if the process is still running or is not our child.
-    let _other = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG));
+    let _ignored = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG));
 }
 
 fn command_line(pid: i32) -> Vec<String> {

@@ -136,9 +136,9 @@ impl CsiDriverRegistry {
     /// Removes the driver that registered through this socket. Returns whether there was one.
     pub(crate) fn deregister(&self, registration: &PluginSocket) -> bool {
         let mut drivers_by_name = self.drivers_by_name.lock();
-        let before = drivers_by_name.len();
+        let count_before = drivers_by_name.len();
         drivers_by_name.retain(|_, (registered, _)| registered != registration);
-        drivers_by_name.len() < before
+        drivers_by_name.len() < count_before
     }
 
     /// Publishes the drivers in the CSINode, and their topology as node labels.
@@ -158,16 +158,16 @@ impl CsiDriverRegistry {
             topologies.flat_map(|topology| &topology.segments).collect();
 
         if !labels.is_empty() {
-            let change = json!({"metadata": {"labels": labels}});
-            client.patch::<Node>("", node, "", Patch::Merge(change)).await?;
+            let patch = json!({"metadata": {"labels": labels}});
+            client.patch::<Node>("", node, "", Patch::Merge(patch)).await?;
         }
 
         let drivers: Vec<Value> =
             drivers_by_name.iter().map(|(name, info)| csi_node_entry(name, info)).collect();
         let spec = json!({"drivers": drivers});
-        let change = Patch::Merge(json!({"spec": spec}));
+        let patch = Patch::Merge(json!({"spec": spec}));
 
-        match client.patch::<CSINode>("", node, "", change).await {
+        match client.patch::<CSINode>("", node, "", patch).await {
             Err(error) if error.is_not_found() => {}
             other => return other.map(drop),
         }
@@ -227,8 +227,10 @@ pub(crate) fn make_shared(data_dir: &Path) -> io::Result<()> {
         Some((PathBuf::from(point), line.contains(" shared:")))
     });
 
-    let above = mounts.clone().filter(|(point, _)| data_dir.starts_with(point));
-    let Some((point, false)) = above.max_by_key(|(point, _)| point.as_os_str().len()) else {
+    // Find the mount that contains the data directory. There is nothing to do if it is already
+    // shared.
+    let ancestors = mounts.clone().filter(|(point, _)| data_dir.starts_with(point));
+    let Some((point, false)) = ancestors.max_by_key(|(point, _)| point.as_os_str().len()) else {
         return Ok(());
     };
 
@@ -271,6 +273,7 @@ pub(crate) fn remove_kubelet_dir_link(data_dir: &Path) -> io::Result<()> {
     }
 }
 
+/// Calls `NodeGetInfo` and `NodeGetCapabilities` on a driver that is registering.
 async fn query_driver(info: &PluginInfo) -> Result<CsiDriver, Status> {
     let mut driver = CsiDriver { socket: PathBuf::from(&info.endpoint), ..CsiDriver::default() };
     let mut node = driver.node_client();

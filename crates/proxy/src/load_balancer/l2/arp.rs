@@ -11,8 +11,8 @@ use tokio::net::UdpSocket;
 use super::{Mac, NeighborMessage, NeighborProtocol, ReceivedMessage};
 use crate::model::Cidr;
 
-const REQUEST: u8 = 1;
-const REPLY: u8 = 2;
+const ARPOP_REQUEST: u8 = 1;
+const ARPOP_REPLY: u8 = 2;
 const BROADCAST_MAC: Mac = [0xFF; 6];
 const ZERO_MAC: Mac = [0; 6];
 
@@ -26,16 +26,16 @@ type Host = (Mac, Ipv4Addr);
 
 /// Builds the Ethernet frame for a message about `address`.
 fn encode_frame(address: Ipv4Addr, local_mac: Mac, message: NeighborMessage<Host>) -> Vec<u8> {
-    let (kind, sender, to) = match message {
+    let (opcode, sender, target) = match message {
         // A gratuitous ARP announces the IP. A probe with an unspecified sender releases it.
-        NeighborMessage::Announce => (REQUEST, address, (ZERO_MAC, address)),
-        NeighborMessage::Release => (REQUEST, Ipv4Addr::UNSPECIFIED, (ZERO_MAC, address)),
-        NeighborMessage::Request(requester) => (REPLY, address, requester),
+        NeighborMessage::Announce => (ARPOP_REQUEST, address, (ZERO_MAC, address)),
+        NeighborMessage::Release => (ARPOP_REQUEST, Ipv4Addr::UNSPECIFIED, (ZERO_MAC, address)),
+        NeighborMessage::Request(requester) => (ARPOP_REPLY, address, requester),
     };
 
-    let receiver = if kind == REPLY { to.0 } else { BROADCAST_MAC };
-    let mut frame = [&receiver[..], &local_mac, &ARP_HEADER, &[kind]].concat();
-    for (mac, address) in [(local_mac, sender), to] {
+    let destination_mac = if opcode == ARPOP_REPLY { target.0 } else { BROADCAST_MAC };
+    let mut frame = [&destination_mac[..], &local_mac, &ARP_HEADER, &[opcode]].concat();
+    for (mac, address) in [(local_mac, sender), target] {
         frame.extend(mac);
         frame.extend(address.octets());
     }
@@ -43,18 +43,22 @@ fn encode_frame(address: Ipv4Addr, local_mac: Mac, message: NeighborMessage<Host
     frame
 }
 
+/// Parses an Ethernet frame. The sender's MAC and IP are at offsets 22 and 28, and the target's at
+/// 32 and 38.
 fn parse_frame(frame: &[u8], interface: usize) -> Option<ReceivedMessage<Ipv4Addr>> {
     let frame: &[u8; FRAME_BYTES] = frame.first_chunk()?;
-    let mac = |at: usize| -> Option<Mac> { frame.get(at..at + 6)?.try_into().ok() };
-    let ip = |at: usize| -> Option<[u8; 4]> { frame.get(at..at + 4)?.try_into().ok() };
+    let mac = |offset: usize| -> Option<Mac> { frame.get(offset..offset + 6)?.try_into().ok() };
+    let ip = |offset: usize| -> Option<[u8; 4]> { frame.get(offset..offset + 4)?.try_into().ok() };
     (frame[12..21] == ARP_HEADER).then_some(())?;
 
     let (from, sender): Host = (mac(22)?, ip(28)?.into());
     let (target_mac, address): Host = (mac(32)?, ip(38)?.into());
     let message = match frame[21] {
         _ if sender == address => NeighborMessage::Announce,
-        REQUEST if sender.is_unspecified() && target_mac == ZERO_MAC => NeighborMessage::Release,
-        REQUEST => NeighborMessage::Request((from, sender)),
+        ARPOP_REQUEST if sender.is_unspecified() && target_mac == ZERO_MAC => {
+            NeighborMessage::Release
+        }
+        ARPOP_REQUEST => NeighborMessage::Request((from, sender)),
         _ => return None,
     };
     Some(ReceivedMessage { address, from, message, interface })

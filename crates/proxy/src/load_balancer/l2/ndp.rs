@@ -11,12 +11,13 @@ use tokio::net::UdpSocket;
 use super::{Mac, NeighborMessage, NeighborProtocol, ReceivedMessage};
 use crate::model::Cidr;
 
-const SOLICITATION: u8 = 135;
-const ADVERTISEMENT: u8 = 136;
+const ND_NEIGHBOR_SOLICIT: u8 = 135;
+const ND_NEIGHBOR_ADVERT: u8 = 136;
 
-/// The Solicited and Override flags of a Neighbor Advertisement.
-const SOLICITED: u8 = 0x40;
-const OVERRIDE: u8 = 0x20;
+/// The Solicited flag of a Neighbor Advertisement.
+const ND_NA_FLAG_SOLICITED: u8 = 0x40;
+/// The Override flag of a Neighbor Advertisement: receivers replace their cached MAC address.
+const ND_NA_FLAG_OVERRIDE: u8 = 0x20;
 
 /// Header of the Target Link-Layer Address option: its type, and its length in units of 8 bytes.
 const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
@@ -35,7 +36,7 @@ fn solicited_node_group(address: Ipv6Addr) -> Ipv6Addr {
 /// Builds a Neighbor Advertisement. The kernel adds the checksum.
 fn encode_advertisement(address: Ipv6Addr, local_mac: Mac, flags: u8) -> Vec<u8> {
     [
-        &[ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0],
+        &[ND_NEIGHBOR_ADVERT, 0, 0, 0, flags, 0, 0, 0],
         &address.octets()[..],
         &TARGET_MAC_OPTION,
         &local_mac,
@@ -43,6 +44,8 @@ fn encode_advertisement(address: Ipv6Addr, local_mac: Mac, flags: u8) -> Vec<u8>
     .concat()
 }
 
+/// Parses a Neighbor Solicitation or Advertisement. An advertisement without the Override flag
+/// releases the IP.
 fn parse_message(message: &[u8], from: &SockaddrIn6) -> Option<ReceivedMessage<Ipv6Addr>> {
     let target: [u8; 16] = message.get(8..24)?.try_into().ok()?;
     let address = Ipv6Addr::from(target);
@@ -51,13 +54,16 @@ fn parse_message(message: &[u8], from: &SockaddrIn6) -> Option<ReceivedMessage<I
 
     let (kind, from) = match message[0] {
         // An unspecified source means duplicate address detection.
-        SOLICITATION if sender.is_unspecified() => (NeighborMessage::Release, Mac::default()),
-        SOLICITATION => (NeighborMessage::Request(sender), Mac::default()),
+        ND_NEIGHBOR_SOLICIT if sender.is_unspecified() => {
+            (NeighborMessage::Release, Mac::default())
+        }
+        ND_NEIGHBOR_SOLICIT => (NeighborMessage::Request(sender), Mac::default()),
         // Only a link-local source proves that the sender is on this link.
-        ADVERTISEMENT if sender.is_unicast_link_local() => {
+        ND_NEIGHBOR_ADVERT if sender.is_unicast_link_local() => {
             let option = message.get(24..ADVERTISEMENT_BYTES)?;
-            let replaces = message[4] & OVERRIDE != 0;
-            let kind = if replaces { NeighborMessage::Announce } else { NeighborMessage::Release };
+            let has_override = message[4] & ND_NA_FLAG_OVERRIDE != 0;
+            let kind =
+                if has_override { NeighborMessage::Announce } else { NeighborMessage::Release };
             (kind, option.strip_prefix(&TARGET_MAC_OPTION)?.try_into().ok()?)
         }
         _ => return None,
@@ -86,17 +92,14 @@ impl NeighborProtocol for Ipv6Addr {
         Some(Cidr { base, prefix: u8::try_from(mask.to_bits().leading_ones()).ok()? })
     }
 
-    fn set_membership(self, socket: &UdpSocket, link: &LinkAddr, begin: bool) {
-        let change = if begin {
-            sockopt::set_ipv6_add_membership
-        } else {
-            sockopt::set_ipv6_drop_membership
-        };
+    fn set_membership(self, socket: &UdpSocket, link: &LinkAddr, join: bool) {
+        let set_option =
+            if join { sockopt::set_ipv6_add_membership } else { sockopt::set_ipv6_drop_membership };
 
         let interface = u32::try_from(link.ifindex()).unwrap_or(0);
-        if let Err(error) = change(socket, &solicited_node_group(self), interface) {
+        if let Err(error) = set_option(socket, &solicited_node_group(self), interface) {
             // Two IPs can share a group, and interfaces can disappear.
-            tracing::debug!(%error, address = %self, begin, "failed to change solicited-node group membership");
+            tracing::debug!(%error, address = %self, join, "failed to change solicited-node group membership");
         }
     }
 
@@ -105,20 +108,22 @@ impl NeighborProtocol for Ipv6Addr {
         socket: &UdpSocket,
         link: &LinkAddr,
         local_mac: Mac,
-        kind: NeighborMessage<Self>,
+        message: NeighborMessage<Self>,
     ) -> nix::Result<usize> {
-        let (flags, to) = match kind {
-            NeighborMessage::Announce => (OVERRIDE, ALL_NODES),
+        let (flags, destination) = match message {
+            NeighborMessage::Announce => (ND_NA_FLAG_OVERRIDE, ALL_NODES),
             NeighborMessage::Release => (0, ALL_NODES),
-            NeighborMessage::Request(requester) => (SOLICITED | OVERRIDE, requester),
+            NeighborMessage::Request(requester) => {
+                (ND_NA_FLAG_SOLICITED | ND_NA_FLAG_OVERRIDE, requester)
+            }
         };
 
         let interface = u32::try_from(link.ifindex()).unwrap_or(0);
-        let to = SockaddrIn6::from(SocketAddrV6::new(to, 0, 0, interface));
+        let destination = SockaddrIn6::from(SocketAddrV6::new(destination, 0, 0, interface));
         sendto(
             socket.as_raw_fd(),
             &encode_advertisement(self, local_mac, flags),
-            &to,
+            &destination,
             MsgFlags::MSG_DONTWAIT,
         )
     }
@@ -141,7 +146,8 @@ mod tests {
         let from = |ip: &str| SockaddrIn6::from(SocketAddrV6::new(ip.parse().unwrap(), 0, 0, 3));
         let on_link = from("fe80::1");
 
-        for (flags, kind) in [(OVERRIDE, NeighborMessage::Announce), (0, NeighborMessage::Release)]
+        for (flags, kind) in
+            [(ND_NA_FLAG_OVERRIDE, NeighborMessage::Announce), (0, NeighborMessage::Release)]
         {
             let received =
                 ReceivedMessage { address, from: local_mac, message: kind, interface: 3 };
@@ -154,17 +160,18 @@ mod tests {
         // An off-link sender cannot claim an IP.
         assert_eq!(
             parse_message(
-                &encode_advertisement(address, local_mac, OVERRIDE),
+                &encode_advertisement(address, local_mac, ND_NA_FLAG_OVERRIDE),
                 &from("2001:db8::1")
             ),
             None
         );
 
-        let solicitation = [&[SOLICITATION, 0, 0, 0, 0, 0, 0, 0], &address.octets()[..]].concat();
+        let solicitation =
+            [&[ND_NEIGHBOR_SOLICIT, 0, 0, 0, 0, 0, 0, 0], &address.octets()[..]].concat();
         let kind = |ip: &str| parse_message(&solicitation, &from(ip)).unwrap().message;
         assert_eq!(kind("2001:db8::9"), NeighborMessage::Request("2001:db8::9".parse().unwrap()));
         assert_eq!(kind("::"), NeighborMessage::Release);
-        assert_eq!(parse_message(&[SOLICITATION; 9], &on_link), None);
+        assert_eq!(parse_message(&[ND_NEIGHBOR_SOLICIT; 9], &on_link), None);
         assert_eq!(solicited_node_group(address).to_string(), "ff02::1:ff12:3456");
     }
 }

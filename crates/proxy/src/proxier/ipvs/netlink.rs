@@ -11,45 +11,45 @@ use crate::linux::netlink::{self, NETLINK_GENERIC, encode_attribute, find_attrib
 use crate::model::ServiceEndpoint;
 use crate::proxier::nftables::IpFamily;
 
-const VERSION: u8 = 1;
+const IPVS_GENL_VERSION: u8 = 1;
 
 // Commands.
-const NEW_SERVICE: u8 = 1;
-const SET_SERVICE: u8 = 2;
-const DEL_SERVICE: u8 = 3;
-const GET_SERVICE: u8 = 4;
-const NEW_DEST: u8 = 5;
-const SET_DEST: u8 = 6;
-const DEL_DEST: u8 = 7;
-const GET_DEST: u8 = 8;
+const IPVS_CMD_NEW_SERVICE: u8 = 1;
+const IPVS_CMD_SET_SERVICE: u8 = 2;
+const IPVS_CMD_DEL_SERVICE: u8 = 3;
+const IPVS_CMD_GET_SERVICE: u8 = 4;
+const IPVS_CMD_NEW_DEST: u8 = 5;
+const IPVS_CMD_SET_DEST: u8 = 6;
+const IPVS_CMD_DEL_DEST: u8 = 7;
+const IPVS_CMD_GET_DEST: u8 = 8;
 
 // Top-level attributes.
-const SERVICE: u16 = 1;
-const DEST: u16 = 2;
+const IPVS_CMD_ATTR_SERVICE: u16 = 1;
+const IPVS_CMD_ATTR_DEST: u16 = 2;
 
 // Attributes of a service.
-const FAMILY: u16 = 1;
-const PROTOCOL: u16 = 2;
-const ADDRESS: u16 = 3;
-const PORT: u16 = 4;
-const SCHEDULER: u16 = 6;
-const FLAGS: u16 = 7;
-const TIMEOUT: u16 = 8;
-const NETMASK: u16 = 9;
-const PERSISTENT: u32 = 1;
+const IPVS_SVC_ATTR_AF: u16 = 1;
+const IPVS_SVC_ATTR_PROTOCOL: u16 = 2;
+const IPVS_SVC_ATTR_ADDR: u16 = 3;
+const IPVS_SVC_ATTR_PORT: u16 = 4;
+const IPVS_SVC_ATTR_SCHED_NAME: u16 = 6;
+const IPVS_SVC_ATTR_FLAGS: u16 = 7;
+const IPVS_SVC_ATTR_TIMEOUT: u16 = 8;
+const IPVS_SVC_ATTR_NETMASK: u16 = 9;
+const IP_VS_SVC_F_PERSISTENT: u32 = 1;
 
 // Attributes of a destination.
-const DEST_ADDRESS: u16 = 1;
-const DEST_PORT: u16 = 2;
-const FORWARDING: u16 = 3;
-const WEIGHT: u16 = 4;
-const UPPER_THRESHOLD: u16 = 5;
-const LOWER_THRESHOLD: u16 = 6;
-const ACTIVE: u16 = 7;
-const INACTIVE: u16 = 8;
+const IPVS_DEST_ATTR_ADDR: u16 = 1;
+const IPVS_DEST_ATTR_PORT: u16 = 2;
+const IPVS_DEST_ATTR_FWD_METHOD: u16 = 3;
+const IPVS_DEST_ATTR_WEIGHT: u16 = 4;
+const IPVS_DEST_ATTR_U_THRESH: u16 = 5;
+const IPVS_DEST_ATTR_L_THRESH: u16 = 6;
+const IPVS_DEST_ATTR_ACTIVE_CONNS: u16 = 7;
+const IPVS_DEST_ATTR_INACT_CONNS: u16 = 8;
 
-/// The NAT forwarding method, `IP_VS_CONN_F_MASQ`.
-const MASQUERADE: u32 = 0;
+/// The NAT forwarding method.
+const IP_VS_CONN_F_MASQ: u32 = 0;
 
 /// The payload of an IPVS message.
 #[derive(Debug)]
@@ -78,7 +78,7 @@ impl GenlFamily for IpvsMessage {
     }
 
     fn version(&self) -> u8 {
-        VERSION
+        IPVS_GENL_VERSION
     }
 }
 
@@ -125,7 +125,7 @@ fn dump<T>(
 
 /// Lists the virtual servers of one IP family with their real servers.
 pub(super) fn list_table<A: IpFamily>() -> anyhow::Result<IpvsTable<A>> {
-    let request = IpvsMessage { command: GET_SERVICE, attributes: Vec::new() };
+    let request = IpvsMessage { command: IPVS_CMD_GET_SERVICE, attributes: Vec::new() };
     let mut table: IpvsTable<A> = dump(family_id()?, request, parse_virtual_server)
         .context("cannot list virtual servers")?
         .into_iter()
@@ -145,19 +145,19 @@ pub(super) fn list_table<A: IpFamily>() -> anyhow::Result<IpvsTable<A>> {
 pub(super) fn active_real_servers<'a, A: IpFamily>(
     servers: impl Iterator<Item = &'a VirtualServer<A>>,
 ) -> anyhow::Result<BTreeSet<(VirtualServer<A>, ServiceEndpoint<A>)>> {
-    let mut found = BTreeSet::new();
+    let mut active = BTreeSet::new();
     for server in servers {
         let busy = list_real_servers(server)?.into_iter().filter(|real| real.connections > 0);
-        found.extend(busy.map(|real| (*server, real.endpoint)));
+        active.extend(busy.map(|real| (*server, real.endpoint)));
     }
 
-    Ok(found)
+    Ok(active)
 }
 
 /// Lists a virtual server's real servers with their weights and connection counts.
 fn list_real_servers<A: IpFamily>(server: &VirtualServer<A>) -> anyhow::Result<Vec<RealServer<A>>> {
-    let attributes = encode_attribute(SERVICE, &encode_server_key(server));
-    dump(family_id()?, IpvsMessage { command: GET_DEST, attributes }, parse_real_server)
+    let attributes = encode_attribute(IPVS_CMD_ATTR_SERVICE, &encode_server_key(server));
+    dump(family_id()?, IpvsMessage { command: IPVS_CMD_GET_DEST, attributes }, parse_real_server)
         .context("cannot list the real servers of a virtual server")
 }
 
@@ -178,53 +178,66 @@ pub(super) fn apply<A: IpFamily>(ops: &[IpvsOp<A>]) -> anyhow::Result<()> {
 fn encode_op<A: IpFamily>(op: &IpvsOp<A>) -> IpvsMessage {
     let number = |kind: u16, value: u32| encode_attribute(kind, &value.to_ne_bytes());
     let encode_service = |server: &VirtualServer<A>, service: &VirtualServerConfig<A>| {
-        let persistent = if service.persistence_s > 0 { PERSISTENT } else { 0 };
+        let persistent = if service.persistence_s > 0 { IP_VS_SVC_F_PERSISTENT } else { 0 };
 
         // The flags, followed by the mask of flags to change.
-        let flags = [persistent.to_ne_bytes(), PERSISTENT.to_ne_bytes()].concat();
+        let flags = [persistent.to_ne_bytes(), IP_VS_SVC_F_PERSISTENT.to_ne_bytes()].concat();
         let scheduler = [service.scheduler.as_bytes(), &[0]].concat();
-        let rest = [
-            encode_attribute(SCHEDULER, &scheduler),
-            encode_attribute(FLAGS, &flags),
-            number(TIMEOUT, service.persistence_s),
+        let settings = [
+            encode_attribute(IPVS_SVC_ATTR_SCHED_NAME, &scheduler),
+            encode_attribute(IPVS_SVC_ATTR_FLAGS, &flags),
+            number(IPVS_SVC_ATTR_TIMEOUT, service.persistence_s),
             // Affinity is per client IP. This is a netmask for IPv4 and a prefix length for IPv6.
-            number(NETMASK, if A::ANY.into().is_ipv4() { u32::MAX } else { 128 }),
+            number(IPVS_SVC_ATTR_NETMASK, if A::ANY.into().is_ipv4() { u32::MAX } else { 128 }),
         ];
-        encode_attribute(SERVICE, &[encode_server_key(server), rest.concat()].concat())
+        encode_attribute(
+            IPVS_CMD_ATTR_SERVICE,
+            &[encode_server_key(server), settings.concat()].concat(),
+        )
     };
 
-    let target = |server: &VirtualServer<A>, pod: &ServiceEndpoint<A>, weight: Option<u32>| {
+    let encode_dest = |server: &VirtualServer<A>, pod: &ServiceEndpoint<A>, weight: Option<u32>| {
         let mut parts = vec![
-            encode_attribute(DEST_ADDRESS, &pod.address.bytes()),
-            encode_attribute(DEST_PORT, &pod.port.to_be_bytes()),
+            encode_attribute(IPVS_DEST_ATTR_ADDR, &pod.address.bytes()),
+            encode_attribute(IPVS_DEST_ATTR_PORT, &pod.port.to_be_bytes()),
         ];
 
         if let Some(weight) = weight {
-            let rest = [(FORWARDING, MASQUERADE), (WEIGHT, weight)];
-            let limits = [(UPPER_THRESHOLD, 0), (LOWER_THRESHOLD, 0)];
-            parts.extend(rest.into_iter().chain(limits).map(|(kind, value)| number(kind, value)));
+            let settings =
+                [(IPVS_DEST_ATTR_FWD_METHOD, IP_VS_CONN_F_MASQ), (IPVS_DEST_ATTR_WEIGHT, weight)];
+            let limits = [(IPVS_DEST_ATTR_U_THRESH, 0), (IPVS_DEST_ATTR_L_THRESH, 0)];
+            parts.extend(
+                settings.into_iter().chain(limits).map(|(kind, value)| number(kind, value)),
+            );
         }
 
         [
-            encode_attribute(SERVICE, &encode_server_key(server)),
-            encode_attribute(DEST, &parts.concat()),
+            encode_attribute(IPVS_CMD_ATTR_SERVICE, &encode_server_key(server)),
+            encode_attribute(IPVS_CMD_ATTR_DEST, &parts.concat()),
         ]
         .concat()
     };
 
     let (command, attributes) = match op {
-        IpvsOp::AddService(server, service) => (NEW_SERVICE, encode_service(server, service)),
-        IpvsOp::UpdateService(server, service) => (SET_SERVICE, encode_service(server, service)),
-        IpvsOp::RemoveService(server) => {
-            (DEL_SERVICE, encode_attribute(SERVICE, &encode_server_key(server)))
+        IpvsOp::AddService(server, service) => {
+            (IPVS_CMD_NEW_SERVICE, encode_service(server, service))
         }
+        IpvsOp::UpdateService(server, service) => {
+            (IPVS_CMD_SET_SERVICE, encode_service(server, service))
+        }
+        IpvsOp::RemoveService(server) => (
+            IPVS_CMD_DEL_SERVICE,
+            encode_attribute(IPVS_CMD_ATTR_SERVICE, &encode_server_key(server)),
+        ),
         IpvsOp::AddRealServer(server, pod, weight) => {
-            (NEW_DEST, target(server, pod, Some(*weight)))
+            (IPVS_CMD_NEW_DEST, encode_dest(server, pod, Some(*weight)))
         }
         IpvsOp::UpdateRealServer(server, pod, weight) => {
-            (SET_DEST, target(server, pod, Some(*weight)))
+            (IPVS_CMD_SET_DEST, encode_dest(server, pod, Some(*weight)))
         }
-        IpvsOp::RemoveRealServer(server, pod) => (DEL_DEST, target(server, pod, None)),
+        IpvsOp::RemoveRealServer(server, pod) => {
+            (IPVS_CMD_DEL_DEST, encode_dest(server, pod, None))
+        }
     };
 
     IpvsMessage { command, attributes }
@@ -233,10 +246,10 @@ fn encode_op<A: IpFamily>(op: &IpvsOp<A>) -> IpvsMessage {
 /// Encodes the attributes that identify a virtual server.
 fn encode_server_key<A: IpFamily>(server: &VirtualServer<A>) -> Vec<u8> {
     [
-        encode_attribute(FAMILY, &(A::PROTOCOL as u16).to_ne_bytes()),
-        encode_attribute(PROTOCOL, &u16::from(server.protocol).to_ne_bytes()),
-        encode_attribute(ADDRESS, &server.address.bytes()),
-        encode_attribute(PORT, &server.port.to_be_bytes()),
+        encode_attribute(IPVS_SVC_ATTR_AF, &(A::PROTOCOL as u16).to_ne_bytes()),
+        encode_attribute(IPVS_SVC_ATTR_PROTOCOL, &u16::from(server.protocol).to_ne_bytes()),
+        encode_attribute(IPVS_SVC_ATTR_ADDR, &server.address.bytes()),
+        encode_attribute(IPVS_SVC_ATTR_PORT, &server.port.to_be_bytes()),
     ]
     .concat()
 }
@@ -254,21 +267,24 @@ fn read_address<A: IpFamily>(attributes: &[u8], kind: u16) -> Option<A> {
 fn parse_virtual_server<A: IpFamily>(
     message: &[u8],
 ) -> Option<(VirtualServer<A>, VirtualServerConfig<A>)> {
-    let attributes = find_attribute(message, SERVICE)?;
-    if u16::from_ne_bytes(read_bytes(attributes, FAMILY)?) != A::PROTOCOL as u16 {
+    let attributes = find_attribute(message, IPVS_CMD_ATTR_SERVICE)?;
+    if u16::from_ne_bytes(read_bytes(attributes, IPVS_SVC_ATTR_AF)?) != A::PROTOCOL as u16 {
         return None;
     }
 
     let server = VirtualServer {
-        address: read_address(attributes, ADDRESS)?,
-        protocol: u8::try_from(u16::from_ne_bytes(read_bytes(attributes, PROTOCOL)?)).ok()?,
-        port: u16::from_be_bytes(read_bytes(attributes, PORT)?),
+        address: read_address(attributes, IPVS_SVC_ATTR_ADDR)?,
+        protocol: u8::try_from(u16::from_ne_bytes(read_bytes(attributes, IPVS_SVC_ATTR_PROTOCOL)?))
+            .ok()?,
+        port: u16::from_be_bytes(read_bytes(attributes, IPVS_SVC_ATTR_PORT)?),
     };
 
-    let scheduler = find_attribute(attributes, SCHEDULER)?;
+    let scheduler = find_attribute(attributes, IPVS_SVC_ATTR_SCHED_NAME)?;
     let scheduler = String::from_utf8_lossy(scheduler).trim_end_matches('\0').to_owned();
-    let persistent = u32::from_ne_bytes(read_bytes(attributes, FLAGS)?) & PERSISTENT > 0;
-    let timeout_s = u32::from_ne_bytes(read_bytes(attributes, TIMEOUT)?);
+    let persistent = u32::from_ne_bytes(read_bytes(attributes, IPVS_SVC_ATTR_FLAGS)?)
+        & IP_VS_SVC_F_PERSISTENT
+        > 0;
+    let timeout_s = u32::from_ne_bytes(read_bytes(attributes, IPVS_SVC_ATTR_TIMEOUT)?);
     let persistence_s = if persistent { timeout_s } else { 0 };
 
     Some((server, VirtualServerConfig { scheduler, persistence_s, real_servers: BTreeMap::new() }))
@@ -276,15 +292,16 @@ fn parse_virtual_server<A: IpFamily>(
 
 /// Parses a real server with its weight and connection count.
 fn parse_real_server<A: IpFamily>(message: &[u8]) -> Option<RealServer<A>> {
-    let attributes = find_attribute(message, DEST)?;
+    let attributes = find_attribute(message, IPVS_CMD_ATTR_DEST)?;
     let number = |kind: u16| Some(u32::from_ne_bytes(read_bytes(attributes, kind)?));
-    let address = read_address(attributes, DEST_ADDRESS)?;
-    let port = u16::from_be_bytes(read_bytes(attributes, DEST_PORT)?);
-    let connections = number(ACTIVE)?.saturating_add(number(INACTIVE)?);
+    let address = read_address(attributes, IPVS_DEST_ATTR_ADDR)?;
+    let port = u16::from_be_bytes(read_bytes(attributes, IPVS_DEST_ATTR_PORT)?);
+    let connections =
+        number(IPVS_DEST_ATTR_ACTIVE_CONNS)?.saturating_add(number(IPVS_DEST_ATTR_INACT_CONNS)?);
 
     Some(RealServer {
         endpoint: ServiceEndpoint { address, port },
-        weight: number(WEIGHT)?,
+        weight: number(IPVS_DEST_ATTR_WEIGHT)?,
         connections,
     })
 }

@@ -141,7 +141,7 @@ fn list_names<A: IpFamily>(table: &CStr, kind: ObjectKind) -> anyhow::Result<BTr
     const NFTA_SET_NAME: u16 = 2;
     const NFTA_CHAIN_NAME: u16 = 3;
 
-    let (get, name) = match kind {
+    let (dump_message, name) = match kind {
         ObjectKind::Chain => (
             NfTablesMessage::GetChain(messages::ChainMessage { attributes: Vec::new() }),
             NFTA_CHAIN_NAME,
@@ -152,7 +152,7 @@ fn list_names<A: IpFamily>(table: &CStr, kind: ObjectKind) -> anyhow::Result<BTr
         ),
     };
 
-    let request = NetfilterMessage::new(netlink::netfilter_header::<A>(), get);
+    let request = NetfilterMessage::new(netlink::netfilter_header::<A>(), dump_message);
     let name_in_table = |RawAttributes(attributes)| {
         let text =
             |kind| CStr::from_bytes_until_nul(netlink::find_attribute(&attributes, kind)?).ok();

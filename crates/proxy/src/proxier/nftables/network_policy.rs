@@ -11,33 +11,34 @@ use crate::network_policy::{
     self, AllowRule, CompiledPolicies, Direction, LOCAL_PODS_SET, Peers, PolicyOp,
 };
 use crate::proxier::nftables::expr::{
-    SOURCE, compare, compare_by, destination, destination_port, expr, is_local_address, is_spoofed,
-    lookup, lookup_inverted, mask, protocol, source,
+    NFTA_FIB_F_SADDR, compare, compare_by, destination, destination_port, expr, is_local_address,
+    is_spoofed, lookup, lookup_inverted, mask, protocol, source,
 };
 use crate::proxier::nftables::{
-    Batch, Chain, ChainType, Expr, Hook, IpFamily, MsgType, R0, R1, Rule, Set, SetMessage, SetOp,
-    Table, VERDICT, VERDICTS, Value, add_rule, base_chains, commit_batch, match_cidr, sys,
-    update_elements,
+    Batch, Chain, ChainType, Expr, Hook, IpFamily, MsgType, NFT_REG_VERDICT, R0, R1, Rule, Set,
+    SetMessage, SetOp, Table, VERDICTS, Value, add_rule, base_chains, commit_batch, match_cidr,
+    sys, update_elements,
 };
 
 pub(crate) const TABLE: &CStr = c"ironclad-policies";
 
 // Verdict codes.
-pub(crate) const DROP: u32 = 0;
-pub(crate) const ACCEPT: u32 = 1;
-pub(crate) const RETURN: i32 = -5;
+pub(crate) const NF_DROP: u32 = 0;
+pub(crate) const NF_ACCEPT: u32 = 1;
+pub(crate) const NFT_RETURN: i32 = -5;
 
 /// Builds a verdict expression.
 pub(crate) fn verdict(code: u32) -> Expr {
-    let numbers = [(sys::NFTNL_EXPR_IMM_DREG, VERDICT), (sys::NFTNL_EXPR_IMM_VERDICT, code)];
+    let numbers =
+        [(sys::NFTNL_EXPR_IMM_DREG, NFT_REG_VERDICT), (sys::NFTNL_EXPR_IMM_VERDICT, code)];
     expr(c"immediate", &numbers)
 }
 
 /// Matches `ct state established,related`.
 pub(crate) fn is_established() -> [Expr; 3] {
-    const STATE: u32 = 0;
+    const NFT_CT_STATE: u32 = 0;
     const ESTABLISHED_OR_RELATED: u32 = 2 | 4;
-    let state = [(sys::NFTNL_EXPR_CT_KEY, STATE), (sys::NFTNL_EXPR_CT_DREG, R0)];
+    let state = [(sys::NFTNL_EXPR_CT_KEY, NFT_CT_STATE), (sys::NFTNL_EXPR_CT_DREG, R0)];
     let bits = ESTABLISHED_OR_RELATED.to_ne_bytes();
     [expr(c"ct", &state), mask(R0, &bits), compare(R0, &0_u32.to_ne_bytes(), true)]
 }
@@ -47,18 +48,19 @@ fn pod_set<A: IpFamily>(name: &str) -> anyhow::Result<Set> {
     Ok(Set { table: TABLE, ..Set::named::<A>(&name, 0, A::TYPE, None) })
 }
 
+/// Returns the verdict map from the IP of an isolated pod to its chain.
 fn isolation_map<A: IpFamily>(direction: Direction) -> Set {
     let name = if direction == Direction::Ingress { c"isolated-in" } else { c"isolated-out" };
     Set { table: TABLE, ..Set::named::<A>(name, 0, A::TYPE, Some(VERDICTS)) }
 }
 
 /// Loads an address of a packet.
-type Load = fn(u32) -> Expr;
+type AddressLoader = fn(u32) -> Expr;
 
 /// Returns loaders for the local pod's address and the peer's address in this direction.
-fn address_loaders<A: IpFamily>(direction: Direction) -> (Load, Load) {
-    let source: Load = source::<A>;
-    let destination: Load = destination::<A>;
+fn address_loaders<A: IpFamily>(direction: Direction) -> (AddressLoader, AddressLoader) {
+    let source: AddressLoader = source::<A>;
+    let destination: AddressLoader = destination::<A>;
     if direction == Direction::Ingress { (destination, source) } else { (source, destination) }
 }
 
@@ -77,36 +79,40 @@ pub fn rebuild<A: IpFamily>(
     base_chains::replace_table::<A>(TABLE, |batch, table| {
         add_static_rules(batch, table, node_cidr, mode)?;
         let ops = network_policy::diff(&CompiledPolicies::default(), policies);
-        ops.iter().try_for_each(|op| write(batch, table, op))
+        ops.iter().try_for_each(|op| write_op(batch, table, op))
     })
 }
 
-/// Adds the static rules.
+/// Adds the sets and base chains that do not depend on any policy. They send the traffic of each
+/// isolated pod to its chain.
 fn add_static_rules<A: IpFamily>(
     batch: &mut Batch,
     table: &Table,
     node_cidr: Option<Cidr<A>>,
     mode: ProxyMode,
 ) -> anyhow::Result<()> {
-    const BEFORE_CONNTRACK: i32 = -300;
-    const BEHIND_SERVICES: i32 = 10;
+    const NF_IP_PRI_RAW: i32 = -300;
+    const AFTER_SERVICE_FILTER_PRIORITY: i32 = 10;
 
-    let known = pod_set::<A>(LOCAL_PODS_SET)?;
-    for set in
-        [&isolation_map::<A>(Direction::Ingress), &isolation_map::<A>(Direction::Egress), &known]
-    {
+    let local_pods = pod_set::<A>(LOCAL_PODS_SET)?;
+    for set in [
+        &isolation_map::<A>(Direction::Ingress),
+        &isolation_map::<A>(Direction::Egress),
+        &local_pods,
+    ] {
         batch.add(&SetMessage(set, SetOp::Create), MsgType::Add);
     }
 
-    // Policies identify pods by IP address, so drop spoofed packets.
-    let sources = base_chains::add_base_chain(
+    // Policies identify pods by IP address, so drop spoofed packets:
+    // `iifname "veth*" fib saddr . iif oif 0 drop`
+    let anti_spoofing_chain = base_chains::add_base_chain(
         batch,
         table,
         ChainType::Filter,
         Hook::PreRouting,
-        BEFORE_CONNTRACK,
+        NF_IP_PRI_RAW,
     );
-    add_rule(batch, &sources, is_spoofed().into_iter().chain([verdict(DROP)]));
+    add_rule(batch, &anti_spoofing_chain, is_spoofed().into_iter().chain([verdict(NF_DROP)]));
 
     let hook = if mode == ProxyMode::Ipvs { Hook::PostRouting } else { Hook::Forward };
     let chain = base_chains::add_double_pass_chain(
@@ -115,27 +121,39 @@ fn add_static_rules<A: IpFamily>(
         c"forward",
         ChainType::Filter,
         hook,
-        BEHIND_SERVICES,
+        AFTER_SERVICE_FILTER_PRIORITY,
     );
 
     if mode == ProxyMode::Ipvs {
         // Allow traffic from the node itself, which the forward hook never sees in the other modes.
-        add_rule(batch, &chain, is_local_address(SOURCE).into_iter().chain([verdict(ACCEPT)]));
-    }
-
-    add_rule(batch, &chain, is_established().into_iter().chain([verdict(ACCEPT)]));
-    for direction in [Direction::Egress, Direction::Ingress] {
-        let (pod, _) = address_loaders::<A>(direction);
-        if let Some(node_cidr) = node_cidr {
-            let is_local_pod = match_cidr(pod, node_cidr, false);
-            let unknown_pod = [pod(R0), lookup_inverted(&known, R0), verdict(DROP)];
-            add_rule(batch, &chain, is_local_pod.into_iter().chain(unknown_pod));
-        }
-
         add_rule(
             batch,
             &chain,
-            [pod(R0), lookup(&isolation_map::<A>(direction), R0, Some(VERDICT))],
+            is_local_address(NFTA_FIB_F_SADDR).into_iter().chain([verdict(NF_ACCEPT)]),
+        );
+    }
+
+    // `ct state established,related accept`
+    add_rule(batch, &chain, is_established().into_iter().chain([verdict(NF_ACCEPT)]));
+    for direction in [Direction::Egress, Direction::Ingress] {
+        let (load_pod_address, _) = address_loaders::<A>(direction);
+        if let Some(node_cidr) = node_cidr {
+            // Drop traffic of local pods whose policies are not known yet. For egress:
+            // `ip saddr NODE_CIDR ip saddr != @known drop`
+            let is_local_pod = match_cidr(load_pod_address, node_cidr, false);
+            let unknown_pod =
+                [load_pod_address(R0), lookup_inverted(&local_pods, R0), verdict(NF_DROP)];
+            add_rule(batch, &chain, is_local_pod.into_iter().chain(unknown_pod));
+        }
+
+        // `ip saddr vmap @isolated-out` or `ip daddr vmap @isolated-in`
+        add_rule(
+            batch,
+            &chain,
+            [
+                load_pod_address(R0),
+                lookup(&isolation_map::<A>(direction), R0, Some(NFT_REG_VERDICT)),
+            ],
         );
     }
 
@@ -166,14 +184,15 @@ pub fn apply<A: IpFamily>(ops: &[PolicyOp<A>]) -> anyhow::Result<()> {
     let table = Table::new(TABLE, A::PROTOCOL);
     let mut batch = Batch::new();
     for op in ops {
-        write(&mut batch, &table, op)?;
+        write_op(&mut batch, &table, op)?;
     }
 
     commit_batch(&batch.finalize())
 }
 
-fn write<A: IpFamily>(batch: &mut Batch, table: &Table, op: &PolicyOp<A>) -> anyhow::Result<()> {
-    let named = |name: &str| CString::new(name).context("name of a chain");
+/// Adds the netlink messages for one operation to `batch`.
+fn write_op<A: IpFamily>(batch: &mut Batch, table: &Table, op: &PolicyOp<A>) -> anyhow::Result<()> {
+    let chain_name = |name: &str| CString::new(name).context("name of a chain");
     match op {
         PolicyOp::AddSet(name) => {
             batch.add(&SetMessage(&pod_set::<A>(name)?, SetOp::Create), MsgType::Add)
@@ -191,27 +210,29 @@ fn write<A: IpFamily>(batch: &mut Batch, table: &Table, op: &PolicyOp<A>) -> any
             );
         }
         PolicyOp::AddChain(name, allow_rules) => {
-            let chain = Chain::new(named(name)?.as_c_str(), table);
+            let chain = Chain::new(chain_name(name)?.as_c_str(), table);
             batch.add(&chain, MsgType::Add);
 
+            // Allowed traffic returns instead of being accepted, so that the other direction is
+            // checked too.
             let direction =
                 if name.starts_with("in-") { Direction::Ingress } else { Direction::Egress };
             for allow_rule in allow_rules {
                 let rule = match_allow_rule(allow_rule, direction)?;
-                let allowed = verdict(RETURN.cast_unsigned());
+                let allowed = verdict(NFT_RETURN.cast_unsigned());
                 add_rule(batch, &chain, rule.into_iter().chain([allowed]));
             }
 
-            add_rule(batch, &chain, [verdict(DROP)]);
+            add_rule(batch, &chain, [verdict(NF_DROP)]);
         }
         PolicyOp::RemoveChain(name) => {
-            let chain = Chain::new(named(name)?.as_c_str(), table);
+            let chain = Chain::new(chain_name(name)?.as_c_str(), table);
             // Deleting a rule without a handle flushes the chain.
             batch.add(&Rule::new(&chain), MsgType::Del);
             batch.add(&chain, MsgType::Del);
         }
         PolicyOp::Isolate(direction, pod, chain) => {
-            let element = [(pod.bytes(), Value::Jump(named(chain)?))];
+            let element = [(pod.bytes(), Value::Jump(chain_name(chain)?))];
             batch.add(
                 &SetMessage(&isolation_map::<A>(*direction), SetOp::AddElements(&element)),
                 MsgType::Add,
@@ -229,22 +250,25 @@ fn write<A: IpFamily>(batch: &mut Batch, table: &Table, op: &PolicyOp<A>) -> any
     Ok(())
 }
 
-/// Builds the match expressions of an allow rule.
+/// Builds the match expressions of an allow rule, such as `ip saddr @SET meta l4proto tcp th
+/// dport >= 80 th dport <= 90`.
 fn match_allow_rule<A: IpFamily>(
     allow_rule: &AllowRule<A>,
     direction: Direction,
 ) -> anyhow::Result<Vec<Expr>> {
-    const NOT_BELOW: u32 = 5;
-    const NOT_ABOVE: u32 = 3;
+    const NFT_CMP_GTE: u32 = 5;
+    const NFT_CMP_LTE: u32 = 3;
 
-    let (_, peer) = address_loaders::<A>(direction);
+    let (_, load_peer_address) = address_loaders::<A>(direction);
     let mut rule = Vec::new();
     match &allow_rule.peers {
         Peers::All => {}
-        Peers::Set(name) => rule.extend([peer(R0), lookup(&pod_set::<A>(name)?, R0, None)]),
+        Peers::Set(name) => {
+            rule.extend([load_peer_address(R0), lookup(&pod_set::<A>(name)?, R0, None)])
+        }
         Peers::Block(cidr, except) => {
-            rule.extend(match_cidr(peer, *cidr, false));
-            rule.extend(except.iter().flat_map(|cidr| match_cidr(peer, *cidr, true)));
+            rule.extend(match_cidr(load_peer_address, *cidr, false));
+            rule.extend(except.iter().flat_map(|cidr| match_cidr(load_peer_address, *cidr, true)));
         }
     }
 
@@ -252,8 +276,8 @@ fn match_allow_rule<A: IpFamily>(
         rule.extend([protocol(R0), compare(R0, &[transport.number()], false)]);
         if (first, last) != (0, u16::MAX) {
             rule.push(destination_port(R1));
-            rule.push(compare_by(R1, &first.to_be_bytes(), NOT_BELOW));
-            rule.push(compare_by(R1, &last.to_be_bytes(), NOT_ABOVE));
+            rule.push(compare_by(R1, &first.to_be_bytes(), NFT_CMP_GTE));
+            rule.push(compare_by(R1, &last.to_be_bytes(), NFT_CMP_LTE));
         }
     }
 

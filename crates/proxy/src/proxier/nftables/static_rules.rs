@@ -1,15 +1,15 @@
 //! The static nftables rules, which are independent of Services and work by set and map lookups.
 
 use super::expr::{
-    DESTINATION, NETWORK, SOURCE, add_mark, compare, destination, destination_port, expr,
-    immediate, is_local_address, is_original_direction, is_remote_address, jump, lookup,
-    lookup_inverted, mark, mask, match_oifname, not_from_loopback, payload, protocol, reject,
-    source,
+    NFT_PAYLOAD_NETWORK_HEADER, NFTA_FIB_F_DADDR, NFTA_FIB_F_SADDR, add_mark, compare, destination,
+    destination_port, expr, immediate, is_local_address, is_original_direction, is_remote_address,
+    jump, lookup, lookup_inverted, mark, mask, match_oifname, not_from_loopback, payload, protocol,
+    reject, source,
 };
 use super::{
-    Batch, Chain, ChainType, ClusterCidrs, EndpointMap, Expr, Hook, IpFamily, MsgType, R0, R1,
-    REJECT_CHAIN, Set, Table, USERSPACE_VETH, VERDICT, Value, add_rule, base_chains, dnat_random,
-    match_cidr, register_after_address, syn_retry, update_elements,
+    Batch, Chain, ChainType, ClusterCidrs, EndpointMap, Expr, Hook, IpFamily, MsgType,
+    NFT_REG_VERDICT, R0, R1, REJECT_CHAIN, Set, Table, USERSPACE_VETH, Value, add_rule,
+    base_chains, dnat_random, match_cidr, register_after_address, syn_retry, update_elements,
 };
 use crate::model::ruleset::{FrontendSet, STATIC_RULE_ENDPOINTS_MAX};
 use crate::model::{Cidr, Protocol};
@@ -35,22 +35,25 @@ pub(super) fn add_static_rules<A: IpFamily>(
     add_reject_rules(batch, table, services);
 }
 
-/// Adds the DNAT chain for Service IPs, or for node ports.
+/// Adds the DNAT chain for Service IPs if `is_service_ip` is true, and otherwise for node ports.
 fn add_dnat_chain<'a, A: IpFamily>(
     batch: &mut Batch,
     table: &'a Table,
     pods: Cidr<A>,
-    addresses: bool,
+    is_service_ip: bool,
 ) -> Chain<'a> {
-    let names =
-        if addresses { [c"at-address", c"draw-at-address"] } else { [c"at-port", c"draw-at-port"] };
+    let names = if is_service_ip {
+        [c"at-address", c"draw-at-address"]
+    } else {
+        [c"at-port", c"draw-at-port"]
+    };
     let [chain, random_chain] = names.map(|name| Chain::new(name, table));
     batch.add(&chain, MsgType::Add);
     batch.add(&random_chain, MsgType::Add);
 
     let frontend_key = || {
         // Node ports are keyed by the zero address.
-        let zeros = (!addresses).then(|| mask(R0, &vec![0; A::TYPE.1 as usize]));
+        let zeros = (!is_service_ip).then(|| mask(R0, &vec![0; A::TYPE.1 as usize]));
         let rest = [
             protocol(register_after_address::<A>()),
             destination_port(register_after_address::<A>() + 1),
@@ -58,6 +61,8 @@ fn add_dnat_chain<'a, A: IpFamily>(
         [destination::<A>(R0)].into_iter().chain(zeros).chain(rest)
     };
 
+    // One rule per endpoint count N:
+    // `dnat to ip daddr . meta l4proto . th dport . numgen random mod N map @one-of-N`
     for count in 1..=STATIC_RULE_ENDPOINTS_MAX {
         add_rule(
             batch,
@@ -66,34 +71,41 @@ fn add_dnat_chain<'a, A: IpFamily>(
         );
     }
 
-    let in_set = |list| frontend_key().chain([lookup(&Set::frontend_set::<A>(list), R0, None)]);
+    let in_set = |frontend_set| {
+        frontend_key().chain([lookup(&Set::frontend_set::<A>(frontend_set), R0, None)])
+    };
     let set_mark = || [immediate(&MASQUERADE_MARK.to_ne_bytes(), R0), mark(R0, true)];
     let is_external = || match_cidr(source::<A>, pods, true);
     let [return_packet, drop_packet] =
-        [network_policy::RETURN.cast_unsigned(), network_policy::DROP]
+        [network_policy::NFT_RETURN.cast_unsigned(), network_policy::NF_DROP]
             .map(|code| [network_policy::verdict(code)]);
 
+    // Ignore a host port whose `hostIP` is not an address of this host.
     add_rule(
         batch,
         &chain,
-        in_set(FrontendSet::HostPort).chain(is_remote_address(DESTINATION)).chain(return_packet),
+        in_set(FrontendSet::HostPort)
+            .chain(is_remote_address(NFTA_FIB_F_DADDR))
+            .chain(return_packet),
     );
 
+    // Drop external traffic to internal-only frontends.
     add_rule(
         batch,
         &chain,
         in_set(FrontendSet::InternalOnly)
             .chain(is_external())
-            .chain(is_remote_address(SOURCE))
+            .chain(is_remote_address(NFTA_FIB_F_SADDR))
             .chain(drop_packet),
     );
 
     // Loopback addresses serve host ports but not node ports, because a remote pod could not reply.
     let loopback = match_cidr(destination::<A>, A::LOOPBACK, false).into_iter();
-    let return_packet = [network_policy::verdict(network_policy::RETURN.cast_unsigned())];
+    let return_packet = [network_policy::verdict(network_policy::NFT_RETURN.cast_unsigned())];
     let no_host_port =
         frontend_key().chain([lookup_inverted(&Set::frontend_set::<A>(FrontendSet::HostPort), R0)]);
     add_rule(batch, &chain, loopback.chain(no_host_port).chain(return_packet));
+    // Mark the packets that postrouting must masquerade.
     add_rule(batch, &chain, in_set(FrontendSet::MasqueradeAll).chain(set_mark()));
 
     add_rule(
@@ -102,7 +114,8 @@ fn add_dnat_chain<'a, A: IpFamily>(
         in_set(FrontendSet::MasqueradeExternal).chain(is_external()).chain(set_mark()),
     );
 
-    add_rule(batch, &chain, verdict_lookup::<A>(addresses, true));
+    // Run the frontend's own chain, if it has one, and then pick a random endpoint.
+    add_rule(batch, &chain, verdict_lookup::<A>(is_service_ip, true));
     add_rule(
         batch,
         &chain,
@@ -114,9 +127,9 @@ fn add_dnat_chain<'a, A: IpFamily>(
 
 /// Adds the NAT base chains for incoming and locally generated packets.
 fn add_nat_base_chains<A: IpFamily>(batch: &mut Batch, table: &Table, networks: ClusterCidrs<A>) {
-    const DESTINATION_NAT: i32 = -100;
+    const NF_IP_PRI_NAT_DST: i32 = -100;
     let ClusterCidrs { pods, services } = networks;
-    let [addresses, ports] =
+    let [addresses, node_port_chain] =
         [true, false].map(|addresses| add_dnat_chain(batch, table, pods, addresses));
 
     for (name, hook) in [(c"prerouting", Hook::PreRouting), (c"output", Hook::Out)] {
@@ -127,7 +140,7 @@ fn add_nat_base_chains<A: IpFamily>(batch: &mut Batch, table: &Table, networks: 
             name,
             ChainType::Nat,
             hook,
-            DESTINATION_NAT,
+            NF_IP_PRI_NAT_DST,
         );
         if matches!(hook, Hook::PreRouting) {
             // Host ports on loopback addresses must not be reachable from pods or other hosts.
@@ -136,24 +149,27 @@ fn add_nat_base_chains<A: IpFamily>(batch: &mut Batch, table: &Table, networks: 
             add_rule(
                 batch,
                 &chain,
-                not_local.chain(loopback).chain([network_policy::verdict(network_policy::DROP)]),
+                not_local.chain(loopback).chain([network_policy::verdict(network_policy::NF_DROP)]),
             );
         }
         add_rule(batch, &chain, [jump(addresses.get_name())]);
 
         // The address of the node-local DNS server, and with IPVS every cluster IP, is an address
         // of this host. A host port must not capture traffic for those.
-        let is_no_cluster_ip = match_cidr(destination::<A>, services, true);
-        let is_node_address = is_local_address(DESTINATION).into_iter().chain(is_no_cluster_ip);
-        add_rule(batch, &chain, is_node_address.chain([jump(ports.get_name())]));
+        let outside_service_cidr = match_cidr(destination::<A>, services, true);
+        let is_node_address =
+            is_local_address(NFTA_FIB_F_DADDR).into_iter().chain(outside_service_cidr);
+        add_rule(batch, &chain, is_node_address.chain([jump(node_port_chain.get_name())]));
     }
 }
 
-/// Looks up the packet's destination in a verdict map, as a Service IP or as a node port.
-fn verdict_lookup<A: IpFamily>(addresses: bool, served: bool) -> Vec<Expr> {
-    let verdict = lookup(&Set::verdict_map::<A>(addresses, served), R0, Some(VERDICT));
+/// Looks up the packet's destination in the verdict map that `Set::verdict_map` selects, for
+/// example `ip daddr . meta l4proto . th dport vmap @services`.
+fn verdict_lookup<A: IpFamily>(is_service_ip: bool, has_endpoints: bool) -> Vec<Expr> {
+    let verdict =
+        lookup(&Set::verdict_map::<A>(is_service_ip, has_endpoints), R0, Some(NFT_REG_VERDICT));
     let next = register_after_address::<A>();
-    match addresses {
+    match is_service_ip {
         true => vec![destination::<A>(R0), protocol(next), destination_port(next + 1), verdict],
         false => vec![protocol(R0), destination_port(R1), verdict],
     }
@@ -161,18 +177,24 @@ fn verdict_lookup<A: IpFamily>(addresses: bool, served: bool) -> Vec<Expr> {
 
 /// Masquerades marked packets, hairpin traffic and pod traffic that leaves the cluster.
 fn add_masquerade<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
-    const SOURCE_NAT: i32 = 100;
-    let chain =
-        base_chains::add_base_chain(batch, table, ChainType::Nat, Hook::PostRouting, SOURCE_NAT);
+    const NF_IP_PRI_NAT_SRC: i32 = 100;
+    let chain = base_chains::add_base_chain(
+        batch,
+        table,
+        ChainType::Nat,
+        Hook::PostRouting,
+        NF_IP_PRI_NAT_SRC,
+    );
 
     add_rule(
         batch,
         &chain,
         match_oifname(USERSPACE_VETH)
             .into_iter()
-            .chain([network_policy::verdict(network_policy::ACCEPT)]),
+            .chain([network_policy::verdict(network_policy::NF_ACCEPT)]),
     );
 
+    // `meta mark & 0x4000 != 0 masquerade`
     let masquerade = || expr(c"masq", &[]);
     let marked = [
         mark(R0, false),
@@ -185,16 +207,21 @@ fn add_masquerade<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>) 
     // Hairpin: a pod that reaches itself through its Service needs the reply to pass through the
     // node.
     let hairpin_bytes = Set::hairpin_bytes::<A>();
-    let all: Vec<_> = (0..=u8::MAX).map(|byte| ([byte, 0, 0, 0].repeat(2), Value::None)).collect();
-    update_elements(batch, &hairpin_bytes, true, &all);
+    let equal_pairs: Vec<_> =
+        (0..=u8::MAX).map(|byte| ([byte, 0, 0, 0].repeat(2), Value::None)).collect();
+    update_elements(batch, &hairpin_bytes, true, &equal_pairs);
 
     // Start with the last byte, where addresses usually differ.
-    let is_hairpin = (A::SOURCE..A::SOURCE + A::TYPE.1).rev().flat_map(|at| {
-        let from = payload(NETWORK, at, 1, R0);
-        let to = payload(NETWORK, at + A::TYPE.1, 1, R1);
+    let is_hairpin = (A::SADDR_OFFSET..A::SADDR_OFFSET + A::TYPE.1).rev().flat_map(|offset| {
+        let from = payload(NFT_PAYLOAD_NETWORK_HEADER, offset, 1, R0);
+        let to = payload(NFT_PAYLOAD_NETWORK_HEADER, offset + A::TYPE.1, 1, R1);
         [from, to, lookup(&hairpin_bytes, R0, None)]
     });
-    add_rule(batch, &chain, is_hairpin.chain(is_remote_address(SOURCE)).chain([masquerade()]));
+    add_rule(
+        batch,
+        &chain,
+        is_hairpin.chain(is_remote_address(NFTA_FIB_F_SADDR)).chain([masquerade()]),
+    );
 
     // A pod cannot reply to a loopback source, which local clients of a host port may use.
     let mut local: Vec<Expr> = match_cidr(source::<A>, A::LOOPBACK, false).into();
@@ -208,9 +235,10 @@ fn add_masquerade<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>) 
         &chain,
         match_oifname(VXLAN_INTERFACE)
             .into_iter()
-            .chain([network_policy::verdict(network_policy::ACCEPT)]),
+            .chain([network_policy::verdict(network_policy::NF_ACCEPT)]),
     );
 
+    // `ip saddr POD_CIDR ip daddr != POD_CIDR ip daddr != @neighbours masquerade`
     let outside =
         [destination::<A>(R0), lookup_inverted(&Set::neighbor_nodes::<A>(), R0), masquerade()];
     add_rule(batch, &chain, is_pod_egress(pods).chain(outside));
@@ -242,6 +270,7 @@ fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, services: Cid
     let reject_chain = Chain::new(REJECT_CHAIN, table);
     batch.add(&reject_chain, MsgType::Add);
 
+    // `meta l4proto tcp reject with tcp reset`, then `reject` for other protocols.
     let tcp = [protocol(R0), compare(R0, &[Protocol::Tcp.number()], false), reject::<A>(true)];
     add_rule(batch, &reject_chain, tcp);
     add_rule(batch, &reject_chain, [reject::<A>(false)]);
@@ -257,12 +286,13 @@ fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, services: Cid
             &chain,
             network_policy::is_established()
                 .into_iter()
-                .chain([network_policy::verdict(network_policy::ACCEPT)]),
+                .chain([network_policy::verdict(network_policy::NF_ACCEPT)]),
         );
 
+        // Jump to the reject chain if the Service IP or node port has no endpoints.
         add_rule(batch, &chain, verdict_lookup::<A>(true, false));
         let port = verdict_lookup::<A>(false, false);
-        add_rule(batch, &chain, is_local_address(DESTINATION).into_iter().chain(port));
+        add_rule(batch, &chain, is_local_address(NFTA_FIB_F_DADDR).into_iter().chain(port));
 
         // Drop packets to a cluster IP that is not programmed yet. A conntrack entry would make
         // retransmissions miss the DNAT too.
@@ -270,15 +300,15 @@ fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, services: Cid
         add_rule(
             batch,
             &chain,
-            to_userspace.chain([network_policy::verdict(network_policy::ACCEPT)]),
+            to_userspace.chain([network_policy::verdict(network_policy::NF_ACCEPT)]),
         );
 
         let unprogrammed = match_cidr(destination::<A>, services, false).into_iter();
-        let unprogrammed = unprogrammed.chain(is_remote_address(DESTINATION));
+        let unprogrammed = unprogrammed.chain(is_remote_address(NFTA_FIB_F_DADDR));
         add_rule(
             batch,
             &chain,
-            unprogrammed.chain([network_policy::verdict(network_policy::DROP)]),
+            unprogrammed.chain([network_policy::verdict(network_policy::NF_DROP)]),
         );
     }
 }

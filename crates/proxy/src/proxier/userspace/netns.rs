@@ -30,8 +30,8 @@ type Job = Box<dyn FnOnce() + Send>;
 
 pub(super) struct ServiceNetns<A> {
     jobs: Sender<Job>,
-    node: Handle,
-    inside: Handle,
+    host_handle: Handle,
+    netns_handle: Handle,
     loopback: u32,
     /// The index of the host's veth interface, and the namespace's address on it.
     gateway: (u32, IpAddr),
@@ -48,7 +48,7 @@ impl<A: IpFamily> ServiceNetns<A> {
     ) -> anyhow::Result<Self> {
         let node = connect_rtnetlink(ctx)?;
         let is_ipv6 = services.base.into().is_ipv6();
-        let outside =
+        let host_veth =
             if is_ipv6 { format!("{USERSPACE_VETH}6") } else { USERSPACE_VETH.to_owned() };
         let (jobs, pending_jobs) = channel::<Job>();
         let thread = std::thread::Builder::new().name("services".into());
@@ -73,35 +73,46 @@ impl<A: IpFamily> ServiceNetns<A> {
 
         let (thread, inside) = run(&jobs, enter).await??;
         let thread = u32::try_from(thread.as_raw()).context("id of a thread")?;
-        let veth = LinkVeth::new(&outside, NETNS_VETH).build();
+        // Create the veth pair on the host and move one end into the namespace.
+        let veth = LinkVeth::new(&host_veth, NETNS_VETH).build();
         node.link().add(veth).execute().await.context("cannot create a veth pair")?;
 
-        let end = link_index(&node, NETNS_VETH).await.context("the veth interface disappeared")?;
-        let moved = LinkUnspec::new_with_index(end).setns_by_pid(thread).build();
+        let veth_index =
+            link_index(&node, NETNS_VETH).await.context("the veth interface disappeared")?;
+        let moved = LinkUnspec::new_with_index(veth_index).setns_by_pid(thread).build();
         node.link()
             .set(moved)
             .execute()
             .await
             .context("cannot move the veth interface into the namespace")?;
 
-        let (host_index, node_address) = configure_veth(&node, &outside, is_ipv6, 1).await?;
+        let (host_index, node_address) = configure_veth(&node, &host_veth, is_ipv6, 1).await?;
         let (netns_index, netns_address) = configure_veth(&inside, NETNS_VETH, is_ipv6, 2).await?;
         let loopback = link_index(&inside, "lo").await.context("there is no lo")?;
         let up = LinkUnspec::new_with_index(loopback).up().build();
         inside.link().set(up).execute().await.context("bring lo up")?;
 
-        let out = RouteMessageBuilder::<IpAddr>::new().destination_prefix(A::ANY.into(), 0)?;
-        let out = out.gateway(node_address)?.output_interface(netns_index).build();
+        let default_route =
+            RouteMessageBuilder::<IpAddr>::new().destination_prefix(A::ANY.into(), 0)?;
+        let default_route =
+            default_route.gateway(node_address)?.output_interface(netns_index).build();
         inside
             .route()
-            .add(out)
+            .add(default_route)
             .execute()
             .await
             .context("cannot add the namespace's default route")?;
 
         let gateway = (host_index, netns_address);
-        let netns =
-            Self { jobs, node, inside, loopback, gateway, source, extra_ips: BTreeSet::new() };
+        let netns = Self {
+            jobs,
+            host_handle: node,
+            netns_handle: inside,
+            loopback,
+            gateway,
+            source,
+            extra_ips: BTreeSet::new(),
+        };
         netns.claim_cidr(services).await?;
 
         Ok(netns)
@@ -120,7 +131,9 @@ impl<A: IpFamily> ServiceNetns<A> {
         let prefix = host_prefix_len(A::ANY.into());
         for address in self.extra_ips.difference(&addresses) {
             let (host_route, local_route) = self.routes(Cidr { base: *address, prefix })?;
-            for (handle, route) in [(&self.node, host_route), (&self.inside, local_route)] {
+            for (handle, route) in
+                [(&self.host_handle, host_route), (&self.netns_handle, local_route)]
+            {
                 match handle.route().del(route).execute().await {
                     // The route is already gone.
                     Err(rtnetlink::Error::NetlinkError(error))
@@ -141,28 +154,30 @@ impl<A: IpFamily> ServiceNetns<A> {
         Ok(())
     }
 
+    /// Routes `cidr` from the host into the namespace, and makes it local there.
     async fn claim_cidr(&self, cidr: Cidr<A>) -> anyhow::Result<()> {
         let (host_route, local_route) = self.routes(cidr)?;
-        let set = self.inside.route().add(local_route).replace().execute().await;
-        set.with_context(|| format!("cannot make {cidr:?} local"))?;
-        let set = self.node.route().add(host_route).replace().execute().await;
-        set.with_context(|| format!("route {cidr:?}"))
+        let result = self.netns_handle.route().add(local_route).replace().execute().await;
+        result.with_context(|| format!("cannot make {cidr:?} local"))?;
+        let result = self.host_handle.route().add(host_route).replace().execute().await;
+        result.with_context(|| format!("route {cidr:?}"))
     }
 
     /// Builds the host's route to a CIDR and the namespace's local route for it.
     fn routes(&self, cidr: Cidr<A>) -> anyhow::Result<(RouteMessage, RouteMessage)> {
         let cidr = to_ip_net(cidr)?;
-        let to = || {
+        let route_to_cidr = || {
             RouteMessageBuilder::<IpAddr>::new().destination_prefix(cidr.addr(), cidr.prefix_len())
         };
-        let mut host_route = to()?.output_interface(self.gateway.0).gateway(self.gateway.1)?;
+        let mut host_route =
+            route_to_cidr()?.output_interface(self.gateway.0).gateway(self.gateway.1)?;
 
         if let Some(source) = self.source {
             host_route = host_route.pref_source(source.into())?;
         }
 
         let local_route =
-            to()?.kind(RouteType::Local).scope(RouteScope::Host).table_id(LOCAL_TABLE);
+            route_to_cidr()?.kind(RouteType::Local).scope(RouteScope::Host).table_id(LOCAL_TABLE);
         Ok((host_route.build(), local_route.output_interface(self.loopback).build()))
     }
 }
@@ -172,11 +187,11 @@ async fn configure_veth(
     handle: &Handle,
     name: &str,
     is_ipv6: bool,
-    last: u8,
+    last_byte: u8,
 ) -> anyhow::Result<(u32, IpAddr)> {
     let (address, prefix) = match is_ipv6 {
-        true => (Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, last.into()).into(), 64),
-        false => (Ipv4Addr::new(169, 254, 96, last).into(), 30),
+        true => (Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, last_byte.into()).into(), 64),
+        false => (Ipv4Addr::new(169, 254, 96, last_byte).into(), 30),
     };
 
     let index = link_index(handle, name).await.context("the veth interface disappeared")?;

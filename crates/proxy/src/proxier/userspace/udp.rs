@@ -46,6 +46,7 @@ struct UdpSession<A> {
     _reply_task: AbortOnDropHandle<()>,
 }
 
+/// Forwards a frontend's datagrams to endpoints, starting a session for each new client.
 pub(super) async fn serve<A: IpFamily>(
     shared: Arc<ProxyState<A>>,
     frontend: Frontend<A>,
@@ -66,13 +67,13 @@ pub(super) async fn serve<A: IpFamily>(
             }
         };
 
-        let known = sessions.lock().get(&key).map(|session| {
+        let existing = sessions.lock().get(&key).map(|session| {
             session.client_active.store(true, Ordering::Relaxed);
             (session.target.clone(), session.pod.clone())
         });
 
         // Recheck the endpoint, or a client that never pauses would stay with a removed one.
-        let pod = match known.filter(|(target, _)| shared.has_endpoint(&frontend, target)) {
+        let pod = match existing.filter(|(target, _)| shared.has_endpoint(&frontend, target)) {
             Some((_, pod)) => Ok(pod),
             None => start_session(&shared, frontend, key, &socket, &sessions).await,
         };
@@ -92,7 +93,7 @@ async fn start_session<A: IpFamily>(
     socket: &Arc<UdpSocket>,
     sessions: &Sessions<A>,
 ) -> std::io::Result<Arc<UdpSocket>> {
-    let io_error = |what: &'static str| std::io::Error::other(what);
+    let io_error = |message: &'static str| std::io::Error::other(message);
     let permit = shared.udp_sessions.clone().try_acquire_owned();
     let permit = permit.map_err(|_| io_error("too many connections"))?;
     let client =
@@ -110,14 +111,14 @@ async fn start_session<A: IpFamily>(
     let client_active = Arc::new(AtomicBool::new(false));
 
     // Hold weak references, so that removing the frontend closes its socket and sessions.
-    let to = Arc::downgrade(socket);
-    let all = Arc::downgrade(sessions);
-    let from = pod.clone();
+    let frontend_socket = Arc::downgrade(socket);
+    let weak_sessions = Arc::downgrade(sessions);
+    let endpoint_socket = pod.clone();
     let active = client_active.clone();
 
     let reply_task = shared.ctx.tasks.spawn(async move {
-        forward_replies(&from, &to, key, &active).await;
-        if let Some(sessions) = all.upgrade() {
+        forward_replies(&endpoint_socket, &frontend_socket, key, &active).await;
+        if let Some(sessions) = weak_sessions.upgrade() {
             sessions.lock().remove(&key);
         }
         drop(permit);
@@ -167,10 +168,10 @@ fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> std::io::Result<(usize, Ses
     let mut control = nix::cmsg_space!(in6_pktinfo);
     let mut parts = [IoSliceMut::new(buffer)];
     let flags = MsgFlags::MSG_DONTWAIT;
-    let got =
+    let received =
         recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control), flags)?;
 
-    let to = got.cmsgs()?.find_map(|message| match message {
+    let destination = received.cmsgs()?.find_map(|message| match message {
         ControlMessageOwned::Ipv4PacketInfo(info) => {
             Some(info.ipi_addr.s_addr.to_ne_bytes().into())
         }
@@ -178,14 +179,14 @@ fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> std::io::Result<(usize, Ses
         _ => None,
     });
 
-    let key = got
+    let key = received
         .address
         .as_ref()
         .and_then(socket_address)
-        .zip(to)
+        .zip(destination)
         .map(|(client, local_ip)| SessionKey { client, local_ip });
     Ok((
-        got.bytes,
+        received.bytes,
         key.ok_or_else(|| std::io::Error::other("datagram has no source or destination address"))?,
     ))
 }

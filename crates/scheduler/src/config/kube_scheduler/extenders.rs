@@ -81,8 +81,8 @@ pub(super) fn parse_extenders(
 
     let binders = extenders.iter().filter(|extender| !extender.bind_verb.is_empty()).count();
     if binders > 1 {
-        let found = format!("found {binders} extenders implementing bind");
-        errs.invalid("extenders", found, "only one extender can implement bind");
+        let message = format!("found {binders} extenders implementing bind");
+        errs.invalid("extenders", message, "only one extender can implement bind");
     }
 
     (extenders, ignored)
@@ -119,9 +119,9 @@ fn load_tls(path: &str, raw: &Value, errs: &mut FieldErrors) -> Option<Arc<Clien
     }
 
     let mut pem = |kind: &str| {
-        let part = |what: &str| tls[format!("{kind}{what}").as_str()].text();
-        let data = part("Data");
-        let file = part("File");
+        let field = |suffix: &str| tls[format!("{kind}{suffix}").as_str()].text();
+        let data = field("Data");
+        let file = field("File");
 
         if !data.is_empty() {
             let decoded =

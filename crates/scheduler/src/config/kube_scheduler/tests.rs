@@ -5,26 +5,27 @@ use crate::framework::profile::{
     DefaultPreemptionArgs, ResourceWeight, ScoringStrategy, ShapePoint,
 };
 
-const HEAD: &str = "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n";
+const HEADER: &str =
+    "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n";
 
-fn parse(rest: &str) -> Result<SchedulerConfiguration, ConfigError> {
-    SchedulerConfiguration::parse(format!("{HEAD}{rest}").as_bytes())
+fn parse(body: &str) -> Result<SchedulerConfiguration, ConfigError> {
+    SchedulerConfiguration::parse(format!("{HEADER}{body}").as_bytes())
 }
 
-fn profile(rest: &str) -> Profile {
-    Profile::clone(parse(rest).unwrap().profiles.first())
+fn profile(body: &str) -> Profile {
+    Profile::clone(parse(body).unwrap().profiles.first())
 }
 
 /// Asserts that the file is rejected with an error that contains `expected`.
-fn assert_rejected(rest: &str, expected: &str) {
-    let errors = parse(rest).expect_err(expected);
+fn assert_rejected(body: &str, expected: &str) {
+    let errors = parse(body).expect_err(expected);
     assert!(
         errors.0.iter().any(|text| text.contains(expected)),
         "{expected:?} is not in {errors:#?}"
     );
 }
 
-fn filters(profile: &Profile) -> Vec<&'static str> {
+fn filter_names(profile: &Profile) -> Vec<&'static str> {
     profile.filters.iter().map(|plugin| plugin.name()).collect()
 }
 
@@ -149,7 +150,7 @@ profiles:
 ",
     );
 
-    assert_eq!(filters(&minimal), ["TaintToleration", "NodeResourcesFit", "NodeName"]);
+    assert_eq!(filter_names(&minimal), ["TaintToleration", "NodeResourcesFit", "NodeName"]);
     assert_eq!((weight(&minimal, "TaintToleration"), weight(&minimal, "NodeResourcesFit")), (0, 1));
     assert_eq!(minimal.weights.iter().filter(|w| **w > 0).count(), 1);
 
@@ -158,7 +159,7 @@ profiles:
     );
 
     assert_eq!(
-        (weight(&heavy, "ImageLocality"), filters(&heavy).len()),
+        (weight(&heavy, "ImageLocality"), filter_names(&heavy).len()),
         (8, Plugin::FILTERS.len())
     );
 }
@@ -166,6 +167,7 @@ profiles:
 #[test]
 fn validation_errors_include_field_path() {
     let with_profile = |text: &str| format!("profiles: [{{{text}}}]");
+    // Columns: configuration, a substring of the expected error.
     for (text, expected) in [
         ("podMaxBackoffSeconds: 0", "podMaxBackoffSeconds: Invalid value: 0: must be greater"),
         ("percentageOfNodesToScore: 101", "percentageOfNodesToScore: Invalid value: 101: not in"),
@@ -225,13 +227,16 @@ fn validation_errors_include_field_path() {
         assert_rejected(text, expected);
     }
 
-    let other =
+    let wrong_kind_error =
         SchedulerConfiguration::parse(b"apiVersion: v1\nkind: Pod").unwrap_err().to_string();
-    assert!(other.starts_with("no kind \"Pod\" is registered for version \"v1\""), "{other}");
+    assert!(
+        wrong_kind_error.starts_with("no kind \"Pod\" is registered for version \"v1\""),
+        "{wrong_kind_error}"
+    );
 }
 
 #[test]
 fn node_declared_features_plugin_can_be_enabled() {
     let text = "profiles: [{plugins: {multiPoint: {enabled: [{name: NodeDeclaredFeatures}]}}}]";
-    assert_eq!(filters(&profile(text)), filters(&Profile::default()));
+    assert_eq!(filter_names(&profile(text)), filter_names(&Profile::default()));
 }

@@ -41,6 +41,7 @@ fn device(name: &str, model: &str, memory: i64) -> Value {
     json!({"name": name, "attributes": {"model": {"string": model}}, "capacity": {"memory": {"value": format!("{memory}Gi")}}})
 }
 
+/// Returns a claim's request list: one request for one `gpu` device, with `overrides` applied.
 fn exactly(overrides: Value) -> Value {
     let mut exact = json!({"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": 1});
     for (key, value) in overrides.as_object().unwrap() {
@@ -97,10 +98,10 @@ fn allocated_devices(snapshot: &Snapshot, name: &str) -> Vec<String> {
 #[test]
 fn claim_is_allocated_a_matching_device_exclusively() {
     let mut snapshot = snapshot(&[vec![device("a", "old", 8)], vec![device("b", "new", 16)]]);
-    let new = exactly(json!({"selectors": cel("device.attributes['x.io'].model == 'new' && \
+    let new_model = exactly(json!({"selectors": cel("device.attributes['x.io'].model == 'new' && \
         device.capacity['x.io'].memory.compareTo(quantity('10Gi')) >= 0")}));
-    add_claim(&mut snapshot, "c", &new, &json!([]));
-    add_claim(&mut snapshot, "d", &new, &json!([]));
+    add_claim(&mut snapshot, "c", &new_model, &json!([]));
+    add_claim(&mut snapshot, "d", &new_model, &json!([]));
     let (pod_info, node) = schedule(&mut snapshot, "p", &["c"]).unwrap();
     assert_eq!(
         (node.as_str(), allocated_devices(&snapshot, "c")),
@@ -109,9 +110,10 @@ fn claim_is_allocated_a_matching_device_exclusively() {
     let reservation = reservations(&snapshot.devices, &pod_info).remove(0);
     let allocation = json!(reservation.allocation.unwrap());
     assert_eq!(allocation["devices"]["config"][0]["source"], "FromClass");
-    let only = &allocation["nodeSelector"]["nodeSelectorTerms"][0]["matchFields"][0];
-    assert_eq!(only["values"], json!(["n1"]));
+    let name_requirement = &allocation["nodeSelector"]["nodeSelectorTerms"][0]["matchFields"][0];
+    assert_eq!(name_requirement["values"], json!(["n1"]));
 
+    // The only matching device is taken, so a second claim cannot be allocated.
     let message = schedule(&mut snapshot, "q", &["d"]).unwrap_err();
     assert!(
         message.starts_with(
@@ -132,13 +134,13 @@ fn shared_claim_is_allocated_by_first_pod_only() {
     add_claim(&mut snapshot, "c", &exactly(json!({})), &json!([]));
 
     let (first, node) = schedule(&mut snapshot, "p", &["c"]).unwrap();
-    let (second, other) = schedule(&mut snapshot, "q", &["c"]).unwrap();
-    assert_eq!(node, other);
+    let (second, second_node) = schedule(&mut snapshot, "q", &["c"]).unwrap();
+    assert_eq!(node, second_node);
 
-    let written = |pod_info: &PodInfo| {
+    let writes_allocation = |pod_info: &PodInfo| {
         reservations(&snapshot.devices, pod_info).remove(0).allocation.is_some()
     };
-    assert!(written(&first) && !written(&second));
+    assert!(writes_allocation(&first) && !writes_allocation(&second));
 }
 
 #[test]
@@ -160,12 +162,12 @@ fn subrequests_are_tried_in_order_and_respect_taints() {
     tainted["taints"] = json!([{"key": "broken", "effect": "NoSchedule"}]);
 
     let mut snapshot = snapshot(&[vec![tainted, device("b", "good", 1)]]);
-    let one = |name: &str, tolerations: Value| {
+    let subrequest = |name: &str, tolerations: Value| {
         json!({"name": name, "deviceClassName": "gpu", "tolerations": tolerations,
             "selectors": cel(&format!("device.attributes['x.io'].model == '{name}'"))})
     };
 
-    let request = |tolerations: Value| json!([{"name": "r", "firstAvailable": [one("best", tolerations), one("good", json!([]))]}]);
+    let request = |tolerations: Value| json!([{"name": "r", "firstAvailable": [subrequest("best", tolerations), subrequest("good", json!([]))]}]);
     add_claim(&mut snapshot, "careful", &request(json!([])), &json!([]));
     add_claim(&mut snapshot, "brave", &request(json!([{"operator": "Exists"}])), &json!([]));
     schedule(&mut snapshot, "p", &["careful"]).unwrap();
@@ -176,33 +178,38 @@ fn subrequests_are_tried_in_order_and_respect_taints() {
 
 #[test]
 fn partitions_consume_shared_counters() {
-    let part = |name: &str, memory: i64| {
-        let uses = json!([{"counterSet": "gpu0", "counters": {"memory": {"value": format!("{memory}Gi")}}}]);
-        let mut part = device(name, "m", memory);
-        part["consumesCounters"] = uses;
-        part
+    let partition = |name: &str, memory: i64| {
+        let consumed = json!([{"counterSet": "gpu0", "counters": {"memory": {"value": format!("{memory}Gi")}}}]);
+        let mut partition = device(name, "m", memory);
+        partition["consumesCounters"] = consumed;
+        partition
     };
 
     let mut snapshot = snapshot(&[vec![]]);
     let pool = json!({"name": "n0", "generation": 2, "resourceSliceCount": 2});
     let counters = json!([{"name": "gpu0", "counters": {"memory": {"value": "40Gi"}}}]);
 
-    for (name, what, request_memory) in [
+    // Columns: slice name, spec field, its value.
+    for (name, field, value) in [
         ("counters", "sharedCounters", counters),
-        ("devices", "devices", json!([part("a", 40), part("b", 20), part("c", 20), part("d", 10)])),
+        (
+            "devices",
+            "devices",
+            json!([partition("a", 40), partition("b", 20), partition("c", 20), partition("d", 10)]),
+        ),
     ] {
-        let spec = json!({"driver": "x.io", "nodeName": "n0", "pool": pool, what: request_memory});
+        let spec = json!({"driver": "x.io", "nodeName": "n0", "pool": pool, field: value});
         let slice = from_json(json!({"metadata": {"name": name}, "spec": spec}));
         snapshot.devices.update_slice(name, Some(&slice));
     }
 
-    let request_memory = |memory: i64| {
+    let value = |memory: i64| {
         let size = format!("device.capacity['x.io'].memory.compareTo(quantity('{memory}Gi')) == 0");
         exactly(json!({"selectors": cel(&size)}))
     };
 
     for (name, memory) in [("small", 10), ("half", 20), ("whole", 40), ("rest", 20)] {
-        add_claim(&mut snapshot, name, &request_memory(memory), &json!([]));
+        add_claim(&mut snapshot, name, &value(memory), &json!([]));
     }
 
     let (small, _) = schedule(&mut snapshot, "p", &["small"]).unwrap();
@@ -225,6 +232,7 @@ fn consumable_capacity_is_shared_between_claims() {
     let request_bandwidth =
         |amount: &str| exactly(json!({"capacity": {"requests": {"bandwidth": amount}}}));
 
+    // Columns: claim name, its requests.
     for (name, requests) in [
         ("much", request_bandwidth("5500M")),
         ("usual", exactly(json!({}))),
@@ -243,10 +251,12 @@ fn consumable_capacity_is_shared_between_claims() {
         result.consumed_capacity.as_ref().unwrap()["bandwidth"].0.clone()
     };
 
+    // `most` exceeds the policy's maximum, and `other` names a capacity that the device lacks.
     for name in ["most", "other"] {
         assert!(schedule(&mut snapshot, "p", &[name]).is_err(), "{name} must never be allocated");
     }
 
+    // Requests are rounded up to the step, and default to 1G.
     let (much, _) = schedule(&mut snapshot, "p", &["much"]).unwrap();
     assert_eq!(amount(&snapshot, "much"), "6G");
     schedule(&mut snapshot, "q", &["usual"]).unwrap();
@@ -268,8 +278,8 @@ fn pod_waits_for_binding_conditions() {
     add_claim(&mut snapshot, "c", &exactly(json!({})), &json!([]));
 
     let (pod_info, _) = schedule(&mut snapshot, "p", &["c"]).unwrap();
-    let at = |second| jiff::Timestamp::from_second(second).unwrap();
-    assert_eq!(binding_status(&snapshot.devices, &pod_info, at(0)), BindingStatus::Pending);
+    let timestamp = |second| jiff::Timestamp::from_second(second).unwrap();
+    assert_eq!(binding_status(&snapshot.devices, &pod_info, timestamp(0)), BindingStatus::Pending);
 
     let allocation = reservations(&snapshot.devices, &pod_info).remove(0).allocation.unwrap();
     assert!(has_binding_conditions(&allocation));
@@ -283,9 +293,10 @@ fn pod_waits_for_binding_conditions() {
         ]}]);
         snapshot.devices.update_claim(&key, Some(&from_json(claim)));
 
-        binding_status(&snapshot.devices, &pod_info, at(now))
+        binding_status(&snapshot.devices, &pod_info, timestamp(now))
     };
 
+    // Binding times out after 600 seconds.
     let failed = BindingStatus::Failed(Key::new("ns", "c"));
     assert_eq!(status_after("attached", "False", 600), BindingStatus::Pending);
     assert_eq!(status_after("attached", "False", 601), failed);
@@ -308,21 +319,18 @@ fn distinct_attribute_constraint_is_enforced() {
 #[test]
 fn claim_errors_appear_in_failure_message() {
     let mut snapshot = snapshot(&[vec![device("a", "m", 1)]]);
-    let assert_fails_with = |snapshot: &mut Snapshot, expected: &str| {
-        let assert_fails_with = schedule(snapshot, "p", &["c"]).unwrap_err();
-        assert!(
-            assert_fails_with.contains(expected),
-            "{expected:?} is not in {assert_fails_with:?}"
-        );
+    let message = |snapshot: &mut Snapshot, expected: &str| {
+        let message = schedule(snapshot, "p", &["c"]).unwrap_err();
+        assert!(message.contains(expected), "{expected:?} is not in {message:?}");
     };
 
-    assert_fails_with(
+    message(
         &mut snapshot,
         "0/1 nodes are available: could not find ResourceClaim \"ns/c\". no new claims to deallocate",
     );
 
     add_claim(&mut snapshot, "c", &exactly(json!({"deviceClassName": "none"})), &json!([]));
-    assert_fails_with(&mut snapshot, "request r: device class none does not exist");
+    message(&mut snapshot, "request r: device class none does not exist");
     add_claim(
         &mut snapshot,
         "c",
@@ -330,25 +338,26 @@ fn claim_errors_appear_in_failure_message() {
         &json!([]),
     );
 
-    assert_fails_with(
+    message(
         &mut snapshot,
         "claim ns/c: selector #0 on device x.io/n0/a: CEL runtime error: no such key: none",
     );
 }
 
-/// Brute-force oracle: returns whether any subset of the free devices satisfies the claim.
+/// Brute-force oracle: returns whether any subset of the free devices satisfies the claim. Each
+/// device is (model, memory in GiB).
 fn is_satisfiable(
     devices: &[(u8, i64)],
     taken: &BTreeSet<usize>,
     count: u32,
     min_memory: i64,
-    same: bool,
+    same_model: bool,
 ) -> bool {
     (0..1_u32 << devices.len()).any(|set| {
         let members = || (0..devices.len()).filter(move |i| set & (1 << i) != 0);
         set.count_ones() == count
             && members().all(|i| !taken.contains(&i) && devices[i].1 >= min_memory)
-            && (!same || members().map(|i| devices[i].0).collect::<BTreeSet<_>>().len() <= 1)
+            && (!same_model || members().map(|i| devices[i].0).collect::<BTreeSet<_>>().len() <= 1)
     })
 }
 
@@ -371,9 +380,9 @@ proptest! {
         add_claim(&mut snapshot, "c", &json!([{"name": "r", "firstAvailable": subrequests}]), &json!([]));
         let (pod_info, _) = schedule(&mut snapshot, "p", &["c"]).unwrap();
         unreserve(&mut snapshot.devices, &pod_info);
-        let at = SCORE_PLUGINS.iter().position(|scorer| scorer.plugin.name() == "DynamicResources").unwrap();
+        let plugin_index = SCORE_PLUGINS.iter().position(|scorer| scorer.plugin.name() == "DynamicResources").unwrap();
         let scores = run_score_plugins(&pod_info, &snapshot, &[0, 1]);
-        let (first, second) = (scores[0].plugin_scores[at], scores[1].plugin_scores[at]);
+        let (first, second) = (scores[0].plugin_scores[plugin_index], scores[1].plugin_scores[plugin_index]);
         prop_assert_eq!(first.cmp(&second), nodes[1].first().cmp(&nodes[0].first()));
         prop_assert_eq!(first.max(second), 100);
     }
@@ -386,29 +395,29 @@ proptest! {
         claims in prop::collection::vec((1..4_u32, 1..4_i64, any::<bool>()), 1..8),
     ) {
         let objects = |devices: &Vec<(u8, i64)>| {
-            let each = devices.iter().enumerate();
-            each.map(|(i, (model, memory))| device(&format!("d{i}"), &model.to_string(), *memory)).collect()
+            let indexed = devices.iter().enumerate();
+            indexed.map(|(i, (model, memory))| device(&format!("d{i}"), &model.to_string(), *memory)).collect()
         };
         let mut snapshot = snapshot(&nodes.iter().map(objects).collect::<Vec<_>>());
         let mut taken = vec![BTreeSet::new(); nodes.len()];
-        for (i, (count, min_memory, same)) in claims.iter().enumerate() {
+        for (i, (count, min_memory, same_model)) in claims.iter().enumerate() {
             let name = format!("c{i}");
-            let big = cel(&format!("device.capacity['x.io'].memory.compareTo(quantity('{min_memory}Gi')) >= 0"));
-            let constraint = if *same { json!([{"matchAttribute": "x.io/model"}]) } else { json!([]) };
-            add_claim(&mut snapshot, &name, &exactly(json!({"count": count, "selectors": big})), &constraint);
-            let satisfiable_on = |n: usize| is_satisfiable(&nodes[n], &taken[n], *count, *min_memory, *same);
+            let memory_selector = cel(&format!("device.capacity['x.io'].memory.compareTo(quantity('{min_memory}Gi')) >= 0"));
+            let constraint = if *same_model { json!([{"matchAttribute": "x.io/model"}]) } else { json!([]) };
+            add_claim(&mut snapshot, &name, &exactly(json!({"count": count, "selectors": memory_selector})), &constraint);
+            let satisfiable_on = |n: usize| is_satisfiable(&nodes[n], &taken[n], *count, *min_memory, *same_model);
             let placed = schedule(&mut snapshot, &format!("p{i}"), &[&name]);
             prop_assert_eq!(placed.is_ok(), (0..nodes.len()).any(satisfiable_on));
             let Ok((_, node)) = placed else { continue };
             let node: usize = node[1..].parse().unwrap();
-            let got: Vec<usize> = allocated_devices(&snapshot, &name)
+            let allocated: Vec<usize> = allocated_devices(&snapshot, &name)
                 .iter()
                 .map(|d| d.rsplit_once("/d").unwrap().1.parse().unwrap())
                 .collect();
-            prop_assert_eq!(got.len(), *count as usize);
-            let models: BTreeSet<u8> = got.iter().map(|d| nodes[node][*d].0).collect();
-            prop_assert!(!same || models.len() == 1);
-            for d in got {
+            prop_assert_eq!(allocated.len(), *count as usize);
+            let models: BTreeSet<u8> = allocated.iter().map(|d| nodes[node][*d].0).collect();
+            prop_assert!(!same_model || models.len() == 1);
+            for d in allocated {
                 prop_assert!(nodes[node][d].1 >= *min_memory && taken[node].insert(d));
             }
         }
@@ -418,8 +427,8 @@ proptest! {
 #[test]
 fn node_satisfying_first_subrequest_is_selected() {
     let mut snapshot = snapshot(&[vec![device("a", "old", 8)], vec![device("b", "new", 8)]]);
-    let new = cel("device.attributes['x.io'].model == 'new'");
-    let subrequests = json!([{"name": "new", "deviceClassName": "gpu", "selectors": new}, {"name": "any", "deviceClassName": "gpu"}]);
+    let new_model = cel("device.attributes['x.io'].model == 'new'");
+    let subrequests = json!([{"name": "new", "deviceClassName": "gpu", "selectors": new_model}, {"name": "any", "deviceClassName": "gpu"}]);
 
     add_claim(
         &mut snapshot,

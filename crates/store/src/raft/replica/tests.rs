@@ -12,7 +12,7 @@ use crate::membership::RaftConfiguration;
 use crate::raft::node::RaftStartState;
 use crate::storage::wal::WalSizes;
 
-const FIRST: EntryId = EntryId { index: 1, term: 1 };
+const FIRST_ENTRY: EntryId = EntryId { index: 1, term: 1 };
 
 struct TestMember {
     replica: Replica,
@@ -40,7 +40,13 @@ fn open(dir: &Path, id: u64, members: &Membership, first: EntryId) -> Replica {
         applied: first.index,
         seed: id,
     };
-    Replica::new((id, id << 32), RaftNode::new(start).unwrap(), log, members.clone(), first.index)
+    Replica::hard_state(
+        (id, id << 32),
+        RaftNode::new(start).unwrap(),
+        log,
+        members.clone(),
+        first.index,
+    )
 }
 
 fn test_member(replica: Replica) -> TestMember {
@@ -63,36 +69,38 @@ impl TestCluster {
     fn new(count: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let members = Membership::new((1..=count).map(|id| member(id, false)).collect());
-        let all = (1..=count)
-            .map(|id| (id, test_member(open(dir.path(), id, &members, FIRST))))
+        let replicas = (1..=count)
+            .map(|id| (id, test_member(open(dir.path(), id, &members, FIRST_ENTRY))))
             .collect();
 
-        Self { dir, members: all, network: VecDeque::new() }
+        Self { dir, members: replicas, network: VecDeque::new() }
     }
 
     fn step(&mut self, id: u64, input: ReplicaInput) {
-        let Some(one) = self.members.get_mut(&id) else { return };
+        let Some(state) = self.members.get_mut(&id) else { return };
         let network = &mut self.network;
-        let output = one.replica.step([input], &mut |message| network.push_back(message)).unwrap();
+        let output =
+            state.replica.step([input], &mut |message| network.push_back(message)).unwrap();
 
         for work in output.work {
             match work {
-                ApplyTask::Apply(committed) => one.committed.extend(committed),
-                ApplyTask::Install(_) => one.committed.clear(),
+                ApplyTask::Apply(committed) => state.committed.extend(committed),
+                ApplyTask::Install(_) => state.committed.clear(),
             }
         }
 
-        one.reads.extend(output.reads);
-        one.failed.extend(output.failed);
-        one.wants_snapshot |= output.wants_snapshot;
+        state.reads.extend(output.reads);
+        state.failed.extend(output.failed);
+        state.wants_snapshot |= output.wants_snapshot;
     }
 
-    fn settle(&mut self) {
+    /// Delivers messages until none are in flight.
+    fn deliver_messages(&mut self) {
         while let Some(OutgoingMessage { to, bytes, snapshot }) = self.network.pop_front() {
             let input = match snapshot {
                 // Assume that member 1 took the snapshot with its current membership.
-                Some(mark) => ReplicaInput::SnapshotReceived(
-                    mark,
+                Some(snapshot_id) => ReplicaInput::SnapshotReceived(
+                    snapshot_id,
                     self.members[&1].replica.members().clone(),
                     bytes,
                 ),
@@ -108,15 +116,16 @@ impl TestCluster {
             for id in ids {
                 self.step(id, ReplicaInput::Tick);
             }
-            self.settle();
+            self.deliver_messages();
         }
     }
 
-    fn leader(&mut self) -> u64 {
+    /// Ticks until a leader is elected, and returns its ID.
+    fn elect_leader(&mut self) -> u64 {
         for _ in 0..100 {
             self.ticks(1);
             if let Some((id, _)) =
-                self.members.iter().find(|(_, one)| one.replica.node().is_leader())
+                self.members.iter().find(|(_, state)| state.replica.node().is_leader())
             {
                 return *id;
             }
@@ -138,10 +147,10 @@ impl TestCluster {
 #[test]
 fn follower_proposal_commits_and_completes_locally() {
     let mut cluster = TestCluster::new(3);
-    let leader = cluster.leader();
+    let leader = cluster.elect_leader();
     let follower = 1 + leader % 3;
     cluster.step(follower, ReplicaInput::Propose(7, b"x".to_vec()));
-    cluster.settle();
+    cluster.deliver_messages();
     cluster.ticks(2);
 
     for id in 1..=3 {
@@ -159,14 +168,14 @@ fn reads_need_quorum_and_proposals_wait_for_leader() {
     let mut cluster = TestCluster::new(3);
     cluster.step(1, ReplicaInput::Propose(5, b"early".to_vec()));
 
-    let leader = cluster.leader();
-    cluster.settle();
+    let leader = cluster.elect_leader();
+    cluster.deliver_messages();
     cluster.ticks(2);
     assert_eq!(cluster.committed_ops(1), [(Some(5), Bytes::from_static(b"early"))]);
 
     for id in 1..=3 {
         cluster.step(id, ReplicaInput::Read(9));
-        cluster.settle();
+        cluster.deliver_messages();
         assert_eq!(cluster.members[&id].reads, [9], "member {id}");
     }
 
@@ -180,32 +189,32 @@ fn reads_need_quorum_and_proposals_wait_for_leader() {
     cluster.step(leader, ReplicaInput::Propose(11, b"late".to_vec()));
     cluster.ticks(REQUEST_TIMEOUT_TICKS + 1);
 
-    let lone = &cluster.members[&leader];
-    assert_eq!(lone.reads, [9]);
-    assert_eq!(lone.failed, [(10, RequestError::Timeout), (11, RequestError::Timeout)]);
+    let isolated_leader = &cluster.members[&leader];
+    assert_eq!(isolated_leader.reads, [9]);
+    assert_eq!(isolated_leader.failed, [(10, RequestError::Timeout), (11, RequestError::Timeout)]);
 }
 
 #[test]
 fn lost_proposal_fails_when_new_leader_commits() {
     let mut cluster = TestCluster::new(3);
-    let leader = cluster.leader();
+    let leader = cluster.elect_leader();
     let follower = 1 + leader % 3;
     cluster.members.remove(&leader);
     cluster.step(follower, ReplicaInput::Propose(7, b"lost".to_vec()));
 
-    let began = cluster.members[&follower].replica.ticks;
-    cluster.leader();
+    let start_tick = cluster.members[&follower].replica.ticks;
+    cluster.elect_leader();
     cluster.ticks(2);
 
-    let one = &cluster.members[&follower];
-    assert_eq!(one.failed, [(7, RequestError::LeaderLost)]);
+    let state = &cluster.members[&follower];
+    assert_eq!(state.failed, [(7, RequestError::LeaderLost)]);
     assert!(
-        one.replica.ticks - began < REQUEST_TIMEOUT_TICKS,
+        state.replica.ticks - start_tick < REQUEST_TIMEOUT_TICKS,
         "the request failed no earlier than its timeout"
     );
 
     cluster.step(follower, ReplicaInput::Propose(8, b"next".to_vec()));
-    cluster.settle();
+    cluster.deliver_messages();
     cluster.ticks(2);
     assert_eq!(cluster.committed_ops(follower), [(Some(8), Bytes::from_static(b"next"))]);
 }
@@ -213,11 +222,11 @@ fn lost_proposal_fails_when_new_leader_commits() {
 #[test]
 fn leader_only_proposal_is_rejected_in_later_term() {
     let mut cluster = TestCluster::new(3);
-    let leader = cluster.leader();
+    let leader = cluster.elect_leader();
     let term = cluster.members[&leader].replica.node().term();
     cluster.step(leader, ReplicaInput::ProposeAsLeader(7, term, b"now".to_vec()));
     cluster.step(leader, ReplicaInput::ProposeAsLeader(8, term - 1, b"then".to_vec()));
-    cluster.settle();
+    cluster.deliver_messages();
     cluster.ticks(2);
     assert_eq!(cluster.committed_ops(leader), [(Some(7), Bytes::from_static(b"now"))]);
     assert_eq!(cluster.members[&leader].failed, [(8, RequestError::NotLeader)]);
@@ -228,15 +237,17 @@ fn learner_catches_up_by_snapshot_and_is_promoted() {
     let mut cluster = TestCluster::new(1);
     let add = |id, is_learner| MembershipChange::from_ops([MemberOp::Add(member(id, is_learner))]);
     let promote = MembershipChange::from_ops([MemberOp::Promote(2)]);
-    assert_eq!(cluster.leader(), 1);
+    assert_eq!(cluster.elect_leader(), 1);
     for request_id in 0..5 {
         cluster.step(1, ReplicaInput::Propose(request_id, vec![b'a']));
     }
+    // A learner that has not caught up cannot be promoted.
     cluster.step(1, ReplicaInput::Change(10, add(2, true)));
     cluster.step(1, ReplicaInput::Change(11, promote.clone()));
     let failed = &cluster.members[&1].failed;
     assert_eq!(*failed, [(11, MemberError::LearnerNotReady.into())]);
 
+    // The learner starts empty, so the leader has to send it a snapshot.
     let joining = open(cluster.dir.path(), 2, &Membership::default(), EntryId::default());
     cluster.members.insert(2, test_member(joining));
     cluster.ticks(3);
@@ -250,6 +261,7 @@ fn learner_catches_up_by_snapshot_and_is_promoted() {
     cluster.ticks(3);
     assert_eq!(cluster.committed_ops(2), [(None, Bytes::from_static(b"b"))]);
 
+    // Once it has caught up, it can be promoted and take over leadership.
     cluster.step(1, ReplicaInput::Change(13, promote));
     cluster.ticks(3);
     assert_eq!(cluster.members[&1].replica.members().voters(), [1, 2]);
@@ -270,12 +282,12 @@ fn entries_replaced_by_snapshot_are_not_recovered() {
     };
     (2..=9).for_each(|index| log.append(&entry(index, 1)));
 
-    let begin = EntryId { index: 7, term: 3 };
-    log.save_snapshot(begin);
+    let snapshot_id = EntryId { index: 7, term: 3 };
+    log.save_snapshot(snapshot_id);
     log.append(&entry(8, 3));
     log.sync().unwrap();
 
     let (_, recovered) = Wal::open(&SystemDisk, dir.path(), WalSizes::default()).unwrap();
-    assert_eq!(recovered.snapshot, begin);
+    assert_eq!(recovered.snapshot, snapshot_id);
     assert_eq!(recovered.entries, [entry(8, 3)]);
 }

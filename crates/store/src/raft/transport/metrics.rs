@@ -35,12 +35,13 @@ pub(super) struct PeerMetrics {
 impl PeerMetrics {
     pub(super) fn new(registry: &Metrics) -> Self {
         // Buckets from 0.1 ms to about 3 s, as in etcd.
-        let seconds: fn() -> Histogram = || Histogram::new(exponential_buckets(0.0001, 2.0, 16));
+        let new_histogram: fn() -> Histogram =
+            || Histogram::new(exponential_buckets(0.0001, 2.0, 16));
         let metrics = Self {
             sent: Family::default(),
             failed: Family::default(),
             received: Family::default(),
-            round_trips: Family::new_with_constructor(seconds),
+            round_trips: Family::new_with_constructor(new_histogram),
         };
 
         let help = "Bytes sent to a peer";
@@ -53,8 +54,8 @@ impl PeerMetrics {
         registry.register("etcd_network_peer_received_bytes", help, metrics.received.clone());
 
         let help = "Round-trip time to a peer in seconds";
-        let trips = metrics.round_trips.clone();
-        registry.register("etcd_network_peer_round_trip_time_seconds", help, trips);
+        let round_trips = metrics.round_trips.clone();
+        registry.register("etcd_network_peer_round_trip_time_seconds", help, round_trips);
         metrics
     }
 

@@ -38,12 +38,12 @@ impl Transport {
     /// Returns the gRPC service for peers.
     #[must_use]
     pub fn listener(&self) -> PeerServer<PeerService> {
-        let listener = PeerService {
+        let service = PeerService {
             shared: self.shared.clone(),
             foreign_callers: Arc::default(),
             snapshot_lock: Arc::default(),
         };
-        PeerServer::new(listener).max_decoding_message_size(MESSAGE_BYTES_MAX)
+        PeerServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 }
 
@@ -51,7 +51,7 @@ impl PeerService {
     /// Verifies the cluster and recipient IDs and returns the sender's ID. Unknown senders are
     /// accepted: one may have joined, and even become leader, while this member was offline.
     fn verify_sender(&self, metadata: &MetadataMap) -> Result<u64, Status> {
-        let ours = self.shared.identity;
+        let local = self.shared.identity;
         let ids = (
             parse_id_header(metadata, CLUSTER_HEADER),
             parse_id_header(metadata, FROM_HEADER),
@@ -64,19 +64,19 @@ impl PeerService {
             ));
         };
 
-        if cluster != ours.cluster {
-            let theirs = hex(cluster);
-            let ours = hex(ours.cluster);
+        if cluster != local.cluster {
+            let remote = hex(cluster);
+            let local = hex(local.cluster);
             if self.is_new_foreign_caller(cluster, from) {
                 tracing::warn!(
                     from = hex(from),
-                    theirs,
-                    ours,
+                    remote,
+                    local,
                     "rejected request from a member of another cluster"
                 );
             }
 
-            let message = format!("cluster ID mismatch: this is {ours}, not {theirs}");
+            let message = format!("cluster ID mismatch: this is {local}, not {remote}");
             return Err(Status::failed_precondition(message));
         }
 
@@ -84,9 +84,9 @@ impl PeerService {
             return Err(Status::failed_precondition(REMOVED_MESSAGE));
         }
 
-        if to != ours.member {
+        if to != local.member {
             let message =
-                format!("member ID mismatch: this is {}, not {}", hex(ours.member), hex(to));
+                format!("member ID mismatch: this is {}, not {}", hex(local.member), hex(to));
             return Err(Status::failed_precondition(message));
         }
 
@@ -124,23 +124,23 @@ impl PeerService {
         let (head, data) = first.map(|first| (first.head, first.data)).unwrap_or_default();
         let Head { index, term, message } = head.ok_or_else(missing_header)?;
         let entry_id = EntryId { index, term };
-        let (pieces, mut ready) = tokio::sync::mpsc::channel(CHUNKS_MAX);
+        let (chunk_data, mut chunk_receiver) = tokio::sync::mpsc::channel(CHUNKS_MAX);
         let dir = self.shared.snapshots.clone();
 
         let writing = self.shared.ctx.tasks.spawn_blocking(move || {
-            let pieces = std::iter::from_fn(|| ready.blocking_recv());
-            snapshot::receive(&daemon::SystemDisk, &dir, entry_id, pieces)
+            let chunk_data = std::iter::from_fn(|| chunk_receiver.blocking_recv());
+            snapshot::receive(&daemon::SystemDisk, &dir, entry_id, chunk_data)
         });
 
         let mut next = Some(data);
         while let Some(data) = next {
-            if pieces.send(data).await.is_err() {
+            if chunk_data.send(data).await.is_err() {
                 break; // The writer failed. Its error is reported below.
             }
             next = chunks.message().await?.map(|chunk| chunk.data);
         }
 
-        drop(pieces);
+        drop(chunk_data);
         let members = writing.await.map_err(|error| Status::internal(error.to_string()))?;
         let members = members.map_err(|error| {
             tracing::warn!(from = hex(from), index, %error, "failed to store received snapshot");

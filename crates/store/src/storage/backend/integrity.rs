@@ -44,7 +44,7 @@ pub(super) fn check(state_dir: &Path, mark_file: &Path) -> Integrity {
 
     match mark.trim().split_once(' ') {
         None if mark.trim() == CLEAN => Integrity::Unverified,
-        Some((CLEAN, recorded)) if checksum(state_dir).is_ok_and(|found| found == recorded) => {
+        Some((CLEAN, recorded)) if checksum(state_dir).is_ok_and(|actual| actual == recorded) => {
             Integrity::Verified
         }
         Some((CLEAN, _)) => {
@@ -118,12 +118,12 @@ pub(super) fn lock(path: &Path) -> Result<Option<File>, BackendError> {
     }
 }
 
-/// Runs `read` on its own thread and contains the ways in which sled reacts to damage that the
-/// checksum cannot show. `read` must increment the counter as it advances.
+/// Runs `read` on its own thread, to contain sled's panics and hangs on damage that the checksum
+/// cannot show. `read` must increment the counter as it advances.
 ///
 /// # Errors
-/// What `read` returns, [`StateError::Panicked`], or [`StateError::Stalled`]. A stalled thread cannot
-/// be stopped, so the process must exit then.
+/// Returns the error of `read`, `BackendError::Panicked` or `BackendError::Stalled`. A stalled
+/// thread cannot be stopped, so the process must then exit.
 pub(super) fn supervise_read<T: Send + 'static>(
     read: impl FnOnce(&AtomicU64) -> Result<T, BackendError> + Send + 'static,
 ) -> Result<T, BackendError> {

@@ -59,13 +59,13 @@ impl Scan {
     /// # Errors
     /// When the disk fails, or a segment is damaged or missing between two others.
     pub fn read<D: Disk>(disk: &D, dir: &Path, needed: u64) -> Result<Self, WalError> {
-        let names = list_segments(disk, dir)?;
-        if let Some(pair) = names.windows(2).find(|pair| pair[0].0 + 1 != pair[1].0) {
+        let segment_files = list_segments(disk, dir)?;
+        if let Some(pair) = segment_files.windows(2).find(|pair| pair[0].0 + 1 != pair[1].0) {
             return Err(WalError::SegmentMissing { path: segment_path(dir, pair[0].0 + 1) });
         }
 
         let mut scan = Self::default();
-        scan.read_segments(disk, names, needed)?;
+        scan.read_segments(disk, segment_files, needed)?;
         Ok(scan)
     }
 
@@ -88,13 +88,13 @@ impl Scan {
     fn read_segments<D: Disk>(
         &mut self,
         disk: &D,
-        names: Vec<(u32, PathBuf)>,
+        segment_files: Vec<(u32, PathBuf)>,
         needed: u64,
     ) -> Result<(), WalError> {
-        let count = names.len();
-        let skipped = skippable_segments(disk, &names, needed)?;
+        let count = segment_files.len();
+        let skipped = skippable_segments(disk, &segment_files, needed)?;
 
-        for (position, (sequence, path)) in names.into_iter().enumerate() {
+        for (position, (sequence, path)) in segment_files.into_iter().enumerate() {
             let last_index = match skipped.get(position) {
                 Some(last_index) => *last_index,
                 None => {
@@ -191,7 +191,7 @@ impl Scan {
             previous => start_segment(disk, dir, previous, sizes)?,
         };
 
-        let mut log = Wal {
+        let mut wal = Wal {
             disk: disk.clone(),
             dir: dir.to_owned(),
             sizes,
@@ -213,9 +213,9 @@ impl Scan {
         };
 
         // The active segment must hold the hard state, because all older ones may be released.
-        log.save_hard_state(log.hard_state);
-        log.sync()?;
-        Ok((log, self.recovered))
+        wal.save_hard_state(wal.hard_state);
+        wal.sync()?;
+        Ok((wal, self.recovered))
     }
 }
 

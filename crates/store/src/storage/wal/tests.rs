@@ -14,14 +14,14 @@ fn entry(index: u64) -> Entry {
 /// Writes `count` entries. Returns the segment path and the offset of each entry.
 fn write_entries(dir: &Path, count: u64) -> (PathBuf, Vec<usize>) {
     let (mut log, _) = open(dir).unwrap();
-    let mut starts = Vec::new();
+    let mut offsets = Vec::new();
     for index in 1..=count {
-        starts.push(log.offset);
+        offsets.push(log.offset);
         log.append(&entry(index));
         log.sync().unwrap();
     }
 
-    (log.path.clone(), starts)
+    (log.path.clone(), offsets)
 }
 
 fn indices(dir: &Path) -> Vec<u64> {
@@ -48,13 +48,13 @@ fn synced_records_survive_reopen() {
 
 #[test]
 fn torn_tail_is_truncated_at_any_offset() {
-    let whole = tempfile::tempdir().unwrap();
-    let (path, starts) = write_entries(whole.path(), 5);
+    let intact = tempfile::tempdir().unwrap();
+    let (path, offsets) = write_entries(intact.path(), 5);
     let bytes = std::fs::read(&path).unwrap();
     let end = bytes.iter().rposition(|b| *b != 0).unwrap() + 1;
-    assert!(end > starts[4] + RECORD_HEADER_BYTES);
+    assert!(end > offsets[4] + RECORD_HEADER_BYTES);
 
-    for cut in (starts[4]..end).step_by(3) {
+    for cut in (offsets[4]..end).step_by(3) {
         let dir = tempfile::tempdir().unwrap();
         let mut torn = bytes.clone();
         torn[cut..].fill(0);
@@ -67,13 +67,13 @@ fn torn_tail_is_truncated_at_any_offset() {
 #[test]
 fn corruption_is_reported_with_its_offset() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, starts) = write_entries(dir.path(), 5);
+    let (path, offsets) = write_entries(dir.path(), 5);
     let mut bytes = std::fs::read(&path).unwrap();
-    bytes[starts[1] + 50] ^= 1;
+    bytes[offsets[1] + 50] ^= 1;
     std::fs::write(&path, bytes).unwrap();
 
     let error = open(dir.path()).unwrap_err();
-    assert!(matches!(error, WalError::Corrupt { offset, .. } if offset == starts[1]), "{error}");
+    assert!(matches!(error, WalError::Corrupt { offset, .. } if offset == offsets[1]), "{error}");
 }
 
 #[test]
@@ -150,8 +150,8 @@ fn new_leader_entries_overwrite_conflicts() {
 fn unneeded_segments_are_skipped() {
     let dir = tempfile::tempdir().unwrap();
     let small = WalSizes { segment_bytes: 1000, preallocate_bytes: 4096 };
-    let opened = |needed| Wal::open_from(&SystemDisk, dir.path(), small, needed);
-    let (mut log, _) = opened(0).unwrap();
+    let open_from = |needed| Wal::open_from(&SystemDisk, dir.path(), small, needed);
+    let (mut log, _) = open_from(0).unwrap();
 
     // Later segments replace the last entries of earlier ones.
     for (index, term) in (1..=60).zip(1..).chain((50..=90).zip(100..)) {
@@ -161,25 +161,31 @@ fn unneeded_segments_are_skipped() {
 
     drop(log);
     let indices = |needed| -> Vec<u64> {
-        opened(needed).unwrap().1.entries.iter().map(|e| e.index).collect()
+        open_from(needed).unwrap().1.entries.iter().map(|e| e.index).collect()
     };
 
+    // Recovery starts at or before the needed index, but not much earlier.
     for needed in 0..=95 {
-        let found = indices(needed);
-        assert_eq!(found, (found[0]..=90).collect::<Vec<_>>());
-        assert!(found[0] <= needed.max(1), "{needed}: from {}", found[0]);
-        assert!(found.len() < 101 - usize::try_from(needed).unwrap() || needed < 10, "{needed}");
+        let recovered_indices = indices(needed);
+        assert_eq!(recovered_indices, (recovered_indices[0]..=90).collect::<Vec<_>>());
+        assert!(recovered_indices[0] <= needed.max(1), "{needed}: from {}", recovered_indices[0]);
+        assert!(
+            recovered_indices.len() < 101 - usize::try_from(needed).unwrap() || needed < 10,
+            "{needed}"
+        );
     }
 
+    // Corruption in the first segment matters only if that segment is needed.
     let first = list_segments(&SystemDisk, dir.path()).unwrap().remove(0).1;
     let mut bytes = std::fs::read(&first).unwrap();
     bytes[100] ^= 1;
     std::fs::write(&first, bytes).unwrap();
-    assert!(matches!(opened(0).unwrap_err(), WalError::Corrupt { .. }));
+    assert!(matches!(open_from(0).unwrap_err(), WalError::Corrupt { .. }));
 
-    let (mut log, recovered) = opened(80).unwrap();
+    let (mut log, recovered) = open_from(80).unwrap();
     assert_eq!(recovered.hard_state, log.hard_state);
 
+    // A skipped segment can still be released.
     let before = log.sealed_segment_count();
     log.release(10).unwrap();
     assert!(log.sealed_segment_count() < before && !first.exists());
@@ -189,8 +195,8 @@ fn unneeded_segments_are_skipped() {
 #[test]
 fn wal_works_when_preallocation_is_not_a_multiple_of_the_block_size() {
     let dir = tempfile::tempdir().unwrap();
-    let odd = WalSizes { segment_bytes: 1 << 20, preallocate_bytes: 1001 };
-    let (mut log, _) = Wal::open(&SystemDisk, dir.path(), odd).unwrap();
+    let unaligned = WalSizes { segment_bytes: 1 << 20, preallocate_bytes: 1001 };
+    let (mut log, _) = Wal::open(&SystemDisk, dir.path(), unaligned).unwrap();
 
     for index in 1..=200 {
         log.append(&entry(index));

@@ -65,25 +65,28 @@ fn external_metric(target: Value) -> Value {
 #[tokio::test]
 async fn missing_metrics_api_errors_match_upstream() {
     let api = FakeApi::new();
-    let custom = "unable to fetch metrics from custom metrics API: no custom metrics API (custom.metrics.k8s.io) registered";
-    let failed = evaluate(&api, &[], pods_metric()).await.unwrap_err();
-    assert_eq!(failed.reason, "FailedGetPodsMetric");
-    assert_eq!(failed.message, format!("unable to get metric requests: {custom}"));
-    assert_eq!(failed.full_message, format!("failed to get pods metric value: {}", failed.message));
+    let custom_api_error = "unable to fetch metrics from custom metrics API: no custom metrics API (custom.metrics.k8s.io) registered";
+    let error = evaluate(&api, &[], pods_metric()).await.unwrap_err();
+    assert_eq!(error.reason, "FailedGetPodsMetric");
+    assert_eq!(error.message, format!("unable to get metric requests: {custom_api_error}"));
+    assert_eq!(error.full_message, format!("failed to get pods metric value: {}", error.message));
 
-    let failed = evaluate(&api, &[], object_metric()).await.unwrap_err();
-    assert_eq!(failed.message, format!("unable to get metric hits: Ingress on ns main/{custom}"));
+    let error = evaluate(&api, &[], object_metric()).await.unwrap_err();
+    assert_eq!(
+        error.message,
+        format!("unable to get metric hits: Ingress on ns main/{custom_api_error}")
+    );
 
-    let failed =
+    let error =
         evaluate(&api, &[], external_metric(json!({"averageValue": "1"}))).await.unwrap_err();
     assert_eq!(
-        failed.message,
+        error.message,
         "unable to get external metric ns/queue/&LabelSelector{MatchLabels:map[string]string{of: work,},\
          MatchExpressions:[]LabelSelectorRequirement{},}: unable to fetch metrics from external metrics API: \
          the server could not find the requested resource (get queue.external.metrics.k8s.io)"
     );
 
-    assert!(failed.full_message.starts_with(
+    assert!(error.full_message.starts_with(
         "failed to get queue external metric value: failed to get queue external metric: unable"
     ));
 }
@@ -101,21 +104,21 @@ async fn pods_object_and_external_metrics_propose_replicas() {
     api.put("external.metrics.k8s.io", "queue", value("one", "40"));
     api.put("external.metrics.k8s.io", "queue", value("two", "50"));
 
-    let all = ["custom.metrics.k8s.io", "external.metrics.k8s.io"];
-    let result = evaluate(&api, &all, pods_metric()).await.unwrap();
+    let groups = ["custom.metrics.k8s.io", "external.metrics.k8s.io"];
+    let result = evaluate(&api, &groups, pods_metric()).await.unwrap();
     assert_eq!((result.replicas, result.name.as_str()), (5, "pods metric requests"));
     assert_eq!(json!(result.status)["pods"]["current"]["averageValue"], "22750m");
 
-    let result = evaluate(&api, &all, object_metric()).await.unwrap();
+    let result = evaluate(&api, &groups, object_metric()).await.unwrap();
     assert_eq!((result.replicas, result.name.as_str()), (6, "Ingress metric hits"));
     assert_eq!(json!(result.status)["object"]["current"]["value"], "300");
 
     let result =
-        evaluate(&api, &all, external_metric(json!({"averageValue": "30"}))).await.unwrap();
+        evaluate(&api, &groups, external_metric(json!({"averageValue": "30"}))).await.unwrap();
     assert_eq!(result.replicas, 3);
     assert_eq!(json!(result.status)["external"]["current"]["averageValue"], "45");
 
-    let result = evaluate(&api, &all, external_metric(json!({"value": "45"}))).await.unwrap();
+    let result = evaluate(&api, &groups, external_metric(json!({"value": "45"}))).await.unwrap();
     assert_eq!(result.replicas, 4);
 }
 
@@ -124,6 +127,7 @@ fn pod_sample_covers_one_or_all_containers() {
     let json = br#"{"timestamp":"2026-01-01T00:00:00Z","window":"0m10.5s","containers":[
         {"name":"a","usage":{"cpu":"1500000n","memory":"10Ki"}},{"name":"b","usage":{"cpu":"2m","memory":"5Ki"}}]}"#;
     let metrics = apimachinery::codec::json::parse(json).unwrap();
+    // Each container's usage is rounded up to whole millicores.
     assert_eq!(pod_sample(&metrics, "cpu", None).unwrap().milli, 2 + 2);
     assert_eq!(pod_sample(&metrics, "memory", Some("b")).unwrap().milli, 5 * 1024 * 1000);
     assert_eq!(pod_sample(&metrics, "cpu", Some("c")), None);

@@ -57,46 +57,47 @@ pub(super) fn mismatch_reason(
         Some("storageClassName does not match")
     } else if mode(&volume.volume_mode) != mode(&claim.volume_mode) {
         Some("incompatible volumeMode")
-    } else if !claim.access_modes.iter().flatten().all(|wanted| modes.contains(wanted)) {
+    } else if !claim.access_modes.iter().flatten().all(|access_mode| modes.contains(access_mode)) {
         Some("incompatible accessMode")
     } else {
         None
     }
 }
 
-/// Returns a matching volume that is pre-bound to the claim, or else the smallest available one.
+/// Returns a matching volume that is pre-bound to the claim, or else the smallest available one
+/// unless `prebound_only` is set.
 pub(super) fn find_best_match<'a>(
     volumes: &'a [Arc<PersistentVolume>],
     claim: &PersistentVolumeClaim,
-    reserved_only: bool,
+    prebound_only: bool,
 ) -> Option<&'a Arc<PersistentVolume>> {
-    let wanted = claim.spec.as_ref()?;
+    let claim_spec = claim.spec.as_ref()?;
     let fits = |volume: &&Arc<PersistentVolume>| {
         let Some(spec) = &volume.spec else { return false };
-        volume.metadata.deletion_timestamp.is_none() && mismatch_reason(spec, wanted).is_none()
+        volume.metadata.deletion_timestamp.is_none() && mismatch_reason(spec, claim_spec).is_none()
     };
 
-    let reserved = |volume: &&Arc<PersistentVolume>| {
+    let is_prebound = |volume: &&Arc<PersistentVolume>| {
         let reference = volume.spec.as_ref().and_then(|s| s.claim_ref.as_ref());
         reference.is_some_and(|reference| refers_to(reference, claim))
     };
 
-    if let Some(own) = volumes.iter().filter(fits).find(reserved) {
-        return Some(own);
+    if let Some(prebound) = volumes.iter().filter(fits).find(is_prebound) {
+        return Some(prebound);
     }
-    if reserved_only {
+    if prebound_only {
         return None;
     }
 
-    let free = |volume: &&Arc<PersistentVolume>| {
+    let is_available = |volume: &&Arc<PersistentVolume>| {
         volume.spec.as_ref().is_some_and(|s| s.claim_ref.is_none())
             && volume.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Available")
-            && (wanted.selector.is_none()
-                || selector_matches(wanted.selector.as_ref(), volume.metadata.labels.as_ref()))
+            && (claim_spec.selector.is_none()
+                || selector_matches(claim_spec.selector.as_ref(), volume.metadata.labels.as_ref()))
     };
 
     let size = |volume: &&Arc<PersistentVolume>| {
         (volume.spec.as_ref().map_or(0, capacity_bytes), volume.metadata.name.clone())
     };
-    volumes.iter().filter(fits).filter(free).min_by_key(size)
+    volumes.iter().filter(fits).filter(is_available).min_by_key(size)
 }

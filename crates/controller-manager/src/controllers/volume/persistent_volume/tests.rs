@@ -5,11 +5,12 @@ use serde_json::Value;
 use super::*;
 
 /// Returns a plan's actions as text.
-fn lines(plan: &Plan) -> Vec<String> {
+fn action_lines(plan: &Plan) -> Vec<String> {
     plan.actions.iter().map(ToString::to_string).collect()
 }
 
-fn body(plan: &Plan, nth: usize) -> Value {
+/// Returns the object or patch that the plan's `nth` action sends.
+fn action_body(plan: &Plan, nth: usize) -> Value {
     match &plan.actions[nth].op {
         client::plan::Op::Create { body, .. } => body.as_ref().clone(),
         client::plan::Op::Patch { patch: client::Patch::Merge(patch), .. } => patch.clone(),
@@ -18,32 +19,33 @@ fn body(plan: &Plan, nth: usize) -> Value {
     }
 }
 
-const T: &str = "2026-01-01T00:00:00Z";
+const NOW: &str = "2026-01-01T00:00:00Z";
 
-fn claim(more: &Value) -> Arc<PersistentVolumeClaim> {
+fn claim(overrides: &Value) -> Arc<PersistentVolumeClaim> {
     let mut claim = json!({
         "metadata": {"name": "c", "namespace": "ns", "uid": "u", "annotations": {}},
         "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": "fast",
             "resources": {"requests": {"storage": "2Gi"}}},
         "status": {"phase": "Pending"},
     });
-    overlay(&mut claim, more);
+    overlay(&mut claim, overrides);
 
     Arc::new(serde_json::from_value(claim).unwrap())
 }
 
-fn volume(name: &str, size: &str, more: &Value) -> Arc<PersistentVolume> {
+fn volume(name: &str, size: &str, overrides: &Value) -> Arc<PersistentVolume> {
     let mut volume = json!({
         "metadata": {"name": name, "uid": name},
         "spec": {"accessModes": ["ReadWriteOnce", "ReadOnlyMany"], "storageClassName": "fast",
             "capacity": {"storage": size}},
         "status": {"phase": "Available"},
     });
-    overlay(&mut volume, more);
+    overlay(&mut volume, overrides);
 
     Arc::new(serde_json::from_value(volume).unwrap())
 }
 
+/// Recursively merges `from` into `into`. Unlike a merge patch, it keeps `null` values.
 fn overlay(into: &mut Value, from: &Value) {
     match (into, from) {
         (Value::Object(into), Value::Object(from)) => {
@@ -67,11 +69,18 @@ fn claim_state(
 ) -> ClaimBindingState {
     let name = claim.spec.as_ref().and_then(|s| s.volume_name.clone());
     let named = volumes.iter().find(|v| name.is_some() && v.metadata.name == name).cloned();
-    ClaimBindingState { claim, named, volumes, class, default_class: None, base: "/base".into() }
+    ClaimBindingState {
+        claim,
+        named_volume: named,
+        volumes,
+        class,
+        default_class: None,
+        local_path_root: "/base".into(),
+    }
 }
 
 fn reconcile_claim(state: &ClaimBindingState) -> Plan {
-    PersistentVolumeBinder::reconcile(state, T.parse().unwrap())
+    PersistentVolumeBinder::reconcile(state, NOW.parse().unwrap())
 }
 
 #[test]
@@ -90,24 +99,24 @@ fn the_smallest_volume_that_is_large_enough_is_bound() {
 
     let plan = reconcile_claim(&claim_state(claim(&json!({})), volumes, None));
     assert_eq!(
-        lines(&plan),
+        action_lines(&plan),
         ["patch persistentvolumes right", "patch persistentvolumeclaims ns/c"]
     );
 
-    assert_eq!(body(&plan, 0)["spec"]["claimRef"]["uid"], "u");
-    assert_eq!(body(&plan, 1)["spec"]["volumeName"], "right");
+    assert_eq!(action_body(&plan, 0)["spec"]["claimRef"]["uid"], "u");
+    assert_eq!(action_body(&plan, 1)["spec"]["volumeName"], "right");
 }
 
 #[test]
 fn pre_bound_volume_is_preferred() {
-    let own = json!({"spec": {"claimRef": {"name": "c", "namespace": "ns"}}});
-    let volumes = vec![volume("right", "2Gi", &json!({})), volume("own", "5Gi", &own)];
+    let pre_bound = json!({"spec": {"claimRef": {"name": "c", "namespace": "ns"}}});
+    let volumes = vec![volume("right", "2Gi", &json!({})), volume("own", "5Gi", &pre_bound)];
     let plan = reconcile_claim(&claim_state(
         claim(&json!({})),
         volumes,
         class("x/y", "WaitForFirstConsumer"),
     ));
-    assert_eq!(lines(&plan)[0], "patch persistentvolumes own");
+    assert_eq!(action_lines(&plan)[0], "patch persistentvolumes own");
 }
 
 #[test]
@@ -123,46 +132,49 @@ fn claim_is_bound_then_lost_with_volume() {
     );
 
     let plan = reconcile_claim(&claim_state(bound.clone(), vec![bound_volume], None));
-    assert_eq!(lines(&plan), ["status persistentvolumeclaims ns/c"]);
-    assert_eq!(body(&plan, 0)["status"]["capacity"]["storage"], "3Gi");
+    assert_eq!(action_lines(&plan), ["status persistentvolumeclaims ns/c"]);
+    assert_eq!(action_body(&plan, 0)["status"]["capacity"]["storage"], "3Gi");
 
     let plan = reconcile_claim(&claim_state(bound, vec![], None));
-    assert_eq!(lines(&plan), ["status persistentvolumeclaims ns/c", "event c ClaimLost"]);
+    assert_eq!(action_lines(&plan), ["status persistentvolumeclaims ns/c", "event c ClaimLost"]);
 }
 
 #[test]
 fn local_path_volume_is_provisioned_on_selected_node() {
     let local_class = || class(PROVISIONER, "WaitForFirstConsumer");
     assert_eq!(
-        lines(&reconcile_claim(&claim_state(claim(&json!({})), vec![], local_class()))),
+        action_lines(&reconcile_claim(&claim_state(claim(&json!({})), vec![], local_class()))),
         ["event c WaitForFirstConsumer"]
     );
 
-    let chosen = claim(&json!({"metadata": {"annotations": {SELECTED_NODE: "n1"}}}));
-    let plan = reconcile_claim(&claim_state(chosen.clone(), vec![], local_class()));
-    let created: Arc<PersistentVolume> = serde_json::from_value(body(&plan, 0)).unwrap();
+    let scheduled_claim = claim(&json!({"metadata": {"annotations": {SELECTED_NODE: "n1"}}}));
+    let plan = reconcile_claim(&claim_state(scheduled_claim.clone(), vec![], local_class()));
+    let created: Arc<PersistentVolume> = serde_json::from_value(action_body(&plan, 0)).unwrap();
     assert_eq!(created.metadata.name.as_deref(), Some("pvc-u"));
-    assert_eq!(body(&plan, 0)["spec"]["local"]["path"], "/base/pvc-u");
+    assert_eq!(action_body(&plan, 0)["spec"]["local"]["path"], "/base/pvc-u");
 
     // The next reconcile binds the claim to the new volume.
-    let plan = reconcile_claim(&claim_state(chosen, vec![created], local_class()));
-    assert_eq!(lines(&plan), ["patch persistentvolumeclaims ns/c"]);
+    let plan = reconcile_claim(&claim_state(scheduled_claim, vec![created], local_class()));
+    assert_eq!(action_lines(&plan), ["patch persistentvolumeclaims ns/c"]);
 }
 
 #[test]
 fn external_provisioner_is_signalled() {
     let plan =
         reconcile_claim(&claim_state(claim(&json!({})), vec![], class("csi.example", "Immediate")));
-    assert_eq!(lines(&plan), ["patch persistentvolumeclaims ns/c", "event c ExternalProvisioning"]);
-
-    let none = claim(&json!({"spec": {"storageClassName": ""}}));
     assert_eq!(
-        lines(&reconcile_claim(&claim_state(none, vec![], None))),
+        action_lines(&plan),
+        ["patch persistentvolumeclaims ns/c", "event c ExternalProvisioning"]
+    );
+
+    let classless = claim(&json!({"spec": {"storageClassName": ""}}));
+    assert_eq!(
+        action_lines(&reconcile_claim(&claim_state(classless, vec![], None))),
         ["event c FailedBinding"]
     );
 
     assert_eq!(
-        lines(&reconcile_claim(&claim_state(claim(&json!({})), vec![], None))),
+        action_lines(&reconcile_claim(&claim_state(claim(&json!({})), vec![], None))),
         ["event c ProvisioningFailed"]
     );
 }
@@ -171,7 +183,7 @@ fn external_provisioner_is_signalled() {
 fn a_claim_without_a_class_gets_the_default_one() {
     let mut state = claim_state(claim(&json!({"spec": {"storageClassName": null}})), vec![], None);
     state.default_class = Some("local-path".into());
-    assert_eq!(body(&reconcile_claim(&state), 0)["spec"]["storageClassName"], "local-path");
+    assert_eq!(action_body(&reconcile_claim(&state), 0)["spec"]["storageClassName"], "local-path");
 }
 
 fn reclaim(
@@ -179,7 +191,7 @@ fn reclaim(
     claim: Option<Arc<PersistentVolumeClaim>>,
 ) -> Vec<String> {
     let state = VolumeReclaimState { volume: volume.clone(), claim };
-    lines(&PersistentVolumeReclaimer::reconcile(&state, T.parse().unwrap()))
+    action_lines(&PersistentVolumeReclaimer::reconcile(&state, NOW.parse().unwrap()))
 }
 
 #[test]
@@ -191,32 +203,33 @@ fn volume_phase_follows_claim() {
     let bound_volume = volume("v", "1Gi", &reserved);
     assert_eq!(reclaim(&bound_volume, Some(claim(&json!({})))), ["status persistentvolumes v"]);
 
-    let elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
-    assert_eq!(reclaim(&bound_volume, Some(elsewhere)), ["patch persistentvolumes v"]);
+    let bound_elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
+    assert_eq!(reclaim(&bound_volume, Some(bound_elsewhere)), ["patch persistentvolumes v"]);
 }
 
 #[test]
 fn unneeded_external_volume_is_released() {
-    let more = json!({
+    let overrides = json!({
         "metadata": {"annotations": {PROVISIONED_BY: "example.com"}},
         "spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}, "persistentVolumeReclaimPolicy": "Delete"},
     });
 
-    let elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
-    let state = VolumeReclaimState { volume: volume("v", "1Gi", &more), claim: Some(elsewhere) };
-    let plan = PersistentVolumeReclaimer::reconcile(&state, T.parse().unwrap());
-    assert_eq!(body(&plan, 0)["status"]["phase"], "Released");
+    let bound_elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
+    let state =
+        VolumeReclaimState { volume: volume("v", "1Gi", &overrides), claim: Some(bound_elsewhere) };
+    let plan = PersistentVolumeReclaimer::reconcile(&state, NOW.parse().unwrap());
+    assert_eq!(action_body(&plan, 0)["status"]["phase"], "Released");
 }
 
 #[test]
 fn released_local_path_volume_is_deleted() {
     let released_volume = |phase: &str, policy: &str| {
-        let more = json!({
+        let overrides = json!({
             "metadata": {"annotations": {PROVISIONED_BY: PROVISIONER}},
             "spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}, "persistentVolumeReclaimPolicy": policy},
             "status": {"phase": phase},
         });
-        volume("v", "1Gi", &more)
+        volume("v", "1Gi", &overrides)
     };
     assert_eq!(reclaim(&released_volume("Bound", "Delete"), None), ["status persistentvolumes v"]);
 
@@ -228,7 +241,7 @@ fn released_local_path_volume_is_deleted() {
     for phase in ["Bound", "Released"] {
         let state = VolumeReclaimState { volume: released_volume(phase, "Delete"), claim: None };
         assert!(
-            PersistentVolumeReclaimer::reconcile(&state, T.parse().unwrap()).needs_fresh_cache,
+            PersistentVolumeReclaimer::reconcile(&state, NOW.parse().unwrap()).needs_fresh_cache,
             "{phase}"
         );
     }
@@ -238,13 +251,14 @@ fn released_local_path_volume_is_deleted() {
 
 #[test]
 fn unneeded_local_path_volume_is_deleted_once() {
-    for (deleted, actions) in [(None, 1), (Some(T), 0)] {
-        let more = json!({
+    // Columns: `deletionTimestamp`, expected number of actions.
+    for (deleted, actions) in [(None, 1), (Some(NOW), 0)] {
+        let overrides = json!({
             "metadata": {"annotations": {PROVISIONED_BY: PROVISIONER}, "deletionTimestamp": deleted},
             "spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}},
         });
 
-        let elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
-        assert_eq!(reclaim(&volume("v", "1Gi", &more), Some(elsewhere)).len(), actions);
+        let bound_elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
+        assert_eq!(reclaim(&volume("v", "1Gi", &overrides), Some(bound_elsewhere)).len(), actions);
     }
 }

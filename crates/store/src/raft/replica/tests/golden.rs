@@ -11,45 +11,46 @@ use std::path::Path;
 use super::*;
 
 /// Ticks within which an election must finish, for any randomized timeout.
-const ELECTION: usize = 3 * ELECTION_TICKS;
+const MAX_ELECTION_TICKS: usize = 3 * ELECTION_TICKS;
 
 struct Case {
-    group: TestCluster,
-    cut: BTreeSet<u64>,
+    cluster: TestCluster,
+    partitioned: BTreeSet<u64>,
     /// Per member, as last reported: (leader, term), the number of committed entries, and the
     /// configuration.
-    before: BTreeMap<u64, ((u64, u64), usize, String)>,
+    last_reported: BTreeMap<u64, ((u64, u64), usize, String)>,
     next_request_id: u64,
-    text: String,
+    output: String,
 }
 
 impl Case {
     fn new(count: u64) -> Self {
-        let group = TestCluster::new(count);
+        let cluster = TestCluster::new(count);
         let mut case = Self {
-            group,
-            cut: BTreeSet::new(),
-            before: BTreeMap::new(),
+            cluster,
+            partitioned: BTreeSet::new(),
+            last_reported: BTreeMap::new(),
             next_request_id: 0,
-            text: String::new(),
+            output: String::new(),
         };
         case.report_changes();
-        case.text.clear();
+        case.output.clear();
 
         case
     }
 
+    /// Runs one command of a test file, and records what it changed.
     fn run(&mut self, words: &[&str]) {
         let number = |at: usize| words.get(at).and_then(|word| word.parse().ok()).unwrap_or(0);
         let id = number(1);
         self.next_request_id += 1;
 
         match words[0] {
-            "cut" => drop(self.cut.insert(id)),
-            "join" => self.cut.clear(),
+            "cut" => drop(self.partitioned.insert(id)),
+            "join" => self.partitioned.clear(),
             "elect" => {
-                for _ in 0..ELECTION {
-                    if !self.group.members[&id].replica.node().is_leader() {
+                for _ in 0..MAX_ELECTION_TICKS {
+                    if !self.cluster.members[&id].replica.node().is_leader() {
                         self.step(id, ReplicaInput::Tick);
                     }
                 }
@@ -76,13 +77,15 @@ impl Case {
             }
             "start" => {
                 let joining =
-                    open(self.group.dir.path(), id, &Membership::default(), EntryId::default());
-                self.group.members.insert(id, test_member(joining));
-                self.before.remove(&id);
+                    open(self.cluster.dir.path(), id, &Membership::default(), EntryId::default());
+                self.cluster.members.insert(id, test_member(joining));
+                self.last_reported.remove(&id);
             }
             "snapshot" => {
-                let last =
-                    self.group.members[&id].committed.last().map_or(FIRST, |last| last.entry_id);
+                let last = self.cluster.members[&id]
+                    .committed
+                    .last()
+                    .map_or(FIRST_ENTRY, |last| last.entry_id);
                 self.step(id, ReplicaInput::Snapshot(last));
                 self.step(id, ReplicaInput::SnapshotSent(number(2), true));
             }
@@ -92,66 +95,74 @@ impl Case {
         self.report_changes();
     }
 
+    /// Steps a member, then delivers messages until none are in flight.
     fn step(&mut self, id: u64, input: ReplicaInput) {
-        self.group.step(id, input);
+        self.cluster.step(id, input);
         loop {
-            let cut = |id: &u64| self.cut.contains(id);
+            let is_partitioned = |id: &u64| self.partitioned.contains(id);
 
             // A partitioned member receives nothing, and its queued messages are lost too.
-            let from_cut = cut(&id);
-            self.group.network.retain(|message| !cut(&message.to) && !from_cut);
+            let sender_partitioned = is_partitioned(&id);
+            self.cluster
+                .network
+                .retain(|message| !is_partitioned(&message.to) && !sender_partitioned);
 
-            let Some(message) = self.group.network.pop_front() else { return };
+            let Some(message) = self.cluster.network.pop_front() else { return };
             let OutgoingMessage { to, bytes, snapshot } = message;
             let input = match snapshot {
-                Some(mark) => {
-                    let members = self.group.members[&id].replica.members().clone();
-                    ReplicaInput::SnapshotReceived(mark, members, bytes)
+                Some(snapshot_id) => {
+                    let members = self.cluster.members[&id].replica.members().clone();
+                    ReplicaInput::SnapshotReceived(snapshot_id, members, bytes)
                 }
                 None => ReplicaInput::Message(bytes),
             };
-            self.group.step(to, input);
+            self.cluster.step(to, input);
         }
     }
 
     /// Appends each member's changes since the last report to the output.
     fn report_changes(&mut self) {
-        for (id, one) in &mut self.group.members {
-            let node = one.replica.node();
-            let lead = (node.leader(), node.term());
-            let seats = format_config(one.replica.members());
-            let known = self.before.insert(*id, (lead, one.committed.len(), seats.clone()));
-            let (before, reported, mut had) = known.unwrap_or_default();
-            let text = &mut self.text;
+        for (id, state) in &mut self.cluster.members {
+            let node = state.replica.node();
+            let leader_and_term = (node.leader(), node.term());
+            let config = format_config(state.replica.members());
+            let previous = self
+                .last_reported
+                .insert(*id, (leader_and_term, state.committed.len(), config.clone()));
+            let (previous_leader, reported, mut reported_config) = previous.unwrap_or_default();
+            let text = &mut self.output;
 
-            if lead != before && lead.0 > 0 {
-                let what =
-                    if lead.0 == *id { "leads".to_owned() } else { format!("follows {}", lead.0) };
-                writeln!(text, "  {id} {what} in term {}", lead.1).unwrap();
+            if leader_and_term != previous_leader && leader_and_term.0 > 0 {
+                let role = if leader_and_term.0 == *id {
+                    "leads".to_owned()
+                } else {
+                    format!("follows {}", leader_and_term.0)
+                };
+                writeln!(text, "  {id} {role} in term {}", leader_and_term.1).unwrap();
             }
 
-            for committed in one.committed.iter().skip(reported) {
+            for committed in state.committed.iter().skip(reported) {
                 match &committed.payload {
                     EntryPayload::Operation(data) => {
                         let data = String::from_utf8_lossy(data);
-                        let owner = committed.request_id.map_or("", |_| ", and answers");
-                        writeln!(text, "  {id} applies {data}{owner}").unwrap();
+                        let suffix = committed.request_id.map_or("", |_| ", and answers");
+                        writeln!(text, "  {id} applies {data}{suffix}").unwrap();
                     }
                     EntryPayload::Members(Ok(members)) => {
-                        had = self::format_config(members);
-                        writeln!(text, "  {id} has {had}").unwrap();
+                        reported_config = self::format_config(members);
+                        writeln!(text, "  {id} has {reported_config}").unwrap();
                     }
                     _ => {}
                 }
             }
 
-            if seats != had {
-                writeln!(text, "  {id} has {seats}").unwrap();
+            if config != reported_config {
+                writeln!(text, "  {id} has {config}").unwrap();
             }
-            for _ in one.reads.drain(..) {
+            for _ in state.reads.drain(..) {
                 writeln!(text, "  {id} answers a read").unwrap();
             }
-            for (_, error) in one.failed.drain(..) {
+            for (_, error) in state.failed.drain(..) {
                 writeln!(text, "  {id} refuses: {error}").unwrap();
             }
         }
@@ -160,13 +171,14 @@ impl Case {
 
 fn format_config(members: &Membership) -> String {
     let RaftConfiguration { voters, outgoing, .. } = members.raft_config();
-    let listen = members.members.iter().filter(|member| member.is_learner).map(|member| member.id);
+    let learners =
+        members.members.iter().filter(|member| member.is_learner).map(|member| member.id);
     let mut text = format!("voters {voters:?}");
-    let others = [("and before", outgoing), ("learners", listen.collect())];
+    let others = [("and before", outgoing), ("learners", learners.collect())];
 
-    for (what, ids) in others.into_iter().chain([("leaving", members.leaving.clone())]) {
+    for (label, ids) in others.into_iter().chain([("leaving", members.leaving.clone())]) {
         if !ids.is_empty() {
-            write!(text, " {what} {ids:?}").unwrap();
+            write!(text, " {label} {ids:?}").unwrap();
         }
     }
 
@@ -187,7 +199,7 @@ fn run_case(text: &str) -> String {
             (case, "members") => *case = Some(Case::new(words[1].parse().unwrap())),
             (Some(case), _) => {
                 case.run(&words);
-                out += &std::mem::take(&mut case.text);
+                out += &std::mem::take(&mut case.output);
             }
             (None, other) => panic!("{other} before members"),
         }
