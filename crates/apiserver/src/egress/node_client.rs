@@ -83,6 +83,7 @@ impl NodeConnections {
     }
 
     fn url(&self, node: &str) -> Result<String, ApiError> {
+        // As upstream, Nodes are stored under their historical name.
         let entry = self.cache.resource("minions").get(node).ok_or_else(|| ApiError::NotFound {
             resource: apimachinery::error::ResourceName::new("", "nodes"),
             name: node.to_owned(),

@@ -24,7 +24,9 @@ use store::storage::snapshot;
 use store::storage::wal::{self, WalSizes};
 use store::watch::{WatchSpec, WatcherRegistry};
 use testkit::sim::{PowerLoss, Rng, SimDisk};
-use wire::etcdserverpb::{LeaseRevokeRequest, Member as Known, RangeRequest, RangeResponse};
+use wire::etcdserverpb::{
+    LeaseRevokeRequest, Member as ClusterMember, RangeRequest, RangeResponse,
+};
 use wire::mvccpb::Event;
 
 const SIZES: WalSizes = WalSizes { segment_bytes: 8 << 10, preallocate_bytes: 2 << 10 };
@@ -159,10 +161,10 @@ pub fn bootstrap_disk(disk: &SimDisk, ids: &[u64]) {
 }
 
 /// Returns the membership record of a member.
-pub fn member_info(id: u64, is_learner: bool) -> Known {
+pub fn member_info(id: u64, is_learner: bool) -> ClusterMember {
     let name = format!("m{id}");
     let peer_ur_ls = vec![format!("m{id}")];
-    Known { id, name, is_learner, peer_ur_ls, ..Known::default() }
+    ClusterMember { id, name, is_learner, peer_ur_ls, ..ClusterMember::default() }
 }
 
 impl SimMember {
