@@ -707,7 +707,7 @@ mod tests {
             assert!(settings.contains(line), "{name}: {settings}");
         };
         has("controller-manager", "pod_cidr = \"fd00:244::/56,10.1.0.0/16\"\n");
-        has("proxy", "dns_address = \"fd00:96::a\" # which");
+        has("proxy", "dns_address = \"fd00:96::a\" # the address");
         has("dns", "listen = \"[fd00:96::a]:53\"\n");
         has("apiserver", "listen = \"[::]:6443\"\n");
         has("node-agent", "listen = \"[::]:10250\"\n");

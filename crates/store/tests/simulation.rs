@@ -140,7 +140,7 @@ fn detects_stale_read_after_leader_change() {
 
 #[test]
 fn detects_watch_event_lost_at_compaction() {
-    assert_bug_detected(Bug::LostWatchEvent, &["a watcher heard"]);
+    assert_bug_detected(Bug::LostWatchEvent, &["a watcher received"]);
 }
 
 #[test]

@@ -169,9 +169,18 @@ async fn recovers_from_full_disk(disk: &Path) -> anyhow::Result<()> {
     let template = &mut watcher.get::<Deployment>("default", "web").context("no deployment")?["spec"]
         ["template"];
     template["spec"]["containers"][0]["env"][0]["value"] = json!("1");
-    watcher.merge_patch::<Deployment>("web", json!({"spec": {"template": template}})).await?;
+
+    // The store may notice a write that failed on the full disk only now, and restart once more.
+    let patch = json!({"spec": {"template": template}});
+    eventually("the Deployment is updated", async || {
+        watcher.merge_patch::<Deployment>("web", patch.clone()).await
+    })
+    .await?;
     watcher.wait_for_rollout("web").await?;
-    watcher.client.get::<ConfigMap>("default", "kept").await.context("what was written before")?;
+    eventually("the ConfigMap from before the disk was full is readable", async || {
+        Ok(watcher.client.get::<ConfigMap>("default", "kept").await?)
+    })
+    .await?;
     drop(watcher);
     cluster.purge()
 }
