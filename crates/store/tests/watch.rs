@@ -144,6 +144,21 @@ async fn prev_kv_is_delivered_for_evicted_values() {
 /// changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_is_canceled_when_backend_loses_history() {
+    // sled's page cache occasionally serves the whole history, so that the damage is never read.
+    for _ in 0..3 {
+        if let Some(end_reason) = watch_damaged_backend().await {
+            assert!(!end_reason.is_empty());
+            return;
+        }
+    }
+
+    panic!("the watch never read the damaged files");
+}
+
+/// Watches a member whose backend files were zeroed. Returns why the watch ended, or `None` if it
+/// received the whole history intact.
+#[allow(clippy::unwrap_used)] // Test code.
+async fn watch_damaged_backend() -> Option<String> {
     let dir = tempfile::tempdir().unwrap();
     let config = Config { data_dir: dir.path().display().to_string(), ..Config::default() };
     let ctx = daemon::Context::new(CancellationToken::new());
@@ -194,7 +209,7 @@ async fn watch_is_canceled_when_backend_loses_history() {
         while let Ok(Some(response)) = stream.message().await {
             if response.canceled {
                 assert_eq!(response.compact_revision, 0, "{response:?}");
-                return response.cancel_reason;
+                return Some(response.cancel_reason);
             }
 
             for kv in response.events.into_iter().filter_map(|event| event.kv) {
@@ -206,9 +221,13 @@ async fn watch_is_canceled_when_backend_loses_history() {
                 last_revision = kv.mod_revision;
                 assert!(kv.value.len() == 3 << 10 && kv.value[0] == 7, "{kv:?}");
             }
+
+            if last_revision == 301 {
+                return None;
+            }
         }
 
-        "the member ended".to_owned()
+        Some("the member ended".to_owned())
     };
 
     let end_reason = tokio::time::timeout(Duration::from_secs(30), end_reason).await;
@@ -217,12 +236,12 @@ async fn watch_is_canceled_when_backend_loses_history() {
     ctx.shutdown.cancel();
     let end_reason =
         end_reason.unwrap_or_else(|_| panic!("no end in time, after {last_revision} revisions"));
-    assert!(!end_reason.is_empty());
-    println!("heard {last_revision} revisions, then {end_reason}");
+    println!("received {last_revision} revisions, then {end_reason:?}");
     drop(stream);
 
     // The backend cannot close cleanly any more, so ignore the error.
     drop(ctx.tasks.join().await);
+    end_reason
 }
 
 /// Zeroes every file under `dir` and returns the total size in bytes.
