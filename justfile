@@ -27,6 +27,8 @@ test-slow:
 
 # Run the Kubernetes conformance suite against a cluster with two or more nodes (docs/conformance.md)
 conformance e2e_test kubeconfig focus='\[Conformance\]':
+    @test -x {{quote(e2e_test)}} || { echo "error:" {{quote(e2e_test)}} "is not executable. See docs/conformance.md for where to get e2e.test." >&2; exit 1; }
+    @test -r {{quote(kubeconfig)}} || { echo "error: cannot read the kubeconfig" {{quote(kubeconfig)}} >&2; exit 1; }
     "$(realpath {{quote(e2e_test)}})" --kubeconfig="$(realpath {{quote(kubeconfig)}})" --provider=skeleton \
         --ginkgo.focus={{quote(focus)}} --ginkgo.timeout=24h --report-dir="{{target}}/conformance"
 
