@@ -1,5 +1,7 @@
-//! Latency and footprint of a single-node cluster (`just bench-cluster`), and with many pods (`just
-//! bench-node`).
+//! Latency and footprint benchmarks of a single-node cluster.
+//!
+//! - `just bench-cluster`: cluster start, pod start, idle memory and CPU, and binary size.
+//! - `just bench-node`: concurrent pod starts, exit detection, and idle usage with many pods.
 //!
 //! Needs root for its network namespace and cleans up after itself. Pod starts alternate with the
 //! same sandbox and container created directly through CRI; the difference is Ironclad's overhead.
@@ -14,89 +16,151 @@ use client::{Cache, Client, InformerSpec};
 use daemon::Context;
 use integration_tests::processes::DaemonProcesses;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use nix::sys::signal::{SIGKILL, kill};
+use nix::unistd::Pid;
 use serde_json::json;
+use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 use wire::cri::image_service_client::ImageServiceClient;
 use wire::cri::runtime_service_client::RuntimeServiceClient;
 use wire::cri::{self, ListImagesRequest};
 
-const STARTS: usize = 5;
-const PODS: usize = 15;
-const IDLE: Duration = Duration::from_secs(30);
-const SETTLE: Duration = Duration::from_secs(10);
+/// Samples of the cluster start time.
+const CLUSTER_STARTS: usize = 5;
 
-/// Pods created concurrently, the number of rounds, and the containers killed per round.
+/// Samples of the start time of a single pod.
+const POD_STARTS: usize = 15;
+
+/// Pods that are created at once in each round of the concurrent benchmark.
 const CONCURRENT_PODS: usize = 30;
-const ROUNDS: usize = 3;
-const KILLED: usize = 5;
+const CONCURRENT_ROUNDS: usize = 3;
+const KILLS_PER_ROUND: usize = 5;
 
 /// Number of idle pods on a full node.
 const IDLE_PODS: usize = 100;
-const DEMO: &str = "ironclad/demo:0.1.0";
+
+/// How long startup work may take to subside before memory or CPU is measured.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+
+/// The period over which idle CPU use is averaged.
+const IDLE_PERIOD: Duration = Duration::from_secs(30);
+
+/// Pauses that keep the node's work on one sample out of the next.
+const CONTAINER_RESTART_PAUSE: Duration = Duration::from_millis(500);
+const POD_CLEANUP_PAUSE: Duration = Duration::from_millis(300);
+const ROUND_CLEANUP_PAUSE: Duration = Duration::from_secs(5);
+
+const DEMO_IMAGE: &str = "ironclad/demo:0.1.0";
 
 fn main() {
     // Unshare before spawning threads, so that all threads and children inherit the namespace.
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)
         .expect("a network namespace needs root");
-    run("ip", &["link", "set", "lo", "up"]);
+    run_command("ip", &["link", "set", "lo", "up"]);
 
     let dir = tempfile::tempdir().unwrap();
-    let bench = Bench { dir: dir.path().join("cluster"), program: binary_path("ironclad") };
-    println!("metric                                  median       min       max    goal");
-
+    let cluster = BenchCluster { dir: dir.path().join("cluster"), binary: binary_path("ironclad") };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    if std::env::args().any(|word| word == "node") {
-        bench.up();
-        runtime.block_on(bench.measure_pod_start());
-        runtime.block_on(bench.measure_many_pods());
-        println!("with {IDLE_PODS} pods that do nothing:");
-        bench.measure_idle(["", "1.00 %"]);
-        bench.down(true);
-        runtime.block_on(measure_standalone_agent());
-        return;
+
+    println!("metric                                  median       min       max    goal");
+    if std::env::args().any(|argument| argument == "node") {
+        run_node_benchmarks(&cluster, &runtime);
+    } else {
+        run_cluster_benchmarks(&cluster, &runtime);
     }
+}
 
-    let cold = repeat(STARTS, || {
-        bench.down(true);
-        bench.up()
+/// The benchmarks of `just bench-cluster`.
+fn run_cluster_benchmarks(cluster: &BenchCluster, runtime: &Runtime) {
+    let cold_starts = sample(CLUSTER_STARTS, || {
+        cluster.purge();
+        cluster.up()
     });
-    print_row("ironclad up -> node Ready, first start", &cold, "");
+    print_latency("ironclad up -> node Ready, first start", &cold_starts, "");
 
-    let warm = repeat(STARTS, || {
-        bench.down(false);
-        bench.up()
+    let warm_starts = sample(CLUSTER_STARTS, || {
+        cluster.down();
+        cluster.up()
     });
-    print_row("ironclad up -> node Ready, again", &warm, "1500 ms");
-    runtime.block_on(bench.measure_pod_start());
-    bench.measure_idle(["60 MiB", "0.50 %"]);
-    bench.sizes();
-    bench.down(true);
+    print_latency("ironclad up -> node Ready, again", &warm_starts, "1500 ms");
+
+    runtime.block_on(cluster.measure_pod_start());
+    cluster.measure_idle(IdleGoals { memory: "60 MiB", cpu: "0.50 %" });
+    cluster.print_binary_size();
+    cluster.purge();
+
     println!("store, API server, scheduler and controllers alone:");
-    bench.ironclad(&["up", "--detach", "--no-node"]);
-    bench.measure_idle(["45 MiB", "0.50 %"]);
-    bench.down(true);
+    cluster.ironclad(&["up", "--detach", "--no-node"]);
+    cluster.measure_idle(IdleGoals { memory: "45 MiB", cpu: "0.50 %" });
+    cluster.purge();
 }
 
-struct Bench {
+/// The benchmarks of `just bench-node`.
+fn run_node_benchmarks(cluster: &BenchCluster, runtime: &Runtime) {
+    cluster.up();
+    runtime.block_on(cluster.measure_pod_start());
+    runtime.block_on(cluster.measure_many_pods());
+
+    println!("with {IDLE_PODS} pods that do nothing:");
+    cluster.measure_idle(IdleGoals { memory: "", cpu: "1.00 %" });
+    cluster.purge();
+
+    runtime.block_on(measure_standalone_agent());
+}
+
+/// The targets that are printed next to idle usage. Empty means no target.
+#[derive(Clone, Copy, Default)]
+struct IdleGoals {
+    memory: &'static str,
+    cpu: &'static str,
+}
+
+/// A long-running process of the cluster.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Process {
+    name: String,
+    pid: u32,
+}
+
+/// An admin client and an informer for the pods in the `default` namespace.
+struct PodWatch {
+    /// Cancel `ctx.shutdown` to stop the informer.
+    ctx: Context,
+    client: Client,
+    cache: Cache,
+}
+
+/// A cluster that is started and stopped through the CLI.
+struct BenchCluster {
+    /// The data directory.
     dir: PathBuf,
-    program: PathBuf,
+    /// The `ironclad` binary.
+    binary: PathBuf,
 }
 
-impl Bench {
+impl BenchCluster {
+    /// Starts the cluster and returns the time until its node is Ready.
     fn up(&self) -> Duration {
         let started_at = Instant::now();
         self.ironclad(&["up", "--detach"]);
         started_at.elapsed()
     }
 
-    fn down(&self, purge: bool) {
+    /// Stops the cluster and keeps its data.
+    fn down(&self) {
+        self.ironclad(&["down"]);
+    }
+
+    /// Stops the cluster and deletes its data, if there is any.
+    fn purge(&self) {
         if self.dir.exists() {
-            self.ironclad(if purge { &["down", "--purge"] } else { &["down"] });
+            self.ironclad(&["down", "--purge"]);
         }
     }
 
+    /// Runs a CLI command on this cluster. Panics if it fails.
     fn ironclad(&self, arguments: &[&str]) {
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(&self.binary);
         command.args(arguments).arg("--data-dir").arg(&self.dir);
 
         let output = command.output().unwrap();
@@ -112,7 +176,10 @@ impl Bench {
         let read = |name: &str| std::fs::read_to_string(self.dir.join("pki").join(name)).unwrap();
         let tls = daemon::net::tls::ClientTls {
             ca: read("ca.crt"),
-            identity: Some((read("admin.crt"), read("admin.key"))),
+            identity: Some(daemon::net::tls::ClientIdentity {
+                cert: read("admin.crt"),
+                key: read("admin.key"),
+            }),
             server_name: None,
         };
 
@@ -120,32 +187,32 @@ impl Bench {
         Client::new(channel, "bench")
     }
 
-    async fn watch(&self) -> (Context, Client, Cache) {
+    async fn watch_pods(&self) -> PodWatch {
         let ctx = Context::new(CancellationToken::new());
         let client = self.client();
         let pods = InformerSpec::all().namespace("default");
         let cache = Cache::builder(client.clone()).kind::<Pod>(pods).start(&ctx);
         cache.wait_for_sync().await;
 
-        (ctx, client, cache)
+        PodWatch { ctx, client, cache }
     }
 
     /// Measures concurrent pod starts and how fast a killed container is reported. Leaves the node
     /// full.
     async fn measure_many_pods(&self) {
-        let (ctx, client, cache) = self.watch().await;
-        let mut started = Vec::new();
-        let mut noticed = Vec::new();
+        let PodWatch { ctx, client, cache } = self.watch_pods().await;
+        let mut via_api = Vec::new();
+        let mut detection_times = Vec::new();
         let cri_baseline = CriBaseline::connect(&self.dir).await;
         let mut baseline = Vec::new();
 
-        for _ in 0..ROUNDS {
+        for _ in 0..CONCURRENT_ROUNDS {
             baseline.push(cri_baseline.start_concurrently(CONCURRENT_PODS).await);
-            started.push(start_concurrently(&client, &cache, CONCURRENT_PODS).await);
+            via_api.push(start_concurrently(&client, &cache, CONCURRENT_PODS).await);
 
-            for pod in cache.list::<Pod>().iter().take(KILLED) {
-                tokio::time::sleep(SETTLE / 20).await; // let the previous container restart
-                noticed.push(time_kill_detection(&cache, pod).await);
+            for pod in cache.list::<Pod>().iter().take(KILLS_PER_ROUND) {
+                tokio::time::sleep(CONTAINER_RESTART_PAUSE).await;
+                detection_times.push(time_kill_detection(&cache, pod).await);
             }
 
             for pod in cache.list::<Pod>() {
@@ -156,62 +223,63 @@ impl Bench {
             }
 
             wait_for(&cache, || cache.count::<Pod>() == 0).await;
-            tokio::time::sleep(SETTLE / 2).await; // the node cleans up
+            tokio::time::sleep(ROUND_CLEANUP_PAUSE).await;
         }
 
-        print_row(&format!("{CONCURRENT_PODS} pods at once -> all Running"), &started, "3000 ms");
-        print_row("  baseline: direct CRI calls", &baseline, "");
-        print_row("container killed -> its status", &noticed, "20 ms");
+        print_latency(
+            &format!("{CONCURRENT_PODS} pods at once -> all Running"),
+            &via_api,
+            "3000 ms",
+        );
+        print_latency("  baseline: direct CRI calls", &baseline, "");
+        print_latency("container killed -> its status", &detection_times, "20 ms");
         start_concurrently(&client, &cache, IDLE_PODS).await;
         ctx.shutdown.cancel();
     }
 
     /// Measures sequential pod starts, alternating between the API and direct CRI calls.
     async fn measure_pod_start(&self) {
-        let (ctx, client, cache) = self.watch().await;
+        let PodWatch { ctx, client, cache } = self.watch_pods().await;
         let cri_baseline = CriBaseline::connect(&self.dir).await;
         let mut via_api = Vec::new();
         let mut baseline = Vec::new();
 
-        for turn in 0..PODS {
+        for index in 0..POD_STARTS {
             baseline.push(cri_baseline.start_concurrently(1).await);
-            via_api.push(start(&client, &cache, turn).await);
+            via_api.push(time_pod_start(&client, &cache, index).await);
         }
 
-        print_row("pod create -> Running", &via_api, "300 ms");
-        print_row("  baseline: direct CRI calls", &baseline, "");
+        print_latency("pod create -> Running", &via_api, "300 ms");
+        print_latency("  baseline: direct CRI calls", &baseline, "");
 
         let overhead: Vec<_> =
-            via_api.iter().zip(&baseline).map(|(a, b)| a.saturating_sub(*b)).collect();
-        print_row("  overhead", &overhead, "100 ms");
+            via_api.iter().zip(&baseline).map(|(api, cri)| api.saturating_sub(*cri)).collect();
+        print_latency("  overhead", &overhead, "100 ms");
         ctx.shutdown.cancel();
     }
 
-    /// Measures idle memory and CPU use. `goals` holds the memory and CPU targets to print.
-    fn measure_idle(&self, goals: [&str; 2]) {
-        std::thread::sleep(SETTLE);
+    /// Measures the idle memory and CPU use of each process. `goals` apply to `ironclad` only.
+    fn measure_idle(&self, goals: IdleGoals) {
+        std::thread::sleep(SETTLE_TIME);
         let processes = self.processes();
-        let used = |pid: u32| integration_tests::cpu_seconds(pid).unwrap();
-        let before: Vec<f64> = processes.iter().map(|(_, pid)| used(*pid)).collect();
-        std::thread::sleep(IDLE);
+        let cpu_seconds = |process: &Process| integration_tests::cpu_seconds(process.pid).unwrap();
+        let cpu_before: Vec<f64> = processes.iter().map(cpu_seconds).collect();
+        std::thread::sleep(IDLE_PERIOD);
 
-        for ((name, pid), before) in processes.iter().zip(before) {
-            let used = (used(*pid) - before) / IDLE.as_secs_f64() * 100.0;
-            let is_ironclad = name == "ironclad";
-            let (memory_goal, cpu_goal) = if is_ironclad { goals.into() } else { ("", "") };
+        for (process, cpu_before) in processes.iter().zip(cpu_before) {
+            let Process { name, pid } = process;
+            let cpu_percent =
+                (cpu_seconds(process) - cpu_before) / IDLE_PERIOD.as_secs_f64() * 100.0;
+            let memory_mib = read_proc_mib(&format!("/proc/{pid}/smaps_rollup"), "Pss:");
+            let goals = if name == "ironclad" { goals } else { IdleGoals::default() };
 
-            println!(
-                "{:<36} {:>6.1} MiB {memory_goal:>27}",
-                format!("idle memory (PSS), {name}"),
-                mib(&format!("/proc/{pid}/smaps_rollup"), "Pss:")
-            );
-
-            println!("{:<36} {used:>6.2} % {cpu_goal:>29}", format!("idle CPU, {name}"));
+            print_memory(&format!("idle memory (PSS), {name}"), memory_mib, goals.memory);
+            println!("{:<36} {cpu_percent:>6.2} % {:>29}", format!("idle CPU, {name}"), goals.cpu);
         }
     }
 
     /// Returns the `ironclad` process and its containerd.
-    fn processes(&self) -> Vec<(String, u32)> {
+    fn processes(&self) -> Vec<Process> {
         let mut found = Vec::new();
         for entry in std::fs::read_dir("/proc").unwrap().flatten() {
             let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
@@ -220,13 +288,13 @@ impl Bench {
 
             let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
             let line = String::from_utf8_lossy(&line).replace('\0', " ");
-            let program =
+            let binary =
                 line.split(' ').next().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
 
             if line.contains(&self.dir.display().to_string())
-                && ["ironclad", "containerd"].contains(&program)
+                && ["ironclad", "containerd"].contains(&binary)
             {
-                found.push((program.to_owned(), pid));
+                found.push(Process { name: binary.to_owned(), pid });
             }
         }
 
@@ -235,13 +303,10 @@ impl Bench {
         found
     }
 
-    fn sizes(&self) {
-        let size = std::fs::metadata(&self.program).unwrap().len();
-        println!(
-            "{:<36} {:>6.1} MiB",
-            "size of the binary, ironclad",
-            size as f64 / f64::from(1 << 20)
-        );
+    fn print_binary_size(&self) {
+        let bytes = std::fs::metadata(&self.binary).unwrap().len();
+        let mib = bytes as f64 / f64::from(1 << 20);
+        println!("{:<36} {mib:>6.1} MiB", "size of the binary, ironclad");
     }
 }
 
@@ -252,29 +317,33 @@ async fn measure_standalone_agent() {
         daemons.start(daemon).unwrap();
     }
 
-    let status = format!("/proc/{}/status", daemons.start_as("agent", "node-agent", &[]).unwrap());
-    let show = async |when: &str, goal: &str| {
-        tokio::time::sleep(SETTLE).await;
-        let name = format!("the agent alone, resident, {when}");
-        let mib = mib(&status, "VmRSS:");
-        println!("{name:<36} {mib:>6.1} MiB {goal:>27}");
+    let agent_pid = daemons.start_as("agent", "node-agent", &[]).unwrap();
+    let measure = async |load: &str, goal: &str| {
+        tokio::time::sleep(SETTLE_TIME).await;
+        let resident_mib = read_proc_mib(&format!("/proc/{agent_pid}/status"), "VmRSS:");
+        print_memory(&format!("the agent alone, resident, {load}"), resident_mib, goal);
     };
-    show("fresh", "15 MiB").await;
+    measure("fresh", "15 MiB").await;
 
     let watcher = daemons.watcher().await.unwrap();
     start_concurrently(&watcher.client, &watcher.cache, CONCURRENT_PODS).await;
-    show(&format!("{CONCURRENT_PODS} pods"), "").await;
+    measure(&format!("{CONCURRENT_PODS} pods"), "").await;
 }
 
 fn pod(name: &str) -> Pod {
     serde_json::from_value(json!({
         "metadata": {"name": name, "namespace": "default"},
         "spec": {"terminationGracePeriodSeconds": 0, "automountServiceAccountToken": false,
-            "containers": [{"name": "c", "image": DEMO, "imagePullPolicy": "Never"}]},
+            "containers": [{"name": "c", "image": DEMO_IMAGE, "imagePullPolicy": "Never"}]},
     }))
     .unwrap()
 }
 
+fn is_running(pod: &Pod) -> bool {
+    pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"))
+}
+
+/// Waits until `condition` holds, checking it after each change of the cache.
 async fn wait_for(cache: &Cache, condition: impl Fn() -> bool) {
     let mut changes = cache.changes();
     while !condition() {
@@ -285,13 +354,11 @@ async fn wait_for(cache: &Cache, condition: impl Fn() -> bool) {
 /// Creates `count` pods concurrently and returns the time until all are running.
 async fn start_concurrently(client: &Client, cache: &Cache, count: usize) -> Duration {
     let started_at = Instant::now();
-    let pods: Vec<Pod> = (0..count).map(|turn| pod(&format!("many-{turn}"))).collect();
+    let pods: Vec<Pod> = (0..count).map(|index| pod(&format!("many-{index}"))).collect();
     futures::future::try_join_all(pods.iter().map(|pod| client.create(pod))).await.unwrap();
 
-    let runs = |pod: &Pod| {
-        pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"))
-    };
-    wait_for(cache, || cache.list::<Pod>().iter().filter(|pod| runs(pod)).count() == count).await;
+    wait_for(cache, || cache.list::<Pod>().iter().filter(|pod| is_running(pod)).count() == count)
+        .await;
 
     started_at.elapsed()
 }
@@ -310,47 +377,33 @@ async fn time_kill_detection(cache: &Cache, pod: &Pod) -> Duration {
     let started_at = Instant::now();
 
     for pid in processes.lines() {
-        nix::sys::signal::kill(
-            nix::unistd::Pid::from_raw(pid.parse().unwrap()),
-            nix::sys::signal::SIGKILL,
-        )
-        .unwrap();
+        kill(Pid::from_raw(pid.parse().unwrap()), SIGKILL).unwrap();
     }
 
-    let noticed = |status: ContainerStatus| {
+    let has_exited = |status: ContainerStatus| {
         status.restart_count > 0 || status.state.is_some_and(|state| state.running.is_none())
     };
-    wait_for(cache, || status().is_some_and(noticed)).await;
+    wait_for(cache, || status().is_some_and(has_exited)).await;
 
     started_at.elapsed()
 }
 
-/// Returns the time from creating a pod until the watch shows it running.
-async fn start(client: &Client, cache: &Cache, turn: usize) -> Duration {
-    let mut changes = cache.changes();
-    let name = format!("bench-{turn}");
+/// Returns the time from creating a pod until the watch shows it running, then deletes the pod.
+async fn time_pod_start(client: &Client, cache: &Cache, index: usize) -> Duration {
+    let name = format!("bench-{index}");
+    let current = || cache.get::<Pod>("default", &name);
+
     let started_at = Instant::now();
     let created = client.create(&pod(&name)).await.unwrap();
-
-    let phase = || {
-        let pod = cache.get::<Pod>("default", &name)?;
-        pod.status.as_ref()?.phase.clone()
-    };
-
-    while phase().as_deref() != Some("Running") {
-        changes.changed().await.unwrap();
-    }
-
+    wait_for(cache, || current().is_some_and(|pod| is_running(&pod))).await;
     let took = started_at.elapsed();
+
     let uid = created.metadata.uid.unwrap_or_default();
     let options = DeleteOptions { uid, grace_period_seconds: Some(0), ..DeleteOptions::default() };
     client.delete::<Pod>("default", &name, options).await.unwrap();
+    wait_for(cache, || current().is_none()).await;
 
-    while cache.get::<Pod>("default", &name).is_some() {
-        changes.changed().await.unwrap();
-    }
-
-    tokio::time::sleep(Duration::from_millis(300)).await; // let the node finish cleaning up
+    tokio::time::sleep(POD_CLEANUP_PAUSE).await;
     took
 }
 
@@ -367,8 +420,10 @@ impl CriBaseline {
             node_agent::runtime::unix_channel(&dir.join("node/containerd/containerd.sock"));
         let mut images = ImageServiceClient::new(channel.clone());
         let listed = images.list_images(ListImagesRequest::default()).await.unwrap().into_inner();
-        let demo =
-            listed.images.into_iter().find(|i| i.repo_tags.iter().any(|tag| tag.ends_with(DEMO)));
+        let demo = listed
+            .images
+            .into_iter()
+            .find(|i| i.repo_tags.iter().any(|tag| tag.ends_with(DEMO_IMAGE)));
 
         Self {
             runtime: RuntimeServiceClient::new(channel),
@@ -380,7 +435,7 @@ impl CriBaseline {
     async fn start_concurrently(&self, count: usize) -> Duration {
         let started_at = Instant::now();
         let sandbox_ids =
-            futures::future::join_all((0..count).map(|turn| self.clone().start(turn))).await;
+            futures::future::join_all((0..count).map(|index| self.clone().start(index))).await;
         let took = started_at.elapsed();
 
         for pod_sandbox_id in sandbox_ids {
@@ -392,11 +447,11 @@ impl CriBaseline {
     }
 
     /// Starts one pod and returns its sandbox ID.
-    async fn start(mut self, turn: usize) -> String {
+    async fn start(mut self, index: usize) -> String {
         let metadata = cri::PodSandboxMetadata {
-            name: format!("by-hand-{turn}"),
-            uid: format!("by-hand-{turn}"),
-            namespace: "by-hand".into(),
+            name: format!("baseline-{index}"),
+            uid: format!("baseline-{index}"),
+            namespace: "baseline".into(),
             attempt: 0,
         };
 
@@ -434,28 +489,36 @@ impl CriBaseline {
     }
 }
 
-fn repeat(times: usize, mut once: impl FnMut() -> Duration) -> Vec<Duration> {
-    (0..times).map(|_| once()).collect()
+/// Runs `measure` repeatedly and returns its results.
+fn sample(times: usize, mut measure: impl FnMut() -> Duration) -> Vec<Duration> {
+    (0..times).map(|_| measure()).collect()
 }
 
-fn print_row(name: &str, took: &[Duration], goal: &str) {
-    let mut ms: Vec<f64> = took.iter().map(|d| d.as_secs_f64() * 1000.0).collect();
+/// Prints the median, minimum and maximum of `samples`.
+fn print_latency(name: &str, samples: &[Duration], goal: &str) {
+    let mut ms: Vec<f64> = samples.iter().map(|sample| sample.as_secs_f64() * 1000.0).collect();
     ms.sort_by(f64::total_cmp);
-    let first = ms.first().unwrap();
-    let last = ms.last().unwrap();
-    println!("{name:<38} {:>5.0} ms {first:>6.0} ms {last:>6.0} ms {goal:>9}", ms[ms.len() / 2]);
+
+    let median = ms[ms.len() / 2];
+    let min = ms[0];
+    let max = ms[ms.len() - 1];
+    println!("{name:<38} {median:>5.0} ms {min:>6.0} ms {max:>6.0} ms {goal:>9}");
+}
+
+fn print_memory(name: &str, mib: f64, goal: &str) {
+    println!("{name:<36} {mib:>6.1} MiB {goal:>27}");
 }
 
 /// Reads a field given in kB from a `/proc` file and returns it in MiB.
-fn mib(file: &str, field: &str) -> f64 {
+fn read_proc_mib(file: &str, field: &str) -> f64 {
     let text = std::fs::read_to_string(file).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(field)).unwrap();
     line.trim().trim_end_matches(" kB").parse::<f64>().unwrap() / 1024.0
 }
 
-fn run(program: &str, arguments: &[&str]) {
-    let status = Command::new(program).args(arguments).status().unwrap();
-    assert!(status.success(), "{program} {arguments:?}");
+fn run_command(binary: &str, arguments: &[&str]) {
+    let status = Command::new(binary).args(arguments).status().unwrap();
+    assert!(status.success(), "{binary} {arguments:?}");
 }
 
 /// Returns the path of a binary in this target directory.

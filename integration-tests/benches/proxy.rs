@@ -89,11 +89,29 @@ fn kernel_mib() -> f64 {
     held.map(|line| line.split_whitespace().nth(1).unwrap().parse::<f64>().unwrap() / 1024.0).sum()
 }
 
+/// The state of the host just before a proxy starts.
+struct Baseline {
+    started_at: Instant,
+    kernel_mib: f64,
+}
+
+/// Percentiles of the time from an endpoint change to its rule, in milliseconds.
+struct SyncLatency {
+    p50: f64,
+    p99: f64,
+}
+
+/// How many connection attempts failed.
+struct ConnectionCounts {
+    lost: usize,
+    attempts: usize,
+}
+
 /// Waits for the kernel to free earlier rules and connections, then returns the time and kernel
 /// memory.
-fn begin() -> (Instant, f64) {
+fn take_baseline() -> Baseline {
     std::thread::sleep(Duration::from_secs(3));
-    (Instant::now(), kernel_mib())
+    Baseline { started_at: Instant::now(), kernel_mib: kernel_mib() }
 }
 
 fn nth(first: Ipv4Addr, index: usize) -> Ipv4Addr {
@@ -186,7 +204,7 @@ impl Bench {
     }
 
     /// Returns the p50 and p99 latency in ms from an endpoint change to its rule taking effect.
-    fn measure_sync_latency(&self) -> (f64, f64) {
+    fn measure_sync_latency(&self) -> SyncLatency {
         let mut lags = Vec::new();
         for n in 1..=CHANGES {
             let pod = PODS[n % 2];
@@ -202,12 +220,12 @@ impl Bench {
         }
 
         lags.sort_unstable_by(f64::total_cmp);
-        (lags[CHANGES / 2], lags[CHANGES * 99 / 100 - 1])
+        SyncLatency { p50: lags[CHANGES / 2], p99: lags[CHANGES * 99 / 100 - 1] }
     }
 
     /// Returns the failed and total connections to an unchanged Service while other Services
     /// change.
-    fn count_failed_connections(&self) -> (usize, usize) {
+    fn count_failed_connections(&self) -> ConnectionCounts {
         let stop = Arc::new(AtomicBool::new(false));
         let lost = Arc::new(AtomicUsize::new(0));
         let client = || {
@@ -231,10 +249,12 @@ impl Bench {
 
         stop.store(true, Ordering::Relaxed);
         let attempts = clients.map(|client| client.join().unwrap()).iter().sum();
-        (lost.load(Ordering::Relaxed), attempts)
+        ConnectionCounts { lost: lost.load(Ordering::Relaxed), attempts }
     }
 
-    fn measure(&self, name: &str, pid: u32, (started_at, kernel): (Instant, f64)) {
+    fn measure(&self, name: &str, pid: u32, baseline: Baseline) {
+        let started_at = baseline.started_at;
+
         // All rules are written together, so probing the first Service is enough.
         while probe(service(0)).is_none() {
             assert!(
@@ -248,16 +268,17 @@ impl Bench {
         let used = cpu_seconds(pid).unwrap();
         std::thread::sleep(Duration::from_secs(1));
 
-        let rules = kernel_mib() - kernel;
+        let rules = kernel_mib() - baseline.kernel_mib;
         let before = cpu_seconds(pid).unwrap();
-        let (p50, p99) = self.measure_sync_latency();
+        let SyncLatency { p50, p99 } = self.measure_sync_latency();
         let cpu_ms_per_change = (cpu_seconds(pid).unwrap() - before) * 1000.0 / CHANGES as f64;
         let via_service_us = median_us(service(1));
         let direct_us = median_us((PODS[0], 8080).into());
-        let (lost, attempts) = self.count_failed_connections();
+        let ConnectionCounts { lost, attempts } = self.count_failed_connections();
 
         println!(
-            "| {} | {name} | {full_sync_seconds:.2} s, {used:.2} s | {p50:.1} / {p99:.1} ms | {cpu_ms_per_change:.1} ms | {via_service_us} / {direct_us} us | \
+            "| {} | {name} | {full_sync_seconds:.2} s, {used:.2} s | {p50:.1} / {p99:.1} ms | \
+             {cpu_ms_per_change:.1} ms | {via_service_us} / {direct_us} us | \
              {lost} of {attempts} | {} + {rules:.0} MiB |",
             self.services,
             resident_mib(pid).unwrap(),
@@ -426,26 +447,28 @@ fn main() {
     let kube_proxy_path =
         std::env::var_os("KUBERNETES_BIN").map(|bin| PathBuf::from(bin).join("kube-proxy"));
     println!(
-        "| Services of {ENDPOINTS} endpoints | proxy | all rules: time, processor time | change to rule, p50 / p99 | processor time \
-         for it | a question through a Service / without | others' connections lost | memory, process + kernel |\n|---:|---|---:|---:|---:|---:|---:|---:|"
+        "| Services of {ENDPOINTS} endpoints | proxy | full sync: time, CPU time \
+         | change to rule, p50 / p99 | CPU time per change | request via Service / direct \
+         | other connections lost | memory, process + kernel |\n\
+         |---:|---|---:|---:|---:|---:|---:|---:|"
     );
 
     // Service counts come from the arguments after `--`.
     let sizes: Vec<usize> = std::env::args().filter_map(|word| word.parse().ok()).collect();
     for services in if sizes.is_empty() { vec![10, 1000, 10_000] } else { sizes } {
         let mut bench = Bench::start(services);
-        let started_at = begin();
+        let baseline = take_baseline();
         let settings = ["pod_routes=false", "network_policies=false"];
         let pid = bench.daemons.start_as("proxy", "proxy", &settings).unwrap();
-        bench.measure("ironclad", pid, started_at);
+        bench.measure("ironclad", pid, baseline);
         bench.daemons.kill("proxy").unwrap();
         run("nft flush ruleset");
 
         if let Some(program) = &kube_proxy_path {
             bench.set_endpoints(0, &PODS[..1]);
-            let started_at = begin();
+            let baseline = take_baseline();
             let mut child = kube_proxy(program, &bench.daemons);
-            bench.measure("kube-proxy", child.id(), started_at);
+            bench.measure("kube-proxy", child.id(), baseline);
             child.kill().and_then(|()| child.wait()).unwrap();
             run("nft flush ruleset");
         }

@@ -54,8 +54,8 @@ fn main() {
             let pods = number(2, 5000);
             let sizes = args.get(1).map_or(vec![1000, 5000], |nodes| vec![nodes.parse().unwrap()]);
             for nodes in sizes {
-                runtime.block_on(measure_binding(nodes, pods, false));
-                runtime.block_on(measure_binding(nodes, pods, true));
+                runtime.block_on(measure_binding(nodes, pods, NodeKind::ObjectOnly));
+                runtime.block_on(measure_binding(nodes, pods, NodeKind::Simulated));
             }
         }
     }
@@ -283,8 +283,18 @@ fn deployment(name: &str, replicas: usize) -> Deployment {
     serde_json::from_value(deployment).unwrap()
 }
 
-/// Measures the pod creation and binding rate. If `simulated`, the nodes run pods and renew leases.
-async fn measure_binding(nodes: usize, pods: usize, simulated: bool) {
+/// What stands behind the Node objects of a benchmark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NodeKind {
+    /// Nothing, so bound pods stay pending.
+    ObjectOnly,
+    /// A simulator that runs pods and renews leases.
+    Simulated,
+}
+
+/// Measures the pod creation and binding rate.
+async fn measure_binding(nodes: usize, pods: usize, kind: NodeKind) {
+    let simulated = kind == NodeKind::Simulated;
     let bench = Bench::start(if simulated { nodes } else { 0 }).await;
     if !simulated {
         bench.create_node_objects(nodes).await;
@@ -348,7 +358,8 @@ async fn measure_large_deployment() {
 
     // Warm up the controller manager.
     time_create_and_delete(&bench, "first", 1).await;
-    let (up, down) = time_create_and_delete(&bench, "big", 1000).await;
+    let DeploymentTimes { create: up, delete: down } =
+        time_create_and_delete(&bench, "big", 1000).await;
     let ours = format!("{:.2} s / {:.2} s", up.as_secs_f64(), down.as_secs_f64());
 
     print_row(
@@ -359,12 +370,16 @@ async fn measure_large_deployment() {
     );
 }
 
+/// How long the controllers take for a Deployment's pods.
+struct DeploymentTimes {
+    /// Until all pods exist.
+    create: Duration,
+    /// Until the garbage collector has deleted all pods.
+    delete: Duration,
+}
+
 /// Returns the time to create a Deployment's pods and the time to garbage-collect them.
-async fn time_create_and_delete(
-    bench: &Bench,
-    name: &str,
-    replicas: usize,
-) -> (Duration, Duration) {
+async fn time_create_and_delete(bench: &Bench, name: &str, replicas: usize) -> DeploymentTimes {
     let started_at = Instant::now();
     bench.create(&deployment(name, replicas)).await;
     bench.wait_for_pods("pods exist", &bench.pods.existing, replicas).await;
@@ -375,7 +390,7 @@ async fn time_create_and_delete(
     bench.clients[1].delete::<Deployment>("default", name, options).await.unwrap();
     bench.wait_for_pods("pods are gone", &bench.pods.existing, 0).await;
 
-    (up, started_at.elapsed())
+    DeploymentTimes { create: up, delete: started_at.elapsed() }
 }
 
 /// Measures leader handover: from SIGTERM until the successor acts on a new object.

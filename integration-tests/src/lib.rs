@@ -313,7 +313,10 @@ fn channel(url: &str, pki: &Path, identity: &str) -> anyhow::Result<daemon::Chan
     let read = |name: &str| std::fs::read_to_string(pki.join(name)).context(name.to_owned());
     let tls = daemon::net::tls::ClientTls {
         ca: read("ca.crt")?,
-        identity: Some((read(&format!("{identity}.crt"))?, read(&format!("{identity}.key"))?)),
+        identity: Some(daemon::net::tls::ClientIdentity {
+            cert: read(&format!("{identity}.crt"))?,
+            key: read(&format!("{identity}.key"))?,
+        }),
         server_name: None,
     };
     daemon::net::channel::connect(url, Some(&tls))

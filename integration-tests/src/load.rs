@@ -125,7 +125,7 @@ impl LoadGenerator {
     ///
     /// Fails if any request failed other than those in flight on a dying backend.
     pub async fn report(self, during: &str) -> anyhow::Result<()> {
-        let (succeeded, failures) = self.join_clients().await;
+        let LoadResults { succeeded, failures } = self.join_clients().await;
         println!("{during}: {succeeded} requests answered, {} failed {failures:?}", failures.len());
 
         let all_in_flight = failures.iter().all(|failure| failure.starts_with(IN_FLIGHT_PREFIX));
@@ -137,10 +137,10 @@ impl LoadGenerator {
         Ok(())
     }
 
-    async fn join_clients(self) -> (u64, Vec<String>) {
+    async fn join_clients(self) -> LoadResults {
         self.stop.store(true, Ordering::Relaxed);
         let failures = self.clients.join_all().await.concat();
-        (self.succeeded.load(Ordering::Relaxed), failures)
+        LoadResults { succeeded: self.succeeded.load(Ordering::Relaxed), failures }
     }
 
     /// Stops the load and returns the number of successful requests.
@@ -149,7 +149,7 @@ impl LoadGenerator {
     ///
     /// Fails if any request failed.
     pub async fn stop(self) -> anyhow::Result<u64> {
-        let (succeeded, failures) = self.join_clients().await;
+        let LoadResults { succeeded, failures } = self.join_clients().await;
         ensure!(
             failures.is_empty(),
             "{} requests failed beside {succeeded} answered: {:?}",
@@ -159,4 +159,12 @@ impl LoadGenerator {
 
         Ok(succeeded)
     }
+}
+
+/// What the clients observed until they were stopped.
+struct LoadResults {
+    /// The number of successful requests.
+    succeeded: u64,
+    /// A description of each failure.
+    failures: Vec<String>,
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use daemon::net::channel::KeepAlive;
-use daemon::net::tls::ClientTls;
+use daemon::net::tls::{ClientIdentity, ClientTls};
 use nix::sched::CloneFlags;
 use nix::sys::signal::Signal;
 
@@ -130,7 +130,7 @@ impl NetnsStoreCluster {
         let read = |name: &str| std::fs::read_to_string(self.dir.path().join("pki").join(name));
         let tls = ClientTls {
             ca: read("ca.crt")?,
-            identity: Some((read("admin.crt")?, read("admin.key")?)),
+            identity: Some(ClientIdentity { cert: read("admin.crt")?, key: read("admin.key")? }),
             server_name: None,
         };
 

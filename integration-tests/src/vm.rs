@@ -167,7 +167,7 @@ fn boot_with(
     timeout: Duration,
 ) -> anyhow::Result<String> {
     let dir = tempfile::tempdir()?;
-    let (kernel, modules) = kernel()?;
+    let Kernel { image: kernel, modules } = kernel()?;
     let initrd = build_initramfs(dir.path(), &modules).context("build the initramfs")?;
     copy_modules(&modules, root, MODULE_DIRS).context("copy the kernel's modules")?;
 
@@ -183,7 +183,7 @@ fn boot_with(
 /// See `run`.
 pub fn run_network(arguments: &str, timeout: Duration) -> anyhow::Result<String> {
     let dir = tempfile::tempdir()?;
-    let (kernel, modules) = kernel()?;
+    let Kernel { image: kernel, modules } = kernel()?;
     let root = dir.path().join("first");
 
     for empty in ["proc", "sys", "dev", "tmp", "run", "bin", "sbin", "etc"] {
@@ -275,8 +275,16 @@ fn power_on(
     }
 }
 
+/// The kernel that virtual machines boot.
+struct Kernel {
+    /// The `vmlinuz` file.
+    image: PathBuf,
+    /// The directory of its modules.
+    modules: PathBuf,
+}
+
 /// Returns the kernel image and module directory extracted from Debian's package.
-fn kernel() -> anyhow::Result<(PathBuf, PathBuf)> {
+fn kernel() -> anyhow::Result<Kernel> {
     let home = std::env::home_dir().unwrap_or_default();
     let cache = std::env::var_os("XDG_CACHE_HOME").map_or(home.join(".cache"), PathBuf::from);
     let root = cache.join("ironclad-vm");
@@ -289,7 +297,7 @@ fn kernel() -> anyhow::Result<(PathBuf, PathBuf)> {
         });
         found.next().with_context(|| format!("nothing in {}", root.join(dir).display()))
     };
-    Ok((first_entry("boot")?, first_entry("lib/modules")?))
+    Ok(Kernel { image: first_entry("boot")?, modules: first_entry("lib/modules")? })
 }
 
 fn which(name: &str) -> Option<PathBuf> {

@@ -39,11 +39,18 @@ pub struct FieldManager<'a> {
     pub now: Timestamp,
 }
 
+/// How a manager came to own its fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Operation {
+    Apply,
+    Update,
+}
+
 /// One decoded entry of `managedFields`.
 #[derive(Clone, Debug, PartialEq)]
 struct ManagedFieldsEntry {
     manager: String,
-    is_apply: bool,
+    operation: Operation,
     api_version: String,
     subresource: String,
     time: String,
@@ -52,10 +59,10 @@ struct ManagedFieldsEntry {
 
 impl ManagedFieldsEntry {
     /// Creates an entry that owns no fields.
-    fn new(writer: FieldManager<'_>, resource: &Resource, is_apply: bool) -> Self {
+    fn new(writer: FieldManager<'_>, resource: &Resource, operation: Operation) -> Self {
         Self {
             manager: writer.manager.to_owned(),
-            is_apply,
+            operation,
             api_version: resource.api_version(),
             subresource: writer.subresource.to_owned(),
             time: time::format(writer.now),
@@ -65,9 +72,9 @@ impl ManagedFieldsEntry {
 
     fn same_manager(&self, other: &ManagedFieldsEntry) -> bool {
         self.manager == other.manager
-            && self.is_apply == other.is_apply
+            && self.operation == other.operation
             // An Apply manager keeps its identity across API versions.
-            && (self.is_apply || self.api_version == other.api_version)
+            && (self.operation == Operation::Apply || self.api_version == other.api_version)
             && self.subresource == other.subresource
     }
 
@@ -77,7 +84,7 @@ impl ManagedFieldsEntry {
         if !self.subresource.is_empty() {
             out.push_str(&format!(" with subresource {:?}", self.subresource));
         }
-        if !self.is_apply {
+        if self.operation == Operation::Update {
             out.push_str(&format!(" using {}", self.api_version));
         }
 
@@ -91,7 +98,7 @@ impl ManagedFieldsEntry {
         e.insert("fieldsType", "FieldsV1");
         e.insert("fieldsV1", fields);
         e.insert("manager", self.manager);
-        e.insert("operation", if self.is_apply { "Apply" } else { "Update" });
+        e.insert("operation", if self.operation == Operation::Apply { "Apply" } else { "Update" });
 
         if !self.subresource.is_empty() {
             e.insert("subresource", self.subresource);
@@ -109,7 +116,10 @@ fn decode_managed_fields(v: &Value) -> Vec<ManagedFieldsEntry> {
     let supported = entries.filter(|e| matches!(e["operation"].text(), "Apply" | "Update"));
     let owners = supported.map(|e| ManagedFieldsEntry {
         manager: e["manager"].text().to_owned(),
-        is_apply: e["operation"].text() == "Apply",
+        operation: match e["operation"].text() {
+            "Apply" => Operation::Apply,
+            _ => Operation::Update,
+        },
         api_version: e["apiVersion"].text().to_owned(),
         subresource: e["subresource"].text().to_owned(),
         time: e["time"].text().to_owned(),
@@ -245,13 +255,21 @@ fn empty_object(resource: &Resource) -> &Value {
     })
 }
 
+/// The fields that a write touched.
+#[derive(Clone, Debug)]
+struct FieldChanges {
+    /// Added or modified fields.
+    changed: FieldSet,
+    removed: FieldSet,
+}
+
 /// Returns the fields that an update added or modified, and the fields that it removed.
 fn changed_fields(
     old: &Value,
     new: &Value,
     resource: &Resource,
     subresource: &str,
-) -> (FieldSet, FieldSet) {
+) -> FieldChanges {
     let mut comparison = Comparison::default();
     typed::compare(MergeKind::Struct(&resource.schema), Some(old), Some(new), &mut comparison);
 
@@ -264,7 +282,7 @@ fn changed_fields(
         strip_reset_fields(set, resource, subresource);
     }
 
-    (changed, removed)
+    FieldChanges { changed, removed }
 }
 
 /// A write from `old` to `new`, with the result of `changed_fields`.
@@ -273,7 +291,7 @@ struct TrackedWrite<'a> {
     new: &'a Value,
     resource: &'a Resource,
     subresource: &'a str,
-    changes: (FieldSet, FieldSet),
+    changes: FieldChanges,
 }
 
 impl<'a> TrackedWrite<'a> {
@@ -288,7 +306,7 @@ impl<'a> TrackedWrite<'a> {
     }
 
     /// Returns the changes in the API version that `owner` used.
-    fn changes_for(&self, owner: &ManagedFieldsEntry) -> Cow<'_, (FieldSet, FieldSet)> {
+    fn changes_for(&self, owner: &ManagedFieldsEntry) -> Cow<'_, FieldChanges> {
         let Some(other_version) = versions::resource_in_version(self.resource, &owner.api_version)
         else {
             return Cow::Borrowed(&self.changes);
@@ -306,7 +324,7 @@ impl<'a> TrackedWrite<'a> {
         current: &ManagedFieldsEntry,
     ) {
         for owner in owners.iter_mut().filter(|owner| !owner.same_manager(current)) {
-            let (changed, removed) = &*self.changes_for(owner);
+            let FieldChanges { changed, removed } = &*self.changes_for(owner);
             owner.set.subtract(changed);
             owner.set.subtract(removed);
         }
@@ -319,7 +337,7 @@ impl<'a> TrackedWrite<'a> {
     fn check_conflicts(&self, owners: &[ManagedFieldsEntry], exempt: &FieldSet) -> Result<()> {
         let mut conflicts = Vec::new();
         for owner in owners {
-            let mut conflicting = owner.set.intersection(&self.changes_for(owner).0);
+            let mut conflicting = owner.set.intersection(&self.changes_for(owner).changed);
             conflicting.subtract(exempt);
             conflicts.extend(
                 conflicting
@@ -338,7 +356,7 @@ impl<'a> TrackedWrite<'a> {
 ///
 /// Returns the new `managedFields`, or `None` if the full computation is needed.
 fn try_fast_update(write: &TrackedWrite<'_>, writer: FieldManager<'_>) -> Option<Value> {
-    let TrackedWrite { old, new, resource, changes: (changed, removed), .. } = write;
+    let TrackedWrite { old, new, resource, changes: FieldChanges { changed, removed }, .. } = write;
     let entries = &old["metadata"]["managedFields"];
     let submitted = &new["metadata"]["managedFields"];
     let entries_unchanged = submitted.items().is_empty() || submitted == entries;
@@ -380,7 +398,8 @@ fn try_fast_update(write: &TrackedWrite<'_>, writer: FieldManager<'_>) -> Option
         fields = set.to_value();
     }
 
-    let own_entries = ManagedFieldsEntry::new(writer, resource, false).into_value(fields);
+    let own_entries =
+        ManagedFieldsEntry::new(writer, resource, Operation::Update).into_value(fields);
     Some(sort_entries(others.into_iter().cloned().chain([own_entries]).collect()))
 }
 
@@ -401,10 +420,10 @@ fn record_write(
     write: TrackedWrite<'_>,
     writer: FieldManager<'_>,
 ) {
-    let mut current = ManagedFieldsEntry::new(writer, write.resource, false);
+    let mut current = ManagedFieldsEntry::new(writer, write.resource, Operation::Update);
     write.release_changed_fields(owners, &current);
 
-    let (changed, removed) = write.changes;
+    let FieldChanges { changed, removed } = write.changes;
     match owners.iter_mut().find(|o| o.same_manager(&current)) {
         Some(existing) => {
             existing.set.subtract(&removed);
@@ -426,14 +445,15 @@ fn record_write(
 /// Merges the oldest Update entries of each API version once there are more than
 /// `MAX_UPDATE_MANAGERS`.
 fn cap_update_managers(owners: &mut Vec<ManagedFieldsEntry>) {
-    let mut updates = owners.iter().filter(|owner| !owner.is_apply).count();
+    let mut updates = owners.iter().filter(|owner| owner.operation == Operation::Update).count();
     if updates <= MAX_UPDATE_MANAGERS {
         return;
     }
 
-    let mut oldest_first: Vec<ManagedFieldsEntry> =
-        owners.extract_if(.., |o| !o.is_apply && o.manager != ANCIENT_CHANGES).collect();
-    let ancient = owners.extract_if(.., |owner| !owner.is_apply);
+    let mut oldest_first: Vec<ManagedFieldsEntry> = owners
+        .extract_if(.., |o| o.operation == Operation::Update && o.manager != ANCIENT_CHANGES)
+        .collect();
+    let ancient = owners.extract_if(.., |owner| owner.operation == Operation::Update);
     let mut ancient: std::collections::BTreeMap<_, _> =
         ancient.map(|o| (o.api_version.clone(), o)).collect();
 
@@ -471,8 +491,9 @@ pub fn track_update(
         && let Some(fields) = on_create::fields_for_create(resource, empty_object(resource), new)
     {
         let has_fields = !fields.is_empty();
-        let entry =
-            has_fields.then(|| ManagedFieldsEntry::new(writer, resource, false).into_value(fields));
+        let entry = has_fields.then(|| {
+            ManagedFieldsEntry::new(writer, resource, Operation::Update).into_value(fields)
+        });
         apimachinery::meta::set_field(new, "managedFields", Vec::from_iter(entry));
         return;
     }
@@ -550,7 +571,7 @@ pub fn apply(
         );
     }
 
-    let mut current = ManagedFieldsEntry::new(writer, resource, true);
+    let mut current = ManagedFieldsEntry::new(writer, resource, Operation::Apply);
     current.set = typed::to_field_set(kind, &config);
     strip_unowned(&mut current.set);
     strip_reset_fields(&mut current.set, resource, writer.subresource);
@@ -559,40 +580,8 @@ pub fn apply(
         owners.iter().position(|o| o.same_manager(&current)).map(|i| owners.remove(i));
     let mut merged = typed::merge(kind, Some(&base), &config);
 
-    // Remove the fields that this manager applied last time but no longer sets, unless another
-    // manager owns them.
     if let Some(previous_apply) = &previous_apply {
-        let mut keep = current.set.clone();
-        owners.iter().for_each(|o| keep.union(o.set.clone()));
-
-        // Type and object metadata are never pruned.
-        for path in ["f:apiVersion", "f:kind", "f:metadata"] {
-            keep.child(path).is_member = true;
-        }
-
-        match versions::resource_in_version(resource, &previous_apply.api_version) {
-            None if previous_apply.set == current.set => {}
-            None => {
-                typed::prune(kind, &mut merged, &previous_apply.set, &keep);
-                // Merge again, because a null in the configuration removes a container that pruning
-                // has just emptied.
-                merged = typed::merge(kind, Some(&merged), &config);
-            }
-            Some(other_version) => {
-                let mut converted = resource.convert(&merged, other_version);
-                typed::prune(
-                    MergeKind::Struct(&other_version.schema),
-                    &mut converted,
-                    &previous_apply.set,
-                    &keep,
-                );
-
-                // Merge again, because a field that is applied now may have had another name in the
-                // old version.
-                merged =
-                    typed::merge(kind, Some(&other_version.convert(&converted, resource)), &config);
-            }
-        }
+        merged = prune_dropped_fields(merged, &config, resource, previous_apply, &current, &owners);
     }
 
     let write = TrackedWrite::new(&base, &merged, resource, writer.subresource);
@@ -607,7 +596,7 @@ pub fn apply(
     }
 
     write.release_changed_fields(&mut owners, &current);
-    let (changed, removed) = write.changes;
+    let FieldChanges { changed, removed } = write.changes;
     if let Some(previous_apply) =
         previous_apply.filter(|l| l.set == current.set && changed.is_empty() && removed.is_empty())
     {
@@ -622,6 +611,51 @@ pub fn apply(
     }
 
     Ok(merged)
+}
+
+/// Removes the fields that a manager set in `previous_apply` but not in `current`, unless one of
+/// the other `owners` owns them.
+fn prune_dropped_fields(
+    mut merged: Value,
+    config: &Value,
+    resource: &Resource,
+    previous_apply: &ManagedFieldsEntry,
+    current: &ManagedFieldsEntry,
+    owners: &[ManagedFieldsEntry],
+) -> Value {
+    let kind = MergeKind::Struct(&resource.schema);
+    let mut keep = current.set.clone();
+    owners.iter().for_each(|o| keep.union(o.set.clone()));
+
+    // Type and object metadata are never pruned.
+    for path in ["f:apiVersion", "f:kind", "f:metadata"] {
+        keep.child(path).is_member = true;
+    }
+
+    match versions::resource_in_version(resource, &previous_apply.api_version) {
+        None if previous_apply.set == current.set => {}
+        None => {
+            typed::prune(kind, &mut merged, &previous_apply.set, &keep);
+            // Merge again, because a null in the configuration removes a container that pruning
+            // has just emptied.
+            merged = typed::merge(kind, Some(&merged), config);
+        }
+        Some(other_version) => {
+            let mut converted = resource.convert(&merged, other_version);
+            typed::prune(
+                MergeKind::Struct(&other_version.schema),
+                &mut converted,
+                &previous_apply.set,
+                &keep,
+            );
+
+            // Merge again, because a field that is applied now may have had another name in the
+            // old version.
+            merged = typed::merge(kind, Some(&other_version.convert(&converted, resource)), config);
+        }
+    }
+
+    merged
 }
 
 /// Merges an apply configuration into an object without tracking ownership, as

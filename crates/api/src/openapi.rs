@@ -499,7 +499,26 @@ fn build_operation(
         _ => name,
     };
 
-    let body = match verb {
+    if let Some(body) = request_body(resource, verb, name) {
+        op.set_at(&["requestBody", "content"], body);
+    }
+
+    let mut responses = Map::new();
+    let codes: &[&str] = if verb == "create" { &["200", "201", "202"] } else { &["200"] };
+    for code in codes {
+        let mut response = json!({"description": "OK"});
+        response.set("content", content(response_type, &MEDIA_TYPES));
+        responses.insert(*code, response);
+    }
+
+    responses.insert("401", json!({"description": "Unauthorized"}));
+    op.set("responses", responses);
+    op
+}
+
+/// Returns the content of a verb's request body, if it has one. `name` is the kind's schema name.
+fn request_body(resource: &Resource, verb: &str, name: &str) -> Option<Value> {
+    match verb {
         "create" | "update" => Some(content(name, &["*/*"])),
         "patch" => {
             let media_types: &[&str] = if resource.custom {
@@ -521,23 +540,7 @@ fn build_operation(
         }
         "delete" | "deletecollection" => Some(content(&format!("{META}.DeleteOptions"), &["*/*"])),
         _ => None,
-    };
-
-    if let Some(body) = body {
-        op.set_at(&["requestBody", "content"], body);
     }
-
-    let mut responses = Map::new();
-    let codes: &[&str] = if verb == "create" { &["200", "201", "202"] } else { &["200"] };
-    for code in codes {
-        let mut response = json!({"description": "OK"});
-        response.set("content", content(response_type, &MEDIA_TYPES));
-        responses.insert(*code, response);
-    }
-
-    responses.insert("401", json!({"description": "Unauthorized"}));
-    op.set("responses", responses);
-    op
 }
 
 fn capitalize(s: &str) -> String {

@@ -72,7 +72,7 @@ const CHECKS: &[(Level, u32, Option<u32>, Check)] = {
     use Level::{Baseline, Restricted};
     &[
         (Baseline, 0, None, check_app_armor),
-        (Baseline, 0, Some(22), |_, spec, _| check_capabilities(spec, false)),
+        (Baseline, 0, Some(22), |_, spec, _| check_capabilities(spec, Baseline)),
         (Baseline, 0, None, check_host_namespaces),
         (Baseline, 0, Some(0), check_host_path_volumes),
         (Baseline, 0, None, check_host_ports),
@@ -86,21 +86,21 @@ const CHECKS: &[(Level, u32, Option<u32>, Check)] = {
             if minor < 19 {
                 check_seccomp_annotations(meta, spec)
             } else {
-                check_seccomp_profile(spec, false)
+                check_seccomp_profile(spec, Baseline)
             }
         }),
         (Baseline, 0, None, check_sysctls),
         (Baseline, 0, None, check_host_process),
         (Restricted, 8, None, check_privilege_escalation),
         (Restricted, 22, None, |_, spec, minor| {
-            unless_windows(spec, minor, || check_capabilities(spec, true))
+            unless_windows(spec, minor, || check_capabilities(spec, Restricted))
         }),
         (Restricted, 35, None, |_, spec, _| check_proc_mount(spec)),
         (Restricted, 0, None, check_volume_types),
         (Restricted, 0, None, check_run_as_non_root),
         (Restricted, 23, None, check_run_as_user),
         (Restricted, 19, None, |_, spec, minor| {
-            unless_windows(spec, minor, || check_seccomp_profile(spec, true))
+            unless_windows(spec, minor, || check_seccomp_profile(spec, Restricted))
         }),
     ]
 };
@@ -238,7 +238,8 @@ const BASELINE_CAPABILITIES: [&str; 13] = [
     "SYS_CHROOT",
 ];
 
-fn check_capabilities(spec: &Value, restricted: bool) -> Option<Violation> {
+fn check_capabilities(spec: &Value, level: Level) -> Option<Violation> {
+    let restricted = level == Level::Restricted;
     let allowed: &[&str] = if restricted { &["NET_BIND_SERVICE"] } else { &BASELINE_CAPABILITIES };
     let capability_list = |c: &'_ Value, field: &str| -> Vec<String> {
         let forbidden = security_context_field(c, "capabilities")[field].items().iter();
@@ -438,7 +439,8 @@ fn check_selinux_options(_: &Value, spec: &Value, minor: u32) -> Option<Violatio
     )
 }
 
-fn check_seccomp_profile(spec: &Value, restricted: bool) -> Option<Violation> {
+fn check_seccomp_profile(spec: &Value, level: Level) -> Option<Violation> {
+    let restricted = level == Level::Restricted;
     const REASON: &str = "seccompProfile";
     fn seccomp_type_of(v: &Value) -> &str {
         security_context_field(v, "seccompProfile")["type"].text()
@@ -469,7 +471,8 @@ fn check_seccomp_profile(spec: &Value, restricted: bool) -> Option<Violation> {
     }
 
     let detail = format!(
-        "pod or {} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"",
+        "pod or {} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \
+         \"Localhost\"",
         format_containers(&unset)
     );
     violation(REASON, detail)

@@ -10,8 +10,22 @@ use apimachinery::time::{self, Timestamp};
 use apimachinery::value::{Map, Value};
 use apimachinery::{json, meta};
 
+pub mod admissionregistration;
+pub mod apiregistration;
+pub mod autoscaling;
+pub mod certificates;
+pub mod coordination;
 pub mod core;
-pub mod other_groups;
+pub mod discovery;
+pub mod flowcontrol;
+pub mod metrics;
+pub mod networking;
+pub mod node;
+pub mod policy;
+pub mod rbac;
+pub mod resource;
+pub mod scheduling;
+pub mod storage;
 pub mod workloads;
 
 /// Parses a column list such as `Name, Ready, Desired:integer, IP*`. A trailing `*` marks a wide
@@ -165,18 +179,33 @@ fn cell_or(value: &Value, fallback: &str) -> Value {
     }
 }
 
+fn name_cell(obj: &Value) -> Value {
+    meta::name(obj).into()
+}
+
+fn join_with_commas<'a>(parts: impl Iterator<Item = &'a str>) -> String {
+    parts.collect::<Vec<_>>().join(",")
+}
+
 /// Returns an integer cell, 0 if the value is missing.
 fn int_cell(value: &Value) -> Value {
     Value::Int(value.as_int().unwrap_or(0))
 }
 
+/// The Containers and Images cells of a workload.
+#[derive(Debug)]
+struct ContainerCells {
+    names: Value,
+    images: Value,
+}
+
 /// Returns the Containers and Images cells of a pod spec.
-fn container_cells(spec: &Value) -> (Value, Value) {
+fn container_cells(spec: &Value) -> ContainerCells {
     let join = |key: &str| {
         let parts: Vec<&str> = spec["containers"].items().iter().map(|c| c[key].text()).collect();
         Value::from(parts.join(","))
     };
-    (join("name"), join("image"))
+    ContainerCells { names: join("name"), images: join("image") }
 }
 
 /// Formats a label selector, or `<none>` if it is empty.

@@ -238,6 +238,19 @@ pub(crate) fn add_invalid(
     }
 }
 
+/// Validates the optional `hostname` of the load balancer ingress point at `field_path`.
+fn validate_load_balancer_hostname(field_path: FieldPath<'_>, host: &str, errs: &mut FieldErrors) {
+    if host.is_empty() {
+        return;
+    }
+
+    let field_path = format_args!("{field_path}.hostname");
+    add_invalid(field_path, host, apimachinery::names::validate_dns_subdomain(host), errs);
+    if host.parse::<std::net::IpAddr>().is_ok() {
+        errs.invalid(field_path, host, "must be a DNS name, not an IP address");
+    }
+}
+
 /// Validates a port number.
 pub(crate) fn validate_port_number(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     if !v.as_int().is_some_and(|n| (1..=65535).contains(&n)) {

@@ -72,7 +72,8 @@ pub fn stateful_set_warnings(new: &Value, old: Option<&Value>, out: &mut Vec<Str
     let limit = &new["spec"]["revisionHistoryLimit"];
     if limit.as_int().is_some_and(|n| n < 0) {
         out.push(
-            "spec.revisionHistoryLimit: a negative value retains all historical revisions; a value >= 0 is recommended"
+            "spec.revisionHistoryLimit: a negative value retains all historical revisions; a \
+             value >= 0 is recommended"
                 .to_owned(),
         );
     }
@@ -87,7 +88,8 @@ pub fn pvc_warnings(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
     let key = "volume.beta.kubernetes.io/storage-class";
     if meta::annotation(new, key).is_some() {
         out.push(format!(
-            "metadata.annotations[{key}]: deprecated since v1.8; use \"storageClassName\" attribute instead"
+            "metadata.annotations[{key}]: deprecated since v1.8; use \"storageClassName\" \
+             attribute instead"
         ));
     }
 
@@ -196,14 +198,16 @@ pub fn pv_warnings(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
     let key = "volume.beta.kubernetes.io/storage-class";
     if meta::annotation(new, key).is_some() {
         out.push(format!(
-            "metadata.annotations[{key}]: deprecated since v1.8; use \"storageClassName\" attribute instead"
+            "metadata.annotations[{key}]: deprecated since v1.8; use \"storageClassName\" \
+             attribute instead"
         ));
     }
 
     let key = "volume.beta.kubernetes.io/mount-options";
     if meta::annotation(new, key).is_some() {
         out.push(format!(
-            "metadata.annotations[{key}]: deprecated since v1.31; use \"mountOptions\" attribute instead"
+            "metadata.annotations[{key}]: deprecated since v1.31; use \"mountOptions\" attribute \
+             instead"
         ));
     }
 
@@ -304,23 +308,33 @@ pub fn runtime_class_warnings(new: &Value, _: Option<&Value>, out: &mut Vec<Stri
 
 fn warn_node_selector_terms(field_path: FieldPath<'_>, terms: &Value, out: &mut Vec<String>) {
     for (i, term) in terms.items().iter().enumerate() {
-        warn_node_selector_term(format_args!("{field_path}[{i}]"), term, false, out);
+        warn_node_selector_term(format_args!("{field_path}[{i}]"), term, TermValues::Skip, out);
     }
 }
 
-/// Warns about a node selector term. `check_values` is set where validation does not check the
-/// values.
+/// Whether the values of a node selector term can cause warnings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TermValues {
+    /// Validation does not check the values, so invalid ones cause a warning.
+    Warn,
+    /// The values cause no warnings.
+    Skip,
+}
+
+/// Warns about a node selector term.
 fn warn_node_selector_term(
     field_path: FieldPath<'_>,
     term: &Value,
-    check_values: bool,
+    values: TermValues,
     out: &mut Vec<String>,
 ) {
     for (j, e) in term["matchExpressions"].items().iter().enumerate() {
         let field_path = format_args!("{field_path}.matchExpressions[{j}]");
         warn_deprecated_label(format_args!("{field_path}.key"), e["key"].text(), " is", out);
 
-        for (k, value) in e["values"].items().iter().enumerate().filter(|_| check_values) {
+        for (k, value) in
+            e["values"].items().iter().enumerate().filter(|_| values == TermValues::Warn)
+        {
             let field_path = format_args!("{field_path}.values[{k}]");
             let value = value.text();
             let messages = apimachinery::names::validate_label_value(value);
@@ -362,7 +376,8 @@ fn warn_fractional_bytes(
         if list.has(key) && fractional {
             let shown = list[*key].text();
             out.push(format!(
-                "{field_path}[{key}]: fractional byte value {shown:?} is invalid, must be an integer"
+                "{field_path}[{key}]: fractional byte value {shown:?} is invalid, must be an \
+                 integer"
             ));
         }
     }
@@ -379,7 +394,7 @@ fn warn_node_affinity(field_path: FieldPath<'_>, node_affinity: &Value, out: &mu
         warn_node_selector_term(
             format_args!("{field_path}.{PREFERRED}[{i}].preference"),
             &term["preference"],
-            true,
+            TermValues::Warn,
             out,
         );
     }
@@ -399,21 +414,7 @@ fn warn_pod_spec_and_meta(path: FieldPath<'_>, pod_or_template: &Value, out: &mu
         out,
     );
 
-    for (i, c) in spec["topologySpreadConstraints"].items().iter().enumerate() {
-        let field = format_args!("{field_path}.topologySpreadConstraints[{i}]");
-        warn_deprecated_label(
-            format_args!("{field}.topologyKey"),
-            c["topologyKey"].text(),
-            " is",
-            out,
-        );
-
-        if c["labelSelector"].is_null() {
-            out.push(format!(
-                "{field}.labelSelector: a null labelSelector results in matching no pod"
-            ));
-        }
-    }
+    warn_topology_spread_constraints(field_path, spec, out);
 
     for (key, text) in DEPRECATED_ANNOTATIONS {
         if meta::annotation(pod_or_template, key).is_some() {
@@ -453,24 +454,12 @@ fn warn_pod_spec_and_meta(path: FieldPath<'_>, pod_or_template: &Value, out: &mu
     let grace = &spec["terminationGracePeriodSeconds"];
     if grace.as_int().is_some_and(|s| s < 0) {
         out.push(format!(
-            "{field_path}.terminationGracePeriodSeconds: must be >= 0; negative values are invalid and will be treated as 1"
+            "{field_path}.terminationGracePeriodSeconds: must be >= 0; negative values are \
+             invalid and will be treated as 1"
         ));
     }
 
-    for kind in ["podAffinity", "podAntiAffinity"] {
-        let affinity = &spec["affinity"][kind];
-        for (list, key) in [(REQUIRED, ""), (PREFERRED, "podAffinityTerm")] {
-            for (i, term) in affinity[list].items().iter().enumerate() {
-                let (term, dot) = if key.is_empty() { (term, "") } else { (&term[key], ".") };
-                if term["labelSelector"].is_null() {
-                    out.push(format!(
-                        "{field_path}.affinity.{kind}.{list}[{i}]{dot}{key}.labelSelector: a null labelSelector results in \
-                         matching no pod"
-                    ));
-                }
-            }
-        }
-    }
+    warn_pod_affinity(field_path, spec, out);
 
     for (i, server) in spec["dnsConfig"]["nameservers"].items().iter().enumerate() {
         warn_non_canonical_ip(
@@ -486,6 +475,46 @@ fn warn_pod_spec_and_meta(path: FieldPath<'_>, pod_or_template: &Value, out: &mu
             alias["ip"].text(),
             out,
         );
+    }
+}
+
+fn warn_topology_spread_constraints(
+    field_path: FieldPath<'_>,
+    spec: &Value,
+    out: &mut Vec<String>,
+) {
+    for (i, c) in spec["topologySpreadConstraints"].items().iter().enumerate() {
+        let field = format_args!("{field_path}.topologySpreadConstraints[{i}]");
+        warn_deprecated_label(
+            format_args!("{field}.topologyKey"),
+            c["topologyKey"].text(),
+            " is",
+            out,
+        );
+
+        if c["labelSelector"].is_null() {
+            out.push(format!(
+                "{field}.labelSelector: a null labelSelector results in matching no pod"
+            ));
+        }
+    }
+}
+
+/// Warns about pod affinity and anti-affinity terms that match no pod.
+fn warn_pod_affinity(field_path: FieldPath<'_>, spec: &Value, out: &mut Vec<String>) {
+    for kind in ["podAffinity", "podAntiAffinity"] {
+        let affinity = &spec["affinity"][kind];
+        for (list, key) in [(REQUIRED, ""), (PREFERRED, "podAffinityTerm")] {
+            for (i, term) in affinity[list].items().iter().enumerate() {
+                let (term, dot) = if key.is_empty() { (term, "") } else { (&term[key], ".") };
+                if term["labelSelector"].is_null() {
+                    out.push(format!(
+                        "{field_path}.affinity.{kind}.{list}[{i}]{dot}{key}.labelSelector: a null labelSelector results in \
+                         matching no pod"
+                    ));
+                }
+            }
+        }
     }
 }
 
@@ -604,7 +633,8 @@ fn warn_port_conflicts(field_path: FieldPath<'_>, spec: &Value, out: &mut Vec<St
 
             if !port["hostIP"].text().is_empty() && host_port(port) == 0 {
                 out.push(format!(
-                    "{field}: hostIP set without hostPort: {{Name:{} HostPort:0 ContainerPort:{} Protocol:{} HostIP:{}}}",
+                    "{field}: hostIP set without hostPort: {{Name:{} HostPort:0 ContainerPort:{} \
+                     Protocol:{} HostIP:{}}}",
                     text("name"),
                     port["containerPort"],
                     text("protocol"),

@@ -78,7 +78,8 @@ impl DecodeError {
             }
             Self::Mismatch { actual, path, struct_name, expected } => {
                 format!(
-                    "json: cannot unmarshal {actual} into Go struct field {struct_name}.{path} of type {expected}"
+                    "json: cannot unmarshal {actual} into Go struct field {struct_name}.{path} \
+                     of type {expected}"
                 )
             }
         }

@@ -155,9 +155,18 @@ pub struct FieldFilter {
 }
 
 impl FieldFilter {
-    /// Includes or excludes everything under `path`. Later calls override earlier ones, and a path
-    /// applies to every item of a list.
-    pub fn set(&mut self, path: &[impl AsRef<str>], include: bool) {
+    /// Includes everything under `path`. Later calls override earlier ones, and a path applies to
+    /// every item of a list.
+    pub fn include(&mut self, path: &[impl AsRef<str>]) {
+        self.set(path, true);
+    }
+
+    /// Excludes everything under `path`. The counterpart of [`Self::include`].
+    pub fn exclude(&mut self, path: &[impl AsRef<str>]) {
+        self.set(path, false);
+    }
+
+    fn set(&mut self, path: &[impl AsRef<str>], include: bool) {
         let Some((first, rest)) = path.split_first() else {
             *self = Self { fields: Vec::new(), keep_others: include };
             return;

@@ -24,6 +24,14 @@ pub(crate) struct Authorizer {
     policy: ArcSwap<CachedPolicy>,
 }
 
+/// The result of an authorization check.
+#[derive(Debug)]
+pub(crate) struct AccessDecision {
+    pub(crate) allowed: bool,
+    /// Set if an RBAC binding allows the request.
+    pub(crate) reason: Option<String>,
+}
+
 #[derive(Debug, Default)]
 struct CachedPolicy {
     /// The revisions of the four RBAC resources that the policy was built from.
@@ -70,22 +78,21 @@ impl Authorizer {
     }
 
     /// Returns whether `user` may perform the request, and the reason if an RBAC binding allows it.
-    pub(crate) fn explain(
-        &self,
-        user: &User,
-        attributes: &Attributes<'_>,
-    ) -> (bool, Option<String>) {
+    pub(crate) fn explain(&self, user: &User, attributes: &Attributes<'_>) -> AccessDecision {
         if self.is_node_binding_revoked(user, attributes) {
-            return (false, None);
+            return AccessDecision { allowed: false, reason: None };
         }
 
         if user.in_group(auth::identity::MASTERS)
             || user.node().is_some_and(|node| self.node_allows(node, attributes))
         {
-            return (true, None);
+            return AccessDecision { allowed: true, reason: None };
         }
         let source = self.with_policy(|policy| policy.allowing_binding(user, attributes));
-        (source.is_some(), source.map(|source| format!("RBAC: allowed by {source}")))
+        AccessDecision {
+            allowed: source.is_some(),
+            reason: source.map(|source| format!("RBAC: allowed by {source}")),
+        }
     }
 
     /// Authorizes a request.

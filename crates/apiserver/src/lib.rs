@@ -17,6 +17,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use api::catalog::Catalog;
 use auth::token::{TokenSigner, parse_static_tokens};
+use daemon::net::server::Transport;
 use daemon::{Channel, Context, DaemonFuture};
 use hyper::body::Incoming;
 use tokio::sync::oneshot;
@@ -85,7 +86,7 @@ impl std::fmt::Debug for Server {
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let tls = config.store.tls.client()?;
     let store = daemon::net::channel::connect(&config.store.endpoints, tls.as_ref())?;
-    let listener = daemon::net::server::bind(&config.listen, true).await?;
+    let listener = daemon::net::server::bind(&config.listen, Transport::Tls).await?;
     ctx.tasks.spawn_blocking(daemon::net::tls::seed_rng);
 
     let server = open(&config, store, &LocalAgents::default(), &ctx).await?;

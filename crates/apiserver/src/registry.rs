@@ -155,8 +155,13 @@ pub(crate) enum Outcome {
 }
 
 impl Outcome {
-    /// Wraps the JSON of an object of the request's kind.
-    pub(crate) fn object(json: Bytes, created: bool) -> Self {
-        Self::Object { object: Object { json, kind: None }, created }
+    /// Wraps the JSON of an existing object of the request's kind.
+    pub(crate) fn object(json: Bytes) -> Self {
+        Self::Object { object: Object { json, kind: None }, created: false }
+    }
+
+    /// Wraps the JSON of an object that the request created.
+    pub(crate) fn created(json: Bytes) -> Self {
+        Self::Object { object: Object { json, kind: None }, created: true }
     }
 }

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use crate::identity::MASTERS;
 use crate::pki::{
-    CertKeyPair, CertificateAuthority, LEAF_VALIDITY, PkiError, Subject, validity_period,
+    CertKeyPair, CertificateAuthority, LEAF_VALIDITY, PkiError, Subject, ValidityPeriod,
+    validity_period,
 };
 use crate::token::{TokenError, TokenSigner};
 
@@ -105,9 +106,8 @@ impl CertDir {
         &self.certificate_authority.pair().cert
     }
 
-    /// Returns the certificate and key called `name`. Issues them for `subject` if they are
-    /// missing, past 70% of their validity, or `renew` is set, as it is for servers whose hosts may
-    /// have changed.
+    /// Returns the certificate and key called `name`. Issues them for `subject` if they are missing
+    /// or past 70% of their validity.
     ///
     /// # Errors
     ///
@@ -116,15 +116,27 @@ impl CertDir {
         &self,
         name: &str,
         subject: &Subject,
-        renew: bool,
     ) -> Result<CertKeyPair, CertDirError> {
-        if !renew
-            && let Some(pair) = read_pair(&self.dir, name)?
+        if let Some(pair) = read_pair(&self.dir, name)?
             && !self.needs_renewal(&pair)
         {
             return Ok(pair);
         }
 
+        self.reissue_certificate(name, subject)
+    }
+
+    /// Issues the certificate and key called `name` for `subject`, replacing any existing ones.
+    /// Servers use this, because their hosts may have changed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate cannot be issued or written.
+    pub fn reissue_certificate(
+        &self,
+        name: &str,
+        subject: &Subject,
+    ) -> Result<CertKeyPair, CertDirError> {
         let pair = self.certificate_authority.issue(subject, self.now, LEAF_VALIDITY)?;
         write_pair(&self.dir, name, &pair)?;
         Ok(pair)
@@ -151,7 +163,7 @@ impl CertDir {
     /// Fails if one cannot be generated or written.
     pub fn ensure_component_credentials(&self) -> Result<(), CertDirError> {
         for (file, user, group) in COMPONENTS {
-            self.ensure_certificate(file, &Subject::client(user, group), false)?;
+            self.ensure_certificate(file, &Subject::client(user, group))?;
         }
 
         let key = self.path("sa.key");
@@ -191,9 +203,9 @@ fn create_ca(dir: &Path, now: i64) -> Result<CertificateAuthority, CertDirError>
 /// Returns the Unix time at which 70% of a certificate's validity has passed, or `None` if it
 /// cannot be parsed.
 fn renewal_time(cert: &str) -> Option<i64> {
-    validity_period(cert)
-        .ok()
-        .map(|(not_before, not_after)| not_before + (not_after - not_before) / 10 * 7)
+    validity_period(cert).ok().map(|ValidityPeriod { not_before, not_after }| {
+        not_before + (not_after - not_before) / 10 * 7
+    })
 }
 
 fn file_error(path: &Path, error: std::io::Error) -> CertDirError {
@@ -270,14 +282,14 @@ mod tests {
 
         let admin = Subject::client("x", None);
         assert_eq!(
-            first.ensure_certificate("admin", &admin, false).unwrap(),
-            second.ensure_certificate("admin", &admin, false).unwrap()
+            first.ensure_certificate("admin", &admin).unwrap(),
+            second.ensure_certificate("admin", &admin).unwrap()
         );
 
         let year_later = CertDir::open(dir.path(), 1_790_000_000 + 300 * 86_400).unwrap();
-        let renewed = year_later.ensure_certificate("admin", &admin, false).unwrap();
-        assert_ne!(renewed, second.ensure_certificate("x", &admin, false).unwrap());
-        assert!(validity_period(&renewed.cert).unwrap().1 > 1_790_000_000 + 366 * 86_400);
+        let renewed = year_later.ensure_certificate("admin", &admin).unwrap();
+        assert_ne!(renewed, second.ensure_certificate("x", &admin).unwrap());
+        assert!(validity_period(&renewed.cert).unwrap().not_after > 1_790_000_000 + 366 * 86_400);
 
         let mode = fs::metadata(first.path("ca.key")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
@@ -288,7 +300,7 @@ mod tests {
         for missing in [&["ca.key"][..], &["ca.crt"], &["ca.crt", "ca.key"]] {
             let dir = tempfile::tempdir().unwrap();
             let cluster = CertDir::open(dir.path(), 1_790_000_000).unwrap();
-            cluster.ensure_certificate("admin", &Subject::client("admin", None), false).unwrap();
+            cluster.ensure_certificate("admin", &Subject::client("admin", None)).unwrap();
             for name in missing {
                 fs::remove_file(dir.path().join(name)).unwrap();
             }

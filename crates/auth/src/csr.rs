@@ -79,12 +79,27 @@ impl CertificateRequest {
     }
 }
 
-/// Generates a key and a CSR for `subject`. Returns both as PEM, key first.
+/// A new private key and the certificate signing request for it.
+pub struct GeneratedCsr {
+    /// The private key, as PEM.
+    pub key: String,
+    /// The request, as PEM.
+    pub request: String,
+}
+
+// Written by hand, so that the key never reaches a log.
+impl std::fmt::Debug for GeneratedCsr {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("GeneratedCsr").field("request", &self.request).finish_non_exhaustive()
+    }
+}
+
+/// Generates a key and a CSR for `subject`.
 ///
 /// # Errors
 ///
 /// Fails if a host is not a valid subject alternative name.
-pub fn generate_csr(subject: &Subject) -> Result<(String, String), PkiError> {
+pub fn generate_csr(subject: &Subject) -> Result<GeneratedCsr, PkiError> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::new(subject.hosts.clone())?;
     params.distinguished_name = DistinguishedName::new();
@@ -94,7 +109,7 @@ pub fn generate_csr(subject: &Subject) -> Result<(String, String), PkiError> {
     }
 
     params.distinguished_name.push(DnType::CommonName, subject.name.as_str());
-    Ok((key.serialize_pem(), params.serialize_request(&key)?.pem()?))
+    Ok(GeneratedCsr { key: key.serialize_pem(), request: params.serialize_request(&key)?.pem()? })
 }
 
 impl CertificateAuthority {

@@ -66,7 +66,7 @@ mod tests {
     fn only_unbound_certificates_from_the_csr_signer_are_legacy() {
         let ca = CertificateAuthority::generate("ca", NOW).unwrap();
         let signed = |name: &str, group: Option<&str>| {
-            let (_, pem) = generate_csr(&Subject::client(name, group)).unwrap();
+            let pem = generate_csr(&Subject::client(name, group)).unwrap().request;
             let request = CertificateRequest::parse(pem.as_bytes()).unwrap();
             der(&ca.sign(&request, &["client auth".into()], NOW, LEAF_VALIDITY).unwrap()).unwrap()
         };

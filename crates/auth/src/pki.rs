@@ -205,17 +205,29 @@ pub(crate) fn set_validity(
     Ok(())
 }
 
-/// Returns `notBefore` and `notAfter` of the first certificate in `pem`, in Unix seconds.
+/// The period in which a certificate is valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ValidityPeriod {
+    /// `notBefore`, in Unix seconds.
+    pub not_before: i64,
+    /// `notAfter`, in Unix seconds.
+    pub not_after: i64,
+}
+
+/// Returns the validity period of the first certificate in `pem`.
 ///
 /// # Errors
 ///
 /// Fails if there is no certificate.
-pub fn validity_period(pem: &str) -> Result<(i64, i64), PkiError> {
+pub fn validity_period(pem: &str) -> Result<ValidityPeriod, PkiError> {
     let der = der(pem)?;
     let parsed = x509_parser::parse_x509_certificate(&der);
     let (_, certificate) = parsed.map_err(|error| PkiError::Pem(error.to_string()))?;
     let validity = certificate.validity();
-    Ok((validity.not_before.timestamp(), validity.not_after.timestamp()))
+    Ok(ValidityPeriod {
+        not_before: validity.not_before.timestamp(),
+        not_after: validity.not_after.timestamp(),
+    })
 }
 
 /// Returns the first certificate in `pem` as DER.

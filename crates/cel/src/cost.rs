@@ -66,7 +66,7 @@ impl CostBudget {
                 // Sets are usually in the same order, so try the item at the same index before
                 // searching.
                 for (item, other) in a.iter().zip(b.iter()) {
-                    if !self.equal(item, other)? && self.position(b, item, false)?.is_none() {
+                    if !self.equal(item, other)? && self.position(b, item)?.is_none() {
                         return Ok(false);
                     }
                 }
@@ -95,17 +95,23 @@ impl CostBudget {
         Ok(true)
     }
 
-    /// Returns the index of the first occurrence of `val` in `list`, or of the last if `last` is
-    /// set.
-    pub(crate) fn position(
+    /// Returns the index of the first occurrence of `val` in `list`.
+    pub(crate) fn position(&mut self, list: &[Val], val: &Val) -> Result<Option<usize>> {
+        self.find_index(list.iter().enumerate(), val)
+    }
+
+    /// Returns the index of the last occurrence of `val` in `list`.
+    pub(crate) fn last_position(&mut self, list: &[Val], val: &Val) -> Result<Option<usize>> {
+        self.find_index(list.iter().enumerate().rev(), val)
+    }
+
+    fn find_index<'v>(
         &mut self,
-        list: &[Val],
+        items: impl Iterator<Item = (usize, &'v Val)>,
         val: &Val,
-        last: bool,
     ) -> Result<Option<usize>> {
-        for index in 0..list.len() {
-            let index = if last { list.len() - 1 - index } else { index };
-            if self.equal(&list[index], val)? {
+        for (index, item) in items {
+            if self.equal(item, val)? {
                 return Ok(Some(index));
             }
         }

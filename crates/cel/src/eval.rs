@@ -367,7 +367,7 @@ fn eval_binary(op: Op, a: &Val, b: &Val, budget: &mut CostBudget) -> Result<Val>
         Op::NotEqual => return budget.equal(a, b).map(|equal| Val::Bool(!equal)),
         Op::In => {
             return match b {
-                Val::List(list) => Ok(Val::Bool(budget.position(list, a, false)?.is_some())),
+                Val::List(list) => Ok(Val::Bool(budget.position(list, a)?.is_some())),
                 Val::Map(map) => {
                     Ok(Val::Bool(a.to_map_key().is_ok_and(|key| map.entries.contains_key(&key))))
                 }

@@ -85,8 +85,18 @@ const REGEX_MATCH_COST: usize = 500;
 /// checks.
 const AUTHZ_CHECK_COST: usize = 200_000;
 
+/// How a function is called.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CallStyle {
+    /// `f(x)`
+    Global,
+    /// `x.f()`
+    Member,
+}
+
 /// Returns whether a function with this name, call style and number of arguments is declared.
-pub(super) fn is_declared(name: &str, is_member_call: bool, arg_count: usize) -> bool {
+pub(super) fn is_declared(name: &str, style: CallStyle, arg_count: usize) -> bool {
+    let is_member_call = style == CallStyle::Member;
     FUNCTIONS.iter().chain(library::FUNCTIONS).chain(authz::FUNCTIONS).any(
         |(declared, is_member, min_args, max_args)| {
             *declared == name
@@ -125,13 +135,17 @@ pub(super) fn call(
         (None, _) => call_global(name, args),
         (Some(Val::String(text)), _) => call_string_method(name, text, args),
         (Some(Val::List(list)), [val]) if name == "indexOf" || name == "lastIndexOf" => {
-            let index = budget.position(list, val, name == "lastIndexOf")?;
+            let index = if name == "lastIndexOf" {
+                budget.last_position(list, val)?
+            } else {
+                budget.position(list, val)?
+            };
             Ok(index.map_or(Val::Int(-1), int_from_usize))
         }
         (Some(Val::List(list)), []) if name == "distinct" => {
             let mut unique = Vec::new();
             for val in list.iter() {
-                unique.extend(budget.position(&unique, val, false)?.is_none().then(|| val.clone()));
+                unique.extend(budget.position(&unique, val)?.is_none().then(|| val.clone()));
             }
             Ok(Val::List(unique.into()))
         }

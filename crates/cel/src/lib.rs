@@ -233,12 +233,28 @@ impl Val {
         Version::parse(text).ok().map(|version| Self::Version(Arc::new(version)))
     }
 
-    /// Creates a map. If `default_to_empty` is set, a missing key yields an empty map.
+    /// Creates a map with string keys.
     #[must_use]
-    pub fn map(entries: impl IntoIterator<Item = (String, Val)>, default_to_empty: bool) -> Self {
-        let by_key =
-            entries.into_iter().map(|(key, val)| (MapKey::String(key.into()), val)).collect();
-        Self::Map(Arc::new(MapValue { entries: by_key, default_to_empty }))
+    pub fn map(entries: impl IntoIterator<Item = (String, Val)>) -> Self {
+        Self::Map(Arc::new(MapValue {
+            entries: Self::string_keyed(entries),
+            default_to_empty: false,
+        }))
+    }
+
+    /// Creates a map with string keys, in which a missing key yields an empty map.
+    #[must_use]
+    pub fn map_with_empty_default(entries: impl IntoIterator<Item = (String, Val)>) -> Self {
+        Self::Map(Arc::new(MapValue {
+            entries: Self::string_keyed(entries),
+            default_to_empty: true,
+        }))
+    }
+
+    fn string_keyed<M: FromIterator<(MapKey, Val)>>(
+        entries: impl IntoIterator<Item = (String, Val)>,
+    ) -> M {
+        entries.into_iter().map(|(key, val)| (MapKey::String(key.into()), val)).collect()
     }
 
     /// Converts the value to JSON.
@@ -395,7 +411,7 @@ impl From<&Value> for Val {
             Value::Array(items) => Self::List(items.iter().map(Self::from).collect()),
             Value::Raw(_) => value.parsed().into(),
             Value::Object(map) => {
-                Self::map(map.iter().map(|(key, value)| (key.to_owned(), value.into())), false)
+                Self::map(map.iter().map(|(key, value)| (key.to_owned(), value.into())))
             }
         }
     }

@@ -231,7 +231,7 @@ fn call_sets_function(
     let mut all_membership_is =
         |list: &[Val], contains_all: &[Val], expected: bool| -> Result<bool> {
             for val in contains_all {
-                if budget.position(list, val, false)?.is_some() != expected {
+                if budget.position(list, val)?.is_some() != expected {
                     return Ok(false);
                 }
             }
@@ -300,7 +300,7 @@ fn parse_query(query: &str) -> Val {
         }
     }
 
-    Val::map(params.into_iter().map(|(key, values)| (key, Val::List(values.into()))), false)
+    Val::map(params.into_iter().map(|(key, values)| (key, Val::List(values.into()))))
 }
 
 /// Implements the timestamp accessors, such as `getHours`. The optional argument is a UTC offset or

@@ -2,6 +2,7 @@
 //! resolves variable and function names.
 
 use crate::ast::{Comprehension, ComprehensionKind, Expr, Member, Op};
+use crate::functions::CallStyle;
 use crate::lexer::{self, Token, error_at};
 use crate::{Result, Val, fail, functions};
 
@@ -401,7 +402,7 @@ impl Parser<'_> {
             return error_at(self.text, position, "invalid argument to has() macro");
         }
 
-        self.check_declared(position, name, false, args.len())?;
+        self.check_declared(position, name, CallStyle::Global, args.len())?;
         Ok(Expr::Call { name: name.into(), args })
     }
 
@@ -409,10 +410,10 @@ impl Parser<'_> {
         &self,
         offset: usize,
         name: &str,
-        is_member_call: bool,
+        style: CallStyle,
         arg_count: usize,
     ) -> Result<()> {
-        if functions::is_declared(name, is_member_call, arg_count) {
+        if functions::is_declared(name, style, arg_count) {
             return Ok(());
         }
 
@@ -445,7 +446,7 @@ impl Parser<'_> {
             COMPREHENSION_MACROS.iter().find(|(candidate, ..)| *candidate == name)
         else {
             let args = self.parse_list(")")?;
-            self.check_declared(offset, &name, true, args.len())?;
+            self.check_declared(offset, &name, CallStyle::Member, args.len())?;
             return Ok(Member::Call { name: name.into(), args, offset: paren_offset });
         };
 

@@ -9,8 +9,10 @@ use apimachinery::json;
 /// map in which unknown keys are not an error.
 fn run(expression: &str) -> Result<Val> {
     let device = json!({"driver": "gpu.example.com", "cores": 4, "tags": ["a", "b"]});
-    let open =
-        Val::map([("known".to_owned(), Val::map([("x".to_owned(), Val::Int(1))], false))], true);
+    let open = Val::map_with_empty_default([(
+        "known".to_owned(),
+        Val::map([("x".to_owned(), Val::Int(1))]),
+    )]);
     Program::compile(expression, &["device", "open"])?
         .run(&[("device", (&device).into()), ("open", open)])
 }

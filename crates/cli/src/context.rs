@@ -190,7 +190,8 @@ impl Session {
         args: &[String],
         default: &str,
     ) -> anyhow::Result<(ResourceKind, String)> {
-        if let ([arg], false) = (args, default.is_empty())
+        if let [arg] = args
+            && !default.is_empty()
             && !arg.contains('/')
         {
             return Ok((self.resolve_resource(default).await?, arg.clone()));
@@ -203,20 +204,16 @@ impl Session {
         }
     }
 
-    /// Returns the request scope for a resource: the session's namespace, unless it is
-    /// cluster-scoped or `all_namespaces` is true.
-    pub(crate) fn scope(&self, discovered: &ResourceKind, all_namespaces: bool) -> Scope {
-        let namespace = if all_namespaces || !discovered.namespaced {
-            String::new()
-        } else {
-            self.namespace.clone()
-        };
+    /// Returns the request scope for a resource: the session's namespace, unless the resource is
+    /// cluster-scoped.
+    pub(crate) fn scope(&self, discovered: &ResourceKind) -> Scope {
+        let namespace = if discovered.namespaced { self.namespace.clone() } else { String::new() };
         Scope { namespace, ..Scope::default() }
     }
 
     /// Reads one object.
     pub(crate) async fn get(&self, discovered: &ResourceKind, name: &str) -> anyhow::Result<Value> {
-        let namespace = self.scope(discovered, false).namespace;
+        let namespace = self.scope(discovered).namespace;
         parse_object(&self.client.get_raw(&kind_of(discovered), &namespace, name).await?)
     }
 
@@ -246,7 +243,7 @@ impl Session {
             )
         })?;
 
-        let scope = Scope { labels, ..self.scope(&discovered, false) };
+        let scope = Scope { labels, ..self.scope(&discovered) };
         let mut pods = self.list("pods", &scope).await?;
 
         // Prefer pods that are not terminating, then running pods, then older ones.

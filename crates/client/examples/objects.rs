@@ -5,7 +5,7 @@
 //! the Python equivalent.
 
 use anyhow::{Context as _, bail};
-use daemon::net::tls::ClientTls;
+use daemon::net::tls::{ClientIdentity, ClientTls};
 use serde_json::json;
 use wire::apiserver::objects_client::ObjectsClient;
 use wire::apiserver::patch_request::Type;
@@ -22,7 +22,7 @@ async fn main() -> anyhow::Result<()> {
     };
     daemon::net::tls::install_provider();
     let read = |path: &str| std::fs::read_to_string(path).with_context(|| path.to_owned());
-    let identity = Some((read(cert)?, read(key)?));
+    let identity = Some(ClientIdentity { cert: read(cert)?, key: read(key)? });
     let tls = ClientTls { ca: read(ca)?, identity, server_name: None };
     let mut objects = ObjectsClient::new(daemon::net::channel::connect(server, Some(&tls))?);
 

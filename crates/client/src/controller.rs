@@ -197,7 +197,7 @@ impl DynController {
             let handler_cache = cache.clone();
             cache.on_change_by_kind(kind, move |change| {
                 for key in keys_for_change(mapper, reconciled_kind, &handler_cache, change) {
-                    enqueue(Lane::new(&change.key.namespace, is_spec_change(change)), key);
+                    enqueue(lane_for(change), key);
                 }
             });
         }
@@ -239,6 +239,11 @@ pub async fn run(
             Some(()) = in_flight.next() => {}
         }
     }
+}
+
+fn lane_for(change: &Delta<'_>) -> Lane {
+    let namespace = &change.key.namespace;
+    if is_spec_change(change) { Lane::for_spec_changes(namespace) } else { Lane::new(namespace) }
 }
 
 /// Returns whether an update changed `metadata.generation`, that is, more than the status.

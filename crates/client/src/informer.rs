@@ -27,7 +27,7 @@
 
 pub(crate) mod store;
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -264,6 +264,8 @@ struct Notifiers {
 pub struct Cache {
     informers: Arc<BTreeMap<&'static str, Arc<Informer>>>,
     notifiers: Arc<Notifiers>,
+    /// At most one value per type. See `Cache::insert_extension`.
+    extensions: Arc<RwLock<BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>>>,
 }
 
 impl std::fmt::Debug for Cache {
@@ -319,7 +321,7 @@ impl Cache {
     /// `Cache::with_objects`.
     #[must_use]
     pub fn fake() -> Self {
-        Self { informers: Arc::default(), notifiers: Arc::default() }
+        Self { informers: Arc::default(), notifiers: Arc::default(), extensions: Arc::default() }
     }
 
     /// Adds a kind and its objects to a `Cache::fake`.
@@ -328,7 +330,7 @@ impl Cache {
         let trim = spec.trim;
         let mut informer = spec.into_informer();
         let store = informer.store.get_mut();
-        store.begin_watch(true);
+        store.begin_relist();
 
         for mut object in objects {
             trim(&mut object);
@@ -338,7 +340,31 @@ impl Cache {
         store.end_relist(0);
         let mut informers = (*self.informers).clone();
         informers.insert(T::KIND, Arc::new(informer));
-        Self { informers: Arc::new(informers), notifiers: self.notifiers }
+        Self { informers: Arc::new(informers), ..self }
+    }
+
+    /// Attaches `value` to the cache, replacing any earlier value of the same type.
+    ///
+    /// `Controller::observe` receives only the cache, so this is how a controller gets its settings
+    /// and keeps state between reconciles. Corresponds to `http::Extensions`.
+    pub fn insert_extension<T: Any + Send + Sync>(&self, value: Arc<T>) {
+        self.extensions.write().insert(TypeId::of::<T>(), value);
+    }
+
+    /// Returns the attached value of type `T`, if there is one.
+    #[must_use]
+    pub fn extension<T: Any + Send + Sync>(&self) -> Option<Arc<T>> {
+        self.extensions.read().get(&TypeId::of::<T>())?.clone().downcast().ok()
+    }
+
+    /// Returns the attached value of type `T`, first attaching the default if there is none.
+    #[must_use]
+    pub fn extension_or_default<T: Any + Send + Sync + Default>(&self) -> Arc<T> {
+        self.extension().unwrap_or_else(|| {
+            let mut extensions = self.extensions.write();
+            let value = extensions.entry(TypeId::of::<T>()).or_insert_with(|| Arc::<T>::default());
+            value.clone().downcast().expect("extensions are keyed by their type")
+        })
     }
 
     /// Applies `event` as if it had arrived on the watch of `kind`.
@@ -576,7 +602,12 @@ impl Informer {
         backoff: &mut Backoff,
     ) -> Result<(), Error> {
         let mut stream = client.watch_raw(&self.kind, &self.scope, from_revision).await?;
-        self.store.write().begin_watch(from_revision == 0);
+        if from_revision == 0 {
+            self.store.write().begin_relist();
+        } else {
+            self.store.write().resume_watch();
+        }
+
         self.watch_start_handlers.read().iter().for_each(|handler| handler());
 
         while let Some(event) = stream.message().await? {

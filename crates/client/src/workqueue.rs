@@ -35,12 +35,18 @@ pub struct Lane {
 }
 
 impl Lane {
-    /// Returns the lane for a namespace. Spec changes get a separate lane.
+    /// Returns the lane for a namespace.
     #[must_use]
-    pub fn new(namespace: &str, spec_changed: bool) -> Self {
+    pub fn new(namespace: &str) -> Self {
         let mut hasher = DefaultHasher::new();
         namespace.hash(&mut hasher);
-        Self { spec_changed, namespace_hash: hasher.finish() }
+        Self { spec_changed: false, namespace_hash: hasher.finish() }
+    }
+
+    /// Returns the separate lane for spec changes in a namespace.
+    #[must_use]
+    pub fn for_spec_changes(namespace: &str) -> Self {
+        Self { spec_changed: true, ..Self::new(namespace) }
     }
 }
 
@@ -322,9 +328,9 @@ mod tests {
     #[test]
     fn burst_does_not_delay_other_lanes() {
         let mut queue = QueueState::default();
-        (0..1000).for_each(|n| queue.add_to(Lane::new("busy", false), n));
-        queue.add_to(Lane::new("quiet", false), 2000);
-        queue.add_to(Lane::new("busy", true), 3000);
+        (0..1000).for_each(|n| queue.add_to(Lane::new("busy"), n));
+        queue.add_to(Lane::new("quiet"), 2000);
+        queue.add_to(Lane::for_spec_changes("busy"), 3000);
 
         let first: Vec<i32> = (0..4).filter_map(|_| queue.take(SECOND)).collect();
         assert_eq!(first, [0, 2000, 3000, 1]);
@@ -334,15 +340,15 @@ mod tests {
     #[test]
     fn spec_change_moves_key_to_priority_lane_once() {
         let mut queue = QueueState::default();
-        (0..9).for_each(|n| queue.add_to(Lane::new("n", false), n));
-        queue.add_to(Lane::new("n", true), 7);
-        queue.add_to(Lane::new("n", false), 7);
+        (0..9).for_each(|n| queue.add_to(Lane::new("n"), n));
+        queue.add_to(Lane::for_spec_changes("n"), 7);
+        queue.add_to(Lane::new("n"), 7);
 
         let all: Vec<i32> = (0..20).filter_map(|_| queue.take(SECOND)).collect();
         assert_eq!(all, [0, 7, 1, 2, 3, 4, 5, 6, 8]);
-        queue.add_to(Lane::new("n", false), 7);
-        queue.add_to(Lane::new("n", true), 7);
-        queue.add_to(Lane::new("n", false), 6);
+        queue.add_to(Lane::new("n"), 7);
+        queue.add_to(Lane::for_spec_changes("n"), 7);
+        queue.add_to(Lane::new("n"), 6);
         queue.done(&6);
         queue.done(&7);
 

@@ -10,6 +10,7 @@ use auth::User;
 use auth::cert_dir::{API_HOSTS, CertDir};
 use auth::pki::Subject;
 use client::{Client, Patch};
+use daemon::net::server::Transport;
 use daemon::net::tls::ServerTls;
 use daemon::{Backoff, Channel, Context};
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -41,31 +42,19 @@ pub(crate) async fn run(
     let pki = identity::open_pki(&data_dir.pki(), &ctx)?;
     pki.ensure_component_credentials()?;
     let wants_node = !args.no_node && !args.api_only;
-    let mut node_config = host_address::host_addresses(&args.service_cidr);
+    let mut addresses = host_address::host_addresses(&args.service_cidr);
 
     // A host that listens on all addresses may be joined by other hosts.
     let advertise_address =
-        node_config.first().copied().filter(|_| args.api_listen.ip().is_unspecified());
-    if node_config.is_empty() && wants_node {
-        node_config =
+        addresses.first().copied().filter(|_| args.api_listen.ip().is_unspecified());
+    if addresses.is_empty() && wants_node {
+        addresses =
             node_components::assign_fallback_addresses(&args.pod_cidr, data_dir, &ctx).await?;
     }
-    // Reissue the API server's certificate on every start, because the host's addresses may have
-    // changed.
-    let mut hosts: Vec<String> = API_HOSTS.iter().map(ToString::to_string).collect();
-    hosts.extend(node_config.iter().map(ToString::to_string));
-    hosts.push(args.api_listen.ip().to_string());
-    hosts.push(
-        node_components::service_address(&args.service_cidr, node_components::API_OFFSET)?
-            .to_string(),
-    );
-    pki.ensure_certificate(
-        "apiserver",
-        &Subject::client("kube-apiserver", None).serving(hosts),
-        true,
-    )?;
-    let config = api_config(args, data_dir, &node_config);
-    let listener = daemon::net::server::bind(&config.listen, true).await?;
+
+    reissue_serving_certificate(&pki, args, &addresses)?;
+    let config = api_config(args, data_dir, &addresses);
+    let listener = daemon::net::server::bind(&config.listen, Transport::Tls).await?;
 
     let empty_store = if args.accept_data_loss {
         identity::check_data_loss_is_acceptable(data_dir)?;
@@ -78,6 +67,7 @@ pub(crate) async fn run(
     let store = open_store(args, advertise_address, initial_cluster, data_dir, &ctx).await?;
     identity::verify(data_dir, store.clone(), empty_store, &ctx).await?;
     progress.running("store");
+
     progress.starting("API server");
     let agents = LocalAgents::default();
     let server = apiserver::open(&config, store, &agents, &ctx).await?;
@@ -86,16 +76,9 @@ pub(crate) async fn run(
         let config = config.clone();
         async move { server.serve(&config, listener).await }
     });
-    // Write the admin kubeconfig for clients on this host.
-    let admin =
-        pki.ensure_certificate("admin", &Subject::client("kubernetes-admin", None), false)?;
-    let mut local_endpoint = args.api_listen;
-    if local_endpoint.ip().is_unspecified() {
-        local_endpoint.set_ip(Ipv4Addr::LOCALHOST.into());
-    }
-    let url = format!("https://{local_endpoint}");
-    kubeconfig::write(&data_dir.kubeconfig(), &url, pki.ca(), &admin)?;
+    let url = write_admin_kubeconfig(&pki, args, data_dir)?;
     progress.running("API server");
+
     if !args.api_only {
         start_scheduler_and_controllers(
             args,
@@ -107,8 +90,9 @@ pub(crate) async fn run(
             &ctx,
         );
     }
+
     // Publish what joining hosts need to know about the cluster.
-    let host = node_config.first().copied().unwrap_or(args.api_listen.ip());
+    let host = addresses.first().copied().unwrap_or(args.api_listen.ip());
     let external_url = format!("https://{}", SocketAddr::new(host, args.api_listen.port()));
     let pod_cidr = &args.pod_cidr;
     let service_cidr = &args.service_cidr;
@@ -118,13 +102,14 @@ pub(crate) async fn run(
     if advertise_address.is_some() {
         track_api_servers(&server, data_dir.clone(), &ctx);
     }
+
     // Start the Ingress controller and the node, which reach the API server in memory.
     if wants_node {
         let containerd = args.containerd_address.as_deref().map(path_text);
         let node_config = NodeConfig {
             name: data_dir.node_name(args.node_name.as_deref())?,
             server: external_url,
-            addresses: node_config,
+            addresses,
             pod_cidr: args.pod_cidr.clone(),
             service_cidr: args.service_cidr.clone(),
             containerd: containerd.unwrap_or_default(),
@@ -149,9 +134,45 @@ pub(crate) async fn run(
         });
         node_components::start(&node_config, &api_server, data_dir, progress, &ctx).await?;
     }
+
     ctx.health.started();
     tracing::info!(url, kubeconfig = %data_dir.kubeconfig().display(), "cluster started");
     run_until_cert_renewal(&pki, &ctx).await
+}
+
+/// Issues a new certificate for the API server. Runs on every start, because the host's addresses
+/// may have changed.
+fn reissue_serving_certificate(
+    pki: &CertDir,
+    args: &ControlPlaneOptions,
+    addresses: &[IpAddr],
+) -> anyhow::Result<()> {
+    let mut hosts: Vec<String> = API_HOSTS.iter().map(ToString::to_string).collect();
+    hosts.extend(addresses.iter().map(ToString::to_string));
+    hosts.push(args.api_listen.ip().to_string());
+    hosts.push(
+        node_components::service_address(&args.service_cidr, node_components::API_OFFSET)?
+            .to_string(),
+    );
+    pki.reissue_certificate("apiserver", &Subject::client("kube-apiserver", None).serving(hosts))?;
+    Ok(())
+}
+
+/// Writes the admin kubeconfig for clients on this host, and returns its server URL.
+fn write_admin_kubeconfig(
+    pki: &CertDir,
+    args: &ControlPlaneOptions,
+    data_dir: &DataDir,
+) -> anyhow::Result<String> {
+    let admin = pki.ensure_certificate("admin", &Subject::client("kubernetes-admin", None))?;
+    let mut local_endpoint = args.api_listen;
+    if local_endpoint.ip().is_unspecified() {
+        local_endpoint.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+
+    let url = format!("https://{local_endpoint}");
+    kubeconfig::write(&data_dir.kubeconfig(), &url, pki.ca(), &admin)?;
+    Ok(url)
 }
 
 /// Keeps the saved URLs of all API servers up to date, for CLI commands on this host.
@@ -304,7 +325,7 @@ fn start_ingress(
 fn node_serving_tls(pki: &CertDir, node: &str, addresses: &[IpAddr]) -> anyhow::Result<ServerTls> {
     let subject = crate::credentials::node_subject(node).serving([node]);
     let subject = subject.serving(addresses.iter().map(ToString::to_string));
-    let pair = pki.ensure_certificate("node-serving", &subject, true)?;
+    let pair = pki.reissue_certificate("node-serving", &subject)?;
     let client_ca = Some(pki.ca().to_owned());
     Ok(ServerTls { cert: pair.cert, key: pair.key, client_ca, client_required: true })
 }

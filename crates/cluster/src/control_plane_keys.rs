@@ -11,12 +11,19 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Value, json};
 
-/// Splits a printed token into the bearer token `ID.SECRET` and, for a control-plane token, the
-/// decryption key. The key is never sent to the cluster.
-pub(crate) fn split_token(join_token: &str) -> (&str, Option<&str>) {
+/// The parts of a printed join token.
+pub(crate) struct JoinToken<'a> {
+    /// The bearer token, `ID.SECRET`.
+    pub(crate) token: &'a str,
+    /// The decryption key of a control-plane token. It is never sent to the cluster.
+    pub(crate) key: Option<&'a str>,
+}
+
+/// Splits a printed token into its parts.
+pub(crate) fn split_token(join_token: &str) -> JoinToken<'_> {
     match join_token.rsplit_once('.') {
-        Some((token, key)) if token.contains('.') => (token, Some(key)),
-        _ => (join_token, None),
+        Some((token, key)) if token.contains('.') => JoinToken { token, key: Some(key) },
+        _ => JoinToken { token: join_token, key: None },
     }
 }
 

@@ -11,7 +11,7 @@ use auth::previous_certificate::key_matches;
 use auth::{User, node_component, previous_certificate};
 use client::{Cache, Client, InformerSpec};
 use daemon::net::channel::ServerList;
-use daemon::net::tls::{ClientTls, ServerTls};
+use daemon::net::tls::{ClientIdentity, ClientTls, ServerTls};
 use daemon::{Channel, Context};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
@@ -126,8 +126,8 @@ impl NodeCredentials {
     /// Returns a channel to the API server that authenticates with the named certificate.
     pub(crate) fn channel(&self, file: &str) -> anyhow::Result<Channel> {
         let pair = self.pair(file)?;
-        let tls =
-            ClientTls { ca: self.ca()?, identity: Some((pair.cert, pair.key)), server_name: None };
+        let identity = Some(ClientIdentity { cert: pair.cert, key: pair.key });
+        let tls = ClientTls { ca: self.ca()?, identity, server_name: None };
         daemon::net::channel::connect_any(&self.servers, Some(&tls))
     }
 
@@ -362,14 +362,15 @@ struct RequestRejected {
 
 fn is_expired(pair: &CertKeyPair, clock: &daemon::Clock) -> bool {
     auth::pki::validity_period(&pair.cert)
-        .is_ok_and(|(_, not_after)| not_after <= clock.now().as_second())
+        .is_ok_and(|validity| validity.not_after <= clock.now().as_second())
 }
 
 fn needs_renewal(pair: &CertKeyPair, ctx: &Context) -> bool {
     let now = ctx.clock.now().as_second();
 
     // A certificate that cannot be parsed is never reported as due.
-    auth::pki::validity_period(&pair.cert).is_ok_and(|(not_before, not_after)| {
+    auth::pki::validity_period(&pair.cert).is_ok_and(|validity| {
+        let auth::pki::ValidityPeriod { not_before, not_after } = validity;
         #[allow(clippy::cast_precision_loss)] // Certificate lifetimes in seconds fit in an `f64`.
         let elapsed_fraction = (now - not_before) as f64 / (not_after - not_before).max(1) as f64;
         elapsed_fraction >= RENEW_AT
@@ -385,7 +386,7 @@ async fn request_certificate(
     previous: Option<&CertKeyPair>,
     ctx: &Context,
 ) -> anyhow::Result<CertKeyPair> {
-    let (key, request) = auth::csr::generate_csr(subject)?;
+    let auth::csr::GeneratedCsr { key, request } = auth::csr::generate_csr(subject)?;
     let proof =
         previous.and_then(|pair| previous_certificate::prove(pair, request.as_bytes()).ok());
     let usage = if subject.hosts.is_empty() { "client auth" } else { "server auth" };

@@ -8,6 +8,7 @@ use crate::control_plane::{
     CLUSTER_INFO, CLUSTER_INFO_NAMESPACE, LOAD_BALANCER_POOLS_KEY, POD_CIDR_KEY, SERVICE_CIDR_KEY,
 };
 use crate::control_plane_keys::{ControlPlaneKeys, KEYS_NAMESPACE, KEYS_PREFIX};
+use crate::control_plane_keys::{JoinToken, split_token};
 use crate::credentials::NodeCredentials;
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
@@ -120,7 +121,7 @@ pub(crate) fn enroll(invitation: &Invitation, data_dir: &DataDir) -> anyhow::Res
 
     // Fetch the CA and check it against the pinned hash before sending the token.
     let token = invitation.token()?;
-    let (token, key) = crate::control_plane_keys::split_token(&token);
+    let JoinToken { token, key } = split_token(&token);
     let (host, port) = parse_server(server)?;
     let ca = auth::pubkey_pin::fetch_pinned_ca(&host, port, ca_hash)
         .with_context(|| format!("cannot verify the cluster at {host}:{port} with --ca-hash"))?;

@@ -370,6 +370,7 @@ fn install_shared_files(target: &InstallTarget) -> anyhow::Result<bool> {
 fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
     let target = &args.target;
     let networks = args.networks()?;
+
     // Take the node name and addresses from the flags, then from the previous installation, then
     // from the host.
     let environment = std::fs::read_to_string(target.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
@@ -377,25 +378,7 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
     let node = args.invitation.node_name.clone().or(saved(NODE_NAME_VARIABLE).map(str::to_owned));
     let node = node.or(NodeCredentials::open(data_dir)?.map(|credentials| credentials.config.node));
     let node = node.unwrap_or_else(host_address::default_node_name);
-    let mut addresses = args.address.clone();
-    if addresses.is_empty() {
-        let saved = saved(NODE_IP_VARIABLE).into_iter().flat_map(|addresses| addresses.split(','));
-        addresses = saved.filter_map(|addresses| addresses.parse().ok()).collect();
-
-        // The host's address changed. The timer does not act on this, because the address may be
-        // gone only briefly.
-        if target.root.is_none()
-            && !args.certificates
-            && !addresses.iter().copied().all(host_address::is_local_address)
-        {
-            addresses.clear();
-        }
-    }
-
-    // An image will boot on a host with other addresses.
-    if addresses.is_empty() && target.root.is_none() {
-        addresses = host_address::host_addresses(&networks.service_cidr);
-    }
+    let addresses = node_addresses(args, saved(NODE_IP_VARIABLE), &networks.service_cidr);
     let primary_address =
         *addresses.first().context("cannot determine this host's IP address. Pass --address")?;
 
@@ -425,6 +408,7 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
             .context("cannot create the PKI directory")?;
         store_variables = control_plane::store_environment(data_dir, primary_address)?;
     }
+
     // With `--certificates`, only renew, and restart the daemons if anything changed.
     if args.certificates {
         let renewed = target.ensure_certificates(&node, &addresses, &networks, false)?;
@@ -435,6 +419,7 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
             }
         });
     }
+
     // Install the shared files, then upgrade the daemons in dependency order.
     let mut changed = install_shared_files(target)?;
     let environment_changed = target.install_file(&InstalledFile::text(
@@ -449,15 +434,43 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
         }
         Ok(())
     })?;
-    TIMERS.iter().try_for_each(|timer| target.start_service(timer, false))?;
+    TIMERS.iter().try_for_each(|timer| target.start_service(timer))?;
     if !target.is_live() {
         return Ok(());
     }
+
     daemon::block_on(crate::readiness::wait_until_ready(data_dir, Some(&node)))?;
     daemon::block_on(control_plane::publish_cluster_info(target, primary_address))?;
     outln!("The cluster is ready. Try:\n  export KUBECONFIG={}", data_dir.kubeconfig().display());
     outln!("  kubectl get nodes");
     Ok(())
+}
+
+/// Returns the node's addresses: from the flags, else the comma-separated `saved` ones of the
+/// previous installation, else the host's.
+fn node_addresses(args: &InstallOptions, saved: Option<&str>, service_cidr: &str) -> Vec<IpAddr> {
+    let target = &args.target;
+    let mut addresses = args.address.clone();
+    if addresses.is_empty() {
+        let saved = saved.into_iter().flat_map(|addresses| addresses.split(','));
+        addresses = saved.filter_map(|addresses| addresses.parse().ok()).collect();
+
+        // The host's address changed. The timer does not act on this, because the address may be
+        // gone only briefly.
+        if target.root.is_none()
+            && !args.certificates
+            && !addresses.iter().copied().all(host_address::is_local_address)
+        {
+            addresses.clear();
+        }
+    }
+
+    // An image will boot on a host with other addresses.
+    if addresses.is_empty() && target.root.is_none() {
+        addresses = host_address::host_addresses(service_cidr);
+    }
+
+    addresses
 }
 
 impl InstallOptions {

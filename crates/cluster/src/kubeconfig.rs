@@ -11,7 +11,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use auth::pki::CertKeyPair;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use daemon::net::tls::ClientTls;
+use daemon::net::tls::{ClientIdentity, ClientTls};
 use serde_json::{Value, json};
 
 /// Name of the cluster entry, and of the context, that Ironclad maintains.
@@ -100,11 +100,20 @@ pub(crate) fn without_credentials(server: &str, ca: &str) -> Value {
     })
 }
 
-/// Returns the server URL and the CA certificate (PEM) from the kubeconfig in `cluster-info`.
-pub fn parse_cluster_info(contents: &str) -> anyhow::Result<(String, String)> {
+/// How to reach and verify a cluster's API server.
+#[derive(Debug)]
+pub struct ClusterEndpoint {
+    /// The URL of the API server.
+    pub server: String,
+    /// The CA certificate, as PEM.
+    pub ca: String,
+}
+
+/// Parses the kubeconfig in the `cluster-info` ConfigMap.
+pub fn parse_cluster_info(contents: &str) -> anyhow::Result<ClusterEndpoint> {
     let kubeconfig = Kubeconfig::parse(contents.as_bytes(), PathBuf::new())?;
     let cluster = &kubeconfig.document["clusters"][0]["cluster"];
-    Ok((server(cluster)?, kubeconfig.ca(cluster)?))
+    Ok(ClusterEndpoint { server: server(cluster)?, ca: kubeconfig.ca(cluster)? })
 }
 
 /// Reads the current context, which is what kubectl would use.
@@ -159,6 +168,7 @@ impl Kubeconfig {
         let user = self.entry("user", user_name)?;
 
         let identity = self.pem(user, "client-certificate")?.zip(self.pem(user, "client-key")?);
+        let identity = identity.map(|(cert, key)| ClientIdentity { cert, key });
         let token = match non_empty_str(&user["token"]) {
             Some(token) => Some(token.to_owned()),
             None => self.read_file(&user["tokenFile"])?.map(|token| token.trim().to_owned()),
@@ -284,7 +294,10 @@ users:
 
         let admin = read_admin(&path).unwrap();
         assert_eq!(admin.server, "https://127.0.0.1:7443");
-        assert_eq!(admin.tls.identity, Some((renewed.cert, renewed.key)));
+        assert_eq!(
+            admin.tls.identity,
+            Some(ClientIdentity { cert: renewed.cert, key: renewed.key })
+        );
         assert_eq!(read_current_context(&path).unwrap().namespace.as_deref(), Some("shop"));
 
         let kubeconfig = Kubeconfig::load(&path).unwrap();

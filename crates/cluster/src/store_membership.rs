@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use auth::cert_dir::{CertDir, write_file};
 use auth::pki::Subject;
-use daemon::net::tls::{ClientTls, TlsFiles};
+use daemon::net::tls::{ClientIdentity, ClientTls, TlsFiles};
 use daemon::{Backoff, Channel, Context};
 use tonic::Code;
 use wire::etcdserverpb::cluster_client::ClusterClient;
@@ -66,7 +66,7 @@ pub(crate) fn store_config(
 ) -> anyhow::Result<store::Config> {
     let hosts = [own_ip.to_string(), "127.0.0.1".to_owned(), "localhost".to_owned()];
     let subject = Subject::client("ironclad-store", None).serving(hosts);
-    open_store_pki(data_dir, ctx)?.ensure_certificate(CERTIFICATE, &subject, true)?;
+    open_store_pki(data_dir, ctx)?.reissue_certificate(CERTIFICATE, &subject)?;
     write_file(&data_dir.store_pki().join(ADDRESS_FILE), &own_ip.to_string())?;
 
     let file = |name: &str| data_dir.store_pki().join(name).display().to_string();
@@ -112,7 +112,10 @@ pub(crate) fn channel(data_dir: &DataDir, address: &str) -> anyhow::Result<Chann
         std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
     };
 
-    let identity = (read(&format!("{CERTIFICATE}.crt"))?, read(&format!("{CERTIFICATE}.key"))?);
+    let identity = ClientIdentity {
+        cert: read(&format!("{CERTIFICATE}.crt"))?,
+        key: read(&format!("{CERTIFICATE}.key"))?,
+    };
     let tls = ClientTls { ca: read("ca.crt")?, identity: Some(identity), server_name: None };
     daemon::net::channel::connect(&client_url(address), Some(&tls))
 }
@@ -268,7 +271,18 @@ pub struct MemberReport {
     /// The address of the member's host.
     pub address: String,
     /// The member's status, or why it could not be read.
-    pub state: Result<MemberStatus, String>,
+    pub state: Result<MemberStatus, MemberStatusError>,
+}
+
+/// Why the status of a member could not be read.
+#[derive(Debug, thiserror::Error)]
+pub enum MemberStatusError {
+    /// The connection or the request failed. Displays only the root cause, to fit a table cell.
+    #[error("{}", .0.root_cause())]
+    Request(anyhow::Error),
+    /// The member did not respond in time.
+    #[error("not responding")]
+    Timeout,
 }
 
 /// The status that a member reports.
@@ -317,8 +331,8 @@ pub async fn member_reports(data_dir: &DataDir) -> anyhow::Result<Vec<MemberRepo
                     errors: status.errors,
                 })
             }
-            Ok(Err(error)) => Err(error.root_cause().to_string()),
-            Err(_) => Err("not responding".to_owned()),
+            Ok(Err(error)) => Err(MemberStatusError::Request(error)),
+            Err(_) => Err(MemberStatusError::Timeout),
         };
 
         members.push(MemberReport { address, state });

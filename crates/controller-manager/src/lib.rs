@@ -21,6 +21,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 mod config;
 pub mod controllers;
@@ -29,6 +30,7 @@ pub mod history;
 mod informers;
 mod partial_object;
 pub mod pod_control;
+mod settings;
 mod transform;
 
 pub use config::{Config, SigningConfig};
@@ -41,6 +43,7 @@ use controllers::{
     taint_eviction, ttl,
 };
 pub use informers::shared_informers;
+pub use settings::ControllerSettings;
 
 const COMPONENT: &str = "kube-controller-manager";
 
@@ -139,17 +142,12 @@ async fn run_with_leader_election(
     ca: &str,
     ctx: Context,
 ) -> anyhow::Result<()> {
-    node_ipam::set_cluster_cidrs(node_ipam::parse(&config.pod_cidr)?);
-    service_lb::AddressPools::parse(&config.load_balancer_pools)?.install();
-    serviceaccount::set_root_ca(ca);
-    persistent_volume::set_local_path_root(&config.local_path);
-    csr::set_signing_ca(config.signing.load_ca()?);
-
+    let settings = ControllerSettings::load(config, ca)?;
     let client = Client::new(channel, COMPONENT);
     ctx.health.started();
 
     if !config.leader_elect {
-        run_controllers(client, ctx.clone(), ctx.shutdown.clone()).await;
+        run_controllers(client, settings, ctx.clone(), ctx.shutdown.clone()).await;
         return Ok(());
     }
 
@@ -159,7 +157,7 @@ async fn run_with_leader_election(
     let leader_client = client.clone();
 
     run_as_leader(&client, &election, &ctx, move |leading| {
-        run_controllers(leader_client.clone(), leader_ctx.clone(), leading)
+        run_controllers(leader_client.clone(), settings.clone(), leader_ctx.clone(), leading)
     })
     .await;
 
@@ -167,14 +165,19 @@ async fn run_with_leader_election(
 }
 
 /// Runs all controllers until `leading` is cancelled.
-async fn run_controllers(client: Client, ctx: Context, leading: CancellationToken) {
+async fn run_controllers(
+    client: Client,
+    settings: ControllerSettings,
+    ctx: Context,
+    leading: CancellationToken,
+) {
     // Stop the informers when leadership is lost.
     let leader_ctx = ctx.scoped(leading.clone());
     let cache = shared_informers(&client).start(&leader_ctx);
     let executor =
         Executor::new(client.clone(), Recorder::start(client.clone(), COMPONENT, "", &leader_ctx));
     node_lifecycle::NodeHealthTracker::start(&cache, &leader_ctx.clock);
-    daemonset::invalidate_node_eligibility();
+    settings.attach_to(&cache);
 
     let controllers =
         CONTROLLERS.iter().map(|&ControllerDescriptor { controller, event_source }| {
@@ -204,7 +207,8 @@ async fn run_controllers(client: Client, ctx: Context, leading: CancellationToke
     running.count().await;
 }
 
-/// Runs the controllers that have their own loops instead of a per-object work queue.
+/// Runs the controllers that have their own loops instead of a per-object work queue. Each runs in
+/// a `controller` span.
 async fn run_standalone_controllers(
     client: &Client,
     cache: &Cache,
@@ -222,19 +226,28 @@ async fn run_standalone_controllers(
     let ctx = || ctx.clone();
     let leading = || leading.clone();
     let scaler = executor().for_component("horizontal-pod-autoscaler");
+    let span = |controller: &str| tracing::info_span!("controller", controller);
 
     tokio::join!(
-        resource_quota::run(client(), cache(), dirty_quotas.clone(), leading()),
-        pod_autoscaler::run(client(), cache(), scaler, ctx(), leading()),
-        csr::run_approver(client(), cache(), ctx(), leading()),
-        persistent_volume::ensure_local_path_class(client(), cache()),
-        podgc::run(client(), cache(), executor(), ctx(), leading()),
-        disruption::scale::run(client(), leading()),
-        bootstrap::run(client(), executor(), ctx(), leading()),
-        serviceaccount::tokens::run(client(), cache(), ctx(), leading()),
-        storage_version_migrator::run(client(), executor(), ctx(), migrations.clone(), leading()),
-        garbage_collector::run(client(), ctx(), dirty_quotas, migrations, leading()),
-        namespace::run(client(), cache(), ctx(), leading()),
+        resource_quota::run(client(), cache(), dirty_quotas.clone(), leading())
+            .instrument(span("resourcequota")),
+        pod_autoscaler::run(client(), cache(), scaler, ctx(), leading())
+            .instrument(span("horizontal-pod-autoscaler")),
+        csr::run_approver(client(), cache(), ctx(), leading())
+            .instrument(span("certificatesigningrequest-approving")),
+        persistent_volume::ensure_local_path_class(client(), cache())
+            .instrument(span("local-path-class")),
+        podgc::run(client(), cache(), executor(), ctx(), leading())
+            .instrument(span("pod-garbage-collector")),
+        disruption::scale::run(client(), cache(), leading()).instrument(span("disruption")),
+        bootstrap::run(client(), executor(), ctx(), leading()).instrument(span("bootstrap")),
+        serviceaccount::tokens::run(client(), cache(), ctx(), leading())
+            .instrument(span("serviceaccount-token")),
+        storage_version_migrator::run(client(), executor(), ctx(), migrations.clone(), leading())
+            .instrument(span("storage-version-migrator")),
+        garbage_collector::run(client(), ctx(), dirty_quotas, migrations, leading())
+            .instrument(span("garbage-collector")),
+        namespace::run(client(), cache(), ctx(), leading()).instrument(span("namespace")),
     );
 }
 
@@ -252,6 +265,7 @@ mod tests {
 
         let mut running = Box::pin(run_controllers(
             Client::new(unreachable_server, COMPONENT),
+            ControllerSettings::default(),
             ctx,
             leading.clone(),
         ));

@@ -113,7 +113,7 @@ mod tests {
         });
 
         let mut keep = apimachinery::raw_json::FieldFilter::default();
-        POD_FIELDS.iter().for_each(|path| keep.set(&path.split('.').collect::<Vec<_>>(), true));
+        POD_FIELDS.iter().for_each(|path| keep.include(&path.split('.').collect::<Vec<_>>()));
 
         let mut pod: Pod =
             serde_json::from_slice(&keep.project(pod.to_string().as_bytes())).unwrap();

@@ -42,6 +42,17 @@ const RESIZE_CONDITIONS: [&str; 3] =
 /// Status codes after which the same size is not requested again.
 const INFEASIBLE: [Code; 3] = [Code::InvalidArgument, Code::OutOfRange, Code::NotFound];
 
+/// The progress of a volume expansion, as shown in the status of its claim.
+#[derive(Clone, Copy)]
+struct ResizeState<'a> {
+    /// The value of `allocatedResourceStatuses.storage`.
+    resource_status: &'a str,
+    /// The type of the condition to set. The other resize conditions are removed.
+    condition: &'a str,
+    /// The message of that condition.
+    message: &'a str,
+}
+
 impl CsiController {
     /// Reconciles one object if it belongs to the driver.
     pub(super) async fn reconcile(&self, work: &WorkItem) -> anyhow::Result<()> {
@@ -188,19 +199,22 @@ impl CsiController {
         request.secrets = self.read_secret(csi.controller_expand_secret_ref.clone()).await?;
 
         let allocated = json!({"allocatedResources": {"storage": convert::format_bytes(bytes)?}});
-        self.patch_resize_status(
-            claim,
-            allocated,
-            Some(("ControllerResizeInProgress", "Resizing", "")),
-        )
-        .await?;
+        let state = ResizeState {
+            resource_status: "ControllerResizeInProgress",
+            condition: "Resizing",
+            message: "",
+        };
+        self.patch_resize_status(claim, allocated, Some(state)).await?;
 
         let expanded = match self.controller().controller_expand_volume(with_timeout(request)).await
         {
             Ok(expanded) => expanded.into_inner(),
             Err(status) if INFEASIBLE.contains(&status.code()) => {
-                let state =
-                    ("ControllerResizeInfeasible", "ControllerResizeError", status.message());
+                let state = ResizeState {
+                    resource_status: "ControllerResizeInfeasible",
+                    condition: "ControllerResizeError",
+                    message: status.message(),
+                };
                 self.patch_resize_status(claim, json!({}), Some(state)).await?;
                 return Err(status.into());
             }
@@ -218,8 +232,12 @@ impl CsiController {
         self.patch(&volume, "", json!({"spec": size})).await?;
 
         if expanded.node_expansion_required {
-            let text = "Waiting for user to (re-)start a pod to finish file system resize of volume on node.";
-            let state = ("NodeResizePending", "FileSystemResizePending", text);
+            let state = ResizeState {
+                resource_status: "NodeResizePending",
+                condition: "FileSystemResizePending",
+                message: "Waiting for user to (re-)start a pod to finish file system resize of \
+                          volume on node.",
+            };
             return self.patch_resize_status(claim, json!({}), Some(state)).await;
         }
 
@@ -229,16 +247,15 @@ impl CsiController {
         Ok(())
     }
 
-    /// Patches a claim's resize status. `state` is the resource status, the condition type and its
-    /// message.
+    /// Patches a claim's resize status. `state` is `None` once the resize is complete.
     async fn patch_resize_status(
         &self,
         claim: &PersistentVolumeClaim,
         mut status: Value,
-        state: Option<(&str, &str, &str)>,
+        state: Option<ResizeState<'_>>,
     ) -> anyhow::Result<()> {
         let condition = |name: &str| match state {
-            Some((_, active, message)) if active == name => {
+            Some(ResizeState { condition, message, .. }) if condition == name => {
                 // Keep the timestamp: changing it would trigger an immediate retry.
                 let existing =
                     claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
@@ -253,7 +270,8 @@ impl CsiController {
         };
 
         status["conditions"] = json!(RESIZE_CONDITIONS.map(condition));
-        status["allocatedResourceStatuses"] = json!({"storage": state.map(|(state, ..)| state)});
+        status["allocatedResourceStatuses"] =
+            json!({"storage": state.map(|state| state.resource_status)});
         self.patch(claim, "status", json!({"status": status})).await
     }
 

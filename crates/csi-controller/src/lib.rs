@@ -94,7 +94,8 @@ pub async fn run(config: &Config) -> anyhow::Result<()> {
 
     ensure!(
         annotation(&client.get::<CSIDriver>("", &name).await?, OPT_IN_ANNOTATION) == Some("true"),
-        "CSIDriver {name} lacks the annotation {OPT_IN_ANNOTATION}=true: set it once no other provisioner, attacher or resizer serves it"
+        "CSIDriver {name} lacks the annotation {OPT_IN_ANNOTATION}=true: set it once no other \
+         provisioner, attacher or resizer serves it"
     );
 
     let ctx = Context::new(CancellationToken::new());

@@ -84,7 +84,7 @@ pub fn restrict_tree(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes files and directories that are later created in `dir` private, whoever creates them.
+/// Makes files and directories that are later created in `dir` private by default.
 ///
 /// This is for libraries such as sled that do not let the caller choose a mode. It sets the POSIX
 /// default ACL `u::rwx,g::---,o::---`, which replaces the umask for new entries (see acl(5)). On a

@@ -141,13 +141,16 @@ struct NameNode {
     count: usize,
 }
 
+/// A DNS name and one of its records. A name without a record exists but has no data.
+type ZoneEntry = (String, Option<RecordValue>);
+
 /// All DNS records of the cluster.
 #[derive(Debug)]
 pub struct Zone {
     domain: String,
     nodes: HashMap<String, NameNode>,
-    /// The names and records of each owner. A name without a record exists but has no data.
-    records_by_owner: HashMap<RecordOwner, Vec<(String, Option<RecordValue>)>>,
+    /// The names and records of each owner.
+    records_by_owner: HashMap<RecordOwner, Vec<ZoneEntry>>,
     /// IPs of ready endpoints without a hostname, by Service DNS name. They are rarely queried, so
     /// their records are synthesized on demand.
     anonymous_endpoints: HashMap<String, Box<[IpAddr]>>,
@@ -159,8 +162,13 @@ impl Zone {
     #[must_use]
     pub fn new(domain: &str) -> Self {
         let domain = domain.trim_end_matches('.').to_ascii_lowercase();
-        let (nodes, records_by_owner, anonymous_endpoints) = Default::default();
-        let mut zone = Self { domain, nodes, records_by_owner, anonymous_endpoints, serial: 0 };
+        let mut zone = Self {
+            domain,
+            nodes: HashMap::new(),
+            records_by_owner: HashMap::new(),
+            anonymous_endpoints: HashMap::new(),
+            serial: 0,
+        };
 
         let apex_records = vec![
             (zone.domain.clone(), Some(RecordValue::Soa)),
@@ -226,7 +234,7 @@ impl Zone {
     }
 
     /// Replaces all records of `owner`, and increments the serial if they changed.
-    fn replace(&mut self, owner: RecordOwner, records: Vec<(String, Option<RecordValue>)>) {
+    fn replace(&mut self, owner: RecordOwner, records: Vec<ZoneEntry>) {
         let old = self.records_by_owner.remove(&owner).unwrap_or_default();
         if old != records {
             self.serial = self.serial.wrapping_add(1);
@@ -420,7 +428,7 @@ fn service_records(
     service: &Service,
     slices: &[&EndpointSlice],
     domain: &str,
-) -> Vec<(String, Option<RecordValue>)> {
+) -> Vec<ZoneEntry> {
     let Some(spec) = &service.spec else { return Vec::new() };
     let service_name = format!("{name}.{namespace}.svc.{domain}");
     let records = if spec.type_.as_deref() == Some("ExternalName") {
@@ -432,10 +440,10 @@ fn service_records(
             [(service_name, Some(RecordValue::Cname(target)))].into()
         }
     } else if spec.cluster_ip.as_deref() == Some("None") {
-        endpoint_records(&service_name, slices, true)
+        endpoint_records(&service_name, slices, ServiceKind::Headless)
     } else {
         let mut records = cluster_ip_records(&service_name, spec);
-        records.extend(endpoint_records(&service_name, slices, false));
+        records.extend(endpoint_records(&service_name, slices, ServiceKind::ClusterIp));
         records
     };
 
@@ -452,10 +460,7 @@ fn srv_names(port: Option<&str>, protocol: Option<&str>, service_name: &str) -> 
 }
 
 /// Returns the address, PTR and SRV records of a Service's cluster IPs.
-fn cluster_ip_records(
-    service_name: &str,
-    spec: &ServiceSpec,
-) -> BTreeSet<(String, Option<RecordValue>)> {
+fn cluster_ip_records(service_name: &str, spec: &ServiceSpec) -> BTreeSet<ZoneEntry> {
     let cluster_ips = spec.cluster_ips.iter().flatten();
     let addresses: BTreeSet<IpAddr> =
         cluster_ips.chain(&spec.cluster_ip).filter_map(|ip| ip.parse().ok()).collect();
@@ -491,13 +496,23 @@ fn first_address(endpoint: &Endpoint) -> Option<IpAddr> {
     endpoint.addresses.first()?.parse().ok()
 }
 
-/// Returns the records of ready endpoints. Unless the Service is `headless`, only endpoints with a
+/// How a Service is addressed, which decides the records of its endpoints.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ServiceKind {
+    /// The Service name resolves to the endpoints.
+    Headless,
+    /// The Service name resolves to the cluster IPs.
+    ClusterIp,
+}
+
+/// Returns the records of ready endpoints. Unless the Service is headless, only endpoints with a
 /// hostname get any.
 fn endpoint_records(
     service_name: &str,
     slices: &[&EndpointSlice],
-    headless: bool,
-) -> BTreeSet<(String, Option<RecordValue>)> {
+    kind: ServiceKind,
+) -> BTreeSet<ZoneEntry> {
+    let headless = kind == ServiceKind::Headless;
     let mut records = BTreeSet::new();
     let mut srv_targets = 0;
     for slice in slices {
@@ -723,7 +738,7 @@ mod tests {
             (1..=1000).map(|n| json!({"name": format!("p{n}"), "port": n})).collect();
         slice.ports = serde_json::from_value(ports).unwrap();
 
-        let records = endpoint_records("web", &[&slice], true);
+        let records = endpoint_records("web", &[&slice], ServiceKind::Headless);
 
         let count = |query_type: QueryType| {
             records

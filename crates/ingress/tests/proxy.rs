@@ -180,7 +180,8 @@ fn request_is_forwarded_with_client_headers() {
         for _ in 0..8 {
             let response = exchange(
                 TcpStream::connect(http).unwrap(),
-                "POST /a?b HTTP/1.1\nhost: plain.example\nx-forwarded-for: 1.2.3.4\nconnection: close, x-own\nx-own: 1\ncontent-length: 4\n\nbody",
+                "POST /a?b HTTP/1.1\nhost: plain.example\nx-forwarded-for: 1.2.3.4\nconnection: \
+                 close, x-own\nx-own: 1\ncontent-length: 4\n\nbody",
                 "",
             );
             assert!(response.starts_with("HTTP/1.1 200"), "{response}");

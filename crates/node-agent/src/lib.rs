@@ -48,6 +48,7 @@ pub mod volumes;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use daemon::net::server::Transport;
 use daemon::net::tls::{Peer, ServerTls};
 use daemon::{Channel, Context, DaemonFuture};
 use tonic::{Request, Status};
@@ -114,7 +115,7 @@ async fn serve_node_api(
         "serving.ca is required: set it to the CA that signs client certificates"
     );
 
-    let listener = daemon::net::server::bind(address, true).await?;
+    let listener = daemon::net::server::bind(address, Transport::Tls).await?;
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter.set_serving::<NodeServer<NodeService>>().await;
 

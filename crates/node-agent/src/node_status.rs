@@ -198,7 +198,8 @@ pub fn build_status(
     let name = settings.name.clone();
     addresses.push(NodeAddress { type_: "Hostname".to_owned(), address: name });
 
-    let (mut capacity, mut allocatable) = capacity_and_allocatable(settings, machine);
+    let NodeResources { mut capacity, mut allocatable } =
+        capacity_and_allocatable(settings, machine);
 
     // Keep extended resources that others added to the capacity. They are fully allocatable.
     for (resource, amount) in old.and_then(|o| o.capacity.as_ref()).into_iter().flatten() {
@@ -265,11 +266,14 @@ fn runtime_handlers(machine: &MachineInfo, health: &RuntimeStatus) -> Vec<NodeRu
 
 type Resources = BTreeMap<String, Text>;
 
+/// The `capacity` and `allocatable` fields of a node's status.
+struct NodeResources {
+    capacity: Resources,
+    allocatable: Resources,
+}
+
 /// Returns the node's capacity and allocatable resources.
-fn capacity_and_allocatable(
-    settings: &NodeSettings,
-    machine: &MachineInfo,
-) -> (Resources, Resources) {
+fn capacity_and_allocatable(settings: &NodeSettings, machine: &MachineInfo) -> NodeResources {
     let kib = |bytes: i64| format!("{}Ki", bytes / 1024);
     let huge_pages = machine.huge_pages.iter().map(|(size, bytes)| {
         (
@@ -292,10 +296,10 @@ fn capacity_and_allocatable(
     };
 
     let [cpu, memory, disk] = settings.allocatable_config.allocatable(machine);
-    (
-        resource_list(machine.cpus * 1000, machine.memory_bytes, kib(machine.disk_bytes)),
-        resource_list(cpu, memory, disk.to_string()),
-    )
+    NodeResources {
+        capacity: resource_list(machine.cpus * 1000, machine.memory_bytes, kib(machine.disk_bytes)),
+        allocatable: resource_list(cpu, memory, disk.to_string()),
+    }
 }
 
 /// Returns the largest named images for `status.images`.

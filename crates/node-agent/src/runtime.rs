@@ -167,6 +167,24 @@ pub async fn is_responding(channel: &Channel) -> bool {
     matches!(tokio::time::timeout(PROBE_TIMEOUT, call).await, Ok(Ok(_)))
 }
 
+/// The streams of an attach session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AttachStreams {
+    /// Only stdin.
+    Stdin,
+    /// Stdin, stdout and, unless the container has a TTY, stderr.
+    StdinAndOutput,
+}
+
+/// The login for an image registry.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RegistryCredentials {
+    /// The user name.
+    pub username: String,
+    /// The password or access token.
+    pub password: String,
+}
+
 /// A CRI client. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Runtime {
@@ -584,12 +602,12 @@ impl Runtime {
         Ok(ExecOutput { exit_code: reply.exit_code, output: [reply.stdout, reply.stderr].concat() })
     }
 
-    /// Returns the streaming URL for attaching to a container's stdin and, with `output`, its
-    /// output.
+    /// Returns the streaming URL for attaching to a container.
     ///
     /// # Errors
     /// If the container is not running.
-    pub async fn attach(&self, id: &str, tty: bool, output: bool) -> Result<String> {
+    pub async fn attach(&self, id: &str, tty: bool, streams: AttachStreams) -> Result<String> {
+        let output = streams == AttachStreams::StdinAndOutput;
         let request = cri::AttachRequest {
             container_id: id.to_owned(),
             stdin: true,
@@ -681,8 +699,12 @@ impl Runtime {
     ///
     /// # Errors
     /// If the pull fails.
-    pub async fn pull(&self, name: &str, credentials: Option<(String, String)>) -> Result<String> {
-        let auth = credentials.map(|(username, password)| cri::AuthConfig {
+    pub async fn pull(
+        &self,
+        name: &str,
+        credentials: Option<RegistryCredentials>,
+    ) -> Result<String> {
+        let auth = credentials.map(|RegistryCredentials { username, password }| cri::AuthConfig {
             username,
             password,
             ..Default::default()

@@ -182,7 +182,7 @@ impl NodeService {
         start: &pb::exec_input::Start,
     ) -> Result<RuntimeContainer, Status> {
         let pod = self.find_pod(&start.namespace, &start.pod, &start.uid).await?;
-        let container = select_container(&pod, &start.pod, &start.container, false)?;
+        let container = select_container(&pod, &start.pod, &start.container, Instance::Latest)?;
         if container.state != RuntimeState::Running {
             let message = format!("container {} is not running", container.name);
             return Err(Status::failed_precondition(message));
@@ -250,13 +250,20 @@ pub(crate) fn runtime_error_to_status(error: Error) -> Status {
     if error.not_found { Status::not_found(error.message) } else { Status::internal(error.message) }
 }
 
-/// Returns the container that a request refers to: its previous instance if `previous` is true, and
-/// otherwise its latest. An empty name selects the only container.
+/// Which run of a container a request refers to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Instance {
+    Latest,
+    /// The run before the latest, as in `kubectl logs --previous`.
+    Previous,
+}
+
+/// Returns the container that a request refers to. An empty name selects the only container.
 fn select_container<'a>(
     pod: &'a RuntimePod,
     pod_name: &str,
     name: &str,
-    previous: bool,
+    instance: Instance,
 ) -> Result<&'a RuntimeContainer, Status> {
     let mut names: Vec<&str> = pod.containers.iter().map(|c| c.name.as_str()).collect();
     names.sort_unstable();
@@ -275,6 +282,7 @@ fn select_container<'a>(
         (name, _) => name,
     };
 
+    let previous = instance == Instance::Previous;
     let container = if previous { pod.previous(name) } else { pod.latest(name) };
     container.ok_or_else(|| {
         Status::invalid_argument(if previous {
@@ -610,13 +618,18 @@ impl Node for NodeService {
     ) -> Result<Response<Self::LogsStream>, Status> {
         let request = request.into_inner();
         let pod = self.find_pod(&request.namespace, &request.pod, &request.uid).await?;
-        let container = match select_container(&pod, &request.pod, &request.container, false) {
-            Ok(latest) if self.is_last_state(&pod, latest) => latest,
-            Err(error) if !request.previous => {
-                return Err(self.with_waiting_reason(error, &request));
-            }
-            _ => select_container(&pod, &request.pod, &request.container, request.previous)?,
-        };
+        let container =
+            match select_container(&pod, &request.pod, &request.container, Instance::Latest) {
+                Ok(latest) if self.is_last_state(&pod, latest) => latest,
+                Err(error) if !request.previous => {
+                    return Err(self.with_waiting_reason(error, &request));
+                }
+                _ => {
+                    let instance =
+                        if request.previous { Instance::Previous } else { Instance::Latest };
+                    select_container(&pod, &request.pod, &request.container, instance)?
+                }
+            };
 
         let follow = (request.follow && !request.previous)
             .then(|| FollowedContainer { pod_uid: pod.uid.clone(), id: container.id.clone() });
@@ -721,7 +734,7 @@ impl Node for NodeService {
         request: Request<pb::StatsRequest>,
     ) -> Result<Response<pb::StatsReply>, Status> {
         let params = request.into_inner();
-        let (body, content_type) =
+        let http_endpoints::Page { body, content_type } =
             self.render_endpoint(&params.page, params.only_cpu_and_memory).await?;
 
         Ok(Response::new(pb::StatsReply {
@@ -761,7 +774,8 @@ mod tests {
 
     #[test]
     fn missing_previous_container_is_reported() {
-        let status = select_container(&RuntimePod::default(), "web", "c", true).unwrap_err();
+        let status =
+            select_container(&RuntimePod::default(), "web", "c", Instance::Previous).unwrap_err();
         let want = "previous terminated container \"c\" in pod \"web\" not found";
         assert_eq!(status.message(), want);
     }

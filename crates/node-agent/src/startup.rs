@@ -52,7 +52,7 @@ pub(crate) async fn start_agent(
         .with_context(|| format!("cannot create {}", config.data_dir.display()))?;
 
     let mut settings = config.settings()?;
-    let (runtime, cni_conf_dir) = init_runtime(config).await?;
+    let ReadyRuntime { runtime, cni_conf_dir } = init_runtime(config).await?;
     if config.containerd_address.is_empty() {
         ctx.tasks.spawn_critical("containerd", embedded_containerd(config).supervise(ctx.clone()));
     }
@@ -369,9 +369,15 @@ impl Wiring<'_> {
     }
 }
 
-/// Starts or connects to the runtime and imports the built-in images. Returns the runtime and its
-/// CNI configuration directory.
-async fn init_runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
+/// A container runtime that is ready to run pods.
+struct ReadyRuntime {
+    runtime: Runtime,
+    /// The directory from which the runtime reads its CNI configuration.
+    cni_conf_dir: PathBuf,
+}
+
+/// Starts or connects to the runtime and imports the built-in images.
+async fn init_runtime(config: &Config) -> anyhow::Result<ReadyRuntime> {
     // This must happen before containerd mounts anything in the directory.
     if let Err(error) = registry::make_shared(&config.data_dir) {
         tracing::info!(%error, "failed to make the data directory a shared mount, mount propagation will not work");
@@ -393,7 +399,8 @@ async fn init_runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
 
     let runtime = Runtime::connect(channel.clone()).await?;
     if !runtime.is_containerd() {
-        return Ok((runtime.clone(), cni_dir(config, &runtime).await?));
+        let cni_conf_dir = cni_dir(config, &runtime).await?;
+        return Ok(ReadyRuntime { runtime, cni_conf_dir });
     }
 
     for (image, binary) in [
@@ -409,7 +416,7 @@ async fn init_runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
     }
 
     if config.containerd_address.is_empty() {
-        return Ok((runtime, containerd.cni_dir));
+        return Ok(ReadyRuntime { runtime, cni_conf_dir: containerd.cni_dir });
     }
 
     // An external containerd has its own sandbox image, which it cannot pull without a registry.
@@ -421,5 +428,5 @@ async fn init_runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
     }
 
     let cni_conf_dir = cni_dir(config, &runtime).await?;
-    Ok((runtime, cni_conf_dir))
+    Ok(ReadyRuntime { runtime, cni_conf_dir })
 }

@@ -57,6 +57,14 @@ enum MirrorAction {
     Delete { namespace: String, name: String, uid: String },
 }
 
+/// A static pod and its counterpart in the API server.
+pub(crate) struct MirroredPod {
+    /// The pod from the manifest, with the status of its mirror.
+    pub(crate) pod: Arc<Pod>,
+    /// The mirror pod, if it exists.
+    pub(crate) mirror: Option<Arc<Pod>>,
+}
+
 impl StaticPods {
     /// Loads the static pods in `dir`. An empty `dir` disables static pods.
     pub(crate) fn new(dir: &str, node: &str, agent_started_at: Timestamp) -> Self {
@@ -156,10 +164,7 @@ impl StaticPods {
 
     /// Returns each static pod with its mirror pod, if any. The pod takes its status from the
     /// mirror.
-    pub(crate) fn pods_with_mirrors(
-        &self,
-        api_pods: &[Arc<Pod>],
-    ) -> Vec<(Arc<Pod>, Option<Arc<Pod>>)> {
+    pub(crate) fn pods_with_mirrors(&self, api_pods: &[Arc<Pod>]) -> Vec<MirroredPod> {
         let desired = self.pods.lock().clone();
         let with_mirror = desired.into_values().map(|pod| {
             let mirror = api_pods
@@ -167,13 +172,13 @@ impl StaticPods {
                 .find(|mirror| is_mirror_of(mirror, &pod, self.agent_started_at))
                 .cloned();
 
-            let Some(mirror) = mirror else { return (pod, None) };
+            let Some(mirror) = mirror else { return MirroredPod { pod, mirror: None } };
             let mut pod = (*pod).clone();
             pod.status.clone_from(&mirror.status);
             pod.metadata.resource_version.clone_from(&mirror.metadata.resource_version);
             pod.metadata.generation = mirror.metadata.generation;
 
-            (Arc::new(pod), Some(mirror))
+            MirroredPod { pod: Arc::new(pod), mirror: Some(mirror) }
         });
 
         with_mirror.collect()
@@ -295,7 +300,7 @@ mod tests {
         fs::write(dir.path().join(".hidden"), MANIFEST).unwrap();
         fs::write(dir.path().join("odd.yaml"), "{").unwrap();
         let static_pods = StaticPods::new(dir.path().to_str().unwrap(), "n1", Timestamp::MAX);
-        let (pod, mirror) = static_pods.pods_with_mirrors(&[]).remove(0);
+        let MirroredPod { pod, mirror } = static_pods.pods_with_mirrors(&[]).remove(0);
         assert_eq!((name(&pod), namespace(&pod), mirror), ("web-n1", "default", None));
         assert_eq!(pod.spec.as_ref().unwrap().restart_policy.as_deref(), Some("Always"));
         assert!(
@@ -316,7 +321,7 @@ mod tests {
             []
         );
         assert_eq!(
-            static_pods.pods_with_mirrors(std::slice::from_ref(&mirror))[0].1,
+            static_pods.pods_with_mirrors(std::slice::from_ref(&mirror))[0].mirror,
             Some(mirror.clone())
         );
 

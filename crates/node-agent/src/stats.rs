@@ -229,12 +229,13 @@ pub fn parse_net_dev(text: &str) -> Vec<(String, Vec<u64>)> {
 fn network_rows(network_stats: &[PodNetworkStats], column: usize) -> Vec<(String, String)> {
     let rows = network_stats.iter().flat_map(|pod_stats| {
         let id = &pod_stats.sandbox;
-let namespace = &pod_stats.namespace;
-let pod = &pod_stats.pod;
+        let namespace = &pod_stats.namespace;
+        let pod = &pod_stats.pod;
 
         pod_stats.interfaces.iter().filter_map(move |(interface, numbers)| {
             let labels = format!(
-                "{{container=\"\",id={:?},image=\"\",interface={interface:?},name={id:?},namespace={namespace:?},pod={pod:?}}}",
+                "{{container=\"\",id={:?},image=\"\",interface={interface:?},\
+                 name={id:?},namespace={namespace:?},pod={pod:?}}}",
                 format!("/{id}"),
             );
             Some((labels, numbers.get(column)?.to_string()))
@@ -260,7 +261,8 @@ pub fn cadvisor_metrics(
         let pod = &c.pod;
 
         format!(
-            "{{container={container:?},{extra_labels}id={:?},image={image:?},name={id:?},namespace={namespace:?},pod={pod:?}}}",
+            "{{container={container:?},{extra_labels}id={:?},image={image:?},\
+                 name={id:?},namespace={namespace:?},pod={pod:?}}}",
             format!("/{id}"),
         )
     };
@@ -288,7 +290,8 @@ pub fn cadvisor_metrics(
         }),
         (
             "container_memory_usage_bytes",
-            "Current memory usage in bytes, including all memory regardless of when it was accessed",
+            "Current memory usage in bytes, including all memory regardless of when it was \
+             accessed",
             |c| c.memory_bytes.to_string(),
         ),
         ("container_memory_rss", "Size of RSS in bytes.", |c| c.rss_bytes.to_string()),
@@ -390,14 +393,25 @@ pub fn summary(
 
     let pods = containers.chunk_by(|a, b| a.uid == b.uid).map(|containers| {
         let first = containers[0];
-let mut entry = usage_json(containers, "ephemeral-storage");
-        entry["podRef"] = json!({"name": first.pod, "namespace": first.namespace, "uid": first.uid});
+        let mut entry = usage_json(containers, "ephemeral-storage");
+        entry["podRef"] =
+            json!({"name": first.pod, "namespace": first.namespace, "uid": first.uid});
         entry["containers"] = containers.iter().map(container).collect();
 
-        let pod_network = network_stats.iter().filter(|t| t.pod == first.pod && t.namespace == first.namespace);
-        if let Some((name, counters)) = pod_network.flat_map(|t| &t.interfaces).find(|(name, _)| name == "eth0") {
-            entry["network"] = json!({"time": time, "name": name, "rxBytes": counters.first(), "rxErrors": counters.get(2),
-                "txBytes": counters.get(8), "txErrors": counters.get(10)});
+        let eth0 = network_stats
+            .iter()
+            .filter(|stats| stats.pod == first.pod && stats.namespace == first.namespace)
+            .flat_map(|stats| &stats.interfaces)
+            .find(|(name, _)| name == "eth0");
+        if let Some((name, counters)) = eth0 {
+            entry["network"] = json!({
+                "time": time,
+                "name": name,
+                "rxBytes": counters.first(),
+                "rxErrors": counters.get(2),
+                "txBytes": counters.get(8),
+                "txErrors": counters.get(10),
+            });
         }
 
         entry

@@ -42,7 +42,7 @@ async fn run_test() -> anyhow::Result<()> {
     );
 
     let outcome = run_pod_lifecycle(&containerd, scratch.path()).await;
-    let stopped = containerd.stop(true).await;
+    let stopped = containerd.purge().await;
     unmount_below(scratch.path())?;
     node_agent::host::cgroup::remove("/ironclad-test")?;
     outcome?;

@@ -44,7 +44,7 @@ async fn run_test() -> anyhow::Result<()> {
 
     ctx.shutdown.cancel();
     let joined = tokio::time::timeout(TEST_TIMEOUT, ctx.tasks.join()).await;
-    let stopped = containerd.stop(true).await;
+    let stopped = containerd.purge().await;
     unmount_below(scratch.path())?;
     outcome?;
     stopped?;

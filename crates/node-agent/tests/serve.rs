@@ -51,7 +51,7 @@ async fn run_test() -> anyhow::Result<()> {
     let outcome = check_node_service(&containerd, scratch.path(), &ctx).await;
 
     ctx.shutdown.cancel();
-    let stopped = containerd.stop(true).await;
+    let stopped = containerd.purge().await;
     unmount_below(scratch.path())?;
     cgroup::remove(CGROUP)?;
     outcome?;

@@ -141,9 +141,9 @@ impl DualStackCidrs {
         Ok(cidrs)
     }
 
-    /// Returns whether there is an IPv4 CIDR and whether there is an IPv6 CIDR.
-    fn families(&self) -> (bool, bool) {
-        (self.ipv4.is_some(), self.ipv6.is_some())
+    /// Returns whether both have CIDRs of the same IP families.
+    fn has_same_families(&self, other: &Self) -> bool {
+        self.ipv4.is_some() == other.ipv4.is_some() && self.ipv6.is_some() == other.ipv6.is_some()
     }
 }
 
@@ -165,7 +165,7 @@ impl daemon::Config for Config {
     fn validate(&mut self) -> anyhow::Result<()> {
         let pods = DualStackCidrs::parse(&self.pod_cidr).context("pod_cidr")?;
         let services = DualStackCidrs::parse(&self.service_cidr).context("service_cidr")?;
-        let same_families = pods.families() == services.families();
+        let same_families = pods.has_same_families(&services);
         ensure!(same_families, "pod_cidr and service_cidr must have CIDRs of the same families");
         self.node_ips()?;
         self.dns_address()?;

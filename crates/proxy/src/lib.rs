@@ -10,7 +10,7 @@
 //!
 //! Upstream: `pkg/proxy`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,8 +41,8 @@ pub use config::Config;
 use config::DualStackCidrs;
 use linux::routes;
 use load_balancer::l2;
-use model::change_tracker::FrontendMap;
-use model::{Address, LocalNode, ServiceModel, host_ports, service_limits};
+use model::change_tracker::{FrontendMap, ModelChange};
+use model::{Address, HealthCheck, LocalNode, ServiceModel, host_ports, service_limits};
 
 pub use config::ProxyMode;
 use parking_lot::Mutex;
@@ -106,18 +106,19 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
     let mut protector = PortProtector::new(config, events.clone(), ctx.clock.clone()).await?;
     set_up_node(config, &client, &events, &ctx).await?;
 
-    let (mut proxier_v4, mut proxier_v6) = proxier::start(config, &ctx).await?;
+    let (proxier_v4, proxier_v6) = proxier::start(config, &ctx).await?;
     let cache = start_informers(config, client, &ctx);
     let health_checks = healthcheck::HealthCheckServer::start(&ctx);
-    let announcer = l2::start(&ctx);
-    let announcer_v6 = l2::start(&ctx);
+    let mut data_plane = DualStackDataPlane {
+        ipv4: FamilyDataPlane::start(proxier_v4, &ctx),
+        ipv6: FamilyDataPlane::start(proxier_v6, &ctx),
+    };
     let mut changes = cache.changes();
     let dirty = track_changes(&cache, config.host_ports);
 
     ctx.shutdown.run_until_cancelled(cache.wait_for_sync()).await;
     let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
-    let mut frontends = FrontendMap::default();
-    let mut frontends_v6 = FrontendMap::default();
+
     let mut last_zone = None;
     let (node_notifier, mut node_changes) = watch::channel(());
 
@@ -146,10 +147,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
             || zone != last_zone
             || unreachable != last_unreachable
         {
-            keys.extend(cache.keys("Service"));
-            if config.host_ports {
-                keys.extend(cache.keys("Pod").iter().map(pod_key));
-            }
+            keys.extend(all_keys(&cache, config));
         }
 
         last_zone.clone_from(&zone);
@@ -158,45 +156,31 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
         let local_node =
             LocalNode { node: &config.node_name, zone: zone.as_deref(), unreachable: &unreachable };
         // Recompute the frontends of each dirty Service or pod.
-        let (ipv4, ipv6): (Vec<_>, Vec<_>) = keys
-            .iter()
-            .map(|key| {
-                requested_frontends(&cache, key, local_node).admit(key, &mut protector, &events)
-            })
-            .unzip();
-
-        // Each update returns the changed frontends as a pair of models: before and after.
-        let ipv4 = frontends.update(keys.iter().cloned().zip(ipv4));
-        let ipv6 = frontends_v6.update(keys.into_iter().zip(ipv6));
-        health_checks.sync(
-            &frontends_v6.health_checks().into_iter().chain(frontends.health_checks()).collect(),
-        );
+        let admitted = keys.into_iter().map(|key| {
+            let frontends =
+                requested_frontends(&cache, &key, local_node).admit(&key, &mut protector, &events);
+            (key, frontends)
+        });
+        let change = data_plane.update(admitted);
+        health_checks.sync(&data_plane.health_checks());
 
         let node_addresses_changed = nodes_changed || protection != Change::None;
         if node_addresses_changed {
             nodes = NodeAddresses::new(&cache, config, &protector)?;
         }
 
-        publish_load_balancer_ips(&cache, &config.node_name, &frontends, &announcer);
-        publish_load_balancer_ips(&cache, &config.node_name, &frontends_v6, &announcer_v6);
+        data_plane.publish_load_balancer_ips(&cache, &config.node_name);
 
         let mut resync_delay = None;
         let batch_delay = tokio::time::sleep(BATCH_WINDOW);
-        let changed = ipv4.0 != ipv4.1 || ipv6.0 != ipv6.1 || node_addresses_changed;
+        let changed = !change.is_empty() || node_addresses_changed;
 
         // Program the data plane. Passing no change set requests a full sync.
-        if !synced || changed || proxier_v4.has_pending_work() || proxier_v6.has_pending_work() {
-            let sync_all = async {
-                proxier_v4.sync(synced.then_some(ipv4), &frontends, &nodes.ipv4).await?;
-                proxier_v6.sync(synced.then_some(ipv6), &frontends_v6, &nodes.ipv6).await?;
-                proxier_v4.sync_neighbors(&nodes.on_link).await?;
-                proxier_v6.sync_neighbors(&nodes.on_link).await
-            };
-
-            let result = sync_all.await;
+        if !synced || changed || data_plane.has_pending_work() {
+            let result = data_plane.sync(synced.then_some(change), &nodes).await;
             synced = result.is_ok();
 
-            let pending = proxier_v4.has_pending_work() || proxier_v6.has_pending_work();
+            let pending = data_plane.has_pending_work();
             resync_delay = retry_after(result, &mut backoff, &ctx)
                 .or(pending.then_some(PENDING_RESYNC_INTERVAL));
         }
@@ -281,6 +265,96 @@ fn pod_key(pod: &Key) -> Key {
     Key::new(&pod.namespace, format!("{POD_KEY_PREFIX}{}", pod.name))
 }
 
+/// Returns the keys of all Services, and of all pods if host ports are enabled.
+fn all_keys(cache: &Cache, config: &Config) -> Vec<Key> {
+    let mut keys = Vec::from_iter(cache.keys("Service"));
+    if config.host_ports {
+        keys.extend(cache.keys("Pod").iter().map(pod_key));
+    }
+    keys
+}
+
+/// The frontends of one IP family, and the components that serve them.
+struct FamilyDataPlane<A> {
+    frontends: FrontendMap<A>,
+    proxier: proxier::Proxier<A>,
+    /// Passes LoadBalancer IPs to the layer 2 announcer.
+    announcer: watch::Sender<BTreeSet<A>>,
+}
+
+impl<A: Address + l2::NeighborProtocol> FamilyDataPlane<A> {
+    fn start(proxier: proxier::Proxier<A>, ctx: &Context) -> Self {
+        Self { frontends: FrontendMap::default(), proxier, announcer: l2::start(ctx) }
+    }
+}
+
+/// The frontends that changed in both IP families.
+struct DualStackChange {
+    ipv4: ModelChange<Ipv4Addr>,
+    ipv6: ModelChange<Ipv6Addr>,
+}
+
+impl DualStackChange {
+    fn is_empty(&self) -> bool {
+        self.ipv4.is_empty() && self.ipv6.is_empty()
+    }
+}
+
+/// The data planes of both IP families.
+struct DualStackDataPlane {
+    ipv4: FamilyDataPlane<Ipv4Addr>,
+    ipv6: FamilyDataPlane<Ipv6Addr>,
+}
+
+impl DualStackDataPlane {
+    /// Replaces the frontends of these Services and pods, without programming them yet.
+    fn update(
+        &mut self,
+        admitted: impl Iterator<Item = (Key, AdmittedFrontends)>,
+    ) -> DualStackChange {
+        let (ipv4, ipv6): (Vec<_>, Vec<_>) = admitted
+            .map(|(key, frontends)| ((key.clone(), frontends.ipv4), (key, frontends.ipv6)))
+            .unzip();
+        DualStackChange {
+            ipv4: self.ipv4.frontends.update(ipv4),
+            ipv6: self.ipv6.frontends.update(ipv6),
+        }
+    }
+
+    /// Returns the health checks by node port. IPv4 wins if both families use a port.
+    fn health_checks(&self) -> BTreeMap<u16, HealthCheck> {
+        self.ipv6
+            .frontends
+            .health_checks()
+            .into_iter()
+            .chain(self.ipv4.frontends.health_checks())
+            .collect()
+    }
+
+    fn publish_load_balancer_ips(&self, cache: &Cache, node: &str) {
+        publish_load_balancer_ips(cache, node, &self.ipv4.frontends, &self.ipv4.announcer);
+        publish_load_balancer_ips(cache, node, &self.ipv6.frontends, &self.ipv6.announcer);
+    }
+
+    fn has_pending_work(&self) -> bool {
+        self.ipv4.proxier.has_pending_work() || self.ipv6.proxier.has_pending_work()
+    }
+
+    /// Programs `change`, or all frontends if it is `None`.
+    async fn sync(
+        &mut self,
+        change: Option<DualStackChange>,
+        nodes: &NodeAddresses,
+    ) -> anyhow::Result<()> {
+        let (change_v4, change_v6) = change.map(|change| (change.ipv4, change.ipv6)).unzip();
+        self.ipv4.proxier.sync(change_v4, &self.ipv4.frontends, &nodes.ipv4).await?;
+        self.ipv6.proxier.sync(change_v6, &self.ipv6.frontends, &nodes.ipv6).await?;
+
+        self.ipv4.proxier.sync_neighbors(&nodes.on_link).await?;
+        self.ipv6.proxier.sync_neighbors(&nodes.on_link).await
+    }
+}
+
 /// Registers event handlers that mark changed Services and pods as dirty.
 fn track_changes(cache: &Cache, host_ports: bool) -> DirtyKeys {
     let dirty = DirtyKeys::default();
@@ -318,6 +392,12 @@ struct RequestedFrontends {
     ipv6: ServiceModel<Ipv6Addr>,
 }
 
+/// The frontends of one Service or pod that the proxy serves.
+struct AdmittedFrontends {
+    ipv4: ServiceModel<Ipv4Addr>,
+    ipv6: ServiceModel<Ipv6Addr>,
+}
+
 impl RequestedFrontends {
     /// Returns the frontends that may be served, and records events about the others.
     fn admit(
@@ -325,7 +405,7 @@ impl RequestedFrontends {
         key: &Key,
         protector: &mut PortProtector,
         events: &Recorder,
-    ) -> (ServiceModel<Ipv4Addr>, ServiceModel<Ipv6Addr>) {
+    ) -> AdmittedFrontends {
         if let Some(object) = &self.object
             && (self.ipv4.is_truncated || self.ipv6.is_truncated)
         {
@@ -338,7 +418,7 @@ impl RequestedFrontends {
         }
 
         protector.filter(key, self.object, &mut self.ipv4, &mut self.ipv6);
-        (self.ipv4, self.ipv6)
+        AdmittedFrontends { ipv4: self.ipv4, ipv6: self.ipv6 }
     }
 }
 

@@ -195,10 +195,17 @@ impl<A> Default for ServiceModel<A> {
 }
 
 impl<A: Address> ServiceModel<A> {
-    /// Keeps only the host ports if `host_ports` is set, and otherwise only the Service frontends.
+    /// Keeps only the host ports.
     #[must_use]
-    pub fn filter_host_ports(mut self, host_ports: bool) -> Self {
-        self.frontends.retain(|_, backend| backend.host_port == host_ports);
+    pub fn only_host_ports(mut self) -> Self {
+        self.frontends.retain(|_, backend| backend.host_port);
+        self
+    }
+
+    /// Keeps only the Service frontends.
+    #[must_use]
+    pub fn without_host_ports(mut self) -> Self {
+        self.frontends.retain(|_, backend| !backend.host_port);
         self
     }
 }
@@ -334,15 +341,62 @@ fn slices_by_port_name<'a, A: Address>(
     index
 }
 
+/// A Service's `internalTrafficPolicy` or `externalTrafficPolicy`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TrafficPolicy {
+    /// Use endpoints on any node.
+    Cluster,
+    /// Use only endpoints on this node.
+    Local,
+}
+
+impl TrafficPolicy {
+    fn parse(policy: Option<&str>) -> Self {
+        if policy == Some("Local") { Self::Local } else { Self::Cluster }
+    }
+}
+
+/// Returns the Service's LoadBalancer ingress IPs that need a frontend. Traffic for an IP in
+/// `Proxy` mode must go to the load balancer, so it gets none.
+fn ingress_ips<A: Address>(service: &Service) -> Vec<A> {
+    let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    status
+        .iter()
+        .flat_map(|status| status.ingress.iter().flatten())
+        .filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"))
+        .filter_map(|ingress| ingress.ip.as_deref()?.parse().ok())
+        .collect()
+}
+
+/// Returns the backend of a Service port's external IPs, LoadBalancer IPs and node port, using
+/// `backend` to select endpoints.
+fn external_backend<A>(
+    policy: TrafficPolicy,
+    backend: impl Fn(TrafficPolicy, Masquerade) -> Backend<A>,
+) -> Backend<A> {
+    if policy == TrafficPolicy::Cluster {
+        return backend(policy, Masquerade::Always);
+    }
+
+    let local = backend(policy, Masquerade::Never);
+    if !local.endpoints.is_empty() {
+        return local;
+    }
+
+    // Without local endpoints, traffic from inside the cluster must still reach other nodes.
+    Backend { internal_only: true, ..backend(TrafficPolicy::Cluster, Masquerade::External) }
+}
+
 /// Selects the endpoints of a Service port. Uses ready endpoints, falling back to serving and
 /// terminating ones (KEP-1669). Applies the `Local` policy or topology hints, and uses endpoints on
 /// unreachable nodes only as a last resort.
 fn select_endpoints<A: Address>(
     slices: &[SlicePort<'_>],
     examined_max: usize,
-    local_only: bool,
+    policy: TrafficPolicy,
     local_node: LocalNode<'_>,
 ) -> Vec<ServiceEndpoint<A>> {
+    let local_only = policy == TrafficPolicy::Local;
     let allowed_by_policy = |endpoint: &&Endpoint| {
         !local_only || endpoint.node_name.as_deref() == Some(local_node.node)
     };
@@ -480,19 +534,12 @@ impl<A: Address> ServiceModel<A> {
         else {
             return;
         };
-        let internal_local = spec.internal_traffic_policy.as_deref() == Some("Local");
-        let external_local = spec.external_traffic_policy.as_deref() == Some("Local");
+        let internal_policy = TrafficPolicy::parse(spec.internal_traffic_policy.as_deref());
+        let external_policy = TrafficPolicy::parse(spec.external_traffic_policy.as_deref());
         self.add_health_check(service, spec, slices, local_node);
         let has_affinity = spec.session_affinity.as_deref() == Some("ClientIP");
         let affinity_s = has_affinity.then(|| affinity_timeout_s(spec));
-        // Collect the external addresses. Traffic for an ingress IP in `Proxy` mode must go to the
-        // load balancer, so it gets no frontend.
-        let status = service.status.as_ref().and_then(|s| s.load_balancer.as_ref());
-        let load_balancer_ips = status.iter().flat_map(|l| l.ingress.iter().flatten());
-        let load_balancer_ips = load_balancer_ips.filter(|i| i.ip_mode.as_deref() != Some("Proxy"));
-        let load_balancer_ips =
-            load_balancer_ips.filter_map(|i| i.ip.as_deref()?.parse::<A>().ok());
-        let mut load_balancer_ips: Vec<A> = load_balancer_ips.collect();
+        let mut load_balancer_ips = ingress_ips::<A>(service);
         let is_builtin_class = spec.type_.as_deref() == Some("LoadBalancer")
             && spec.load_balancer_class.as_deref().is_none_or(|class| class == LOAD_BALANCER_CLASS);
         let source_ranges = spec.load_balancer_source_ranges.iter().flatten();
@@ -523,29 +570,18 @@ impl<A: Address> ServiceModel<A> {
                 slices.iter().map(|port| port.slice.endpoints.as_ref().map_or(0, Vec::len));
             limits.is_exceeded |= endpoints.sum::<usize>() > examined_max;
 
-            let backend = |external_local: bool, masquerade: Masquerade| Backend {
-                endpoints: select_endpoints(slices, examined_max, external_local, local_node),
+            let backend = |policy: TrafficPolicy, masquerade: Masquerade| Backend {
+                endpoints: select_endpoints(slices, examined_max, policy, local_node),
                 affinity_s,
                 masquerade,
                 ..Backend::default()
             };
 
-            // With a `Local` policy and no local endpoints, traffic from inside the cluster must
-            // still reach other nodes.
-            let external_backend = std::cell::LazyCell::new(|| {
-                match backend(
-                    external_local,
-                    if external_local { Masquerade::Never } else { Masquerade::Always },
-                ) {
-                    local_only if external_local && local_only.endpoints.is_empty() => {
-                        Backend { internal_only: true, ..backend(false, Masquerade::External) }
-                    }
-                    backend => backend,
-                }
-            });
+            let external_backend =
+                std::cell::LazyCell::new(|| external_backend(external_policy, backend));
             let frontend = Frontend::Address(cluster_ip, protocol, number);
             self.frontends
-                .insert(frontend, limits.fit(&backend(internal_local, Masquerade::External)));
+                .insert(frontend, limits.fit(&backend(internal_policy, Masquerade::External)));
             for address in &external_ips {
                 let frontend = Frontend::Address(*address, protocol, number);
                 self.frontends.insert(frontend, limits.fit(&external_backend));

@@ -49,14 +49,22 @@ impl<A> ChainBuilder<A> {
     }
 }
 
+/// A container port that a policy can refer to by name.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NamedPort<'a> {
+    name: &'a str,
+    protocol: Option<&'a str>,
+    number: i32,
+}
+
 /// Everything that the rules of a chain depend on. Pods that agree in it share the chain.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ChainInputs<'a> {
     direction: Direction,
     /// Positions of the policies that select the pod.
     policies: Vec<usize>,
-    /// Name, protocol and number of the pod's named ports.
-    named_ports: Vec<(&'a str, Option<&'a str>, i32)>,
+    /// The pod's named ports.
+    named_ports: Vec<NamedPort<'a>>,
 }
 
 /// The direction of traffic, relative to the pod.
@@ -142,13 +150,17 @@ impl<'a, A: Address> PolicyPod<'a, A> {
         Some(Self { pod, namespace: pod.metadata.namespace.as_deref()?, address })
     }
 
-    /// Returns the name, protocol and number of each port that has a name.
-    fn named_ports(&self) -> Vec<(&'a str, Option<&'a str>, i32)> {
+    /// Returns the container ports that have a name.
+    fn named_ports(&self) -> Vec<NamedPort<'a>> {
         let containers = self.pod.spec.iter().flat_map(|spec| &spec.containers);
         let ports = containers.flat_map(|container| container.ports.iter().flatten());
         ports
             .filter_map(|port| {
-                Some((port.name.as_deref()?, port.protocol.as_deref(), port.container_port))
+                Some(NamedPort {
+                    name: port.name.as_deref()?,
+                    protocol: port.protocol.as_deref(),
+                    number: port.container_port,
+                })
             })
             .collect()
     }

@@ -58,6 +58,28 @@ struct AppliedPolicies<A> {
     node_cidr: Option<Cidr<A>>,
 }
 
+/// Starts the informers for everything that the rules of `node` depend on.
+fn start_informers(client: Client, node: &str, ctx: &Context) -> Cache {
+    let own_node =
+        InformerSpec::<Node>::all().fields(&format!("metadata.name={node}")).project(&["spec"]);
+    Cache::builder(client)
+        .kind::<NetworkPolicy>(InformerSpec::all().index(LABEL_INDEX, required_label))
+        .kind::<Pod>(InformerSpec::all().project(&POD_FIELDS))
+        .kind::<Namespace>(InformerSpec::all().project(&["metadata"]))
+        .kind::<Node>(own_node)
+        .start(ctx)
+}
+
+/// Notifies `wake` of each change that can affect the rules.
+fn notify_on_policy_inputs(cache: &Cache, wake: &tokio::sync::watch::Sender<()>) {
+    notify_on_change::<NetworkPolicy>(cache, wake, |old, new| old.spec == new.spec);
+    notify_on_change::<Pod>(cache, wake, same_pod);
+    notify_on_change::<Namespace>(cache, wake, |old, new| {
+        old.metadata.labels == new.metadata.labels
+    });
+    notify_on_change::<Node>(cache, wake, same_node);
+}
+
 /// Runs the controller until shutdown.
 ///
 /// # Errors
@@ -93,22 +115,9 @@ pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyh
         );
     }
 
-    let own_node =
-        InformerSpec::<Node>::all().fields(&format!("metadata.name={name}")).project(&["spec"]);
-    let cache = Cache::builder(client)
-        .kind::<NetworkPolicy>(InformerSpec::all().index(LABEL_INDEX, required_label))
-        .kind::<Pod>(InformerSpec::all().project(&POD_FIELDS))
-        .kind::<Namespace>(InformerSpec::all().project(&["metadata"]))
-        .kind::<Node>(own_node)
-        .start(&ctx);
-
+    let cache = start_informers(client, name, &ctx);
     let (wake, mut changes) = tokio::sync::watch::channel(());
-    notify_on_change::<NetworkPolicy>(&cache, &wake, |old, new| old.spec == new.spec);
-    notify_on_change::<Pod>(&cache, &wake, same_pod);
-    notify_on_change::<Namespace>(&cache, &wake, |old, new| {
-        old.metadata.labels == new.metadata.labels
-    });
-    notify_on_change::<Node>(&cache, &wake, same_node);
+    notify_on_policy_inputs(&cache, &wake);
 
     tokio::select! {
         () = ctx.shutdown.cancelled() => return Ok(()),

@@ -12,7 +12,8 @@ use rtnetlink::Handle;
 
 use crate::config::{Config, ProxyMode, first_of_family};
 use crate::linux::{conntrack, routes};
-use crate::model::change_tracker::FrontendMap;
+use crate::model::change_tracker::{FrontendMap, ModelChange};
+use crate::model::ruleset::Balancer;
 use crate::model::{Cidr, Frontend, ServiceModel, parse_family_cidr, ruleset};
 use ipvs::IpvsProxier;
 use nftables::{ClusterCidrs, IpFamily};
@@ -97,20 +98,20 @@ impl<A: IpFamily> Proxier<A> {
         Ok(Self { data_plane, networks, neighbors, tcp_cleaner, handle, ctx: ctx.clone() })
     }
 
-    /// Syncs the data plane. `change` is the (old, new) difference, or `None` for a full sync after
+    /// Syncs the data plane. `change` is the difference to apply, or `None` for a full sync after
     /// startup or a failure. `nodes` holds the node addresses.
     ///
     /// # Errors
     /// Fails if the kernel rejects an update.
     pub async fn sync(
         &mut self,
-        change: Option<(ServiceModel<A>, ServiceModel<A>)>,
+        change: Option<ModelChange<A>>,
         frontends: &FrontendMap<A>,
         nodes: &BTreeSet<A>,
     ) -> anyhow::Result<()> {
         let Some(networks) = self.networks else { return Ok(()) };
         let (old, new) = match change {
-            Some((old, new)) => (Some(old), new),
+            Some(ModelChange { old, new }) => (Some(old), new),
             None => {
                 self.neighbors.clear();
                 (None, frontends.to_model())
@@ -119,9 +120,9 @@ impl<A: IpFamily> Proxier<A> {
 
         let ctx = self.ctx.clone();
         let write_nftables =
-            async |old: Option<ServiceModel<A>>, new: ServiceModel<A>, balance: bool| {
+            async |old: Option<ServiceModel<A>>, new: ServiceModel<A>, balancer: Balancer| {
                 ctx.tasks
-                    .spawn_blocking(move || sync_nftables(old.as_ref(), &new, networks, balance))
+                    .spawn_blocking(move || sync_nftables(old.as_ref(), &new, networks, balancer))
                     .await?
             };
 
@@ -129,33 +130,36 @@ impl<A: IpFamily> Proxier<A> {
         let current = new.clone();
         let removed =
             old.as_ref().map(|old| conntrack::removed_tcp_endpoints(old, &new)).unwrap_or_default();
-        let host_ports = new.clone().filter_host_ports(true);
+        let host_ports = new.clone().only_host_ports();
 
         match &mut self.data_plane {
-            DataPlane::Nftables => write_nftables(old, new, true).await?,
+            DataPlane::Nftables => write_nftables(old, new, Balancer::Nftables).await?,
             DataPlane::Ipvs(ipvs) => {
                 ipvs.sync(
-                    &frontends.to_model().filter_host_ports(false),
+                    &frontends.to_model().without_host_ports(),
                     nodes,
-                    write_nftables(old, new, false),
+                    write_nftables(old, new, Balancer::External),
                 )
                 .await?;
             }
             DataPlane::Userspace(proxy) => {
                 // Host ports and pod egress masquerading still need nftables rules.
-                let old = old.map(|old| old.filter_host_ports(true));
+                let old = old.map(|old| old.only_host_ports());
                 stale_frontends = conntrack::stale_udp_frontends(old.as_ref(), &host_ports);
 
-                if let Err(error) = write_nftables(old, host_ports.clone(), false).await {
+                if let Err(error) =
+                    write_nftables(old, host_ports.clone(), Balancer::External).await
+                {
                     let error = format!("{error:#}");
                     tracing::warn!(
                         error,
-                        "failed to program nftables; host ports and pod egress masquerading are unavailable"
+                        "failed to program nftables; host ports and pod egress masquerading are \
+                         unavailable"
                     );
                 }
 
                 let prefix = routes::host_prefix_len(A::ANY.into());
-                let mut served = frontends.to_model().filter_host_ports(false);
+                let mut served = frontends.to_model().without_host_ports();
                 // Userspace mode has no internal-only rule, so allow the nodes and pods as source
                 // ranges instead.
                 for backend in served
@@ -230,17 +234,19 @@ pub async fn cleanup(ctx: &Context) -> anyhow::Result<()> {
 }
 
 /// Applies the difference between `old` and `new` to nftables, or rebuilds the table if `old` is
-/// unknown. If `balance` is true, nftables also picks the endpoints.
+/// unknown.
 fn sync_nftables<A: IpFamily>(
     old: Option<&ServiceModel<A>>,
     new: &ServiceModel<A>,
     networks: ClusterCidrs<A>,
-    balance: bool,
+    balancer: Balancer,
 ) -> anyhow::Result<()> {
-    let rules = ruleset::build_ruleset(new, balance);
+    let rules = ruleset::build_ruleset(new, balancer);
     match old {
         None => nftables::rebuild(&rules, networks),
-        Some(old) => nftables::apply(&ruleset::diff(&ruleset::build_ruleset(old, balance), &rules)),
+        Some(old) => {
+            nftables::apply(&ruleset::diff(&ruleset::build_ruleset(old, balancer), &rules))
+        }
     }
 }
 

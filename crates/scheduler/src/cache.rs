@@ -553,7 +553,7 @@ impl SchedulerCache {
         let assigned: usize =
             classes.flat_map(|c| c.pods_per_node.values()).map(|n| *n as usize).sum();
         let min_available =
-            results.iter().filter_map(|is_member| is_member.pod_info.group_min_available).max();
+            results.iter().filter_map(|member| member.pod_info.group_min_available).max();
         let Some(min_available) = min_available.filter(|min_available| assigned < *min_available)
         else {
             return;
@@ -602,18 +602,7 @@ impl SchedulerCache {
             };
 
             plugins.insert(Plugin::Group);
-            self.unreserve(pod_info);
-
-            // The pod may have been deleted while extenders were being called.
-            if self.queue.contains(&pod_info.key) {
-                self.snapshot.nominate(pod_info, &nomination);
-            }
-
-            let nomination =
-                PreemptionCandidate { node: nomination, victims: Vec::new(), pdb_violations: 0 };
-            let preemptions =
-                Vec::from_iter(Some(nomination).filter(|nomination| !nomination.node.is_empty()));
-
+            let preemptions = Vec::from_iter(self.revert_to_nomination(pod_info, nomination));
             let fit_error = FitError {
                 message,
                 unschedulable_plugins: plugins,
@@ -622,6 +611,27 @@ impl SchedulerCache {
             };
             *result = ScheduleResult::Unschedulable(fit_error);
         }
+    }
+
+    /// Releases the node of a pod group member and nominates it to `node`, unless that is empty.
+    /// Returns the nomination.
+    fn revert_to_nomination(
+        &mut self,
+        pod_info: &PodInfo,
+        node: String,
+    ) -> Option<PreemptionCandidate> {
+        self.unreserve(pod_info);
+
+        // The pod may have been deleted while extenders were being called.
+        if self.queue.contains(&pod_info.key) {
+            self.snapshot.nominate(pod_info, &node);
+        }
+
+        (!node.is_empty()).then(|| PreemptionCandidate {
+            node,
+            victims: Vec::new(),
+            pdb_violations: 0,
+        })
     }
 }
 

@@ -41,9 +41,11 @@ macro_rules! kinds {
         /// Registers event handlers that apply each change to the scheduler cache.
         pub fn add_event_handlers(cache: &Cache, dispatch: &Arc<Dispatcher>) {
             $({
-                let (dispatch, handler): (_, EventHandler<$kind>) = (dispatch.clone(), $handler);
+                let dispatch = dispatch.clone();
+                let handler: EventHandler<$kind> = $handler;
                 cache.on_change::<$kind>(move |change| {
-                    let (old, new) = (change.old_as(), change.new_shared());
+                    let old = change.old_as();
+                    let new = change.new_shared();
                     dispatch(&mut |state| handler(state, change.key, old, new.as_ref()));
                 });
             })*

@@ -6,6 +6,7 @@
 use crate::auth::{AuthStore, TokenEffect};
 use crate::entry::{CommittedEntry, EntryId, EntryPayload};
 use crate::error::RequestError;
+use crate::lessor::LeaseChange;
 use crate::membership::Membership;
 use crate::mvcc::{Backend, Error, MvccStore, Op, Reply, Revision, RevisionEvents};
 use crate::proposal::AuthChange;
@@ -54,16 +55,27 @@ pub struct ApplyBatch {
     pub changes: Vec<RevisionEvents>,
     /// Revisions that compaction removed.
     pub removed: Vec<Revision>,
-    /// Lease IDs, with the TTL in seconds if granted or `None` if revoked.
-    pub leases: Vec<(i64, Option<i64>)>,
-    /// Alarms as (member ID, type), with `true` if raised and `false` if cleared.
-    pub alarms: Vec<((u64, i32), bool)>,
+    /// Leases granted and revoked, in order.
+    pub leases: Vec<LeaseChange>,
+    /// Alarms raised and cleared, in order.
+    pub alarms: Vec<AlarmChange>,
     /// The members, if they changed.
     pub members: Option<Membership>,
     /// Users and roles, if they changed.
     pub auth: Option<AuthStore>,
     /// Auth token changes, including newly issued tokens.
     pub token_effects: Vec<TokenEffect>,
+}
+
+/// A change of one member's alarm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AlarmChange {
+    /// The ID of the member.
+    pub member: u64,
+    /// The `AlarmType`, as its protobuf number.
+    pub kind: i32,
+    /// Whether the alarm is active after the change.
+    pub raised: bool,
 }
 
 impl StateMachine {
@@ -147,15 +159,25 @@ impl StateMachine {
 
         match (op, &outcome.reply) {
             (Op::Grant(_), Ok(Reply::Grant(granted))) => {
-                batch.leases.push((granted.id, Some(granted.ttl)));
+                batch.leases.push(LeaseChange::Granted { id: granted.id, ttl_s: granted.ttl });
             }
-            (Op::Revoke(request), Ok(_)) => batch.leases.push((request.id, None)),
+            (Op::Revoke(request), Ok(_)) => {
+                batch.leases.push(LeaseChange::Revoked { id: request.id })
+            }
             (Op::Alarm(_), Ok(_)) => {
                 let before = alarms_before.unwrap_or_default();
                 let after = self.mvcc.metadata().alarms;
                 let cleared = before.iter().filter(|a| !after.contains(a));
-                batch.alarms.extend(cleared.map(|a| (*a, false)));
-                batch.alarms.extend(after.iter().map(|a| (*a, true)));
+                batch.alarms.extend(cleared.map(|&(member, kind)| AlarmChange {
+                    member,
+                    kind,
+                    raised: false,
+                }));
+                batch.alarms.extend(after.iter().map(|&(member, kind)| AlarmChange {
+                    member,
+                    kind,
+                    raised: true,
+                }));
             }
             _ => {}
         }

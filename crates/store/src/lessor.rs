@@ -7,6 +7,23 @@ use std::time::Duration;
 
 use crate::mvcc::Leases;
 
+/// A committed grant or revocation of a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LeaseChange {
+    /// The lease was granted.
+    Granted {
+        /// The lease ID.
+        id: i64,
+        /// The time to live, in seconds.
+        ttl_s: i64,
+    },
+    /// The lease was revoked or has expired.
+    Revoked {
+        /// The lease ID.
+        id: i64,
+    },
+}
+
 /// The deadlines of all leases, on the leader's monotonic clock.
 #[derive(Debug, Default)]
 pub struct Lessor {
@@ -30,18 +47,12 @@ impl Lessor {
         lessor
     }
 
-    /// Applies a batch of lease grants (with a TTL in seconds) and revocations (`None`). Refreshes
-    /// all leases if the leader changed.
-    pub fn apply_changes(
-        &mut self,
-        changes: &[(i64, Option<i64>)],
-        leader_changed: bool,
-        now: Duration,
-    ) {
-        for (id, ttl_s) in changes {
-            match ttl_s {
-                Some(ttl_s) => self.grant(*id, *ttl_s, now),
-                None => self.revoke(*id),
+    /// Applies a batch of lease grants and revocations. Refreshes all leases if the leader changed.
+    pub fn apply_changes(&mut self, changes: &[LeaseChange], leader_changed: bool, now: Duration) {
+        for change in changes {
+            match *change {
+                LeaseChange::Granted { id, ttl_s } => self.grant(id, ttl_s, now),
+                LeaseChange::Revoked { id } => self.revoke(id),
             }
         }
 

@@ -24,6 +24,7 @@ pub mod storage;
 pub mod watch;
 
 use daemon::net::server::InvalidAuthority;
+use daemon::net::server::Transport;
 
 pub use config::Config;
 pub use member::{Store, open};
@@ -72,7 +73,8 @@ async fn listen(
         _ => None,
     };
 
-    let listener = daemon::net::server::bind(&client.listen, tls.is_some()).await?;
+    let transport = if tls.is_some() { Transport::Tls } else { Transport::PlainText };
+    let listener = daemon::net::server::bind(&client.listen, transport).await?;
     tracing::info!(address = %listener.local_addr()?, "serving clients");
     metrics::register(&ctx.metrics, store.server());
 

@@ -8,6 +8,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use daemon::net::server::Transport as ListenerTransport;
 use daemon::{Context, DaemonFuture};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -79,9 +80,14 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     let bootstrap = join::resolve_identity(config, tls.as_ref(), ctx).await?;
 
     // Bind first, so that a start that fails on a busy port does not touch the WAL or the state.
+    let peer_transport = if config.peer.tls == "files" {
+        ListenerTransport::Tls
+    } else {
+        ListenerTransport::PlainText
+    };
     let peer_listener = match config.peer.listen.as_str() {
         "" => None,
-        address => Some(daemon::net::server::bind(address, config.peer.tls == "files").await?),
+        address => Some(daemon::net::server::bind(address, peer_transport).await?),
     };
     let existing_members = bootstrap.existing_members.clone();
     let load_config = config.clone();
@@ -103,15 +109,17 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     if members.removed.contains(&identity.member) {
         bail!(removed_error());
     }
+
     // Start the threads and the tasks that stop them.
     let server =
-        start_threads(loaded, config, ctx, (raft_sender, raft_receiver), members, peers.clone())?;
+        start_threads(loaded, config, ctx, raft_sender, raft_receiver, members, peers.clone())?;
     let forward_to = Some(peers.clone());
     let services =
         Services { server, ctx: ctx.clone(), progress_s: config.watch_progress_s, forward_to };
     let server = &services.server;
     ctx.tasks.spawn(shut_down(server.clone(), ctx.shutdown.clone(), peer_shutdown));
     ctx.tasks.spawn_critical("state", fail_on_damage(server.clone(), ctx.shutdown.clone()));
+
     // Serve peer traffic, unless this is a single-member cluster.
     if let Some(listener) = peer_listener {
         let tls = match config.peer.tls.as_str() {
@@ -138,17 +146,29 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
             "the cluster has other members, but peer.listen is empty"
         );
     }
+
     wait_for_leader(server, ctx).await?;
-    // Start the background work: lease expiry, member publication and auto-compaction.
+    start_background_work(server, config, ctx)?;
+
+    Ok(Store { routes: routes(&services).await, server: server.clone() })
+}
+
+/// Starts lease expiry, member publication and auto-compaction.
+fn start_background_work(
+    server: &Arc<Server>,
+    config: &Config,
+    ctx: &Context,
+) -> anyhow::Result<()> {
     let background = server.clone();
     let shutdown = ctx.shutdown.clone();
     let local_member = Member {
-        id: identity.member,
+        id: server.identity.member,
         name: config.name.clone(),
         client_ur_ls: config.client.urls()?,
         ..Member::default()
     };
     let retention = config.auto_compaction.retention_policy()?;
+
     ctx.tasks.spawn(async move {
         let work = async {
             tokio::join!(
@@ -163,7 +183,8 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
             () = work => {}
         }
     });
-    Ok(Store { routes: routes(&services).await, server: server.clone() })
+
+    Ok(())
 }
 
 /// Waits until there is a leader and an entry of its term is applied, so that all earlier commits
@@ -262,7 +283,8 @@ fn start_threads(
     loaded: LoadedMember,
     config: &Config,
     ctx: &Context,
-    (raft_sender, raft_receiver): (SyncSender<RaftRequest>, Receiver<RaftRequest>),
+    raft_sender: SyncSender<RaftRequest>,
+    raft_receiver: Receiver<RaftRequest>,
     initial_members: Membership,
     peers: Transport,
 ) -> anyhow::Result<Arc<Server>> {
@@ -288,8 +310,7 @@ fn start_threads(
     })?;
 
     let incarnation: u64 = rand::random();
-    let replica =
-        Replica::hard_state((identity.member, incarnation), node, wal, members, applied_id.index);
+    let replica = Replica::new(identity.member, incarnation, node, wal, members, applied_id.index);
     let lessor = Lessor::new(applied.mvcc.leases(), ctx.clock.monotonic());
     let revision = applied.mvcc.revision();
     let auth_enabled = AtomicBool::new(applied.auth.enabled);
@@ -323,7 +344,19 @@ fn start_threads(
         metrics,
     });
 
-    // The threads form a pipeline: Raft, apply, backend, snapshot.
+    spawn_pipeline(&server, replica, incarnation, raft_receiver, peers, ctx);
+    Ok(server)
+}
+
+/// Starts the threads that form the write pipeline: Raft, apply, backend, snapshot.
+fn spawn_pipeline(
+    server: &Arc<Server>,
+    replica: Replica,
+    incarnation: u64,
+    raft_receiver: Receiver<RaftRequest>,
+    peers: Transport,
+    ctx: &Context,
+) {
     let (to_apply, apply_jobs) = sync_channel(PIPELINE_QUEUE_CAPACITY);
     let (to_backend, backend_jobs) = sync_channel(PIPELINE_QUEUE_CAPACITY);
     let (to_snapshot, snapshot_requests) = sync_channel(1);
@@ -332,20 +365,20 @@ fn start_threads(
     let raft_apply_state = apply_state.clone();
 
     spawn_thread(ctx, "log", move || {
-        let to_apply = (&to_apply, &*raft_apply_state);
         pipeline::raft_thread(
             &thread_server,
             replica,
             incarnation,
             &raft_receiver,
-            to_apply,
+            &to_apply,
+            &raft_apply_state,
             &mut |m| peers.send(m),
         )
     });
 
     let thread_server = server.clone();
     spawn_thread(ctx, "apply", move || {
-        pipeline::apply_thread(&thread_server, (&apply_jobs, &apply_state), &to_backend)
+        pipeline::apply_thread(&thread_server, &apply_jobs, &apply_state, &to_backend)
     });
 
     let thread_server = server.clone();
@@ -357,7 +390,6 @@ fn start_threads(
     spawn_thread(ctx, "snapshot", move || {
         pipeline::snapshot_thread(&thread_server, &snapshot_requests)
     });
-    Ok(server)
 }
 
 /// Runs `work` on a blocking thread. Its failure stops the daemon.

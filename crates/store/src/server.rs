@@ -48,6 +48,15 @@ pub const RAFT_QUEUE_CAPACITY: usize = 16 << 10;
 /// Interval between checks for expired leases.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Consecutive revisions of watch history.
+#[derive(Debug)]
+pub struct HistoryChunk {
+    /// The changes, oldest first.
+    pub changes: Vec<RevisionEvents>,
+    /// The revision to continue from.
+    pub next_revision: i64,
+}
+
 /// The reason that watch history is unavailable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HistoryError {
@@ -385,7 +394,7 @@ impl Server {
         from: i64,
         bytes_max: usize,
         with_prev_kv: bool,
-    ) -> Result<(Vec<RevisionEvents>, i64), HistoryError> {
+    ) -> Result<HistoryChunk, HistoryError> {
         let to = {
             let applied = self.applied.read();
             let mvcc = &applied.mvcc;
@@ -398,7 +407,7 @@ impl Server {
                     fill_prev_kvs(mvcc, &self.backend, &mut changes);
                 }
                 let next = changes.last().map_or(from, |last| last.main + 1);
-                return Ok((changes, next));
+                return Ok(HistoryChunk { changes, next_revision: next });
             }
 
             mvcc.oldest_recent_revision().map_or(mvcc.revision(), |first| first - 1)
@@ -423,7 +432,7 @@ impl Server {
         // Only persisted changes are evicted from memory, so an empty result means that there were
         // none.
         let next = backend_changes.last().map_or(to, |last| last.main) + 1;
-        Ok((backend_changes, next))
+        Ok(HistoryChunk { changes: backend_changes, next_revision: next })
     }
 
     /// Returns a copy of `changes` with `prev_kv` filled in.

@@ -217,7 +217,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
     fn every_revision_matches_model(steps in steps()) {
-        let (mut mvcc, mut model) = (MvccStore::default(), Model::new());
+        let mut mvcc = MvccStore::default();
+        let mut model = Model::new();
         for step in &steps {
             let before = model.revision();
             let (op, expected) = model.step(step);
@@ -234,7 +235,8 @@ proptest! {
     fn evicted_values_match_model(steps in steps()) {
         let dir = tempfile::tempdir().expect("a directory");
         let backend = DiskBackend::open(dir.path()).expect("a new state");
-        let (mut mvcc, mut model) = (MvccStore::default(), Model::new());
+        let mut mvcc = MvccStore::default();
+        let mut model = Model::new();
         for step in &steps {
             let before = model.revision();
             let outcome = mvcc.apply(&model.step(step).0, &backend);
@@ -260,7 +262,8 @@ proptest! {
 
     #[test]
     fn store_round_trips_through_records(steps in steps()) {
-        let (mut mvcc, mut model) = (MvccStore::default(), Model::new());
+        let mut mvcc = MvccStore::default();
+        let mut model = Model::new();
         for step in &steps {
             mvcc.apply(&model.step(step).0, &());
         }

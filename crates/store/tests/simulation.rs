@@ -10,16 +10,16 @@
 mod checks;
 #[path = "simulation/clients.rs"]
 mod clients;
+#[path = "simulation/cluster.rs"]
+mod cluster;
 #[path = "simulation/coverage.rs"]
 mod coverage;
 #[path = "simulation/member.rs"]
 mod member;
-#[path = "simulation/world.rs"]
-mod world;
 
+use cluster::SimulatedCluster;
 use coverage::Coverage;
 use member::Bug;
-use world::World;
 
 /// Number of seeds that CI runs.
 const SEEDS: u64 = 200;
@@ -33,11 +33,11 @@ const REGRESSION_SEEDS: [u64; 1] = [
 /// Number of parallel tests that the seeds are split across.
 const SHARDS: u64 = 4;
 
-fn run(seed: u64, bug: Option<Bug>) -> (World, Vec<String>) {
-    let mut world = World::new(seed, bug);
-    world.run();
-    let violations = checks::violations(&world);
-    (world, violations)
+fn run(seed: u64, bug: Option<Bug>) -> (SimulatedCluster, Vec<String>) {
+    let mut cluster = SimulatedCluster::new(seed, bug);
+    cluster.run();
+    let violations = checks::violations(&cluster);
+    (cluster, violations)
 }
 
 fn env_number(name: &str) -> Option<u64> {
@@ -54,11 +54,12 @@ fn run_shard(shard: u64) -> Coverage {
 
     let mut coverage = Coverage::default();
     for seed in seeds.filter(|seed| seed % SHARDS == shard) {
-        let (world, violations) = run(seed, None);
-        let members = world.members().map(|(id, member)| format!("{id}: {}\n", member.describe()));
+        let (cluster, violations) = run(seed, None);
+        let members =
+            cluster.members().map(|(id, member)| format!("{id}: {}\n", member.describe()));
         let text = || [members.collect::<String>(), violations.join("\n")].concat();
         assert!(violations.is_empty(), "SEED={seed}\n{}", text());
-        coverage.add(&world.coverage);
+        coverage.add(&cluster.coverage);
     }
 
     println!("{coverage:?}");

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use daemon::net::server::Transport;
 use daemon::net::tls::ServerTls;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -51,7 +52,7 @@ impl Fixture {
     /// Starts the webhook and aggregated API backend and returns its port. Requires client
     /// certificates if `client_ca` is set.
     async fn serve(&self, client_ca: Option<String>) -> u16 {
-        let listener = daemon::net::server::bind("127.0.0.1:0", true).await.unwrap();
+        let listener = daemon::net::server::bind("127.0.0.1:0", Transport::Tls).await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let cert = format!("node-{HOST}.crt");
         let key = format!("node-{HOST}.key");

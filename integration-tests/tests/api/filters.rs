@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daemon::Channel;
-use daemon::net::tls::ClientTls;
+use daemon::net::tls::{ClientIdentity, ClientTls};
 use http_body_util::{Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::{Method, Request, Response};
@@ -28,8 +28,10 @@ const MAX_STREAMS_PER_CONNECTION: u32 = 1000;
 /// Connects with the named client certificate, or anonymously.
 fn connect(servers: &ApiServers, certificate: Option<&str>) -> Channel {
     let read = |file: &str| std::fs::read_to_string(servers.pki().join(file)).unwrap();
-    let identity =
-        certificate.map(|name| (read(&format!("{name}.crt")), read(&format!("{name}.key"))));
+    let identity = certificate.map(|name| ClientIdentity {
+        cert: read(&format!("{name}.crt")),
+        key: read(&format!("{name}.key")),
+    });
     let tls = ClientTls { ca: read("ca.crt"), identity, server_name: None };
 
     daemon::net::channel::connect(&format!("https://{}", servers.address(0)), Some(&tls)).unwrap()

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use daemon::net::server::Transport;
 use futures::{FutureExt as _, StreamExt as _};
 use http_body_util::{BodyStream, StreamBody};
 use hyper::body::Incoming;
@@ -224,7 +225,7 @@ async fn start_delaying_proxy(store: &str, ctx: &daemon::Context) -> String {
         }
     });
 
-    let listener = daemon::net::server::bind("127.0.0.1:0", false).await.unwrap();
+    let listener = daemon::net::server::bind("127.0.0.1:0", Transport::PlainText).await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     ctx.tasks.spawn(daemon::net::server::serve(listener, None, relay, ctx.clone()));
     url

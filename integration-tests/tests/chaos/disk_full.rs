@@ -70,7 +70,8 @@ pub(crate) fn backdated_certificate(
 /// Waits until a certificate is valid for more than 300 days.
 pub(crate) async fn wait_for_renewal(certificate: &Path) -> anyhow::Result<()> {
     eventually("the certificate is renewed", async || {
-        let (_, not_after) = auth::pki::validity_period(&std::fs::read_to_string(certificate)?)?;
+        let not_after =
+            auth::pki::validity_period(&std::fs::read_to_string(certificate)?)?.not_after;
         ensure!(not_after > jiff::Timestamp::now().as_second() + 300 * DAY_S, "{certificate:?}");
         Ok(())
     })
@@ -80,7 +81,7 @@ pub(crate) async fn wait_for_renewal(certificate: &Path) -> anyhow::Result<()> {
 /// Nearly fills a store's disk and waits until writes are rejected for lack of space.
 pub(crate) async fn exhaust_store_disk(client: &Client, filler: &Path) -> anyhow::Result<()> {
     fill(filler, LOW_FREE_BYTES)?;
-    let rejection = write_until(client, "full", false).await?;
+    let rejection = write_until(client, "full", WriteOutcome::Rejected).await?;
     ensure!(rejection.contains("database space exceeded"), "refused with {rejection}");
     Ok(())
 }
@@ -104,19 +105,25 @@ fn fill(file: &Path, leave: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates ConfigMaps until one is accepted (if `accepted`) or rejected, and returns its name or
-/// the error.
+/// How the API server responds to a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriteOutcome {
+    Accepted,
+    Rejected,
+}
+
+/// Creates ConfigMaps until one has the `wanted` outcome, and returns its name or the error.
 pub(crate) async fn write_until(
     client: &Client,
     prefix: &str,
-    accepted: bool,
+    wanted: WriteOutcome,
 ) -> anyhow::Result<String> {
     let deadline = Instant::now() + DETECTION_TIMEOUT;
     for n in 0.. {
         let name = format!("{prefix}-{n}");
         match client.create(&config_map(&name)).await.map(drop).map_err(anyhow::Error::from) {
-            Ok(()) if accepted => return Ok(name),
-            Err(error) if !accepted => return Ok(format!("{error:#}")),
+            Ok(()) if wanted == WriteOutcome::Accepted => return Ok(name),
+            Err(error) if wanted == WriteOutcome::Rejected => return Ok(format!("{error:#}")),
             result => ensure!(Instant::now() < deadline, "{prefix}: still {result:?}"),
         }
 
@@ -160,7 +167,7 @@ async fn recovers_from_full_disk(disk: &Path) -> anyhow::Result<()> {
     fill(&fillers[1], 0)?;
     tokio::time::sleep(DISK_FULL_DURATION).await;
     fillers.iter().try_for_each(std::fs::remove_file)?;
-    write_until(&watcher.client, "free", true).await?;
+    write_until(&watcher.client, "free", WriteOutcome::Accepted).await?;
 
     // After an eviction the Service has no backend, so failures are tolerated.
     let _evicted = load.report("the only node has a full disk, and may evict its pods").await;

@@ -76,17 +76,24 @@ fn cgroup_marker(cluster: &Path) -> String {
     cluster.display().to_string().replace('/', "-")
 }
 
-/// Returns the PIDs of the cluster's containerd shims if `shims`, otherwise of its containers.
-fn processes(cluster: &Path, shims: bool) -> Vec<i32> {
+/// Returns the PIDs of the cluster's containerd shims.
+fn shim_processes(cluster: &Path) -> Vec<i32> {
     let dir = cluster.display().to_string();
-    let group = cgroup_marker(cluster);
-    let is_selected = |pid: &i32| {
+    let is_shim = |pid: &i32| {
         let line = host::command_line(*pid);
-        let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-        let shim = line.contains("containerd-shim");
-        if shims { shim && line.contains(&dir) } else { !shim && groups.contains(&group) }
+        line.contains("containerd-shim") && line.contains(&dir)
     };
-    host::processes().filter(is_selected).collect()
+    host::processes().filter(is_shim).collect()
+}
+
+/// Returns the PIDs of the processes in the cluster's containers.
+fn container_processes(cluster: &Path) -> Vec<i32> {
+    let group = cgroup_marker(cluster);
+    let is_in_container = |pid: &i32| {
+        let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        groups.contains(&group) && !host::command_line(*pid).contains("containerd-shim")
+    };
+    host::processes().filter(is_in_container).collect()
 }
 
 /// Lists the host resources that the cluster's pods hold.
@@ -119,9 +126,9 @@ fn pod_resources(cluster: &Path) -> anyhow::Result<BTreeSet<String>> {
     );
 
     resources.extend(
-        [true, false]
-            .iter()
-            .flat_map(|shims| processes(cluster, *shims))
+        shim_processes(cluster)
+            .into_iter()
+            .chain(container_processes(cluster))
             .map(|pid| format!("process {pid} {}", host::command_line(pid))),
     );
 
@@ -164,8 +171,8 @@ async fn survives_repeated_kills() -> anyhow::Result<()> {
                 let file = cluster.dir().join("node/containerd/containerd.pid");
                 std::fs::read_to_string(file).ok().and_then(|pid| pid.trim().parse().ok())
             }
-            2 => one_of(processes(cluster.dir(), true)),
-            _ => one_of(processes(cluster.dir(), false)),
+            2 => one_of(shim_processes(cluster.dir())),
+            _ => one_of(container_processes(cluster.dir())),
         };
 
         // The process may have just exited.

@@ -106,12 +106,23 @@ async fn get(rest: &RestClient, path: &str) -> anyhow::Result<Option<Value>> {
     Ok((code == 200).then_some(body))
 }
 
-async fn ensure_presence(rest: &RestClient, paths: &[&str], wanted: bool) -> anyhow::Result<()> {
+/// Whether an object exists and is not terminating.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    Present,
+    Absent,
+}
+
+async fn ensure_presence(
+    rest: &RestClient,
+    paths: &[&str],
+    wanted: Presence,
+) -> anyhow::Result<()> {
     for path in paths {
         let found = get(rest, path).await?;
         // An object that Helm deleted may still be terminating.
         let found = found.filter(|o| o["metadata"]["deletionTimestamp"].is_null());
-        ensure!(found.is_some() == wanted, "{path}: there is {found:?}");
+        ensure!(found.is_some() == (wanted == Presence::Present), "{path}: there is {found:?}");
     }
 
     Ok(())
@@ -162,8 +173,8 @@ async fn release_lifecycle(server_side: bool) -> anyhow::Result<()> {
     let install_options = json!({"server_side_apply": server_side.to_string()});
     let release = helm.apply("install", &json!({}), &install_options)?;
     ensure!(release["info"]["status"] == "deployed", "{release}");
-    ensure_presence(&rest, &BASE_OBJECTS, true).await?;
-    ensure_presence(&rest, &EXTRA_OBJECTS, true).await?;
+    ensure_presence(&rest, &BASE_OBJECTS, Presence::Present).await?;
+    ensure_presence(&rest, &EXTRA_OBJECTS, Presence::Present).await?;
     ensure!(
         summarize_release(&rest).await? == INITIAL_SUMMARY,
         "{}",
@@ -188,8 +199,8 @@ async fn release_lifecycle(server_side: bool) -> anyhow::Result<()> {
     }
     let release = helm.apply("upgrade", &new_values, &options)?;
     ensure!(release["info"]["status"] == "deployed", "{release}");
-    ensure_presence(&rest, &BASE_OBJECTS, true).await?;
-    ensure_presence(&rest, &EXTRA_OBJECTS, false).await?;
+    ensure_presence(&rest, &BASE_OBJECTS, Presence::Present).await?;
+    ensure_presence(&rest, &EXTRA_OBJECTS, Presence::Absent).await?;
 
     // The manually added variable and key are preserved.
     let wanted = r#"3 ["web", "sidecar"] ["BY", "GREETING", "RELEASE"] ["http"] ["http"] {"greeting":"bye","mine":"yes"}"#;
@@ -210,7 +221,7 @@ async fn release_lifecycle(server_side: bool) -> anyhow::Result<()> {
     options["reset_values"] = json!(true);
     let release = helm.apply("upgrade", &json!({}), &options)?;
     ensure!(release["info"]["status"] == "deployed", "{release}");
-    ensure_presence(&rest, &EXTRA_OBJECTS, true).await?;
+    ensure_presence(&rest, &EXTRA_OBJECTS, Presence::Present).await?;
     let first = INITIAL_SUMMARY.replace(r#"["GREETING""#, r#"["BY", "GREETING""#);
     let first = first.replace(r#""hello","#, r#""hello","mine":"yes","#);
     ensure!(summarize_release(&rest).await? == first, "{}", summarize_release(&rest).await?);
@@ -228,8 +239,8 @@ async fn release_lifecycle(server_side: bool) -> anyhow::Result<()> {
 
     // Uninstalling removes every object.
     helm.run("uninstall", &[])?;
-    ensure_presence(&rest, &BASE_OBJECTS, false).await?;
-    ensure_presence(&rest, &EXTRA_OBJECTS, false).await?;
+    ensure_presence(&rest, &BASE_OBJECTS, Presence::Absent).await?;
+    ensure_presence(&rest, &EXTRA_OBJECTS, Presence::Absent).await?;
     wait_for_no_pods(&rest).await
 }
 

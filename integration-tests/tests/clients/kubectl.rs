@@ -590,7 +590,7 @@ fn kubectl_verbs() -> anyhow::Result<()> {
     let more = format!("{WEB}{EXTRA}");
     std::fs::create_dir(terminal.path("kustomize"))?;
 
-    let (_key, request) = auth::csr::generate_csr(&auth::pki::Subject::client("ann", None))?;
+    let request = auth::csr::generate_csr(&auth::pki::Subject::client("ann", None))?.request;
     let spec = json!({"request": k8s_openapi::ByteString(request.into()), "usages": ["client auth"],
         "signerName": "kubernetes.io/kube-apiserver-client"});
     let csr = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",

@@ -19,7 +19,7 @@ use libtest_mimic::Trial;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::chaos::disk_full;
+use crate::chaos::disk_full::{self, WriteOutcome};
 
 /// Timeout for Docker to start and for each cluster operation.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -192,7 +192,8 @@ async fn six_host_lab() -> anyhow::Result<()> {
         "https://10.77.0.12:6443",
         &docker.data_path("control2", "pki")?,
     )?;
-    let mut acknowledged = vec![disk_full::write_until(&client, "first", true).await?];
+    let mut acknowledged =
+        vec![disk_full::write_until(&client, "first", WriteOutcome::Accepted).await?];
     let slow = std::env::var_os("LAB_SLOW").is_some();
     if slow {
         upgrade(&docker, ip).await?;
@@ -216,12 +217,13 @@ async fn six_host_lab() -> anyhow::Result<()> {
             docker.exec("control2", &["ironclad", "node", verb, "worker1"])
         })?;
     }
-    acknowledged.push(disk_full::write_until(&client, "two-of-three", true).await?);
+    acknowledged
+        .push(disk_full::write_until(&client, "two-of-three", WriteOutcome::Accepted).await?);
     load.report("a worker is cut off and a member killed, with their backends").await?;
 
     // Restart all hosts at once, then check that no acknowledged write was lost.
     power_cut(&docker, ip).await?;
-    acknowledged.push(disk_full::write_until(&client, "skewed", true).await?);
+    acknowledged.push(disk_full::write_until(&client, "skewed", WriteOutcome::Accepted).await?);
     if slow {
         full_disk(&docker, &client, ip).await?;
     }
@@ -303,13 +305,13 @@ async fn full_disk(docker: &Docker, client: &Client, ip: &str) -> anyhow::Result
 
     // Make sure that the test does not fill the real disk.
     docker.exec("control3", &["grep", "/ironclad/store tmpfs", "/proc/mounts"])?;
-    disk_full::write_until(client, "small", true).await?;
+    disk_full::write_until(client, "small", WriteOutcome::Accepted).await?;
 
     let load = LoadGenerator::start(WORKER3_NODE_PORT);
     let filler = docker.data_path("control3", "store/filler")?;
     disk_full::exhaust_store_disk(client, &filler).await?;
     std::fs::remove_file(filler)?;
-    disk_full::write_until(client, "free", true).await?;
+    disk_full::write_until(client, "free", WriteOutcome::Accepted).await?;
     println!("{} requests while a member's disk was full, none failed", load.stop().await?);
 
     Ok(())

@@ -9,7 +9,7 @@ use auth::node_component::{BOUND_CREDENTIALS_ANNOTATION, DNS_USER, PROXY_USER};
 use auth::pki::{CertKeyPair, CertificateAuthority, LEAF_VALIDITY, Subject};
 use client::client::{DeleteOptions, Kind, Scope};
 use client::{Client, Patch};
-use daemon::net::tls::ClientTls;
+use daemon::net::tls::{ClientIdentity, ClientTls};
 use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, host};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
@@ -67,7 +67,8 @@ impl Fixture {
     }
 
     fn channel(&self, identity: Option<&CertKeyPair>) -> anyhow::Result<daemon::Channel> {
-        let identity = identity.map(|pair| (pair.cert.clone(), pair.key.clone()));
+        let identity =
+            identity.map(|pair| ClientIdentity { cert: pair.cert.clone(), key: pair.key.clone() });
         let tls = ClientTls { ca: self.ca()?.cert, identity, server_name: None };
         daemon::net::channel::connect(&format!("https://{}", self.cluster.address()), Some(&tls))
     }
@@ -160,7 +161,7 @@ async fn request_certificate(
     subject: &Subject,
     previous: Option<&CertKeyPair>,
 ) -> anyhow::Result<Option<CertKeyPair>> {
-    let (key, pem) = auth::csr::generate_csr(subject)?;
+    let auth::csr::GeneratedCsr { key, request: pem } = auth::csr::generate_csr(subject)?;
     let proof = previous.map(|pair| auth::previous_certificate::prove(pair, pem.as_bytes()));
     let usage = if signer == SERVING_SIGNER { "server auth" } else { "client auth" };
     let request: CertificateSigningRequest = serde_json::from_value(json!({
@@ -339,7 +340,8 @@ async fn stop_working_when_the_node_is_deleted(fixture: Fixture) -> anyhow::Resu
 
 async fn of_an_earlier_release_are_restricted_on_upgrade(fixture: Fixture) -> anyhow::Result<()> {
     // Recreate the state of an earlier release: a certificate bound to no node, and broader roles.
-    let (key, pem) = auth::csr::generate_csr(&Subject::client(DNS_USER, None))?;
+    let auth::csr::GeneratedCsr { key, request: pem } =
+        auth::csr::generate_csr(&Subject::client(DNS_USER, None))?;
     let request = CertificateRequest::parse(pem.as_bytes())?;
     let now = jiff::Timestamp::now().as_second();
     let cert = CertificateAuthority::load(&fixture.ca()?)?.sign(

@@ -14,9 +14,11 @@ use serde_json::{Value, json};
 
 pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![
-        ("root_node_purge_leaves_nothing", || host::block_on(purge_leaves_nothing(false))),
+        ("root_node_purge_leaves_nothing", || {
+            host::block_on(purge_leaves_nothing(ClusterState::Running))
+        }),
         ("root_node_purge_after_a_kill_leaves_nothing", || {
-            host::block_on(purge_leaves_nothing(true))
+            host::block_on(purge_leaves_nothing(ClusterState::Killed))
         }),
     ])
 }
@@ -87,8 +89,16 @@ fn networks(pods: &[Value]) -> anyhow::Result<BTreeSet<String>> {
     Ok(networks)
 }
 
-/// Purges a running cluster or, if `killed`, one whose process and containerd were killed.
-async fn purge_leaves_nothing(killed: bool) -> anyhow::Result<()> {
+/// The state of the cluster when it is purged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ClusterState {
+    Running,
+    /// Its process and containerd were killed.
+    Killed,
+}
+
+/// Purges a cluster that is in `state`, and checks that the host is as it was before.
+async fn purge_leaves_nothing(state: ClusterState) -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?.with_port(API_PORT);
     let before = host::host_footprint(cluster.dir())?;
     cluster.up()?;
@@ -116,7 +126,7 @@ async fn purge_leaves_nothing(killed: bool) -> anyhow::Result<()> {
     }
 
     drop(watcher);
-    if killed {
+    if state == ClusterState::Killed {
         cluster.kill()?;
         let pid = std::fs::read_to_string(cluster.dir().join("node/containerd/containerd.pid"))?;
         host::kill(&[pid.trim().parse()?])?;

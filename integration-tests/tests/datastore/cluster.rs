@@ -322,8 +322,12 @@ async fn rejects_foreign_peers() -> anyhow::Result<()> {
     // The peer port accepts only client certificates from the cluster's own CA.
     let read = |file: &str| std::fs::read_to_string(foreign_pki.with_file_name("pki").join(file));
     let stranger = |file: &str| std::fs::read_to_string(foreign_pki.join(file));
-    let trusted = (read("node-m.crt")?, read("node-m.key")?);
-    let foreign = (stranger("node-m.crt")?, stranger("node-m.key")?);
+    let trusted =
+        daemon::net::tls::ClientIdentity { cert: read("node-m.crt")?, key: read("node-m.key")? };
+    let foreign = daemon::net::tls::ClientIdentity {
+        cert: stranger("node-m.crt")?,
+        key: stranger("node-m.key")?,
+    };
     for (identity, accepted) in [(Some(trusted), true), (Some(foreign), false), (None, false)] {
         let tls = daemon::net::tls::ClientTls { ca: read("ca.crt")?, identity, server_name: None };
         let channel = daemon::net::channel::connect(&members.peer_url(0), Some(&tls))?;

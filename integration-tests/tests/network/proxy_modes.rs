@@ -524,12 +524,19 @@ async fn wait_for_health_check(wanted: &'static str) {
     tokio::task::spawn_blocking(move || eventually(wanted, check)).await.unwrap();
 }
 
+/// Whether connections to a Service succeed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reachability {
+    Reachable,
+    Unreachable,
+}
+
 /// Waits until the Service's reachability equals `wanted`.
-async fn wait_for_reachability(wanted: bool) {
+async fn wait_for_reachability(wanted: Reachability) {
     for _ in 0..200 {
         // Do not block the thread that runs the daemon.
         let response = tokio::task::spawn_blocking(|| probe(CLUSTER_IP, 80)).await.unwrap();
-        if response.is_ok() == wanted {
+        if response.is_ok() == (wanted == Reachability::Reachable) {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -556,17 +563,17 @@ fn daemon_survives_restarts(mode: ProxyMode) {
     api.put("", "services", service);
     api.put("discovery.k8s.io", "endpointslices", slice(false));
     with_daemon(mode, &api, async {
-        wait_for_reachability(false).await;
+        wait_for_reachability(Reachability::Unreachable).await;
         wait_for_health_check("HTTP/1.1 503 ").await;
         api.put("discovery.k8s.io", "endpointslices", slice(true));
-        wait_for_reachability(true).await;
+        wait_for_reachability(Reachability::Reachable).await;
         wait_for_health_check("HTTP/1.1 200 ").await;
     });
 
     if mode == ProxyMode::Userspace {
         // The userspace proxy only works while the process runs.
         assert!(probe(CLUSTER_IP, 80).is_err());
-        with_daemon(mode, &api, wait_for_reachability(true));
+        with_daemon(mode, &api, wait_for_reachability(Reachability::Reachable));
         return;
     }
 

@@ -50,7 +50,7 @@ async fn runs_with_external_cri_and_cni() -> anyhow::Result<()> {
     let containerd =
         EmbeddedContainerd::new(&dir.path().join("c"), "containerd", Path::new("/usr/lib/cni"));
     let result = check_pods(&containerd, &dir.path().join("cri.sock")).await;
-    result.and(containerd.stop(true).await)
+    result.and(containerd.purge().await)
 }
 
 async fn check_pods(containerd: &EmbeddedContainerd, socket: &Path) -> anyhow::Result<()> {

@@ -170,17 +170,19 @@ async fn runs_handlers_and_restarts() -> anyhow::Result<()> {
             {"name": "side", "args": ["sleep", "600"], "restartPolicy": "Always", "restartPolicyRules": rules},
         ],
         "containers": [{"name": "c", "args": ["sleep", "600"]}]});
-    watcher.create::<Pod>(pod("anew", spec)).await?;
-    let before = &wait_for_container(&watcher, "anew", |c| c["ready"] == true).await?["status"];
+    watcher.create::<Pod>(pod("restart-all", spec)).await?;
+    let before =
+        &wait_for_container(&watcher, "restart-all", |c| c["ready"] == true).await?["status"];
     watcher.client.delete::<ConfigMap>("default", "m", DeleteOptions::default()).await?;
     let sidecar_id =
         before["initContainerStatuses"][1]["containerID"].as_str().context("no sidecar")?;
     for pid in host::container_processes(sidecar_id)? {
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL)?;
     }
-    let after =
-        &wait_for_container(&watcher, "anew", |c| c["ready"] == true && c["restartCount"] == 1)
-            .await?["status"];
+    let after = &wait_for_container(&watcher, "restart-all", |c| {
+        c["ready"] == true && c["restartCount"] == 1
+    })
+    .await?["status"];
     ensure!(
         after["initContainerStatuses"][0]["restartCount"] == 1 && after["podIP"] == before["podIP"],
         "{after:#}"

@@ -66,36 +66,39 @@ pub fn reconcile_names(crd: &Value, others: &[Value], now: Timestamp) -> Option<
 
     let no_conflicts = conflict.is_none();
     let (reason, message) = conflict.unwrap_or(("NoConflicts", "no conflicts found".into()));
-    set_crd_condition(&mut new, "NamesAccepted", no_conflicts, (reason, &message), now);
+    let state = ConditionState { is_true: no_conflicts, reason, message: &message };
+    set_crd_condition(&mut new, "NamesAccepted", state, now);
     if !is_condition_true(&new, "Established") {
-        let reason_and_message = if no_conflicts {
+        let (reason, message) = if no_conflicts {
             ("InitialNamesAccepted", "the initial names have been accepted")
         } else {
             ("NotAccepted", "not all names are accepted")
         };
-        set_crd_condition(&mut new, "Established", no_conflicts, reason_and_message, now);
+        let state = ConditionState { is_true: no_conflicts, reason, message };
+        set_crd_condition(&mut new, "Established", state, now);
     }
     (new != *crd).then_some(new)
 }
 
+/// The state of a CRD condition.
+#[derive(Clone, Copy, Debug)]
+pub struct ConditionState<'a> {
+    /// Whether the status is `True` rather than `False`.
+    pub is_true: bool,
+    /// The machine-readable reason.
+    pub reason: &'a str,
+    /// The human-readable explanation.
+    pub message: &'a str,
+}
+
 /// Sets the CRD's Terminating condition.
-pub fn set_terminating(
-    crd: &mut Value,
-    is_true: bool,
-    reason_and_message: (&str, &str),
-    now: Timestamp,
-) {
-    set_crd_condition(crd, "Terminating", is_true, reason_and_message, now);
+pub fn set_terminating(crd: &mut Value, state: ConditionState<'_>, now: Timestamp) {
+    set_crd_condition(crd, "Terminating", state, now);
 }
 
 /// Sets a condition. `lastTransitionTime` changes only if the status does.
-fn set_crd_condition(
-    crd: &mut Value,
-    kind: &str,
-    is_true: bool,
-    (reason, message): (&str, &str),
-    now: Timestamp,
-) {
+fn set_crd_condition(crd: &mut Value, kind: &str, state: ConditionState<'_>, now: Timestamp) {
+    let ConditionState { is_true, reason, message } = state;
     let status = if is_true { "True" } else { "False" };
     let old = meta::condition(crd, kind).filter(|old| old["status"].text() == status);
     let transition_time = old.map(|old| old["lastTransitionTime"].clone());

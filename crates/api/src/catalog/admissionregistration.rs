@@ -16,7 +16,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     .generation(Generation::Spec)
     .columns(
         "Name, Mutations:integer, ParamKind, Age",
-        printers::other_groups::print_admission_policy,
+        printers::admissionregistration::print_admission_policy,
     )
     .validator(crate::validation::admissionregistration::policy::validate_mutating_policy)
     .defaults(kinds::default_admission_policy),
@@ -28,7 +28,10 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     .categories(&["api-extensions"])
     .update_requires_resource_version()
     .generation(Generation::Spec)
-    .columns("Name, PolicyName, ParamRef, Age", printers::other_groups::print_policy_binding)
+    .columns(
+        "Name, PolicyName, ParamRef, Age",
+        printers::admissionregistration::print_policy_binding,
+    )
     .validator(crate::validation::admissionregistration::policy::validate_mutating_binding)
     .defaults(kinds::default_admission_policy_binding),
     ResourceDef::cluster(
@@ -39,7 +42,10 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     .categories(&["api-extensions"])
     .update_requires_resource_version()
     .generation(Generation::Spec)
-    .columns("Name, Webhooks:integer, Age", printers::other_groups::print_webhook_configuration)
+    .columns(
+        "Name, Webhooks:integer, Age",
+        printers::admissionregistration::print_webhook_configuration,
+    )
     .validator(crate::validation::admissionregistration::webhook::validate_webhook_configuration)
     .defaults(kinds::default_mutating_webhooks),
     ResourceDef::cluster(
@@ -54,7 +60,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     .generation(Generation::Spec)
     .columns(
         "Name, Validations:integer, ParamKind, Age",
-        printers::other_groups::print_admission_policy,
+        printers::admissionregistration::print_admission_policy,
     )
     .validator(crate::validation::admissionregistration::policy::validate_validating_policy)
     .status_validator(
@@ -69,7 +75,10 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     .categories(&["api-extensions"])
     .update_requires_resource_version()
     .generation(Generation::Spec)
-    .columns("Name, PolicyName, ParamRef, Age", printers::other_groups::print_policy_binding)
+    .columns(
+        "Name, PolicyName, ParamRef, Age",
+        printers::admissionregistration::print_policy_binding,
+    )
     .validator(crate::validation::admissionregistration::policy::validate_validating_binding)
     .defaults(kinds::default_admission_policy_binding),
     ResourceDef::cluster(
@@ -80,7 +89,10 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     .categories(&["api-extensions"])
     .update_requires_resource_version()
     .generation(Generation::Spec)
-    .columns("Name, Webhooks:integer, Age", printers::other_groups::print_webhook_configuration)
+    .columns(
+        "Name, Webhooks:integer, Age",
+        printers::admissionregistration::print_webhook_configuration,
+    )
     .validator(crate::validation::admissionregistration::webhook::validate_webhook_configuration)
     .defaults(kinds::default_validating_webhooks),
 ];

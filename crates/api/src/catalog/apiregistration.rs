@@ -11,7 +11,7 @@ pub(super) const RESOURCES: &[ResourceDef] =
         .subresources(&[("status", "APIService", READ_WRITE_VERBS)])
         .with_status()
         .storage_prefix("apiregistration.k8s.io/apiservices")
-        .columns("Name, Service, Available, Age", printers::other_groups::print_api_service)
+        .columns("Name, Service, Available, Age", printers::apiregistration::print_api_service)
         .update_requires_resource_version()
         .name_rule(NameRule::PathSegment)
         .validator(validation::admissionregistration::webhook::validate_api_service)

@@ -16,7 +16,11 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .subresources(&[("status", "DaemonSet", READ_WRITE_VERBS)])
         .with_status()
         .generation(Generation::Spec)
-        .columns("Name, Desired:integer, Current:integer, Ready:integer, Up-to-date:integer, Available:integer, Node Selector, Age, Containers*, Images*, Selector*", printers::workloads::print_daemon_set)
+        .columns(
+            "Name, Desired:integer, Current:integer, Ready:integer, Up-to-date:integer, \
+             Available:integer, Node Selector, Age, Containers*, Images*, Selector*",
+            printers::workloads::print_daemon_set,
+        )
         .validator(validation::apps::validate_daemon_set)
         .status_validator(validation::apps::validate_daemon_set_status)
         .warnings(crate::warnings::workload_warnings)
@@ -26,11 +30,17 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::namespaced(("apps", "v1"), "Deployment", "deployments")
         .short_names(&["deploy"])
         .categories(&["all"])
-        .subresources(&[("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS), ("status", "Deployment", READ_WRITE_VERBS)])
+        .subresources(&[
+            ("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS),
+            ("status", "Deployment", READ_WRITE_VERBS),
+        ])
         .with_status()
         .scale(".spec.replicas", ".status.replicas", ".spec.selector")
         .generation(Generation::SpecAndAnnotations)
-        .columns("Name, Ready, Up-to-date, Available, Age, Containers*, Images*, Selector*", printers::workloads::print_deployment)
+        .columns(
+            "Name, Ready, Up-to-date, Available, Age, Containers*, Images*, Selector*",
+            printers::workloads::print_deployment,
+        )
         .validator(validation::apps::validate_deployment)
         .status_validator(validation::apps::validate_replica_status)
         .warnings(crate::warnings::named_workload_warnings)
@@ -38,11 +48,18 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::namespaced(("apps", "v1"), "ReplicaSet", "replicasets")
         .short_names(&["rs"])
         .categories(&["all"])
-        .subresources(&[("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS), ("status", "ReplicaSet", READ_WRITE_VERBS)])
+        .subresources(&[
+            ("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS),
+            ("status", "ReplicaSet", READ_WRITE_VERBS),
+        ])
         .with_status()
         .scale(".spec.replicas", ".status.replicas", ".spec.selector")
         .generation(Generation::Spec)
-        .columns("Name, Desired:integer, Current:integer, Ready:integer, Age, Containers*, Images*, Selector*", printers::workloads::print_replica_set)
+        .columns(
+            "Name, Desired:integer, Current:integer, Ready:integer, Age, Containers*, Images*, \
+             Selector*",
+            printers::workloads::print_replica_set,
+        )
         .validator(validation::apps::validate_replica_set)
         .status_validator(validation::apps::validate_replica_status)
         .warnings(crate::warnings::named_workload_warnings)
@@ -50,7 +67,10 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::namespaced(("apps", "v1"), "StatefulSet", "statefulsets")
         .short_names(&["sts"])
         .categories(&["all"])
-        .subresources(&[("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS), ("status", "StatefulSet", READ_WRITE_VERBS)])
+        .subresources(&[
+            ("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS),
+            ("status", "StatefulSet", READ_WRITE_VERBS),
+        ])
         .with_status()
         .scale(".spec.replicas", ".status.replicas", ".spec.selector")
         .generation(Generation::Spec)

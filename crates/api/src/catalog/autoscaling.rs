@@ -24,10 +24,10 @@ const fn hpa_definition(version: &'static str) -> ResourceDef {
 
 pub(super) const RESOURCES: &[ResourceDef] = &[
     hpa_definition("v2")
-        .columns(COLUMNS, printers::other_groups::print_hpa_v2)
+        .columns(COLUMNS, printers::autoscaling::print_hpa_v2)
         .defaults(kinds::default_hpa_v2),
     hpa_definition("v1")
-        .columns(COLUMNS, printers::other_groups::print_hpa_v1)
+        .columns(COLUMNS, printers::autoscaling::print_hpa_v1)
         .stored_as(("autoscaling", "v2"), autoscaling::to_v2, autoscaling::from_v2)
         .defaults(kinds::default_hpa_v1),
 ];

@@ -13,7 +13,11 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .subresources(&[("status", "CronJob", READ_WRITE_VERBS)])
         .with_status()
         .generation(Generation::Spec)
-        .columns("Name, Schedule, Timezone, Suspend:boolean, Active:integer, Last Schedule, Age, Containers*, Images*, Selector*", printers::workloads::print_cron_job)
+        .columns(
+            "Name, Schedule, Timezone, Suspend:boolean, Active:integer, Last Schedule, Age, \
+             Containers*, Images*, Selector*",
+            printers::workloads::print_cron_job,
+        )
         .validator(validation::batch::validate_cron_job)
         .warnings(crate::warnings::cron_job_warnings)
         .defaults(kinds::default_cron_job),
@@ -23,7 +27,10 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .with_status()
         .selectable(&[("status.successful", "status.succeeded")])
         .generation(Generation::Spec)
-        .columns("Name, Status, Completions, Duration, Age, Containers*, Images*, Selector*", printers::workloads::print_job)
+        .columns(
+            "Name, Status, Completions, Duration, Age, Containers*, Images*, Selector*",
+            printers::workloads::print_job,
+        )
         .validator(validation::batch::validate_job)
         .status_validator(validation::batch::job_status::validate_job_status)
         .warnings(crate::warnings::named_workload_warnings)

@@ -20,7 +20,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[ResourceDef::cluster(
 .selectable(&[("spec.signerName", "")])
 .columns(
     "Name, Age, SignerName, Requestor, RequestedDuration, Condition",
-    printers::other_groups::print_csr,
+    printers::certificates::print_csr,
 )
 .validator(validation::certificates::validate_csr)
 .status_validator(validation::certificates::validate_csr_status)

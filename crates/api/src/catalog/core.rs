@@ -7,8 +7,7 @@ use crate::strategy::{kinds as strategy, service};
 use crate::{printers, validation};
 
 pub(super) const RESOURCES: &[ResourceDef] = &[
-    ResourceDef::namespaced(("", "v1"), "Binding", "bindings")
-        .create_only(),
+    ResourceDef::namespaced(("", "v1"), "Binding", "bindings").create_only(),
     ResourceDef::cluster(("", "v1"), "ComponentStatus", "componentstatuses")
         .short_names(&["cs"])
         .verbs(&["get", "list"])
@@ -29,8 +28,24 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::namespaced(("", "v1"), "Event", "events")
         .short_names(&["ev"])
         .name_rule(NameRule::PathSegment)
-        .selectable(&[("involvedObject.apiVersion", ""), ("involvedObject.fieldPath", ""), ("involvedObject.kind", ""), ("involvedObject.name", ""), ("involvedObject.namespace", ""), ("involvedObject.resourceVersion", ""), ("involvedObject.uid", ""), ("reason", ""), ("reportingComponent", ""), ("source", "source.component|reportingComponent"), ("type", "")])
-        .columns("Last Seen, Type, Reason, Object, Subobject*, Source*, Message, First Seen*, Count*, Name*", printers::core::print_event)
+        .selectable(&[
+            ("involvedObject.apiVersion", ""),
+            ("involvedObject.fieldPath", ""),
+            ("involvedObject.kind", ""),
+            ("involvedObject.name", ""),
+            ("involvedObject.namespace", ""),
+            ("involvedObject.resourceVersion", ""),
+            ("involvedObject.uid", ""),
+            ("reason", ""),
+            ("reportingComponent", ""),
+            ("source", "source.component|reportingComponent"),
+            ("type", ""),
+        ])
+        .columns(
+            "Last Seen, Type, Reason, Object, Subobject*, Source*, Message, First Seen*, Count*, \
+             Name*",
+            printers::core::print_event,
+        )
         .validator(validation::events::validate_core_event)
         .create_on_update(),
     ResourceDef::namespaced(("", "v1"), "LimitRange", "limitranges")
@@ -41,7 +56,10 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::cluster(("", "v1"), "Namespace", "namespaces")
         .short_names(&["ns"])
         .verbs(&["create", "delete", "get", "list", "patch", "update", "watch"])
-        .subresources(&[("finalize", "Namespace", &["update"]), ("status", "Namespace", READ_WRITE_VERBS)])
+        .subresources(&[
+            ("finalize", "Namespace", &["update"]),
+            ("status", "Namespace", READ_WRITE_VERBS),
+        ])
         .with_status()
         .selectable(&[("status.phase", "")])
         .name_rule(NameRule::Label)
@@ -53,11 +71,18 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .defaults(kinds::default_namespace),
     ResourceDef::cluster(("", "v1"), "Node", "nodes")
         .short_names(&["no"])
-        .subresources(&[("proxy", "NodeProxyOptions", &["create", "delete", "get", "patch", "update"]), ("status", "Node", READ_WRITE_VERBS)])
+        .subresources(&[
+            ("proxy", "NodeProxyOptions", &["create", "delete", "get", "patch", "update"]),
+            ("status", "Node", READ_WRITE_VERBS),
+        ])
         .with_status()
         .storage_prefix("minions")
         .selectable(&[("spec.unschedulable", "")])
-        .columns("Name, Status, Roles, Age, Version, Internal-IP*, External-IP*, OS-Image*, Kernel-Version*, Container-Runtime*", printers::core::print_node)
+        .columns(
+            "Name, Status, Roles, Age, Version, Internal-IP*, External-IP*, OS-Image*, \
+             Kernel-Version*, Container-Runtime*",
+            printers::core::print_node,
+        )
         .validator(validation::core::validate_node)
         .warnings(crate::warnings::node_warnings)
         .status_validator(validation::core::validate_node_update)
@@ -67,7 +92,11 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .short_names(&["pvc"])
         .subresources(&[("status", "PersistentVolumeClaim", READ_WRITE_VERBS)])
         .with_status()
-        .columns("Name, Status, Volume, Capacity, Access Modes, StorageClass, VolumeAttributesClass, Age, VolumeMode*", printers::core::print_persistent_volume_claim)
+        .columns(
+            "Name, Status, Volume, Capacity, Access Modes, StorageClass, VolumeAttributesClass, \
+             Age, VolumeMode*",
+            printers::core::print_persistent_volume_claim,
+        )
         .validator(validation::core::validate_pvc)
         .status_validator(validation::core::validate_pvc_status)
         .warnings(crate::warnings::pvc_warnings)
@@ -78,7 +107,11 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .short_names(&["pv"])
         .subresources(&[("status", "PersistentVolume", READ_WRITE_VERBS)])
         .with_status()
-        .columns("Name, Capacity, Access Modes, Reclaim Policy, Status, Claim, StorageClass, VolumeAttributesClass, Reason, Age, VolumeMode*", printers::core::print_persistent_volume)
+        .columns(
+            "Name, Capacity, Access Modes, Reclaim Policy, Status, Claim, StorageClass, \
+             VolumeAttributesClass, Reason, Age, VolumeMode*",
+            printers::core::print_persistent_volume,
+        )
         .validator(validation::core::validate_pv)
         .warnings(crate::warnings::pv_warnings)
         .on_create(strategy::set_phase_pending)
@@ -86,11 +119,36 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::namespaced(("", "v1"), "Pod", "pods")
         .short_names(&["po"])
         .categories(&["all"])
-        .subresources(&[("attach", "PodAttachOptions", &["create", "get"]), ("binding", "Binding", &["create"]), ("ephemeralcontainers", "Pod", READ_WRITE_VERBS), ("eviction", "policy/v1/Eviction", &["create"]), ("exec", "PodExecOptions", &["create", "get"]), ("log", "Pod", &["get"]), ("portforward", "PodPortForwardOptions", &["create", "get"]), ("proxy", "PodProxyOptions", &["create", "delete", "get", "patch", "update"]), ("resize", "Pod", READ_WRITE_VERBS), ("status", "Pod", READ_WRITE_VERBS)])
+        .subresources(&[
+            ("attach", "PodAttachOptions", &["create", "get"]),
+            ("binding", "Binding", &["create"]),
+            ("ephemeralcontainers", "Pod", READ_WRITE_VERBS),
+            ("eviction", "policy/v1/Eviction", &["create"]),
+            ("exec", "PodExecOptions", &["create", "get"]),
+            ("log", "Pod", &["get"]),
+            ("portforward", "PodPortForwardOptions", &["create", "get"]),
+            ("proxy", "PodProxyOptions", &["create", "delete", "get", "patch", "update"]),
+            ("resize", "Pod", READ_WRITE_VERBS),
+            ("status", "Pod", READ_WRITE_VERBS),
+        ])
         .with_status()
-        .selectable(&[("spec.host", "spec.nodeName"), ("spec.hostNetwork", ""), ("spec.nodeName", ""), ("spec.restartPolicy", ""), ("spec.schedulerName", ""), ("spec.serviceAccountName", ""), ("status.nominatedNodeName", ""), ("status.phase", ""), ("status.podIP", ""), ("status.podIPs", "")])
+        .selectable(&[
+            ("spec.host", "spec.nodeName"),
+            ("spec.hostNetwork", ""),
+            ("spec.nodeName", ""),
+            ("spec.restartPolicy", ""),
+            ("spec.schedulerName", ""),
+            ("spec.serviceAccountName", ""),
+            ("status.nominatedNodeName", ""),
+            ("status.phase", ""),
+            ("status.podIP", ""),
+            ("status.podIPs", ""),
+        ])
         .generation(Generation::Spec)
-        .columns("Name, Ready, Status, Restarts, Age, IP*, Node*, Nominated Node*, Readiness Gates*", printers::workloads::print_pod)
+        .columns(
+            "Name, Ready, Status, Restarts, Age, IP*, Node*, Nominated Node*, Readiness Gates*",
+            printers::workloads::print_pod,
+        )
         .validator(validation::core::pod::validate_pod)
         .status_validator(validation::core::pod_status::validate_pod_status)
         .warnings(crate::warnings::pod_warnings)
@@ -105,13 +163,20 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::namespaced(("", "v1"), "ReplicationController", "replicationcontrollers")
         .short_names(&["rc"])
         .categories(&["all"])
-        .subresources(&[("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS), ("status", "ReplicationController", READ_WRITE_VERBS)])
+        .subresources(&[
+            ("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS),
+            ("status", "ReplicationController", READ_WRITE_VERBS),
+        ])
         .with_status()
         .scale(".spec.replicas", ".status.replicas", ".spec.selector")
         .storage_prefix("controllers")
         .selectable(&[("status.replicas", "")])
         .generation(Generation::Spec)
-        .columns("Name, Desired:integer, Current:integer, Ready:integer, Age, Containers*, Images*, Selector*", printers::workloads::print_replication_controller)
+        .columns(
+            "Name, Desired:integer, Current:integer, Ready:integer, Age, Containers*, Images*, \
+             Selector*",
+            printers::workloads::print_replication_controller,
+        )
         .validator(validation::apps::validate_replication_controller)
         .warnings(crate::warnings::named_workload_warnings)
         .status_validator(validation::apps::validate_replica_status)
@@ -141,11 +206,17 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .short_names(&["svc"])
         .name_rule(NameRule::Label)
         .categories(&["all"])
-        .subresources(&[("proxy", "ServiceProxyOptions", &["create", "delete", "get", "patch", "update"]), ("status", "Service", READ_WRITE_VERBS)])
+        .subresources(&[
+            ("proxy", "ServiceProxyOptions", &["create", "delete", "get", "patch", "update"]),
+            ("status", "Service", READ_WRITE_VERBS),
+        ])
         .with_status()
         .storage_prefix("services/specs")
         .selectable(&[("spec.clusterIP", ""), ("spec.type", "")])
-        .columns("Name, Type, Cluster-IP, External-IP, Port(s), Age, Selector*", printers::core::print_service)
+        .columns(
+            "Name, Type, Cluster-IP, External-IP, Port(s), Age, Selector*",
+            printers::core::print_service,
+        )
         .validator(validation::core::service::validate_service)
         .status_validator(validation::core::service::validate_service_status)
         .warnings(crate::warnings::service_warnings)

@@ -10,7 +10,7 @@ pub(super) const RESOURCES: &[ResourceDef] =
         .generation(Generation::SpecAndLabels)
         .columns(
             "Name, AddressType, Ports, Endpoints, Age",
-            printers::other_groups::print_endpoint_slice,
+            printers::discovery::print_endpoint_slice,
         )
         .validator(validation::discovery::validate_endpoint_slice)
         .warnings(crate::warnings::endpoint_slice_warnings)

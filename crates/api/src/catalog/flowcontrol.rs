@@ -12,7 +12,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .generation(Generation::Spec)
         .columns(
             "Name, PriorityLevel, MatchingPrecedence, DistinguisherMethod, Age, MissingPL",
-            printers::other_groups::print_flow_schema,
+            printers::flowcontrol::print_flow_schema,
         )
         .validator(validation::flowcontrol::validate_flow_schema)
         .status_validator(validation::flowcontrol::validate_flow_control_status)
@@ -27,7 +27,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     .generation(Generation::Spec)
     .columns(
         "Name, Type, NominalConcurrencyShares, Queues, HandSize, QueueLengthLimit, Age",
-        printers::other_groups::print_priority_level,
+        printers::flowcontrol::print_priority_level,
     )
     .validator(validation::flowcontrol::validate_priority_level)
     .status_validator(validation::flowcontrol::validate_flow_control_status)

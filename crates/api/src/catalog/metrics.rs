@@ -9,10 +9,10 @@ use crate::printers;
 pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::cluster(("metrics.k8s.io", "v1beta1"), "NodeMetrics", "nodes")
         .singular("node")
-        .columns("Name, CPU, Memory, Window", printers::other_groups::print_node_metrics)
+        .columns("Name, CPU, Memory, Window", printers::metrics::print_node_metrics)
         .metrics_only(),
     ResourceDef::namespaced(("metrics.k8s.io", "v1beta1"), "PodMetrics", "pods")
         .singular("pod")
-        .columns("Name, CPU, Memory, Window", printers::other_groups::print_pod_metrics)
+        .columns("Name, CPU, Memory, Window", printers::metrics::print_pod_metrics)
         .metrics_only(),
 ];

@@ -8,7 +8,7 @@ use crate::{printers, validation};
 pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::cluster(("networking.k8s.io", "v1"), "IngressClass", "ingressclasses")
         .generation(Generation::Spec)
-        .columns("Name, Controller, Parameters, Age", printers::other_groups::print_ingress_class)
+        .columns("Name, Controller, Parameters, Age", printers::networking::print_ingress_class)
         .validator(validation::networking::ingress::validate_ingress_class)
         .defaults(kinds::default_ingress_class),
     ResourceDef::namespaced(("networking.k8s.io", "v1"), "Ingress", "ingresses")
@@ -17,23 +17,23 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .with_status()
         .storage_prefix("ingress")
         .generation(Generation::Spec)
-        .columns("Name, Class, Hosts, Address, Ports, Age", printers::other_groups::print_ingress)
+        .columns("Name, Class, Hosts, Address, Ports, Age", printers::networking::print_ingress)
         .validator(validation::networking::ingress::validate_ingress)
         .status_validator(validation::networking::ingress::validate_ingress_status),
     ResourceDef::cluster(("networking.k8s.io", "v1"), "IPAddress", "ipaddresses")
         .short_names(&["ip"])
         .name_rule(NameRule::Ip)
-        .columns("Name, ParentRef", printers::other_groups::print_ip_address)
+        .columns("Name, ParentRef", printers::networking::print_ip_address)
         .validator(validation::networking::service_cidr::validate_ip_address),
     ResourceDef::namespaced(("networking.k8s.io", "v1"), "NetworkPolicy", "networkpolicies")
         .short_names(&["netpol"])
         .generation(Generation::Spec)
-        .columns("Name, Pod-Selector, Age", printers::other_groups::print_network_policy)
+        .columns("Name, Pod-Selector, Age", printers::networking::print_network_policy)
         .validator(validation::networking::network_policy::validate_network_policy)
         .defaults(kinds::default_network_policy),
     ResourceDef::cluster(("networking.k8s.io", "v1"), "ServiceCIDR", "servicecidrs")
         .subresources(&[("status", "ServiceCIDR", READ_WRITE_VERBS)])
         .with_status()
-        .columns("Name, CIDRs, Age", printers::other_groups::print_service_cidr)
+        .columns("Name, CIDRs, Age", printers::networking::print_service_cidr)
         .validator(validation::networking::service_cidr::validate_service_cidr),
 ];

@@ -13,7 +13,7 @@ pub(super) const RESOURCES: &[ResourceDef] =
         .generation(Generation::Spec)
         .columns(
             "Name, Min Available, Max Unavailable, Allowed Disruptions:integer, Age",
-            printers::other_groups::print_pdb,
+            printers::policy::print_pdb,
         )
         .validator(validation::policy::validate_pdb)
         .status_validator(validation::policy::validate_pdb_status)

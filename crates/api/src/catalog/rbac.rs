@@ -14,7 +14,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     .name_rule(NameRule::PathSegment)
     .columns(
         "Name, Role, Age, Users*, Groups*, ServiceAccounts*",
-        printers::other_groups::print_role_binding,
+        printers::rbac::print_role_binding,
     )
     .validator(validation::rbac::validate_cluster_role_binding)
     .create_on_update()
@@ -27,7 +27,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .name_rule(NameRule::PathSegment)
         .columns(
             "Name, Role, Age, Users*, Groups*, ServiceAccounts*",
-            printers::other_groups::print_role_binding,
+            printers::rbac::print_role_binding,
         )
         .validator(validation::rbac::validate_role_binding)
         .create_on_update()

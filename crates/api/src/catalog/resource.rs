@@ -13,7 +13,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::namespaced(("resource.k8s.io", "v1"), "ResourceClaim", "resourceclaims")
         .subresources(&[("status", "ResourceClaim", READ_WRITE_VERBS)])
         .with_status()
-        .columns("Name, State, Age", printers::other_groups::print_resource_claim)
+        .columns("Name, State, Age", printers::resource::print_resource_claim)
         .validator(validation::resource::claim::validate_resource_claim)
         .status_validator(validation::resource::claim::validate_resource_claim_status)
         .defaults(kinds::default_resource_claim),
@@ -29,5 +29,5 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .selectable(&[("spec.driver", ""), ("spec.nodeName", "")])
         .generation(Generation::Spec)
         .validator(validation::resource::slice::validate_resource_slice)
-        .columns("Name, Node, Driver, Pool, Age", printers::other_groups::print_resource_slice),
+        .columns("Name, Node, Driver, Pool, Age", printers::resource::print_resource_slice),
 ];

@@ -11,7 +11,7 @@ pub(super) const RESOURCES: &[ResourceDef] =
         .generation(Generation::Spec)
         .columns(
             "Name, Value:integer, Global-Default:boolean, Age, PreemptionPolicy",
-            printers::other_groups::print_priority_class,
+            printers::scheduling::print_priority_class,
         )
         .validator(validation::scheduling::validate_priority_class)
         .defaults(kinds::default_priority_class)];

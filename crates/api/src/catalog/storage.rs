@@ -8,20 +8,27 @@ use crate::{printers, validation};
 pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::cluster(("storage.k8s.io", "v1"), "CSIDriver", "csidrivers")
         .update_requires_resource_version()
-        .columns("Name, AttachRequired:boolean, PodInfoOnMount:boolean, StorageCapacity:boolean, TokenRequests, RequiresRepublish:boolean, Modes, Age", printers::other_groups::print_csi_driver)
+        .columns(
+            "Name, AttachRequired:boolean, PodInfoOnMount:boolean, StorageCapacity:boolean, \
+             TokenRequests, RequiresRepublish:boolean, Modes, Age",
+            printers::storage::print_csi_driver,
+        )
         .generation(Generation::SpecFromZero)
         .validator(validation::storage::validate_csi_driver)
         .defaults(kinds::default_csi_driver),
     ResourceDef::cluster(("storage.k8s.io", "v1"), "CSINode", "csinodes")
         .update_requires_resource_version()
-        .columns("Name, Drivers:integer, Age", printers::other_groups::print_csi_node)
+        .columns("Name, Drivers:integer, Age", printers::storage::print_csi_node)
         .validator(validation::storage::validate_csi_node),
     ResourceDef::namespaced(("storage.k8s.io", "v1"), "CSIStorageCapacity", "csistoragecapacities")
         .update_requires_resource_version()
         .validator(validation::storage::validate_csi_storage_capacity),
     ResourceDef::cluster(("storage.k8s.io", "v1"), "StorageClass", "storageclasses")
         .short_names(&["sc"])
-        .columns("Name, Provisioner, ReclaimPolicy, VolumeBindingMode, AllowVolumeExpansion, Age", printers::other_groups::print_storage_class)
+        .columns(
+            "Name, Provisioner, ReclaimPolicy, VolumeBindingMode, AllowVolumeExpansion, Age",
+            printers::storage::print_storage_class,
+        )
         .validator(validation::storage::validate_storage_class)
         .warnings(crate::warnings::storage_class_warnings)
         .defaults(kinds::default_storage_class),
@@ -29,11 +36,18 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .update_requires_resource_version()
         .subresources(&[("status", "VolumeAttachment", READ_WRITE_VERBS)])
         .with_status()
-        .columns("Name, Attacher!, PV, Node, Attached:boolean, Age", printers::other_groups::print_volume_attachment)
+        .columns(
+            "Name, Attacher!, PV, Node, Attached:boolean, Age",
+            printers::storage::print_volume_attachment,
+        )
         .validator(validation::storage::validate_volume_attachment)
         .status_validator(validation::storage::validate_volume_attachment),
-    ResourceDef::cluster(("storage.k8s.io", "v1"), "VolumeAttributesClass", "volumeattributesclasses")
-        .short_names(&["vac"])
-        .columns("Name, DriverName, Age", printers::other_groups::print_volume_attributes_class)
-        .validator(validation::storage::validate_volume_attributes_class),
+    ResourceDef::cluster(
+        ("storage.k8s.io", "v1"),
+        "VolumeAttributesClass",
+        "volumeattributesclasses",
+    )
+    .short_names(&["vac"])
+    .columns("Name, DriverName, Age", printers::storage::print_volume_attributes_class)
+    .validator(validation::storage::validate_volume_attributes_class),
 ];

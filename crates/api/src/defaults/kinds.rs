@@ -502,15 +502,22 @@ fn default_match_resources(match_resources: &mut Value) {
 
 /// Sets the defaults of a ValidatingWebhookConfiguration.
 pub fn default_validating_webhooks(obj: &mut Value) {
-    default_webhooks(obj, false);
+    default_webhooks(obj, WebhookKind::Validating);
 }
 
 /// Sets the defaults of a MutatingWebhookConfiguration.
 pub fn default_mutating_webhooks(obj: &mut Value) {
-    default_webhooks(obj, true);
+    default_webhooks(obj, WebhookKind::Mutating);
 }
 
-fn default_webhooks(obj: &mut Value, is_mutating: bool) {
+/// The kind of an admission webhook.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WebhookKind {
+    Validating,
+    Mutating,
+}
+
+fn default_webhooks(obj: &mut Value, kind: WebhookKind) {
     for webhook in obj.get_mut("webhooks").map(Value::items_mut).unwrap_or(&mut []) {
         webhook.default_to("failurePolicy", "Fail");
         webhook.default_to("matchPolicy", "Equivalent");
@@ -518,7 +525,7 @@ fn default_webhooks(obj: &mut Value, is_mutating: bool) {
         webhook.default_to("objectSelector", Value::object());
         webhook.default_to("timeoutSeconds", 10_i64);
 
-        if is_mutating {
+        if kind == WebhookKind::Mutating {
             webhook.default_to("reinvocationPolicy", "Never");
         }
         if let Some(service) = webhook.at_mut(&["clientConfig", "service"]) {

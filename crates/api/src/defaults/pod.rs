@@ -18,7 +18,7 @@ pub fn default_pod(pod: &mut Value) {
             *spec = Value::object();
         }
 
-        default_requests_from_limits(spec, true);
+        default_requests_from_limits(spec);
         spec.default_to("enableServiceLinks", true);
 
         if spec["terminationGracePeriodSeconds"].as_int().is_some_and(|s| s < 0) {
@@ -146,9 +146,8 @@ fn default_host_ports(spec: &mut Value) {
     }
 }
 
-/// Defaults each missing container request to its limit. With `include_pod_level`, also defaults
-/// the pod-level requests.
-fn default_requests_from_limits(spec: &mut Value, include_pod_level: bool) {
+/// Defaults each missing container request to its limit, and then the pod-level requests.
+fn default_requests_from_limits(spec: &mut Value) {
     let fill = |container: &mut Value| {
         let Some(resources) = container.get_mut("resources") else { return };
         let limits = resources["limits"].clone();
@@ -166,9 +165,7 @@ fn default_requests_from_limits(spec: &mut Value, include_pod_level: bool) {
         }
     }
 
-    if include_pod_level {
-        default_pod_level_requests(spec);
-    }
+    default_pod_level_requests(spec);
 }
 
 /// Defaults pod-level requests to the sum of the container requests, or else to the pod-level

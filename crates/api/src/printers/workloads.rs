@@ -1,6 +1,8 @@
 //! Table printers for pods and workload controllers.
 
-use super::{age_cell, cell_or, container_cells, int_cell, labels_cell, selector_cell};
+use super::{
+    ContainerCells, age_cell, cell_or, container_cells, int_cell, labels_cell, selector_cell,
+};
 use apimachinery::meta;
 use apimachinery::time::{self, Timestamp};
 use apimachinery::value::Value;
@@ -204,7 +206,7 @@ impl RestartStats {
 pub fn print_deployment(obj: &Value, now: Timestamp) -> Vec<Value> {
     let spec = &obj["spec"];
     let status = &obj["status"];
-    let (names, images) = container_cells(&spec["template"]["spec"]);
+    let ContainerCells { names, images } = container_cells(&spec["template"]["spec"]);
     let ready = status["readyReplicas"].as_int().unwrap_or(0);
     let desired = spec["replicas"].as_int().unwrap_or(0);
 
@@ -231,7 +233,7 @@ pub fn print_replication_controller(obj: &Value, now: Timestamp) -> Vec<Value> {
 }
 
 fn replica_cells(obj: &Value, now: Timestamp, selector: Value) -> Vec<Value> {
-    let (names, images) = container_cells(&obj["spec"]["template"]["spec"]);
+    let ContainerCells { names, images } = container_cells(&obj["spec"]["template"]["spec"]);
     vec![
         meta::name(obj).into(),
         int_cell(&obj["spec"]["replicas"]),
@@ -248,7 +250,7 @@ fn replica_cells(obj: &Value, now: Timestamp, selector: Value) -> Vec<Value> {
 pub fn print_daemon_set(obj: &Value, now: Timestamp) -> Vec<Value> {
     let spec = &obj["spec"];
     let status = &obj["status"];
-    let (names, images) = container_cells(&spec["template"]["spec"]);
+    let ContainerCells { names, images } = container_cells(&spec["template"]["spec"]);
 
     vec![
         meta::name(obj).into(),
@@ -267,7 +269,7 @@ pub fn print_daemon_set(obj: &Value, now: Timestamp) -> Vec<Value> {
 
 /// Returns the table cells of a StatefulSet.
 pub fn print_stateful_set(obj: &Value, now: Timestamp) -> Vec<Value> {
-    let (names, images) = container_cells(&obj["spec"]["template"]["spec"]);
+    let ContainerCells { names, images } = container_cells(&obj["spec"]["template"]["spec"]);
     let ready = obj["status"]["readyReplicas"].as_int().unwrap_or(0);
     let desired = obj["spec"]["replicas"].as_int().unwrap_or(0);
 
@@ -317,7 +319,7 @@ pub fn print_job(obj: &Value, now: Timestamp) -> Vec<Value> {
         "Running"
     };
 
-    let (names, images) = container_cells(&spec["template"]["spec"]);
+    let ContainerCells { names, images } = container_cells(&spec["template"]["spec"]);
     vec![
         meta::name(obj).into(),
         state.into(),
@@ -334,7 +336,7 @@ pub fn print_job(obj: &Value, now: Timestamp) -> Vec<Value> {
 pub fn print_cron_job(obj: &Value, now: Timestamp) -> Vec<Value> {
     let spec = &obj["spec"];
     let job = &spec["jobTemplate"]["spec"];
-    let (names, images) = container_cells(&job["template"]["spec"]);
+    let ContainerCells { names, images } = container_cells(&job["template"]["spec"]);
 
     let last_schedule = match obj["status"]["lastScheduleTime"].as_str() {
         Some(t) => time::age(Some(t), now),
@@ -358,7 +360,7 @@ pub fn print_cron_job(obj: &Value, now: Timestamp) -> Vec<Value> {
 
 /// Returns the table cells of a PodTemplate.
 pub fn print_pod_template(obj: &Value, _: Timestamp) -> Vec<Value> {
-    let (names, images) = container_cells(&obj["template"]["spec"]);
+    let ContainerCells { names, images } = container_cells(&obj["template"]["spec"]);
     vec![meta::name(obj).into(), names, images, labels_cell(&obj["template"]["metadata"]["labels"])]
 }
 

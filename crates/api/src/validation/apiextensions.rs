@@ -282,7 +282,8 @@ fn validate_deprecation_warning(field_path: &str, version: &Value, errs: &mut Fi
         format!("must be <= {MAX_WARNING_BYTES} characters long")
     } else if let Some((i, _)) = non_printable {
         format!(
-            "must only contain printable UTF-8 characters; non-printable character found at index {i}"
+            "must only contain printable UTF-8 characters; non-printable character found at \
+             index {i}"
         )
     } else {
         return;
@@ -308,14 +309,17 @@ fn validate_selectable_fields(
             continue;
         }
 
-        let field_schema =
-            match structural::resolve_schema_path(&schema["openAPIV3Schema"], &text, false) {
-                Ok(field_schema) => field_schema,
-                Err(detail) => {
-                    errs.invalid(field_path, text, format!("is an invalid path: {detail}"));
-                    continue;
-                }
-            };
+        let field_schema = match structural::resolve_schema_path(
+            &schema["openAPIV3Schema"],
+            &text,
+            structural::PathSyntax::DotsOnly,
+        ) {
+            Ok(field_schema) => field_schema,
+            Err(detail) => {
+                errs.invalid(field_path, text, format!("is an invalid path: {detail}"));
+                continue;
+            }
+        };
 
         if text.starts_with(".metadata") {
             errs.invalid(&field_path, text.as_str(), "must not point to fields in metadata");

@@ -658,7 +658,12 @@ pub fn validate_pv(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
         }
     }
 
-    super::core::volumes::validate_volume_source(format_args!("spec"), spec, true, errs);
+    volumes::validate_volume_source(
+        format_args!("spec"),
+        spec,
+        volumes::VolumeKind::Persistent,
+        errs,
+    );
     if spec.has("local") && spec["nodeAffinity"].is_null() {
         errs.required("spec.nodeAffinity", "Local volume requires node affinity");
     }

@@ -92,7 +92,8 @@ fn validate_owner_references(v: &Value, errs: &mut FieldErrors) {
                 let describe =
                     |owner: &Value| format!("{}/{}", owner["kind"].text(), owner["name"].text());
                 let detail = format!(
-                    "Only one reference can have Controller set to true. Found \"true\" in references for {} and {}",
+                    "Only one reference can have Controller set to true. Found \"true\" in \
+                     references for {} and {}",
                     describe(first),
                     describe(owner)
                 );

@@ -9,14 +9,14 @@ use apimachinery::value::Value;
 /// Validates a Role.
 pub fn validate_role(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     for (i, rule) in new["rules"].items().iter().enumerate() {
-        validate_policy_rule(format_args!("rules[{i}]"), rule, true, errs);
+        validate_policy_rule(format_args!("rules[{i}]"), rule, Scope::Namespaced, errs);
     }
 }
 
 /// Validates a ClusterRole.
 pub fn validate_cluster_role(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     for (i, rule) in new["rules"].items().iter().enumerate() {
-        validate_policy_rule(format_args!("rules[{i}]"), rule, false, errs);
+        validate_policy_rule(format_args!("rules[{i}]"), rule, Scope::Cluster, errs);
     }
 
     let aggregation = &new["aggregationRule"];
@@ -44,19 +44,23 @@ pub fn validate_cluster_role(new: &Value, _: Option<&Value>, errs: &mut FieldErr
     }
 }
 
-fn validate_policy_rule(
-    path: FieldPath<'_>,
-    rule: &Value,
-    namespaced: bool,
-    errs: &mut FieldErrors,
-) {
+/// Where a role or binding applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scope {
+    /// A Role or RoleBinding.
+    Namespaced,
+    /// A ClusterRole or ClusterRoleBinding.
+    Cluster,
+}
+
+fn validate_policy_rule(path: FieldPath<'_>, rule: &Value, scope: Scope, errs: &mut FieldErrors) {
     if rule["verbs"].is_empty() {
         errs.required(format!("{path}.verbs"), "verbs must contain at least one value");
     }
 
     if !rule["nonResourceURLs"].is_empty() {
         let field_path = format_args!("{path}.nonResourceURLs");
-        if namespaced {
+        if scope == Scope::Namespaced {
             let detail = "namespaced rules cannot apply to non-resource URLs";
             errs.invalid(field_path, rule["nonResourceURLs"].clone(), detail);
         }
@@ -88,21 +92,22 @@ fn validate_policy_rule(
 
 /// Validates a RoleBinding.
 pub fn validate_role_binding(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    validate_binding(new, old, true, errs);
+    validate_binding(new, old, Scope::Namespaced, errs);
 }
 
 /// Validates a ClusterRoleBinding.
 pub fn validate_cluster_role_binding(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    validate_binding(new, old, false, errs);
+    validate_binding(new, old, Scope::Cluster, errs);
 }
 
 const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 
-fn validate_binding(new: &Value, old: Option<&Value>, namespaced: bool, errs: &mut FieldErrors) {
+fn validate_binding(new: &Value, old: Option<&Value>, scope: Scope, errs: &mut FieldErrors) {
     let role = &new["roleRef"];
     validate_enum(format_args!("roleRef.apiGroup"), &role["apiGroup"], &[RBAC_GROUP], errs);
 
-    let kinds: &[&str] = if namespaced { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
+    let kinds: &[&str] =
+        if scope == Scope::Namespaced { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
     validate_enum(format_args!("roleRef.kind"), &role["kind"], kinds, errs);
 
     match role["name"].text() {
@@ -116,7 +121,7 @@ fn validate_binding(new: &Value, old: Option<&Value>, namespaced: bool, errs: &m
     }
 
     for (i, subject) in new["subjects"].items().iter().enumerate() {
-        validate_subject(format_args!("subjects[{i}]"), subject, namespaced, errs);
+        validate_subject(format_args!("subjects[{i}]"), subject, scope, errs);
     }
 
     if let Some(old) = old
@@ -126,12 +131,7 @@ fn validate_binding(new: &Value, old: Option<&Value>, namespaced: bool, errs: &m
     }
 }
 
-fn validate_subject(
-    path: FieldPath<'_>,
-    subject: &Value,
-    namespaced: bool,
-    errs: &mut FieldErrors,
-) {
+fn validate_subject(path: FieldPath<'_>, subject: &Value, scope: Scope, errs: &mut FieldErrors) {
     let name = subject["name"].text();
     if name.is_empty() {
         errs.required(format!("{path}.name"), "");
@@ -151,7 +151,7 @@ fn validate_subject(
             if !subject["apiGroup"].text().is_empty() {
                 errs.not_supported(format!("{path}.apiGroup"), subject["apiGroup"].clone(), &[""]);
             }
-            if !namespaced && subject["namespace"].text().is_empty() {
+            if scope == Scope::Cluster && subject["namespace"].text().is_empty() {
                 errs.required(format!("{path}.namespace"), "");
             }
         }

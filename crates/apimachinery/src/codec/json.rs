@@ -66,8 +66,15 @@ fn parse_with(bytes: &[u8], ty: Option<&Type>) -> std::result::Result<Decoded, D
 
 /// An unknown or duplicate field. Its path is built from the leaf outwards as the parser returns.
 pub(super) struct StrictError {
-    pub(super) is_duplicate: bool,
+    pub(super) kind: StrictErrorKind,
     pub(super) path: String,
+}
+
+/// Why strict decoding rejects a field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StrictErrorKind {
+    Duplicate,
+    Unknown,
 }
 
 /// Maximum number of strict errors per body. Each repeats its whole path, so long field names are
@@ -77,14 +84,17 @@ const MAX_NAME_CHARS: usize = 512;
 
 impl StrictError {
     /// Records an error for the field `key`, unless the limit is reached.
-    pub(super) fn add(list: &mut Vec<Self>, is_duplicate: bool, key: &str) {
+    pub(super) fn add(list: &mut Vec<Self>, kind: StrictErrorKind, key: &str) {
         if list.len() < MAX_STRICT_ERRORS {
-            list.push(Self { is_duplicate, path: key.to_owned() });
+            list.push(Self { kind, path: key.to_owned() });
         }
     }
 
     pub(super) fn render(self) -> String {
-        let kind = if self.is_duplicate { "duplicate" } else { "unknown" };
+        let kind = match self.kind {
+            StrictErrorKind::Duplicate => "duplicate",
+            StrictErrorKind::Unknown => "unknown",
+        };
         format!("{kind} field \"{}\"", self.path)
     }
 }
@@ -304,7 +314,7 @@ impl<'a> Parser<'a> {
                     sorted && siblings.last().is_none_or(|(last, _)| key_less_than(last, &key));
 
                 if !sorted && is_duplicate_key(siblings, &mut names, &key) {
-                    StrictError::add(&mut self.strict_errors, true, &key);
+                    StrictError::add(&mut self.strict_errors, StrictErrorKind::Duplicate, &key);
                 }
 
                 self.members.push((key, value));
@@ -371,7 +381,7 @@ impl<'a> Parser<'a> {
                 None => {
                     parser.parse_value()?;
                     parser.strict_errors.truncate(from);
-                    StrictError::add(&mut parser.strict_errors, false, key);
+                    StrictError::add(&mut parser.strict_errors, StrictErrorKind::Unknown, key);
                     return Ok(None);
                 }
             };

@@ -2,8 +2,8 @@
 //! would give.
 
 use super::json::{
-    ParseResult, StrictError, go_type_name, is_custom_field, normalize_leaf, prefix_error_paths,
-    type_mismatch, zero_value,
+    ParseResult, StrictError, StrictErrorKind, go_type_name, is_custom_field, normalize_leaf,
+    prefix_error_paths, type_mismatch, zero_value,
 };
 use super::{DecodeError, Decoded};
 use crate::schema::{FieldCursor, Shape, Type};
@@ -55,7 +55,7 @@ impl<'t> Normalizer<'t> {
 
             let Some(field) = ty.next_field(key, &mut cursor) else {
                 if !ty.preserve_unknown {
-                    StrictError::add(&mut self.strict_errors, false, key);
+                    StrictError::add(&mut self.strict_errors, StrictErrorKind::Unknown, key);
                 }
                 return ty.preserve_unknown;
             };

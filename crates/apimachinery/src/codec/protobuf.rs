@@ -35,7 +35,10 @@ fn proto_error(message: &str) -> ApiError {
 /// Checks the magic number and decodes the envelope.
 pub fn decode_envelope(bytes: &[u8]) -> Result<Envelope<'_>> {
     let body = bytes.strip_prefix(MAGIC).ok_or_else(|| {
-        proto_error("provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]")
+        proto_error(
+            "provided data does not appear to be a protobuf message, expected prefix [107 56 115 \
+             0]",
+        )
     })?;
     let mut out = Envelope::default();
 

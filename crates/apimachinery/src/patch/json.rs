@@ -47,15 +47,16 @@ pub fn apply(mut target: Value, patch: &Value) -> Result<Value> {
 fn apply_operation(target: &mut Value, op: &Value, budget: &mut ExpansionBudget) -> Result<()> {
     let path = parse_pointer(&op["path"])?;
     let mut put_bounded =
-        |target: &mut Value, value: Value, insert| match budget.try_charge(&value, path.len()) {
-            true => put_value(target, &path, value, insert),
+        |target: &mut Value, value: Value, mode| match budget.try_charge(&value, path.len()) {
+            true => put_value(target, &path, value, mode),
             false => Err(rejected()),
         };
 
     match op["op"].text() {
         kind @ ("add" | "replace") => {
             let value = op.get("value").cloned().ok_or_else(rejected)?;
-            put_bounded(target, value, kind == "add")
+            let mode = if kind == "add" { ListWrite::Insert } else { ListWrite::Replace };
+            put_bounded(target, value, mode)
         }
         "remove" => remove(target, &path).map(drop),
         "move" => {
@@ -65,11 +66,11 @@ fn apply_operation(target: &mut Value, op: &Value, budget: &mut ExpansionBudget)
             }
 
             let v = remove(target, &from)?;
-            put_bounded(target, v, true)
+            put_bounded(target, v, ListWrite::Insert)
         }
         "copy" => {
             let v = find(target, &parse_pointer(&op["from"])?).cloned().ok_or_else(rejected)?;
-            put_bounded(target, v, true)
+            put_bounded(target, v, ListWrite::Insert)
         }
         "test" => {
             let actual = find(target, &path).unwrap_or(&Value::Null);
@@ -117,9 +118,17 @@ fn parent_mut<'a, 'p>(v: &'a mut Value, path: &'p [String]) -> Result<(&'a mut V
     Ok((container.ok_or_else(rejected)?.parsed_mut(), last))
 }
 
-/// Sets the value at a path. In a list, it is inserted if `insert` is set and otherwise replaces
-/// the item.
-fn put_value(target: &mut Value, path: &[String], value: Value, insert: bool) -> Result<()> {
+/// What writing to a list index does to the item that is there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ListWrite {
+    /// Shifts it to the right.
+    Insert,
+    /// Overwrites it.
+    Replace,
+}
+
+/// Sets the value at a path.
+fn put_value(target: &mut Value, path: &[String], value: Value, mode: ListWrite) -> Result<()> {
     if path.is_empty() {
         *target = value;
         return Ok(());
@@ -129,6 +138,7 @@ fn put_value(target: &mut Value, path: &[String], value: Value, insert: bool) ->
     match container {
         Value::Object(m) => drop(m.insert(last, value)),
         Value::Array(a) => {
+            let insert = mode == ListWrite::Insert;
             let bound = a.len() + usize::from(insert);
             let position =
                 if insert && last == "-" { Some(a.len()) } else { parse_index(last, bound) };

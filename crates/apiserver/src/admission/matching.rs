@@ -14,6 +14,7 @@ use auth::User;
 use cel::{Authorizer, AuthzCheck, Error, Val};
 
 use super::AdmissionAttributes;
+use crate::authorization::AccessDecision;
 use crate::authorization::rbac::Attributes;
 use crate::conversion;
 use crate::request::{APISERVER_USER, Action, FieldValidation, WriteOptions};
@@ -241,7 +242,7 @@ pub(super) fn admission_request(
     let list = |items: &[String]| Value::Array(items.iter().map(|v| v.as_str().into()).collect());
     let extra = user.extra.iter().map(|(key, items)| (key.as_str(), list(items)));
     let subject = if versioned.object.is_null() { &versioned.old } else { &versioned.object };
-    let (dry_run, options) = request_options(attrs);
+    let RequestOptions { dry_run, options } = request_options(attrs);
 
     json!({
         "kind": to_gvk(&versioned.resource, subject), "requestKind": to_gvk(attrs.resource, attrs.object),
@@ -256,8 +257,16 @@ pub(super) fn admission_request(
     })
 }
 
-/// Returns whether the request is a dry run, and its options as an API object.
-pub(super) fn request_options(attrs: &AdmissionAttributes<'_>) -> (bool, Value) {
+/// The options of a request under admission.
+#[derive(Debug)]
+pub(super) struct RequestOptions {
+    pub(super) dry_run: bool,
+    /// The options as an API object, such as `CreateOptions`; null if there are none.
+    pub(super) options: Value,
+}
+
+/// Returns the options of the request, as webhooks and policies see them.
+pub(super) fn request_options(attrs: &AdmissionAttributes<'_>) -> RequestOptions {
     let base_options = |kind: &str, dry_run: bool| {
         let mut options = json!({"apiVersion": "meta.k8s.io/v1", "kind": kind});
         if dry_run {
@@ -266,20 +275,20 @@ pub(super) fn request_options(attrs: &AdmissionAttributes<'_>) -> (bool, Value) 
         options
     };
 
-    let build_write_options = |kind: &str, delete_options: &WriteOptions| {
-        let mut options = base_options(kind, delete_options.dry_run);
-        if delete_options.manager_given {
-            options.set("fieldManager", delete_options.manager.as_str());
+    let build_write_options = |kind: &str, write_options: &WriteOptions| {
+        let mut options = base_options(kind, write_options.dry_run);
+        if write_options.manager_given {
+            options.set("fieldManager", write_options.manager.as_str());
         }
 
-        let validation = match delete_options.validation {
+        let validation = match write_options.validation {
             FieldValidation::Ignore => "Ignore",
             FieldValidation::Warn => "Warn",
             FieldValidation::Strict => "Strict",
         };
         options.set("fieldValidation", validation);
 
-        (delete_options.dry_run, options)
+        RequestOptions { dry_run: write_options.dry_run, options }
     };
 
     match &attrs.request.action {
@@ -298,9 +307,9 @@ pub(super) fn request_options(attrs: &AdmissionAttributes<'_>) -> (bool, Value) 
                 options.set("propagationPolicy", policy.as_str());
             }
 
-            (delete_options.dry_run, options)
+            RequestOptions { dry_run: delete_options.dry_run, options }
         }
-        _ => (false, Value::Null),
+        _ => RequestOptions { dry_run: false, options: Value::Null },
     }
 }
 
@@ -328,7 +337,7 @@ fn cel_authorizer(attrs: &AdmissionAttributes<'_>) -> Val {
         };
 
         let user = account.as_ref().unwrap_or(&user);
-        let (allowed, reason) = authorizer.explain(user, &attributes);
+        let AccessDecision { allowed, reason } = authorizer.explain(user, &attributes);
         (allowed, reason.unwrap_or_default())
     };
 
@@ -388,7 +397,7 @@ impl Activation {
         let program = cel::compile_cached(expression, names);
         let program = program.as_ref().as_ref().map_err(Clone::clone)?;
         let mut values = self.values.clone();
-        values.push(("variables", Val::map(self.variables.iter().cloned(), false)));
+        values.push(("variables", Val::map(self.variables.iter().cloned())));
         program.run(&values)
     }
 

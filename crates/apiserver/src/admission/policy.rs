@@ -100,7 +100,7 @@ pub(super) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), 
         }
 
         drop(versioned);
-        for (reason, error) in violations {
+        for Violation { reason, message: error } in violations {
             let actions = bound_policy.binding["spec"]["validationActions"].items();
             let has_action = |action: &str| actions.iter().any(|a| a.text() == action);
             if has_action("Deny") {
@@ -135,11 +135,23 @@ fn denied(attrs: &AdmissionAttributes<'_>, reason: &str, message: String) -> Api
     ApiError::Denied { resource, name: name.to_owned(), message, code }
 }
 
-/// Evaluates a policy's validations, and returns the reason and message of each one that fails.
-fn evaluate_validations(spec: &Value, mut activation: Activation) -> Vec<(String, String)> {
+/// A failed validation of a policy.
+#[derive(Debug)]
+struct Violation {
+    /// The `Status` reason, such as `Invalid`.
+    reason: String,
+    message: String,
+}
+
+/// Evaluates a policy's validations, and returns those that fail.
+fn evaluate_validations(spec: &Value, mut activation: Activation) -> Vec<Violation> {
     let ignore_failures = spec["failurePolicy"].text() == "Ignore";
-    let on_error = |reason: String| {
-        if ignore_failures { Vec::new() } else { vec![("Invalid".to_owned(), reason)] }
+    let on_error = |message: String| {
+        if ignore_failures {
+            Vec::new()
+        } else {
+            vec![Violation { reason: "Invalid".to_owned(), message }]
+        }
     };
 
     match activation.matches_conditions(&spec["matchConditions"]) {
@@ -154,10 +166,10 @@ fn evaluate_validations(spec: &Value, mut activation: Activation) -> Vec<(String
         let expression = rule["expression"].text();
         match activation.eval_bool(expression) {
             Ok(true) => {}
-            Ok(false) => violations.push((
-                rule["reason"].text().to_owned(),
-                failure_message(rule, expression, &activation),
-            )),
+            Ok(false) => violations.push(Violation {
+                reason: rule["reason"].text().to_owned(),
+                message: failure_message(rule, expression, &activation),
+            }),
             Err(error) => {
                 violations.extend(on_error(format!(
                     "expression '{expression}' resulted in error: {error}"
@@ -223,11 +235,13 @@ enum PolicyError {
     #[error("failed to configure policy: failed to find resource referenced by paramKind: '{0}'")]
     UnknownParamKind(String),
     #[error(
-        "failed to configure binding: paramRef.namespace must not be provided for a cluster-scoped `paramKind`"
+        "failed to configure binding: paramRef.namespace must not be provided for a \
+         cluster-scoped `paramKind`"
     )]
     NamespaceForClusterScopedParams,
     #[error(
-        "failed to configure binding: no params found for policy binding with `Deny` parameterNotFoundAction"
+        "failed to configure binding: no params found for policy binding with `Deny` \
+         parameterNotFoundAction"
     )]
     ParamsNotFound,
     /// An expression, patch, conversion or parameter lookup failed with this message.

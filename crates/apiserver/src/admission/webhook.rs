@@ -171,7 +171,7 @@ async fn call_webhook(
     }
 
     let supports_dry_run = ["None", "NoneOnDryRun"].contains(&hook["sideEffects"].text());
-    if request_options(attrs).0 && !supports_dry_run {
+    if request_options(attrs).dry_run && !supports_dry_run {
         let reason = format!("admission webhook {name:?} does not support dry run");
         return Err(ApiError::BadRequest(reason));
     }

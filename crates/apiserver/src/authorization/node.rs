@@ -117,7 +117,7 @@ pub(crate) fn authorize_node(
 /// Returns the pods on a node. An empty `namespace` means all namespaces.
 fn pods_on_node(cache: &WatchCache, node: &str, namespace: &str) -> Vec<Value> {
     let prefix = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };
-    let (pods, _) = cache.resource("pods").list_by_node(node, &prefix);
+    let pods = cache.resource("pods").list_by_node(node, &prefix).entries;
     pods.into_iter()
         .map(|(_, entry)| entry.parse())
         .filter(|pod| pod.str_at(&["spec", "nodeName"]) == Some(node))
@@ -298,8 +298,9 @@ mod tests {
         assert_eq!(put(3, None), [false, false, false]);
         assert_eq!(put(4, Some("n2")), [false, false, true]);
 
-        let count =
-            |node: &str, scope: &str| cache.resource("pods").list_by_node(node, scope).0.len();
+        let count = |node: &str, scope: &str| {
+            cache.resource("pods").list_by_node(node, scope).entries.len()
+        };
         assert_eq!(["", "ns/", "ns/p", "n/", "ns"].map(|s| count("n2", s)), [1, 1, 1, 0, 0]);
         assert_eq!(count("n1", ""), 0);
     }

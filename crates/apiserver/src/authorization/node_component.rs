@@ -51,7 +51,7 @@ static NODE_BINDING_FIELDS: LazyLock<FieldFilter> =
 fn field_filter(paths: &[&str]) -> FieldFilter {
     let mut filter = FieldFilter::default();
     for path in paths {
-        filter.set(&path.split('.').collect::<Vec<_>>(), true);
+        filter.include(&path.split('.').collect::<Vec<_>>());
     }
     filter
 }
@@ -131,9 +131,9 @@ impl NodeBinding {
     }
 
     fn find_owner(&self) -> Option<NodeVersion> {
-        let (candidates, _) = match &self.owner {
+        let candidates = match &self.owner {
             Owner::Node(name) => return self.matching(name, &*self.nodes.get(name)?),
-            Owner::AnyLegacyNode => self.nodes.list_scope(""),
+            Owner::AnyLegacyNode => self.nodes.list_scope("").entries,
         };
 
         candidates.iter().find_map(|(name, node)| self.matching(name, node))

@@ -222,7 +222,8 @@ impl RbacPolicy {
             };
 
             let source = format!(
-                "{binding_kind} {binding_name:?} of {kind} {name:?} to {subject_kind} {display_name:?}"
+                "{binding_kind} {binding_name:?} of {kind} {name:?} to {subject_kind} \
+                 {display_name:?}"
             );
 
             let grant = Grant {

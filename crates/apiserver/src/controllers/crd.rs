@@ -20,6 +20,7 @@ use crate::request::{
     Action, Body, DeleteOptions, FieldValidation, Format, MANAGER, Request, WriteOptions,
 };
 use crate::storage::cacher::KeyedEntries;
+use crate::storage::cacher::Snapshot;
 use crate::storage::cacher::entry::Entry;
 use crate::storage::keys::CRDS_PREFIX;
 
@@ -102,7 +103,8 @@ fn parse_changed(entries: KeyedEntries, previous: Vec<CachedCrd>) -> Vec<CachedC
 
 /// Rebuilds the catalog from the CRDs in the watch cache.
 fn refresh_catalog(registry: &Registry, previous: Vec<CachedCrd>) -> Vec<CachedCrd> {
-    let (entries, revision) = registry.storage.cache.resource(CRDS_PREFIX).snapshot("", "");
+    let Snapshot { entries, last_change: revision } =
+        registry.storage.cache.resource(CRDS_PREFIX).snapshot("", "");
     let crds = parse_changed(entries, previous);
     let resources: Vec<_> = crds.iter().flat_map(|d| &d.resources).cloned().collect();
     registry.storage.set_custom_resources(resources, revision);
@@ -164,9 +166,13 @@ fn spawn_finalizer(registry: &Arc<Registry>, ctx: &Context, crd: Value) {
 /// cleanup finalizer.
 async fn finalize(registry: &Registry, crd: &Value) -> Result<(), ApiError> {
     let key = apimachinery::meta::name(crd).to_owned();
-    let in_progress = ("InstanceDeletionInProgress", "CustomResource deletion is in progress");
+    let in_progress = naming::ConditionState {
+        is_true: true,
+        reason: "InstanceDeletionInProgress",
+        message: "CustomResource deletion is in progress",
+    };
     update_crd(registry, &key, "status", |new| {
-        naming::set_terminating(new, true, in_progress, registry.clock.now())
+        naming::set_terminating(new, in_progress, registry.clock.now())
     })
     .await?;
 
@@ -192,9 +198,13 @@ async fn finalize(registry: &Registry, crd: &Value) -> Result<(), ApiError> {
         }
     }
 
-    let completed = ("InstanceDeletionCompleted", "removed all instances");
+    let completed = naming::ConditionState {
+        is_true: false,
+        reason: "InstanceDeletionCompleted",
+        message: "removed all instances",
+    };
     update_crd(registry, &key, "status", |new| {
-        naming::set_terminating(new, false, completed, registry.clock.now())
+        naming::set_terminating(new, completed, registry.clock.now())
     })
     .await?;
 

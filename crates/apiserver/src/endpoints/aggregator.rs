@@ -16,7 +16,7 @@ use arc_swap::ArcSwap;
 use auth::User;
 use auth::pki::{CertKeyPair, CertificateAuthority, LEAF_VALIDITY, Subject};
 use daemon::net::http_client::HttpEndpoint;
-use daemon::net::tls::ClientTls;
+use daemon::net::tls::{ClientIdentity, ClientTls};
 use daemon::{Clock, Context};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue};
@@ -78,7 +78,7 @@ struct FrontProxyCerts {
 
 impl FrontProxyCerts {
     /// Returns the PEM certificate and key, renewing them at half their lifetime.
-    fn identity(&self, now: i64) -> Result<(String, String), ApiError> {
+    fn identity(&self, now: i64) -> Result<ClientIdentity, ApiError> {
         let mut cached = self.pair.lock();
         let pair = match cached.take() {
             Some((pair, renew_at)) if renew_at > now => {
@@ -100,7 +100,7 @@ impl FrontProxyCerts {
             }
         };
 
-        Ok((pair.cert, pair.key))
+        Ok(ClientIdentity { cert: pair.cert, key: pair.key })
     }
 }
 

@@ -247,6 +247,19 @@ impl GrpcService {
         self.run_single_projected(call, &Projection::all_fields()).await
     }
 
+    /// Runs an update or patch. `action` builds it from the parsed write options.
+    async fn run_write(
+        &self,
+        user: Arc<User>,
+        key: Option<pb::Key>,
+        subresource: String,
+        options: Option<pb::Options>,
+        action: impl FnOnce(WriteOptions) -> Action,
+    ) -> Result<Reply<pb::Object>, Status> {
+        let options = write_options(options).map_err(|error| to_grpc_status(&error))?;
+        self.run_single(ObjectCall { user, key, subresource, action: action(options) }).await
+    }
+
     async fn run_single_projected(
         &self,
         call: ObjectCall,
@@ -478,15 +491,9 @@ impl Objects for GrpcService {
     async fn update(&self, call: Call<pb::UpdateRequest>) -> Result<Reply<pb::Object>, Status> {
         let user = authenticated_user(&call)?;
         let message = call.into_inner();
-        let options = write_options(message.options).map_err(|error| to_grpc_status(&error))?;
-        let action = Action::Update { body: json_body(message.json), options };
-        self.run_single(ObjectCall {
-            user,
-            key: message.key,
-            subresource: message.subresource,
-            action,
-        })
-        .await
+        let body = json_body(message.json);
+        let action = |options| Action::Update { body, options };
+        self.run_write(user, message.key, message.subresource, message.options, action).await
     }
 
     async fn patch(&self, call: Call<pb::PatchRequest>) -> Result<Reply<pb::Object>, Status> {
@@ -499,16 +506,9 @@ impl Objects for GrpcService {
             pb::patch_request::Type::Apply => (PatchType::Apply, Format::Yaml),
         };
 
-        let options = write_options(message.options).map_err(|error| to_grpc_status(&error))?;
         let body = Body { bytes: message.body, format };
-        let action = Action::Patch { kind, body, force: message.force, options };
-        self.run_single(ObjectCall {
-            user,
-            key: message.key,
-            subresource: message.subresource,
-            action,
-        })
-        .await
+        let action = |options| Action::Patch { kind, body, force: message.force, options };
+        self.run_write(user, message.key, message.subresource, message.options, action).await
     }
 
     async fn delete(&self, call: Call<pb::DeleteRequest>) -> Result<Reply<pb::Object>, Status> {

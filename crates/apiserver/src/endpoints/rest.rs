@@ -181,7 +181,7 @@ fn parse_action(verb: Verb, parts: &Parts, query: &Query) -> Result<Action, ApiE
 
     Ok(match verb {
         Verb::Get => Action::Get { version: query.text("resourceVersion") },
-        Verb::List => Action::List(options::list_options(query, false)?),
+        Verb::List => Action::List(options::list_options(query, options::ListPurpose::List)?),
         Verb::Watch => Action::Watch(options::watch_options(query)?),
         Verb::Create => {
             let options = options::write_options(parts, query)?;
@@ -212,7 +212,7 @@ fn parse_action(verb: Verb, parts: &Parts, query: &Query) -> Result<Action, ApiE
         }
         Verb::Delete => Action::Delete(options::delete_options(query, body()?, content_type)?),
         Verb::DeleteCollection => Action::DeleteCollection {
-            list: options::list_options(query, false)?,
+            list: options::list_options(query, options::ListPurpose::List)?,
             options: options::delete_options(query, body()?, content_type)?,
         },
     })

@@ -60,7 +60,7 @@ impl Registry {
 
         let entry =
             self.insert(request, object, &FieldTracking::Update(options), options.dry_run).await?;
-        Ok(Outcome::object(self.response_bytes(resource, &entry).await?, true))
+        Ok(Outcome::created(self.response_bytes(resource, &entry).await?))
     }
 
     /// Defaults, admits, validates and stores a new object.

@@ -55,7 +55,8 @@ fn require_type_meta(value: &Value, body: &Body, resource: &Resource) -> Result<
 
     let text = String::from_utf8_lossy(&body.bytes);
     Err(ApiError::BadRequest(format!(
-        "the object provided is unrecognized (must be of type {}): Object '{missing}' is missing in '{text}' ({})",
+        "the object provided is unrecognized (must be of type {}): Object '{missing}' is missing \
+         in '{text}' ({})",
         resource.kind,
         apimachinery::codec::summarize_body(&body.bytes)
     )))
@@ -129,7 +130,8 @@ fn check_kind(value: &Value, resource: &Resource) -> Result<(), ApiError> {
 
     if version.is_empty() || version != expected {
         return Err(ApiError::BadRequest(format!(
-            "the API version in the data ({version}) does not match the expected API version ({expected})"
+            "the API version in the data ({version}) does not match the expected API version \
+             ({expected})"
         )));
     }
 

@@ -43,6 +43,15 @@ enum DeleteAction {
     Nothing,
 }
 
+/// The result of deleting one object.
+#[derive(Debug)]
+struct Deletion {
+    /// The object's last state.
+    entry: Arc<Entry>,
+    /// Whether it was removed from storage, rather than left terminating.
+    removed: bool,
+}
+
 impl Registry {
     pub(crate) async fn delete(
         &self,
@@ -50,7 +59,7 @@ impl Registry {
         options: &DeleteOptions,
     ) -> Result<Outcome, ApiError> {
         validate_delete_options(options)?;
-        let (entry, removed) = self.delete_one(request, options).await?;
+        let Deletion { entry, removed } = self.delete_one(request, options).await?;
         let resource = &request.resource;
         let no_policy = options.propagation.is_none() && options.orphan.is_none();
         let warning = resources::orphan_warning(resource).filter(|_| no_policy);
@@ -62,15 +71,15 @@ impl Registry {
             return Ok(Outcome::Status { status, code: 200 });
         }
 
-        Ok(Outcome::object(self.response_bytes(resource, &entry).await?, false))
+        Ok(Outcome::object(self.response_bytes(resource, &entry).await?))
     }
 
-    /// Deletes one object. Returns its last state and whether it was removed from storage.
+    /// Deletes one object, or marks it as terminating.
     async fn delete_one(
         &self,
         request: &Request,
         options: &DeleteOptions,
-    ) -> Result<(Arc<Entry>, bool), ApiError> {
+    ) -> Result<Deletion, ApiError> {
         let resource = &request.resource;
         let mut current = self.storage.resource_cache(resource).get(&request.key());
         let mut read_from_store = false;
@@ -132,7 +141,7 @@ impl Registry {
             };
 
             match committed {
-                CommitResult::Done(entry) => return Ok((entry, removed)),
+                CommitResult::Done(entry) => return Ok(Deletion { entry, removed }),
                 CommitResult::Conflict(latest) => {
                     current = latest;
                     read_from_store = true;

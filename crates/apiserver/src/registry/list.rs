@@ -17,8 +17,8 @@ use super::Registry;
 use crate::authorization::node_component::Redaction;
 use crate::registry::Outcome;
 use crate::request::{List, ListOptions, Request};
-use crate::storage::cacher::KeyedEntries;
 use crate::storage::cacher::entry::Entry;
+use crate::storage::cacher::{KeyedEntries, Page};
 use crate::storage::etcd::{StoreError, store_error};
 use crate::storage::keys;
 use crate::storage::keys::cache_key;
@@ -207,6 +207,23 @@ fn is_exact(options: &ListOptions) -> bool {
     }
 }
 
+/// Returns the prefix of the cache keys that a list covers. Fails if the continue key `after` lies
+/// outside it.
+fn list_key_prefix(request: &Request, after: &str) -> Result<String, ApiError> {
+    let prefix = match (request.resource.namespaced, request.namespace.as_str()) {
+        (true, namespace) if !namespace.is_empty() => format!("{namespace}/"),
+        _ => String::new(),
+    };
+
+    if !after.is_empty() && !after.starts_with(&prefix) {
+        return Err(ApiError::bad_request(
+            "invalid continue token: continue key is not valid: it belongs to another namespace",
+        ));
+    }
+
+    Ok(prefix)
+}
+
 /// Validates the combination of `resourceVersion`, `resourceVersionMatch` and `continue`.
 pub(crate) fn validate_list_options(options: &ListOptions) -> Result<(), ApiError> {
     let mut errors = FieldErrors::new();
@@ -253,7 +270,7 @@ impl Registry {
             .resource_cache(&request.resource)
             .get(&request.key())
             .ok_or_else(|| request.not_found())?;
-        Ok(Outcome::object(self.response_bytes(&request.resource, &entry).await?, false))
+        Ok(Outcome::object(self.response_bytes(&request.resource, &entry).await?))
     }
 
     pub(crate) async fn list(
@@ -298,16 +315,7 @@ impl Registry {
 
         let after = token.map(|t| t.after).unwrap_or_default();
         let cache = self.storage.resource_cache(resource);
-        let prefix = match (resource.namespaced, request.namespace.as_str()) {
-            (true, namespace) if !namespace.is_empty() => format!("{namespace}/"),
-            _ => String::new(),
-        };
-
-        if !after.is_empty() && !after.starts_with(&prefix) {
-            return Err(ApiError::bad_request(
-                "invalid continue token: continue key is not valid: it belongs to another namespace",
-            ));
-        }
+        let prefix = list_key_prefix(request, &after)?;
 
         // An exact list and every page after the first are served at one fixed revision.
         let pinned = exact || !after.is_empty();
@@ -327,20 +335,19 @@ impl Registry {
         // Read one extra item to learn whether another page follows.
         let paged = limit > 0 && filter.is_empty();
         let max_items = if paged { limit.saturating_add(1) } else { usize::MAX };
-        let unpaged = |(found, last_change): (KeyedEntries, i64)| Some((found, last_change, 0_i64));
 
         // Use the narrowest index that the selector allows. `None` means that the history no longer
         // reaches the revision.
         let cached = match (filter.name(), filter.node()) {
             _ if pinned => cache.page(&prefix, &after, revision, max_items),
             (Some(name), _) if !resource.namespaced || !prefix.is_empty() => {
-                unpaged(cache.list_scope(&cache_key(resource, &request.namespace, name)))
+                Some(cache.list_scope(&cache_key(resource, &request.namespace, name)).into())
             }
-            (_, Some(node)) => unpaged(cache.list_by_node(node, &prefix)),
+            (_, Some(node)) => Some(cache.list_by_node(node, &prefix).into()),
             _ => cache.page(&prefix, "", i64::MAX, max_items),
         };
 
-        let (found, last_change, unread_count) = match cached {
+        let Page { entries: found, revision: last_change, remaining: unread_count } = match cached {
             Some(cached) => cached,
             None => {
                 // Filter while reading, so that one page does not load the whole resource. Custom
@@ -352,29 +359,19 @@ impl Registry {
                     max_items
                 };
 
-                let (found, unread_count) = self
-                    .list_from_store(
-                        resource,
-                        &request.namespace,
-                        &after,
-                        revision,
-                        max_items,
-                        early_filter,
-                    )
-                    .await?;
-                (found, revision, unread_count)
+                self.list_from_store(
+                    resource,
+                    &request.namespace,
+                    &after,
+                    revision,
+                    max_items,
+                    early_filter,
+                )
+                .await?
             }
         };
 
-        let found = if resource.conversion.is_some() {
-            let (keys, entries): (Vec<_>, Vec<_>) = found.into_iter().unzip();
-            let converted =
-                crate::conversion::convert_entries(&self.storage.cache, resource, entries).await?;
-            keys.into_iter().zip(converted).collect()
-        } else {
-            found
-        };
-
+        let found = self.convert_custom_resources(resource, found).await?;
         let page = paginate(found, &filter, limit, revision.max(last_change));
         Ok(ListPage {
             remaining: page.remaining.map(|already_read| already_read + unread_count),
@@ -382,8 +379,24 @@ impl Registry {
         })
     }
 
+    /// Converts listed objects to the requested version, if their CRD needs conversion.
+    async fn convert_custom_resources(
+        &self,
+        resource: &Arc<Resource>,
+        found: KeyedEntries,
+    ) -> Result<KeyedEntries, ApiError> {
+        if resource.conversion.is_none() {
+            return Ok(found);
+        }
+
+        let (keys, entries): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+        let converted =
+            crate::conversion::convert_entries(&self.storage.cache, resource, entries).await?;
+        Ok(keys.into_iter().zip(converted).collect())
+    }
+
     /// Reads from the store, at `revision`, up to `max_items` objects that follow `after` and match
-    /// `filter`. Also returns the number of unread keys.
+    /// `filter`. `remaining` counts the unread keys, whether or not they match.
     async fn list_from_store(
         &self,
         resource: &Resource,
@@ -392,7 +405,7 @@ impl Registry {
         revision: i64,
         max_items: usize,
         filter: Option<&SelectionPredicate>,
-    ) -> Result<(KeyedEntries, i64), ApiError> {
+    ) -> Result<Page, ApiError> {
         let root = keys::prefix(resource, "");
         let prefix = keys::prefix(resource, namespace);
         let start = if after.is_empty() { prefix.clone() } else { format!("{root}{after}\0") };
@@ -425,7 +438,7 @@ impl Registry {
             found.extend(entries.filter(|(_, entry)| filter.is_none_or(|f| f.matches(entry))));
         }
 
-        Ok((found, pager.remaining()))
+        Ok(Page { entries: found, revision, remaining: pager.remaining() })
     }
 }
 

@@ -9,7 +9,7 @@ use apimachinery::value::{Map, Value};
 
 use super::create::FieldTracking;
 use super::update::UpdatedObject;
-use super::{Registry, decode, list};
+use super::{Registry, decode};
 use crate::admission::plugins::pod_topology_labels;
 use crate::registry::{Outcome, resources};
 use crate::request::{Action, Format, Object, PatchType, Request, WriteOptions};
@@ -213,16 +213,13 @@ impl Registry {
         };
 
         let body_resource = resource_for_kind(self, "autoscaling", "v1", "Scale");
-        let (mut patch, options) = match &request.action {
+        let (patch, options) = match &request.action {
             Action::Get { version } => {
                 self.wait_for_resource_version(version).await?;
                 let entry = self.storage.resource_cache(resource).get(&request.key());
                 let entry = entry.ok_or_else(|| request.not_found())?;
 
-                let object = list::parse_as(
-                    resource,
-                    &*self.convert_to_request_version(resource, entry).await?,
-                );
+                let object = self.parse_in_request_version(resource, entry).await?;
 
                 let field = &paths.spec_replicas;
                 if resource.custom && object.at(&split_path(field)).is_none() {
@@ -261,26 +258,7 @@ impl Registry {
         };
 
         // Run admission on the requested Scale before touching the parent object.
-        let found =
-            self.storage.get_consistent(resource, &request.namespace, &request.name).await?;
-        let found = found.ok_or_else(|| request.not_found())?;
-        let old =
-            list::parse_as(resource, &*self.convert_to_request_version(resource, found).await?);
-        let mut requested = patch.requested_scale(&old, &paths)?;
-        let submitted = requested.clone();
-        let old = to_scale(&old, &paths);
-
-        self.admit_subresource(request, &body_resource, &mut requested, Some(&old)).await?;
-
-        // If admission changed the Scale, its result replaces the client's change.
-        if requested != submitted {
-            patch = match patch {
-                ScaleChange::Patch(PatchType::Apply, _, force) => {
-                    ScaleChange::Patch(PatchType::Apply, requested, force)
-                }
-                _ => ScaleChange::Replace(requested),
-            };
-        }
+        let patch = self.admit_scale(request, patch, &paths, &body_resource).await?;
 
         let writer =
             FieldManager { manager: &options.manager, subresource: "scale", now: self.clock.now() };
@@ -299,6 +277,38 @@ impl Registry {
             }
             other => Ok(other),
         }
+    }
+
+    /// Runs admission on the Scale that `patch` requests, and returns the change to store.
+    async fn admit_scale(
+        &self,
+        request: &Request,
+        mut patch: ScaleChange,
+        paths: &api::resource::ScalePaths,
+        body_resource: &Arc<Resource>,
+    ) -> Result<ScaleChange, ApiError> {
+        let resource = &request.resource;
+        let found =
+            self.storage.get_consistent(resource, &request.namespace, &request.name).await?;
+        let found = found.ok_or_else(|| request.not_found())?;
+        let old = self.parse_in_request_version(resource, found).await?;
+        let mut requested = patch.requested_scale(&old, paths)?;
+        let submitted = requested.clone();
+        let old = to_scale(&old, paths);
+
+        self.admit_subresource(request, body_resource, &mut requested, Some(&old)).await?;
+
+        // If admission changed the Scale, its result replaces the client's change.
+        if requested != submitted {
+            patch = match patch {
+                ScaleChange::Patch(PatchType::Apply, _, force) => {
+                    ScaleChange::Patch(PatchType::Apply, requested, force)
+                }
+                _ => ScaleChange::Replace(requested),
+            };
+        }
+
+        Ok(patch)
     }
 }
 

@@ -136,90 +136,10 @@ impl Registry {
             return Err(ApiError::UnsupportedPatchType);
         }
 
-        let Decoded { value: patch, strict_errors } = parse_patch(body, kind)?;
+        let patch = parse_patch(body, kind)?;
         let change = |old: Option<&Value>| {
             let old = old.ok_or_else(|| request.not_found())?;
-            let patched = || -> Result<Value, ApiError> {
-                Ok(match kind {
-                    PatchType::Json => apimachinery::patch::json::apply(old.clone(), &patch)?,
-                    PatchType::Strategic => apimachinery::patch::strategic::apply(
-                        old.clone(),
-                        &patch,
-                        &resource.schema,
-                    )?,
-                    PatchType::Merge | PatchType::Apply => {
-                        let mut target = old.clone();
-                        apimachinery::patch::merge::apply(&mut target, patch.clone());
-                        target
-                    }
-                })
-            };
-
-            // For the error message, reapply the patch to show the result before schema decoding.
-            let invalid_patch = |detail| match patched() {
-                _ if kind == PatchType::Strategic => {
-                    invalid_patch_error(apimachinery::codec::format_go_value(&patch), detail)
-                }
-                Ok(rendered) => invalid_patch_error(rendered.to_string(), detail),
-                Err(error) => error,
-            };
-
-            // Fields that the patch does not mention are already in their stored form.
-            let patched_fields = (kind != PatchType::Json && !resource.custom).then_some(&patch);
-            let decoded = apimachinery::codec::normalize_patched(
-                patched()?,
-                &resource.schema,
-                patched_fields,
-            );
-
-            let decoded = decoded.map_err(|error| {
-                let detail = match &error {
-                    apimachinery::codec::DecodeError::Mismatch {
-                        actual,
-                        expected: expected_type,
-                        ..
-                    } if kind == PatchType::Strategic => {
-                        type_mismatch_message(actual, expected_type)
-                    }
-                    other => other.message(),
-                };
-                invalid_patch(detail)
-            })?;
-
-            let strict_errors = [&strict_errors[..], &decoded.strict_errors].concat();
-            if options.validation == FieldValidation::Strict && !strict_errors.is_empty() {
-                return Err(invalid_patch(format!(
-                    "strict decoding error: {}",
-                    strict_errors.join(", ")
-                )));
-            }
-
-            decode::handle_strict_errors(
-                &strict_errors,
-                resource,
-                options.validation,
-                &request.warnings,
-            )?;
-            let mut object = decoded.value;
-            let version = apimachinery::meta::resource_version(&object);
-            let has_precondition =
-                !version.is_empty() && version != apimachinery::meta::resource_version(old);
-
-            if apimachinery::meta::name(&object).is_empty() {
-                return Err(missing_name_error(request));
-            }
-            if !resource.custom {
-                decode::default_type_meta(&mut object, resource);
-            }
-
-            check_same_kind(&mut object, old, resource)?;
-            decode::ensure_name_and_namespace(
-                &mut object,
-                apimachinery::meta::namespace(old),
-                apimachinery::meta::name(old),
-            )?;
-
-            Ok(UpdatedObject { object, has_precondition })
+            patch_object(request, old, kind, &patch, options.validation)
         };
 
         let tracking = FieldTracking::Update(options);
@@ -313,6 +233,16 @@ impl Registry {
         self.guaranteed_update(request, change, &tracking, options.dry_run).await
     }
 
+    /// Parses a stored object, converted to the API version of `resource`.
+    pub(super) async fn parse_in_request_version(
+        &self,
+        resource: &Arc<Resource>,
+        entry: Arc<Entry>,
+    ) -> Result<Value, ApiError> {
+        let converted = self.convert_to_request_version(resource, entry).await?;
+        Ok(super::list::parse_as(resource, &converted))
+    }
+
     /// Rereads `current` from the store. Returns whether it was stale, since only then is a retry,
     /// with its webhook calls, worthwhile.
     pub(super) async fn refresh_from_store(
@@ -354,18 +284,15 @@ impl Registry {
 
         for attempt in 0..MAX_ATTEMPTS {
             if attempt == ATTEMPTS_BEFORE_LOCKING {
-                (_guard, current) =
-                    (Some(self.object_locks.lock(&key).await), read_from_store().await?);
+                _guard = Some(self.object_locks.lock(&key).await);
+                current = read_from_store().await?;
             }
 
             let old = match &current {
-                Some(entry) => {
-                    Some(self.convert_to_request_version(resource, entry.clone()).await?)
-                }
+                Some(entry) => Some(self.parse_in_request_version(resource, entry.clone()).await?),
                 None => None,
             };
 
-            let old = old.map(|entry| super::list::parse_as(resource, &entry));
             let prepared = self.prepare_update(request, old.as_ref(), &change, tracking).await;
             let prepared = match prepared {
                 // The error may stem from a stale cache, so reread from the store once.
@@ -379,7 +306,7 @@ impl Registry {
                 prepared => prepared?,
             };
 
-            let PreparedUpdate { object, has_precondition, mut extras } = prepared;
+            let PreparedUpdate { object, has_precondition, extras } = prepared;
             let (Some(entry), Some(old)) = (&current.clone(), old) else {
                 match Box::pin(self.create_on_update(request, object, tracking, dry_run)).await {
                     // Another client created the object first, so update that one.
@@ -406,27 +333,14 @@ impl Registry {
 
                 CommitResult::Done(entry.clone())
             } else if dry_run {
-                resource_quota::charge_quota(
-                    &self.storage,
-                    self.clock.now(),
-                    resource,
-                    &object,
-                    Some(&old),
-                    &mut extras,
-                )?;
-                CommitResult::Done(
-                    self.encode_for_storage(resource, object).await?.entry(entry.revision),
-                )
+                self.dry_run_update(resource, object, &old, entry, extras).await?
             } else {
                 self.commit_update(resource, object, old, entry, extras).await?
             };
 
             match committed {
                 CommitResult::Done(entry) => {
-                    return Ok(Outcome::object(
-                        self.response_bytes(resource, &entry).await?,
-                        false,
-                    ));
+                    return Ok(Outcome::object(self.response_bytes(resource, &entry).await?));
                 }
                 CommitResult::Conflict(latest) => {
                     current = latest;
@@ -443,6 +357,29 @@ impl Registry {
         }
 
         Err(ApiError::modified(resource.resource_name(), &request.name))
+    }
+
+    /// Checks an update against quota and returns its result without storing it.
+    async fn dry_run_update(
+        &self,
+        resource: &Resource,
+        object: Value,
+        old: &Value,
+        entry: &Entry,
+        mut extras: TxnExtras,
+    ) -> Result<CommitResult, ApiError> {
+        let now = self.clock.now();
+        resource_quota::charge_quota(
+            &self.storage,
+            now,
+            resource,
+            &object,
+            Some(old),
+            &mut extras,
+        )?;
+
+        let encoded = self.encode_for_storage(resource, object).await?;
+        Ok(CommitResult::Done(encoded.entry(entry.revision)))
     }
 
     /// Stores the new state, or removes a terminating object whose last finalizer is gone.
@@ -500,7 +437,7 @@ impl Registry {
 
         object.remove_at(&["metadata", "resourceVersion"]);
         let entry = self.insert(request, object, tracking, dry_run).await?;
-        Ok(Outcome::object(self.response_bytes(&request.resource, &entry).await?, true))
+        Ok(Outcome::created(self.response_bytes(&request.resource, &entry).await?))
     }
 
     /// Runs the steps before the commit: the change, defaulting, admission, the update strategy,
@@ -621,6 +558,88 @@ fn check_same_kind(object: &mut Value, old: &Value, resource: &Resource) -> Resu
     Ok(())
 }
 
+/// Applies a JSON, merge or strategic merge patch to `old` and decodes the result.
+fn patch_object(
+    request: &Request,
+    old: &Value,
+    kind: PatchType,
+    patch: &Decoded,
+    validation: FieldValidation,
+) -> Result<UpdatedObject, ApiError> {
+    let resource = &request.resource;
+    let Decoded { value: patch, strict_errors } = patch;
+    let patched = || apply_patch(old.clone(), kind, patch, resource);
+
+    // For the error message, reapply the patch to show the result before schema decoding.
+    let invalid_patch = |detail| match patched() {
+        _ if kind == PatchType::Strategic => {
+            invalid_patch_error(apimachinery::codec::format_go_value(patch), detail)
+        }
+        Ok(rendered) => invalid_patch_error(rendered.to_string(), detail),
+        Err(error) => error,
+    };
+
+    // Fields that the patch does not mention are already in their stored form.
+    let patched_fields = (kind != PatchType::Json && !resource.custom).then_some(patch);
+    let decoded =
+        apimachinery::codec::normalize_patched(patched()?, &resource.schema, patched_fields);
+
+    let decoded = decoded.map_err(|error| {
+        let detail = match &error {
+            apimachinery::codec::DecodeError::Mismatch {
+                actual, expected: expected_type, ..
+            } if kind == PatchType::Strategic => type_mismatch_message(actual, expected_type),
+            other => other.message(),
+        };
+        invalid_patch(detail)
+    })?;
+
+    let strict_errors = [&strict_errors[..], &decoded.strict_errors].concat();
+    if validation == FieldValidation::Strict && !strict_errors.is_empty() {
+        return Err(invalid_patch(format!("strict decoding error: {}", strict_errors.join(", "))));
+    }
+
+    decode::handle_strict_errors(&strict_errors, resource, validation, &request.warnings)?;
+    let mut object = decoded.value;
+    let version = apimachinery::meta::resource_version(&object);
+    let has_precondition =
+        !version.is_empty() && version != apimachinery::meta::resource_version(old);
+
+    if apimachinery::meta::name(&object).is_empty() {
+        return Err(missing_name_error(request));
+    }
+    if !resource.custom {
+        decode::default_type_meta(&mut object, resource);
+    }
+
+    check_same_kind(&mut object, old, resource)?;
+    decode::ensure_name_and_namespace(
+        &mut object,
+        apimachinery::meta::namespace(old),
+        apimachinery::meta::name(old),
+    )?;
+
+    Ok(UpdatedObject { object, has_precondition })
+}
+
+fn apply_patch(
+    mut target: Value,
+    kind: PatchType,
+    patch: &Value,
+    resource: &Resource,
+) -> Result<Value, ApiError> {
+    Ok(match kind {
+        PatchType::Json => apimachinery::patch::json::apply(target, patch)?,
+        PatchType::Strategic => {
+            apimachinery::patch::strategic::apply(target, patch, &resource.schema)?
+        }
+        PatchType::Merge | PatchType::Apply => {
+            apimachinery::patch::merge::apply(&mut target, patch.clone());
+            target
+        }
+    })
+}
+
 /// Parses a patch and collects its strict decoding errors. A merge patch must be an object.
 fn parse_patch(body: &Body, kind: PatchType) -> Result<Decoded, ApiError> {
     let mut patch = apimachinery::codec::json::parse_strict(&body.bytes).map_err(|error| {
@@ -729,7 +748,8 @@ fn uid_not_found_error(request: &Request, uid: &str) -> ApiError {
         resource: request.resource.resource_name(),
         name: request.name.clone(),
         message: format!(
-            "uid mismatch: the provided object specified uid {uid}, and no existing object was found"
+            "uid mismatch: the provided object specified uid {uid}, and no existing object was \
+             found"
         ),
     }
 }

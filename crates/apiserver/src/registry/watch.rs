@@ -12,6 +12,7 @@ use super::list::{SelectionPredicate, needs_conversion, parse_version, to_served
 use crate::authorization::node_component::{NodeBinding, Redaction};
 use crate::registry::Outcome;
 use crate::request::{ListOptions, Request, WatchOptions};
+use crate::storage::cacher::Snapshot;
 use crate::storage::cacher::entry::Entry;
 use crate::storage::cacher::watcher_index::{Wakeup, WatchScope};
 use crate::storage::cacher::{CacheEvent, HistoryRead, ResourceCache, WatchCache};
@@ -193,7 +194,7 @@ impl Watcher {
         }
 
         self.revision = self.revision.max(revision);
-        Some(bookmark_event(&self.resource, self.revision, false))
+        Some(bookmark_event(&self.resource, self.revision, Bookmark::Progress))
     }
 
     /// Converts a change to an event, given which of the old and new objects match the selectors.
@@ -237,7 +238,17 @@ impl Watcher {
     }
 }
 
-fn bookmark_event(resource: &Resource, revision: i64, initial_end: bool) -> WatchEvent {
+/// Why a watch sends a bookmark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Bookmark {
+    /// To report the revision that the watch has reached.
+    Progress,
+    /// To mark the end of the initial events of a streaming list.
+    InitialEventsEnd,
+}
+
+fn bookmark_event(resource: &Resource, revision: i64, bookmark: Bookmark) -> WatchEvent {
+    let initial_end = bookmark == Bookmark::InitialEventsEnd;
     let annotations =
         if initial_end { "\"annotations\":{\"k8s.io/initial-events-end\":\"true\"}," } else { "" };
     let json = format!(
@@ -315,7 +326,8 @@ impl Registry {
             watcher.revision = parse_version(&list.version).map_err(|_| {
                 let text = &list.version;
                 ApiError::Unexpected(format!(
-                    "resourceVersion: Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: invalid syntax"
+                    "resourceVersion: Invalid value: {text:?}: strconv.ParseUint: parsing \
+                     {text:?}: invalid syntax"
                 ))
             })?;
 
@@ -331,7 +343,7 @@ impl Registry {
         watcher: &mut Watcher,
         options: &WatchOptions,
     ) -> Result<(), ApiError> {
-        let (entries, last_change) = match watcher.filter.node() {
+        let Snapshot { entries, last_change } = match watcher.filter.node() {
             Some(node) => watcher.resource_cache.list_by_node(node, &watcher.key_scope),
             None => watcher.resource_cache.list_scope(&watcher.key_scope),
         };
@@ -350,7 +362,11 @@ impl Registry {
         }
 
         if options.initial_events == Some(true) {
-            watcher.pending.push_back(bookmark_event(&watcher.resource, newest, true));
+            watcher.pending.push_back(bookmark_event(
+                &watcher.resource,
+                newest,
+                Bookmark::InitialEventsEnd,
+            ));
         }
 
         Ok(())

@@ -36,6 +36,30 @@ const FRESHNESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Objects with their keys, in key order.
 pub(crate) type KeyedEntries = Vec<(CompactString, Arc<Entry>)>;
 
+/// Objects read from the watch cache at one instant.
+#[derive(Debug)]
+pub(crate) struct Snapshot {
+    pub(crate) entries: KeyedEntries,
+    /// The revision of the latest change to the resource.
+    pub(crate) last_change: i64,
+}
+
+/// The first objects of a range of keys.
+#[derive(Debug)]
+pub(crate) struct Page {
+    pub(crate) entries: KeyedEntries,
+    /// The revision that the objects reflect.
+    pub(crate) revision: i64,
+    /// The number of objects in the range after these.
+    pub(crate) remaining: i64,
+}
+
+impl From<Snapshot> for Page {
+    fn from(snapshot: Snapshot) -> Self {
+        Self { entries: snapshot.entries, revision: snapshot.last_change, remaining: 0 }
+    }
+}
+
 /// An entry of the node index: a node name, and the key of an object that references it.
 type NodeIndexEntry = (CompactString, CompactString);
 
@@ -156,11 +180,11 @@ impl ResourceCache {
 
     /// Returns the objects whose keys start with `prefix` and sort after `after`, in key order.
     pub(crate) fn list(&self, prefix: &str, after: &str) -> KeyedEntries {
-        self.snapshot(prefix, after).0
+        self.snapshot(prefix, after).entries
     }
 
     /// Like `list`, but also returns the revision of the latest change.
-    pub(crate) fn snapshot(&self, prefix: &str, after: &str) -> (KeyedEntries, i64) {
+    pub(crate) fn snapshot(&self, prefix: &str, after: &str) -> Snapshot {
         let state = self.state.read();
         let lower_bound =
             if after.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(after) };
@@ -170,11 +194,10 @@ impl ResourceCache {
             .take_while(|(key, _)| key.starts_with(prefix))
             .map(|(key, entry)| (key.clone(), entry.clone()))
             .collect();
-        (entries, state.last_change)
+        Snapshot { entries, last_change: state.last_change }
     }
 
-    /// Returns up to `limit` objects as of `revision`, the revision that they reflect, and the
-    /// number of remaining objects.
+    /// Returns up to `limit` objects as of `revision`.
     ///
     /// A future `revision` gives the current state. Returns `None` if the history no longer reaches
     /// back to `revision`.
@@ -184,7 +207,7 @@ impl ResourceCache {
         after: &str,
         revision: i64,
         limit: usize,
-    ) -> Option<(KeyedEntries, i64, i64)> {
+    ) -> Option<Page> {
         let state = self.state.read();
         let is_current = revision >= state.last_change;
         if !is_current && revision < state.oldest_revision {
@@ -223,28 +246,28 @@ impl ResourceCache {
             .take(limit)
             .map(|(key, entry)| (key.clone(), entry.clone()))
             .collect();
-        Some((
+        Some(Page {
             entries,
-            revision.min(state.last_change),
-            i64::try_from(remaining).unwrap_or(i64::MAX),
-        ))
+            revision: revision.min(state.last_change),
+            remaining: i64::try_from(remaining).unwrap_or(i64::MAX),
+        })
     }
 
     /// Returns the objects in a scope (see `WatchScope::Keys`) and the revision of the latest
     /// change.
-    pub(crate) fn list_scope(&self, scope: &str) -> (KeyedEntries, i64) {
+    pub(crate) fn list_scope(&self, scope: &str) -> Snapshot {
         if scope.is_empty() || scope.ends_with('/') {
             return self.snapshot(scope, "");
         }
 
         let state = self.state.read();
         let entries = state.objects.get(scope).map(|entry| (scope.into(), entry.clone()));
-        (entries.into_iter().collect(), state.last_change)
+        Snapshot { entries: entries.into_iter().collect(), last_change: state.last_change }
     }
 
     /// Like `list_scope`, restricted to objects with this `nodeName` in any field. The caller must
     /// check that it is `spec.nodeName`.
-    pub(crate) fn list_by_node(&self, node: &str, scope: &str) -> (KeyedEntries, i64) {
+    pub(crate) fn list_by_node(&self, node: &str, scope: &str) -> Snapshot {
         let state = self.state.read();
         let by_node = state.by_node.get_or_init(|| {
             state.objects.iter().flat_map(|(key, entry)| node_index_entries(key, entry)).collect()
@@ -258,7 +281,7 @@ impl ResourceCache {
             .filter(|(_, key)| is_prefix || key.as_str() == scope)
             .filter_map(|(_, key)| Some((key.clone(), state.objects.get(key)?.clone())))
             .collect();
-        (entries, state.last_change)
+        Snapshot { entries, last_change: state.last_change }
     }
 
     /// Returns the number of objects.
@@ -611,7 +634,7 @@ mod tests {
             ("", 8, 9, ("n/b@3 n/c@8 n/d@5", 8, 0)),
             ("", i64::MAX, 3, ("n/a@11 n/b@3 n/bb@10", 13, 1)),
         ] {
-            let (entries, at, remaining) =
+            let Page { entries, revision: at, remaining } =
                 resource_cache.page("n/", after, revision, limit).unwrap();
             let entries: Vec<_> =
                 entries.iter().map(|(key, e)| format!("{key}@{}", e.revision)).collect();

@@ -20,9 +20,10 @@ pub(crate) async fn run(etcd: Etcd, interval: Duration, ctx: Context) {
         }
 
         match etcd.compact(version, revision).await {
-            Ok((next_version, current_revision)) => {
-                tracing::debug!(revision, turn = next_version, "compaction");
-                (version, revision) = (next_version, current_revision);
+            Ok(round) => {
+                tracing::debug!(revision, turn = round.next_version, "compaction");
+                version = round.next_version;
+                revision = round.current_revision;
             }
             Err(error) => tracing::info!(%error, "failed to compact the store, will retry"),
         }

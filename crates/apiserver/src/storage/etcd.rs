@@ -130,6 +130,15 @@ pub(crate) enum TxnResult {
     Failed(Option<StoredValue>),
 }
 
+/// The state after one round of compaction.
+#[derive(Debug)]
+pub(crate) struct CompactionRound {
+    /// The version of the coordination key to pass to the next round.
+    pub(crate) next_version: i64,
+    /// The store's current revision.
+    pub(crate) current_revision: i64,
+}
+
 /// A client of the store. Clones share the connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Etcd {
@@ -244,13 +253,11 @@ impl Etcd {
 
     /// Runs one round of compaction. The API server whose `version` matches that of the
     /// coordination key wins the round and compacts up to `revision`, unless that is 0.
-    ///
-    /// Returns the version to pass next time and the store's current revision.
     pub(crate) async fn compact(
         &self,
         version: i64,
         revision: i64,
-    ) -> Result<(i64, i64), StoreError> {
+    ) -> Result<CompactionRound, StoreError> {
         let key = Bytes::from_static(COMPACT_REV_KEY);
         let value = Bytes::from(revision.to_string());
         let put = PutRequest { key: key.clone(), value, ..PutRequest::default() };
@@ -276,7 +283,10 @@ impl Etcd {
                 Some(response_op::Response::ResponseRange(range)) => range.kvs.into_iter().next(),
                 _ => None,
             });
-            return Ok((current.map_or(0, |kv| kv.version), current_revision));
+            return Ok(CompactionRound {
+                next_version: current.map_or(0, |kv| kv.version),
+                current_revision,
+            });
         }
 
         if revision > 0 {
@@ -289,7 +299,7 @@ impl Etcd {
             }
         }
 
-        Ok((version + 1, current_revision))
+        Ok(CompactionRound { next_version: version + 1, current_revision })
     }
 
     /// Grants a lease that expires after `ttl_seconds`.

@@ -10,10 +10,10 @@ use apimachinery::value::Value;
 pub(crate) fn selectable_projection(resource: &Resource) -> FieldFilter {
     let mut keep = FieldFilter::default();
     for path in [["metadata", "labels"], ["metadata", "name"], ["metadata", "namespace"]] {
-        keep.set(&path, true);
+        keep.include(&path);
     }
     for path in resource.selectable.iter().flat_map(|field| &field.paths) {
-        keep.set(path, true);
+        keep.include(path);
     }
 
     keep

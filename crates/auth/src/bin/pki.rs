@@ -38,15 +38,11 @@ fn main() -> anyhow::Result<()> {
 
     let hosts = auth::cert_dir::API_HOSTS.iter().map(ToString::to_string).chain(hosts);
     let subject = Subject::client("kube-apiserver", None).serving(hosts);
-    cluster.ensure_certificate("apiserver", &subject, true)?;
+    cluster.reissue_certificate("apiserver", &subject)?;
 
     for (name, address) in nodes {
         let subject = Subject::client(&format!("system:node:{name}"), Some("system:nodes"));
-        cluster.ensure_certificate(
-            &format!("node-{name}"),
-            &subject.serving([name, address]),
-            true,
-        )?;
+        cluster.reissue_certificate(&format!("node-{name}"), &subject.serving([name, address]))?;
     }
 
     println!("certificates are in {dir}");

@@ -306,7 +306,7 @@ async fn deletion_targets(
     }
 
     for (resource, name) in session.resolve_args(&args.objects).await? {
-        let mut scope = session.scope(&resource, false);
+        let mut scope = session.scope(&resource);
         if let Some(name) = name {
             targets.push((resource, Key::new(scope.namespace, name)));
             continue;

@@ -56,7 +56,7 @@ pub(crate) fn main(ClusterCommand::Status(args): &ClusterCommand) -> anyhow::Res
         outln!("\n{}", nodes_line(&nodes.iter().map(NodeSummary::from).collect::<Vec<_>>()));
         outln!("{}", pods_line(&pods.iter().map(PodSummary::from).collect::<Vec<_>>()));
 
-        let (file, expiry) = earliest_expiry(&data_dir)?;
+        let CertificateExpiry { expiry, file } = earliest_expiry(&data_dir)?;
         let days = (expiry - daemon::Clock::system().now().as_second()) / 86_400;
         let date = Timestamp::from_second(expiry)?.strftime("%Y-%m-%d");
         outln!("certificates are valid until {date} ({days} days; {file} expires first)");
@@ -65,15 +65,22 @@ pub(crate) fn main(ClusterCommand::Status(args): &ClusterCommand) -> anyhow::Res
     })
 }
 
-/// Returns each component's display name with the holder of its Lease. `up` and `join` use the
-/// host's address as the identity.
-async fn lease_holders(client: &Client) -> anyhow::Result<Vec<(&'static str, String)>> {
+/// The elected instance of a control plane component.
+struct Leader {
+    /// The component's display name.
+    component: &'static str,
+    /// The holder of its Lease. `up` and `join` use the host's address as the identity.
+    holder: String,
+}
+
+/// Returns the leader of each component that has a Lease.
+async fn lease_holders(client: &Client) -> anyhow::Result<Vec<Leader>> {
     let mut holders = Vec::new();
     for (lease, component) in LEADER_LEASES {
         match client.get::<Lease>("kube-system", lease).await {
             Ok(lease) => {
                 let holder = lease.spec.and_then(|spec| spec.holder_identity);
-                holders.push((component, holder.unwrap_or_default()));
+                holders.push(Leader { component, holder: holder.unwrap_or_default() });
             }
             // A single-host cluster may run without leader election.
             Err(error) if error.is_not_found() => {}
@@ -84,32 +91,41 @@ async fn lease_holders(client: &Client) -> anyhow::Result<Vec<(&'static str, Str
     Ok(holders)
 }
 
-fn member_row(member: &MemberReport, leaders: &[(&str, String)]) -> Vec<String> {
-    let led_components = leaders.iter().filter(|(_, holder)| *holder == member.address);
-    let led_components: Vec<&str> = led_components.map(|(component, _)| *component).collect();
+fn member_row(member: &MemberReport, leaders: &[Leader]) -> Vec<String> {
+    let led_components = leaders.iter().filter(|leader| leader.holder == member.address);
+    let led_components: Vec<&str> = led_components.map(|leader| leader.component).collect();
     let (role, version, health) = match &member.state {
         Ok(state) if state.errors.is_empty() => {
             (state.role, state.version.clone(), "ok".to_owned())
         }
         Ok(state) => (state.role, state.version.clone(), state.errors.join(", ")),
-        Err(error) => ("?", "?".to_owned(), error.clone()),
+        Err(error) => ("?", "?".to_owned(), error.to_string()),
     };
     vec![member.address.clone(), role.to_owned(), led_components.join(", "), version, health]
 }
 
-/// Returns the file name and expiry time of the certificate that expires first.
-fn earliest_expiry(data_dir: &DataDir) -> anyhow::Result<(String, i64)> {
+/// When a certificate expires. Ordered by time.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CertificateExpiry {
+    /// Unix time in seconds.
+    expiry: i64,
+    /// The certificate's file name.
+    file: String,
+}
+
+/// Returns the certificate that expires first.
+fn earliest_expiry(data_dir: &DataDir) -> anyhow::Result<CertificateExpiry> {
     let mut expiries = Vec::new();
     for dir in [data_dir.pki(), data_dir.store_pki()] {
         for entry in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if name.ends_with(".crt") {
                 let text = std::fs::read_to_string(entry.path())?;
-                expiries.push((auth::pki::validity_period(&text)?.1, name));
+                let expiry = auth::pki::validity_period(&text)?.not_after;
+                expiries.push(CertificateExpiry { expiry, file: name });
             }
         }
     }
 
-    let (expiry, name) = expiries.into_iter().min().context("no certificates found")?;
-    Ok((name, expiry))
+    expiries.into_iter().min().context("no certificates found")
 }

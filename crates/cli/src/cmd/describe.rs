@@ -49,7 +49,11 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
             let objects = match name {
                 Some(name) => vec![session.get(&resource, &name).await?],
                 None => {
-                    let scope = session.scope(&resource, args.all_namespaces);
+                    let scope = if args.all_namespaces {
+                        Scope::default()
+                    } else {
+                        session.scope(&resource)
+                    };
                     let scope = Scope { labels: args.selector.clone(), ..scope };
                     let (listed, _) = session.client.list_raw(&kind_of(&resource), &scope).await?;
                     listed.iter().map(parse_object).collect::<anyhow::Result<_>>()?

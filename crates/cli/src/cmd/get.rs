@@ -116,7 +116,7 @@ fn request_scope(
     resource: &ResourceKind,
     output: &OutputFormat,
 ) -> Scope {
-    let mut scope = session.scope(resource, args.all_namespaces);
+    let mut scope = if args.all_namespaces { Scope::default() } else { session.scope(resource) };
     scope.labels.clone_from(&args.selector);
     scope.fields.clone_from(&args.field_selector);
 
@@ -261,7 +261,9 @@ impl TablePrinter<'_> {
         let mut row: Vec<String> =
             cells.filter(|(_, c)| self.wide || !c.wide).map(|(cell, _)| cell.clone()).collect();
 
-        if let (true, Some(first)) = (self.prefixed, row.first_mut()) {
+        if self.prefixed
+            && let Some(first) = row.first_mut()
+        {
             *first = format!("{}/{first}", qualified_singular(self.resource));
         }
         if self.shows_namespace() {

@@ -16,7 +16,7 @@ use daemon::Channel;
 use flate2::read::GzDecoder;
 use futures::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Node;
-use node_agent::images::credentials::credentials_from_auth_file;
+use node_agent::images::credentials::{RegistryCredentials, credentials_from_auth_file};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -300,7 +300,10 @@ async fn pull(args: &PullArgs) -> anyhow::Result<()> {
 
     for image in &args.images {
         let login = match &args.username {
-            Some(username) => Some((username.clone(), password.to_owned())),
+            Some(username) => Some(RegistryCredentials {
+                username: username.clone(),
+                password: password.to_owned(),
+            }),
             None => credentials_from_auth_file(image, &credentials),
         };
         pull_on_nodes(&nodes, image, login.unwrap_or_default()).await?;
@@ -328,10 +331,10 @@ fn read_credentials_file(auth_file: Option<&Path>) -> anyhow::Result<Vec<u8>> {
 async fn pull_on_nodes(
     nodes: &NodeImages,
     image: &str,
-    login: (String, String),
+    login: RegistryCredentials,
 ) -> anyhow::Result<()> {
     let request = |(index, node): (usize, &String)| {
-        let (username, password) = login.clone();
+        let RegistryCredentials { username, password } = login.clone();
         let node = node.clone();
         let image = image.to_owned();
         let request = PullImageRequest { node, image, username, password };

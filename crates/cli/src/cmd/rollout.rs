@@ -102,7 +102,7 @@ pub(crate) fn scale(args: &ScaleArgs) -> anyhow::Result<()> {
         for (resource, name) in session.resolve_args(&args.objects).await? {
             let name = name.context("resource(s) were provided, but no name was specified")?;
             let patch = Patch::Merge(json!({"spec": {"replicas": args.replicas}}));
-            let key = Key::new(session.scope(&resource, false).namespace, name);
+            let key = Key::new(session.scope(&resource).namespace, name);
             session.client.patch_raw(&kind_of(&resource), &key, "scale", patch).await?;
             outln!("{}/{} scaled", qualified_singular(&resource), key.name);
         }
@@ -177,7 +177,7 @@ async fn patch_workload(
     name: &str,
     patch: serde_json::Value,
 ) -> anyhow::Result<()> {
-    let key = Key::new(session.scope(resource, false).namespace, name);
+    let key = Key::new(session.scope(resource).namespace, name);
     session.client.patch_raw(&kind_of(resource), &key, "", Patch::Strategic(patch)).await?;
     Ok(())
 }
@@ -191,7 +191,7 @@ pub(crate) async fn watch_until<T>(
     mut check: impl FnMut(Option<&Value>) -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
     let fields = format!("metadata.name={name}");
-    let scope = Scope { fields, ..session.scope(resource, false) };
+    let scope = Scope { fields, ..session.scope(resource) };
     let mut revision = 0;
     let mut exists = false;
 
@@ -235,7 +235,7 @@ async fn watch_rollout_status(
             bail!("object has been deleted");
         };
 
-        let (line, done) = rollout_status(object)?;
+        let RolloutStatus { line, done } = rollout_status(object)?;
         if line != last_line {
             outln!("{line}");
             last_line = line;
@@ -259,11 +259,29 @@ async fn watch_rollout_status(
     })
 }
 
-/// Returns a workload's rollout status in kubectl's format, and whether the rollout is complete.
-fn rollout_status(object: &Value) -> anyhow::Result<(String, bool)> {
+/// The progress of a rollout.
+struct RolloutStatus {
+    /// The line to print.
+    line: String,
+    /// The rollout is complete.
+    done: bool,
+}
+
+impl RolloutStatus {
+    fn waiting(line: String) -> Self {
+        Self { line, done: false }
+    }
+
+    fn complete(line: String) -> Self {
+        Self { line, done: true }
+    }
+}
+
+/// Returns a workload's rollout status in kubectl's format.
+fn rollout_status(object: &Value) -> anyhow::Result<RolloutStatus> {
     let observed =
         status_count(object, "observedGeneration") >= apimachinery::meta::generation(object);
-    let waiting = |detail: &str| Ok((format!("Waiting for {detail}"), false));
+    let waiting = |detail: &str| Ok(RolloutStatus::waiting(format!("Waiting for {detail}")));
 
     match (apimachinery::meta::type_meta(object).1, observed) {
         ("DaemonSet", false) => waiting("daemon set spec update to be observed..."),
@@ -279,7 +297,7 @@ fn status_count(object: &Value, field: &str) -> i64 {
     object.int_at(&["status", field]).unwrap_or(0)
 }
 
-fn daemon_set_status(object: &Value) -> (String, bool) {
+fn daemon_set_status(object: &Value) -> RolloutStatus {
     let name = apimachinery::meta::name(object);
     let count = |field| status_count(object, field);
     let desired = count("desiredNumberScheduled");
@@ -291,12 +309,12 @@ fn daemon_set_status(object: &Value) -> (String, bool) {
     } else if available < desired {
         format!("{available} of {desired} updated pods are available...")
     } else {
-        return (format!("daemon set {name:?} successfully rolled out"), true);
+        return RolloutStatus::complete(format!("daemon set {name:?} successfully rolled out"));
     };
-    (format!("Waiting for daemon set {name:?} rollout to finish: {detail}"), false)
+    RolloutStatus::waiting(format!("Waiting for daemon set {name:?} rollout to finish: {detail}"))
 }
 
-fn stateful_set_status(object: &Value) -> anyhow::Result<(String, bool)> {
+fn stateful_set_status(object: &Value) -> anyhow::Result<RolloutStatus> {
     let strategy = |path: &[&str]| object.at(&["spec", "updateStrategy"]).and_then(|s| s.at(path));
     if strategy(&["type"]).and_then(Value::as_str) == Some("OnDelete") {
         bail!("rollout status is only available for RollingUpdate strategy type");
@@ -310,18 +328,20 @@ fn stateful_set_status(object: &Value) -> anyhow::Result<(String, bool)> {
     let detail = format!("{updated} pods at revision {revision}...");
 
     Ok(if ready < desired {
-        (format!("Waiting for {} pods to be ready...", desired - ready), false)
+        RolloutStatus::waiting(format!("Waiting for {} pods to be ready...", desired - ready))
     } else if updated < desired - partition {
-        (format!("waiting for statefulset rolling update to complete {detail}"), false)
+        RolloutStatus::waiting(format!(
+            "waiting for statefulset rolling update to complete {detail}"
+        ))
     } else if partition > 0 {
         let line = "new pods have been updated...";
-        (format!("partitioned roll out complete: {updated} {line}"), true)
+        RolloutStatus::complete(format!("partitioned roll out complete: {updated} {line}"))
     } else {
-        (format!("statefulset rolling update complete {detail}"), true)
+        RolloutStatus::complete(format!("statefulset rolling update complete {detail}"))
     })
 }
 
-fn deployment_status(object: &Value) -> anyhow::Result<(String, bool)> {
+fn deployment_status(object: &Value) -> anyhow::Result<RolloutStatus> {
     let name = apimachinery::meta::name(object);
     let count = |field| status_count(object, field);
     let desired = object.int_at(&["spec", "replicas"]).unwrap_or(1);
@@ -340,9 +360,11 @@ fn deployment_status(object: &Value) -> anyhow::Result<(String, bool)> {
     } else if available < updated {
         format!("{available} of {updated} updated replicas are available...")
     } else {
-        return Ok((format!("deployment {name:?} successfully rolled out"), true));
+        return Ok(RolloutStatus::complete(format!("deployment {name:?} successfully rolled out")));
     };
-    Ok((format!("Waiting for deployment {name:?} rollout to finish: {detail}"), false))
+    Ok(RolloutStatus::waiting(format!(
+        "Waiting for deployment {name:?} rollout to finish: {detail}"
+    )))
 }
 
 /// One revision of a workload.
@@ -360,7 +382,7 @@ async fn list_revisions(
     object: &Value,
 ) -> anyhow::Result<Vec<Revision>> {
     let labels = pod_selector(object).unwrap_or_default();
-    let scope = Scope { labels, ..session.scope(resource, false) };
+    let scope = Scope { labels, ..session.scope(resource) };
     let is_deployment = resource.kind == "Deployment";
     let history_resource = if is_deployment { "replicasets" } else { "controllerrevisions" };
 
@@ -493,7 +515,7 @@ pub(crate) fn wait(args: &WaitArgs) -> anyhow::Result<()> {
             };
 
             if condition == WaitCondition::Deleted {
-                let key = Key::new(session.scope(&resource, false).namespace, name.clone());
+                let key = Key::new(session.scope(&resource).namespace, name.clone());
                 wait_for_deletion(&session, &kind_of(&resource), &key, "", Some(args.timeout))
                     .await?;
             } else {
@@ -523,7 +545,7 @@ mod tests {
     fn line(text: &str) -> String {
         let object = apimachinery::codec::json::parse(text.as_bytes()).unwrap();
         match rollout_status(&object) {
-            Ok((line, done)) => format!("{line} {done}"),
+            Ok(RolloutStatus { line, done }) => format!("{line} {done}"),
             Err(error) => format!("error: {error}"),
         }
     }

@@ -135,7 +135,7 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     let info =
         info.context("cannot read the cluster-info ConfigMap, which 'ironclad install' creates")?;
     let kubeconfig = info.data.and_then(|mut data| data.remove("kubeconfig")).unwrap_or_default();
-    let (server, ca) = kubeconfig::parse_cluster_info(&kubeconfig)?;
+    let kubeconfig::ClusterEndpoint { server, ca } = kubeconfig::parse_cluster_info(&kubeconfig)?;
     let server = running_server(&DataDir::new(args.target.data_dir.as_deref())).unwrap_or(server);
     let hash = auth::pubkey_pin::fingerprint(&ca)?;
     let role_flag = if args.control_plane { " --control-plane" } else { "" };

@@ -243,9 +243,14 @@ impl Store {
         Some(self.indexes.iter().find(|i| i.name == index)?.keys.keys().cloned().collect())
     }
 
-    /// Records the start of a watch. With `is_relist`, the watch first sends all existing objects.
-    pub(crate) fn begin_watch(&mut self, is_relist: bool) {
-        self.relist = is_relist.then(BTreeSet::new);
+    /// Records the start of a watch that first sends all existing objects.
+    pub(crate) fn begin_relist(&mut self) {
+        self.relist = Some(BTreeSet::new());
+    }
+
+    /// Records the start of a watch that continues from a known revision.
+    pub(crate) fn resume_watch(&mut self) {
+        self.relist = None;
     }
 
     /// Ends a relist and removes the objects that it did not include.
@@ -370,12 +375,12 @@ mod tests {
     #[test]
     fn relist_removes_missing_and_skips_unchanged_objects() {
         let mut store = store();
-        store.begin_watch(true);
+        store.begin_relist();
         store.put(pod("a", "n", 1), None, 1);
         store.put(pod("b", "n", 2), None, 2);
         assert!(!store.has_synced());
         assert!(store.end_relist(5).is_empty());
-        store.begin_watch(true);
+        store.begin_relist();
         assert!(store.put(pod("a", "n", 1), None, 1).is_none(), "unchanged");
 
         let removed = store.end_relist(9);

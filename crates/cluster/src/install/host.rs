@@ -171,7 +171,7 @@ impl InstallTarget {
         }
 
         restart_pending |= self.install_files(&[binary, unit])?;
-        self.start_service(&daemon.service(), restart_pending)
+        self.start_or_restart_service(&daemon.service(), restart_pending)
     }
 
     /// Installs and starts the single service that runs all daemons.
@@ -187,11 +187,17 @@ impl InstallTarget {
         let changed = self.install_files(&shared_binaries()?)?;
         let changed =
             self.install_file(&InstalledFile::text(self::unit_path("ironclad"), unit))? || changed;
-        self.start_service("ironclad", changed)
+        self.start_or_restart_service("ironclad", changed)
     }
 
-    /// Enables and starts a service, restarting it if `changed`, and waits until it is ready.
-    pub(super) fn start_service(&self, service: &str, changed: bool) -> anyhow::Result<()> {
+    /// Enables and starts a service, and waits until it is ready. Leaves it alone if it is running.
+    pub(super) fn start_service(&self, service: &str) -> anyhow::Result<()> {
+        let changed = false;
+        self.start_or_restart_service(service, changed)
+    }
+
+    /// Like `start_service`, but restarts a running service if its files have `changed`.
+    fn start_or_restart_service(&self, service: &str, changed: bool) -> anyhow::Result<()> {
         self.systemctl(&["enable", "--quiet", service])?;
         if self.root.is_some() {
             return Ok(());
@@ -266,11 +272,19 @@ impl InstallTarget {
         );
 
         let subject = Subject::client("kube-apiserver", None).serving(hosts);
-        pki.ensure_certificate("apiserver", &subject, address_changed)?;
+        if address_changed {
+            pki.reissue_certificate("apiserver", &subject)?;
+        } else {
+            pki.ensure_certificate("apiserver", &subject)?;
+        }
 
         let subject = credentials::node_subject(node).serving([node]);
         let subject = subject.serving(addresses.iter().map(ToString::to_string));
-        pki.ensure_certificate("node", &subject, address_changed)?;
+        if address_changed {
+            pki.reissue_certificate("node", &subject)?;
+        } else {
+            pki.ensure_certificate("node", &subject)?;
+        }
 
         let data_dir = self.data_dir();
         node_components::record_service_network(&data_dir, service_cidr)?;

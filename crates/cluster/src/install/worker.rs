@@ -58,12 +58,14 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
         "a worker runs only these daemons: {}",
         WORKER_DAEMONS.join(", ")
     );
+
     if target.dry_run || !selected.is_empty() {
         let names = if selected.is_empty() { WORKER_DAEMONS.to_vec() } else { selected };
         let networks = target.networks()?;
         let mut chosen = DAEMONS.iter().filter(|daemon| names.contains(&daemon.name));
         return chosen.try_for_each(|daemon| target.upgrade_daemon(daemon, &networks, false));
     }
+
     if is_joining(args) {
         let has_leftovers =
             data_dir.dir().join("pki").exists() || target.resolve(&unit_path("ironclad")).exists();
@@ -102,26 +104,7 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
         let changed = daemon::block_on(credentials.renew_client_certificates(&ctx))? || changed;
         discovered?;
 
-        let networks = target.networks()?;
-        node_components::record_service_network(data_dir, &networks.service_cidr)?;
-        target.for_each_daemon(
-            install_shared_files(target)? || changed,
-            |daemon, restart_pending| {
-                if daemon.name != NODE_AGENT {
-                    return Ok(());
-                }
-
-                // The proxy and DNS become ready only after the agent has registered the Node.
-                target.upgrade_daemon(daemon, &networks, restart_pending)?;
-                let mut others = DAEMONS
-                    .iter()
-                    .filter(|d| d.name != NODE_AGENT && WORKER_DAEMONS.contains(&d.name));
-                others
-                    .try_for_each(|other| target.upgrade_daemon(other, &networks, restart_pending))
-            },
-        )?;
-
-        target.start_service(DISCOVER_TIMER, false)?;
+        upgrade_daemons(target, data_dir, changed)?;
         if !target.is_live() {
             return Ok(());
         }
@@ -136,6 +119,33 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
     )?;
     let changed = write_environment(target, &credentials, &addresses)?;
     restart(target, &[NODE_AGENT], changed || old_certificate != Some(serving.cert))
+}
+
+/// Installs the shared files and upgrades the worker's daemons. All of them restart if the
+/// environment or certificates have `changed`.
+fn upgrade_daemons(
+    target: &InstallTarget,
+    data_dir: &DataDir,
+    changed: bool,
+) -> anyhow::Result<()> {
+    let networks = target.networks()?;
+    node_components::record_service_network(data_dir, &networks.service_cidr)?;
+    target.for_each_daemon(
+        install_shared_files(target)? || changed,
+        |daemon, restart_pending| {
+            if daemon.name != NODE_AGENT {
+                return Ok(());
+            }
+
+            // The proxy and DNS become ready only after the agent has registered the Node.
+            target.upgrade_daemon(daemon, &networks, restart_pending)?;
+            let mut others =
+                DAEMONS.iter().filter(|d| d.name != NODE_AGENT && WORKER_DAEMONS.contains(&d.name));
+            others.try_for_each(|other| target.upgrade_daemon(other, &networks, restart_pending))
+        },
+    )?;
+
+    target.start_service(DISCOVER_TIMER)
 }
 
 /// Updates the list of API servers when a new one appears. A removal alone is ignored, so that

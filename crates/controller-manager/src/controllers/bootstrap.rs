@@ -262,7 +262,8 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn one_patch_converges_signatures(states: [(bool, bool); 3]) {
-            let (mut data, mut tokens) = (json!({KUBECONFIG: "x"}), Vec::new());
+            let mut data = json!({KUBECONFIG: "x"});
+            let mut tokens = Vec::new();
             for (id, (signs, has_signed)) in ["aaaaaa", "bbbbbb", "cccccc"].into_iter().zip(states) {
                 tokens.extend(signs.then(|| token(id, &[("usage-bootstrap-signing", "true")])));
                 if has_signed {

@@ -22,7 +22,6 @@ use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestCondition,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use parking_lot::RwLock;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -43,13 +42,6 @@ const DECIDED_RETENTION: Duration = Duration::from_secs(3600);
 /// How long other CSRs are kept.
 const PENDING_RETENTION: Duration = Duration::from_secs(86_400);
 
-static SIGNING_CA: RwLock<Option<Arc<CertificateAuthority>>> = RwLock::new(None);
-
-/// Sets the signing CA. `None` disables signing.
-pub fn set_signing_ca(ca: Option<CertificateAuthority>) {
-    *SIGNING_CA.write() = ca.map(Arc::new);
-}
-
 /// A CSR and the signing CA, if one is configured.
 #[derive(Debug)]
 pub struct CsrState {
@@ -68,7 +60,7 @@ impl Controller for CsrSigningController {
 
     fn observe(cache: &Cache, key: &Key) -> Option<CsrState> {
         let request = cache.get_by_key::<CertificateSigningRequest>(key)?;
-        Some(CsrState { request, ca: SIGNING_CA.read().clone() })
+        Some(CsrState { request, ca: cache.extension::<CertificateAuthority>() })
     }
 
     fn reconcile(state: &CsrState, now: Timestamp) -> Plan {
@@ -354,7 +346,7 @@ async fn approve_one(
 
     let verdict = match &rule.check {
         Check::None => Verdict::Approve,
-        Check::Join { node } => node_identity::decide_join(client, request, node).await?,
+        Check::Join { node } => node_identity::decide_join(client, cache, request, node).await?,
         Check::Serving { node, hosts } => {
             node_identity::decide_serving(client, cache, request, node, hosts).await?
         }

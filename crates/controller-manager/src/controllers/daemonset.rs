@@ -66,11 +66,12 @@ struct CachedEligibility {
 
 /// Cached node eligibility, keyed by DaemonSet UID. Pods change far more often than the template or
 /// node labels and taints.
-static ELIGIBILITY_CACHE: Mutex<BTreeMap<String, CachedEligibility>> = Mutex::new(BTreeMap::new());
+#[derive(Default)]
+struct EligibilityCache(Mutex<BTreeMap<String, CachedEligibility>>);
 
-/// Clears the eligibility cache. Call it when a node changes or leadership is acquired.
-pub(crate) fn invalidate_node_eligibility() {
-    ELIGIBILITY_CACHE.lock().clear();
+/// Clears the eligibility cache. Call it when a node changes.
+fn invalidate_node_eligibility(cache: &Cache) {
+    cache.extension_or_default::<EligibilityCache>().0.lock().clear();
 }
 
 /// Returns the eligibility of every node, recomputing it only if a node or the spec has changed.
@@ -79,8 +80,10 @@ fn cached_node_eligibility(
     uid: &str,
     set: &Arc<DaemonSet>,
 ) -> Arc<[NodeEligibility]> {
+    let eligibility = cache.extension_or_default::<EligibilityCache>();
+
     // Hold the lock while listing nodes, so that a concurrent node change discards the result.
-    let mut cached = ELIGIBILITY_CACHE.lock();
+    let mut cached = eligibility.0.lock();
     if let Some(entry) = cached.get(uid).filter(|entry| entry.set.spec == set.spec) {
         return entry.nodes.clone();
     }
@@ -140,14 +143,15 @@ impl Controller for DaemonSetController {
                 return Vec::new();
             }
 
-            invalidate_node_eligibility();
+            invalidate_node_eligibility(cache);
             cache.keys("DaemonSet")
         }),
     ];
 
     fn observe(cache: &Cache, key: &Key) -> Option<DaemonSetState> {
         let Some(set) = cache.get_by_key::<DaemonSet>(key) else {
-            ELIGIBILITY_CACHE.lock().retain(|_, entry| Key::from_meta(&entry.set.metadata) != *key);
+            let eligibility = cache.extension_or_default::<EligibilityCache>();
+            eligibility.0.lock().retain(|_, entry| Key::from_meta(&entry.set.metadata) != *key);
             return None;
         };
 

@@ -111,7 +111,7 @@ impl Controller for DisruptionController {
             let owner_scale = if is_cached(owner) {
                 cached_scale(cache, &key.namespace, owner)
             } else {
-                let polled = scale::lookup_scale(owner, &key.namespace);
+                let polled = scale::lookup_scale(cache, owner, &key.namespace);
                 let wait =
                     if polled.is_some() { SCALE_REFRESH_INTERVAL } else { INITIAL_SCALE_POLL };
                 poll_after = Some(poll_after.map_or(wait, |soonest: Duration| soonest.min(wait)));

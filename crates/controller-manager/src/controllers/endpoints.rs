@@ -253,7 +253,7 @@ impl Controller for EndpointController {
             return Plan::new();
         }
 
-        let (subsets, truncated) = build_subsets(state);
+        let Subsets { subsets, truncated } = build_subsets(state);
         let mut labels = service.metadata.labels.clone().unwrap_or_default();
         labels.insert(MANAGED_BY.into(), MANAGER.into());
 
@@ -337,8 +337,15 @@ impl Controller for EndpointsCleanupController {
     }
 }
 
-/// Groups addresses by port set. Also returns whether they were truncated.
-fn build_subsets(state: &EndpointsState) -> (Vec<EndpointSubset>, bool) {
+/// The addresses of an Endpoints object.
+struct Subsets {
+    subsets: Vec<EndpointSubset>,
+    /// The Service has more pods than the object may list.
+    truncated: bool,
+}
+
+/// Groups addresses by port set.
+fn build_subsets(state: &EndpointsState) -> Subsets {
     let service = &*state.service;
     let families = ip_families(service);
     let family = families.first().map_or("IPv4", String::as_str);
@@ -392,7 +399,7 @@ fn build_subsets(state: &EndpointsState) -> (Vec<EndpointSubset>, bool) {
         })
         .collect();
 
-    (subsets, truncated)
+    Subsets { subsets, truncated }
 }
 
 #[cfg(test)]

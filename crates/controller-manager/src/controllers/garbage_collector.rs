@@ -631,68 +631,82 @@ async fn process_item(
 async fn execute_action(gc: &GarbageCollector, action: &GcAction) -> Result<(), GcError> {
     let client = &gc.client;
     // Confirm with the API server that the missing owners are really gone.
-    if let GcAction::Delete {
-        node: GraphNode { kind, key, .. },
-        uid,
-        unconfirmed: unconfirmed_owners,
-        ..
-    }
-    | GcAction::RemoveOwners { kind, key, uid, unconfirmed: unconfirmed_owners, .. } = action
+    if let GcAction::Delete { node: GraphNode { kind, key, .. }, uid, unconfirmed, .. }
+    | GcAction::RemoveOwners { kind, key, uid, unconfirmed, .. } = action
+        && any_owner_exists(gc, kind, key, uid, unconfirmed).await?
     {
-        for owner in unconfirmed_owners {
+        // The watch will deliver the owner.
+        return Ok(());
+    }
+
+    /// Asks the API server whether any of an object's `owners` exists. Records an event for an owner in
+    /// another namespace.
+    async fn any_owner_exists(
+        gc: &GarbageCollector,
+        kind: &Arc<Kind>,
+        key: &Key,
+        uid: &str,
+        owners: &[OwnerRef],
+    ) -> Result<bool, GcError> {
+        for owner in owners {
             if gc.graph.lock().is_in_other_namespace(owner, key) {
                 let reference = gc.kinds.reference(kind, key, uid);
                 let OwnerRef { api_version, kind, name, uid, .. } = owner;
                 let namespace = &key.namespace;
                 let message = format!(
-                    "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}] does not exist in namespace {namespace:?}"
+                    "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}] \
+                 does not exist in namespace {namespace:?}"
                 );
                 gc.recorder.record(reference, "Warning", "OwnerRefInvalidNamespace", message);
             }
 
-            if gc.kinds.owner_exists(client, owner, &key.namespace).await? {
-                // The owner exists, and the watch will deliver it.
-                return Ok(());
+            if gc.kinds.owner_exists(&gc.client, owner, &key.namespace).await? {
+                return Ok(true);
             }
         }
+
+        Ok(false)
+    }
+
+    /// Deletes an object, unless its owners have changed since `node` was observed.
+    async fn delete_dependent(
+        client: &Client,
+        node: &GraphNode,
+        uid: &str,
+        propagation: &'static str,
+    ) -> Result<(), GcError> {
+        let GraphNode { kind, key, revision, owners, .. } = node;
+        let delete = |revision: i64| {
+            let uid = uid.to_owned();
+            let resource_version = revision.to_string();
+            client.delete_raw(
+                kind,
+                key,
+                DeleteOptions { uid, resource_version, propagation, grace_period_seconds: None },
+            )
+        };
+
+        match delete(*revision).await {
+            // The object may have gained an owner, so retry only if its owners are unchanged.
+            Err(error) if error.is_conflict() => {
+                let current = GraphNode::from_object(
+                    kind,
+                    &client.get_raw(kind, &key.namespace, &key.name).await?,
+                );
+
+                if current.owners == *owners {
+                    delete(current.revision).await?;
+                }
+            }
+            result => drop(result?),
+        }
+
+        Ok(())
     }
 
     match action {
-        GcAction::Delete {
-            node: GraphNode { kind, key, revision, owners, .. },
-            uid,
-            propagation,
-            ..
-        } => {
-            let delete = |revision: i64| {
-                let uid = uid.clone();
-                let resource_version = revision.to_string();
-                client.delete_raw(
-                    kind,
-                    key,
-                    DeleteOptions {
-                        uid,
-                        resource_version,
-                        propagation,
-                        grace_period_seconds: None,
-                    },
-                )
-            };
-
-            match delete(*revision).await {
-                // The object may have gained an owner, so retry only if its owners are unchanged.
-                Err(error) if error.is_conflict() => {
-                    let current = GraphNode::from_object(
-                        kind,
-                        &client.get_raw(kind, &key.namespace, &key.name).await?,
-                    );
-
-                    if current.owners == *owners {
-                        delete(current.revision).await?;
-                    }
-                }
-                result => drop(result?),
-            }
+        GcAction::Delete { node, uid, propagation, .. } => {
+            delete_dependent(client, node, uid, propagation).await?;
         }
         GcAction::RemoveFinalizer { kind, key, uid, finalizer } => {
             patch_metadata(client, kind, key, uid, |meta| {

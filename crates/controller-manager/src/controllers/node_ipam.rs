@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Action, Cache, Controller, Key, Plan, Trigger};
@@ -23,7 +23,16 @@ pub struct ClusterCidr {
     node_prefix: u8,
 }
 
-static CLUSTER_CIDRS: OnceLock<Vec<ClusterCidr>> = OnceLock::new();
+/// The CIDRs that `NodeIpamController` allocates from, one per IP family.
+#[derive(Debug, Clone, Default)]
+pub struct ClusterCidrs(pub Vec<ClusterCidr>);
+
+impl ClusterCidrs {
+    /// Returns each CIDR in the form `10.244.0.0/16`.
+    pub(crate) fn to_strings(&self) -> Vec<String> {
+        self.0.iter().map(|cluster| cluster.cidr.to_string()).collect()
+    }
+}
 
 /// Parses `10.244.0.0/16`, `fd00:244::/56`, or one CIDR per family separated by a comma. The first
 /// is the primary family.
@@ -43,18 +52,6 @@ pub fn parse(cidrs: &str) -> anyhow::Result<Vec<ClusterCidr>> {
     );
 
     Ok(cluster)
-}
-
-/// Sets the cluster CIDRs that `NodeIpamController` allocates from.
-pub fn set_cluster_cidrs(cluster: Vec<ClusterCidr>) {
-    // A second call is a daemon restart within `ironclad up`, with the same CIDRs.
-    let _ = CLUSTER_CIDRS.set(cluster);
-}
-
-/// Returns the cluster's pod CIDRs, one per IP family.
-pub(crate) fn cluster_cidrs() -> Vec<String> {
-    let cluster = CLUSTER_CIDRS.get().into_iter().flatten();
-    cluster.map(|cluster| cluster.cidr.to_string()).collect()
 }
 
 impl ClusterCidr {
@@ -97,7 +94,7 @@ pub fn index_by_pod_cidr(node: &Node) -> Vec<String> {
 /// The nodes that need CIDRs, and the CIDRs in use.
 #[derive(Debug)]
 pub struct NodeIpamState {
-    cluster: &'static [ClusterCidr],
+    cluster: Arc<ClusterCidrs>,
     waiting: Vec<Arc<Node>>,
     in_use: BTreeSet<String>,
     /// All node CIDRs are allocated.
@@ -118,14 +115,14 @@ impl Controller for NodeIpamController {
 
     fn observe(cache: &Cache, key: &Key) -> Option<NodeIpamState> {
         let node = cache.get_by_key::<Node>(key)?;
-        let cluster = CLUSTER_CIDRS.get()?.as_slice();
+        let cluster = cache.extension::<ClusterCidrs>()?;
         if index_by_pod_cidr(&node) != [""] {
             return None;
         }
 
         let allocated =
             cache.count::<Node>().saturating_sub(cache.count_by_index::<Node>("pod-cidr", ""));
-        if cluster.iter().any(|cluster_cidr| allocated >= cluster_cidr.node_cidr_count()) {
+        if cluster.0.iter().any(|cluster_cidr| allocated >= cluster_cidr.node_cidr_count()) {
             // Thousands of nodes may be waiting, so avoid listing them for each one.
             let in_use = BTreeSet::new();
             return Some(NodeIpamState { cluster, waiting: vec![node], in_use, exhausted: true });
@@ -146,7 +143,7 @@ impl Controller for NodeIpamController {
         let free = |cluster_cidr: &ClusterCidr| {
             cluster_cidr.node_cidrs().filter(|subnet| !state.in_use.contains(subnet))
         };
-        let mut free: Vec<_> = state.cluster.iter().map(free).collect();
+        let mut free: Vec<_> = state.cluster.0.iter().map(free).collect();
         let mut plan = Plan::new();
 
         for node in &state.waiting {
@@ -175,7 +172,7 @@ mod tests {
         let mut node = Node::default();
         node.metadata.name = Some("n".into());
 
-        let cluster = parse(cluster).unwrap().leak();
+        let cluster = Arc::new(ClusterCidrs(parse(cluster).unwrap()));
         let waiting = std::iter::repeat_n(Arc::new(node), nodes).collect();
         let exhausted = in_use.is_empty();
         let in_use = BTreeSet::from([in_use.to_owned()]);

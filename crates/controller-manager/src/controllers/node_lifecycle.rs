@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 /// Time without a heartbeat after which a node's conditions become `Unknown`.
@@ -89,11 +89,9 @@ impl Heartbeats {
     }
 }
 
-static NODE_HEALTH: RwLock<Option<Arc<NodeHealthTracker>>> = RwLock::new(None);
-
 impl NodeHealthTracker {
-    /// Starts tracking Lease and Node updates, and installs the tracker that
-    /// `NodeLifecycleController` reads.
+    /// Starts tracking Lease and Node updates, and attaches the tracker to `cache`, where
+    /// `NodeLifecycleController` reads it.
     pub fn start(cache: &Cache, clock: &Clock) {
         let observing_since = clock.monotonic();
         let tracker = Arc::new(Self {
@@ -126,7 +124,7 @@ impl NodeHealthTracker {
             }
         });
 
-        *NODE_HEALTH.write() = Some(tracker);
+        cache.insert_extension(tracker);
     }
 
     fn record_heartbeat(&self, key: &Key, exists: bool) {
@@ -160,10 +158,10 @@ impl NodeHealthTracker {
 }
 
 /// Returns the node's NoExecute taints with `timeAdded` filled in.
-pub(super) fn timed_no_execute_taints(node: &Node) -> Vec<Taint> {
+pub(super) fn timed_no_execute_taints(cache: &Cache, node: &Node) -> Vec<Taint> {
     let mut taints: Vec<Taint> = no_execute_taints(node).cloned().collect();
     if taints.iter().any(|taint| taint.time_added.is_none())
-        && let Some(tracker) = NODE_HEALTH.read().clone()
+        && let Some(tracker) = cache.extension::<NodeHealthTracker>()
     {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let recorded = tracker.taint_times.lock().get(name).cloned().unwrap_or_default();
@@ -295,7 +293,7 @@ impl Controller for NodeLifecycleController {
 
     fn observe(cache: &Cache, key: &Key) -> Option<NodeLifecycleState> {
         let node = cache.get_by_key::<Node>(key)?;
-        let tracker = NODE_HEALTH.read().clone()?;
+        let tracker = cache.extension::<NodeHealthTracker>()?;
         let heartbeat_age =
             tracker.heartbeats.lock().heartbeat_age(&key.name, tracker.clock.monotonic());
         let healthy = heartbeat_age <= NODE_MONITOR_GRACE_PERIOD
@@ -325,7 +323,10 @@ impl Controller for NodeLifecycleController {
         let evict = state.eviction_delay.is_some_and(|wait| wait.is_zero());
         plan = plan.push_optional(sync_taints(node, &ready, evict, now));
 
-        if let (false, false, Some(wait)) = (ready == "True", evict, state.eviction_delay) {
+        if ready != "True"
+            && !evict
+            && let Some(wait) = state.eviction_delay
+        {
             plan = plan.requeue_after(wait.max(Duration::from_secs(1)));
         }
 

@@ -219,10 +219,7 @@ enum RecommendationError {
 
 impl HorizontalController<'_> {
     /// Rescales the target of one HPA if needed. Returns the events and status update to write.
-    #[tracing::instrument(name = "reconcile", skip_all, fields(
-        controller = "horizontal-pod-autoscaler",
-        key = %Key::from_meta(&hpa.metadata),
-    ))]
+    #[tracing::instrument(name = "reconcile", skip_all, fields(key = %Key::from_meta(&hpa.metadata)))]
     async fn reconcile_autoscaler(
         &self,
         hpa: &HorizontalPodAutoscaler,
@@ -244,14 +241,24 @@ impl HorizontalController<'_> {
                 let message = format!(
                     "the HPA controller was unable to get the target's current scale: {error}"
                 );
-                status_builder.set_condition("AbleToScale", false, "FailedGetScale", &message);
+                status_builder.set_condition(
+                    "AbleToScale",
+                    ConditionStatus::False,
+                    "FailedGetScale",
+                    &message,
+                );
                 status_builder.warn("FailedGetScale", error.to_string());
                 return status_builder.into_plan();
             }
         };
 
         let got = "the HPA controller was able to get the target's current scale";
-        status_builder.set_condition("AbleToScale", true, "SucceededGetScale", got);
+        status_builder.set_condition(
+            "AbleToScale",
+            ConditionStatus::True,
+            "SucceededGetScale",
+            got,
+        );
         status_builder.current = scale.spec_replicas;
         history.selector = Some(scale.selector.clone());
 
@@ -290,7 +297,12 @@ impl HorizontalController<'_> {
         if let Some(error) = executor.run(scale_plan).await.error {
             let message =
                 format!("the HPA controller was unable to update the target scale: {error}");
-            status_builder.set_condition("AbleToScale", false, "FailedUpdateScale", &message);
+            status_builder.set_condition(
+                "AbleToScale",
+                ConditionStatus::False,
+                "FailedUpdateScale",
+                &message,
+            );
 
             status_builder.warn(
                 "FailedRescale",
@@ -303,7 +315,12 @@ impl HorizontalController<'_> {
         history.record_scale_event(scale.spec_replicas, desired, self.ctx.clock.monotonic());
         let message =
             format!("the HPA controller was able to update the target scale to {desired}");
-        status_builder.set_condition("AbleToScale", true, "SucceededRescale", &message);
+        status_builder.set_condition(
+            "AbleToScale",
+            ConditionStatus::True,
+            "SucceededRescale",
+            &message,
+        );
         status_builder.last_scale_time = Some(now);
         status_builder.desired = desired;
 
@@ -351,7 +368,12 @@ impl HorizontalController<'_> {
     ) -> Result<Recommendation, RecommendationError> {
         if scale.spec_replicas == 0 && spec.min_replicas != Some(0) {
             let message = "scaling is disabled since the replica count of the target is zero";
-            status_builder.set_condition("ScalingActive", false, "ScalingDisabled", message);
+            status_builder.set_condition(
+                "ScalingActive",
+                ConditionStatus::False,
+                "ScalingDisabled",
+                message,
+            );
             return Ok(Recommendation::default());
         }
 
@@ -398,13 +420,23 @@ impl HorizontalController<'_> {
             let error = RecommendationError::SelectorRequired;
             status_builder.warn("SelectorRequired", error.to_string());
             let missing = "the HPA target's scale is missing a selector";
-            status_builder.set_condition("ScalingActive", false, "InvalidSelector", missing);
+            status_builder.set_condition(
+                "ScalingActive",
+                ConditionStatus::False,
+                "InvalidSelector",
+                missing,
+            );
             return Err(error);
         }
 
         let mut reject = |reason: &'static str, error: RecommendationError| {
             status_builder.warn(reason, error.to_string());
-            status_builder.set_condition("ScalingActive", false, reason, &error.to_string());
+            status_builder.set_condition(
+                "ScalingActive",
+                ConditionStatus::False,
+                reason,
+                &error.to_string(),
+            );
             error
         };
 
@@ -439,6 +471,22 @@ impl HorizontalController<'_> {
         }
 
         Ok(pods)
+    }
+}
+
+/// The `status` of an HPA condition.
+#[derive(Debug, Clone, Copy)]
+enum ConditionStatus {
+    True,
+    False,
+}
+
+impl ConditionStatus {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::True => "True",
+            Self::False => "False",
+        }
     }
 }
 
@@ -492,8 +540,8 @@ impl<'a> StatusBuilder<'a> {
         self.events.push(Action::event(self.hpa, "Warning", reason, message));
     }
 
-    fn set_condition(&mut self, kind: &str, is_true: bool, reason: &str, message: &str) {
-        let status = if is_true { "True" } else { "False" };
+    fn set_condition(&mut self, kind: &str, status: ConditionStatus, reason: &str, message: &str) {
+        let status = status.as_str();
         let position = self.conditions.iter().position(|c| c.type_ == kind);
         let since = match position.map(|position| &self.conditions[position]) {
             Some(old) if old.status == status => old.last_transition_time.clone(),
@@ -547,7 +595,12 @@ impl<'a> StatusBuilder<'a> {
         if let Some(first_error) = first_error.filter(|_| would_scale_down) {
             let message =
                 format!("the HPA was unable to compute the replica count: {}", first_error.message);
-            self.set_condition("ScalingActive", false, first_error.reason, &message);
+            self.set_condition(
+                "ScalingActive",
+                ConditionStatus::False,
+                first_error.reason,
+                &message,
+            );
 
             return Err(RecommendationError::InvalidMetrics {
                 invalid,
@@ -559,7 +612,7 @@ impl<'a> StatusBuilder<'a> {
         let Some((proposed, name)) = highest else { return Ok(Recommendation::default()) };
         let message =
             format!("the HPA was able to successfully calculate a replica count from {name}");
-        self.set_condition("ScalingActive", true, "ValidMetricFound", &message);
+        self.set_condition("ScalingActive", ConditionStatus::True, "ValidMetricFound", &message);
 
         let above = proposed > self.current;
         let reason =
@@ -569,11 +622,16 @@ impl<'a> StatusBuilder<'a> {
 
     fn set_behavior_conditions(&mut self, normalized: &NormalizedReplicas) {
         let ConditionReason { reason, message } = normalized.able_to_scale;
-        self.set_condition("AbleToScale", true, reason, message);
+        self.set_condition("AbleToScale", ConditionStatus::True, reason, message);
 
         let ConditionReason { reason, message } =
             normalized.limited_by.unwrap_or(DESIRED_WITHIN_RANGE);
-        self.set_condition("ScalingLimited", normalized.limited_by.is_some(), reason, message);
+        let limited = if normalized.limited_by.is_some() {
+            ConditionStatus::True
+        } else {
+            ConditionStatus::False
+        };
+        self.set_condition("ScalingLimited", limited, reason, message);
     }
 
     /// Returns the events, followed by a status update if the status changed.

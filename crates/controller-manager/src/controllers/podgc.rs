@@ -299,10 +299,12 @@ mod tests {
         #[test]
         fn one_round_collects_everything(kinds: Vec<[bool; 3]>, threshold: u8) {
             let rows = kinds.iter().enumerate().map(|(nth, &[lost, terminated, terminating])| {
-                let (node, phase) = (lost.then_some("lost"), terminated.then_some("Failed"));
+                let node = lost.then_some("lost");
+                let phase = terminated.then_some("Failed");
                 json!([nth.to_string(), node, phase, T, terminating.then_some(T)])
             });
-            let (mut pods, deleted_nodes) = (pods(rows.collect()), BTreeSet::from(["lost".to_owned()]));
+            let mut pods = pods(rows.collect());
+            let deleted_nodes = BTreeSet::from(["lost".to_owned()]);
             let round = |pods: &[Arc<Pod>]| lines(&plan_deletions(pods, &[], &deleted_nodes, usize::from(threshold / 32), Timestamp::UNIX_EPOCH));
             let status_update = round(&pods);
             pods.retain(|pod| !status_update.contains(&Action::delete(&**pod).to_string()));

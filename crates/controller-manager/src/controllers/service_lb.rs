@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use client::{Action, Cache, Controller, Key, Plan, Trigger};
@@ -59,8 +59,6 @@ enum AllocationError {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AddressPools(Vec<RangeInclusive<IpAddr>>);
 
-static POOLS: OnceLock<AddressPools> = OnceLock::new();
-
 impl AddressPools {
     /// Parses CIDRs such as `192.0.2.64/27` and ranges such as `192.0.2.10-192.0.2.20`.
     ///
@@ -77,16 +75,6 @@ impl AddressPools {
             })
         };
         Ok(Self(entries.iter().map(pool).collect::<Result<_, _>>()?))
-    }
-
-    /// Sets the pools that the controller allocates from. Only the first call has an effect.
-    pub fn install(self) {
-        POOLS.get_or_init(|| self);
-    }
-
-    /// Returns the pools that the controller allocates from.
-    pub(crate) fn configured() -> Self {
-        POOLS.get().cloned().unwrap_or_default()
     }
 
     /// Returns whether `address` is in one of the pools.
@@ -344,9 +332,9 @@ impl Controller for ServiceLbController {
         let mut addresses = BTreeSet::new();
         let mut allocation_error = None;
         let class = service.spec.as_ref().and_then(|s| s.load_balancer_class.as_ref());
-        let pools = POOLS.get().filter(|pools| !pools.0.is_empty());
+        let pools = cache.extension::<AddressPools>().filter(|pools| !pools.0.is_empty());
 
-        match pools {
+        match &pools {
             _ if !is_managed(&service) => {}
             Some(pools) => match allocate_from_pools(&service, &cache.list(), pools) {
                 Ok(allocated) => addresses = allocated,

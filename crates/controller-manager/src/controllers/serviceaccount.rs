@@ -5,7 +5,7 @@
 
 pub mod tokens;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
@@ -50,18 +50,16 @@ impl Controller for ServiceAccountController {
     }
 }
 
-/// The root CA certificate. It is global because `Controller` functions receive only the cache.
-static ROOT_CA_PEM: OnceLock<String> = OnceLock::new();
+/// The cluster's root CA certificate, as PEM.
+#[derive(Debug, Clone, Default)]
+pub struct RootCa(pub String);
 
-/// Sets the certificate that `RootCaPublisher` publishes.
-pub fn set_root_ca(certificate: &str) {
-    // A second call is a daemon restart within `ironclad up`, with the same certificate.
-    let _ = ROOT_CA_PEM.set(certificate.to_owned());
-}
-
-/// Returns the root CA certificate, or an empty string if it is not set.
-pub(super) fn root_ca() -> &'static str {
-    ROOT_CA_PEM.get().map_or("", String::as_str)
+/// A namespace's root CA ConfigMap and the certificate that it must hold.
+#[derive(Debug)]
+pub struct RootCaState {
+    namespace: Key,
+    existing: Option<Arc<ConfigMap>>,
+    root_ca: Arc<RootCa>,
 }
 
 /// Creates and repairs the root CA ConfigMap in each namespace.
@@ -70,7 +68,7 @@ pub struct RootCaPublisher;
 
 impl Controller for RootCaPublisher {
     const NAME: &'static str = "root-ca-certificate-publisher";
-    type State = (Key, Option<Arc<ConfigMap>>, &'static str);
+    type State = RootCaState;
     const TRIGGERS: &'static [Trigger] = &[
         Trigger::own("Namespace"),
         Trigger::keys("ConfigMap", |_, changed| {
@@ -84,15 +82,16 @@ impl Controller for RootCaPublisher {
 
     fn observe(cache: &Cache, key: &Key) -> Option<Self::State> {
         active_namespace(cache, key)?;
-        Some((
-            key.clone(),
-            cache.get::<ConfigMap>(&key.name, ROOT_CA_CONFIG_MAP),
-            ROOT_CA_PEM.get()?.as_str(),
-        ))
+        Some(RootCaState {
+            namespace: key.clone(),
+            existing: cache.get::<ConfigMap>(&key.name, ROOT_CA_CONFIG_MAP),
+            root_ca: cache.extension()?,
+        })
     }
 
-    fn reconcile((key, existing, certificate): &Self::State, _: Timestamp) -> Plan {
-        let mut data = json!({"ca.crt": certificate});
+    fn reconcile(state: &RootCaState, _: Timestamp) -> Plan {
+        let RootCaState { namespace, existing, root_ca } = state;
+        let mut data = json!({"ca.crt": root_ca.0});
         match existing {
             Some(config_map) if json!(config_map.data) == data => Plan::new(),
             Some(config_map) => {
@@ -108,8 +107,8 @@ impl Controller for RootCaPublisher {
             None => {
                 let mut config_map = ConfigMap::default();
                 config_map.metadata.name = Some(ROOT_CA_CONFIG_MAP.into());
-                config_map.metadata.namespace = Some(key.name.clone());
-                config_map.data = Some([("ca.crt".to_owned(), (*certificate).to_owned())].into());
+                config_map.metadata.namespace = Some(namespace.name.clone());
+                config_map.data = Some([("ca.crt".to_owned(), root_ca.0.clone())].into());
                 Plan::new().push(Action::create(&config_map))
             }
         }
@@ -138,7 +137,11 @@ mod tests {
                 Arc::new(serde_json::from_value::<ConfigMap>(config_map).unwrap())
             });
             actions(RootCaPublisher::reconcile(
-                &(Key::new("", "ns"), config_map, "ours"),
+                &RootCaState {
+                    namespace: Key::new("", "ns"),
+                    existing: config_map,
+                    root_ca: Arc::new(RootCa("ours".to_owned())),
+                },
                 Timestamp::UNIX_EPOCH,
             ))
         };

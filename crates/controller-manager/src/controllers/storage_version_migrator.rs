@@ -326,7 +326,8 @@ mod tests {
         #[test]
         fn migration_converges_and_keeps_first_outcome(steps in proptest::array::uniform6(0..3_usize)) {
             let migrations = [Progress::Started, Progress::Rewritten(None), Progress::Failed(String::new())];
-            let (mut migration, mut state) = (json!({}), 0);
+            let mut migration = json!({});
+            let mut state = 0;
             for step in steps {
                 migration = patches(&migration, &migrations[step]).pop().unwrap_or(migration);
                 assert!(patches(&migration, &migrations[step]).is_empty());

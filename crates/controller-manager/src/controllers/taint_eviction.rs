@@ -65,7 +65,7 @@ impl Controller for TaintEvictionController {
         let pod = cache.get_by_key::<Pod>(key)?;
         let node =
             cache.by_index::<Node>("unhealthy", pod.spec.as_ref()?.node_name.as_deref()?).pop()?;
-        let taints = timed_no_execute_taints(&node);
+        let taints = timed_no_execute_taints(cache, &node);
         Some(TaintEvictionState { pod, node, taints })
     }
 
@@ -136,7 +136,7 @@ mod tests {
         let pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"},
             "spec": {"nodeName": "n", "containers": [], "tolerations": [toleration]}});
         let node: Arc<Node> = serde_json::from_value(node).unwrap();
-        let taints = timed_no_execute_taints(&node);
+        let taints = timed_no_execute_taints(&Cache::fake(), &node);
 
         TaintEvictionState { pod: serde_json::from_value(pod).unwrap(), node, taints }
     }

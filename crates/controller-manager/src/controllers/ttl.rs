@@ -26,7 +26,8 @@ const TTL_BOUNDARIES: [(usize, usize, u32); 5] =
 const MIN_NODE_AGE: SignedDuration = SignedDuration::from_secs(10);
 
 /// The current index into `TTL_BOUNDARIES`.
-static CURRENT_BOUNDARY: AtomicUsize = AtomicUsize::new(0);
+#[derive(Debug, Default)]
+struct CurrentBoundary(AtomicUsize);
 
 /// A node and the cluster-wide TTL.
 #[derive(Debug)]
@@ -60,9 +61,9 @@ impl Controller for TtlController {
 
     fn observe(cache: &Cache, key: &Key) -> Option<NodeTtlState> {
         let node = cache.get_by_key::<Node>(key)?;
-        let boundary =
-            boundary_for(CURRENT_BOUNDARY.load(Ordering::Relaxed), cache.count::<Node>());
-        CURRENT_BOUNDARY.store(boundary, Ordering::Relaxed);
+        let current = cache.extension_or_default::<CurrentBoundary>();
+        let boundary = boundary_for(current.0.load(Ordering::Relaxed), cache.count::<Node>());
+        current.0.store(boundary, Ordering::Relaxed);
         Some(NodeTtlState { node, ttl_s: TTL_BOUNDARIES[boundary].2 })
     }
 

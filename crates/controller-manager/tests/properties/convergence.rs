@@ -5,7 +5,7 @@ use client::plan::Op;
 use controller_manager::CONTROLLERS;
 use serde_json::{Value, json};
 
-use crate::world::{SimulatedCluster, WorkItem};
+use crate::simulated_cluster::{SimulatedCluster, WorkItem};
 
 /// Returns how many consecutive plans may contain writes. Workloads in these tests have at most
 /// four pods.
@@ -33,7 +33,7 @@ fn may_undo(controller: &str, path: &str) -> bool {
 
 /// Reconciles one key until it stops writing, checking `invariant` after each round.
 pub(crate) fn converge(
-    world: &mut SimulatedCluster,
+    cluster: &mut SimulatedCluster,
     work: &WorkItem,
     invariant: fn(&SimulatedCluster),
 ) {
@@ -43,20 +43,20 @@ pub(crate) fn converge(
     let mut rounds = Vec::new();
 
     loop {
-        let plan = world.plan(work);
+        let plan = cluster.plan(work);
         if plan.actions.iter().all(|action| matches!(action.op, Op::Event { .. })) {
-            return world.execute_plan(work, plan, usize::MAX);
+            return cluster.execute_plan(work, plan, usize::MAX);
         }
 
         rounds.push(Vec::from_iter(plan.actions.iter().map(ToString::to_string)));
         assert!(rounds.len() <= max_rounds(name), "{name} does not converge on {key}: {rounds:?}");
 
-        let before = world.snapshot();
-        world.execute_plan(work, plan, usize::MAX);
-        invariant(world);
+        let before = cluster.snapshot();
+        cluster.execute_plan(work, plan, usize::MAX);
+        invariant(cluster);
 
         for earlier in &states {
-            for path in reverted_paths("", [earlier, &before, &world.snapshot()]) {
+            for path in reverted_paths("", [earlier, &before, &cluster.snapshot()]) {
                 assert!(may_undo(name, &path), "{name} undoes {path}: {rounds:?}");
             }
         }

@@ -1,11 +1,10 @@
 //! Properties of the Service, node, volume, device, namespace and RBAC controllers.
 
-use controller_manager::controllers::csr;
 use controller_manager::controllers::volume::persistent_volume;
 use serde_json::{Value, json};
 
 use crate::property::*;
-use crate::world::SimulatedCluster;
+use crate::simulated_cluster::SimulatedCluster;
 
 fn deletions(objects: &[Write]) -> Vec<Write> {
     objects.iter().map(|(path, _)| (*path, Value::Null)).collect()
@@ -23,14 +22,14 @@ fn sorted<'a>(strings: impl Iterator<Item = &'a Value>) -> Vec<&'a str> {
     strings
 }
 
-fn slice_addresses(world: &SimulatedCluster) -> Vec<&str> {
+fn slice_addresses(cluster: &SimulatedCluster) -> Vec<&str> {
     let endpoints =
-        world.list("endpointslices").into_iter().flat_map(|slice| items(&slice["endpoints"]));
+        cluster.list("endpointslices").into_iter().flat_map(|slice| items(&slice["endpoints"]));
     sorted(endpoints.map(|endpoint| &endpoint["addresses"][0]))
 }
 
-fn endpoints_addresses(world: &SimulatedCluster) -> Vec<&str> {
-    let addresses = items(&world.get("endpoints", "x")["subsets"])
+fn endpoints_addresses(cluster: &SimulatedCluster) -> Vec<&str> {
+    let addresses = items(&cluster.get("endpoints", "x")["subsets"])
         .flat_map(|subset| items(&subset["addresses"]));
     sorted(addresses.map(|address| &address["ip"]))
 }
@@ -57,12 +56,15 @@ fn endpoints_are_the_pods_that_are_selected() {
             ("services/x", Value::Null),
         ],
         invariant: |_| {},
-        when_idle: |world| {
-            if world.get("services", "x").is_null() {
-                return assert!(world.list("endpoints").is_empty());
+        when_idle: |cluster| {
+            if cluster.get("services", "x").is_null() {
+                return assert!(cluster.list("endpoints").is_empty());
             }
-            let pods = sorted(active_pods(world).into_iter().map(|pod| &pod["status"]["podIP"]));
-            assert_eq!((slice_addresses(world), endpoints_addresses(world)), (pods.clone(), pods));
+            let pods = sorted(active_pods(cluster).into_iter().map(|pod| &pod["status"]["podIP"]));
+            assert_eq!(
+                (slice_addresses(cluster), endpoints_addresses(cluster)),
+                (pods.clone(), pods)
+            );
         },
     }
     .check();
@@ -85,7 +87,7 @@ fn user_managed_endpoints_are_mirrored() {
             endpoints_write(&[two]),
         ],
         invariant: |_| {},
-        when_idle: |world| assert_eq!(slice_addresses(world), endpoints_addresses(world)),
+        when_idle: |cluster| assert_eq!(slice_addresses(cluster), endpoints_addresses(cluster)),
     }
     .check();
 }
@@ -94,8 +96,8 @@ fn user_managed_endpoints_are_mirrored() {
 fn pool_addresses_are_never_duplicated_or_leaked() {
     let objects = ["services/x", "services/y", "services/z"]
         .map(|path| (path, service(json!({"type": "LoadBalancer"}))));
-    fn assigned_ips(world: &SimulatedCluster) -> Vec<&str> {
-        let ingresses = world
+    fn assigned_ips(cluster: &SimulatedCluster) -> Vec<&str> {
+        let ingresses = cluster
             .list("services")
             .into_iter()
             .flat_map(|s| items(&s["status"]["loadBalancer"]["ingress"]));
@@ -106,10 +108,10 @@ fn pool_addresses_are_never_duplicated_or_leaked() {
         controllers: &["service-lb"],
         changes: deletions(&objects),
         objects: objects.into(),
-        invariant: |world| assert!(assigned_ips(world).is_sorted_by(|a, b| a < b)),
-        when_idle: |world| {
+        invariant: |cluster| assert!(assigned_ips(cluster).is_sorted_by(|a, b| a < b)),
+        when_idle: |cluster| {
             // The pool has two addresses.
-            assert_eq!(assigned_ips(world).len(), world.list("services").len().min(2))
+            assert_eq!(assigned_ips(cluster).len(), cluster.list("services").len().min(2))
         },
     }
     .check();
@@ -129,10 +131,10 @@ fn service_cidr_outlives_its_addresses() {
         changes: deletions(&objects),
         objects,
         invariant: |_| {},
-        when_idle: |world| {
-            for service_cidr in world.list("servicecidrs") {
+        when_idle: |cluster| {
+            for service_cidr in cluster.list("servicecidrs") {
                 assert_ne!(is_ready(service_cidr), is_terminating(service_cidr));
-                assert!(is_ready(service_cidr) || !world.list("ipaddresses").is_empty());
+                assert!(is_ready(service_cidr) || !cluster.list("ipaddresses").is_empty());
             }
         },
     }
@@ -141,8 +143,8 @@ fn service_cidr_outlives_its_addresses() {
 
 #[test]
 fn nodes_get_unique_cidrs_and_unready_nodes_are_evicted() {
-    fn pod_cidrs(world: &SimulatedCluster) -> Vec<&str> {
-        sorted(world.list("nodes").into_iter().flat_map(|node| items(&node["spec"]["podCIDRs"])))
+    fn pod_cidrs(cluster: &SimulatedCluster) -> Vec<&str> {
+        sorted(cluster.list("nodes").into_iter().flat_map(|node| items(&node["spec"]["podCIDRs"])))
     }
 
     ControllerProperty {
@@ -157,10 +159,10 @@ fn nodes_get_unique_cidrs_and_unready_nodes_are_evicted() {
             ("nodes/c", node("False")),
             ("nodes/c", Value::Null),
         ],
-        invariant: |world| assert!(pod_cidrs(world).is_sorted_by(|a, b| a < b)),
-        when_idle: |world| {
-            assert_eq!(pod_cidrs(world).len(), world.list("nodes").len());
-            for node in world.list("nodes") {
+        invariant: |cluster| assert!(pod_cidrs(cluster).is_sorted_by(|a, b| a < b)),
+        when_idle: |cluster| {
+            assert_eq!(pod_cidrs(cluster).len(), cluster.list("nodes").len());
+            for node in cluster.list("nodes") {
                 // A node that is not ready has one `NoSchedule` and one `NoExecute` taint.
                 assert_eq!(
                     items(&node["spec"]["taints"]).len(),
@@ -169,7 +171,7 @@ fn nodes_get_unique_cidrs_and_unready_nodes_are_evicted() {
                 );
             }
 
-            assert!(is_ready(world.get("nodes", "b")) || active_pods(world).is_empty());
+            assert!(is_ready(cluster.get("nodes", "b")) || active_pods(cluster).is_empty());
         },
     }
     .check();
@@ -206,12 +208,12 @@ fn volumes_bind_once_and_protection_is_released() {
         ],
         changes: deletions(&objects),
         objects,
-        invariant: |world| {
-            assert_ne!(world.get("persistentvolumeclaims", "large")["spec"]["volumeName"], "one")
+        invariant: |cluster| {
+            assert_ne!(cluster.get("persistentvolumeclaims", "large")["spec"]["volumeName"], "one")
         },
-        when_idle: |world| {
-            for claim in world.list("persistentvolumeclaims") {
-                let volume = world.get("persistentvolumes", text(&claim["spec"]["volumeName"]));
+        when_idle: |cluster| {
+            for claim in cluster.list("persistentvolumeclaims") {
+                let volume = cluster.get("persistentvolumes", text(&claim["spec"]["volumeName"]));
                 let refers_to_claim = volume["spec"]["claimRef"]["uid"] == claim["metadata"]["uid"];
                 // A claim is `Bound` exactly when its volume refers back to it.
                 assert_eq!(
@@ -223,26 +225,27 @@ fn volumes_bind_once_and_protection_is_released() {
                 // Only a claim that a pod uses may remain terminating.
                 assert!(
                     !is_terminating(claim)
-                        || (name(claim) == "small" && !world.list("pods").is_empty())
+                        || (name(claim) == "small" && !cluster.list("pods").is_empty())
                 );
 
                 // No claim waits while a large enough volume is available.
                 assert!(
                     claim["status"]["phase"] != "Pending"
                         || is_terminating(claim)
-                        || world.get("persistentvolumes", "two")["status"]["phase"] != "Available"
+                        || cluster.get("persistentvolumes", "two")["status"]["phase"]
+                            != "Available"
                 );
             }
 
             // Only a bound volume may remain terminating.
             assert!(
-                world
+                cluster
                     .list("persistentvolumes")
                     .iter()
                     .all(|v| !is_terminating(v) || v["status"]["phase"] == "Bound")
             );
 
-            assert!(!is_terminating(world.get("volumeattributesclasses", "x")));
+            assert!(!is_terminating(cluster.get("volumeattributesclasses", "x")));
         },
     }
     .check();
@@ -269,10 +272,10 @@ fn single_attach_volume_is_on_one_node_that_needs_it() {
             ],
         ]
         .concat(),
-        invariant: |world| assert!(world.list("volumeattachments").len() <= 1),
-        when_idle: |world| {
-            let attachments = world.list("volumeattachments");
-            let pods = active_pods(world);
+        invariant: |cluster| assert!(cluster.list("volumeattachments").len() <= 1),
+        when_idle: |cluster| {
+            let attachments = cluster.list("volumeattachments");
+            let pods = active_pods(cluster);
             assert_eq!(attachments.is_empty(), pods.is_empty());
             assert!(attachments.iter().all(|attachment| {
                 pods.iter().any(|pod| pod["spec"]["nodeName"] == attachment["spec"]["nodeName"])
@@ -295,9 +298,9 @@ fn local_path_claim_reaches_requested_size() {
             ("persistentvolumeclaims/x", claim("2Gi")),
             ("persistentvolumeclaims/x", json!({})),
         ],
-        invariant: |world| assert!(world.list("persistentvolumes").len() <= 1),
-        when_idle: |world| {
-            let claim = world.get("persistentvolumeclaims", "x");
+        invariant: |cluster| assert!(cluster.list("persistentvolumes").len() <= 1),
+        when_idle: |cluster| {
+            let claim = cluster.get("persistentvolumeclaims", "x");
             assert_eq!(claim["status"]["capacity"], claim["spec"]["resources"]["requests"]);
         },
     }
@@ -311,9 +314,9 @@ fn a_pod_gets_one_claim_of_each_template() {
     let spec = json!({"resourceClaims": [{"name": "d", "resourceClaimTemplateName": "x"}],
         "volumes": [{"name": "v", "ephemeral": {"volumeClaimTemplate": claim("1Gi")}}]});
 
-    fn owned_count(world: &SimulatedCluster, resource: &str) -> usize {
-        let pod_uid = &world.get("pods", "p")["metadata"]["uid"];
-        world
+    fn owned_count(cluster: &SimulatedCluster, resource: &str) -> usize {
+        let pod_uid = &cluster.get("pods", "p")["metadata"]["uid"];
+        cluster
             .list(resource)
             .iter()
             .filter(|claim| claim["metadata"]["ownerReferences"][0]["uid"] == *pod_uid)
@@ -327,10 +330,10 @@ fn a_pod_gets_one_claim_of_each_template() {
             ("resourceclaimtemplates/x", json!({"spec": {"spec": devices}})),
         ],
         changes: vec![("pods/p", Value::Null), ("persistentvolumeclaims/p-v", Value::Null)],
-        invariant: |world| assert!(owned_count(world, "resourceclaims") <= 1),
-        when_idle: |world| {
-            assert_eq!(owned_count(world, "resourceclaims"), active_pods(world).len());
-            assert!(world.list("persistentvolumeclaims").len() >= active_pods(world).len());
+        invariant: |cluster| assert!(owned_count(cluster, "resourceclaims") <= 1),
+        when_idle: |cluster| {
+            assert_eq!(owned_count(cluster, "resourceclaims"), active_pods(cluster).len());
+            assert!(cluster.list("persistentvolumeclaims").len() >= active_pods(cluster).len());
         },
     }
     .check();
@@ -368,15 +371,15 @@ fn namespace_defaults_roles_and_policies_are_restored() {
             ("validatingadmissionpolicies/x", policy("object.nothing")),
         ],
         invariant: |_| {},
-        when_idle: |world| {
-            assert_eq!(world.list("serviceaccounts").len(), 1);
-            assert_eq!(world.get("configmaps", "kube-root-ca.crt")["data"]["ca.crt"], "authority");
+        when_idle: |cluster| {
+            assert_eq!(cluster.list("serviceaccounts").len(), 1);
+            assert_eq!(cluster.get("configmaps", "kube-root-ca.crt")["data"]["ca.crt"], "root-ca");
             assert_eq!(
-                world.get("clusterroles", "whole")["rules"],
-                world.get("clusterroles", "part")["rules"]
+                cluster.get("clusterroles", "whole")["rules"],
+                cluster.get("clusterroles", "part")["rules"]
             );
 
-            let policy = world.get("validatingadmissionpolicies", "x");
+            let policy = cluster.get("validatingadmissionpolicies", "x");
             assert_eq!(policy["status"]["observedGeneration"], policy["metadata"]["generation"]);
         },
     }
@@ -412,9 +415,9 @@ fn no_pod_keeps_a_no_execute_tainted_device() {
         ],
         changes: vec![slice("NoSchedule"), slice("NoExecute")],
         invariant: |_| {},
-        when_idle: |world| {
-            let taint = &world.get("resourceslices", "x")["spec"]["devices"][0]["taints"][0];
-            assert!(taint["effect"] == "NoSchedule" || active_pods(world).is_empty());
+        when_idle: |cluster| {
+            let taint = &cluster.get("resourceslices", "x")["spec"]["devices"][0]["taints"][0];
+            assert!(taint["effect"] == "NoSchedule" || active_pods(cluster).is_empty());
         },
     }
     .check();
@@ -423,9 +426,6 @@ fn no_pod_keeps_a_no_execute_tainted_device() {
 #[test]
 fn only_approved_valid_csrs_are_signed() {
     const REQUESTS: &str = "certificatesigningrequests";
-    csr::set_signing_ca(Some(
-        auth::pki::CertificateAuthority::generate("ca", 1_893_456_000).unwrap(),
-    ));
 
     let pem = k8s_openapi::ByteString(include_bytes!("../../src/controllers/csr/node.pem").into());
     let request = |usage| json!({"spec": {"request": pem, "signerName": "kubernetes.io/kube-apiserver-client", "usages": [usage]}});
@@ -444,10 +444,12 @@ fn only_approved_valid_csrs_are_signed() {
             .chain(deletions(&objects))
             .collect(),
         objects,
-        invariant: |world| assert!(world.get(REQUESTS, "bad")["status"]["certificate"].is_null()),
-        when_idle: |world| {
-            let good = world.get(REQUESTS, "good");
-            let bad = world.get(REQUESTS, "bad");
+        invariant: |cluster| {
+            assert!(cluster.get(REQUESTS, "bad")["status"]["certificate"].is_null())
+        },
+        when_idle: |cluster| {
+            let good = cluster.get(REQUESTS, "good");
+            let bad = cluster.get(REQUESTS, "bad");
             assert_eq!(good["status"]["certificate"].is_string(), has_condition(good, "Approved"));
             assert_eq!(has_condition(bad, "Failed"), has_condition(bad, "Approved"));
         },

@@ -9,5 +9,5 @@
 mod convergence;
 mod infrastructure;
 mod property;
+mod simulated_cluster;
 mod workloads;
-mod world;

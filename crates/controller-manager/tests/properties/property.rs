@@ -1,15 +1,20 @@
 //! The property test harness: generates random histories and checks invariants against them.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use controller_manager::controllers::volume::persistent_volume;
-use controller_manager::controllers::{node_ipam, service_lb, serviceaccount};
+use auth::pki::CertificateAuthority;
+use controller_manager::ControllerSettings;
+use controller_manager::controllers::node_ipam::{self, ClusterCidrs};
+use controller_manager::controllers::service_lb::AddressPools;
+use controller_manager::controllers::serviceaccount::RootCa;
+use controller_manager::controllers::volume::persistent_volume::LocalPathRoot;
 use parking_lot::Mutex;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use crate::convergence::converge;
-use crate::world::SimulatedCluster;
+use crate::simulated_cluster::SimulatedCluster;
 
 /// Maximum number of reconciles until the cluster must be idle.
 const MAX_RECONCILES: usize = 2000;
@@ -75,80 +80,85 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 0..80)
 }
 
+fn settings() -> ControllerSettings {
+    ControllerSettings {
+        cluster_cidrs: ClusterCidrs(node_ipam::parse("10.244.0.0/16").unwrap()),
+        load_balancer_pools: AddressPools::parse(&["192.0.2.8-192.0.2.9".into()]).unwrap(),
+        root_ca: RootCa("root-ca".to_owned()),
+        local_path_root: LocalPathRoot("/volumes".to_owned()),
+        signing_ca: Some(Arc::new(CertificateAuthority::generate("ca", 1_893_456_000).unwrap())),
+    }
+}
+
 impl ControllerProperty {
     pub(crate) fn check(self) {
-        // Controller settings are process-wide, so run properties one at a time.
-        static SERIAL: Mutex<()> = Mutex::new(());
-        let _guard = SERIAL.lock();
-        node_ipam::set_cluster_cidrs(node_ipam::parse("10.244.0.0/16").unwrap());
-        service_lb::AddressPools::parse(&["192.0.2.8-192.0.2.9".into()]).unwrap().install();
-        serviceaccount::set_root_ca("authority");
-        persistent_volume::set_local_path_root("/volumes");
-
+        let settings = settings();
         let acted = Mutex::new(BTreeSet::new());
         let config = ProptestConfig {
             failure_persistence: None,
             max_shrink_iters: 400,
             ..ProptestConfig::with_cases(CASES)
         };
-        proptest!(config, |(steps in steps(), check_convergence in any::<bool>())| acted.lock().extend(self.run(&steps, check_convergence).acted));
+        proptest!(config, |(steps in steps(), check_convergence in any::<bool>())| {
+            let cluster = self.run(SimulatedCluster::new(&settings, check_convergence), &steps);
+            acted.lock().extend(cluster.acted);
+        });
         self.controllers
             .iter()
             .for_each(|name| assert!(acted.lock().contains(name), "{name} never acts"));
     }
 
-    fn run(&self, steps: &[Step], check_convergence: bool) -> SimulatedCluster {
-        let mut world = SimulatedCluster::new(check_convergence);
+    fn run(&self, mut cluster: SimulatedCluster, steps: &[Step]) -> SimulatedCluster {
         for name in ["a", "b"] {
-            world.write("nodes", name, &node("True"));
+            cluster.write("nodes", name, &node("True"));
         }
         for step in [Step::Recreate].iter().chain(steps) {
-            self.apply_step(step, &mut world);
+            self.apply_step(step, &mut cluster);
         }
 
         // Advance past the longest backoff.
         for seconds in [0, 20, 20, 1000, 20] {
-            world.advance(seconds);
-            self.apply_step(&Step::RunUntilIdle, &mut world);
+            cluster.advance(seconds);
+            self.apply_step(&Step::RunUntilIdle, &mut cluster);
         }
 
-        assert_eq!(world.pending_writes(), []);
-        (self.when_idle)(&world);
-        world
+        assert_eq!(cluster.pending_writes(), []);
+        (self.when_idle)(&cluster);
+        cluster
     }
 
-    fn apply_step(&self, step: &Step, world: &mut SimulatedCluster) {
+    fn apply_step(&self, step: &Step, cluster: &mut SimulatedCluster) {
         // Creations apply only to missing objects, and changes only to existing ones.
         let mut write = |(path, change): &Write, is_create: bool| {
             let (resource, name) = path.split_once('/').unwrap();
-            if world.get(resource, name).is_null() == is_create {
-                world.write(resource, name, change);
+            if cluster.get(resource, name).is_null() == is_create {
+                cluster.write(resource, name, change);
             }
         };
 
         match *step {
             Step::Change(which) => write(&self.changes[which % self.changes.len()], false),
             Step::Recreate => self.objects.iter().for_each(|object| write(object, true)),
-            Step::Reconcile(index) => drop(self.reconcile_one(world, index, usize::MAX)),
-            Step::CrashAfter(index, after) => drop(self.reconcile_one(world, index, after)),
-            Step::Pod(which, event) => apply_pod_event(world, which, event),
-            Step::Wait(seconds) => world.advance(seconds),
+            Step::Reconcile(index) => drop(self.reconcile_one(cluster, index, usize::MAX)),
+            Step::CrashAfter(index, after) => drop(self.reconcile_one(cluster, index, after)),
+            Step::Pod(which, event) => apply_pod_event(cluster, which, event),
+            Step::Wait(seconds) => cluster.advance(seconds),
             Step::RunUntilIdle => {
                 // The cluster is idle if the queue is empty, and stays empty after every pod has
                 // made progress.
                 let is_idle = |round| {
-                    !self.reconcile_one(world, round, usize::MAX) && {
-                        (0..world.list("pods").len())
+                    !self.reconcile_one(cluster, round, usize::MAX) && {
+                        (0..cluster.list("pods").len())
                             .rev()
-                            .for_each(|pod| apply_pod_event(world, pod, PodEvent::Proceeds));
-                        !self.reconcile_one(world, round, usize::MAX)
+                            .for_each(|pod| apply_pod_event(cluster, pod, PodEvent::Proceeds));
+                        !self.reconcile_one(cluster, round, usize::MAX)
                     }
                 };
 
                 assert!(
                     (0..MAX_RECONCILES).any(is_idle),
                     "controllers never became idle: {:?}",
-                    world.pending_writes()
+                    cluster.pending_writes()
                 );
             }
         }
@@ -158,30 +168,30 @@ impl ControllerProperty {
     /// queue is empty.
     fn reconcile_one(
         &self,
-        world: &mut SimulatedCluster,
+        cluster: &mut SimulatedCluster,
         index: usize,
         max_actions: usize,
     ) -> bool {
-        let work = world.dequeue(index);
+        let work = cluster.dequeue(index);
         match &work {
-            Some(work) if world.check_convergence && max_actions == usize::MAX => {
-                converge(world, work, self.invariant)
+            Some(work) if cluster.check_convergence && max_actions == usize::MAX => {
+                converge(cluster, work, self.invariant)
             }
             Some(work) => {
-                let plan = world.plan(work);
-                world.execute_plan(work, plan, max_actions);
+                let plan = cluster.plan(work);
+                cluster.execute_plan(work, plan, max_actions);
             }
             None => {}
         }
 
-        (self.invariant)(world);
+        (self.invariant)(cluster);
         work.is_some()
     }
 }
 
 /// Simulates what the scheduler, the node agent or a user does to a pod.
-fn apply_pod_event(world: &mut SimulatedCluster, index: usize, event: PodEvent) {
-    let pods = world.list("pods");
+fn apply_pod_event(cluster: &mut SimulatedCluster, index: usize, event: PodEvent) {
+    let pods = cluster.list("pods");
     let Some(pod) = pods.get(index % pods.len().max(1)).copied().cloned() else { return };
     // A daemon pod names its node through node affinity.
     let required =
@@ -194,13 +204,13 @@ fn apply_pod_event(world: &mut SimulatedCluster, index: usize, event: PodEvent) 
 
     let state = |phase, ready| {
         let conditions =
-            [json!({"type": "Ready", "status": ready, "lastTransitionTime": world.now()})];
+            [json!({"type": "Ready", "status": ready, "lastTransitionTime": cluster.now()})];
         json!({"spec": {"nodeName": node}, "status": {"phase": phase, "conditions": conditions, "podIP": ip, "podIPs": [{"ip": ip}]}})
     };
 
     let change = match event {
         PodEvent::Deleted => Value::Null,
-        _ if !is_ready(world.get("nodes", node)) => return,
+        _ if !is_ready(cluster.get("nodes", node)) => return,
         PodEvent::Proceeds if is_terminating(&pod) => {
             let phase = if is_terminal(&pod) { text(&pod["status"]["phase"]) } else { "Failed" };
             json!({"metadata": {"deletionGracePeriodSeconds": 0}, "status": {"phase": phase}})
@@ -213,7 +223,7 @@ fn apply_pod_event(world: &mut SimulatedCluster, index: usize, event: PodEvent) 
         PodEvent::Succeeded => state("Succeeded", "False"),
     };
 
-    world.write("pods", name(&pod), &change);
+    cluster.write("pods", name(&pod), &change);
 }
 
 pub(crate) fn node(ready: &str) -> Value {
@@ -269,8 +279,8 @@ pub(crate) fn is_terminal(pod: &Value) -> bool {
 }
 
 /// Returns the application's pods that are neither terminal nor terminating.
-pub(crate) fn active_pods(world: &SimulatedCluster) -> Vec<&Value> {
+pub(crate) fn active_pods(cluster: &SimulatedCluster) -> Vec<&Value> {
     let app_pods =
-        world.list("pods").into_iter().filter(|pod| pod["metadata"]["labels"]["app"] == "x");
+        cluster.list("pods").into_iter().filter(|pod| pod["metadata"]["labels"]["app"] == "x");
     app_pods.filter(|pod| !is_terminal(pod) && !is_terminating(pod)).collect()
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::property::*;
-use crate::world::SimulatedCluster;
+use crate::simulated_cluster::SimulatedCluster;
 
 /// Returns a workload with a selector and a pod template, plus the spec fields in `spec_overrides`.
 fn workload(spec_overrides: Value) -> Value {
@@ -28,10 +28,10 @@ fn scale_and_rollout_writes(path: &'static str) -> Vec<Write> {
     )
 }
 
-fn assert_fully_available(world: &SimulatedCluster, resource: &str) {
-    let set = world.get(resource, "x");
+fn assert_fully_available(cluster: &SimulatedCluster, resource: &str) {
+    let set = cluster.get(resource, "x");
     let counts = [
-        active_pods(world).len(),
+        active_pods(cluster).len(),
         count(&set["status"]["readyReplicas"]),
         count(&set["status"]["availableReplicas"]),
     ];
@@ -39,9 +39,9 @@ fn assert_fully_available(world: &SimulatedCluster, resource: &str) {
     assert_eq!(set["status"]["observedGeneration"], set["metadata"]["generation"]);
 }
 
-fn assert_rolled_out(world: &SimulatedCluster, resource: &str) {
-    let image = &world.get(resource, "x")["spec"]["template"]["spec"]["containers"][0]["image"];
-    active_pods(world)
+fn assert_rolled_out(cluster: &SimulatedCluster, resource: &str) {
+    let image = &cluster.get(resource, "x")["spec"]["template"]["spec"]["containers"][0]["image"];
+    active_pods(cluster)
         .iter()
         .for_each(|pod| assert_eq!(&pod["spec"]["containers"][0]["image"], image));
 }
@@ -56,8 +56,8 @@ fn replica_set_reaches_replicas_including_adopted_pods() {
             ("pods/stray", pod("one")),
         ],
         changes: [scale_and_rollout_writes("replicasets/x"), vec![label("x"), label("y")]].concat(),
-        invariant: |world| assert!(active_pods(world).len() <= 4 + 1),
-        when_idle: |world| assert_fully_available(world, "replicasets"),
+        invariant: |cluster| assert!(active_pods(cluster).len() <= 4 + 1),
+        when_idle: |cluster| assert_fully_available(cluster, "replicasets"),
     }
     .check();
 }
@@ -68,8 +68,8 @@ fn replication_controller_reaches_replicas() {
         controllers: &["replicationcontroller"],
         objects: vec![("replicationcontrollers/x", workload(json!({"selector": {"app": "x"}})))],
         changes: scale_and_rollout_writes("replicationcontrollers/x"),
-        invariant: |world| assert!(active_pods(world).len() <= 4),
-        when_idle: |world| assert_fully_available(world, "replicationcontrollers"),
+        invariant: |cluster| assert!(active_pods(cluster).len() <= 4),
+        when_idle: |cluster| assert_fully_available(cluster, "replicationcontrollers"),
     }
     .check();
 }
@@ -83,14 +83,14 @@ fn deployment_respects_surge_and_history_limit() {
             workload(json!({"replicas": 4, "revisionHistoryLimit": 1})),
         )],
         changes: scale_and_rollout_writes("deployments/x"),
-        invariant: |world| {
-            let sets = world.list("replicasets");
+        invariant: |cluster| {
+            let sets = cluster.list("replicasets");
             assert!(sets.iter().map(|set| count(&set["spec"]["replicas"])).sum::<usize>() <= 4 + 1);
         },
-        when_idle: |world| {
-            assert_fully_available(world, "deployments");
-            assert_rolled_out(world, "deployments");
-            assert!(world.list("replicasets").len() <= 2);
+        when_idle: |cluster| {
+            assert_fully_available(cluster, "deployments");
+            assert_rolled_out(cluster, "deployments");
+            assert!(cluster.list("replicasets").len() <= 2);
         },
     }
     .check();
@@ -105,8 +105,8 @@ fn a_deployment_that_recreates_never_runs_two_revisions() {
             workload(json!({"strategy": {"type": "Recreate", "rollingUpdate": null}})),
         )],
         changes: scale_and_rollout_writes("deployments/x"),
-        invariant: |world| {
-            let running = world.list("pods").into_iter().filter(|pod| !is_terminal(pod));
+        invariant: |cluster| {
+            let running = cluster.list("pods").into_iter().filter(|pod| !is_terminal(pod));
             assert!(
                 BTreeSet::from_iter(
                     running.map(|pod| text(&pod["spec"]["containers"][0]["image"]))
@@ -115,9 +115,9 @@ fn a_deployment_that_recreates_never_runs_two_revisions() {
                     <= 1
             );
         },
-        when_idle: |world| {
-            assert_fully_available(world, "deployments");
-            assert_rolled_out(world, "deployments");
+        when_idle: |cluster| {
+            assert_fully_available(cluster, "deployments");
+            assert_rolled_out(cluster, "deployments");
         },
     }
     .check();
@@ -135,15 +135,15 @@ fn stateful_set_has_all_ordinals_with_claims() {
                 workload(json!({"podManagementPolicy": policy, "volumeClaimTemplates": [claim]})),
             )],
             changes: scale_and_rollout_writes("statefulsets/x"),
-            invariant: |world| {
+            invariant: |cluster| {
                 let claim =
-                    |pod| world.get("persistentvolumeclaims", &format!("data-{}", name(pod)));
-                assert!(active_pods(world).into_iter().all(|pod| !claim(pod).is_null()));
+                    |pod| cluster.get("persistentvolumeclaims", &format!("data-{}", name(pod)));
+                assert!(active_pods(cluster).into_iter().all(|pod| !claim(pod).is_null()));
             },
-            when_idle: |world| {
-                assert_fully_available(world, "statefulsets");
-                assert_rolled_out(world, "statefulsets");
-                active_pods(world)
+            when_idle: |cluster| {
+                assert_fully_available(cluster, "statefulsets");
+                assert_rolled_out(cluster, "statefulsets");
+                active_pods(cluster)
                     .iter()
                     .zip(0..)
                     .for_each(|(pod, nth)| assert_eq!(name(pod), format!("x-{nth}")));
@@ -163,18 +163,18 @@ fn daemon_set_has_one_pod_per_eligible_node() {
         controllers: &["daemonset"],
         objects: vec![("daemonsets/x", workload(json!({})))],
         changes: [spec_writes("daemonsets/x", rollouts), spec_writes("nodes/b", taints)].concat(),
-        invariant: |world| assert!(active_pods(world).len() <= 2 * 2),
-        when_idle: |world| {
-            assert_rolled_out(world, "daemonsets");
+        invariant: |cluster| assert!(active_pods(cluster).len() <= 2 * 2),
+        when_idle: |cluster| {
+            assert_rolled_out(cluster, "daemonsets");
             let mut pod_nodes: Vec<_> =
-                active_pods(world).iter().map(|pod| text(&pod["spec"]["nodeName"])).collect();
+                active_pods(cluster).iter().map(|pod| text(&pod["spec"]["nodeName"])).collect();
             pod_nodes.sort_unstable();
 
             let untainted_nodes =
-                world.list("nodes").into_iter().filter(|node| node["spec"]["taints"].is_null());
+                cluster.list("nodes").into_iter().filter(|node| node["spec"]["taints"].is_null());
             assert_eq!(pod_nodes, Vec::from_iter(untainted_nodes.map(name)));
             assert_eq!(
-                count(&world.get("daemonsets", "x")["status"]["numberAvailable"]),
+                count(&cluster.get("daemonsets", "x")["status"]["numberAvailable"]),
                 pod_nodes.len()
             );
         },
@@ -195,14 +195,14 @@ fn job_runs_remaining_completions_and_releases_finalizers() {
             controllers: &["job", "job-orphaned-pods"],
             objects: vec![("jobs/x", workload(job)), ("pods/stray", stray.clone())],
             changes: spec_writes("jobs/x", json!([{"parallelism": 1}, {"parallelism": 2}, {"suspend": true}, {"suspend": false}])),
-            invariant: |world| assert!(active_pods(world).len() <= 2),
-            when_idle: |world| {
-                let job = world.get("jobs", "x");
+            invariant: |cluster| assert!(active_pods(cluster).len() <= 2),
+            when_idle: |cluster| {
+                let job = cluster.get("jobs", "x");
                 let remaining = 3_usize.saturating_sub(count(&job["status"]["succeeded"]));
                 let is_stopped = has_condition(job, "Failed") || job["spec"]["suspend"] == true;
-                assert_eq!(active_pods(world).len(), if is_stopped { 0 } else { remaining.min(count(&job["spec"]["parallelism"])) }, "{job}");
+                assert_eq!(active_pods(cluster).len(), if is_stopped { 0 } else { remaining.min(count(&job["spec"]["parallelism"])) }, "{job}");
                 assert!(is_stopped || has_condition(job, "Complete") == (remaining == 0), "{job}");
-                assert!(world.list("pods").iter().all(|pod| !is_terminal(pod) || pod["metadata"]["finalizers"].is_null()));
+                assert!(cluster.list("pods").iter().all(|pod| !is_terminal(pod) || pod["metadata"]["finalizers"].is_null()));
             },
         }
         .check();
@@ -213,8 +213,8 @@ fn job_runs_remaining_completions_and_releases_finalizers() {
 fn forbid_cron_job_never_has_two_active_jobs() {
     let spec = json!({"schedule": "* * * * *", "concurrencyPolicy": "Forbid", "successfulJobsHistoryLimit": 1,
         "jobTemplate": {"spec": {"template": job_template(), "backoffLimit": 0}}});
-    fn active_jobs(world: &SimulatedCluster) -> usize {
-        world
+    fn active_jobs(cluster: &SimulatedCluster) -> usize {
+        cluster
             .list("jobs")
             .iter()
             .filter(|job| !has_condition(job, "Complete") && !has_condition(job, "Failed"))
@@ -228,12 +228,12 @@ fn forbid_cron_job_never_has_two_active_jobs() {
             "cronjobs/x",
             json!([{"suspend": true}, {"suspend": false}, {"schedule": "*/2 * * * *"}]),
         ),
-        invariant: |world| assert!(active_jobs(world) <= 1),
-        when_idle: |world| {
-            let cron = world.get("cronjobs", "x");
-            assert_eq!(items(&cron["status"]["active"]).len(), active_jobs(world));
-            assert!(cron["spec"]["suspend"] == true || active_jobs(world) == 1);
-            assert!(world.list("jobs").len() <= 3);
+        invariant: |cluster| assert!(active_jobs(cluster) <= 1),
+        when_idle: |cluster| {
+            let cron = cluster.get("cronjobs", "x");
+            assert_eq!(items(&cron["status"]["active"]).len(), active_jobs(cluster));
+            assert!(cron["spec"]["suspend"] == true || active_jobs(cluster) == 1);
+            assert!(cluster.list("jobs").len() <= 3);
         },
     }
     .check();
@@ -260,12 +260,12 @@ fn pdb_allows_disruptions_above_min_available() {
         ]
         .concat(),
         invariant: |_| {},
-        when_idle: |world| {
-            let pdb = world.get("poddisruptionbudgets", "x");
+        when_idle: |cluster| {
+            let pdb = cluster.get("poddisruptionbudgets", "x");
             let expected_allowed =
-                active_pods(world).len().saturating_sub(count(&pdb["spec"]["minAvailable"]));
+                active_pods(cluster).len().saturating_sub(count(&pdb["spec"]["minAvailable"]));
             assert_eq!(count(&pdb["status"]["disruptionsAllowed"]), expected_allowed);
-            assert!(!has_condition(world.get("pods", "x-0"), "DisruptionTarget"));
+            assert!(!has_condition(cluster.get("pods", "x-0"), "DisruptionTarget"));
         },
     }
     .check();

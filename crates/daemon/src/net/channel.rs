@@ -22,6 +22,7 @@ use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt};
 
 use crate::net::connection_pool::{ConnectionPool, StreamSlot};
+use crate::net::http_client::{ServerVerification, client_tls_config};
 use crate::net::tls::ClientTls;
 use crate::net::write_coalescing::CoalescingWriter;
 
@@ -155,7 +156,7 @@ fn tls_connector(
     let mut ca_certs = CertificateDer::pem_slice_iter(tls.ca.as_bytes());
     ensure!(ca_certs.next().is_some(), "CA certificate: no CERTIFICATE block");
 
-    let mut config = crate::net::http_client::client_tls_config(tls, false)?;
+    let mut config = client_tls_config(tls, ServerVerification::Verify)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok((Arc::new(config).into(), tls.expected_server_name(host)?))
 }

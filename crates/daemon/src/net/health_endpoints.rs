@@ -1,6 +1,7 @@
 //! Serves `/healthz`, `/livez`, `/readyz` and `/metrics` over plain HTTP.
 
 use crate::context::Context;
+use crate::net::server::Transport;
 use bytes::Bytes;
 use http::{Request, Response, StatusCode, header};
 use http_body_util::Full;
@@ -12,7 +13,7 @@ use std::convert::Infallible;
 /// # Errors
 /// If the address is in use or is not a loopback address.
 pub(crate) async fn start(address: &str, ctx: &Context) -> anyhow::Result<()> {
-    let listener = crate::net::server::bind(address, false).await?;
+    let listener = crate::net::server::bind(address, Transport::PlainText).await?;
     let context = ctx.clone();
     let service = tower::service_fn(move |request: Request<Incoming>| {
         let response = handle_request(request.uri().path(), &context);

@@ -28,7 +28,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tower::util::BoxCloneSyncService;
 
-use crate::net::tls::{ClientTls, install_provider};
+use crate::net::tls::{ClientIdentity, ClientTls, install_provider};
 
 /// Maximum size of a response body.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
@@ -159,8 +159,12 @@ impl ConnectionKey {
         stream.set_nodelay(true)?;
 
         let Some(tls) = &self.tls else { return Ok(Box::new(stream)) };
-        let connector =
-            TlsConnector::from(Arc::new(client_tls_config(tls, self.insecure_skip_verify)?));
+        let verification = if self.insecure_skip_verify {
+            ServerVerification::InsecureSkip
+        } else {
+            ServerVerification::Verify
+        };
+        let connector = TlsConnector::from(Arc::new(client_tls_config(tls, verification)?));
         Ok(Box::new(connector.connect(tls.expected_server_name(&self.host)?, stream).await?))
     }
 
@@ -208,23 +212,33 @@ fn system_roots() -> Arc<RootCertStore> {
     SYSTEM_ROOTS.get_or_init(load_roots).clone()
 }
 
-/// Builds a rustls client configuration. An empty CA bundle means the system roots, and
-/// `insecure_skip_verify` accepts any certificate.
+/// How a client treats the server's certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServerVerification {
+    /// Verify it against the CA bundle.
+    Verify,
+    /// Accept any certificate, like `insecureSkipTLSVerify`.
+    InsecureSkip,
+}
+
+/// Builds a rustls client configuration. An empty CA bundle means the system roots.
 ///
 /// # Errors
 /// If a certificate or key cannot be parsed.
 pub fn client_tls_config(
     tls: &ClientTls,
-    insecure_skip_verify: bool,
+    verification: ServerVerification,
 ) -> anyhow::Result<ClientConfig> {
     install_provider();
     let ca_certs = CertificateDer::pem_slice_iter(tls.ca.as_bytes());
     let ca_certs = ca_certs.collect::<Result<Vec<_>, _>>().context("invalid CA certificate")?;
 
-    let webpki = match (insecure_skip_verify, ca_certs.is_empty()) {
-        (true, _) => None,
-        (false, true) => Some(WebPkiServerVerifier::builder(system_roots()).build()?),
-        (false, false) => {
+    let webpki = match verification {
+        ServerVerification::InsecureSkip => None,
+        ServerVerification::Verify if ca_certs.is_empty() => {
+            Some(WebPkiServerVerifier::builder(system_roots()).build()?)
+        }
+        ServerVerification::Verify => {
             let mut roots = RootCertStore::empty();
             for cert in &ca_certs {
                 roots.add(cert.clone()).context("invalid CA certificate")?;
@@ -235,7 +249,9 @@ pub fn client_tls_config(
 
     let verifier = Arc::new(Verifier { webpki, ca_certs });
     let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
-    let Some((cert, key)) = &tls.identity else { return Ok(builder.with_no_client_auth()) };
+    let Some(ClientIdentity { cert, key }) = &tls.identity else {
+        return Ok(builder.with_no_client_auth());
+    };
     let chain = CertificateDer::pem_slice_iter(cert.as_bytes()).collect::<Result<Vec<_>, _>>();
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).context("key")?;
 

@@ -51,16 +51,53 @@ const MAX_STREAM_SEND_BUFFER_BYTES: usize = 128 << 10;
 /// Maximum size of the read buffer, and thus of the headers, of an HTTP/1.1 request.
 const MAX_HEADER_BYTES: usize = 64 << 10;
 
+/// A response body that the server can send.
+pub trait ResponseBody: Body<Data: Send, Error: Into<BoxError>> + Send + 'static {}
+
+impl<B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static> ResponseBody for B {}
+
+/// The hyper service that handles the requests of one connection. `B` is its response body.
+pub trait ConnectionService<B>:
+    hyper::service::Service<
+        Request<Incoming>,
+        Response = Response<B>,
+        Error = Infallible,
+        Future: Send,
+    > + Send
+    + 'static
+{
+}
+
+impl<S, B> ConnectionService<B> for S where
+    S: hyper::service::Service<
+            Request<Incoming>,
+            Response = Response<B>,
+            Error = Infallible,
+            Future: Send,
+        > + Send
+        + 'static
+{
+}
+
+/// Whether a listener's connections are encrypted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Transport {
+    /// TLS, which is allowed on any address.
+    Tls,
+    /// Plain text, which is allowed only on loopback addresses.
+    PlainText,
+}
+
 /// Binds a listener to `address`.
 ///
 /// # Errors
-/// If the address is in use, or if it is not a loopback address and `tls` is false.
-pub async fn bind(address: &str, tls: bool) -> anyhow::Result<TcpListener> {
+/// If the address is in use, or if `transport` is plain text and it is not a loopback address.
+pub async fn bind(address: &str, transport: Transport) -> anyhow::Result<TcpListener> {
     let listener =
         TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
     let local = listener.local_addr()?;
 
-    if !tls && !local.ip().is_loopback() {
+    if transport == Transport::PlainText && !local.ip().is_loopback() {
         anyhow::bail!("listen on {local}: plain text is for loopback only; configure TLS");
     }
 
@@ -81,7 +118,7 @@ pub async fn serve<S, B>(
 where
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible, Future: Send>,
     S: Clone + Send + Sync + 'static,
-    B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
+    B: ResponseBody,
 {
     serve_with(listener, tls, service, InvalidAuthority::Reject, ctx).await
 }
@@ -109,7 +146,7 @@ pub async fn serve_with<S, B>(
 where
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible, Future: Send>,
     S: Clone + Send + Sync + 'static,
-    B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
+    B: ResponseBody,
 {
     accept_loop(listener, &ctx, |stream, address| {
         let service = service.clone();
@@ -158,14 +195,8 @@ pub fn serve_connection<S, B>(
     make_service: impl FnOnce(Peer) -> S + Send + 'static,
     ctx: &Context,
 ) where
-    S: hyper::service::Service<
-            Request<Incoming>,
-            Response = Response<B>,
-            Error = Infallible,
-            Future: Send,
-        >,
-    S: Send + 'static,
-    B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
+    S: ConnectionService<B>,
+    B: ResponseBody,
 {
     // Use a child token, because it is locked on every poll of the connection.
     let shutdown = ctx.shutdown.child_token();
@@ -231,14 +262,8 @@ async fn serve_http<S, B>(
     shutdown: CancellationToken,
 ) -> anyhow::Result<()>
 where
-    S: hyper::service::Service<
-            Request<Incoming>,
-            Response = Response<B>,
-            Error = Infallible,
-            Future: Send,
-        >,
-    S: Send + 'static,
-    B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
+    S: ConnectionService<B>,
+    B: ResponseBody,
 {
     let mut builder = Builder::new(executor);
     builder

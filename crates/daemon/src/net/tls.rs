@@ -23,13 +23,22 @@ pub struct TlsFiles {
     pub key: String,
 }
 
+/// The certificate that a client presents, with its private key, as PEM text.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct ClientIdentity {
+    /// The certificate chain.
+    pub cert: String,
+    /// The private key for `cert`.
+    pub key: String,
+}
+
 /// A client's TLS credentials, as PEM text.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct ClientTls {
     /// The CA bundle used to verify the server.
     pub ca: String,
     /// The client certificate chain and private key.
-    pub identity: Option<(String, String)>,
+    pub identity: Option<ClientIdentity>,
     /// The name to verify in the server's certificate, if it differs from the URL's host.
     pub server_name: Option<String>,
 }
@@ -105,7 +114,7 @@ impl TlsFiles {
         let identity = if self.cert.is_empty() {
             None
         } else {
-            Some((read_pem(&self.cert)?, read_pem(&self.key)?))
+            Some(ClientIdentity { cert: read_pem(&self.cert)?, key: read_pem(&self.key)? })
         };
         Ok(Some(ClientTls { ca: read_pem(&self.ca)?, identity, server_name: None }))
     }

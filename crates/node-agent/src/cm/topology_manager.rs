@@ -366,7 +366,8 @@ impl ResourceTopology {
 
             assignment.nodes = set.ok_or_else(|| {
                 unexpected_admission_error(
-                    "[memorymanager] failed to get the default NUMA affinity, no NUMA nodes with enough memory is available",
+                    "[memorymanager] failed to get the default NUMA affinity, no NUMA nodes with \
+                     enough memory is available",
                 )
             })?;
 
@@ -387,7 +388,8 @@ impl ResourceTopology {
             let count = usize::try_from(*count).unwrap_or(usize::MAX);
             if free.len() < count {
                 return Err(unexpected_admission_error(format_args!(
-                    "requested number of devices unavailable for {resource}. Requested: {count}, Available: {}",
+                    "requested number of devices unavailable for {resource}. Requested: {count}, \
+                     Available: {}",
                     free.len()
                 )));
             }

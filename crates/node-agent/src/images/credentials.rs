@@ -8,9 +8,7 @@ use k8s_openapi::api::core::v1::Secret;
 use serde_json::Value;
 
 use crate::images::import::normalize_reference;
-
-/// A user name and password.
-pub type RegistryCredentials = (String, String);
+pub use crate::runtime::RegistryCredentials;
 
 /// Returns the credentials that match `image`, most specific first.
 #[must_use]
@@ -82,14 +80,14 @@ fn registry_matches(registry: &str, image: &str) -> bool {
 /// Reads `username` and `password` from an auth entry, or else its base64 `auth` field.
 fn parse_credentials(entry: &Value) -> Option<RegistryCredentials> {
     let text = |key: &str| entry[key].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
-    if let Some(pair) = text("username").zip(text("password")) {
-        return Some(pair);
+    if let Some((username, password)) = text("username").zip(text("password")) {
+        return Some(RegistryCredentials { username, password });
     }
 
     let decoded = STANDARD.decode(text("auth")?).ok()?;
     let decoded = String::from_utf8(decoded).ok()?;
     let (user, password) = decoded.split_once(':')?;
-    Some((user.to_owned(), password.to_owned()))
+    Some(RegistryCredentials { username: user.to_owned(), password: password.to_owned() })
 }
 
 #[cfg(test)]
@@ -107,7 +105,10 @@ mod tests {
         );
 
         let found = credentials_from_auth_file("r.example/team/a:1", file.as_bytes());
-        assert_eq!(found, Some(("ann".to_owned(), "two:parts".to_owned())));
+        assert_eq!(
+            found,
+            Some(RegistryCredentials { username: "ann".into(), password: "two:parts".into() })
+        );
 
         let data = [(".dockerconfigjson".to_owned(), ByteString(file.into_bytes()))];
         let secret = Secret { data: Some(data.into()), ..Secret::default() };
@@ -115,7 +116,7 @@ mod tests {
             credentials_for_image(image, std::slice::from_ref(&secret))
                 .into_iter()
                 .next()
-                .map(|(user, _)| user)
+                .map(|credentials| credentials.username)
         };
         assert_eq!(user_for("busybox").as_deref(), Some("u"));
         assert_eq!(user_for("r.example/team/a:1").as_deref(), Some("ann"));

@@ -60,7 +60,9 @@ impl ImagePuller {
     /// Returns the record that shows that `credential` pulled the image with this ID. `None` is an
     /// anonymous pull.
     fn record_path(&self, id: &str, credential: Option<&RegistryCredentials>) -> PathBuf {
-        let identity = credential.map(|(user, password)| format!("{id} {user:?} {password}"));
+        let identity = credential.map(|RegistryCredentials { username, password }| {
+            format!("{id} {username:?} {password}")
+        });
         self.dir.join(hash_name(id)).join(hash_name(&identity.unwrap_or_default()))
     }
 

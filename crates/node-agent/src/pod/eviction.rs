@@ -176,7 +176,8 @@ pub fn select_victim(
     let resource = signal.resource();
     let threshold = Quantity::from_int(threshold);
     let mut message = format!(
-        "The node was low on resource: {resource}. Threshold quantity: {threshold}, available: {}. ",
+        "The node was low on resource: {resource}. Threshold quantity: {threshold}, available: \
+         {}. ",
         signal.format_amount(available)
     );
 

@@ -93,18 +93,33 @@ pub fn quantity(list: Option<&ResourceList>, name: &str) -> Option<Quantity> {
     Quantity::parse(&list?.get(name)?.0).ok().filter(|q| !q.is_zero())
 }
 
-fn requests_and_limits(container: &Container) -> (Option<&ResourceList>, Option<&ResourceList>) {
-    let resources: Option<&ResourceRequirements> = container.resources.as_ref();
-    let requests = resources.and_then(|r| r.requests.as_ref());
-    (requests, resources.and_then(|r| r.limits.as_ref()))
+fn declared_requests(container: &Container) -> Option<&ResourceList> {
+    container.resources.as_ref()?.requests.as_ref()
+}
+
+fn declared_limits(container: &Container) -> Option<&ResourceList> {
+    container.resources.as_ref()?.limits.as_ref()
+}
+
+/// The requests and limits that a container or a pod declares.
+#[derive(Clone, Copy, Default)]
+struct DeclaredResources<'a> {
+    requests: Option<&'a ResourceList>,
+    limits: Option<&'a ResourceList>,
+}
+
+fn declared_resources(container: &Container) -> DeclaredResources<'_> {
+    DeclaredResources { requests: declared_requests(container), limits: declared_limits(container) }
 }
 
 /// Returns the pod-level requests and limits, if any are set.
-fn pod_level_resources(spec: &PodSpec) -> Option<(Option<&ResourceList>, Option<&ResourceList>)> {
+fn pod_level_resources(spec: &PodSpec) -> Option<DeclaredResources<'_>> {
     let resources = spec.resources.as_ref()?;
+    let requests = resources.requests.as_ref();
+    let limits = resources.limits.as_ref();
+
     let is_set = |list: Option<&ResourceList>| list.is_some_and(|list| !list.is_empty());
-    let lists = (resources.requests.as_ref(), resources.limits.as_ref());
-    (is_set(lists.0) || is_set(lists.1)).then_some(lists)
+    (is_set(requests) || is_set(limits)).then_some(DeclaredResources { requests, limits })
 }
 
 /// Returns the QoS class of a pod.
@@ -113,9 +128,9 @@ pub fn qos_class(spec: &PodSpec) -> QosClass {
     let mut any_set = false;
     let mut all_equal = true;
     let per_container =
-        spec.init_containers.iter().flatten().chain(&spec.containers).map(requests_and_limits);
+        spec.init_containers.iter().flatten().chain(&spec.containers).map(declared_resources);
 
-    for (requests, limits) in pod_level_resources(spec)
+    for DeclaredResources { requests, limits } in pod_level_resources(spec)
         .map_or_else(|| per_container.collect(), |pod_level| vec![pod_level])
     {
         for name in ["cpu", "memory"] {
@@ -170,10 +185,10 @@ fn oom_score_adj(spec: &PodSpec, memory_request: i64, node_memory: i64) -> i64 {
 /// bytes.
 #[must_use]
 pub fn container_limits(spec: &PodSpec, container: &Container, node_memory: i64) -> LinuxResources {
-    let (requests, limits) = requests_and_limits(container);
+    let DeclaredResources { requests, limits } = declared_resources(container);
 
     // A container without its own limit inherits the pod-level limit.
-    let pod_level = pod_level_resources(spec).and_then(|(_, limits)| limits);
+    let pod_level = pod_level_resources(spec).and_then(|pod| pod.limits);
     let limit = |name: &str| quantity(limits, name).or_else(|| quantity(pod_level, name));
     let cpu_limit = limit("cpu").map(Quantity::milli_value);
     let cpu = quantity(requests, "cpu").map(Quantity::milli_value).or(cpu_limit);
@@ -182,14 +197,13 @@ pub fn container_limits(spec: &PodSpec, container: &Container, node_memory: i64)
 
     // A sidecar must not be OOM-killed before the regular containers.
     let memory_request =
-        |c: &Container| quantity(requests_and_limits(c).0, "memory").map_or(0, Quantity::value);
+        |c: &Container| quantity(declared_requests(c), "memory").map_or(0, Quantity::value);
     let is_sidecar = super::init_container_type(container) == ContainerType::Sidecar;
     let min_app_request =
         spec.containers.iter().map(memory_request).min().filter(|_| is_sidecar).unwrap_or(0);
 
     // Pod-level requests beyond those of the containers are split evenly among them.
-    let pod_request =
-        quantity(pod_level_resources(spec).and_then(|(requests, _)| requests), "memory");
+    let pod_request = quantity(pod_level_resources(spec).and_then(|pod| pod.requests), "memory");
     let unclaimed_bytes = pod_request
         .map_or(0, |total| (total.value() - effective_amount(spec, memory_request)).max(0));
     let share = unclaimed_bytes / i64::try_from(containers(spec).count().max(1)).unwrap_or(1);
@@ -244,7 +258,7 @@ fn protection_file(qos: QosClass) -> &'static str {
 /// memory request, and zero unless the pod is Burstable and not critical.
 #[must_use]
 pub fn swap_limit(spec: &PodSpec, container: &Container, node_memory: i64, node_swap: i64) -> i64 {
-    let (requests, limits) = requests_and_limits(container);
+    let DeclaredResources { requests, limits } = declared_resources(container);
     let request = quantity(requests, "memory");
     let limit = quantity(limits, "memory");
     let critical =
@@ -283,8 +297,8 @@ pub fn huge_page_limits(
     container: &Container,
     sizes: &[i64],
 ) -> Vec<(String, u64)> {
-    let container_level = requests_and_limits(container).1;
-    let pod_level = pod_level_resources(spec).and_then(|(_, limits)| limits);
+    let container_level = declared_limits(container);
+    let pod_level = pod_level_resources(spec).and_then(|pod| pod.limits);
     let limit_for = |size: &i64| {
         let size = format_binary_quantity(*size);
         let name = format!("hugepages-{size}");
@@ -329,13 +343,13 @@ pub fn status_resources(spec: &PodSpec, is_running: bool) -> ResourceRequirement
         return with_overhead(spec, resources.clone(), 1);
     }
 
-    let requests = sum_resources(spec, |c| requests_and_limits(c).0);
-    let mut limits = sum_resources(spec, |c| requests_and_limits(c).1);
+    let requests = sum_resources(spec, declared_requests);
+    let mut limits = sum_resources(spec, declared_limits);
 
     // A running pod reports its cgroup, which is unlimited if any container is.
     limits.retain(|name, _| {
         let mut limited =
-            containers(spec).map(|(_, c)| quantity(requests_and_limits(c).1, name).is_some());
+            containers(spec).map(|(_, c)| quantity(declared_limits(c), name).is_some());
         if is_running {
             limited.all(|has_limit| has_limit)
         } else {
@@ -401,22 +415,22 @@ pub fn pod_limits(spec: &PodSpec) -> LinuxResources {
         |name: &str| quantity(spec.overhead.as_ref(), name).map_or(0, |q| value(name, q));
 
     let limit = |name: &str| {
-        let limit_for =
-            |c: &Container| quantity(requests_and_limits(c).1, name).map(|q| value(name, q));
+        let limit_for = |c: &Container| quantity(declared_limits(c), name).map(|q| value(name, q));
         let all_limited = containers(spec).all(|(_, c)| limit_for(c).is_some());
         let sum = || all_limited.then(|| effective_amount(spec, |c| limit_for(c).unwrap_or(0)));
-        let pod_limit = quantity(pod_level.1, name).map(|q| value(name, q));
+        let pod_limit = quantity(pod_level.limits, name).map(|q| value(name, q));
 
         pod_limit.or_else(sum).map_or(0, |limit| limit.saturating_add(overhead(name)))
     };
 
     let request = |c: &Container| {
-        let (requests, limits) = requests_and_limits(c);
+        let DeclaredResources { requests, limits } = declared_resources(c);
         quantity(requests, "cpu").or(quantity(limits, "cpu")).map_or(0, Quantity::milli_value)
     };
 
-    let cpu =
-        quantity(pod_level.0, "cpu").or(quantity(pod_level.1, "cpu")).map(Quantity::milli_value);
+    let cpu = quantity(pod_level.requests, "cpu")
+        .or(quantity(pod_level.limits, "cpu"))
+        .map(Quantity::milli_value);
     let cpu =
         cpu.unwrap_or_else(|| effective_amount(spec, request)).saturating_add(overhead("cpu"));
     let quota = limit("cpu");

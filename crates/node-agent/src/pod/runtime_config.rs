@@ -635,7 +635,8 @@ fn verify_run_as_non_root(
             format!("container has runAsNonRoot and image will run as root {location}")
         }
         (None, ImageUser::Name(name)) if !name.is_empty() => format!(
-            "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {location}"
+            "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify \
+             user is non-root {location}"
         ),
         _ => return Ok(()),
     };
@@ -810,7 +811,8 @@ mod tests {
         assert_eq!(error.reason, "CreateContainerConfigError");
         assert_eq!(
             error.message,
-            "container has runAsNonRoot and image will run as root (pod: \"web_ns(u)\", container: c)"
+            "container has runAsNonRoot and image will run as root (pod: \"web_ns(u)\", \
+             container: c)"
         );
 
         assert!(container_config(&pod, &c, &node(), 0, &ImageUser::Uid(1000)).is_ok());

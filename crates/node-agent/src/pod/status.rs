@@ -56,17 +56,8 @@ pub fn generate_pod_status(
     let statuses: Vec<(ContainerType, ContainerStatus)> = containers(spec)
         .map(|(container_type, c)| (container_type, builder.container_status(container_type, c)))
         .collect();
-    let mut phase = builder.phase(&statuses, is_terminated);
     let terminal_phase = old.phase.as_deref().filter(|p| is_terminal_phase(p));
-
-    if let Some(existing) = terminal_phase {
-        existing.clone_into(&mut phase); // A terminal phase never changes.
-    } else if is_terminal_phase(&phase)
-        && runtime_pod.containers.iter().any(|c| c.state == RuntimeState::Running)
-    {
-        // Clients rely on a terminal phase meaning that nothing runs any more, including sidecars.
-        phase = old.phase.clone().unwrap_or_else(|| "Pending".to_owned());
-    }
+    let phase = reported_phase(builder.phase(&statuses, is_terminated), &old, runtime_pod);
 
     let (mut init, mut app): (Vec<_>, Vec<_>) =
         statuses.into_iter().partition(|(r, _)| *r != ContainerType::App);
@@ -105,14 +96,7 @@ pub fn generate_pod_status(
 
     let ips = builder.pod_ips(&old);
     let resources = (!never_admitted).then(|| status_resources(spec, phase == "Running"));
-    let (reason, message) = match &pod_state.evicted {
-        Some(failure) => (Some(failure.reason.clone()), Some(failure.message.clone())),
-        None if terminal_phase.is_some() => (old.reason.clone(), old.message.clone()),
-        None => {
-            let limit = pod_state.exceeded_limit.as_ref();
-            limit.map(|limit| (super::limits::POD_TOO_LARGE.to_owned(), limit.to_string())).unzip()
-        }
-    };
+    let StatusReason { reason, message } = status_reason(pod_state, &old);
 
     PodStatus {
         phase: Some(phase),
@@ -134,6 +118,48 @@ pub fn generate_pod_status(
         message,
         ..old
     }
+}
+
+/// Returns the phase to report, given the phase `computed` from the container statuses.
+fn reported_phase(computed: String, old: &PodStatus, runtime_pod: &RuntimePod) -> String {
+    // A terminal phase never changes.
+    if let Some(terminal) = old.phase.as_deref().filter(|phase| is_terminal_phase(phase)) {
+        return terminal.to_owned();
+    }
+
+    // Clients rely on a terminal phase meaning that nothing runs any more, including sidecars.
+    let is_running = runtime_pod.containers.iter().any(|c| c.state == RuntimeState::Running);
+    if is_terminal_phase(&computed) && is_running {
+        return old.phase.clone().unwrap_or_else(|| "Pending".to_owned());
+    }
+
+    computed
+}
+
+/// The `reason` and `message` fields of a pod's status.
+#[derive(Default)]
+struct StatusReason {
+    reason: Option<String>,
+    message: Option<String>,
+}
+
+/// Explains why a pod was evicted, has terminated or cannot start.
+fn status_reason(pod_state: &PodState, old: &PodStatus) -> StatusReason {
+    if let Some(failure) = &pod_state.evicted {
+        return StatusReason {
+            reason: Some(failure.reason.clone()),
+            message: Some(failure.message.clone()),
+        };
+    }
+
+    if old.phase.as_deref().is_some_and(is_terminal_phase) {
+        return StatusReason { reason: old.reason.clone(), message: old.message.clone() };
+    }
+
+    pod_state.exceeded_limit.as_ref().map_or_else(StatusReason::default, |limit| StatusReason {
+        reason: Some(super::limits::POD_TOO_LARGE.to_owned()),
+        message: Some(limit.to_string()),
+    })
 }
 
 /// Marks the containers of a terminal pod as terminated, if they had started or were next to start.

@@ -16,6 +16,7 @@ use super::registry::PodUpdates;
 use super::{PodWorker, WorkerDependencies};
 use crate::pod::uid;
 use crate::runtime::RuntimeEvent;
+use crate::static_pods::MirroredPod;
 use crate::static_pods::{self, is_mirror};
 
 /// How often the runtime is relisted to find changes that produced no event.
@@ -83,7 +84,7 @@ impl PodDispatcher {
     fn dispatch_pods(self: &Arc<Self>, api_pods: Vec<Arc<Pod>>) {
         let (mirrors, mut pods): (Vec<_>, Vec<_>) =
             api_pods.into_iter().partition(|pod| is_mirror(pod));
-        for (pod, mirror) in self.deps.static_pods.pods_with_mirrors(&mirrors) {
+        for MirroredPod { pod, mirror } in self.deps.static_pods.pods_with_mirrors(&mirrors) {
             // Wait for the previous static pod of this name, which may still hold its ports and
             // files.
             let key = Key::from_meta(&pod.metadata);

@@ -105,7 +105,8 @@ impl From<SetupError> for StartFailure {
 enum SandboxError {
     #[error(
         "failed to construct FQDN from pod hostname and cluster domain, FQDN {0} is too long \
-         ({MAX_FQDN_BYTES} characters is the max, {length} characters requested)", length =         .0.len()
+         ({MAX_FQDN_BYTES} characters is the max, {length} characters requested)",
+        length = .0.len()
     )]
     FqdnTooLong(String),
     #[error("failed to get sandbox runtime: {0}")]
@@ -752,7 +753,8 @@ impl ContainerStarter {
         match (local_image.filter(allowed), policy) {
             (Some(image), "IfNotPresent" | "Never") => {
                 let message = format!(
-                    "Container image {name:?} already present on machine and can be accessed by the pod"
+                    "Container image {name:?} already present on machine and can be accessed by \
+                     the pod"
                 );
                 events.record(event_ref, "Normal", "Pulled", message);
                 self.authorized_images.insert(image.id.clone());

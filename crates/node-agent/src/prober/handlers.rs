@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use daemon::net::http_client;
+use daemon::net::http_client::{self, ServerVerification};
 use daemon::net::tls::ClientTls;
 use futures::FutureExt as _;
 use http_body_util::{BodyExt as _, Empty};
@@ -410,8 +410,9 @@ async fn get_once(
     let name = ServerName::try_from(host.clone()).map_err(HandlerError::protocol)?;
 
     // As upstream, skip certificate verification: a probe only checks that the server responds.
-    let config = http_client::client_tls_config(&ClientTls::default(), true)
-        .map_err(HandlerError::protocol)?;
+    let config =
+        http_client::client_tls_config(&ClientTls::default(), ServerVerification::InsecureSkip)
+            .map_err(HandlerError::protocol)?;
     let connector = TlsConnector::from(Arc::new(config));
     let stream = connector.connect(name, stream).await.map_err(HandlerError::protocol)?;
 

@@ -23,7 +23,7 @@ use wire::apiserver as pb;
 use wire::apiserver::exec_input::Input;
 use wire::apiserver::exec_output::Output;
 
-use crate::runtime::Runtime;
+use crate::runtime::{AttachStreams, Runtime};
 use crate::server::idle_timeout::MessageStream;
 
 const PROTOCOL_V4: &str = "v4.channel.k8s.io";
@@ -67,6 +67,13 @@ struct Inputs {
     exec_is_v5: Option<bool>,
 }
 
+/// What a session is connected to. See `Inputs` for the fields.
+#[derive(Debug, Clone, Copy)]
+enum SessionKind {
+    Attach { stdin_once: bool },
+    Exec { is_v5: bool },
+}
+
 impl StreamSession {
     /// Attaches to a container. Stdin is attached only if it is requested and the container has
     /// one.
@@ -78,13 +85,16 @@ impl StreamSession {
     ) -> anyhow::Result<Self> {
         let [has_stdin, tty, stdin_once] =
             [spec.stdin, spec.tty, spec.stdin_once].map(|flag| flag == Some(true));
-        let (output, _) = connect(&runtime.attach(id, tty, true).await?).await?;
+        let output =
+            connect(&runtime.attach(id, tty, AttachStreams::StdinAndOutput).await?).await?.socket;
 
         let input = match stdin && has_stdin {
-            true => Some(connect(&runtime.attach(id, tty, false).await?).await?.0),
+            true => {
+                Some(connect(&runtime.attach(id, tty, AttachStreams::Stdin).await?).await?.socket)
+            }
             false => None,
         };
-        Ok(Self::new(output, input, stdin_once && !tty, None))
+        Ok(Self::new(output, input, SessionKind::Attach { stdin_once: stdin_once && !tty }))
     }
 
     /// Runs a command through CRI `Exec`. Used for runtimes other than containerd.
@@ -93,16 +103,16 @@ impl StreamSession {
         id: &str,
         start: &pb::exec_input::Start,
     ) -> anyhow::Result<Self> {
-        let (output, is_v5) = connect(&runtime.exec_url(id, start).await?).await?;
-        Ok(Self::new(output, None, true, Some(is_v5)))
+        let Connection { socket, is_v5 } = connect(&runtime.exec_url(id, start).await?).await?;
+        Ok(Self::new(socket, None, SessionKind::Exec { is_v5 }))
     }
 
-    fn new(
-        output: Socket,
-        input: Option<Socket>,
-        stdin_once: bool,
-        exec_is_v5: Option<bool>,
-    ) -> Self {
+    fn new(output: Socket, input: Option<Socket>, kind: SessionKind) -> Self {
+        let (stdin_once, exec_is_v5) = match kind {
+            SessionKind::Attach { stdin_once } => (stdin_once, None),
+            SessionKind::Exec { is_v5 } => (true, Some(is_v5)),
+        };
+
         let (sink, output) = output.split();
         let input = input.map(|input| input.split().0);
         let outputs = Outputs { output, is_exec: exec_is_v5.is_some() };
@@ -230,8 +240,15 @@ fn parse_exit_code(status: &[u8]) -> anyhow::Result<i32> {
     Ok(0)
 }
 
-/// Opens a streaming session. Also returns whether the server chose `PROTOCOL_V5`.
-async fn connect(url: &str) -> anyhow::Result<(Socket, bool)> {
+/// A WebSocket connection to the runtime's streaming server.
+struct Connection {
+    socket: Socket,
+    /// Whether the server chose `PROTOCOL_V5`.
+    is_v5: bool,
+}
+
+/// Opens a streaming session.
+async fn connect(url: &str) -> anyhow::Result<Connection> {
     let address = url.strip_prefix("http://").and_then(|rest| rest.split('/').next());
     let address =
         address.with_context(|| format!("unsupported streaming URL from the runtime: {url:?}"))?;
@@ -250,8 +267,6 @@ async fn connect(url: &str) -> anyhow::Result<(Socket, bool)> {
         .await
         .context("cannot open the runtime's stream")?;
 
-    Ok((
-        socket,
-        response.headers().get(SEC_WEBSOCKET_PROTOCOL).is_some_and(|chosen| chosen == PROTOCOL_V5),
-    ))
+    let protocol = response.headers().get(SEC_WEBSOCKET_PROTOCOL);
+    Ok(Connection { socket, is_v5: protocol.is_some_and(|chosen| chosen == PROTOCOL_V5) })
 }

@@ -24,15 +24,36 @@ use tonic::{Code, Status};
 
 use crate::server::{NodeService, runtime_error_to_status};
 use crate::stats::{self, PodNetworkStats};
-use crate::volumes::stats::fs_stats;
+use crate::volumes::stats::{VolumeFilter, fs_stats};
 
 const JSON_CONTENT_TYPE: &str = "application/json";
 const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
+/// The response of an HTTP endpoint.
+pub(crate) struct Page {
+    pub(crate) body: String,
+    pub(crate) content_type: &'static str,
+}
+
+impl Page {
+    fn new(body: String, content_type: &'static str) -> Self {
+        Self { body, content_type }
+    }
+}
+
+/// What the metrics need to know about pods beyond a `StatsSample`.
+#[derive(Default)]
+struct PodDetails {
+    /// The image of each container, by container ID.
+    images: HashMap<String, String>,
+    /// The network statistics of each pod.
+    traffic: Vec<PodNetworkStats>,
+}
+
 impl NodeService {
-    /// Returns the body and content type of the endpoint at `path`, given without a leading slash.
+    /// Renders the endpoint at `path`, given without a leading slash.
     ///
     /// # Errors
     /// If there is no such endpoint or the runtime fails.
@@ -40,9 +61,9 @@ impl NodeService {
         &self,
         path: &str,
         only_cpu_and_memory: bool,
-    ) -> Result<(String, &'static str), Status> {
+    ) -> Result<Page, Status> {
         match path {
-            "healthz" => Ok(("ok".to_owned(), TEXT_CONTENT_TYPE)),
+            "healthz" => Ok(Page::new("ok".to_owned(), TEXT_CONTENT_TYPE)),
             "pods" | "runningpods" => {
                 let pods = self.cache.list::<Pod>();
                 let is_selected = |pod: &Pod| {
@@ -55,27 +76,35 @@ impl NodeService {
                 let list =
                     json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": pods});
 
-                Ok((list.to_string(), JSON_CONTENT_TYPE))
+                Ok(Page::new(list.to_string(), JSON_CONTENT_TYPE))
             }
-            "configz" => Ok((self.configz().to_string(), JSON_CONTENT_TYPE)),
+            "configz" => Ok(Page::new(self.configz().to_string(), JSON_CONTENT_TYPE)),
             "metrics" => {
                 let kubelet_metrics = stats::kubelet_metrics(
                     &self.cache.list::<Pod>(),
-                    &self.volume_stats(true).await,
+                    &self.volume_stats(VolumeFilter::Claims).await,
                 );
-                Ok((kubelet_metrics + &self.ctx.metrics.render(), OPENMETRICS_CONTENT_TYPE))
+                Ok(Page::new(
+                    kubelet_metrics + &self.ctx.metrics.render(),
+                    OPENMETRICS_CONTENT_TYPE,
+                ))
             }
-            "stats/summary" => {
-                Ok((self.stats_summary(only_cpu_and_memory).await?.to_string(), JSON_CONTENT_TYPE))
-            }
-            "metrics/probes" => Ok((self.probe_metrics.render(), PROMETHEUS_CONTENT_TYPE)),
-            "metrics/resource" => {
-                Ok((stats::resource_metrics(&self.sample().await?), PROMETHEUS_CONTENT_TYPE))
-            }
+            "stats/summary" => Ok(Page::new(
+                self.stats_summary(only_cpu_and_memory).await?.to_string(),
+                JSON_CONTENT_TYPE,
+            )),
+            "metrics/probes" => Ok(Page::new(self.probe_metrics.render(), PROMETHEUS_CONTENT_TYPE)),
+            "metrics/resource" => Ok(Page::new(
+                stats::resource_metrics(&self.sample().await?),
+                PROMETHEUS_CONTENT_TYPE,
+            )),
             "metrics/cadvisor" => {
-                let (images, traffic) = self.network_stats().await?;
+                let PodDetails { images, traffic } = self.pod_details().await?;
                 let sample = self.sample().await?;
-                Ok((stats::cadvisor_metrics(&sample, &images, &traffic), PROMETHEUS_CONTENT_TYPE))
+                Ok(Page::new(
+                    stats::cadvisor_metrics(&sample, &images, &traffic),
+                    PROMETHEUS_CONTENT_TYPE,
+                ))
             }
             _ => Err(Status::not_found("404 page not found")),
         }
@@ -89,9 +118,9 @@ impl NodeService {
             return Ok(stats::summary(&self.node.name, &sample, previous.as_ref(), &[]));
         }
 
-        let (_, traffic) = self.network_stats().await.unwrap_or_default();
+        let traffic = self.pod_details().await.unwrap_or_default().traffic;
         let mut summary = stats::summary(&self.node.name, &sample, previous.as_ref(), &traffic);
-        let volumes = self.volume_stats(false).await;
+        let volumes = self.volume_stats(VolumeFilter::All).await;
         let time = apimachinery::time::format(sample.timestamp);
         let fs_stats_of =
             |dir: &std::path::Path| dir.ancestors().find_map(|dir| fs_stats(dir, &time));
@@ -107,9 +136,9 @@ impl NodeService {
         Ok(summary)
     }
 
-    async fn volume_stats(&self, only_claims: bool) -> Vec<(String, Value)> {
+    async fn volume_stats(&self, filter: VolumeFilter) -> Vec<(String, Value)> {
         let Some(volumes) = &self.volumes else { return Vec::new() };
-        volumes.collect_volume_stats(self.cache.list(), only_claims).await
+        volumes.collect_volume_stats(self.cache.list(), filter).await
     }
 
     /// Returns the supported subset of `KubeletConfiguration`, for `/configz`.
@@ -129,9 +158,7 @@ impl NodeService {
     }
 
     /// Returns the image of each container by ID, and the network statistics of each pod.
-    async fn network_stats(
-        &self,
-    ) -> Result<(HashMap<String, String>, Vec<PodNetworkStats>), Status> {
+    async fn pod_details(&self) -> Result<PodDetails, Status> {
         let mut images = HashMap::new();
         let mut pod_traffic = Vec::new();
         for pod in self.runtime.pods().await.map_err(runtime_error_to_status)?.into_values() {
@@ -155,7 +182,7 @@ impl NodeService {
             });
         }
 
-        Ok((images, pod_traffic))
+        Ok(PodDetails { images, traffic: pod_traffic })
     }
 }
 
@@ -178,7 +205,7 @@ pub(crate) async fn handle_request<B>(
                 TEXT_CONTENT_TYPE,
             ),
             Ok(()) => match service.render_endpoint(path, only_cpu_and_memory).await {
-                Ok((text, content_type)) => (StatusCode::OK, text, content_type),
+                Ok(Page { body, content_type }) => (StatusCode::OK, body, content_type),
                 Err(status) if status.code() == Code::NotFound => {
                     (StatusCode::NOT_FOUND, format!("{}\n", status.message()), TEXT_CONTENT_TYPE)
                 }

@@ -19,6 +19,7 @@ use wire::apiserver::images_server::{Images, ImagesServer};
 
 use crate::images::gc;
 use crate::images::import::{Archive, import, is_valid_reference, with_namespace_and_timeout};
+use crate::runtime::RegistryCredentials;
 use crate::runtime::Runtime;
 use crate::server::runtime_error_to_status;
 
@@ -86,8 +87,10 @@ impl ImageService {
         params: pb::PullImageRequest,
         progress_tx: mpsc::Sender<Result<pb::PullImageReply, Status>>,
     ) {
-        let credentials =
-            (!params.username.is_empty()).then_some((params.username, params.password));
+        let credentials = (!params.username.is_empty()).then_some(RegistryCredentials {
+            username: params.username,
+            password: params.password,
+        });
         let mut pull = std::pin::pin!(self.runtime.pull(&params.image, credentials));
         let mut progress = PullProgress::default();
 

@@ -204,6 +204,14 @@ impl CsiVolume {
     }
 }
 
+/// Where a CSI volume appears on the node.
+struct VolumePaths {
+    /// The path for `NodeStageVolume`, which all pods share.
+    staging: PathBuf,
+    /// The path for `NodePublishVolume`, which belongs to one pod.
+    target: PathBuf,
+}
+
 impl VolumeManager {
     /// Stages and publishes a volume for a pod, and returns its path. Idempotent.
     ///
@@ -227,7 +235,7 @@ impl VolumeManager {
 
         let record = source.volume_data();
         let volume_dir = self.pod_dir(uid(pod)).join(PLUGIN_DIR).join(&source.name);
-        let (staging, target) = self.paths(uid(pod), &volume_dir, &record);
+        let VolumePaths { staging, target } = self.paths(uid(pod), &volume_dir, &record);
         let _guard = self.drivers.lock_volume(&record.unique_name()).await;
         let mounted =
             if source.is_block { Ok(is_block_device(&target)) } else { is_mounted(&target) };
@@ -282,19 +290,22 @@ impl VolumeManager {
         Ok(target)
     }
 
-    /// Returns the staging path, which all pods share, and this pod's target path.
-    fn paths(&self, uid: &str, volume_dir: &Path, record: &VolumeData) -> (PathBuf, PathBuf) {
+    /// Returns the paths at which the driver makes a volume available to a pod.
+    fn paths(&self, uid: &str, volume_dir: &Path, record: &VolumeData) -> VolumePaths {
         if !record.is_block() {
             let digest = sha256_hex(&record.volume_handle);
-            return (
-                self.drivers.staging_path(&record.driver_name, &digest),
-                volume_dir.join("mount"),
-            );
+            return VolumePaths {
+                staging: self.drivers.staging_path(&record.driver_name, &digest),
+                target: volume_dir.join("mount"),
+            };
         }
 
         let name = volume_dir.file_name().unwrap_or_default();
         let devices = self.drivers.block_devices_dir();
-        (devices.join("staging").join(name), devices.join("publish").join(name).join(uid))
+        VolumePaths {
+            staging: devices.join("staging").join(name),
+            target: devices.join("publish").join(name).join(uid),
+        }
     }
 
     /// Calls `NodeStageVolume` and returns the staging path as the driver sees it, or an empty
@@ -348,7 +359,7 @@ impl VolumeManager {
 
         let record = source.volume_data();
         let volume_dir = self.pod_dir(uid(pod)).join(PLUGIN_DIR).join(&source.name);
-        let (staging, target) = self.paths(uid(pod), &volume_dir, &record);
+        let VolumePaths { staging, target } = self.paths(uid(pod), &volume_dir, &record);
         let _guard = self.drivers.lock_volume(&record.unique_name()).await;
         let needs_staging = driver.has_capability(Ability::StageUnstageVolume);
 
@@ -439,7 +450,7 @@ impl VolumeManager {
             let Ok(record) = read_volume_data(&volume_dir) else { continue };
             let _guard = self.drivers.lock_volume(&record.unique_name()).await;
             let driver = self.drivers.get(&record.driver_name)?;
-            let (staging, target) = self.paths(uid, &volume_dir, &record);
+            let VolumePaths { staging, target } = self.paths(uid, &volume_dir, &record);
 
             let request = pb::NodeUnpublishVolumeRequest {
                 volume_id: record.volume_handle.clone(),

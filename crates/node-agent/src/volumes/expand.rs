@@ -202,7 +202,8 @@ impl VolumeManager {
         );
 
         if !is_transient {
-            let mut status_patch = json!({"conditions": resize_conditions(pvc, Some((&error.to_string(), self.clock.now())))});
+            let conditions = resize_conditions(pvc, Some((&error.to_string(), self.clock.now())));
+            let mut status_patch = json!({"conditions": conditions});
             if matches!(status.code(), Code::InvalidArgument | Code::OutOfRange | Code::NotFound) {
                 status_patch["allocatedResourceStatuses"] =
                     json!({"storage": "NodeResizeInfeasible"});

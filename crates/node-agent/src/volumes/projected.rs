@@ -546,7 +546,8 @@ mod tests {
         let none = size(json!({"memory": "1Gi"}), "HugePages-2Mi").unwrap_err();
         assert_eq!(
             none,
-            "medium HugePages-2Mi: hugePages storage requested, but there is no resource request for huge pages"
+            "medium HugePages-2Mi: hugePages storage requested, but there is no resource request \
+             for huge pages"
         );
     }
 

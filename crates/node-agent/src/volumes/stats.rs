@@ -21,18 +21,30 @@ pub(crate) fn fs_stats(path: &Path, time: &str) -> Option<Value> {
         .map(|blocks| blocks.saturating_mul(disk.fragment_size()));
 
     Some(json!({
-        "time": time, "capacityBytes": capacity, "availableBytes": available, "usedBytes": capacity.saturating_sub(free),
-        "inodes": disk.files(), "inodesFree": disk.files_free(), "inodesUsed": disk.files().saturating_sub(disk.files_free()),
+        "time": time,
+        "capacityBytes": capacity,
+        "availableBytes": available,
+        "usedBytes": capacity.saturating_sub(free),
+        "inodes": disk.files(),
+        "inodesFree": disk.files_free(),
+        "inodesUsed": disk.files().saturating_sub(disk.files_free()),
     }))
 }
 
+/// The volumes to measure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum VolumeFilter {
+    All,
+    /// Only volumes backed by a PVC.
+    Claims,
+}
+
 impl VolumeManager {
-    /// Returns the `VolumeStats` of the pods' volumes, or only of their PVCs, each with its pod's
-    /// UID.
+    /// Returns the `VolumeStats` of the pods' volumes, each with its pod's UID.
     pub(crate) async fn collect_volume_stats(
         &self,
         pods: Vec<Arc<Pod>>,
-        only_claims: bool,
+        filter: VolumeFilter,
     ) -> Vec<(String, Value)> {
         let manager = self.clone();
         let time = apimachinery::time::format(self.clock.now());
@@ -44,8 +56,9 @@ impl VolumeManager {
                 for pod in &pods {
                     let pod_volumes =
                         pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-                    let selected = pod_volumes
-                        .filter(|volume| !only_claims || pvc::claim_name(pod, volume).is_some());
+                    let selected = pod_volumes.filter(|volume| {
+                        filter == VolumeFilter::All || pvc::claim_name(pod, volume).is_some()
+                    });
                     let stats =
                         selected.filter_map(|volume| manager.measure_volume(pod, volume, &time));
                     results.extend(stats.map(|stats| (uid(pod).to_owned(), stats)));

@@ -11,6 +11,23 @@ use client::Key;
 
 use crate::model::{Address, Backend, Frontend, HealthCheck, ServiceModel};
 
+/// The frontends that an update changed. Unchanged frontends are in neither model.
+#[derive(Debug)]
+pub struct ModelChange<A = Ipv4Addr> {
+    /// Their state before the update.
+    pub old: ServiceModel<A>,
+    /// Their state after the update.
+    pub new: ServiceModel<A>,
+}
+
+impl<A: Address> ModelChange<A> {
+    /// Returns whether the update changed nothing.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.old == self.new
+    }
+}
+
 /// The frontends that Services claim. In a conflict, the Service whose cluster IP it is wins, and
 /// otherwise the first by name.
 #[derive(Debug)]
@@ -45,7 +62,7 @@ impl<A: Address> FrontendMap<A> {
     pub fn update(
         &mut self,
         services: impl IntoIterator<Item = (Key, ServiceModel<A>)>,
-    ) -> (ServiceModel<A>, ServiceModel<A>) {
+    ) -> ModelChange<A> {
         let mut before: BTreeMap<Frontend<A>, Option<Backend<A>>> = BTreeMap::new();
         for (key, requested) in services {
             let claimed: Vec<Frontend<A>> = requested.frontends.keys().copied().collect();
@@ -90,7 +107,7 @@ impl<A: Address> FrontendMap<A> {
             }
         }
 
-        (old, new)
+        ModelChange { old, new }
     }
 
     /// Returns the complete model of this node.
@@ -143,14 +160,14 @@ mod tests {
     #[test]
     fn update_returns_only_changed_frontends() {
         let mut frontends = FrontendMap::default();
-        let (old, new) =
+        let ModelChange { old, new } =
             frontends.update([(key("a"), node_ports(&[1, 2], 5)), (key("b"), node_ports(&[3], 6))]);
         assert_eq!((old, &new), (ServiceModel::default(), &frontends.to_model()));
 
-        let (old, new) = frontends.update([(key("a"), node_ports(&[1, 4], 5))]);
+        let ModelChange { old, new } = frontends.update([(key("a"), node_ports(&[1, 4], 5))]);
         assert_eq!((old, new), (node_ports(&[2], 5), node_ports(&[4], 5)));
 
-        let (old, new) = frontends.update([(key("b"), node_ports(&[3], 6))]);
+        let ModelChange { old, new } = frontends.update([(key("b"), node_ports(&[3], 6))]);
         assert_eq!((old, new), (ServiceModel::default(), ServiceModel::default()));
         frontends
             .update([(key("a"), ServiceModel::default()), (key("b"), ServiceModel::default())]);
@@ -163,10 +180,10 @@ mod tests {
         let mut frontends = FrontendMap::default();
         frontends.update([(key("b"), node_ports(&[1], 6))]);
 
-        let (old, new) = frontends.update([(key("a"), node_ports(&[1], 5))]);
+        let ModelChange { old, new } = frontends.update([(key("a"), node_ports(&[1], 5))]);
         assert_eq!((old, new), (node_ports(&[1], 6), node_ports(&[1], 5)));
 
-        let (old, new) = frontends.update([(key("a"), ServiceModel::default())]);
+        let ModelChange { old, new } = frontends.update([(key("a"), ServiceModel::default())]);
         assert_eq!((old, new), (node_ports(&[1], 5), node_ports(&[1], 6)));
     }
 }

@@ -131,10 +131,19 @@ pub enum RulesetOp<A = Ipv4Addr> {
     RemoveSet(String),
 }
 
-/// Builds the ruleset for `model`. Without `balance`, another mechanism picks endpoints, and the
-/// rules only filter, masquerade and reject.
+/// The mechanism that picks the endpoint of a Service connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Balancer {
+    /// The nftables rules pick it.
+    Nftables,
+    /// IPVS or the userspace proxy picks it. The rules only filter, masquerade and reject, except
+    /// for host ports.
+    External,
+}
+
+/// Builds the ruleset for `model`.
 #[must_use]
-pub fn build_ruleset<A: Address>(model: &ServiceModel<A>, balance: bool) -> Ruleset<A> {
+pub fn build_ruleset<A: Address>(model: &ServiceModel<A>, balancer: Balancer) -> Ruleset<A> {
     let mut rules = Ruleset::default();
     for (frontend, backend) in &model.frontends {
         if backend.endpoints.is_empty() {
@@ -158,7 +167,7 @@ pub fn build_ruleset<A: Address>(model: &ServiceModel<A>, balance: bool) -> Rule
             chain_rules.push(Rule::SourceRanges(backend.source_ranges.clone()));
         }
 
-        if balance || backend.host_port {
+        if balancer == Balancer::Nftables || backend.host_port {
             chain_rules.extend(affinity_rules(frontend, backend, &mut rules));
             // Random selection also catches the clients that do not fit into a full affinity set.
             chain_rules.extend(add_endpoint_slots(*frontend, backend, &mut rules));
@@ -361,7 +370,10 @@ mod tests {
     fn check(old: &ServiceModel, new: &ServiceModel, expected: &str) {
         let expected: Vec<&str> = expected.trim().lines().map(str::trim).collect();
         assert_eq!(
-            text(&diff(&build_ruleset(old, true), &build_ruleset(new, true))),
+            text(&diff(
+                &build_ruleset(old, Balancer::Nftables),
+                &build_ruleset(new, Balancer::Nftables)
+            )),
             expected.join("\n")
         );
     }
@@ -420,7 +432,10 @@ mod tests {
 
     #[test]
     fn without_balancing_rules_only_masquerade() {
-        let ops = diff(&Ruleset::default(), &build_ruleset(&model(&[5, 6], Some(60)), false));
+        let ops = diff(
+            &Ruleset::default(),
+            &build_ruleset(&model(&[5, 6], Some(60)), Balancer::External),
+        );
         assert_eq!(text(&ops), "on [MasqueradeExternal]");
     }
 
@@ -440,6 +455,6 @@ mod tests {
              no more 33=10.244.0.34:8080",
         );
 
-        assert!(build_ruleset(&model(&pods[..32], None), true).chains.is_empty());
+        assert!(build_ruleset(&model(&pods[..32], None), Balancer::Nftables).chains.is_empty());
     }
 }

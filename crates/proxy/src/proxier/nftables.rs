@@ -30,7 +30,7 @@ pub mod network_policy;
 mod static_rules;
 mod syn_retry;
 
-use expr::{compare, dnat, immediate, lookup, mask, random, source, update_dynset};
+use expr::{Cmp, compare, dnat, immediate, lookup, mask, random, source, update_dynset};
 
 const TABLE: &CStr = c"ironclad";
 const REJECT_CHAIN: &CStr = c"refuse";
@@ -218,6 +218,22 @@ pub(crate) enum SetOp<'a> {
 
 pub(crate) struct SetMessage<'a>(&'a Set, SetOp<'a>);
 
+/// How a frontend is addressed, which decides the key of its verdict map.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FrontendKind {
+    /// By address, protocol and port.
+    ServiceIp,
+    /// By protocol and port.
+    NodePort,
+}
+
+/// Whether a frontend's traffic is forwarded or rejected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Serving {
+    HasEndpoints,
+    NoEndpoints,
+}
+
 impl Set {
     pub(crate) fn named<A: IpFamily>(
         name: &CStr,
@@ -231,25 +247,30 @@ impl Set {
         Self { family, table: TABLE, name, id, flags, key, value, timeout_s: 0 }
     }
 
-    /// Returns a verdict map. It is keyed by Service IP if `is_service_ip` is true, and otherwise
-    /// by node port. It holds the frontends with endpoints if `has_endpoints` is true, and
-    /// otherwise those to reject.
-    fn verdict_map<A: IpFamily>(is_service_ip: bool, has_endpoints: bool) -> Self {
-        let (name, id) = match (is_service_ip, has_endpoints) {
-            (true, true) => (c"services", 1),
-            (false, true) => (c"node-ports", 2),
-            (true, false) => (c"unserved", 3),
-            (false, false) => (c"unserved-ports", 4),
+    /// Returns the verdict map of the frontends of one kind, with or without endpoints.
+    fn verdict_map<A: IpFamily>(kind: FrontendKind, serving: Serving) -> Self {
+        let (name, id) = match (kind, serving) {
+            (FrontendKind::ServiceIp, Serving::HasEndpoints) => (c"services", 1),
+            (FrontendKind::NodePort, Serving::HasEndpoints) => (c"node-ports", 2),
+            (FrontendKind::ServiceIp, Serving::NoEndpoints) => (c"unserved", 3),
+            (FrontendKind::NodePort, Serving::NoEndpoints) => (c"unserved-ports", 4),
         };
 
         let key = [A::TYPE, PROTOCOL, PORT];
-        let key = concat_types(if is_service_ip { &key } else { &key[1..] });
+        let key = concat_types(if kind == FrontendKind::ServiceIp { &key } else { &key[1..] });
         Self::named::<A>(name, id, key, Some(VERDICTS))
     }
 
     fn for_verdict<A: IpFamily>(frontend: &Frontend<A>, verdict: &Verdict) -> Self {
-        let has_endpoints = matches!(verdict, Verdict::Chain(_));
-        Self::verdict_map::<A>(matches!(frontend, Frontend::Address(..)), has_endpoints)
+        let kind = match frontend {
+            Frontend::Address(..) => FrontendKind::ServiceIp,
+            Frontend::NodePort(..) => FrontendKind::NodePort,
+        };
+        let serving = match verdict {
+            Verdict::Chain(_) => Serving::HasEndpoints,
+            Verdict::Reject => Serving::NoEndpoints,
+        };
+        Self::verdict_map::<A>(kind, serving)
     }
 
     /// The set of all pairs of equal bytes, for hairpin detection. nftables cannot compare two
@@ -418,10 +439,20 @@ const REGISTERS_BYTES: usize = 16;
 /// Set elements per netlink message, well within one batch page.
 const ELEMENTS_PER_MESSAGE: usize = 200;
 
-/// Adds elements to a set if `add` is true, and otherwise deletes them.
-pub(crate) fn update_elements(batch: &mut Batch, set: &Set, add: bool, elements: &[Element]) {
+/// What to do with the elements of a set.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ElementOp {
+    Add,
+    Delete,
+}
+
+/// Adds elements to a set, or deletes them.
+pub(crate) fn update_elements(batch: &mut Batch, set: &Set, op: ElementOp, elements: &[Element]) {
     for chunk in elements.chunks(ELEMENTS_PER_MESSAGE) {
-        let op = if add { SetOp::AddElements(chunk) } else { SetOp::DeleteElements(chunk) };
+        let op = match op {
+            ElementOp::Add => SetOp::AddElements(chunk),
+            ElementOp::Delete => SetOp::DeleteElements(chunk),
+        };
         batch.add(&SetMessage(set, op), MsgType::Add);
     }
 }
@@ -499,9 +530,11 @@ fn fill<A: IpFamily>(
     rules: &Ruleset<A>,
     networks: ClusterCidrs<A>,
 ) -> anyhow::Result<()> {
-    let both = [true, false];
     let verdict_maps =
-        both.iter().flat_map(|addresses| both.map(|s| Set::verdict_map::<A>(*addresses, s)));
+        [FrontendKind::ServiceIp, FrontendKind::NodePort].into_iter().flat_map(|kind| {
+            [Serving::HasEndpoints, Serving::NoEndpoints]
+                .map(|serving| Set::verdict_map::<A>(kind, serving))
+        });
 
     let frontend_sets = [
         FrontendSet::MasqueradeAll,
@@ -552,9 +585,11 @@ pub(crate) fn update_neighbors<A: IpFamily>(
     new: &BTreeSet<A>,
 ) -> anyhow::Result<()> {
     let mut batch = Batch::new();
-    for (add, nodes) in [(false, old.difference(new)), (true, new.difference(old))] {
+    for (op, nodes) in
+        [(ElementOp::Delete, old.difference(new)), (ElementOp::Add, new.difference(old))]
+    {
         let elements: Vec<Element> = nodes.map(|node| (node.bytes(), Value::None)).collect();
-        update_elements(&mut batch, &Set::neighbor_nodes::<A>(), add, &elements);
+        update_elements(&mut batch, &Set::neighbor_nodes::<A>(), op, &elements);
     }
 
     commit_batch(&batch.finalize())
@@ -624,23 +659,29 @@ impl<'a> Transaction<'a> {
                     update_elements(
                         self.batch,
                         &Set::frontend_set::<A>(chunk[0].0),
-                        matches!(op, RulesetOp::AddToSets(_)),
+                        if matches!(op, RulesetOp::AddToSets(_)) {
+                            ElementOp::Add
+                        } else {
+                            ElementOp::Delete
+                        },
                         &elements,
                     );
                 }
             }
-            RulesetOp::AddEndpoints(targets) => self.update_endpoints(targets, true),
-            RulesetOp::RemoveEndpoints(targets) => self.update_endpoints(targets, false),
+            RulesetOp::AddEndpoints(targets) => self.update_endpoints(targets, ElementOp::Add),
+            RulesetOp::RemoveEndpoints(targets) => {
+                self.update_endpoints(targets, ElementOp::Delete)
+            }
         }
 
         Ok(())
     }
 
-    /// Adds endpoints to their maps if `add` is true, and otherwise deletes them.
+    /// Adds endpoints to their maps, or deletes them.
     fn update_endpoints<A: IpFamily>(
         &mut self,
         endpoints: &[(EndpointSlot<A>, ServiceEndpoint<A>)],
-        add: bool,
+        op: ElementOp,
     ) {
         let mut shards: BTreeMap<EndpointMap, Vec<Element>> = BTreeMap::new();
         for (EndpointSlot { frontend, endpoint_count: count, index: slot_index }, target) in
@@ -654,7 +695,7 @@ impl<'a> Transaction<'a> {
         }
 
         for (shard, elements) in shards {
-            update_elements(self.batch, &Set::endpoint_map::<A>(shard), add, &elements);
+            update_elements(self.batch, &Set::endpoint_map::<A>(shard), op, &elements);
         }
     }
 
@@ -669,7 +710,7 @@ impl<'a> Transaction<'a> {
             ruleset::Rule::SourceRanges(ranges) => {
                 // `ip saddr != CIDR ... drop`
                 for cidr in ranges {
-                    rule.extend(match_cidr(source::<A>, *cidr, true));
+                    rule.extend(match_cidr(source::<A>, *cidr, Cmp::Ne));
                 }
                 rule.push(network_policy::verdict(network_policy::NF_DROP));
             }
@@ -683,7 +724,7 @@ impl<'a> Transaction<'a> {
                 // `numgen random mod N == 0 update @SET { ip saddr } dnat to ENDPOINT`
                 if *one_in > 1 {
                     let zero = 0_u32.to_ne_bytes();
-                    rule.extend([random(*one_in, R0), compare(R0, &zero, false)]);
+                    rule.extend([random(*one_in, R0), compare(R0, &zero, Cmp::Eq)]);
                 }
 
                 let set = Set::affinity_clients::<A>(set, *timeout_s, 0)?;
@@ -707,14 +748,14 @@ impl<'a> Transaction<'a> {
     }
 }
 
-/// Matches packets whose address, as loaded by `load_address`, is inside a CIDR, or outside it if
-/// `negate` is true.
+/// Matches packets whose address, as loaded by `load_address`, is inside a CIDR, or outside it
+/// with `Cmp::Ne`.
 pub(crate) fn match_cidr<A: IpFamily>(
     load_address: fn(u32) -> Expr,
     cidr: Cidr<A>,
-    negate: bool,
+    operator: Cmp,
 ) -> [Expr; 3] {
-    [load_address(R0), mask(R0, &cidr.netmask()), compare(R0, &cidr.network_bytes(), negate)]
+    [load_address(R0), mask(R0, &cidr.netmask()), compare(R0, &cidr.network_bytes(), operator)]
 }
 
 /// DNATs to a random one of `count` endpoints of the frontend whose key is in the first registers.

@@ -675,7 +675,8 @@ proptest! {
     /// MB of image.
     #[test]
     fn score_plugins_are_monotonic(a in 1..6_usize, b in 1..6_usize) {
-        let (mut snapshot, mut preferred) = (Snapshot::default(), Vec::new());
+        let mut snapshot = Snapshot::default();
+        let mut preferred = Vec::new();
         for (name, count) in [("a", a), ("b", b)] {
             let taints = vec![json!({"key": "k", "effect": "PreferNoSchedule"}); count];
             let image = json!({"names": [format!("{name}:1")], "sizeBytes": count * 100_000_000});
@@ -687,7 +688,8 @@ proptest! {
                 add_pod(&mut snapshot, &pod(&format!("{name}{i}"), "200m", &labelled(json!({}), "x")), name);
             }
         }
-        let (soft, app) = ("preferredDuringSchedulingIgnoredDuringExecution", json!({"matchLabels": {"app": "x"}}));
+        let soft = "preferredDuringSchedulingIgnoredDuringExecution";
+        let app = json!({"matchLabels": {"app": "x"}});
         let affinity_terms = json!([{"weight": 1, "podAffinityTerm": {"labelSelector": app, "topologyKey": "z"}}]);
         let spread = json!([{"maxSkew": 1, "topologyKey": "z", "whenUnsatisfiable": "ScheduleAnyway", "labelSelector": app}]);
         let pod_info = snapshot.pod_info(&pod("p", "0", &json!({"spec": {"containers": [{"image": "a:1"}, {"image": "b:1"}],

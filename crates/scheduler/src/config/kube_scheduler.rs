@@ -159,7 +159,8 @@ impl SchedulerConfiguration {
             errs.invalid("parallelism", value["parallelism"].clone(), text);
         }
 
-        let (extenders, ignored) = extenders::parse_extenders(&value["extenders"], &mut errs);
+        let extenders::ParsedExtenders { extenders, ignored } =
+            extenders::parse_extenders(&value["extenders"], &mut errs);
         for profile in &mut profiles {
             profile.fit.ignored.extend_from_slice(&ignored);
         }

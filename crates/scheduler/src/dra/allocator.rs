@@ -639,7 +639,9 @@ fn cel_map_by_domain(driver: &str, entries: impl Iterator<Item = (String, Val)>)
     }
 
     // An unknown domain evaluates to an empty map.
-    Val::map(domains.into_iter().map(|(domain, values)| (domain, Val::map(values, false))), true)
+    Val::map_with_empty_default(
+        domains.into_iter().map(|(domain, values)| (domain, Val::map(values))),
+    )
 }
 
 /// Builds the `device` variable for CEL selectors.
@@ -657,7 +659,7 @@ fn cel_device(candidate: &Candidate<'_>) -> Val {
         ("capacity".to_owned(), cel_map_by_domain(driver, capacity)),
         ("allowMultipleAllocations".to_owned(), Val::Bool(is_shared(candidate.device))),
     ];
-    Val::map(parts, false)
+    Val::map(parts)
 }
 
 fn cel_attribute(attribute: &DeviceAttribute) -> Val {

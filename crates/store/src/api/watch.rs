@@ -22,8 +22,8 @@ use super::Services;
 use super::auth::Credentials;
 use super::errors::format_like_go;
 use crate::error::RequestError;
-use crate::server::HistoryError;
 use crate::server::watch_sink::WatchSink;
+use crate::server::{HistoryChunk, HistoryError};
 use crate::watch::{WatchSpec, WatcherHandle};
 
 /// Bytes of history that an unsynced watcher reads at a time.
@@ -311,29 +311,28 @@ impl WatchStream {
 
         // Applied revisions can be ahead of published ones. Those arrive later as live events.
         let published = server.watchers.lock().published();
-        let (history, resume_revision) =
-            match server.history(next_revision, CHUNK_BYTES, watch.prev_kv) {
-                Ok(chunk) => chunk,
-                Err(failure) => {
-                    let (compact_revision, reason) = match failure {
-                        HistoryError::Compacted(revision) => {
-                            (revision, crate::mvcc::Error::Compacted)
-                        }
-                        HistoryError::Backend(error) => (0, error),
-                    };
+        let HistoryChunk { changes: history, next_revision: resume_revision } = match server
+            .history(next_revision, CHUNK_BYTES, watch.prev_kv)
+        {
+            Ok(chunk) => chunk,
+            Err(failure) => {
+                let (compact_revision, reason) = match failure {
+                    HistoryError::Compacted(revision) => (revision, crate::mvcc::Error::Compacted),
+                    HistoryError::Backend(error) => (0, error),
+                };
 
-                    self.sink.send_unbounded(WatchResponse {
-                        header: self.header(published),
-                        watch_id: watch.id,
-                        canceled: true,
-                        compact_revision,
-                        cancel_reason: reason.to_string(),
-                        ..Default::default()
-                    });
+                self.sink.send_unbounded(WatchResponse {
+                    header: self.header(published),
+                    watch_id: watch.id,
+                    canceled: true,
+                    compact_revision,
+                    cancel_reason: reason.to_string(),
+                    ..Default::default()
+                });
 
-                    return None;
-                }
-            };
+                return None;
+            }
+        };
 
         let published_changes = history.iter().take_while(|changes| changes.main <= published);
         let events: Vec<Event> = published_changes

@@ -180,7 +180,7 @@ async fn read_source(args: &ImportArgs) -> anyhow::Result<(EntryId, StateMachine
     };
 
     let login = Login { name: &args.user, password: password.trim_end_matches(['\r', '\n']) };
-    let (source, auth_enabled) = login.log_in(channel).await?;
+    let SourceConnection { channel: source, auth_enabled } = login.log_in(channel).await?;
     let mut keys = KeySnapshot::default();
     keys.read(&source).await?;
 
@@ -259,7 +259,7 @@ struct Login<'a> {
 impl Login<'_> {
     /// Logs in, and returns the connection and whether auth is enabled. etcd before 3.5 has no
     /// other way to tell.
-    async fn log_in(&self, channel: Channel) -> anyhow::Result<(SourceChannel, bool)> {
+    async fn log_in(&self, channel: Channel) -> anyhow::Result<SourceConnection> {
         let name = self.name.to_owned();
         let password = self.password.to_owned();
         let mut client = AuthClient::new(channel.clone());
@@ -272,8 +272,15 @@ impl Login<'_> {
                 Err(_) if self.name.is_empty() => (None, true),
                 Err(status) => bail!("log in as {}: {}", self.name, describe_status(&status)),
             };
-        Ok((InterceptedService::new(channel, TokenInterceptor(token)), auth_enabled))
+        let channel = InterceptedService::new(channel, TokenInterceptor(token));
+        Ok(SourceConnection { channel, auth_enabled })
     }
+}
+
+/// A logged-in connection to the source etcd.
+struct SourceConnection {
+    channel: SourceChannel,
+    auth_enabled: bool,
 }
 
 /// All keys of the source at one revision.

@@ -26,7 +26,7 @@ pub struct RangeResult {
     evicted: EvictedValues,
     total: usize,
     limit: usize,
-    order: Option<(SortTarget, bool)>,
+    order: Option<SortSpec>,
     keys_only: bool,
 }
 
@@ -45,8 +45,8 @@ impl RangeResult {
         let Self { mut kvs, evicted, total, limit, order, keys_only } = self;
         evicted.fill(&mut kvs, backend)?;
 
-        if let Some((target, descending)) = order {
-            sort(&mut kvs, target, descending);
+        if let Some(order) = order {
+            sort(&mut kvs, order);
         }
 
         let more = kvs.len() > limit;
@@ -103,7 +103,7 @@ pub fn find_page(
     let unsorted = order.is_none() || request.sort_order() == SortOrder::None;
     let can_stop_at_limit = unsorted && !has_revision_filter(request);
     let mut fetch_limit = if can_stop_at_limit { limit.saturating_add(1) } else { usize::MAX };
-    let needs_value = !request.keys_only || order.is_some_and(|o| o.0 == SortTarget::Value);
+    let needs_value = !request.keys_only || order.is_some_and(|o| o.target == SortTarget::Value);
     let mut total = 0;
     let mut kvs = Vec::new();
     let mut evicted = EvictedValues::default();
@@ -205,17 +205,24 @@ fn matches_revision_filter(request: &RangeRequest, version: &KeyVersion) -> bool
         && within(version.create_revision, request.min_create_revision, request.max_create_revision)
 }
 
-/// Returns the sort target and whether it is descending, or `None` for key order.
-fn sort_spec(request: &RangeRequest) -> Option<(SortTarget, bool)> {
+/// The order of a range result.
+#[derive(Debug, Clone, Copy)]
+struct SortSpec {
+    target: SortTarget,
+    descending: bool,
+}
+
+/// Returns how to sort the result, or `None` for key order.
+fn sort_spec(request: &RangeRequest) -> Option<SortSpec> {
     let target = request.sort_target();
     match (request.sort_order(), target) {
         (SortOrder::None | SortOrder::Ascend, SortTarget::Key) => None,
-        (SortOrder::Descend, _) => Some((target, true)),
-        (SortOrder::None | SortOrder::Ascend, _) => Some((target, false)),
+        (SortOrder::Descend, _) => Some(SortSpec { target, descending: true }),
+        (SortOrder::None | SortOrder::Ascend, _) => Some(SortSpec { target, descending: false }),
     }
 }
 
-fn sort(kvs: &mut [KeyValue], target: SortTarget, descending: bool) {
+fn sort(kvs: &mut [KeyValue], SortSpec { target, descending }: SortSpec) {
     kvs.sort_by(|a, b| {
         let ordering = match target {
             SortTarget::Key => a.key.cmp(&b.key),

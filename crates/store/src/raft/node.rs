@@ -81,8 +81,26 @@ pub struct RaftReady {
     pub hard_state: Option<RaftHardState>,
     /// Committed entries to apply, in order.
     pub committed: Vec<Entry>,
-    /// `ReadIndex` results, as (request ID, index that must be applied first).
-    pub reads: Vec<(u64, u64)>,
+    /// `ReadIndex` results.
+    pub reads: Vec<ReadState>,
+}
+
+/// The result of a `ReadIndex` request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReadState {
+    /// The ID of the request.
+    pub read_id: u64,
+    /// The log index that must be applied before the read.
+    pub index: u64,
+}
+
+/// The size of the in-memory log.
+#[derive(Debug, Clone, Copy)]
+pub struct LogSize {
+    /// The number of entries.
+    pub entries: usize,
+    /// Their total size.
+    pub bytes: usize,
 }
 
 /// The work that follows once a `Ready` is durable.
@@ -326,9 +344,9 @@ impl RaftNode {
 
     /// Returns the number and total bytes of the entries in memory.
     #[must_use]
-    pub fn log_size(&self) -> (usize, usize) {
+    pub fn log_size(&self) -> LogSize {
         let store = self.raw.store();
-        (store.entries.len(), store.bytes)
+        LogSize { entries: store.entries.len(), bytes: store.bytes }
     }
 
     /// Returns whether this member is the leader.
@@ -442,12 +460,11 @@ fn encode_messages(messages: Vec<Message>) -> Vec<OutgoingMessage> {
     messages.into_iter().filter(|message| message.to != INVALID_ID).map(encode).collect()
 }
 
-/// Returns (request ID, read index). The context holds the member ID and then the request ID, 8
-/// bytes each.
-fn parse_read_state(state: &raft::ReadState) -> (u64, u64) {
+/// The context holds the member ID and then the request ID, 8 bytes each.
+fn parse_read_state(state: &raft::ReadState) -> ReadState {
     let mut id = [0; 8];
     id.iter_mut().zip(state.request_ctx.iter().skip(8)).for_each(|(to, from)| *to = *from);
-    (u64::from_le_bytes(id), state.index)
+    ReadState { read_id: u64::from_le_bytes(id), index: state.index }
 }
 
 fn from_raft_hard_state(hs: &HardState) -> RaftHardState {

@@ -178,8 +178,9 @@ impl<D: Disk> Replica<D> {
     /// Creates a replica. `members` and `applied` come from the state machine. `incarnation` must
     /// differ on each start, so that responses to an earlier run are ignored.
     #[must_use]
-    pub fn hard_state(
-        (id, incarnation): (u64, u64),
+    pub fn new(
+        id: u64,
+        incarnation: u64,
         node: RaftNode,
         wal: Wal<D>,
         members: Membership,
@@ -666,8 +667,8 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    fn confirm_reads(&mut self, read_states: &[(u64, u64)]) {
-        for &(read_id, index) in read_states {
+    fn confirm_reads(&mut self, read_states: &[node::ReadState]) {
+        for &node::ReadState { read_id, index } in read_states {
             // The response to an older request is too stale for reads that joined the newer one.
             if self.reads.in_flight.is_some_and(|(in_flight_id, ..)| in_flight_id == read_id) {
                 self.reads.in_flight = None;
@@ -683,7 +684,7 @@ impl<D: Disk> Replica<D> {
             return;
         }
 
-        let (entries, bytes) = self.node.log_size();
+        let node::LogSize { entries, bytes } = self.node.log_size();
         let surplus = entries.saturating_sub(CATCH_UP_ENTRIES);
         if surplus > CATCH_UP_ENTRIES / 10 {
             self.node.compact(self.delivered_index.saturating_sub(CATCH_UP_ENTRIES as u64));

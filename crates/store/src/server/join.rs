@@ -220,7 +220,7 @@ async fn join(
                         "failed to fetch the member list from a peer"
                     );
                 }
-                Ok((cluster, members)) => {
+                Ok(MemberList { cluster, members }) => {
                     let local_member =
                         members.members.iter().find(|member| member.peer_ur_ls == local_urls);
                     let local_member = local_member.with_context(|| {
@@ -265,7 +265,7 @@ async fn ensure_not_bootstrapped(
 ) -> anyhow::Result<()> {
     for url in other_peer_urls(config)? {
         // An unreachable peer may be bootstrapping too.
-        let Ok((cluster, members)) = fetch_members(&url, tls).await else { continue };
+        let Ok(MemberList { cluster, members }) = fetch_members(&url, tls).await else { continue };
         ensure!(
             cluster == identity.cluster,
             "{url} is of cluster {cluster:x}, but initial_cluster and its token make {:x}; a member \
@@ -290,7 +290,14 @@ fn other_peer_urls(config: &Config) -> anyhow::Result<Vec<String>> {
     Ok(initial.into_iter().filter(|n| n.name != config.name).flat_map(|n| n.urls).collect())
 }
 
-async fn fetch_members(url: &str, tls: Option<&ClientTls>) -> anyhow::Result<(u64, Membership)> {
+/// The membership that a peer reports.
+struct MemberList {
+    /// The cluster ID.
+    cluster: u64,
+    members: Membership,
+}
+
+async fn fetch_members(url: &str, tls: Option<&ClientTls>) -> anyhow::Result<MemberList> {
     let mut client = ClusterClient::new(daemon::net::channel::connect(url, tls)?);
     let call = client.member_list(MemberListRequest { linearizable: false });
     let response =
@@ -298,7 +305,7 @@ async fn fetch_members(url: &str, tls: Option<&ClientTls>) -> anyhow::Result<(u6
     let response = response.map_err(|status| anyhow::anyhow!("{}", status.message()))?.into_inner();
     let cluster = response.header.context("response has no header")?.cluster_id;
 
-    Ok((cluster, Membership::new(response.members)))
+    Ok(MemberList { cluster, members: Membership::new(response.members) })
 }
 
 fn read_member_file(path: &Path) -> anyhow::Result<Option<MemberFile>> {

@@ -219,7 +219,8 @@ pub fn raft_thread(
     mut replica: Replica,
     incarnation: u64,
     requests: &Receiver<RaftRequest>,
-    (jobs, apply_state): (&SyncSender<ApplyJob>, &ApplyState),
+    jobs: &SyncSender<ApplyJob>,
+    apply_state: &ApplyState,
     send: &mut dyn FnMut(OutgoingMessage),
 ) -> anyhow::Result<()> {
     let mut pending = PendingRequests { next_id: incarnation, waiters: BTreeMap::new() };
@@ -324,7 +325,8 @@ fn dispatch_output(
 /// Fails if a committed entry cannot be applied, which is fatal.
 pub fn apply_thread(
     server: &Server,
-    (jobs, apply_state): (&Receiver<ApplyJob>, &ApplyState),
+    jobs: &Receiver<ApplyJob>,
+    apply_state: &ApplyState,
     backend_jobs: &SyncSender<BackendJob>,
 ) -> anyhow::Result<()> {
     let flush = |is_due: &dyn Fn(&ApplyBatch) -> bool| {
@@ -588,7 +590,10 @@ pub fn snapshot_thread(server: &Server, request: &Receiver<SnapshotRequest>) -> 
         if due || (request == SnapshotRequest::Now && entries > 0) {
             server.logged_bytes.store(0, Ordering::Relaxed);
             match save_snapshot(server) {
-                Ok(saved) => (last_snapshot_id, snapshot_bytes) = saved,
+                Ok(saved) => {
+                    last_snapshot_id = saved.entry_id;
+                    snapshot_bytes = saved.bytes;
+                }
                 // Continue without the snapshot, and retry after the same amount of WAL growth.
                 Err(error) if wal::is_full(&error) => {
                     tracing::warn!(%error, "skipping snapshot because the disk is full");
@@ -608,8 +613,16 @@ pub fn snapshot_thread(server: &Server, request: &Receiver<SnapshotRequest>) -> 
     Ok(())
 }
 
+/// A snapshot file that was just written.
+struct SavedSnapshot {
+    /// The last log entry that it covers.
+    entry_id: EntryId,
+    /// The size of the file.
+    bytes: u64,
+}
+
 /// Saves a snapshot and releases the WAL segments that two snapshots cover.
-fn save_snapshot(server: &Server) -> io::Result<(EntryId, u64)> {
+fn save_snapshot(server: &Server) -> io::Result<SavedSnapshot> {
     let _rebuild_guard = server.rebuild_lock.read();
     let _backend_guard = server.backend.read_guard();
     let applied = server.applied.read().clone();
@@ -622,5 +635,5 @@ fn save_snapshot(server: &Server) -> io::Result<(EntryId, u64)> {
         let _dropped = server.send_request(RaftRequest::Step(ReplicaInput::Release(older)));
     }
 
-    Ok((applied.entry_id, bytes))
+    Ok(SavedSnapshot { entry_id: applied.entry_id, bytes })
 }

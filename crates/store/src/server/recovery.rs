@@ -105,11 +105,12 @@ pub struct Recovery<D: Disk = SystemDisk> {
 /// Fails on disk errors, or if synced data is corrupt or missing.
 pub fn recover<D: Disk>(
     disk: &D,
-    (wal_dir, sizes): (&Path, WalSizes),
+    wal_dir: &Path,
+    sizes: WalSizes,
     snapshots: &Path,
     cached: Option<StateMachine>,
 ) -> Result<Recovery<D>, RecoveryError> {
-    recover_at_least(disk, (wal_dir, sizes), snapshots, cached, 0)
+    recover_at_least(disk, wal_dir, sizes, snapshots, cached, 0)
 }
 
 /// Like [`recover`], but also requires the WAL to reach `applied_index`.
@@ -118,7 +119,8 @@ pub fn recover<D: Disk>(
 /// As [`recover`]. If data is missing, no file has been changed.
 pub fn recover_at_least<D: Disk>(
     disk: &D,
-    (wal_dir, sizes): (&Path, WalSizes),
+    wal_dir: &Path,
+    sizes: WalSizes,
     snapshots: &Path,
     cached: Option<StateMachine>,
     applied_index: u64,

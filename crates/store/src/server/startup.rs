@@ -114,8 +114,14 @@ fn recover_intact(
     let cached = if backend.is_verified() { backend.load()? } else { None };
     let cached_entry_id = cached.as_ref().map(|cached| cached.entry_id);
 
-    let wal = (dir.wal.as_path(), WalSizes::default());
-    let mut recovered = recover_at_least(&SystemDisk, wal, &dir.snapshots, cached, applied_index)?;
+    let mut recovered = recover_at_least(
+        &SystemDisk,
+        &dir.wal,
+        WalSizes::default(),
+        &dir.snapshots,
+        cached,
+        applied_index,
+    )?;
     if cached_entry_id != Some(recovered.applied.entry_id) {
         rebuild_backend(backend, &mut recovered)?;
     } else if recovered.applied.entry_id.index > 0
@@ -139,8 +145,7 @@ fn recover_salvaged(
     let initial = (config.initial_members()?.len() == 1).then_some(&bootstrap.initial_state);
     let member = salvage::run(dir, backend, initial)?;
 
-    let mut recovered =
-        recover(&SystemDisk, (&dir.wal, WalSizes::default()), &dir.snapshots, None)?;
+    let mut recovered = recover(&SystemDisk, &dir.wal, WalSizes::default(), &dir.snapshots, None)?;
     rebuild_backend(backend, &mut recovered)?;
     Ok((Identity { member, ..bootstrap.identity }, recovered))
 }

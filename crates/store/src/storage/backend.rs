@@ -22,9 +22,10 @@ use prost::Message as _;
 use tokio_util::sync::CancellationToken;
 use wire::mvccpb::Event;
 
-use crate::apply::{ApplyBatch, StateMachine};
+use crate::apply::{AlarmChange, ApplyBatch, StateMachine};
 use crate::auth::AuthStore;
 use crate::entry::EntryId;
+use crate::lessor::LeaseChange;
 use crate::membership::Membership;
 use crate::mvcc::record::{self, MvccMetadata, REVISION_BYTES};
 use crate::mvcc::{self, Backend, LARGE_BYTES, MvccStore, Revision, RevisionEvents};
@@ -304,8 +305,16 @@ impl DiskBackend {
             auth: Some(auth.clone()),
             revision: metadata.revision,
             compacted: metadata.compacted,
-            leases: metadata.leases.iter().map(|(id, ttl)| (*id, Some(*ttl))).collect(),
-            alarms: metadata.alarms.iter().map(|alarm| (*alarm, true)).collect(),
+            leases: metadata
+                .leases
+                .iter()
+                .map(|&(id, ttl_s)| LeaseChange::Granted { id, ttl_s })
+                .collect(),
+            alarms: metadata
+                .alarms
+                .iter()
+                .map(|&(member, kind)| AlarmChange { member, kind, raised: true })
+                .collect(),
             ..ApplyBatch::default()
         })
     }
@@ -328,15 +337,17 @@ impl DiskBackend {
         }
 
         let mut batch = writer.finish();
-        for (id, ttl_s) in &applied_batch.leases {
-            let key = [&[LEASE_PREFIX][..], &id.to_be_bytes()].concat();
-            match ttl_s {
-                Some(ttl_s) => batch.insert(key, &ttl_s.to_be_bytes()),
-                None => batch.remove(key),
+        let lease_key = |id: i64| [&[LEASE_PREFIX][..], &id.to_be_bytes()].concat();
+        for change in &applied_batch.leases {
+            match *change {
+                LeaseChange::Granted { id, ttl_s } => {
+                    batch.insert(lease_key(id), &ttl_s.to_be_bytes())
+                }
+                LeaseChange::Revoked { id } => batch.remove(lease_key(id)),
             }
         }
 
-        for ((member, kind), raised) in &applied_batch.alarms {
+        for AlarmChange { member, kind, raised } in &applied_batch.alarms {
             let kind = i64::from(*kind).to_be_bytes();
             let key = [&[ALARM_PREFIX][..], &member.to_be_bytes(), &kind].concat();
             if *raised { batch.insert(key, &[]) } else { batch.remove(key) }

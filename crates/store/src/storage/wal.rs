@@ -501,7 +501,7 @@ fn list_segments<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<(u32, PathBuf)>, W
         let stem = path.file_stem().and_then(|stem| stem.to_str());
         let sequence = stem.and_then(|stem| u32::from_str_radix(stem, 16).ok());
 
-        if let (true, Some(sequence)) = (is_segment, sequence) {
+        if is_segment && let Some(sequence) = sequence {
             segments.push((sequence, path));
         }
     }

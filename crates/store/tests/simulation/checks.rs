@@ -8,49 +8,49 @@ use testkit::linearizability;
 use wire::mvccpb::KeyValue;
 use wire::mvccpb::event::EventType;
 
+use super::cluster::SimulatedCluster;
 use super::member::SimMember;
-use super::world::World;
 
 /// Liveness bound: some write must be acknowledged after this time, when all faults have healed.
 const LAST_WRITE_MIN_TIME: Duration = Duration::from_secs(13);
 
 /// Returns all invariant violations of a finished simulation.
-pub fn violations(world: &World) -> Vec<String> {
-    let mut problems = world.violations.clone();
+pub fn violations(cluster: &SimulatedCluster) -> Vec<String> {
+    let mut problems = cluster.violations.clone();
     if !problems.is_empty() {
         return problems; // The simulation stopped early.
     }
 
-    for (key, operations) in &world.history.operations {
+    for (key, operations) in &cluster.history.operations {
         if let Err(violation) = linearizability::check_linearizable(operations) {
             problems.push(format!("key {key}: {violation}"));
         }
     }
 
-    if let Err(violation) = linearizability::check_revision_order(&world.history.stamps) {
+    if let Err(violation) = linearizability::check_revision_order(&cluster.history.stamps) {
         problems.push(violation.to_string());
     }
 
-    problems.extend(check_ranges(world));
-    problems.extend(check_watches(world));
-    problems.extend(check_leases(world));
-    problems.extend(check_members(world));
+    problems.extend(check_ranges(cluster));
+    problems.extend(check_watches(cluster));
+    problems.extend(check_leases(cluster));
+    problems.extend(check_members(cluster));
 
-    if world.history.last_write < LAST_WRITE_MIN_TIME {
-        problems.push(format!("no write since {:?}", world.history.last_write));
+    if cluster.history.last_write < LAST_WRITE_MIN_TIME {
+        problems.push(format!("no write since {:?}", cluster.history.last_write));
     }
 
     problems
 }
 
 /// Checks that each range read equals the state at its revision.
-fn check_ranges(world: &World) -> Vec<String> {
+fn check_ranges(cluster: &SimulatedCluster) -> Vec<String> {
     let mut problems = Vec::new();
-    let mut reads: Vec<_> = world.history.ranges.iter().collect();
+    let mut reads: Vec<_> = cluster.history.ranges.iter().collect();
     reads.sort_by_key(|range| range.header.as_ref().map_or(0, |header| header.revision));
 
     let mut state: BTreeMap<Bytes, KeyValue> = BTreeMap::new();
-    let mut changes = world.changes.values().peekable();
+    let mut changes = cluster.changes.values().peekable();
     for read in reads {
         let revision = read.header.as_ref().map_or(0, |header| header.revision);
         while let Some(change) = changes.next_if(|change| change.main <= revision) {
@@ -75,13 +75,13 @@ fn check_ranges(world: &World) -> Vec<String> {
 }
 
 /// Checks that each watcher received every event, except those reported as compacted.
-fn check_watches(world: &World) -> Vec<String> {
+fn check_watches(cluster: &SimulatedCluster) -> Vec<String> {
     let mut problems = Vec::new();
-    for (watcher, watch_client) in &world.watch_clients {
+    for (watcher, watch_client) in &cluster.watch_clients {
         let was_compacted = |revision: i64| {
             watch_client.compacted_ranges.iter().any(|(from, to)| (*from..*to).contains(&revision))
         };
-        let expected: Vec<_> = world
+        let expected: Vec<_> = cluster
             .changes
             .values()
             .filter(|change| !was_compacted(change.main))
@@ -100,9 +100,9 @@ fn check_watches(world: &World) -> Vec<String> {
 }
 
 /// Checks that every lease expired and its key was deleted exactly once.
-fn check_leases(world: &World) -> Vec<String> {
+fn check_leases(cluster: &SimulatedCluster) -> Vec<String> {
     let mut problems = Vec::new();
-    for (id, lease) in &world.history.leases {
+    for (id, lease) in &cluster.history.leases {
         if lease.renewed_at.is_some() && lease.revoked_at.is_none() {
             problems.push(format!("lease {id} outlived its time: {lease:?}"));
         }
@@ -110,7 +110,7 @@ fn check_leases(world: &World) -> Vec<String> {
         let key = Bytes::from(format!("lease-{id}"));
         let mut alive = false;
         let mut removed = 0;
-        let events = world.changes.values().flat_map(|change| change.events.iter());
+        let events = cluster.changes.values().flat_map(|change| change.events.iter());
 
         for event in events.filter(|e| e.kv.as_ref().is_some_and(|kv| kv.key == key)) {
             alive = event.r#type == i32::from(EventType::Put);
@@ -126,9 +126,9 @@ fn check_leases(world: &World) -> Vec<String> {
 }
 
 /// Checks that all running members have the same state and no unsynced watchers.
-fn check_members(world: &World) -> Vec<String> {
+fn check_members(cluster: &SimulatedCluster) -> Vec<String> {
     let states: Vec<(u64, String)> =
-        world.members().map(|(id, member)| (id, dump_state(member))).collect();
+        cluster.members().map(|(id, member)| (id, dump_state(member))).collect();
     let mut problems = Vec::new();
 
     for (id, state) in &states {
@@ -138,7 +138,7 @@ fn check_members(world: &World) -> Vec<String> {
         }
     }
 
-    if let Some((id, _)) = world.members().find(|(_, member)| !member.all_synced()) {
+    if let Some((id, _)) = cluster.members().find(|(_, member)| !member.all_synced()) {
         problems.push(format!("a watcher of member {id} never caught up"));
     }
 

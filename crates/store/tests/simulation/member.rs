@@ -175,11 +175,11 @@ impl SimMember {
         bug: Option<Bug>,
         (mut rng, now): (Rng, Duration),
     ) -> io::Result<Self> {
-        let logs = (Path::new(LOG), SIZES);
         let snapshots = Path::new(SNAPSHOTS);
         disk.create_dir(Path::new("/member"))?;
 
-        let recovered = recover(disk, logs, snapshots, None).map_err(io::Error::other)?;
+        let recovered =
+            recover(disk, Path::new(LOG), SIZES, snapshots, None).map_err(io::Error::other)?;
         let Recovery { applied, wal: log, hard_state, log_start, entries, .. } = recovered;
         let members = applied.members.clone();
         let entry_id = applied.entry_id;
@@ -195,7 +195,7 @@ impl SimMember {
         };
 
         let node = RaftNode::new(start).map_err(io::Error::other)?;
-        let replica = Replica::hard_state((id, rng.next_u64()), node, log, members, entry_id.index);
+        let replica = Replica::new(id, rng.next_u64(), node, log, members, entry_id.index);
         Ok(Self {
             disk: disk.clone(),
             bug,

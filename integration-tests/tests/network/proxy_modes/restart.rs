@@ -5,6 +5,7 @@ use std::process::Command;
 use std::sync::mpsc::{TrySendError, sync_channel};
 
 use proxy::ProxyMode;
+use proxy::model::ruleset::{Balancer, build_ruleset};
 use proxy::model::{Cidr, Masquerade};
 use proxy::proxier::nftables::ClusterCidrs;
 
@@ -21,7 +22,7 @@ pub(super) fn no_connection_is_lost() {
     let model = model(&[&five.serve()], None, Masquerade::Always);
     TestProxy::new(ProxyMode::Nftables).set(model.clone());
 
-    let rules = proxy::model::ruleset::build_ruleset(&model, true);
+    let rules = build_ruleset(&model, Balancer::Nftables);
     let services = Cidr { base: CLUSTER_IP, prefix: 16 };
     send_while_replacing(
         || proxy::proxier::nftables::rebuild(&rules, ClusterCidrs { pods: PODS, services }),

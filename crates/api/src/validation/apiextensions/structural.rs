@@ -105,7 +105,8 @@ fn validate_root_with_status(field_path: FieldPath<'_>, root: &Value, errs: &mut
 
     if root.members().any(|(key, v)| !allowed(key) && is_set(v)) {
         let detail = format!(
-            "only [{ALLOWED_AT_ROOT}] fields are allowed at the root of the schema if the status subresource is enabled"
+            "only [{ALLOWED_AT_ROOT}] fields are allowed at the root of the schema if the status \
+             subresource is enabled"
         );
         errs.invalid(field_path, crate::go_format::to_go_field_names(root), detail);
     }
@@ -166,13 +167,11 @@ fn validate_structural(
 
     let skip_first_all_of =
         schema["allOf"].items().first().is_some_and(|part| is_int_or_string(&part["anyOf"]));
-    validate_value_validations(
-        field_path,
-        schema,
-        is_int_or_string(&schema["anyOf"]),
-        skip_first_all_of,
-        errs,
-    );
+    let exempt = IntOrStringExemption {
+        any_of: is_int_or_string(&schema["anyOf"]),
+        first_all_of: skip_first_all_of,
+    };
+    validate_value_validations(field_path, schema, exempt, errs);
 
     let embedded = is_true(schema, EMBEDDED_RESOURCE);
     let detail = "must be object if x-kubernetes-embedded-resource is true";
@@ -231,7 +230,8 @@ fn validate_meta_fields(
     let allowed = |key: &str| matches!(key, "type" | "default" | "properties");
 
     if is_root && (!only_names || metadata.members().any(|(key, v)| !allowed(key) && is_set(v))) {
-        let detail = "must not specify anything other than name and generateName, but metadata is implicitly specified";
+        let detail = "must not specify anything other than name and generateName, but metadata \
+            is implicitly specified";
         errs.forbidden(format!("{field_path}.properties[metadata]"), detail);
     }
 }
@@ -242,25 +242,43 @@ fn is_int_or_string(any_of: &Value) -> bool {
     *any_of == apimachinery::json!([{"type": "integer"}, {"type": "string"}])
 }
 
-/// Validates a node's value validations: its combinators and `pattern`. `skip_any` exempts the
-/// node's own `anyOf`, and `skip_first` that of its first `allOf` entry, for the int-or-string
-/// form.
+/// The `anyOf` lists that hold the int-or-string form, and so are not validated.
+#[derive(Clone, Copy, Debug)]
+struct IntOrStringExemption {
+    /// The node's own `anyOf`.
+    any_of: bool,
+    /// The `anyOf` of the node's first `allOf` entry.
+    first_all_of: bool,
+}
+
+impl IntOrStringExemption {
+    const NONE: Self = Self { any_of: false, first_all_of: false };
+}
+
+/// Validates a node's value validations: its combinators and `pattern`.
 fn validate_value_validations(
     field_path: FieldPath<'_>,
     v: &Value,
-    skip_any: bool,
-    skip_first: bool,
+    exempt: IntOrStringExemption,
     errs: &mut FieldErrors,
 ) {
-    for list in ["anyOf", "allOf", "oneOf"].iter().filter(|list| **list != "anyOf" || !skip_any) {
+    for list in
+        ["anyOf", "allOf", "oneOf"].iter().filter(|list| **list != "anyOf" || !exempt.any_of)
+    {
         for (i, part) in v[*list].items().iter().enumerate() {
-            let skip = *list == "allOf" && skip_first && i == 0;
-            validate_nested(format_args!("{field_path}.{list}[{i}]"), part, skip, errs);
+            let any_of = *list == "allOf" && exempt.first_all_of && i == 0;
+            let exempt = IntOrStringExemption { any_of, first_all_of: false };
+            validate_nested(format_args!("{field_path}.{list}[{i}]"), part, exempt, errs);
         }
     }
 
     if v["not"].as_object().is_some() {
-        validate_nested(format_args!("{field_path}.not"), &v["not"], false, errs);
+        validate_nested(
+            format_args!("{field_path}.not"),
+            &v["not"],
+            IntOrStringExemption::NONE,
+            errs,
+        );
     }
 
     let pattern = v["pattern"].text();
@@ -284,13 +302,28 @@ fn regex_error(pattern: &str) -> Option<String> {
     }
 }
 
-fn validate_nested(field_path: FieldPath<'_>, v: &Value, skip_any: bool, errs: &mut FieldErrors) {
-    validate_value_validations(field_path, v, skip_any, false, errs);
+fn validate_nested(
+    field_path: FieldPath<'_>,
+    v: &Value,
+    exempt: IntOrStringExemption,
+    errs: &mut FieldErrors,
+) {
+    validate_value_validations(field_path, v, exempt, errs);
     if v["items"].as_object().is_some() {
-        validate_nested(format_args!("{field_path}.items"), &v["items"], false, errs);
+        validate_nested(
+            format_args!("{field_path}.items"),
+            &v["items"],
+            IntOrStringExemption::NONE,
+            errs,
+        );
     }
     for (key, inner) in v["properties"].members() {
-        validate_nested(format_args!("{field_path}.properties[{key}]"), inner, false, errs);
+        validate_nested(
+            format_args!("{field_path}.properties[{key}]"),
+            inner,
+            IntOrStringExemption::NONE,
+            errs,
+        );
     }
     for (key, expected) in FORBIDDEN_IN_COMBINATORS.iter().filter(|(key, _)| is_set(&v[*key])) {
         errs.forbidden(
@@ -713,7 +746,9 @@ fn validate_cel_rule(
     if has_line_breaks(path) {
         errs.invalid(&field, path, "must not contain line breaks");
     }
-    if present("fieldPath") && resolve_schema_path(schema, path, true).is_err() {
+    if present("fieldPath")
+        && resolve_schema_path(schema, path, PathSyntax::DotsAndBrackets).is_err()
+    {
         errs.invalid(field, path, "must be a valid path");
     }
 }
@@ -731,13 +766,22 @@ pub(crate) enum SchemaPathError {
     UnknownField,
 }
 
-/// Resolves a path such as `.spec.color` to its schema node. `['color']` is accepted only if
-/// `allow_brackets` is set.
+/// The notation that a schema path may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PathSyntax {
+    /// `.spec.color`, through declared properties only.
+    DotsOnly,
+    /// Also `.spec['color']`, and the keys of maps.
+    DotsAndBrackets,
+}
+
+/// Resolves a path such as `.spec.color` to its schema node.
 pub(crate) fn resolve_schema_path<'a>(
     root: &'a Value,
     path: &str,
-    allow_brackets: bool,
+    syntax: PathSyntax,
 ) -> Result<&'a Value, SchemaPathError> {
+    let allow_brackets = syntax == PathSyntax::DotsAndBrackets;
     let mut node = root;
     let mut rest = path;
     while !rest.is_empty() {

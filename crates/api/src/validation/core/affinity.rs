@@ -24,7 +24,8 @@ pub(crate) fn validate_tolerations(path: FieldPath<'_>, v: &Value, errs: &mut Fi
             errs.invalid(
                 format!("{field_path}.operator"),
                 op,
-                "operator must be Exists when `key` is empty, which means \"match all values and all keys\"",
+                "operator must be Exists when `key` is empty, which means \"match all values and \
+                 all keys\"",
             );
         }
 
@@ -84,7 +85,7 @@ pub fn validate_node_affinity(path: FieldPath<'_>, affinity: &Value, errs: &mut 
         validate_node_selector_term(
             format_args!("{field_path}.preference"),
             &p["preference"],
-            false,
+            TermValues::Any,
             errs,
         );
     }
@@ -121,7 +122,7 @@ pub(crate) fn validate_node_selector(field_path: FieldPath<'_>, v: &Value, errs:
         validate_node_selector_term(
             format_args!("{field_path}.nodeSelectorTerms[{i}]"),
             t,
-            true,
+            TermValues::LabelValues,
             errs,
         );
     }
@@ -220,12 +221,20 @@ fn validate_match_label_keys(field_path: FieldPath<'_>, term: &Value, errs: &mut
     }
 }
 
-/// Validates a node selector term. If `validate_values` is set, its values must be valid label
-/// values.
+/// What the values of a node selector term may be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TermValues {
+    /// Valid label values only.
+    LabelValues,
+    /// Any strings.
+    Any,
+}
+
+/// Validates a node selector term.
 fn validate_node_selector_term(
     field_path: FieldPath<'_>,
     term: &Value,
-    validate_values: bool,
+    allowed_values: TermValues,
     errs: &mut FieldErrors,
 ) {
     for (j, expr) in term["matchExpressions"].items().iter().enumerate() {
@@ -259,7 +268,12 @@ fn validate_node_selector_term(
             errs,
         );
 
-        for (k, value) in expr["values"].items().iter().enumerate().filter(|_| validate_values) {
+        for (k, value) in expr["values"]
+            .items()
+            .iter()
+            .enumerate()
+            .filter(|_| allowed_values == TermValues::LabelValues)
+        {
             let messages = names::validate_label_value(value.text());
             add_invalid(format_args!("{field_path}.values[{k}]"), value.text(), messages, errs);
         }

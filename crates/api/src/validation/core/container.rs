@@ -24,16 +24,25 @@ pub(crate) struct PodContext<'a> {
     pub is_pod: bool,
 }
 
-/// Validates a container list, of init containers if `is_init` is set. `names` holds the names from
-/// the lists validated so far.
+/// A list of containers in a pod spec.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ContainerList {
+    /// `initContainers`
+    Init,
+    /// `containers`
+    App,
+}
+
+/// Validates a container list. `names` holds the names from the lists validated so far.
 pub(crate) fn validate_containers<'v>(
     path: FieldPath<'_>,
     list: &'v [Value],
     ctx: &PodContext<'_>,
     names: &mut BTreeSet<&'v str>,
-    is_init: bool,
+    kind: ContainerList,
     errs: &mut FieldErrors,
 ) {
+    let is_init = kind == ContainerList::Init;
     for (i, container) in list.iter().enumerate() {
         let field_path = format_args!("{path}[{i}]");
         validate_container(field_path, container, ctx, errs);
@@ -514,7 +523,8 @@ fn validate_handler(
                     grace_seconds.filter(|max| !(0..=*max).contains(&seconds))
                 {
                     let detail = format!(
-                        "must be non-negative and less than terminationGracePeriodSeconds ({grace_seconds})"
+                        "must be non-negative and less than terminationGracePeriodSeconds \
+                         ({grace_seconds})"
                     );
                     errs.invalid(field_path, seconds, detail);
                 }
@@ -554,7 +564,7 @@ mod tests {
             &[container],
             &ctx,
             &mut BTreeSet::new(),
-            true,
+            ContainerList::Init,
             &mut errs,
         );
 

@@ -80,7 +80,12 @@ fn validate_value_from(field_path: FieldPath<'_>, env_var: &Value, errs: &mut Fi
 
     if value_from.has("resourceFieldRef") {
         let field = format_args!("{field_path}.resourceFieldRef");
-        validate_resource_field_ref(field, &value_from["resourceFieldRef"], false, errs);
+        validate_resource_field_ref(
+            field,
+            &value_from["resourceFieldRef"],
+            ContainerName::Optional,
+            errs,
+        );
     }
 
     for key in ["configMapKeyRef", "secretKeyRef"] {
@@ -125,7 +130,8 @@ fn validate_value_from(field_path: FieldPath<'_>, env_var: &Value, errs: &mut Fi
         0 => errs.invalid(
             field_path,
             "",
-            "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`",
+            "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, \
+             `secretKeyRef` or `fileKeyRef`",
         ),
         _ if !env_var["value"].text().is_empty() => {
             errs.invalid(field_path, "", "may not be specified when `value` is not empty");
@@ -188,19 +194,27 @@ pub(crate) fn validate_field_ref(
     }
 }
 
-/// Validates a `resourceFieldRef`. Volumes set `container_required`, because they have no implicit
-/// container.
+/// Whether a `resourceFieldRef` must name its container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ContainerName {
+    /// In a volume, which has no implicit container.
+    Required,
+    /// In an environment variable.
+    Optional,
+}
+
+/// Validates a `resourceFieldRef`.
 pub(crate) fn validate_resource_field_ref(
     field_path: FieldPath<'_>,
     reference: &Value,
-    container_required: bool,
+    container_name: ContainerName,
     errs: &mut FieldErrors,
 ) {
     let resource = reference["resource"].text();
     let is_hugepages =
         ["limits.hugepages-", "requests.hugepages-"].iter().any(|p| resource.starts_with(p));
 
-    if container_required && reference["containerName"].text().is_empty() {
+    if container_name == ContainerName::Required && reference["containerName"].text().is_empty() {
         errs.required(format!("{field_path}.containerName"), "");
     } else if resource.is_empty() {
         errs.required(format!("{field_path}.resource"), "");

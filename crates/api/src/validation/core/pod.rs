@@ -9,7 +9,8 @@ use super::affinity::{
     validate_affinity, validate_tolerations, validate_topology_spread_constraints,
 };
 use super::container::{
-    PodContext, validate_containers, validate_ephemeral_containers, validate_host_port_conflicts,
+    ContainerList, PodContext, validate_containers, validate_ephemeral_containers,
+    validate_host_port_conflicts,
 };
 use super::resources::{self, validate_container_resources};
 use super::security_context::{
@@ -213,32 +214,13 @@ fn validate_pod_spec(
         is_pod: owner != SpecOwner::Template,
     };
 
-    let mut names = BTreeSet::new();
-    let containers = pod_spec["containers"].items();
-    if containers.is_empty() {
-        errs.required(format!("{path}.containers"), "");
-    }
-
-    validate_containers(
-        format_args!("{path}.containers"),
-        containers,
-        &ctx,
-        &mut names,
-        false,
-        errs,
-    );
-    validate_containers(
-        format_args!("{path}.initContainers"),
-        pod_spec["initContainers"].items(),
-        &ctx,
-        &mut names,
-        true,
-        errs,
-    );
-
-    validate_ephemeral_containers(format_args!("{path}.ephemeralContainers"), &ctx, &names, errs);
+    validate_container_lists(path, &ctx, errs);
     validate_os_fields(path, pod_spec, errs);
-    validate_host_port_conflicts(format_args!("{path}.containers"), containers, errs);
+    validate_host_port_conflicts(
+        format_args!("{path}.containers"),
+        pod_spec["containers"].items(),
+        errs,
+    );
 
     for c in pod_spec["initContainers"].items() {
         validate_host_port_conflicts(
@@ -300,6 +282,35 @@ fn validate_pod_spec(
             errs,
         );
     }
+}
+
+/// Validates the app, init and ephemeral containers, whose names share one namespace.
+fn validate_container_lists(path: FieldPath<'_>, ctx: &PodContext<'_>, errs: &mut FieldErrors) {
+    let pod_spec = ctx.spec;
+    let mut names = BTreeSet::new();
+    let containers = pod_spec["containers"].items();
+    if containers.is_empty() {
+        errs.required(format!("{path}.containers"), "");
+    }
+
+    validate_containers(
+        format_args!("{path}.containers"),
+        containers,
+        ctx,
+        &mut names,
+        ContainerList::App,
+        errs,
+    );
+    validate_containers(
+        format_args!("{path}.initContainers"),
+        pod_spec["initContainers"].items(),
+        ctx,
+        &mut names,
+        ContainerList::Init,
+        errs,
+    );
+
+    validate_ephemeral_containers(format_args!("{path}.ephemeralContainers"), ctx, &names, errs);
 }
 
 /// Validates the fields that hold a name: references to other objects, the hostname and subdomain,
@@ -465,7 +476,8 @@ fn validate_pod_resource_claims(path: FieldPath<'_>, pod_spec: &Value, errs: &mu
             (true, true) => errs.invalid(
                 field_path,
                 crate::go_format::to_go_field_names(c),
-                "at most one of `resourceClaimName` or `resourceClaimTemplateName` may be specified",
+                "at most one of `resourceClaimName` or `resourceClaimTemplateName` may be \
+                 specified",
             ),
             (false, false) => errs.invalid(
                 field_path,

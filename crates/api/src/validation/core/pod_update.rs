@@ -77,7 +77,11 @@ pub fn validate_pod_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
         }
     }
 
-    // Revert the mutable fields. Any remaining difference is forbidden.
+    validate_immutable_spec_fields(new_spec, old_spec, errs);
+}
+
+/// Reverts the mutable fields of a pod spec and forbids any remaining difference.
+fn validate_immutable_spec_fields(new_spec: &Value, old_spec: &Value, errs: &mut FieldErrors) {
     let mut munged = new_spec.clone();
     for list in ["containers", "initContainers"] {
         let old_containers = old_spec[list].items();
@@ -303,7 +307,8 @@ pub fn validate_pod_resize(new: &Value, old: &Value, errs: &mut FieldErrors) {
                 && c != old
                 && policies.any(|p| p["restartPolicy"].text() == "RestartContainer")
             {
-                let detail = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
+                let detail = "non-sidecar init containers with a resize policy of \
+                    RestartContainer cannot be resized";
                 errs.forbidden(field_path, detail);
             }
         }

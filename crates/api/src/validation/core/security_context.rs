@@ -113,7 +113,8 @@ pub(crate) fn validate_os_fields(path: FieldPath<'_>, spec: &Value, errs: &mut F
 
     if container_contexts().any(|c| is_host_process(&c)) {
         if !container_contexts().all(|c| is_host_process(&c)) {
-            let text = "If pod contains any hostProcess containers then all containers must be HostProcess containers";
+            let text = "If pod contains any hostProcess containers then all containers must be \
+                HostProcess containers";
             errs.invalid(path, "", text);
         }
 

@@ -158,19 +158,7 @@ pub fn validate_service_status(new: &Value, _: Option<&Value>, errs: &mut FieldE
             None => {}
         }
 
-        if !host.is_empty() {
-            add_invalid(
-                format_args!("{field_path}.hostname"),
-                host,
-                names::validate_dns_subdomain(host),
-                errs,
-            );
-
-            if host.parse::<std::net::IpAddr>().is_ok() {
-                let detail = "must be a DNS name, not an IP address";
-                errs.invalid(format!("{field_path}.hostname"), host, detail);
-            }
-        }
+        crate::validation::validate_load_balancer_hostname(field_path, host, errs);
     }
 }
 

@@ -140,7 +140,8 @@ fn validate_volume_devices(
             Some(v) if !v.has("persistentVolumeClaim") && !v.has("ephemeral") => errs.invalid(
                 format!("{field_path}.name"),
                 volume_name,
-                "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode",
+                "can only use volume source type of PersistentVolumeClaim or Ephemeral for block \
+                 mode",
             ),
             Some(_) => {}
         }

@@ -1,5 +1,6 @@
 //! Validation of volume sources, for pod volumes and PersistentVolumes.
 
+use super::env::ContainerName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
@@ -60,7 +61,7 @@ pub(crate) fn validate_volumes<'v>(
         let field_path = format_args!("{path}[{i}]");
         let volume_name = volume["name"].text();
         let errors_before = errs.len();
-        validate_volume_source(field_path, volume, false, errs);
+        validate_volume_source(field_path, volume, VolumeKind::Inline, errs);
 
         // A template may leave the reference to the controller that creates its pods.
         if volume.has("image") && !pod_name.is_empty() && volume["image"]["reference"].is_empty() {
@@ -146,12 +147,20 @@ const VOLUME_SOURCES: [VolumeSource; 31] = [
     ("image", &[], ""),
 ];
 
-/// Validates that a volume has exactly one valid source. `is_persistent` is set for a
-/// PersistentVolume.
+/// Where a volume source is declared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum VolumeKind {
+    /// In a pod's `spec.volumes`.
+    Inline,
+    /// In a PersistentVolume.
+    Persistent,
+}
+
+/// Validates that a volume has exactly one valid source.
 pub(crate) fn validate_volume_source(
     field_path: FieldPath<'_>,
     v: &Value,
-    is_persistent: bool,
+    kind: VolumeKind,
     errs: &mut FieldErrors,
 ) {
     let mut sources = VOLUME_SOURCES.iter().filter(|(key, ..)| v.has(key));
@@ -160,7 +169,7 @@ pub(crate) fn validate_volume_source(
         return;
     };
 
-    validate_source_fields(field_path, first, v, is_persistent, errs);
+    validate_source_fields(field_path, first, v, kind, errs);
     for (key, ..) in sources {
         // These spellings, including the typo, are those of upstream's field paths.
         let shown = match *key {
@@ -176,7 +185,7 @@ fn validate_source_fields(
     field_path: FieldPath<'_>,
     definition: &VolumeSource,
     v: &Value,
-    is_persistent: bool,
+    kind: VolumeKind,
     errs: &mut FieldErrors,
 ) {
     let (key, required, byte_field) = *definition;
@@ -211,14 +220,15 @@ fn validate_source_fields(
                 "must be an absolute path",
             );
         }
-        "iscsi" => validate_iscsi(field_path, source, is_persistent, errs),
+        "iscsi" => validate_iscsi(field_path, source, kind, errs),
         "fc" => validate_fibre_channel(field_path, source, errs),
         "flocker" => validate_flocker(field_path, source, errs),
         "quobyte" => validate_quobyte(field_path, source, errs),
         "flexVolume" => validate_flex_volume(field_path, source, errs),
         "azureDisk" => validate_azure_disk(field_path, source, errs),
         "azureFile"
-            if is_persistent && source.get("secretNamespace").is_some_and(|n| n.is_empty()) =>
+            if kind == VolumeKind::Persistent
+                && source.get("secretNamespace").is_some_and(|n| n.is_empty()) =>
         {
             errs.required(format!("{field_path}.secretNamespace"), "");
         }
@@ -231,46 +241,17 @@ fn validate_source_fields(
                 errs,
             );
         }
-        "storageos" => {
-            validate_secret_ref(
-                format_args!("{field_path}.secretRef"),
-                &source["secretRef"],
-                is_persistent,
-                errs,
-            );
-
-            for field in ["volumeName", "volumeNamespace"] {
-                let text = source[field].text();
-                if !text.is_empty() {
-                    add_invalid(
-                        format_args!("{field_path}.{field}"),
-                        text,
-                        names::validate_dns_label(text),
-                        errs,
-                    );
-                }
-            }
-        }
+        "storageos" => validate_storageos(field_path, source, kind, errs),
         "cinder" => validate_secret_ref(
             format_args!("{field_path}.secretRef"),
             &source["secretRef"],
-            is_persistent,
+            kind,
             errs,
         ),
         "projected" => validate_projected_sources(field_path, source, errs),
-        "csi" => validate_csi(field_path, source, is_persistent, errs),
+        "csi" => validate_csi(field_path, source, kind, errs),
         "ephemeral" if source.has("volumeClaimTemplate") => {
-            let field_path = format_args!("{field_path}.volumeClaimTemplate");
-            let template = &source["volumeClaimTemplate"];
-            let metadata = &template["metadata"];
-
-            crate::validation::meta::validate_template_meta(
-                format_args!("{field_path}.metadata"),
-                metadata,
-                errs,
-            );
-
-            super::validate_pvc_spec(format_args!("{field_path}.spec"), &template["spec"], errs);
+            validate_ephemeral(field_path, source, errs)
         }
         _ => {}
     }
@@ -288,6 +269,41 @@ fn validate_source_fields(
             .iter()
             .for_each(|file| validate_downward_api_file(field_path, file, errs));
     }
+}
+
+fn validate_storageos(
+    field_path: FieldPath<'_>,
+    source: &Value,
+    kind: VolumeKind,
+    errs: &mut FieldErrors,
+) {
+    validate_secret_ref(format_args!("{field_path}.secretRef"), &source["secretRef"], kind, errs);
+
+    for field in ["volumeName", "volumeNamespace"] {
+        let text = source[field].text();
+        if !text.is_empty() {
+            add_invalid(
+                format_args!("{field_path}.{field}"),
+                text,
+                names::validate_dns_label(text),
+                errs,
+            );
+        }
+    }
+}
+
+fn validate_ephemeral(field_path: FieldPath<'_>, source: &Value, errs: &mut FieldErrors) {
+    let field_path = format_args!("{field_path}.volumeClaimTemplate");
+    let template = &source["volumeClaimTemplate"];
+    let metadata = &template["metadata"];
+
+    crate::validation::meta::validate_template_meta(
+        format_args!("{field_path}.metadata"),
+        metadata,
+        errs,
+    );
+
+    super::validate_pvc_spec(format_args!("{field_path}.spec"), &template["spec"], errs);
 }
 
 fn validate_empty_dir(field_path: FieldPath<'_>, source: &Value, errs: &mut FieldErrors) {
@@ -330,7 +346,7 @@ static ISCSI_NAME: LazyLock<Option<Regex>> = LazyLock::new(|| {
 fn validate_iscsi(
     field_path: FieldPath<'_>,
     source: &Value,
-    is_persistent: bool,
+    kind: VolumeKind,
     errs: &mut FieldErrors,
 ) {
     let regex = |key: &str, field: &str, errs: &mut FieldErrors| {
@@ -339,7 +355,7 @@ fn validate_iscsi(
         let missing = text.is_empty() && (key == "iqn" || !source.has(key));
 
         if !missing && !ISCSI_NAME.as_ref().is_some_and(|regex| regex.is_match(text)) {
-            let detail = if has_known_prefix || is_persistent {
+            let detail = if has_known_prefix || kind == VolumeKind::Persistent {
                 ""
             } else {
                 " starting with iqn, eui, or naa"
@@ -364,7 +380,10 @@ fn validate_iscsi(
         errs.required(format!("{field_path}.secretRef"), "");
     }
 
-    if is_persistent && source.has("secretRef") && source["secretRef"]["name"].text().is_empty() {
+    if kind == VolumeKind::Persistent
+        && source.has("secretRef")
+        && source["secretRef"]["name"].text().is_empty()
+    {
         errs.required(format!("{field_path}.secretRef.name"), "");
     }
 
@@ -481,13 +500,13 @@ type NameValidator = fn(&str) -> Vec<String>;
 fn validate_csi(
     field_path: FieldPath<'_>,
     source: &Value,
-    is_persistent: bool,
+    kind: VolumeKind,
     errs: &mut FieldErrors,
 ) {
     let driver = source["driver"].text();
     validate_csi_name(format_args!("{field_path}.driver"), driver, errs);
 
-    if !is_persistent {
+    if kind == VolumeKind::Inline {
         let secret = &source["nodePublishSecretRef"];
         let n = secret["name"].text();
         match secret.is_null() {
@@ -541,10 +560,11 @@ pub(crate) fn validate_csi_name(field_path: FieldPath<'_>, driver: &str, errs: &
 fn validate_secret_ref(
     field_path: FieldPath<'_>,
     s: &Value,
-    namespaced: bool,
+    kind: VolumeKind,
     errs: &mut FieldErrors,
 ) {
-    let fields = if namespaced { &["name", "namespace"][..] } else { &["name"] };
+    let fields =
+        if kind == VolumeKind::Persistent { &["name", "namespace"][..] } else { &["name"] };
     for field in fields.iter().filter(|field| !s.is_null() && s[**field].text().is_empty()) {
         errs.required(format!("{field_path}.{field}"), "");
     }
@@ -731,7 +751,12 @@ fn validate_downward_api_file(field_path: FieldPath<'_>, file: &Value, errs: &mu
         }
         (false, true) => {
             let field = format_args!("{field_path}.resourceFieldRef");
-            super::env::validate_resource_field_ref(field, &file["resourceFieldRef"], true, errs);
+            super::env::validate_resource_field_ref(
+                field,
+                &file["resourceFieldRef"],
+                ContainerName::Required,
+                errs,
+            );
         }
         (false, false) => {
             errs.required(field_path, "one of fieldRef and resourceFieldRef is required")
@@ -745,9 +770,9 @@ fn validate_downward_api_file(field_path: FieldPath<'_>, file: &Value, errs: &mu
 mod tests {
     use super::*;
 
-    fn error_fields(volume: Value, is_persistent: bool) -> Vec<String> {
+    fn error_fields(volume: Value, kind: VolumeKind) -> Vec<String> {
         let mut errs = FieldErrors::new();
-        validate_volume_source(format_args!("v"), &volume, is_persistent, &mut errs);
+        validate_volume_source(format_args!("v"), &volume, kind, &mut errs);
         errs.iter().map(|e| e.field.clone()).collect()
     }
 
@@ -756,41 +781,45 @@ mod tests {
         for source in &VOLUME_SOURCES {
             let mut volume = Value::object();
             volume.set(source.0, Value::object());
-            let sources = error_fields(volume, false);
+            let sources = error_fields(volume, VolumeKind::Inline);
             let needs = matches!(source.0, "flocker" | "fc" | "quobyte") || !source.1.is_empty();
             assert_eq!(!sources.is_empty(), needs, "{} {sources:?}", source.0);
         }
 
-        assert_eq!(error_fields(Value::object(), false), ["v"]);
+        assert_eq!(error_fields(Value::object(), VolumeKind::Inline), ["v"]);
     }
 
     #[test]
     fn sources_are_validated_in_upstream_order() {
         let two = apimachinery::json!({"configMap": {"name": "c"}, "emptyDir": {}});
-        assert_eq!(error_fields(two, false), ["v.configMap"]);
+        assert_eq!(error_fields(two, VolumeKind::Inline), ["v.configMap"]);
 
         let cases = [
-            (apimachinery::json!({"csi": {"driver": "d"}}), true, vec!["v.csi.volumeHandle"]),
-            (apimachinery::json!({"csi": {"driver": "d"}}), false, vec![]),
+            (
+                apimachinery::json!({"csi": {"driver": "d"}}),
+                VolumeKind::Persistent,
+                vec!["v.csi.volumeHandle"],
+            ),
+            (apimachinery::json!({"csi": {"driver": "d"}}), VolumeKind::Inline, vec![]),
             (
                 apimachinery::json!({"fc": {"targetWWNs": ["a"], "lun": 300}}),
-                true,
+                VolumeKind::Persistent,
                 vec!["v.fc.lun"],
             ),
             (
                 apimachinery::json!({"projected": {"sources": [{"secret": {"name": "s", "items": [{"key": "k", "path": "../p"}]}}]}}),
-                false,
+                VolumeKind::Inline,
                 vec!["v.projected.sources[0].secret.items[0].path"],
             ),
             (
                 apimachinery::json!({"downwardAPI": {"items": [{"path": "..x", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.labels"}}]}}),
-                false,
+                VolumeKind::Inline,
                 vec!["v.downwardAPI.path"],
             ),
         ];
 
-        for (volume, is_persistent, expected) in cases {
-            assert_eq!(error_fields(volume.clone(), is_persistent), expected, "{volume}");
+        for (volume, kind, expected) in cases {
+            assert_eq!(error_fields(volume.clone(), kind), expected, "{volume}");
         }
     }
 }

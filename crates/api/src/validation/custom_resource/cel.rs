@@ -33,7 +33,7 @@ fn to_cel_value(schema: &Value, value: &Value) -> Val {
                 }
                 None => Some(unknown_field_entry(key, child)),
             });
-            Val::map(add_reserved_word_aliases(schema, entries.collect()), false)
+            Val::map(add_reserved_word_aliases(schema, entries.collect()))
         }
         Value::Array(items) => {
             let mut list: cel::ListValue =
@@ -83,19 +83,16 @@ fn resource_to_cel_value(schema: &Value, value: &Value) -> Val {
     let extra_metadata = extra_metadata.filter_map(|(key, p)| {
         Some((key.to_owned(), to_cel_value(p, value["metadata"].get(key)?)))
     });
-    let metadata = ("metadata".to_owned(), Val::map(names.chain(extra_metadata), false));
+    let metadata = ("metadata".to_owned(), Val::map(names.chain(extra_metadata)));
     let type_meta = ["apiVersion", "kind"].map(|key| (key.to_owned(), Val::from(&value[key])));
     let unknown_fields =
         value.members().filter(|(key, _)| is_embedded(schema) && !schema["properties"].has(key));
     let unknown_fields = unknown_fields.map(|(key, child)| unknown_field_entry(key, child));
 
-    Val::map(
-        add_reserved_word_aliases(
-            schema,
-            declared.chain(type_meta).chain([metadata]).chain(unknown_fields).collect(),
-        ),
-        false,
-    )
+    Val::map(add_reserved_word_aliases(
+        schema,
+        declared.chain(type_meta).chain([metadata]).chain(unknown_fields).collect(),
+    ))
 }
 
 /// Returns whether any node of the schema has validation rules.

@@ -110,19 +110,7 @@ pub fn validate_ingress_status(new: &Value, _: Option<&Value>, errs: &mut FieldE
             crate::validation::ip::validate_ip(format_args!("{field_path}.ip"), ip, errs);
         }
 
-        if !host.is_empty() {
-            add_invalid(
-                format_args!("{field_path}.hostname"),
-                host,
-                names::validate_dns_subdomain(host),
-                errs,
-            );
-
-            if host.parse::<std::net::IpAddr>().is_ok() {
-                let text = "must be a DNS name, not an IP address";
-                errs.invalid(format!("{field_path}.hostname"), host, text);
-            }
-        }
+        crate::validation::validate_load_balancer_hostname(field_path, host, errs);
     }
 }
 

@@ -37,7 +37,8 @@ pub fn validate_service_cidr(new: &Value, old: Option<&Value>, errs: &mut FieldE
 
     let ipv6_count = cidrs.iter().filter(|c| c.text().contains(':')).count();
     if cidrs.len() == 2 && ipv6_count != 1 {
-        let text = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64";
+        let text = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and \
+            2001:db8::/64";
         errs.invalid("spec.cidrs", new["spec"]["cidrs"].clone(), text);
     }
 }

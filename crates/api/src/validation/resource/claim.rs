@@ -118,7 +118,8 @@ pub fn validate_resource_claim_status(new: &Value, old: Option<&Value>, errs: &m
             .iter()
             .any(|reference| !old_status["reservedFor"].items().contains(reference))
     {
-        let display_id = "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set";
+        let display_id = "new entries may not be added while `deallocationRequested` or \
+            `deletionTimestamp` are set";
         errs.forbidden("status.reservedFor", display_id);
     }
 

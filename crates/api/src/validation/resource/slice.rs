@@ -54,7 +54,8 @@ pub fn validate_resource_slice(new: &Value, old: Option<&Value>, errs: &mut Fiel
     }
 
     let selection_fields = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
-    let detail = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
+    let detail = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, \
+        `perDeviceNodeSelection` is required";
     match validate_node_selection(format_args!("spec"), spec, &selection_fields, errs).as_slice() {
         [] => errs.required("spec", detail),
         [_] => {}
@@ -181,7 +182,8 @@ fn validate_device(field_path: FieldPath<'_>, device: &Value, errs: &mut FieldEr
     let field_count = device["attributes"].members().count() + device["capacity"].members().count();
     if field_count > MAX_ATTRIBUTES_AND_CAPACITIES {
         let detail = format!(
-            "the total number of attributes and capacities must not exceed {MAX_ATTRIBUTES_AND_CAPACITIES}"
+            "the total number of attributes and capacities must not exceed \
+             {MAX_ATTRIBUTES_AND_CAPACITIES}"
         );
         errs.invalid(field_path, i64::try_from(field_count).unwrap_or(i64::MAX), detail);
     }

@@ -82,7 +82,8 @@ fn validate_admin_access(
         apimachinery::meta::label(&namespace, ADMIN_ACCESS_LABEL) != Some("true")
     }) {
         let message = format!(
-            "admin access to devices requires the `{ADMIN_ACCESS_LABEL}: true` label on the containing namespace"
+            "admin access to devices requires the `{ADMIN_ACCESS_LABEL}: true` label on the \
+             containing namespace"
         );
         errors.forbidden(format_args!("{path}[{i}].adminAccess"), message);
     }
@@ -136,7 +137,8 @@ fn authorize_status_update(attrs: &AdmissionAttributes<'_>, errors: &mut FieldEr
         let denials: Vec<ApiError> = verbs.iter().map_while(|verb| check(verb).err()).collect();
         if let Some(error) = denials.first().filter(|_| denials.len() == verbs.len()) {
             let message = format!(
-                "changing status.devices requires resource=\"resourceclaims/driver\", verb=\"[{}]\" permission: {error}",
+                "changing status.devices requires resource=\"resourceclaims/driver\", \
+                 verb=\"[{}]\" permission: {error}",
                 verbs.join(" ")
             );
             errors.forbidden("status.devices", message);

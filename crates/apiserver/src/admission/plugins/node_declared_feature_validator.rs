@@ -30,7 +30,8 @@ impl ValidatingPlugin for NodeDeclaredFeatureValidator {
         if !missing.is_empty() {
             let node_name = apimachinery::meta::name(&node);
             return Err(attrs.forbidden(format!(
-                "pod update requires features {missing} which are not available on node {node_name:?}"
+                "pod update requires features {missing} which are not available on node \
+                 {node_name:?}"
             )));
         }
 

@@ -139,7 +139,8 @@ fn admit_pod(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
 fn validate_mirror_pod(pod: &Value, node: &str, node_uid: Option<&str>) -> Decision {
     if apimachinery::meta::annotation(pod, MIRROR_POD_ANNOTATION).is_none() {
         return Err(Denial(format!(
-            "pod does not have {MIRROR_POD_ANNOTATION:?} annotation, node {node:?} can only create mirror pods"
+            "pod does not have {MIRROR_POD_ANNOTATION:?} annotation, node {node:?} can only \
+             create mirror pods"
         )));
     }
 
@@ -361,7 +362,8 @@ fn admit_claim_status(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     }
 
     Err(Denial(format!(
-        "node {node:?} is not allowed to update fields other than status.capacity and status.conditions"
+        "node {node:?} is not allowed to update fields other than status.capacity and \
+         status.conditions"
     )))
 }
 

@@ -14,6 +14,8 @@ use crate::admission::AdmissionAttributes;
 
 const OVERHEAD_MISMATCH: &str =
     "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
+const OVERHEAD_WITHOUT_CLASS: &str =
+    "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";
 
 #[derive(Debug)]
 pub(super) struct RuntimeClass;
@@ -45,7 +47,8 @@ impl MutatingPlugin for RuntimeClass {
                 attrs.object.str_at(&path).filter(|from_pod| *from_pod != value.text())
             {
                 return Err(attrs.forbidden(format!(
-                    "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {}; pod.spec.nodeSelector[{key}] = {from_pod}",
+                    "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {}; \
+                     pod.spec.nodeSelector[{key}] = {from_pod}",
                     value.text()
                 )));
             }
@@ -77,14 +80,12 @@ impl ValidatingPlugin for RuntimeClass {
         let from_pod = attrs.object.at(&["spec", "overhead"]).filter(|o| !o.is_null());
 
         match (class_overhead, from_pod) {
-        (Some(class_overhead), from_pod) if from_pod != Some(class_overhead) => {
-            Err(attrs.forbidden(OVERHEAD_MISMATCH))
+            (Some(class_overhead), from_pod) if from_pod != Some(class_overhead) => {
+                Err(attrs.forbidden(OVERHEAD_MISMATCH))
+            }
+            (None, Some(_)) => Err(attrs.forbidden(OVERHEAD_WITHOUT_CLASS)),
+            _ => Ok(()),
         }
-        (None, Some(_)) => Err(attrs.forbidden(
-            "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead",
-        )),
-        _ => Ok(()),
-    }
     }
 }
 

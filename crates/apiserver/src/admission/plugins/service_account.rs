@@ -49,7 +49,8 @@ impl MutatingPlugin for ServiceAccount {
 
         let Some(account) = account_entry.map(|entry| entry.parsed()) else {
             return Err(attrs.forbidden(format!(
-                "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
+                "error looking up service account {namespace}/{name}: serviceaccount {name:?} \
+                 not found"
             )));
         };
 
@@ -92,7 +93,8 @@ fn check_mountable_secrets(
 
         if let Some(name) = crate::authorization::node::find_disallowed_secret(&spec, allowed) {
             return Err(attrs.forbidden(format!(
-                "secret {name:?} in {field} is not allowed because service account {} does not reference that secret",
+                "secret {name:?} in {field} is not allowed because service account {} does not \
+                 reference that secret",
                 apimachinery::meta::name(account)
             )));
         }

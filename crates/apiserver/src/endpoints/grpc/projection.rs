@@ -28,7 +28,7 @@ pub(crate) struct Projection {
 impl Projection {
     pub(crate) fn all_fields() -> Self {
         let mut projection = Self::default();
-        projection.filter.set(&[""; 0], true);
+        projection.filter.include(&[""; 0]);
         projection
     }
 
@@ -40,16 +40,16 @@ impl Projection {
             projection.filter = FieldFilter::default();
             let identity_paths =
                 ["name", "namespace", "uid", "resourceVersion"].map(|f| ["metadata", f]);
-            identity_paths.iter().for_each(|path| projection.filter.set(path, true));
+            identity_paths.iter().for_each(|path| projection.filter.include(path));
 
             for field in ["apiVersion", "kind"].into_iter().chain(fields.iter().map(String::as_str))
             {
-                projection.filter.set(&field.split('.').collect::<Vec<_>>(), true);
+                projection.filter.include(&field.split('.').collect::<Vec<_>>());
             }
         }
 
         if !keep_managed_fields {
-            projection.filter.set(&["metadata", "managedFields"], false);
+            projection.filter.exclude(&["metadata", "managedFields"]);
         }
 
         projection
@@ -136,7 +136,8 @@ pub(crate) fn check_fields(fields: &[String]) -> Result<(), ApiError> {
     }
 
     Err(ApiError::bad_request(format!(
-        "a projection has at most {MAX_PROJECTION_FIELDS} fields, each at most {MAX_FIELD_DEPTH} names deep"
+        "a projection has at most {MAX_PROJECTION_FIELDS} fields, each at most {MAX_FIELD_DEPTH} \
+         names deep"
     )))
 }
 

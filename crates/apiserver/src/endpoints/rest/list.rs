@@ -111,7 +111,10 @@ fn list_envelope(
             (envelope, Box::new(move |item| response::table_row(&resource, &item, now, include)))
         }
         ResponseTransform::Metadata { list: false, .. } => {
-            return Err(response::partial_metadata_mismatch(&resource, true));
+            return Err(response::partial_metadata_mismatch(
+                &resource,
+                response::ResponseShape::List,
+            ));
         }
         ResponseTransform::Metadata { beta, .. } => {
             let mut envelope = response::new_table(beta);

@@ -11,11 +11,20 @@ use super::query::Query;
 use super::{negotiation, response};
 use crate::request::{DeleteOptions, FieldValidation, ListOptions, WatchOptions, WriteOptions};
 
+/// What a request lists objects for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ListPurpose {
+    /// A list or a collection delete.
+    List,
+    /// The initial state of a watch.
+    Watch,
+}
+
 /// Parses `ListOptions`, for a list or for the initial state of a watch.
-pub(crate) fn list_options(query: &Query, is_watch: bool) -> Result<ListOptions, ApiError> {
+pub(crate) fn list_options(query: &Query, purpose: ListPurpose) -> Result<ListOptions, ApiError> {
     // A list ignores `timeoutSeconds`, but rejects a malformed value.
     query.int("timeoutSeconds")?;
-    if !is_watch && query.get("sendInitialEvents").is_some() {
+    if purpose == ListPurpose::List && query.get("sendInitialEvents").is_some() {
         let mut errors = apimachinery::error::FieldErrors::new();
         errors.forbidden("sendInitialEvents", "sendInitialEvents is forbidden for list");
         return Err(ApiError::invalid("meta.k8s.io", "ListOptions", "", errors));
@@ -39,7 +48,7 @@ pub(crate) fn watch_options(query: &Query) -> Result<WatchOptions, ApiError> {
     });
 
     Ok(WatchOptions {
-        list: list_options(query, true)?,
+        list: list_options(query, ListPurpose::Watch)?,
         bookmarks: query.flag("allowWatchBookmarks"),
         initial_events: query.optional_flag("sendInitialEvents"),
         timeout: u64::try_from(timeout).ok().map(Duration::from_secs),

@@ -151,7 +151,7 @@ fn render_object(
     let resource = &request.resource;
     let rendered = match accepted.transform {
         ResponseTransform::Metadata { list: true, .. } => {
-            return Err(partial_metadata_mismatch(resource, false));
+            return Err(partial_metadata_mismatch(resource, ResponseShape::Object));
         }
         ResponseTransform::Metadata { beta, .. } => partial_metadata(&value, beta),
         ResponseTransform::Table { beta } => {
@@ -179,14 +179,24 @@ fn render_object(
     })
 }
 
-/// Builds the 406 error for requesting `PartialObjectMetadata` of a list (`is_list`), or its list
+/// What a request returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ResponseShape {
+    Object,
+    List,
+}
+
+/// Builds the 406 error for requesting `PartialObjectMetadata` of a list, or its list
 /// form of a single object.
-pub(super) fn partial_metadata_mismatch(resource: &Resource, is_list: bool) -> ApiError {
-    let (requested_suffix, description, kind_suffix) =
-        if is_list { ("", "a list", "List") } else { ("List", "not a list", "") };
+pub(super) fn partial_metadata_mismatch(resource: &Resource, actual: ResponseShape) -> ApiError {
+    let (requested_suffix, description, kind_suffix) = match actual {
+        ResponseShape::List => ("", "a list", "List"),
+        ResponseShape::Object => ("List", "not a list", ""),
+    };
     let kind = resource.internal_name();
     ApiError::NotAcceptable(format!(
-        "you requested PartialObjectMetadata{requested_suffix}, but the requested object is {description} (*{kind}{kind_suffix})"
+        "you requested PartialObjectMetadata{requested_suffix}, but the requested object is \
+         {description} (*{kind}{kind_suffix})"
     ))
 }
 
@@ -305,7 +315,8 @@ pub(crate) fn decode_delete_options(body: &Bytes, format: Format) -> Result<Valu
     if kind != "DeleteOptions" {
         let version = value.str_at(&["apiVersion"]).unwrap_or("");
         return Err(ApiError::BadRequest(format!(
-            "no kind {kind:?} is registered for version {version:?} in scheme \"k8s.io/kubernetes/pkg/api/legacyscheme/scheme.go:30\""
+            "no kind {kind:?} is registered for version {version:?} in scheme \
+             \"k8s.io/kubernetes/pkg/api/legacyscheme/scheme.go:30\""
         )));
     }
 

@@ -125,7 +125,7 @@ impl StreamWriter {
     /// Sends data. Returns `false` if the client has disconnected.
     async fn send(&self, bytes: &[u8]) -> bool {
         let frame = match self.id {
-            StreamId::Stream(id) => spdy::data_frame(id, bytes, false),
+            StreamId::Stream(id) => spdy::data_frame(id, bytes),
             StreamId::Channel(channel_number) => [&[channel_number], bytes].concat(),
         };
         self.frames.send(frame).await.is_ok()
@@ -135,7 +135,7 @@ impl StreamWriter {
     async fn close(&self) {
         if let StreamId::Stream(id) = self.id {
             // The client may have disconnected.
-            let _disconnected = self.frames.send(spdy::data_frame(id, &[], true)).await;
+            let _disconnected = self.frames.send(spdy::final_data_frame(id, &[])).await;
         }
     }
 }

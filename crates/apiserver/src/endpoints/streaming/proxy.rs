@@ -63,7 +63,7 @@ pub(crate) async fn serve_proxy(
         return proxy_to_node(nodes, request, proxy_path, query.flag("only_cpu_and_memory")).await;
     }
 
-    let (scheme, name, port) = split_scheme_name_port(&request.name)?;
+    let ProxyName { scheme, name, port } = split_scheme_name_port(&request.name)?;
     let entry = storage.get_consistent(&request.resource, &request.namespace, name).await?;
     let not_found =
         || ApiError::NotFound { resource: request.resource.resource_name(), name: name.to_owned() };
@@ -109,12 +109,22 @@ fn redirect_with_slash(uri: &Uri) -> HttpResponse {
     response
 }
 
+/// The parts of the object name in a proxy request.
+#[derive(Debug)]
+struct ProxyName<'a> {
+    /// `http` or `https`.
+    scheme: &'a str,
+    name: &'a str,
+    /// A port name or number; empty if none was given.
+    port: &'a str,
+}
+
 /// Splits `name`, `name:port` or `scheme:name:port` into scheme, name and port.
-fn split_scheme_name_port(text: &str) -> Result<(&str, &str, &str), ApiError> {
+fn split_scheme_name_port(text: &str) -> Result<ProxyName<'_>, ApiError> {
     match text.split(':').collect::<Vec<_>>().as_slice() {
-        [name] => Ok(("http", name, "")),
-        [name, port] | ["", name, port] => Ok(("http", name, port)),
-        [scheme @ ("http" | "https"), name, port] => Ok((scheme, name, port)),
+        [name] => Ok(ProxyName { scheme: "http", name, port: "" }),
+        [name, port] | ["", name, port] => Ok(ProxyName { scheme: "http", name, port }),
+        [scheme @ ("http" | "https"), name, port] => Ok(ProxyName { scheme, name, port }),
         _ => Err(ApiError::BadRequest(format!("invalid name {text:?}"))),
     }
 }
@@ -410,7 +420,8 @@ mod tests {
             ("https:a:443", ("https", "a", "443")),
             ("a:", ("http", "a", "")),
         ] {
-            assert_eq!(split_scheme_name_port(text).unwrap(), expected);
+            let ProxyName { scheme, name, port } = split_scheme_name_port(text).unwrap();
+            assert_eq!((scheme, name, port), expected);
         }
 
         assert!(split_scheme_name_port("ftp:a:21").is_err());

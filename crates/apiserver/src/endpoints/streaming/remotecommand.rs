@@ -149,23 +149,47 @@ struct Outputs {
     expects_exit_code: bool,
 }
 
-/// Returns the next output as its channel, its data, and whether it ends the session.
-async fn next_output(outputs: &mut Outputs) -> (u8, Bytes, bool) {
+/// A piece of output for the client.
+#[derive(Debug)]
+struct OutputChunk {
+    /// `STDOUT`, `STDERR` or `ERROR`.
+    channel: u8,
+    data: Bytes,
+    /// Whether this chunk ends the session.
+    is_last: bool,
+}
+
+impl OutputChunk {
+    /// Creates a chunk of the command's output.
+    fn output(channel: u8, data: Bytes) -> Self {
+        Self { channel, data, is_last: false }
+    }
+
+    /// Creates the `Status` chunk that ends the session.
+    fn final_status(status: impl Into<Bytes>) -> Self {
+        Self { channel: ERROR, data: status.into(), is_last: true }
+    }
+}
+
+/// Returns the next output, or the status with which the session ends.
+async fn next_output(outputs: &mut Outputs) -> OutputChunk {
     loop {
         return match outputs.stream.next().await {
             Some(Ok(ExecOutput { output: None })) => continue,
-            Some(Ok(ExecOutput { output: Some(Output::Stdout(data)) })) => (STDOUT, data, false),
-            Some(Ok(ExecOutput { output: Some(Output::Stderr(data)) })) => (STDERR, data, false),
-            Some(Ok(ExecOutput { output: Some(Output::ExitCode(code)) })) => {
-                (ERROR, exit_status(code).into(), true)
+            Some(Ok(ExecOutput { output: Some(Output::Stdout(data)) })) => {
+                OutputChunk::output(STDOUT, data)
             }
-            Some(Err(status)) => (ERROR, failure_status(status.message()).into(), true),
-            None if outputs.expects_exit_code => (
-                ERROR,
-                failure_status("the node ended the session without an exit code").into(),
-                true,
-            ),
-            None => (ERROR, exit_status(0).into(), true),
+            Some(Ok(ExecOutput { output: Some(Output::Stderr(data)) })) => {
+                OutputChunk::output(STDERR, data)
+            }
+            Some(Ok(ExecOutput { output: Some(Output::ExitCode(code)) })) => {
+                OutputChunk::final_status(exit_status(code))
+            }
+            Some(Err(status)) => OutputChunk::final_status(failure_status(status.message())),
+            None if outputs.expects_exit_code => OutputChunk::final_status(failure_status(
+                "the node ended the session without an exit code",
+            )),
+            None => OutputChunk::final_status(exit_status(0)),
         };
     }
 }
@@ -215,7 +239,7 @@ async fn relay_messages(
     let writing = async {
         let mut bytes_since_pong = 0;
         loop {
-            let (channel, data, is_last) = next_output(&mut outputs).await;
+            let OutputChunk { channel, data, is_last } = next_output(&mut outputs).await;
 
             bytes_since_pong += data.len();
             if bytes_since_pong >= PONG_INTERVAL_BYTES {
@@ -339,7 +363,8 @@ async fn serve_spdy(remote: RemoteCommand, mut opened: mpsc::Receiver<Stream>) {
                 // session.
                 let writing = async {
                     loop {
-                        let (channel, data, is_last) = next_output(&mut outputs).await;
+                        let OutputChunk { channel, data, is_last } =
+                            next_output(&mut outputs).await;
                         let name = match channel {
                             STDOUT => "stdout",
                             STDERR => "stderr",
@@ -371,14 +396,14 @@ async fn serve_spdy(remote: RemoteCommand, mut opened: mpsc::Receiver<Stream>) {
     session.await;
     for (_, stream_id) in &stream_ids {
         // The client may have disconnected.
-        let _disconnected = frames.send(spdy::data_frame(*stream_id, &[], true)).await;
+        let _disconnected = frames.send(spdy::final_data_frame(*stream_id, &[])).await;
     }
 }
 
 async fn send_data(frames: &mpsc::Sender<Vec<u8>>, stream: Option<u32>, data: &[u8]) {
     if let Some(id) = stream {
         // If the client has disconnected, the session ends on its own.
-        let _disconnected = frames.send(spdy::data_frame(id, data, false)).await;
+        let _disconnected = frames.send(spdy::data_frame(id, data)).await;
     }
 }
 

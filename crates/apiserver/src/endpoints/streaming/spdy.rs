@@ -226,13 +226,23 @@ fn control_frame(kind: u16, body: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Encodes a data frame. `fin` marks the last frame of the stream.
-pub(crate) fn data_frame(stream: u32, data: &[u8], fin: bool) -> Vec<u8> {
+/// Encodes a data frame that leaves the stream open.
+pub(crate) fn data_frame(stream: u32, data: &[u8]) -> Vec<u8> {
+    encode_data_frame(stream, data, 0)
+}
+
+/// Encodes the last data frame of a stream.
+pub(crate) fn final_data_frame(stream: u32, data: &[u8]) -> Vec<u8> {
+    const FLAG_FIN: u8 = 1;
+    encode_data_frame(stream, data, FLAG_FIN)
+}
+
+fn encode_data_frame(stream: u32, data: &[u8], flags: u8) -> Vec<u8> {
     let mut frame = Vec::with_capacity(8 + data.len());
     frame.extend_from_slice(&stream.to_be_bytes());
 
     let length = u32::try_from(data.len()).unwrap_or(0) & 0x00ff_ffff;
-    frame.extend_from_slice(&((u32::from(fin) << 24) | length).to_be_bytes());
+    frame.extend_from_slice(&((u32::from(flags) << 24) | length).to_be_bytes());
     frame.extend_from_slice(data);
     frame
 }
@@ -436,7 +446,7 @@ mod tests {
         let mut deflate = deflate();
         let mut bytes = open(&mut deflate, 1, &[("streamtype", "error"), ("port", "80")]);
         bytes.extend(open(&mut deflate, 3, &[("streamtype", "data"), ("port", "80")]));
-        bytes.extend(data_frame(3, b"hello", true));
+        bytes.extend(final_data_frame(3, b"hello"));
         bytes.extend(control_frame(PING, &7_u32.to_be_bytes()));
 
         let headers = |kind: &str| {
@@ -486,16 +496,16 @@ mod tests {
             assert_eq!(stream.header("streamtype"), "data");
 
             while let Some(bytes) = stream.input.recv().await {
-                stream.frames.send(data_frame(stream.id, &bytes, false)).await.unwrap();
+                stream.frames.send(data_frame(stream.id, &bytes)).await.unwrap();
             }
 
-            stream.frames.send(data_frame(stream.id, b"", true)).await.unwrap();
+            stream.frames.send(final_data_frame(stream.id, b"")).await.unwrap();
         });
 
         let client = async move {
             let mut bytes = open(&mut deflate(), 1, &[("streamtype", "data")]);
-            bytes.extend(data_frame(1, b"ab", false));
-            bytes.extend(data_frame(1, b"c", true));
+            bytes.extend(data_frame(1, b"ab"));
+            bytes.extend(final_data_frame(1, b"c"));
             client_io.write_all(&bytes).await.unwrap();
 
             let mut response = Vec::new();
@@ -507,9 +517,7 @@ mod tests {
         served.unwrap();
         assert_eq!(response[..4], [0x80, 3, 0, 2], "the first frame must be a SYN_REPLY");
 
-        let rest =
-            [data_frame(1, b"ab", false), data_frame(1, b"c", false), data_frame(1, b"", true)]
-                .concat();
+        let rest = [data_frame(1, b"ab"), data_frame(1, b"c"), final_data_frame(1, b"")].concat();
         let rest = [rest, control_frame(GOAWAY, &[0; 8])].concat();
         assert!(response.ends_with(&rest), "{response:?}");
     }

@@ -20,7 +20,9 @@ pub(crate) fn before_delete(object: &mut Value, now: jiff::Timestamp) {
     apimachinery::meta::set_field(object, "deletionTimestamp", apimachinery::time::format(now));
     let message =
         "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon";
-    naming::set_terminating(object, true, ("InstanceDeletionPending", message), now);
+    let pending =
+        naming::ConditionState { is_true: true, reason: "InstanceDeletionPending", message };
+    naming::set_terminating(object, pending, now);
 }
 
 #[cfg(test)]

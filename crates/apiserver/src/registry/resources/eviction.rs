@@ -144,7 +144,8 @@ impl Registry {
         let Some(pdb) = covering.pop() else { return Ok(None) };
         if !covering.is_empty() {
             return Err(ApiError::Unexpected(
-                "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support."
+                "This pod has more than one PodDisruptionBudget, which the eviction subresource \
+                 does not support."
                     .into(),
             ));
         }
@@ -208,7 +209,8 @@ fn check_pdb(pdb: &Value, is_pod_ready: bool) -> Result<PdbEffect, ApiError> {
     if status_count("disruptionsAllowed") <= 0 {
         return Err(ApiError::DisruptionBudget {
             cause_message: format!(
-                "The disruption budget {name} needs {desired} healthy pods and has {healthy} currently"
+                "The disruption budget {name} needs {desired} healthy pods and has {healthy} \
+                 currently"
             ),
             retry_after_s: 0,
         });

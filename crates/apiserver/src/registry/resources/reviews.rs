@@ -7,6 +7,7 @@ use apimachinery::selector::LabelSelector;
 use apimachinery::value::{Map, Value};
 use auth::User;
 
+use crate::authorization::AccessDecision;
 use crate::authorization::rbac::{Attributes, PolicyRule};
 use crate::registry::{Outcome, Registry, decode};
 use crate::request::{Action, Request};
@@ -75,7 +76,7 @@ pub(crate) async fn create_review(
     };
 
     object.set("status", status);
-    Ok(Outcome::object(object.to_bytes().into(), true))
+    Ok(Outcome::created(object.to_bytes().into()))
 }
 
 fn array(items: impl IntoIterator<Item = impl AsRef<str>>) -> Value {
@@ -140,7 +141,7 @@ fn review_access(registry: &Registry, user: &User, object: &Value) -> Value {
     };
 
     let mut status = Value::Object(Map::default());
-    let (allowed, reason) = registry.authorizer.explain(user, &attributes);
+    let AccessDecision { allowed, reason } = registry.authorizer.explain(user, &attributes);
     status.set("allowed", Value::Bool(allowed));
 
     if let Some(reason) = reason {

@@ -263,7 +263,8 @@ fn init_ip_families(
         if policy == "SingleStack" && spec[list].items().len() == 2 && spec[list] != old_spec[list]
         {
             let message = format!(
-                "must be 'RequireDualStack' or 'PreferDualStack' when multiple {description} are specified"
+                "must be 'RequireDualStack' or 'PreferDualStack' when multiple {description} are \
+                 specified"
             );
             errors.invalid("spec.ipFamilyPolicy", policy.as_str(), message);
         }

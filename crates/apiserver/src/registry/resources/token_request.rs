@@ -79,29 +79,7 @@ pub(crate) async fn create(registry: &Registry, request: &Request) -> Result<Out
     };
     resolve_bound_object(registry, request, &token_request, &mut bound).await?;
 
-    // Some clients never reload their token. As upstream
-    // (`--service-account-extend-token-expiration`), the default projected token stays valid longer
-    // than reported. Deleting the pod still revokes it.
-    let extend_expiration = expiration_seconds == PROJECTED_EXPIRATION_SECONDS
-        && bound.pod.is_some()
-        && audiences == registry.authenticator.audiences;
-
-    let claims = Claims {
-        aud: audiences.clone(),
-        exp: now.as_second() + if extend_expiration { YEAR_SECONDS } else { expiration_seconds },
-        iat: now.as_second(),
-        iss: registry.authenticator.signer.issuer().to_owned(),
-        jti: uuid::Uuid::new_v4().to_string(),
-        kubernetes: bound,
-        nbf: now.as_second(),
-        sub: format!("system:serviceaccount:{}:{}", request.namespace, request.name),
-    };
-
-    let token = registry
-        .authenticator
-        .signer
-        .sign(&claims)
-        .map_err(|error| ApiError::Internal(error.to_string()))?;
+    let token = sign_token(registry, request, bound, &audiences, expiration_seconds, now)?;
 
     let expires =
         now.checked_add(jiff::SignedDuration::from_secs(expiration_seconds)).unwrap_or(now);
@@ -123,6 +101,40 @@ pub(crate) async fn create(registry: &Registry, request: &Request) -> Result<Out
     let kind = Some(("authentication.k8s.io".to_owned(), "TokenRequest".to_owned()));
     let object = Object { json: token_request.to_bytes().into(), kind };
     Ok(Outcome::Object { object, created: true })
+}
+
+/// Signs a token for the request's service account.
+fn sign_token(
+    registry: &Registry,
+    request: &Request,
+    bound: BoundObjects,
+    audiences: &[String],
+    expiration_seconds: i64,
+    now: jiff::Timestamp,
+) -> Result<String, ApiError> {
+    // Some clients never reload their token. As upstream
+    // (`--service-account-extend-token-expiration`), the default projected token stays valid longer
+    // than reported. Deleting the pod still revokes it.
+    let extend_expiration = expiration_seconds == PROJECTED_EXPIRATION_SECONDS
+        && bound.pod.is_some()
+        && audiences == registry.authenticator.audiences;
+
+    let claims = Claims {
+        aud: audiences.to_vec(),
+        exp: now.as_second() + if extend_expiration { YEAR_SECONDS } else { expiration_seconds },
+        iat: now.as_second(),
+        iss: registry.authenticator.signer.issuer().to_owned(),
+        jti: uuid::Uuid::new_v4().to_string(),
+        kubernetes: bound,
+        nbf: now.as_second(),
+        sub: format!("system:serviceaccount:{}:{}", request.namespace, request.name),
+    };
+
+    registry
+        .authenticator
+        .signer
+        .sign(&claims)
+        .map_err(|error| ApiError::Internal(error.to_string()))
 }
 
 /// The NodeRestriction admission plugin's check for tokens: a node may request them only for its
@@ -147,7 +159,8 @@ async fn restrict_node_request(
     let check_audience = |audience: &Value| match &pod {
         Some(pod) if !is_audience_allowed(registry, request, pod, audience.text()) => {
             Err(Denial(format!(
-                "audience {audience} not found in pod spec volume, {} is not authorized to request tokens for this audience",
+                "audience {audience} not found in pod spec volume, {} is not authorized to \
+                 request tokens for this audience",
                 request.user.name
             )))
         }
@@ -318,7 +331,8 @@ async fn resolve_bound_object(
             let account = object.str_at(&["spec", "serviceAccountName"]).unwrap_or("");
             if account != request.name {
                 return Err(ApiError::BadRequest(format!(
-                    "cannot bind token for serviceaccount {:?} to pod running with different serviceaccount name.",
+                    "cannot bind token for serviceaccount {:?} to pod running with different \
+                     serviceaccount name.",
                     request.name
                 )));
             }

@@ -429,13 +429,11 @@ pub(super) fn describe_deployment(out: &mut PrefixWriter, object: &Value, sets: 
     }
 
     out.conditions(object, &[("Type", "type"), ("Status", "status"), ("Reason", "reason")]);
-    let (new, old) = format_replica_sets(object, sets);
-    out.field(0, "OldReplicaSets", old);
-    out.field(0, "NewReplicaSet", new);
+    write_replica_sets(out, object, sets);
 }
 
-/// Returns the formatted newest ReplicaSet of a Deployment, and then its older ones.
-fn format_replica_sets(deployment: &Value, sets: &[Value]) -> (String, String) {
+/// Writes the old ReplicaSets of a Deployment, and then its newest one.
+fn write_replica_sets(out: &mut PrefixWriter, deployment: &Value, sets: &[Value]) {
     let revision = |set: &Value| -> i64 {
         let text = apimachinery::meta::annotation(set, "deployment.kubernetes.io/revision");
         text.and_then(|t| t.parse().ok()).unwrap_or(0)
@@ -456,7 +454,8 @@ fn format_replica_sets(deployment: &Value, sets: &[Value]) -> (String, String) {
     };
 
     let newest = sets.pop().map(line).unwrap_or_default();
-    (newest, sets.into_iter().map(line).collect::<Vec<_>>().join(", "))
+    out.field(0, "OldReplicaSets", sets.into_iter().map(line).collect::<Vec<_>>().join(", "));
+    out.field(0, "NewReplicaSet", newest);
 }
 
 #[cfg(test)]

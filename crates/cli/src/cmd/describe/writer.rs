@@ -207,7 +207,7 @@ pub(super) fn describe_generic(out: &mut PrefixWriter, object: &Value) {
         let mut rest = metadata.clone();
         omitted_fields.iter().for_each(|field| drop(rest.remove(field)));
         out.line(0, &["Metadata:"]);
-        write_fields(out, 1, &rest, false);
+        write_fields(out, 1, &rest, KeyStyle::Heading);
     }
 
     let mut rest = object.clone();
@@ -223,7 +223,7 @@ pub(super) fn describe_generic(out: &mut PrefixWriter, object: &Value) {
         }
     }
 
-    write_fields(out, 0, &rest, false);
+    write_fields(out, 0, &rest, KeyStyle::Heading);
 }
 
 /// Fields whose keys are user-defined and printed verbatim.
@@ -239,21 +239,37 @@ const VERBATIM_KEY_FIELDS: [&str; 9] = [
     "selector",
 ];
 
-/// Writes the members of `value` recursively. If `verbatim_keys` is true, keys are printed as they
-/// are instead of as headings.
-fn write_fields(out: &mut PrefixWriter, level: usize, value: &Value, verbatim_keys: bool) {
+/// How the keys of an object are printed.
+#[derive(Clone, Copy)]
+enum KeyStyle {
+    /// As headings, for field names.
+    Heading,
+    /// Unchanged, for keys that the user chose.
+    Verbatim,
+}
+
+/// Writes the members of `value` recursively.
+fn write_fields(out: &mut PrefixWriter, level: usize, value: &Value, style: KeyStyle) {
     for (key, value) in value.members() {
-        let heading = if verbatim_keys { key.to_owned() } else { heading_for(key) };
+        let heading = match style {
+            KeyStyle::Heading => heading_for(key),
+            KeyStyle::Verbatim => key.to_owned(),
+        };
         match value {
             Value::Object(_) => {
                 out.line(level, &[&format!("{heading}:")]);
-                write_fields(out, level + 1, value, VERBATIM_KEY_FIELDS.contains(&key));
+                let style = if VERBATIM_KEY_FIELDS.contains(&key) {
+                    KeyStyle::Verbatim
+                } else {
+                    KeyStyle::Heading
+                };
+                write_fields(out, level + 1, value, style);
             }
             Value::Array(list) => {
                 out.line(level, &[&format!("{heading}:")]);
                 for item in list {
                     match item {
-                        Value::Object(_) => write_fields(out, level + 1, item, false),
+                        Value::Object(_) => write_fields(out, level + 1, item, KeyStyle::Heading),
                         item => out.line(level + 1, &[&plain_text(item)]),
                     }
                 }

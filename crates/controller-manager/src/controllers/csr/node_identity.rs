@@ -1,5 +1,6 @@
 //! Gathers what the approver must know before it gives a node a certificate.
 
+use auth::pki::CertificateAuthority;
 use auth::previous_certificate::{self, PreviousCertificate, ProofError};
 use auth::serving_names::{CONFIG_MAP_NAME, CONFIG_MAP_NAMESPACE};
 use client::client::Scope;
@@ -8,14 +9,15 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Node, Service};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 
+use super::Verdict;
 use super::serving_policy::ClusterHosts;
-use super::{SIGNING_CA, Verdict};
-use crate::controllers::node_ipam;
+use crate::controllers::node_ipam::ClusterCidrs;
 use crate::controllers::service_lb::AddressPools;
 
 /// Decides a request for the client certificate of `node` by another user, usually a join token.
 pub(super) async fn decide_join(
     client: &Client,
+    cache: &Cache,
     request: &CertificateSigningRequest,
     node: &str,
 ) -> Result<Verdict, Error> {
@@ -30,7 +32,7 @@ pub(super) async fn decide_join(
         return Ok(Verdict::Approve);
     }
 
-    let detail = match proven_certificate(request) {
+    let detail = match proven_certificate(cache, request) {
         Ok(previous) if previous.user.node() == Some(node) => return Ok(Verdict::Approve),
         Ok(_) => "the previous certificate belongs to another node".to_owned(),
         Err(error) => error.to_string(),
@@ -50,7 +52,7 @@ pub(super) async fn decide_serving(
     node: &str,
     hosts: &[String],
 ) -> Result<Verdict, Error> {
-    let previous = proven_certificate(request)
+    let previous = proven_certificate(cache, request)
         .ok()
         .filter(|certificate| certificate.user.node() == Some(node));
     let previous_hosts = previous.map(|certificate| certificate.hosts).unwrap_or_default();
@@ -72,8 +74,8 @@ async fn cluster_hosts(client: &Client, cache: &Cache) -> Result<ClusterHosts, E
         namespaces: cache.keys("Namespace").iter().map(|key| key.name.to_string()).collect(),
         api_servers: api_server_hosts(client).await?,
         service_cidrs: service_cidrs.flatten().collect(),
-        pod_cidrs: node_ipam::cluster_cidrs(),
-        load_balancer_pools: AddressPools::configured(),
+        pod_cidrs: cache.extension_or_default::<ClusterCidrs>().to_strings(),
+        load_balancer_pools: AddressPools::clone(&cache.extension_or_default()),
     })
 }
 
@@ -96,10 +98,11 @@ async fn api_server_hosts(client: &Client) -> Result<Vec<String>, Error> {
 /// Verifies the request's proof that the requester holds an earlier certificate, and returns that
 /// certificate.
 fn proven_certificate(
+    cache: &Cache,
     request: &CertificateSigningRequest,
 ) -> Result<PreviousCertificate, ProofError> {
     let annotations = request.metadata.annotations.as_ref().ok_or(ProofError::Missing)?;
-    let ca = SIGNING_CA.read().clone().ok_or(ProofError::UnknownIssuer)?;
+    let ca = cache.extension::<CertificateAuthority>().ok_or(ProofError::UnknownIssuer)?;
 
     previous_certificate::verify(annotations, &request.spec.request.0, &ca.pair().cert)
 }

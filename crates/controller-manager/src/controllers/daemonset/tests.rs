@@ -249,9 +249,11 @@ fn a_duplicate_revision_replaces_no_pod() {
 
 #[test]
 fn nodes_are_read_again_only_after_they_or_the_spec_have_changed() {
+    let shared = Cache::fake();
+
     // Returns the number of nodes in the cached result, which may be stale.
     let cached_node_count = |nodes: Vec<Node>, image: &str| {
-        let cache = Cache::fake().with_objects::<Node>(client::InformerSpec::all(), nodes);
+        let cache = shared.clone().with_objects::<Node>(client::InformerSpec::all(), nodes);
         cached_node_eligibility(&cache, "d", &Arc::new(daemon_set(image, json!({})))).len()
     };
 
@@ -264,6 +266,6 @@ fn nodes_are_read_again_only_after_they_or_the_spec_have_changed() {
         ],
         [1, 1, 0]
     );
-    invalidate_node_eligibility();
+    invalidate_node_eligibility(&shared);
     assert_eq!(cached_node_count(one_node(), "b"), 1);
 }

@@ -2,10 +2,9 @@
 //! while a PDB needs it.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::LazyLock;
 use std::time::Duration;
 
-use client::{Client, Key, Kind};
+use client::{Cache, Client, Key, Kind};
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use parking_lot::Mutex;
@@ -35,31 +34,36 @@ struct ScaleCache {
     wakeup: Notify,
 }
 
-static SCALES: LazyLock<ScaleCache> = LazyLock::new(ScaleCache::default);
-
 /// Returns the cached scale of an owner, or `None` if it was never fetched. Always queues a
 /// refresh.
-pub(super) fn lookup_scale(owner: &OwnerReference, namespace: &str) -> Option<Option<i32>> {
+pub(super) fn lookup_scale(
+    cache: &Cache,
+    owner: &OwnerReference,
+    namespace: &str,
+) -> Option<Option<i32>> {
     let group = owner.api_version.split_once('/').map_or("", |(group, _)| group).to_owned();
     let target = ScaleTarget {
         group,
         kind: owner.kind.clone(),
         key: Key::new(namespace, owner.name.as_str()),
     };
-    SCALES.pending.lock().insert(owner.uid.clone(), target);
-    SCALES.wakeup.notify_one();
-    SCALES.replicas.lock().get(&owner.uid).copied()
+
+    let scales = cache.extension_or_default::<ScaleCache>();
+    scales.pending.lock().insert(owner.uid.clone(), target);
+    scales.wakeup.notify_one();
+    scales.replicas.lock().get(&owner.uid).copied()
 }
 
 /// Serves scale lookups until `leading` is cancelled.
-pub async fn run(client: Client, leading: CancellationToken) {
+pub async fn run(client: Client, cache: Cache, leading: CancellationToken) {
+    let scales = cache.extension_or_default::<ScaleCache>();
     loop {
         tokio::select! {
             () = leading.cancelled() => return,
-            () = SCALES.wakeup.notified() => {}
+            () = scales.wakeup.notified() => {}
         }
 
-        if let Err(error) = fetch_pending_scales(&client).await {
+        if let Err(error) = fetch_pending_scales(&client, &scales).await {
             tracing::info!(%error, "failed to read the scale of pod owners, will retry");
         }
 
@@ -70,8 +74,8 @@ pub async fn run(client: Client, leading: CancellationToken) {
     }
 }
 
-async fn fetch_pending_scales(client: &Client) -> Result<(), client::Error> {
-    let pending = std::mem::take(&mut *SCALES.pending.lock());
+async fn fetch_pending_scales(client: &Client, scales: &ScaleCache) -> Result<(), client::Error> {
+    let pending = std::mem::take(&mut *scales.pending.lock());
     let api_resources = client.resources().await?;
     for (uid, ScaleTarget { group, kind, key }) in pending {
         let api_resource = api_resources
@@ -97,7 +101,7 @@ async fn fetch_pending_scales(client: &Client) -> Result<(), client::Error> {
             }
         };
 
-        let mut replicas = SCALES.replicas.lock();
+        let mut replicas = scales.replicas.lock();
         if replicas.len() >= MAX_CACHED_SCALES {
             replicas.clear();
         }

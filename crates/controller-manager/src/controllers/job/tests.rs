@@ -380,7 +380,8 @@ proptest! {
     ) {
         let mode = if indexed { "Indexed" } else { "NonIndexed" };
         let mut cluster = cluster(json!({"parallelism": 3, "completions": 5, "completionMode": mode, "backoffLimit": 1000}));
-        let (mut successes, mut failures) = (0, 0);
+        let mut successes = 0;
+        let mut failures = 0;
         for (limit, outcome) in steps {
             cluster.step(limit);
             if let Some(name) = cluster.running_pods().first().cloned() {

@@ -357,7 +357,8 @@ mod tests {
         fn replicas_approach_proposal_within_bounds_and_policy(all in proptest::array::uniform32(0..40_i64)) {
             let rules = json!({"stabilizationWindowSeconds": 30, "policies": [{"type": "Pods", "value": 3, "periodSeconds": 15}]});
             let spec = spec(json!({"scaleUp": rules, "scaleDown": rules}));
-            let (mut history, mut current) = (ScalingHistory::default(), 5);
+            let mut history = ScalingHistory::default();
+            let mut current = 5;
             for (proposed, at) in all.into_iter().zip((0..).step_by(15)) {
                 let next = history.normalize_replicas(&spec, current, proposed, s(at)).replicas;
                 assert!((current.min(proposed).max(2)..=current.max(proposed).min(20)).contains(&next));

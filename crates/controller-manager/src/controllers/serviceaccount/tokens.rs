@@ -22,7 +22,7 @@ use k8s_openapi::api::core::v1::{Pod, Secret, ServiceAccount};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::root_ca;
+use super::RootCa;
 
 const SECRET_TYPE: &str = "kubernetes.io/service-account-token";
 const NAME_ANNOTATION: &str = "kubernetes.io/service-account.name";
@@ -69,6 +69,7 @@ pub async fn run(client: Client, accounts: Cache, ctx: Context, leading: Cancell
         () = async { tokio::join!(secrets.wait_for_sync(), accounts.wait_for_sync()); } => {}
     }
 
+    let root_ca = accounts.extension_or_default::<RootCa>();
     loop {
         let mut failed = false;
         for secret in secrets.list::<Secret>() {
@@ -77,7 +78,7 @@ pub async fn run(client: Client, accounts: Cache, ctx: Context, leading: Cancell
             let account = accounts.get::<ServiceAccount>(&key.namespace, name);
 
             if let Err(error) =
-                sync_secret(&client, &secret, account.as_deref(), ctx.clock.now()).await
+                sync_secret(&client, &secret, account.as_deref(), &root_ca.0, ctx.clock.now()).await
             {
                 failed |= !error.is_not_found();
                 tracing::info!(%key, %error, "failed to sync service account token secret");
@@ -100,7 +101,12 @@ fn data_value<'s>(secret: &'s Secret, key: &str) -> Option<&'s [u8]> {
     Some(secret.data.as_ref()?.get(key)?.0.as_slice()).filter(|bytes| !bytes.is_empty())
 }
 
-fn decide(secret: &Secret, account: Option<&ServiceAccount>, now: Timestamp) -> TokenAction {
+fn decide(
+    secret: &Secret,
+    account: Option<&ServiceAccount>,
+    root_ca: &str,
+    now: Timestamp,
+) -> TokenAction {
     if secret.metadata.deletion_timestamp.is_some() {
         return TokenAction::Nothing;
     }
@@ -113,7 +119,7 @@ fn decide(secret: &Secret, account: Option<&ServiceAccount>, now: Timestamp) -> 
 
     let has = |key: &str| data_value(secret, key).is_some();
     let has_current_ca =
-        root_ca().is_empty() || data_value(secret, "ca.crt") == Some(root_ca().as_bytes());
+        root_ca.is_empty() || data_value(secret, "ca.crt") == Some(root_ca.as_bytes());
     let is_populated = uid.is_some() && has("token") && has("namespace") && has_current_ca;
     if is_populated { decide_cleanup(secret, account, now) } else { TokenAction::Populate }
 }
@@ -151,15 +157,20 @@ async fn sync_secret(
     client: &Client,
     secret: &Secret,
     account: Option<&ServiceAccount>,
+    root_ca: &str,
     now: Timestamp,
 ) -> Result<(), client::Error> {
     let key = Key::from_meta(&secret.metadata);
-    match (decide(secret, account, now), account) {
+    match (decide(secret, account, root_ca, now), account) {
         (TokenAction::Delete, _) => {
             // The ServiceAccount cache may lag, so confirm with the API server before deleting.
             let name = annotation(secret, NAME_ANNOTATION).unwrap_or_default();
             match client.get::<ServiceAccount>(&key.namespace, name).await {
-                Ok(account) if decide(secret, Some(&account), now) != TokenAction::Delete => Ok(()),
+                Ok(account)
+                    if decide(secret, Some(&account), root_ca, now) != TokenAction::Delete =>
+                {
+                    Ok(())
+                }
                 Err(error) if !error.is_not_found() => Err(error),
                 _ => delete(client, secret, &key).await,
             }
@@ -175,7 +186,9 @@ async fn sync_secret(
                 .map(drop)
         }
         (TokenAction::Purge, _) => delete(client, secret, &key).await,
-        (TokenAction::Populate, Some(account)) => populate(client, secret, account, &key).await,
+        (TokenAction::Populate, Some(account)) => {
+            populate(client, secret, account, root_ca, &key).await
+        }
         _ => Ok(()),
     }
 }
@@ -195,6 +208,7 @@ async fn populate(
     client: &Client,
     secret: &Secret,
     account: &ServiceAccount,
+    root_ca: &str,
     key: &Key,
 ) -> Result<(), client::Error> {
     let meta = &secret.metadata;
@@ -216,13 +230,13 @@ async fn populate(
     let response: TokenRequest =
         client.post::<ServiceAccount, _, _>(&account_key, "token", &request).await?;
     let token = response.status.and_then(|status| status.token).unwrap_or_default();
-    let patch = populate_patch(secret, account, &token);
+    let patch = populate_patch(secret, account, root_ca, &token);
 
     client.patch::<Secret>(&key.namespace, &key.name, "", Patch::Merge(patch)).await.map(drop)
 }
 
 /// Returns the patch for `TokenAction::Populate`.
-fn populate_patch(secret: &Secret, account: &ServiceAccount, token: &str) -> Value {
+fn populate_patch(secret: &Secret, account: &ServiceAccount, root_ca: &str, token: &str) -> Value {
     let meta = &secret.metadata;
 
     // Keep an already issued token, which clients may be using.
@@ -237,7 +251,7 @@ fn populate_patch(secret: &Secret, account: &ServiceAccount, token: &str) -> Val
         "data": {
             "token": ByteString(token.to_vec()),
             "namespace": ByteString(Key::from_meta(meta).namespace.into_bytes()),
-            "ca.crt": ByteString(root_ca().into()),
+            "ca.crt": ByteString(root_ca.into()),
         },
     })
 }
@@ -272,7 +286,7 @@ mod tests {
         ] {
             let secret = secret(uid.clone(), data);
             assert_eq!(
-                decide(&secret, account_exists.then_some(&account), Timestamp::UNIX_EPOCH),
+                decide(&secret, account_exists.then_some(&account), "x", Timestamp::UNIX_EPOCH),
                 wanted,
                 "{uid} {account_exists}"
             );
@@ -304,20 +318,21 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn secret_converges_and_keeps_issued_token(issued: bool, old: bool) {
-            let (uid, created) = (if issued { "1" } else { "" }, old.then_some("2020-01-01T00:00:00Z"));
+            let uid = if issued { "1" } else { "" };
+            let created = old.then_some("2020-01-01T00:00:00Z");
             let meta = json!({"name": "s", "namespace": "ns", "annotations": {UID_ANNOTATION: uid}, "creationTimestamp": created});
             let mut secret: Secret = serde_json::from_value(json!({"metadata": meta, "data": {"token": "eA=="}})).unwrap();
             let account: ServiceAccount = serde_json::from_value(json!({"metadata": {"uid": "1"}, "secrets": [{"name": "s"}]})).unwrap();
             let now: Timestamp = "2030-01-01T00:00:00Z".parse().unwrap();
             for _ in 0..2 {
-                let patch = match decide(&secret, Some(&account), now) {
-                    TokenAction::Populate => populate_patch(&secret, &account, "y"),
+                let patch = match decide(&secret, Some(&account), "x", now) {
+                    TokenAction::Populate => populate_patch(&secret, &account, "x", "y"),
                     TokenAction::Invalidate => invalidate_patch(&secret, now),
                     _ => break,
                 };
                 secret = crate::controllers::apply_merge_patch(&secret, &patch);
             }
-            assert_eq!(decide(&secret, Some(&account), now), TokenAction::Nothing);
+            assert_eq!(decide(&secret, Some(&account), "x", now), TokenAction::Nothing);
             assert_eq!(data_value(&secret, "token") == Some("x".as_bytes()), issued);
         }
 

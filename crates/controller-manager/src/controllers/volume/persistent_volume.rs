@@ -15,7 +15,6 @@ use client::{Action, Cache, Client, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use parking_lot::RwLock;
 use serde_json::json;
 
 mod matching;
@@ -43,12 +42,9 @@ const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-static LOCAL_PATH_ROOT: RwLock<String> = RwLock::new(String::new());
-
-/// Sets the node directory under which local-path volumes are created.
-pub fn set_local_path_root(local_path_root: &str) {
-    local_path_root.clone_into(&mut LOCAL_PATH_ROOT.write());
-}
+/// The node directory under which local-path volumes are created. Empty disables them.
+#[derive(Debug, Clone, Default)]
+pub struct LocalPathRoot(pub String);
 
 /// Indexes PVs by their `claimRef`, as `namespace/name`.
 pub fn index_by_claim(volume: &PersistentVolume) -> Vec<String> {
@@ -70,7 +66,7 @@ pub(crate) fn index_unbound_claims(claim: &PersistentVolumeClaim) -> Vec<String>
 /// Creates the `local-path` StorageClass if it is missing. It becomes the default unless another
 /// class is.
 pub async fn ensure_local_path_class(client: Client, cache: Cache) {
-    if LOCAL_PATH_ROOT.read().is_empty() {
+    if cache.extension_or_default::<LocalPathRoot>().0.is_empty() {
         return;
     }
 
@@ -183,7 +179,7 @@ impl Controller for PersistentVolumeBinder {
             volumes,
             class,
             default_class,
-            local_path_root: LOCAL_PATH_ROOT.read().clone(),
+            local_path_root: cache.extension_or_default::<LocalPathRoot>().0.clone(),
         })
     }
 
@@ -217,7 +213,7 @@ impl Controller for PersistentVolumeBinder {
         let selected_node = annotation(&annotations, SELECTED_NODE);
 
         if let Some(volume) = find_best_match(&state.volumes, claim, delays_binding) {
-            return bind(claim, volume, true);
+            return bind(claim, volume, ChosenBy::Controller);
         }
 
         if delays_binding && selected_node.is_none() {
@@ -274,7 +270,7 @@ fn sync_bound_claim(state: &ClaimBindingState) -> Plan {
             let message = "Two claims are bound to the same volume, this one is bound incorrectly";
             lost("ClaimMisbound", message)
         }
-        _ => bind(claim, volume, false),
+        _ => bind(claim, volume, ChosenBy::Claim),
     }
 }
 
@@ -292,24 +288,32 @@ fn bind_named(claim: &PersistentVolumeClaim, volume: &Arc<PersistentVolume>) -> 
             );
             pending(claim).push(event(claim, "Warning", "FailedBinding", &message))
         }
-        Some(_) => bind(claim, volume, false),
+        Some(_) => bind(claim, volume, ChosenBy::Claim),
         None => match mismatch_reason(volume_spec, claim_spec) {
             Some(cause) => {
                 let name = claim_spec.volume_name.clone().unwrap_or_default();
                 let message = format!("Cannot bind to requested volume {name:?}: {cause}");
                 pending(claim).push(event(claim, "Warning", "VolumeMismatch", &message))
             }
-            None => bind(claim, volume, false),
+            None => bind(claim, volume, ChosenBy::Claim),
         },
     }
 }
 
-/// Plans the remaining writes of a binding, volume first. `by_controller` is set if the controller
-/// chose the volume.
+/// Who selected the volume of a binding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ChosenBy {
+    /// The controller matched the volume to the claim.
+    Controller,
+    /// The claim already names the volume.
+    Claim,
+}
+
+/// Plans the remaining writes of a binding, volume first.
 fn bind(
     claim: &PersistentVolumeClaim,
     volume: &Arc<PersistentVolume>,
-    by_controller: bool,
+    chosen_by: ChosenBy,
 ) -> Plan {
     let mut plan = Plan::new();
     let (Some(volume_spec), Some(claim_spec)) = (&volume.spec, &claim.spec) else { return plan };
@@ -336,7 +340,7 @@ fn bind(
             "spec": {"volumeName": volume.metadata.name},
         });
 
-        if by_controller {
+        if chosen_by == ChosenBy::Controller {
             patch["metadata"]["annotations"][BOUND_BY_CONTROLLER] = json!("yes");
         }
 
@@ -393,7 +397,8 @@ fn provision(state: &ClaimBindingState, selected_node: Option<&str>) -> Plan {
         }
         (PROVISIONER, None) => {
             let message = format!(
-                "storage class {name:?}: volumes of {PROVISIONER} are on a node, so that volumeBindingMode must be WaitForFirstConsumer"
+                "storage class {name:?}: volumes of {PROVISIONER} are on a node, so that \
+                 volumeBindingMode must be WaitForFirstConsumer"
             );
             pending(claim).push(event(claim, "Warning", "ProvisioningFailed", &message))
         }

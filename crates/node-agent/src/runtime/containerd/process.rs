@@ -151,7 +151,8 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
                 true => writeln!(text, "[{table}]\nruntime_type = {runtime:?}"),
                 false => writeln!(
                     text,
-                    "[{table}]\nruntime_type = {RUNC_SHIM:?}\n[{table}.options]\nBinaryName = {runtime:?}"
+                    "[{table}]\nruntime_type = {RUNC_SHIM:?}\n[{table}.options]\nBinaryName = \
+                     {runtime:?}"
                 ),
             };
         }
@@ -316,15 +317,11 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         std::fs::read_to_string(self.pid_file()).ok()?.trim().parse().ok()
     }
 
-    /// Stops containerd. With `purge`, also removes every pod and deletes containerd's files.
+    /// Removes every pod, stops containerd and deletes its files.
     ///
     /// # Errors
     /// Fails if containerd cannot be stopped, or a mount or file cannot be removed.
-    pub async fn stop(&self, purge: bool) -> anyhow::Result<()> {
-        if !purge {
-            return self.terminate().await;
-        }
-
+    pub async fn purge(&self) -> anyhow::Result<()> {
         self.remove_pods_and_stop().await?;
         daemon::mounts::remove_tree(&self.dir)
             .with_context(|| format!("cannot delete {}", self.dir.display()))?;

@@ -56,13 +56,23 @@ pub(crate) fn protocol(register: u32) -> Expr {
     )
 }
 
-/// Writes the register to the packet mark if `store` is true, and otherwise loads the mark (`meta
-/// mark`).
-pub(super) fn mark(register: u32, store: bool) -> Expr {
-    const NFT_META_MARK: u32 = 3;
-    let register_attribute =
-        if store { sys::NFTNL_EXPR_META_SREG } else { sys::NFTNL_EXPR_META_DREG };
-    expr(c"meta", &[(sys::NFTNL_EXPR_META_KEY, NFT_META_MARK), (register_attribute, register)])
+/// The `meta` key of the packet mark.
+const NFT_META_MARK: u32 = 3;
+
+/// Loads the packet mark into the register (`meta mark`).
+pub(super) fn load_mark(register: u32) -> Expr {
+    expr(
+        c"meta",
+        &[(sys::NFTNL_EXPR_META_KEY, NFT_META_MARK), (sys::NFTNL_EXPR_META_DREG, register)],
+    )
+}
+
+/// Writes the register to the packet mark (`meta mark set`).
+pub(super) fn store_mark(register: u32) -> Expr {
+    expr(
+        c"meta",
+        &[(sys::NFTNL_EXPR_META_KEY, NFT_META_MARK), (sys::NFTNL_EXPR_META_SREG, register)],
+    )
 }
 
 pub(super) fn immediate(bytes: &[u8], register: u32) -> Expr {
@@ -72,14 +82,22 @@ pub(super) fn immediate(bytes: &[u8], register: u32) -> Expr {
     }
 }
 
-/// Matches if the register equals `bytes`, or differs if `negate` is true.
-pub(crate) fn compare(register: u32, bytes: &[u8], negate: bool) -> Expr {
-    compare_by(register, bytes, u32::from(negate))
+/// A comparison operator. The values are those of the kernel's `nft_cmp_ops`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cmp {
+    /// `==`
+    Eq = 0,
+    /// `!=`
+    Ne = 1,
+    /// `<=`
+    Le = 3,
+    /// `>=`
+    Ge = 5,
 }
 
-/// Compares with an `nft_cmp_ops` operator: 0 is `==`, 1 is `!=`, 3 is `<=` and 5 is `>=`.
-pub(crate) fn compare_by(register: u32, bytes: &[u8], operator: u32) -> Expr {
-    let numbers = [(sys::NFTNL_EXPR_CMP_SREG, register), (sys::NFTNL_EXPR_CMP_OP, operator)];
+/// Matches if `register OPERATOR bytes` holds.
+pub(crate) fn compare(register: u32, bytes: &[u8], operator: Cmp) -> Expr {
+    let numbers = [(sys::NFTNL_EXPR_CMP_SREG, register), (sys::NFTNL_EXPR_CMP_OP, operator as u32)];
     Expr {
         data_attributes: vec![(sys::NFTNL_EXPR_CMP_DATA, bytes.to_vec())],
         ..expr(c"cmp", &numbers)
@@ -88,7 +106,7 @@ pub(crate) fn compare_by(register: u32, bytes: &[u8], operator: u32) -> Expr {
 
 /// Sets bits of the packet's mark, and keeps the others.
 pub(super) fn add_mark(bits: u32) -> [Expr; 3] {
-    [mark(R0, false), bitwise(R0, &(!bits).to_ne_bytes(), &bits.to_ne_bytes()), mark(R0, true)]
+    [load_mark(R0), bitwise(R0, &(!bits).to_ne_bytes(), &bits.to_ne_bytes()), store_mark(R0)]
 }
 
 /// Matches packets in a connection's original direction.
@@ -96,7 +114,7 @@ pub(super) fn is_original_direction() -> [Expr; 2] {
     const NFT_CT_DIRECTION: u32 = 1;
     const IP_CT_DIR_ORIGINAL: u8 = 0;
     let load = [(sys::NFTNL_EXPR_CT_KEY, NFT_CT_DIRECTION), (sys::NFTNL_EXPR_CT_DREG, R0)];
-    [expr(c"ct", &load), compare(R0, &[IP_CT_DIR_ORIGINAL], false)]
+    [expr(c"ct", &load), compare(R0, &[IP_CT_DIR_ORIGINAL], Cmp::Eq)]
 }
 
 pub(crate) fn mask(register: u32, bits: &[u8]) -> Expr {
@@ -186,16 +204,16 @@ pub(super) const NFTA_FIB_F_DADDR: u32 = 2;
 
 /// Matches if the selected address belongs to this host.
 pub(crate) fn is_local_address(fib_flags: u32) -> [Expr; 2] {
-    match_fib_local(fib_flags, false)
+    match_fib_local(fib_flags, Cmp::Eq)
 }
 
 /// Matches if the selected address does not belong to this host.
 pub(super) fn is_remote_address(fib_flags: u32) -> [Expr; 2] {
-    match_fib_local(fib_flags, true)
+    match_fib_local(fib_flags, Cmp::Ne)
 }
 
-/// Matches `fib saddr type local` or `fib daddr type local`, or the opposite if `negate` is true.
-fn match_fib_local(fib_flags: u32, negate: bool) -> [Expr; 2] {
+/// Matches `fib saddr type local` or `fib daddr type local`, or the opposite with `Cmp::Ne`.
+fn match_fib_local(fib_flags: u32, operator: Cmp) -> [Expr; 2] {
     const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
     const RTN_LOCAL: u32 = 2;
 
@@ -207,7 +225,7 @@ fn match_fib_local(fib_flags: u32, negate: bool) -> [Expr; 2] {
             (sys::NFTNL_EXPR_FIB_FLAGS, fib_flags),
         ],
     );
-    [fib, compare(R0, &RTN_LOCAL.to_ne_bytes(), negate)]
+    [fib, compare(R0, &RTN_LOCAL.to_ne_bytes(), operator)]
 }
 
 /// Matches packets that did not arrive on the loopback interface, which always has index 1.
@@ -215,7 +233,7 @@ pub(super) fn not_from_loopback() -> [Expr; 2] {
     const NFT_META_IIF: u32 = 4;
     const LOOPBACK_IFINDEX: u32 = 1;
     let load = [(sys::NFTNL_EXPR_META_KEY, NFT_META_IIF), (sys::NFTNL_EXPR_META_DREG, R0)];
-    [expr(c"meta", &load), compare(R0, &LOOPBACK_IFINDEX.to_ne_bytes(), true)]
+    [expr(c"meta", &load), compare(R0, &LOOPBACK_IFINDEX.to_ne_bytes(), Cmp::Ne)]
 }
 
 /// Matches packets from a pod's veth that fail the reverse path check: `iifname "veth*" fib saddr .
@@ -234,9 +252,9 @@ pub(crate) fn is_spoofed() -> [Expr; 4] {
 
     [
         expr(c"meta", &name),
-        compare(R0, b"veth", false),
+        compare(R0, b"veth", Cmp::Eq),
         expr(c"fib", &reverse_path),
-        compare(R0, &[0; 4], false),
+        compare(R0, &[0; 4], Cmp::Eq),
     ]
 }
 
@@ -244,7 +262,7 @@ pub(crate) fn is_spoofed() -> [Expr; 4] {
 pub(super) fn match_oifname(name: &str) -> [Expr; 2] {
     const NFT_META_OIFNAME: u32 = 7;
     let load = [(sys::NFTNL_EXPR_META_KEY, NFT_META_OIFNAME), (sys::NFTNL_EXPR_META_DREG, R0)];
-    [expr(c"meta", &load), compare(R0, name.as_bytes(), false)]
+    [expr(c"meta", &load), compare(R0, name.as_bytes(), Cmp::Eq)]
 }
 
 /// DNATs to the address in `R0` and the port in the register after it.
@@ -261,14 +279,20 @@ pub(super) fn dnat<A: IpFamily>() -> Expr {
     )
 }
 
-/// Rejects with a TCP reset if `tcp_reset` is true, and otherwise with ICMP port unreachable.
-pub(super) fn reject<A: IpFamily>(tcp_reset: bool) -> Expr {
-    const NFT_REJECT_ICMP_UNREACH: u32 = 0;
-    const NFT_REJECT_TCP_RST: u32 = 1;
+/// How to reject a packet. The values are those of the kernel's `nft_reject_types`.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum RejectWith {
+    PortUnreachable = 0,
+    TcpReset = 1,
+}
 
-    let kind = if tcp_reset { NFT_REJECT_TCP_RST } else { NFT_REJECT_ICMP_UNREACH };
+/// Rejects the packet with an ICMP error or a TCP reset.
+pub(super) fn reject<A: IpFamily>(kind: RejectWith) -> Expr {
     expr(
         c"reject",
-        &[(sys::NFTNL_EXPR_REJECT_TYPE, kind), (sys::NFTNL_EXPR_REJECT_CODE, A::PORT_UNREACHABLE)],
+        &[
+            (sys::NFTNL_EXPR_REJECT_TYPE, kind as u32),
+            (sys::NFTNL_EXPR_REJECT_CODE, A::PORT_UNREACHABLE),
+        ],
     )
 }

@@ -11,13 +11,13 @@ use crate::network_policy::{
     self, AllowRule, CompiledPolicies, Direction, LOCAL_PODS_SET, Peers, PolicyOp,
 };
 use crate::proxier::nftables::expr::{
-    NFTA_FIB_F_SADDR, compare, compare_by, destination, destination_port, expr, is_local_address,
+    Cmp, NFTA_FIB_F_SADDR, compare, destination, destination_port, expr, is_local_address,
     is_spoofed, lookup, lookup_inverted, mask, protocol, source,
 };
 use crate::proxier::nftables::{
-    Batch, Chain, ChainType, Expr, Hook, IpFamily, MsgType, NFT_REG_VERDICT, R0, R1, Rule, Set,
-    SetMessage, SetOp, Table, VERDICTS, Value, add_rule, base_chains, commit_batch, match_cidr,
-    sys, update_elements,
+    Batch, Chain, ChainType, ElementOp, Expr, Hook, IpFamily, MsgType, NFT_REG_VERDICT, R0, R1,
+    Rule, Set, SetMessage, SetOp, Table, VERDICTS, Value, add_rule, base_chains, commit_batch,
+    match_cidr, sys, update_elements,
 };
 
 pub(crate) const TABLE: &CStr = c"ironclad-policies";
@@ -40,7 +40,7 @@ pub(crate) fn is_established() -> [Expr; 3] {
     const ESTABLISHED_OR_RELATED: u32 = 2 | 4;
     let state = [(sys::NFTNL_EXPR_CT_KEY, NFT_CT_STATE), (sys::NFTNL_EXPR_CT_DREG, R0)];
     let bits = ESTABLISHED_OR_RELATED.to_ne_bytes();
-    [expr(c"ct", &state), mask(R0, &bits), compare(R0, &0_u32.to_ne_bytes(), true)]
+    [expr(c"ct", &state), mask(R0, &bits), compare(R0, &0_u32.to_ne_bytes(), Cmp::Ne)]
 }
 
 fn pod_set<A: IpFamily>(name: &str) -> anyhow::Result<Set> {
@@ -57,11 +57,20 @@ fn isolation_map<A: IpFamily>(direction: Direction) -> Set {
 /// Loads an address of a packet.
 type AddressLoader = fn(u32) -> Expr;
 
-/// Returns loaders for the local pod's address and the peer's address in this direction.
-fn address_loaders<A: IpFamily>(direction: Direction) -> (AddressLoader, AddressLoader) {
-    let source: AddressLoader = source::<A>;
-    let destination: AddressLoader = destination::<A>;
-    if direction == Direction::Ingress { (destination, source) } else { (source, destination) }
+/// Returns the loader of the local pod's address for traffic in this direction.
+fn pod_address_loader<A: IpFamily>(direction: Direction) -> AddressLoader {
+    match direction {
+        Direction::Ingress => destination::<A>,
+        Direction::Egress => source::<A>,
+    }
+}
+
+/// Returns the loader of the peer's address for traffic in this direction.
+fn peer_address_loader<A: IpFamily>(direction: Direction) -> AddressLoader {
+    match direction {
+        Direction::Ingress => source::<A>,
+        Direction::Egress => destination::<A>,
+    }
 }
 
 /// Replaces all policy rules of a family in one transaction. Traffic of unknown pods in `node_cidr`
@@ -136,11 +145,11 @@ fn add_static_rules<A: IpFamily>(
     // `ct state established,related accept`
     add_rule(batch, &chain, is_established().into_iter().chain([verdict(NF_ACCEPT)]));
     for direction in [Direction::Egress, Direction::Ingress] {
-        let (load_pod_address, _) = address_loaders::<A>(direction);
+        let load_pod_address = pod_address_loader::<A>(direction);
         if let Some(node_cidr) = node_cidr {
             // Drop traffic of local pods whose policies are not known yet. For egress:
             // `ip saddr NODE_CIDR ip saddr != @known drop`
-            let is_local_pod = match_cidr(load_pod_address, node_cidr, false);
+            let is_local_pod = match_cidr(load_pod_address, node_cidr, Cmp::Eq);
             let unknown_pod =
                 [load_pod_address(R0), lookup_inverted(&local_pods, R0), verdict(NF_DROP)];
             add_rule(batch, &chain, is_local_pod.into_iter().chain(unknown_pod));
@@ -205,7 +214,11 @@ fn write_op<A: IpFamily>(batch: &mut Batch, table: &Table, op: &PolicyOp<A>) -> 
             update_elements(
                 batch,
                 &pod_set::<A>(name)?,
-                matches!(op, PolicyOp::AddElements(..)),
+                if matches!(op, PolicyOp::AddElements(..)) {
+                    ElementOp::Add
+                } else {
+                    ElementOp::Delete
+                },
                 &elements,
             );
         }
@@ -256,10 +269,7 @@ fn match_allow_rule<A: IpFamily>(
     allow_rule: &AllowRule<A>,
     direction: Direction,
 ) -> anyhow::Result<Vec<Expr>> {
-    const NFT_CMP_GTE: u32 = 5;
-    const NFT_CMP_LTE: u32 = 3;
-
-    let (_, load_peer_address) = address_loaders::<A>(direction);
+    let load_peer_address = peer_address_loader::<A>(direction);
     let mut rule = Vec::new();
     match &allow_rule.peers {
         Peers::All => {}
@@ -267,17 +277,19 @@ fn match_allow_rule<A: IpFamily>(
             rule.extend([load_peer_address(R0), lookup(&pod_set::<A>(name)?, R0, None)])
         }
         Peers::Block(cidr, except) => {
-            rule.extend(match_cidr(load_peer_address, *cidr, false));
-            rule.extend(except.iter().flat_map(|cidr| match_cidr(load_peer_address, *cidr, true)));
+            rule.extend(match_cidr(load_peer_address, *cidr, Cmp::Eq));
+            rule.extend(
+                except.iter().flat_map(|cidr| match_cidr(load_peer_address, *cidr, Cmp::Ne)),
+            );
         }
     }
 
     if let Some((transport, first, last)) = allow_rule.ports {
-        rule.extend([protocol(R0), compare(R0, &[transport.number()], false)]);
+        rule.extend([protocol(R0), compare(R0, &[transport.number()], Cmp::Eq)]);
         if (first, last) != (0, u16::MAX) {
             rule.push(destination_port(R1));
-            rule.push(compare_by(R1, &first.to_be_bytes(), NFT_CMP_GTE));
-            rule.push(compare_by(R1, &last.to_be_bytes(), NFT_CMP_LTE));
+            rule.push(compare(R1, &first.to_be_bytes(), Cmp::Ge));
+            rule.push(compare(R1, &last.to_be_bytes(), Cmp::Le));
         }
     }
 

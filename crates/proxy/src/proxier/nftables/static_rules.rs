@@ -1,15 +1,16 @@
 //! The static nftables rules, which are independent of Services and work by set and map lookups.
 
 use super::expr::{
-    NFT_PAYLOAD_NETWORK_HEADER, NFTA_FIB_F_DADDR, NFTA_FIB_F_SADDR, add_mark, compare, destination,
-    destination_port, expr, immediate, is_local_address, is_original_direction, is_remote_address,
-    jump, lookup, lookup_inverted, mark, mask, match_oifname, not_from_loopback, payload, protocol,
-    reject, source,
+    Cmp, NFT_PAYLOAD_NETWORK_HEADER, NFTA_FIB_F_DADDR, NFTA_FIB_F_SADDR, RejectWith, add_mark,
+    compare, destination, destination_port, expr, immediate, is_local_address,
+    is_original_direction, is_remote_address, jump, load_mark, lookup, lookup_inverted, mask,
+    match_oifname, not_from_loopback, payload, protocol, reject, source, store_mark,
 };
 use super::{
-    Batch, Chain, ChainType, ClusterCidrs, EndpointMap, Expr, Hook, IpFamily, MsgType,
-    NFT_REG_VERDICT, R0, R1, REJECT_CHAIN, Set, Table, USERSPACE_VETH, Value, add_rule,
-    base_chains, dnat_random, match_cidr, register_after_address, syn_retry, update_elements,
+    Batch, Chain, ChainType, ClusterCidrs, ElementOp, EndpointMap, Expr, FrontendKind, Hook,
+    IpFamily, MsgType, NFT_REG_VERDICT, R0, R1, REJECT_CHAIN, Serving, Set, Table, USERSPACE_VETH,
+    Value, add_rule, base_chains, dnat_random, match_cidr, register_after_address, syn_retry,
+    update_elements,
 };
 use crate::model::ruleset::{FrontendSet, STATIC_RULE_ENDPOINTS_MAX};
 use crate::model::{Cidr, Protocol};
@@ -35,17 +36,16 @@ pub(super) fn add_static_rules<A: IpFamily>(
     add_reject_rules(batch, table, services);
 }
 
-/// Adds the DNAT chain for Service IPs if `is_service_ip` is true, and otherwise for node ports.
+/// Adds the DNAT chain for one kind of frontend.
 fn add_dnat_chain<'a, A: IpFamily>(
     batch: &mut Batch,
     table: &'a Table,
     pods: Cidr<A>,
-    is_service_ip: bool,
+    kind: FrontendKind,
 ) -> Chain<'a> {
-    let names = if is_service_ip {
-        [c"at-address", c"draw-at-address"]
-    } else {
-        [c"at-port", c"draw-at-port"]
+    let names = match kind {
+        FrontendKind::ServiceIp => [c"at-address", c"draw-at-address"],
+        FrontendKind::NodePort => [c"at-port", c"draw-at-port"],
     };
     let [chain, random_chain] = names.map(|name| Chain::new(name, table));
     batch.add(&chain, MsgType::Add);
@@ -53,7 +53,8 @@ fn add_dnat_chain<'a, A: IpFamily>(
 
     let frontend_key = || {
         // Node ports are keyed by the zero address.
-        let zeros = (!is_service_ip).then(|| mask(R0, &vec![0; A::TYPE.1 as usize]));
+        let zeros =
+            (kind == FrontendKind::NodePort).then(|| mask(R0, &vec![0; A::TYPE.1 as usize]));
         let rest = [
             protocol(register_after_address::<A>()),
             destination_port(register_after_address::<A>() + 1),
@@ -74,8 +75,8 @@ fn add_dnat_chain<'a, A: IpFamily>(
     let in_set = |frontend_set| {
         frontend_key().chain([lookup(&Set::frontend_set::<A>(frontend_set), R0, None)])
     };
-    let set_mark = || [immediate(&MASQUERADE_MARK.to_ne_bytes(), R0), mark(R0, true)];
-    let is_external = || match_cidr(source::<A>, pods, true);
+    let set_mark = || [immediate(&MASQUERADE_MARK.to_ne_bytes(), R0), store_mark(R0)];
+    let is_external = || match_cidr(source::<A>, pods, Cmp::Ne);
     let [return_packet, drop_packet] =
         [network_policy::NFT_RETURN.cast_unsigned(), network_policy::NF_DROP]
             .map(|code| [network_policy::verdict(code)]);
@@ -100,7 +101,7 @@ fn add_dnat_chain<'a, A: IpFamily>(
     );
 
     // Loopback addresses serve host ports but not node ports, because a remote pod could not reply.
-    let loopback = match_cidr(destination::<A>, A::LOOPBACK, false).into_iter();
+    let loopback = match_cidr(destination::<A>, A::LOOPBACK, Cmp::Eq).into_iter();
     let return_packet = [network_policy::verdict(network_policy::NFT_RETURN.cast_unsigned())];
     let no_host_port =
         frontend_key().chain([lookup_inverted(&Set::frontend_set::<A>(FrontendSet::HostPort), R0)]);
@@ -115,7 +116,7 @@ fn add_dnat_chain<'a, A: IpFamily>(
     );
 
     // Run the frontend's own chain, if it has one, and then pick a random endpoint.
-    add_rule(batch, &chain, verdict_lookup::<A>(is_service_ip, true));
+    add_rule(batch, &chain, verdict_lookup::<A>(kind, Serving::HasEndpoints));
     add_rule(
         batch,
         &chain,
@@ -129,8 +130,8 @@ fn add_dnat_chain<'a, A: IpFamily>(
 fn add_nat_base_chains<A: IpFamily>(batch: &mut Batch, table: &Table, networks: ClusterCidrs<A>) {
     const NF_IP_PRI_NAT_DST: i32 = -100;
     let ClusterCidrs { pods, services } = networks;
-    let [addresses, node_port_chain] =
-        [true, false].map(|addresses| add_dnat_chain(batch, table, pods, addresses));
+    let addresses = add_dnat_chain(batch, table, pods, FrontendKind::ServiceIp);
+    let node_port_chain = add_dnat_chain(batch, table, pods, FrontendKind::NodePort);
 
     for (name, hook) in [(c"prerouting", Hook::PreRouting), (c"output", Hook::Out)] {
         // Two passes also cover a frontend that moves to another endpoint map mid-lookup.
@@ -145,7 +146,7 @@ fn add_nat_base_chains<A: IpFamily>(batch: &mut Batch, table: &Table, networks: 
         if matches!(hook, Hook::PreRouting) {
             // Host ports on loopback addresses must not be reachable from pods or other hosts.
             let not_local = not_from_loopback().into_iter();
-            let loopback = match_cidr(destination::<A>, A::LOOPBACK, false);
+            let loopback = match_cidr(destination::<A>, A::LOOPBACK, Cmp::Eq);
             add_rule(
                 batch,
                 &chain,
@@ -156,7 +157,7 @@ fn add_nat_base_chains<A: IpFamily>(batch: &mut Batch, table: &Table, networks: 
 
         // The address of the node-local DNS server, and with IPVS every cluster IP, is an address
         // of this host. A host port must not capture traffic for those.
-        let outside_service_cidr = match_cidr(destination::<A>, services, true);
+        let outside_service_cidr = match_cidr(destination::<A>, services, Cmp::Ne);
         let is_node_address =
             is_local_address(NFTA_FIB_F_DADDR).into_iter().chain(outside_service_cidr);
         add_rule(batch, &chain, is_node_address.chain([jump(node_port_chain.get_name())]));
@@ -165,13 +166,14 @@ fn add_nat_base_chains<A: IpFamily>(batch: &mut Batch, table: &Table, networks: 
 
 /// Looks up the packet's destination in the verdict map that `Set::verdict_map` selects, for
 /// example `ip daddr . meta l4proto . th dport vmap @services`.
-fn verdict_lookup<A: IpFamily>(is_service_ip: bool, has_endpoints: bool) -> Vec<Expr> {
-    let verdict =
-        lookup(&Set::verdict_map::<A>(is_service_ip, has_endpoints), R0, Some(NFT_REG_VERDICT));
+fn verdict_lookup<A: IpFamily>(kind: FrontendKind, serving: Serving) -> Vec<Expr> {
+    let verdict = lookup(&Set::verdict_map::<A>(kind, serving), R0, Some(NFT_REG_VERDICT));
     let next = register_after_address::<A>();
-    match is_service_ip {
-        true => vec![destination::<A>(R0), protocol(next), destination_port(next + 1), verdict],
-        false => vec![protocol(R0), destination_port(R1), verdict],
+    match kind {
+        FrontendKind::ServiceIp => {
+            vec![destination::<A>(R0), protocol(next), destination_port(next + 1), verdict]
+        }
+        FrontendKind::NodePort => vec![protocol(R0), destination_port(R1), verdict],
     }
 }
 
@@ -197,9 +199,9 @@ fn add_masquerade<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>) 
     // `meta mark & 0x4000 != 0 masquerade`
     let masquerade = || expr(c"masq", &[]);
     let marked = [
-        mark(R0, false),
+        load_mark(R0),
         mask(R0, &MASQUERADE_MARK.to_ne_bytes()),
-        compare(R0, &0_u32.to_ne_bytes(), true),
+        compare(R0, &0_u32.to_ne_bytes(), Cmp::Ne),
         masquerade(),
     ];
     add_rule(batch, &chain, marked);
@@ -209,7 +211,7 @@ fn add_masquerade<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>) 
     let hairpin_bytes = Set::hairpin_bytes::<A>();
     let equal_pairs: Vec<_> =
         (0..=u8::MAX).map(|byte| ([byte, 0, 0, 0].repeat(2), Value::None)).collect();
-    update_elements(batch, &hairpin_bytes, true, &equal_pairs);
+    update_elements(batch, &hairpin_bytes, ElementOp::Add, &equal_pairs);
 
     // Start with the last byte, where addresses usually differ.
     let is_hairpin = (A::SADDR_OFFSET..A::SADDR_OFFSET + A::TYPE.1).rev().flat_map(|offset| {
@@ -224,8 +226,8 @@ fn add_masquerade<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>) 
     );
 
     // A pod cannot reply to a loopback source, which local clients of a host port may use.
-    let mut local: Vec<Expr> = match_cidr(source::<A>, A::LOOPBACK, false).into();
-    local.extend(match_cidr(destination::<A>, pods, false));
+    let mut local: Vec<Expr> = match_cidr(source::<A>, A::LOOPBACK, Cmp::Eq).into();
+    local.extend(match_cidr(destination::<A>, pods, Cmp::Eq));
     local.push(masquerade());
     add_rule(batch, &chain, local);
 
@@ -255,14 +257,18 @@ fn add_routing_mark<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>
     );
 
     // Skip UDP: the server would reply from its tunnel address, which the client does not expect.
-    let no_udp = [protocol(R0), compare(R0, &[Protocol::Udp.number()], true)];
+    let no_udp = [protocol(R0), compare(R0, &[Protocol::Udp.number()], Cmp::Ne)];
     let pod_requests = is_pod_egress(pods).chain(no_udp).chain(is_original_direction());
     add_rule(batch, &chain, pod_requests.chain(add_mark(FROM_POD_MARK)));
 }
 
 /// Matches packets from a pod to a non-pod address.
 fn is_pod_egress<A: IpFamily>(pods: Cidr<A>) -> impl Iterator<Item = Expr> {
-    match_cidr(source::<A>, pods, false).into_iter().chain(match_cidr(destination::<A>, pods, true))
+    match_cidr(source::<A>, pods, Cmp::Eq).into_iter().chain(match_cidr(
+        destination::<A>,
+        pods,
+        Cmp::Ne,
+    ))
 }
 
 /// Rejects connections to Services without endpoints, and installs the SYN retry rule.
@@ -271,9 +277,13 @@ fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, services: Cid
     batch.add(&reject_chain, MsgType::Add);
 
     // `meta l4proto tcp reject with tcp reset`, then `reject` for other protocols.
-    let tcp = [protocol(R0), compare(R0, &[Protocol::Tcp.number()], false), reject::<A>(true)];
+    let tcp = [
+        protocol(R0),
+        compare(R0, &[Protocol::Tcp.number()], Cmp::Eq),
+        reject::<A>(RejectWith::TcpReset),
+    ];
     add_rule(batch, &reject_chain, tcp);
-    add_rule(batch, &reject_chain, [reject::<A>(false)]);
+    add_rule(batch, &reject_chain, [reject::<A>(RejectWith::PortUnreachable)]);
 
     let retry_rule = syn_retry::add_retry_chain::<A>(batch, table);
     for hook in [Hook::Forward, Hook::Out, Hook::In] {
@@ -290,8 +300,8 @@ fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, services: Cid
         );
 
         // Jump to the reject chain if the Service IP or node port has no endpoints.
-        add_rule(batch, &chain, verdict_lookup::<A>(true, false));
-        let port = verdict_lookup::<A>(false, false);
+        add_rule(batch, &chain, verdict_lookup::<A>(FrontendKind::ServiceIp, Serving::NoEndpoints));
+        let port = verdict_lookup::<A>(FrontendKind::NodePort, Serving::NoEndpoints);
         add_rule(batch, &chain, is_local_address(NFTA_FIB_F_DADDR).into_iter().chain(port));
 
         // Drop packets to a cluster IP that is not programmed yet. A conntrack entry would make
@@ -303,7 +313,7 @@ fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, services: Cid
             to_userspace.chain([network_policy::verdict(network_policy::NF_ACCEPT)]),
         );
 
-        let unprogrammed = match_cidr(destination::<A>, services, false).into_iter();
+        let unprogrammed = match_cidr(destination::<A>, services, Cmp::Eq).into_iter();
         let unprogrammed = unprogrammed.chain(is_remote_address(NFTA_FIB_F_DADDR));
         add_rule(
             batch,

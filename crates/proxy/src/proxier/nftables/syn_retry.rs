@@ -5,7 +5,9 @@
 //! 6298, section 2.1). The reset has deleted the conntrack entry, so the SYN is balanced again. A
 //! second rejection passes through.
 
-use super::expr::{bitwise, compare, expr, jump, lookup, mask, payload, protocol, update_dynset};
+use super::expr::{
+    Cmp, bitwise, compare, expr, jump, lookup, mask, payload, protocol, update_dynset,
+};
 use super::{
     Batch, Chain, DataType, Expr, IpFamily, MsgType, NFT_SET_EVAL, NFT_SET_TIMEOUT, PORT, R0, Set,
     SetMessage, SetOp, Table, add_rule, expr, sys,
@@ -58,26 +60,29 @@ pub(super) fn add_retry_chain<A: IpFamily>(
         ..load_ct(NFT_CT_PROTO_SRC, R0)
     };
 
-    let tcp = || compare(R0, &[Protocol::Tcp.number()], false);
+    let tcp = || compare(R0, &[Protocol::Tcp.number()], Cmp::Eq);
     let accept = || verdict(NFT_RETURN.cast_unsigned());
 
     // Any non-TCP packet here is an ICMP error.
     let flags = payload(expr::NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1, R0);
-    let no_reset = [flags, mask(R0, &[TCP_FLAG_RST]), compare(R0, &[0], false)];
+    let no_reset = [flags, mask(R0, &[TCP_FLAG_RST]), compare(R0, &[0], Cmp::Eq)];
     add_rule(batch, &chain, [protocol(R0), tcp()].into_iter().chain(no_reset).chain([accept()]));
     // Let a second rejection through. Otherwise record the client port and drop the first.
     add_rule(batch, &chain, [port(), lookup(&retried, R0, None), accept()]);
     add_rule(batch, &chain, [port(), update_dynset(&retried, R0), verdict(NF_DROP)]);
 
     move || {
-        let match_ct_bit = |key, bit: u32, is_set| {
-            [load_ct(key, R0), mask(R0, &bit.to_ne_bytes()), compare(R0, &[0; 4], is_set)]
+        let compare_ct_bit_to_zero = |key, bit: u32, operator| {
+            [load_ct(key, R0), mask(R0, &bit.to_ne_bytes()), compare(R0, &[0; 4], operator)]
         };
-        let is_reply = [load_ct(NFT_CT_DIRECTION, R0), compare(R0, &[IP_CT_DIR_ORIGINAL], true)];
+        let is_reply = [load_ct(NFT_CT_DIRECTION, R0), compare(R0, &[IP_CT_DIR_ORIGINAL], Cmp::Ne)];
         let rest = is_reply.into_iter().chain([load_ct(NFT_CT_PROTOCOL, R0), tcp(), jump(NAME)]);
-        let in_handshake = match_ct_bit(NFT_CT_STATUS, IPS_ASSURED, false).into_iter();
+        let in_handshake = compare_ct_bit_to_zero(NFT_CT_STATUS, IPS_ASSURED, Cmp::Eq).into_iter();
 
-        in_handshake.chain(match_ct_bit(NFT_CT_MARK, RETRYABLE_MARK, true)).chain(rest).collect()
+        in_handshake
+            .chain(compare_ct_bit_to_zero(NFT_CT_MARK, RETRYABLE_MARK, Cmp::Ne))
+            .chain(rest)
+            .collect()
     }
 }
 

@@ -33,8 +33,10 @@ pub(super) struct ServiceNetns<A> {
     host_handle: Handle,
     netns_handle: Handle,
     loopback: u32,
-    /// The index of the host's veth interface, and the namespace's address on it.
-    gateway: (u32, IpAddr),
+    /// The index of the host's veth interface.
+    host_veth_index: u32,
+    /// The namespace's address on the veth pair.
+    gateway: IpAddr,
     source: Option<A>,
     extra_ips: BTreeSet<A>,
 }
@@ -86,8 +88,8 @@ impl<A: IpFamily> ServiceNetns<A> {
             .await
             .context("cannot move the veth interface into the namespace")?;
 
-        let (host_index, node_address) = configure_veth(&node, &host_veth, is_ipv6, 1).await?;
-        let (netns_index, netns_address) = configure_veth(&inside, NETNS_VETH, is_ipv6, 2).await?;
+        let host_end = configure_veth(&node, &host_veth, is_ipv6, 1).await?;
+        let netns_end = configure_veth(&inside, NETNS_VETH, is_ipv6, 2).await?;
         let loopback = link_index(&inside, "lo").await.context("there is no lo")?;
         let up = LinkUnspec::new_with_index(loopback).up().build();
         inside.link().set(up).execute().await.context("bring lo up")?;
@@ -95,7 +97,7 @@ impl<A: IpFamily> ServiceNetns<A> {
         let default_route =
             RouteMessageBuilder::<IpAddr>::new().destination_prefix(A::ANY.into(), 0)?;
         let default_route =
-            default_route.gateway(node_address)?.output_interface(netns_index).build();
+            default_route.gateway(host_end.address)?.output_interface(netns_end.index).build();
         inside
             .route()
             .add(default_route)
@@ -103,13 +105,13 @@ impl<A: IpFamily> ServiceNetns<A> {
             .await
             .context("cannot add the namespace's default route")?;
 
-        let gateway = (host_index, netns_address);
         let netns = Self {
             jobs,
             host_handle: node,
             netns_handle: inside,
             loopback,
-            gateway,
+            host_veth_index: host_end.index,
+            gateway: netns_end.address,
             source,
             extra_ips: BTreeSet::new(),
         };
@@ -170,7 +172,7 @@ impl<A: IpFamily> ServiceNetns<A> {
             RouteMessageBuilder::<IpAddr>::new().destination_prefix(cidr.addr(), cidr.prefix_len())
         };
         let mut host_route =
-            route_to_cidr()?.output_interface(self.gateway.0).gateway(self.gateway.1)?;
+            route_to_cidr()?.output_interface(self.host_veth_index).gateway(self.gateway)?;
 
         if let Some(source) = self.source {
             host_route = host_route.pref_source(source.into())?;
@@ -182,13 +184,21 @@ impl<A: IpFamily> ServiceNetns<A> {
     }
 }
 
-/// Brings a veth end up with a link-local address ending in `last`. Returns its index and address.
+/// One end of the veth pair.
+struct VethEnd {
+    /// The interface index.
+    index: u32,
+    /// The link-local address.
+    address: IpAddr,
+}
+
+/// Brings a veth end up with a link-local address ending in `last_byte`.
 async fn configure_veth(
     handle: &Handle,
     name: &str,
     is_ipv6: bool,
     last_byte: u8,
-) -> anyhow::Result<(u32, IpAddr)> {
+) -> anyhow::Result<VethEnd> {
     let (address, prefix) = match is_ipv6 {
         true => (Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, last_byte.into()).into(), 64),
         false => (Ipv4Addr::new(169, 254, 96, last_byte).into(), 30),
@@ -200,7 +210,7 @@ async fn configure_veth(
 
     let up = LinkUnspec::new_with_index(index).up().build();
     handle.link().set(up).execute().await.context("bring the veth interface up")?;
-    Ok((index, address))
+    Ok(VethEnd { index, address })
 }
 
 async fn run<T: Send + 'static>(

@@ -8,19 +8,22 @@ use std::time::Duration;
 use apimachinery::{FieldErrors, Value, names};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use daemon::net::tls::ClientTls;
+use daemon::net::tls::{ClientIdentity, ClientTls};
 
 use crate::extender::Extender;
 use crate::framework::profile::is_extended_resource;
 
 const DEFAULT_EXTENDER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the extenders, and the managed resources marked `ignoredByScheduler`, which
-/// NodeResourcesFit must skip.
-pub(super) fn parse_extenders(
-    list: &Value,
-    errs: &mut FieldErrors,
-) -> (Vec<Extender>, Vec<String>) {
+/// The `extenders` section of a KubeSchedulerConfiguration.
+pub(super) struct ParsedExtenders {
+    pub(super) extenders: Vec<Extender>,
+    /// The managed resources marked `ignoredByScheduler`, which NodeResourcesFit must skip.
+    pub(super) ignored: Vec<String>,
+}
+
+/// Parses the `extenders` list, and adds its validation errors to `errs`.
+pub(super) fn parse_extenders(list: &Value, errs: &mut FieldErrors) -> ParsedExtenders {
     let mut extenders = Vec::new();
     let mut ignored = Vec::new();
     let mut managed = BTreeSet::new();
@@ -85,7 +88,7 @@ pub(super) fn parse_extenders(
         errs.invalid("extenders", message, "only one extender can implement bind");
     }
 
-    (extenders, ignored)
+    ParsedExtenders { extenders, ignored }
 }
 
 fn parse_timeout(path: &str, value: &Value, errs: &mut FieldErrors) -> Duration {
@@ -153,7 +156,7 @@ fn load_tls(path: &str, raw: &Value, errs: &mut FieldErrors) -> Option<Arc<Clien
         );
     }
 
-    let identity = (!cert.is_empty()).then_some((cert, key));
+    let identity = (!cert.is_empty()).then_some(ClientIdentity { cert, key });
     let server_name = Some(tls["serverName"].text().to_owned()).filter(|name| !name.is_empty());
     Some(Arc::new(ClientTls { ca, identity, server_name }))
 }

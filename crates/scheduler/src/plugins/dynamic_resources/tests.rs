@@ -382,7 +382,8 @@ proptest! {
         unreserve(&mut snapshot.devices, &pod_info);
         let plugin_index = SCORE_PLUGINS.iter().position(|scorer| scorer.plugin.name() == "DynamicResources").unwrap();
         let scores = run_score_plugins(&pod_info, &snapshot, &[0, 1]);
-        let (first, second) = (scores[0].plugin_scores[plugin_index], scores[1].plugin_scores[plugin_index]);
+        let first = scores[0].plugin_scores[plugin_index];
+        let second = scores[1].plugin_scores[plugin_index];
         prop_assert_eq!(first.cmp(&second), nodes[1].first().cmp(&nodes[0].first()));
         prop_assert_eq!(first.max(second), 100);
     }

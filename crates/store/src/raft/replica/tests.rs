@@ -40,13 +40,7 @@ fn open(dir: &Path, id: u64, members: &Membership, first: EntryId) -> Replica {
         applied: first.index,
         seed: id,
     };
-    Replica::hard_state(
-        (id, id << 32),
-        RaftNode::new(start).unwrap(),
-        log,
-        members.clone(),
-        first.index,
-    )
+    Replica::new(id, id << 32, RaftNode::new(start).unwrap(), log, members.clone(), first.index)
 }
 
 fn test_member(replica: Replica) -> TestMember {

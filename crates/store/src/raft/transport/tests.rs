@@ -21,7 +21,10 @@ struct TestPeer {
 
 impl TestPeer {
     async fn new(cluster: u64, member: u64) -> Self {
-        let listener = daemon::net::server::bind("127.0.0.1:0", false).await.unwrap();
+        let listener =
+            daemon::net::server::bind("127.0.0.1:0", daemon::net::server::Transport::PlainText)
+                .await
+                .unwrap();
         let address = listener.local_addr().unwrap();
         let ctx = Context::new(CancellationToken::new());
         let dir = tempfile::tempdir().unwrap();

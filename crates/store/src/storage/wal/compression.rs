@@ -107,7 +107,8 @@ mod tests {
         fn entries_decompress_without_lookahead(
             entries in vec((vec(any::<u8>(), 0..300), proptest::sample::select(vec![0, 1, 7, 256, 700])), 1..12),
         ) {
-            let (mut compressor, mut decompressor) = (Compressor::new(), Decompressor::new());
+            let mut compressor = Compressor::new();
+            let mut decompressor = Decompressor::new();
             for (piece, times) in entries {
                 let data = piece.repeat(times);
                 if piece.len() % 3 == 0 {

@@ -110,7 +110,7 @@ pub struct WatchClient {
 }
 
 /// The complete state of one simulation.
-pub struct World {
+pub struct SimulatedCluster {
     event_queue: EventQueue<Event>,
     rng: Rng,
     network: Network,
@@ -134,7 +134,7 @@ pub struct World {
     pub violations: Vec<String>,
 }
 
-impl World {
+impl SimulatedCluster {
     /// A cluster of three or five on fresh disks.
     pub fn new(seed: u64, bug: Option<Bug>) -> Self {
         let mut rng = Rng::new(seed);
@@ -403,7 +403,7 @@ impl World {
         }
 
         // When a revocation is first applied, the lease must have had its full TTL.
-        if let (true, Ok(Op::Revoke(request))) = (is_first_apply, Op::decode(payload)) {
+        if is_first_apply && let Ok(Op::Revoke(request)) = Op::decode(payload) {
             let now = self.event_queue.now();
             let lease = self.history.leases.entry(request.id).or_default();
             if lease.safe_until().is_some_and(|until| now < until) {

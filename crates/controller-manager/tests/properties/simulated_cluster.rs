@@ -13,7 +13,7 @@ use apimachinery::value::Value as Tree;
 use client::plan::Op;
 use client::{Cache, Client, Key, Patch, Plan};
 use controller_manager::controllers::node_lifecycle::NodeHealthTracker;
-use controller_manager::{CONTROLLERS, ControllerDescriptor};
+use controller_manager::{CONTROLLERS, ControllerDescriptor, ControllerSettings};
 use daemon::Clock;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -52,11 +52,12 @@ fn to_tree(value: &Value) -> Tree {
 }
 
 impl SimulatedCluster {
-    pub(crate) fn new(check_convergence: bool) -> Self {
+    pub(crate) fn new(settings: &ControllerSettings, check_convergence: bool) -> Self {
         let unused = Client::new(testkit::fake_api::FakeApi::new().channel(), "test");
         let cache = controller_manager::shared_informers(&unused).build_without_watches();
         let clock = Clock::manual("2030-01-01T00:00:00Z".parse().unwrap());
         NodeHealthTracker::start(&cache, &clock);
+        settings.attach_to(&cache);
 
         let queue = Arc::<Mutex<BTreeSet<WorkItem>>>::default();
         for (controller_index, ControllerDescriptor { controller, .. }) in
@@ -68,8 +69,16 @@ impl SimulatedCluster {
             });
         }
 
-        let (objects, delayed, acted) = Default::default();
-        Self { objects, revision: 0, cache, clock, queue, delayed, check_convergence, acted }
+        Self {
+            objects: BTreeMap::new(),
+            revision: 0,
+            cache,
+            clock,
+            queue,
+            delayed: BTreeSet::new(),
+            check_convergence,
+            acted: BTreeSet::new(),
+        }
     }
 
     pub(crate) fn list(&self, resource: &str) -> Vec<&Value> {

@@ -1,0 +1,51 @@
+//! The parsed configuration that individual controllers read.
+
+use std::sync::Arc;
+
+use auth::pki::CertificateAuthority;
+use client::Cache;
+
+use crate::config::Config;
+use crate::controllers::node_ipam::{self, ClusterCidrs};
+use crate::controllers::service_lb::AddressPools;
+use crate::controllers::serviceaccount::RootCa;
+use crate::controllers::volume::persistent_volume::LocalPathRoot;
+
+/// The settings of the controllers. Each controller reads its own from the shared cache.
+#[derive(Debug, Clone, Default)]
+pub struct ControllerSettings {
+    /// The CIDRs from which nodes get their pod CIDRs.
+    pub cluster_cidrs: ClusterCidrs,
+    /// The addresses for LoadBalancer Services.
+    pub load_balancer_pools: AddressPools,
+    /// The CA certificate that is published to every namespace.
+    pub root_ca: RootCa,
+    /// The node directory for local-path volumes.
+    pub local_path_root: LocalPathRoot,
+    /// The CA that signs approved CSRs. `None` disables signing.
+    pub signing_ca: Option<Arc<CertificateAuthority>>,
+}
+
+impl ControllerSettings {
+    /// Parses `config` and loads the signing CA. `root_ca` is a PEM certificate.
+    pub(crate) fn load(config: &Config, root_ca: &str) -> anyhow::Result<Self> {
+        Ok(Self {
+            cluster_cidrs: ClusterCidrs(node_ipam::parse(&config.pod_cidr)?),
+            load_balancer_pools: AddressPools::parse(&config.load_balancer_pools)?,
+            root_ca: RootCa(root_ca.to_owned()),
+            local_path_root: LocalPathRoot(config.local_path.clone()),
+            signing_ca: config.signing.load_ca()?.map(Arc::new),
+        })
+    }
+
+    /// Makes the settings available to the controllers that run on `cache`.
+    pub fn attach_to(&self, cache: &Cache) {
+        cache.insert_extension(Arc::new(self.cluster_cidrs.clone()));
+        cache.insert_extension(Arc::new(self.load_balancer_pools.clone()));
+        cache.insert_extension(Arc::new(self.root_ca.clone()));
+        cache.insert_extension(Arc::new(self.local_path_root.clone()));
+        if let Some(ca) = &self.signing_ca {
+            cache.insert_extension(ca.clone());
+        }
+    }
+}
