@@ -304,6 +304,7 @@ impl Target {
                 address: self.address.clone(),
                 sender,
                 headers: hyper::HeaderMap::new(),
+                timeout: REQUEST_TIMEOUT,
             })
         };
 
@@ -317,9 +318,16 @@ pub struct RestClient {
     address: String,
     sender: SendRequest<Full<Bytes>>,
     headers: hyper::HeaderMap,
+    timeout: Duration,
 }
 
 impl RestClient {
+    /// Returns a client that waits for `timeout` instead of [`REQUEST_TIMEOUT`].
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
     /// Returns a client that adds this header to every request.
     ///
     /// # Panics
@@ -361,7 +369,7 @@ impl RestClient {
             sender.send_request(request).await
         };
 
-        Ok(tokio::time::timeout(REQUEST_TIMEOUT, response)
+        Ok(tokio::time::timeout(self.timeout, response)
             .await
             .context("timed out waiting for a response")??)
     }
@@ -379,7 +387,7 @@ impl RestClient {
     ) -> anyhow::Result<(u16, Value)> {
         let response = self.open(method, path, body).await?;
         let code = response.status().as_u16();
-        let body = tokio::time::timeout(REQUEST_TIMEOUT, response.into_body().collect());
+        let body = tokio::time::timeout(self.timeout, response.into_body().collect());
         let body = body.await.context("timed out reading the response body")??.to_bytes();
         Ok((code, serde_json::from_slice(&body).unwrap_or(Value::Null)))
     }

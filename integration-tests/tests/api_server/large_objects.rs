@@ -1,6 +1,8 @@
 //! Data that the store accepted can be loaded and listed again, however many bytes one page of it has.
 #![allow(clippy::disallowed_methods)] // Test code.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use client::Kind;
 use client::client::Scope;
@@ -19,6 +21,9 @@ const SMALL_OBJECTS: usize = 200;
 /// Together these exceed the message limits of the store client (256 MiB) and the API client (64 MiB).
 const LARGE_OBJECTS: usize = 190;
 const LARGE_BYTES: usize = 1_450_000;
+
+/// A list with a selector decodes hundreds of megabytes, which is slow in a debug build.
+const LIST_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) fn trials() -> Vec<Trial> {
     vec![
@@ -78,7 +83,7 @@ async fn load_and_list(mut servers: ApiServers, endpoint: &str) -> anyhow::Resul
     ensure!(objects.len() == SMALL_OBJECTS + LARGE_OBJECTS + 1, "{} objects", objects.len());
 
     // Lists at a revision older than the watch cache are read from the store.
-    let rest = servers.rest(0).await?;
+    let rest = servers.rest(0).await?.with_timeout(LIST_TIMEOUT);
     let path = format!(
         "/api/v1/namespaces/big/configmaps?resourceVersion={revision}&resourceVersionMatch=Exact"
     );

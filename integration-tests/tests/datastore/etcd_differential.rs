@@ -43,9 +43,9 @@ async fn compare(program: &str, before: &[&str], after: &[&str]) -> anyhow::Resu
 }
 
 async fn random_requests_match(seed: &str) -> anyhow::Result<()> {
-    let agree = binary_path("examples/agree")?.display().to_string();
+    let program = binary_path("examples/etcd_diff")?.display().to_string();
     // The program fails if any response differs.
-    let output = compare(&agree, &[], &[seed, STEPS]).await?;
+    let output = compare(&program, &[], &[seed, STEPS]).await?;
     ensure!(output.contains(&format!("seed {seed}: 0 differences")), "{output}");
     Ok(())
 }
