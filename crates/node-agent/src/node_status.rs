@@ -6,7 +6,7 @@
 //! Upstream: `pkg/kubelet/kubelet_node_status.go` and `pkg/kubelet/nodestatus`.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -121,7 +121,20 @@ pub fn build_node_info(settings: &NodeSettings, machine: &MachineInfo) -> NodeIn
         runtime: String::new(),
         image_dir: settings.data_dir.clone(),
         log_dir: settings.log_dir.clone(),
+        seccomp_dir: seccomp_dir(&settings.data_dir),
     }
+}
+
+/// Returns the directory of `Localhost` seccomp profiles.
+///
+/// Profile installers write to `/var/lib/kubelet/seccomp`. That path normally leads to the data
+/// directory through a symlink, but the symlink can belong to another cluster on the same host, so
+/// the path is used only if `/var/lib/kubelet` is a real directory.
+fn seccomp_dir(data_dir: &Path) -> PathBuf {
+    let kubelet_dir = Path::new("/var/lib/kubelet");
+    let is_real_directory = kubelet_dir.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
+
+    if is_real_directory { kubelet_dir } else { data_dir }.join("seccomp")
 }
 
 /// Returns the well-known node labels together with the configured ones.

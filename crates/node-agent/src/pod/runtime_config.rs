@@ -4,6 +4,7 @@
 //! Upstream: `generatePodSandboxConfig` and `generateContainerConfig` in `pkg/kubelet/kuberuntime`.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{
     Container, Pod, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext, VolumeMount,
@@ -57,9 +58,11 @@ pub struct NodeInfo {
     /// The parent cgroup of all pods.
     pub cgroup_root: String,
     /// The runtime's image directory, which may be on a separate file system.
-    pub image_dir: std::path::PathBuf,
+    pub image_dir: PathBuf,
     /// The directory of pod logs.
     pub log_dir: String,
+    /// The directory that `Localhost` seccomp profiles are relative to.
+    pub seccomp_dir: PathBuf,
 }
 
 /// The configuration of a pod sandbox. Corresponds to CRI's `PodSandboxConfig`.
@@ -501,7 +504,7 @@ pub fn container_config(
             huge_pages: resources::huge_page_limits(&spec, container, &node.huge_page_sizes),
             ..resources::linux_resources(&spec, container, node)
         },
-        security: effective_security(pod, &spec, container, image_user)?,
+        security: effective_security(pod, &spec, container, image_user, &node.seccomp_dir)?,
         ..ContainerRunSpec::default()
     })
 }
@@ -566,6 +569,7 @@ fn effective_security(
     spec: &PodSpec,
     container: &Container,
     image_user: &ImageUser,
+    seccomp_dir: &Path,
 ) -> Result<SecuritySettings, WaitingReason> {
     let pod_context = spec.security_context.clone().unwrap_or_default();
     let container_context = container.security_context.clone().unwrap_or_default();
@@ -599,7 +603,7 @@ fn effective_security(
         no_new_privileges: container_context.allow_privilege_escalation == Some(false),
         add_capabilities: capabilities.add.unwrap_or_default(),
         drop_capabilities: capabilities.drop.unwrap_or_default(),
-        seccomp: seccomp_profile(&container_context, &pod_context),
+        seccomp: seccomp_profile(&container_context, &pod_context, seccomp_dir),
         apparmor: apparmor_profile(container_context.app_armor_profile.as_ref())
             .or_else(|| apparmor_from_annotation(pod, container))
             .or_else(|| apparmor_profile(pod_context.app_armor_profile.as_ref())),
@@ -654,7 +658,8 @@ fn sandbox_seccomp(spec: &PodSpec, pod_context: &PodSecurityContext) -> Confinem
         spec.share_process_namespace == Some(true) || spec.host_pid == Some(true);
     let is_filtered = super::containers(spec).any(|(_, container)| {
         let container_context = container.security_context.clone().unwrap_or_default();
-        seccomp_profile(&container_context, pod_context) != ConfinementProfile::Unconfined
+        seccomp_profile(&container_context, pod_context, Path::new(""))
+            != ConfinementProfile::Unconfined
     });
 
     if is_pause_reachable || is_filtered {
@@ -667,6 +672,7 @@ fn sandbox_seccomp(spec: &PodSpec, pod_context: &PodSecurityContext) -> Confinem
 fn seccomp_profile(
     container_context: &SecurityContext,
     pod_context: &PodSecurityContext,
+    seccomp_dir: &Path,
 ) -> ConfinementProfile {
     let profile: Option<&SeccompProfile> =
         container_context.seccomp_profile.as_ref().or(pod_context.seccomp_profile.as_ref());
@@ -674,7 +680,7 @@ fn seccomp_profile(
         Some("RuntimeDefault") => ConfinementProfile::RuntimeDefault,
         Some("Localhost") => {
             let file = profile.and_then(|p| p.localhost_profile.clone()).unwrap_or_default();
-            ConfinementProfile::Localhost(format!("/var/lib/kubelet/seccomp/{file}"))
+            ConfinementProfile::Localhost(format!("{}/{file}", seccomp_dir.display()))
         }
         _ => ConfinementProfile::Unconfined,
     }
@@ -763,7 +769,13 @@ mod tests {
 
         let spec: PodSpec = serde_json::from_value(spec).unwrap();
         let security_at = |at: usize| {
-            effective_security(&pod(spec.clone()), &spec, &spec.containers[at], &ImageUser::Uid(0))
+            effective_security(
+                &pod(spec.clone()),
+                &spec,
+                &spec.containers[at],
+                &ImageUser::Uid(0),
+                Path::new(""),
+            )
         };
         let plain = security_at(0).unwrap();
         let custom = security_at(1).unwrap();
