@@ -16,6 +16,9 @@ pub struct Config {
     /// Cluster CIDR from which node pod CIDRs are allocated: IPv4, IPv6, or both separated by a
     /// comma. Upstream: `--cluster-cidr`.
     pub pod_cidr: String,
+    /// Assign addresses to LoadBalancer Services. Disable if another load balancer, such as MetalLB,
+    /// does.
+    pub load_balancer: bool,
     /// Address pools for LoadBalancer Services, such as `192.0.2.64/27`, `192.0.2.10-192.0.2.20` or
     /// `fd00:7::/112`. Nodes on the same network announce the addresses. If empty, these Services
     /// use the node IPs.
@@ -70,6 +73,7 @@ impl Default for Config {
             server: "https://127.0.0.1:6443".into(),
             tls: TlsFiles::default(),
             pod_cidr: "10.244.0.0/16".into(),
+            load_balancer: true,
             load_balancer_pools: Vec::new(),
             leader_elect: true,
             identity: String::new(),

@@ -179,18 +179,14 @@ async fn run_controllers(
     node_lifecycle::NodeHealthTracker::start(&cache, &leader_ctx.clock);
     settings.attach_to(&cache);
 
-    let controllers =
-        CONTROLLERS.iter().map(|&ControllerDescriptor { controller, event_source }| {
-            let executor = executor.for_component(event_source);
-            controller::run(
-                controller,
-                cache.clone(),
-                executor,
-                leader_ctx.clone(),
-                leading.clone(),
-            )
+    let enabled = CONTROLLERS
+        .iter()
+        .filter(|descriptor| !settings.disabled_controllers.contains(&descriptor.controller.name));
+    let controllers = enabled.map(|&ControllerDescriptor { controller, event_source }| {
+        let executor = executor.for_component(event_source);
+        controller::run(controller, cache.clone(), executor, leader_ctx.clone(), leading.clone())
             .boxed()
-        });
+    });
 
     // Unlike `join!`, `FuturesUnordered` polls only the futures that were woken.
     let running = FuturesUnordered::from_iter(controllers);

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use auth::pki::CertificateAuthority;
-use client::Cache;
+use client::{Cache, Controller as _};
 
 use crate::config::Config;
 use crate::controllers::node_ipam::{self, ClusterCidrs};
-use crate::controllers::service_lb::AddressPools;
+use crate::controllers::service_lb::{AddressPools, ServiceLbController};
 use crate::controllers::serviceaccount::RootCa;
 use crate::controllers::volume::persistent_volume::LocalPathRoot;
 
@@ -24,6 +24,8 @@ pub struct ControllerSettings {
     pub local_path_root: LocalPathRoot,
     /// The CA that signs approved CSRs. `None` disables signing.
     pub signing_ca: Option<Arc<CertificateAuthority>>,
+    /// The names of the controllers that do not run.
+    pub disabled_controllers: Vec<&'static str>,
 }
 
 impl ControllerSettings {
@@ -35,6 +37,9 @@ impl ControllerSettings {
             root_ca: RootCa(root_ca.to_owned()),
             local_path_root: LocalPathRoot(config.local_path.clone()),
             signing_ca: config.signing.load_ca()?.map(Arc::new),
+            disabled_controllers: Vec::from_iter(
+                (!config.load_balancer).then_some(ServiceLbController::NAME),
+            ),
         })
     }
 

@@ -51,6 +51,11 @@ pub struct Config {
     /// IPVS scheduler: `rr`, `wrr`, `lc`, `wlc`, `fo`, `ovf`, `lblc`, `lblcr`, `dh`, `sh`, `mh`,
     /// `sed`, `nq` or `twos`. kube-proxy: `--ipvs-scheduler`.
     pub ipvs_scheduler: String,
+    /// Proxy Services. Disable if kube-proxy or a network plugin does.
+    pub services: bool,
+    /// Announce LoadBalancer addresses with ARP and NDP. Disable if another load balancer, such as
+    /// MetalLB, does.
+    pub load_balancer: bool,
     /// Program routes to the pods of other nodes. Disable if another network plugin does.
     pub pod_routes: bool,
     /// Forward `hostPort` traffic to pods. Disable if another network plugin does.
@@ -80,6 +85,8 @@ impl Default for Config {
             node_ip: String::new(),
             mode: ProxyMode::default(),
             ipvs_scheduler: "rr".into(),
+            services: true,
+            load_balancer: true,
             pod_routes: true,
             host_ports: true,
             network_policies: true,

@@ -157,8 +157,8 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
             LocalNode { node: &config.node_name, zone: zone.as_deref(), unreachable: &unreachable };
         // Recompute the frontends of each dirty Service or pod.
         let admitted = keys.into_iter().map(|key| {
-            let frontends =
-                requested_frontends(&cache, &key, local_node).admit(&key, &mut protector, &events);
+            let requested = requested_frontends(&cache, &key, local_node, config);
+            let frontends = requested.admit(&key, &mut protector, &events);
             (key, frontends)
         });
         let change = data_plane.update(admitted);
@@ -169,7 +169,9 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
             nodes = NodeAddresses::new(&cache, config, &protector)?;
         }
 
-        data_plane.publish_load_balancer_ips(&cache, &config.node_name);
+        if config.load_balancer {
+            data_plane.publish_load_balancer_ips(&cache, &config.node_name);
+        }
 
         let mut resync_delay = None;
         let batch_delay = tokio::time::sleep(BATCH_WINDOW);
@@ -423,8 +425,13 @@ impl RequestedFrontends {
 }
 
 /// Computes the frontends of a Service or pod in both IP families. They are empty if it was
-/// deleted.
-fn requested_frontends(cache: &Cache, key: &Key, local_node: LocalNode<'_>) -> RequestedFrontends {
+/// deleted, or if it is a Service and another proxy serves those.
+fn requested_frontends(
+    cache: &Cache,
+    key: &Key,
+    local_node: LocalNode<'_>,
+    config: &Config,
+) -> RequestedFrontends {
     if let Some(name) = key.name.strip_prefix(POD_KEY_PREFIX) {
         let Some(pod) = cache.get::<Pod>(&key.namespace, name) else { return Default::default() };
         return RequestedFrontends {
@@ -434,7 +441,7 @@ fn requested_frontends(cache: &Cache, key: &Key, local_node: LocalNode<'_>) -> R
         };
     }
 
-    let service = cache.get_by_key::<Service>(key);
+    let service = cache.get_by_key::<Service>(key).filter(|_| config.services);
     let slices =
         cache.by_index::<EndpointSlice>(SERVICE_INDEX, &format!("{}/{}", key.namespace, key.name));
 
@@ -506,6 +513,13 @@ async fn set_up_node(
 
         let controller = network_policy_controller::run(client.clone(), local_node, ctx.clone());
         ctx.tasks.spawn_critical("network policies", controller);
+    } else {
+        // The rules of an earlier run would keep dropping the traffic of new pods.
+        let pod_cidrs = DualStackCidrs::parse(&config.pod_cidr)?;
+        let remove = move || network_policy_controller::remove_rules(pod_cidrs);
+        if let Err(error) = ctx.tasks.spawn_blocking(remove).await? {
+            tracing::warn!(error = format!("{error:#}"), "failed to remove NetworkPolicy rules");
+        }
     }
 
     Ok(())

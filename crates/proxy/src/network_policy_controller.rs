@@ -221,7 +221,7 @@ fn program_rules<A: IpFamily>(
 }
 
 /// Deletes the policy table of each IP family that the cluster uses.
-fn remove_rules(pod_cidrs: DualStackCidrs) -> anyhow::Result<()> {
+pub(crate) fn remove_rules(pod_cidrs: DualStackCidrs) -> anyhow::Result<()> {
     if pod_cidrs.ipv4.is_some() {
         nftables::network_policy::remove::<Ipv4Addr>()?;
     }

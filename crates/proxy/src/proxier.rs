@@ -43,7 +43,11 @@ enum DataPlane<A> {
 /// Fails if the kernel lacks a feature that the mode needs.
 pub async fn start(config: &Config, ctx: &Context) -> anyhow::Result<(Proxier, Proxier<Ipv6Addr>)> {
     let handle = routes::connect_rtnetlink(ctx)?;
-    if config.mode != ProxyMode::Ipvs {
+
+    // Without `services`, IPVS state is ours only if the mode says so. kube-proxy uses the same
+    // interface name.
+    let was_ipvs_disabled = !config.services && config.mode == ProxyMode::Ipvs;
+    if was_ipvs_disabled || (config.services && config.mode != ProxyMode::Ipvs) {
         ipvs::remove(&handle).await?;
     }
 
@@ -73,7 +77,11 @@ impl<A: IpFamily> Proxier<A> {
             routes::enable_ipv6_forwarding()?;
         }
 
-        if config.mode != ProxyMode::Userspace {
+        // Host ports and masquerading use nftables in every mode.
+        let mode = if config.services { config.mode } else { ProxyMode::Nftables };
+        if !config.services {
+            routes::remove_loopback_route(&handle, routes::to_ip_net(services)?).await?;
+        } else if mode != ProxyMode::Userspace {
             let cidr = routes::to_ip_net(services)?;
             let source = source.map(A::into);
             routes::add_service_route(&handle, cidr, source).await?;
@@ -84,7 +92,7 @@ impl<A: IpFamily> Proxier<A> {
             );
         }
 
-        let data_plane = match config.mode {
+        let data_plane = match mode {
             ProxyMode::Nftables => DataPlane::Nftables,
             ProxyMode::Ipvs => {
                 DataPlane::Ipvs(IpvsProxier::new(&config.ipvs_scheduler, ctx).await?)
@@ -94,7 +102,10 @@ impl<A: IpFamily> Proxier<A> {
             }
         };
 
-        let networks = pods.map(|pods| ClusterCidrs { pods, services });
+        let networks = pods.map(|pods| ClusterCidrs {
+            proxies_services: config.services,
+            ..ClusterCidrs::new(pods, services)
+        });
         Ok(Self { data_plane, networks, neighbors, tcp_cleaner, handle, ctx: ctx.clone() })
     }
 

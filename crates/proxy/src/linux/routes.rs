@@ -175,6 +175,18 @@ pub(crate) async fn maintain_service_route(
     }
 }
 
+/// Removes the route that `add_service_route` added, and leaves other routes to `cidr` alone.
+pub(crate) async fn remove_loopback_route(handle: &Handle, cidr: IpNet) -> anyhow::Result<()> {
+    let route = RouteMessageBuilder::<IpAddr>::new()
+        .destination_prefix(cidr.addr(), cidr.prefix_len())?
+        .output_interface(loopback_index(handle).await?);
+
+    match handle.route().del(route.build()).execute().await {
+        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::ESRCH => Ok(()),
+        other => other.context("cannot remove the Service CIDR route"),
+    }
+}
+
 /// Removes the routes to the comma-separated Service CIDRs.
 ///
 /// # Errors

@@ -512,6 +512,15 @@ pub struct ClusterCidrs<A = Ipv4Addr> {
     pub pods: Cidr<A>,
     /// The Service CIDR.
     pub services: Cidr<A>,
+    /// Whether this proxy serves the Service CIDR. If not, the rules leave its traffic alone.
+    pub proxies_services: bool,
+}
+
+impl<A> ClusterCidrs<A> {
+    /// Returns the networks of a proxy that serves Services.
+    pub fn new(pods: Cidr<A>, services: Cidr<A>) -> Self {
+        Self { pods, services, proxies_services: true }
+    }
 }
 
 /// Replaces the table's contents with `rules` in one transaction.

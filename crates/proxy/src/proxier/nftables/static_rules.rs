@@ -29,11 +29,11 @@ pub(super) fn add_static_rules<A: IpFamily>(
     table: &Table,
     networks: ClusterCidrs<A>,
 ) {
-    let ClusterCidrs { pods, services } = networks;
+    let pods = networks.pods;
     add_nat_base_chains(batch, table, networks);
     add_routing_mark(batch, table, pods);
     add_masquerade(batch, table, pods);
-    add_reject_rules(batch, table, services);
+    add_reject_rules(batch, table, networks);
 }
 
 /// Adds the DNAT chain for one kind of frontend.
@@ -129,7 +129,7 @@ fn add_dnat_chain<'a, A: IpFamily>(
 /// Adds the NAT base chains for incoming and locally generated packets.
 fn add_nat_base_chains<A: IpFamily>(batch: &mut Batch, table: &Table, networks: ClusterCidrs<A>) {
     const NF_IP_PRI_NAT_DST: i32 = -100;
-    let ClusterCidrs { pods, services } = networks;
+    let ClusterCidrs { pods, services, .. } = networks;
     let addresses = add_dnat_chain(batch, table, pods, FrontendKind::ServiceIp);
     let node_port_chain = add_dnat_chain(batch, table, pods, FrontendKind::NodePort);
 
@@ -272,7 +272,7 @@ fn is_pod_egress<A: IpFamily>(pods: Cidr<A>) -> impl Iterator<Item = Expr> {
 }
 
 /// Rejects connections to Services without endpoints, and installs the SYN retry rule.
-fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, services: Cidr<A>) {
+fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, networks: ClusterCidrs<A>) {
     let reject_chain = Chain::new(REJECT_CHAIN, table);
     batch.add(&reject_chain, MsgType::Add);
 
@@ -304,6 +304,10 @@ fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, services: Cid
         let port = verdict_lookup::<A>(FrontendKind::NodePort, Serving::NoEndpoints);
         add_rule(batch, &chain, is_local_address(NFTA_FIB_F_DADDR).into_iter().chain(port));
 
+        if !networks.proxies_services {
+            continue;
+        }
+
         // Drop packets to a cluster IP that is not programmed yet. A conntrack entry would make
         // retransmissions miss the DNAT too.
         let to_userspace = match_oifname(USERSPACE_VETH).into_iter();
@@ -313,7 +317,7 @@ fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, services: Cid
             to_userspace.chain([network_policy::verdict(network_policy::NF_ACCEPT)]),
         );
 
-        let unprogrammed = match_cidr(destination::<A>, services, Cmp::Eq).into_iter();
+        let unprogrammed = match_cidr(destination::<A>, networks.services, Cmp::Eq).into_iter();
         let unprogrammed = unprogrammed.chain(is_remote_address(NFTA_FIB_F_DADDR));
         add_rule(
             batch,
