@@ -1,5 +1,5 @@
-//! Reads container logs in the CRI format, with support for tailing and for following across
-//! rotation.
+//! Reads container logs in the CRI format, with support for tailing and following. Unlike the
+//! kubelet, it also reads the rotated files.
 //!
 //! Each line is `<time> <stdout|stderr> <F|P> <text>`, where `P` marks a partial line that
 //! continues in the next.
@@ -10,9 +10,10 @@ pub(crate) mod rotation;
 pub(crate) mod symlinks;
 pub(crate) mod termination_message;
 
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
@@ -115,6 +116,9 @@ fn parse_timestamp(time: &[u8]) -> Option<Timestamp> {
 pub struct LogReader {
     path: PathBuf,
     file: BufReader<File>,
+    /// The files that follow `file`, oldest first. They are open, so rotation cannot delete them.
+    newer_files: VecDeque<File>,
+    /// The inode of the newest file.
     inode: u64,
     /// The start of a line whose end has not been written yet.
     partial_line: Vec<u8>,
@@ -127,18 +131,19 @@ impl LogReader {
     /// # Errors
     /// If the file does not exist or cannot be read.
     pub fn open(path: &Path, options: LogOptions) -> io::Result<Self> {
-        let mut file = File::open(path)?;
-        let inode = file.metadata()?.ino();
+        let mut files = open_with_rotated_files(path)?;
         if let Some(lines) = options.tail_lines {
-            let offset = tail_offset(&mut file, lines)?;
-            file.seek(SeekFrom::Start(offset))?;
+            seek_to_tail(&mut files, lines)?;
         }
 
+        let file = files.pop_front().ok_or(io::ErrorKind::NotFound)?;
+        let inode = files.back().unwrap_or(&file).metadata()?.ino();
         let path = path.to_owned();
         let file = BufReader::with_capacity(CHUNK_BYTES, file);
         Ok(Self {
             path,
             file,
+            newer_files: files,
             inode,
             partial_line: Vec::new(),
             formatter: LogFormatter::new(options),
@@ -159,7 +164,7 @@ impl LogReader {
             {
                 let line = std::mem::take(&mut self.partial_line);
                 self.formatter.write_line(&line, &mut out);
-            } else if n == 0 && !self.reopen_if_rotated()? {
+            } else if n == 0 && !self.advance_file()? {
                 break;
             }
         }
@@ -173,9 +178,15 @@ impl LogReader {
         self.formatter.limit_reached()
     }
 
-    /// Called at EOF. Reopens the log if it was rotated, or rewinds it if it was truncated. Returns
-    /// whether it did either.
-    fn reopen_if_rotated(&mut self) -> io::Result<bool> {
+    /// Called at EOF. Continues with the next file, reopens the log if it was rotated, or rewinds
+    /// it if it was truncated. Returns whether it did any of these.
+    fn advance_file(&mut self) -> io::Result<bool> {
+        if let Some(file) = self.newer_files.pop_front() {
+            self.file = BufReader::with_capacity(CHUNK_BYTES, file);
+            self.partial_line.clear();
+            return Ok(true);
+        }
+
         let current = match std::fs::metadata(&self.path) {
             Ok(metadata) => metadata,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -197,11 +208,59 @@ impl LogReader {
     }
 }
 
-/// Returns the offset of the last `lines` lines, scanning backwards.
-fn tail_offset(file: &mut File, lines: u64) -> io::Result<u64> {
+/// Opens the rotated files of a log and the log itself, oldest first.
+fn open_with_rotated_files(path: &Path) -> io::Result<VecDeque<File>> {
+    let open_if_exists = |path: &Path| match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        opened => opened.map(Some),
+    };
+
+    // Open the log first. If it is rotated now, it shows up again in the list below. It is missing
+    // between its rotation and the runtime's reopening it.
+    let current = open_if_exists(path)?;
+    let current_inode = current.as_ref().map(File::metadata).transpose()?.map(|file| file.ino());
+
+    let mut files = VecDeque::new();
+    for rotated in rotation::rotated_files(path)? {
+        let Some(file) = open_if_exists(&rotated)? else { continue };
+        if Some(file.metadata()?.ino()) == current_inode {
+            break;
+        }
+        files.push_back(file);
+    }
+
+    files.extend(current);
+    Ok(files)
+}
+
+/// Drops the files before the last `lines` lines, and seeks the first remaining one to their start.
+fn seek_to_tail(files: &mut VecDeque<File>, mut lines: u64) -> io::Result<()> {
+    for index in (0..files.len()).rev() {
+        let tail = find_tail(&files[index], lines)?;
+        lines -= tail.lines;
+
+        if lines == 0 {
+            files[index].seek(SeekFrom::Start(tail.offset))?;
+            files.drain(..index);
+            break;
+        }
+    }
+
+    Ok(())
+}
+
+/// The last lines of one file.
+struct Tail {
+    offset: u64,
+    /// Fewer than requested if the file has no more.
+    lines: u64,
+}
+
+/// Finds the last `lines` lines, scanning backwards.
+fn find_tail(file: &File, lines: u64) -> io::Result<Tail> {
     let end = file.metadata()?.len();
-    if lines == 0 {
-        return Ok(end);
+    if lines == 0 || end == 0 {
+        return Ok(Tail { offset: end, lines: 0 });
     }
 
     let mut offset = end;
@@ -211,8 +270,7 @@ fn tail_offset(file: &mut File, lines: u64) -> io::Result<u64> {
     while offset > 0 {
         let start = offset.saturating_sub(CHUNK_BYTES as u64);
         let chunk = &mut block[..usize::try_from(offset - start).unwrap_or(CHUNK_BYTES)];
-        file.seek(SeekFrom::Start(start))?;
-        file.read_exact(chunk)?;
+        file.read_exact_at(chunk, start)?;
 
         for (i, byte) in chunk.iter().enumerate().rev() {
             let position = start + i as u64;
@@ -221,7 +279,7 @@ fn tail_offset(file: &mut File, lines: u64) -> io::Result<u64> {
             if *byte == b'\n' && position + 1 != end {
                 newlines += 1;
                 if newlines == lines {
-                    return Ok(position + 1);
+                    return Ok(Tail { offset: position + 1, lines });
                 }
             }
         }
@@ -229,7 +287,7 @@ fn tail_offset(file: &mut File, lines: u64) -> io::Result<u64> {
         offset = start;
     }
 
-    Ok(0)
+    Ok(Tail { offset: 0, lines: newlines + 1 })
 }
 
 #[cfg(test)]
@@ -333,6 +391,30 @@ mod tests {
         assert!(reader.next_chunk().unwrap().is_empty());
         append(&path, &[(6, "F", "new")]);
         assert_eq!(reader.next_chunk().unwrap(), b"new\n");
+    }
+
+    #[test]
+    fn tail_and_full_reads_include_rotated_files() {
+        let (dir, path) = log(&[]);
+        append(&dir.path().join("0.log.20240101-000002"), &[(1, "F", "a"), (2, "F", "b")]);
+        append(&dir.path().join("0.log.20240101-000004"), &[(3, "F", "c"), (4, "F", "d")]);
+        append(&dir.path().join("0.log.20240101-000003.gz"), &[(3, "F", "not ours")]);
+        append(&dir.path().join("10.log.20240101-000001"), &[(1, "F", "another attempt")]);
+
+        let tail = |n| read(&path, LogOptions { tail_lines: Some(n), ..LogOptions::default() });
+        assert_eq!([0, 1, 2, 3].map(tail), ["", "d\n", "c\nd\n", "b\nc\nd\n"]);
+
+        append(&path, &[(5, "F", "e")]);
+        assert_eq!([1, 2, 99].map(tail), ["e\n", "d\ne\n", "a\nb\nc\nd\ne\n"]);
+        assert_eq!(read(&path, LogOptions::default()), tail(99));
+
+        // The runtime has not reopened the log yet.
+        std::fs::rename(&path, dir.path().join("0.log.20240101-000005")).unwrap();
+        let options = LogOptions { tail_lines: Some(2), ..LogOptions::default() };
+        let mut reader = LogReader::open(&path, options).unwrap();
+        assert_eq!(reader.next_chunk().unwrap(), b"d\ne\n");
+        append(&path, &[(6, "F", "f")]);
+        assert_eq!(reader.next_chunk().unwrap(), b"f\n");
     }
 
     #[test]

@@ -112,20 +112,26 @@ fn oversized_logs(root: &Path, max_bytes: u64) -> Vec<PathBuf> {
     paths
 }
 
+/// Returns the rotated files of `log`, oldest first.
+pub(super) fn rotated_files(log: &Path) -> io::Result<Vec<PathBuf>> {
+    let is_rotated = |path: &PathBuf| {
+        let stamp = path.extension().unwrap_or_default().as_encoded_bytes();
+        path.file_stem() == log.file_name()
+            && !stamp.is_empty()
+            && stamp.iter().all(|byte| byte.is_ascii_digit() || *byte == b'-')
+    };
+
+    let entries = std::fs::read_dir(log.parent().ok_or(io::ErrorKind::NotFound)?)?;
+    let mut files: Vec<_> =
+        entries.flatten().map(|entry| entry.path()).filter(is_rotated).collect();
+    files.sort();
+    Ok(files)
+}
+
 /// Renames a log with a timestamp suffix and deletes the oldest rotated files. Returns the new
 /// path.
 fn rotate(log: &Path, max_files: usize, now: Timestamp) -> io::Result<PathBuf> {
-    let stamp = now.strftime("%Y%m%d-%H%M%S");
-    let name = log.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    let dir = log.parent().ok_or(io::ErrorKind::NotFound)?;
-    let prefix = format!("{name}.");
-
-    let mut old: Vec<PathBuf> = std::fs::read_dir(dir)?
-        .flatten()
-        .filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix))
-        .map(|entry| entry.path())
-        .collect();
-    old.sort();
+    let old = rotated_files(log)?;
 
     // Leave room for the current log and the one being rotated.
     let kept = max_files.saturating_sub(2);
@@ -133,7 +139,8 @@ fn rotate(log: &Path, max_files: usize, now: Timestamp) -> io::Result<PathBuf> {
         std::fs::remove_file(path)?;
     }
 
-    let rotated_path = dir.join(format!("{prefix}{stamp}"));
+    let rotated_path =
+        PathBuf::from(format!("{}.{}", log.display(), now.strftime("%Y%m%d-%H%M%S")));
     std::fs::rename(log, &rotated_path).map(|()| rotated_path)
 }
 
