@@ -23,7 +23,8 @@ pub struct Config {
     pub node_ports: String,
     /// Service account and static token settings.
     pub tokens: TokenConfig,
-    /// Serve `metrics.k8s.io` from the node agents. Disable this if metrics-server is installed.
+    /// Serve `metrics.k8s.io` from the node agents, unless an APIService such as metrics-server's
+    /// serves it.
     pub metrics_api: bool,
     /// The client certificate for calls to node agents, and the CA that verifies them.
     /// kube-apiserver: `--kubelet-client-certificate`.

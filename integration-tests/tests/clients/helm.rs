@@ -10,6 +10,7 @@ use client::{Client, Patch};
 use hyper::Method;
 use integration_tests::apiservers::{RestClient, Target};
 use integration_tests::processes::repo_path;
+use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, SimulatedNodes, host};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -57,6 +58,8 @@ pub(crate) fn trials() -> Vec<Trial> {
     vec![
         trial("helm_releases_by_server_side_apply", true),
         trial("helm_releases_by_three_way_patches", false),
+        host::trial("helm_replaces_builtin_metrics_api", || host::block_on(replace_metrics_api()))
+            .with_ignored_flag(missing),
     ]
 }
 
@@ -242,6 +245,48 @@ async fn release_lifecycle(server_side: bool) -> anyhow::Result<()> {
     ensure_presence(&rest, &BASE_OBJECTS, Presence::Absent).await?;
     ensure_presence(&rest, &EXTRA_OBJECTS, Presence::Absent).await?;
     wait_for_no_pods(&rest).await
+}
+
+/// A chart can register `metrics.k8s.io`, also in a cluster from a release that registered it
+/// itself. The built-in API returns when the chart is uninstalled.
+async fn replace_metrics_api() -> anyhow::Result<()> {
+    let cluster = Cluster::new()?;
+    let target = || Target::new(&cluster.address(), &cluster.dir().join("pki"), "admin", "h2");
+    cluster.up()?;
+
+    let api_services = "/apis/apiregistration.k8s.io/v1/apiservices";
+    let labels = json!({"kube-aggregator.kubernetes.io/automanaged": "onstart"});
+    let legacy = json!({
+        "apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService",
+        "metadata": {"name": "v1beta1.metrics.k8s.io", "labels": labels},
+        "spec": {"group": "metrics.k8s.io", "version": "v1beta1", "groupPriorityMinimum": 100, "versionPriority": 100},
+    });
+    target()?.rest().await?.request(Method::POST, api_services, legacy.to_string()).await?;
+    cluster.kill()?;
+    cluster.up()?;
+
+    let rest = target()?.rest().await?;
+    let wait_for_status = async |path: &str, expected: u16| {
+        eventually(path, async || {
+            let (code, body) = rest.request(Method::GET, path, "").await?;
+            ensure!(code == expected, "{code} {body}");
+            Ok(())
+        })
+        .await
+    };
+    let node_metrics = "/apis/metrics.k8s.io/v1beta1/nodes";
+    wait_for_status(&format!("{api_services}/v1beta1.metrics.k8s.io"), 404).await?;
+    wait_for_status(node_metrics, 200).await?;
+
+    // The chart has no server, so a request that is routed to it fails.
+    let helm = Helm(&cluster);
+    let chart = repo_path("integration-tests/tests/clients/helm/metrics-chart");
+    let options = json!({"create_namespace": true, "wait": false, "timeout_seconds": 60});
+    helm.run("install", &[chart.display().to_string(), "{}".to_owned(), options.to_string()])?;
+    wait_for_status(node_metrics, 503).await?;
+
+    helm.run("uninstall", &[])?;
+    wait_for_status(node_metrics, 200).await
 }
 
 /// Edits the release's objects as a user would with kubectl.

@@ -22,6 +22,7 @@ use crate::endpoints::aggregator::{
     Aggregator, Availability, FrontProxyCerts, ProxyTarget, RemoteApiService,
 };
 use crate::registry::Registry;
+use crate::registry::resources::resource_metrics::METRICS_GROUP;
 use crate::storage::etcd::{Precondition, TxnResult, Write};
 use crate::storage::keys::CRDS_PREFIX;
 
@@ -83,12 +84,12 @@ pub(crate) fn start(
     tasks.spawn_critical("api services", async move {
         let mut services = registry.storage.cache.resource(API_SERVICES_PREFIX).subscribe();
         let mut crds = registry.storage.cache.resource(CRDS_PREFIX).subscribe();
-        let mut auth_config_published = false;
+        let mut is_initialized = false;
 
         loop {
             let needs_retry = tokio::select! {
                 () = ctx.shutdown.cancelled() => return Ok(()),
-                needs_retry = reconcile(&registry, &aggregator, &client_ca, &mut auth_config_published) => needs_retry,
+                needs_retry = reconcile(&registry, &aggregator, &client_ca, &mut is_initialized) => needs_retry,
             };
 
             let interval = if needs_retry { UNAVAILABLE_CHECK_INTERVAL } else { AVAILABLE_CHECK_INTERVAL };
@@ -109,7 +110,7 @@ async fn reconcile(
     registry: &Arc<Registry>,
     aggregator: &Aggregator,
     client_ca: &str,
-    auth_config_published: &mut bool,
+    is_initialized: &mut bool,
 ) -> bool {
     let mut needs_retry = false;
     let mut record = |result: anyhow::Result<()>| {
@@ -120,8 +121,9 @@ async fn reconcile(
         result.is_ok()
     };
 
-    *auth_config_published = *auth_config_published
-        || record(publish_authentication_config(registry, aggregator, client_ca).await);
+    *is_initialized = *is_initialized
+        || (record(publish_authentication_config(registry, aggregator, client_ca).await)
+            && record(delete_local_metrics_api_service(registry).await));
     record(sync_local_api_services(registry).await);
 
     let remotes = check_remote_api_services(registry, aggregator).await;
@@ -224,10 +226,33 @@ async fn sync_local_api_services(registry: &Arc<Registry>) -> anyhow::Result<()>
     Ok(())
 }
 
+/// Deletes the APIService that earlier releases registered for the built-in metrics API.
+///
+/// This runs once per start, because API servers that are not upgraded yet would recreate it.
+async fn delete_local_metrics_api_service(registry: &Registry) -> anyhow::Result<()> {
+    let resource = registry.storage.resource(GROUP, "v1", "apiservices");
+    for (_, entry) in registry.storage.cache.resource(API_SERVICES_PREFIX).list("", "") {
+        let service = entry.parsed();
+        if service["spec"]["group"].text() == METRICS_GROUP
+            && service["spec"]["service"].is_null()
+            && apimachinery::meta::label(&service, AUTOMANAGED_LABEL) == Some("onstart")
+        {
+            crd::delete_object(registry, &resource, &service).await?;
+        }
+    }
+
+    Ok(())
+}
+
 /// Builds the APIServices for the locally served groups.
+///
+/// The built-in metrics API gets none, so that Helm can create metrics-server's under that name.
+/// Requests go to a remote APIService for as long as it exists.
 fn local_api_services(catalog: &Catalog) -> Vec<Value> {
     let mut services = Vec::new();
-    for group in catalog.groups().iter().filter(|group| group.name != GROUP) {
+    for group in
+        catalog.groups().iter().filter(|group| ![GROUP, METRICS_GROUP].contains(&&*group.name))
+    {
         let priorities = GROUP_PRIORITIES.iter().find(|(name, ..)| *name == group.name);
         for (i, version) in group.versions.iter().enumerate() {
             let mut resources = catalog.resources_in_version(&group.name, version);
