@@ -26,8 +26,6 @@ fi
 if [ -n "${CI:-}" ] && [ -z "${CARGO_TARGET_DIR:-}" ]; then
   cache="${XDG_CACHE_HOME:-$HOME/.cache}/ironclad-target"
   mkdir -p "$cache" && export CARGO_TARGET_DIR="$cache"
-  # Tests locate binaries by this marker, which cargo writes only in directories that it creates.
-  [ -e "$cache/CACHEDIR.TAG" ] || echo "Signature: 8a477f597d28d172789f06886806bc55" >"$cache/CACHEDIR.TAG"
   # Each new checkout path invalidates incremental state, which would grow by gigabytes per run.
   export CARGO_INCREMENTAL=0
 fi
@@ -37,9 +35,6 @@ export PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-1}"
 step() { printf '\n== %s\n' "$*"; }
 step format; cargo fmt --all --check
 step lints; cargo clippy --workspace --all-targets --locked -- -D warnings
-step "build the image binaries"
-RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked \
-  --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
 # With --tests, dependencies get the same features as under nextest and are compiled only once.
 step "build the daemons and tests"; cargo build --workspace --bins --tests --locked
 # CI has all dependencies installed, so an ignored node test is a failure.

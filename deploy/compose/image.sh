@@ -5,7 +5,6 @@
 # the libraries that the build was linked against.
 set -eu
 ironclad=$(readlink -f "${1:?usage: deploy/compose/image.sh IRONCLAD}")
-images="$(dirname "$ironclad")/../$(uname -m)-unknown-linux-gnu/release"
 here=$(dirname "$(readlink -f "$0")")
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
@@ -24,7 +23,7 @@ for dir in bin sbin lib lib64; do
     mkdir -p "$root/usr/$dir"
     ln -s "usr/$dir" "$root/$dir"
 done
-mkdir -p "$root/usr/bin/images" "$root/etc" "$root/tmp" "$root/var/lib" "$root/proc" "$root/sys" "$root/run" "$root/join"
+mkdir -p "$root/etc" "$root/tmp" "$root/var/lib" "$root/proc" "$root/sys" "$root/run" "$root/join"
 # Ignore ldd errors for static binaries.
 libraries=$(ldd $binaries "$ironclad" 2>/dev/null | grep -o '^[[:space:]].*' | grep -o '/[^ ]*' | sort -u)
 cp -L --parents --remove-destination -t "$root" $binaries $libraries
@@ -32,7 +31,6 @@ for applet in $(busybox --list); do
     [ -e "$root/usr/bin/$applet" ] || [ -e "$root/usr/sbin/$applet" ] || ln -s busybox "$root/usr/bin/$applet"
 done
 strip --strip-debug -o "$root/usr/bin/ironclad" "$ironclad"
-cp "$images/ironclad-pause" "$images/ironclad-demo" "$root/usr/bin/images/"
 cp "$here/machine.sh" "$root/bin/machine"
 # CA certificates are needed to pull images over TLS.
 [ ! -e /etc/ssl/certs/ca-certificates.crt ] || cp -L --parents -t "$root" /etc/ssl/certs/ca-certificates.crt

@@ -94,19 +94,6 @@ pub fn block_on<F: Future<Output = anyhow::Result<()>>>(body: F) -> anyhow::Resu
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(body)
 }
 
-/// Returns Cargo's target directory.
-fn target_dir() -> PathBuf {
-    let test_binary = std::env::current_exe().unwrap_or_default();
-    let marked = test_binary.ancestors().find(|dir| dir.join("CACHEDIR.TAG").exists());
-    marked.unwrap_or(Path::new("target")).to_owned()
-}
-
-/// Returns the directory of the static binaries for the built-in images.
-#[must_use]
-pub fn images_dir() -> PathBuf {
-    target_dir().join(format!("{}-unknown-linux-gnu/release", std::env::consts::ARCH))
-}
-
 /// Returns those of `needs` that this host is missing.
 #[must_use]
 pub fn missing_among(needs: &[&str]) -> Vec<&'static str> {
@@ -124,17 +111,12 @@ pub fn missing_kubectl() -> Option<&'static str> {
 pub fn missing_prerequisites() -> Vec<&'static str> {
     let paths = std::env::var("PATH").unwrap_or_default();
     let is_on_path = |name: &str| paths.split(':').any(|dir| Path::new(dir).join(name).exists());
-    let images = images_dir();
 
     let checks = [
         (nix::unistd::geteuid().is_root(), "root"),
         (is_on_path("containerd") && is_on_path("runc"), "containerd and runc"),
         (Path::new("/usr/lib/cni/ptp").exists(), "CNI plugins"),
         (is_on_path("ip") && is_on_path("nft"), "iproute2 and nftables"),
-        (
-            images.join("ironclad-pause").exists() && images.join("ironclad-demo").exists(),
-            "static pause and demo images",
-        ),
     ];
     checks.into_iter().filter(|(checks, _)| !checks).map(|(_, what)| what).collect()
 }

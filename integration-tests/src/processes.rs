@@ -82,10 +82,8 @@ impl DaemonProcesses {
 
     /// Rewrites installed paths in `text` to the test and build directories.
     fn relocate_paths(&self, text: &str) -> String {
-        let images = host::images_dir().display().to_string();
         text.replace("/etc/ironclad", &self.etc().display().to_string())
             .replace("/var/lib/ironclad", &self.dir.path().join("var").display().to_string())
-            .replace("/usr/lib/ironclad/images", &images)
     }
 
     /// Starts a daemon with its unit's command line.

@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 
 use crate::binary_path;
-use crate::host::{images_dir, output};
+use crate::host::output;
 
 const DISK_BYTES: u64 = 4 << 30;
 
@@ -347,14 +347,8 @@ fn populate_root(root: &Path, arguments: &str) -> anyhow::Result<()> {
 
     // Mirror Cargo's layout so that the test finds its binaries in the guest.
     let target = root.join("target");
-    std::fs::write(target.join("CACHEDIR.TAG"), "")?;
     install(&binary_path("ironclad")?, &target.join("debug/ironclad"), root)?;
     install(&std::env::current_exe()?, &target.join("debug/deps/test"), root)?;
-
-    for image in ["ironclad-pause", "ironclad-demo"] {
-        let destination = format!("{}-unknown-linux-gnu/release/{image}", std::env::consts::ARCH);
-        install(&images_dir().join(image), &target.join(destination), root)?;
-    }
 
     for (file, text) in
         [("hosts", "127.0.0.1 localhost vm\n"), ("resolv.conf", ""), ("hostname", "vm\n")]

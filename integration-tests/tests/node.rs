@@ -3,6 +3,7 @@
 pub(crate) mod allocatable;
 pub(crate) mod apparmor_selinux;
 pub(crate) mod cgroup2;
+pub(crate) mod containerd_settings;
 pub(crate) mod dra;
 pub(crate) mod external_cri_cni;
 pub(crate) mod pods;
@@ -17,6 +18,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         allocatable::trials(),
         apparmor_selinux::trials(),
         cgroup2::trials(),
+        containerd_settings::trials(),
         dra::trials(),
         external_cri_cni::trials(),
         pods::trials(),

@@ -53,7 +53,7 @@ async fn run_scenario(file: &Path, with_node: bool) -> anyhow::Result<()> {
     let mut runner = ScriptRunner::new(&cluster).await?;
     if with_node {
         let archive = std::fs::File::create(cluster.dir().join("sh.tar"))?;
-        node_agent::images::import::pack("sh:1", Path::new("/bin/busybox"), "sh")?
+        node_agent::images::import::pack("sh:1", &std::fs::read("/bin/busybox")?, "sh")?
             .write(archive)?;
         runner.run_steps("RUN $program image load --data-dir $dir $dir/sh.tar").await?;
     }

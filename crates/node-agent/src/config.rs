@@ -17,6 +17,8 @@ use crate::images::gc::ImageGcPolicy;
 use crate::node_shutdown::ShutdownGracePeriods;
 use crate::node_status::NodeSettings;
 use crate::pod::resources::MemoryQos;
+use crate::runtime::containerd::registries::{self, HttpProxy, Registry};
+use crate::runtime::containerd::snapshotter::Snapshotter;
 
 /// A bind address and an unreachable documentation address for each family. The route to the latter
 /// reveals the host's default source address.
@@ -130,6 +132,16 @@ pub struct Config {
     /// Directory of registry mirrors and certificates for the embedded containerd, as
     /// `<registry>/hosts.toml`. Ignored if it does not exist.
     pub registries_dir: PathBuf,
+    /// Registries of the embedded containerd, by host name. Each takes `mirrors`, `username`,
+    /// `password`, `ca_file`, `cert_file`, `key_file`, `insecure_skip_verify` and `plain_http`. An
+    /// entry replaces that of the same name in `registries_dir`.
+    pub registries: BTreeMap<String, Registry>,
+    /// HTTP proxy for the embedded containerd's image pulls: `url`, `username`, `password` and
+    /// `no_proxy`. Without a `url`, `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` apply.
+    pub http_proxy: HttpProxy,
+    /// Snapshotter of the embedded containerd: `overlayfs`, `native`, or `auto` to choose one that
+    /// works at the first start and keep it.
+    pub snapshotter: Snapshotter,
     /// RuntimeClass handlers for the embedded containerd, in addition to `runc` and `crun`. Each
     /// maps to an OCI runtime binary or to a shim such as `io.containerd.runsc.v1`.
     pub runtime_handlers: BTreeMap<String, String>,
@@ -159,8 +171,7 @@ pub struct Config {
     pub cni_bin_dir: PathBuf,
     /// Directory of the CNI configuration. Empty uses the runtime's default.
     pub cni_conf_dir: String,
-    /// Directory of the static binaries `ironclad-pause` and `ironclad-demo`. Defaults to the
-    /// directory of this binary.
+    /// Ignored, because the pause and demo images are built in. Files from earlier releases set it.
     pub images_dir: String,
 }
 
@@ -205,6 +216,9 @@ impl Default for Config {
             image_maximum_gc_age_s: 0,
             max_parallel_image_pulls: 4,
             registries_dir: "/etc/containerd/certs.d".into(),
+            registries: BTreeMap::new(),
+            http_proxy: HttpProxy::default(),
+            snapshotter: Snapshotter::Auto,
             runtime_handlers: BTreeMap::new(),
             container_log_max_size_mib: 10,
             container_log_max_files: 5,
@@ -267,6 +281,15 @@ impl daemon::Config for Config {
         if !["NoSwap", "LimitedSwap"].contains(&self.swap_behavior.as_str()) {
             bail!("swap_behavior: {:?} is neither NoSwap nor LimitedSwap", self.swap_behavior);
         }
+
+        registries::validate(&self.registries)?;
+        self.http_proxy.validate()?;
+        ensure!(
+            self.containerd_address.is_empty()
+                || (self.registries.is_empty() && self.http_proxy.url.is_empty()),
+            "registries and http_proxy apply only to the embedded containerd. Configure the \
+             runtime at containerd_address instead"
+        );
 
         self.allocatable_config()?;
         self.memory_qos()?;
@@ -445,16 +468,6 @@ impl Config {
             min_age: SignedDuration::from_secs(self.image_minimum_gc_age_s.into()),
             max_age: SignedDuration::from_secs(self.image_maximum_gc_age_s.into()),
         }
-    }
-
-    /// Returns the path of a bundled static binary.
-    #[must_use]
-    pub fn bundled_binary(&self, name: &str) -> PathBuf {
-        if !self.images_dir.is_empty() {
-            return PathBuf::from(&self.images_dir).join(name);
-        }
-        let executable = std::env::current_exe().unwrap_or_default();
-        executable.parent().map(|dir| dir.join(name)).unwrap_or_default()
     }
 
     /// Returns the validated node settings.

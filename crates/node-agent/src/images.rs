@@ -2,6 +2,7 @@
 //!
 //! Upstream: `pkg/kubelet/images`.
 
+pub mod builtin;
 pub mod credentials;
 pub(crate) mod gc;
 pub mod import;

@@ -178,6 +178,8 @@ pub fn embedded_containerd(config: &Config) -> EmbeddedContainerd {
         EmbeddedContainerd::new(&dir, &config.containerd_program, &config.cni_bin_dir);
     containerd.handlers.extend(config.runtime_handlers.clone());
     containerd.registries_dir = Some(config.registries_dir.clone()).filter(|dir| dir.is_dir());
+    containerd.registries = config.registries.clone();
+    containerd.environment = config.http_proxy.environment(|name| std::env::var(name).ok());
 
     match (config.cni_conf_dir.as_str(), config.cni) {
         ("", CniProvider::Ironclad) => {}

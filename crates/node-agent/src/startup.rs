@@ -20,7 +20,7 @@ use crate::eviction::EvictionManager;
 use crate::host::cni::CniProvider;
 use crate::host::machine_info::MachineInfo;
 use crate::host::{cgroup, cni};
-use crate::images::{gc, import, puller};
+use crate::images::{builtin, gc, import, puller};
 use crate::logs::rotation;
 use crate::node_status::{NodeSettings, NodeStatusUpdater, build_node_info};
 use crate::pod::eviction::EvictionSignal;
@@ -32,6 +32,7 @@ use crate::pod_workers::start::StarterDependencies;
 use crate::prober::manager::{ProbeMetrics, Prober};
 use crate::runtime;
 use crate::runtime::Runtime;
+use crate::runtime::containerd::snapshotter;
 use crate::server::NodeService;
 use crate::volumes;
 use crate::volumes::csi::registry;
@@ -83,6 +84,9 @@ pub(crate) async fn start_agent(
         ctx,
     );
     volumes.events = Some(events.clone());
+    if config.containerd_address.is_empty() {
+        volumes.snapshotter = snapshotter::in_use(&embedded_containerd(config).dir);
+    }
 
     let assignments = state::AssignmentState::open(
         &config.data_dir,
@@ -388,6 +392,7 @@ async fn init_runtime(config: &Config) -> anyhow::Result<ReadyRuntime> {
     let channel = if config.containerd_address.is_empty() {
         cni::install_missing_plugins(&containerd.cni_bin_dir, &config.cni_bin_dir)
             .context("cannot copy the CNI plugins")?;
+        snapshotter::select(&containerd.dir, config.snapshotter)?;
         let channel = containerd.start().await?;
         import::delete_stale_leases(&channel)
             .await
@@ -403,16 +408,8 @@ async fn init_runtime(config: &Config) -> anyhow::Result<ReadyRuntime> {
         return Ok(ReadyRuntime { runtime, cni_conf_dir });
     }
 
-    for (image, binary) in [
-        (runtime::containerd::PAUSE_IMAGE, "ironclad-pause"),
-        (import::DEMO_IMAGE, "ironclad-demo"),
-    ] {
-        let path = config.bundled_binary(binary);
-        if path.exists() {
-            import::ensure_packed(&channel, image, &path).await?;
-        } else {
-            tracing::warn!(path = %path.display(), image, "binary not found, skipping built-in image");
-        }
+    for image in [builtin::PAUSE, builtin::DEMO] {
+        image.import(&channel).await?;
     }
 
     if config.containerd_address.is_empty() {
@@ -422,9 +419,8 @@ async fn init_runtime(config: &Config) -> anyhow::Result<ReadyRuntime> {
     // An external containerd has its own sandbox image, which it cannot pull without a registry.
     // Provide ours under that name.
     let pause = runtime.cri_config().await?.sandbox_image;
-    let binary = config.bundled_binary("ironclad-pause");
-    if !pause.is_empty() && binary.exists() && runtime.image(&pause).await?.is_none() {
-        import::ensure_packed(&channel, &pause, &binary).await?;
+    if !pause.is_empty() && runtime.image(&pause).await?.is_none() {
+        builtin::BuiltinImage { name: &pause, ..builtin::PAUSE }.import(&channel).await?;
     }
 
     let cni_conf_dir = cni_dir(config, &runtime).await?;

@@ -46,6 +46,7 @@ use crate::pod::runtime_config::{
     Device, Mount, NodeInfo, Propagation, resolve_recursive_read_only,
 };
 use crate::pod::{WaitingReason, is_projected, name, namespace, uid};
+use crate::runtime::containerd::snapshotter::Snapshotter;
 use csi::registry::CsiDriverRegistry;
 use error::VolumeError;
 use projected::{FetchedProjections, Medium, VolumeContent, fs_group};
@@ -100,6 +101,8 @@ pub struct VolumeManager {
     stats_lock: Arc<tokio::sync::Mutex<()>>,
     /// Records events about volumes, such as expansion.
     pub(crate) events: Option<Recorder>,
+    /// The containerd snapshotter that holds image volumes.
+    pub(crate) snapshotter: Snapshotter,
 }
 
 /// The names of ConfigMaps and Secrets in a pod's namespace.
@@ -188,6 +191,7 @@ impl VolumeManager {
             mounted,
             stats_lock: Arc::default(),
             events: None,
+            snapshotter: Snapshotter::Overlayfs,
         }
     }
 
@@ -372,6 +376,7 @@ impl VolumeManager {
             if !is_mounted(&dir)? {
                 image::mount_image_view(
                     &self.channel,
+                    self.snapshotter,
                     image,
                     &snapshot_key(uid(pod), volume),
                     &dir,
@@ -669,7 +674,7 @@ impl VolumeManager {
         // Remove the snapshots before the directory, which is the only record of them.
         for volume in fs::read_dir(dir.join(IMAGE_VOLUMES_DIR)).into_iter().flatten().flatten() {
             let key = snapshot_key(uid, &volume.file_name().to_string_lossy());
-            let removed = image::remove_image_view(&self.channel, &key).await;
+            let removed = image::remove_image_view(&self.channel, self.snapshotter, &key).await;
             removed.map_err(|error| io::Error::other(format!("{error:#}")))?;
         }
 

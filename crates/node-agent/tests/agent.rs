@@ -18,8 +18,6 @@ use serde_json::{Value, json};
 use testkit::fake_api::FakeApi;
 use tokio_util::sync::CancellationToken;
 
-use crate::harness::{Requires, static_binary_dir};
-
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 const CGROUP_ROOT: &str = "ironclad-agent-test";
 
@@ -28,11 +26,7 @@ const POD_NAMES: [&str; 10] =
     ["web", "second", "crash", "done", "late", "noimage", "noconfig", "asked", "own", "vital"];
 
 fn main() {
-    harness::run_root_test(
-        "root_containerd_agent_runs_pods",
-        Requires::ContainerdAndImages,
-        run_test,
-    )
+    harness::run_root_test("root_containerd_agent_runs_pods", run_test)
 }
 
 fn config(scratch: &Path) -> Config {
@@ -41,7 +35,6 @@ fn config(scratch: &Path) -> Config {
         node_ip: "192.0.2.1".into(),
         data_dir: scratch.to_owned(),
         cgroup_root: CGROUP_ROOT.into(),
-        images_dir: static_binary_dir().display().to_string(),
         cpu_manager_policy: "static".into(),
         reserved_cpus: "0".into(),
         ..Config::default()

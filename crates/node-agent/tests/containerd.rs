@@ -12,7 +12,7 @@ use anyhow::{Context, ensure};
 use node_agent::host::cni;
 use node_agent::host::machine_info::DnsSettings;
 use node_agent::host::mounts::unmount_below;
-use node_agent::images::import;
+use node_agent::images::{builtin, import};
 use node_agent::pod::RuntimeState;
 use node_agent::pod::runtime_config::{
     ConfinementProfile, ContainerRunSpec, SandboxSpec, SecuritySettings,
@@ -22,14 +22,10 @@ use node_agent::runtime::containerd::process::EmbeddedContainerd;
 use node_agent::runtime::{ExecOutput, Runtime, RuntimeEvent};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::{CNI_BIN, Requires, static_binary, wait_for};
+use crate::harness::{CNI_BIN, wait_for};
 
 fn main() {
-    harness::run_root_test(
-        "root_containerd_runs_a_pod_and_leaves_nothing",
-        Requires::ContainerdAndImages,
-        run_test,
-    )
+    harness::run_root_test("root_containerd_runs_a_pod_and_leaves_nothing", run_test)
 }
 
 async fn run_test() -> anyhow::Result<()> {
@@ -110,13 +106,9 @@ async fn run_pod_lifecycle(containerd: &EmbeddedContainerd, scratch: &Path) -> a
         &containerd.cni_dir,
         &cni::render_conflist(&cidrs, None, &containerd.cni_state_dir()),
     )?;
-    import::ensure_packed(
-        &channel,
-        node_agent::runtime::containerd::PAUSE_IMAGE,
-        &static_binary("ironclad-pause"),
-    )
-    .await?;
-    import::ensure_packed(&channel, import::DEMO_IMAGE, &static_binary("ironclad-demo")).await?;
+    for image in [builtin::PAUSE, builtin::DEMO] {
+        image.import(&channel).await?;
+    }
     let runtime = Runtime::new(channel);
     let demo_image = wait_for(async || Ok(runtime.image(import::DEMO_IMAGE).await?)).await?;
     wait_for(async || Ok(runtime.health().await?.not_ready_reason.is_empty().then_some(())))

@@ -23,16 +23,12 @@ use serde_json::{Value, json};
 use testkit::fake_api::FakeApi;
 use tokio_util::sync::CancellationToken;
 
-use crate::harness::{CNI_BIN, Requires};
+use crate::harness::CNI_BIN;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn main() {
-    harness::run_root_test(
-        "root_containerd_node_registers_and_becomes_ready",
-        Requires::Containerd,
-        run_test,
-    )
+    harness::run_root_test("root_containerd_node_registers_and_becomes_ready", run_test)
 }
 
 async fn run_test() -> anyhow::Result<()> {

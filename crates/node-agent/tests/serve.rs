@@ -13,7 +13,7 @@ use client::Cache;
 use daemon::Context;
 use node_agent::host::mounts::unmount_below;
 use node_agent::host::{cgroup, cni};
-use node_agent::images::import;
+use node_agent::images::{builtin, import};
 use node_agent::pod::runtime_config::{
     ConfinementProfile, ContainerRunSpec, NodeInfo, SandboxSpec, SecuritySettings,
 };
@@ -27,7 +27,7 @@ use wire::apiserver::exec_input::Input;
 use wire::apiserver::exec_output::Output;
 use wire::apiserver::node_client::NodeClient;
 
-use crate::harness::{CNI_BIN, Requires, static_binary, wait_for};
+use crate::harness::{CNI_BIN, wait_for};
 
 const CGROUP: &str = "/ironclad-serve-test";
 const UID: &str = "5e7e";
@@ -36,11 +36,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 type Client = NodeClient<daemon::Channel>;
 
 fn main() {
-    harness::run_root_test(
-        "root_containerd_node_service_serves_a_pod",
-        Requires::ContainerdAndImages,
-        run_test,
-    )
+    harness::run_root_test("root_containerd_node_service_serves_a_pod", run_test)
 }
 
 async fn run_test() -> anyhow::Result<()> {
@@ -73,13 +69,9 @@ async fn check_node_service(
         &containerd.cni_dir,
         &cni::render_conflist(&cidrs, None, &containerd.cni_state_dir()),
     )?;
-    import::ensure_packed(
-        &channel,
-        node_agent::runtime::containerd::PAUSE_IMAGE,
-        &static_binary("ironclad-pause"),
-    )
-    .await?;
-    import::ensure_packed(&channel, import::DEMO_IMAGE, &static_binary("ironclad-demo")).await?;
+    for image in [builtin::PAUSE, builtin::DEMO] {
+        image.import(&channel).await?;
+    }
     let runtime = Runtime::new(channel);
     let demo_image = wait_for(async || Ok(runtime.image(import::DEMO_IMAGE).await?)).await?;
     wait_for(async || Ok(runtime.health().await?.not_ready_reason.is_empty().then_some(())))

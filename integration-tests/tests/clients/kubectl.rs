@@ -113,8 +113,8 @@ impl Terminal {
         cluster.up()?;
 
         let terminal = Self { cluster };
-        let demo = host::images_dir().join("ironclad-demo");
-        let archive = node_agent::images::import::pack("mine:1", &demo, "demo")?;
+        let demo = node_agent::images::builtin::DEMO.binary;
+        let archive = node_agent::images::import::pack("mine:1", demo, "demo")?;
         let tar = terminal.path("mine.tar");
         let yaml = terminal.path("pods.yaml");
 
@@ -215,7 +215,7 @@ fn ironclad_cli_commands() -> anyhow::Result<()> {
 
 /// Pulls an image from a registry that requires authentication, then lists and removes it.
 fn check_image_commands(terminal: &Terminal) -> anyhow::Result<()> {
-    let name = registry::serve(&host::images_dir().join("ironclad-demo"), "ann", "secret")?;
+    let name = registry::serve("ann", "secret")?;
     let ironclad =
         |args: &[&str], input: &str| terminal.ironclad(&[&["image"], args].concat(), input);
     // A pull fails without credentials, and succeeds with a password or an auth file.

@@ -48,7 +48,7 @@ fn cluster_with_pod() -> anyhow::Result<Cluster> {
 
 fn exec_survives_paused_reader() -> anyhow::Result<()> {
     let cluster = cluster_with_pod()?;
-    let file = std::fs::read(host::images_dir().join("ironclad-demo"))?;
+    let file = node_agent::images::builtin::DEMO.binary;
 
     // One copy fits into the socket buffers, so the session ends during the pause. Ten do not.
     let mut sessions = Vec::new();

@@ -400,8 +400,8 @@ fn check_node_image_access(near: &JoinedHost, cluster: &Cluster) -> anyhow::Resu
     ensure!(images.contains("docker.io/ironclad/demo   0.1.0"), "{images}");
 
     let archive = near.dir.path().join("mine.tar");
-    let demo = host::images_dir().join("ironclad-demo");
-    node_agent::images::import::pack("mine:1", &demo, "demo")?
+    let demo = node_agent::images::builtin::DEMO.binary;
+    node_agent::images::import::pack("mine:1", demo, "demo")?
         .write(std::fs::File::create(&archive)?)?;
 
     let loaded = near.ironclad(&["image", "load", &archive.display().to_string()])?;

@@ -9,8 +9,7 @@ use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, container_status, host};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use libtest_mimic::Trial;
-use node_agent::images::import::{DEMO_IMAGE, ensure_packed};
-use node_agent::runtime::containerd::PAUSE_IMAGE;
+use node_agent::images::builtin;
 use node_agent::runtime::containerd::process::EmbeddedContainerd;
 use serde_json::json;
 use tokio::net::UnixListener;
@@ -55,8 +54,8 @@ async fn runs_with_external_cri_and_cni() -> anyhow::Result<()> {
 
 async fn check_pods(containerd: &EmbeddedContainerd, socket: &Path) -> anyhow::Result<()> {
     let channel = containerd.start().await?;
-    for (image, program) in [(PAUSE_IMAGE, "ironclad-pause"), (DEMO_IMAGE, "ironclad-demo")] {
-        ensure_packed(&channel, image, &host::images_dir().join(program)).await?;
+    for image in [builtin::PAUSE, builtin::DEMO] {
+        image.import(&channel).await?;
     }
     tokio::spawn(serve_cri_proxy(UnixListener::bind(socket)?, channel));
     // Give the runtime a bridge network that Ironclad does not manage.

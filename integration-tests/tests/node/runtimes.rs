@@ -54,7 +54,7 @@ async fn wait_for_container(
 async fn pulls_from_mirrors() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     // Configure an authenticated registry as the mirror of `images.example`.
-    let served = registry::serve(&host::images_dir().join("ironclad-demo"), "ann", "secret")?;
+    let served = registry::serve("ann", "secret")?;
     let (mirror, _) = served.split_once('/').context("no host")?;
     let dir = cluster.dir().join("registries");
     std::fs::create_dir_all(dir.join("images.example"))?;

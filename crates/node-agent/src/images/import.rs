@@ -9,7 +9,6 @@ use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -137,18 +136,16 @@ fn format_digest(hash: &[u8]) -> String {
 /// Builds an image called `name` that contains one static binary.
 ///
 /// # Errors
-/// If the file cannot be read or is not a statically linked ELF binary.
-pub fn pack(name: &str, binary: &Path, entrypoint: &str) -> anyhow::Result<Archive> {
-    let binary = File::open(binary).with_context(|| format!("cannot read {}", binary.display()))?;
-    let head = Blob::from_file(binary.try_clone()?)?.read_at(0, CHUNK_BYTES)?;
-    ensure!(head.starts_with(b"\x7fELF"), "{name}: not an ELF binary");
+/// If `binary` is not a statically linked ELF binary.
+pub fn pack(name: &str, binary: &[u8], entrypoint: &str) -> anyhow::Result<Archive> {
+    ensure!(binary.starts_with(b"\x7fELF"), "{name}: not an ELF binary");
 
     ensure!(
-        !is_dynamically_linked(&head),
+        !is_dynamically_linked(binary),
         "{name}: not static; build it with target-feature=+crt-static"
     );
 
-    let layer = build_layer(entrypoint, &binary).context("pack layer")?;
+    let layer = build_layer(entrypoint, binary).context("pack layer")?;
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -215,7 +212,7 @@ fn is_dynamically_linked(binary: &[u8]) -> bool {
 
 /// Builds the image's only layer in memory: the binary, the standard directories and a minimal user
 /// database.
-fn build_layer(entrypoint: &str, mut binary: &File) -> std::io::Result<Blob> {
+fn build_layer(entrypoint: &str, mut binary: &[u8]) -> std::io::Result<Blob> {
     let mut tar = tar::Builder::new(File::from(memfd_create("layer", MFdFlags::MFD_CLOEXEC)?));
     let mut append =
         |path: &str, kind: tar::EntryType, mode: u32, bytes: u64, body: &mut dyn Read| {
@@ -239,7 +236,7 @@ fn build_layer(entrypoint: &str, mut binary: &File) -> std::io::Result<Blob> {
         append(path, tar::EntryType::Regular, 0o644, text.len() as u64, &mut text.as_bytes())?;
     }
 
-    append(entrypoint, tar::EntryType::Regular, 0o755, binary.metadata()?.len(), &mut binary)?;
+    append(entrypoint, tar::EntryType::Regular, 0o755, binary.len() as u64, &mut binary)?;
     Blob::from_file(tar.into_inner()?)
 }
 
@@ -491,18 +488,11 @@ pub(crate) fn with_namespace_and_timeout<T>(message: T, lease: Option<&str>) -> 
     request
 }
 
-/// Packs the static binary at `path` and imports it as `name`, unless an identical image exists.
-///
-/// # Errors
-/// If the binary is missing or not static, or containerd returns an error.
-pub async fn ensure_packed(channel: &Channel, name: &str, path: &Path) -> anyhow::Result<()> {
-    let file = path.file_name().and_then(|name| name.to_str()).unwrap_or("program");
-    let entrypoint = file.strip_prefix("ironclad-").unwrap_or(file);
-    let archive = pack(name, path, entrypoint)?;
-
+/// Imports an archive, unless containerd has identical images under the same names.
+pub(super) async fn import_if_changed(channel: &Channel, archive: &Archive) -> anyhow::Result<()> {
     for (name, root) in &archive.roots {
         if image_digest(channel, name).await?.as_deref() != Some(&root.digest) {
-            import(channel, &archive).await?;
+            import(channel, archive).await?;
         }
     }
 
@@ -689,12 +679,6 @@ async fn write_blob(
 mod tests {
     use super::*;
 
-    fn write_temp_file(binary: &[u8]) -> tempfile::TempPath {
-        let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
-        std::fs::write(&path, binary).unwrap();
-        path
-    }
-
     fn fake_binary() -> Vec<u8> {
         let mut binary = vec![0; 64];
         binary[..4].copy_from_slice(b"\x7fELF");
@@ -703,7 +687,7 @@ mod tests {
 
     #[test]
     fn oci_archive_round_trips() {
-        let packed = pack("ironclad/demo:1", &write_temp_file(&fake_binary()), "demo").unwrap();
+        let packed = pack("ironclad/demo:1", &fake_binary(), "demo").unwrap();
         let file = tempfile::tempfile().unwrap();
         packed.write(&file).unwrap();
 
@@ -776,7 +760,7 @@ mod tests {
         binary[0x38] = 1;
         binary[64] = 3;
 
-        let error = pack("x", &write_temp_file(&binary), "x").unwrap_err();
+        let error = pack("x", &binary, "x").unwrap_err();
         assert!(error.to_string().contains("not static"), "{error}");
     }
 }

@@ -3,6 +3,8 @@
 pub(crate) mod events;
 pub mod exec;
 pub mod process;
+pub mod registries;
+pub mod snapshotter;
 
 use tonic::Request;
 

@@ -20,8 +20,7 @@ use tonic::transport::Channel;
 
 use crate::host::machine_info::{MachineInfo, has_selinux};
 use crate::images::import::{normalize_reference, with_lease, with_namespace_and_timeout};
-
-const SNAPSHOTTER: &str = "overlayfs";
+use crate::runtime::containerd::snapshotter::Snapshotter;
 
 /// The label that protects a snapshot from garbage collection.
 const GC_ROOT_LABEL: &str = "containerd.io/gc.root";
@@ -41,15 +40,16 @@ const CONTAINER_FILE_CONTEXT: &str = "context=system_u:object_r:container_file_t
 /// If the image does not exist or cannot be unpacked or mounted.
 pub(super) async fn mount_image_view(
     channel: &Channel,
+    snapshotter: Snapshotter,
     name: &str,
     key: &str,
     dir: &Path,
 ) -> anyhow::Result<()> {
     let mounts = with_lease(channel, async |lease| {
-        let parent = ensure_unpacked(channel, name, lease).await?;
+        let parent = ensure_unpacked(channel, snapshotter, name, lease).await?;
         let mut snapshots = SnapshotsClient::new(channel.clone());
         let request = snap::ViewSnapshotRequest {
-            snapshotter: SNAPSHOTTER.to_owned(),
+            snapshotter: snapshotter.to_string(),
             key: key.to_owned(),
             parent,
             labels: HashMap::from([(GC_ROOT_LABEL.to_owned(), "ironclad".to_owned())]),
@@ -59,7 +59,7 @@ pub(super) async fn mount_image_view(
             Ok(reply) => Ok(reply.into_inner().mounts),
             // The view was created before an agent restart.
             Err(status) if status.code() == Code::AlreadyExists => {
-                let snapshotter = SNAPSHOTTER.to_owned();
+                let snapshotter = snapshotter.to_string();
                 let key = key.to_owned();
                 let request = snap::MountsRequest { snapshotter, key };
                 let reply = snapshots.mounts(with_namespace_and_timeout(request, None)).await?;
@@ -76,8 +76,12 @@ pub(super) async fn mount_image_view(
 ///
 /// # Errors
 /// If containerd returns an error.
-pub(super) async fn remove_image_view(channel: &Channel, key: &str) -> anyhow::Result<()> {
-    let snapshotter = SNAPSHOTTER.to_owned();
+pub(super) async fn remove_image_view(
+    channel: &Channel,
+    snapshotter: Snapshotter,
+    key: &str,
+) -> anyhow::Result<()> {
+    let snapshotter = snapshotter.to_string();
     let key = key.to_owned();
     let request = snap::RemoveSnapshotRequest { snapshotter, key };
 
@@ -124,7 +128,12 @@ fn mount_snapshot(snapshot_mount: &Mount, dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Unpacks any missing layers of an image and returns the snapshot of the top layer.
-async fn ensure_unpacked(channel: &Channel, name: &str, lease: &str) -> anyhow::Result<String> {
+async fn ensure_unpacked(
+    channel: &Channel,
+    snapshotter: Snapshotter,
+    name: &str,
+    lease: &str,
+) -> anyhow::Result<String> {
     let mut images = pb::images_client::ImagesClient::new(channel.clone());
     let request = pb::GetImageRequest { name: normalize_reference(name) };
     let image = images.get(with_namespace_and_timeout(request, None)).await?.into_inner().image;
@@ -150,7 +159,7 @@ async fn ensure_unpacked(channel: &Channel, name: &str, lease: &str) -> anyhow::
 
     for (diff, layer) in diff_ids.iter().zip(&layers) {
         let chain = chain_id(&parent, &json_string(diff));
-        unpack_layer(channel, &chain, &parent, layer, lease)
+        unpack_layer(channel, snapshotter, &chain, &parent, layer, lease)
             .await
             .context("cannot unpack a layer")?;
         parent = chain;
@@ -173,13 +182,14 @@ fn chain_id(parent: &str, diff: &str) -> String {
 /// Applies one layer on top of `parent` and commits it as the snapshot `chain`, unless that exists.
 async fn unpack_layer(
     channel: &Channel,
+    snapshotter: Snapshotter,
     chain: &str,
     parent: &str,
     layer: &Value,
     lease: &str,
 ) -> anyhow::Result<()> {
     let mut snapshots = SnapshotsClient::new(channel.clone());
-    let snapshotter = || SNAPSHOTTER.to_owned();
+    let snapshotter = || snapshotter.to_string();
     let request = snap::StatSnapshotRequest { snapshotter: snapshotter(), key: chain.to_owned() };
 
     match snapshots.stat(with_namespace_and_timeout(request, None)).await {

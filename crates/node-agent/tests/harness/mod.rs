@@ -2,7 +2,7 @@
 
 #![allow(dead_code)] // Each test binary uses only some of the helpers.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use libtest_mimic::{Arguments, Failed, Trial};
@@ -10,25 +10,16 @@ use libtest_mimic::{Arguments, Failed, Trial};
 /// Where Debian installs the CNI plugins.
 pub(crate) const CNI_BIN: &str = "/usr/lib/cni";
 
-/// What a test needs from the host.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Requires {
-    /// Root, containerd, runc and the CNI plugins.
-    Containerd,
-    /// All of those, and the static pause and demo binaries.
-    ContainerdAndImages,
-}
-
 /// Runs `test` as the only test of this binary and exits. The test is ignored if the host lacks a
 /// prerequisite.
-pub(crate) fn run_root_test<F>(name: &str, requires: Requires, test: fn() -> F) -> !
+pub(crate) fn run_root_test<F>(name: &str, test: fn() -> F) -> !
 where
     F: Future<Output = anyhow::Result<()>> + 'static,
 {
     let mut arguments = Arguments::from_args();
     arguments.test_threads = Some(1);
 
-    let missing = missing_prerequisites(requires);
+    let missing = missing_prerequisites();
     if !missing.is_empty() {
         eprintln!("missing prerequisites: {}", missing.join(", "));
     }
@@ -40,7 +31,7 @@ where
     libtest_mimic::run(&arguments, vec![trial.with_ignored_flag(!missing.is_empty())]).exit()
 }
 
-fn missing_prerequisites(requires: Requires) -> Vec<&'static str> {
+fn missing_prerequisites() -> Vec<&'static str> {
     let mut missing = Vec::new();
     let paths = std::env::var("PATH").unwrap_or_default();
     let is_on_path = |name: &str| paths.split(':').any(|dir| Path::new(dir).join(name).exists());
@@ -55,26 +46,7 @@ fn missing_prerequisites(requires: Requires) -> Vec<&'static str> {
         missing.push("CNI plugins");
     }
 
-    let has_images =
-        ["ironclad-pause", "ironclad-demo"].iter().all(|name| static_binary(name).exists());
-    if requires == Requires::ContainerdAndImages && !has_images {
-        missing.push("static pause and demo images");
-    }
-
     missing
-}
-
-/// Returns the directory of the prebuilt static image binaries.
-pub(crate) fn static_binary_dir() -> PathBuf {
-    let exe = std::env::current_exe().unwrap_or_default();
-    let target = exe.ancestors().find(|dir| dir.join("CACHEDIR.TAG").exists());
-    let triple = format!("{}-unknown-linux-gnu/release", std::env::consts::ARCH);
-    target.unwrap_or(Path::new("target")).join(triple)
-}
-
-/// Returns the path of a prebuilt static image binary.
-pub(crate) fn static_binary(name: &str) -> PathBuf {
-    static_binary_dir().join(name)
 }
 
 pub(crate) async fn wait_for<T>(

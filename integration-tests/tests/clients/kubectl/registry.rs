@@ -2,24 +2,24 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use node_agent::images::builtin::DEMO;
 use node_agent::images::import::{Archive, pack};
 
-/// Serves the static binary at `path` as image `web:1` until the test ends, and returns the full
+/// Serves the demo binary as image `web:1` until the test ends, and returns the full
 /// image name.
 ///
 /// # Errors
 ///
 /// Fails if the image cannot be built or no port is free.
-pub(crate) fn serve(path: &Path, user: &str, password: &str) -> anyhow::Result<String> {
+pub(crate) fn serve(user: &str, password: &str) -> anyhow::Result<String> {
     let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
     let name = format!("{}/web:1", listener.local_addr()?);
-    let archive = Arc::new(pack(&name, path, "web")?);
+    let archive = Arc::new(pack(&name, DEMO.binary, "web")?);
     let expected_authorization = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
 
     std::thread::Builder::new().name("registry".to_owned()).spawn(move || {

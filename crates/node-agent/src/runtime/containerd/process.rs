@@ -17,8 +17,11 @@ use daemon::{Backoff, Context};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
+use sha2::{Digest as _, Sha256};
 use tonic::transport::Channel;
 
+use super::registries::{self, Registry};
+use super::snapshotter;
 use crate::host::cni;
 use crate::host::mounts::{unmount_below, unmount_inside};
 
@@ -56,6 +59,10 @@ pub struct EmbeddedContainerd {
     pub handlers: BTreeMap<String, String>,
     /// The directory of registry mirror and certificate settings.
     pub registries_dir: Option<PathBuf>,
+    /// Mirrors, credentials and TLS settings, by registry host.
+    pub registries: BTreeMap<String, Registry>,
+    /// The values of `registries::ENVIRONMENT_VARIABLES`. Those that are absent are unset.
+    pub environment: BTreeMap<&'static str, String>,
 }
 
 impl EmbeddedContainerd {
@@ -73,6 +80,8 @@ impl EmbeddedContainerd {
             binary: binary.to_owned(),
             handlers,
             registries_dir: None,
+            registries: BTreeMap::new(),
+            environment: BTreeMap::new(),
         }
     }
 
@@ -90,6 +99,11 @@ impl EmbeddedContainerd {
 
     fn pid_file(&self) -> PathBuf {
         self.dir.join("containerd.pid")
+    }
+
+    /// Returns the directory of generated `hosts.toml` files, if any registry is configured.
+    fn generated_registries_dir(&self) -> Option<PathBuf> {
+        (!self.registries.is_empty()).then(|| self.dir.join("certs.d"))
     }
 
     fn render_config(&self) -> String {
@@ -127,13 +141,16 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
     max_conf_num = 1
 
   [plugins."io.containerd.grpc.v1.cri".containerd]
-    snapshotter = "overlayfs"
+    snapshotter = "{snapshotter}"
     default_runtime_name = "runc"
 
   [plugins."io.containerd.grpc.v1.cri".registry]
     config_path = {registries}
 "#,
-            registries = path(self.registries_dir.clone().unwrap_or_default()),
+            registries = path(
+                self.generated_registries_dir().or(self.registries_dir.clone()).unwrap_or_default()
+            ),
+            snapshotter = snapshotter::in_use(&self.dir),
             selinux = crate::host::machine_info::has_selinux(),
             root = path(self.dir.join("root")),
             state = path(self.dir.join("state")),
@@ -157,6 +174,14 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
             };
         }
 
+        text.push_str(&registries::render_credentials(&self.registries));
+
+        // With this comment, a change of the environment is also a change of the file.
+        if !self.environment.is_empty() {
+            let digest = Sha256::digest(format!("{:?}", self.environment));
+            let _infallible = writeln!(text, "# Digest of the environment: {digest:x}");
+        }
+
         text
     }
 
@@ -166,10 +191,17 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
     /// If containerd cannot be started or does not respond in time.
     #[allow(clippy::zombie_processes)] // The process outlives the agent. `stop` reaps it.
     pub async fn start(&self) -> anyhow::Result<Channel> {
+        // containerd reads these files at every pull.
+        if let Some(dir) = self.generated_registries_dir() {
+            registries::write_hosts_dir(&dir, &self.registries, self.registries_dir.as_deref())
+                .with_context(|| format!("cannot write {}", dir.display()))?;
+        }
+
         if std::fs::read_to_string(self.dir.join(CONFIG_FILE))
             .is_ok_and(|previous| previous != self.render_config())
         {
             // containerd reads its configuration only at startup. Containers survive the restart.
+            tracing::info!("containerd's settings changed, restarting it");
             self.terminate().await?;
         }
 
@@ -190,16 +222,20 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         cni::remove_corrupt_results(Path::new(cni::RESULTS_CACHE_DIR));
         let network_files = self.list_network_files(Duration::ZERO);
         let config = self.dir.join(CONFIG_FILE);
-        std::fs::write(&config, self.render_config())
+        // The file may contain registry passwords.
+        auth::cert_dir::write_file(&config, &self.render_config())
             .context("cannot write containerd's configuration")?;
 
-        let log = std::fs::File::options()
-            .create(true)
-            .append(true)
-            .open(self.dir.join("containerd.log"))
+        let log = daemon::private_files::append(&self.dir.join("containerd.log"))
             .context("cannot open containerd's log")?;
 
-        let mut child = std::process::Command::new(&self.binary)
+        let mut command = std::process::Command::new(&self.binary);
+        for name in registries::ENVIRONMENT_VARIABLES {
+            command.env_remove(name);
+        }
+
+        let mut child = command
+            .envs(&self.environment)
             .arg("--config")
             .arg(&config)
             .stdin(std::process::Stdio::null())
@@ -351,6 +387,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         kill_shims(&self.shims()).await;
 
         unmount_inside(&self.dir.join("state"))?;
+        unmount_inside(&self.dir.join(snapshotter::PROBE_DIR))?;
         unmount_inside(&self.dir.join("root/tmpmounts"))
     }
 
