@@ -3,10 +3,12 @@
 pub(crate) mod compose;
 pub(crate) mod data_dir;
 pub(crate) mod install;
+pub(crate) mod manifests;
 pub(crate) mod membership;
 pub(crate) mod multi_node;
 pub(crate) mod multi_process;
 pub(crate) mod node_credentials;
+pub(crate) mod packaging;
 pub(crate) mod purge;
 
 use libtest_mimic::Trial;
@@ -17,10 +19,12 @@ pub(crate) fn trials() -> Vec<Trial> {
         compose::trials(),
         data_dir::trials(),
         install::trials(),
+        manifests::trials(),
         membership::trials(),
         multi_node::trials(),
         multi_process::trials(),
         node_credentials::trials(),
+        packaging::trials(),
         purge::trials(),
     ]
     .into_iter()

@@ -9,6 +9,7 @@ pub mod csr;
 pub mod identity;
 pub mod node_component;
 pub mod pki;
+pub mod pki_command;
 pub mod previous_certificate;
 pub mod pubkey_pin;
 pub mod serving_names;

@@ -3,6 +3,7 @@
 pub(crate) mod apply;
 pub(crate) mod cluster_status;
 pub(crate) mod csi_controller;
+pub(crate) mod daemon;
 pub(crate) mod describe;
 pub(crate) mod down;
 pub(crate) mod exec;

@@ -85,6 +85,8 @@ enum Command {
     Image(image::ImageCommand),
     /// Run the provisioner, attacher and resizer for a CSI driver
     CsiController(csi_controller::Args),
+    /// Run a single daemon, such as the scheduler
+    Daemon(cmd::daemon::Args),
     /// Add simulated nodes for load testing
     #[command(subcommand)]
     Simulate(simulate::SimulateCommand),
@@ -128,6 +130,9 @@ fn print_error(error: &anyhow::Error) {
 fn main() -> ExitCode {
     daemon::private_files::tighten_umask();
     supervisor::restore_name();
+    if let Some(exit_code) = cluster::multicall::run_by_process_name() {
+        return exit_code;
+    }
 
     let exit_success = |result: anyhow::Result<()>| result.map(|()| ExitCode::SUCCESS);
     let result = match Cli::parse().command {
@@ -153,6 +158,7 @@ fn main() -> ExitCode {
         Command::Wait(args) => exit_success(rollout::wait(&args)),
         Command::Image(command) => exit_success(image::main(&command)),
         Command::CsiController(args) => exit_success(csi_controller::main(args)),
+        Command::Daemon(args) => exit_success(cmd::daemon::main(&args)),
         Command::Simulate(command) => exit_success(simulate::main(command)),
     };
     result.unwrap_or_else(|error| {

@@ -24,6 +24,8 @@ pub mod install;
 pub mod join;
 pub mod kubeconfig;
 pub mod leave;
+pub mod manifests;
+pub mod multicall;
 pub mod node_components;
 pub mod options;
 pub mod progress;

@@ -123,6 +123,8 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
     tour.succeeds("install --dry-run --root . --address 192.0.2.1", "would write")?;
     tour.succeeds("uninstall --dry-run --root .", "--purge")?;
     tour.fails("csi-controller", "error")?;
+    tour.succeeds("daemon scheduler --help", "Usage: ironclad-scheduler")?;
+    tour.succeeds("daemon pki pki", "certificates are in pki")?;
 
     tour.succeeds("down @", "Stopped the cluster")?;
     ensure!(tour.remaining.is_empty(), "these subcommands have no step: {:?}", tour.remaining);
@@ -138,9 +140,9 @@ fn token_commands(tour: &mut Tour) -> anyhow::Result<()> {
 }
 
 fn image_commands(tour: &mut Tour) -> anyhow::Result<()> {
-    let binary = host::images_dir().join("ironclad-demo");
+    let binary = node_agent::images::builtin::DEMO.binary;
     let archive = std::fs::File::create(tour.scratch.path().join("mine.tar"))?;
-    node_agent::images::import::pack("mine:1", &binary, "mine")?.write(archive)?;
+    node_agent::images::import::pack("mine:1", binary, "mine")?.write(archive)?;
 
     tour.succeeds("image load @ mine.tar", "mine:1")?;
     tour.succeeds("image ls @", "mine")?;

@@ -18,10 +18,12 @@ pub const MARKER_FILE: &str = ".ironclad-data-dir";
 pub(crate) const MANAGED_DIRECTORIES: [&str; 3] = ["node", "store", "pki"];
 
 /// Files that Ironclad creates in a data directory. Each may have a temporary `.new` sibling.
-pub(crate) const MANAGED_FILES: [&str; 8] = [
+pub(crate) const MANAGED_FILES: [&str; 10] = [
     "admin.kubeconfig",
     "ironclad.log",
     "ironclad.pid",
+    "manifests-errors",
+    "manifests-id",
     "member.json",
     "node-name",
     "ranges.json",
