@@ -4,8 +4,6 @@ target := env("CARGO_TARGET_DIR", "target")
 # The binaries that control plane benchmarks start. Naming a package instead would change the features and rebuild everything.
 control_plane := "--bin ironclad-pki --bin ironclad-store --bin ironclad-apiserver"
 workloads := control_plane + " --bin ironclad-scheduler --bin ironclad-controller-manager --bin ironclad --bench workloads"
-# Builds the static binaries of the pause and demo images.
-images := 'RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo'
 # Runs integration tests against release binaries. Debug builds are too slow for 100 pods or for QEMU.
 night := 'PROGRAMS="$(realpath ' + target + '/release)" cargo test --workspace --test daemons --'
 
@@ -32,6 +30,15 @@ conformance e2e_test kubeconfig focus='\[Conformance\]':
     "$(realpath {{quote(e2e_test)}})" --kubeconfig="$(realpath {{quote(kubeconfig)}})" --provider=skeleton \
         --ginkgo.focus={{quote(focus)}} --ginkgo.timeout=24h --report-dir="{{target}}/conformance"
 
+# Build a tarball, a Debian package and their checksums in target/dist (see deploy/dist.sh for options)
+dist *options:
+    deploy/dist.sh {{options}}
+
+# Install a package from `just dist` in a clean Debian root and run pods there (needs root)
+test-deb package:
+    bash -c 'source deploy/packages.sh && install_missing debootstrap'
+    deploy/test-deb.sh {{quote(package)}}
+
 # Format the code
 fmt:
     cargo fmt --all
@@ -52,7 +59,6 @@ sim-nightly:
 [private]
 released:
     cargo build --release --bins --bench cluster
-    {{images}}
 
 # Kill the daemons 500 times while 100 pods are replaced (needs root)
 kills-nightly: released
@@ -98,13 +104,11 @@ down:
 # Start two or three nodes in network namespaces; `just lab-netns down` removes them (needs root)
 lab-netns what="up" machines="2":
     cargo build --profile quick --bin ironclad
-    {{images}}
     deploy/lab-netns.sh {{what}} {{machines}} "{{target}}/quick/ironclad"
 
 # Start six nodes in Docker (docs/lab.md); `just lab-compose down` removes them
 lab-compose what="up":
     [ {{what}} = down ] || cargo build --profile quick --bin ironclad
-    [ {{what}} = down ] || {{images}}
     deploy/lab-compose.sh {{what}} "{{target}}/quick/ironclad"
 
 # Test `ironclad install` and an upgrade under systemd in a virtual machine (needs root)
@@ -120,7 +124,6 @@ bless:
 # Measure the start time and idle footprint of a one-node cluster (needs root)
 bench-cluster:
     cargo build --release --bin ironclad --bench cluster
-    {{images}}
     cargo bench --bench cluster
 
 # Measure pod start latency and the cost of 100 idle pods (needs root)

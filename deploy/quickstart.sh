@@ -1,19 +1,26 @@
 #!/usr/bin/env bash
-# Installs dependencies, builds Ironclad, starts a single-node cluster, applies docs/examples/hello.yaml and
-# fetches the page through both Services. Safe to rerun.
+# Installs dependencies, builds Ironclad into /usr/local/bin, starts a single-node cluster, applies
+# docs/examples/hello.yaml and fetches the page through both Services. Safe to rerun.
 #
+# --release        Build an optimized binary, which takes several times longer
 # --no-install     Skip package installation
 # --data-dir DIR   Set the data directory (default /var/lib/ironclad)
+# --bin-dir DIR    Put the binary here (default /usr/local/bin)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source deploy/packages.sh
 
-install=1 data_dir=/var/lib/ironclad
+# The measured CPU time of a first build with the quick profile. The estimate assumes that a quarter is serial.
+quick_cpu_minutes=10
+
+install=1 data_dir=/var/lib/ironclad bin_dir=/usr/local/bin profile=quick
 while [ $# -gt 0 ]; do
   case "$1" in
+    --release) profile=release ;;
+    --bin-dir) bin_dir="$2"; shift ;;
     --no-install) install=0 ;;
     --data-dir) data_dir="$2"; shift ;;
-    *) echo "usage: deploy/quickstart.sh [--no-install] [--data-dir DIR]" >&2; exit 2 ;;
+    *) echo "usage: deploy/quickstart.sh [--release] [--no-install] [--data-dir DIR] [--bin-dir DIR]" >&2; exit 2 ;;
   esac
   shift
 done
@@ -23,14 +30,22 @@ heading() { printf '\n\033[1m%s\033[0m\n' "$*"; }
 [ "$install" -eq 0 ] || { heading "System packages"; install_missing "${BUILD_PACKAGES[@]}" "${NODE_PACKAGES[@]}" curl; echo ok; }
 
 target="${CARGO_TARGET_DIR:-target}"
-triple="$(uname -m)-unknown-linux-gnu"
-heading "Building (the first time takes a few minutes)"
-cargo build --profile quick --locked --bin ironclad
-RUSTFLAGS="-C target-feature=+crt-static" \
-  cargo build --profile quick --locked --target "$triple" -p ironclad-pause -p ironclad-demo
-mkdir -p "$target/quick/images"
-cp "$target/$triple/quick/ironclad-pause" "$target/$triple/quick/ironclad-demo" "$target/quick/images/"
-ironclad="$target/quick/ironclad"
+command -v cargo >/dev/null ||
+  { echo "quickstart: cargo is not on the PATH. Install Rust, or keep your PATH: sudo env PATH=\"\$PATH\" HOME=\"\$HOME\" $0" >&2; exit 1; }
+
+heading "Building"
+if [ -e "$target/$profile/ironclad" ]; then
+  echo "Only what changed since the last build is compiled."
+elif [ $profile = quick ]; then
+  cores=$(nproc)
+  echo "The first build takes about $quick_cpu_minutes CPU-minutes: roughly $(( (quick_cpu_minutes * (cores + 3) + 4 * cores - 1) / (4 * cores) )) minutes on this host's $cores core(s), and longer on slow ones."
+else
+  echo "The first optimized build takes more than 25 CPU-minutes."
+fi
+cargo build --profile $profile --locked --bin ironclad
+ironclad="$bin_dir/ironclad"
+install -D "$target/$profile/ironclad" "$ironclad"
+echo "Installed $ironclad"
 
 heading "Starting the cluster"
 "$ironclad" up --data-dir "$data_dir" --detach
@@ -49,8 +64,11 @@ heading "Fetching the page through the NodePort, http://$node_ip:30080"
 curl -sf --max-time 5 "http://$node_ip:30080"
 
 heading "Next steps"
+[ "$(command -v ironclad)" != "$ironclad" ] || ironclad=ironclad
 cat <<MSG
+  $ironclad get pods -A --data-dir $data_dir
   export KUBECONFIG=$data_dir/admin.kubeconfig && kubectl get pods -A
   kubectl -n hello scale deployment hello --replicas=5
   $ironclad down --data-dir $data_dir --purge
 MSG
+[ $profile = release ] || echo "This binary is not optimized. For real use, rerun with --release or install a package: docs/operations/install.md"
