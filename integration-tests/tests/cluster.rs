@@ -10,6 +10,7 @@ pub(crate) mod multi_process;
 pub(crate) mod node_credentials;
 pub(crate) mod packaging;
 pub(crate) mod purge;
+pub(crate) mod settings;
 
 use libtest_mimic::Trial;
 
@@ -26,6 +27,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         node_credentials::trials(),
         packaging::trials(),
         purge::trials(),
+        settings::trials(),
     ]
     .into_iter()
     .flatten()

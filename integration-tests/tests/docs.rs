@@ -14,6 +14,7 @@ const COMMON: &str = "crates/daemon/src/config.rs";
 const STRUCTS: &[&str] =
     &["crates/daemon/src/net/tls.rs", "crates/daemon/src/telemetry.rs", COMMON];
 const GENERATED_NOTICE: &str = "Written by a test from the code (`just bless`).";
+const TABLE_HEADER: &str = "| Key | Default | Description |\n|---|---|---|\n";
 
 /// A public struct field: name, type and doc comment.
 type Field = (String, String, String);
@@ -69,9 +70,26 @@ fn write_setting_rows(
 #[test]
 fn config_reference_is_up_to_date() {
     let mut text = format!(
-        "# Settings\n\n{GENERATED_NOTICE} A setting is taken from, in rising order: its default, the file of `--config`,\n\
-         `IRONCLAD_<DAEMON>__<KEY>` with `__` between levels, `--set key=value`. `--check` reads them and stops.\n"
+        "# Configuration reference\n\n{GENERATED_NOTICE} Each heading is a section of `ironclad.toml`; see\n\
+         [Configure a cluster](operations/configuration.md). A daemon that runs alone reads the same keys from the file given\n\
+         with `--config`, from `IRONCLAD_<DAEMON>__<KEY>` with `__` between levels, and from `--set key=value`.\n"
     );
+
+    let mut structs = parse_structs("crates/cluster/src/settings/cluster_config.rs");
+    structs.extend(STRUCTS.iter().flat_map(|path| parse_structs(path)));
+    let sections = [
+        (
+            "cluster",
+            "ClusterConfig",
+            toml::Value::try_from(cluster::settings::ClusterConfig::default()),
+        ),
+        ("log", "LogConfig", toml::Value::try_from(daemon::telemetry::LogConfig::default())),
+        ("health", "HealthListen", toml::Value::try_from(daemon::config::HealthListen::default())),
+    ];
+    for (section, struct_name, values) in sections {
+        write!(text, "\n## [{section}]\n\n{TABLE_HEADER}").unwrap();
+        write_setting_rows(&structs, struct_name, "", &values.unwrap(), &mut text);
+    }
 
     for daemon in DAEMONS {
         let program = binary_path(&format!("ironclad-{daemon}")).unwrap().display().to_string();
@@ -83,11 +101,8 @@ fn config_reference_is_up_to_date() {
             structs.extend(parse_structs(path));
         }
 
-        write!(text, "\n## ironclad-{daemon}\n\n| key | default | what it is |\n|---|---|---|\n")
-            .unwrap();
+        write!(text, "\n## [{daemon}]\n\n{TABLE_HEADER}").unwrap();
         write_setting_rows(&structs, "Config", "", &values, &mut text);
-        write_setting_rows(&structs, "Log", "log.", &values["log"], &mut text);
-        write_setting_rows(&structs, "HealthListen", "health.", &values["health"], &mut text);
     }
 
     check_golden_file("docs/config.md", &text).unwrap();

@@ -39,6 +39,7 @@ mod registry;
 mod request;
 mod storage;
 
+pub use admission::plugins::node_restriction::node_may_set_label;
 pub use config::{Config, StoreConfig, TokenConfig};
 pub use egress::node_client::LocalAgents;
 

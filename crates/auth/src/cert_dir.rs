@@ -2,12 +2,13 @@
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::Write as _;
+use std::ops::Range;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use crate::identity::MASTERS;
 use crate::pki::{
-    CertKeyPair, CertificateAuthority, LEAF_VALIDITY, PkiError, Subject, ValidityPeriod,
+    CertKeyPair, CertificateAuthority, LEAF_VALIDITY, PkiError, Subject, ValidityPeriod, has_host,
     validity_period,
 };
 use crate::token::{TokenError, TokenSigner};
@@ -45,6 +46,9 @@ pub enum CertDirError {
     Token(#[from] TokenError),
 }
 
+/// The common name of a generated CA.
+const CA_NAME: &str = "ironclad-ca";
+
 /// The client certificates of the cluster's components: file name, user and group.
 pub const COMPONENTS: [(&str, &str, Option<&str>); 6] = [
     ("admin", "kubernetes-admin", Some(MASTERS)),
@@ -75,7 +79,8 @@ pub struct CertDir {
 
 impl CertDir {
     /// Opens the PKI directory `dir`. Creates it, with a new CA, only if it has never been used.
-    /// `now` is in Unix seconds.
+    /// `now` is in Unix seconds. A generated CA that is not valid at that time gets a new certificate
+    /// for the same key.
     ///
     /// # Errors
     ///
@@ -85,11 +90,16 @@ impl CertDir {
         fs::create_dir_all(dir).map_err(|e| file_error(dir, e))?;
         fs::set_permissions(dir, Permissions::from_mode(0o700)).map_err(|e| file_error(dir, e))?;
 
-        let certificate_authority = match read_pair(dir, "ca")? {
+        let mut certificate_authority = match read_pair(dir, "ca")? {
             Some(pair) => CertificateAuthority::load(&pair)
                 .map_err(|error| CertDirError::InvalidCa { dir: dir.to_owned(), error })?,
             None => create_ca(dir, now)?,
         };
+
+        if let Some(extended) = certificate_authority.extend_validity(CA_NAME, now)? {
+            write_file(&dir.join("ca.crt"), &extended.pair().cert)?;
+            certificate_authority = extended;
+        }
 
         Ok(Self { dir: dir.to_owned(), certificate_authority, now })
     }
@@ -106,8 +116,8 @@ impl CertDir {
         &self.certificate_authority.pair().cert
     }
 
-    /// Returns the certificate and key called `name`. Issues them for `subject` if they are missing
-    /// or past 70% of their validity.
+    /// Returns the certificate and key called `name`. Issues them for `subject` if they are missing,
+    /// not valid yet, past 70% of their validity, or lack one of the subject's hosts.
     ///
     /// # Errors
     ///
@@ -119,6 +129,7 @@ impl CertDir {
     ) -> Result<CertKeyPair, CertDirError> {
         if let Some(pair) = read_pair(&self.dir, name)?
             && !self.needs_renewal(&pair)
+            && subject.hosts.iter().all(|host| has_host(&pair.cert, host))
         {
             return Ok(pair);
         }
@@ -144,16 +155,20 @@ impl CertDir {
 
     fn needs_renewal(&self, pair: &CertKeyPair) -> bool {
         // Replace a certificate that cannot be parsed.
-        renewal_time(&pair.cert).is_none_or(|due| due <= self.now)
+        usable_period(&pair.cert).is_none_or(|period| !period.contains(&self.now))
     }
 
-    /// Returns the next renewal time among the directory's certificates, in Unix seconds.
+    /// Returns the period, in Unix seconds, in which none of the directory's current certificates
+    /// needs renewal. The clock leaves it by advancing, or by being set back.
     #[must_use]
-    pub fn next_renewal(&self) -> Option<i64> {
-        let files = std::fs::read_dir(&self.dir).ok()?.flatten();
-        let renewal_times =
-            files.filter_map(|file| renewal_time(&std::fs::read_to_string(file.path()).ok()?));
-        renewal_times.filter(|due| *due > self.now).min()
+    pub fn usable_period(&self) -> Range<i64> {
+        let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let periods =
+            files.filter_map(|file| usable_period(&fs::read_to_string(file.path()).ok()?));
+
+        periods
+            .filter(|period| period.contains(&self.now))
+            .fold(i64::MIN..i64::MAX, |all, one| all.start.max(one.start)..all.end.min(one.end))
     }
 
     /// Ensures that the certificates of all `COMPONENTS` and the service account signing key exist.
@@ -193,18 +208,19 @@ fn create_ca(dir: &Path, now: i64) -> Result<CertificateAuthority, CertDirError>
         }
     }
 
-    let certificate_authority = CertificateAuthority::generate("ironclad-ca", now)?;
+    let certificate_authority = CertificateAuthority::generate(CA_NAME, now)?;
     write_file(&in_progress, "")?;
     write_pair(dir, "ca", certificate_authority.pair())?;
     fs::remove_file(&in_progress).map_err(|error| file_error(&in_progress, error))?;
     Ok(certificate_authority)
 }
 
-/// Returns the Unix time at which 70% of a certificate's validity has passed, or `None` if it
-/// cannot be parsed.
-fn renewal_time(cert: &str) -> Option<i64> {
+/// Returns the first 70% of a certificate's validity in Unix seconds, after which it is renewed.
+/// Returns `None` if it cannot be parsed.
+#[must_use]
+pub fn usable_period(cert: &str) -> Option<Range<i64>> {
     validity_period(cert).ok().map(|ValidityPeriod { not_before, not_after }| {
-        not_before + (not_after - not_before) / 10 * 7
+        not_before..not_before + (not_after - not_before) / 10 * 7
     })
 }
 
@@ -293,6 +309,51 @@ mod tests {
 
         let mode = fs::metadata(first.path("ca.key")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
+    }
+
+    #[test]
+    fn wrong_clock_at_first_start_is_repaired_with_the_same_ca_key() {
+        const NOW: i64 = 1_790_000_000;
+
+        for wrong_time in [0, NOW + 2 * 3600, NOW - 400 * 86_400, NOW + 20 * 365 * 86_400] {
+            let dir = tempfile::tempdir().unwrap();
+            let admin = Subject::client("admin", None);
+            let first = CertDir::open(dir.path(), wrong_time).unwrap();
+            first.ensure_certificate("admin", &admin).unwrap();
+
+            let second = CertDir::open(dir.path(), NOW).unwrap();
+            let renewed = second.ensure_certificate("admin", &admin).unwrap();
+
+            let ca_validity = validity_period(second.ca()).unwrap();
+            assert!(ca_validity.contains(NOW) && ca_validity.contains(wrong_time), "{wrong_time}");
+            assert!(validity_period(&renewed.cert).unwrap().contains(NOW), "{wrong_time}");
+            assert!(second.usable_period().contains(&NOW));
+            assert!(!second.usable_period().contains(&wrong_time));
+
+            let fingerprint = |pki: &CertDir| crate::pubkey_pin::fingerprint(pki.ca()).unwrap();
+            assert_eq!(fingerprint(&first), fingerprint(&second));
+        }
+    }
+
+    #[test]
+    fn ca_supplied_by_the_user_is_never_reissued() {
+        let dir = tempfile::tempdir().unwrap();
+        let supplied = CertificateAuthority::generate("corporate", 0).unwrap();
+        write_pair(dir.path(), "ca", supplied.pair()).unwrap();
+
+        assert_eq!(CertDir::open(dir.path(), 1_790_000_000).unwrap().ca(), supplied.pair().cert);
+    }
+
+    #[test]
+    fn serving_certificate_is_reissued_for_a_new_host() {
+        let dir = tempfile::tempdir().unwrap();
+        let pki = CertDir::open(dir.path(), 1_790_000_000).unwrap();
+        let subject = Subject::client("server", None).serving(["a.example", "192.0.2.1"]);
+        let first = pki.ensure_certificate("server", &subject).unwrap();
+        assert_eq!(pki.ensure_certificate("server", &subject).unwrap(), first);
+
+        let second = pki.ensure_certificate("server", &subject.serving(["2001:db8::1"])).unwrap();
+        assert!(!has_host(&first.cert, "2001:db8::1") && has_host(&second.cert, "2001:db8::1"));
     }
 
     #[test]

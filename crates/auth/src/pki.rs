@@ -9,6 +9,7 @@ use rcgen::{
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use x509_parser::prelude::{GeneralName, X509Certificate};
 
 /// Validity of a generated CA certificate.
 pub const CA_VALIDITY: Duration = Duration::from_secs(10 * 365 * 86400);
@@ -85,8 +86,39 @@ impl CertificateAuthority {
     ///
     /// Fails if the key cannot be generated.
     pub fn generate(name: &str, now: i64) -> Result<Self, PkiError> {
-        let key = KeyPair::generate()?;
+        let params = certificate_params(name, None, now, CA_VALIDITY)?;
+        Self::self_sign(params, &KeyPair::generate()?)
+    }
+
+    /// Reissues the certificate of a generated CA called `name` so that it is valid at `now` (Unix
+    /// seconds), as is needed after a start with a wrong clock.
+    ///
+    /// The key and subject stay the same, so everything that the CA has signed remains trusted. The
+    /// new validity includes the old one, because it may be `now` that is wrong.
+    ///
+    /// Returns `None` if the certificate is valid at `now`, or is not one that [`Self::generate`]
+    /// created.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate cannot be parsed or signed.
+    pub fn extend_validity(&self, name: &str, now: i64) -> Result<Option<Self>, PkiError> {
+        let old = validity_period(&self.pair.cert)?;
+        let is_generated = with_certificate(&self.pair.cert, |certificate| {
+            certificate.subject() == certificate.issuer()
+                && certificate.subject().to_string() == format!("CN={name}")
+        })?;
+        if old.contains(now) || !is_generated {
+            return Ok(None);
+        }
+
         let mut params = certificate_params(name, None, now, CA_VALIDITY)?;
+        params.not_before = params.not_before.min(to_datetime(old.not_before)?);
+        params.not_after = params.not_after.max(to_datetime(old.not_after)?);
+        Self::self_sign(params, &KeyPair::from_pem(&self.pair.key)?).map(Some)
+    }
+
+    fn self_sign(mut params: CertificateParams, key: &KeyPair) -> Result<Self, PkiError> {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
 
         params.key_usages = vec![
@@ -95,7 +127,7 @@ impl CertificateAuthority {
             KeyUsagePurpose::DigitalSignature,
         ];
 
-        let cert = params.self_signed(&key)?;
+        let cert = params.self_signed(key)?;
         Self::load(&CertKeyPair { cert: cert.pem(), key: key.serialize_pem() })
     }
 
@@ -194,15 +226,15 @@ pub(crate) fn set_validity(
     now: i64,
     duration: Duration,
 ) -> Result<(), PkiError> {
-    let to_datetime = |seconds: i64| {
-        time::OffsetDateTime::from_unix_timestamp(seconds)
-            .map_err(|_| PkiError::Pem("time out of range".into()))
-    };
-
     let seconds = |d: Duration| i64::try_from(d.as_secs()).unwrap_or(i64::MAX);
     params.not_before = to_datetime(now.saturating_sub(seconds(BACKDATE)))?;
     params.not_after = to_datetime(now.saturating_add(seconds(duration)))?;
     Ok(())
+}
+
+fn to_datetime(unix_seconds: i64) -> Result<time::OffsetDateTime, PkiError> {
+    time::OffsetDateTime::from_unix_timestamp(unix_seconds)
+        .map_err(|_| PkiError::Pem("time out of range".into()))
 }
 
 /// The period in which a certificate is valid.
@@ -214,20 +246,53 @@ pub struct ValidityPeriod {
     pub not_after: i64,
 }
 
+impl ValidityPeriod {
+    /// Returns whether the period includes `now`, in Unix seconds.
+    #[must_use]
+    pub fn contains(self, now: i64) -> bool {
+        (self.not_before..self.not_after).contains(&now)
+    }
+}
+
 /// Returns the validity period of the first certificate in `pem`.
 ///
 /// # Errors
 ///
 /// Fails if there is no certificate.
 pub fn validity_period(pem: &str) -> Result<ValidityPeriod, PkiError> {
+    with_certificate(pem, |certificate| ValidityPeriod {
+        not_before: certificate.validity().not_before.timestamp(),
+        not_after: certificate.validity().not_after.timestamp(),
+    })
+}
+
+/// Returns whether the first certificate in `pem` has `host`, a DNS name or an IP address, among
+/// its subject alternative names.
+#[must_use]
+pub fn has_host(pem: &str, host: &str) -> bool {
+    let is_host = |name: &GeneralName<'_>| match (name, host.parse::<IpAddr>()) {
+        (GeneralName::IPAddress(octets), Ok(IpAddr::V4(address))) => *octets == address.octets(),
+        (GeneralName::IPAddress(octets), Ok(IpAddr::V6(address))) => *octets == address.octets(),
+        (GeneralName::DNSName(name), Err(_)) => name.eq_ignore_ascii_case(host),
+        _ => false,
+    };
+
+    with_certificate(pem, |certificate| {
+        let names = certificate.subject_alternative_name().ok().flatten();
+        names.is_some_and(|names| names.value.general_names.iter().any(is_host))
+    })
+    .unwrap_or(false)
+}
+
+/// Parses the first certificate in `pem` and passes it to `read`.
+fn with_certificate<T>(
+    pem: &str,
+    read: impl FnOnce(&X509Certificate<'_>) -> T,
+) -> Result<T, PkiError> {
     let der = der(pem)?;
     let parsed = x509_parser::parse_x509_certificate(&der);
     let (_, certificate) = parsed.map_err(|error| PkiError::Pem(error.to_string()))?;
-    let validity = certificate.validity();
-    Ok(ValidityPeriod {
-        not_before: validity.not_before.timestamp(),
-        not_after: validity.not_after.timestamp(),
-    })
+    Ok(read(&certificate))
 }
 
 /// Returns the first certificate in `pem` as DER.

@@ -2,6 +2,7 @@
 
 pub(crate) mod apply;
 pub(crate) mod cluster_status;
+pub(crate) mod config;
 pub(crate) mod csi_controller;
 pub(crate) mod daemon;
 pub(crate) mod describe;

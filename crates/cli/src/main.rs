@@ -7,8 +7,8 @@ use anyhow::Context as _;
 use clap::{Parser, Subcommand};
 use cluster::supervisor;
 use cmd::{
-    apply, cluster_status, csi_controller, describe, down, exec, get, image, install, join, logs,
-    node, rollout, simulate, status, token, up, why,
+    apply, cluster_status, config, csi_controller, describe, down, exec, get, image, install, join,
+    logs, node, rollout, simulate, status, token, up, why,
 };
 
 /// The same allocator as the standalone API server, which is the busiest component.
@@ -18,6 +18,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 mod cmd;
 mod context;
 mod printers;
+mod settings_flags;
 
 /// Run and manage an Ironclad Kubernetes cluster
 #[derive(Debug, Parser)]
@@ -44,6 +45,9 @@ enum Command {
     Install(install::Args),
     /// Remove Ironclad's systemd services
     Uninstall(install::UninstallArgs),
+    /// Show the settings of this host
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
     /// Show control plane status
     #[command(subcommand)]
     Cluster(cluster_status::ClusterCommand),
@@ -140,6 +144,7 @@ fn main() -> ExitCode {
         Command::Join(args) => exit_success(join::main(args)),
         Command::Install(args) => exit_success(install::install(args)),
         Command::Uninstall(args) => exit_success(install::uninstall(args)),
+        Command::Config(command) => exit_success(config::main(command)),
         Command::Cluster(command) => exit_success(cluster_status::main(&command)),
         Command::Node(command) => exit_success(node::main(&command)),
         Command::Token(command) => exit_success(token::main(&command)),

@@ -1,13 +1,12 @@
 //! Runs the control plane, and optionally a node, in one process with in-memory connections.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use apiserver::{LocalAgents, Server};
 use auth::User;
-use auth::cert_dir::{API_HOSTS, CertDir};
+use auth::cert_dir::CertDir;
 use auth::pki::Subject;
 use client::{Client, Patch};
 use daemon::net::server::Transport;
@@ -17,46 +16,65 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::json;
 
 use crate::data_dir::DataDir;
+use crate::data_dir::join_config::JoinConfig;
 use crate::identity::{self, EmptyStore};
+use crate::node_address::{AddressDetector, NodeAddresses};
 use crate::node_components::{self, ApiServerHandle, InProcessApiServer, NodeConfig};
-use crate::options::ControlPlaneOptions;
 use crate::progress::Progress;
-use crate::supervisor::supervise;
-use crate::{apiserver_endpoints, host_address, kubeconfig, store_membership};
+use crate::settings::{ClusterConfig, Component, Mode, Settings};
+use crate::supervisor::{Reload, supervise};
+use crate::{
+    api_certificate, apiserver_endpoints, host_address, kubeconfig, node_role, store_membership,
+};
 
-/// Long waits recheck the wall clock at this interval, because it may be adjusted or the host
-/// suspended.
-const CLOCK_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// The interval between checks of the wall clock, which may be set or may jump after a suspend.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const PUBLISH_INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const PUBLISH_MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// Runs the cluster until shutdown. `initial_cluster` lists the store members when this host joins
-/// an existing control plane.
+/// What one start of the control plane needs to know besides the settings.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StartOptions<'a> {
+    /// The cluster that this host has joined, or `None` on a cluster's first host.
+    pub(crate) joined: Option<&'a JoinConfig>,
+    /// Start even if the store has lost acknowledged writes.
+    pub(crate) accept_data_loss: bool,
+}
+
+/// Runs the cluster until shutdown, or until it must be reloaded.
 pub(crate) async fn run(
-    args: &ControlPlaneOptions,
-    initial_cluster: Option<&str>,
+    settings: &Settings,
+    options: StartOptions<'_>,
     data_dir: &DataDir,
     progress: &Progress,
     ctx: Context,
 ) -> anyhow::Result<()> {
+    let cluster = &settings.cluster;
     let pki = identity::open_pki(&data_dir.pki(), &ctx)?;
     pki.ensure_component_credentials()?;
-    let wants_node = !args.no_node && !args.api_only;
-    let mut addresses = host_address::host_addresses(&args.service_cidr);
 
-    // A host that listens on all addresses may be joined by other hosts.
-    let advertise_address =
-        addresses.first().copied().filter(|_| args.api_listen.ip().is_unspecified());
-    if addresses.is_empty() && wants_node {
+    let other_servers = options.joined.map(|joined| joined.servers.as_slice()).unwrap_or_default();
+    let detector = AddressDetector::new(cluster, other_servers);
+    let detected = detector.initial()?;
+    let mut addresses = detected.addresses.clone();
+
+    // Other hosts may join a host that has an address and does not listen on loopback only.
+    let member_address =
+        addresses.first().copied().filter(|_| !cluster.api_listen.ip().is_loopback());
+    if addresses.is_empty() && cluster.has_node() {
         addresses =
-            node_components::assign_fallback_addresses(&args.pod_cidr, data_dir, &ctx).await?;
+            node_components::assign_fallback_addresses(&cluster.pod_cidr, data_dir, &ctx).await?;
     }
 
-    reissue_serving_certificate(&pki, args, &addresses)?;
-    let config = api_config(args, data_dir, &addresses);
+    // Reissue the certificate on every start, because the host's addresses may have changed.
+    let node_name = host_address::node_name_or_hostname(&cluster.node_name);
+    let subject = api_certificate::configured_subject(cluster, &node_name, &addresses)?;
+    pki.reissue_certificate("apiserver", &api_certificate::with_local_host(subject))?;
+
+    let config = api_config(settings, data_dir, &addresses);
     let listener = daemon::net::server::bind(&config.listen, Transport::Tls).await?;
 
-    let empty_store = if args.accept_data_loss {
+    let empty_store = if options.accept_data_loss {
         identity::check_data_loss_is_acceptable(data_dir)?;
         EmptyStore::Accept
     } else {
@@ -64,7 +82,7 @@ pub(crate) async fn run(
     };
 
     progress.starting("store");
-    let store = open_store(args, advertise_address, initial_cluster, data_dir, &ctx).await?;
+    let store = open_store(settings, options, member_address, data_dir, &ctx).await?;
     identity::verify(data_dir, store.clone(), empty_store, &ctx).await?;
     progress.running("store");
 
@@ -76,13 +94,13 @@ pub(crate) async fn run(
         let config = config.clone();
         async move { server.serve(&config, listener).await }
     });
-    let url = write_admin_kubeconfig(&pki, args, data_dir)?;
+    let url = write_admin_kubeconfig(&pki, cluster, data_dir)?;
     progress.running("API server");
 
-    if !args.api_only {
+    if cluster.mode != Mode::ApiOnly {
         start_scheduler_and_controllers(
-            args,
-            advertise_address,
+            settings,
+            member_address,
             data_dir,
             pki.ca(),
             &server,
@@ -92,80 +110,54 @@ pub(crate) async fn run(
     }
 
     // Publish what joining hosts need to know about the cluster.
-    let host = addresses.first().copied().unwrap_or(args.api_listen.ip());
-    let external_url = format!("https://{}", SocketAddr::new(host, args.api_listen.port()));
-    let pod_cidr = &args.pod_cidr;
-    let service_cidr = &args.service_cidr;
-    let pools = &args.load_balancer_pools;
-    let info = cluster_info_config_map(&external_url, pki.ca(), pod_cidr, service_cidr, pools)?;
+    let host = cluster.advertise_ip().or(addresses.first().copied());
+    let endpoint =
+        SocketAddr::new(host.unwrap_or(cluster.api_listen.ip()), cluster.api_listen.port());
+    let external_url = format!("https://{endpoint}");
+    let info = cluster_info_config_map(&external_url, pki.ca(), cluster)?;
     ctx.tasks.spawn(publish_cluster_info(info, server.channel(admin_user()), ctx.clone()));
-    if advertise_address.is_some() {
+    if member_address.is_some() {
         track_api_servers(&server, data_dir.clone(), &ctx);
     }
 
     // Start the Ingress controller and the node, which reach the API server in memory.
-    if wants_node {
-        let containerd = args.containerd_address.as_deref().map(path_text);
-        let node_config = NodeConfig {
-            name: data_dir.node_name(args.node_name.as_deref())?,
-            server: external_url,
-            addresses,
-            pod_cidr: args.pod_cidr.clone(),
-            service_cidr: args.service_cidr.clone(),
-            containerd: containerd.unwrap_or_default(),
-            proxy_mode: args.proxy_mode,
-        };
-
-        let serving = advertise_address
-            .map(|_| node_serving_tls(&pki, &node_config.name, &node_config.addresses))
+    if cluster.has_node() {
+        let name = data_dir.record_node_name(&node_name)?;
+        let node = NodeConfig { name, server: external_url, addresses };
+        let serving = member_address
+            .map(|_| node_serving_tls(&pki, &node.name, &node.addresses))
             .transpose()?;
-        start_ingress(
-            &server,
-            data_dir.settings("ingress")?,
-            &node_config.addresses,
-            progress,
-            &ctx,
-        );
+        if cluster.is_enabled(Component::Ingress) {
+            start_ingress(&server, settings.ingress.clone(), &node.addresses, progress, &ctx);
+        }
 
         let api_server = ApiServerHandle::InProcess(InProcessApiServer {
             server: server.clone(),
             agents,
             serving,
         });
-        node_components::start(&node_config, &api_server, data_dir, progress, &ctx).await?;
+        node_components::start(settings, &node, &api_server, data_dir, progress, &ctx).await?;
+
+        let admin = server.channel(admin_user());
+        ctx.tasks.spawn(node_role::mark_control_plane(node.name, admin, ctx.clone()));
     }
 
     ctx.health.started();
     tracing::info!(url, kubeconfig = %data_dir.kubeconfig().display(), "cluster started");
-    run_until_cert_renewal(&pki, &ctx).await
-}
 
-/// Issues a new certificate for the API server. Runs on every start, because the host's addresses
-/// may have changed.
-fn reissue_serving_certificate(
-    pki: &CertDir,
-    args: &ControlPlaneOptions,
-    addresses: &[IpAddr],
-) -> anyhow::Result<()> {
-    let mut hosts: Vec<String> = API_HOSTS.iter().map(ToString::to_string).collect();
-    hosts.extend(addresses.iter().map(ToString::to_string));
-    hosts.push(args.api_listen.ip().to_string());
-    hosts.push(
-        node_components::service_address(&args.service_cidr, node_components::API_OFFSET)?
-            .to_string(),
-    );
-    pki.reissue_certificate("apiserver", &Subject::client("kube-apiserver", None).serving(hosts))?;
-    Ok(())
+    // Without a node or other hosts, nothing depends on the host's address.
+    let followed = Some(&detected).filter(|_| cluster.has_node() || member_address.is_some());
+    run_until_reload(&pki, &detector, followed, &ctx).await
 }
 
 /// Writes the admin kubeconfig for clients on this host, and returns its server URL.
 fn write_admin_kubeconfig(
     pki: &CertDir,
-    args: &ControlPlaneOptions,
+    cluster: &ClusterConfig,
     data_dir: &DataDir,
 ) -> anyhow::Result<String> {
     let admin = pki.ensure_certificate("admin", &Subject::client("kubernetes-admin", None))?;
-    let mut local_endpoint = args.api_listen;
+    let mut local_endpoint = cluster.api_listen;
     if local_endpoint.ip().is_unspecified() {
         local_endpoint.set_ip(Ipv4Addr::LOCALHOST.into());
     }
@@ -188,23 +180,35 @@ fn track_api_servers(server: &Server, data_dir: DataDir, ctx: &Context) {
     );
 }
 
-/// Waits for shutdown. Fails if a certificate needs renewal first, so that the process restarts.
-/// Pods keep running.
-async fn run_until_cert_renewal(pki: &CertDir, ctx: &Context) -> anyhow::Result<()> {
-    let renewal_time = pki.next_renewal().unwrap_or(i64::MAX);
-    let waited = ctx.shutdown.run_until_cancelled(async {
-        while let Ok(remaining_s @ 1..) = u64::try_from(renewal_time - ctx.clock.now().as_second())
-        {
-            tokio::time::sleep(Duration::from_secs(remaining_s).min(CLOCK_RECHECK_INTERVAL)).await;
+/// Waits for shutdown. Returns a [`Reload`] earlier if a certificate needs renewal, or if the host
+/// moves away from `addresses`.
+async fn run_until_reload(
+    pki: &CertDir,
+    detector: &AddressDetector,
+    addresses: Option<&NodeAddresses>,
+    ctx: &Context,
+) -> anyhow::Result<()> {
+    let usable_period = pki.usable_period();
+    let certificates_due = async {
+        while usable_period.contains(&ctx.clock.now().as_second()) {
+            tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;
         }
-    });
+    };
+    let address_changed = async {
+        match addresses {
+            Some(addresses) => detector.wait_for_change(addresses).await,
+            None => std::future::pending().await,
+        }
+    };
 
-    let is_due = waited.await.is_some();
+    let outcome = tokio::select! {
+        () = ctx.shutdown.cancelled() => Ok(()),
+        () = certificates_due => Err(Reload::CertificatesDue.into()),
+        () = address_changed => Err(Reload::AddressChanged.into()),
+    };
+
     ctx.shutdown.cancel();
-    ctx.tasks.join().await?;
-    anyhow::ensure!(!is_due, "certificates are due for renewal, which happens at the next start");
-
-    Ok(())
+    ctx.tasks.join().await.and(outcome)
 }
 
 /// The namespace of `cluster-info`, the public ConfigMap that joining nodes read. It has kubeadm's
@@ -216,22 +220,28 @@ pub const CLUSTER_INFO: &str = "cluster-info";
 pub(crate) const POD_CIDR_KEY: &str = "podCIDR";
 pub(crate) const SERVICE_CIDR_KEY: &str = "serviceCIDR";
 pub(crate) const LOAD_BALANCER_POOLS_KEY: &str = "loadBalancerPools";
+pub(crate) const CLUSTER_DOMAIN_KEY: &str = "clusterDomain";
+pub(crate) const DISABLE_KEY: &str = "disabledComponents";
 
 /// Builds the `cluster-info` ConfigMap. `server` is the URL that other hosts use, and `ca` is the
 /// CA certificate in PEM.
 pub(crate) fn cluster_info_config_map(
     server: &str,
     ca: &str,
-    pod_cidr: &str,
-    service_cidr: &str,
-    pools: &[String],
+    cluster: &ClusterConfig,
 ) -> anyhow::Result<ConfigMap> {
     let kubeconfig = kubeconfig::without_credentials(server, ca).to_string();
+    let disabled: Vec<&str> = cluster.disable.iter().copied().map(Component::name).collect();
+
     Ok(serde_json::from_value(json!({
         "metadata": {"namespace": CLUSTER_INFO_NAMESPACE, "name": CLUSTER_INFO},
         "data": {
-            "kubeconfig": kubeconfig, POD_CIDR_KEY: pod_cidr, SERVICE_CIDR_KEY: service_cidr,
-            LOAD_BALANCER_POOLS_KEY: pools.join(","),
+            "kubeconfig": kubeconfig,
+            POD_CIDR_KEY: cluster.pod_cidr,
+            SERVICE_CIDR_KEY: cluster.service_cidr,
+            LOAD_BALANCER_POOLS_KEY: cluster.load_balancer_pools.join(","),
+            CLUSTER_DOMAIN_KEY: cluster.cluster_domain,
+            DISABLE_KEY: disabled.join(","),
         },
     }))?)
 }
@@ -258,11 +268,7 @@ fn admin_user() -> User {
 }
 
 /// Builds the configuration of the in-process API server.
-fn api_config(
-    args: &ControlPlaneOptions,
-    data_dir: &DataDir,
-    addresses: &[IpAddr],
-) -> apiserver::Config {
+fn api_config(settings: &Settings, data_dir: &DataDir, addresses: &[IpAddr]) -> apiserver::Config {
     let pki_file = |name: &str| data_dir.pki().join(name).display().to_string();
     let tls = |name: &str| daemon::net::tls::TlsFiles {
         ca: pki_file("ca.crt"),
@@ -270,29 +276,20 @@ fn api_config(
         key: pki_file(&format!("{name}.key")),
     };
 
-    let listens_on_all = args.api_listen.ip().is_unspecified();
-    let advertise = addresses.first().filter(|_| listens_on_all).map(ToString::to_string);
-    let wildcard = node_components::wildcard_address(addresses, args.api_listen.port());
-
-    apiserver::Config {
-        listen: if listens_on_all { wildcard } else { args.api_listen }.to_string(),
-        advertise: advertise.unwrap_or_default(),
-        tls: tls("apiserver"),
-        node: tls("apiserver"),
-        service_cidr: args.service_cidr.clone(),
-        // Without nodes there are no resource metrics.
-        metrics_api: !args.api_only,
-        tokens: apiserver::TokenConfig {
-            key: pki_file("sa.key"),
-            file: args.token_file.as_deref().map(path_text).unwrap_or_default(),
-            ..apiserver::TokenConfig::default()
-        },
-        ..apiserver::Config::default()
+    let mut listen = settings.cluster.api_listen;
+    let mut advertise = settings.cluster.advertise_ip();
+    if listen.ip().is_unspecified() {
+        listen = node_components::wildcard_address(addresses, listen.port());
+        advertise = advertise.or(addresses.first().copied());
     }
-}
 
-fn path_text(path: &Path) -> String {
-    path.display().to_string()
+    let mut config = settings.apiserver.clone();
+    config.listen = listen.to_string();
+    config.advertise = advertise.map(|address| address.to_string()).unwrap_or_default();
+    config.tls = tls("apiserver");
+    config.node = tls("apiserver");
+    config.tokens.key = pki_file("sa.key");
+    config
 }
 
 /// Starts the Ingress controller. It runs on control-plane hosts because it reads TLS private keys.
@@ -330,33 +327,37 @@ fn node_serving_tls(pki: &CertDir, node: &str, addresses: &[IpAddr]) -> anyhow::
     Ok(ServerTls { cert: pair.cert, key: pair.key, client_ca, client_required: true })
 }
 
-/// Opens the embedded store, or connects to `--store-endpoints`. `advertise_address` is where other
+/// Opens the embedded store, or connects to `--store-endpoints`. `member_address` is where other
 /// hosts reach it.
 async fn open_store(
-    args: &ControlPlaneOptions,
-    advertise_address: Option<IpAddr>,
-    initial_cluster: Option<&str>,
+    settings: &Settings,
+    options: StartOptions<'_>,
+    member_address: Option<IpAddr>,
     data_dir: &DataDir,
     ctx: &Context,
 ) -> anyhow::Result<Channel> {
-    if let Some(endpoints) = &args.store_endpoints {
-        return daemon::net::channel::connect(endpoints, None);
+    if !settings.cluster.store_endpoints.is_empty() {
+        let tls = settings.apiserver.store.tls.client().context("apiserver.store.tls")?;
+        return daemon::net::channel::connect(&settings.cluster.store_endpoints, tls.as_ref());
     }
 
-    let mut config = match advertise_address {
-        Some(own_address) => {
-            store_membership::store_config(data_dir, own_address, initial_cluster, ctx)?
-        }
-        None => ::store::Config {
-            data_dir: data_dir.store_dir().display().to_string(),
-            ..::store::Config::default()
-        },
-    };
-    config.accept_data_loss = args.accept_data_loss;
+    let mut config = settings.store.clone();
+    config.data_dir = data_dir.store_dir().display().to_string();
+    config.accept_data_loss = options.accept_data_loss;
+
+    let initial_cluster = options.joined.and_then(|joined| joined.initial_cluster.as_deref());
+    if let Some(own_address) = member_address {
+        let member = store_membership::store_config(data_dir, own_address, initial_cluster, ctx)?;
+        config.name = member.name;
+        config.initial_cluster = member.initial_cluster;
+        config.initial_cluster_state = member.initial_cluster_state;
+        config.client = member.client;
+        config.peer = member.peer;
+    }
 
     let store = ::store::open(&config, ctx).await.context("cannot open the store")?;
     let channel = daemon::net::channel::in_memory(store.routes(), ());
-    if let Some(own_address) = advertise_address {
+    if let Some(own_address) = member_address {
         ctx.tasks.spawn(crate::leave::record_members(store.clone(), data_dir.clone(), ctx.clone()));
         ::store::serve(&store, &config.client, ctx)
             .await
@@ -375,58 +376,45 @@ async fn open_store(
 
 /// Starts the scheduler and controller manager under supervision, each with its own identity.
 fn start_scheduler_and_controllers(
-    args: &ControlPlaneOptions,
-    advertise_address: Option<IpAddr>,
+    settings: &Settings,
+    member_address: Option<IpAddr>,
     data_dir: &DataDir,
     ca: &str,
     server: &Server,
     progress: &Progress,
     ctx: &Context,
 ) {
-    let user = |scheduler_identity: &str| User::authenticated(scheduler_identity, &[]);
-    let channel = server.channel(user("system:kube-scheduler"));
-
     // Use leader election if other hosts may join. A stable identity lets this host resume its
     // lease after a restart.
-    let leader_elect = advertise_address.is_some();
-    let identity = advertise_address.map(|a| a.to_string()).unwrap_or_default();
-    let profiles = args.scheduler_profiles.as_deref().map(path_text).unwrap_or_default();
-    let scheduler_identity = identity.clone();
+    let leader_elect = member_address.is_some();
+    let identity = member_address.map(|address| address.to_string()).unwrap_or_default();
 
+    let channel = server.channel(User::authenticated("system:kube-scheduler", &[]));
+    let config = scheduler::Config {
+        leader_elect,
+        identity: identity.clone(),
+        ..settings.scheduler.clone()
+    };
     supervise("scheduler", progress, ctx, move |daemon_ctx| {
-        let config = scheduler::Config {
-            leader_elect,
-            identity: scheduler_identity.clone(),
-            profiles: profiles.clone(),
-            ..scheduler::Config::default()
-        };
-
+        let config = config.clone();
         let channel = channel.clone();
         async move { scheduler::start(&config, channel, daemon_ctx).await }
     });
 
-    let channel = server.channel(user("system:kube-controller-manager"));
-    let ca = ca.to_owned();
-    let pod_cidr = args.pod_cidr.clone();
-    let pools = args.load_balancer_pools.clone();
-    let pki_file =
-        |scheduler_identity: &str| data_dir.pki().join(scheduler_identity).display().to_string();
-    let local_path =
-        data_dir.dir().join(crate::data_dir::LOCAL_PATH_DIRECTORY).display().to_string();
+    let pki_file = |name: &str| data_dir.pki().join(name).display().to_string();
     let signing =
         controller_manager::SigningConfig { cert: pki_file("ca.crt"), key: pki_file("ca.key") };
+    let config = controller_manager::Config {
+        leader_elect,
+        identity,
+        signing,
+        ..settings.controller_manager.clone()
+    };
 
+    let channel = server.channel(User::authenticated("system:kube-controller-manager", &[]));
+    let ca = ca.to_owned();
     supervise("controller-manager", progress, ctx, move |daemon_ctx| {
-        let config = controller_manager::Config {
-            pod_cidr: pod_cidr.clone(),
-            load_balancer_pools: pools.clone(),
-            leader_elect,
-            identity: identity.clone(),
-            signing: signing.clone(),
-            local_path: local_path.clone(),
-            ..controller_manager::Config::default()
-        };
-
+        let config = config.clone();
         let channel = channel.clone();
         let ca = ca.clone();
         async move { controller_manager::start(&config, channel, &ca, daemon_ctx).await }

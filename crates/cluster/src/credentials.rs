@@ -33,9 +33,6 @@ const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks for expiring certificates.
 const RENEW_PERIOD: Duration = Duration::from_secs(3600);
 
-/// The fraction of its validity after which a certificate is renewed.
-const RENEW_AT: f64 = 0.7;
-
 /// Longest wait before a rejected or unbound certificate is requested again.
 const RETRY_PERIOD: Duration = Duration::from_secs(60);
 
@@ -74,16 +71,7 @@ impl NodeCredentials {
 
     /// Loads the state of an earlier `join`, or returns `None` if the host has not joined.
     pub fn open(data_dir: &DataDir) -> anyhow::Result<Option<Self>> {
-        let text = match std::fs::read_to_string(data_dir.join_config_file()) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            text => text.with_context(|| {
-                format!("cannot read {}", data_dir.join_config_file().display())
-            })?,
-        };
-
-        let config: JoinConfig = serde_json::from_str(&text)
-            .with_context(|| format!("cannot read {}", data_dir.join_config_file().display()))?;
-        Ok(Some(Self::new(data_dir, config)))
+        Ok(JoinConfig::read(data_dir)?.map(|config| Self::new(data_dir, config)))
     }
 
     /// Obtains the node's certificates over `bootstrap_channel`, which authenticates with a join
@@ -99,14 +87,8 @@ impl NodeCredentials {
         daemon::private_files::create_dir(&credentials.pki)
             .with_context(|| format!("cannot create {}", credentials.pki.display()))?;
 
-        if data_dir.join_config_file().exists()
-            && let Ok(existing_ca) = credentials.ca()
-        {
-            ensure!(
-                auth::pubkey_pin::fingerprint(&existing_ca)? == auth::pubkey_pin::fingerprint(ca)?,
-                "{} belongs to another cluster. Run 'ironclad down --purge' first",
-                data_dir.dir().display()
-            );
+        if data_dir.join_config_file().exists() {
+            credentials.check_same_cluster(&auth::pubkey_pin::fingerprint(ca)?, data_dir)?;
         }
 
         let name = &credentials.config.node;
@@ -119,8 +101,35 @@ impl NodeCredentials {
 
         write_file(&credentials.pki.join("ca.crt"), ca)?;
         write_pair(&credentials.pki, NODE_CERT, &pair)?;
+
+        // The server may have issued the other certificates while its clock was ahead.
+        for file in [PROXY.file, DNS.file, SERVING_CERT] {
+            let is_premature = |pair: CertKeyPair| {
+                let validity = auth::pki::validity_period(&pair.cert);
+                validity.is_ok_and(|validity| validity.not_before > ctx.clock.now().as_second())
+            };
+            if read_pair(&credentials.pki, file)?.is_some_and(is_premature) {
+                std::fs::remove_file(credentials.pki.join(format!("{file}.crt")))?;
+            }
+        }
+
         credentials.renew_client_certificates(ctx).await?;
         credentials.config.write(data_dir)
+    }
+
+    /// Checks that the CA of this host, if it still has it, has the fingerprint `ca_hash`.
+    pub(crate) fn check_same_cluster(
+        &self,
+        ca_hash: &str,
+        data_dir: &DataDir,
+    ) -> anyhow::Result<()> {
+        let Ok(ca) = self.ca() else { return Ok(()) };
+        ensure!(
+            auth::pubkey_pin::fingerprint(&ca)?.eq_ignore_ascii_case(ca_hash),
+            "{} belongs to another cluster. Run 'ironclad down --purge' first",
+            data_dir.dir().display()
+        );
+        Ok(())
     }
 
     /// Returns a channel to the API server that authenticates with the named certificate.
@@ -176,8 +185,8 @@ impl NodeCredentials {
         )
     }
 
-    /// Returns the node's serving certificate, requesting one if it is missing or due for renewal.
-    /// The Node must be registered.
+    /// Returns the node's serving certificate, requesting one if it is missing, due for renewal or
+    /// for other addresses. The Node must be registered.
     pub(crate) async fn ensure_serving_certificate(
         &self,
         addresses: &str,
@@ -185,7 +194,8 @@ impl NodeCredentials {
     ) -> anyhow::Result<ServerTls> {
         let _lock = self.serving_lock.lock().await;
         let previous = read_pair(&self.pki, SERVING_CERT)?.filter(key_matches);
-        if let Some(pair) = previous.as_ref().filter(|pair| !needs_renewal(pair, ctx)) {
+        let is_current = |pair: &&CertKeyPair| covers(pair, addresses) && !needs_renewal(pair, ctx);
+        if let Some(pair) = previous.as_ref().filter(is_current) {
             return self.server_tls(pair.clone());
         }
 
@@ -220,7 +230,8 @@ impl NodeCredentials {
         let obtain = async {
             let mut backoff = daemon::Backoff::new(Duration::from_secs(1), RETRY_PERIOD);
             loop {
-                let result = match self.valid_serving_pair(ctx) {
+                let stored = self.valid_serving_pair(ctx).filter(|pair| covers(pair, addresses));
+                let result = match stored {
                     Some(pair) => self.server_tls(pair),
                     None => self.ensure_serving_certificate(addresses, ctx).await,
                 };
@@ -368,13 +379,13 @@ fn is_expired(pair: &CertKeyPair, clock: &daemon::Clock) -> bool {
 fn needs_renewal(pair: &CertKeyPair, ctx: &Context) -> bool {
     let now = ctx.clock.now().as_second();
 
-    // A certificate that cannot be parsed is never reported as due.
-    auth::pki::validity_period(&pair.cert).is_ok_and(|validity| {
-        let auth::pki::ValidityPeriod { not_before, not_after } = validity;
-        #[allow(clippy::cast_precision_loss)] // Certificate lifetimes in seconds fit in an `f64`.
-        let elapsed_fraction = (now - not_before) as f64 / (not_after - not_before).max(1) as f64;
-        elapsed_fraction >= RENEW_AT
-    })
+    // A certificate that is not valid yet is not due: this host's clock may be behind the signer's.
+    auth::cert_dir::usable_period(&pair.cert).is_none_or(|period| period.end <= now)
+}
+
+/// Returns whether a serving certificate has all of the comma-separated `addresses`.
+fn covers(pair: &CertKeyPair, addresses: &str) -> bool {
+    addresses.split(',').all(|address| auth::pki::has_host(&pair.cert, address))
 }
 
 /// Creates a CSR and waits until it is signed. The request proves possession of `previous`, if that

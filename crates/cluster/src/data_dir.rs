@@ -61,9 +61,36 @@ impl DataDir {
     /// Returns `/etc/ironclad/pki` of this host or image, if the daemons are installed as separate
     /// services.
     pub(crate) fn installed_pki(&self) -> Option<PathBuf> {
+        let pki = self.config_dir()?.join("pki");
+        Some(pki).filter(|dir| dir.exists() && !self.0.join("pki").exists())
+    }
+
+    /// Returns `/etc/ironclad` of this host or image, if this is its default data directory.
+    #[must_use]
+    pub fn config_dir(&self) -> Option<PathBuf> {
         let root = self.0.ancestors().nth(3).filter(|_| self.0.ends_with("var/lib/ironclad"))?;
-        Some(root.join("etc/ironclad/pki"))
-            .filter(|dir| dir.exists() && !self.0.join("pki").exists())
+        Some(root.join("etc/ironclad"))
+    }
+
+    /// Returns whether the daemons are set up as one systemd service each.
+    pub(crate) fn has_separate_services(&self) -> bool {
+        let single_unit =
+            self.config_dir().map(|dir| dir.join("../systemd/system/ironclad.service"));
+        self.installed_pki().is_some() && !single_unit.is_some_and(|unit| unit.exists())
+    }
+
+    /// Returns the variables in the environment file of separate services.
+    pub(crate) fn service_environment(&self) -> Vec<(String, String)> {
+        let file = self.config_dir().map(|dir| dir.join("environment"));
+        let text = file.and_then(|file| std::fs::read_to_string(file).ok()).unwrap_or_default();
+
+        let variables = text.lines().filter_map(|line| line.split_once('='));
+        variables.map(|(key, value)| (key.to_owned(), value.trim_matches('"').to_owned())).collect()
+    }
+
+    /// Returns the file that holds the flags of earlier commands.
+    pub(crate) fn flags_file(&self) -> PathBuf {
+        self.0.join("flags.json")
     }
 
     /// Returns the directory of the store's WAL and data.
@@ -129,17 +156,15 @@ impl DataDir {
         self.0.join("member.json")
     }
 
-    /// Returns and saves the node name: the `requested` one, the saved one, or the hostname.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the name cannot be saved.
-    pub(crate) fn node_name(&self, requested: Option<&str>) -> std::io::Result<String> {
-        let file = self.0.join("node-name");
-        let chosen =
-            requested.map(ToOwned::to_owned).or_else(|| std::fs::read_to_string(&file).ok());
-        let name = chosen.unwrap_or_else(host_address::default_node_name);
-        std::fs::write(file, &name)?;
+    /// Returns the file that records the node name of the last start.
+    pub(crate) fn node_name_file(&self) -> PathBuf {
+        self.0.join("node-name")
+    }
+
+    /// Returns and records the node name: the `configured` one, or the hostname if that is empty.
+    pub(crate) fn record_node_name(&self, configured: &str) -> anyhow::Result<String> {
+        let name = host_address::node_name_or_hostname(configured);
+        write_if_changed(&self.node_name_file(), &name)?;
         Ok(name)
     }
 
@@ -169,6 +194,17 @@ impl DataDir {
         matches!(lock, Err(std::fs::TryLockError::WouldBlock))
             .then_some(nix::unistd::Pid::from_raw(pid))
     }
+}
+
+/// Replaces a private file atomically, and returns whether it changed. An unchanged file is not
+/// written, because a cluster must be able to start on a full disk.
+pub(crate) fn write_if_changed(file: &Path, text: &str) -> anyhow::Result<bool> {
+    if std::fs::read_to_string(file).is_ok_and(|existing| existing == text) {
+        return Ok(false);
+    }
+
+    auth::cert_dir::write_file(file, text)?;
+    Ok(true)
 }
 
 /// Waits up to ten seconds for the threads of a killed process, which hold its ports and locks

@@ -1,11 +1,12 @@
 //! Enrolls this host in an existing cluster: verifies the cluster's CA and obtains credentials with
 //! a bootstrap token.
 //!
-//! A worker whose client certificate has expired can enroll again. It keeps its name, pods and
-//! data, and its old key proves that it is the same node.
+//! A worker can enroll again, for example after its client certificate has expired or the server
+//! has moved. It keeps its name, pods and data, and its old key proves that it is the same node.
 
 use crate::control_plane::{
-    CLUSTER_INFO, CLUSTER_INFO_NAMESPACE, LOAD_BALANCER_POOLS_KEY, POD_CIDR_KEY, SERVICE_CIDR_KEY,
+    CLUSTER_DOMAIN_KEY, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE, DISABLE_KEY, LOAD_BALANCER_POOLS_KEY,
+    POD_CIDR_KEY, SERVICE_CIDR_KEY,
 };
 use crate::control_plane_keys::{ControlPlaneKeys, KEYS_NAMESPACE, KEYS_PREFIX};
 use crate::control_plane_keys::{JoinToken, split_token};
@@ -13,6 +14,7 @@ use crate::credentials::NodeCredentials;
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
 use crate::host_address::{self, API_PORT};
+use crate::settings::ClusterConfig;
 use crate::{store_membership, supervisor};
 use anyhow::{Context as _, bail, ensure};
 use client::Client;
@@ -42,8 +44,6 @@ pub struct Invitation {
     /// Join as a control-plane node, which also runs the store, API server, scheduler and
     /// controllers.
     pub control_plane: bool,
-    /// Name of this node. Default: the hostname.
-    pub node_name: Option<String>,
 }
 
 impl Invitation {
@@ -105,7 +105,11 @@ pub(crate) fn parse_server(text: &str) -> anyhow::Result<(String, u16)> {
 }
 
 /// Verifies the cluster's CA and obtains this host's credentials with the join token.
-pub(crate) fn enroll(invitation: &Invitation, data_dir: &DataDir) -> anyhow::Result<()> {
+pub(crate) fn enroll(
+    invitation: &Invitation,
+    cluster: &ClusterConfig,
+    data_dir: &DataDir,
+) -> anyhow::Result<()> {
     let (Some(server), Some(ca_hash)) = (&invitation.server, &invitation.ca_hash) else {
         bail!(
             "{} has not joined a cluster. Run 'ironclad token create' on a control-plane \
@@ -126,12 +130,7 @@ pub(crate) fn enroll(invitation: &Invitation, data_dir: &DataDir) -> anyhow::Res
     let ca = auth::pubkey_pin::fetch_pinned_ca(&host, port, ca_hash)
         .with_context(|| format!("cannot verify the cluster at {host}:{port} with --ca-hash"))?;
     let url = format!("https://{}:{port}", host_address::url_host(&host));
-    let previous_name = NodeCredentials::open(data_dir)?.map(|credentials| credentials.config.node);
-    let node = invitation
-        .node_name
-        .clone()
-        .or(previous_name)
-        .unwrap_or_else(host_address::default_node_name);
+    let node = host_address::node_name_or_hostname(&cluster.node_name);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
 
     runtime.block_on(async {
@@ -154,17 +153,19 @@ pub(crate) fn enroll(invitation: &Invitation, data_dir: &DataDir) -> anyhow::Res
                 .cloned()
                 .with_context(|| format!("the {CLUSTER_INFO} ConfigMap has no {key}"))
         };
-        let pools = data
-            .get(LOAD_BALANCER_POOLS_KEY)
-            .into_iter()
-            .flat_map(|pools| pools.split(','))
-            .filter(|p| !p.is_empty());
+        let list = |key: &str| {
+            let items = data.get(key).into_iter().flat_map(|items| items.split(','));
+            items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
+        };
         let mut config = JoinConfig {
             servers: vec![url.clone()],
+            join_url: Some(url.clone()),
             node: node.clone(),
             pod_cidr: required_value(POD_CIDR_KEY)?,
             service_cidr: required_value(SERVICE_CIDR_KEY)?,
-            load_balancer_pools: pools.map(ToOwned::to_owned).collect(),
+            load_balancer_pools: list(LOAD_BALANCER_POOLS_KEY),
+            cluster_domain: data.get(CLUSTER_DOMAIN_KEY).cloned(),
+            disable: list(DISABLE_KEY),
             initial_cluster: None,
         };
 
@@ -176,7 +177,8 @@ pub(crate) fn enroll(invitation: &Invitation, data_dir: &DataDir) -> anyhow::Res
         }
         let keys = download_shared_keys(&client, token, key).await?;
         keys.write(data_dir, &ca)?;
-        let own_address = source_address(&host, port)?;
+        let configured = cluster.node_ips().first().copied();
+        let own_address = configured.map_or_else(|| source_address(&host, port), Ok)?;
         config.initial_cluster =
             Some(store_membership::register_learner(data_dir, own_address, &host, &ctx).await?);
         config.write(data_dir)
@@ -209,42 +211,46 @@ fn source_address(host: &str, port: u16) -> anyhow::Result<IpAddr> {
     local.with_context(|| format!("this host has no route to {host}"))
 }
 
-/// Returns the source address towards the API server, plus one of the other family in a dual-stack
-/// cluster.
-pub(crate) fn node_addresses(url: &str, service_cidr: &str) -> anyhow::Result<Vec<IpAddr>> {
-    let (host, port) = parse_server(url)?;
-    let source = source_address(&host, port)?;
-    let mut addresses = host_address::host_addresses(service_cidr);
-
-    match addresses.iter_mut().find(|addresses| addresses.is_ipv4() == source.is_ipv4()) {
-        Some(same_family) => *same_family = source,
-        None => addresses.push(source),
-    }
-
-    Ok(addresses)
-}
-
-/// Enrolls the worker again if it needs that and `invitation` has a token. Returns whether it did.
-pub(crate) fn rejoin_if_expired(
+/// Enrolls a worker again if `invitation` names a server. Returns whether anything changed.
+pub(crate) fn rejoin(
     invitation: &Invitation,
+    cluster: &ClusterConfig,
     data_dir: &DataDir,
 ) -> anyhow::Result<bool> {
+    let (Some(joined), Some(server), Some(ca_hash)) =
+        (NodeCredentials::open(data_dir)?, &invitation.server, &invitation.ca_hash)
+    else {
+        return Ok(false);
+    };
+    joined.check_same_cluster(ca_hash, data_dir)?;
+
     // Control-plane hosts have the CA's key and issue their own certificates.
-    let worker = NodeCredentials::open(data_dir)?
-        .filter(|credentials| credentials.config.initial_cluster.is_none());
-    let Some(worker) = worker else { return Ok(false) };
-    if invitation.server.is_none() || worker.check_node_certificate().is_ok() {
+    if joined.config.initial_cluster.is_some() {
+        return Ok(false);
+    }
+    ensure!(
+        !invitation.control_plane,
+        "{} belongs to the worker {:?}. To change its role, run 'ironclad down --purge' first",
+        data_dir.dir().display(),
+        joined.config.node
+    );
+
+    let Err(error) = enroll(invitation, cluster, data_dir) else { return Ok(true) };
+    if joined.check_node_certificate().is_err() {
+        return Err(error);
+    }
+
+    // A boot script may repeat an old command whose token has expired, or run while the server is
+    // down. The certificate suffices, and only the server's address may be new.
+    eprintln!("warning: continuing with this node's existing certificate: {error:#}");
+    let (host, port) = parse_server(server)?;
+    let url = format!("https://{}:{port}", host_address::url_host(&host));
+    let mut config = joined.config;
+    if config.servers.contains(&url) {
         return Ok(false);
     }
 
-    let name = &worker.config.node;
-    ensure!(
-        !invitation.control_plane && invitation.node_name.as_ref().is_none_or(|new| new == name),
-        "{} belongs to the worker {name:?}. To change its name or role, run 'ironclad down \
-         --purge' first",
-        data_dir.dir().display()
-    );
-
-    enroll(invitation, data_dir)?;
+    config.servers.insert(0, url);
+    config.write(data_dir)?;
     Ok(true)
 }

@@ -1,24 +1,16 @@
 //! Detects this host's IP addresses and node name.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
 use nix::net::if_::InterfaceFlags;
+use nix::sys::socket::{SockaddrIn, SockaddrIn6, SockaddrStorage};
 
 /// Documentation addresses (RFC 5737, RFC 3849), used to look up the default route.
 const ROUTE_PROBE_ADDRESSES: [&str; 2] = ["192.0.2.1:9", "[2001:db8::1]:9"];
 
-/// Returns this host's address for each IP family in the comma-separated `cidrs`, in that order.
-/// Families without an address are skipped.
-pub(crate) fn host_addresses(cidrs: &str) -> Vec<IpAddr> {
-    cidrs.split(',').filter_map(|cidr| default_address(cidr.contains(':'))).collect()
-}
-
-/// Returns the source address of the default route, or else the first non-loopback address. `ipv6`
-/// selects the IP family.
-fn default_address(ipv6: bool) -> Option<IpAddr> {
-    let routed = source_address_for(ROUTE_PROBE_ADDRESSES[usize::from(ipv6)])
-        .filter(|local| local.is_ipv6() == ipv6);
-    routed.or_else(|| first_interface_address(ipv6))
+/// Returns the source address of the default route of each IP family that has one.
+pub(crate) fn default_route_addresses() -> Vec<IpAddr> {
+    ROUTE_PROBE_ADDRESSES.into_iter().filter_map(source_address_for).collect()
 }
 
 /// Returns the source address of the route to `peer`. Connecting a UDP socket sends no packets.
@@ -38,24 +30,37 @@ pub(crate) fn is_local_address(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
 }
 
-fn first_interface_address(ipv6: bool) -> Option<IpAddr> {
-    let addresses = nix::ifaddrs::getifaddrs().ok()?;
+/// Returns this host's addresses, except link-local ones and those of the loopback interface, to
+/// which Ironclad adds addresses itself.
+pub(crate) fn interface_addresses() -> Vec<IpAddr> {
+    let entries = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let entries = entries.filter(|entry| !entry.flags.contains(InterfaceFlags::IFF_LOOPBACK));
 
-    // Skip the loopback interface, to which Ironclad adds addresses itself.
-    let external = addresses.filter(|a| !a.flags.contains(InterfaceFlags::IFF_LOOPBACK));
-    let mut external = external.filter_map(|a| a.address);
-    if ipv6 {
-        let ips = external.filter_map(|a| a.as_sockaddr_in6().map(|a| a.ip()));
-        return { ips }.find(|ip: &Ipv6Addr| !ip.is_unicast_link_local()).map(Into::into);
+    let usable_ip = |address: SockaddrStorage| {
+        let ipv4 = address.as_sockaddr_in().map(SockaddrIn::ip);
+        let ipv4 = ipv4.filter(|ip| !ip.is_loopback() && !ip.is_link_local());
+        let ipv6 = address.as_sockaddr_in6().map(SockaddrIn6::ip);
+        let ipv6 = ipv6.filter(|ip| !ip.is_unicast_link_local());
+        ipv4.map(IpAddr::from).or(ipv6.map(IpAddr::from))
+    };
+
+    let mut addresses = Vec::new();
+    for address in entries.filter_map(|entry| usable_ip(entry.address?)) {
+        if !addresses.contains(&address) {
+            addresses.push(address);
+        }
     }
-
-    let ips = external.by_ref().filter_map(|a| a.as_sockaddr_in().map(|a| a.ip()));
-    { ips }.find(|ip| !ip.is_loopback() && !ip.is_link_local()).map(Into::into)
+    addresses
 }
 
 /// Formats a host for a URL, with brackets around an IPv6 address.
 pub(crate) fn url_host(host: &str) -> String {
     if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
+}
+
+/// Returns the `configured` node name, or the default if that is empty.
+pub(crate) fn node_name_or_hostname(configured: &str) -> String {
+    if configured.is_empty() { default_node_name() } else { configured.to_owned() }
 }
 
 /// Returns the hostname, sanitized to a valid node name.

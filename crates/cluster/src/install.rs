@@ -16,10 +16,12 @@ use anyhow::{Context as _, bail, ensure};
 use crate::credentials::NodeCredentials;
 use crate::data_dir::DataDir;
 use crate::data_dir::ownership::Marker;
-use crate::enrollment::{Invitation, rejoin_if_expired};
+use crate::enrollment::{Invitation, rejoin};
 use crate::identity::{self, StoreLocation};
+use crate::node_address::AddressDetector;
 use crate::node_components::{self, INSTALLED_IMAGES_DIR};
-use crate::{host_address, leave, purge};
+use crate::settings::{ClusterConfig, Component, Layout, Overrides, Settings};
+use crate::{host_address, leave, node_role, purge};
 
 const BIN_DIR: &str = "/usr/bin";
 const CONFIG_DIR: &str = "/etc/ironclad";
@@ -30,12 +32,16 @@ const LOG_DIR: &str = "/var/log/ironclad";
 /// The environment file with host-specific settings for all services.
 const ENVIRONMENT_FILE: &str = "/etc/ironclad/environment";
 
+/// The file with the services' settings that follow from flags and from `[cluster]`.
+const GENERATED_FILE: &str = "/etc/ironclad/generated.toml";
+
 /// Marker file that exists until all services have restarted after a change to shared files.
 const RESTART_PENDING_FILE: &str = "/etc/ironclad/restart-owed";
 const DISCOVER_TIMER: &str = "discover-ironclad.timer";
 const TIMERS: [&str; 2] = ["renew-ironclad.timer", DISCOVER_TIMER];
 const NODE_NAME_VARIABLE: &str = "IRONCLAD_NODE_AGENT__NODE_NAME";
 const NODE_IP_VARIABLE: &str = "IRONCLAD_NODE_AGENT__NODE_IP";
+const ADVERTISE_VARIABLE: &str = "IRONCLAD_APISERVER__ADVERTISE";
 const IMAGE_BINARIES: [&str; 2] = ["ironclad-pause", "ironclad-demo"];
 
 /// The settings of `ironclad install`.
@@ -56,11 +62,8 @@ pub struct InstallOptions {
     pub discover: bool,
     /// IP address of this host, or one per IP family. Default: detected.
     pub address: Vec<IpAddr>,
-    /// Service CIDR of a new cluster: IPv4, IPv6, or both separated by a comma. Default:
-    /// 10.96.0.0/16.
-    pub service_cidr: Option<String>,
-    /// Pod CIDR of a new cluster, of the same IP families. Default: 10.244.0.0/16.
-    pub pod_cidr: Option<String>,
+    /// The settings on the command line.
+    pub overrides: Overrides,
     /// Where to install.
     pub target: InstallTarget,
 }
@@ -150,6 +153,8 @@ enum FileSource {
     Text(String),
     /// A configuration file, which is never overwritten.
     Config(String),
+    /// Text that may contain passwords.
+    Private(String),
 }
 
 impl InstalledFile {
@@ -176,12 +181,21 @@ impl DaemonSpec {
         format!("ironclad-{}", self.name)
     }
 
+    /// Returns whether `--disable` leaves this daemon running.
+    fn is_enabled(&self, cluster: &ClusterConfig) -> bool {
+        match self.name {
+            "dns" => cluster.is_enabled(Component::Dns),
+            "ingress" => cluster.is_enabled(Component::Ingress),
+            _ => true,
+        }
+    }
+
     /// Returns the daemon's configuration file, binary and systemd unit, in that order.
-    fn files(&self, networks: &proxy::Config) -> anyhow::Result<[InstalledFile; 3]> {
+    fn files(&self, cluster: &ClusterConfig) -> anyhow::Result<[InstalledFile; 3]> {
         Ok([
             InstalledFile {
                 destination: self.settings_file(),
-                source: FileSource::Config(self.render_config(networks)?),
+                source: FileSource::Config(self.render_config(cluster)?),
             },
             InstalledFile::binary(&self.service())?,
             InstalledFile::text(unit_path(&self.service()), self.unit),
@@ -193,16 +207,16 @@ impl DaemonSpec {
     }
 
     /// Renders the daemon's default configuration for the cluster's CIDRs.
-    fn render_config(&self, networks: &proxy::Config) -> anyhow::Result<String> {
+    fn render_config(&self, cluster: &ClusterConfig) -> anyhow::Result<String> {
         let dns =
-            node_components::service_address(&networks.service_cidr, node_components::DNS_OFFSET)?;
+            node_components::service_address(&cluster.service_cidr, node_components::DNS_OFFSET)?;
         let ipv6_wildcard =
-            networks.service_cidr.contains(':').then_some(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
+            cluster.service_cidr.contains(':').then_some(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
         let listen = if self.name == "dns" { Some(dns) } else { ipv6_wildcard };
 
         let value = |key: &str, old: &str| match key {
-            "pod_cidr" => networks.pod_cidr.clone(),
-            "service_cidr" => networks.service_cidr.clone(),
+            "pod_cidr" => cluster.pod_cidr.clone(),
+            "service_cidr" => cluster.service_cidr.clone(),
             "dns_address" | "cluster_dns" => dns.to_string(),
             "listen" => match (listen, old.parse::<SocketAddr>()) {
                 (Some(ip), Ok(old)) if !old.ip().is_loopback() => {
@@ -295,7 +309,7 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
             );
 
             if !args.one_process && !target.dry_run {
-                enroll(args, &data_dir)?;
+                enroll(args, &args.settings(Layout::SeparateServices)?.cluster, &data_dir)?;
             }
             !args.one_process
         }
@@ -323,10 +337,11 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
 
     if !args.only.is_empty() {
         let selected = DAEMONS.iter().filter(|daemon| args.only.iter().any(|n| n == daemon.name));
-        let networks = target.networks()?;
+        let settings = args.settings(Layout::SeparateServices)?;
+        let changed = target.install_settings(&settings)?;
         return selected
             .into_iter()
-            .try_for_each(|daemon| target.upgrade_daemon(daemon, &networks, false));
+            .try_for_each(|daemon| target.upgrade_daemon(daemon, &settings.cluster, changed));
     }
 
     if data_dir.pki().exists() && data_dir.installed_pki().is_none() {
@@ -341,7 +356,11 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
 }
 
 /// Joins a cluster and stores the credentials where the services expect them.
-fn enroll(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
+fn enroll(
+    args: &InstallOptions,
+    cluster: &ClusterConfig,
+    data_dir: &DataDir,
+) -> anyhow::Result<()> {
     ensure!(
         !data_dir.kubeconfig().exists(),
         "{DATA_DIR} already contains a cluster. Delete it with 'ironclad down --purge' before \
@@ -354,7 +373,7 @@ fn enroll(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
     }
 
     // Remove the empty directory on failure, or the host would look installed.
-    crate::enrollment::enroll(&args.invitation, data_dir)
+    crate::enrollment::enroll(&args.invitation, cluster, data_dir)
         .inspect_err(|_| drop(std::fs::remove_dir(&pki)))
 }
 
@@ -369,16 +388,17 @@ fn install_shared_files(target: &InstallTarget) -> anyhow::Result<bool> {
 /// Installs one service per daemon.
 fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
     let target = &args.target;
-    let networks = args.networks()?;
+    let settings = args.settings(Layout::SeparateServices)?;
+    let cluster = &settings.cluster;
 
-    // Take the node name and addresses from the flags, then from the previous installation, then
+    // Take the node name and addresses from the settings, then from the previous installation, then
     // from the host.
     let environment = std::fs::read_to_string(target.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
     let saved = |key: &str| environment_value(&environment, key);
-    let node = args.invitation.node_name.clone().or(saved(NODE_NAME_VARIABLE).map(str::to_owned));
-    let node = node.or(NodeCredentials::open(data_dir)?.map(|credentials| credentials.config.node));
-    let node = node.unwrap_or_else(host_address::default_node_name);
-    let addresses = node_addresses(args, saved(NODE_IP_VARIABLE), &networks.service_cidr);
+    let node = Some(cluster.node_name.as_str()).filter(|name| !name.is_empty());
+    let node = node.or(saved(NODE_NAME_VARIABLE)).unwrap_or_default();
+    let node = host_address::node_name_or_hostname(node);
+    let addresses = node_addresses(args, cluster, saved(NODE_IP_VARIABLE))?;
     let primary_address =
         *addresses.first().context("cannot determine this host's IP address. Pass --address")?;
 
@@ -402,18 +422,18 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
         data_dir.prepare()?;
     }
 
-    let mut store_variables = Vec::new();
+    let mut variables = Vec::new();
     if manages_store_network && !target.dry_run {
         daemon::private_files::create_dir(&target.resolve(CONFIG_DIR).join("pki"))
             .context("cannot create the PKI directory")?;
-        store_variables = control_plane::store_environment(data_dir, primary_address)?;
+        variables = control_plane::store_environment(data_dir, primary_address)?;
     }
 
     // With `--certificates`, only renew, and restart the daemons if anything changed.
     if args.certificates {
-        let renewed = target.ensure_certificates(&node, &addresses, &networks, false)?;
+        let renewed = target.ensure_certificates(&node, &addresses, cluster, false)?;
         return target.for_each_daemon(renewed, |daemon, restart_pending| {
-            match restart_pending && target.root.is_none() {
+            match restart_pending && target.root.is_none() && daemon.is_enabled(cluster) {
                 true => target.systemctl(&["try-restart", &daemon.service()]),
                 false => Ok(()),
             }
@@ -421,14 +441,16 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
     }
 
     // Install the shared files, then upgrade the daemons in dependency order.
-    let mut changed = install_shared_files(target)?;
+    let advertise_address = cluster.advertise_ip().unwrap_or(primary_address);
+    variables.push((ADVERTISE_VARIABLE.to_owned(), advertise_address.to_string()));
+    let mut changed = install_shared_files(target)? | target.install_settings(&settings)?;
     let environment_changed = target.install_file(&InstalledFile::text(
         ENVIRONMENT_FILE.to_owned(),
-        &render_environment(&environment, &node, &addresses, &store_variables),
+        &render_environment(&environment, &node, &addresses, &variables),
     ))?;
-    changed |= target.ensure_certificates(&node, &addresses, &networks, environment_changed)?;
+    changed |= target.ensure_certificates(&node, &addresses, cluster, environment_changed)?;
     target.for_each_daemon(changed || environment_changed, |daemon, restart_pending| {
-        target.upgrade_daemon(daemon, &networks, restart_pending)?;
+        target.upgrade_daemon(daemon, cluster, restart_pending)?;
         if daemon.name == "store" && manages_store_network && target.is_live() {
             daemon::block_on(control_plane::wait_until_voting(data_dir, primary_address))?;
         }
@@ -440,17 +462,25 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
     }
 
     daemon::block_on(crate::readiness::wait_until_ready(data_dir, Some(&node)))?;
-    daemon::block_on(control_plane::publish_cluster_info(target, primary_address))?;
+    daemon::block_on(async {
+        let ctx = daemon::Context::new(tokio_util::sync::CancellationToken::new());
+        node_role::mark_control_plane(node, crate::connection::admin_channel(data_dir)?, ctx).await;
+        control_plane::publish_cluster_info(data_dir, cluster, advertise_address).await
+    })?;
     outln!("The cluster is ready. Try:\n  export KUBECONFIG={}", data_dir.kubeconfig().display());
     outln!("  kubectl get nodes");
     Ok(())
 }
 
-/// Returns the node's addresses: from the flags, else the comma-separated `saved` ones of the
+/// Returns the node's addresses: from the settings, else the comma-separated `saved` ones of the
 /// previous installation, else the host's.
-fn node_addresses(args: &InstallOptions, saved: Option<&str>, service_cidr: &str) -> Vec<IpAddr> {
+fn node_addresses(
+    args: &InstallOptions,
+    cluster: &ClusterConfig,
+    saved: Option<&str>,
+) -> anyhow::Result<Vec<IpAddr>> {
     let target = &args.target;
-    let mut addresses = args.address.clone();
+    let mut addresses = args.configured_addresses(cluster)?;
     if addresses.is_empty() {
         let saved = saved.into_iter().flat_map(|addresses| addresses.split(','));
         addresses = saved.filter_map(|addresses| addresses.parse().ok()).collect();
@@ -467,36 +497,46 @@ fn node_addresses(args: &InstallOptions, saved: Option<&str>, service_cidr: &str
 
     // An image will boot on a host with other addresses.
     if addresses.is_empty() && target.root.is_none() {
-        addresses = host_address::host_addresses(service_cidr);
+        addresses = AddressDetector::new(cluster, &[]).initial()?.addresses;
     }
 
-    addresses
+    Ok(addresses)
 }
 
 impl InstallOptions {
-    /// Returns the cluster's CIDRs. Fails if the flags would change those of an existing cluster.
-    fn networks(&self) -> anyhow::Result<proxy::Config> {
-        let current = self.target.networks()?;
-        let mut requested = current.clone();
-        if let Some(cidr) = &self.pod_cidr {
-            requested.pod_cidr.clone_from(cidr);
-        }
-        if let Some(cidr) = &self.service_cidr {
-            requested.service_cidr.clone_from(cidr);
-        }
-
-        daemon::Config::validate(&mut requested)?;
-        let is_unchanged = (&requested.pod_cidr, &requested.service_cidr)
-            == (&current.pod_cidr, &current.service_cidr);
-        let is_configured = self.target.resolve(&format!("{CONFIG_DIR}/proxy.toml")).exists();
-
+    /// Loads the settings, and fails if they would change the CIDRs of installed services.
+    fn settings(&self, layout: Layout) -> anyhow::Result<Settings> {
         ensure!(
-            is_unchanged || !is_configured,
-            "cannot change the pod or Service CIDR of an existing cluster. The current values \
-             are in {CONFIG_DIR}"
+            self.target.root.is_none() || self.overrides.config.is_none(),
+            "--config cannot be used with --root. Copy the file to {CONFIG_DIR}/ironclad.toml in \
+             the image instead"
         );
 
-        Ok(requested)
+        let settings = Settings::load_for(layout, &self.target.data_dir(), &self.overrides)?;
+        if self.target.resolve(&format!("{CONFIG_DIR}/proxy.toml")).exists() {
+            let installed: proxy::Config = self.target.settings("proxy")?;
+            ensure!(
+                installed.pod_cidr == settings.cluster.pod_cidr
+                    && installed.service_cidr == settings.cluster.service_cidr,
+                "cannot change the pod or Service CIDR of an existing cluster. The current values \
+                 are in {CONFIG_DIR}"
+            );
+        }
+
+        Ok(settings)
+    }
+
+    /// Returns the addresses given with `--address` or `--node-ip`, if any.
+    fn configured_addresses(&self, cluster: &ClusterConfig) -> anyhow::Result<Vec<IpAddr>> {
+        if !self.address.is_empty() || cluster.node_ip.is_empty() {
+            return Ok(self.address.clone());
+        }
+
+        // An image will boot on a host with other addresses than this one.
+        match self.target.root {
+            Some(_) => Ok(cluster.node_ips()),
+            None => Ok(AddressDetector::new(cluster, &[]).initial()?.addresses),
+        }
     }
 }
 
@@ -515,43 +555,21 @@ fn install_single_service(
              first with 'ironclad uninstall --purge'"
     );
 
-    args.networks()?;
-    // The flags go into `ExecStart` unquoted, so allow only harmless characters.
-    let flag_values = [
-        ("--service-cidr", &args.service_cidr),
-        ("--pod-cidr", &args.pod_cidr),
-        ("--node-name", &args.invitation.node_name),
-    ];
-
-    let flags =
-        flag_values.iter().filter_map(|(name, value)| Some(format!(" {name} {}", value.as_ref()?)));
-    let flags: String = flags.collect();
-    let is_safe_char = |c: char| c.is_ascii_alphanumeric() || " -.:/,".contains(c);
-    let has_space =
-        flag_values.iter().filter_map(|(_, value)| value.as_ref()).any(|v| v.contains(' '));
-
-    ensure!(
-        flags.chars().all(is_safe_char) && !has_space,
-        "node names and CIDRs must not contain spaces or special characters:{flags}"
-    );
-
+    // A unit of an earlier release may have flags, which the service saves when it starts.
     let existing_command =
         existing_unit.and_then(|unit| unit.lines().find(|line| line.starts_with(EXEC_START_UP)));
-    ensure!(
-        existing_command.is_none() || flags.is_empty(),
-        "cannot change the CIDRs or node name of an existing cluster"
-    );
+    let exec_start = existing_command.unwrap_or(EXEC_START_UP);
 
-    let exec_start =
-        existing_command.map_or_else(|| format!("{EXEC_START_UP}{flags}"), str::to_owned);
-    target.start_single_service(&SINGLE_SERVICE_UNIT.replace(EXEC_START_JOIN, &exec_start))?;
+    let settings = args.settings(Layout::SingleProcess)?;
+    let unit = SINGLE_SERVICE_UNIT.replace(EXEC_START_JOIN, exec_start);
+    target.start_single_service(&unit, &settings)?;
 
     if !target.is_live() {
         return Ok(());
     }
 
-    let node = args.invitation.node_name.as_deref().unwrap_or_default();
-    daemon::block_on(crate::readiness::wait_until_ready(data_dir, Some(node)))?;
+    let node = settings.cluster.has_node().then_some(settings.cluster.node_name.as_str());
+    daemon::block_on(crate::readiness::wait_until_ready(data_dir, node))?;
     outln!(
         "The cluster is ready. To add control-plane hosts, run 'ironclad token create \
          --control-plane'."
@@ -563,14 +581,16 @@ fn install_single_service(
 /// Installs the single service of a joined host, joining first if needed.
 fn install_joined_service(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
     let target = &args.target;
-    if !data_dir.join_config_file().exists() && !target.dry_run {
-        crate::enrollment::enroll(&args.invitation, data_dir)?;
-    }
-    if !target.dry_run && rejoin_if_expired(&args.invitation, data_dir)? && target.is_live() {
+    let cluster = args.settings(Layout::SingleProcess)?.cluster;
+    if target.dry_run {
+        // Joining would use up the token.
+    } else if !data_dir.join_config_file().exists() {
+        crate::enrollment::enroll(&args.invitation, &cluster, data_dir)?;
+    } else if rejoin(&args.invitation, &cluster, data_dir)? && target.is_live() {
         target.systemctl(&["try-restart", "ironclad"])?;
     }
 
-    target.start_single_service(SINGLE_SERVICE_UNIT)
+    target.start_single_service(SINGLE_SERVICE_UNIT, &args.settings(Layout::SingleProcess)?)
 }
 
 /// Returns the value of a variable in an environment file.
@@ -586,14 +606,12 @@ fn render_environment(
     addresses: &[IpAddr],
     extra_variables: &[(String, String)],
 ) -> String {
-    let primary_address = addresses.first().map(ToString::to_string).unwrap_or_default();
     let addresses = crate::host_address::join_addresses(addresses);
     let managed = [
         (NODE_NAME_VARIABLE, node),
         (NODE_IP_VARIABLE, &addresses),
         ("IRONCLAD_PROXY__NODE_NAME", node),
         ("IRONCLAD_PROXY__NODE_IP", &addresses),
-        ("IRONCLAD_APISERVER__ADVERTISE", &primary_address),
     ];
 
     let extra_variables = extra_variables.iter().map(|(key, value)| (key.as_str(), value.as_str()));
@@ -639,7 +657,9 @@ pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
         purge_data(target, &data_dir, args.purge_options)?;
 
         files.extend(DAEMONS.iter().map(DaemonSpec::settings_file));
-        files.extend([ENVIRONMENT_FILE, RESTART_PENDING_FILE, LOG_DIR].map(str::to_owned));
+        files.extend(
+            [ENVIRONMENT_FILE, GENERATED_FILE, RESTART_PENDING_FILE, LOG_DIR].map(str::to_owned),
+        );
         files.push(format!("{CONFIG_DIR}/pki"));
     }
 
@@ -700,7 +720,7 @@ mod tests {
 
     #[test]
     fn daemon_configs_use_cluster_cidrs() {
-        let defaults = proxy::Config::default();
+        let defaults = ClusterConfig::default();
         for daemon in &DAEMONS {
             assert_eq!(
                 daemon.render_config(&defaults).unwrap(),
@@ -712,7 +732,7 @@ mod tests {
 
         let pod_cidr = "fd00:244::/56,10.1.0.0/16".to_owned();
         let service_cidr = "fd00:96::/112,10.2.0.0/16".to_owned();
-        let dual_stack = proxy::Config { pod_cidr, service_cidr, ..defaults };
+        let dual_stack = ClusterConfig { pod_cidr, service_cidr, ..defaults };
 
         let has = |name: &str, line: &str| {
             let daemon = DAEMONS.iter().find(|daemon| daemon.name == name).unwrap();
@@ -737,7 +757,7 @@ mod tests {
         let more = format!("{first}IRONCLAD_DNS__LOG__FILTER=debug\n");
         let moved = render_environment(&more, "a", &there, &[]);
         assert!(moved.starts_with("IRONCLAD_DNS__LOG__FILTER=debug\n"), "{moved}");
-        assert!(moved.contains("ADVERTISE=192.0.2.9\n") && !moved.contains("192.0.2.1"), "{moved}");
-        assert_eq!(moved.lines().count(), 6);
+        assert!(moved.contains("NODE_IP=192.0.2.9\n") && !moved.contains("192.0.2.1"), "{moved}");
+        assert_eq!(moved.lines().count(), 5);
     }
 }

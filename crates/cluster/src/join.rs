@@ -8,13 +8,17 @@ use anyhow::{Context as _, bail};
 use daemon::Context;
 use k8s_openapi::api::core::v1::Node as NodeObject;
 
+use crate::control_plane::{self, StartOptions};
 use crate::credentials::{NodeCredentials, PROXY};
 use crate::data_dir::DataDir;
-use crate::enrollment::{Invitation, enroll, node_addresses};
+use crate::enrollment::{self, Invitation};
 use crate::identity::{self, StoreLocation};
+use crate::node_address::AddressDetector;
 use crate::node_components::{self, ApiServerHandle, NodeConfig};
 use crate::progress::{NodeSummary, Progress};
-use crate::{apiserver_endpoints, control_plane, supervisor};
+use crate::settings::{Layout, Overrides, Settings};
+use crate::supervisor::{self, Reload};
+use crate::{apiserver_endpoints, install};
 
 /// The settings of `ironclad join`.
 #[derive(Debug, Clone)]
@@ -25,37 +29,58 @@ pub struct JoinOptions {
     pub data_dir: Option<PathBuf>,
     /// Run in the background and return once the node is ready.
     pub detach: bool,
-    /// Use an existing containerd at this socket instead of starting one.
-    pub containerd_address: Option<PathBuf>,
-    /// Service proxy mode: nftables, ipvs or userspace.
-    pub proxy_mode: proxy::ProxyMode,
     /// Start even if this host's store has lost acknowledged writes, if it is the only member
     /// left.
     pub accept_data_loss: bool,
-    /// Log filter, such as info or warn,store=debug.
-    pub log: String,
+    /// The settings on the command line.
+    pub overrides: Overrides,
 }
 
 /// Starts this host as a node, joining first if needed. Returns when it stops or, with `detach`,
 /// when it is ready.
 pub fn start(args: &JoinOptions) -> anyhow::Result<()> {
     let data_dir = DataDir::new(args.data_dir.as_deref());
-    if let Some(pid) = data_dir.running_pid() {
+    let load_settings = || Settings::load_for(Layout::SingleProcess, &data_dir, &args.overrides);
+    if install::is_installed(&data_dir) {
+        bail!(
+            "this host runs Ironclad as one service per daemon. Repeat this command with 'install' \
+             in place of 'join'"
+        );
+    }
+
+    let running_pid = data_dir.running_pid();
+    if let Some(pid) = running_pid.filter(|_| args.invitation.server.is_none()) {
         bail!(
             "Ironclad is already running (process {pid}) in {}. Stop it with 'ironclad down'",
             data_dir.dir().display()
         );
     }
+
+    let settings = load_settings()?;
+    AddressDetector::new(&settings.cluster, &[]).initial()?;
     daemon::net::tls::install_provider();
-    crate::enrollment::rejoin_if_expired(&args.invitation, &data_dir)?;
-    let credentials = match NodeCredentials::open(&data_dir)? {
-        Some(credentials) => credentials,
-        None => {
-            enroll(&args.invitation, &data_dir)?;
-            NodeCredentials::open(&data_dir)?.context("this host has not joined a cluster")?
+    if data_dir.join_config_file().exists() {
+        enrollment::rejoin(&args.invitation, &settings.cluster, &data_dir)?;
+    } else {
+        enrollment::enroll(&args.invitation, &settings.cluster, &data_dir)?;
+    }
+
+    // Load the settings again, now with those that came from the cluster.
+    let settings = load_settings()?;
+    let credentials =
+        NodeCredentials::open(&data_dir)?.context("this host has not joined a cluster")?;
+    settings.save_flags(&data_dir)?;
+
+    // A running node must restart to use its new credentials. Its pods keep running.
+    if let Some(pid) = running_pid {
+        supervisor::stop(&data_dir, pid)?;
+        if install::is_managed_by_systemd(&data_dir) {
+            outln!("systemd is starting it again. Check it with 'ironclad status'.");
+            return Ok(());
         }
-    };
+    }
     args.invitation.restart_without_token()?;
+    settings.print_notices();
 
     if credentials.config.initial_cluster.is_some() {
         identity::check_local_state(&data_dir, StoreLocation::Local)?;
@@ -72,42 +97,38 @@ pub fn start(args: &JoinOptions) -> anyhow::Result<()> {
         outln!("Node {} is ready.", credentials.config.node);
         return Ok(());
     }
-    supervisor::run(&data_dir, &args.log, async |ctx| run(args, &data_dir, &credentials, ctx).await)
+
+    supervisor::run(&data_dir, &settings, async |ctx| {
+        run(args, &settings, &data_dir, &credentials, ctx).await
+    })
 }
 
 /// Runs the node until shutdown, restarting its components after each certificate renewal.
 async fn run(
     args: &JoinOptions,
+    settings: &Settings,
     data_dir: &DataDir,
     credentials: &Arc<NodeCredentials>,
     ctx: Context,
 ) -> anyhow::Result<()> {
     let config = &credentials.config;
-    if let Some(initial_cluster) = &config.initial_cluster {
-        let progress = Progress::new(&ctx.clock);
-        let mut options = crate::options::ControlPlaneOptions::for_joined_host(
-            config,
-            args.containerd_address.clone(),
-            args.proxy_mode,
-        );
-        options.accept_data_loss = args.accept_data_loss;
-        return control_plane::run(&options, Some(initial_cluster), data_dir, &progress, ctx).await;
+    let progress = Progress::new(&ctx.clock);
+    if config.initial_cluster.is_some() {
+        let options =
+            StartOptions { joined: Some(config), accept_data_loss: args.accept_data_loss };
+        return control_plane::run(settings, options, data_dir, &progress, ctx).await;
     }
 
-    let url = config.servers.first().context("no API server is known")?;
-    let containerd = args.containerd_address.as_ref().map(|path| path.display().to_string());
+    let detector = AddressDetector::new(&settings.cluster, &config.servers);
+    let detected = detector.initial_for_worker()?;
     let node = NodeConfig {
         name: config.node.clone(),
-        server: url.clone(),
-        addresses: node_addresses(url, &config.service_cidr)?,
-        pod_cidr: config.pod_cidr.clone(),
-        service_cidr: config.service_cidr.clone(),
-        containerd: containerd.unwrap_or_default(),
-        proxy_mode: args.proxy_mode,
+        server: config.servers.first().context("no API server is known")?.clone(),
+        addresses: detected.addresses.clone(),
     };
 
     let api_server = ApiServerHandle::Remote(credentials.clone());
-    let progress = Progress::new(&ctx.clock);
+    let mut outcome = Ok(());
     while !ctx.shutdown.is_cancelled() {
         let node_ctx = ctx.child();
         node_ctx.tasks.spawn_critical(
@@ -115,18 +136,23 @@ async fn run(
             track_api_servers(credentials.clone(), data_dir.clone(), node_ctx.clone()),
         );
 
-        node_components::start(&node, &api_server, data_dir, &progress, &node_ctx).await?;
+        node_components::start(settings, &node, &api_server, data_dir, &progress, &node_ctx)
+            .await?;
         ctx.health.started();
         tokio::select! {
             () = node_ctx.shutdown.cancelled() => {}
             () = credentials.wait_for_renewal(&node.addresses, &node_ctx) => tracing::info!("certificates renewed"),
+            () = detector.wait_for_change(&detected) => {
+                outcome = Err(Reload::AddressChanged.into());
+                ctx.shutdown.cancel();
+            }
         }
 
         node_ctx.shutdown.cancel();
         node_ctx.tasks.join().await?;
     }
 
-    ctx.tasks.join().await
+    ctx.tasks.join().await.and(outcome)
 }
 
 /// Tracks the cluster's API servers and saves the list for the next start.
@@ -137,12 +163,13 @@ async fn track_api_servers(
 ) -> anyhow::Result<()> {
     let mut config = credentials.config.clone();
     let save = |urls: Vec<String>| {
-        if urls == config.servers {
+        let previous = config.clone();
+        config.set_servers(urls);
+        if config == previous {
             return Ok(());
         }
 
-        credentials.servers.set(urls.clone());
-        config.servers = urls;
+        credentials.servers.set(config.servers.clone());
         config.write(&data_dir)
     };
     apiserver_endpoints::watch_urls(credentials.channel(PROXY.file)?, ctx, save).await

@@ -2,6 +2,7 @@
 //!
 //! - [`up`] and [`join`] run a host's daemons in one process. `control_plane` and
 //!   `node_components` wire the daemons together, and `supervisor` restarts them.
+//! - [`settings`] loads `ironclad.toml` and the saved flags.
 //! - [`install`] runs them as systemd services instead.
 //! - [`enrollment`] and [`credentials`] obtain and renew a joined host's certificates.
 //! - [`data_dir`] is the layout on disk, and `identity` stops a host that has lost state from
@@ -11,6 +12,7 @@
 //! This crate does for Ironclad what kubeadm does for Kubernetes. The `ironclad` binary only parses
 //! flags and calls it.
 
+mod api_certificate;
 pub mod apiserver_endpoints;
 pub mod connection;
 pub mod control_plane;
@@ -26,12 +28,14 @@ pub mod kubeconfig;
 pub mod leave;
 pub mod manifests;
 pub mod multicall;
+mod node_address;
 pub mod node_components;
-pub mod options;
+mod node_role;
 pub mod progress;
 pub mod purge;
 mod readiness;
 pub mod recorded_members;
+pub mod settings;
 pub mod store_membership;
 pub mod supervisor;
 pub mod up;

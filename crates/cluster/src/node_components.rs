@@ -15,6 +15,7 @@ use crate::credentials::{ComponentIdentity, DNS, NodeCredentials, PROXY};
 use crate::data_dir::DataDir;
 use crate::host_address::join_addresses;
 use crate::progress::Progress;
+use crate::settings::{Component, Overrides, Settings};
 use crate::supervisor::supervise;
 
 /// The progress name of the node agent, the only component that is slow to start.
@@ -75,7 +76,7 @@ impl ApiServerHandle {
     }
 }
 
-/// The configuration of the local node.
+/// The identity of the local node.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeConfig {
     pub(crate) name: String,
@@ -83,11 +84,6 @@ pub(crate) struct NodeConfig {
     pub(crate) server: String,
     /// The node's IP addresses, at most one per family.
     pub(crate) addresses: Vec<IpAddr>,
-    pub(crate) pod_cidr: String,
-    pub(crate) service_cidr: String,
-    /// Socket of an existing containerd, or empty to start one.
-    pub(crate) containerd: String,
-    pub(crate) proxy_mode: proxy::ProxyMode,
 }
 
 /// Returns the address at `offset` in the primary Service CIDR.
@@ -166,33 +162,36 @@ async fn remove_network_state(data_dir: &DataDir, ctx: &Context) -> anyhow::Resu
 
 /// Starts the proxy, DNS server and node agent.
 pub(crate) async fn start(
+    settings: &Settings,
     node: &NodeConfig,
     api: &ApiServerHandle,
     data_dir: &DataDir,
     progress: &Progress,
     ctx: &Context,
 ) -> anyhow::Result<()> {
-    let dns_address = service_address(&node.service_cidr, DNS_OFFSET)?;
-    record_service_network(data_dir, &node.service_cidr)?;
-    record_network_state(data_dir, "containerd", &node.containerd)?;
+    let service_cidr = &settings.cluster.service_cidr;
+    let dns_address = service_address(service_cidr, DNS_OFFSET)?;
+    record_service_network(data_dir, service_cidr)?;
+    record_network_state(data_dir, "containerd", &settings.node_agent.containerd_address)?;
 
-    // Add the address before the DNS server binds to it.
-    proxy::linux::routes::add_loopback_address(dns_address, ctx).await?;
+    // Add the address before the DNS server binds to it. Without that server, the address is left
+    // for the Service of another one.
+    let has_dns = settings.cluster.is_enabled(Component::Dns);
+    if has_dns {
+        proxy::linux::routes::add_loopback_address(dns_address, ctx).await?;
+    } else {
+        proxy::linux::routes::remove_loopback_address(dns_address, ctx).await?;
+    }
+
     let node_ip = join_addresses(&node.addresses);
-    let agent_config: node_agent::Config = data_dir.settings("node-agent")?;
-    let proxy_config: proxy::Config = data_dir.settings("proxy")?;
-
     let config = proxy::Config {
-        pod_routes: proxy_config.pod_routes
-            && agent_config.cni == node_agent::host::cni::CniProvider::Ironclad,
+        pod_routes: settings.proxy.pod_routes
+            && settings.node_agent.cni == node_agent::host::cni::CniProvider::Ironclad,
         server: node.server.clone(),
         node_name: node.name.clone(),
-        pod_cidr: node.pod_cidr.clone(),
-        service_cidr: node.service_cidr.clone(),
         node_ip: node_ip.clone(),
-        dns_address: dns_address.to_string(),
-        mode: node.proxy_mode,
-        ..proxy_config
+        dns_address: if has_dns { dns_address.to_string() } else { String::new() },
+        ..settings.proxy.clone()
     };
 
     let handle = api.clone();
@@ -207,35 +206,27 @@ pub(crate) async fn start(
         }
     });
 
-    let config = dns::Config {
-        listen: SocketAddr::new(dns_address, DNS_PORT).to_string(),
-        ..data_dir.settings("dns")?
-    };
+    if has_dns {
+        let listen = SocketAddr::new(dns_address, DNS_PORT).to_string();
+        start_dns(dns::Config { listen, ..settings.dns.clone() }, api.clone(), progress, ctx);
+    }
 
-    let handle = api.clone();
-    supervise("DNS", progress, ctx, move |daemon_ctx| {
-        let config = config.clone();
-        let channel = handle.channel(DNS);
-        let handle = handle.clone();
-
-        async move {
-            handle.wait_for_registration(&daemon_ctx).await;
-            dns::start(&config, channel?, daemon_ctx).await
-        }
-    });
-
-    let config = node_agent::Config {
+    let mut config = node_agent::Config {
         node_name: node.name.clone(),
         node_ip,
-        listen: wildcard_address(&node.addresses, AGENT_PORT).to_string(),
-        cluster_dns: dns_address.to_string(),
         data_dir: data_dir.node_dir(),
-        static_pods_dir: data_dir.node_dir().join("static-pods").display().to_string(),
         cgroup_root: data_dir.cgroup_root(),
-        images_dir: images_dir(),
-        containerd_address: node.containerd.clone(),
-        ..agent_config
+        ..settings.node_agent.clone()
     };
+    if !settings.is_set("node-agent.listen") {
+        config.listen = wildcard_address(&node.addresses, AGENT_PORT).to_string();
+    }
+    if !settings.is_set("node-agent.cluster_dns") {
+        config.cluster_dns = dns_address.to_string();
+    }
+    if config.images_dir.is_empty() {
+        config.images_dir = images_dir();
+    }
 
     let handle = api.clone();
     let agent_progress = progress.clone();
@@ -247,6 +238,19 @@ pub(crate) async fn start(
     });
 
     Ok(())
+}
+
+fn start_dns(config: dns::Config, api: ApiServerHandle, progress: &Progress, ctx: &Context) {
+    supervise("DNS", progress, ctx, move |daemon_ctx| {
+        let config = config.clone();
+        let channel = api.channel(DNS);
+        let api = api.clone();
+
+        async move {
+            api.wait_for_registration(&daemon_ctx).await;
+            dns::start(&config, channel?, daemon_ctx).await
+        }
+    });
 }
 
 /// Starts the node agent and serves its API: in memory to a local API server, and over TLS to the
@@ -305,13 +309,15 @@ pub(crate) fn images_dir() -> String {
 /// Reconstructs the node agent's configuration for commands that do not run it.
 pub fn agent_config_for(data_dir: &DataDir) -> node_agent::Config {
     let containerd = std::fs::read_to_string(data_dir.node_dir().join("network/containerd"));
+    let settings = Settings::load(data_dir, &Overrides::default());
+
     node_agent::Config {
         data_dir: data_dir.node_dir(),
         // The file is missing if the node never started.
         containerd_address: containerd.unwrap_or_default(),
         cgroup_root: data_dir.cgroup_root(),
         // An invalid configuration file must not block a purge.
-        ..data_dir.settings("node-agent").unwrap_or_default()
+        ..settings.map(|settings| settings.node_agent).unwrap_or_default()
     }
 }
 

@@ -9,12 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use daemon::telemetry::{Format, LogConfig};
-use daemon::{Backoff, Context, PermanentError};
+use daemon::{Backoff, Context, PermanentError, outln};
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use prometheus_client::metrics::counter::Counter;
 use tokio_util::sync::CancellationToken;
 
 use crate::data_dir::DataDir;
 use crate::progress::Progress;
+use crate::settings::Settings;
 
 /// How long `--detach` waits for readiness.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -32,14 +36,30 @@ const RESTART_DELAY_VARIABLE: &str = "IRONCLAD_WAITED_S";
 const MIN_RESTART_DELAY_SECONDS: u64 = 5;
 const MAX_RESTART_DELAY_SECONDS: u64 = 60;
 
-/// Runs `work` as the data directory's process until it finishes or is signalled. `filter` is the
-/// log filter.
+/// Set after a restart by `exec`: how often the node's address has changed.
+const ADDRESS_CHANGES_VARIABLE: &str = "IRONCLAD_ADDRESS_CHANGES";
+
+/// How long the process may take to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Why the process starts its daemons again although none has failed. Pods keep running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Reload {
+    #[error("the node's address changed")]
+    AddressChanged,
+    #[error("certificates are due for renewal, or the clock was set")]
+    CertificatesDue,
+}
+
+/// Runs `work` as the data directory's process until it finishes or is signalled. If it returns a
+/// [`Reload`], the process re-executes itself at once.
 ///
 /// A failure after startup re-executes the process, as systemd would, because its cause (such as a
 /// full disk) may be temporary.
 pub(crate) fn run<W>(
     data_dir: &DataDir,
-    filter: &str,
+    settings: &Settings,
     work: impl FnOnce(Context) -> W,
 ) -> anyhow::Result<()>
 where
@@ -47,9 +67,11 @@ where
 {
     // On a terminal, log to a file so that log lines do not corrupt the progress display.
     let is_interactive = std::io::stdout().is_terminal() && std::io::stderr().is_terminal();
-    let file =
-        if is_interactive { data_dir.log_file().display().to_string() } else { String::new() };
-    daemon::telemetry::init(&LogConfig { filter: filter.to_owned(), format: Format::Text, file })?;
+    let mut log = settings.log.clone();
+    if is_interactive && log.file.is_empty() {
+        log.file = data_dir.log_file().display().to_string();
+    }
+    daemon::telemetry::init(&log)?;
     daemon::net::tls::install_provider();
 
     // A re-executed process keeps its PID, and the disk may be full.
@@ -69,6 +91,17 @@ where
         let ctx = Context::new(CancellationToken::new());
         ctx.health.starting();
         ctx.tasks.spawn(daemon::systemd::run_notifier(ctx.clone()));
+        if !settings.health.listen.is_empty() {
+            daemon::net::health_endpoints::start(&settings.health.listen, &ctx).await?;
+        }
+
+        let address_changes = Counter::<u64>::default();
+        address_changes.inc_by(number_from_environment(ADDRESS_CHANGES_VARIABLE).unwrap_or(0));
+        ctx.metrics.register(
+            "ironclad_node_address_changes",
+            "Times the node moved to another IP address",
+            address_changes.clone(),
+        );
 
         let stop = ctx.shutdown.clone();
         let signalled = CancellationToken::new();
@@ -87,9 +120,20 @@ where
         let outcome = run_with_shutdown_timeout(work(ctx.clone()), &ctx).await;
         // Restart only after a failure past startup, or if an earlier restart is still being
         // retried.
-        let previous_delay_s =
-            std::env::var(RESTART_DELAY_VARIABLE).ok().and_then(|text| text.parse::<u64>().ok());
+        let previous_delay_s = number_from_environment(RESTART_DELAY_VARIABLE);
         let previous_delay_s = if ctx.health.has_started() { Some(0) } else { previous_delay_s };
+
+        if let Some(reason) = outcome.as_ref().err().and_then(|e| e.downcast_ref::<Reload>()) {
+            if signalled.is_cancelled() {
+                return Ok(());
+            }
+
+            tracing::info!(%reason, "reloading");
+            let changes = address_changes.get() + u64::from(*reason == Reload::AddressChanged);
+            let error =
+                restart_command(0).env(ADDRESS_CHANGES_VARIABLE, changes.to_string()).exec();
+            return Err(error).context("cannot restart the process");
+        }
 
         match (outcome, previous_delay_s) {
             (Err(error), _) if PermanentError::is_cause_of(&error) => Err(error),
@@ -147,12 +191,46 @@ async fn restart_process(error: anyhow::Error, previous_delay_s: u64) -> anyhow:
         () = tokio::time::sleep(daemon::jitter(Duration::from_secs(delay_s))) => {}
     }
 
+    Err(restart_command(delay_s).exec()).context("cannot restart the process")
+}
+
+/// Returns the command that repeats this one, after it has waited for `delay_s` seconds.
+fn restart_command(delay_s: u64) -> Command {
     let mut command = self_command();
 
     // The operator accepted one loss, not every future one.
     let args = std::env::args_os().skip(1).filter(|arg| arg != "--accept-data-loss");
     command.args(args).env(RESTART_DELAY_VARIABLE, delay_s.to_string());
-    Err(command.exec()).context("restart the process")
+    command
+}
+
+fn number_from_environment(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
+/// Sends SIGTERM to the cluster's process and waits until it has exited.
+///
+/// # Errors
+/// If the process cannot be signalled, or does not exit in time.
+pub fn stop(data_dir: &DataDir, pid: Pid) -> anyhow::Result<()> {
+    match kill(pid, Signal::SIGTERM) {
+        // A member that has just left the control plane exits by itself.
+        Ok(()) | Err(Errno::ESRCH) => {}
+        Err(error) => return Err(error).context(format!("cannot stop process {pid}")),
+    }
+
+    for _ in 0..STOP_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
+        std::thread::sleep(POLL_INTERVAL);
+        if data_dir.running_pid().is_none() {
+            outln!("Stopped the cluster (process {pid}).");
+            return Ok(());
+        }
+    }
+
+    bail!(
+        "process {pid} did not exit within {STOP_TIMEOUT:?}. See {}",
+        data_dir.log_file().display()
+    )
 }
 
 /// Returns a command that runs this very binary, without arguments.

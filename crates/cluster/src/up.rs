@@ -1,51 +1,65 @@
 //! `ironclad up`: starts a cluster with all daemons in one process.
 
-use daemon::outln;
+use std::path::PathBuf;
 
-use anyhow::{Context as _, bail};
-use daemon::PermanentError;
+use anyhow::bail;
+use daemon::{PermanentError, outln};
 
+use crate::control_plane::{self, StartOptions};
 use crate::credentials::NodeCredentials;
 use crate::data_dir::DataDir;
-use crate::options::ControlPlaneOptions;
+use crate::identity::{self, StoreLocation};
+use crate::node_address::AddressDetector;
 use crate::progress::Progress;
-use crate::{control_plane, identity, supervisor};
+use crate::settings::{Layout, Overrides, Settings};
+use crate::supervisor;
+
+/// The arguments of `ironclad up`.
+#[derive(Debug, Clone)]
+pub struct UpOptions {
+    /// Data directory of the cluster. Default: /var/lib/ironclad for root.
+    pub data_dir: Option<PathBuf>,
+    /// Run in the background and return once the node is ready.
+    pub detach: bool,
+    /// Start even if the store has lost acknowledged writes, and continue with the remaining data.
+    pub accept_data_loss: bool,
+    /// The settings on the command line.
+    pub overrides: Overrides,
+}
 
 /// Starts a cluster, and returns when it stops or, with `detach`, when it is ready.
-pub fn start(mut args: ControlPlaneOptions) -> anyhow::Result<()> {
+pub fn start(args: &UpOptions) -> anyhow::Result<()> {
     let data_dir = DataDir::new(args.data_dir.as_deref());
-    if let Some(pid) = data_dir.running_pid() {
-        if args.detach {
-            outln!(
-                "The cluster in {} is already running (process {pid}).",
-                data_dir.dir().display()
-            );
-            return Ok(());
-        }
-        bail!("the cluster in {} is already running (process {pid})", data_dir.dir().display());
-    }
-    args.load_saved_cidrs(&data_dir)?;
-
-    // Reject invalid CIDRs before creating anything.
-    let pod_cidr = args.pod_cidr.clone();
-    let service_cidr = args.service_cidr.clone();
-    let pools = args.load_balancer_pools.clone();
-    let mut controller_config = controller_manager::Config {
-        pod_cidr: pod_cidr.clone(),
-        load_balancer_pools: pools,
-        ..controller_manager::Config::default()
-    };
-    daemon::Config::validate(&mut controller_config)?;
-    let mode = args.proxy_mode;
-    let mut proxy_config =
-        proxy::Config { pod_cidr, service_cidr, mode, ..proxy::Config::default() };
-    daemon::Config::validate(&mut proxy_config)?;
-
     reject_joined_host(&data_dir)?;
-    identity::check_local_state(&data_dir, args.store_location())?;
+
+    // Reject invalid settings before creating anything.
+    let settings = Settings::load_for(Layout::SingleProcess, &data_dir, &args.overrides)?;
+    if let Some(pid) = data_dir.running_pid() {
+        let dir = data_dir.dir().display();
+        if settings.has_new_flags(&data_dir)? {
+            bail!(
+                "the cluster in {dir} is already running (process {pid}) with other flags. Stop it \
+                 with 'ironclad down', then repeat this command. Pods keep running."
+            );
+        }
+        if !args.detach {
+            bail!("the cluster in {dir} is already running (process {pid})");
+        }
+
+        outln!("The cluster in {dir} is already running (process {pid}).");
+        return Ok(());
+    }
+
+    settings.print_notices();
+    AddressDetector::new(&settings.cluster, &[]).initial()?;
+    let has_external_store = !settings.cluster.store_endpoints.is_empty();
+    let store = if has_external_store { StoreLocation::External } else { StoreLocation::Local };
+    identity::check_local_state(&data_dir, store)?;
+
     data_dir.prepare()?;
-    args.save_cidrs(&data_dir).context("cannot save the cluster's CIDRs")?;
-    if args.detach { detach(&args, &data_dir) } else { run(&args, &data_dir) }
+    settings.save_flags(&data_dir)?;
+    settings.record_cidrs(&data_dir)?;
+    if args.detach { detach(&settings, &data_dir) } else { run(args, &settings, &data_dir) }
 }
 
 /// Stops `up` from bootstrapping a new cluster on a host that has joined one.
@@ -65,16 +79,19 @@ fn reject_joined_host(data_dir: &DataDir) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn run(args: &ControlPlaneOptions, data_dir: &DataDir) -> anyhow::Result<()> {
-    supervisor::run(data_dir, &args.log, async |ctx| {
+fn run(args: &UpOptions, settings: &Settings, data_dir: &DataDir) -> anyhow::Result<()> {
+    supervisor::run(data_dir, settings, async |ctx| {
         let progress = Progress::new(&ctx.clock);
-        ctx.tasks.spawn(progress.clone().show(data_dir.clone(), args.wants_node(), ctx.child()));
-        control_plane::run(args, None, data_dir, &progress, ctx).await
+        let has_node = settings.cluster.has_node();
+        ctx.tasks.spawn(progress.clone().show(data_dir.clone(), has_node, ctx.child()));
+
+        let options = StartOptions { joined: None, accept_data_loss: args.accept_data_loss };
+        control_plane::run(settings, options, data_dir, &progress, ctx).await
     })
 }
 
-fn detach(args: &ControlPlaneOptions, data_dir: &DataDir) -> anyhow::Result<()> {
-    let node = args.wants_node().then_some(args.node_name.as_deref().unwrap_or_default());
+fn detach(settings: &Settings, data_dir: &DataDir) -> anyhow::Result<()> {
+    let node = settings.cluster.has_node().then_some(settings.cluster.node_name.as_str());
     supervisor::detach(data_dir, crate::readiness::wait_until_ready(data_dir, node))?;
     outln!("The cluster is ready. Try:\n  export KUBECONFIG={}", data_dir.kubeconfig().display());
     outln!("  kubectl get nodes");

@@ -1,14 +1,15 @@
-//! Loads a daemon's configuration. In increasing precedence, the sources are the defaults, a TOML
-//! file, environment variables and `--set` flags.
+//! Loads a daemon's configuration. In increasing precedence, the sources are the defaults, the
+//! daemon's TOML file, its section in shared files, environment variables and `--set` flags.
 
-use std::collections::HashMap;
+pub mod entry;
+
 use std::path::PathBuf;
 
-use config::{Environment, File, FileFormat};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::LogConfig;
+use entry::{Entry, Source};
 
 /// A daemon's settings. Use `serde(default, deny_unknown_fields)`, so that a misspelled key is
 /// reported by name.
@@ -27,6 +28,8 @@ pub trait Config: Serialize + DeserializeOwned + Default + Send + 'static {
 pub struct Args {
     /// The path given with `--config`.
     pub file: Option<PathBuf>,
+    /// The paths given with `--shared-config`: optional files with one section per daemon.
+    pub shared_files: Vec<PathBuf>,
     /// The `--set key=value` overrides, in order.
     pub set: Vec<(String, String)>,
     /// Whether to run the daemon or only print something.
@@ -55,7 +58,23 @@ pub enum ConfigError {
     /// The command line is invalid.
     #[error("{0}; see --help")]
     Usage(String),
-    /// A source holds an unknown key or a value of the wrong type.
+    /// A configuration file cannot be read.
+    #[error("cannot read {path}: {error}")]
+    Read {
+        /// The path of the file.
+        path: PathBuf,
+        /// The I/O error.
+        error: std::io::Error,
+    },
+    /// One setting is malformed, unknown or has a value of the wrong type.
+    #[error("{origin}: {message}")]
+    Entry {
+        /// Where the setting was given.
+        origin: Source,
+        /// What is wrong with it.
+        message: String,
+    },
+    /// The settings are valid one by one, but incomplete together.
     #[error("configuration: {0}")]
     Source(#[from] config::ConfigError),
     /// A value has the right type but failed validation.
@@ -87,6 +106,7 @@ pub fn parse_args(args: impl IntoIterator<Item = String>) -> Result<Args, Config
 
         match flag.as_str() {
             "--config" => parsed.file = Some(value()?.into()),
+            "--shared-config" => parsed.shared_files.push(value()?.into()),
             "--set" => {
                 let text = value()?;
                 let Some((key, value)) = text.split_once('=') else {
@@ -118,7 +138,7 @@ pub struct FullConfig<C> {
 }
 
 /// Settings for the health and metrics endpoints.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HealthListen {
     /// Loopback address on which to serve `/healthz`, `/readyz` and `/metrics`. Empty disables
@@ -131,43 +151,53 @@ pub struct HealthListen {
 /// # Errors
 /// If a key is unknown, has the wrong type or fails validation.
 pub fn load<C: Config>(name: &str, args: &Args) -> Result<FullConfig<C>, ConfigError> {
-    load_with(name, args, None)
+    load_with(name, args, &entry::environment())
 }
 
-/// Like `load`, but reads `variables`, if given, instead of the process environment.
+/// Like `load`, but reads `variables` instead of the process environment.
 fn load_with<C: Config>(
     name: &str,
     args: &Args,
-    variables: Option<HashMap<String, String>>,
+    variables: &[(String, String)],
 ) -> Result<FullConfig<C>, ConfigError> {
-    let prefix = format!("IRONCLAD_{}", name.to_uppercase().replace('-', "_"));
-    let mut builder = config::Config::builder();
+    let mut entries = Vec::new();
     if let Some(file) = &args.file {
-        builder = builder.add_source(File::from(file.as_path()).format(FileFormat::Toml));
+        entries.extend(entry::read_file(file)?);
+    }
+    for file in args.shared_files.iter().filter(|file| file.exists()) {
+        entries.extend(entry::read_file(file)?.iter().filter_map(|entry| entry.within(name)));
     }
 
-    builder = builder.add_source(
-        Environment::with_prefix(&prefix)
-            .prefix_separator("__")
-            .separator("__")
-            .ignore_empty(true)
-            .source(variables),
-    );
-
+    entries.extend(entry::from_environment(name, variables));
     for (key, value) in &args.set {
-        builder = builder.set_override(key, value.as_str())?;
+        entries.push(Entry::new(key, value.as_str(), Source::Flag("--set".to_owned())));
     }
 
-    // Split the table manually: with `serde(flatten)`, unknown keys would be accepted and numbers
-    // would not be parsed from environment strings.
-    let mut table = builder.build()?.cache.into_table()?;
-    let log = table.remove("log").map(config::Value::try_deserialize).transpose()?;
-    let health = table.remove("health").map(config::Value::try_deserialize).transpose()?;
-    let rest = config::Value::new(None, config::ValueKind::Table(table));
-    let mut daemon: C = rest.try_deserialize()?;
+    let mut config = build_full::<C>(&entries)?;
+    config.daemon.validate().map_err(ConfigError::Value)?;
+    Ok(config)
+}
 
-    daemon.validate().map_err(ConfigError::Value)?;
-    Ok(FullConfig { log: log.unwrap_or_default(), health: health.unwrap_or_default(), daemon })
+/// Builds a daemon's settings from entries, without validating them.
+fn build_full<C: Config>(entries: &[Entry]) -> Result<FullConfig<C>, ConfigError> {
+    // Split the entries manually: with `serde(flatten)`, unknown keys would be accepted and numbers
+    // would not be parsed from strings.
+    let is_common =
+        |entry: &&Entry| entry.path.first().is_some_and(|k| k == "log" || k == "health");
+    let own_entries: Vec<Entry> = entries.iter().filter(|e| !is_common(e)).cloned().collect();
+
+    // Neither section is a value.
+    let is_scalar = |entry: &&Entry| entry.path.len() == 1 && !entry.value.is_table();
+    if let Some(scalar) = entries.iter().filter(is_common).find(is_scalar) {
+        let message = format!("{} is a section, not a setting", scalar.key());
+        return Err(ConfigError::Entry { origin: scalar.source.clone(), message });
+    }
+
+    Ok(FullConfig {
+        log: entry::build(Some("log"), entries)?,
+        health: entry::build(Some("health"), entries)?,
+        daemon: entry::build(None, &own_entries)?,
+    })
 }
 
 #[cfg(test)]
@@ -186,6 +216,8 @@ mod tests {
     struct Client {
         listen: String,
         streams_max: u32,
+        peers: Vec<String>,
+        labels: std::collections::BTreeMap<String, String>,
     }
 
     impl Default for Sample {
@@ -195,7 +227,12 @@ mod tests {
     }
     impl Default for Client {
         fn default() -> Self {
-            Self { listen: "127.0.0.1:1".into(), streams_max: 7 }
+            Self {
+                listen: "127.0.0.1:1".into(),
+                streams_max: 7,
+                peers: Vec::new(),
+                labels: [].into(),
+            }
         }
     }
     impl Config for Sample {}
@@ -219,15 +256,29 @@ mod tests {
             ("IRONCLAD_A_DAEMON__CLIENT__STREAMS_MAX", "8"),
         ];
 
-        let set = set.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-        let sample = load_with::<Sample>("a-daemon", &Args::default(), Some(set)).unwrap().daemon;
+        let set = set.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let sample = load_with::<Sample>("a-daemon", &Args::default(), &set).unwrap().daemon;
         assert_eq!((sample.data_dir.as_str(), sample.client.streams_max), ("/y", 8));
     }
 
     #[test]
-    fn unknown_key_error_names_key() {
+    fn set_flag_accepts_lists_and_map_keys_with_dots() {
+        for list in ["client.peers=a, b", r#"client.peers=["a", "b"]"#] {
+            let args = args(&["--set", list, "--set", "client.labels.example.com/Rack=1,2"]);
+            let client = load::<Sample>("sample", &args).unwrap().daemon.client;
+
+            assert_eq!(client.peers, ["a", "b"]);
+            assert_eq!(client.labels["example.com/Rack"], "1,2");
+        }
+    }
+
+    #[test]
+    fn unknown_key_error_suggests_nearest_key() {
         let error = load::<Sample>("sample", &args(&["--set", "client.listne=x"])).unwrap_err();
-        assert!(error.to_string().contains("listne"), "{error}");
+        assert_eq!(
+            error.to_string(),
+            "flag --set: unknown key client.listne. Did you mean client.listen?"
+        );
     }
 
     #[test]

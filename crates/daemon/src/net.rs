@@ -3,7 +3,7 @@
 pub(crate) mod authority_fixup;
 pub mod channel;
 pub(crate) mod connection_pool;
-pub(crate) mod health_endpoints;
+pub mod health_endpoints;
 pub mod http_client;
 pub(crate) mod inline_executor;
 pub(crate) mod reflection;

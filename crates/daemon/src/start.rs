@@ -129,6 +129,8 @@ fn print_help(name: &str) {
     println!(
         "ironclad-{name}, an Ironclad daemon\n\nUsage: ironclad-{name} [--config FILE] \
              [--set KEY=VALUE]...\n\n  --config FILE      Read settings from a TOML file\n  \
+             --shared-config FILE\n                     Also read the [{name}] section of this \
+             file, if it exists (repeatable)\n  \
              --set KEY=VALUE    Override one setting, such as log.filter=debug (repeatable)\n  \
              --print-config     Print the effective settings as TOML and exit\n  \
              --check            Validate the settings and exit\n  --version, --help\n\nIn \

@@ -37,13 +37,24 @@ impl Default for LogConfig {
     }
 }
 
+/// Checks a log filter without applying it.
+///
+/// # Errors
+/// If the filter is invalid.
+pub fn check_filter(filter: &str) -> anyhow::Result<()> {
+    parse_filter(filter).map(drop)
+}
+
+fn parse_filter(filter: &str) -> anyhow::Result<EnvFilter> {
+    EnvFilter::try_new(filter).map_err(|error| anyhow::anyhow!("log.filter {filter:?}: {error}"))
+}
+
 /// Initializes logging for the process. Only the first call has an effect.
 ///
 /// # Errors
 /// If the filter is invalid or the log file cannot be opened.
 pub fn init(log: &LogConfig) -> anyhow::Result<()> {
-    let filter = EnvFilter::try_new(&log.filter)
-        .map_err(|error| anyhow::anyhow!("log.filter {:?}: {error}", log.filter))?;
+    let filter = parse_filter(&log.filter)?;
     let writer = match log.file.as_str() {
         "" => BoxMakeWriter::new(std::io::stderr),
         path => {

@@ -180,6 +180,8 @@ fn install_creates_valid_units() -> anyhow::Result<()> {
     ironclad(&[&["install", "--certificates"], &root_flag[..]].concat())?;
     ensure!(certificate.exists(), "the timer's command makes no certificate");
 
+    check_shared_settings(&root_dir)?;
+
     // User-edited settings are preserved, and invalid ones abort an upgrade.
     let settings = root.path().join("etc/ironclad/scheduler.toml");
     std::fs::write(&settings, "leader_elects = true\n")?;
@@ -198,24 +200,62 @@ fn install_creates_valid_units() -> anyhow::Result<()> {
     for invalid_name in ["a b", "%h", "a\nb"] {
         let args = ["install", "--one-process", "--node-name", invalid_name];
         let rejected = ironclad(&[&args, &root_flag[..]].concat()).err().context("an odd name")?;
-        ensure!(rejected.to_string().contains("must not contain spaces"), "{rejected:#}");
+        ensure!(rejected.to_string().contains("is not a DNS name"), "{rejected:#}");
     }
     let install_with_cidr = ["install", "--one-process", "--service-cidr", "10.1.0.0/16"];
     for args in [&install_with_cidr[..], &["install"]] {
         ironclad(&[args, &root_flag[..]].concat())?;
         let unit = root.path().join("etc/systemd/system/ironclad.service");
         let unit = std::fs::read_to_string(unit)?;
-        let exec_start = "ExecStart=/usr/bin/ironclad up --service-cidr 10.1.0.0/16\n";
-        ensure!(unit.contains(exec_start), "{unit}");
+        ensure!(unit.contains("ExecStart=/usr/bin/ironclad up\n"), "{unit}");
+
+        let data_dir = format!("{root_dir}/var/lib/ironclad");
+        let shown = ironclad(&["config", "show", "cluster.service_cidr", "--data-dir", &data_dir])?;
+        ensure!(shown.contains("10.1.0.0/16"), "{shown}");
     }
-    let rejected = ironclad(&[&install_with_cidr[..], &root_flag[..]].concat())
-        .err()
-        .context("other ranges")?;
-    ensure!(rejected.to_string().contains("cannot change the CIDRs"), "{rejected:#}");
     ironclad(&uninstall)?;
     let left = files(root.path())?;
     ensure!(left.is_empty(), "left: {left:?}");
     Ok(())
+}
+
+/// Checks that `ironclad.toml` and flags reach the daemons with the arguments of their units.
+fn check_shared_settings(root: &str) -> anyhow::Result<()> {
+    let file = format!("{root}/etc/ironclad/ironclad.toml");
+    std::fs::write(&file, "[cluster]\ncluster_domain = \"a.example\"\n[node-agent]\npods_max = 7")?;
+    ironclad(&[
+        "install",
+        "--root",
+        root,
+        "--node-label",
+        "a.example/b=c",
+        "--disable",
+        "ingress",
+    ])?;
+
+    let units = format!("{root}/etc/systemd/system");
+    let unit = std::fs::read_to_string(format!("{units}/ironclad-node-agent.service"))?;
+    let command =
+        unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).context("command")?;
+    let command: Vec<String> =
+        command.split(' ').map(|w| w.replacen('/', &format!("{root}/"), 1)).collect();
+    let arguments: Vec<&str> =
+        command[1..].iter().map(String::as_str).chain(["--print-config"]).collect();
+
+    let printed = host::output(&command[0], &arguments)?;
+    for line in ["cluster_domain = \"a.example\"", "pods_max = 7", "\"a.example/b\" = \"c\""] {
+        ensure!(printed.contains(line), "{printed}");
+    }
+
+    let ingress = format!("{units}/multi-user.target.wants/ironclad-ingress.service");
+    ensure!(!Path::new(&ingress).is_symlink(), "the disabled Ingress controller is still enabled");
+    let certificate = std::fs::read_to_string(format!("{root}/etc/ironclad/pki/apiserver.crt"))?;
+    ensure!(
+        auth::pki::has_host(&certificate, "kubernetes.default.svc.a.example"),
+        "old certificate"
+    );
+
+    Ok(std::fs::remove_file(file)?)
 }
 
 /// Checks that the store and API server, with the image's configuration, form a control plane that

@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 
 use crate::chaos::disk_full;
 
+mod addresses;
 mod dual_stack;
 mod partition;
 mod rejoin;
@@ -56,11 +57,17 @@ pub(crate) fn trials() -> Vec<Trial> {
             host::block_on(partition::worker_recovers_from_partition())
         }),
         ("root_node_worker_rejoins_with_a_new_token", || host::block_on(rejoin::worker())),
+        ("root_node_flags_configure_both_nodes", || {
+            host::block_on(addresses::flags_configure_both_nodes())
+        }),
         ("root_node_dual_stack_cluster", || host::block_on(dual_stack::dual_stack_cluster())),
         ("root_node_ipv6_only_cluster", || host::block_on(dual_stack::ipv6_only_cluster())),
     ]);
 
     trials.push(host::trial_unless_missing(&missing, "root_node_netns_lab", netns_lab));
+    trials.push(host::trial_unless_missing(&missing, "root_node_follows_address_changes", || {
+        host::block_on(addresses::nodes_follow_address_changes())
+    }));
     trials
 }
 

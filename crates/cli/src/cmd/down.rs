@@ -2,20 +2,13 @@
 
 use daemon::outln;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
-use nix::errno::Errno;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use anyhow::ensure;
 
 use cluster::data_dir::DataDir;
 use cluster::data_dir::ownership::{MARKER_FILE, Marker};
+use cluster::supervisor::stop;
 use cluster::{install, leave, purge};
-
-/// How long the process may take to exit after SIGTERM.
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Arguments of `down`.
 #[derive(Debug, clap::Args)]
@@ -94,26 +87,4 @@ fn stop_and_purge(data_dir: &DataDir, options: purge::PurgeOptions) -> anyhow::R
     }
 
     purge::run(data_dir, &marker, options)
-}
-
-/// Sends SIGTERM to the cluster's process and waits until it has exited.
-fn stop(data_dir: &DataDir, pid: Pid) -> anyhow::Result<()> {
-    match kill(pid, Signal::SIGTERM) {
-        // A member that has just left the control plane exits by itself.
-        Ok(()) | Err(Errno::ESRCH) => {}
-        Err(error) => return Err(error).context(format!("cannot stop process {pid}")),
-    }
-
-    for _ in 0..STOP_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
-        std::thread::sleep(POLL_INTERVAL);
-        if data_dir.running_pid().is_none() {
-            outln!("Stopped the cluster (process {pid}).");
-            return Ok(());
-        }
-    }
-
-    bail!(
-        "process {pid} did not exit within {STOP_TIMEOUT:?}. See {}",
-        data_dir.log_file().display()
-    )
 }

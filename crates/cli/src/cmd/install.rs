@@ -7,6 +7,7 @@ use cluster::install::{InstallOptions, InstallTarget, UninstallOptions, daemon_n
 
 use super::down::PurgeFlags;
 use super::join::JoinFlags;
+use crate::settings_flags::{ClusterFlags, HostFlags};
 
 /// Arguments of `install`.
 #[derive(Debug, clap::Args)]
@@ -32,22 +33,23 @@ pub(crate) struct Args {
     /// every minute)
     #[arg(long, exclusive = true)]
     discover: bool,
-    /// IP address of this host, or one per IP family [default: detected]
-    #[arg(long, value_name = "IP,…", value_delimiter = ',', conflicts_with = "control_plane")]
+    /// IP address of this host, or one per IP family. Unlike --node-ip, it is replaced by the
+    /// detected address if the host loses it
+    #[arg(long, value_name = "IP,…", value_delimiter = ',', conflicts_with_all = ["control_plane", "node_ip"])]
     address: Vec<IpAddr>,
-    /// Service CIDR of a new cluster: IPv4, IPv6, or both separated by a comma [default:
-    /// 10.96.0.0/16]
-    #[arg(long, value_name = "CIDR")]
-    service_cidr: Option<String>,
-    /// Pod CIDR of a new cluster, of the same IP families [default: 10.244.0.0/16]
-    #[arg(long, value_name = "CIDR")]
-    pod_cidr: Option<String>,
     #[command(flatten)]
     target: TargetFlags,
+    #[command(flatten)]
+    host: HostFlags,
+    #[command(flatten)]
+    cluster: ClusterFlags,
 }
 
 impl From<Args> for InstallOptions {
     fn from(args: Args) -> Self {
+        let mut overrides = args.host.into();
+        args.cluster.add_to(&mut overrides);
+
         Self {
             only: args.only,
             invitation: args.invitation.into(),
@@ -55,8 +57,7 @@ impl From<Args> for InstallOptions {
             certificates: args.certificates,
             discover: args.discover,
             address: args.address,
-            service_cidr: args.service_cidr,
-            pod_cidr: args.pod_cidr,
+            overrides,
             target: args.target.into(),
         }
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use cluster::enrollment::Invitation;
 use cluster::join::JoinOptions;
 
-use super::up::parse_proxy_mode;
+use crate::settings_flags::HostFlags;
 
 /// Arguments of `join`.
 #[derive(Debug, clap::Args)]
@@ -20,18 +20,11 @@ pub(crate) struct Args {
     /// Run in the background and return once the node is ready
     #[arg(long)]
     detach: bool,
-    /// Use an existing containerd at this socket instead of starting one
-    #[arg(long, value_name = "SOCKET")]
-    containerd_address: Option<PathBuf>,
-    /// Service proxy mode: nftables, ipvs or userspace
-    #[arg(long, value_name = "MODE", default_value = "nftables", value_parser = parse_proxy_mode)]
-    proxy_mode: proxy::ProxyMode,
     /// Start even if this host's store has lost acknowledged writes, if it is the only member left
     #[arg(long)]
     accept_data_loss: bool,
-    /// Log filter, such as info or warn,store=debug
-    #[arg(long, value_name = "FILTER", default_value = "info")]
-    log: String,
+    #[command(flatten)]
+    host: HostFlags,
 }
 
 impl From<Args> for JoinOptions {
@@ -40,10 +33,8 @@ impl From<Args> for JoinOptions {
             invitation: args.invitation.into(),
             data_dir: args.data_dir,
             detach: args.detach,
-            containerd_address: args.containerd_address,
-            proxy_mode: args.proxy_mode,
             accept_data_loss: args.accept_data_loss,
-            log: args.log,
+            overrides: args.host.into(),
         }
     }
 }
@@ -68,9 +59,6 @@ pub(crate) struct JoinFlags {
     /// controllers
     #[arg(long, requires = "server")]
     control_plane: bool,
-    /// Name of this node [default: the hostname]
-    #[arg(long, value_name = "NAME")]
-    node_name: Option<String>,
 }
 
 impl From<JoinFlags> for Invitation {
@@ -81,7 +69,6 @@ impl From<JoinFlags> for Invitation {
             token_file: args.token_file,
             ca_hash: args.ca_hash,
             control_plane: args.control_plane,
-            node_name: args.node_name,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The `member.json` file, in which a joined host records its cluster.
 
 use crate::data_dir::DataDir;
+use anyhow::Context as _;
 use auth::cert_dir::write_file;
 use serde::{Deserialize, Serialize};
 
@@ -9,17 +10,45 @@ use serde::{Deserialize, Serialize};
 pub struct JoinConfig {
     /// URLs of API servers.
     pub(crate) servers: Vec<String>,
+    /// The URL given to `join`, unless the API servers advertise it themselves. A DNS name or a load
+    /// balancer still leads to them after they have moved.
+    #[serde(default)]
+    pub(crate) join_url: Option<String>,
     /// The name under which this host registers its Node.
     pub node: String,
     pub(crate) pod_cidr: String,
     pub(crate) service_cidr: String,
     #[serde(default)]
     pub(crate) load_balancer_pools: Vec<String>,
+    /// The cluster domain, if the cluster publishes it.
+    #[serde(default)]
+    pub(crate) cluster_domain: Option<String>,
+    /// The built-in components that the cluster has turned off.
+    #[serde(default)]
+    pub(crate) disable: Vec<String>,
     /// The store members at the time of joining. `None` on a worker.
     pub(crate) initial_cluster: Option<String>,
 }
 
 impl JoinConfig {
+    /// Reads the configuration, or returns `None` if the host has not joined a cluster.
+    pub(crate) fn read(data_dir: &DataDir) -> anyhow::Result<Option<Self>> {
+        let file = data_dir.join_config_file();
+        let context = || format!("cannot read {}", file.display());
+
+        match std::fs::read_to_string(&file) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            text => serde_json::from_str(&text.with_context(context)?).with_context(context),
+        }
+    }
+
+    /// Replaces the list of API servers by the `advertised` ones, followed by the join URL.
+    pub(crate) fn set_servers(&mut self, advertised: Vec<String>) {
+        self.join_url.take_if(|url| advertised.contains(url));
+        self.servers = advertised;
+        self.servers.extend(self.join_url.clone());
+    }
+
     /// Saves the configuration in the data directory.
     pub(crate) fn write(&self, data_dir: &DataDir) -> anyhow::Result<()> {
         Ok(write_file(&data_dir.join_config_file(), &serde_json::to_string_pretty(self)?)?)

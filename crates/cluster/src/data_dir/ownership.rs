@@ -18,8 +18,9 @@ pub const MARKER_FILE: &str = ".ironclad-data-dir";
 pub(crate) const MANAGED_DIRECTORIES: [&str; 3] = ["node", "store", "pki"];
 
 /// Files that Ironclad creates in a data directory. Each may have a temporary `.new` sibling.
-pub(crate) const MANAGED_FILES: [&str; 10] = [
+pub(crate) const MANAGED_FILES: [&str; 11] = [
     "admin.kubeconfig",
+    "flags.json",
     "ironclad.log",
     "ironclad.pid",
     "manifests-errors",

@@ -10,10 +10,11 @@ use daemon::Context;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio_util::sync::CancellationToken;
 
-use super::{CONFIG_DIR, InstallTarget};
+use super::CONFIG_DIR;
 use crate::credentials::NodeCredentials;
 use crate::data_dir::DataDir;
 use crate::host_address::API_PORT;
+use crate::settings::ClusterConfig;
 use crate::{apiserver_endpoints, control_plane, identity, kubeconfig, store_membership};
 
 /// This variable is set on every host that others can join.
@@ -96,33 +97,22 @@ pub(super) async fn wait_until_voting(data_dir: &DataDir, address: IpAddr) -> an
 
 /// Publishes the `cluster-info` ConfigMap for joining hosts.
 pub(super) async fn publish_cluster_info(
-    target: &InstallTarget,
+    data_dir: &DataDir,
+    cluster: &ClusterConfig,
     address: IpAddr,
 ) -> anyhow::Result<()> {
-    let data_dir = target.data_dir();
-    let networks = target.networks()?;
     let tls = kubeconfig::read_admin(&data_dir.kubeconfig())?.tls;
     let server = format!("https://{}", SocketAddr::new(address, API_PORT));
-    let controllers: controller_manager::Config = target.settings("controller-manager")?;
-    let pod_cidr = &networks.pod_cidr;
-    let service_cidr = &networks.service_cidr;
-
-    let info = control_plane::cluster_info_config_map(
-        &server,
-        &tls.ca,
-        pod_cidr,
-        service_cidr,
-        &controllers.load_balancer_pools,
-    )?;
+    let info = control_plane::cluster_info_config_map(&server, &tls.ca, cluster)?;
 
     control_plane::publish_cluster_info(
         info,
-        crate::connection::admin_channel(&data_dir)?,
+        crate::connection::admin_channel(data_dir)?,
         Context::new(CancellationToken::new()),
     )
     .await;
 
-    save_api_servers(&data_dir).await
+    save_api_servers(data_dir).await
 }
 
 /// Records the URLs of all API servers for CLI commands on this host.

@@ -6,17 +6,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, bail, ensure};
-use auth::cert_dir::{API_HOSTS, CertDir, read_pair};
-use auth::pki::Subject;
+use auth::cert_dir::{CertDir, read_pair};
 
 use super::{
-    CONFIG_DIR, DAEMONS, DATA_DIR, DaemonSpec, FileSource, InstallTarget, InstalledFile,
-    RESTART_PENDING_FILE, shared_binaries, unit_path,
+    CONFIG_DIR, DAEMONS, DATA_DIR, DaemonSpec, FileSource, GENERATED_FILE, InstallTarget,
+    InstalledFile, RESTART_PENDING_FILE, shared_binaries, unit_path,
 };
-use crate::credentials::NodeCredentials;
 use crate::data_dir::DataDir;
 use crate::host_address::API_PORT;
-use crate::{credentials, kubeconfig, node_components};
+use crate::settings::{CONFIG_FILE, ClusterConfig, Settings};
+use crate::{api_certificate, credentials, kubeconfig, node_components};
 
 impl InstallTarget {
     /// Checks for root, systemd and the container runtime.
@@ -65,17 +64,33 @@ impl InstallTarget {
         DataDir::new(Some(&self.resolve(DATA_DIR)))
     }
 
-    /// Returns the cluster's CIDRs, from the join configuration or else the proxy's configuration.
-    pub(super) fn networks(&self) -> anyhow::Result<proxy::Config> {
-        let mut networks: proxy::Config = self.settings("proxy")?;
-        if let Some(NodeCredentials { config: join_config, .. }) =
-            NodeCredentials::open(&self.data_dir())?
-        {
-            (networks.pod_cidr, networks.service_cidr) =
-                (join_config.pod_cidr, join_config.service_cidr);
+    /// Saves the flags. Returns whether they changed.
+    fn save_flags(&self, settings: &Settings) -> anyhow::Result<bool> {
+        settings.print_notices();
+        if self.dry_run {
+            return settings.has_new_flags(&self.data_dir());
         }
 
-        Ok(networks)
+        self.data_dir().prepare()?;
+        settings.save_flags(&self.data_dir())
+    }
+
+    /// Saves the flags, and writes the settings that separate services cannot derive by themselves.
+    /// Returns whether the services must restart.
+    pub(super) fn install_settings(&self, settings: &Settings) -> anyhow::Result<bool> {
+        self.save_flags(settings)?;
+
+        // The digest changes with ironclad.toml, so that installing again applies an edit.
+        let config_dir = self.resolve(CONFIG_DIR);
+        let text = format!(
+            "# Written by 'ironclad install' from its flags and {CONFIG_FILE}. Do not edit.\n\
+             # Digest of {CONFIG_FILE}: {}\n\n{}",
+            file_digest(&config_dir.join(CONFIG_FILE)),
+            settings.render_for_services(&config_dir)?
+        );
+
+        let destination = GENERATED_FILE.to_owned();
+        self.install_file(&InstalledFile { destination, source: FileSource::Private(text) })
     }
 
     /// Loads a daemon's installed configuration file.
@@ -98,6 +113,7 @@ impl InstallTarget {
                 0o755,
             ),
             FileSource::Text(text) => (text.clone().into_bytes(), 0o644),
+            FileSource::Private(text) => (text.clone().into_bytes(), 0o600),
             FileSource::Config(text) => (text.as_bytes().to_owned(), 0o644),
         };
 
@@ -145,20 +161,14 @@ impl InstallTarget {
     pub(super) fn upgrade_daemon(
         &self,
         daemon: &DaemonSpec,
-        networks: &proxy::Config,
+        cluster: &ClusterConfig,
         restart_pending: bool,
     ) -> anyhow::Result<()> {
-        let [mut settings, binary, unit] = daemon.files(networks)?;
-
-        // Every controller manager must allocate from the same pools.
-        if let ("controller-manager", FileSource::Config(text)) =
-            (daemon.name, &mut settings.source)
-            && let Some(credentials) = NodeCredentials::open(&self.data_dir())?
-        {
-            let pools = serde_json::to_string(&credentials.config.load_balancer_pools)?;
-            *text = text.replacen('\n', &format!("\nload_balancer_pools = {pools}\n"), 1);
+        if !daemon.is_enabled(cluster) {
+            return self.disable_service(&daemon.service());
         }
 
+        let [settings, binary, unit] = daemon.files(cluster)?;
         let mut restart_pending = self.install_file(&settings)? || restart_pending;
         if let FileSource::Binary(new) = &binary.source
             && !self.dry_run
@@ -174,8 +184,22 @@ impl InstallTarget {
         self.start_or_restart_service(&daemon.service(), restart_pending)
     }
 
+    /// Stops and disables a service, if it is installed.
+    fn disable_service(&self, service: &str) -> anyhow::Result<()> {
+        if !self.resolve(&unit_path(service)).exists() {
+            return Ok(());
+        }
+
+        let stop_flag = if self.root.is_none() { &["--now"][..] } else { &[] };
+        self.systemctl(&[&["disable", "--quiet"], stop_flag, &[service]].concat())
+    }
+
     /// Installs and starts the single service that runs all daemons.
-    pub(super) fn start_single_service(&self, unit: &str) -> anyhow::Result<()> {
+    pub(super) fn start_single_service(
+        &self,
+        unit: &str,
+        settings: &Settings,
+    ) -> anyhow::Result<()> {
         let is_new = self.root.is_none() && !self.resolve(&self::unit_path("ironclad")).exists();
         if is_new && self.data_dir().running_pid().is_some() {
             bail!(
@@ -184,7 +208,7 @@ impl InstallTarget {
             );
         }
 
-        let changed = self.install_files(&shared_binaries()?)?;
+        let changed = self.save_flags(settings)? | self.install_files(&shared_binaries()?)?;
         let changed =
             self.install_file(&InstalledFile::text(self::unit_path("ironclad"), unit))? || changed;
         self.start_or_restart_service("ironclad", changed)
@@ -238,7 +262,7 @@ impl InstallTarget {
         &self,
         node: &str,
         addresses: &[IpAddr],
-        networks: &proxy::Config,
+        cluster: &ClusterConfig,
         address_changed: bool,
     ) -> anyhow::Result<bool> {
         let dir = self.resolve(&format!("{CONFIG_DIR}/pki"));
@@ -260,22 +284,21 @@ impl InstallTarget {
         };
 
         let before = pki_contents();
-        let pki = CertDir::open(&dir, daemon::Clock::system().now().as_second())?;
+        let now = daemon::Clock::system().now().as_second();
+        let pki = CertDir::open(&dir, now)?;
         pki.ensure_component_credentials()?;
 
-        let service_cidr = &networks.service_cidr;
-        let mut hosts: Vec<String> = API_HOSTS.iter().map(ToString::to_string).collect();
-        hosts.extend(addresses.iter().map(ToString::to_string));
-        hosts.push(
-            node_components::service_address(service_cidr, node_components::API_OFFSET)?
-                .to_string(),
-        );
-
-        let subject = Subject::client("kube-apiserver", None).serving(hosts);
-        if address_changed {
+        // Reissue for a configured name, but not whenever the host gains a secondary address.
+        let configured = api_certificate::configured_subject(cluster, node, addresses)?;
+        let existing = read_pair(&dir, "apiserver")?.map(|pair| pair.cert).unwrap_or_default();
+        let is_current = auth::cert_dir::usable_period(&existing).is_some_and(|p| p.contains(&now))
+            && configured.hosts.iter().all(|host| auth::pki::has_host(&existing, host));
+        if address_changed || !is_current {
+            let subject = match self.root {
+                Some(_) => configured,
+                None => api_certificate::with_local_host(configured),
+            };
             pki.reissue_certificate("apiserver", &subject)?;
-        } else {
-            pki.ensure_certificate("apiserver", &subject)?;
         }
 
         let subject = credentials::node_subject(node).serving([node]);
@@ -287,7 +310,7 @@ impl InstallTarget {
         }
 
         let data_dir = self.data_dir();
-        node_components::record_service_network(&data_dir, service_cidr)?;
+        node_components::record_service_network(&data_dir, &cluster.service_cidr)?;
 
         let admin = read_pair(&dir, "admin")?.context("the admin certificate is missing")?;
         let server = format!("https://127.0.0.1:{API_PORT}");
@@ -296,15 +319,30 @@ impl InstallTarget {
     }
 }
 
+/// Returns the SHA-256 digest of a file in hexadecimal. A missing file counts as empty.
+fn file_digest(path: &Path) -> String {
+    use sha2::Digest as _;
+    format!("{:x}", sha2::Sha256::digest(std::fs::read(path).unwrap_or_default()))
+}
+
 fn write_atomically(destination: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
-    use std::os::unix::fs::PermissionsExt as _;
+    use std::io::Write as _;
+    use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+
     if let Some(dir) = destination.parent() {
         std::fs::create_dir_all(dir)?;
     }
 
     // A running executable cannot be overwritten, but it can be replaced by a rename.
     let temporary = destination.with_extension("new");
-    std::fs::write(&temporary, bytes)?;
+    let mut options = std::fs::OpenOptions::new();
+    options
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(mode)
+        .open(&temporary)?
+        .write_all(bytes)?;
     std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(mode))?;
     std::fs::rename(&temporary, destination)
 }

@@ -20,7 +20,9 @@ use super::{
 };
 use crate::credentials::{NODE_CERT, NodeCredentials, SERVING_CERT};
 use crate::data_dir::DataDir;
-use crate::enrollment::rejoin_if_expired;
+use crate::enrollment::rejoin;
+use crate::node_address::AddressDetector;
+use crate::settings::{ClusterConfig, Layout, Settings};
 use crate::{apiserver_endpoints, host_address, node_components};
 
 const NODE_AGENT: &str = "node-agent";
@@ -40,11 +42,13 @@ pub(super) fn is_installed_worker(target: &InstallTarget) -> anyhow::Result<bool
 /// Returns whether this run joins as such a worker. An image without `--address` gets the single
 /// service, which detects its address at boot.
 pub(super) fn is_joining(args: &InstallOptions) -> bool {
+    let has_node_ip = args.overrides.set.iter().any(|setting| setting.key == "cluster.node_ip");
+
     args.invitation.server.is_some()
         && !args.invitation.control_plane
         && !args.one_process
         && !args.target.data_dir().join_config_file().exists()
-        && (args.target.root.is_none() || !args.address.is_empty())
+        && (args.target.root.is_none() || !args.address.is_empty() || has_node_ip)
 }
 
 /// Runs `install` on a worker, interactively or from the timer.
@@ -59,14 +63,16 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
         WORKER_DAEMONS.join(", ")
     );
 
+    let cluster = args.settings(Layout::SeparateServices)?.cluster;
     if target.dry_run || !selected.is_empty() {
         let names = if selected.is_empty() { WORKER_DAEMONS.to_vec() } else { selected };
-        let networks = target.networks()?;
+        let changed = target.install_settings(&args.settings(Layout::SeparateServices)?)?;
         let mut chosen = DAEMONS.iter().filter(|daemon| names.contains(&daemon.name));
-        return chosen.try_for_each(|daemon| target.upgrade_daemon(daemon, &networks, false));
+        return chosen.try_for_each(|daemon| target.upgrade_daemon(daemon, &cluster, changed));
     }
 
-    if is_joining(args) {
+    let is_joining = is_joining(args);
+    if is_joining {
         let has_leftovers =
             data_dir.dir().join("pki").exists() || target.resolve(&unit_path("ironclad")).exists();
         ensure!(
@@ -75,7 +81,7 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
                  uninstall --purge'"
         );
 
-        enroll(args, data_dir)?;
+        enroll(args, &cluster, data_dir)?;
     }
     data_dir.prepare()?;
 
@@ -83,7 +89,10 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
     let lock = std::fs::File::open(target.resolve(CONFIG_DIR))
         .context("cannot open the configuration directory")?;
     lock.lock().context("cannot lock the configuration directory")?;
-    let rejoined = rejoin_if_expired(&args.invitation, data_dir)?;
+    let rejoined = !is_joining && rejoin(&args.invitation, &cluster, data_dir)?;
+
+    // Load the settings again, now with those that came from the cluster.
+    let settings = args.settings(Layout::SeparateServices)?;
     let mut credentials =
         NodeCredentials::open(data_dir)?.context("this host has not joined a cluster")?;
     let ctx = Context::new(CancellationToken::new());
@@ -91,7 +100,7 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
     // Discovery uses the proxy's certificate, which may have expired, so report its error only
     // after renewal.
     let discovered = daemon::block_on(discover_api_servers(&mut credentials, data_dir));
-    let addresses = worker_addresses(args, &credentials)?;
+    let addresses = worker_addresses(args, &settings.cluster, &credentials)?;
     let changed = write_environment(target, &credentials, &addresses)? || rejoined;
     if args.discover || args.certificates {
         // Restart even if renewal fails, because the next run would not see the environment change.
@@ -104,7 +113,7 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
         let changed = daemon::block_on(credentials.renew_client_certificates(&ctx))? || changed;
         discovered?;
 
-        upgrade_daemons(target, data_dir, changed)?;
+        upgrade_daemons(target, &settings, data_dir, changed)?;
         if !target.is_live() {
             return Ok(());
         }
@@ -125,11 +134,13 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
 /// environment or certificates have `changed`.
 fn upgrade_daemons(
     target: &InstallTarget,
+    settings: &Settings,
     data_dir: &DataDir,
     changed: bool,
 ) -> anyhow::Result<()> {
-    let networks = target.networks()?;
-    node_components::record_service_network(data_dir, &networks.service_cidr)?;
+    let cluster = &settings.cluster;
+    let changed = target.install_settings(settings)? || changed;
+    node_components::record_service_network(data_dir, &cluster.service_cidr)?;
     target.for_each_daemon(
         install_shared_files(target)? || changed,
         |daemon, restart_pending| {
@@ -138,10 +149,10 @@ fn upgrade_daemons(
             }
 
             // The proxy and DNS become ready only after the agent has registered the Node.
-            target.upgrade_daemon(daemon, &networks, restart_pending)?;
+            target.upgrade_daemon(daemon, cluster, restart_pending)?;
             let mut others =
                 DAEMONS.iter().filter(|d| d.name != NODE_AGENT && WORKER_DAEMONS.contains(&d.name));
-            others.try_for_each(|other| target.upgrade_daemon(other, &networks, restart_pending))
+            others.try_for_each(|other| target.upgrade_daemon(other, cluster, restart_pending))
         },
     )?;
 
@@ -174,7 +185,7 @@ async fn discover_api_servers(
         return Ok(());
     }
 
-    credentials.config.servers = urls;
+    credentials.config.set_servers(urls);
     credentials.config.write(data_dir)
 }
 
@@ -182,6 +193,7 @@ async fn discover_api_servers(
 /// serving certificate if they changed.
 fn worker_addresses(
     args: &InstallOptions,
+    cluster: &ClusterConfig,
     credentials: &NodeCredentials,
 ) -> anyhow::Result<Vec<IpAddr>> {
     let target = &args.target;
@@ -191,15 +203,15 @@ fn worker_addresses(
         .flat_map(|addresses| addresses.split(','));
     let saved: Vec<IpAddr> = saved.filter_map(|addresses| addresses.parse().ok()).collect();
 
-    let addresses = if !args.address.is_empty() {
-        args.address.clone()
+    let configured = args.configured_addresses(cluster)?;
+    let addresses = if !configured.is_empty() {
+        configured
     } else if saved.first().is_some_and(|addresses| {
         target.root.is_some() || host_address::is_local_address(*addresses)
     }) {
         saved.clone()
     } else {
-        let url = credentials.config.servers.first().context("no API server is known")?;
-        crate::enrollment::node_addresses(url, &credentials.config.service_cidr)?
+        AddressDetector::new(cluster, &credentials.config.servers).initial_for_worker()?.addresses
     };
 
     let serving = target.data_dir().pki().join(format!("{SERVING_CERT}.crt"));
@@ -245,7 +257,11 @@ fn write_environment(
 /// Restarts the named daemons if they are running and a restart is needed.
 fn restart(target: &InstallTarget, names: &[&str], changed: bool) -> anyhow::Result<()> {
     target.for_each_daemon(changed, |daemon, restart_pending| {
-        match restart_pending && target.is_live() && names.contains(&daemon.name) {
+        match restart_pending
+            && target.is_live()
+            && names.contains(&daemon.name)
+            && target.resolve(&unit_path(&daemon.service())).exists()
+        {
             true => target.systemctl(&["try-restart", &daemon.service()]),
             false => Ok(()),
         }

@@ -12,7 +12,7 @@ use std::convert::Infallible;
 ///
 /// # Errors
 /// If the address is in use or is not a loopback address.
-pub(crate) async fn start(address: &str, ctx: &Context) -> anyhow::Result<()> {
+pub async fn start(address: &str, ctx: &Context) -> anyhow::Result<()> {
     let listener = crate::net::server::bind(address, Transport::PlainText).await?;
     let context = ctx.clone();
     let service = tower::service_fn(move |request: Request<Incoming>| {

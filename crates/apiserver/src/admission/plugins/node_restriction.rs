@@ -314,23 +314,25 @@ fn admit_node(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     Err(Denial(format!("is not allowed to modify labels: {}", forbidden.join(", "))))
 }
 
+/// Returns whether `NodeRestriction` allows a node to set the label `key` on its own Node.
+#[must_use]
+pub fn node_may_set_label(key: &str) -> bool {
+    let domain = key.split_once('/').map_or("", |(domain, _)| domain);
+    let is_within = |root: &str| domain == root || domain.ends_with(&format!(".{root}"));
+
+    let is_reserved = is_within("kubernetes.io") || is_within("k8s.io");
+    let is_kubelet_label =
+        KUBELET_LABELS.contains(&key) || KUBELET_LABEL_NAMESPACES.into_iter().any(is_within);
+    !is_within(RESTRICTED_LABEL_NAMESPACE) && (!is_reserved || is_kubelet_label)
+}
+
 /// Returns the changed labels that a node may not set, sorted.
 fn forbidden_labels(new: &Value, old: &Value) -> Vec<String> {
     let keys = new.members().chain(old.members()).map(|(key, _)| key);
     let changed = keys.filter(|key| new.get(key) != old.get(key));
-    let is_within =
-        |domain: &str, root: &str| domain == root || domain.ends_with(&format!(".{root}"));
 
-    let mut forbidden: Vec<String> = changed
-        .filter(|key| {
-            let domain = key.split_once('/').map_or("", |(domain, _)| domain);
-            let is_reserved = is_within(domain, "kubernetes.io") || is_within(domain, "k8s.io");
-            let allowed = KUBELET_LABELS.contains(key)
-                || KUBELET_LABEL_NAMESPACES.iter().any(|root| is_within(domain, root));
-            is_within(domain, RESTRICTED_LABEL_NAMESPACE) || (is_reserved && !allowed)
-        })
-        .map(str::to_owned)
-        .collect();
+    let mut forbidden: Vec<String> =
+        changed.filter(|key| !node_may_set_label(key)).map(str::to_owned).collect();
     forbidden.sort_unstable();
     forbidden.dedup();
 

@@ -1,0 +1,379 @@
+//! Single settings that remember where they came from, so that an error can name its file and line.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use toml::de::DeTable;
+
+use super::ConfigError;
+
+/// How alike two keys must be, from 0 to 1, for one to be suggested in place of the other.
+const MIN_SUGGESTION_SIMILARITY: f64 = 0.5;
+
+/// Where a setting was given.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Source {
+    /// A TOML file.
+    File {
+        /// The path of the file.
+        path: PathBuf,
+        /// The line of the key, starting at 1.
+        line: usize,
+    },
+    /// The environment variable of this name.
+    Environment(String),
+    /// This flag of the current command, such as `--set`.
+    Flag(String),
+    /// This flag of an earlier command.
+    SavedFlag(String),
+    /// State that Ironclad recorded in this file.
+    Recorded(PathBuf),
+    /// The value follows from the setting with this key.
+    Derived(String),
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File { path, line } => write!(f, "{}:{line}", path.display()),
+            Self::Environment(name) => write!(f, "environment {name}"),
+            Self::Flag(flag) => write!(f, "flag {flag}"),
+            Self::SavedFlag(flag) => write!(f, "saved flag {flag}"),
+            Self::Recorded(path) => write!(f, "recorded in {}", path.display()),
+            Self::Derived(key) => write!(f, "from {key}"),
+        }
+    }
+}
+
+/// One key with its value and source.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Entry {
+    /// The key, with one element per level, such as `["store", "tls", "ca"]`.
+    pub path: Vec<String>,
+    /// The value. Flags and environment variables give strings, which [`build`] converts.
+    pub value: toml::Value,
+    /// Where the setting was given.
+    pub source: Source,
+}
+
+impl Entry {
+    /// Creates an entry from a dotted key. A level that contains dots is quoted, as in TOML.
+    pub fn new(key: &str, value: impl Into<toml::Value>, source: Source) -> Self {
+        Self { path: split_key(key), value: value.into(), source }
+    }
+
+    /// Returns the dotted key.
+    #[must_use]
+    pub fn key(&self) -> String {
+        join_key(&self.path)
+    }
+
+    /// Returns the entry without its first level, if that level is `section`.
+    #[must_use]
+    pub fn within(&self, section: &str) -> Option<Self> {
+        let (first, rest) = self.path.split_first()?;
+        (first == section && !rest.is_empty()).then(|| Self { path: rest.to_vec(), ..self.clone() })
+    }
+
+    /// Returns the entry with `section` as a new first level.
+    #[must_use]
+    pub fn in_section(mut self, section: &str) -> Self {
+        self.path.insert(0, section.to_owned());
+        self
+    }
+
+    /// Returns the ways to read this entry, most literal first.
+    ///
+    /// Text can stand for a list, as `a,b` or `["a", "b"]`. The key of a map may contain dots
+    /// without being quoted, as in `labels.example.com/rack`.
+    fn interpretations(&self) -> Vec<Self> {
+        let mut values = vec![self.value.clone()];
+        if let toml::Value::String(text) = &self.value
+            && !matches!(self.source, Source::File { .. })
+        {
+            if text.starts_with(['[', '{']) {
+                values.extend(text.parse::<toml::Value>());
+            }
+
+            let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
+            values.push(items.collect::<Vec<_>>().into());
+        }
+
+        let paths = (0..self.path.len()).rev().map(|levels| {
+            let (parents, rest) = self.path.split_at(levels);
+            [parents, &[rest.join(".")]].concat()
+        });
+
+        let mut interpretations = Vec::new();
+        for path in paths {
+            for value in &values {
+                let source = self.source.clone();
+                interpretations.push(Self { path: path.clone(), value: value.clone(), source });
+            }
+        }
+        interpretations
+    }
+}
+
+/// Splits a dotted key into its levels.
+fn split_key(key: &str) -> Vec<String> {
+    let mut levels = Vec::new();
+    let mut level = String::new();
+    let mut is_quoted = false;
+
+    for character in key.chars() {
+        match character {
+            '"' => is_quoted = !is_quoted,
+            '.' if !is_quoted => levels.push(std::mem::take(&mut level)),
+            _ => level.push(character),
+        }
+    }
+
+    levels.push(level);
+    levels
+}
+
+/// Joins levels into a dotted key, quoting those that TOML would.
+#[must_use]
+pub fn join_key(path: &[String]) -> String {
+    let is_bare = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
+    let quote = |level: &String| {
+        if level.chars().all(is_bare) { level.clone() } else { format!("\"{level}\"") }
+    };
+
+    path.iter().map(quote).collect::<Vec<_>>().join(".")
+}
+
+/// Reads the settings of a TOML file.
+///
+/// # Errors
+/// If the file cannot be read or is not valid TOML.
+pub fn read_file(path: &Path) -> Result<Vec<Entry>, ConfigError> {
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| ConfigError::Read { path: path.to_owned(), error })?;
+
+    let source_at = |offset: usize| Source::File {
+        path: path.to_owned(),
+        line: text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1,
+    };
+    let syntax_error = |error: toml::de::Error| ConfigError::Entry {
+        origin: source_at(error.span().map_or(0, |span| span.start)),
+        message: format!("invalid TOML: {}", error.message()),
+    };
+
+    let table: toml::Table = toml::from_str(&text).map_err(syntax_error)?;
+    let positions = DeTable::parse(&text).map_err(syntax_error)?.into_inner();
+
+    let entries = leaves(&table).into_iter().map(|leaf| {
+        let source = source_at(key_offset(&positions, &leaf.path).unwrap_or(0));
+        Entry { path: leaf.path, value: leaf.value, source }
+    });
+    Ok(entries.collect())
+}
+
+/// Returns the byte offset of a key in its document.
+fn key_offset(table: &DeTable<'_>, path: &[String]) -> Option<usize> {
+    let (first, rest) = path.split_first()?;
+    let (key, value) = table.iter().find(|(key, _)| key.get_ref() == first)?;
+
+    if rest.is_empty() {
+        return Some(key.span().start);
+    }
+    key_offset(value.get_ref().as_table()?, rest)
+}
+
+/// A value that is not a table with members, and its key.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Leaf {
+    /// The key, with one element per level.
+    pub path: Vec<String>,
+    /// A scalar, an array or an empty table.
+    pub value: toml::Value,
+}
+
+/// Flattens nested tables.
+#[must_use]
+pub fn leaves(table: &toml::Table) -> Vec<Leaf> {
+    let mut found = Vec::new();
+
+    for (key, value) in table {
+        match value.as_table().filter(|members| !members.is_empty()) {
+            Some(members) => found.extend(leaves(members).into_iter().map(|mut leaf| {
+                leaf.path.insert(0, key.clone());
+                leaf
+            })),
+            None => found.push(Leaf { path: vec![key.clone()], value: value.clone() }),
+        }
+    }
+
+    found
+}
+
+/// Returns the settings of the daemon `name` among `variables`: those called
+/// `IRONCLAD_<NAME>__<KEY>`, with `__` between levels. Empty values are ignored.
+#[must_use]
+pub fn from_environment(name: &str, variables: &[(String, String)]) -> Vec<Entry> {
+    let prefix = format!("IRONCLAD_{}__", name.to_uppercase().replace('-', "_"));
+
+    let entry = |(variable, value): &(String, String)| {
+        let key = variable.strip_prefix(&prefix).filter(|_| !value.is_empty())?;
+        Some(Entry {
+            path: key.split("__").map(str::to_lowercase).collect(),
+            value: value.as_str().into(),
+            source: Source::Environment(variable.clone()),
+        })
+    };
+    variables.iter().filter_map(entry).collect()
+}
+
+/// Returns the process's environment variables that are valid UTF-8.
+#[must_use]
+pub fn environment() -> Vec<(String, String)> {
+    let variables = std::env::vars_os();
+    variables.filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?))).collect()
+}
+
+/// Builds the settings of type `T` from the entries whose first level is `section`, or from all
+/// entries if `section` is `None`. A later entry overrides an earlier one.
+///
+/// # Errors
+/// If a key is unknown or a value has the wrong type. The error names the entry's source.
+pub fn build<T>(section: Option<&str>, entries: &[Entry]) -> Result<T, ConfigError>
+where
+    T: Serialize + DeserializeOwned + Default,
+{
+    let own_entries = entries.iter().filter_map(|entry| match section {
+        Some(section) => entry.within(section),
+        None => Some(entry.clone()),
+    });
+
+    // Check each entry alone, so that a mistake is reported even if something overrides it.
+    let mut interpreted = Vec::new();
+    for entry in own_entries {
+        let mut interpretations = entry.interpretations().into_iter();
+        let accepted = interpretations.find(|candidate| check_alone::<T>(candidate).is_ok());
+
+        match (accepted, check_alone::<T>(&entry)) {
+            (Some(accepted), _) => interpreted.push(accepted),
+            (None, Ok(())) => interpreted.push(entry),
+            (None, Err(error)) => return Err(explain::<T>(section, entry, &error)),
+        }
+    }
+
+    Ok(deserialize(&interpreted)?)
+}
+
+/// Checks that `T` accepts the key and value. Other entries may supply required siblings.
+fn check_alone<T: DeserializeOwned>(entry: &Entry) -> Result<(), config::ConfigError> {
+    let is_missing_field =
+        |text: &str| text.starts_with("missing field") || text.starts_with("missing configuration");
+
+    match deserialize::<T>(std::slice::from_ref(entry)) {
+        Err(error) if !is_missing_field(&error.to_string()) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Merges the entries and deserializes them. The `config` crate parses numbers and booleans from
+/// strings.
+fn deserialize<T: DeserializeOwned>(entries: &[Entry]) -> Result<T, config::ConfigError> {
+    to_config_value(&merge(entries).into()).try_deserialize()
+}
+
+/// Merges entries into one table. A later entry overrides an earlier one.
+#[must_use]
+pub fn merge(entries: &[Entry]) -> toml::Table {
+    let mut root = toml::Table::new();
+    for entry in entries {
+        insert(&mut root, &entry.path, &entry.value);
+    }
+
+    root
+}
+
+fn insert(table: &mut toml::Table, path: &[String], value: &toml::Value) {
+    let Some((first, rest)) = path.split_first() else { return };
+    let slot = table.entry(first).or_insert_with(|| toml::Table::new().into());
+
+    match slot {
+        // A section header without keys changes nothing.
+        toml::Value::Table(_) if rest.is_empty() && *value == toml::Table::new().into() => {}
+        _ if rest.is_empty() => *slot = value.clone(),
+        toml::Value::Table(members) => insert(members, rest, value),
+        _ => {
+            let mut members = toml::Table::new();
+            insert(&mut members, rest, value);
+            *slot = members.into();
+        }
+    }
+}
+
+fn to_config_value(value: &toml::Value) -> config::Value {
+    use config::ValueKind;
+
+    let kind = match value {
+        toml::Value::String(text) => ValueKind::String(text.clone()),
+        toml::Value::Integer(number) => ValueKind::I64(*number),
+        toml::Value::Float(number) => ValueKind::Float(*number),
+        toml::Value::Boolean(flag) => ValueKind::Boolean(*flag),
+        toml::Value::Datetime(time) => ValueKind::String(time.to_string()),
+        toml::Value::Array(items) => ValueKind::Array(items.iter().map(to_config_value).collect()),
+        toml::Value::Table(members) => ValueKind::Table(
+            members.iter().map(|(key, member)| (key.clone(), to_config_value(member))).collect(),
+        ),
+    };
+
+    config::Value::new(None, kind)
+}
+
+/// Turns the failure of a single entry into a message for the user.
+fn explain<T: Serialize + Default>(
+    section: Option<&str>,
+    entry: Entry,
+    error: &config::ConfigError,
+) -> ConfigError {
+    let entry = section.into_iter().fold(entry, Entry::in_section);
+    let reason = error.to_string();
+    if reason.contains("unknown field") {
+        return unknown_key(&entry, &known_keys::<T>(section));
+    }
+
+    // The message starts with the whole key, so drop the part of it that the library appends.
+    let reason = reason.split(" for key `").next().unwrap_or(&reason);
+    let message = format!("invalid value for {}: {reason}", entry.key());
+    ConfigError::Entry { origin: entry.source, message }
+}
+
+/// Returns the dotted keys of `T`, each below `section` if one is given.
+#[must_use]
+pub fn known_keys<T: Serialize + Default>(section: Option<&str>) -> Vec<String> {
+    let defaults = toml::Table::try_from(T::default()).unwrap_or_default();
+    let prefix = section.map(|section| format!("{section}.")).unwrap_or_default();
+
+    leaves(&defaults).iter().map(|leaf| format!("{prefix}{}", join_key(&leaf.path))).collect()
+}
+
+/// Returns the error for an unknown key, which suggests the nearest of the `known` keys.
+#[must_use]
+pub fn unknown_key(entry: &Entry, known: &[String]) -> ConfigError {
+    let key = entry.key();
+    let last_level = |key: &'_ str| key.rsplit('.').next().unwrap_or_default().replace('-', "_");
+
+    // The last level matters most: it also finds a key that is in the wrong section.
+    let similarity = |candidate: &&String| {
+        let whole = strsim::normalized_damerau_levenshtein(&key, candidate);
+        let last = strsim::sorensen_dice(&last_level(&key), &last_level(candidate))
+            .max(strsim::normalized_damerau_levenshtein(&last_level(&key), &last_level(candidate)));
+        (whole + 3.0 * last) / 4.0
+    };
+
+    let nearest = known.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
+    let message = match nearest.filter(|nearest| similarity(nearest) >= MIN_SUGGESTION_SIMILARITY) {
+        Some(nearest) => format!("unknown key {key}. Did you mean {nearest}?"),
+        None => format!("unknown key {key}. 'ironclad config show' lists the valid keys."),
+    };
+
+    ConfigError::Entry { origin: entry.source.clone(), message }
+}
