@@ -120,6 +120,13 @@ pub(crate) async fn run(
         track_api_servers(&server, data_dir.clone(), &ctx);
     }
 
+    let dir = cluster.manifests_dir.clone().into();
+    let admin = server.channel(admin_user());
+    ctx.tasks.spawn_critical(
+        "manifests",
+        crate::manifests::run(dir, data_dir.clone(), admin, ctx.clone()),
+    );
+
     // Start the Ingress controller and the node, which reach the API server in memory.
     if cluster.has_node() {
         let name = data_dir.record_node_name(&node_name)?;

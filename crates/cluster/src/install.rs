@@ -3,6 +3,7 @@
 //! Installing again upgrades the host. It replaces the files that changed and restarts services one
 //! at a time, waiting for each to become ready.
 
+mod binaries;
 mod control_plane;
 mod host;
 mod worker;
@@ -19,7 +20,7 @@ use crate::data_dir::ownership::Marker;
 use crate::enrollment::{Invitation, rejoin};
 use crate::identity::{self, StoreLocation};
 use crate::node_address::AddressDetector;
-use crate::node_components::{self, INSTALLED_IMAGES_DIR};
+use crate::node_components;
 use crate::settings::{ClusterConfig, Component, Layout, Overrides, Settings};
 use crate::{host_address, leave, node_role, purge};
 
@@ -42,7 +43,16 @@ const TIMERS: [&str; 2] = ["renew-ironclad.timer", DISCOVER_TIMER];
 const NODE_NAME_VARIABLE: &str = "IRONCLAD_NODE_AGENT__NODE_NAME";
 const NODE_IP_VARIABLE: &str = "IRONCLAD_NODE_AGENT__NODE_IP";
 const ADVERTISE_VARIABLE: &str = "IRONCLAD_APISERVER__ADVERTISE";
-const IMAGE_BINARIES: [&str; 2] = ["ironclad-pause", "ironclad-demo"];
+
+/// Where earlier releases installed the binaries of the pause and demo images.
+const LEGACY_IMAGES_DIR: &str = "/usr/lib/ironclad/images";
+
+/// Exists while the Debian package is installed. The package then owns `/usr/bin/ironclad`.
+const PACKAGE_FILE_LIST: &str = "/var/lib/dpkg/info/ironclad.list";
+
+/// The service that applies the manifests directory of a host with one service per daemon.
+const MANIFESTS_SERVICE: &str = "ironclad-manifests";
+const MANIFESTS_UNIT: &str = include_str!("../../../deploy/systemd/ironclad-manifests.service");
 
 /// The settings of `ironclad install`.
 #[derive(Debug, Clone)]
@@ -148,8 +158,8 @@ struct InstalledFile {
 }
 
 enum FileSource {
-    /// An executable: a daemon next to this binary, or the binary of a built-in image.
-    Binary(PathBuf),
+    /// This executable, which acts as the daemon that it is named after.
+    Binary,
     Text(String),
     /// A configuration file, which is never overwritten.
     Config(String),
@@ -158,17 +168,8 @@ enum FileSource {
 }
 
 impl InstalledFile {
-    fn binary(name: &str) -> anyhow::Result<Self> {
-        let current_exe =
-            std::env::current_exe().context("cannot find the path of this executable")?;
-        let from = current_exe.with_file_name(name);
-        ensure!(
-            from.exists(),
-            "{} is missing. Build all binaries with 'cargo build --bins'",
-            from.display()
-        );
-
-        Ok(Self { destination: format!("{BIN_DIR}/{name}"), source: FileSource::Binary(from) })
+    fn binary(name: &str) -> Self {
+        Self { destination: format!("{BIN_DIR}/{name}"), source: FileSource::Binary }
     }
 
     fn text(to: String, text: &str) -> Self {
@@ -197,7 +198,7 @@ impl DaemonSpec {
                 destination: self.settings_file(),
                 source: FileSource::Config(self.render_config(cluster)?),
             },
-            InstalledFile::binary(&self.service())?,
+            InstalledFile::binary(&self.service()),
             InstalledFile::text(unit_path(&self.service()), self.unit),
         ])
     }
@@ -262,22 +263,6 @@ pub fn is_managed_by_systemd(data_dir: &DataDir) -> bool {
     let has_single_unit =
         data_dir.dir() == Path::new(DATA_DIR) && Path::new(&unit_path("ironclad")).exists();
     has_single_unit || is_installed(data_dir)
-}
-
-/// Returns the binaries that all services use.
-fn shared_binaries() -> anyhow::Result<Vec<InstalledFile>> {
-    let images = PathBuf::from(node_components::images_dir());
-    let mut files = vec![InstalledFile::binary("ironclad")?];
-    for name in IMAGE_BINARIES {
-        let from = images.join(name);
-        ensure!(from.exists(), "{name} is not built: see docs/operations/install.md");
-        files.push(InstalledFile {
-            destination: format!("{INSTALLED_IMAGES_DIR}/{name}"),
-            source: FileSource::Binary(from),
-        });
-    }
-
-    Ok(files)
 }
 
 /// Runs `install`.
@@ -377,9 +362,9 @@ fn enroll(
         .inspect_err(|_| drop(std::fs::remove_dir(&pki)))
 }
 
-/// Installs the shared binaries and drop-ins. Returns whether the services must restart.
+/// Installs the `ironclad` binary and drop-ins. Returns whether the services must restart.
 fn install_shared_files(target: &InstallTarget) -> anyhow::Result<bool> {
-    target.install_files(&shared_binaries()?)?;
+    target.install_file(&InstalledFile::binary("ironclad"))?;
     target.install_files(
         &DROP_INS.map(|(name, text)| InstalledFile::text(format!("{UNIT_DIR}/{name}"), text)),
     )
@@ -433,6 +418,9 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
     if args.certificates {
         let renewed = target.ensure_certificates(&node, &addresses, cluster, false)?;
         return target.for_each_daemon(renewed, |daemon, restart_pending| {
+            if daemon.name == "apiserver" && restart_pending && target.root.is_none() {
+                target.systemctl(&["try-restart", MANIFESTS_SERVICE])?;
+            }
             match restart_pending && target.root.is_none() && daemon.is_enabled(cluster) {
                 true => target.systemctl(&["try-restart", &daemon.service()]),
                 false => Ok(()),
@@ -453,6 +441,9 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
         target.upgrade_daemon(daemon, cluster, restart_pending)?;
         if daemon.name == "store" && manages_store_network && target.is_live() {
             daemon::block_on(control_plane::wait_until_voting(data_dir, primary_address))?;
+        }
+        if daemon.name == "apiserver" {
+            target.upgrade_manifests_service(restart_pending)?;
         }
         Ok(())
     })?;
@@ -634,9 +625,11 @@ pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
         leave::leave_control_plane(&data_dir, args.purge_options.force)?;
     }
 
-    let names = DAEMONS.iter().map(DaemonSpec::service).chain(["ironclad".to_owned()]);
-    let mut files =
-        vec![format!("{UNIT_DIR}/ironclad-.service.d"), INSTALLED_IMAGES_DIR.to_owned()];
+    let names = DAEMONS
+        .iter()
+        .map(DaemonSpec::service)
+        .chain([MANIFESTS_SERVICE, "ironclad"].map(str::to_owned));
+    let mut files = vec![format!("{UNIT_DIR}/ironclad-.service.d"), LEGACY_IMAGES_DIR.to_owned()];
     files.push(format!("{UNIT_DIR}/ironclad-node-agent.service.d"));
     files.extend(DROP_INS.map(|(name, _)| format!("{UNIT_DIR}/{name}")));
     let stop_flag = if target.root.is_none() { &["--now"][..] } else { &[] };
@@ -650,7 +643,9 @@ pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
             target.systemctl(&[&["disable", "--quiet"], stop_flag, &[&name]].concat())?;
             files.push(unit_path(&name));
         }
-        files.push(format!("{BIN_DIR}/{name}"));
+        if name != "ironclad" || !target.resolve(PACKAGE_FILE_LIST).exists() {
+            files.push(format!("{BIN_DIR}/{name}"));
+        }
     }
 
     if args.purge {

@@ -6,6 +6,7 @@
 
 mod directory;
 mod inventory;
+pub(crate) mod service;
 mod sync;
 
 use std::io::ErrorKind;
@@ -46,9 +47,9 @@ pub fn errors(data_dir: &DataDir) -> Vec<String> {
     serde_json::from_slice(&json).unwrap_or_default()
 }
 
-/// Keeps the cluster in sync with `dir` until shutdown. An empty `dir` selects the default
-/// directory. `channel` must have the privileges of a cluster administrator.
-pub async fn run(
+/// Keeps the cluster in sync with `dir` until shutdown. `channel` must have the privileges of a
+/// cluster administrator.
+pub(crate) async fn run(
     dir: PathBuf,
     data_dir: DataDir,
     channel: Channel,
@@ -57,7 +58,7 @@ pub async fn run(
     let client = Client::new(channel, FIELD_MANAGER);
     let events = Recorder::start(client.clone(), FIELD_MANAGER, "", &ctx);
     let mut controller = ManifestsController {
-        dir: if dir.as_os_str().is_empty() { data_dir.dir().join(DEFAULT_DIRECTORY) } else { dir },
+        dir,
         data_dir,
         syncer: Syncer::new(client, events.clone()),
         events,

@@ -29,6 +29,7 @@ const PROGRAMS: &[Program] = &[
     daemon!("dns", dns::run),
     daemon!("node-agent", node_agent::run),
     daemon!("ingress", ingress::run),
+    daemon!("manifests", crate::manifests::service::run),
     Program { name: "pki", main: auth::pki_command::main },
 ];
 

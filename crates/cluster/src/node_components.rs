@@ -2,7 +2,6 @@
 //! host state.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -224,9 +223,6 @@ pub(crate) async fn start(
     if !settings.is_set("node-agent.cluster_dns") {
         config.cluster_dns = dns_address.to_string();
     }
-    if config.images_dir.is_empty() {
-        config.images_dir = images_dir();
-    }
 
     let handle = api.clone();
     let agent_progress = progress.clone();
@@ -287,23 +283,6 @@ async fn run_node_agent(
             node_agent::serve(&config.listen, &serving, service, ctx).await
         }
     }
-}
-
-/// Where `ironclad install` puts the binaries of the built-in images.
-pub(crate) const INSTALLED_IMAGES_DIR: &str = "/usr/lib/ironclad/images";
-
-/// Finds the binaries of the built-in images: next to this executable, in cargo's target directory,
-/// or installed.
-pub(crate) fn images_dir() -> String {
-    let current_exe = std::env::current_exe().unwrap_or_default();
-    let next_to_exe = current_exe.parent().map(|dir| dir.join("images"));
-    let triple = format!("{}-unknown-linux-gnu/release", std::env::consts::ARCH);
-    let cargo_target = current_exe.parent().and_then(Path::parent).map(|dir| dir.join(triple));
-    let candidates =
-        [next_to_exe, cargo_target, Some(INSTALLED_IMAGES_DIR.into())].into_iter().flatten();
-    let dir_with_images = candidates.into_iter().find(|dir| dir.join("ironclad-pause").exists());
-
-    dir_with_images.map(|dir| dir.display().to_string()).unwrap_or_default()
 }
 
 /// Reconstructs the node agent's configuration for commands that do not run it.

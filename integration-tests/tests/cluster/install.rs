@@ -4,6 +4,7 @@
 //! cluster, and upgrades each service while pods run. That takes minutes.
 #![allow(clippy::disallowed_methods)] // Test code.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -65,7 +66,7 @@ pub(crate) fn main() -> ExitCode {
 }
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let mut missing = host::missing_among(&["root", "static pause and demo images"]);
+    let mut missing = host::missing_among(&["root"]);
     if !host::command_succeeds("systemd-analyze", &["--version"]) {
         missing.push("systemd");
     }
@@ -151,11 +152,21 @@ fn install_creates_valid_units() -> anyhow::Result<()> {
 
     ironclad(&install)?;
 
+    // Every daemon is a hard link to the one binary, and acts according to its name.
+    let bin = root.path().join("usr/bin");
+    let daemons = [&DAEMONS[..], &["manifests"]].concat();
+    for daemon in &daemons {
+        let path = bin.join(format!("ironclad-{daemon}"));
+        let version = host::output(&path.display().to_string(), &["--version"])?;
+        ensure!(version.starts_with(&format!("ironclad-{daemon} ")), "{version}");
+        ensure!(path.metadata()?.ino() == bin.join("ironclad").metadata()?.ino(), "{daemon}");
+    }
+
     // Copy the system units that ours depend on.
     let system = root.path().join("usr/lib/systemd");
     std::fs::create_dir_all(&system)?;
     host::output("cp", &["-r", "/lib/systemd/system", &system.display().to_string()])?;
-    let units = DAEMONS.map(|daemon| format!("ironclad-{daemon}.service"));
+    let units: Vec<_> = daemons.iter().map(|daemon| format!("ironclad-{daemon}.service")).collect();
     let args = [
         "verify",
         "--man=no",
@@ -216,6 +227,13 @@ fn install_creates_valid_units() -> anyhow::Result<()> {
     ironclad(&uninstall)?;
     let left = files(root.path())?;
     ensure!(left.is_empty(), "left: {left:?}");
+
+    // The binary of the Debian package is not ours to delete.
+    ironclad(&[&["install", "--one-process"], &root_flag[..]].concat())?;
+    std::fs::create_dir_all(root.path().join("var/lib/dpkg/info"))?;
+    std::fs::write(root.path().join("var/lib/dpkg/info/ironclad.list"), "/usr/bin/ironclad\n")?;
+    ironclad(&uninstall)?;
+    ensure!(bin.join("ironclad").exists(), "the package's binary was deleted");
     Ok(())
 }
 
@@ -358,11 +376,8 @@ fn boot() -> anyhow::Result<String> {
     host::output("cp", &["-a", &debian, &root_dir]).context("just boot-systemd fetches it")?;
     ironclad(&["install", "--root", &root_dir, "--address", ADDRESS, "--node-name", "vm"])?;
 
-    // Debug info makes up most of the binaries' size.
-    let programs = files(&root.join("usr/bin"))?;
-    for program in programs.iter().filter(|path| path.display().to_string().contains("/ironclad")) {
-        host::output("strip", &["--strip-debug", &program.display().to_string()])?;
-    }
+    // Debug info makes up most of the binary's size. `strip` keeps its hard links.
+    host::output("strip", &["--strip-debug", &format!("{root_dir}/usr/bin/ironclad")])?;
 
     let check_script =
         std::fs::read_to_string(repo_path("integration-tests/tests/cluster/install/look.sh"))?;

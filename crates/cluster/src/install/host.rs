@@ -2,6 +2,7 @@
 
 use daemon::outln;
 use std::net::IpAddr;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -10,7 +11,7 @@ use auth::cert_dir::{CertDir, read_pair};
 
 use super::{
     CONFIG_DIR, DAEMONS, DATA_DIR, DaemonSpec, FileSource, GENERATED_FILE, InstallTarget,
-    InstalledFile, RESTART_PENDING_FILE, shared_binaries, unit_path,
+    InstalledFile, MANIFESTS_SERVICE, MANIFESTS_UNIT, RESTART_PENDING_FILE, binaries, unit_path,
 };
 use crate::data_dir::DataDir;
 use crate::host_address::API_PORT;
@@ -106,22 +107,17 @@ impl InstallTarget {
     /// Installs a file atomically. Returns whether it changed.
     pub(super) fn install_file(&self, file: &InstalledFile) -> anyhow::Result<bool> {
         let destination = self.resolve(&file.destination);
-        let old = std::fs::read(&destination).ok();
-        let (new, mode) = match &file.source {
-            FileSource::Binary(from) => (
-                std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?,
-                0o755,
-            ),
-            FileSource::Text(text) => (text.clone().into_bytes(), 0o644),
-            FileSource::Private(text) => (text.clone().into_bytes(), 0o600),
-            FileSource::Config(text) => (text.as_bytes().to_owned(), 0o644),
+        let is_current = match &file.source {
+            FileSource::Binary => binaries::is_current(&destination),
+            FileSource::Text(text) | FileSource::Config(text) | FileSource::Private(text) => {
+                std::fs::read(&destination).is_ok_and(|old| old == text.as_bytes())
+            }
         };
-
-        if old.as_ref() == Some(&new) {
+        if is_current {
             return Ok(false);
         }
 
-        if old.is_some() && matches!(file.source, FileSource::Config(_)) {
+        if destination.exists() && matches!(file.source, FileSource::Config(_)) {
             outln!("Kept the existing {}", destination.display());
             return Ok(false);
         }
@@ -131,8 +127,14 @@ impl InstallTarget {
             return Ok(true);
         }
 
-        write_atomically(&destination, &new, mode)
-            .with_context(|| format!("cannot write {}", destination.display()))?;
+        let written = match &file.source {
+            FileSource::Binary => binaries::install(&destination),
+            FileSource::Private(text) => write_atomically(&destination, text.as_bytes(), 0o600),
+            FileSource::Text(text) | FileSource::Config(text) => {
+                write_atomically(&destination, text.as_bytes(), 0o644)
+            }
+        };
+        written.with_context(|| format!("cannot write {}", destination.display()))?;
         Ok(true)
     }
 
@@ -170,18 +172,27 @@ impl InstallTarget {
 
         let [settings, binary, unit] = daemon.files(cluster)?;
         let mut restart_pending = self.install_file(&settings)? || restart_pending;
-        if let FileSource::Binary(new) = &binary.source
-            && !self.dry_run
-        {
+        if !self.dry_run {
             // Validate the configuration with the new binary before replacing the old one.
             let file = self.resolve(&settings.destination);
-            run_command(Command::new(new).arg("--config").arg(&file).arg("--check")).with_context(
-                || format!("the new binary rejects the configuration in {}", file.display()),
-            )?;
+            let mut check = crate::supervisor::self_command();
+            run_command(check.arg0(daemon.service()).arg("--config").arg(&file).arg("--check"))
+                .with_context(|| {
+                    format!("the new binary rejects the configuration in {}", file.display())
+                })?;
         }
 
         restart_pending |= self.install_files(&[binary, unit])?;
         self.start_or_restart_service(&daemon.service(), restart_pending)
+    }
+
+    /// Like `upgrade_daemon`, for the service that applies the manifests directory.
+    pub(super) fn upgrade_manifests_service(&self, restart_pending: bool) -> anyhow::Result<()> {
+        let changed = self.install_files(&[
+            InstalledFile::binary(MANIFESTS_SERVICE),
+            InstalledFile::text(unit_path(MANIFESTS_SERVICE), MANIFESTS_UNIT),
+        ])?;
+        self.start_or_restart_service(MANIFESTS_SERVICE, changed || restart_pending)
     }
 
     /// Stops and disables a service, if it is installed.
@@ -208,7 +219,13 @@ impl InstallTarget {
             );
         }
 
-        let changed = self.save_flags(settings)? | self.install_files(&shared_binaries()?)?;
+        // The package manager replaces the binary without restarting the service.
+        let binary = InstalledFile::binary("ironclad");
+        let is_outdated = self.data_dir().running_pid().is_some_and(|pid| {
+            binaries::runs_replaced_binary(pid.as_raw(), &self.resolve(&binary.destination))
+        });
+
+        let changed = self.save_flags(settings)? | self.install_file(&binary)? | is_outdated;
         let changed =
             self.install_file(&InstalledFile::text(self::unit_path("ironclad"), unit))? || changed;
         self.start_or_restart_service("ironclad", changed)
@@ -333,7 +350,6 @@ fn write_atomically(destination: &Path, bytes: &[u8], mode: u32) -> std::io::Res
         std::fs::create_dir_all(dir)?;
     }
 
-    // A running executable cannot be overwritten, but it can be replaced by a rename.
     let temporary = destination.with_extension("new");
     let mut options = std::fs::OpenOptions::new();
     options

@@ -13,12 +13,10 @@ check_install() (
     ip=$(ironclad get -n hello service hello -o 'jsonpath={.spec.clusterIP}')
     until curl -sS --max-time 5 "$ip"; do sleep 1; done
 
-    # Simulate a new build by appending a byte to each binary.
+    # Simulate a new build by appending a byte to the binary.
     mkdir /new
-    for program in /usr/bin/ironclad*; do
-        cp "$program" /new/
-        echo >>"/new/${program##*/}"
-    done
+    cp /usr/bin/ironclad /new/
+    echo >>/new/ironclad
     before=$(containers)
     run /new/ironclad install
     after=$(containers)

@@ -1,0 +1,30 @@
+//! `ironclad-manifests`: applies the manifests directory of a host with one service per daemon.
+
+use std::path::PathBuf;
+
+use daemon::Context;
+use serde::{Deserialize, Serialize};
+
+use crate::connection;
+use crate::data_dir::DataDir;
+use crate::settings::{Overrides, Settings};
+
+/// Settings of `ironclad-manifests`. The directory itself is `cluster.manifests_dir`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Config {
+    /// The cluster's data directory, if it is not the default one.
+    data_dir: Option<PathBuf>,
+}
+
+impl daemon::Config for Config {}
+
+/// Runs the daemon with the host's admin credentials.
+pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
+    let data_dir = DataDir::new(config.data_dir.as_deref());
+    let dir = Settings::load(&data_dir, &Overrides::default())?.cluster.manifests_dir;
+    let channel = connection::admin_channel(&data_dir)?;
+
+    ctx.health.started();
+    super::run(dir.into(), data_dir, channel, ctx).await
+}
