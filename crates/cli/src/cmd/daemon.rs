@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use clap::builder::PossibleValuesParser;
+use anyhow::Context as _;
 use cluster::multicall;
 
 /// Arguments of `daemon`.
@@ -11,17 +11,22 @@ use cluster::multicall;
 
 Examples:
   ironclad daemon scheduler --print-config
-  ironclad daemon store snapshot status backup.db")]
+  ironclad daemon store snapshot status backup.db
+  ironclad daemon pki --help")]
 pub(crate) struct Args {
-    /// The daemon to run
-    #[arg(value_parser = PossibleValuesParser::new(multicall::names()))]
-    name: String,
-    /// Arguments for the daemon
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-    arguments: Vec<OsString>,
+    // One list, so that a `--help` after the name goes to the daemon.
+    /// The daemon to run, followed by its arguments
+    #[arg(required = true, trailing_var_arg = true, value_name = "NAME")]
+    command: Vec<OsString>,
 }
 
 /// Runs `daemon`.
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
-    multicall::exec(&args.name, &args.arguments)
+    let (given, arguments) = args.command.split_first().context("no daemon given")?;
+    let name = multicall::names().find(|name| given == name).with_context(|| {
+        let names: Vec<&str> = multicall::names().collect();
+        format!("unknown daemon {}. Choose one of: {}", given.display(), names.join(", "))
+    })?;
+
+    multicall::exec(name, arguments)
 }
