@@ -2,7 +2,7 @@
 # Installs dependencies, builds Ironclad into /usr/local/bin, starts a single-node cluster, applies
 # docs/examples/hello.yaml and fetches the page through both Services. Safe to rerun.
 #
-# --release        Build an optimized binary, which takes several times longer
+# --release        Build an optimized binary, which takes at least twice as long
 # --no-install     Skip package installation
 # --data-dir DIR   Set the data directory (default /var/lib/ironclad)
 # --bin-dir DIR    Put the binary here (default /usr/local/bin)
@@ -10,8 +10,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source deploy/packages.sh
 
-# The measured CPU time of a first build with the quick profile. The estimate assumes that a quarter is serial.
-quick_cpu_minutes=10
+# The CPU time of a first unoptimized build on a cloud VM. The estimate assumes that a quarter is serial.
+quick_cpu_minutes=14
 
 install=1 data_dir=/var/lib/ironclad bin_dir=/usr/local/bin profile=quick
 while [ $# -gt 0 ]; do
