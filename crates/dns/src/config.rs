@@ -6,6 +6,9 @@ use anyhow::Context as _;
 use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
+/// The port to which clients send queries.
+pub(crate) const DNS_PORT: u16 = 53;
+
 /// Settings of `ironclad-dns`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -15,9 +18,9 @@ pub struct Config {
     /// Client certificate and the API server's CA.
     pub tls: TlsFiles,
     /// Address and port to serve on, over UDP and TCP. The address must be local. `ironclad-proxy`
-    /// adds it to the host.
+    /// adds it to the host, and redirects its port 53 to the proxy's `dns_port`.
     pub listen: String,
-    /// Maintain the `kube-dns` Service in `kube-system` at the `listen` address.
+    /// Maintain the `kube-dns` Service in `kube-system`, at port 53 of the `listen` address.
     pub publish: bool,
     /// The cluster domain. Kubelet: `clusterDomain`.
     pub domain: String,
@@ -26,7 +29,8 @@ pub struct Config {
     pub upstream: Vec<String>,
     /// Stub domains with their resolvers, each as `corp.example=10.0.0.53`.
     pub stubs: Vec<String>,
-    /// Path of the `resolv.conf` that lists the default upstream resolvers. Empty for none.
+    /// Path of the `resolv.conf` that lists the default upstream resolvers. Changes apply within
+    /// seconds. Empty for none.
     pub resolv_conf: String,
 }
 
@@ -105,7 +109,8 @@ impl Config {
         resolvers.retain(|server| {
             let same_address = server.ip() == listen.ip()
                 || (listen.ip().is_unspecified() && server.ip().is_loopback());
-            !(same_address && server.port() == listen.port())
+            let is_redirected = self.publish && server.port() == DNS_PORT;
+            !(same_address && (server.port() == listen.port() || is_redirected))
         });
 
         Ok(resolvers)
@@ -114,7 +119,6 @@ impl Config {
 
 /// Parses `address` or `address:port`. The port defaults to 53.
 fn parse_resolver(text: &str) -> Option<SocketAddr> {
-    const DNS_PORT: u16 = 53;
     let address = text.parse().map(|ip| SocketAddr::new(ip, DNS_PORT));
     address.or_else(|_| text.parse()).ok()
 }
@@ -165,6 +169,14 @@ mod tests {
             ..Config::default()
         };
         assert_eq!(config.upstreams().unwrap(), ["192.0.2.1:5353".parse().unwrap()]);
+
+        // The proxy redirects port 53 of the cluster DNS address to this server.
+        let config = Config {
+            listen: "10.96.0.10:10053".into(),
+            upstream: vec!["10.96.0.10".into(), "127.0.0.1".into()],
+            ..Config::default()
+        };
+        assert_eq!(config.upstreams().unwrap(), ["127.0.0.1:53".parse().unwrap()]);
     }
 
     #[test]

@@ -23,12 +23,17 @@ pub mod server;
 pub mod zone;
 
 pub use config::Config;
+use config::DNS_PORT;
 pub use metrics::Metrics;
+use server::{ResolversByDomain, ServerHandle};
 use zone::{RecordOwner, Zone};
 
 const SERVICE_INDEX: &str = "service";
 const RETRY_INITIAL: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// How often `resolv.conf` is read. Polling also follows a symbolic link that is replaced.
+const RESOLV_CONF_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Connects to the API server and runs the DNS server.
 ///
@@ -71,8 +76,12 @@ async fn run_server(config: &Config, channel: Channel, ctx: Context) -> anyhow::
 
     let metrics = Metrics::new(&ctx.metrics);
     let listen = config.address()?;
-    let address =
-        server::start(listen, zone.clone(), config.resolvers_by_domain()?, metrics, &ctx).await?;
+    let resolvers = config.resolvers_by_domain()?;
+    let server =
+        server::start(listen, zone.clone(), resolvers.clone(), metrics.clone(), &ctx).await?;
+    let address = server.address;
+    ctx.tasks
+        .spawn_loop("resolv.conf", follow_resolv_conf(config.clone(), resolvers, server, metrics));
     tracing::info!(%address, domain = config.domain, "serving DNS");
     ctx.health.started();
 
@@ -80,7 +89,12 @@ async fn run_server(config: &Config, channel: Channel, ctx: Context) -> anyhow::
         let executor = Executor::new(client, Recorder::discard());
         ctx.tasks.spawn_critical(
             "DNS Service",
-            reconcile_dns_service(cache.clone(), executor, address, ctx.clone()),
+            reconcile_dns_service(
+                cache.clone(),
+                executor,
+                SocketAddr::new(address.ip(), DNS_PORT),
+                ctx.clone(),
+            ),
         );
     }
 
@@ -93,6 +107,38 @@ async fn run_server(config: &Config, channel: Channel, ctx: Context) -> anyhow::
                 }
                 update_zone(&cache, &dirty, &zone);
             }
+        }
+    }
+}
+
+/// Gives the server new upstream resolvers whenever `resolv.conf` names other ones than `current`.
+async fn follow_resolv_conf(
+    config: Config,
+    mut current: ResolversByDomain,
+    server: ServerHandle,
+    metrics: Metrics,
+) {
+    let mut is_failing = false;
+    loop {
+        tokio::time::sleep(RESOLV_CONF_INTERVAL).await;
+
+        let result = config.resolvers_by_domain();
+        let was_failing = std::mem::replace(&mut is_failing, result.is_err());
+        match result {
+            Ok(resolvers) if resolvers != current => {
+                let upstreams = resolvers.get("").into_iter().flatten().map(ToString::to_string);
+                let upstreams = Vec::from_iter(upstreams).join(",");
+                tracing::info!(upstreams, "resolv.conf changed, switching upstream resolvers");
+
+                metrics.record_upstream_reload();
+                server.set_resolvers(resolvers.clone());
+                current = resolvers;
+            }
+            Err(error) if !was_failing => {
+                let error = format!("{error:#}");
+                tracing::warn!(error, "failed to read resolv.conf, keeping the upstream resolvers");
+            }
+            Ok(_) | Err(_) => {}
         }
     }
 }

@@ -9,10 +9,11 @@ struct Labels {
     rcode: &'static str,
 }
 
-/// Counters of the DNS server, under the names that CoreDNS' dashboards look for.
+/// Counters of the DNS server. Those that CoreDNS also has use its names, for its dashboards.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
     responses: Family<Labels, Counter>,
+    upstream_reloads: Counter,
 }
 
 impl Metrics {
@@ -22,7 +23,15 @@ impl Metrics {
         let metrics = Self::default();
         let help = "Number of DNS responses, by response code";
         registry.register("coredns_dns_responses", help, metrics.responses.clone());
+
+        let help = "Number of times that a changed resolv.conf gave other upstream resolvers";
+        registry.register("dns_upstream_reloads", help, metrics.upstream_reloads.clone());
         metrics
+    }
+
+    /// Counts a change of the upstream resolvers.
+    pub(crate) fn record_upstream_reload(&self) {
+        self.upstream_reloads.inc();
     }
 
     /// Counts a response with this response code.

@@ -42,7 +42,21 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of responses queued per TCP connection.
 const TCP_RESPONSES_MAX: usize = 32;
 
-/// Starts serving `zone` on `listen` and returns the bound address.
+/// A running DNS server.
+pub struct ServerHandle {
+    /// The bound address.
+    pub address: SocketAddr,
+    forwarder: Arc<Forwarder>,
+}
+
+impl ServerHandle {
+    /// Replaces the upstream resolvers and empties the response cache.
+    pub fn set_resolvers(&self, upstreams: ResolversByDomain) {
+        self.forwarder.set_resolvers(upstreams);
+    }
+}
+
+/// Starts serving `zone` on `listen`.
 ///
 /// # Errors
 /// Fails if the address cannot be bound.
@@ -52,7 +66,7 @@ pub async fn start(
     upstreams: ResolversByDomain,
     metrics: Metrics,
     ctx: &Context,
-) -> anyhow::Result<SocketAddr> {
+) -> anyhow::Result<ServerHandle> {
     let udp =
         UdpSocket::bind(listen).await.with_context(|| format!("cannot listen on udp {listen}"))?;
     let address = udp.local_addr().context("address of the socket")?;
@@ -60,12 +74,10 @@ pub async fn start(
         .await
         .with_context(|| format!("cannot listen on tcp {address}"))?;
 
-    let handler = DnsHandler {
-        zone,
-        upstream: Forwarder::new(upstreams, ctx.clock.clone()),
-        rotation: AtomicUsize::new(0),
-        metrics,
-    };
+    let forwarder = Arc::new(Forwarder::new(ctx.clock.clone()));
+    forwarder.set_resolvers(upstreams);
+    let handler =
+        DnsHandler { zone, upstream: forwarder.clone(), rotation: AtomicUsize::new(0), metrics };
 
     let mut server = Server::new(handler);
     server.register_socket(udp);
@@ -83,12 +95,12 @@ pub async fn start(
         Ok(())
     });
 
-    Ok(address)
+    Ok(ServerHandle { address, forwarder })
 }
 
 struct DnsHandler {
     zone: Arc<RwLock<Zone>>,
-    upstream: Forwarder,
+    upstream: Arc<Forwarder>,
     /// Counts queries, so that each response starts at another record (round-robin).
     rotation: AtomicUsize,
     metrics: Metrics,
@@ -122,7 +134,7 @@ impl RequestHandler for DnsHandler {
 
         let mut metadata = Metadata::response_from_request(&request.metadata);
         metadata.authoritative = sections.authoritative;
-        metadata.recursion_available = !self.upstream.servers.is_empty();
+        metadata.recursion_available = self.upstream.has_resolvers();
         metadata.response_code = sections.code;
 
         let edns = request.edns.as_ref().map(|client_edns| {

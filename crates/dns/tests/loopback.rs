@@ -162,6 +162,11 @@ struct Running {
 
 /// Starts a server that forwards to `upstream`, and waits until it accepts connections.
 async fn start_server(upstream: Option<SocketAddr>) -> Running {
+    let upstream = upstream.iter().map(ToString::to_string).collect();
+    start_with(Config { upstream, resolv_conf: String::new(), ..Config::default() }).await
+}
+
+async fn start_with(config: Config) -> Running {
     let api = FakeApi::new();
     api.put("", "namespaces", json!({"metadata": {"name": "ns"}}));
     api.put("", "services", web_service(json!({"clusterIP": "10.96.0.9"})));
@@ -170,10 +175,8 @@ async fn start_server(upstream: Option<SocketAddr>) -> Running {
     let config = Config {
         listen: server.to_string(),
         publish: false,
-        upstream: upstream.iter().map(ToString::to_string).collect(),
         stubs: vec![format!("Corp.example.={}", start_upstream())],
-        resolv_conf: String::new(),
-        ..Config::default()
+        ..config
     };
 
     let ctx = Context::new(CancellationToken::new());
@@ -270,6 +273,33 @@ async fn stub_resolver_serves_only_its_domain() {
     let Running { api: _api, server, ctx } = start_server(None).await;
     assert_eq!(query_until(server, "a.b.corp.example", |_| true).await.addresses, [[192, 0, 2, 7]]);
     assert_eq!(query_until(server, "notcorp.example", |_| true).await.rcode, 5, "refused");
+    ctx.shutdown.cancel();
+    ctx.tasks.join().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn upstreams_follow_resolv_conf() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("resolv.conf");
+    let resolv_conf = path.display().to_string();
+    let Running { api: _api, server, ctx } =
+        start_with(Config { resolv_conf, ..Config::default() }).await;
+    assert_eq!(query_until(server, "example.org", |_| true).await.rcode, 5, "refused");
+
+    // The file appears, and later loses its name server. The cached response must go with it.
+    for (reloads, text, rcode) in
+        [(1, format!("nameserver {}\n", start_upstream()), 0), (2, String::new(), 5)]
+    {
+        std::fs::write(&path, text).unwrap();
+        let counted = async {
+            while !ctx.metrics.render().contains(&format!("dns_upstream_reloads_total {reloads}")) {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(2 * TIMEOUT, counted).await.unwrap();
+        query_until(server, "example.org", |response| response.rcode == rcode).await;
+    }
+
     ctx.shutdown.cancel();
     ctx.tasks.join().await.unwrap();
 }

@@ -5,4 +5,5 @@ pub mod cni;
 pub(crate) mod disk_usage;
 pub mod machine_info;
 pub mod mounts;
+pub mod resolver;
 pub(crate) mod userns;

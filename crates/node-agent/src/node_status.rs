@@ -116,7 +116,7 @@ pub fn build_node_info(settings: &NodeSettings, machine: &MachineInfo) -> NodeIn
         unsafe_sysctls: settings.unsafe_sysctls.clone(),
         cluster_dns: settings.cluster_dns.clone(),
         cluster_domain: settings.cluster_domain.clone(),
-        resolver: machine.resolver.clone(),
+        resolver: machine.resolver.clone().into(),
         cgroup_root: settings.cgroup_root.clone(),
         runtime: String::new(),
         image_dir: settings.data_dir.clone(),

@@ -18,7 +18,7 @@ use crate::cm::{device_manager, dra, state};
 use crate::config::Config;
 use crate::eviction::EvictionManager;
 use crate::host::cni::CniProvider;
-use crate::host::machine_info::MachineInfo;
+use crate::host::machine_info::{DnsSettings, MachineInfo};
 use crate::host::{cgroup, cni};
 use crate::images::{builtin, gc, import, puller};
 use crate::logs::rotation;
@@ -330,12 +330,18 @@ impl Wiring<'_> {
         self.ctx.tasks.spawn_critical("node", updater.run());
     }
 
-    /// Starts cpuset reconciliation, local volume reclamation and log rotation.
+    /// Starts cpuset reconciliation, `resolv.conf` polling, local volume reclamation and log rotation.
     fn start_housekeeping(&self) {
         let tasks = &self.ctx.tasks;
         tasks.spawn_loop(
             "CPU manager",
             self.assignments.clone().run_reconcile_loop(self.runtime.clone()),
+        );
+
+        let resolver = self.node.resolver.clone();
+        tasks.spawn_loop(
+            "resolv.conf",
+            resolver.follow(DnsSettings::read_host, self.ctx.metrics.clone()),
         );
 
         let reclaim =

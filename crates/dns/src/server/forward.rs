@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use daemon::Clock;
 use hickory_server::proto::op::{Edns, Message, Query as Question, ResponseCode};
 use hickory_server::proto::rr::{RData, Record, RecordType};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
@@ -35,7 +35,7 @@ pub type ResolversByDomain = BTreeMap<String, Vec<SocketAddr>>;
 
 /// The forwarder and its response cache.
 pub(super) struct Forwarder {
-    pub(super) servers: ResolversByDomain,
+    servers: RwLock<ResolversByDomain>,
     /// Limits the number of concurrent upstream queries.
     query_permits: Semaphore,
     /// Cached responses with their expiry times.
@@ -67,10 +67,21 @@ impl ResponseSections {
 }
 
 impl Forwarder {
-    pub(super) fn new(mut servers: ResolversByDomain, clock: Clock) -> Self {
-        servers.retain(|_, servers| !servers.is_empty());
-        let (cache, timed_out) = Default::default();
+    pub(super) fn new(clock: Clock) -> Self {
+        let (servers, cache, timed_out) = Default::default();
         Self { servers, query_permits: Semaphore::new(FORWARDED_MAX), cache, timed_out, clock }
+    }
+
+    /// Replaces the resolvers, and forgets what the previous ones responded.
+    pub(super) fn set_resolvers(&self, mut servers: ResolversByDomain) {
+        servers.retain(|_, servers| !servers.is_empty());
+        *self.servers.write() = servers;
+        self.cache.lock().clear();
+        self.timed_out.lock().clear();
+    }
+
+    pub(super) fn has_resolvers(&self) -> bool {
+        !self.servers.read().is_empty()
     }
 
     /// Resolves a query from the cache, or through the resolvers of the longest matching domain.
@@ -103,15 +114,16 @@ impl Forwarder {
     }
 
     /// Returns the resolvers of the longest domain that contains `name`.
-    fn resolvers_for(&self, name: &str) -> Option<&Vec<SocketAddr>> {
+    fn resolvers_for(&self, name: &str) -> Option<Vec<SocketAddr>> {
         let domains = std::iter::successors(Some(name), |name| Some(name.split_once('.')?.1));
-        domains.chain([""]).find_map(|domain| self.servers.get(domain))
+        let servers = self.servers.read();
+        domains.chain([""]).find_map(|domain| servers.get(domain)).cloned()
     }
 
     /// Tries resolvers in order, with those that recently timed out last.
     async fn query_resolvers(
         &self,
-        servers: &[SocketAddr],
+        mut servers: Vec<SocketAddr>,
         question: Question,
     ) -> ResponseSections {
         let Ok(_permit) = self.query_permits.try_acquire() else {
@@ -121,7 +133,6 @@ impl Forwarder {
 
         let now = self.clock.monotonic();
         let is_recent = |since: &Duration| now < *since + UNRESPONSIVE_PENALTY;
-        let mut servers = servers.to_vec();
         servers.sort_by_cached_key(|server| {
             self.timed_out.lock().get(server).copied().filter(is_recent)
         });

@@ -88,10 +88,7 @@ impl MachineInfo {
             boot_id: read_trimmed("/proc/sys/kernel/random/boot_id"),
             kernel: read_trimmed("/proc/sys/kernel/osrelease"),
             os: os_name(&read_file("/etc/os-release")),
-            resolver: bypass_resolved_stub(
-                parse_resolv_conf(&read_file("/etc/resolv.conf")),
-                &read_file("/run/systemd/resolve/resolv.conf"),
-            ),
+            resolver: DnsSettings::read_host(),
         }
     }
 
@@ -179,6 +176,17 @@ pub struct DnsSettings {
     pub searches: Vec<String>,
     /// Resolver options, such as `ndots:5`.
     pub options: Vec<String>,
+}
+
+impl DnsSettings {
+    /// Reads the host's settings. They are empty if `resolv.conf` is unreadable.
+    pub(crate) fn read_host() -> Self {
+        let read_file = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
+        bypass_resolved_stub(
+            parse_resolv_conf(&read_file("/etc/resolv.conf")),
+            &read_file("/run/systemd/resolve/resolv.conf"),
+        )
+    }
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use super::limits::sandbox_metadata;
 use super::resources::{self, LinuxResources, MemoryQos};
 use super::{WaitingReason, host_network, name, namespace, uid};
 use crate::host::machine_info::DnsSettings;
+use crate::host::resolver::HostResolver;
 
 /// The maximum length of a pod's hostname.
 const MAX_HOSTNAME_BYTES: usize = 63;
@@ -52,7 +53,7 @@ pub struct NodeInfo {
     /// The cluster domain, such as `cluster.local`.
     pub cluster_domain: String,
     /// The node's resolver settings, used by the `Default` DNS policy.
-    pub resolver: DnsSettings,
+    pub resolver: HostResolver,
     /// The runtime name, used as the scheme of container IDs.
     pub runtime: String,
     /// The parent cgroup of all pods.
@@ -434,12 +435,12 @@ fn dns_settings(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> DnsSettings {
             format!("svc.{domain}"),
             domain.clone(),
         ];
-        searches.extend(node.resolver.searches.iter().cloned());
+        searches.extend(node.resolver.current().searches);
 
         let servers = vec![node.cluster_dns.clone()];
         DnsSettings { servers, searches, options: vec!["ndots:5".to_owned()] }
     } else {
-        node.resolver.clone()
+        host_dns_settings(pod, node)
     };
 
     if let Some(dns_config) = &spec.dns_config {
@@ -466,6 +467,23 @@ fn dns_settings(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> DnsSettings {
     // Resolvers ignore entries beyond these limits.
     dns.servers.truncate(3);
     dns.searches.truncate(32);
+    dns
+}
+
+/// Returns the host's resolver settings as a pod can use them. A name server on the host's loopback
+/// address, such as Pi-hole, is reached through the cluster DNS, which forwards to it.
+fn host_dns_settings(pod: &Pod, node: &NodeInfo) -> DnsSettings {
+    let mut dns = node.resolver.current();
+    if host_network(pod) || node.cluster_dns.is_empty() {
+        return dns;
+    }
+
+    for server in &mut dns.servers {
+        if server.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback()) {
+            server.clone_from(&node.cluster_dns);
+        }
+    }
+    dns.servers.dedup();
     dns
 }
 
@@ -736,7 +754,8 @@ mod tests {
         NodeInfo {
             cluster_dns: "10.96.0.10".into(),
             cluster_domain: "cluster.local".into(),
-            resolver: DnsSettings { servers: vec!["1.1.1.1".into()], ..DnsSettings::default() },
+            resolver: DnsSettings { servers: vec!["1.1.1.1".into()], ..DnsSettings::default() }
+                .into(),
             ..NodeInfo::default()
         }
     }
@@ -784,6 +803,21 @@ mod tests {
         assert_eq!(custom.apparmor, Some(ConfinementProfile::Localhost("p".into())));
         assert!(plain.strict_groups && !plain.masked_paths.is_empty());
         assert!(custom.masked_paths.is_empty() && custom.read_only_paths.is_empty());
+    }
+
+    #[test]
+    fn default_dns_policy_replaces_loopback_name_servers() {
+        let servers = ["127.0.0.1", "::1", "192.0.2.53"].map(String::from).to_vec();
+        let resolver = DnsSettings { servers: servers.clone(), ..DnsSettings::default() }.into();
+        let node = NodeInfo { resolver, ..node() };
+        let servers_of = |host_network| {
+            let spec =
+                PodSpec { dns_policy: Some("Default".into()), host_network, ..Default::default() };
+            sandbox_config(&pod(spec), &node, 0).dns.unwrap().servers
+        };
+
+        assert_eq!(servers_of(None), ["10.96.0.10", "192.0.2.53"]);
+        assert_eq!(servers_of(Some(true)), servers);
     }
 
     #[test]
