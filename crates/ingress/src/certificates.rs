@@ -123,7 +123,7 @@ pub(crate) fn strip_secret(secret: &mut Secret) {
     }
 }
 
-fn load_from_secret(secret: &Secret) -> anyhow::Result<Arc<CertifiedKey>> {
+pub(crate) fn load_from_secret(secret: &Secret) -> anyhow::Result<Arc<CertifiedKey>> {
     let field = |key: &str| {
         let data = secret.data.as_ref().and_then(|data| data.get(key));
         data.map(|bytes| bytes.0.as_slice()).with_context(|| format!("no {key}"))

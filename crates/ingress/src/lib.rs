@@ -2,7 +2,8 @@
 //!
 //! `routes` maps a request to a backend. `proxy` forwards it, with rewritten `headers`, over
 //! connections from `pool`. `certificates` selects the TLS certificate by SNI. Routes and
-//! certificates are swapped atomically, without affecting requests in flight.
+//! certificates are swapped atomically, without affecting requests in flight. `problems` records
+//! events on Ingresses that cannot be served.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -10,23 +11,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use client::{Cache, Client, InformerSpec, Patch};
+use client::{Cache, Client, InformerSpec, Patch, Recorder};
 use daemon::{Backoff, Channel, Context, DaemonFuture};
 use http::Request;
 use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 mod certificates;
 mod config;
+mod default_class;
 mod headers;
 mod metrics;
 mod pool;
 mod predicates;
+mod problems;
 mod proxy;
 mod rate_limit;
 mod replay_body;
@@ -35,6 +40,7 @@ mod workers;
 
 use certificates::CertificateStore;
 pub use config::Config;
+use problems::{Listener, ListenerProblems};
 use proxy::{ClientConnection, IngressProxy};
 use routes::{ClusterView, RoutingTable, is_owned_ingress};
 
@@ -80,6 +86,10 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
         () = ingress_cache.wait_for_sync() => {}
     }
 
+    ctx.tasks.spawn_loop("IngressClass", default_class::run(ingress_cache.clone(), client.clone()));
+    let events = Recorder::start(client.clone(), "ironclad-ingress", "", &ctx);
+    report_unknown_classes(ingress_cache.clone(), events.clone(), &ctx);
+
     ctx.health.started();
     while owned_ingresses(&ingress_cache).is_empty() {
         tokio::select! {
@@ -96,7 +106,7 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
         .kind::<Secret>(InformerSpec::all().trim(certificates::strip_secret))
         .start(&ctx);
 
-    let (wake, mut changes) = tokio::sync::watch::channel(());
+    let (wake, mut changes) = watch::channel(());
     predicates::notify_on_change(&cache, &wake);
     tokio::select! {
         () = ctx.shutdown.cancelled() => return Ok(()),
@@ -107,12 +117,27 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
     let proxy = IngressProxy::new(certificates.clone(), config.access_log, &ctx);
     update_routes(config, &cache, &proxy, &certificates);
 
+    let listener_problems = report_owned_problems(config, &cache, &wake, events, &ctx);
     let workers = workers::start(&ctx)?;
-    for (address, is_tls) in [(&config.http, false), (&config.https, true)] {
-        let tls = is_tls.then(|| certificates.server_config());
+    for (address, listener) in [(&config.http, Listener::Http), (&config.https, Listener::Https)] {
+        let address = address.parse()?;
+        let tls = (listener == Listener::Https).then(|| certificates.server_config());
+
+        let listener_problems = listener_problems.clone();
+        let wake = wake.clone();
+        let on_bind = move |error: Option<&std::io::Error>| {
+            match error {
+                Some(error) => {
+                    listener_problems.lock().insert(listener, listener.bind_problem(address, error))
+                }
+                None => listener_problems.lock().remove(&listener),
+            };
+            wake.send_replace(());
+        };
+
         let listening =
-            listen(address.parse()?, tls, proxy.for_worker(), workers.clone(), ctx.clone());
-        ctx.tasks.spawn_critical(if is_tls { "https" } else { "http" }, listening);
+            listen(address, tls, proxy.for_worker(), workers.clone(), on_bind, ctx.clone());
+        ctx.tasks.spawn_critical(listener.name(), listening);
     }
 
     let mut published = BTreeSet::new();
@@ -132,6 +157,44 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
     }
 
     Ok(())
+}
+
+/// Starts recording events on Ingresses whose class does not exist.
+fn report_unknown_classes(cache: Cache, events: Recorder, ctx: &Context) {
+    let changes = cache.changes();
+    let find = move || problems::find_unknown_classes(&cache);
+    ctx.tasks.spawn_loop(
+        "IngressClass events",
+        problems::report(find, changes, events, ctx.clock.clone()),
+    );
+}
+
+/// Starts recording events on the Ingresses of this controller. Returns the map to which the
+/// listeners add their problems.
+fn report_owned_problems(
+    config: &Config,
+    cache: &Cache,
+    changed: &watch::Sender<()>,
+    events: Recorder,
+    ctx: &Context,
+) -> Arc<Mutex<ListenerProblems>> {
+    let listener_problems = Arc::<Mutex<ListenerProblems>>::default();
+    let listeners = listener_problems.clone();
+    let external_names = config.external_names;
+    let cache = cache.clone();
+
+    let find = move || {
+        let cluster =
+            ClusterView { services: &cache.list(), slices: &cache.list(), external_names };
+        let listeners = listeners.lock().clone();
+        problems::find_in_owned(&owned_ingresses(&cache), &cluster, &cache, &listeners)
+    };
+    ctx.tasks.spawn_loop(
+        "Ingress events",
+        problems::report(find, changed.subscribe(), events, ctx.clock.clone()),
+    );
+
+    listener_problems
 }
 
 /// Returns the Ingresses that this controller serves, oldest first.
@@ -162,18 +225,22 @@ fn update_routes(
     proxy.set_routes(RoutingTable::new(&ingresses, &cluster));
 }
 
-/// Serves one port on all workers. Retries while another process holds the port.
+/// Serves one port on all workers. Retries while another process holds the port, and passes the
+/// error of each attempt to `on_bind`.
 async fn listen(
     address: SocketAddr,
     tls: Option<Arc<rustls::ServerConfig>>,
     proxy: IngressProxy,
     workers: Vec<Handle>,
+    on_bind: impl Fn(Option<&std::io::Error>),
     ctx: Context,
 ) -> anyhow::Result<()> {
     let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
     let listeners = loop {
         // Plain HTTP on a public address is intended here.
-        match workers::bind(&workers, address) {
+        let result = workers::bind(&workers, address);
+        on_bind(result.as_ref().err());
+        match result {
             Ok(listeners) => break listeners,
             Err(error) => {
                 tracing::warn!(%address, %error, "failed to bind ingress port, will retry")

@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressClass};
+use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressClass, ServiceBackendPort};
 
 /// The `spec.controller` value of IngressClasses that this controller serves.
 pub const CONTROLLER: &str = "ironclad.io/ingress";
-const CLASS: &str = "ironclad";
+/// The name of the IngressClass that this controller creates.
+pub(crate) const CLASS: &str = "ironclad";
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 /// The supported Ingress annotations.
@@ -67,20 +68,36 @@ pub struct RoutingTable {
 /// Returns whether this controller serves an Ingress: it has our class or no class.
 #[must_use]
 pub fn is_owned_ingress(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> bool {
-    let annotations = ingress.metadata.annotations.as_ref();
-    let annotated = annotations.and_then(|all| all.get(CLASS_ANNOTATION));
-    if annotated.is_some_and(|class| class == CLASS) {
+    if annotated_class(ingress).is_some_and(|class| class == CLASS) {
         return true;
     }
 
-    let Some(name) = annotated.or_else(|| ingress.spec.as_ref()?.ingress_class_name.as_ref())
-    else {
-        return true;
-    };
+    let Some(name) = class_name(ingress) else { return true };
 
     classes.iter().any(|class| {
         class.metadata.name.as_ref() == Some(name)
             && class.spec.as_ref().and_then(|s| s.controller.as_deref()) == Some(CONTROLLER)
+    })
+}
+
+fn annotated_class(ingress: &Ingress) -> Option<&String> {
+    ingress.metadata.annotations.as_ref()?.get(CLASS_ANNOTATION)
+}
+
+/// Returns the class that an Ingress asks for. The deprecated annotation wins over the field.
+pub(crate) fn class_name(ingress: &Ingress) -> Option<&String> {
+    annotated_class(ingress).or_else(|| ingress.spec.as_ref()?.ingress_class_name.as_ref())
+}
+
+/// Returns the TCP port of a Service that a backend refers to.
+pub(crate) fn find_service_port<'a>(
+    service: &'a ServiceSpec,
+    wanted: &ServiceBackendPort,
+) -> Option<&'a ServicePort> {
+    let is_tcp = |port: &&ServicePort| matches!(port.protocol.as_deref(), None | Some("TCP"));
+    service.ports.iter().flatten().filter(is_tcp).find(|port| match &wanted.name {
+        Some(name) => port.name.as_ref() == Some(name),
+        None => wanted.number == Some(port.port),
     })
 }
 
@@ -96,7 +113,7 @@ pub struct ClusterView<'a> {
 }
 
 impl ClusterView<'_> {
-    fn service(&self, namespace: &str, name: &str) -> Option<&ServiceSpec> {
+    pub(crate) fn service(&self, namespace: &str, name: &str) -> Option<&ServiceSpec> {
         let service = self.services.iter().find(|service| {
             service.metadata.namespace.as_deref() == Some(namespace)
                 && service.metadata.name.as_deref() == Some(name)
@@ -128,14 +145,7 @@ impl ClusterView<'_> {
         let service = self.service(namespace, &service_ref.name);
         let port_ref = service_ref.port.as_ref()?;
 
-        let matches_port = |port: &&ServicePort| match (&port_ref.name, port_ref.number) {
-            (Some(name), _) => port.name.as_ref() == Some(name),
-            (None, number) => number == Some(port.port),
-        };
-
-        let ports = service.and_then(|service| service.ports.as_ref());
-        let is_tcp = |port: &&ServicePort| matches!(port.protocol.as_deref(), None | Some("TCP"));
-        let port = ports.and_then(|ports| ports.iter().filter(is_tcp).find(matches_port));
+        let port = service.and_then(|service| find_service_port(service, port_ref));
         let annotation = |key: &str| ingress.metadata.annotations.as_ref()?.get(key);
         let protocol = port.and_then(|port| port.app_protocol.as_deref()).unwrap_or_default();
         let seconds = annotation(TIMEOUT_ANNOTATION).and_then(|text| text.parse().ok());
@@ -157,7 +167,7 @@ impl ClusterView<'_> {
         })
     }
 
-    fn ready_endpoints(
+    pub(crate) fn ready_endpoints(
         &self,
         namespace: &str,
         service: &str,

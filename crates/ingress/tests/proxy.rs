@@ -576,3 +576,78 @@ fn requests_are_logged_without_their_queries_and_counted() {
         assert!(!fields["ms"].is_null(), "{line}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ingresses_that_cannot_be_served_get_events() {
+    let api = fake_cluster(&[start_backend()], json!({}));
+    let put_ingress = |name: &str, spec: Value| {
+        let ingress = json!({"metadata": {"namespace": "ns", "name": name}, "spec": spec});
+        api.put("networking.k8s.io", "ingresses", ingress);
+    };
+    let backend =
+        |service: &str, port: u16| json!({"service": {"name": service, "port": {"number": port}}});
+
+    let metadata = |name: &str| json!({"namespace": "ns", "name": name});
+    api.put(
+        "",
+        "services",
+        json!({"metadata": metadata("idle"), "spec": {"ports": [{"port": 80}]}}),
+    );
+    api.put("", "secrets", json!({"metadata": metadata("empty")}));
+    api.put("networking.k8s.io", "ingressclasses", json!({"metadata": {"name": "traefik"}}));
+
+    put_ingress("class", json!({"ingressClassName": "nginx"}));
+    put_ingress(
+        "elsewhere",
+        json!({"ingressClassName": "traefik", "defaultBackend": backend("gone", 80)}),
+    );
+    put_ingress("service", json!({"defaultBackend": backend("gone", 80)}));
+    put_ingress("port", json!({"defaultBackend": backend("web", 81)}));
+    put_ingress("endpoints", json!({"defaultBackend": backend("idle", 80)}));
+    put_ingress("secrets", json!({"tls": [{"secretName": "gone"}, {"secretName": "empty"}]}));
+
+    let path = json!({"pathType": "Prefix", "path": "/", "backend": backend("web", 80)});
+    put_ingress("web2", json!({"rules": [{"host": "plain.example", "http": {"paths": [path]}}]}));
+
+    // Another program has the HTTPS port, which matters only to Ingresses with TLS.
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let config = ingress::Config {
+        http: free_address().to_string(),
+        https: taken.local_addr().unwrap().to_string(),
+        ..ingress::Config::default()
+    };
+    let ctx = daemon::Context::new(CancellationToken::new());
+    let channel = api.channel();
+    let task_ctx = ctx.clone();
+    ctx.tasks
+        .spawn_critical("ingress", async move { ingress::start(&config, channel, task_ctx).await });
+
+    let wanted = [
+        "class IngressClassNotFound",
+        "endpoints NoReadyEndpoints",
+        "port ServicePortNotFound",
+        "secrets InvalidCertificate",
+        "secrets PortUnavailable",
+        "secrets SecretNotFound",
+        "service ServiceNotFound",
+        "web PortUnavailable",
+        "web2 PathConflict",
+    ];
+    let recorded = api.wait_for(|api| api.all("", "events").len() >= wanted.len());
+    let _ = tokio::time::timeout(Duration::from_secs(20), recorded).await;
+
+    let describe = |event: &Value| {
+        format!("{} {}", event["involvedObject"]["name"], event["reason"]).replace('"', "")
+    };
+    let mut events: Vec<String> = api.all("", "events").iter().map(describe).collect();
+    events.sort();
+    assert_eq!(events, wanted);
+
+    let class = api.get("networking.k8s.io", "ingressclasses", "", "ironclad").unwrap();
+    assert_eq!(class["spec"]["controller"], "ironclad.io/ingress");
+    assert_eq!(
+        class["metadata"]["annotations"]["ingressclass.kubernetes.io/is-default-class"],
+        "true"
+    );
+    ctx.shutdown.cancel();
+}
