@@ -1,14 +1,14 @@
 //! Settings of the service proxy.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use anyhow::{Context as _, ensure};
 use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
 use crate::linux::routes::parse_cidr;
-use crate::model::{Address, Cidr};
+use crate::model::{Address, Cidr, DNS_PORT};
 use crate::protected_ports::{DEFAULT_PORTS, Port};
 
 /// The IPVS schedulers that Linux provides.
@@ -66,6 +66,14 @@ pub struct Config {
     pub ping_nodes: bool,
     /// Cluster DNS address to assign to this host. Empty if no DNS server runs on the node.
     pub dns_address: String,
+    /// Port on which the node's DNS server listens. Queries to port 53 of `dns_address` are
+    /// redirected to it, which leaves port 53 free for a DNS server of the host.
+    pub dns_port: u16,
+    /// Serve NodePorts on the loopback address. kube-proxy: `--iptables-localhost-nodeports`.
+    pub localhost_node_ports: bool,
+    /// Add accept rules for pod traffic to host firewalls that drop by default, such as Docker's and
+    /// ufw's.
+    pub firewall_rules: bool,
     /// Ports that no Service or `hostPort` may take on a host's address, like `"22/tcp"`. The ports
     /// that the API server and the node agents actually use are protected in addition.
     pub protected_ports: Vec<String>,
@@ -92,6 +100,9 @@ impl Default for Config {
             network_policies: true,
             ping_nodes: true,
             dns_address: String::new(),
+            dns_port: DNS_PORT,
+            localhost_node_ports: true,
+            firewall_rules: true,
             protected_ports: DEFAULT_PORTS.map(String::from).into(),
             protected_addresses: Vec::new(),
         }
@@ -121,6 +132,11 @@ impl Config {
     /// Parses the `dns_address` setting.
     pub(crate) fn dns_address(&self) -> anyhow::Result<Option<IpAddr>> {
         Ok(parse_addresses("dns_address", &self.dns_address)?.first().copied())
+    }
+
+    /// Returns where the node's DNS server listens, if it has one.
+    pub(crate) fn dns_server(&self) -> anyhow::Result<Option<SocketAddr>> {
+        Ok(self.dns_address()?.map(|address| SocketAddr::new(address, self.dns_port)))
     }
 }
 
@@ -176,6 +192,7 @@ impl daemon::Config for Config {
         ensure!(same_families, "pod_cidr and service_cidr must have CIDRs of the same families");
         self.node_ips()?;
         self.dns_address()?;
+        ensure!(self.dns_port != 0, "dns_port: must be between 1 and 65535");
         self.protected_ports()?;
         self.protected_addresses()?;
 

@@ -6,12 +6,13 @@
 //!
 //! The crate also implements `hostPort`, routes to other nodes' pods, NetworkPolicy,
 //! `healthCheckNodePort`, layer 2 announcement of LoadBalancer IPs, node reachability probing, and
-//! protection of the cluster's own host ports.
+//! protection of the cluster's own host ports. It restores the rules, routes, addresses and sysctls
+//! that other software removes, and lets pod traffic through the host's firewall.
 //!
 //! Upstream: `pkg/proxy`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 mod config;
 mod failure_detector;
 mod healthcheck;
+mod host_settings;
 pub mod linux;
 mod load_balancer;
 pub mod model;
@@ -36,18 +38,24 @@ mod port_protector;
 mod predicates;
 mod protected_ports;
 pub mod proxier;
+mod repairs;
 
 pub use config::Config;
 use config::DualStackCidrs;
+use host_settings::HostSettings;
 use linux::routes;
 use load_balancer::l2;
 use model::change_tracker::{FrontendMap, ModelChange};
-use model::{Address, HealthCheck, LocalNode, ServiceModel, host_ports, service_limits};
+use model::{Address, DnsServer, HealthCheck, LocalNode, ServiceModel, host_ports, service_limits};
 
 pub use config::ProxyMode;
 use parking_lot::Mutex;
 use port_protector::{Change, PortProtector};
+use proxier::nftables::firewall::{self, ClusterTraffic};
+use proxier::nftables::monitor::NftablesMonitor;
+use repairs::Repairs;
 use tokio::sync::watch;
+use tokio::time::MissedTickBehavior;
 
 /// Name of the index of EndpointSlices by Service.
 const SERVICE_INDEX: &str = "service";
@@ -104,9 +112,13 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
     let client = Client::new(channel, "kube-proxy");
     let events = Recorder::start(client.clone(), "kube-proxy", &config.node_name, &ctx);
     let mut protector = PortProtector::new(config, events.clone(), ctx.clock.clone()).await?;
-    set_up_node(config, &client, &events, &ctx).await?;
+    let repairs = Repairs::new(&ctx.metrics);
+    let table = set_up_node(config, &client, &events, &repairs, &ctx).await?.services;
 
     let (proxier_v4, proxier_v6) = proxier::start(config, &ctx).await?;
+    let host_settings = HostSettings::new(config)?.run(repairs.clone(), ctx.clone());
+    ctx.tasks.spawn_critical("host settings", host_settings);
+
     let cache = start_informers(config, client, &ctx);
     let health_checks = healthcheck::HealthCheckServer::start(&ctx);
     let mut data_plane = DualStackDataPlane {
@@ -126,11 +138,18 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
     let mut nodes = NodeAddresses::new(&cache, config, &protector)?;
     let mut reachability = failure_detector::start(&cache, config, &ctx);
     let mut last_unreachable = Vec::<String>::new();
+    let dns_server = config.dns_server()?;
+    let mut repair_timer = tokio::time::interval(routes::RESYNC_INTERVAL);
+    repair_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     // Whether the last sync succeeded. If not, the next one is a full sync.
     let mut synced = false;
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
+        if table.take_damage() {
+            synced = false;
+        }
+
         let zone = node_label(&cache, &config.node_name, ZONE_LABEL);
         let unreachable = reachability.borrow_and_update().clone();
         let mut keys = std::mem::take(&mut *dirty.lock());
@@ -157,7 +176,8 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
             LocalNode { node: &config.node_name, zone: zone.as_deref(), unreachable: &unreachable };
         // Recompute the frontends of each dirty Service or pod.
         let admitted = keys.into_iter().map(|key| {
-            let requested = requested_frontends(&cache, &key, local_node, config);
+            let requested =
+                requested_frontends(&cache, &key, local_node, config).redirect_dns(dns_server);
             let frontends = requested.admit(&key, &mut protector, &events);
             (key, frontends)
         });
@@ -181,6 +201,9 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
         if !synced || changed || data_plane.has_pending_work() {
             let result = data_plane.sync(synced.then_some(change), &nodes).await;
             synced = result.is_ok();
+            if synced && data_plane.has_nftables() {
+                table.set_programmed();
+            }
 
             let pending = data_plane.has_pending_work();
             resync_delay = retry_after(result, &mut backoff, &ctx)
@@ -192,6 +215,8 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
             () = tokio::time::sleep(resync_delay.unwrap_or(Duration::MAX)) => {}
             () = tokio::time::sleep(protector.refresh_interval().unwrap_or(Duration::MAX)), if synced => {}
             Ok(()) = reachability.changed() => {}
+            () = table.damaged() => {}
+            _ = repair_timer.tick() => data_plane.repair(&repairs).await,
             // The channel closes only when the cache stops during shutdown.
             _ = changes.changed(), if synced => batch_delay.await,
         }
@@ -342,6 +367,20 @@ impl DualStackDataPlane {
         self.ipv4.proxier.has_pending_work() || self.ipv6.proxier.has_pending_work()
     }
 
+    fn has_nftables(&self) -> bool {
+        self.ipv4.proxier.has_nftables() && self.ipv6.proxier.has_nftables()
+    }
+
+    /// Restores what the proxy mode has outside nftables.
+    async fn repair(&mut self, repairs: &Repairs) {
+        let ipv4 = self.ipv4.proxier.repair(repairs).await;
+        let ipv6 = self.ipv6.proxier.repair(repairs).await;
+        if let Err(error) = ipv4.and(ipv6) {
+            let error = format!("{error:#}");
+            tracing::warn!(error, "failed to restore the proxy mode's host state, will retry");
+        }
+    }
+
     /// Programs `change`, or all frontends if it is `None`.
     async fn sync(
         &mut self,
@@ -401,6 +440,18 @@ struct AdmittedFrontends {
 }
 
 impl RequestedFrontends {
+    /// Points the endpoint of the cluster DNS at the port on which the node's server listens.
+    fn redirect_dns(mut self, server: Option<SocketAddr>) -> Self {
+        if let Some(server) = server.and_then(DnsServer::from_socket) {
+            server.redirect_endpoints(&mut self.ipv4);
+        }
+        if let Some(server) = server.and_then(DnsServer::from_socket) {
+            server.redirect_endpoints(&mut self.ipv6);
+        }
+
+        self
+    }
+
     /// Returns the frontends that may be served, and records events about the others.
     fn admit(
         mut self,
@@ -483,44 +534,52 @@ fn node_addresses<A: Address>(cache: &Cache) -> BTreeSet<A> {
     addresses.filter_map(|address| address.address.parse().ok()).collect()
 }
 
-/// Enables IP forwarding and starts the pod route and NetworkPolicy controllers.
+/// Enables IP forwarding, and starts the nftables monitor and the firewall, pod route and
+/// NetworkPolicy controllers.
 async fn set_up_node(
     config: &Config,
     client: &Client,
     events: &Recorder,
+    repairs: &Repairs,
     ctx: &Context,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<NftablesMonitor> {
     routes::enable_ipv4_forwarding()?;
     if let Some(address) = config.dns_address()? {
         routes::add_loopback_address(address, ctx).await?;
     }
 
+    let pod_cidrs = DualStackCidrs::parse(&config.pod_cidr)?;
+    let monitor = NftablesMonitor::start(pod_cidrs, repairs.clone(), ctx);
+    let traffic = ClusterTraffic::new(config)?;
+    let firewall = firewall::run(traffic, monitor.firewall.clone(), repairs.clone(), ctx.clone());
+    ctx.tasks.spawn_loop("firewall", firewall);
+
     if config.pod_routes {
         let name = config.node_name.clone();
         let node_ips = config.node_ips()?;
-        let controller = pod_network::run(client.clone(), name, node_ips, ctx.clone());
+        let controller =
+            pod_network::run(client.clone(), name, node_ips, repairs.clone(), ctx.clone());
         ctx.tasks.spawn_critical("pod routes", controller);
     }
 
     if config.network_policies {
-        let pod_cidrs = DualStackCidrs::parse(&config.pod_cidr)?;
         let local_node = network_policy_controller::PolicyNode {
             node: config.node_name.clone(),
             pod_cidrs,
             mode: config.mode,
             events: events.clone(),
+            table: monitor.policies.clone(),
         };
 
         let controller = network_policy_controller::run(client.clone(), local_node, ctx.clone());
         ctx.tasks.spawn_critical("network policies", controller);
     } else {
         // The rules of an earlier run would keep dropping the traffic of new pods.
-        let pod_cidrs = DualStackCidrs::parse(&config.pod_cidr)?;
         let remove = move || network_policy_controller::remove_rules(pod_cidrs);
         if let Err(error) = ctx.tasks.spawn_blocking(remove).await? {
             tracing::warn!(error = format!("{error:#}"), "failed to remove NetworkPolicy rules");
         }
     }
 
-    Ok(())
+    Ok(monitor)
 }

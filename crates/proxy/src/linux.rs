@@ -2,4 +2,5 @@
 
 pub mod conntrack;
 pub(crate) mod netlink;
+pub(crate) mod network_state;
 pub mod routes;

@@ -115,6 +115,40 @@ pub struct ServiceEndpoint<A = Ipv4Addr> {
     pub port: u16,
 }
 
+/// The port to which clients send DNS queries.
+pub const DNS_PORT: u16 = 53;
+
+/// Where the node's DNS server listens. It avoids port 53, which a DNS server of the host may have
+/// bound on all addresses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DnsServer<A = Ipv4Addr> {
+    /// The cluster DNS address.
+    pub address: A,
+    /// The port to which queries are redirected.
+    pub port: u16,
+}
+
+impl<A: Address> DnsServer<A> {
+    /// Converts a socket address. Returns `None` if it is of the other family.
+    pub(crate) fn from_socket(socket: std::net::SocketAddr) -> Option<Self> {
+        Some(Self { address: A::from_ip(socket.ip())?, port: socket.port() })
+    }
+
+    /// Returns the frontend to which clients send queries.
+    pub(crate) fn frontend(self, protocol: Protocol) -> Frontend<A> {
+        Frontend::Address(self.address, protocol, DNS_PORT)
+    }
+
+    /// Replaces the endpoint that the `kube-dns` Service publishes with the real one.
+    pub(crate) fn redirect_endpoints(self, model: &mut ServiceModel<A>) {
+        let published = ServiceEndpoint { address: self.address, port: DNS_PORT };
+        let endpoints = model.frontends.values_mut().flat_map(|backend| &mut backend.endpoints);
+        for endpoint in endpoints.filter(|endpoint| **endpoint == published) {
+            endpoint.port = self.port;
+        }
+    }
+}
+
 /// The endpoints and traffic settings of a frontend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend<A = Ipv4Addr> {
@@ -242,6 +276,12 @@ pub struct Cidr<A = Ipv4Addr> {
     pub base: A,
     /// The prefix length in bits.
     pub prefix: u8,
+}
+
+impl<A: Address> Display for Cidr<A> {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{}/{}", self.base, self.prefix)
+    }
 }
 
 impl<A: Address> Cidr<A> {

@@ -17,6 +17,7 @@ use crate::model::{Cidr, to_family_cidr};
 use crate::network_policy::{CompiledPolicies, diff, index_keys_for_node, required_label};
 use crate::pod_network::pod_cidrs;
 use crate::predicates::{notify_on_change, same_node, same_pod};
+use crate::proxier::nftables::monitor::TableWatch;
 use crate::proxier::nftables::{self, IpFamily};
 
 /// The index of policies by [`required_label`].
@@ -50,6 +51,8 @@ pub(crate) struct PolicyNode {
     pub(crate) mode: ProxyMode,
     /// Records events from this node.
     pub(crate) events: Recorder,
+    /// Tells when something else has changed the policy table.
+    pub(crate) table: Arc<TableWatch>,
 }
 
 /// The rules last programmed for one IP family.
@@ -130,6 +133,11 @@ pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyh
 
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
+        if local.table.take_damage() {
+            ipv4 = None;
+            ipv6 = None;
+        }
+
         let sync_all = async {
             if local.pod_cidrs.ipv4.is_some() {
                 sync_family(&cache, name, mode, &local.events, &mut ipv4, &ctx).await?;
@@ -143,7 +151,10 @@ pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyh
 
         let mut wait = None;
         match sync_all.await {
-            Ok(()) => backoff.reset(),
+            Ok(()) => {
+                local.table.set_programmed();
+                backoff.reset();
+            }
             Err(error) => {
                 let error = format!("{error:#}");
                 tracing::error!(error, "failed to sync NetworkPolicy rules, will retry");
@@ -154,6 +165,7 @@ pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyh
         tokio::select! {
             () = ctx.shutdown.cancelled() => {}
             () = tokio::time::sleep(wait.unwrap_or(Duration::MAX)) => {}
+            () = local.table.damaged() => {}
             changed = changes.changed() => {
                 changed?;
                 tokio::time::sleep(BATCH_WINDOW).await;

@@ -8,7 +8,7 @@
 //! are in a separate table, because the encapsulated packets have the same destination.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,16 +19,24 @@ use futures::TryStreamExt as _;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use nix::sys::socket::SockaddrStorage;
-use rtnetlink::packet_route::address::AddressHeaderFlags;
 use rtnetlink::packet_route::neighbour::NeighbourFlags;
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
+use rtnetlink::packet_route::route::RouteProtocol;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
-use rtnetlink::{Handle, LinkUnspec, LinkVxlan, RouteMessageBuilder, RuleAddRequest};
+use rtnetlink::{Handle, LinkVxlan, RouteMessageBuilder, RuleAddRequest};
 
+use crate::linux::network_state::{NetworkState, Route, list_interfaces, list_routes};
 use crate::linux::routes::{
-    RESYNC_INTERVAL, connect_rtnetlink, host_prefix_len, link_index, parse_cidr, write_sysctl,
+    RESYNC_INTERVAL, add_host_address, connect_rtnetlink, host_prefix_len, link_index, parse_cidr,
+    set_link_up, write_sysctl,
 };
 use crate::predicates::{notify_on_change, same_node};
+use crate::repairs::Repairs;
+
+mod inventory;
+mod pod_links;
+
+use inventory::Inventory;
+use pod_links::PodLinks;
 
 /// The routing protocol number that marks our routes. It is unassigned in
 /// `/etc/iproute2/rt_protos`.
@@ -36,6 +44,7 @@ const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(0x1C);
 
 /// The VXLAN interface. Its VNI and UDP port are the same as flannel's.
 pub(crate) const VXLAN_INTERFACE: &str = "ironclad.vxlan";
+const VXLAN_RP_FILTER: &str = "net/ipv4/conf/ironclad.vxlan/rp_filter";
 const VXLAN_VNI: u32 = 1;
 const VXLAN_PORT: u16 = 8472;
 
@@ -126,6 +135,13 @@ impl PodRoutes {
         on_link.collect()
     }
 
+    /// Returns whether the kernel lacks the route to any other node's pods.
+    fn lacks_routes(&self, state: &NetworkState) -> bool {
+        let owned = state.routes.iter().filter(|route| route.protocol == u8::from(ROUTE_PROTOCOL));
+        let to_pods = owned.filter(|route| self.remote_cidrs.contains_key(&route.destination));
+        to_pods.count() < self.remote_cidrs.len()
+    }
+
     /// Returns the VTEP IP and node address of each tunnel.
     fn tunnels(&self) -> BTreeSet<(IpAddr, IpAddr)> {
         let tunnels = self.remote_cidrs.iter().filter_map(|(cidr, next_hop)| match next_hop {
@@ -165,10 +181,11 @@ fn vtep_mac(node: IpAddr) -> [u8; 6] {
 ///
 /// # Errors
 /// Fails if the kernel's routes cannot be listed.
-pub async fn run(
+pub(crate) async fn run(
     client: Client,
     name: String,
     node_ips: Vec<IpAddr>,
+    repairs: Repairs,
     ctx: Context,
 ) -> anyhow::Result<()> {
     let fields = ["metadata.name", "spec.podCIDR", "spec.podCIDRs", "status.addresses"];
@@ -185,6 +202,10 @@ pub async fn run(
 
     let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
     let mut applied: Option<PodRoutes> = None;
+    let mut applied_inventory = Inventory::default();
+    let mut pod_links = PodLinks::default();
+    let mut needs_retry = false;
+
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
         let links = local_subnets(&node_ips)?;
@@ -194,19 +215,27 @@ pub async fn run(
         // Without its node IP, the host can reach no other node. Its routes are restored when the
         // address returns.
         let missing_node_ip = links.len() < node_ips.len();
-        let routes = list_owned_routes(&handle).await?;
-        let to_pods = routes
-            .iter()
-            .filter_map(destination)
-            .filter(|to| routing.remote_cidrs.contains_key(to));
+        let state = NetworkState::read(&handle).await?;
+        pod_links.restore(&state, &routing.local_cidrs, &handle, &repairs).await;
 
-        let routes_missing = to_pods.count() < routing.remote_cidrs.len();
-        if !missing_node_ip && (applied.as_ref() != Some(&routing) || routes_missing) {
-            match apply_routes(&handle, &routing, applied.as_ref(), node_ips.first().copied()).await
-            {
+        let inventory = Inventory::read(&state, &handle).await?;
+        let needs_sync = || {
+            needs_retry
+                || applied_inventory.report_missing(&inventory, &repairs)
+                || applied.as_ref() != Some(&routing)
+                || routing.lacks_routes(&state)
+        };
+
+        if !missing_node_ip && needs_sync() {
+            let result =
+                apply_routes(&handle, &routing, applied.as_ref(), node_ips.first().copied()).await;
+            needs_retry = result.is_err();
+            match result {
                 Ok(()) => {
                     tracing::info!(nodes = routing.remote_cidrs.len(), "synced pod routes");
                     applied = Some(routing);
+                    applied_inventory =
+                        Inventory::read(&NetworkState::read(&handle).await?, &handle).await?;
                     backoff.reset();
                 }
                 Err(error) => {
@@ -279,8 +308,9 @@ async fn apply_routes(
     let is_desired = |to: IpNet| {
         routing.remote_cidrs.contains_key(&to) || routing.tunneled.contains_key(&to.addr())
     };
-    for route in list_owned_routes(handle).await? {
-        if !destination(&route).is_some_and(is_desired) {
+    for route in list_routes(handle).await? {
+        let is_owned = route.header.protocol == ROUTE_PROTOCOL;
+        if is_owned && !Route::parse(&route).is_some_and(|route| is_desired(route.destination)) {
             handle.route().del(route).execute().await.context("cannot remove a node's route")?;
         }
     }
@@ -325,7 +355,7 @@ async fn route_to_nodes(handle: &Handle, routing: &PodRoutes, index: u32) -> any
     const RP_FILTER_LOOSE: &str = "2";
 
     // Replies arrive here from addresses that the main table routes elsewhere.
-    write_sysctl(&format!("net/ipv4/conf/{VXLAN_INTERFACE}/rp_filter"), RP_FILTER_LOOSE)?;
+    write_sysctl(VXLAN_RP_FILTER, RP_FILTER_LOOSE)?;
     for cidr in &routing.local_cidrs {
         // Match the source too, because encapsulated packets inherit the mark.
         let mut rule = pod_rule(handle).fw_mark(FROM_POD_MARK);
@@ -359,40 +389,17 @@ fn pod_rule(handle: &Handle) -> RuleAddRequest {
     handle.rule().add().priority(POD_TABLE).table_id(POD_TABLE).action(RuleAction::ToTable)
 }
 
-/// Lists the routes with our protocol number.
-async fn list_owned_routes(handle: &Handle) -> anyhow::Result<Vec<RouteMessage>> {
-    let ipv4 = RouteMessageBuilder::<Ipv4Addr>::new();
-    let ipv6 = RouteMessageBuilder::<Ipv6Addr>::new();
-    let mut owned = Vec::new();
-
-    for request in [ipv4.build(), ipv6.build()] {
-        let family = request.header.address_family;
-        let mut routes = handle.route().get(request).execute();
-        while let Some(route) = routes.try_next().await.context("cannot list routes")? {
-            // A kernel without IPv6 returns the other families instead.
-            if route.header.protocol == ROUTE_PROTOCOL && route.header.address_family == family {
-                owned.push(route);
-            }
-        }
-    }
-
-    Ok(owned)
-}
-
-fn destination(route: &RouteMessage) -> Option<IpNet> {
-    let base = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(RouteAddress::Inet(base)) => Some(IpAddr::V4(*base)),
-        RouteAttribute::Destination(RouteAddress::Inet6(base)) => Some(IpAddr::V6(*base)),
-        _ => None,
-    });
-    IpNet::new(base?, route.header.destination_prefix_length).ok()
-}
-
 /// Creates the VXLAN interface if needed and returns its index. It gets the network address of each
 /// local pod CIDR, which no pod uses, so that replies to this node are routable.
 async fn ensure_vxlan(handle: &Handle, local_cidrs: &[IpNet], node: IpAddr) -> anyhow::Result<u32> {
-    let index = match link_index(handle, VXLAN_INTERFACE).await {
-        Some(index) => index,
+    // An interface from before the node's address changed would send from the old address.
+    let mut existing = list_interfaces()?.remove(VXLAN_INTERFACE);
+    if existing.take_if(|interface| interface.mac != Some(vtep_mac(node))).is_some() {
+        remove_tunnel(handle).await?;
+    }
+
+    let index = match existing {
+        Some(interface) => interface.index,
         None => {
             let vxlan = LinkVxlan::new(VXLAN_INTERFACE, VXLAN_VNI)
                 .dev(interface_of(handle, node).await?)
@@ -416,19 +423,11 @@ async fn ensure_vxlan(handle: &Handle, local_cidrs: &[IpNet], node: IpAddr) -> a
         }
     };
 
-    for local_cidrs in local_cidrs.iter().map(IpNet::addr) {
-        let mut address =
-            handle.address().add(index, local_cidrs, host_prefix_len(local_cidrs)).replace();
-        // The address is unique, so skip duplicate address detection.
-        address.message_mut().header.flags |= AddressHeaderFlags::Nodad;
-        address
-            .execute()
-            .await
-            .with_context(|| format!("cannot add {local_cidrs} to the VXLAN interface"))?;
+    for cidr in local_cidrs {
+        add_host_address(handle, index, cidr.addr()).await?;
     }
 
-    let up = LinkUnspec::new_with_index(index).up().build();
-    handle.link().set(up).execute().await.context("bring the VXLAN interface up")?;
+    set_link_up(handle, index).await?;
     Ok(index)
 }
 

@@ -15,7 +15,6 @@ use crate::linux::routes::{RESYNC_INTERVAL, local_addresses};
 use crate::model::{Address, ServiceModel};
 use crate::protected_ports::{Conflicts, Port, ProtectedPorts};
 
-const DNS_PORT: u16 = 53;
 const HTTPS_PORT: u16 = 443;
 
 /// How long the proxy's start waits for the API server's host name to resolve.
@@ -78,7 +77,7 @@ impl PortProtector {
             hosts: config.protected_addresses()?,
             local: config.node_ips()?.into_iter().collect(),
             listeners: resolve(&config.server).await,
-            dns: config.dns_address()?.map(|address| SocketAddr::new(address, DNS_PORT)),
+            dns: config.dns_server()?,
         };
 
         Ok(Self {

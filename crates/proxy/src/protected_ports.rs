@@ -10,7 +10,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-use crate::model::{Address, Frontend, Protocol, ServiceModel};
+use crate::model::{Address, DNS_PORT, Frontend, Protocol, ServiceModel};
 
 /// Default of the `protected_ports` setting: SSH, the store's client and peer ports, the API
 /// server, the node agent, and the pod network's VXLAN tunnel.
@@ -72,7 +72,7 @@ pub(crate) struct ProtectedPorts {
     pub(crate) local: BTreeSet<IpAddr>,
     /// TCP ports that are protected on one host only, such as a node agent's non-default port.
     pub(crate) listeners: BTreeSet<SocketAddr>,
-    /// Where the node-local DNS server listens.
+    /// Where the node-local DNS server listens. Port 53 of that address is protected too.
     pub(crate) dns: Option<SocketAddr>,
 }
 
@@ -89,7 +89,8 @@ impl ProtectedPorts {
     /// Returns every port number that is protected on some address.
     pub(crate) fn port_numbers(&self) -> BTreeSet<u16> {
         let listeners = self.listeners.iter().chain(&self.dns).map(SocketAddr::port);
-        self.ports.iter().map(|port| port.number).chain(listeners).collect()
+        let redirected = self.dns.map(|_| DNS_PORT);
+        self.ports.iter().map(|port| port.number).chain(listeners).chain(redirected).collect()
     }
 
     /// Removes the frontends and health checks that would take a protected port, and adds them to
@@ -143,7 +144,9 @@ impl ProtectedPorts {
         (is_local && self.protects_locally(port))
             || (self.hosts.contains(&address) && self.ports.contains(&port))
             || (port.protocol == Protocol::Tcp && self.listeners.contains(&socket))
-            || self.dns == Some(socket)
+            || self.dns.is_some_and(|dns| {
+                dns.ip() == address && [dns.port(), DNS_PORT].contains(&port.number)
+            })
     }
 
     /// Returns whether `port` is protected on all addresses of this host.
@@ -177,7 +180,7 @@ mod tests {
             hosts: parse_all(&["10.0.0.1", "fd00::1", "10.0.0.2", "fd00::2"]),
             local: parse_all(&["10.0.0.1", "fd00::1"]),
             listeners: parse_all(&["10.0.0.1:11250", "192.0.2.50:443"]),
-            dns: "10.96.0.10:53".parse().ok(),
+            dns: "10.96.0.10:10053".parse().ok(),
         }
     }
 
@@ -219,6 +222,7 @@ mod tests {
             ("fd00::1", 11250, "TCP", 1),
             ("192.0.2.50", 443, "TCP", 1),
             ("10.96.0.10", 53, "UDP", 1),
+            ("10.96.0.10", 10053, "UDP", 1),
             ("10.0.0.1", 22, "UDP", 0),
             ("10.0.0.1", 443, "TCP", 0),
             ("10.0.0.1", 53, "UDP", 0),

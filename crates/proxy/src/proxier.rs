@@ -1,6 +1,7 @@
 //! The `Proxier`, which programs Services using nftables, IPVS or a userspace proxy.
 
 pub(crate) mod ipvs;
+mod localhost;
 pub mod nftables;
 pub(crate) mod userspace;
 
@@ -14,8 +15,10 @@ use crate::config::{Config, ProxyMode, first_of_family};
 use crate::linux::{conntrack, routes};
 use crate::model::change_tracker::{FrontendMap, ModelChange};
 use crate::model::ruleset::Balancer;
-use crate::model::{Cidr, Frontend, ServiceModel, parse_family_cidr, ruleset};
+use crate::model::{Cidr, DnsServer, Frontend, Protocol, ServiceModel, parse_family_cidr, ruleset};
+use crate::repairs::Repairs;
 use ipvs::IpvsProxier;
+use localhost::LocalhostNodePorts;
 use nftables::{ClusterCidrs, IpFamily};
 use userspace::UserspaceProxy;
 
@@ -26,6 +29,12 @@ pub struct Proxier<A = Ipv4Addr> {
     networks: Option<ClusterCidrs<A>>,
     /// The node addresses last programmed by `sync_neighbors`.
     neighbors: BTreeSet<A>,
+    /// `None` if they are disabled, or if the userspace mode serves them on all addresses anyway.
+    localhost_node_ports: Option<LocalhostNodePorts<A>>,
+    /// The `route_localnet` sysctls of the pods with host ports.
+    localnet_sysctls: BTreeSet<String>,
+    /// Whether the last full sync could program nftables. Only the userspace mode runs without.
+    has_nftables: bool,
     tcp_cleaner: conntrack::TcpCleaner<A>,
     handle: Handle,
     ctx: Context,
@@ -59,18 +68,18 @@ impl<A: IpFamily> Proxier<A> {
     async fn new(config: &Config, handle: Handle, ctx: &Context) -> anyhow::Result<Self> {
         let [pods, services] = [&config.pod_cidr, &config.service_cidr]
             .map(|cidrs| cidrs.split(',').find_map(parse_family_cidr::<A>));
-        let neighbors = BTreeSet::new();
-        let tcp_cleaner = conntrack::TcpCleaner::start(ctx);
-        let Some(services) = services else {
-            return Ok(Self {
-                data_plane: DataPlane::Nftables,
-                networks: None,
-                neighbors,
-                tcp_cleaner,
-                handle,
-                ctx: ctx.clone(),
-            });
+        let unused = Self {
+            data_plane: DataPlane::Nftables,
+            networks: None,
+            neighbors: BTreeSet::new(),
+            localhost_node_ports: None,
+            localnet_sysctls: BTreeSet::new(),
+            has_nftables: true,
+            tcp_cleaner: conntrack::TcpCleaner::start(ctx),
+            handle: handle.clone(),
+            ctx: ctx.clone(),
         };
+        let Some(services) = services else { return Ok(unused) };
 
         let source = first_of_family::<A>(&config.node_ips()?);
         if services.base.into().is_ipv6() {
@@ -85,11 +94,6 @@ impl<A: IpFamily> Proxier<A> {
             let cidr = routes::to_ip_net(services)?;
             let source = source.map(A::into);
             routes::add_service_route(&handle, cidr, source).await?;
-
-            ctx.tasks.spawn_critical(
-                "Service CIDR route",
-                routes::maintain_service_route(cidr, source, ctx.clone()),
-            );
         }
 
         let data_plane = match mode {
@@ -102,11 +106,18 @@ impl<A: IpFamily> Proxier<A> {
             }
         };
 
+        let needs_listeners = config.localhost_node_ports && mode != ProxyMode::Userspace;
+        let localhost_node_ports =
+            needs_listeners.then(|| LocalhostNodePorts::new(ctx)).transpose()?;
+
+        let dns = config.dns_server()?.and_then(DnsServer::from_socket);
         let networks = pods.map(|pods| ClusterCidrs {
+            pods,
+            services,
             proxies_services: config.services,
-            ..ClusterCidrs::new(pods, services)
+            dns,
         });
-        Ok(Self { data_plane, networks, neighbors, tcp_cleaner, handle, ctx: ctx.clone() })
+        Ok(Self { data_plane, networks, localhost_node_ports, ..unused })
     }
 
     /// Syncs the data plane. `change` is the difference to apply, or `None` for a full sync after
@@ -143,6 +154,10 @@ impl<A: IpFamily> Proxier<A> {
             old.as_ref().map(|old| conntrack::removed_tcp_endpoints(old, &new)).unwrap_or_default();
         let host_ports = new.clone().only_host_ports();
 
+        if let Some(localhost) = &mut self.localhost_node_ports {
+            localhost.sync(old.as_ref(), &new).await?;
+        }
+
         match &mut self.data_plane {
             DataPlane::Nftables => write_nftables(old, new, Balancer::Nftables).await?,
             DataPlane::Ipvs(ipvs) => {
@@ -158,9 +173,14 @@ impl<A: IpFamily> Proxier<A> {
                 let old = old.map(|old| old.only_host_ports());
                 stale_frontends = conntrack::stale_udp_frontends(old.as_ref(), &host_ports);
 
-                if let Err(error) =
-                    write_nftables(old, host_ports.clone(), Balancer::External).await
-                {
+                let is_full_sync = old.is_none();
+                let result = write_nftables(old, host_ports.clone(), Balancer::External).await;
+                if is_full_sync {
+                    self.has_nftables = result.is_ok();
+                    stale_frontends.extend(networks.dns.map(|dns| dns.frontend(Protocol::Udp)));
+                }
+
+                if let Err(error) = result {
                     let error = format!("{error:#}");
                     tracing::warn!(
                         error,
@@ -171,6 +191,13 @@ impl<A: IpFamily> Proxier<A> {
 
                 let prefix = routes::host_prefix_len(A::ANY.into());
                 let mut served = frontends.to_model().without_host_ports();
+
+                // Listen on port 53 only if no rule redirects it, because the host may need it.
+                if let Some(dns) = networks.dns.filter(|_| self.has_nftables) {
+                    served.frontends.remove(&dns.frontend(Protocol::Udp));
+                    served.frontends.remove(&dns.frontend(Protocol::Tcp));
+                }
+
                 // Userspace mode has no internal-only rule, so allow the nodes and pods as source
                 // ranges instead.
                 for backend in served
@@ -193,13 +220,39 @@ impl<A: IpFamily> Proxier<A> {
         for pod in host_ports.frontends.values().flat_map(|backend| &backend.endpoints) {
             // IPv6 has no `route_localnet` equivalent.
             let IpAddr::V4(pod) = pod.address.into() else { continue };
-            if let Err(error) = routes::enable_route_localnet(&self.handle, pod).await {
-                let error = format!("{error:#}");
-                tracing::warn!(error, %pod, "failed to enable host ports on the loopback address");
+            match routes::enable_route_localnet(&self.handle, pod).await {
+                Ok(sysctl) => drop(self.localnet_sysctls.insert(sysctl)),
+                Err(error) => {
+                    let error = format!("{error:#}");
+                    tracing::warn!(error, %pod, "failed to enable host ports on the loopback address");
+                }
             }
         }
 
         Ok(())
+    }
+
+    /// Restores what the proxy mode has outside nftables, if something else changed it. This can
+    /// leave pending work for `sync`.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects an update.
+    pub(crate) async fn repair(&mut self, repairs: &Repairs) -> anyhow::Result<()> {
+        self.localnet_sysctls.retain(|name| routes::read_sysctl(name).is_some());
+        for name in &self.localnet_sysctls {
+            repairs.restore_sysctl(name, "1")?;
+        }
+
+        match &mut self.data_plane {
+            DataPlane::Nftables => Ok(()),
+            DataPlane::Userspace(proxy) => proxy.repair(repairs).await,
+            DataPlane::Ipvs(ipvs) => ipvs.repair(repairs, &self.ctx).await,
+        }
+    }
+
+    /// Returns whether the proxier has an nftables table.
+    pub(crate) fn has_nftables(&self) -> bool {
+        self.has_nftables
     }
 
     /// Exempts pod traffic to these nodes from masquerading. Call it after each `sync`, which may
@@ -225,10 +278,15 @@ impl<A: IpFamily> Proxier<A> {
     /// port could not be bound.
     #[must_use]
     pub fn has_pending_work(&self) -> bool {
+        let localhost = self.localhost_node_ports.as_ref();
+        if localhost.is_some_and(LocalhostNodePorts::has_failed_listeners) {
+            return true;
+        }
+
         match &self.data_plane {
             DataPlane::Nftables => false,
             DataPlane::Userspace(proxy) => proxy.has_failed_listeners(),
-            DataPlane::Ipvs(ipvs) => ipvs.is_draining(),
+            DataPlane::Ipvs(ipvs) => ipvs.has_pending_work(),
         }
     }
 }

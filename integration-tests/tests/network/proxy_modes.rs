@@ -26,9 +26,13 @@ use testkit::fake_api::FakeApi;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
+mod firewall;
+mod host_changes;
 mod host_ports;
 mod ipv6;
+mod localhost;
 mod netns;
+mod node;
 mod protected_ports;
 mod races;
 mod restart;
@@ -55,7 +59,7 @@ const TAKEOVER_MAX: Duration = Duration::from_secs(2);
 type Case = (&'static str, fn(ProxyMode));
 
 /// Cases that run in every mode.
-const CASES: [Case; 15] = [
+const CASES: [Case; 17] = [
     ("a node's first Service is applied atomically", races::first_service),
     ("Services reach their pods and reject without endpoints", services_reach_endpoints),
     (
@@ -73,6 +77,8 @@ const CASES: [Case; 15] = [
     ("host ports lead to their pods", host_ports::host_ports),
     ("Services and pods do not get protected ports", protected_ports::stay_with_the_host),
     ("the daemon syncs from the API and survives restarts", daemon_survives_restarts),
+    ("NodePorts work on localhost, which stays private", localhost::node_ports),
+    ("the cluster DNS address leaves port 53 to the host", localhost::dns_beside_host_server),
     ("IPv6 Services reach their pods", ipv6::services_reach_endpoints),
 ];
 
@@ -83,6 +89,7 @@ pub(crate) fn main() -> ExitCode {
     in_new_netns(|| sctp::service_reaches_endpoint(ProxyMode::Nftables));
     in_new_netns(ipvs_schedulers);
     in_new_netns(mode_switches);
+    in_new_netns(|| host_changes::network_state_is_restored(ProxyMode::Ipvs));
 
     ExitCode::SUCCESS
 }
@@ -90,6 +97,9 @@ pub(crate) fn main() -> ExitCode {
 pub(crate) fn trials() -> Vec<Trial> {
     let missing = host::missing_among(&["root", "iproute2 and nftables"]);
     let missing_for_vm = [missing.clone(), vm::missing_vm_prerequisites()].concat();
+    let has_iptables = host::output("iptables-nft", &["--version"]).is_ok();
+    let missing_for_iptables =
+        [missing.clone(), Vec::from_iter((!has_iptables).then_some("iptables"))].concat();
     host::trials_each(vec![
         (
             missing.clone(),
@@ -128,6 +138,43 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_modes_load_balancer_fails_over", || {
                 in_new_netns(|| load_balancer_fails_over("192.168.77.", "10.96.0.9", "IPv4"));
                 in_new_netns(|| load_balancer_fails_over("fd00:77::", "fd00:96::9", "IPv6"));
+                Ok(())
+            }),
+        ),
+        (
+            missing.clone(),
+            ("root_modes_nftables_changes_are_undone", || {
+                in_new_netns(|| host_changes::tables_are_restored(ProxyMode::Nftables));
+                in_new_netns(|| host_changes::tables_are_restored(ProxyMode::Userspace));
+                Ok(())
+            }),
+        ),
+        (
+            missing.clone(),
+            ("root_modes_routes_addresses_links_and_sysctls_are_restored", || {
+                in_new_netns(|| host_changes::network_state_is_restored(ProxyMode::Nftables));
+                in_new_netns(|| host_changes::network_state_is_restored(ProxyMode::Userspace));
+                Ok(())
+            }),
+        ),
+        (
+            missing.clone(),
+            ("root_modes_disabled_services_leave_policies_and_masquerading", || {
+                in_new_netns(host_changes::services_can_be_disabled);
+                Ok(())
+            }),
+        ),
+        (
+            missing.clone(),
+            ("root_modes_pod_traffic_passes_an_nftables_firewall", || {
+                in_new_netns(firewall::native_nftables);
+                Ok(())
+            }),
+        ),
+        (
+            missing_for_iptables,
+            ("root_modes_pod_traffic_passes_an_iptables_firewall", || {
+                in_new_netns(firewall::iptables);
                 Ok(())
             }),
         ),

@@ -29,6 +29,10 @@ const ACKNOWLEDGEMENT_BYTES: usize = 1024;
 /// Socket buffer space for other responses.
 const RESPONSE_BUFFER_BYTES: usize = 1 << 20;
 
+/// The upper half of the port ID of the sockets that change nftables. Notifications carry the port
+/// ID, so the proxy can ignore its own changes. The kernel assigns only PIDs and negative numbers.
+pub(crate) const OWN_PORT_PREFIX: u16 = 0x1C1C;
+
 /// Serializes a request. `flags` are `NLM_F_*` flags in addition to `NLM_F_REQUEST`.
 pub(crate) fn encode_request<M: NetlinkSerializable>(message: M, flags: u16) -> Vec<u8> {
     let mut request =
@@ -59,13 +63,35 @@ pub(crate) fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
+/// Returns the values of all attributes of type `kind`.
+pub(crate) fn find_attributes(attributes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]> {
+    let attributes = NlasIterator::new(attributes).map_while(Result::ok);
+    attributes.filter(move |attribute| attribute.kind() == kind).filter_map(|attribute| {
+        let length = usize::from(attribute.length());
+        attribute.into_inner().get(NLA_HEADER_SIZE..length)
+    })
+}
+
 /// Returns the value of the first attribute of type `kind`.
 pub(crate) fn find_attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
-    let attribute = NlasIterator::new(attributes)
-        .map_while(Result::ok)
-        .find(|attribute| attribute.kind() == kind)?;
-    let length = usize::from(attribute.length());
-    attribute.into_inner().get(NLA_HEADER_SIZE..length)
+    find_attributes(attributes, kind).next()
+}
+
+/// Opens a socket whose port ID has the prefix `OWN_PORT_PREFIX`.
+///
+/// # Errors
+/// Fails if the socket cannot be opened or all port IDs are in use.
+pub(crate) fn open_with_own_port(protocol: isize) -> anyhow::Result<Socket> {
+    let mut socket = Socket::new(protocol).context("cannot open netlink")?;
+    for number in 0..=u16::MAX {
+        let port = u32::from(OWN_PORT_PREFIX) << 16 | u32::from(number);
+        match socket.bind(&SocketAddr::new(port, 0)) {
+            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}
+            result => return result.map(|()| socket).context("cannot bind netlink"),
+        }
+    }
+
+    bail!("cannot bind netlink: all port IDs are in use")
 }
 
 /// Sends `count` messages on a new socket and returns it for reading the responses.
@@ -186,7 +212,7 @@ fn decode<R: NetlinkDeserializable>(message: &NetlinkBuffer<&[u8]>) -> Option<R>
 }
 
 /// Returns the messages in a datagram, up to the first malformed one.
-fn split_messages(mut datagram: &[u8]) -> impl Iterator<Item = NetlinkBuffer<&[u8]>> {
+pub(crate) fn split_messages(mut datagram: &[u8]) -> impl Iterator<Item = NetlinkBuffer<&[u8]>> {
     std::iter::from_fn(move || {
         let message = NetlinkBuffer::new_checked(datagram).ok()?;
         let length = usize::try_from(message.length()).ok()?;

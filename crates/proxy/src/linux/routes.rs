@@ -10,7 +10,7 @@ use futures::TryStreamExt as _;
 use ipnet::IpNet;
 use nix::net::if_::if_indextoname;
 use nix::sys::socket::SockaddrStorage;
-use rtnetlink::packet_route::address::AddressAttribute;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags};
 use rtnetlink::packet_route::route::RouteAttribute;
 use rtnetlink::{Handle, RouteMessageBuilder};
 
@@ -20,7 +20,7 @@ use crate::model::{Address, Cidr, parse_ip_net};
 /// tools know to ignore.
 pub(crate) const DUMMY_INTERFACE: &str = "kube-ipvs0";
 
-/// Interval at which routes lost with a link or address are restored.
+/// Interval at which routes, addresses, links and sysctls are checked and restored.
 pub(crate) const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Parses a CIDR such as `10.96.0.0/16` or `fd00:96::/112` and clears its host bits.
@@ -109,8 +109,7 @@ pub(crate) fn enable_ipv6_forwarding() -> anyhow::Result<()> {
         let name = format!("net/ipv6/conf/{}/accept_ra", name.to_string_lossy());
 
         // The interface may have disappeared.
-        let accept_ra = std::fs::read_to_string(format!("/proc/sys/{name}")).unwrap_or_default();
-        if accept_ra.trim() == ACCEPT_RA {
+        if read_sysctl(&name).as_deref() == Some(ACCEPT_RA) {
             write_sysctl(&name, ACCEPT_RA_WHILE_FORWARDING)?;
         }
     }
@@ -119,6 +118,11 @@ pub(crate) fn enable_ipv6_forwarding() -> anyhow::Result<()> {
     // immediately.
     write_sysctl("net/ipv6/conf/default/accept_dad", "0")?;
     write_sysctl("net/ipv6/conf/all/forwarding", "1")
+}
+
+/// Reads a sysctl, or returns `None` if it does not exist.
+pub(crate) fn read_sysctl(name: &str) -> Option<String> {
+    std::fs::read_to_string(format!("/proc/sys/{name}")).ok().map(|value| value.trim().to_owned())
 }
 
 /// Writes a sysctl.
@@ -147,32 +151,6 @@ pub(crate) async fn add_service_route(
     }
 
     handle.route().add(route.build()).replace().execute().await.context("route the Service CIDR")
-}
-
-/// Periodically restores the Service CIDR route, which the kernel deletes along with its source
-/// address.
-///
-/// # Errors
-/// Fails if rtnetlink cannot be opened.
-pub(crate) async fn maintain_service_route(
-    cidr: IpNet,
-    source: Option<IpAddr>,
-    ctx: Context,
-) -> anyhow::Result<()> {
-    let handle = connect_rtnetlink(&ctx)?;
-    loop {
-        tokio::select! {
-            () = ctx.shutdown.cancelled() => return Ok(()),
-            () = tokio::time::sleep(RESYNC_INTERVAL) => {}
-        }
-
-        if let Err(error) = add_service_route(&handle, cidr, source).await {
-            tracing::debug!(
-                error = format!("{error:#}"),
-                "failed to restore the Service CIDR route"
-            );
-        }
-    }
 }
 
 /// Removes the route that `add_service_route` added, and leaves other routes to `cidr` alone.
@@ -208,11 +186,14 @@ pub async fn remove_service_routes(cidrs: &str, ctx: &Context) -> anyhow::Result
 }
 
 /// Enables `route_localnet` on a pod's interface, so that its host ports work on 127.0.0.1. The
-/// setting disappears with the interface.
+/// setting disappears with the interface. Returns the name of the sysctl.
 ///
 /// # Errors
 /// Fails if the pod has no route.
-pub(crate) async fn enable_route_localnet(handle: &Handle, pod: Ipv4Addr) -> anyhow::Result<()> {
+pub(crate) async fn enable_route_localnet(
+    handle: &Handle,
+    pod: Ipv4Addr,
+) -> anyhow::Result<String> {
     let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(pod, 32).build();
     let mut routes = handle.route().get(route).execute();
     let route = routes.try_next().await.context("cannot look up the pod's route")?;
@@ -223,7 +204,9 @@ pub(crate) async fn enable_route_localnet(handle: &Handle, pod: Ipv4Addr) -> any
     });
 
     let name = if_indextoname(output_index.context("the pod has no route")?)?;
-    write_sysctl(&format!("net/ipv4/conf/{}/route_localnet", name.to_string_lossy()), "1")
+    let sysctl = format!("net/ipv4/conf/{}/route_localnet", name.to_string_lossy());
+    write_sysctl(&sysctl, "1")?;
+    Ok(sysctl)
 }
 
 /// Returns the prefix length of a single address: 32 or 128.
@@ -238,15 +221,26 @@ pub(crate) fn host_prefix_len(address: IpAddr) -> u8 {
 pub async fn add_loopback_address(address: IpAddr, ctx: &Context) -> anyhow::Result<()> {
     let handle = connect_rtnetlink(ctx)?;
     let index = loopback_index(&handle).await?;
-    let request = handle.address().add(index, address, host_prefix_len(address)).replace();
-    request.execute().await.with_context(|| format!("cannot add {address} to lo"))?;
+    add_host_address(&handle, index, address).await?;
+    set_link_up(&handle, index).await
+}
 
-    handle
-        .link()
-        .set(rtnetlink::LinkUnspec::new_with_index(index).up().build())
-        .execute()
-        .await
-        .context("bring lo up")
+/// Adds a single address, without a subnet, to an interface.
+pub(crate) async fn add_host_address(
+    handle: &Handle,
+    index: u32,
+    address: IpAddr,
+) -> anyhow::Result<()> {
+    let mut request = handle.address().add(index, address, host_prefix_len(address)).replace();
+    // The proxy's addresses are unique on their links, so skip duplicate address detection.
+    request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
+    request.execute().await.with_context(|| format!("cannot add the address {address}"))
+}
+
+/// Brings an interface up.
+pub(crate) async fn set_link_up(handle: &Handle, index: u32) -> anyhow::Result<()> {
+    let up = rtnetlink::LinkUnspec::new_with_index(index).up().build();
+    handle.link().set(up).execute().await.context("cannot bring the interface up")
 }
 
 /// Removes an address from the loopback interface.

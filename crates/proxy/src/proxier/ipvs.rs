@@ -13,9 +13,11 @@ use futures::TryStreamExt as _;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::{Handle, LinkDummy};
 
+use crate::linux::network_state::list_interfaces;
 use crate::linux::routes::{self, DUMMY_INTERFACE, connect_rtnetlink, link_index};
 use crate::model::{Frontend, Protocol, ServiceEndpoint, ServiceModel};
 use crate::proxier::nftables::IpFamily;
+use crate::repairs::{RepairKind, Repairs};
 
 mod netlink;
 
@@ -166,6 +168,10 @@ pub(crate) struct IpvsProxier<A> {
     current: Option<IpvsTable<A>>,
     handle: Handle,
     dummy_index: u32,
+    /// The addresses last added to the dummy interface.
+    service_ips: BTreeSet<A>,
+    /// Whether `repair` found something that `sync` must restore.
+    needs_sync: bool,
 }
 
 impl<A: IpFamily> IpvsProxier<A> {
@@ -177,20 +183,48 @@ impl<A: IpFamily> IpvsProxier<A> {
         }
 
         let handle = connect_rtnetlink(ctx)?;
-        if link_index(&handle, DUMMY_INTERFACE).await.is_none() {
-            let link = LinkDummy::new(DUMMY_INTERFACE).build();
-            handle
-                .link()
-                .add(link)
-                .execute()
-                .await
-                .with_context(|| format!("cannot create {DUMMY_INTERFACE}"))?;
+        let dummy_index = ensure_dummy_interface(&handle).await?;
+        Ok(Self {
+            scheduler: scheduler.to_owned(),
+            current: None,
+            handle,
+            dummy_index,
+            service_ips: BTreeSet::new(),
+            needs_sync: false,
+        })
+    }
+
+    /// Checks the sysctls, the dummy interface and the virtual servers. What only `sync` can
+    /// restore becomes pending work.
+    pub(crate) async fn repair(&mut self, repairs: &Repairs, ctx: &Context) -> anyhow::Result<()> {
+        for (name, value) in SYSCTLS {
+            repairs.restore_sysctl(name, value)?;
         }
 
-        let dummy_index = link_index(&handle, DUMMY_INTERFACE)
-            .await
-            .with_context(|| format!("{DUMMY_INTERFACE} disappeared"))?;
-        Ok(Self { scheduler: scheduler.to_owned(), current: None, handle, dummy_index })
+        match list_interfaces()?.get(DUMMY_INTERFACE) {
+            Some(dummy) if dummy.index == self.dummy_index => {
+                if self.service_ips.iter().any(|ip| !dummy.addresses.contains(&(*ip).into())) {
+                    repairs.record(RepairKind::Address, DUMMY_INTERFACE);
+                    self.needs_sync = true;
+                }
+            }
+            _ => {
+                self.dummy_index = ensure_dummy_interface(&self.handle).await?;
+                repairs.record(RepairKind::Link, DUMMY_INTERFACE);
+                self.needs_sync = true;
+            }
+        }
+
+        let Some(current) = &mut self.current else { return Ok(()) };
+        let mut actual = ctx.tasks.spawn_blocking(netlink::list_table::<A>).await??;
+        actual.retain(|server, _| current.contains_key(server));
+        if actual != *current {
+            *current = actual;
+            repairs.record(RepairKind::Ipvs, "virtual servers");
+            self.needs_sync = true;
+        }
+
+        Ok(())
     }
 
     /// Syncs IPVS to `model`. The addresses in `nodes` are never bound to the dummy interface.
@@ -228,15 +262,16 @@ impl<A: IpFamily> IpvsProxier<A> {
             Frontend::NodePort(..) => None,
         });
 
-        self.sync_service_ips(
-            addresses.filter(|a| !local_ips.contains(a) && !nodes.contains(a)).collect(),
-        )
-        .await
+        self.service_ips =
+            addresses.filter(|a| !local_ips.contains(a) && !nodes.contains(a)).collect();
+        self.needs_sync = false;
+        self.sync_service_ips(self.service_ips.clone()).await
     }
 
-    /// Returns whether any endpoint is still draining.
-    pub(crate) fn is_draining(&self) -> bool {
-        self.current.iter().flat_map(BTreeMap::values).any(has_draining_endpoints)
+    /// Returns whether an endpoint is still draining, or a repair is unfinished.
+    pub(crate) fn has_pending_work(&self) -> bool {
+        self.needs_sync
+            || self.current.iter().flat_map(BTreeMap::values).any(has_draining_endpoints)
     }
 
     /// Makes `addresses` the dummy interface's only addresses of this family.
@@ -270,6 +305,18 @@ impl<A: IpFamily> IpvsProxier<A> {
 
         Ok(())
     }
+}
+
+/// Creates the dummy interface if needed, and returns its index.
+async fn ensure_dummy_interface(handle: &Handle) -> anyhow::Result<u32> {
+    if link_index(handle, DUMMY_INTERFACE).await.is_none() {
+        let created = handle.link().add(LinkDummy::new(DUMMY_INTERFACE).build()).execute().await;
+        created.with_context(|| format!("cannot create {DUMMY_INTERFACE}"))?;
+    }
+
+    link_index(handle, DUMMY_INTERFACE)
+        .await
+        .with_context(|| format!("{DUMMY_INTERFACE} disappeared"))
 }
 
 /// Removes the virtual servers and the dummy interface, if it exists.

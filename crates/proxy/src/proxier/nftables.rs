@@ -22,10 +22,13 @@ use crate::linux::netlink;
 use crate::model::ruleset::{
     self, EndpointSlot, FrontendSet, Ruleset, RulesetOp, STATIC_RULE_ENDPOINTS_MAX, Verdict,
 };
-use crate::model::{Address, Cidr, Frontend, Protocol, ServiceEndpoint};
+use crate::model::{Address, Cidr, DnsServer, Frontend, Protocol, ServiceEndpoint};
 
 pub(crate) mod base_chains;
+mod dump;
 pub(crate) mod expr;
+pub(crate) mod firewall;
+pub(crate) mod monitor;
 pub mod network_policy;
 mod static_rules;
 mod syn_retry;
@@ -153,7 +156,14 @@ impl Expression for Expr {
 
             for (attribute, bytes) in &self.data_attributes {
                 let length = u32::try_from(bytes.len()).unwrap_or(0);
-                let data = bytes.as_ptr().cast::<c_void>();
+                let mut data = bytes.as_ptr().cast::<c_void>();
+                if self.name == expr::XTABLES_MATCH {
+                    // Unlike other data, libnftnl keeps that of a match, and frees it.
+                    let owned = libc::malloc(bytes.len());
+                    assert!(!owned.is_null(), "out of memory");
+                    owned.copy_from_nonoverlapping(data, bytes.len());
+                    data = owned;
+                }
                 sys::nftnl_expr_set(expr.as_ptr(), attr(*attribute), data, length);
             }
 
@@ -469,6 +479,20 @@ pub(crate) fn add_rule(
     batch.add(&rule, MsgType::Add);
 }
 
+/// A rule that is inserted before the rule at its position, where `nftnl` would put it after.
+struct InsertedRule<'a>(Rule<'a>);
+
+// SAFETY: this writes the same message as `Rule`, with one flag less.
+unsafe impl NlMsg for InsertedRule<'_> {
+    unsafe fn write(&self, buffer: *mut c_void, sequence: u32, kind: MsgType) {
+        // SAFETY: the buffer is the batch's, and starts with an aligned header once the rule is written.
+        unsafe {
+            self.0.write(buffer, sequence, kind);
+            (*buffer.cast::<libc::nlmsghdr>()).nlmsg_flags &= !netlink_packet_core::NLM_F_APPEND;
+        }
+    }
+}
+
 /// Encodes a frontend as a map key, with each field padded to whole registers.
 fn frontend_key<A: IpFamily>(frontend: &Frontend<A>) -> Vec<u8> {
     let part = |protocol: Protocol, port: u16| {
@@ -514,12 +538,14 @@ pub struct ClusterCidrs<A = Ipv4Addr> {
     pub services: Cidr<A>,
     /// Whether this proxy serves the Service CIDR. If not, the rules leave its traffic alone.
     pub proxies_services: bool,
+    /// Where the node's DNS server listens. Port 53 of that address is redirected to it.
+    pub dns: Option<DnsServer<A>>,
 }
 
 impl<A> ClusterCidrs<A> {
     /// Returns the networks of a proxy that serves Services.
     pub fn new(pods: Cidr<A>, services: Cidr<A>) -> Self {
-        Self { pods, services, proxies_services: true }
+        Self { pods, services, proxies_services: true, dns: None }
     }
 }
 
@@ -780,7 +806,7 @@ fn dnat_to<A: IpFamily>(target: &ServiceEndpoint<A>) -> [Expr; 3] {
     [address, immediate(&target.port.to_be_bytes(), register_after_address::<A>()), dnat::<A>()]
 }
 
-/// Deletes the Service and NetworkPolicy tables.
+/// Deletes the Service and NetworkPolicy tables, and the accept rules in the host's firewall.
 ///
 /// # Errors
 /// Fails if the kernel rejects the transaction.
@@ -796,7 +822,8 @@ pub fn cleanup() -> anyhow::Result<()> {
         batch.add(&table, MsgType::Del);
     }
 
-    commit_batch(&batch.finalize())
+    commit_batch(&batch.finalize())?;
+    firewall::remove()
 }
 
 /// Sends a batch and waits until every message of it is acknowledged.
@@ -814,9 +841,10 @@ pub(crate) fn commit_batch(batch: &nftnl::FinalizedBatch) -> anyhow::Result<()> 
 
     let count = batch.sequence_numbers().len();
     let socket = match CACHED_SOCKET.take() {
-        Some(cached) => netlink::send_on(cached, &bytes, count)?,
-        None => netlink::send_request(netlink::NETLINK_NETFILTER, &bytes, count)?,
+        Some(cached) => cached,
+        None => netlink::open_with_own_port(netlink::NETLINK_NETFILTER)?,
     };
+    let socket = netlink::send_on(socket, &bytes, count)?;
     netlink::wait_for_acks(&socket, count)?;
 
     // Unread responses would be mistaken for those of the next batch.

@@ -26,6 +26,7 @@ use tokio::task::JoinHandle;
 use crate::linux::routes;
 use crate::model::{Backend, Cidr, Frontend, Protocol, ServiceEndpoint, ServiceModel};
 use crate::proxier::nftables::IpFamily;
+use crate::repairs::Repairs;
 
 mod netns;
 mod udp;
@@ -160,8 +161,8 @@ pub(crate) struct UserspaceProxy<A> {
     sockets: BTreeMap<Frontend<A>, ListenerTask>,
     /// Frontends whose socket could not be opened.
     failed: BTreeSet<Frontend<A>>,
-    netns: ServiceNetns<A>,
-    services: Cidr<A>,
+    /// `None` if the proxy serves only addresses of this host.
+    netns: Option<ServiceNetns<A>>,
 }
 
 impl<A: IpFamily> UserspaceProxy<A> {
@@ -172,14 +173,30 @@ impl<A: IpFamily> UserspaceProxy<A> {
         source: Option<A>,
         ctx: &Context,
     ) -> anyhow::Result<Self> {
+        let netns = ServiceNetns::new(services, source, ctx).await?;
+        Ok(Self { netns: Some(netns), ..Self::on_host(ctx)? })
+    }
+
+    /// Creates a proxy for addresses of this host only.
+    pub(crate) fn on_host(ctx: &Context) -> anyhow::Result<Self> {
         let [connections, udp_sessions] = [connections_max()?; 2].map(Semaphore::new).map(Arc::new);
         let shared =
             ProxyState { frontends: Mutex::default(), connections, udp_sessions, ctx: ctx.clone() };
-        let netns = ServiceNetns::new(services, source, ctx).await?;
-        let sockets = BTreeMap::new();
-        let failed = BTreeSet::new();
 
-        Ok(Self { shared: Arc::new(shared), sockets, failed, netns, services })
+        Ok(Self {
+            shared: Arc::new(shared),
+            sockets: BTreeMap::new(),
+            failed: BTreeSet::new(),
+            netns: None,
+        })
+    }
+
+    /// Restores the host's link and routes to the Service network namespace.
+    pub(crate) async fn repair(&mut self, repairs: &Repairs) -> anyhow::Result<()> {
+        match &mut self.netns {
+            Some(netns) => netns.repair(repairs).await,
+            None => Ok(()),
+        }
     }
 
     /// Opens and closes listeners to match `model`. The addresses of other nodes in `nodes` are
@@ -219,10 +236,9 @@ impl<A: IpFamily> UserspaceProxy<A> {
             _ => None,
         };
 
-        let non_local = frontends.iter().filter_map(non_local_address);
-        self.netns
-            .sync_addresses(non_local.filter(|a| !self.services.contains(*a)).collect())
-            .await?;
+        if let Some(netns) = &mut self.netns {
+            netns.sync_addresses(frontends.iter().filter_map(non_local_address).collect()).await?;
+        }
 
         let mut failed = BTreeSet::new();
         for frontend in frontends {
@@ -275,7 +291,11 @@ impl<A: IpFamily> UserspaceProxy<A> {
         let ctx = &self.shared.ctx;
         let shutdown = ctx.shutdown.clone();
         let bind = move || bind(SocketAddr::new(address.into(), port), protocol);
-        let socket = if in_netns { self.netns.run(bind).await? } else { bind() }?;
+        let socket = match self.netns.as_ref().filter(|_| in_netns) {
+            Some(netns) => netns.run(bind).await??,
+            None => bind()?,
+        };
+
         if protocol == Protocol::Udp {
             let serving = udp::serve(shared, frontend, UdpSocket::from_std(socket.into())?);
             return Ok(ctx.tasks.spawn(shutdown.run_until_cancelled_owned(serving)));

@@ -96,26 +96,38 @@ impl Netns {
     /// carry the client's address.
     pub(crate) fn serve(&self) -> ServiceEndpoint {
         let address = self.address;
-        let pod_id = address.octets()[3];
-        self.run(move || {
-            let listener = TcpListener::bind((address, 8080)).unwrap();
-            let socket = UdpSocket::bind((address, 8080)).unwrap();
-            std::thread::spawn(move || {
-                for stream in listener.incoming() {
-                    std::thread::spawn(move || greet_and_echo(stream.unwrap(), pod_id));
-                }
-            });
-
-            std::thread::spawn(move || {
-                let mut datagram = [0; 9];
-                while let Ok((_, client)) = socket.recv_from(&mut datagram) {
-                    socket.send_to(&[pod_id], client).unwrap();
-                }
-            });
-        });
-
+        self.run(move || serve(address, 8080, address.octets()[3]));
         ServiceEndpoint { address, port: 8080 }
     }
+}
+
+/// Starts TCP and UDP servers in the caller's namespace that reply with `id`.
+pub(crate) fn serve(address: Ipv4Addr, port: u16, id: u8) {
+    let listener = TcpListener::bind((address, port)).unwrap();
+    let socket = UdpSocket::bind((address, port)).unwrap();
+    std::thread::spawn(move || {
+        for stream in listener.incoming() {
+            std::thread::spawn(move || greet_and_echo(stream.unwrap(), id));
+        }
+    });
+
+    std::thread::spawn(move || {
+        let mut datagram = [0; 9];
+        while let Ok((_, client)) = socket.recv_from(&mut datagram) {
+            socket.send_to(&[id], client).unwrap();
+        }
+    });
+}
+
+/// Sends a datagram and returns the ID of the server that replies from that address.
+pub(crate) fn probe_udp(address: Ipv4Addr, port: u16) -> std::io::Result<u8> {
+    let socket = UdpSocket::bind("0.0.0.0:0")?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.connect((address, port))?;
+    socket.send(b"?")?;
+
+    let mut id = [0];
+    socket.recv(&mut id).map(|_| id[0])
 }
 
 /// Sends the pod's ID and the client's address, then echoes. Returns `None` if the client

@@ -4,20 +4,14 @@
 //! the old base chains with empty rules and maps. Base chains are therefore never deleted, and are
 //! doubled where a miss would persist.
 
-use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::ffi::{CStr, CString};
 
-use netlink_packet_core::{NLM_F_DUMP, NetlinkDeserializable, NetlinkHeader};
-use netlink_packet_netfilter::NetfilterMessage;
-use netlink_packet_netfilter::nftables::{self as messages, NfTablesMessage};
-
+use super::dump;
 use super::expr::jump;
 use super::{
     Batch, Chain, ChainType, Hook, IpFamily, MsgType, NUMBER, Policy, Rule, Set, SetMessage, SetOp,
     Table, add_rule, commit_batch,
 };
-use crate::linux::netlink;
 
 /// Name prefix of base chains.
 const BASE_CHAIN_PREFIX: &str = "hook.";
@@ -94,12 +88,12 @@ pub(crate) fn replace_table<A: IpFamily>(
 /// Deletes the rules, then the sets, then the regular chains, because referenced objects cannot be
 /// deleted.
 fn clear<A: IpFamily>(batch: &mut Batch, table: &Table, name: &'static CStr) -> anyhow::Result<()> {
-    let chains = list_names::<A>(name, ObjectKind::Chain)?;
+    let chains = dump::chain_names(A::PROTOCOL, name)?;
     for chain in &chains {
         batch.add(&Rule::new(&Chain::new(chain, table)), MsgType::Del);
     }
 
-    for set in list_names::<A>(name, ObjectKind::Set)? {
+    for set in dump::set_names(A::PROTOCOL, name)? {
         let set = Set { table: name, ..Set::named::<A>(&set, 0, NUMBER, None) };
         batch.add(&SetMessage(&set, SetOp::Delete), MsgType::Add);
     }
@@ -111,54 +105,4 @@ fn clear<A: IpFamily>(batch: &mut Batch, table: &Table, name: &'static CStr) -> 
     }
 
     Ok(())
-}
-
-#[derive(Clone, Copy)]
-enum ObjectKind {
-    Chain,
-    Set,
-}
-
-/// The undecoded attributes of a chain or set.
-///
-/// `NfTablesMessage` rejects a whole set if it cannot decode one of its expressions. A dump includes
-/// other programs' tables, and we need only the names.
-struct RawAttributes(Vec<u8>);
-
-impl NetlinkDeserializable for RawAttributes {
-    type Error = Infallible;
-
-    fn deserialize(_: &NetlinkHeader, payload: &[u8]) -> Result<Self, Infallible> {
-        const NFGENMSG_BYTES: usize = 4;
-        Ok(Self(payload.get(NFGENMSG_BYTES..).unwrap_or_default().to_vec()))
-    }
-}
-
-/// Lists the names of a table's chains or sets.
-fn list_names<A: IpFamily>(table: &CStr, kind: ObjectKind) -> anyhow::Result<BTreeSet<CString>> {
-    /// `NFTA_CHAIN_TABLE` and `NFTA_SET_TABLE`.
-    const TABLE: u16 = 1;
-    const NFTA_SET_NAME: u16 = 2;
-    const NFTA_CHAIN_NAME: u16 = 3;
-
-    let (dump_message, name) = match kind {
-        ObjectKind::Chain => (
-            NfTablesMessage::GetChain(messages::ChainMessage { attributes: Vec::new() }),
-            NFTA_CHAIN_NAME,
-        ),
-        ObjectKind::Set => (
-            NfTablesMessage::GetSet(messages::SetMessage { attributes: Vec::new() }),
-            NFTA_SET_NAME,
-        ),
-    };
-
-    let request = NetfilterMessage::new(netlink::netfilter_header::<A>(), dump_message);
-    let name_in_table = |RawAttributes(attributes)| {
-        let text =
-            |kind| CStr::from_bytes_until_nul(netlink::find_attribute(&attributes, kind)?).ok();
-        text(name).filter(|_| text(TABLE) == Some(table)).map(CStr::to_owned)
-    };
-
-    let names = netlink::query(netlink::NETLINK_NETFILTER, request, NLM_F_DUMP, name_in_table)?;
-    Ok(names.into_iter().collect())
 }

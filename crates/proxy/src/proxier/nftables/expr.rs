@@ -3,6 +3,7 @@
 use std::ffi::CStr;
 
 use super::{Expr, IpFamily, R0, Set, register_after_address, sys};
+use crate::model::Cidr;
 
 /// Builds an expression from its kernel name and its `(attribute, value)` pairs.
 pub(crate) fn expr(name: &'static CStr, numbers: &[(u32, u32)]) -> Expr {
@@ -256,6 +257,62 @@ pub(crate) fn is_spoofed() -> [Expr; 4] {
         expr(c"fib", &reverse_path),
         compare(R0, &[0; 4], Cmp::Eq),
     ]
+}
+
+/// Matches packets whose input interface name starts with `name`.
+pub(super) fn match_iifname(name: &str) -> [Expr; 2] {
+    const NFT_META_IIFNAME: u32 = 6;
+    let load = [(sys::NFTNL_EXPR_META_KEY, NFT_META_IIFNAME), (sys::NFTNL_EXPR_META_DREG, R0)];
+    [expr(c"meta", &load), compare(R0, name.as_bytes(), Cmp::Eq)]
+}
+
+/// Matches packets of family `A` in an `inet` table (`meta nfproto`).
+pub(super) fn match_family<A: IpFamily>() -> [Expr; 2] {
+    const NFT_META_NFPROTO: u32 = 15;
+    let load = [(sys::NFTNL_EXPR_META_KEY, NFT_META_NFPROTO), (sys::NFTNL_EXPR_META_DREG, R0)];
+    [expr(c"meta", &load), compare(R0, &[A::PROTOCOL as u8], Cmp::Eq)]
+}
+
+/// Loads a connection's destination address before DNAT (`ct original ip daddr`).
+pub(super) fn original_destination<A: IpFamily>(register: u32) -> Expr {
+    const NFT_CT_DST_IP: u32 = 20;
+    const NFT_CT_DST_IP6: u32 = 22;
+    const IP_CT_DIR_ORIGINAL: u8 = 0;
+
+    let key = if A::ANY.into().is_ipv4() { NFT_CT_DST_IP } else { NFT_CT_DST_IP6 };
+    Expr {
+        data_attributes: vec![(sys::NFTNL_EXPR_CT_DIR, vec![IP_CT_DIR_ORIGINAL])],
+        ..expr(c"ct", &[(sys::NFTNL_EXPR_CT_KEY, key), (sys::NFTNL_EXPR_CT_DREG, register)])
+    }
+}
+
+/// The expression that runs an iptables match.
+pub(super) const XTABLES_MATCH: &CStr = c"match";
+
+/// Matches like iptables' `-m conntrack --ctorigdst CIDR`. The data is the kernel's
+/// `struct xt_conntrack_mtinfo3`.
+pub(super) fn xtables_original_destination<A: IpFamily>(cidr: Cidr<A>) -> Expr {
+    const REVISION: u32 = 3;
+    const INFO_BYTES: usize = 168;
+    const ORIGDST_ADDR_OFFSET: usize = 32;
+    const ORIGDST_MASK_OFFSET: usize = 48;
+    const MATCH_FLAGS_OFFSET: usize = 146;
+    const XT_CONNTRACK_ORIGDST: u16 = 1 << 3;
+
+    let mut info = vec![0; INFO_BYTES];
+    for (offset, field) in [
+        (ORIGDST_ADDR_OFFSET, cidr.network_bytes()),
+        (ORIGDST_MASK_OFFSET, cidr.netmask()),
+        (MATCH_FLAGS_OFFSET, XT_CONNTRACK_ORIGDST.to_ne_bytes().to_vec()),
+    ] {
+        info[offset..offset + field.len()].copy_from_slice(&field);
+    }
+
+    Expr {
+        string_attribute: Some((sys::NFTNL_EXPR_MT_NAME, c"conntrack".to_owned())),
+        data_attributes: vec![(sys::NFTNL_EXPR_MT_INFO, info)],
+        ..expr(XTABLES_MATCH, &[(sys::NFTNL_EXPR_MT_REV, REVISION)])
+    }
 }
 
 /// Matches packets whose output interface name starts with `name`.

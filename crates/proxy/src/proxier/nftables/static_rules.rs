@@ -9,11 +9,11 @@ use super::expr::{
 use super::{
     Batch, Chain, ChainType, ClusterCidrs, ElementOp, EndpointMap, Expr, FrontendKind, Hook,
     IpFamily, MsgType, NFT_REG_VERDICT, R0, R1, REJECT_CHAIN, Serving, Set, Table, USERSPACE_VETH,
-    Value, add_rule, base_chains, dnat_random, match_cidr, register_after_address, syn_retry,
-    update_elements,
+    Value, add_rule, base_chains, dnat_random, dnat_to, match_cidr, register_after_address,
+    syn_retry, update_elements,
 };
 use crate::model::ruleset::{FrontendSet, STATIC_RULE_ENDPOINTS_MAX};
-use crate::model::{Cidr, Protocol};
+use crate::model::{Cidr, DNS_PORT, DnsServer, Protocol, ServiceEndpoint};
 use crate::pod_network::{FROM_POD_MARK, VXLAN_INTERFACE};
 use crate::proxier::nftables::network_policy;
 
@@ -31,6 +31,9 @@ pub(super) fn add_static_rules<A: IpFamily>(
 ) {
     let pods = networks.pods;
     add_nat_base_chains(batch, table, networks);
+    if let Some(dns) = networks.dns.filter(|dns| dns.port != DNS_PORT) {
+        add_dns_redirect(batch, table, dns);
+    }
     add_routing_mark(batch, table, pods);
     add_masquerade(batch, table, pods);
     add_reject_rules(batch, table, networks);
@@ -100,7 +103,7 @@ fn add_dnat_chain<'a, A: IpFamily>(
             .chain(drop_packet),
     );
 
-    // Loopback addresses serve host ports but not node ports, because a remote pod could not reply.
+    // On loopback addresses, only host ports use DNAT. `proxier::localhost` serves node ports.
     let loopback = match_cidr(destination::<A>, A::LOOPBACK, Cmp::Eq).into_iter();
     let return_packet = [network_policy::verdict(network_policy::NFT_RETURN.cast_unsigned())];
     let no_host_port =
@@ -162,6 +165,55 @@ fn add_nat_base_chains<A: IpFamily>(batch: &mut Batch, table: &Table, networks: 
             is_local_address(NFTA_FIB_F_DADDR).into_iter().chain(outside_service_cidr);
         add_rule(batch, &chain, is_node_address.chain([jump(node_port_chain.get_name())]));
     }
+}
+
+/// Redirects port 53 of the cluster DNS address to the port of the node's DNS server.
+fn add_dns_redirect<A: IpFamily>(batch: &mut Batch, table: &Table, dns: DnsServer<A>) {
+    /// Earlier than any Service proxy, because only the first DNAT of a connection takes effect.
+    const BEFORE_SERVICES_PRIORITY: i32 = -110;
+    let server = ServiceEndpoint { address: dns.address, port: dns.port };
+
+    for (name, hook) in [(c"dns-prerouting", Hook::PreRouting), (c"dns-output", Hook::Out)] {
+        let chain = base_chains::add_double_pass_chain(
+            batch,
+            table,
+            name,
+            ChainType::Nat,
+            hook,
+            BEFORE_SERVICES_PRIORITY,
+        );
+
+        // `ip daddr DNS meta l4proto udp th dport 53 dnat to DNS:PORT`
+        for transport in [Protocol::Udp, Protocol::Tcp] {
+            let is_query = [
+                destination::<A>(R0),
+                compare(R0, &dns.address.bytes(), Cmp::Eq),
+                protocol(R0),
+                compare(R0, &[transport.number()], Cmp::Eq),
+                destination_port(R0),
+                compare(R0, &DNS_PORT.to_be_bytes(), Cmp::Eq),
+            ];
+            add_rule(batch, &chain, is_query.into_iter().chain(dnat_to(&server)));
+        }
+    }
+}
+
+/// Rejects connections from pods to other ports of the cluster DNS address. The host's firewall
+/// accepts what pods send to cluster IPs, which must not expose the host's other servers.
+fn add_dns_address_guard<A: IpFamily>(
+    batch: &mut Batch,
+    input: &Chain<'_>,
+    pods: Cidr<A>,
+    dns: DnsServer<A>,
+) {
+    let other_port = [
+        destination::<A>(R0),
+        compare(R0, &dns.address.bytes(), Cmp::Eq),
+        destination_port(R0),
+        compare(R0, &dns.port.to_be_bytes(), Cmp::Ne),
+        jump(REJECT_CHAIN),
+    ];
+    add_rule(batch, input, match_cidr(source::<A>, pods, Cmp::Eq).into_iter().chain(other_port));
 }
 
 /// Looks up the packet's destination in the verdict map that `Set::verdict_map` selects, for
@@ -304,6 +356,9 @@ fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, networks: Clu
         let port = verdict_lookup::<A>(FrontendKind::NodePort, Serving::NoEndpoints);
         add_rule(batch, &chain, is_local_address(NFTA_FIB_F_DADDR).into_iter().chain(port));
 
+        if let (Hook::In, Some(dns)) = (hook, networks.dns) {
+            add_dns_address_guard(batch, &chain, networks.pods, dns);
+        }
         if !networks.proxies_services {
             continue;
         }

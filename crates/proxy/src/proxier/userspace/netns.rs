@@ -15,11 +15,13 @@ use rtnetlink::packet_route::route::{RouteMessage, RouteScope, RouteType};
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio::sync::oneshot;
 
+use crate::linux::network_state::NetworkState;
 use crate::linux::routes::{
-    connect_rtnetlink, host_prefix_len, link_index, to_ip_net, write_sysctl,
+    connect_rtnetlink, host_prefix_len, link_index, set_link_up, to_ip_net, write_sysctl,
 };
 use crate::model::Cidr;
 use crate::proxier::nftables::{IpFamily, USERSPACE_VETH};
+use crate::repairs::{RepairKind, Repairs};
 
 /// The namespace's end of the veth pair. The host's end is `USERSPACE_VETH`, with the suffix `6`
 /// for IPv6.
@@ -30,13 +32,14 @@ type Job = Box<dyn FnOnce() + Send>;
 
 pub(super) struct ServiceNetns<A> {
     jobs: Sender<Job>,
+    /// The ID of the thread that owns the namespace.
+    thread: u32,
     host_handle: Handle,
     netns_handle: Handle,
     loopback: u32,
     /// The index of the host's veth interface.
     host_veth_index: u32,
-    /// The namespace's address on the veth pair.
-    gateway: IpAddr,
+    services: Cidr<A>,
     source: Option<A>,
     extra_ips: BTreeSet<A>,
 }
@@ -48,10 +51,6 @@ impl<A: IpFamily> ServiceNetns<A> {
         source: Option<A>,
         ctx: &Context,
     ) -> anyhow::Result<Self> {
-        let node = connect_rtnetlink(ctx)?;
-        let is_ipv6 = services.base.into().is_ipv6();
-        let host_veth =
-            if is_ipv6 { format!("{USERSPACE_VETH}6") } else { USERSPACE_VETH.to_owned() };
         let (jobs, pending_jobs) = channel::<Job>();
         let thread = std::thread::Builder::new().name("services".into());
 
@@ -63,7 +62,7 @@ impl<A: IpFamily> ServiceNetns<A> {
         let inner = ctx.clone();
         let enter = move || -> anyhow::Result<_> {
             unshare(CloneFlags::CLONE_NEWNET).context("cannot create a network namespace")?;
-            if is_ipv6 {
+            if A::ANY.into().is_ipv6() {
                 // With IPv6 a local route is not enough to bind to an address.
                 write_sysctl("net/ipv6/ip_nonlocal_bind", "1")?;
                 write_sysctl("net/ipv6/conf/default/accept_dad", "0")?;
@@ -73,51 +72,112 @@ impl<A: IpFamily> ServiceNetns<A> {
             Ok((nix::unistd::gettid(), connect_rtnetlink(&inner)?))
         };
 
-        let (thread, inside) = run(&jobs, enter).await??;
-        let thread = u32::try_from(thread.as_raw()).context("id of a thread")?;
-        // Create the veth pair on the host and move one end into the namespace.
-        let veth = LinkVeth::new(&host_veth, NETNS_VETH).build();
-        node.link().add(veth).execute().await.context("cannot create a veth pair")?;
+        let (thread, netns_handle) = run(&jobs, enter).await??;
+        let loopback = link_index(&netns_handle, "lo").await.context("there is no lo")?;
+        set_link_up(&netns_handle, loopback).await?;
 
-        let veth_index =
-            link_index(&node, NETNS_VETH).await.context("the veth interface disappeared")?;
-        let moved = LinkUnspec::new_with_index(veth_index).setns_by_pid(thread).build();
-        node.link()
-            .set(moved)
-            .execute()
-            .await
-            .context("cannot move the veth interface into the namespace")?;
-
-        let host_end = configure_veth(&node, &host_veth, is_ipv6, 1).await?;
-        let netns_end = configure_veth(&inside, NETNS_VETH, is_ipv6, 2).await?;
-        let loopback = link_index(&inside, "lo").await.context("there is no lo")?;
-        let up = LinkUnspec::new_with_index(loopback).up().build();
-        inside.link().set(up).execute().await.context("bring lo up")?;
-
-        let default_route =
-            RouteMessageBuilder::<IpAddr>::new().destination_prefix(A::ANY.into(), 0)?;
-        let default_route =
-            default_route.gateway(host_end.address)?.output_interface(netns_end.index).build();
-        inside
-            .route()
-            .add(default_route)
-            .execute()
-            .await
-            .context("cannot add the namespace's default route")?;
-
-        let netns = Self {
+        let mut netns = Self {
             jobs,
-            host_handle: node,
-            netns_handle: inside,
+            thread: u32::try_from(thread.as_raw()).context("id of a thread")?,
+            host_handle: connect_rtnetlink(ctx)?,
+            netns_handle,
             loopback,
-            host_veth_index: host_end.index,
-            gateway: netns_end.address,
+            host_veth_index: 0,
+            services,
             source,
             extra_ips: BTreeSet::new(),
         };
-        netns.claim_cidr(services).await?;
+        netns.create_veth_pair().await?;
+        netns.connect().await?;
 
         Ok(netns)
+    }
+
+    fn host_veth() -> String {
+        if A::ANY.into().is_ipv6() {
+            format!("{USERSPACE_VETH}6")
+        } else {
+            USERSPACE_VETH.to_owned()
+        }
+    }
+
+    /// Creates the veth pair on the host and moves one end into the namespace.
+    async fn create_veth_pair(&self) -> anyhow::Result<()> {
+        let host = &self.host_handle;
+        let veth = LinkVeth::new(&Self::host_veth(), NETNS_VETH).build();
+        host.link().add(veth).execute().await.context("cannot create a veth pair")?;
+
+        let index = link_index(host, NETNS_VETH).await.context("the veth interface disappeared")?;
+        let moved = LinkUnspec::new_with_index(index).setns_by_pid(self.thread).build();
+        host.link()
+            .set(moved)
+            .execute()
+            .await
+            .context("cannot move the veth interface into the namespace")
+    }
+
+    /// Configures both ends of the veth pair and all routes through it.
+    async fn connect(&mut self) -> anyhow::Result<()> {
+        let host_address = VethEnd::Host.address::<A>();
+        self.host_veth_index =
+            configure_veth(&self.host_handle, &Self::host_veth(), host_address).await?;
+        let netns_index =
+            configure_veth(&self.netns_handle, NETNS_VETH, VethEnd::Netns.address::<A>()).await?;
+
+        let default_route = RouteMessageBuilder::<IpAddr>::new()
+            .destination_prefix(A::ANY.into(), 0)?
+            .gateway(host_address)?
+            .output_interface(netns_index);
+        let added = self.netns_handle.route().add(default_route.build()).replace().execute().await;
+        added.context("cannot add the namespace's default route")?;
+
+        for cidr in self.claimed_cidrs() {
+            self.claim_cidr(cidr).await?;
+        }
+        Ok(())
+    }
+
+    fn claimed_cidrs(&self) -> Vec<Cidr<A>> {
+        let prefix = host_prefix_len(A::ANY.into());
+        let extra = self.extra_ips.iter().map(|base| Cidr { base: *base, prefix });
+        extra.chain([self.services]).collect()
+    }
+
+    /// Restores the host's end of the veth pair and its routes, if something else changed them.
+    pub(super) async fn repair(&mut self, repairs: &Repairs) -> anyhow::Result<()> {
+        let state = NetworkState::read(&self.host_handle).await?;
+
+        // Routes cannot be added while their source address is missing.
+        let host_has = |ip: A| {
+            state.interfaces.values().any(|interface| interface.addresses.contains(&ip.into()))
+        };
+        if !self.source.is_none_or(host_has) {
+            return Ok(());
+        }
+
+        let name = Self::host_veth();
+        let kind = match state.interfaces.get(&name) {
+            None => {
+                self.create_veth_pair().await?;
+                RepairKind::Link
+            }
+            Some(veth) if !veth.is_up => RepairKind::Link,
+            Some(veth) if !veth.addresses.contains(&VethEnd::Host.address::<A>()) => {
+                RepairKind::Address
+            }
+            Some(veth) => {
+                let routed = state.destinations_via(veth.index);
+                let is_routed = |cidr| to_ip_net(cidr).is_ok_and(|cidr| routed.contains(&cidr));
+                if self.claimed_cidrs().into_iter().all(is_routed) {
+                    return Ok(());
+                }
+                RepairKind::Route
+            }
+        };
+
+        self.connect().await?;
+        repairs.record(kind, name);
+        Ok(())
     }
 
     /// Runs `job` inside the namespace.
@@ -128,8 +188,12 @@ impl<A: IpFamily> ServiceNetns<A> {
         run(&self.jobs, job).await
     }
 
-    /// Sets the addresses that the namespace owns in addition to the Service CIDR.
-    pub(super) async fn sync_addresses(&mut self, addresses: BTreeSet<A>) -> anyhow::Result<()> {
+    /// Sets the addresses that the namespace owns. It always owns the Service CIDR.
+    pub(super) async fn sync_addresses(
+        &mut self,
+        mut addresses: BTreeSet<A>,
+    ) -> anyhow::Result<()> {
+        addresses.retain(|address| !self.services.contains(*address));
         let prefix = host_prefix_len(A::ANY.into());
         for address in self.extra_ips.difference(&addresses) {
             let (host_route, local_route) = self.routes(Cidr { base: *address, prefix })?;
@@ -171,8 +235,9 @@ impl<A: IpFamily> ServiceNetns<A> {
         let route_to_cidr = || {
             RouteMessageBuilder::<IpAddr>::new().destination_prefix(cidr.addr(), cidr.prefix_len())
         };
-        let mut host_route =
-            route_to_cidr()?.output_interface(self.host_veth_index).gateway(self.gateway)?;
+        let mut host_route = route_to_cidr()?
+            .output_interface(self.host_veth_index)
+            .gateway(VethEnd::Netns.address::<A>())?;
 
         if let Some(source) = self.source {
             host_route = host_route.pref_source(source.into())?;
@@ -184,33 +249,32 @@ impl<A: IpFamily> ServiceNetns<A> {
     }
 }
 
-/// One end of the veth pair.
-struct VethEnd {
-    /// The interface index.
-    index: u32,
-    /// The link-local address.
-    address: IpAddr,
+/// One end of the veth pair. The value is the last byte of its address.
+#[derive(Clone, Copy)]
+enum VethEnd {
+    Host = 1,
+    Netns = 2,
 }
 
-/// Brings a veth end up with a link-local address ending in `last_byte`.
-async fn configure_veth(
-    handle: &Handle,
-    name: &str,
-    is_ipv6: bool,
-    last_byte: u8,
-) -> anyhow::Result<VethEnd> {
-    let (address, prefix) = match is_ipv6 {
-        true => (Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, last_byte.into()).into(), 64),
-        false => (Ipv4Addr::new(169, 254, 96, last_byte).into(), 30),
-    };
+impl VethEnd {
+    /// Returns this end's link-local address.
+    fn address<A: IpFamily>(self) -> IpAddr {
+        match A::ANY.into() {
+            IpAddr::V4(_) => Ipv4Addr::new(169, 254, 96, self as u8).into(),
+            IpAddr::V6(_) => Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, self as u16).into(),
+        }
+    }
+}
 
+/// Brings a veth end up with `address`, and returns its index.
+async fn configure_veth(handle: &Handle, name: &str, address: IpAddr) -> anyhow::Result<u32> {
+    let prefix = if address.is_ipv6() { 64 } else { 30 };
     let index = link_index(handle, name).await.context("the veth interface disappeared")?;
-    let added = handle.address().add(index, address, prefix).execute().await;
+    let added = handle.address().add(index, address, prefix).replace().execute().await;
     added.context("cannot add an address to the veth interface")?;
 
-    let up = LinkUnspec::new_with_index(index).up().build();
-    handle.link().set(up).execute().await.context("bring the veth interface up")?;
-    Ok(VethEnd { index, address })
+    set_link_up(handle, index).await?;
+    Ok(index)
 }
 
 async fn run<T: Send + 'static>(
