@@ -736,7 +736,7 @@ mod tests {
         };
         has("controller-manager", "pod_cidr = \"fd00:244::/56,10.1.0.0/16\"\n");
         has("proxy", "dns_address = \"fd00:96::a\" # the address");
-        has("dns", "listen = \"[fd00:96::a]:53\"\n");
+        has("dns", "listen = \"[fd00:96::a]:10053\" # the port");
         has("apiserver", "listen = \"[::]:6443\"\n");
         has("node-agent", "listen = \"[::]:10250\"\n");
         has("store", "listen = \"127.0.0.1:2379\"");

@@ -25,7 +25,6 @@ pub(crate) const API_OFFSET: u8 = 1;
 /// The offset of the cluster DNS address in the Service CIDR.
 pub(crate) const DNS_OFFSET: u8 = 10;
 
-const DNS_PORT: u16 = 53;
 const AGENT_PORT: u16 = 10250;
 
 /// How the node components reach the API server.
@@ -206,7 +205,7 @@ pub(crate) async fn start(
     });
 
     if has_dns {
-        let listen = SocketAddr::new(dns_address, DNS_PORT).to_string();
+        let listen = SocketAddr::new(dns_address, settings.proxy.dns_port).to_string();
         start_dns(dns::Config { listen, ..settings.dns.clone() }, api.clone(), progress, ctx);
     }
 

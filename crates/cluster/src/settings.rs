@@ -34,6 +34,10 @@ pub use saved_flags::{FlagSetting, Overrides};
 /// The name of the file that configures all daemons.
 pub const CONFIG_FILE: &str = "ironclad.toml";
 
+/// The default port of the cluster DNS server, which leaves port 53 to the host. The daemons' own
+/// default is 53, because the files of earlier installations assume it.
+const DNS_LISTEN_PORT: u16 = 10053;
+
 /// The sections that belong to daemons. Each is also the name of the daemon's own file.
 const DAEMON_SECTIONS: [&str; 8] = [
     "store",
@@ -212,6 +216,9 @@ impl Settings {
 
         if layout == Layout::SingleProcess {
             settings.use_data_dir_defaults(data_dir);
+            if !settings.is_set("proxy.dns_port") {
+                settings.proxy.dns_port = DNS_LISTEN_PORT;
+            }
         }
 
         daemon::telemetry::check_filter(&settings.log.filter)?;

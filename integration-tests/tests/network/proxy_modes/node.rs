@@ -61,6 +61,7 @@ impl TestNode {
             ..config
         };
         let ctx = daemon::Context::new(CancellationToken::new());
+        ctx.health.starting();
         let daemon_ctx = ctx.clone();
         let channel = api.channel();
 
