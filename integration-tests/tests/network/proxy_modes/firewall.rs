@@ -65,6 +65,14 @@ pub(crate) fn native_nftables() {
     assert_only_cluster_traffic_passes(&node);
     assert_eq!(node.repairs("firewall"), 0);
 
+    // The proxy adds nothing to the table of firewalld's panic mode.
+    shell(
+        "nft 'table inet firewalld_policy_drop {
+            chain input { type filter hook input priority 9; policy drop; }; }'",
+    );
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    assert_eq!(own_rule_count(), 6, "{}", rules());
+
     // A reload, as by `systemctl reload nftables`.
     shell(LOAD);
     wait_until("the accept rules are back", || own_rule_count() == 6);

@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(6);
 
 const KINDS: [&str; 7] = ["nftables", "firewall", "route", "address", "link", "sysctl", "ipvs"];
 
-/// Returns the lines of the ruleset, sorted because the order of tables and elements can vary.
+/// Returns the words of the ruleset, sorted because the order of tables and elements can vary.
 fn sorted_rules() -> Vec<String> {
     let mut words: Vec<String> = rules().split([' ', ',', '\n', '\t']).map(String::from).collect();
     words.sort();

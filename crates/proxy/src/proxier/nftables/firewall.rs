@@ -35,8 +35,9 @@ use crate::repairs::{RepairKind, Repairs};
 /// Starts the comment of each rule that the proxy adds, and identifies those rules.
 const COMMENT_PREFIX: &str = "added by ironclad: ";
 
-/// firewalld rejects packets in its zones' chains, before they could reach a rule of ours.
-const FIREWALLD_TABLE: &[u8] = b"firewalld";
+/// The name prefix of firewalld's tables. Its zones reject packets before they could reach a rule
+/// of ours, and its tables for reloads and panic mode are meant to drop everything.
+const FIREWALLD_PREFIX: &[u8] = b"firewalld";
 
 /// Interval of syncs without a notification.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
@@ -180,8 +181,8 @@ impl FilterChain {
         let mut families = [ProtoFamily::Ipv4, ProtoFamily::Ipv6, ProtoFamily::Inet].into_iter();
         let family = families.find(|family| *family as u8 == chain.family)?;
         let table = chain.text(NFTA_TABLE)?;
-        let is_skipped =
-            [TABLE, network_policy::TABLE].contains(&table) || table.to_bytes() == FIREWALLD_TABLE;
+        let is_skipped = [TABLE, network_policy::TABLE].contains(&table)
+            || table.to_bytes().starts_with(FIREWALLD_PREFIX);
         if is_skipped || chain.text(NFTA_CHAIN_TYPE)? != c"filter" {
             return None;
         }
