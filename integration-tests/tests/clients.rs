@@ -1,5 +1,6 @@
 //! Tests with real clients: kubectl, Helm, the Python client and the `ironclad` CLI.
 
+pub(crate) mod client_access;
 pub(crate) mod helm;
 pub(crate) mod kubectl;
 pub(crate) mod python;
@@ -11,6 +12,7 @@ use libtest_mimic::Trial;
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {
     [
+        client_access::trials(),
         helm::trials(),
         kubectl::trials(),
         python::trials(),

@@ -13,29 +13,51 @@ use wire::apiserver::ResourceKind;
 use wire::apiserver::node_client::NodeClient;
 use wire::apiserver::placement_client::PlacementClient;
 
-use cluster::connection::{connect, kubeconfig_path};
+use cluster::connection::ClusterSelection;
 use cluster::data_dir::DataDir;
-use cluster::{apiserver_endpoints, kubeconfig};
 
 /// Maximum size of a streamed message.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
+/// The flags that select the cluster.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct ConnectionFlags {
+    /// Kubeconfig file [default: KUBECONFIG, the data directory's, or ~/.kube/config]
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    /// Context in the kubeconfig [default: the current context]
+    #[arg(long, value_name = "NAME")]
+    context: Option<String>,
+    /// Data directory of a cluster on this host; overrides KUBECONFIG [default: /var/lib/ironclad
+    /// for root]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+}
+
+impl ConnectionFlags {
+    pub(crate) fn selection(&self) -> ClusterSelection {
+        let Self { kubeconfig, context, data_dir } = self.clone();
+        ClusterSelection { kubeconfig, data_dir, context }
+    }
+}
+
 /// The flags that select the cluster and namespace.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct ClusterFlags {
-    /// Data directory of the cluster [default: /var/lib/ironclad for root]
-    #[arg(long, value_name = "DIR")]
-    pub(crate) data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    connection: ConnectionFlags,
     /// Namespace [default: from the kubeconfig's current context, or "default"]
     #[arg(long, short)]
     pub(crate) namespace: Option<String>,
 }
 
-/// A connection that uses the kubeconfig's current context.
+/// A connection to the selected cluster.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) client: Client,
     pub(crate) namespace: String,
+    /// The cluster's data directory, if this is one of its control-plane hosts.
+    pub(crate) local: Option<DataDir>,
     channel: Channel,
     /// Cached discovery results, refreshed when a lookup fails.
     kinds: RwLock<Vec<ResourceKind>>,
@@ -66,17 +88,27 @@ pub(crate) fn items<'a>(value: &'a Value, path: &[&str]) -> &'a [Value] {
 }
 
 impl Session {
-    pub(crate) fn open(target: &ClusterFlags) -> anyhow::Result<Self> {
-        let data_dir = DataDir::new(target.data_dir.as_deref());
-        let connection = kubeconfig::read_current_context(&kubeconfig_path(&data_dir)?)?;
-        let channel = connect(&connection, apiserver_endpoints::saved_urls(&data_dir))?;
-        let namespace = target.namespace.clone().or(connection.namespace);
+    pub(crate) async fn open(target: &ClusterFlags) -> anyhow::Result<Self> {
+        let cluster = target.connection.selection().resolve()?;
+        let (channel, kinds) = cluster.open().await?;
+        let namespace = target.namespace.clone().or(cluster.connection.namespace);
 
         Ok(Self {
             client: Client::new(channel.clone(), "ironclad"),
             namespace: namespace.unwrap_or_else(|| "default".to_owned()),
+            local: cluster.local,
             channel,
-            kinds: RwLock::default(),
+            kinds: RwLock::new(kinds),
+        })
+    }
+
+    /// Returns the cluster's data directory, or an error that says that `action` needs it.
+    pub(crate) fn require_local(&self, action: &str) -> anyhow::Result<&DataDir> {
+        self.local.as_ref().with_context(|| {
+            format!(
+                "{action} needs the cluster's data directory. Run it with sudo on a control-plane \
+                 host, and pass --data-dir if the cluster does not use the default."
+            )
         })
     }
 

@@ -4,11 +4,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 use cluster::supervisor;
 use cmd::{
-    apply, cluster_status, config, csi_controller, describe, down, exec, get, image, install, join,
-    logs, node, rollout, simulate, status, token, up, why,
+    apply, cluster_status, completion, config, csi_controller, describe, down, exec, get, image, install,
+    join, kubeconfig, logs, node, rollout, simulate, status, token, up, version, why,
 };
 
 /// The same allocator as the standalone API server, which is the busiest component.
@@ -17,6 +17,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 mod cmd;
 mod context;
+mod leading_flags;
 mod printers;
 mod settings_flags;
 
@@ -27,8 +28,8 @@ mod settings_flags;
     after_help = "Getting started:\n  ironclad up --detach\n  ironclad apply -f docs/examples/hello.yaml\n  \
      ironclad rollout status -n hello deploy/hello\n  ironclad get pods -A -o wide\n  ironclad \
      logs -n hello deploy/hello -f\n  ironclad down --purge\n\nAdding nodes:\n  ironclad token \
-     create          Print the join command for other hosts\n\nUsing kubectl:\n  export \
-     KUBECONFIG=/var/lib/ironclad/admin.kubeconfig"
+     create          Print the join command for other hosts\n\nUsing kubectl, or this client without \
+     sudo:\n  sudo ironclad kubeconfig --merge"
 )]
 struct Cli {
     #[command(subcommand)]
@@ -61,6 +62,8 @@ enum Command {
     Down(down::Args),
     /// Show cluster status
     Status(status::Args),
+    /// Print the administrator's kubeconfig, or merge it into yours
+    Kubeconfig(kubeconfig::Args),
     /// Apply manifests from files
     Apply(apply::ApplyArgs),
     /// List or print resources
@@ -94,6 +97,10 @@ enum Command {
     /// Add simulated nodes for load testing
     #[command(subcommand)]
     Simulate(simulate::SimulateCommand),
+    /// Print the client and server versions
+    Version(version::Args),
+    /// Print a shell completion script
+    Completion(completion::Args),
 }
 
 /// Parses a Go-style duration such as `90s`, `1m30s` or `2h`. A bare number means seconds.
@@ -107,10 +114,37 @@ fn parse_duration(text: &str) -> anyhow::Result<Duration> {
         .with_context(|| format!("invalid duration {text:?}: use a form such as 90s, 1m30s or 2h"))
 }
 
+/// Formats an error with its causes, without gRPC's status codes and the numbers of OS errors.
+fn describe_error(error: &anyhow::Error) -> String {
+    let describe = |cause: &(dyn std::error::Error + 'static)| {
+        if let Some(status) = cause.downcast_ref::<tonic::Status>() {
+            return status.message().to_owned();
+        }
+        if let Some(client::Error::Transport(text)) = cause.downcast_ref() {
+            let message = text.split_once(": ").map_or(text.as_str(), |(_code, message)| message);
+            return format!("the request to the API server failed: {message}");
+        }
+
+        let text = cause.to_string();
+        match text.split_once(" (os error ") {
+            Some((description, _)) if cause.is::<std::io::Error>() => description.to_owned(),
+            _ => text,
+        }
+    };
+    let text = error.chain().map(describe).collect::<Vec<_>>().join(": ");
+
+    let io_error = error.root_cause().downcast_ref::<std::io::Error>();
+    let is_denied = io_error.is_some_and(|e| e.kind() == std::io::ErrorKind::PermissionDenied);
+    if is_denied && !nix::unistd::geteuid().is_root() && std::env::var_os("SUDO_USER").is_none() {
+        return format!("{text}. Run this command with sudo.");
+    }
+    text
+}
+
 /// Prints an error. API errors use kubectl's format.
 fn print_error(error: &anyhow::Error) {
     let Some(client::Error::Api { reason, message, .. }) = error.downcast_ref() else {
-        eprintln!("error: {error:#}");
+        eprintln!("error: {}", describe_error(error));
         return;
     };
 
@@ -138,8 +172,13 @@ fn main() -> ExitCode {
         return exit_code;
     }
 
+    let mut arguments = std::env::args_os();
+    let binary = arguments.next().unwrap_or_default();
+    let arguments = leading_flags::subcommands_first(&Cli::command(), arguments.collect());
+    let cli = Cli::parse_from(std::iter::once(binary).chain(arguments));
+
     let exit_success = |result: anyhow::Result<()>| result.map(|()| ExitCode::SUCCESS);
-    let result = match Cli::parse().command {
+    let result = match cli.command {
         Command::Up(args) => exit_success(up::main(args)),
         Command::Join(args) => exit_success(join::main(args)),
         Command::Install(args) => exit_success(install::install(args)),
@@ -150,6 +189,9 @@ fn main() -> ExitCode {
         Command::Token(command) => exit_success(token::main(&command)),
         Command::Down(args) => exit_success(down::main(&args)),
         Command::Status(args) => exit_success(status::main(&args)),
+        Command::Kubeconfig(args) => exit_success(kubeconfig::main(&args)),
+        Command::Version(args) => exit_success(version::main(&args)),
+        Command::Completion(args) => exit_success(completion::main(&args, Cli::command())),
         Command::Apply(args) => exit_success(apply::apply(&args)),
         Command::Get(args) => exit_success(get::main(&args)),
         Command::Describe(args) => exit_success(describe::main(&args)),
@@ -178,7 +220,7 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        <Cli as clap::CommandFactory>::command().debug_assert();
+        Cli::command().debug_assert();
     }
 
     #[test]

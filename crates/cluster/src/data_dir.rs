@@ -13,6 +13,9 @@ use ownership::Marker;
 /// The directory, inside the data directory, that holds local-path volumes.
 pub(crate) const LOCAL_PATH_DIRECTORY: &str = "local-path";
 
+/// The default data directory of root.
+pub(crate) const ROOT_DATA_DIR: &str = "/var/lib/ironclad";
+
 /// A cluster's data directory.
 #[derive(Debug, Clone)]
 pub struct DataDir(PathBuf);
@@ -24,7 +27,7 @@ impl DataDir {
         let dir = match path {
             // The daemons and containerd need absolute paths.
             Some(path) => std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
-            None if nix::unistd::geteuid().is_root() => "/var/lib/ironclad".into(),
+            None if nix::unistd::geteuid().is_root() => ROOT_DATA_DIR.into(),
             None => {
                 let home = std::env::home_dir().unwrap_or_else(|| "/tmp".into());
                 home.join(".local/share/ironclad")
@@ -51,6 +54,49 @@ impl DataDir {
     /// Returns the path of the data directory.
     pub fn dir(&self) -> &Path {
         &self.0
+    }
+
+    /// Returns whether this is the current user's default data directory.
+    pub(crate) fn is_default(&self) -> bool {
+        self.0 == Self::new(None).0
+    }
+
+    /// Returns ` --data-dir DIR` for a suggested command, or nothing for a default directory.
+    pub fn flag(&self) -> String {
+        if self.is_default() || self.0 == Path::new(ROOT_DATA_DIR) {
+            return String::new();
+        }
+        format!(" --data-dir {}", self.0.display())
+    }
+
+    /// Fails if the cluster that the user probably means belongs to root, so that it cannot be told
+    /// whether it is running.
+    pub fn check_visible(&self) -> anyhow::Result<()> {
+        let is_unused_default = self.is_default() && !self.0.exists();
+        let dir = if is_unused_default { Path::new(ROOT_DATA_DIR) } else { &self.0 };
+
+        let marker = std::fs::File::open(dir.join(ownership::MARKER_FILE));
+        anyhow::ensure!(
+            !marker.is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied),
+            "cannot access the cluster in {}: permission denied. Run this command with sudo.",
+            dir.display()
+        );
+        Ok(())
+    }
+
+    /// Returns the command that starts this host's stopped cluster or node.
+    pub fn start_command(&self) -> String {
+        let has_unit = |name: &str| {
+            self.0 == Path::new(ROOT_DATA_DIR)
+                && Path::new("/etc/systemd/system").join(name).exists()
+        };
+
+        if has_unit("ironclad.service") || has_unit("ironclad-node-agent.service") {
+            return "ironclad install".to_owned();
+        }
+
+        let verb = if self.join_config_file().exists() { "join" } else { "up" };
+        format!("ironclad {verb} --detach{}", self.flag())
     }
 
     /// Returns the directory of certificates and keys.
@@ -127,9 +173,8 @@ impl DataDir {
     /// Returns the pod cgroup root: `kubepods` for the default directory, and a per-directory name
     /// otherwise, so that several clusters can share a host.
     pub(crate) fn cgroup_root(&self) -> String {
-        const DEFAULT_DIR: &str = "/var/lib/ironclad";
         let name = self.0.display().to_string();
-        if name == DEFAULT_DIR {
+        if name == ROOT_DATA_DIR {
             return "kubepods".to_owned();
         }
 

@@ -13,7 +13,7 @@ use crate::control_plane_keys::{JoinToken, split_token};
 use crate::credentials::NodeCredentials;
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
-use crate::host_address::{self, API_PORT};
+use crate::host_address::{self, parse_server};
 use crate::settings::ClusterConfig;
 use crate::{store_membership, supervisor};
 use anyhow::{Context as _, bail, ensure};
@@ -87,23 +87,6 @@ impl Invitation {
     }
 }
 
-/// Parses a server given as `host`, `host:port` or a URL.
-pub(crate) fn parse_server(text: &str) -> anyhow::Result<(String, u16)> {
-    let authority = text.strip_prefix("https://").unwrap_or(text).trim_end_matches('/');
-    let (host, port) = match authority.rsplit_once(':') {
-        Some((host, port)) if !authority.ends_with(']') && authority.parse::<IpAddr>().is_err() => {
-            (host, port.parse().ok())
-        }
-        _ => (authority, Some(API_PORT)),
-    };
-
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    match port {
-        Some(port) if !host.is_empty() && !host.contains('/') => Ok((host.to_owned(), port)),
-        _ => bail!("invalid --server {text:?}: expected HOST:PORT, such as 192.0.2.7:6443"),
-    }
-}
-
 /// Verifies the cluster's CA and obtains this host's credentials with the join token.
 pub(crate) fn enroll(
     invitation: &Invitation,
@@ -128,7 +111,7 @@ pub(crate) fn enroll(
     let JoinToken { token, key } = split_token(&token);
     let (host, port) = parse_server(server)?;
     let ca = auth::pubkey_pin::fetch_pinned_ca(&host, port, ca_hash)
-        .with_context(|| format!("cannot verify the cluster at {host}:{port} with --ca-hash"))?;
+        .map_err(|error| explain_pinning_failure(&error, &host, port))?;
     let url = format!("https://{}:{port}", host_address::url_host(&host));
     let node = host_address::node_name_or_hostname(&cluster.node_name);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
@@ -186,6 +169,28 @@ pub(crate) fn enroll(
 
     outln!("This host has joined the cluster at {url} as node {node}.");
     Ok(())
+}
+
+/// Explains why the cluster's CA could not be fetched. Only a mismatch is blamed on the hash.
+fn explain_pinning_failure(error: &anyhow::Error, host: &str, port: u16) -> anyhow::Error {
+    let server = format!("{}:{port}", host_address::url_host(host));
+    let cause = crate::connection::connection_failure(error);
+
+    if cause.contains("fingerprint") {
+        return anyhow::anyhow!(
+            "the CA of the cluster at {server} does not match --ca-hash. Copy the whole command \
+             that 'ironclad token create' prints on that cluster."
+        );
+    }
+
+    let next_step = if cause.contains("not valid for name") {
+        format!("Use one of those names, or restart the cluster with '--tls-san {host}'")
+    } else if cause.contains("expired") || cause.contains("not valid yet") {
+        "Check the clocks of this host and the server".to_owned()
+    } else {
+        "Check --server, that the cluster is running, and that no firewall blocks the port".into()
+    };
+    anyhow::anyhow!("cannot reach the API server at {server}: {cause}. {next_step}.")
 }
 
 /// Downloads and decrypts the keys that control-plane hosts share.

@@ -53,6 +53,23 @@ pub(crate) fn interface_addresses() -> Vec<IpAddr> {
     addresses
 }
 
+/// Parses a server given as `host`, `host:port` or a URL.
+pub(crate) fn parse_server(text: &str) -> anyhow::Result<(String, u16)> {
+    let authority = text.strip_prefix("https://").unwrap_or(text).trim_end_matches('/');
+    let (host, port) = match authority.rsplit_once(':') {
+        Some((host, port)) if !authority.ends_with(']') && authority.parse::<IpAddr>().is_err() => {
+            (host, port.parse().ok())
+        }
+        _ => (authority, Some(API_PORT)),
+    };
+
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    match port {
+        Some(port) if !host.is_empty() && !host.contains('/') => Ok((host.to_owned(), port)),
+        _ => anyhow::bail!("invalid --server {text:?}: expected HOST:PORT, such as 192.0.2.7:6443"),
+    }
+}
+
 /// Formats a host for a URL, with brackets around an IPv6 address.
 pub(crate) fn url_host(host: &str) -> String {
     if host.contains(':') { format!("[{host}]") } else { host.to_owned() }

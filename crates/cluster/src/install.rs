@@ -265,6 +265,22 @@ pub fn is_managed_by_systemd(data_dir: &DataDir) -> bool {
     has_single_unit || is_installed(data_dir)
 }
 
+/// Returns the names of the installed systemd services that run this data directory.
+pub(crate) fn installed_services(data_dir: &DataDir) -> Vec<String> {
+    let names = DAEMONS.iter().map(DaemonSpec::service).chain(["ironclad".to_owned()]);
+    let is_default_dir = data_dir.dir() == Path::new(DATA_DIR);
+    names.filter(|name| is_default_dir && Path::new(&unit_path(name)).exists()).collect()
+}
+
+/// Returns the names of this data directory's systemd services that are running or restarting.
+pub fn active_services(data_dir: &DataDir) -> Vec<String> {
+    let is_active = |name: &String| {
+        let state = crate::host_commands::service_state(name);
+        state.is_ok_and(|state| !["inactive", "failed"].contains(&state.as_str()))
+    };
+    installed_services(data_dir).into_iter().filter(is_active).collect()
+}
+
 /// Runs `install`.
 pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
     let target = &args.target;

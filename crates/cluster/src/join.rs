@@ -195,7 +195,7 @@ async fn wait_until_ready(credentials: &NodeCredentials, data_dir: &DataDir) -> 
 
 #[cfg(test)]
 mod tests {
-    use crate::enrollment::parse_server;
+    use crate::host_address::parse_server;
 
     #[test]
     fn server_flag_accepts_host_port_and_url() {

@@ -5,6 +5,8 @@
 //!
 //! Upstream format: `k8s.io/client-go/tools/clientcmd/api/v1`.
 
+pub mod export;
+
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -20,6 +22,17 @@ const CLUSTER_NAME: &str = "ironclad";
 /// Name of the user entry that Ironclad maintains.
 const ADMIN_NAME: &str = "admin";
 
+/// The lists of named entries.
+const ENTRY_KINDS: [&str; 3] = ["cluster", "user", "context"];
+
+/// The fields that name a file, each with the kind of its entry.
+const PATH_FIELDS: [(&str, &str); 4] = [
+    ("cluster", "certificate-authority"),
+    ("user", "client-certificate"),
+    ("user", "client-key"),
+    ("user", "tokenFile"),
+];
+
 /// Everything a client needs from one kubeconfig context.
 #[derive(Debug)]
 pub struct Connection {
@@ -30,8 +43,6 @@ pub struct Connection {
     pub(crate) token: Option<String>,
     /// The context's default namespace, if it sets one.
     pub namespace: Option<String>,
-    /// Whether the context points to the cluster of this data directory.
-    pub(crate) is_own_cluster: bool,
 }
 
 /// Writes the cluster and administrator entries into the kubeconfig at `path`, with mode 0600.
@@ -43,7 +54,8 @@ pub(crate) fn write(
     ca: &str,
     admin: &CertKeyPair,
 ) -> anyhow::Result<()> {
-    let existing = Kubeconfig::load(path).map(|kubeconfig| kubeconfig.document).ok();
+    let existing = std::fs::read(path).ok().and_then(|contents| Kubeconfig::parse(&contents).ok());
+    let existing = existing.map(|kubeconfig| kubeconfig.document);
     let mut config =
         existing.clone().unwrap_or_else(|| json!({"apiVersion": "v1", "kind": "Config"}));
 
@@ -111,52 +123,113 @@ pub struct ClusterEndpoint {
 
 /// Parses the kubeconfig in the `cluster-info` ConfigMap.
 pub fn parse_cluster_info(contents: &str) -> anyhow::Result<ClusterEndpoint> {
-    let kubeconfig = Kubeconfig::parse(contents.as_bytes(), PathBuf::new())?;
+    let kubeconfig = Kubeconfig::parse(contents.as_bytes())?;
     let cluster = &kubeconfig.document["clusters"][0]["cluster"];
-    Ok(ClusterEndpoint { server: server(cluster)?, ca: kubeconfig.ca(cluster)? })
+    Ok(ClusterEndpoint { server: server(cluster)?, ca: ca(cluster)? })
 }
 
-/// Reads the current context, which is what kubectl would use.
-pub fn read_current_context(path: &Path) -> anyhow::Result<Connection> {
-    let connection = Kubeconfig::load(path).and_then(|kubeconfig| {
-        let name = non_empty_str(&kubeconfig.document["current-context"]).unwrap_or(CLUSTER_NAME);
-        kubeconfig.connection(kubeconfig.entry("context", name)?)
-    });
-    connection.with_context(|| format!("cannot use the kubeconfig {}", path.display()))
+/// Reads the context `name`, or the current one, from kubeconfig files.
+///
+/// Several files are merged as kubectl merges those in `KUBECONFIG`: the first file that sets an
+/// entry or the current context wins, and missing files are skipped.
+pub fn read_context(paths: &[PathBuf], name: Option<&str>) -> anyhow::Result<Connection> {
+    let failure = |files: &str| format!("cannot use the kubeconfig {files}");
+    let has_any = paths.iter().any(|path| path.exists());
+
+    let mut merged = Kubeconfig { document: json!({}) };
+    for path in paths.iter().filter(|path| path.exists() || !has_any) {
+        merged.append(&Kubeconfig::load(path).with_context(|| failure(&path.to_string_lossy()))?);
+    }
+
+    let current = non_empty_str(&merged.document["current-context"]);
+    let context =
+        merged.entry("context", name.or(current).unwrap_or(CLUSTER_NAME)).map_err(|error| {
+            let contexts =
+                merged.entries("context").iter().filter_map(|entry| entry["name"].as_str());
+            anyhow!("{error}. Pass --context with one of: {}", Vec::from_iter(contexts).join(", "))
+        });
+
+    let files: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
+    context.and_then(|context| merged.connection(context)).context(failure(&files.join(":")))
+}
+
+/// Returns whether the kubeconfig at `path` has the context `name`.
+pub(crate) fn has_context(path: &Path, name: &str) -> bool {
+    Kubeconfig::load(path).is_ok_and(|kubeconfig| kubeconfig.entry("context", name).is_ok())
 }
 
 /// Reads the administrator's connection to this host's cluster, whatever the current context is.
 pub fn read_admin(path: &Path) -> anyhow::Result<Connection> {
     let context = json!({"cluster": CLUSTER_NAME, "user": ADMIN_NAME});
     let connection = Kubeconfig::load(path).and_then(|kubeconfig| kubeconfig.connection(&context));
-    connection.or_else(|_| read_current_context(path))
+    connection.or_else(|_| read_context(&[path.to_owned()], None))
 }
 
 /// A parsed kubeconfig.
+#[derive(Clone)]
 struct Kubeconfig {
     document: Value,
-    /// The directory against which relative file names are resolved.
-    base: PathBuf,
 }
 
 impl Kubeconfig {
     fn load(path: &Path) -> anyhow::Result<Self> {
-        let base = path.parent().map(Path::to_owned).unwrap_or_default();
-        Self::parse(&std::fs::read(path)?, base)
+        let dir = path.parent().unwrap_or(path);
+        Ok(Self::parse(&std::fs::read(path)?)?.with_absolute_paths(dir))
     }
 
-    fn parse(contents: &[u8], base: PathBuf) -> anyhow::Result<Self> {
+    /// Parses YAML or JSON. An empty file is a kubeconfig without entries.
+    fn parse(contents: &[u8]) -> anyhow::Result<Self> {
         let parsed =
             apimachinery::codec::yaml::parse(contents).map_err(|error| anyhow!("{error}"))?;
         let document: Value = serde_json::from_slice(&parsed.value.to_bytes())?;
+        if document.is_null() {
+            return Ok(Self { document: json!({}) });
+        }
+
         ensure!(document.is_object(), "expected a YAML or JSON object");
-        Ok(Self { document, base })
+        for list in ENTRY_KINDS.map(|kind| format!("{kind}s")) {
+            ensure!(
+                document[&list].is_array() || document[&list].is_null(),
+                "{list} is not a list"
+            );
+        }
+        Ok(Self { document })
+    }
+
+    /// Resolves relative file names against `dir`, the directory of the kubeconfig.
+    fn with_absolute_paths(mut self, dir: &Path) -> Self {
+        for (kind, field) in PATH_FIELDS {
+            let entries = self.document.get_mut(format!("{kind}s")).and_then(Value::as_array_mut);
+            for entry in entries.into_iter().flatten() {
+                if let Some(name) = non_empty_str(&entry[kind][field]) {
+                    entry[kind][field] = json!(dir.join(name).to_string_lossy());
+                }
+            }
+        }
+
+        self
+    }
+
+    /// Adds the entries of `other` with a lower precedence.
+    fn append(&mut self, other: &Self) {
+        for kind in ENTRY_KINDS {
+            let entries = [self.entries(kind), other.entries(kind)].concat();
+            self.document[format!("{kind}s")] = Value::Array(entries);
+        }
+
+        if non_empty_str(&self.document["current-context"]).is_none() {
+            self.document["current-context"] = other.document["current-context"].clone();
+        }
+    }
+
+    /// Returns all `cluster`, `user` or `context` entries.
+    fn entries(&self, kind: &str) -> &[Value] {
+        self.document[format!("{kind}s")].as_array().map(Vec::as_slice).unwrap_or_default()
     }
 
     /// Returns the body of the named `cluster`, `user` or `context`.
     fn entry(&self, kind: &str, name: &str) -> anyhow::Result<&Value> {
-        let mut entries = self.document[format!("{kind}s")].as_array().into_iter().flatten();
-        let entry = entries.find(|entry| entry["name"] == name);
+        let entry = self.entries(kind).iter().find(|entry| entry["name"] == name);
         entry.map(|entry| &entry[kind]).with_context(|| format!("{kind} {name:?} does not exist"))
     }
 
@@ -167,11 +240,11 @@ impl Kubeconfig {
         let cluster = self.entry("cluster", cluster_name)?;
         let user = self.entry("user", user_name)?;
 
-        let identity = self.pem(user, "client-certificate")?.zip(self.pem(user, "client-key")?);
+        let identity = pem(user, "client-certificate")?.zip(pem(user, "client-key")?);
         let identity = identity.map(|(cert, key)| ClientIdentity { cert, key });
         let token = match non_empty_str(&user["token"]) {
             Some(token) => Some(token.to_owned()),
-            None => self.read_file(&user["tokenFile"])?.map(|token| token.trim().to_owned()),
+            None => read_file(&user["tokenFile"])?.map(|token| token.trim().to_owned()),
         };
         ensure!(
             identity.is_some() || token.is_some(),
@@ -182,37 +255,31 @@ impl Kubeconfig {
         let server_name = non_empty_str(&cluster["tls-server-name"]).map(str::to_owned);
         Ok(Connection {
             server: server(cluster)?,
-            tls: ClientTls { ca: self.ca(cluster)?, identity, server_name },
+            tls: ClientTls { ca: ca(cluster)?, identity, server_name },
             token,
             namespace: non_empty_str(&context["namespace"]).map(str::to_owned),
-            is_own_cluster: cluster_name == CLUSTER_NAME,
         })
     }
+}
 
-    fn ca(&self, cluster: &Value) -> anyhow::Result<String> {
-        self.pem(cluster, "certificate-authority")?.context("the cluster has no CA certificate")
-    }
+fn ca(cluster: &Value) -> anyhow::Result<String> {
+    pem(cluster, "certificate-authority")?.context("the cluster has no CA certificate")
+}
 
-    /// Reads PEM text from the base64 field `<field>-data`, or else from the file that `field` names.
-    fn pem(&self, entry: &Value, field: &str) -> anyhow::Result<Option<String>> {
-        let Some(encoded) = non_empty_str(&entry[format!("{field}-data")]) else {
-            return self.read_file(&entry[field]);
-        };
+/// Reads PEM text from the base64 field `<field>-data`, or else from the file that `field` names.
+fn pem(entry: &Value, field: &str) -> anyhow::Result<Option<String>> {
+    let Some(encoded) = non_empty_str(&entry[format!("{field}-data")]) else {
+        return read_file(&entry[field]);
+    };
 
-        let decoded = STANDARD.decode(encoded).with_context(|| format!("invalid {field}-data"))?;
-        Ok(Some(String::from_utf8(decoded)?))
-    }
+    let decoded = STANDARD.decode(encoded).with_context(|| format!("invalid {field}-data"))?;
+    Ok(Some(String::from_utf8(decoded)?))
+}
 
-    /// Reads the file that a field names, relative to the kubeconfig. Returns `None` if the field
-    /// is not set.
-    fn read_file(&self, name: &Value) -> anyhow::Result<Option<String>> {
-        let Some(path) = non_empty_str(name).map(|name| self.base.join(name)) else {
-            return Ok(None);
-        };
-
-        let contents = std::fs::read_to_string(&path);
-        contents.map(Some).with_context(|| format!("cannot read {}", path.display()))
-    }
+/// Reads the file that a field names. Returns `None` if the field is not set.
+fn read_file(name: &Value) -> anyhow::Result<Option<String>> {
+    let read = |path| std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"));
+    non_empty_str(name).map(read).transpose()
 }
 
 fn server(cluster: &Value) -> anyhow::Result<String> {
@@ -276,13 +343,30 @@ users:
     fn current_context_selects_cluster_user_and_namespace() {
         let (_dir, path) = edited_kubeconfig();
 
-        let connection = read_current_context(&path).unwrap();
+        let connection = read_context(std::slice::from_ref(&path), None).unwrap();
 
         assert_eq!(connection.server, "https://192.0.2.9:6443");
         assert_eq!(connection.tls.ca, "other CA");
         assert_eq!(connection.token.as_deref(), Some("secret"));
         assert_eq!(connection.namespace.as_deref(), Some("shop"));
-        assert!(!connection.is_own_cluster);
+    }
+
+    #[test]
+    fn first_file_of_a_list_wins_and_paths_stay_relative_to_their_file() {
+        let (_dir, second) = edited_kubeconfig();
+        let dir = tempfile::tempdir().unwrap();
+        let first = dir.path().join("config");
+        std::fs::write(&first, "users: [{name: aaron, user: {token: first}}]").unwrap();
+        let files = [dir.path().join("missing"), first, second];
+
+        let connection = read_context(&files, None).unwrap();
+
+        assert_eq!(connection.token.as_deref(), Some("first"));
+        assert_eq!(connection.tls.ca, "other CA");
+        assert_eq!(read_context(&files, Some("ironclad")).unwrap().tls.ca, "ca");
+        let error = format!("{:#}", read_context(&files, Some("typo")).unwrap_err());
+        assert!(error.ends_with("one of: elsewhere, ironclad"), "{error}");
+        assert!(read_context(&files[..1], None).is_err());
     }
 
     #[test]
@@ -298,7 +382,10 @@ users:
             admin.tls.identity,
             Some(ClientIdentity { cert: renewed.cert, key: renewed.key })
         );
-        assert_eq!(read_current_context(&path).unwrap().namespace.as_deref(), Some("shop"));
+        assert_eq!(
+            read_context(std::slice::from_ref(&path), None).unwrap().namespace.as_deref(),
+            Some("shop")
+        );
 
         let kubeconfig = Kubeconfig::load(&path).unwrap();
         assert_eq!(kubeconfig.entry("context", "ironclad").unwrap()["namespace"], "team");

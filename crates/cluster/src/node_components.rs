@@ -299,6 +299,25 @@ pub fn agent_config_for(data_dir: &DataDir) -> node_agent::Config {
     }
 }
 
+/// Stops the containers of a stopped node and removes its nftables rules and routes, as a reboot
+/// would. Returns `false` if no node ever ran from this directory.
+pub fn stop_containers(data_dir: &DataDir) -> anyhow::Result<bool> {
+    if !data_dir.node_dir().join("pods").exists() {
+        return Ok(false);
+    }
+
+    daemon::block_on(async {
+        // Containers may need Services while they shut down.
+        let stopped = node_agent::stop_containers(&agent_config_for(data_dir)).await;
+        stopped.context("cannot stop the node's containers")?;
+
+        let ctx = Context::new(tokio_util::sync::CancellationToken::new());
+        proxy::proxier::cleanup(&ctx).await.context("cannot remove the proxy's rules")?;
+        remove_network_state(data_dir, &ctx).await.context("cannot remove routes and addresses")?;
+        Ok(true)
+    })
+}
+
 /// Removes what a stopped node left on the host: containers, mounts, nftables rules and routes.
 pub(crate) fn release_host(data_dir: &DataDir) -> anyhow::Result<()> {
     // The rules may be another cluster's if no node ever ran from this directory.

@@ -217,6 +217,52 @@ pub async fn local_image_service(
     Ok(server::ImageService::new(Runtime::new(channel), ctx.clone(), scratch))
 }
 
+/// Stops a stopped agent's containers within their grace periods, and then its containerd, and
+/// unmounts their volumes. Images, logs and exit codes are kept, so the next start resembles one
+/// after a reboot.
+///
+/// # Errors
+/// Fails if a container cannot be stopped or a volume cannot be unmounted.
+pub fn stop_containers(config: &Config) -> DaemonFuture<'_> {
+    Box::pin(async move {
+        if config.containerd_address.is_empty() {
+            embedded_containerd(config).stop_pods_and_exit().await?;
+        } else {
+            let channel = runtime::unix_channel(Path::new(&config.containerd_address));
+            let runtime = Runtime::connect(channel).await?;
+            runtime.stop_all_pods(Path::new(&config.pod_logs_dir())).await?;
+        }
+
+        for dir in ["pods", "plugins"] {
+            host::mounts::unmount_inside(&config.data_dir.join(dir))?;
+        }
+        registry::remove_shared_mount(&config.data_dir)
+            .context("cannot unmount the node's directory")
+    })
+}
+
+/// Checks that the runtime of a running agent can start a pod, by starting and removing a sandbox.
+///
+/// # Errors
+/// Fails with the runtime's reason if it is not ready or cannot start the sandbox.
+pub fn check_sandbox(config: &Config) -> DaemonFuture<'_> {
+    Box::pin(async move {
+        let socket = match config.containerd_address.as_str() {
+            "" => embedded_containerd(config).socket(),
+            configured => PathBuf::from(configured),
+        };
+        let runtime = Runtime::connect(runtime::unix_channel(&socket)).await?;
+
+        let mut cgroup_root = config.cgroup_root.clone();
+        if runtime.uses_systemd_cgroups().await? {
+            cgroup_root = cgroup::systemd::slice_name(&cgroup_root);
+        }
+
+        let checked = runtime.check_sandbox(&cgroup_root, config.cni).await;
+        checked.map_err(|error| anyhow::anyhow!("{}", error.description()))
+    })
+}
+
 /// Removes a stopped agent's pods, containerd process, mounts and cgroups from the host.
 ///
 /// The caller decides which files in `data_dir` to delete. Mounts that the operator made there,

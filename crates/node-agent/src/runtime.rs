@@ -23,6 +23,7 @@ use wire::cri;
 use wire::cri::image_service_client::ImageServiceClient;
 use wire::cri::runtime_service_client::RuntimeServiceClient;
 
+use crate::host::cni::CniProvider;
 use crate::pod::resources::LinuxResources;
 use crate::pod::runtime_config::{ContainerRunSpec, ImageUser, SandboxSpec};
 use crate::pod::{RuntimeContainer, RuntimePod, Sandbox};
@@ -38,6 +39,9 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(600);
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 /// Added to the grace period to form the timeout of a stop call.
 const STOP_SLACK: Duration = Duration::from_secs(60);
+
+/// The name, UID and label of the sandbox that tests the runtime.
+const CHECK_SANDBOX: &str = "ironclad-sandbox-check";
 
 /// An error from the container runtime.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -203,6 +207,10 @@ pub(crate) fn with_timeout<T>(message: T, timeout: Duration) -> Request<T> {
 
 fn with_default_timeout<T>(message: T) -> Request<T> {
     with_timeout(message, CALL_TIMEOUT)
+}
+
+fn check_sandbox_labels() -> HashMap<String, String> {
+    HashMap::from([(CHECK_SANDBOX.to_owned(), "true".to_owned())])
 }
 
 /// Treats NotFound as success.
@@ -741,11 +749,90 @@ impl Runtime {
         Ok(reply.stats.into_iter().map(stats_from_cri).collect())
     }
 
+    /// Stops every pod whose logs are below `logs_dir`, in parallel. Each container gets its
+    /// termination grace period.
+    ///
+    /// # Errors
+    /// If the runtime fails.
+    pub async fn stop_all_pods(&self, logs_dir: &Path) -> Result<()> {
+        self.remove_check_sandboxes().await?;
+        let pods = self.pods().await?;
+        let belongs_to_agent = |pod: &&RuntimePod| {
+            pod.containers.iter().all(|c| Path::new(&c.log_path).starts_with(logs_dir))
+        };
+
+        let stops = pods.values().filter(belongs_to_agent).map(|pod| async move {
+            let containers = pod.containers.iter().map(|container| {
+                let seconds = container.grace_period_seconds.unwrap_or_default();
+                self.stop_container(&container.id, Duration::from_secs(seconds.unsigned_abs()))
+            });
+            try_join_all(containers).await?;
+            try_join_all(pod.sandboxes.iter().map(|sandbox| self.stop_sandbox(&sandbox.id))).await
+        });
+        try_join_all(stops).await.map(drop)
+    }
+
+    /// Starts and removes a sandbox below `cgroup_root`, unless a pod's sandbox is already running.
+    ///
+    /// With a third-party CNI the sandbox uses the host's network: the plugin may not be installed
+    /// yet, and may reject a pod that the API server does not know.
+    pub(crate) async fn check_sandbox(&self, cgroup_root: &str, cni: CniProvider) -> Result<()> {
+        self.remove_check_sandboxes().await?;
+        let state = cri::PodSandboxStateValue { state: cri::PodSandboxState::SandboxReady.into() };
+        let running = cri::PodSandboxFilter { state: Some(state), ..Default::default() };
+        if !self.list_sandboxes(running).await?.is_empty() {
+            return Ok(());
+        }
+
+        let host_network = cni == CniProvider::External;
+        let not_ready_reason = self.health().await?.not_ready_reason;
+        if !host_network && !not_ready_reason.is_empty() {
+            return Err(Error::other(not_ready_reason));
+        }
+
+        let mut config = to_cri_sandbox_config(&SandboxSpec {
+            name: CHECK_SANDBOX.to_owned(),
+            namespace: "kube-system".to_owned(),
+            uid: CHECK_SANDBOX.to_owned(),
+            hostname: CHECK_SANDBOX.to_owned(),
+            cgroup_parent: format!("/{cgroup_root}"),
+            host_network,
+            ..SandboxSpec::default()
+        });
+
+        // Without a pod's labels, the agent does not clean the sandbox up as an orphan.
+        config.labels = check_sandbox_labels();
+        let request = cri::RunPodSandboxRequest { config: Some(config), ..Default::default() };
+        let started = self.runtime.clone().run_pod_sandbox(with_default_timeout(request)).await;
+
+        let removed = self.remove_check_sandboxes().await;
+        started?;
+        removed
+    }
+
+    /// Removes the sandboxes of `check_sandbox`, including any that an interrupted check left.
+    async fn remove_check_sandboxes(&self) -> Result<()> {
+        let filter =
+            cri::PodSandboxFilter { label_selector: check_sandbox_labels(), ..Default::default() };
+
+        for sandbox in self.list_sandboxes(filter).await? {
+            self.stop_sandbox(&sandbox.id).await?;
+            self.remove_sandbox(&sandbox.id).await?;
+        }
+        Ok(())
+    }
+
+    async fn list_sandboxes(&self, filter: cri::PodSandboxFilter) -> Result<Vec<cri::PodSandbox>> {
+        let request = with_default_timeout(cri::ListPodSandboxRequest { filter: Some(filter) });
+        Ok(self.runtime.clone().list_pod_sandbox(request).await?.into_inner().items)
+    }
+
     /// Kills and removes every pod whose logs are below `logs`. Used when the node is reset.
     ///
     /// # Errors
     /// If the runtime fails.
     pub async fn remove_all_pods(&self, logs_dir: &Path) -> Result<()> {
+        self.remove_check_sandboxes().await?;
         let pods = self.pods().await?;
         let belongs_to_agent = |pod: &&RuntimePod| {
             pod.containers.iter().all(|c| Path::new(&c.log_path).starts_with(logs_dir))

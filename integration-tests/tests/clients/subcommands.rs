@@ -113,6 +113,10 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
     tour.succeeds("status @", "node n1 Ready")?;
     tour.succeeds("cluster status @", "")?;
 
+    tour.succeeds("kubeconfig @", "client-key-data")?;
+    tour.succeeds("version @", "Server Version")?;
+    tour.succeeds("completion bash", "--stop-containers")?;
+
     token_commands(&mut tour)?;
     image_commands(&mut tour)?;
     workload_commands(&mut tour)?;
@@ -162,6 +166,8 @@ fn workload_commands(tour: &mut Tour) -> anyhow::Result<()> {
     tour.succeeds("logs @ deploy/web", "listening on port")?;
     tour.succeeds("exec @ deploy/web -- /demo echo hello", "hello")?;
     tour.succeeds("attach @ -i shell", "")?;
+    tour.succeeds("wait @ --for=jsonpath={.status.phase}=Succeeded pod/shell", "condition met")?;
+    tour.fails("attach @ shell", "cannot attach to a container in a completed pod")?;
     tour.succeeds("rollout restart @ deploy/web", "restarted")?;
     tour.succeeds("rollout status @ deploy/web --timeout 60s", "successfully rolled out")?;
     tour.succeeds("rollout history @ deploy/web", "REVISION")?;

@@ -154,15 +154,22 @@ fn read(path: &Path) -> anyhow::Result<String> {
 
 /// Parses a multi-document YAML stream, and flattens lists.
 fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
+    let parse = |document: &str| apimachinery::codec::yaml::parse(document.as_bytes());
     let mut objects = Vec::new();
-    for document in format!("\n{text}").split("\n---") {
-        let lines = document.lines().map(str::trim);
-        if lines.clone().all(|l| l.is_empty() || l.starts_with('#')) {
+    let mut next_line = 0;
+
+    for document in split_documents(text) {
+        let preceding_lines = next_line;
+        next_line += document.lines().count();
+
+        // Parse a faulty document again at its position, so that the error counts the file's lines.
+        let decoded = parse(document)
+            .or_else(|_| parse(&("\n".repeat(preceding_lines) + document)))
+            .map_err(|error| anyhow::anyhow!("{}", without_byte_offset(&error.message())))?;
+        if decoded.value.is_null() {
             continue;
         }
 
-        let decoded = apimachinery::codec::yaml::parse(document.as_bytes())
-            .map_err(|error| anyhow::anyhow!("{}", error.message()))?;
         let kind = apimachinery::meta::type_meta(&decoded.value).1;
 
         if kind.ends_with("List") && decoded.value.has("items") {
@@ -173,6 +180,22 @@ fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
     }
 
     Ok(objects)
+}
+
+/// Splits a YAML stream before each `---` marker.
+fn split_documents(text: &str) -> Vec<&str> {
+    let markers = text.match_indices("\n---").map(|(offset, _)| offset + 1);
+    let boundaries: Vec<usize> = [0].into_iter().chain(markers).chain([text.len()]).collect();
+    boundaries.windows(2).map(|pair| &text[pair[0]..pair[1]]).collect()
+}
+
+/// Shortens the parser's `at byte 9 line 2 column 3` to `at line 2 column 3`. The offset is
+/// relative to the document.
+fn without_byte_offset(message: &str) -> String {
+    let Some((problem, position)) = message.rsplit_once(" at byte ") else {
+        return message.to_owned();
+    };
+    format!("{problem} at {}", position.trim_start_matches(char::is_numeric).trim_start())
 }
 
 /// Returns the key of a manifest's object, defaulting its namespace.
@@ -193,7 +216,7 @@ pub(crate) fn apply(args: &ApplyArgs) -> anyhow::Result<()> {
     }
 
     block_on(async {
-        let session = Session::open(&args.target)?;
+        let session = Session::open(&args.target).await?;
         let mut last_error = None;
         for (file, object) in args.files.objects()? {
             // Continue after a failure. The last error becomes the command's result.
@@ -244,7 +267,7 @@ async fn apply_one(session: &Session, object: &Value, force: bool) -> anyhow::Re
 /// Runs `delete`.
 pub(crate) fn delete(args: &DeleteArgs) -> anyhow::Result<()> {
     block_on(async {
-        let session = Session::open(&args.target)?;
+        let session = Session::open(&args.target).await?;
         let targets = deletion_targets(args, &session).await?;
         let mut last_error = None;
         let mut pending_deletions = Vec::new();
@@ -374,5 +397,23 @@ mod tests {
             .collect();
         assert_eq!(kinds, ["A", "B", "B"]);
         assert!(parse_documents("a: [").is_err());
+    }
+
+    #[test]
+    fn yaml_errors_count_lines_from_the_start_of_the_file() {
+        for (text, line) in [
+            ("a: 1\nb: c: d\n", 2),
+            ("---\na: 1\nb: c: d\n", 3),
+            ("# first\na: 1\n---\n\n--- # third\nb: 2\nc: d: e\n", 7),
+        ] {
+            let error = parse_documents(text).unwrap_err().to_string();
+            assert!(error.contains(&format!(" at line {line} ")), "{text:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn empty_documents_are_skipped() {
+        let objects = parse_documents("# c\n---\na: 1\n---\n# d\n---\n{\"b\": 2}\n---").unwrap();
+        assert_eq!(objects.len(), 2);
     }
 }

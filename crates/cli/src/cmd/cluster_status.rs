@@ -35,11 +35,12 @@ pub(crate) struct StatusArgs {
 
 /// Runs the command.
 pub(crate) fn main(ClusterCommand::Status(args): &ClusterCommand) -> anyhow::Result<()> {
-    let data_dir = DataDir::new(args.target.data_dir.as_deref());
     block_on(async {
-        let client = Session::open(&args.target)?.client;
-        let members = store_membership::member_reports(&data_dir).await?;
-        let leaders = lease_holders(&client).await?;
+        let session = Session::open(&args.target).await?;
+        let data_dir = session.require_local("'cluster status'")?;
+        let client = &session.client;
+        let members = store_membership::member_reports(data_dir).await?;
+        let leaders = lease_holders(client).await?;
         let heading =
             ["HOST", "STORE", "LEADER OF", "VERSION", "HEALTH"].map(str::to_owned).to_vec();
         let rows = members.iter().map(|member| member_row(member, &leaders));
@@ -56,7 +57,7 @@ pub(crate) fn main(ClusterCommand::Status(args): &ClusterCommand) -> anyhow::Res
         outln!("\n{}", nodes_line(&nodes.iter().map(NodeSummary::from).collect::<Vec<_>>()));
         outln!("{}", pods_line(&pods.iter().map(PodSummary::from).collect::<Vec<_>>()));
 
-        let CertificateExpiry { expiry, file } = earliest_expiry(&data_dir)?;
+        let CertificateExpiry { expiry, file } = earliest_expiry(data_dir)?;
         let days = (expiry - daemon::Clock::system().now().as_second()) / 86_400;
         let date = Timestamp::from_second(expiry)?.strftime("%Y-%m-%d");
         outln!("certificates are valid until {date} ({days} days; {file} expires first)");

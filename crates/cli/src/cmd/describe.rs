@@ -43,7 +43,7 @@ pub(crate) struct Args {
 /// Runs `describe`.
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     block_on(async {
-        let session = Session::open(&args.target)?;
+        let session = Session::open(&args.target).await?;
         let mut descriptions = Vec::new();
         for (resource, name) in session.resolve_args(&args.objects).await? {
             let objects = match name {

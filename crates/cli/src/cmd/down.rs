@@ -8,7 +8,7 @@ use anyhow::ensure;
 use cluster::data_dir::DataDir;
 use cluster::data_dir::ownership::{MARKER_FILE, Marker};
 use cluster::supervisor::stop;
-use cluster::{install, leave, purge};
+use cluster::{install, leave, node_components, purge};
 
 /// Arguments of `down`.
 #[derive(Debug, clap::Args)]
@@ -16,6 +16,9 @@ pub(crate) struct Args {
     /// Data directory of the cluster [default: /var/lib/ironclad for root]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    /// Also stop all containers and remove the node's nftables rules and routes; the data is kept
+    #[arg(long, conflicts_with = "purge")]
+    stop_containers: bool,
     /// Also leave the control plane, stop all pods, and delete the cluster's data, mounts,
     /// interfaces and nftables rules
     #[arg(long)]
@@ -48,9 +51,25 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
         return stop_and_purge(&data_dir, args.purge_options.into());
     }
 
+    // systemd would start the services again.
+    let services = install::active_services(&data_dir);
+    ensure!(
+        services.is_empty(),
+        "the cluster runs as systemd services. Stop them with 'systemctl stop {}', and then their \
+         containers with 'ironclad down --stop-containers'.",
+        services.join(" ")
+    );
+
     match data_dir.running_pid() {
         Some(pid) => stop(&data_dir, pid)?,
-        None => outln!("No cluster is running in {}.", data_dir.dir().display()),
+        None => {
+            data_dir.check_visible()?;
+            outln!("No cluster is running in {}.", data_dir.dir().display());
+        }
+    }
+
+    if args.stop_containers && node_components::stop_containers(&data_dir)? {
+        outln!("Stopped all containers. Start them again with '{}'.", data_dir.start_command());
     }
     Ok(())
 }
@@ -64,6 +83,7 @@ fn stop_and_purge(data_dir: &DataDir, options: purge::PurgeOptions) -> anyhow::R
             Err(_) => !data_dir.dir().exists(),
         };
 
+        data_dir.check_visible()?;
         ensure!(
             is_empty,
             "{dir} is not an Ironclad data directory: it has no {MARKER_FILE} file. Nothing was \

@@ -98,12 +98,19 @@ pub(crate) fn attach(args: &AttachArgs) -> anyhow::Result<ExitCode> {
 /// Streams one session: an exec of `command`, or an attach if it is `None`. Returns the command's
 /// exit code.
 async fn run(args: &StreamArgs, command: Option<&Vec<String>>) -> anyhow::Result<ExitCode> {
-    let session = Session::open(&args.target)?;
+    let session = Session::open(&args.target).await?;
     let pod = session.resolve_pod(std::slice::from_ref(&args.object)).await?;
     let phase = pod.str_at(&["status", "phase"]).unwrap_or_default();
     if matches!(phase, "Succeeded" | "Failed") {
-        bail!("cannot exec into a container in a completed pod; current phase is {phase}");
+        let action = if command.is_some() { "exec into" } else { "attach to" };
+        bail!(
+            "cannot {action} a container in a completed pod; current phase is {phase}. Read its \
+             output with 'ironclad logs -n {} {}'.",
+            apimachinery::meta::namespace(&pod),
+            apimachinery::meta::name(&pod)
+        );
     }
+
     let is_terminal = isatty(std::io::stdin().as_fd());
     let tty = args.tty && args.stdin && is_terminal;
     if args.tty && args.stdin && !is_terminal {
@@ -121,7 +128,7 @@ async fn run(args: &StreamArgs, command: Option<&Vec<String>>) -> anyhow::Result
         tty: tty || (args.tty && !args.stdin),
     };
     let (sender, inputs) = mpsc::channel(INPUT_QUEUE_SIZE);
-    sender.send(message(Input::Start(start))).await.context("start")?;
+    sender.send(message(Input::Start(start))).await.context("cannot start the session")?;
     let _raw_mode = if tty { Some(RawModeGuard::enable()?) } else { None };
     let mut node_client = session.node_client();
     let stream = ReceiverStream::new(inputs);

@@ -83,7 +83,7 @@ fn parse_output_format(text: Option<&str>) -> anyhow::Result<OutputFormat> {
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     let output = parse_output_format(args.output.as_deref())?;
     block_on(async {
-        let session = Session::open(&args.target)?;
+        let session = Session::open(&args.target).await?;
         let targets = session.resolve_args(&args.objects).await?;
         if args.watch {
             let [(resource, name)] = targets.as_slice() else {

@@ -25,6 +25,7 @@ use wire::apiserver::list_images_reply::Image as Found;
 use wire::apiserver::load_image_input::Input;
 use wire::apiserver::{ListImagesRequest, LoadImageInput, PullImageRequest, RemoveImageRequest};
 
+use crate::context::ConnectionFlags;
 use crate::printers::Table;
 use cluster::credentials::NodeCredentials;
 use cluster::data_dir::DataDir;
@@ -58,9 +59,8 @@ pub(crate) enum ImageCommand {
 /// Selects the nodes that an image command applies to.
 #[derive(Debug, clap::Args)]
 struct NodeSelection {
-    /// Data directory of the cluster [default: /var/lib/ironclad for root]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    connection: ConnectionFlags,
     /// Use only this node; repeatable [default: all nodes, or the local node on a worker]
     #[arg(long, value_name = "NAME")]
     node: Vec<String>,
@@ -148,8 +148,12 @@ struct NodeImages {
 
 impl NodeSelection {
     async fn open(&self) -> anyhow::Result<NodeImages> {
-        let data_dir = DataDir::new(self.data_dir.as_deref());
-        let (channel, mut names) = match NodeCredentials::open(&data_dir)? {
+        let selection = self.connection.selection();
+        let data_dir = DataDir::new(selection.data_dir.as_deref());
+        let is_remote = selection.context.is_some() || !selection.explicit_files().is_empty();
+        let joined = if is_remote { None } else { NodeCredentials::open(&data_dir)? };
+
+        let (channel, mut names) = match joined {
             Some(credentials) if !data_dir.kubeconfig().exists() => {
                 let local_node = credentials.config.node;
                 ensure!(
@@ -159,13 +163,16 @@ impl NodeSelection {
                 );
 
                 (
-                    local_images_channel(&data_dir)
-                        .await
-                        .context("cannot reach the container runtime. Is this node running?")?,
+                    local_images_channel(&data_dir).await.map_err(|error| {
+                        anyhow::anyhow!(
+                            "{error:#}. Start the node with '{}'.",
+                            data_dir.start_command()
+                        )
+                    })?,
                     vec![local_node],
                 )
             }
-            _ => (cluster::connection::admin_channel(&data_dir)?, self.node.clone()),
+            _ => (selection.resolve()?.open().await?.0, self.node.clone()),
         };
 
         if names.is_empty() {
@@ -174,7 +181,10 @@ impl NodeSelection {
             names.extend(nodes.into_iter().filter_map(|node| node.metadata.name));
         }
 
-        ensure!(!names.is_empty(), "the cluster has no nodes");
+        ensure!(
+            !names.is_empty(),
+            "the cluster has no nodes to hold images. Add one with 'ironclad token create'"
+        );
         let images = ImagesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         Ok(NodeImages { images, names })
     }
@@ -371,7 +381,7 @@ async fn pull_on_nodes(
     }
 
     eprint!("{clear}");
-    ensure!(errors.is_empty(), "pull {image}: {}", errors.join("\n"));
+    ensure!(errors.is_empty(), "cannot pull {image}: {}", errors.join("\n"));
     Ok(())
 }
 
@@ -395,7 +405,7 @@ async fn remove_images(args: &RemoveArgs) -> anyhow::Result<()> {
         }
 
         if !was_removed {
-            bail!("no such image: {image}");
+            bail!("no such image: {image}. List the images with 'ironclad image ls'");
         }
     }
 

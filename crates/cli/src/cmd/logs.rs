@@ -70,7 +70,7 @@ pub(crate) struct Args {
 /// Runs `logs`.
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     block_on(async {
-        let session = Session::open(&args.target)?;
+        let session = Session::open(&args.target).await?;
         let pods = match (&args.object, &args.selector) {
             (Some(object), None) => {
                 let pod = session.resolve_pod(std::slice::from_ref(object)).await?;
@@ -199,13 +199,13 @@ async fn print_logs(args: &Args, session: &Session, request: LogsRequest) -> any
         let mut out = std::io::stdout().lock();
         for line in chunk.data.split_inclusive(|byte| *byte == b'\n') {
             if at_line_start {
-                out.write_all(prefix.as_bytes()).context("write")?;
+                out.write_all(prefix.as_bytes()).context("cannot write to standard output")?;
             }
             at_line_start = line.ends_with(b"\n");
-            out.write_all(line).context("write")?;
+            out.write_all(line).context("cannot write to standard output")?;
         }
 
-        out.flush().context("write")?;
+        out.flush().context("cannot write to standard output")?;
     }
 
     Ok(())

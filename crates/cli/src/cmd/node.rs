@@ -18,6 +18,8 @@ use daemon::block_on;
 const EVICTION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
+
 /// The `node` commands.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum NodeCommand {
@@ -68,7 +70,12 @@ pub(crate) fn main(command: &NodeCommand) -> anyhow::Result<()> {
             NodeCommand::Drain(args) | NodeCommand::Remove(args) => (&args.named, Some(args)),
         };
 
-        let client = Session::open(&node_args.target)?.client;
+        let session = Session::open(&node_args.target).await?;
+        let client = session.client.clone();
+        if matches!(command, NodeCommand::Remove(_)) {
+            check_removable(&session, &node_args.nodes).await?;
+        }
+
         for node in &node_args.nodes {
             cordon(&client, node, !matches!(command, NodeCommand::Uncordon(_))).await?;
         }
@@ -81,12 +88,16 @@ pub(crate) fn main(command: &NodeCommand) -> anyhow::Result<()> {
             } else if let Ok(result) = tokio::time::timeout(args.timeout, draining).await {
                 result?;
             } else {
-                bail!("timed out draining node {node} after {:?}", args.timeout);
+                bail!(
+                    "timed out draining node {node} after {}s. It stays cordoned. See the remaining \
+                     pods with 'ironclad describe node {node}'",
+                    args.timeout.as_secs_f64()
+                );
             }
 
             outln!("node/{node} drained");
             if matches!(command, NodeCommand::Remove(_)) {
-                remove(&client, node, &DataDir::new(node_args.target.data_dir.as_deref())).await?;
+                remove(&client, node, session.local.as_ref()).await?;
             }
         }
 
@@ -94,8 +105,21 @@ pub(crate) fn main(command: &NodeCommand) -> anyhow::Result<()> {
     })
 }
 
-/// Deletes a node and removes its store member.
-async fn remove(client: &Client, name: &str, data_dir: &DataDir) -> anyhow::Result<()> {
+/// Rejects the removal of a control-plane node from another host, which cannot reach the store and
+/// would leave the node's member in the quorum.
+async fn check_removable(session: &Session, names: &[String]) -> anyhow::Result<()> {
+    for name in names {
+        let node = session.client.get::<Node>("", name).await?;
+        if node.metadata.labels.is_some_and(|labels| labels.contains_key(CONTROL_PLANE_LABEL)) {
+            session.require_local(&format!("removing the control-plane node {name}"))?;
+        }
+    }
+
+    Ok(())
+}
+
+/// Deletes a node and, on a control-plane host, removes its store member.
+async fn remove(client: &Client, name: &str, data_dir: Option<&DataDir>) -> anyhow::Result<()> {
     let node = client.get::<Node>("", name).await?;
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     let mut internal = addresses.filter(|address| address.type_ == "InternalIP");
@@ -110,6 +134,7 @@ async fn remove(client: &Client, name: &str, data_dir: &DataDir) -> anyhow::Resu
         .next()
         .filter(|internal_ip| !other_addresses.contains(internal_ip))
         .and_then(|internal_ip| internal_ip.address.parse().ok())
+        && let Some(data_dir) = data_dir
         && store_membership::remove(data_dir, address).await?
     {
         outln!("node/{name} left the control plane");

@@ -98,7 +98,7 @@ pub(crate) struct WaitArgs {
 /// Runs `scale`.
 pub(crate) fn scale(args: &ScaleArgs) -> anyhow::Result<()> {
     block_on(async {
-        let session = Session::open(&args.target)?;
+        let session = Session::open(&args.target).await?;
         for (resource, name) in session.resolve_args(&args.objects).await? {
             let name = name.context("resource(s) were provided, but no name was specified")?;
             let patch = Patch::Merge(json!({"spec": {"replicas": args.replicas}}));
@@ -119,7 +119,7 @@ pub(crate) fn rollout(command: &RolloutCommand) -> anyhow::Result<()> {
     | RolloutCommand::History(named)) = command;
 
     block_on(async {
-        let session = Session::open(&named.target)?;
+        let session = Session::open(&named.target).await?;
         let (resource, name) = session.resolve_one(&named.object, "").await?;
         if !matches!(resource.kind.as_str(), "Deployment" | "DaemonSet" | "StatefulSet") {
             bail!(
@@ -504,7 +504,7 @@ impl WaitCondition {
 pub(crate) fn wait(args: &WaitArgs) -> anyhow::Result<()> {
     let condition = parse_wait_condition(&args.until)?;
     block_on(async {
-        let session = Session::open(&args.target)?;
+        let session = Session::open(&args.target).await?;
         for (resource, name) in session.resolve_args(&args.objects).await? {
             let name = name.context("resource(s) were provided, but no name was specified")?;
             let timeout_error = || {

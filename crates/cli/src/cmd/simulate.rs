@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use cluster::connection::admin_channel;
-use cluster::data_dir::DataDir;
 use simulator::Config;
+
+use crate::context::ConnectionFlags;
 
 /// Simulate cluster components for load testing
 #[derive(Debug, clap::Subcommand)]
@@ -21,9 +21,8 @@ pub(crate) enum SimulateCommand {
      removed unless --keep is set."
 )]
 pub(crate) struct SimulateNodesArgs {
-    /// Data directory of the cluster [default: /var/lib/ironclad for root]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<std::path::PathBuf>,
+    #[command(flatten)]
+    connection: ConnectionFlags,
     /// Number of nodes
     #[arg(long, default_value_t = 100)]
     count: usize,
@@ -88,6 +87,7 @@ impl From<SimulateNodesArgs> for Config {
 /// Runs the command.
 pub(crate) fn main(command: SimulateCommand) -> anyhow::Result<()> {
     let SimulateCommand::Nodes(args) = command;
-    let data_dir = DataDir::new(args.data_dir.as_deref());
-    simulator::run(&args.into(), || admin_channel(&data_dir))
+    let cluster = args.connection.selection().resolve()?;
+    daemon::block_on(cluster.open())?;
+    simulator::run(&args.into(), || cluster.channel())
 }

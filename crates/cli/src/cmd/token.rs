@@ -75,10 +75,10 @@ pub(crate) fn main(command: &TokenCommand) -> anyhow::Result<()> {
     match command {
         TokenCommand::Create(args) => block_on(create(args)),
         TokenCommand::List(args) => {
-            block_on(async { list(&Session::open(&args.target)?.client).await })
+            block_on(async { list(&Session::open(&args.target).await?.client).await })
         }
         TokenCommand::Delete(args) => block_on(async {
-            let client = Session::open(&args.target)?.client;
+            let client = Session::open(&args.target).await?.client;
             for token in &args.tokens {
                 let id = token.split('.').next().unwrap_or_default();
                 let name = format!("{SECRET_PREFIX}{id}");
@@ -102,7 +102,15 @@ fn random_string<const LENGTH: usize>() -> String {
 async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     let id = random_string::<6>();
     let secret = random_string::<16>();
-    let client = Session::open(&args.target)?.client;
+    let session = Session::open(&args.target).await?;
+    let client = &session.client;
+
+    // Read the keys first, so that a failure leaves no token behind.
+    let keys = match args.control_plane {
+        true => Some(ControlPlaneKeys::open(session.require_local("--control-plane")?)?),
+        false => None,
+    };
+
     let mut data = json!({"token-id": id, "usage-bootstrap-authentication": "true"});
     data[SECRET_HASH] = json!(auth::bootstrap::hash_secret(&secret));
 
@@ -118,11 +126,10 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
 
     let token = client.create(&object).await?;
     let mut join_token = format!("{id}.{secret}");
-    if args.control_plane {
+    if let Some(keys) = keys {
         let key = random_string::<KEY_LENGTH>();
-        let data_dir = DataDir::new(args.target.data_dir.as_deref());
-        let sealed = ControlPlaneKeys::open(&data_dir)?.seal(&key)?;
-        upload_keys(&client, &token, &id, sealed).await.context("upload the control-plane keys")?;
+        let uploaded = upload_keys(client, &token, &id, keys.seal(&key)?).await;
+        uploaded.context("cannot upload the control-plane keys")?;
         join_token = format!("{join_token}.{key}");
     }
 
@@ -136,7 +143,7 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
         info.context("cannot read the cluster-info ConfigMap, which 'ironclad install' creates")?;
     let kubeconfig = info.data.and_then(|mut data| data.remove("kubeconfig")).unwrap_or_default();
     let kubeconfig::ClusterEndpoint { server, ca } = kubeconfig::parse_cluster_info(&kubeconfig)?;
-    let server = running_server(&DataDir::new(args.target.data_dir.as_deref())).unwrap_or(server);
+    let server = session.local.as_ref().and_then(running_server).unwrap_or(server);
     let hash = auth::pubkey_pin::fingerprint(&ca)?;
     let role_flag = if args.control_plane { " --control-plane" } else { "" };
 

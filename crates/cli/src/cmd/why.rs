@@ -40,7 +40,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     };
 
     block_on(async {
-        let session = Session::open(&args.target)?;
+        let session = Session::open(&args.target).await?;
         let client = &session.client;
         let key = Key::new(session.namespace.as_str(), name);
         let pod: Pod = client.get(&key.namespace, &key.name).await?;
@@ -56,7 +56,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
                     .context("cannot read the cluster")?;
                 scheduler::explain::explain_pod(&pod, &mut cache.snapshot).to_string()
             }
-            Err(status) => bail!("{}", status.message()),
+            Err(status) => bail!("cannot explain the pod's placement: {}", status.message()),
         };
 
         daemon::print_stdout(&text);

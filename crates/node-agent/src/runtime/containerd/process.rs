@@ -391,6 +391,19 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         unmount_inside(&self.dir.join("root/tmpmounts"))
     }
 
+    /// Stops every pod and then containerd. The records of the containers are kept.
+    pub(crate) async fn stop_pods_and_exit(&self) -> anyhow::Result<()> {
+        // Containers outlive a containerd that was killed, and only it can stop them gracefully.
+        if !self.shims().is_empty() {
+            let runtime = crate::runtime::Runtime::new(self.start().await?);
+            runtime.stop_all_pods(Path::new("")).await?;
+        }
+
+        self.terminate().await?;
+        kill_shims(&self.shims()).await;
+        unmount_inside(&self.dir.join("state"))
+    }
+
     /// Stops our containerd with SIGTERM, and then with SIGKILL if it does not exit in time.
     async fn terminate(&self) -> anyhow::Result<()> {
         let Some(pid) = self.pid().filter(|pid| self.is_our_process(*pid)) else { return Ok(()) };
