@@ -2,6 +2,7 @@
 
 pub(crate) mod compose;
 pub(crate) mod data_dir;
+pub(crate) mod doctor;
 pub(crate) mod install;
 pub(crate) mod manifests;
 pub(crate) mod membership;
@@ -19,6 +20,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     [
         compose::trials(),
         data_dir::trials(),
+        doctor::trials(),
         install::trials(),
         manifests::trials(),
         membership::trials(),

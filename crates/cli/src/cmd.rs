@@ -2,11 +2,12 @@
 
 pub(crate) mod apply;
 pub(crate) mod cluster_status;
-pub(crate) mod config;
 pub(crate) mod completion;
+pub(crate) mod config;
 pub(crate) mod csi_controller;
 pub(crate) mod daemon;
 pub(crate) mod describe;
+pub(crate) mod doctor;
 pub(crate) mod down;
 pub(crate) mod exec;
 pub(crate) mod get;

@@ -7,8 +7,9 @@ use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use cluster::supervisor;
 use cmd::{
-    apply, cluster_status, completion, config, csi_controller, describe, down, exec, get, image, install,
-    join, kubeconfig, logs, node, rollout, simulate, status, token, up, version, why,
+    apply, cluster_status, completion, config, csi_controller, describe, doctor, down, exec, get,
+    image, install, join, kubeconfig, logs, node, rollout, simulate, status, token, up, version,
+    why,
 };
 
 /// The same allocator as the standalone API server, which is the busiest component.
@@ -60,8 +61,10 @@ enum Command {
     Token(token::TokenCommand),
     /// Stop the cluster on this host; --purge also deletes its data
     Down(down::Args),
-    /// Show cluster status
+    /// Show whether each component on this host works
     Status(status::Args),
+    /// Check this host, or write a support bundle
+    Doctor(doctor::Args),
     /// Print the administrator's kubeconfig, or merge it into yours
     Kubeconfig(kubeconfig::Args),
     /// Apply manifests from files
@@ -189,6 +192,7 @@ fn main() -> ExitCode {
         Command::Token(command) => exit_success(token::main(&command)),
         Command::Down(args) => exit_success(down::main(&args)),
         Command::Status(args) => exit_success(status::main(&args)),
+        Command::Doctor(args) => exit_success(doctor::main(args)),
         Command::Kubeconfig(args) => exit_success(kubeconfig::main(&args)),
         Command::Version(args) => exit_success(version::main(&args)),
         Command::Completion(args) => exit_success(completion::main(&args, Cli::command())),

@@ -61,10 +61,11 @@ pub(crate) struct HostFlags {
 /// The flags for a cluster's first host. Hosts that join learn these settings from the cluster.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ClusterFlags {
-    /// Service CIDR: IPv4, IPv6, or both separated by a comma [default: 10.96.0.0/16]
+    /// Service CIDR: IPv4, IPv6, or both separated by a comma [default: 10.96.0.0/16, or another
+    /// if this host uses that]
     #[arg(long, value_name = "CIDR")]
     service_cidr: Option<String>,
-    /// Pod CIDR, of the same IP families [default: 10.244.0.0/16]
+    /// Pod CIDR, of the same IP families [default: 10.244.0.0/16, or another if this host uses that]
     #[arg(long, value_name = "CIDR")]
     pod_cidr: Option<String>,
     /// DNS domain of Services and pods [default: cluster.local]

@@ -15,6 +15,7 @@ use daemon::{Backoff, Channel, Context};
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::json;
 
+use crate::component_status::names;
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
 use crate::identity::{self, EmptyStore};
@@ -81,12 +82,12 @@ pub(crate) async fn run(
         EmptyStore::Reject
     };
 
-    progress.starting("store");
+    progress.starting(names::STORE);
     let store = open_store(settings, options, member_address, data_dir, &ctx).await?;
     identity::verify(data_dir, store.clone(), empty_store, &ctx).await?;
-    progress.running("store");
+    progress.running(names::STORE);
 
-    progress.starting("API server");
+    progress.starting(names::API_SERVER);
     let agents = LocalAgents::default();
     let server = apiserver::open(&config, store, &agents, &ctx).await?;
     ctx.tasks.spawn_critical("API server", {
@@ -95,7 +96,7 @@ pub(crate) async fn run(
         async move { server.serve(&config, listener).await }
     });
     let url = write_admin_kubeconfig(&pki, cluster, data_dir)?;
-    progress.running("API server");
+    progress.running(names::API_SERVER);
 
     if cluster.mode != Mode::ApiOnly {
         start_scheduler_and_controllers(

@@ -16,6 +16,19 @@ pub(crate) const LOCAL_PATH_DIRECTORY: &str = "local-path";
 /// The default data directory of root.
 pub(crate) const ROOT_DATA_DIR: &str = "/var/lib/ironclad";
 
+/// The systemd services that `ironclad install` may set up.
+const SERVICES: [&str; 9] = [
+    "ironclad",
+    "ironclad-store",
+    "ironclad-apiserver",
+    "ironclad-scheduler",
+    "ironclad-controller-manager",
+    "ironclad-proxy",
+    "ironclad-dns",
+    "ironclad-node-agent",
+    "ironclad-ingress",
+];
+
 /// A cluster's data directory.
 #[derive(Debug, Clone)]
 pub struct DataDir(PathBuf);
@@ -56,6 +69,26 @@ impl DataDir {
         &self.0
     }
 
+    /// Returns whether this host has created or joined a cluster in this directory.
+    pub fn has_cluster(&self) -> bool {
+        self.kubeconfig().exists() || self.join_config_file().exists()
+    }
+
+    /// Returns whether this is the data directory of an offline disk image.
+    pub(crate) fn is_in_image(&self) -> bool {
+        self.config_dir().is_some() && self.0 != Path::new(ROOT_DATA_DIR)
+    }
+
+    /// Returns the names of the installed systemd services that run this directory, in the order
+    /// in which they start.
+    pub(crate) fn installed_services(&self) -> Vec<String> {
+        let is_installed = |name: &&str| {
+            self.0 == Path::new(ROOT_DATA_DIR)
+                && Path::new(&format!("/etc/systemd/system/{name}.service")).exists()
+        };
+        SERVICES.into_iter().filter(is_installed).map(str::to_owned).collect()
+    }
+
     /// Returns whether this is the current user's default data directory.
     pub(crate) fn is_default(&self) -> bool {
         self.0 == Self::new(None).0
@@ -86,12 +119,7 @@ impl DataDir {
 
     /// Returns the command that starts this host's stopped cluster or node.
     pub fn start_command(&self) -> String {
-        let has_unit = |name: &str| {
-            self.0 == Path::new(ROOT_DATA_DIR)
-                && Path::new("/etc/systemd/system").join(name).exists()
-        };
-
-        if has_unit("ironclad.service") || has_unit("ironclad-node-agent.service") {
+        if !self.installed_services().is_empty() {
             return "ironclad install".to_owned();
         }
 

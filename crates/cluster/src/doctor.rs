@@ -26,9 +26,6 @@ use crate::host_networks::{self, HostNetwork};
 /// The capabilities that a node needs, as bit numbers of capabilities(7).
 const NODE_CAPABILITIES: [(&str, u32); 2] = [("CAP_NET_ADMIN", 12), ("CAP_SYS_ADMIN", 21)];
 
-/// The environment variable that lists, separated by commas, checks whose failures are ignored.
-pub const IGNORE_VARIABLE: &str = "IRONCLAD_IGNORE_CHECKS";
-
 /// What will run on this host.
 #[derive(Debug, Clone)]
 pub struct HostPlan {
@@ -175,7 +172,7 @@ pub fn check_host(plan: &HostPlan) -> Vec<Finding> {
         cgroups::check,
         kernel::check,
         ports::check,
-        check_cidrs,
+        check_planned_cidrs,
         data_directory::check,
         clock::check,
         firewall::check,
@@ -194,12 +191,10 @@ pub fn check_host(plan: &HostPlan) -> Vec<Finding> {
 /// Prints the warnings among `findings` to standard error.
 ///
 /// # Errors
-/// Fails with every failure and its fix, except those that [`IGNORE_VARIABLE`] lists.
-pub fn enforce(findings: &[Finding]) -> anyhow::Result<()> {
-    let ignored = std::env::var(IGNORE_VARIABLE).unwrap_or_default();
+/// Fails with every failure and its fix, except those of the `ignored` checks.
+pub(crate) fn enforce(findings: &[Finding], ignored: &[String]) -> anyhow::Result<()> {
     let is_blocking = |finding: &&Finding| {
-        finding.severity == Severity::Failure
-            && !ignored.split(',').any(|name| name.trim() == finding.check)
+        finding.severity == Severity::Failure && !ignored.iter().any(|name| name == finding.check)
     };
 
     let problems = findings.iter().filter(|finding| finding.severity >= Severity::Warning);
@@ -249,14 +244,28 @@ fn check_privileges(plan: &HostPlan) -> Vec<Finding> {
     )]
 }
 
-/// Checks that the pod and Service CIDRs do not hide a network that this host uses.
-pub(crate) fn check_cidrs(plan: &HostPlan) -> Vec<Finding> {
+fn check_planned_cidrs(plan: &HostPlan) -> Vec<Finding> {
     let Some(node) = plan.node.as_ref().filter(|node| !node.pod_cidr.is_empty()) else {
         return Vec::new();
     };
 
+    // A third-party CNI puts its own interfaces and routes into the pod CIDR.
+    let has_foreign_pod_routes = node.has_external_cni && plan.phase != Phase::FirstStart;
+    let pod = if has_foreign_pod_routes { "" } else { &node.pod_cidr };
+    check_cidrs(ClusterCidrs { pod, service: &node.service_cidr }, plan.phase)
+}
+
+/// The CIDRs of a cluster. Each field has one per IP family, separated by a comma.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClusterCidrs<'a> {
+    pub(crate) pod: &'a str,
+    pub(crate) service: &'a str,
+}
+
+/// Checks that the pod and Service CIDRs do not hide a network that this host uses.
+pub(crate) fn check_cidrs(cidrs: ClusterCidrs<'_>, phase: Phase) -> Vec<Finding> {
     match host_networks::list() {
-        Ok(networks) => evaluate_cidrs(node, plan.phase, &networks),
+        Ok(networks) => evaluate_cidrs(cidrs, phase, &networks),
         Err(error) => vec![Finding::warning(
             "cidrs",
             format!("cannot list this host's networks: {error:#}"),
@@ -265,16 +274,12 @@ pub(crate) fn check_cidrs(plan: &HostPlan) -> Vec<Finding> {
     }
 }
 
-fn evaluate_cidrs(node: &NodePlan, phase: Phase, networks: &[HostNetwork]) -> Vec<Finding> {
+fn evaluate_cidrs(cidrs: ClusterCidrs<'_>, phase: Phase, networks: &[HostNetwork]) -> Vec<Finding> {
     const CHECK: &str = "cidrs";
     let mut findings = Vec::new();
 
-    // A third-party CNI puts its own interfaces and routes into the pod CIDR.
-    let has_foreign_pod_routes = node.has_external_cni && phase != Phase::FirstStart;
-    let pod_cidr = if has_foreign_pod_routes { "" } else { &node.pod_cidr };
-
     for (name, flag, cidrs) in
-        [("pod", "--pod-cidr", pod_cidr), ("Service", "--service-cidr", &node.service_cidr)]
+        [("pod", "--pod-cidr", cidrs.pod), ("Service", "--service-cidr", cidrs.service)]
     {
         for cidr in cidrs.split(',').filter_map(|cidr| cidr.trim().parse::<ipnet::IpNet>().ok()) {
             let overlapping = networks.iter().filter(|network| network.overlaps(cidr));
@@ -297,8 +302,12 @@ fn evaluate_cidrs(node: &NodePlan, phase: Phase, networks: &[HostNetwork]) -> Ve
     }
 
     if findings.is_empty() {
-        let NodePlan { pod_cidr, service_cidr, .. } = node;
-        let message = format!("{pod_cidr} (pods) and {service_cidr} (Services) are free");
+        let message = match cidrs {
+            ClusterCidrs { pod: "", service } => format!("{service} (Services) is free"),
+            ClusterCidrs { pod, service } => {
+                format!("{pod} (pods) and {service} (Services) are free")
+            }
+        };
         findings.push(Finding::ok(CHECK, message));
     }
     findings
@@ -311,14 +320,7 @@ mod tests {
 
     #[test]
     fn cidr_overlap_blocks_only_a_first_start() {
-        let node = NodePlan {
-            runtime: RuntimePlan::External(PathBuf::new()),
-            has_external_cni: false,
-            proxy_mode: None,
-            has_dns: false,
-            pod_cidr: "10.244.0.0/16,fd00:244::/56".into(),
-            service_cidr: "10.96.0.0/16".into(),
-        };
+        let cidrs = ClusterCidrs { pod: "10.244.0.0/16,fd00:244::/56", service: "10.96.0.0/16" };
 
         for (cidr, kind, phase, expected) in [
             ("192.168.1.0/24", NetworkKind::Link, Phase::FirstStart, Severity::Ok),
@@ -330,7 +332,7 @@ mod tests {
             ("10.96.5.0/24", NetworkKind::Link, Phase::Restart, Severity::Warning),
         ] {
             let network = HostNetwork { cidr: cidr.parse().unwrap(), kind, source: "eth0".into() };
-            let findings = evaluate_cidrs(&node, phase, &[network]);
+            let findings = evaluate_cidrs(cidrs, phase, &[network]);
             assert_eq!(findings[0].severity, expected, "{cidr} {kind:?} {phase:?}");
         }
     }

@@ -13,7 +13,9 @@ use crate::control_plane_keys::{JoinToken, split_token};
 use crate::credentials::NodeCredentials;
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
+use crate::doctor::{self, ClusterCidrs, Phase};
 use crate::host_address::{self, parse_server};
+use crate::preflight::Intent;
 use crate::settings::ClusterConfig;
 use crate::{store_membership, supervisor};
 use anyhow::{Context as _, bail, ensure};
@@ -47,6 +49,15 @@ pub struct Invitation {
 }
 
 impl Invitation {
+    /// Returns what the host is about to do, for the preflight checks.
+    pub(crate) fn intent(&self) -> Intent {
+        match &self.server {
+            None => Intent::Start,
+            Some(_) if self.control_plane => Intent::JoinAsControlPlane,
+            Some(_) => Intent::JoinAsWorker,
+        }
+    }
+
     /// Returns the join token from `--token`, `--token-file` or the environment, in that order.
     fn token(&self) -> anyhow::Result<String> {
         let token = match (&self.token, &self.token_file) {
@@ -82,7 +93,9 @@ impl Invitation {
         let mut arguments = supervisor::without_options(std::env::args_os().skip(1), &options);
         arguments.retain(|argument| argument != "--control-plane");
 
-        let error = supervisor::self_command().args(arguments).env_remove(TOKEN_VARIABLE).exec();
+        let mut command = supervisor::self_command();
+        command.args(arguments).env_remove(TOKEN_VARIABLE).env(supervisor::CHECKED_VARIABLE, "1");
+        let error = command.exec();
         Err(error).context("cannot restart without the join token")
     }
 }
@@ -151,6 +164,14 @@ pub(crate) fn enroll(
             disable: list(DISABLE_KEY),
             initial_cluster: None,
         };
+
+        if !data_dir.has_cluster() && !data_dir.is_in_image() {
+            let cidrs = ClusterCidrs { pod: &config.pod_cidr, service: &config.service_cidr };
+            doctor::enforce(
+                &doctor::check_cidrs(cidrs, Phase::FirstStart),
+                &cluster.ignore_checks,
+            )?;
+        }
 
         // A worker requests certificates. A control-plane host downloads the CA keys and joins the
         // store as a learner.

@@ -33,6 +33,11 @@ pub(crate) fn service_state(name: &str) -> anyhow::Result<String> {
     Ok(output(&command, SYSTEMCTL_TIMEOUT)?.trim().to_owned())
 }
 
+/// Returns whether a systemd service is running, starting or about to restart.
+pub(crate) fn is_service_active(name: &str) -> bool {
+    service_state(name).is_ok_and(|state| !["inactive", "failed"].contains(&state.as_str()))
+}
+
 /// A command was killed because it exceeded its time limit.
 #[derive(Debug, thiserror::Error)]
 #[error("it did not finish in time")]

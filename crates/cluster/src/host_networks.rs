@@ -79,15 +79,13 @@ impl fmt::Display for HostNetwork {
 
 /// The CIDRs of a new cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FreeCidrs {
-    /// The pod CIDR.
-    pub pod: IpNet,
-    /// The Service CIDR.
-    pub service: IpNet,
+pub(crate) struct FreeCidrs {
+    pub(crate) pod: IpNet,
+    pub(crate) service: IpNet,
 }
 
 /// Chooses the default CIDRs: 10.244.0.0/16 and 10.96.0.0/16, unless this host uses them.
-pub fn free_cidrs() -> FreeCidrs {
+pub(crate) fn free_cidrs() -> FreeCidrs {
     // The preflight checks report it if the networks cannot be listed.
     choose_cidrs(&list().unwrap_or_default())
 }

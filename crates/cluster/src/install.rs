@@ -22,7 +22,7 @@ use crate::identity::{self, StoreLocation};
 use crate::node_address::AddressDetector;
 use crate::node_components;
 use crate::settings::{ClusterConfig, Component, Layout, Overrides, Settings};
-use crate::{host_address, leave, node_role, purge};
+use crate::{host_address, leave, node_role, preflight, purge, readiness};
 
 const BIN_DIR: &str = "/usr/bin";
 const CONFIG_DIR: &str = "/etc/ironclad";
@@ -265,20 +265,10 @@ pub fn is_managed_by_systemd(data_dir: &DataDir) -> bool {
     has_single_unit || is_installed(data_dir)
 }
 
-/// Returns the names of the installed systemd services that run this data directory.
-pub(crate) fn installed_services(data_dir: &DataDir) -> Vec<String> {
-    let names = DAEMONS.iter().map(DaemonSpec::service).chain(["ironclad".to_owned()]);
-    let is_default_dir = data_dir.dir() == Path::new(DATA_DIR);
-    names.filter(|name| is_default_dir && Path::new(&unit_path(name)).exists()).collect()
-}
-
 /// Returns the names of this data directory's systemd services that are running or restarting.
 pub fn active_services(data_dir: &DataDir) -> Vec<String> {
-    let is_active = |name: &String| {
-        let state = crate::host_commands::service_state(name);
-        state.is_ok_and(|state| !["inactive", "failed"].contains(&state.as_str()))
-    };
-    installed_services(data_dir).into_iter().filter(is_active).collect()
+    let installed = data_dir.installed_services().into_iter();
+    installed.filter(|name| crate::host_commands::is_service_active(name)).collect()
 }
 
 /// Runs `install`.
@@ -286,6 +276,12 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
     let target = &args.target;
     let data_dir = target.data_dir();
     daemon::net::tls::install_provider();
+
+    // The timers must keep working whatever the state of the host.
+    if target.is_live() && !args.discover && !args.certificates {
+        target.check_prerequisites()?;
+        args.run_preflight_checks(&data_dir)?;
+    }
 
     if worker::is_installed_worker(target)? || worker::is_joining(args) {
         return worker::install(args, &data_dir);
@@ -468,7 +464,7 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
         return Ok(());
     }
 
-    daemon::block_on(crate::readiness::wait_until_ready(data_dir, Some(&node)))?;
+    wait_until_ready(data_dir)?;
     daemon::block_on(async {
         let ctx = daemon::Context::new(tokio_util::sync::CancellationToken::new());
         node_role::mark_control_plane(node, crate::connection::admin_channel(data_dir)?, ctx).await;
@@ -510,7 +506,22 @@ fn node_addresses(
     Ok(addresses)
 }
 
+/// Waits until the services on this host work.
+fn wait_until_ready(data_dir: &DataDir) -> anyhow::Result<()> {
+    daemon::block_on(readiness::wait_until_ready(data_dir, readiness::INSTALL_TIMEOUT))
+}
+
 impl InstallOptions {
+    /// Checks that this host can run the services.
+    fn run_preflight_checks(&self, data_dir: &DataDir) -> anyhow::Result<()> {
+        let is_single_process =
+            self.one_process || (data_dir.has_cluster() && !data_dir.has_separate_services());
+        let layout =
+            if is_single_process { Layout::SingleProcess } else { Layout::SeparateServices };
+
+        preflight::run(&self.settings(layout)?, data_dir, self.invitation.intent())
+    }
+
     /// Loads the settings, and fails if they would change the CIDRs of installed services.
     fn settings(&self, layout: Layout) -> anyhow::Result<Settings> {
         ensure!(
@@ -575,8 +586,7 @@ fn install_single_service(
         return Ok(());
     }
 
-    let node = settings.cluster.has_node().then_some(settings.cluster.node_name.as_str());
-    daemon::block_on(crate::readiness::wait_until_ready(data_dir, node))?;
+    wait_until_ready(data_dir)?;
     outln!(
         "The cluster is ready. To add control-plane hosts, run 'ironclad token create \
          --control-plane'."
@@ -597,7 +607,8 @@ fn install_joined_service(args: &InstallOptions, data_dir: &DataDir) -> anyhow::
         target.systemctl(&["try-restart", "ironclad"])?;
     }
 
-    target.start_single_service(SINGLE_SERVICE_UNIT, &args.settings(Layout::SingleProcess)?)
+    target.start_single_service(SINGLE_SERVICE_UNIT, &args.settings(Layout::SingleProcess)?)?;
+    if target.is_live() { wait_until_ready(data_dir) } else { Ok(()) }
 }
 
 /// Returns the value of a variable in an environment file.

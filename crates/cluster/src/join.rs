@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use daemon::Context;
-use k8s_openapi::api::core::v1::Node as NodeObject;
 
 use crate::control_plane::{self, StartOptions};
 use crate::credentials::{NodeCredentials, PROXY};
@@ -15,10 +14,9 @@ use crate::enrollment::{self, Invitation};
 use crate::identity::{self, StoreLocation};
 use crate::node_address::AddressDetector;
 use crate::node_components::{self, ApiServerHandle, NodeConfig};
-use crate::progress::{NodeSummary, Progress};
 use crate::settings::{Layout, Overrides, Settings};
 use crate::supervisor::{self, Reload};
-use crate::{apiserver_endpoints, install};
+use crate::{apiserver_endpoints, install, preflight, readiness};
 
 /// The settings of `ironclad join`.
 #[derive(Debug, Clone)]
@@ -58,6 +56,11 @@ pub fn start(args: &JoinOptions) -> anyhow::Result<()> {
 
     let settings = load_settings()?;
     AddressDetector::new(&settings.cluster, &[]).initial()?;
+    // Without a server or an earlier join, `enroll` explains what is missing.
+    if args.invitation.server.is_some() || data_dir.join_config_file().exists() {
+        preflight::run(&settings, &data_dir, args.invitation.intent())?;
+    }
+
     daemon::net::tls::install_provider();
     if data_dir.join_config_file().exists() {
         enrollment::rejoin(&args.invitation, &settings.cluster, &data_dir)?;
@@ -112,7 +115,7 @@ async fn run(
     ctx: Context,
 ) -> anyhow::Result<()> {
     let config = &credentials.config;
-    let progress = Progress::new(&ctx.clock);
+    let progress = readiness::track_progress(data_dir, &ctx);
     if config.initial_cluster.is_some() {
         let options =
             StartOptions { joined: Some(config), accept_data_loss: args.accept_data_loss };
@@ -175,22 +178,14 @@ async fn track_api_servers(
     apiserver_endpoints::watch_urls(credentials.channel(PROXY.file)?, ctx, save).await
 }
 
-/// Waits until the node is Ready.
+/// Waits until the node's components work.
 async fn wait_until_ready(credentials: &NodeCredentials, data_dir: &DataDir) -> anyhow::Result<()> {
-    if credentials.config.initial_cluster.is_some() {
-        return crate::readiness::wait_until_ready(data_dir, Some(&credentials.config.node)).await;
-    }
+    readiness::wait_until_ready(data_dir, readiness::DETACH_TIMEOUT).await?;
 
-    let client = credentials.client()?;
-    loop {
-        let node = client.get::<NodeObject>("", &credentials.config.node).await;
-        if node.is_ok_and(|node| NodeSummary::from(&node).ready) {
-            credentials.warn_if_not_serving(data_dir).await;
-            return Ok(());
-        }
-
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    if credentials.config.initial_cluster.is_none() {
+        credentials.warn_if_not_serving(data_dir).await;
     }
+    Ok(())
 }
 
 #[cfg(test)]

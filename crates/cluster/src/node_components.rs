@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use apiserver::{LocalAgents, Server};
@@ -10,6 +11,7 @@ use auth::User;
 use daemon::net::tls::ServerTls;
 use daemon::{Channel, Context};
 
+use crate::component_status::{NodeProbes, names};
 use crate::credentials::{ComponentIdentity, DNS, NodeCredentials, PROXY};
 use crate::data_dir::DataDir;
 use crate::host_address::join_addresses;
@@ -17,14 +19,18 @@ use crate::progress::Progress;
 use crate::settings::{Component, Overrides, Settings};
 use crate::supervisor::supervise;
 
-/// The progress name of the node agent, the only component that is slow to start.
-const AGENT: &str = "node agent";
+/// For this long after the agent's start, its network is usually not ready yet. The sandbox check
+/// is repeated quickly, and its failures are not reported.
+const SANDBOX_GRACE_PERIOD: Duration = Duration::from_secs(3);
+const SANDBOX_FAST_RETRY: Duration = Duration::from_millis(25);
+const SANDBOX_MAX_RETRY: Duration = Duration::from_secs(5);
 
 /// The offset of the `kubernetes` Service's address in the Service CIDR.
 pub(crate) const API_OFFSET: u8 = 1;
 /// The offset of the cluster DNS address in the Service CIDR.
 pub(crate) const DNS_OFFSET: u8 = 10;
 
+const API_SERVICE_PORT: u16 = 443;
 const AGENT_PORT: u16 = 10250;
 
 /// How the node components reach the API server.
@@ -193,7 +199,7 @@ pub(crate) async fn start(
     };
 
     let handle = api.clone();
-    supervise("proxy", progress, ctx, move |daemon_ctx| {
+    supervise(names::PROXY, progress, ctx, move |daemon_ctx| {
         let config = config.clone();
         let channel = handle.channel(PROXY);
         let handle = handle.clone();
@@ -225,7 +231,8 @@ pub(crate) async fn start(
 
     let handle = api.clone();
     let agent_progress = progress.clone();
-    supervise(AGENT, progress, ctx, move |daemon_ctx| {
+    progress.set_node(node_probes(settings, &node.name)?);
+    supervise(names::NODE_AGENT, progress, ctx, move |daemon_ctx| {
         let config = config.clone();
         let handle = handle.clone();
         let progress = agent_progress.clone();
@@ -235,8 +242,44 @@ pub(crate) async fn start(
     Ok(())
 }
 
+/// Returns how `status` and the wait for readiness test the node `name`.
+pub(crate) fn node_probes(settings: &Settings, name: &str) -> anyhow::Result<NodeProbes> {
+    let cluster = &settings.cluster;
+    let api_address = service_address(&cluster.service_cidr, API_OFFSET)?;
+    let api_service = SocketAddr::new(api_address, API_SERVICE_PORT);
+    let dns_address = service_address(&cluster.service_cidr, DNS_OFFSET)?;
+
+    Ok(NodeProbes {
+        name: name.to_owned(),
+        dns_address: cluster.is_enabled(Component::Dns).then_some(dns_address),
+        cluster_domain: cluster.cluster_domain.clone(),
+        api_service: cluster.is_enabled(Component::Proxy).then_some(api_service),
+        has_external_cni: settings.node_agent.cni == node_agent::host::cni::CniProvider::External,
+    })
+}
+
+/// Retries until the runtime can start a pod sandbox, and reports the outcome.
+async fn check_sandbox(config: node_agent::Config, progress: Progress) {
+    let start = tokio::time::Instant::now();
+    let mut backoff = daemon::Backoff::new(SANDBOX_FAST_RETRY, SANDBOX_MAX_RETRY);
+
+    while let Err(error) = node_agent::check_sandbox(&config).await {
+        if start.elapsed() < SANDBOX_GRACE_PERIOD {
+            tokio::time::sleep(SANDBOX_FAST_RETRY).await;
+        } else {
+            // The ID of the sandbox differs on each attempt.
+            let error = format!("{error:#}");
+            let cause = error.split_once("\": ").map_or(error.as_str(), |(_sandbox, cause)| cause);
+            progress.failing(names::SANDBOX, cause.to_owned());
+            tokio::time::sleep(backoff.delay()).await;
+        }
+    }
+
+    progress.running(names::SANDBOX);
+}
+
 fn start_dns(config: dns::Config, api: ApiServerHandle, progress: &Progress, ctx: &Context) {
-    supervise("DNS", progress, ctx, move |daemon_ctx| {
+    supervise(names::DNS, progress, ctx, move |daemon_ctx| {
         let config = config.clone();
         let channel = api.channel(DNS);
         let api = api.clone();
@@ -256,10 +299,13 @@ async fn run_node_agent(
     progress: &Progress,
     ctx: Context,
 ) -> anyhow::Result<()> {
-    progress.starting(AGENT);
     let channel = api.node_channel(&config.node_name)?;
     let service = node_agent::start(config, channel, &ctx).await?;
-    progress.running(AGENT);
+
+    progress.starting(names::SANDBOX);
+    let check = check_sandbox(config.clone(), progress.clone());
+    ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(check));
+    ctx.health.started();
 
     match api {
         ApiServerHandle::InProcess(in_process) => {

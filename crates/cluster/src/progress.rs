@@ -10,6 +10,7 @@ use daemon::{Clock, Context};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use tokio::sync::watch;
 
+use crate::component_status::{ComponentStatus, DaemonReport, NodeProbes, State};
 use crate::connection::local_admin_channel;
 use crate::data_dir::DataDir;
 
@@ -28,6 +29,8 @@ struct Component {
     name: &'static str,
     state: ComponentState,
     restarts: u32,
+    /// Why it last exited.
+    last_error: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,25 +41,33 @@ enum ComponentState {
     Running(Duration),
     /// Exited with this error, and will be restarted.
     Exited(String),
+    /// Running, but its check fails with this error.
+    Failing(String),
 }
 
 /// The state of all components. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct Progress {
     components: Arc<watch::Sender<Vec<Component>>>,
+    node: Arc<watch::Sender<Option<NodeProbes>>>,
     clock: Clock,
 }
 
 impl Progress {
     pub(crate) fn new(clock: &Clock) -> Self {
-        Self { components: Arc::new(watch::Sender::new(Vec::new())), clock: clock.clone() }
+        Self { components: Arc::default(), node: Arc::default(), clock: clock.clone() }
     }
 
     fn update(&self, name: &'static str, change: impl FnOnce(&mut Component)) {
         let starting = ComponentState::Starting(self.clock.monotonic());
         self.components.send_modify(|components| {
             let index = components.iter().position(|p| p.name == name).unwrap_or_else(|| {
-                components.push(Component { name, state: starting, restarts: 0 });
+                components.push(Component {
+                    name,
+                    state: starting,
+                    restarts: 0,
+                    last_error: String::new(),
+                });
                 components.len() - 1
             });
             change(&mut components[index]);
@@ -82,52 +93,88 @@ impl Progress {
     pub(crate) fn exited(&self, name: &'static str, error: &str) {
         let error = error.to_owned();
         self.update(name, |component| {
+            component.last_error.clone_from(&error);
             component.state = ComponentState::Exited(error);
             component.restarts += 1;
         });
     }
 
+    /// Records that a component's check fails, although it has not exited.
+    pub(crate) fn failing(&self, name: &'static str, error: String) {
+        self.update(name, |component| component.state = ComponentState::Failing(error));
+    }
+
+    /// Records how to test this host's node.
+    pub(crate) fn set_node(&self, node: NodeProbes) {
+        self.node.send_replace(Some(node));
+    }
+
+    /// Returns the state of all components. `is_complete` says that all have been launched.
+    pub(crate) fn report(&self, is_complete: bool) -> DaemonReport {
+        let status = |component: &Component| {
+            let Component { name, state, restarts, last_error } = component;
+            let (state, detail) = match state {
+                ComponentState::Starting(_) if last_error.is_empty() => {
+                    (State::Starting, String::new())
+                }
+                ComponentState::Starting(_) => (State::Failed, format!("restarting: {last_error}")),
+                ComponentState::Running(_) if *restarts == 0 => (State::Ok, String::new()),
+                ComponentState::Running(_) => (State::Ok, format!("restarted ×{restarts}")),
+                ComponentState::Exited(error) => (State::Failed, format!("exited: {error}")),
+                ComponentState::Failing(error) => (State::Failed, error.clone()),
+            };
+            ComponentStatus::new(name, state, detail)
+        };
+
+        let components = self.components.borrow().iter().map(status).collect();
+        DaemonReport { is_complete, components, node: self.node.borrow().clone() }
+    }
+
     /// Prints progress until shutdown: redrawn in place on a terminal, and line by line otherwise.
+    /// `pending` names what the host is waiting for, and becomes `None` when it is ready.
     ///
     /// Only a terminal gets the live summary, because watching all pods adds about 10% to the cost
     /// of pod writes.
-    pub(crate) async fn show(self, data_dir: DataDir, wants_node: bool, ctx: Context) {
+    pub(crate) async fn show(
+        self,
+        data_dir: DataDir,
+        pending: watch::Receiver<Option<String>>,
+        ctx: Context,
+    ) {
         let is_terminal = std::io::stdout().is_terminal();
         let mut screen = Screen::default();
         let mut log = PlainOutput::default();
         let mut components = self.components.subscribe();
         let mut cache = None;
-        let watch_ctx = ctx.child();
         let mut was_ready = false;
 
         while !ctx.shutdown.is_cancelled() {
             let snapshot = components.borrow_and_update().clone();
-            let is_api_running = snapshot.iter().any(|p| p.name == "API server" && is_running(p));
-            if cache.is_none() && is_api_running && !watch_ctx.shutdown.is_cancelled() {
-                cache = watch_cluster(&data_dir, is_terminal, &watch_ctx);
+            let pending = pending.borrow().clone();
+            let is_up = pending.is_none();
+            if cache.is_none() && is_up && is_terminal {
+                cache = watch_cluster(&data_dir, &ctx);
             }
 
-            let (nodes, pods) = cache.as_ref().map(cluster_summary).unwrap_or_default();
-            let is_up = snapshot.iter().all(is_running) && !snapshot.is_empty();
-            let is_up = is_up && (!wants_node || nodes.iter().any(|n| n.ready));
             let now = self.clock.monotonic();
 
             if is_terminal {
                 if !was_ready {
-                    screen.draw(&component_lines(&snapshot, now));
+                    let mut lines = component_lines(&snapshot, now);
+                    lines.push(pending.unwrap_or_default());
+                    screen.draw(&lines);
                 }
                 if is_up && !was_ready {
                     screen.commit(&[ready_message(now, &data_dir)]);
                 }
-                if is_up || was_ready {
+                if let Some(cache) = &cache {
+                    let (nodes, pods) = cluster_summary(cache);
                     screen.draw(&[status_line(&nodes, &pods, &snapshot)]);
                 }
             } else {
                 log.print_changes(&snapshot);
                 if is_up && !was_ready {
                     print(&format!("{}\n", ready_message(now, &data_dir)));
-                    watch_ctx.shutdown.cancel();
-                    cache = None;
                 }
             }
 
@@ -142,12 +189,12 @@ impl Progress {
     }
 }
 
-fn is_running(component: &Component) -> bool {
-    matches!(component.state, ComponentState::Running(_))
-}
-
 fn ready_message(elapsed: Duration, data_dir: &DataDir) -> String {
     let seconds = elapsed.as_secs_f64();
+    if !data_dir.kubeconfig().exists() {
+        return format!("The node is ready after {seconds:.1}s.");
+    }
+
     format!(
         "The cluster is ready after {seconds:.1}s. In another terminal:\n  \
          export KUBECONFIG={}",
@@ -164,7 +211,7 @@ fn component_lines(components: &[Component], now: Duration) -> Vec<String> {
                 ("…", format!("{:.1}s", now.saturating_sub(*since).as_secs_f64()))
             }
             ComponentState::Running(elapsed) => ("✓", format!("{:.1}s", elapsed.as_secs_f64())),
-            ComponentState::Exited(error) => ("✗", error.clone()),
+            ComponentState::Exited(error) | ComponentState::Failing(error) => ("✗", error.clone()),
         };
         format!("{mark} {:<width$}  {text}", component.name)
     };
@@ -175,7 +222,8 @@ fn component_lines(components: &[Component], now: Duration) -> Vec<String> {
 #[derive(Debug, Default)]
 pub struct NodeSummary {
     pub(crate) name: String,
-    pub(crate) ready: bool,
+    /// Whether its Ready condition is true.
+    pub ready: bool,
 }
 
 /// The summary of a pod.
@@ -206,20 +254,18 @@ impl From<&Pod> for PodSummary {
     }
 }
 
-fn watch_cluster(data_dir: &DataDir, with_pods: bool, ctx: &Context) -> Option<Cache> {
-    // The kubeconfig is written just after the server starts listening. The caller retries until
-    // then.
+/// Watches nodes and pods. Returns `None` on a worker, which may not.
+fn watch_cluster(data_dir: &DataDir, ctx: &Context) -> Option<Cache> {
     let client = Client::new(local_admin_channel(data_dir).ok()?, "ironclad");
     let pods = InformerSpec::<Pod>::all().project(&["status.phase", "status.containerStatuses"]);
     let nodes = InformerSpec::<Node>::all().project(&["status.conditions"]);
-    let cache = Cache::builder(client).kind(nodes);
 
-    Some(if with_pods { cache.kind(pods) } else { cache }.start(ctx))
+    Some(Cache::builder(client).kind(nodes).kind(pods).start(ctx))
 }
 
 fn cluster_summary(cache: &Cache) -> (Vec<NodeSummary>, Vec<PodSummary>) {
     let nodes = cache.list::<Node>().iter().map(|n| NodeSummary::from(n.as_ref())).collect();
-    let pods = if cache.has_kind("Pod") { cache.list::<Pod>() } else { Vec::new() };
+    let pods = cache.list::<Pod>();
     (nodes, pods.iter().map(|p| PodSummary::from(p.as_ref())).collect())
 }
 
@@ -339,6 +385,9 @@ impl PlainOutput {
         for component in components.iter().filter(|p| !self.components.contains(p)) {
             match &component.state {
                 ComponentState::Starting(_) => {}
+                ComponentState::Failing(error) => {
+                    print(&format!("{} is not ready: {error}\n", component.name))
+                }
                 ComponentState::Running(elapsed) => {
                     print(&format!(
                         "{} started in {:.1}s\n",

@@ -1,55 +1,115 @@
-//! Waits for a cluster to become ready.
+//! Waits until every enabled component of this host works.
 
-use crate::connection::local_admin_channel;
-use crate::data_dir::DataDir;
-use crate::progress::NodeSummary;
-use client::Client;
-use client::client::Scope;
-use daemon::outln;
-use k8s_openapi::api::core::v1::Node;
 use std::time::Duration;
-use wire::apiserver::StatsRequest;
-use wire::apiserver::node_client::NodeClient;
 
-/// Waits until the API server responds and `node` is Ready, printing what it waits for. An empty
-/// name means any node, and `None` means no node.
-pub(crate) async fn wait_until_ready(data_dir: &DataDir, node: Option<&str>) -> anyhow::Result<()> {
-    let mut last_printed = "";
-    loop {
-        let pending_component = match probe(data_dir, node).await {
-            Ok(None) => return Ok(()),
-            Ok(Some(pending)) => pending,
-            // The kubeconfig does not exist yet, or the server is not listening.
-            Err(_) => "the API server",
-        };
+use anyhow::bail;
+use daemon::{Context, outln};
+use tokio::sync::watch;
 
-        if pending_component != last_printed {
-            outln!("waiting for {pending_component} …");
-            last_printed = pending_component;
+use crate::component_status::{self, ComponentStatus, State};
+use crate::data_dir::DataDir;
+use crate::progress::Progress;
+use crate::status::HostStatus;
+
+/// How long `--detach` waits for readiness.
+pub(crate) const DETACH_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long `install` waits. It is longer, because systemd may restart a service in between.
+pub(crate) const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The components are polled quickly at first, and slowly once the start is taking long.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Failures are common while components wait for each other, so they are shown only after this.
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
+
+/// Creates the progress of this process's components, shows it, and reports it to `ironclad status`.
+pub(crate) fn track_progress(data_dir: &DataDir, ctx: &Context) -> Progress {
+    let progress = Progress::new(&ctx.clock);
+    let (pending_sender, pending) = watch::channel(Some(String::new()));
+    ctx.tasks.spawn(progress.clone().show(data_dir.clone(), pending, ctx.child()));
+
+    let reported = progress.clone();
+    let health = ctx.health.clone();
+    ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(async move {
+        if let Err(error) = component_status::serve(|| reported.report(health.has_started())).await
+        {
+            tracing::warn!(%error, "failed to serve the status socket");
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+    }));
+
+    let data_dir = data_dir.clone();
+    ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(async move {
+        let publish = |component: &ComponentStatus, _elapsed| {
+            pending_sender.send_replace(Some(format!("waiting for {}", describe(component))));
+        };
+        poll_until_ready(&data_dir, publish).await;
+        pending_sender.send_replace(None);
+    }));
+
+    progress
+}
+
+fn describe(component: &ComponentStatus) -> String {
+    match component.detail.as_str() {
+        "" => component.name.clone(),
+        detail => format!("{} ({detail})", component.name),
     }
 }
 
-/// Returns what is not ready yet, or `None` if everything is.
-async fn probe(
+/// Waits without a time limit or output. Calls `on_pending` after each poll with the component that
+/// is not ready, and the time that has passed.
+async fn poll_until_ready(
     data_dir: &DataDir,
-    node_name: Option<&str>,
-) -> anyhow::Result<Option<&'static str>> {
-    let channel = local_admin_channel(data_dir)?;
-    let client = Client::new(channel.clone(), "ironclad");
-    let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
-    let Some(node_name) = node_name else { return Ok(None) };
-    let is_match =
-        |node: &NodeSummary| node.ready && (node_name.is_empty() || node.name == node_name);
-    let Some(node) = nodes.iter().map(NodeSummary::from).find(is_match) else {
-        return Ok(Some("the node"));
+    mut on_pending: impl FnMut(&ComponentStatus, Duration),
+) -> HostStatus {
+    let start = tokio::time::Instant::now();
+
+    loop {
+        let status = HostStatus::collect_for_readiness(data_dir).await;
+        let Some(pending) = status.first_pending() else { return status };
+        on_pending(pending, start.elapsed());
+
+        let is_slow = start.elapsed() > QUIET_PERIOD;
+        tokio::time::sleep(if is_slow { SLOW_POLL_INTERVAL } else { FAST_POLL_INTERVAL }).await;
+    }
+}
+
+/// Waits until the host is ready, and prints what it is waiting for.
+///
+/// # Errors
+/// Fails after `timeout` with the component that does not work.
+pub(crate) async fn wait_until_ready(data_dir: &DataDir, timeout: Duration) -> anyhow::Result<()> {
+    let mut printed = Vec::new();
+    let mut last_problem = String::new();
+
+    let ready = poll_until_ready(data_dir, |pending, elapsed| {
+        last_problem = describe(pending);
+
+        let shows_detail = pending.state == State::Failed && elapsed > QUIET_PERIOD;
+        let key = (pending.name.clone(), shows_detail);
+        if !printed.contains(&key) {
+            outln!("waiting for {} …", if shows_detail { &last_problem } else { &pending.name });
+            printed.push(key);
+        }
+    });
+
+    let Ok(status) = tokio::time::timeout(timeout, ready).await else {
+        bail!(
+            "not ready after {}s: still waiting for {last_problem}. Ironclad keeps trying: see 'ironclad status{flag}' \
+             and 'ironclad doctor{flag}'.",
+            timeout.as_secs(),
+            flag = data_dir.flag()
+        );
     };
 
-    // The Ready condition may be left over from before a restart, so check that the node agent
-    // responds.
-    let page = "metrics/resource".to_owned();
-    let request = StatsRequest { page, node: node.name, only_cpu_and_memory: true };
-    let responded = NodeClient::new(channel).stats(request).await.is_ok();
-    Ok((!responded).then_some("the node"))
+    let degraded = status.components.iter().filter(|component| component.state == State::Degraded);
+    for component in degraded.filter(|_| !status.awaits_cni) {
+        eprintln!("warning: {}", component.detail);
+    }
+    if status.awaits_cni {
+        outln!("The node stays NotReady until you install a CNI plugin.");
+    }
+    Ok(())
 }

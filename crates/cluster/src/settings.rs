@@ -102,9 +102,16 @@ struct DefaultCidrs {
     service_cidr: String,
 }
 
-fn default_cidrs() -> DefaultCidrs {
-    let proxy::Config { pod_cidr, service_cidr, .. } = proxy::Config::default();
-    DefaultCidrs { pod_cidr, service_cidr }
+/// Chooses CIDRs that this host does not use. An existing cluster keeps the fixed defaults, and so
+/// does an image, which will boot on another host.
+fn default_cidrs(data_dir: &DataDir) -> DefaultCidrs {
+    if data_dir.has_cluster() || data_dir.is_in_image() {
+        let proxy::Config { pod_cidr, service_cidr, .. } = proxy::Config::default();
+        return DefaultCidrs { pod_cidr, service_cidr };
+    }
+
+    let free = crate::host_networks::free_cidrs();
+    DefaultCidrs { pod_cidr: free.pod.to_string(), service_cidr: free.service.to_string() }
 }
 
 impl Settings {
@@ -181,7 +188,7 @@ impl Settings {
         let has_service_cidr = is_given("cluster.service_cidr");
 
         if !has_pod_cidr || !has_service_cidr {
-            let defaults = default_cidrs();
+            let defaults = default_cidrs(data_dir);
             if !has_pod_cidr {
                 cluster.pod_cidr = defaults.pod_cidr;
             }

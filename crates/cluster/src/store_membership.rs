@@ -23,8 +23,8 @@ use crate::data_dir::DataDir;
 use crate::recorded_members::host;
 use crate::{apiserver_endpoints, host_address};
 
-const CLIENT_PORT: u16 = 2379;
-const PEER_PORT: u16 = 2380;
+pub(crate) const CLIENT_PORT: u16 = 2379;
+pub(crate) const PEER_PORT: u16 = 2380;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 

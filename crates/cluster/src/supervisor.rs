@@ -1,6 +1,7 @@
 //! Process supervision for `ironclad up` and `ironclad join`: foreground or detached execution, and
 //! restarts of failed daemons.
 
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::os::unix::process::CommandExt as _;
@@ -20,8 +21,12 @@ use crate::data_dir::DataDir;
 use crate::progress::Progress;
 use crate::settings::Settings;
 
-/// How long `--detach` waits for readiness.
-const READY_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often a daemon's readiness is read while it starts, and afterwards.
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Set for a process whose predecessor has run the preflight checks.
+pub(crate) const CHECKED_VARIABLE: &str = "IRONCLAD_HOST_CHECKED";
 
 /// How long daemons may take to shut down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -170,7 +175,7 @@ async fn run_with_shutdown_timeout(
     tokio::select! {
         outcome = completion => outcome,
         () = timeout => {
-            let message = format!("some daemons did not shut down within {SHUTDOWN_TIMEOUT:?}");
+            let message = format!("some daemons did not shut down within {}s", SHUTDOWN_TIMEOUT.as_secs());
             Err(ctx.tasks.take_failure().unwrap_or_else(|| anyhow::anyhow!(message)))
         }
     }
@@ -216,7 +221,9 @@ pub fn stop(data_dir: &DataDir, pid: Pid) -> anyhow::Result<()> {
     match kill(pid, Signal::SIGTERM) {
         // A member that has just left the control plane exits by itself.
         Ok(()) | Err(Errno::ESRCH) => {}
-        Err(error) => return Err(error).context(format!("cannot stop process {pid}")),
+        Err(error) => {
+            return Err(std::io::Error::from(error)).context(format!("cannot stop process {pid}"));
+        }
     }
 
     for _ in 0..STOP_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
@@ -228,9 +235,15 @@ pub fn stop(data_dir: &DataDir, pid: Pid) -> anyhow::Result<()> {
     }
 
     bail!(
-        "process {pid} did not exit within {STOP_TIMEOUT:?}. See {}",
+        "process {pid} did not exit within {}s. See {}, or stop it with 'kill -9 {pid}'",
+        STOP_TIMEOUT.as_secs(),
         data_dir.log_file().display()
     )
+}
+
+/// Returns whether this process continues a command that has already checked the host.
+pub(crate) fn is_continuation() -> bool {
+    [CHECKED_VARIABLE, RESTART_DELAY_VARIABLE].iter().any(|name| std::env::var_os(name).is_some())
 }
 
 /// Returns a command that runs this very binary, without arguments.
@@ -283,7 +296,7 @@ pub(crate) fn detach(
     command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
 
     // A separate process group keeps terminal signals from reaching the daemons.
-    command.process_group(0);
+    command.process_group(0).env(CHECKED_VARIABLE, "1");
     let mut child = command.spawn().context("cannot start the daemons")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
 
@@ -298,14 +311,7 @@ pub(crate) fn detach(
         };
 
         tokio::select! {
-            ready = tokio::time::timeout(READY_TIMEOUT, ready) => match ready {
-                Ok(ready) => ready,
-                Err(_) => {
-                    // The progress output uses this text for a daemon that crashed.
-                    let detail = last_log_line(data_dir, " exited: ");
-                    bail!("not ready after {READY_TIMEOUT:?}{detail}; see {}", data_dir.log_file().display())
-                }
-            },
+            ready = ready => ready,
             outcome = outcome => {
                 let status = outcome?;
                 if PermanentError::is_exit_status(status) && let Some(reason) = exit_reason(data_dir) {
@@ -332,6 +338,27 @@ fn last_log_line(data_dir: &DataDir, needle: &str) -> String {
     line.map(|line| format!(" ({line})")).unwrap_or_default()
 }
 
+/// Copies a daemon's readiness to `progress` whenever it changes.
+async fn report_health(name: &'static str, progress: &Progress, ctx: &Context) -> Infallible {
+    while !ctx.health.has_started() {
+        tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
+    }
+
+    let mut reported = None;
+    loop {
+        let failing = ctx.health.failing_checks();
+        if reported.as_ref() != Some(&failing) {
+            match failing.is_empty() {
+                true => progress.running(name),
+                false => progress.failing(name, format!("failing checks: {}", failing.join(", "))),
+            }
+        }
+
+        reported = Some(failing);
+        tokio::time::sleep(HEALTH_POLL_INTERVAL).await;
+    }
+}
+
 /// Runs a daemon in this process, and restarts it with backoff whenever it exits before shutdown.
 pub(crate) fn supervise<F, R>(name: &'static str, progress: &Progress, ctx: &Context, run: F)
 where
@@ -346,13 +373,15 @@ where
         let mut backoff = Backoff::new(DAEMON_INITIAL_BACKOFF, DAEMON_MAX_BACKOFF);
         loop {
             let daemon_ctx = parent_ctx.child();
-            progress.running(name);
+            daemon_ctx.health.starting();
+            progress.starting(name);
 
             // Use a separate task, so that a panic stops only this daemon.
             let running = daemon_ctx.tasks.spawn(run(daemon_ctx.clone()));
             let outcome = tokio::select! {
                 outcome = running => outcome.map_err(anyhow::Error::from).and_then(|result| result),
                 () = daemon_ctx.shutdown.cancelled() => Ok(()),
+                never = report_health(name, &progress, &daemon_ctx) => match never {},
             };
             daemon_ctx.shutdown.cancel();
 

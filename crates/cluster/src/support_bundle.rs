@@ -19,7 +19,8 @@ use k8s_openapi::api::core::v1::{Event, Node, Pod};
 
 use crate::data_dir::DataDir;
 use crate::redaction::Redactor;
-use crate::{connection, host_commands, install};
+use crate::settings::Settings;
+use crate::{connection, host_commands};
 
 /// The directory inside the archive.
 const ARCHIVE_ROOT: &str = "ironclad-support";
@@ -68,10 +69,16 @@ impl BundleFile {
 }
 
 /// Writes a gzipped tar archive with `files` and the state of this host to the new file `path`.
+/// `settings` is `None` if the configuration is invalid.
 ///
 /// # Errors
 /// Fails if `path` exists or cannot be written. A source that cannot be read is not an error.
-pub fn write(data_dir: &DataDir, mut files: Vec<BundleFile>, path: &Path) -> anyhow::Result<()> {
+pub fn write(
+    data_dir: &DataDir,
+    settings: Option<&Settings>,
+    mut files: Vec<BundleFile>,
+    path: &Path,
+) -> anyhow::Result<()> {
     let mut options = File::options();
     let output = options.write(true).create_new(true).mode(0o600).open(path)?;
 
@@ -80,6 +87,7 @@ pub fn write(data_dir: &DataDir, mut files: Vec<BundleFile>, path: &Path) -> any
         redactor.add_url_credentials(&std::env::var(name).unwrap_or_default());
     }
 
+    files.extend(settings.map(|settings| effective_settings(settings, &mut redactor)));
     files.extend(configuration(data_dir, &mut redactor));
     files.extend(logs(data_dir));
     files.extend(host_state());
@@ -106,6 +114,18 @@ fn write_archive(output: File, files: &[BundleFile], redactor: &Redactor) -> any
     }
 
     Ok(archive.into_inner()?.finish()?.sync_all()?)
+}
+
+/// Lists the settings that differ from their defaults, including those from flags and the
+/// environment. `redactor` learns their secret values.
+fn effective_settings(settings: &Settings, redactor: &mut Redactor) -> BundleFile {
+    let mut render = || {
+        redactor.redact_settings(&mut toml::Value::try_from(&settings.node_agent)?);
+
+        let changed = settings.rows()?.into_iter().filter(|row| row.source.is_some());
+        Ok(changed.map(|row| format!("{} = {}\n", row.key, row.value)).collect())
+    };
+    BundleFile::new("config/effective.txt", render())
 }
 
 /// Returns the TOML files of the data directory and of `/etc/ironclad`, without comments and
@@ -141,7 +161,7 @@ fn logs(data_dir: &DataDir) -> Vec<BundleFile> {
         BundleFile::new("logs/containerd.log", tail(&containerd_log)),
     ];
 
-    for service in install::installed_services(data_dir) {
+    for service in data_dir.installed_services() {
         let command = ["journalctl", "--no-pager", "--lines=10000", "--unit", &service];
         let journal = host_commands::output(&command, SOURCE_TIMEOUT);
         files.push(BundleFile::new(format!("logs/{service}.service.log"), journal));

@@ -10,9 +10,9 @@ use crate::credentials::NodeCredentials;
 use crate::data_dir::DataDir;
 use crate::identity::{self, StoreLocation};
 use crate::node_address::AddressDetector;
-use crate::progress::Progress;
+use crate::preflight::{self, Intent};
 use crate::settings::{Layout, Overrides, Settings};
-use crate::supervisor;
+use crate::{readiness, supervisor};
 
 /// The arguments of `ironclad up`.
 #[derive(Debug, Clone)]
@@ -30,6 +30,9 @@ pub struct UpOptions {
 /// Starts a cluster, and returns when it stops or, with `detach`, when it is ready.
 pub fn start(args: &UpOptions) -> anyhow::Result<()> {
     let data_dir = DataDir::new(args.data_dir.as_deref());
+    if !data_dir.is_default() {
+        data_dir.check_visible()?;
+    }
     reject_joined_host(&data_dir)?;
 
     // Reject invalid settings before creating anything.
@@ -43,7 +46,10 @@ pub fn start(args: &UpOptions) -> anyhow::Result<()> {
             );
         }
         if !args.detach {
-            bail!("the cluster in {dir} is already running (process {pid})");
+            bail!(
+                "the cluster in {dir} is already running (process {pid}). Stop it with 'ironclad down{}'.",
+                data_dir.flag()
+            );
         }
 
         outln!("The cluster in {dir} is already running (process {pid}).");
@@ -55,11 +61,12 @@ pub fn start(args: &UpOptions) -> anyhow::Result<()> {
     let has_external_store = !settings.cluster.store_endpoints.is_empty();
     let store = if has_external_store { StoreLocation::External } else { StoreLocation::Local };
     identity::check_local_state(&data_dir, store)?;
+    preflight::run(&settings, &data_dir, Intent::Start)?;
 
     data_dir.prepare()?;
     settings.save_flags(&data_dir)?;
     settings.record_cidrs(&data_dir)?;
-    if args.detach { detach(&settings, &data_dir) } else { run(args, &settings, &data_dir) }
+    if args.detach { detach(&data_dir) } else { run(args, &settings, &data_dir) }
 }
 
 /// Stops `up` from bootstrapping a new cluster on a host that has joined one.
@@ -81,18 +88,14 @@ fn reject_joined_host(data_dir: &DataDir) -> anyhow::Result<()> {
 
 fn run(args: &UpOptions, settings: &Settings, data_dir: &DataDir) -> anyhow::Result<()> {
     supervisor::run(data_dir, settings, async |ctx| {
-        let progress = Progress::new(&ctx.clock);
-        let has_node = settings.cluster.has_node();
-        ctx.tasks.spawn(progress.clone().show(data_dir.clone(), has_node, ctx.child()));
-
+        let progress = readiness::track_progress(data_dir, &ctx);
         let options = StartOptions { joined: None, accept_data_loss: args.accept_data_loss };
         control_plane::run(settings, options, data_dir, &progress, ctx).await
     })
 }
 
-fn detach(settings: &Settings, data_dir: &DataDir) -> anyhow::Result<()> {
-    let node = settings.cluster.has_node().then_some(settings.cluster.node_name.as_str());
-    supervisor::detach(data_dir, crate::readiness::wait_until_ready(data_dir, node))?;
+fn detach(data_dir: &DataDir) -> anyhow::Result<()> {
+    supervisor::detach(data_dir, readiness::wait_until_ready(data_dir, readiness::DETACH_TIMEOUT))?;
     outln!("The cluster is ready. Try:\n  export KUBECONFIG={}", data_dir.kubeconfig().display());
     outln!("  kubectl get nodes");
     Ok(())

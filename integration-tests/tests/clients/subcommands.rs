@@ -113,6 +113,7 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
     tour.succeeds("status @", "node n1 Ready")?;
     tour.succeeds("cluster status @", "")?;
 
+    tour.succeeds("doctor @", "containerd")?;
     tour.succeeds("kubeconfig @", "client-key-data")?;
     tour.succeeds("version @", "Server Version")?;
     tour.succeeds("completion bash", "--stop-containers")?;

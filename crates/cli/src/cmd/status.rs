@@ -1,62 +1,117 @@
-//! `ironclad status`: shows the state of the cluster on this host.
+//! `ironclad status`: shows whether each component on this host works.
 
-use daemon::outln;
 use std::path::PathBuf;
+use std::time::Duration;
 
+use anyhow::{bail, ensure};
 use client::Client;
 use client::client::Scope;
-use k8s_openapi::api::core::v1::{Node, Pod};
-
 use cluster::connection::local_admin_channel;
 use cluster::data_dir::DataDir;
-use cluster::kubeconfig;
 use cluster::progress::{NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
+use cluster::status::HostStatus;
+use k8s_openapi::api::core::v1::{Node, Pod};
+
+use crate::printers::Table;
+
+/// How long listing the cluster's nodes and pods may take.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of `status`.
 #[derive(Debug, clap::Args)]
+#[command(after_help = "The exit code is 0 only if every enabled component works and, on a \
+         control-plane host, all nodes are Ready.")]
 pub(crate) struct Args {
     /// Data directory of the cluster [default: /var/lib/ironclad for root]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 }
 
+/// The status of a running host.
+pub(crate) struct Report {
+    pub(crate) text: String,
+    /// The names of whatever does not work.
+    problems: Vec<String>,
+}
+
 /// Runs the command.
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     let data_dir = DataDir::new(args.data_dir.as_deref());
-    let process = match data_dir.running_pid() {
-        Some(pid) => pid.to_string(),
-        None if cluster::install::is_installed(&data_dir) => {
-            "one systemd service per daemon".into()
+    let Report { text, problems } = report(&data_dir)?;
+    daemon::print_stdout(&text);
+
+    ensure!(
+        problems.is_empty(),
+        "not healthy: {}. Run 'ironclad doctor{}' to check the host.",
+        problems.join(", "),
+        data_dir.flag()
+    );
+    Ok(())
+}
+
+/// Tests the components of this host. Fails if the cluster is not running.
+pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
+    data_dir.check_visible()?;
+    let dir = data_dir.dir().display();
+    let mut text = match data_dir.running_pid() {
+        Some(pid) => format!("process     {pid}\nlog         {}\n", log_location(data_dir)),
+        None if cluster::install::is_installed(data_dir) => {
+            format!(
+                "process     one systemd service per daemon\nlog         {}\n",
+                log_location(data_dir)
+            )
+        }
+        None if data_dir.has_cluster() => {
+            bail!("the cluster in {dir} is stopped. Start it with '{}'.", data_dir.start_command())
         }
         None => {
-            outln!(
-                "No cluster is running in {}. Start one with 'ironclad up'.",
-                data_dir.dir().display()
-            );
-            return Ok(());
+            bail!("no cluster found in {dir}. Start one with 'ironclad up', or pass --data-dir.")
         }
     };
+    text += &format!("data        {dir}\n\n");
 
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async {
-        let client = Client::new(local_admin_channel(&data_dir)?, "ironclad");
-        let server = kubeconfig::read_admin(&data_dir.kubeconfig())?.server;
-        let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
-        let (pods, _) = client.list::<Pod>(&Scope::default()).await?;
-        outln!("process     {process}");
-        outln!("data        {}", data_dir.dir().display());
-        outln!("API         {server}");
-        outln!("kubeconfig  {}", data_dir.kubeconfig().display());
+    daemon::block_on(async {
+        let components = HostStatus::collect(data_dir).await.components;
+        let heading = ["COMPONENT", "STATUS", "DETAIL"].map(str::to_owned).to_vec();
+        let rows =
+            components.iter().map(|c| vec![c.name.clone(), c.state.to_string(), c.detail.clone()]);
+        text += &Table::default()
+            .format_rows(&std::iter::once(heading).chain(rows).collect::<Vec<_>>());
 
-        let nodes: Vec<NodeSummary> = nodes.iter().map(NodeSummary::from).collect();
-        let pods: Vec<PodSummary> = pods.iter().map(PodSummary::from).collect();
-        outln!("{}", nodes_line(&nodes));
-        outln!("{}", pods_line(&pods));
+        let unhealthy = components.into_iter().filter(|component| !component.is_healthy());
+        let mut report =
+            Report { text, problems: unhealthy.map(|component| component.name).collect() };
 
-        if let Some(restarted) = restarts_line(&pods) {
-            outln!("{restarted}");
-        }
-
-        Ok(())
+        // A worker may not list nodes or pods, and the table already shows a failed API server.
+        let _best_effort =
+            tokio::time::timeout(SUMMARY_TIMEOUT, add_summary(data_dir, &mut report)).await;
+        Ok(report)
     })
+}
+
+fn log_location(data_dir: &DataDir) -> String {
+    if cluster::install::is_managed_by_systemd(data_dir) {
+        return "journalctl -u 'ironclad*'".to_owned();
+    }
+    data_dir.log_file().display().to_string()
+}
+
+/// Adds the numbers of nodes and pods in the whole cluster.
+async fn add_summary(data_dir: &DataDir, report: &mut Report) -> anyhow::Result<()> {
+    let client = Client::new(local_admin_channel(data_dir)?, "ironclad");
+    let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
+    let nodes: Vec<NodeSummary> = nodes.iter().map(NodeSummary::from).collect();
+    report.text += &format!("\n{}\n", nodes_line(&nodes));
+
+    let not_ready = nodes.iter().filter(|node| !node.ready).count();
+    if not_ready > 0 {
+        report.problems.push(format!("{not_ready} of {} nodes", nodes.len()));
+    }
+
+    let (pods, _) = client.list::<Pod>(&Scope::default()).await?;
+    let pods: Vec<PodSummary> = pods.iter().map(PodSummary::from).collect();
+    for line in std::iter::once(pods_line(&pods)).chain(restarts_line(&pods)) {
+        report.text += &format!("{line}\n");
+    }
+    Ok(())
 }

@@ -50,7 +50,7 @@ pub(super) fn check(plan: &HostPlan) -> Vec<Finding> {
 
     // The field types are narrower on 32-bit hosts.
     #[allow(clippy::useless_conversion)]
-    let free_mib = statvfs(existing).ok().map(|stats| {
+    let free_mib = statvfs(existing).ok().filter(|stats| stats.blocks() > 0).map(|stats| {
         u64::from(stats.blocks_available()).saturating_mul(stats.fragment_size().into()) >> 20
     });
     findings.extend(free_mib.and_then(|free_mib| check_free_space(dir, free_mib)));

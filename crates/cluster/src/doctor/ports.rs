@@ -74,7 +74,7 @@ fn check_listener(listener: &Listener, phase: Phase) -> Option<Finding> {
     let fix =
         format!("{fix}{}.", alternative.map(|text| format!(", or {text}")).unwrap_or_default());
     Some(if *is_required {
-        Finding::failure(CHECK, message, fix)
+        Finding::failure(CHECK, message, fix).blocking_only_first_start(phase)
     } else {
         Finding::warning(CHECK, message, fix)
     })

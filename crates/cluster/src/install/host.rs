@@ -19,7 +19,7 @@ use crate::settings::{CONFIG_FILE, ClusterConfig, Settings};
 use crate::{api_certificate, credentials, kubeconfig, node_components};
 
 impl InstallTarget {
-    /// Checks for root, systemd and the container runtime.
+    /// Checks for root and systemd.
     pub(super) fn check_prerequisites(&self) -> anyhow::Result<()> {
         if !self.is_live() {
             return Ok(());
@@ -34,18 +34,6 @@ impl InstallTarget {
             Path::new("/run/systemd/system").exists(),
             "this host does not run systemd. Use 'ironclad up --detach' instead"
         );
-
-        let paths = std::env::var_os("PATH").unwrap_or_default();
-        let is_in_path =
-            |name: &str| std::env::split_paths(&paths).any(|dir| dir.join(name).exists());
-        if !is_in_path("containerd")
-            || !is_in_path("runc")
-            || !Path::new("/usr/lib/cni/ptp").exists()
-        {
-            bail!(
-                "containerd, runc and containernetworking-plugins are required. Install them first"
-            );
-        }
 
         Ok(())
     }

@@ -127,7 +127,10 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
             .ensure_serving_certificate(&crate::host_address::join_addresses(&addresses), &ctx),
     )?;
     let changed = write_environment(target, &credentials, &addresses)?;
-    restart(target, &[NODE_AGENT], changed || old_certificate != Some(serving.cert))
+    restart(target, &[NODE_AGENT], changed || old_certificate != Some(serving.cert))?;
+
+    let is_timer = args.discover || args.certificates;
+    if is_timer { Ok(()) } else { super::wait_until_ready(data_dir) }
 }
 
 /// Installs the shared files and upgrades the worker's daemons. All of them restart if the

@@ -46,6 +46,9 @@ pub struct ClusterConfig {
     /// Directory of manifests that are applied at startup and on change. Defaults to `manifests` in
     /// the data directory.
     pub manifests_dir: String,
+    /// Preflight checks whose failures are only warnings, such as `cidrs`. `ironclad doctor` prints
+    /// their names.
+    pub ignore_checks: Vec<String>,
 }
 
 /// What `ironclad up` runs.
@@ -136,6 +139,7 @@ impl Default for ClusterConfig {
             disable: Vec::new(),
             store_endpoints: String::new(),
             manifests_dir: String::new(),
+            ignore_checks: Vec::new(),
         }
     }
 }
