@@ -17,7 +17,7 @@ pub(crate) const LOCAL_PATH_DIRECTORY: &str = "local-path";
 pub(crate) const ROOT_DATA_DIR: &str = "/var/lib/ironclad";
 
 /// The systemd services that `ironclad install` may set up.
-const SERVICES: [&str; 9] = [
+const SERVICES: [&str; 10] = [
     "ironclad",
     "ironclad-store",
     "ironclad-apiserver",
@@ -27,6 +27,7 @@ const SERVICES: [&str; 9] = [
     "ironclad-dns",
     "ironclad-node-agent",
     "ironclad-ingress",
+    "ironclad-manifests",
 ];
 
 /// A cluster's data directory.

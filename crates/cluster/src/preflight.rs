@@ -71,9 +71,12 @@ fn phase(data_dir: &DataDir) -> Phase {
     let has_active_service =
         || data_dir.installed_services().iter().any(|name| host_commands::is_service_active(name));
 
-    if !data_dir.has_cluster() {
+    // A service that runs `up` for the first time is already active, but has no cluster yet.
+    if data_dir.running_pid().is_some() {
+        Phase::Running
+    } else if !data_dir.has_cluster() {
         Phase::FirstStart
-    } else if data_dir.running_pid().is_some() || has_active_service() {
+    } else if has_active_service() {
         Phase::Running
     } else {
         Phase::Restart
