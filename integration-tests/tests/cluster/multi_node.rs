@@ -509,10 +509,7 @@ async fn hosts_join() -> anyhow::Result<()> {
     // A wrong CA hash prevents joining.
     let command_with_wrong_hash = command.replace("sha256:", "sha256:0");
     let rejected = JoinedHost::new("stranger", add_host(STRANGER)?, &command_with_wrong_hash);
-    ensure!(
-        rejected
-            .is_err_and(|e| format!("{e:#}").contains("no CA certificate with the fingerprint"))
-    );
+    ensure!(rejected.is_err_and(|e| format!("{e:#}").contains("does not match --ca-hash")));
     cluster.check_log(&[])?;
     check_node_removal(&watcher, &cluster).await?;
     crate::cluster::install::check_installed_worker(&cluster, &watcher, &command)
