@@ -61,8 +61,12 @@ fn evaluate(rules: &str, ports: &[u16], pod_cidr: Option<&str>) -> Vec<Finding> 
 
     let closed_ports = ports.iter().map(u16::to_string).filter(|port| !mentions(port));
     let closed_ports: Vec<String> = closed_ports.collect();
+
+    // The proxy lets pod traffic through other firewalls by itself.
     let cidrs = pod_cidr.unwrap_or_default().split(',');
-    let closed_cidrs: Vec<&str> = cidrs.filter(|c| !c.is_empty() && !mentions(c)).collect();
+    let unknown_cidrs: Vec<&str> = cidrs.filter(|c| !c.is_empty() && !mentions(c)).collect();
+    let blocks_pods = is_firewalld || rules.contains("-P INPUT DROP");
+    let closed_cidrs = if blocks_pods { unknown_cidrs.clone() } else { Vec::new() };
 
     let mut findings = Vec::new();
     if (drops("input") || is_firewalld) && !(closed_ports.is_empty() && closed_cidrs.is_empty()) {
@@ -77,7 +81,13 @@ fn evaluate(rules: &str, ports: &[u16], pod_cidr: Option<&str>) -> Vec<Finding> 
         ));
     }
 
-    if pod_cidr.is_some() && drops("forward") {
+    if let Some(cidr) = unknown_cidrs.first().filter(|_| rules.contains("-P FORWARD DROP")) {
+        findings.push(Finding::warning(
+            CHECK,
+            "iptables-legacy drops forwarded traffic, and the proxy cannot change its rules",
+            format!("Run 'iptables-legacy -A FORWARD -s {cidr} -j ACCEPT', and the same with -d."),
+        ));
+    } else if pod_cidr.is_some() && drops("forward") {
         let message = "the FORWARD policy is drop; the proxy adds rules that accept pod traffic";
         findings.push(Finding::info(CHECK, message));
     }
@@ -127,17 +137,18 @@ mod tests {
     #[test]
     fn dropping_firewalls_get_commands_of_their_own_tool() {
         let ufw = "table ip filter {\n type filter hook input priority filter; policy drop;\n \
-                   jump ufw-before-input\n tcp dport 6443 counter accept\n}\n";
+                   jump ufw-before-input\n}\n";
         let ours = "table ip ironclad {\n type filter hook input priority 0; policy drop;\n}\n";
-        let opened = format!("{ufw} ip saddr 10.244.0.0/16 accept\n");
+        let opened = format!("{ufw} tcp dport 6443 accept\n");
 
         for (rules, severity, fix) in [
             (ours, Severity::Ok, ""),
-            (ufw, Severity::Warning, "Run 'ufw allow from 10.244.0.0/16'."),
+            (ufw, Severity::Warning, "Run 'ufw allow 6443/tcp'."),
             (&opened, Severity::Ok, ""),
             ("table inet firewalld {\n}\n", Severity::Warning, "--add-port=6443/tcp"),
             ("-P INPUT DROP\n", Severity::Warning, "iptables -I INPUT -p tcp --dport 6443"),
-            ("-P INPUT ACCEPT\n-P FORWARD DROP\n", Severity::Info, ""),
+            ("-P INPUT ACCEPT\n-P FORWARD DROP\n", Severity::Warning, "iptables-legacy -A"),
+            (" type filter hook forward priority filter; policy drop;\n", Severity::Info, ""),
         ] {
             let findings = evaluate(&without_own_tables(rules), &[6443], Some("10.244.0.0/16"));
             assert_eq!(findings[0].severity, severity, "{rules}");
