@@ -240,7 +240,10 @@ fn evaluate_node(node: &NodeProbes, conditions: &[NodeCondition]) -> NodeVerdict
 
     if ready.is_none_or(|ready| ready.status != "True") {
         let reason = ready.and_then(|ready| ready.message.as_deref()).unwrap_or_default();
-        if node.has_external_cni && reason.starts_with("NetworkReady") {
+        if node.has_external_cni
+            && reason.contains("NetworkReady")
+            && !reason.contains("RuntimeReady")
+        {
             let detail = format!("{name} is NotReady until a CNI plugin is installed");
             return NodeVerdict { awaits_cni: true, ..verdict(State::Degraded, detail) };
         }
@@ -397,7 +400,7 @@ mod tests {
 
     #[test]
     fn node_without_its_external_cni_does_not_delay_a_start() {
-        let no_network = "NetworkReady: NetworkPluginNotReady cni plugin not initialized";
+        let no_network = "container runtime network not ready: NetworkReady: NetworkPluginNotReady";
 
         for (has_external_cni, ready, message, pressure, expected) in [
             (false, "True", "", "False", State::Ok),

@@ -114,6 +114,7 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
     tour.succeeds("cluster status @", "")?;
 
     tour.succeeds("doctor @", "containerd")?;
+    tour.succeeds("config show @ cluster.node_name", "n1")?;
     tour.succeeds("kubeconfig @", "client-key-data")?;
     tour.succeeds("version @", "Server Version")?;
     tour.succeeds("completion bash", "--stop-containers")?;

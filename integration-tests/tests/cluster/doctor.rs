@@ -30,6 +30,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         ("root_node_preflight_needs_root_only_for_a_node", root_is_needed_only_for_a_node),
         ("root_node_preflight_keeps_cidrs_off_host_networks", cidrs_avoid_host_networks),
         ("root_node_readiness_waits_for_a_pod_sandbox", readiness_waits_for_a_sandbox),
+        ("root_node_readiness_does_not_wait_for_an_external_cni", external_cni_is_not_awaited),
         ("root_node_status_reports_failures", status_reports_failures),
         ("root_node_down_stops_containers_and_keeps_data", down_stops_containers),
         ("root_node_support_bundle_has_no_secrets", bundle_has_no_secrets),
@@ -172,6 +173,24 @@ fn readiness_waits_for_a_sandbox() -> anyhow::Result<()> {
         std::fs::write(plugins.path().join("fixed"), "")?;
         up.join().ok().context("up panicked")?
     })
+}
+
+fn external_cni_is_not_awaited() -> anyhow::Result<()> {
+    let empty = tempfile::tempdir()?;
+    let conf_dir = format!("node-agent.cni_conf_dir={}", empty.path().display());
+    let cluster = Cluster::with_node()?;
+
+    let output = cluster.run_cli(&[
+        "up",
+        "--detach",
+        "--set",
+        "node-agent.cni=external",
+        "--set",
+        &conf_dir,
+    ])?;
+
+    ensure!(output.contains("until you install a CNI plugin"), "{output}");
+    Ok(())
 }
 
 fn status_reports_failures() -> anyhow::Result<()> {
