@@ -198,7 +198,7 @@ pub fn run_network(arguments: &str, timeout: Duration) -> anyhow::Result<String>
     install(&std::env::current_exe()?, &root.join("test"), &root)?;
     std::os::unix::fs::symlink("/bin/busybox", root.join("sbin/modprobe"))?;
 
-    let drivers = ["drivers/net/dummy.ko", "drivers/net/veth.ko"];
+    let drivers = ["drivers/net/dummy.ko", "drivers/net/veth.ko", "drivers/net/vxlan"];
     copy_modules(
         &modules,
         &root,

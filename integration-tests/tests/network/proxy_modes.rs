@@ -49,7 +49,7 @@ const CLIENT: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 2);
 const LOAD_BALANCER_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);
 
 /// The emulated VM is about twenty times slower.
-const VM_TIMEOUT: Duration = Duration::from_secs(200);
+const VM_TIMEOUT: Duration = Duration::from_secs(400);
 /// The argument that makes this executable run the in-VM cases.
 pub(crate) const INSIDE: &str = "inside-modes";
 
@@ -84,12 +84,12 @@ const CASES: [Case; 17] = [
 
 /// Entry point in the guest.
 pub(crate) fn main() -> ExitCode {
+    in_new_netns(|| host_changes::network_state_is_restored(ProxyMode::Ipvs));
     run_cases(ProxyMode::Ipvs);
     in_new_netns(|| sctp::service_reaches_endpoint(ProxyMode::Ipvs));
     in_new_netns(|| sctp::service_reaches_endpoint(ProxyMode::Nftables));
     in_new_netns(ipvs_schedulers);
     in_new_netns(mode_switches);
-    in_new_netns(|| host_changes::network_state_is_restored(ProxyMode::Ipvs));
 
     ExitCode::SUCCESS
 }

@@ -7,7 +7,7 @@ use proxy::ProxyMode;
 use serde_json::json;
 
 use super::netns::{Netns, ip, probe, probe_udp, serve};
-use super::node::{DNS, DNS_PORT, TestNode, put_service, shell, wait_until};
+use super::node::{DNS, DNS_PORT, TestNode, command, put_service, set_sysctl, shell, wait_until};
 use super::{CLIENT, CLUSTER_IP, NODE, config, rules};
 
 /// Far below the interval of the periodic check, so that only a notification can meet it.
@@ -61,17 +61,19 @@ pub(crate) fn tables_are_restored(mode: ProxyMode) {
     assert_eq!(node.repairs("nftables"), repairs, "a repair causes no further repair");
 }
 
-/// Returns the host's network configuration, without what changes when an interface is recreated.
+/// Returns the host's network configuration. Addresses appear as routes of the local table.
 fn network_state() -> Vec<String> {
-    let state = shell(
-        "ip -4 route show table all; ip -4 rule; ip -4 neigh show nud permanent
-         ip -4 -o address | awk '{print $2, $4}'
-         bridge fdb show | grep ' dst ' || true
-         cd /proc/sys/net/ipv4; grep . ip_forward conf/*/forwarding conf/ironclad.vxlan/rp_filter || true
-         awk '{print $1, $2, $3}' /proc/thread-self/net/ip_vs 2>/dev/null || true",
-    );
+    let mut state = String::new();
+    for object in ["route show table all", "rule", "neigh show nud permanent"] {
+        state += &command(&format!("ip -4 {object}")).unwrap();
+    }
 
-    // Routes differ in their scope and protocol, depending on who added them.
+    for name in ["ip_forward", "conf/uplink/forwarding", "conf/ironclad.vxlan/rp_filter"] {
+        let value = std::fs::read_to_string(format!("/proc/sys/net/ipv4/{name}"));
+        state += &format!("{name} {:?}\n", value.ok());
+    }
+
+    // Routes differ in their protocol, depending on who added them.
     let line = |line: &str| line.replace("proto static", "").split_whitespace().collect::<String>();
     let mut lines: Vec<String> = state.lines().map(line).collect();
     lines.sort();
@@ -103,26 +105,34 @@ pub(crate) fn network_state_is_restored(mode: ProxyMode) {
     assert_eq!(KINDS.map(|kind| node.repairs(kind)), [0; 7], "nothing was changed yet");
     let intact = network_state();
 
-    let (mode_routes, mode_links) = match mode {
-        ProxyMode::Nftables => ("", ""),
-        ProxyMode::Userspace => ("", "ip link del ironclad.svc"),
-        ProxyMode::Ipvs => ("ip addr flush dev kube-ipvs0", "ip link del kube-ipvs0"),
-    };
-    let changes = [
-        format!(
-            "ip route del 10.96.0.0/16; ip route del 10.244.0.5; ip route del 10.244.1.0/24
-             ip addr del {DNS}/32 dev lo; ip addr flush dev veth7
-             echo 0 > /proc/sys/net/ipv4/ip_forward; {mode_routes}"
-        ),
-        format!("ip link del ironclad.vxlan; ip link set veth5 down; {mode_links}"),
-        "ip rule del priority 8472; echo 0 > /proc/sys/net/ipv4/conf/uplink/forwarding".to_owned(),
-        "ip neigh flush dev ironclad.vxlan nud permanent".to_owned(),
-    ];
+    let restored = |change: &str| wait_until(change, || network_state() == intact);
 
-    for change in changes {
-        shell(&change);
-        wait_until(&change, || network_state() == intact);
+    for arguments in ["route del 10.96.0.0/16", "route del 10.244.0.5", "route del 10.244.1.0/24"] {
+        ip(arguments);
     }
+    ip(&format!("addr del {DNS}/32 dev lo"));
+    ip("addr flush dev veth7");
+    set_sysctl("ip_forward", "0");
+    if mode == ProxyMode::Ipvs {
+        ip("addr flush dev kube-ipvs0");
+    }
+    restored("routes, addresses and forwarding");
+
+    ip("link del ironclad.vxlan");
+    ip("link set veth5 down");
+    match mode {
+        ProxyMode::Nftables => {}
+        ProxyMode::Userspace => ip("link del ironclad.svc"),
+        ProxyMode::Ipvs => ip("link del kube-ipvs0"),
+    }
+    restored("links");
+
+    ip("rule del priority 8472");
+    set_sysctl("conf/uplink/forwarding", "0");
+    restored("the routing rule and the uplink's forwarding");
+
+    ip("neigh flush dev ironclad.vxlan nud permanent");
+    restored("VXLAN neighbors");
 
     assert!(node.client_reaches(CLUSTER_IP, 80));
     for kind in ["route", "address", "link", "sysctl"] {

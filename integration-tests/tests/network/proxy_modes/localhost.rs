@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use proxy::ProxyMode;
 
 use super::netns::{Netns, ip, probe, probe_udp, serve};
-use super::node::{DNS, DNS_PORT, NODE_PORT, TestNode, shell, wait_until};
+use super::node::{DNS, DNS_PORT, NODE_PORT, TestNode, command, set_sysctl, wait_until};
 use super::{CLIENT, NODE, config};
 
 const LOCALHOST: Ipv4Addr = Ipv4Addr::LOCALHOST;
@@ -25,7 +25,7 @@ pub(crate) fn node_ports(mode: ProxyMode) {
     neighbor.run(|| {
         ip("addr flush dev lo");
         ip("route add 127.0.0.1 via 169.254.1.1 dev eth0");
-        shell("echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet");
+        set_sysctl("conf/all/route_localnet", "1");
     });
     let attack_succeeds = || neighbor.run(|| probe(LOCALHOST, 9000)).is_ok();
     assert!(!attack_succeeds());
@@ -35,10 +35,10 @@ pub(crate) fn node_ports(mode: ProxyMode) {
 
     // The protection must not depend on any rule.
     node.stop_proxy();
-    shell("nft flush ruleset");
+    command("nft flush ruleset").unwrap();
     assert!(!attack_succeeds());
 
-    shell("echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet");
+    set_sysctl("conf/all/route_localnet", "1");
     assert!(attack_succeeds(), "the attack works with the sysctl that kube-proxy sets");
 }
 

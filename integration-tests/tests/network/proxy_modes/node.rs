@@ -19,6 +19,17 @@ pub(crate) const DNS_PORT: u16 = 10053;
 /// The time within which the proxy must follow a change of the host.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Runs a command without a shell, which the IPVS VM lacks, and returns its output.
+pub(crate) fn command(line: &str) -> anyhow::Result<String> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    integration_tests::host::output(words[0], &words[1..])
+}
+
+/// Writes a sysctl below `net.ipv4` in the caller's network namespace.
+pub(crate) fn set_sysctl(name: &str, value: &str) {
+    std::fs::write(format!("/proc/sys/net/ipv4/{name}"), value).unwrap();
+}
+
 /// Runs a shell script and returns its output.
 pub(crate) fn shell(script: &str) -> String {
     let output = Command::new("sh").args(["-ec", script]).output().unwrap();
