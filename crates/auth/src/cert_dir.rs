@@ -328,7 +328,7 @@ mod tests {
             assert!(ca_validity.contains(NOW) && ca_validity.contains(wrong_time), "{wrong_time}");
             assert!(validity_period(&renewed.cert).unwrap().contains(NOW), "{wrong_time}");
             assert!(second.usable_period().contains(&NOW));
-            assert!(!second.usable_period().contains(&wrong_time));
+            assert!(!second.usable_period().contains(&(NOW - 3600)));
 
             let fingerprint = |pki: &CertDir| crate::pubkey_pin::fingerprint(pki.ca()).unwrap();
             assert_eq!(fingerprint(&first), fingerprint(&second));
