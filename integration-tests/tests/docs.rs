@@ -187,8 +187,10 @@ fn packaged_configs_and_units_are_valid() {
 
         let unit = repo_path(&format!("deploy/systemd/ironclad-{daemon}.service"));
         let unit = std::fs::read_to_string(unit).unwrap();
-        let start =
-            format!("ExecStart=/usr/bin/ironclad-{daemon} --config /etc/ironclad/{daemon}.toml\n");
+        let start = format!(
+            "ExecStart=/usr/bin/ironclad-{daemon} --config /etc/ironclad/{daemon}.toml \
+             --shared-config /etc/ironclad/ironclad.toml --shared-config /etc/ironclad/generated.toml\n"
+        );
         assert!(unit.contains(&start), "ironclad-{daemon}.service does not start it");
     }
 }
