@@ -56,6 +56,9 @@ use start::{ContainerPlacement, ContainerStarter, SandboxFailure, StarterDepende
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(20);
 
+/// How often a failed cleanup is repeated before it is left to the next relist.
+const CLEANUP_RETRIES: u32 = 10;
+
 /// How often a pod is synced when nothing has happened.
 const RESYNC_PERIOD: Duration = Duration::from_secs(60);
 
@@ -402,11 +405,22 @@ impl PodWorker {
         Ok(PodSyncResult::Again)
     }
 
-    /// Removes the pod's volumes, cgroups, logs and assignments. Failures are retried after the
-    /// next relist.
+    /// Removes the pod's volumes, cgroups, logs and assignments. Failures are retried briefly,
+    /// and then after the next relist.
     async fn clean_up(&self) {
         let deps = &self.deps;
-        if let Err(error) = self.remove_pod_files_and_cgroups().await {
+
+        // Just after a restart, a volume's CSI driver may not have registered again yet.
+        let mut removed = self.remove_pod_files_and_cgroups().await;
+        for _ in 0..CLEANUP_RETRIES {
+            if removed.is_ok() || deps.ctx.shutdown.is_cancelled() {
+                break;
+            }
+
+            tokio::time::sleep(INITIAL_BACKOFF).await;
+            removed = self.remove_pod_files_and_cgroups().await;
+        }
+        if let Err(error) = removed {
             tracing::warn!(%error, "failed to clean up pod");
         }
 
