@@ -22,10 +22,11 @@
 //! # }
 //! ```
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use daemon::Channel;
+use daemon::{Channel, Context};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use k8s_openapi::Resource;
@@ -37,6 +38,7 @@ use wire::apiserver::objects_client::ObjectsClient;
 
 use crate::batch::send_in_chunks;
 pub use crate::error::{Error, Result, STATUS_KEY};
+use crate::metrics::{RequestMetrics, RequestTimer};
 pub use crate::object::Object;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -134,7 +136,8 @@ macro_rules! call {
     ($client:expr, $method:ident, $request:expr) => {{
         let mut objects = $client.objects.clone();
         let request = $request;
-        unary(async move { objects.$method(request).await }).await
+        let timer = $client.metrics.as_ref().map(|metrics| metrics.start(stringify!($method)));
+        unary(async move { objects.$method(request).await }, timer).await
     }};
 }
 
@@ -201,6 +204,7 @@ pub struct DeleteOptions {
 pub struct Client {
     objects: ObjectsClient<Channel>,
     field_manager: String,
+    metrics: Option<Arc<RequestMetrics>>,
 }
 
 impl std::fmt::Debug for Client {
@@ -214,7 +218,13 @@ impl Client {
     #[must_use]
     pub fn new(channel: Channel, field_manager: &str) -> Self {
         let objects = ObjectsClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        Self { objects, field_manager: field_manager.to_owned() }
+        Self { objects, field_manager: field_manager.to_owned(), metrics: None }
+    }
+
+    /// Records this client's requests in the daemon's `rest_client_*` metrics.
+    #[must_use]
+    pub fn with_metrics(self, ctx: &Context) -> Self {
+        Self { metrics: Some(Arc::new(RequestMetrics::new(ctx))), ..self }
     }
 
     /// Returns the field manager used for writes.
@@ -604,12 +614,18 @@ type Reply<T> = std::result::Result<tonic::Response<T>, tonic::Status>;
 /// timeouts.
 fn unary<T: 'static>(
     call: impl Future<Output = Reply<T>> + Send + 'static,
+    timer: Option<RequestTimer>,
 ) -> BoxFuture<'static, Result<T>> {
     async move {
-        match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
-            Ok(reply) => Ok(reply?.into_inner()),
+        let result = match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
+            Ok(reply) => reply.map(tonic::Response::into_inner).map_err(Error::from),
             Err(_) => Err(Error::Transport("request timed out".to_owned())),
+        };
+
+        if let Some(timer) = timer {
+            timer.finish(result.as_ref().err());
         }
+        result
     }
     .boxed()
 }

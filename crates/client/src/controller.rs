@@ -215,12 +215,12 @@ pub async fn run(
     ctx: Context,
     leading: CancellationToken,
 ) {
-    let queue = Queue::new(ctx.clock.clone());
+    let queue = Queue::named(controller.name, &ctx);
     let handler_queue = queue.clone();
     controller.add_event_handlers(&cache, move |lane, key| handler_queue.add_to(lane, key));
 
     tokio::select! {
-        () = leading.cancelled() => return,
+        () = leading.cancelled() => return queue.stop_metrics(),
         () = cache.wait_for_sync() => {}
     }
 
@@ -239,6 +239,8 @@ pub async fn run(
             Some(()) = in_flight.next() => {}
         }
     }
+
+    queue.stop_metrics();
 }
 
 fn lane_for(change: &Delta<'_>) -> Lane {

@@ -164,6 +164,8 @@ pub async fn run_as_leader<F, W>(
     F: FnMut(CancellationToken) -> W,
     W: Future<Output = ()> + Send + 'static,
 {
+    let is_leader = crate::metrics::leader_status(&ctx.metrics, &election.name);
+
     while !ctx.shutdown.is_cancelled() {
         if !acquire(client, election, ctx).await {
             break;
@@ -175,10 +177,12 @@ pub async fn run_as_leader<F, W>(
             "acquired leader lease"
         );
 
+        is_leader.set(1);
         let leading = ctx.shutdown.child_token();
         let working = ctx.tasks.spawn(work(leading.clone()));
         let holding = async {
             renew_loop(client, election, ctx).await;
+            is_leader.set(0);
             leading.cancel();
             Ok(())
         };

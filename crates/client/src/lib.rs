@@ -21,6 +21,7 @@ mod error;
 pub mod events;
 pub mod informer;
 pub mod leader_election;
+mod metrics;
 mod object;
 pub mod plan;
 pub mod scheduling_helpers;

@@ -14,9 +14,11 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use daemon::{Clock, jitter};
-use parking_lot::Mutex;
+use daemon::{Clock, Context, jitter};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
+
+use crate::metrics::QueueMetrics;
 
 const BASE_RETRY_DELAY: Duration = Duration::from_millis(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1000);
@@ -50,6 +52,21 @@ impl Lane {
     }
 }
 
+/// A key that is ready to be processed.
+#[derive(Debug)]
+struct Queued {
+    lane: Lane,
+    since: Duration,
+}
+
+/// A key that is being processed.
+#[derive(Debug)]
+struct Processing {
+    /// The lane to requeue the key in, if it was added in the meantime.
+    requeue_lane: Option<Lane>,
+    since: Duration,
+}
+
 /// The queue's state machine. It has no clock: callers pass the monotonic time.
 #[derive(Debug)]
 pub struct QueueState<K> {
@@ -57,14 +74,15 @@ pub struct QueueState<K> {
     lanes: BTreeMap<Lane, VecDeque<K>>,
     /// The non-empty lanes in round-robin order.
     active_lanes: VecDeque<Lane>,
-    queued: BTreeMap<K, Lane>,
+    queued: BTreeMap<K, Queued>,
     delayed: BTreeMap<K, Duration>,
     /// The entries of `delayed`, ordered by due time.
     delayed_by_due: BTreeSet<(Duration, K)>,
-    /// The keys being processed, each with the lane to requeue it in if it was added in the
-    /// meantime.
-    processing: BTreeMap<K, Option<Lane>>,
+    processing: BTreeMap<K, Processing>,
     failures: BTreeMap<K, u32>,
+    /// The latest time that a caller passed. Only the metrics depend on it.
+    now: Duration,
+    metrics: Option<QueueMetrics>,
 }
 
 impl<K> Default for QueueState<K> {
@@ -77,6 +95,8 @@ impl<K> Default for QueueState<K> {
             delayed_by_due: BTreeSet::new(),
             processing: BTreeMap::new(),
             failures: BTreeMap::new(),
+            now: Duration::ZERO,
+            metrics: None,
         }
     }
 }
@@ -90,15 +110,21 @@ impl<K: Ord + Clone> QueueState<K> {
     /// Enqueues `key` in `lane`. A key that is already queued moves only if `lane` is for spec
     /// changes and its current lane is not.
     pub fn add_to(&mut self, lane: Lane, key: K) {
-        if let Some(requeue_lane) = self.processing.get_mut(&key) {
+        if let Some(Processing { requeue_lane, .. }) = self.processing.get_mut(&key) {
             *requeue_lane = Some(requeue_lane.map_or(lane, |current| current.max(lane)));
             return;
         }
 
         match self.queued.get_mut(&key) {
-            Some(current) if current.spec_changed || !lane.spec_changed => return,
-            Some(current) => *current = lane,
-            None => drop(self.queued.insert(key.clone(), lane)),
+            Some(current) if current.lane.spec_changed || !lane.spec_changed => return,
+            Some(current) => current.lane = lane,
+            None => {
+                self.queued.insert(key.clone(), Queued { lane, since: self.now });
+                if let Some(metrics) = &self.metrics {
+                    metrics.adds.inc();
+                    metrics.depth.inc();
+                }
+            }
         }
 
         let keys = self.lanes.entry(lane).or_default();
@@ -123,6 +149,7 @@ impl<K: Ord + Clone> QueueState<K> {
 
     /// Returns the next key that is ready at `now` and marks it as being processed.
     pub fn take(&mut self, now: Duration) -> Option<K> {
+        self.now = now;
         while self.next_due().is_some_and(|due| due <= now)
             && let Some((_, key)) = self.delayed_by_due.pop_first()
         {
@@ -141,9 +168,14 @@ impl<K: Ord + Clone> QueueState<K> {
                 self.active_lanes.push_back(lane);
             }
 
-            if self.queued.get(&key) == Some(&lane) {
-                self.queued.remove(&key);
-                self.processing.insert(key.clone(), None);
+            if self.queued.get(&key).is_some_and(|queued| queued.lane == lane) {
+                let queued = self.queued.remove(&key)?;
+                if let Some(metrics) = &self.metrics {
+                    metrics.depth.dec();
+                    metrics.queue_duration.observe(now.saturating_sub(queued.since).as_secs_f64());
+                }
+
+                self.processing.insert(key.clone(), Processing { requeue_lane: None, since: now });
                 return Some(key);
             }
         }
@@ -157,13 +189,22 @@ impl<K: Ord + Clone> QueueState<K> {
 
     /// Marks `key` as processed, and requeues it if it was added in the meantime.
     pub fn done(&mut self, key: &K) {
-        if let Some(Some(lane)) = self.processing.remove(key) {
+        let Some(Processing { requeue_lane, since }) = self.processing.remove(key) else { return };
+        if let Some(metrics) = &self.metrics {
+            metrics.work_duration.observe(self.now.saturating_sub(since).as_secs_f64());
+        }
+
+        if let Some(lane) = requeue_lane {
             self.add_to(lane, key.clone());
         }
     }
 
     /// Records a failure and returns the delay before the next attempt.
     pub fn next_backoff(&mut self, key: &K) -> Duration {
+        if let Some(metrics) = &self.metrics {
+            metrics.retries.inc();
+        }
+
         let failures = self.failures.entry(key.clone()).or_insert(0);
         let delay = BASE_RETRY_DELAY * 2_u32.pow((*failures).min(MAX_BACKOFF_EXPONENT));
         *failures += 1;
@@ -203,15 +244,38 @@ impl<K: Ord + Clone> Queue<K> {
         Self { state: Arc::default(), notify: Arc::default(), clock }
     }
 
+    /// Creates an empty queue that is shown as `name` in the daemon's `workqueue_*` metrics.
+    #[must_use]
+    pub fn named(name: &'static str, ctx: &Context) -> Self {
+        let queue = Self::new(ctx.clock.clone());
+        queue.state.lock().metrics = Some(QueueMetrics::new(&ctx.metrics, name));
+        queue
+    }
+
+    /// Removes this queue's keys from `workqueue_depth`. Call this when its workers stop.
+    pub fn stop_metrics(&self) {
+        let mut state = self.state.lock();
+        if let Some(metrics) = state.metrics.take() {
+            metrics.depth.dec_by(i64::try_from(state.len()).unwrap_or(0));
+        }
+    }
+
+    /// Locks the state and tells it the time.
+    fn state_now(&self) -> MutexGuard<'_, QueueState<K>> {
+        let mut state = self.state.lock();
+        state.now = self.clock.monotonic();
+        state
+    }
+
     /// Enqueues `key` in the default lane.
     pub fn add(&self, key: K) {
-        self.state.lock().add(key);
+        self.state_now().add(key);
         self.notify.notify_one();
     }
 
     /// Enqueues `key` in `lane`.
     pub fn add_to(&self, lane: Lane, key: K) {
-        self.state.lock().add_to(lane, key);
+        self.state_now().add_to(lane, key);
         self.notify.notify_one();
     }
 
@@ -235,7 +299,7 @@ impl<K: Ord + Clone> Queue<K> {
 
     /// Marks `key` as processed. Must be called once for every key that `next` returns.
     pub fn done(&self, key: &K) {
-        self.state.lock().done(key);
+        self.state_now().done(key);
         self.notify.notify_one();
     }
 
@@ -297,6 +361,31 @@ mod tests {
         assert_eq!(queue.take(SECOND), Some("a"));
         queue.done(&"a");
         assert_eq!(queue.take(SECOND), None);
+    }
+
+    #[test]
+    fn metrics_show_depth_waiting_time_and_work_time() {
+        let registry = daemon::Metrics::default();
+        let metrics = Some(QueueMetrics::new(&registry, "test"));
+        let mut queue = QueueState { metrics, now: SECOND, ..QueueState::default() };
+
+        ["a", "a", "b"].into_iter().for_each(|key| queue.add(key));
+        assert_eq!(queue.take(3 * SECOND), Some("a"));
+        queue.now = 8 * SECOND;
+        queue.next_backoff(&"a");
+        queue.done(&"a");
+
+        let text = registry.render();
+        for (family, value) in [
+            ("adds_total", "2"),
+            ("depth", "1"),
+            ("retries_total", "1"),
+            ("queue_duration_seconds_sum", "2.0"),
+            ("work_duration_seconds_sum", "5.0"),
+        ] {
+            let sample = format!("workqueue_{family}{{name=\"test\"}} {value}\n");
+            assert!(text.contains(&sample), "{sample} is not in {text}");
+        }
     }
 
     #[test]

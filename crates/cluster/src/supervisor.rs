@@ -372,7 +372,7 @@ where
     ctx.tasks.spawn_critical(name, async move {
         let mut backoff = Backoff::new(DAEMON_INITIAL_BACKOFF, DAEMON_MAX_BACKOFF);
         loop {
-            let daemon_ctx = parent_ctx.child();
+            let daemon_ctx = parent_ctx.embedded_daemon(name);
             daemon_ctx.health.starting();
             progress.starting(name);
 

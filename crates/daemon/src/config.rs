@@ -141,8 +141,8 @@ pub struct FullConfig<C> {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HealthListen {
-    /// Loopback address on which to serve `/healthz`, `/readyz` and `/metrics`. Empty disables
-    /// them.
+    /// Loopback address on which to serve `/healthz`, `/readyz` and `/metrics` for the whole
+    /// process. Empty disables them.
     pub listen: String,
 }
 

@@ -48,8 +48,15 @@ impl Context {
         Self { tasks: self.tasks.scoped(scope.clone()), shutdown: scope, ..self.clone() }
     }
 
-    /// Returns a context for a daemon embedded in this one. It has its own tasks and readiness,
-    /// shares the clock and metrics, and shuts down with its parent.
+    /// Returns a context for the daemon `name`, which is embedded in this one. It is a
+    /// [`child`](Self::child) with its own metrics registry.
+    #[must_use]
+    pub fn embedded_daemon(&self, name: &'static str) -> Self {
+        Self { metrics: self.metrics.for_embedded_daemon(name), ..self.child() }
+    }
+
+    /// Returns a context for work that is stopped and joined separately. It has its own tasks and
+    /// readiness, shares the clock and metrics, and shuts down with its parent.
     #[must_use]
     pub fn child(&self) -> Self {
         let shutdown = self.shutdown.child_token();

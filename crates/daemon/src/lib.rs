@@ -30,6 +30,7 @@ pub use context::{Context, DaemonFuture};
 pub use fs::{Disk, DiskFile, SystemDisk};
 pub use metrics::Metrics;
 pub use net::channel::Channel;
+pub use net::optional_listener::ListenAddress;
 pub use net::reflection::reflection_service;
 pub use permanent::{PermanentError, exit_code};
 pub use start::{block_on, runtime, start, wait_for_shutdown_signal};

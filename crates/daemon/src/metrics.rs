@@ -1,74 +1,47 @@
-//! The metrics registry of one process, shared by its daemons.
+//! The Prometheus metrics registry of one daemon.
+//!
+//! Each daemon has its own registry, also when several share a process, so that each endpoint shows
+//! what the corresponding Kubernetes component would show.
+//!
+//! Upstream: `k8s.io/component-base/metrics`.
 
+mod exposition;
+mod host;
+mod instruments;
+mod process;
+
+use std::any::{Any, TypeId};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::text::encode;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
-use prometheus_client::metrics::counter::ConstCounter;
-use prometheus_client::metrics::gauge::ConstGauge;
-use prometheus_client::registry::{Metric, Registry};
+use prometheus_client::registry::Metric;
 
-/// The Prometheus metrics registry. Clones share it.
-#[derive(Clone)]
-pub struct Metrics(Arc<Mutex<Registry>>);
+pub use exposition::CONTENT_TYPE;
+use exposition::{Exposition, RegisteredMetric};
+pub use host::{track_certificates, track_filesystem};
+pub use instruments::{
+    CounterVec, DEFAULT_BUCKETS, GaugeVec, HistogramVec, Sample, SampledGauge, UnsuffixedCounter,
+    escape_label_value, histogram_vec,
+};
 
-impl Default for Metrics {
-    fn default() -> Self {
-        let mut registry = Registry::default();
-        registry.register_collector(Box::new(ProcessCollector));
-        Self(Arc::new(Mutex::new(registry)))
-    }
+/// A Prometheus metrics registry. Clones share it.
+#[derive(Clone, Default)]
+pub struct Metrics(Arc<Registry>);
+
+#[derive(Default)]
+struct Registry {
+    metrics: Mutex<BTreeMap<String, RegisteredMetric>>,
+    /// The values that `Metrics::get_or_register` has created.
+    sets: Mutex<HashMap<TypeId, Box<dyn Any + Send + Sync>>>,
+    /// The registries of the daemons that are embedded in this one, by name.
+    embedded: Mutex<BTreeMap<&'static str, Metrics>>,
 }
 
-/// Collects the process's CPU and memory usage from `/proc` on each scrape.
-#[derive(Debug)]
-struct ProcessCollector;
-
-/// `USER_HZ`, the unit of CPU times in `/proc`. It is fixed at 100 on Linux.
-const TICKS_PER_SECOND: f64 = 100.0;
-
-impl Collector for ProcessCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let read = |name: &str| std::fs::read_to_string(format!("/proc/self/{name}"));
-        if let Some(ticks) = read("stat").ok().as_deref().and_then(cpu_ticks) {
-            let seconds = ConstCounter::new(ticks / TICKS_PER_SECOND);
-            let help = "Total user and system CPU time spent in seconds";
-            let kind = seconds.metric_type();
-
-            seconds.encode(encoder.encode_descriptor(
-                "process_cpu_seconds",
-                help,
-                None,
-                kind,
-            )?)?;
-        }
-
-        if let Some(bytes) = read("status").ok().as_deref().and_then(resident_bytes) {
-            let bytes = ConstGauge::new(bytes);
-            let help = "Resident memory size in bytes";
-            let kind = bytes.metric_type();
-            let name = "process_resident_memory_bytes";
-            bytes.encode(encoder.encode_descriptor(name, help, None, kind)?)?;
-        }
-
-        Ok(())
-    }
-}
-
-/// Returns user plus system time from `/proc/self/stat`. The command name before them is in
-/// parentheses and may contain any character.
-fn cpu_ticks(stat: &str) -> Option<f64> {
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
-    let mut next = || fields.next()?.parse::<f64>().ok();
-    Some(next()? + next()?)
-}
-
-/// Returns `VmRSS` from `/proc/self/status`, in bytes.
-fn resident_bytes(status: &str) -> Option<i64> {
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    line.trim().strip_suffix("kB")?.trim().parse::<i64>().ok().map(|kib| kib * 1024)
+/// A group of metrics that all its users in one daemon share.
+pub trait MetricSet: Clone + Send + Sync + 'static {
+    /// Creates the metrics and registers them. Must not call `Metrics::get_or_register`.
+    fn register(registry: &Metrics) -> Self;
 }
 
 impl std::fmt::Debug for Metrics {
@@ -78,36 +51,143 @@ impl std::fmt::Debug for Metrics {
 }
 
 impl Metrics {
-    /// Registers a metric under its full name. The encoder appends `_total` to counters.
+    /// Registers a metric under its full name, replacing any of that name. The encoder appends
+    /// `_total` to counters.
     pub fn register(&self, name: &str, help: &str, metric: impl Metric) {
-        self.0.lock().register(name, help, metric);
+        self.0.metrics.lock().insert(name.to_owned(), RegisteredMetric::new(help, metric));
     }
 
-    /// Renders all metrics in the OpenMetrics text format.
+    /// Returns this registry's instance of the set `S`, and registers it on first use.
+    #[must_use]
+    pub fn get_or_register<S: MetricSet>(&self) -> S {
+        let mut sets = self.0.sets.lock();
+        if let Some(set) = sets.get(&TypeId::of::<S>()).and_then(|set| set.downcast_ref::<S>()) {
+            return set.clone();
+        }
+
+        let set = S::register(self);
+        sets.insert(TypeId::of::<S>(), Box::new(set.clone()));
+        set
+    }
+
+    /// Creates an empty registry for the daemon `name`, which runs in this process. It replaces the
+    /// registry of that daemon's previous run.
+    #[must_use]
+    pub fn for_embedded_daemon(&self, name: &'static str) -> Self {
+        let metrics = Self::default();
+        self.0.embedded.lock().insert(name, metrics.clone());
+        metrics
+    }
+
+    /// Renders this daemon's metrics and those of the process, in the Prometheus text format.
     #[must_use]
     pub fn render(&self) -> String {
-        let mut text = String::new();
+        self.own_exposition().into_text()
+    }
 
-        // Writing to a String cannot fail.
-        if encode(&mut text, &self.0.lock()).is_err() {
-            text.clear();
+    /// Like [`Self::render`], and adds the metrics of embedded daemons with a `daemon` label.
+    #[must_use]
+    pub fn render_with_embedded(&self) -> String {
+        let mut exposition = self.own_exposition();
+        let embedded = self.0.embedded.lock().clone();
+        for (daemon, registry) in embedded {
+            registry.add_to(&mut exposition, Some(daemon));
         }
-        text
+
+        exposition.into_text()
+    }
+
+    fn own_exposition(&self) -> Exposition {
+        let mut exposition = Exposition::default();
+        process::sample().add_to(&mut exposition, None);
+        self.add_to(&mut exposition, None);
+        exposition
+    }
+
+    fn add_to(&self, exposition: &mut Exposition, daemon: Option<&'static str>) {
+        // Release the lock first, because a sampled gauge takes its daemon's locks.
+        let metrics = self.0.metrics.lock().clone();
+        for (name, metric) in metrics {
+            exposition.add(&name, metric, daemon);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use prometheus_client::metrics::counter::Counter;
+
     use super::*;
 
-    #[test]
-    fn process_metrics_are_parsed_and_rendered() {
-        let stat = "7 (a ) b) S 1 7 7 0 -1 4194560 1 0 0 0 250 50 0 0 20 0 1 0 5 1 1";
-        assert_eq!(cpu_ticks(stat), Some(300.0));
-        assert_eq!(resident_bytes("Name:\ta\nVmRSS:\t    12 kB\n"), Some(12 * 1024));
-        assert_eq!((cpu_ticks("7 (a"), resident_bytes("")), (None, None));
+    fn counter(value: u64) -> Counter {
+        let counter = Counter::default();
+        counter.inc_by(value);
+        counter
+    }
 
-        let text = Metrics::default().render();
-        assert!(text.contains("\nprocess_cpu_seconds_total "), "{text}");
+    fn lines_with(text: &str, word: &str) -> Vec<String> {
+        text.lines().filter(|line| line.contains(word)).map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn registering_a_name_again_replaces_the_metric() {
+        let metrics = Metrics::default();
+        metrics.register("syncs", "Number of syncs", counter(1));
+        metrics.register("syncs", "Number of syncs", counter(2));
+
+        assert_eq!(
+            lines_with(&metrics.render(), "syncs"),
+            ["# HELP syncs_total Number of syncs", "# TYPE syncs_total counter", "syncs_total 2"]
+        );
+    }
+
+    #[test]
+    fn embedded_daemons_have_separate_registries() {
+        let process = Metrics::default();
+        process.register("backups", "", counter(1));
+        process.for_embedded_daemon("dns").register("before_restart", "", counter(1));
+        process.for_embedded_daemon("dns").register("syncs", "Syncs", counter(2));
+        let proxy = process.for_embedded_daemon("proxy");
+        proxy.register("syncs", "Syncs", counter(3));
+
+        assert!(!process.render().contains("syncs"));
+        assert!(!proxy.render().contains("backups"));
+
+        let all = process.render_with_embedded();
+        assert!(!all.contains("before_restart"), "{all}");
+        assert_eq!(
+            lines_with(&all, "syncs"),
+            [
+                "# HELP syncs_total Syncs",
+                "# TYPE syncs_total counter",
+                "syncs_total{daemon=\"dns\"} 2",
+                "syncs_total{daemon=\"proxy\"} 3"
+            ]
+        );
+    }
+
+    #[test]
+    fn unsuffixed_counter_keeps_its_name() {
+        let metrics = Metrics::default();
+        let evictions = GaugeVec::<1>::default();
+        evictions.get_or_create(&[("signal", "memory".into())]).inc();
+        metrics.register("evictions", "Evictions", UnsuffixedCounter(evictions));
+
+        assert_eq!(
+            lines_with(&metrics.render(), "evictions")[1..],
+            ["# TYPE evictions counter", "evictions{signal=\"memory\"} 1"]
+        );
+    }
+
+    #[test]
+    fn sampled_gauge_escapes_label_values() {
+        let metrics = Metrics::default();
+        let sample = || vec![Sample::new(1.0).label("path", "a\"b\\c\n"), Sample::new(2.0)];
+        metrics.register("disk", "", SampledGauge::new(sample));
+
+        assert_eq!(
+            lines_with(&metrics.render(), "disk")[2..],
+            [r#"disk{path="a\"b\\c\n"} 1.0"#, "disk 2.0"]
+        );
     }
 }

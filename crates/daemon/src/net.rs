@@ -6,6 +6,7 @@ pub(crate) mod connection_pool;
 pub mod health_endpoints;
 pub mod http_client;
 pub(crate) mod inline_executor;
+pub mod optional_listener;
 pub(crate) mod reflection;
 pub mod server;
 pub mod tls;

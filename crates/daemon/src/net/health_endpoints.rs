@@ -1,14 +1,19 @@
 //! Serves `/healthz`, `/livez`, `/readyz` and `/metrics` over plain HTTP.
 
-use crate::context::Context;
-use crate::net::server::Transport;
-use bytes::Bytes;
-use http::{Request, Response, StatusCode, header};
+use std::convert::Infallible;
+use std::future::ready;
+
+use http::{HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
-use std::convert::Infallible;
 
-/// Serves the health and metrics endpoints on `address` in a supervised task.
+use crate::context::Context;
+use crate::health::Health;
+use crate::net::optional_listener::{FullResponse, ListenAddress, OptionalListener};
+use crate::net::server::Transport;
+
+/// Serves the health of the process, and the metrics of all its daemons, on `address` in a
+/// supervised task.
 ///
 /// # Errors
 /// If the address is in use or is not a loopback address.
@@ -16,8 +21,10 @@ pub async fn start(address: &str, ctx: &Context) -> anyhow::Result<()> {
     let listener = crate::net::server::bind(address, Transport::PlainText).await?;
     let context = ctx.clone();
     let service = tower::service_fn(move |request: Request<Incoming>| {
-        let response = handle_request(request.uri().path(), &context);
-        async move { Ok::<_, Infallible>(response) }
+        ready(Ok::<_, Infallible>(match request.uri().path() {
+            "/metrics" => metrics_response(context.metrics.render_with_embedded()),
+            path => health_response(path, &context.health).unwrap_or_else(not_found),
+        }))
     });
 
     ctx.tasks
@@ -25,28 +32,56 @@ pub async fn start(address: &str, ctx: &Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn handle_request(path: &str, ctx: &Context) -> Response<Full<Bytes>> {
-    let (code, body) = match path {
-        "/healthz" | "/livez" => (StatusCode::OK, "ok".to_owned()),
-        "/readyz" => {
-            let failing_checks = ctx.health.failing_checks();
-            if failing_checks.is_empty() {
-                (StatusCode::OK, "ok".to_owned())
-            } else {
-                (
-                    StatusCode::INTERNAL_SERVER_ERROR,
-                    format!("not ready: {}\n", failing_checks.join(", ")),
-                )
-            }
-        }
-        "/metrics" => (StatusCode::OK, ctx.metrics.render()),
-        _ => (StatusCode::NOT_FOUND, "not found\n".to_owned()),
+/// Serves one daemon's health and metrics without authentication. `setting` is the configuration
+/// key of `address`.
+pub fn serve_metrics(setting: &'static str, address: ListenAddress, ctx: &Context) {
+    let context = ctx.clone();
+    OptionalListener::plain(setting, address).spawn(ctx, move |request| {
+        ready(match request.uri.path() {
+            "/metrics" => metrics_response(context.metrics.render()),
+            path => health_response(path, &context.health).unwrap_or_else(not_found),
+        })
+    });
+}
+
+/// Returns the response for `/healthz`, `/livez` or `/readyz`, and `None` for any other path.
+#[must_use]
+pub fn health_response(path: &str, health: &Health) -> Option<FullResponse> {
+    let failing_checks = match path {
+        "/healthz" | "/livez" => Vec::new(),
+        "/readyz" => health.failing_checks(),
+        _ => return None,
     };
 
-    let mut response = Response::new(Full::new(Bytes::from(body)));
-    *response.status_mut() = code;
+    if failing_checks.is_empty() {
+        return Some(text_response(StatusCode::OK, "ok".to_owned()));
+    }
 
-    let content_type = header::HeaderValue::from_static("text/plain; charset=utf-8");
-    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    let body = format!("not ready: {}\n", failing_checks.join(", "));
+    Some(text_response(StatusCode::INTERNAL_SERVER_ERROR, body))
+}
+
+/// Returns the response that carries rendered metrics.
+#[must_use]
+pub fn metrics_response(metrics: String) -> FullResponse {
+    response(StatusCode::OK, crate::metrics::CONTENT_TYPE, metrics)
+}
+
+/// Returns the response for an unknown path.
+#[must_use]
+pub fn not_found() -> FullResponse {
+    text_response(StatusCode::NOT_FOUND, "not found\n".to_owned())
+}
+
+fn text_response(code: StatusCode, body: String) -> FullResponse {
+    response(code, "text/plain; charset=utf-8", body)
+}
+
+/// Builds a response with a body of this content type.
+#[must_use]
+pub fn response(code: StatusCode, content_type: &'static str, body: String) -> FullResponse {
+    let mut response = Response::new(Full::from(body));
+    *response.status_mut() = code;
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }

@@ -71,6 +71,8 @@ pub struct Peer(Arc<PeerState>);
 #[derive(Debug)]
 struct PeerState {
     certificate: Option<CertificateDer<'static>>,
+    /// The certificate's `notAfter`, parsed on first use.
+    not_after: OnceLock<Option<i64>>,
     /// Per-connection data that the service derives from the certificate. Only the service knows
     /// its type.
     extension: OnceLock<Box<dyn Any + Send + Sync>>,
@@ -78,13 +80,23 @@ struct PeerState {
 
 impl Peer {
     pub(crate) fn new(certificate: Option<CertificateDer<'static>>) -> Self {
-        Self(Arc::new(PeerState { certificate, extension: OnceLock::new() }))
+        Self(Arc::new(PeerState {
+            certificate,
+            not_after: OnceLock::new(),
+            extension: OnceLock::new(),
+        }))
     }
 
     /// Returns the client's verified leaf certificate, if it presented one.
     #[must_use]
     pub fn certificate(&self) -> Option<&CertificateDer<'static>> {
         self.0.certificate.as_ref()
+    }
+
+    /// Returns when the client's certificate expires, in Unix seconds.
+    #[must_use]
+    pub fn certificate_not_after(&self) -> Option<i64> {
+        *self.0.not_after.get_or_init(|| not_after(self.certificate()?))
     }
 
     /// Returns the per-connection value, calling `init` on first use. Returns `None` if it was
@@ -95,6 +107,12 @@ impl Peer {
     ) -> Option<T> {
         self.0.extension.get_or_init(|| Box::new(init())).downcast_ref().cloned()
     }
+}
+
+/// Returns `notAfter` of a certificate, in Unix seconds.
+pub(crate) fn not_after(certificate: &CertificateDer<'_>) -> Option<i64> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    Some(certificate.validity().not_after.timestamp())
 }
 
 fn read_pem(path: &str) -> anyhow::Result<String> {

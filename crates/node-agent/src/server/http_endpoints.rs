@@ -29,7 +29,6 @@ use crate::volumes::stats::{VolumeFilter, fs_stats};
 const JSON_CONTENT_TYPE: &str = "application/json";
 const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
-const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The response of an HTTP endpoint.
 pub(crate) struct Page {
@@ -84,10 +83,7 @@ impl NodeService {
                     &self.cache.list::<Pod>(),
                     &self.volume_stats(VolumeFilter::Claims).await,
                 );
-                Ok(Page::new(
-                    kubelet_metrics + &self.ctx.metrics.render(),
-                    OPENMETRICS_CONTENT_TYPE,
-                ))
+                Ok(Page::new(kubelet_metrics + &self.ctx.metrics.render(), PROMETHEUS_CONTENT_TYPE))
             }
             "stats/summary" => Ok(Page::new(
                 self.stats_summary(only_cpu_and_memory).await?.to_string(),
