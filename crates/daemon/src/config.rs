@@ -144,6 +144,21 @@ pub struct HealthListen {
     /// Loopback address on which to serve `/healthz`, `/readyz` and `/metrics` for the whole
     /// process. Empty disables them.
     pub listen: String,
+    /// Seconds, at most 60, for which the process keeps serving after SIGTERM while `/readyz` fails,
+    /// so that load balancers can drain it. kube-apiserver: `--shutdown-delay-duration`.
+    pub shutdown_delay_s: u32,
+}
+
+impl HealthListen {
+    /// systemd kills a service that takes 90 seconds to stop.
+    const MAX_SHUTDOWN_DELAY_SECONDS: u32 = 60;
+
+    /// Returns how long the process drains before it shuts down.
+    #[must_use]
+    pub fn shutdown_delay(&self) -> std::time::Duration {
+        let seconds = self.shutdown_delay_s.min(Self::MAX_SHUTDOWN_DELAY_SECONDS);
+        std::time::Duration::from_secs(seconds.into())
+    }
 }
 
 /// Loads the configuration of the daemon `name` from all sources.

@@ -1,11 +1,15 @@
 //! The readiness state of a process, which `net::health_endpoints` serves.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 
 /// The readiness check that fails until a standalone process has finished starting.
 const STARTUP_CHECK: &str = "start";
+
+/// The readiness check that fails from the signal to shut down until the process exits.
+const SHUTDOWN_CHECK: &str = "shutdown";
 
 /// The names of the failing readiness checks. The daemon is ready when there are none.
 #[derive(Clone, Debug, Default)]
@@ -40,6 +44,30 @@ impl Health {
     #[must_use]
     pub fn has_started(&self) -> bool {
         !self.0.borrow().contains(&STARTUP_CHECK)
+    }
+
+    /// Fails readiness for good, and waits for `delay` so that load balancers notice. A process that
+    /// is still starting has no traffic, and does not wait.
+    pub async fn drain(&self, delay: Duration) {
+        self.set_not_ready(SHUTDOWN_CHECK);
+
+        if self.has_started() && !delay.is_zero() {
+            tracing::info!(delay_s = delay.as_secs(), "draining before shutdown");
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    /// Returns whether the process has been told to shut down.
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        self.0.borrow().contains(&SHUTDOWN_CHECK)
+    }
+
+    /// Waits until the process has been told to shut down.
+    pub async fn wait_until_draining(&self) {
+        let mut checks = self.0.subscribe();
+        // We hold the sender, so the channel stays open.
+        let _draining = checks.wait_for(|checks| checks.contains(&SHUTDOWN_CHECK)).await;
     }
 
     /// Waits until all readiness checks pass.

@@ -13,6 +13,7 @@ pub mod config;
 pub mod context;
 pub mod fs;
 pub mod health;
+pub mod log_rotation;
 pub mod metrics;
 pub mod mounts;
 pub mod net;

@@ -92,9 +92,14 @@ where
         crate::net::health_endpoints::start(&config.health.listen, &ctx).await?;
     }
     let stop = ctx.shutdown.clone();
+    let health = ctx.health.clone();
+    let shutdown_delay = config.health.shutdown_delay();
     ctx.tasks.spawn(async move {
         tokio::select! {
-            () = wait_for_shutdown_signal() => stop.cancel(),
+            () = wait_for_shutdown_signal() => {
+                stop.run_until_cancelled(health.drain(shutdown_delay)).await;
+                stop.cancel();
+            }
             () = stop.cancelled() => {}
         }
     });

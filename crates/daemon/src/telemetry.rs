@@ -13,7 +13,8 @@ use tracing_subscriber::util::SubscriberInitExt;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogConfig {
-    /// A `tracing` filter, such as `info` or `info,apiserver=debug`.
+    /// A `tracing` filter, such as `info` or `info,apiserver=debug`. `info,hickory_server=info`
+    /// logs each DNS query.
     pub filter: String,
     /// Log format: `text` or `json`.
     pub format: Format,
@@ -46,7 +47,17 @@ pub fn check_filter(filter: &str) -> anyhow::Result<()> {
 }
 
 fn parse_filter(filter: &str) -> anyhow::Result<EnvFilter> {
-    EnvFilter::try_new(filter).map_err(|error| anyhow::anyhow!("log.filter {filter:?}: {error}"))
+    let parse = |text: &str| {
+        EnvFilter::try_new(text).map_err(|error| anyhow::anyhow!("log.filter {filter:?}: {error}"))
+    };
+    let parsed = parse(filter)?;
+
+    // The DNS library logs each query at `info`, and some malformed ones at `warn`, so any pod could
+    // fill the disk. It is quiet unless the filter names it, or enables `debug` for everything.
+    let wants_queries = filter.split(',').map(str::trim).any(|directive| {
+        directive.starts_with("hickory") || matches!(directive, "debug" | "trace" | "off")
+    });
+    if wants_queries { Ok(parsed) } else { parse(&format!("{filter},hickory_server=error")) }
 }
 
 /// Initializes logging for the process. Only the first call has an effect.
@@ -73,4 +84,26 @@ pub fn init(log: &LogConfig) -> anyhow::Result<()> {
         Format::Json => registry.with(layer.json()).try_init(),
     };
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dns_queries_are_logged_only_on_request() {
+        for (filter, expected) in [
+            ("info", false),
+            ("info,apiserver=debug", false),
+            ("info,hickory_server=info", true),
+            ("debug", true),
+        ] {
+            let subscriber = tracing_subscriber::registry().with(parse_filter(filter).unwrap());
+            let is_logged = tracing::subscriber::with_default(
+                subscriber,
+                || tracing::enabled!(target: "hickory_server::server", tracing::Level::INFO),
+            );
+            assert_eq!(is_logged, expected, "{filter}");
+        }
+    }
 }
