@@ -50,8 +50,8 @@ const BINARIES: &[&str] = &[
 const CNI_DIR: &str = "/usr/lib/cni";
 const CNI_PLUGINS: &[&str] = &["ptp", "host-local", "loopback"];
 
-/// Kernel modules that a node needs, which an installed system loads on demand.
-const MODULES: &str = "overlay veth nf_tables nft_chain_nat nft_ct nft_nat nft_masq nft_reject_inet nft_numgen nft_fib_inet";
+/// Kernel modules that are loaded at boot. The kernel loads others on demand.
+const MODULES: &str = "overlay veth nf_tables nft_chain_nat nft_ct nft_nat nft_masq nft_reject_ipv4 nft_numgen nft_fib_inet";
 
 /// Kernel module directories for `MODULES` and for NFS.
 const MODULE_DIRS: &[&str] = &[
@@ -383,6 +383,7 @@ mount -t tmpfs tmp /tmp
 mount -t tmpfs run /run
 mkdir -p /dev/shm /dev/pts && mount -t devpts pts /dev/pts
 hostname vm
+echo /bin/modprobe >/proc/sys/kernel/modprobe
 modprobe -a {MODULES}
 /target/debug/deps/test {arguments} 2>&1
 echo '{EXIT_CODE_MARKER}'$?

@@ -32,8 +32,10 @@ fn parse_structs(path: &str) -> BTreeMap<String, Vec<Field>> {
         } else if let Some(rest) = line.strip_prefix("pub struct ") {
             name = rest.split([' ', '<']).next().unwrap_or_default().to_owned();
             doc.clear();
-        } else if let Some((field, kind)) =
-            line.strip_prefix("pub ").filter(|l| !l.contains('(')).and_then(|l| l.split_once(": "))
+        } else if let Some((field, kind)) = line
+            .strip_prefix("pub ")
+            .filter(|l| !l.contains('(') && !l.starts_with("const "))
+            .and_then(|l| l.split_once(": "))
         {
             let field = (field.to_owned(), kind.trim_end_matches(',').to_owned(), doc.clone());
             fields_by_struct.entry(name.clone()).or_default().push(field);

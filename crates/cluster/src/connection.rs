@@ -206,6 +206,15 @@ pub(crate) fn connection_failure(error: &anyhow::Error) -> String {
         return "its certificate is signed by an unknown CA".to_owned();
     }
 
+    // It also lists the certificate's names as `DnsName("a")` and `IpAddress(192.0.2.1)`.
+    if text.contains("not valid for name") {
+        return text
+            .replace("DnsName(\"", "")
+            .replace("IpAddress(", "")
+            .replace("\")", "")
+            .replace(')', "");
+    }
+
     match text.split_once(" (os error") {
         Some((description, _)) => description.to_lowercase(),
         None => text,

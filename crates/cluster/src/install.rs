@@ -471,7 +471,7 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
         control_plane::publish_cluster_info(data_dir, cluster, advertise_address).await
     })?;
     outln!("The cluster is ready. Try:\n  export KUBECONFIG={}", data_dir.kubeconfig().display());
-    outln!("  kubectl get nodes");
+    outln!("  ironclad get nodes");
     Ok(())
 }
 

@@ -37,12 +37,20 @@ pub(crate) struct Redactor {
     patterns: Vec<Regex>,
     /// The values that are known to be secret.
     secrets: Vec<String>,
+    /// Whether a setting may hold a secret whatever its key is.
+    distrusts_keys: bool,
 }
 
 impl Redactor {
     pub(crate) fn new() -> Result<Self, regex::Error> {
         let patterns = PATTERNS.into_iter().map(Regex::new).collect::<Result<_, _>>()?;
-        Ok(Self { patterns, secrets: Vec::new() })
+        Ok(Self { patterns, secrets: Vec::new(), distrusts_keys: false })
+    }
+
+    /// Replaces every string in later configurations. This is for an invalid configuration, in which
+    /// a password may be under a misspelled key.
+    pub(crate) fn distrust_keys(&mut self) {
+        self.distrusts_keys = true;
     }
 
     /// Registers a value to be replaced wherever it appears, in plain text or in base64.
@@ -87,7 +95,9 @@ impl Redactor {
             }
             toml::Value::String(text) => {
                 self.add_url_credentials(text);
-                if let Some((_credentials, host)) = text.rsplit_once('@') {
+                if self.distrusts_keys {
+                    REDACTED.clone_into(text);
+                } else if let Some((_credentials, host)) = text.rsplit_once('@') {
                     *text = format!("{REDACTED}@{host}");
                 }
             }
@@ -130,6 +140,17 @@ mod tests {
         ] {
             assert_eq!(redactor.redact(text), expected.replace('#', REDACTED), "{text}");
         }
+    }
+
+    #[test]
+    fn password_under_a_misspelled_key_is_replaced_in_an_invalid_configuration() {
+        let mut redactor = Redactor::new().unwrap();
+        let mut settings = toml::Value::Table("pasword = 'hunter2'".parse().unwrap());
+
+        redactor.distrust_keys();
+        redactor.redact_settings(&mut settings);
+
+        assert_eq!(settings["pasword"].as_str(), Some(REDACTED));
     }
 
     #[test]

@@ -88,6 +88,9 @@ pub fn write(
     }
 
     files.extend(settings.map(|settings| effective_settings(settings, &mut redactor)));
+    if settings.is_none() {
+        redactor.distrust_keys();
+    }
     files.extend(configuration(data_dir, &mut redactor));
     files.extend(logs(data_dir));
     files.extend(host_state());

@@ -7,7 +7,7 @@ use daemon::{PermanentError, outln};
 
 use crate::control_plane::{self, StartOptions};
 use crate::credentials::NodeCredentials;
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, write_if_changed};
 use crate::identity::{self, StoreLocation};
 use crate::node_address::AddressDetector;
 use crate::preflight::{self, Intent};
@@ -34,6 +34,12 @@ pub fn start(args: &UpOptions) -> anyhow::Result<()> {
         data_dir.check_visible()?;
     }
     reject_joined_host(&data_dir)?;
+
+    // The single service runs this command itself, without `--detach`.
+    let services = data_dir.installed_services();
+    if services.iter().any(|service| args.detach || service != "ironclad") {
+        bail!("systemd runs this cluster. Start it, or change its flags, with 'ironclad install'.");
+    }
 
     // Reject invalid settings before creating anything.
     let settings = Settings::load_for(Layout::SingleProcess, &data_dir, &args.overrides)?;
@@ -64,9 +70,20 @@ pub fn start(args: &UpOptions) -> anyhow::Result<()> {
     preflight::run(&settings, &data_dir, Intent::Start)?;
 
     data_dir.prepare()?;
-    settings.save_flags(&data_dir)?;
+    let previous_flags = std::fs::read_to_string(data_dir.flags_file());
+    let has_new_flags = settings.save_flags(&data_dir)? && data_dir.has_cluster();
     settings.record_cidrs(&data_dir)?;
-    if args.detach { detach(&data_dir) } else { run(args, &settings, &data_dir) }
+    if !args.detach {
+        return run(args, &settings, &data_dir);
+    }
+
+    // Flags with which the process exits at once must not break the next start.
+    let outcome = detach(&data_dir);
+    if outcome.is_err() && has_new_flags && data_dir.running_pid().is_none() {
+        write_if_changed(&data_dir.flags_file(), previous_flags.as_deref().unwrap_or("{}"))?;
+        eprintln!("warning: the start failed, so the new flags were not saved");
+    }
+    outcome
 }
 
 /// Stops `up` from bootstrapping a new cluster on a host that has joined one.
@@ -97,6 +114,6 @@ fn run(args: &UpOptions, settings: &Settings, data_dir: &DataDir) -> anyhow::Res
 fn detach(data_dir: &DataDir) -> anyhow::Result<()> {
     supervisor::detach(data_dir, readiness::wait_until_ready(data_dir, readiness::DETACH_TIMEOUT))?;
     outln!("The cluster is ready. Try:\n  export KUBECONFIG={}", data_dir.kubeconfig().display());
-    outln!("  kubectl get nodes");
+    outln!("  ironclad get nodes");
     Ok(())
 }

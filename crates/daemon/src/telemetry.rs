@@ -43,6 +43,15 @@ impl Default for LogConfig {
 /// # Errors
 /// If the filter is invalid.
 pub fn check_filter(filter: &str) -> anyhow::Result<()> {
+    // A bare word is valid as the name of a module, so a misspelled level would hide all logs.
+    for directive in filter.split(',').map(str::trim).filter(|word| !word.contains('=')) {
+        anyhow::ensure!(
+            directive.parse::<tracing::level_filters::LevelFilter>().is_ok(),
+            "log.filter {filter:?}: {directive:?} is not a level. Use error, warn, info, debug or \
+             trace, or MODULE=LEVEL"
+        );
+    }
+
     parse_filter(filter).map(drop)
 }
 

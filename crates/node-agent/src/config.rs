@@ -157,7 +157,8 @@ pub struct Config {
     /// Directory for pod logs. Defaults to `/var/log/pods` with the default `data_dir` and the
     /// embedded containerd, and otherwise to `logs` in `data_dir`. Kubelet: `podLogsDir`.
     pub log_dir: String,
-    /// Parent cgroup of all pods.
+    /// Parent cgroup of all pods. Under `up` and `join` it cannot be set, and follows the data
+    /// directory.
     pub cgroup_root: String,
     /// Socket of an external containerd. Empty starts the embedded one. Kubelet:
     /// `containerRuntimeEndpoint`.

@@ -82,6 +82,8 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
         let mut report =
             Report { text, problems: unhealthy.map(|component| component.name).collect() };
 
+        report.problems.dedup();
+
         // A worker may not list nodes or pods, and the table already shows a failed API server.
         let _best_effort =
             tokio::time::timeout(SUMMARY_TIMEOUT, add_summary(data_dir, &mut report)).await;

@@ -170,7 +170,9 @@ impl Syncer {
         }
 
         let patch = Patch::Apply { body: serde_json::Value::from(&object), force: true };
-        self.client.patch_raw(resource, &Key::new(&id.namespace, &id.name), "", patch).await?;
+        let key = Key::new(&id.namespace, &id.name);
+        let applied = self.client.patch_raw(resource, &key, "", patch).await;
+        applied.map_err(|error| hide_secret_values(&id.kind, error))?;
 
         if existing.is_none() {
             tracing::info!(object = %id, file = %manifest.file.display(), "created object");
@@ -348,4 +350,33 @@ fn resolve<'a>(
         name: meta::name(&manifest.object).to_owned(),
     };
     Ok(DesiredObject { id, resource: resource_of(served), manifest })
+}
+
+/// Drops the API server's message about a Secret, because it may quote the values. The error goes
+/// into events, logs and support bundles.
+fn hide_secret_values(kind: &str, error: client::Error) -> anyhow::Error {
+    match error {
+        client::Error::Api { code, .. } if kind == "Secret" && !error.is_not_found() => anyhow!(
+            "the API server rejected it with status {code}. 'ironclad apply -f FILE' shows why"
+        ),
+        error => error.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_about_secrets_do_not_quote_their_values() {
+        let rejection = client::Error::Api {
+            code: 500,
+            reason: String::new(),
+            message: "expected string, got 987654321".to_owned(),
+            retry_after: None,
+        };
+
+        assert!(hide_secret_values("ConfigMap", rejection.clone()).to_string().contains("98765"));
+        assert!(!hide_secret_values("Secret", rejection).to_string().contains("98765"));
+    }
 }

@@ -117,15 +117,34 @@ impl SavedFlags {
 
         // Repeating a flag must not reorder the file, which may be on a full disk.
         for setting in &overrides.set {
-            if self.settings.contains(setting) {
+            let setting = self.with_saved_names(setting);
+            if self.settings.contains(&setting) {
                 continue;
             }
 
             self.settings.retain(|saved| saved.key != setting.key);
-            self.settings.push(setting.clone());
+            self.settings.push(setting);
         }
 
         Ok(())
+    }
+
+    /// Adds the saved names to `--tls-san`. Dropping one would lock out the clients that use it.
+    fn with_saved_names(&self, setting: &FlagSetting) -> FlagSetting {
+        let saved = self.settings.iter().find(|saved| saved.key == setting.key);
+        let Some(saved) =
+            saved.filter(|saved| [setting, saved].iter().all(|s| s.flag == "--tls-san"))
+        else {
+            return setting.clone();
+        };
+
+        let mut names: Vec<&str> = saved.value.split(',').collect();
+        for name in setting.value.split(',') {
+            if !names.contains(&name) {
+                names.push(name);
+            }
+        }
+        FlagSetting { value: names.join(","), ..setting.clone() }
     }
 
     /// Returns the flags as entries. Those in `overrides` belong to the current command.
@@ -170,5 +189,29 @@ fn as_flag_text(value: &toml::Value) -> String {
         toml::Value::String(text) => text.clone(),
         toml::Value::Array(items) => items.iter().map(as_flag_text).collect::<Vec<_>>().join(","),
         other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tls_san_adds_to_the_saved_names_until_it_is_unset() {
+        let mut flags = SavedFlags::default();
+        let key = "cluster.tls_san".to_owned();
+        let mut apply = |value: &str, unset: &[String]| {
+            let set = vec![FlagSetting {
+                flag: "--tls-san".into(),
+                key: key.clone(),
+                value: value.into(),
+            }];
+            flags.apply(&Overrides { config: None, set, unset: unset.to_vec() }, &[]).unwrap();
+            flags.settings[0].value.clone()
+        };
+
+        assert_eq!(apply("a", &[]), "a");
+        assert_eq!(apply("b,a", &[]), "a,b");
+        assert_eq!(apply("c", std::slice::from_ref(&key)), "c");
     }
 }

@@ -342,6 +342,14 @@ fn explain<T: Serialize + Default>(
 
     // The message starts with the whole key, so drop the part of it that the library appends.
     let reason = reason.split(" for key `").next().unwrap_or(&reason);
+
+    // A value in the wrong place may be a credential, such as a proxy URL in place of a table.
+    let reason = match entry.value.as_str() {
+        Some(text) if text.contains('@') || reason.contains("expected struct") => {
+            reason.replace(&format!(" \"{text}\""), "")
+        }
+        _ => reason.to_owned(),
+    };
     let message = format!("invalid value for {}: {reason}", entry.key());
     ConfigError::Entry { origin: entry.source, message }
 }

@@ -198,7 +198,9 @@ fn check_ack(message: &NetlinkBuffer<&[u8]>) -> anyhow::Result<()> {
         ErrorBuffer::new_checked(message.payload()).context("cannot decode a netlink error")?;
     if let Some(code) = ack.code() {
         let error = std::io::Error::from_raw_os_error(-code.get());
-        bail!("the kernel rejected message {}: {error}", message.sequence_number());
+        let is_missing = error.kind() == std::io::ErrorKind::NotFound;
+        let hint = if is_missing { ". A kernel module may be missing" } else { "" };
+        bail!("the kernel rejected message {}: {error}{hint}", message.sequence_number());
     }
 
     Ok(())
