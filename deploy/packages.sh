@@ -21,7 +21,7 @@ BUILD_PACKAGES=(build-essential cmake pkg-config protobuf-compiler libprotobuf-d
 NODE_PACKAGES=(containerd runc containernetworking-plugins nftables iproute2)
 # Test tools and reference implementations.
 TEST_PACKAGES=(crun etcd-client etcd-server conntrack iptables curl qemu-system-x86 busybox-static cpio e2fsprogs
-  python3-grpcio python3-kubernetes protobuf-compiler-grpc python3-pip systemd libfaketime openssl)
+  python3-grpcio python3-kubernetes protobuf-compiler-grpc python3-pip systemd libfaketime openssl age)
 # Docker, for the Compose lab. Keep any edition that is already installed.
 command -v dockerd >/dev/null || TEST_PACKAGES+=(docker.io docker-compose)
 
@@ -61,4 +61,13 @@ fetch_helm() {
   local status=$?
   rm -rf "$dir"
   return $status
+}
+
+# fetch_rclone: installs rclone from conda-forge into the cache, as the S3 server of the backup tests. Debian's is too old.
+fetch_rclone() {
+  local cache="${XDG_CACHE_HOME:-$HOME/.cache}/ironclad-rclone"
+  [ -x "$cache/bin/rclone" ] && return 0
+  echo "fetching rclone"
+  rm -rf "$cache"
+  micromamba create --quiet --yes --prefix "$cache" --override-channels --channel conda-forge 'rclone>=1.68' >/dev/null
 }

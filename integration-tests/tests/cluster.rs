@@ -1,5 +1,6 @@
 //! Tests of the cluster lifecycle: start, join, install, leave and purge.
 
+pub(crate) mod backup;
 pub(crate) mod compose;
 pub(crate) mod data_dir;
 pub(crate) mod doctor;
@@ -11,6 +12,7 @@ pub(crate) mod multi_process;
 pub(crate) mod node_credentials;
 pub(crate) mod packaging;
 pub(crate) mod purge;
+pub(crate) mod recovery_drills;
 pub(crate) mod settings;
 
 use libtest_mimic::Trial;
@@ -18,6 +20,7 @@ use libtest_mimic::Trial;
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {
     [
+        backup::trials(),
         compose::trials(),
         data_dir::trials(),
         doctor::trials(),
@@ -29,6 +32,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         node_credentials::trials(),
         packaging::trials(),
         purge::trials(),
+        recovery_drills::trials(),
         settings::trials(),
     ]
     .into_iter()

@@ -78,12 +78,18 @@ fn config_reference_is_up_to_date() {
     );
 
     let mut structs = parse_structs("crates/cluster/src/settings/cluster_config.rs");
+    structs.extend(parse_structs("crates/cluster/src/settings/backup_config.rs"));
     structs.extend(STRUCTS.iter().flat_map(|path| parse_structs(path)));
     let sections = [
         (
             "cluster",
             "ClusterConfig",
             toml::Value::try_from(cluster::settings::ClusterConfig::default()),
+        ),
+        (
+            "backup",
+            "BackupConfig",
+            toml::Value::try_from(cluster::settings::BackupConfig::default()),
         ),
         ("log", "LogConfig", toml::Value::try_from(daemon::telemetry::LogConfig::default())),
         ("health", "HealthListen", toml::Value::try_from(daemon::config::HealthListen::default())),

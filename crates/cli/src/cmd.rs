@@ -1,6 +1,8 @@
 //! One module per subcommand, with its flags and its implementation.
 
 pub(crate) mod apply;
+pub(crate) mod backup;
+pub(crate) mod cluster;
 pub(crate) mod cluster_status;
 pub(crate) mod completion;
 pub(crate) mod config;

@@ -51,6 +51,12 @@ pub(crate) struct ClusterFlags {
     pub(crate) namespace: Option<String>,
 }
 
+impl ClusterFlags {
+    pub(crate) fn selection(&self) -> ClusterSelection {
+        self.connection.selection()
+    }
+}
+
 /// A connection to the selected cluster.
 #[derive(Debug)]
 pub(crate) struct Session {

@@ -7,9 +7,8 @@ use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use cluster::supervisor;
 use cmd::{
-    apply, cluster_status, completion, config, csi_controller, describe, doctor, down, exec, get,
-    image, install, join, kubeconfig, logs, node, rollout, simulate, status, token, up, version,
-    why,
+    apply, backup, completion, config, csi_controller, describe, doctor, down, exec, get, image,
+    install, join, kubeconfig, logs, node, rollout, simulate, status, token, up, version, why,
 };
 
 /// The same allocator as the standalone API server, which is the busiest component.
@@ -50,9 +49,14 @@ enum Command {
     /// Show the settings of this host
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Show control plane status
+    /// Show control plane status, or recover from a lost quorum
     #[command(subcommand)]
-    Cluster(cluster_status::ClusterCommand),
+    Cluster(cmd::cluster::ClusterCommand),
+    /// Create, list or verify backups
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    /// Restore the cluster from a backup, on this or a new host
+    Restore(backup::RestoreArgs),
     /// Cordon, drain, uncordon or remove nodes
     #[command(subcommand)]
     Node(node::NodeCommand),
@@ -187,7 +191,9 @@ fn main() -> ExitCode {
         Command::Install(args) => exit_success(install::install(args)),
         Command::Uninstall(args) => exit_success(install::uninstall(args)),
         Command::Config(command) => exit_success(config::main(command)),
-        Command::Cluster(command) => exit_success(cluster_status::main(&command)),
+        Command::Cluster(command) => exit_success(cmd::cluster::main(&command)),
+        Command::Backup(command) => exit_success(backup::main(command)),
+        Command::Restore(args) => exit_success(backup::restore(&args)),
         Command::Node(command) => exit_success(node::main(&command)),
         Command::Token(command) => exit_success(token::main(&command)),
         Command::Down(args) => exit_success(down::main(&args)),

@@ -1,5 +1,6 @@
 //! Runs the control plane, and optionally a node, in one process with in-memory connections.
 
+use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -30,6 +31,10 @@ use crate::{
 
 /// The interval between checks of the wall clock, which may be set or may jump after a suspend.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long the store may wait for a leader before the user is told.
+const QUORUM_HINT_DELAY: Duration = Duration::from_secs(15);
+
 const PUBLISH_INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const PUBLISH_MAX_BACKOFF: Duration = Duration::from_secs(10);
 
@@ -83,7 +88,10 @@ pub(crate) async fn run(
     };
 
     progress.starting(names::STORE);
-    let store = open_store(settings, options, member_address, data_dir, &ctx).await?;
+    let store = tokio::select! {
+        store = open_store(settings, options, member_address, data_dir, &ctx) => store?,
+        never = report_missing_quorum(data_dir, progress) => match never {},
+    };
     identity::verify(data_dir, store.clone(), empty_store, &ctx).await?;
     progress.running(names::STORE);
 
@@ -128,6 +136,8 @@ pub(crate) async fn run(
         crate::manifests::run(dir, data_dir.clone(), admin, ctx.clone()),
     );
 
+    crate::backup::schedule::start(data_dir, settings, &ctx);
+
     // Start the Ingress controller and the node, which reach the API server in memory.
     if cluster.has_node() {
         let name = data_dir.record_node_name(&node_name)?;
@@ -156,6 +166,21 @@ pub(crate) async fn run(
     // Without a node or other hosts, nothing depends on the host's address.
     let followed = Some(&detected).filter(|_| cluster.has_node() || member_address.is_some());
     run_until_reload(&pki, &detector, followed, &ctx).await
+}
+
+/// Says what to do once one of several members has waited too long for the others.
+async fn report_missing_quorum(data_dir: &DataDir, progress: &Progress) -> Infallible {
+    tokio::time::sleep(QUORUM_HINT_DELAY).await;
+
+    let members = crate::recorded_members::recorded_members(data_dir);
+    if members.len() > 1 && data_dir.kubeconfig().exists() {
+        let members = Vec::from_iter(members).join(", ");
+        tracing::warn!(members, "the store has no quorum yet");
+        let advice = "Start the other hosts or, if they are lost, see 'ironclad cluster status'";
+        progress.failing(names::STORE, format!("no quorum among {members}. {advice}"));
+    }
+
+    std::future::pending().await
 }
 
 /// Writes the admin kubeconfig for clients on this host, and returns its server URL.

@@ -13,11 +13,23 @@ use ownership::Marker;
 /// The directory, inside the data directory, that holds local-path volumes.
 pub(crate) const LOCAL_PATH_DIRECTORY: &str = "local-path";
 
+/// The default directory for backups, inside the data directory.
+pub(crate) const BACKUP_DIRECTORY: &str = "backups";
+
+/// Prefix of the directories, inside the data directory, with what a restore or reset replaced.
+pub(crate) const OLD_DATA_PREFIX: &str = "before-";
+
+/// The directory, beside their targets, in which a restore or reset prepares new files.
+pub(crate) const RECOVERY_STAGING_DIR: &str = ".ironclad-staging";
+
+/// The file in the data directory that holds this host's key in the inventory of manifests.
+pub(crate) const MANIFESTS_ID_FILE: &str = "manifests-id";
+
 /// The default data directory of root.
 pub(crate) const ROOT_DATA_DIR: &str = "/var/lib/ironclad";
 
 /// The systemd services that `ironclad install` may set up.
-const SERVICES: [&str; 10] = [
+const SERVICES: [&str; 11] = [
     "ironclad",
     "ironclad-store",
     "ironclad-apiserver",
@@ -28,6 +40,7 @@ const SERVICES: [&str; 10] = [
     "ironclad-node-agent",
     "ironclad-ingress",
     "ironclad-manifests",
+    "ironclad-backup-scheduler",
 ];
 
 /// A cluster's data directory.
@@ -70,9 +83,11 @@ impl DataDir {
         &self.0
     }
 
-    /// Returns whether this host has created or joined a cluster in this directory.
+    /// Returns whether this host has created, joined or restored a cluster in this directory.
     pub fn has_cluster(&self) -> bool {
-        self.kubeconfig().exists() || self.join_config_file().exists()
+        [self.kubeconfig(), self.join_config_file(), self.cluster_id_file()]
+            .iter()
+            .any(|file| file.exists())
     }
 
     /// Returns whether this is the data directory of an offline disk image.
@@ -166,6 +181,38 @@ impl DataDir {
     /// Returns the file that holds the flags of earlier commands.
     pub(crate) fn flags_file(&self) -> PathBuf {
         self.0.join("flags.json")
+    }
+
+    /// Returns the file with the settings that a restore brought to this host.
+    pub(crate) fn restored_settings_file(&self) -> PathBuf {
+        self.0.join("restored.toml")
+    }
+
+    /// Returns the journal that exists while a restore or reset moves files.
+    pub(crate) fn recovery_file(&self) -> PathBuf {
+        self.0.join("recovery.json")
+    }
+
+    /// Returns the file that records the outcome of recent backups.
+    pub(crate) fn backup_status_file(&self) -> PathBuf {
+        self.0.join("backup-status.json")
+    }
+
+    /// Returns the file that names the build that last ran here.
+    pub(crate) fn release_file(&self) -> PathBuf {
+        self.0.join("release")
+    }
+
+    /// Waits until no other backup, restore or reset runs. The lock lasts until the file is dropped.
+    pub(crate) fn lock_for_maintenance(&self) -> anyhow::Result<std::fs::File> {
+        let context = || format!("cannot lock {}", self.0.display());
+        let dir = std::fs::File::open(&self.0).with_context(context)?;
+
+        if dir.try_lock().is_err() {
+            eprintln!("Waiting for another backup, restore or reset to finish.");
+            dir.lock().with_context(context)?;
+        }
+        Ok(dir)
     }
 
     /// Returns the directory of the store's WAL and data.

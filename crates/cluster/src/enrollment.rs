@@ -185,11 +185,37 @@ pub(crate) fn enroll(
         let own_address = configured.map_or_else(|| source_address(&host, port), Ok)?;
         config.initial_cluster =
             Some(store_membership::register_learner(data_dir, own_address, &host, &ctx).await?);
-        config.write(data_dir)
+        config.write(data_dir)?;
+
+        // A former member kept the ID until now. With it, an empty store would count as lost.
+        let _usually_missing = std::fs::remove_file(data_dir.cluster_id_file());
+        Ok(())
     })?;
 
     outln!("This host has joined the cluster at {url} as node {node}.");
     Ok(())
+}
+
+/// Checks that `invitation` would admit a control-plane host, without changing anything.
+pub(crate) fn check_control_plane_token(invitation: &Invitation) -> anyhow::Result<()> {
+    let server = invitation.server.as_deref().context("--server is missing")?;
+    let ca_hash = invitation.ca_hash.as_deref().context("--ca-hash is missing")?;
+    let token = invitation.token()?;
+    let JoinToken { token, key } = split_token(&token);
+
+    let (host, port) = parse_server(server)?;
+    let ca = auth::pubkey_pin::fetch_pinned_ca(&host, port, ca_hash)
+        .map_err(|error| explain_pinning_failure(&error, &host, port))?;
+    let url = format!("https://{}:{port}", host_address::url_host(&host));
+
+    daemon::block_on(async {
+        let tls = ClientTls { ca, identity: None, server_name: None };
+        let channel = daemon::net::channel::connect(&url, Some(&tls))?;
+        let channel = daemon::net::channel::with_bearer_token(channel, token)?;
+
+        let keys = download_shared_keys(&Client::new(channel, "ironclad-join"), token, key).await;
+        keys.map(drop).context("this host must join again, with a new control-plane token")
+    })
 }
 
 /// Explains why the cluster's CA could not be fetched. Only a mismatch is blamed on the hash.

@@ -59,10 +59,10 @@ pub(crate) fn check_local_state(data_dir: &DataDir, store: StoreLocation) -> any
     if store == StoreLocation::Local && has_run && !has_data {
         bail!(PermanentError(format!(
             "{} is missing or empty, but this host already belongs to a cluster. Starting would \
-             create a second, empty cluster. Restore the directory from a backup, or pass the same \
-             --store-endpoints as before if the cluster uses an external etcd. To start over, run \
-             'ironclad down --purge'; if other control-plane hosts are running, then join them \
-             again with the command that 'ironclad token create --control-plane' prints there.",
+             create a second, empty cluster. If other control-plane hosts are running, run the \
+             command that 'ironclad token create --control-plane' prints there. Otherwise restore a \
+             backup with 'ironclad restore FILE'. If the cluster uses an external etcd, pass the \
+             same --store-endpoints as before. To start over, run 'ironclad down --purge'.",
             data_dir.store_dir().display()
         )));
     }

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 
+use crate::backup::upgrade::back_up_if_upgrading;
 use crate::credentials::NodeCredentials;
 use crate::data_dir::DataDir;
 use crate::data_dir::ownership::Marker;
@@ -22,7 +23,7 @@ use crate::identity::{self, StoreLocation};
 use crate::node_address::AddressDetector;
 use crate::node_components;
 use crate::settings::{ClusterConfig, Component, Layout, Overrides, Settings};
-use crate::{host_address, leave, node_role, preflight, purge, readiness};
+use crate::{host_address, leave, node_role, preflight, purge, readiness, recovery};
 
 const BIN_DIR: &str = "/usr/bin";
 const CONFIG_DIR: &str = "/etc/ironclad";
@@ -53,6 +54,10 @@ const PACKAGE_FILE_LIST: &str = "/var/lib/dpkg/info/ironclad.list";
 /// The service that applies the manifests directory of a host with one service per daemon.
 const MANIFESTS_SERVICE: &str = "ironclad-manifests";
 const MANIFESTS_UNIT: &str = include_str!("../../../deploy/systemd/ironclad-manifests.service");
+
+/// The service that takes the scheduled backups of such a host.
+const BACKUP_SERVICE: &str = "ironclad-backup-scheduler";
+const BACKUP_UNIT: &str = include_str!("../../../deploy/systemd/ironclad-backup-scheduler.service");
 
 /// The settings of `ironclad install`.
 #[derive(Debug, Clone)]
@@ -280,7 +285,13 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
     // The timers must keep working whatever the state of the host.
     if target.is_live() && !args.discover && !args.certificates {
         target.check_prerequisites()?;
+        recovery::finish_interrupted(&data_dir)?;
+        recovery::rejoin::discard_stale_member(&args.invitation, &data_dir)?;
         args.run_preflight_checks(&data_dir)?;
+
+        if data_dir.has_cluster() {
+            back_up_if_upgrading(&data_dir, &Settings::load(&data_dir, &args.overrides)?)?;
+        }
     }
 
     if worker::is_installed_worker(target)? || worker::is_joining(args) {
@@ -419,6 +430,11 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
         data_dir.prepare()?;
     }
 
+    // A first installation has nothing to back up, but records its release.
+    if target.is_live() && !args.certificates {
+        back_up_if_upgrading(data_dir, &settings)?;
+    }
+
     let mut variables = Vec::new();
     if manages_store_network && !target.dry_run {
         daemon::private_files::create_dir(&target.resolve(CONFIG_DIR).join("pki"))
@@ -455,7 +471,8 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
             daemon::block_on(control_plane::wait_until_voting(data_dir, primary_address))?;
         }
         if daemon.name == "apiserver" {
-            target.upgrade_manifests_service(restart_pending)?;
+            target.upgrade_helper_service(MANIFESTS_SERVICE, MANIFESTS_UNIT, restart_pending)?;
+            target.upgrade_helper_service(BACKUP_SERVICE, BACKUP_UNIT, restart_pending)?;
         }
         Ok(())
     })?;
@@ -655,7 +672,7 @@ pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
     let names = DAEMONS
         .iter()
         .map(DaemonSpec::service)
-        .chain([MANIFESTS_SERVICE, "ironclad"].map(str::to_owned));
+        .chain([MANIFESTS_SERVICE, BACKUP_SERVICE, "ironclad"].map(str::to_owned));
     let mut files = vec![format!("{UNIT_DIR}/ironclad-.service.d"), LEGACY_IMAGES_DIR.to_owned()];
     files.push(format!("{UNIT_DIR}/ironclad-node-agent.service.d"));
     files.extend(DROP_INS.map(|(name, _)| format!("{UNIT_DIR}/{name}")));

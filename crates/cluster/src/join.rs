@@ -7,6 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use daemon::Context;
 
+use crate::backup::upgrade::back_up_if_upgrading;
 use crate::control_plane::{self, StartOptions};
 use crate::credentials::{NodeCredentials, PROXY};
 use crate::data_dir::DataDir;
@@ -14,6 +15,7 @@ use crate::enrollment::{self, Invitation};
 use crate::identity::{self, StoreLocation};
 use crate::node_address::AddressDetector;
 use crate::node_components::{self, ApiServerHandle, NodeConfig};
+use crate::recovery;
 use crate::settings::{Layout, Overrides, Settings};
 use crate::supervisor::{self, Reload};
 use crate::{apiserver_endpoints, install, preflight, readiness};
@@ -45,6 +47,9 @@ pub fn start(args: &JoinOptions) -> anyhow::Result<()> {
              in place of 'join'"
         );
     }
+
+    recovery::finish_interrupted(&data_dir)?;
+    recovery::rejoin::discard_stale_member(&args.invitation, &data_dir)?;
 
     let running_pid = data_dir.running_pid();
     if let Some(pid) = running_pid.filter(|_| args.invitation.server.is_none()) {
@@ -89,6 +94,7 @@ pub fn start(args: &JoinOptions) -> anyhow::Result<()> {
         identity::check_local_state(&data_dir, StoreLocation::Local)?;
     }
     data_dir.prepare()?;
+    back_up_if_upgrading(&data_dir, &settings)?;
 
     let credentials = Arc::new(credentials);
     if args.detach {

@@ -7,6 +7,7 @@
 //! - [`enrollment`] and [`credentials`] obtain and renew a joined host's certificates.
 //! - [`data_dir`] is the layout on disk, and `identity` stops a host that has lost state from
 //!   becoming a new cluster.
+//! - [`backup`] saves a control-plane host, and [`recovery`] restores or resets one.
 //! - [`leave`] and [`purge`] remove a host.
 //!
 //! This crate does for Ironclad what kubeadm does for Kubernetes. The `ironclad` binary only parses
@@ -14,6 +15,7 @@
 
 mod api_certificate;
 pub mod apiserver_endpoints;
+pub mod backup;
 pub mod component_status;
 pub mod connection;
 pub mod control_plane;
@@ -40,6 +42,7 @@ pub mod progress;
 pub mod purge;
 mod readiness;
 pub mod recorded_members;
+pub mod recovery;
 mod redaction;
 pub mod settings;
 pub mod status;

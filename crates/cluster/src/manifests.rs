@@ -18,6 +18,7 @@ use client::{Client, Recorder};
 use daemon::{Backoff, Channel, Context};
 
 use crate::data_dir::DataDir;
+use crate::data_dir::MANIFESTS_ID_FILE;
 use directory::Listing;
 use sync::Syncer;
 
@@ -26,9 +27,6 @@ const DEFAULT_DIRECTORY: &str = "manifests";
 
 /// The file in the data directory that holds the errors of the last sync, as a JSON list.
 const ERRORS_FILE: &str = "manifests-errors";
-
-/// The file in the data directory that holds this host's key in the inventory.
-const HOST_ID_FILE: &str = "manifests-id";
 
 /// All hosts share this field manager, so a field that leaves the manifest leaves the object.
 const FIELD_MANAGER: &str = "ironclad-manifests";
@@ -124,7 +122,7 @@ impl ManifestsController {
         let is_optional = self.dir == self.data_dir.dir().join(DEFAULT_DIRECTORY);
         let mut errors =
             if listing.is_missing() && is_optional { Vec::new() } else { contents.errors.clone() };
-        if contents.manifests.is_empty() && !self.data_dir.dir().join(HOST_ID_FILE).exists() {
+        if contents.manifests.is_empty() && !self.data_dir.dir().join(MANIFESTS_ID_FILE).exists() {
             return errors;
         }
 
@@ -174,7 +172,7 @@ fn save_errors(data_dir: &DataDir, new_errors: &[String]) -> anyhow::Result<()> 
 /// The key has a random part. A host that replaces another of the same name, and starts with an
 /// empty directory, therefore does not prune its predecessor's objects.
 fn host_id(data_dir: &Path) -> anyhow::Result<String> {
-    let path = data_dir.join(HOST_ID_FILE);
+    let path = data_dir.join(MANIFESTS_ID_FILE);
     match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let mut name = crate::host_address::default_node_name();

@@ -30,6 +30,7 @@ const PROGRAMS: &[Program] = &[
     daemon!("node-agent", node_agent::run),
     daemon!("ingress", ingress::run),
     daemon!("manifests", crate::manifests::service::run),
+    daemon!("backup-scheduler", crate::backup::schedule::run_service),
     Program { name: "pki", main: auth::pki_command::main },
 ];
 

@@ -11,8 +11,8 @@ use std::{fmt, fs};
 use anyhow::Context as _;
 use daemon::mounts::{MountTable, remove_tree};
 
-use crate::data_dir::DataDir;
 use crate::data_dir::ownership::{MANAGED_DIRECTORIES, MANAGED_FILES, MARKER_FILE, Marker};
+use crate::data_dir::{BACKUP_DIRECTORY, DataDir, OLD_DATA_PREFIX, RECOVERY_STAGING_DIR};
 
 /// The local-path provisioner names each volume's directory `pvc-<uid of the PVC>`.
 const VOLUME_PREFIX: &str = "pvc-";
@@ -30,6 +30,7 @@ pub struct PurgeOptions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reason {
     Volume,
+    Backup,
     MountPoint,
     Symlink,
     NotOurs,
@@ -39,6 +40,7 @@ impl fmt::Display for Reason {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
             Self::Volume => "local-path volume with data",
+            Self::Backup => "backups or old data, with the cluster's keys and Secrets",
             Self::MountPoint => "mount point; its contents were not deleted",
             Self::Symlink => "symlink; its target was not deleted",
             Self::NotOurs => "not created by Ironclad",
@@ -122,9 +124,11 @@ impl<'a> Purge<'a> {
             purge.delete_managed_file(name)?;
         }
         purge.delete_volumes(options)?;
+        purge.delete_tree(&purge.dir.join(RECOVERY_STAGING_DIR))?;
+        purge.keep_backups()?;
 
-        // The marker stays with the volumes, so that a later --delete-volumes accepts the directory.
-        if !purge.kept.iter().any(|kept| kept.reason == Reason::Volume) {
+        // The marker stays with our own data, so that a later purge accepts the directory.
+        if !purge.kept.iter().any(|kept| matches!(kept.reason, Reason::Volume | Reason::Backup)) {
             purge.delete_managed_file(MARKER_FILE)?;
         }
         purge.list_remaining_entries()?;
@@ -184,6 +188,21 @@ impl<'a> Purge<'a> {
         }
 
         remove_if_empty(&root)
+    }
+
+    /// Reports backups and the old data of recoveries, which may be the last copies of the cluster.
+    fn keep_backups(&mut self) -> io::Result<()> {
+        remove_if_empty(&self.dir.join(BACKUP_DIRECTORY))?;
+
+        for entry in fs::read_dir(&self.dir)? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name == BACKUP_DIRECTORY || name.starts_with(OLD_DATA_PREFIX) {
+                self.keep(entry.path(), Reason::Backup);
+            }
+        }
+
+        Ok(())
     }
 
     /// Reports the top-level entries that no earlier step deleted or explained.

@@ -3,15 +3,17 @@
 //!
 //! In increasing precedence, a setting comes from:
 //!
-//! 1. its default, or what the host recorded when it created or joined the cluster;
+//! 1. its default, or what the host recorded when it created, joined or restored the cluster;
 //! 2. the daemon's own file, such as `apiserver.toml`;
 //! 3. `ironclad.toml`;
 //! 4. the environment, as `IRONCLAD_<SECTION>__<KEY>`;
 //! 5. the flags of earlier commands, which are saved in the data directory;
 //! 6. the flags of this command.
 
+mod backup_config;
 mod cluster_config;
 mod links;
+mod portable;
 mod recorded;
 mod report;
 mod saved_flags;
@@ -25,6 +27,8 @@ use daemon::config::{ConfigError, HealthListen};
 use daemon::telemetry::LogConfig;
 
 use crate::data_dir::DataDir;
+pub(crate) use backup_config::parse_recipient;
+pub use backup_config::{BackupConfig, S3Config};
 pub use cluster_config::{ClusterConfig, Component, Mode};
 use recorded::Recorded;
 pub use report::SettingRow;
@@ -51,7 +55,7 @@ const DAEMON_SECTIONS: [&str; 8] = [
 ];
 
 /// The sections that describe the host as a whole.
-const HOST_SECTIONS: [&str; 3] = ["cluster", "log", "health"];
+const HOST_SECTIONS: [&str; 4] = ["cluster", "backup", "log", "health"];
 
 /// How the daemons of a host run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,6 +71,8 @@ pub enum Layout {
 pub struct Settings {
     /// The settings that several daemons share.
     pub cluster: ClusterConfig,
+    /// Backups of a control-plane host.
+    pub backup: BackupConfig,
     /// Logging.
     pub log: LogConfig,
     /// The health and metrics endpoints of the process.
@@ -151,6 +157,9 @@ impl Settings {
         flags.apply(overrides, &known_keys())?;
 
         let mut entries = recorded.entries.clone();
+        if data_dir.restored_settings_file().exists() {
+            entries.extend(entry::read_file(&data_dir.restored_settings_file())?);
+        }
         entries.extend(daemon_file_entries(layout, data_dir)?);
         for file in config_files(data_dir, flags.config.as_deref()) {
             entries.extend(entry::read_file(&file)?);
@@ -203,7 +212,15 @@ impl Settings {
         cluster.validate().map_err(|error| blame("cluster", &entries, &error))?;
         entries.extend(links::derived_entries(layout, &cluster, &entries)?);
 
+        let mut backup: BackupConfig = entry::build(Some("backup"), &entries)?;
+        backup.validate().map_err(|error| blame("backup", &entries, &error))?;
+        if backup.dir.is_empty() {
+            let dir = data_dir.dir().join(crate::data_dir::BACKUP_DIRECTORY);
+            backup.dir = dir.display().to_string();
+        }
+
         let mut settings = Self {
+            backup,
             log: entry::build(Some("log"), &entries)?,
             health: entry::build(Some("health"), &entries)?,
             store: build_daemon("store", &entries)?,
@@ -244,6 +261,14 @@ impl Settings {
             let dir = data_dir.node_dir().join("static-pods");
             self.node_agent.static_pods_dir = dir.display().to_string();
         }
+    }
+
+    /// Returns the directory of the built-in store.
+    pub(crate) fn store_dir(&self, data_dir: &DataDir) -> PathBuf {
+        if self.layout == Layout::SeparateServices && !data_dir.is_in_image() {
+            return self.store.data_dir.clone().into();
+        }
+        data_dir.store_dir()
     }
 
     /// Returns whether the setting with this dotted `key` was given or recorded, not defaulted.
@@ -354,6 +379,7 @@ fn environment_entries(environment: &[(String, String)]) -> Vec<Entry> {
 /// Returns the dotted keys of all sections.
 fn known_keys() -> Vec<String> {
     [
+        entry::known_keys::<BackupConfig>(Some("backup")),
         entry::known_keys::<LogConfig>(Some("log")),
         entry::known_keys::<HealthListen>(Some("health")),
         entry::known_keys::<store::Config>(Some("store")),

@@ -17,6 +17,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use wire::apiserver::StatsRequest;
 use wire::apiserver::node_client::NodeClient;
 
+use crate::backup::history::History;
 use crate::component_status::{self, ComponentStatus, DaemonReport, NodeProbes, State, names};
 use crate::connection::{connection_failure, local_admin_channel};
 use crate::credentials::{NODE_CERT, NodeCredentials, PROXY};
@@ -58,6 +59,13 @@ impl HostStatus {
         }
 
         let settings = Settings::load(data_dir, &Overrides::default());
+        if let Ok(settings) = &settings
+            && store::has_data(&settings.store_dir(data_dir))
+        {
+            let now = daemon::Clock::system().now();
+            status.components.push(History::read(data_dir).status(&settings.backup, now));
+        }
+
         match settings.map(|settings| settings.cluster.disable) {
             Ok(disabled) => status.components.extend(disabled.into_iter().map(|component| {
                 // The proxy daemon still runs without Service proxying, for pod routes.

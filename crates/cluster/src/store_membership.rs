@@ -3,6 +3,7 @@
 //! Members authenticate with a dedicated CA. The same certificates give etcd tools access to the
 //! store.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use wire::etcdserverpb::{
 };
 
 use crate::data_dir::DataDir;
-use crate::recorded_members::host;
+use crate::recorded_members::{host, member_host, recorded_members};
 use crate::{apiserver_endpoints, host_address};
 
 pub(crate) const CLIENT_PORT: u16 = 2379;
@@ -76,6 +77,9 @@ pub(crate) fn store_config(
         key: file(&format!("{CERTIFICATE}.key")),
     };
 
+    // The list is empty once a reset or restore has made this host the only member.
+    let initial_cluster = initial_cluster.filter(|members| !members.is_empty());
+
     let tls = || "files".to_owned();
     let defaults = store::Config::default();
     Ok(store::Config {
@@ -107,6 +111,10 @@ fn cluster_client(data_dir: &DataDir, address: &str) -> anyhow::Result<ClusterCl
 
 /// Connects to the store at `address` with the member certificate.
 pub(crate) fn channel(data_dir: &DataDir, address: &str) -> anyhow::Result<Channel> {
+    connect(data_dir, &client_url(address))
+}
+
+fn connect(data_dir: &DataDir, url: &str) -> anyhow::Result<Channel> {
     let read = |name: &str| {
         let path = data_dir.store_pki().join(name);
         std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
@@ -117,7 +125,7 @@ pub(crate) fn channel(data_dir: &DataDir, address: &str) -> anyhow::Result<Chann
         key: read(&format!("{CERTIFICATE}.key"))?,
     };
     let tls = ClientTls { ca: read("ca.crt")?, identity: Some(identity), server_name: None };
-    daemon::net::channel::connect(&client_url(address), Some(&tls))
+    daemon::net::channel::connect(url, Some(&tls))
 }
 
 /// Registers this host as a learner through the member at `existing_member`. Returns all members in
@@ -283,6 +291,9 @@ pub enum MemberStatusError {
     /// The member did not respond in time.
     #[error("not responding")]
     Timeout,
+    /// The member has started, but serves no clients until it has seen a leader.
+    #[error("starting, waiting for a quorum")]
+    WaitingForQuorum,
 }
 
 /// The status that a member reports.
@@ -292,6 +303,10 @@ pub struct MemberStatus {
     pub role: &'static str,
     /// The Ironclad release that the member runs.
     pub version: String,
+    /// The index of the last Raft entry that it knows to be committed.
+    pub raft_index: u64,
+    /// Whether it has a leader, and therefore a quorum.
+    pub has_leader: bool,
     /// Active alarms, and an error if there is no leader.
     pub errors: Vec<String>,
 }
@@ -302,44 +317,70 @@ pub async fn member_reports(data_dir: &DataDir) -> anyhow::Result<Vec<MemberRepo
         return Ok(Vec::new());
     }
 
-    let request = MemberListRequest { linearizable: false };
-    let response =
-        cluster_client(data_dir, &reachable_member(data_dir)?)?.member_list(request).await;
-    let mut members = Vec::new();
+    let listed = async {
+        let mut client = cluster_client(data_dir, &reachable_member(data_dir)?)?;
+        let request = client.member_list(MemberListRequest { linearizable: false });
+        anyhow::Ok(tokio::time::timeout(STATUS_TIMEOUT, request).await??.into_inner().members)
+    };
 
-    for member in response.context("cannot list the store members")?.into_inner().members {
-        let address = member.peer_ur_ls.first().map(|url| host(url).to_owned()).unwrap_or_default();
-        let attempt = async {
-            let mut member = MaintenanceClient::new(channel(data_dir, &address)?);
-            anyhow::Ok(member.status(StatusRequest {}).await?.into_parts())
-        };
+    // If no member serves clients, use the members that this host knew last.
+    let addresses: BTreeSet<String> = match listed.await {
+        Ok(members) => members.iter().map(|member| member_host(member).to_owned()).collect(),
+        Err(_) => recorded_members(data_dir).into_iter().chain(own_address(data_dir)).collect(),
+    };
 
-        let state = match tokio::time::timeout(STATUS_TIMEOUT, attempt).await {
-            Ok(Ok((headers, status, _))) => {
-                let is_leader = status.leader == member.id;
-                let role = match (status.is_learner, is_leader) {
-                    (true, _) => "learner",
-                    (_, true) => "leader",
-                    _ => "follower",
-                };
+    let probes = addresses.into_iter().map(|address| probe(data_dir, address));
+    Ok(futures::future::join_all(probes).await)
+}
 
-                let release =
-                    headers.get(store::RELEASE_HEADER).and_then(|text| text.to_str().ok());
-                Ok(MemberStatus {
-                    role,
-                    version: release.unwrap_or("?").to_owned(),
-                    errors: status.errors,
-                })
-            }
-            Ok(Err(error)) => Err(MemberStatusError::Request(error)),
-            Err(_) => Err(MemberStatusError::Timeout),
-        };
+/// Asks the member at `address` for its status.
+pub(crate) async fn probe(data_dir: &DataDir, address: String) -> MemberReport {
+    let state = match tokio::time::timeout(STATUS_TIMEOUT, read_status(data_dir, &address)).await {
+        Ok(Ok(status)) => Ok(status),
+        Ok(Err(_)) if serves_peers(data_dir, &address).await => {
+            Err(MemberStatusError::WaitingForQuorum)
+        }
+        Ok(Err(error)) => Err(MemberStatusError::Request(error)),
+        Err(_) => Err(MemberStatusError::Timeout),
+    };
 
-        members.push(MemberReport { address, state });
-    }
+    MemberReport { address, state }
+}
 
-    members.sort_by(|a, b| a.address.cmp(&b.address));
-    Ok(members)
+async fn read_status(data_dir: &DataDir, address: &str) -> anyhow::Result<MemberStatus> {
+    let mut member = MaintenanceClient::new(channel(data_dir, address)?);
+    let (headers, status, _) = member.status(StatusRequest {}).await?.into_parts();
+
+    let is_leader = status.header.is_some_and(|header| header.member_id == status.leader);
+    let role = match (status.is_learner, is_leader) {
+        (true, _) => "learner",
+        (_, true) => "leader",
+        _ => "follower",
+    };
+
+    let release = headers.get(store::RELEASE_HEADER).and_then(|text| text.to_str().ok());
+    Ok(MemberStatus {
+        role,
+        version: release.unwrap_or("?").to_owned(),
+        raft_index: status.raft_index,
+        has_leader: status.leader != 0,
+        errors: status.errors,
+    })
+}
+
+/// Returns whether a member responds on the peer port at `address`.
+async fn serves_peers(data_dir: &DataDir, address: &str) -> bool {
+    let Ok(channel) = address
+        .parse()
+        .map_err(anyhow::Error::from)
+        .and_then(|ip| connect(data_dir, &peer_url(ip)))
+    else {
+        return false;
+    };
+
+    let mut client = ClusterClient::new(channel);
+    let request = client.member_list(MemberListRequest { linearizable: false });
+    matches!(tokio::time::timeout(STATUS_TIMEOUT, request).await, Ok(Ok(_)))
 }
 
 /// Returns the address of this host's member, or `None` if its store was never open to others.

@@ -124,6 +124,7 @@ fn write_archive(output: File, files: &[BundleFile], redactor: &Redactor) -> any
 fn effective_settings(settings: &Settings, redactor: &mut Redactor) -> BundleFile {
     let mut render = || {
         redactor.redact_settings(&mut toml::Value::try_from(&settings.node_agent)?);
+        redactor.add_secret(&settings.backup.s3.secret_access_key);
 
         let changed = settings.rows()?.into_iter().filter(|row| row.source.is_some());
         Ok(changed.map(|row| format!("{} = {}\n", row.key, row.value)).collect())

@@ -5,12 +5,14 @@ use std::path::PathBuf;
 use anyhow::bail;
 use daemon::{PermanentError, outln};
 
+use crate::backup::upgrade::back_up_if_upgrading;
 use crate::control_plane::{self, StartOptions};
 use crate::credentials::NodeCredentials;
 use crate::data_dir::{DataDir, write_if_changed};
 use crate::identity::{self, StoreLocation};
 use crate::node_address::AddressDetector;
 use crate::preflight::{self, Intent};
+use crate::recovery;
 use crate::settings::{Layout, Overrides, Settings};
 use crate::{readiness, supervisor};
 
@@ -33,6 +35,7 @@ pub fn start(args: &UpOptions) -> anyhow::Result<()> {
     if !data_dir.is_default() {
         data_dir.check_visible()?;
     }
+    recovery::finish_interrupted(&data_dir)?;
     reject_joined_host(&data_dir)?;
 
     // The single service runs this command itself, without `--detach`.
@@ -70,6 +73,7 @@ pub fn start(args: &UpOptions) -> anyhow::Result<()> {
     preflight::run(&settings, &data_dir, Intent::Start)?;
 
     data_dir.prepare()?;
+    back_up_if_upgrading(&data_dir, &settings)?;
     let previous_flags = std::fs::read_to_string(data_dir.flags_file());
     let has_new_flags = settings.save_flags(&data_dir)? && data_dir.has_cluster();
     settings.record_cidrs(&data_dir)?;

@@ -17,6 +17,7 @@ pub mod lessor;
 pub mod member;
 pub mod membership;
 pub mod mvcc;
+pub mod offline;
 pub mod proposal;
 pub mod raft;
 pub mod server;

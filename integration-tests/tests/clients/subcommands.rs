@@ -132,7 +132,13 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
     tour.succeeds("daemon scheduler --help", "Usage: ironclad-scheduler")?;
     tour.succeeds("daemon pki pki", "certificates are in pki")?;
 
+    tour.succeeds("backup create @ --output saved.tar.gz", "Wrote")?;
+    tour.succeeds("backup list @", "No backups found")?;
+    tour.succeeds("backup verify saved.tar.gz", "is intact")?;
+
     tour.succeeds("down @", "Stopped the cluster")?;
+    tour.succeeds("restore @ saved.tar.gz", "Restored")?;
+    tour.succeeds("cluster reset @", "the only control-plane member")?;
     ensure!(tour.remaining.is_empty(), "these subcommands have no step: {:?}", tour.remaining);
     Ok(())
 }

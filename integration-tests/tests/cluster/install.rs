@@ -154,7 +154,7 @@ fn install_creates_valid_units() -> anyhow::Result<()> {
 
     // Every daemon is a hard link to the one binary, and acts according to its name.
     let bin = root.path().join("usr/bin");
-    let daemons = [&DAEMONS[..], &["manifests"]].concat();
+    let daemons = [&DAEMONS[..], &["manifests", "backup-scheduler"]].concat();
     for daemon in &daemons {
         let path = bin.join(format!("ironclad-{daemon}"));
         let version = host::output(&path.display().to_string(), &["--version"])?;

@@ -17,15 +17,15 @@ pub(crate) fn trials() -> Vec<Trial> {
 }
 
 /// A host in its own network namespace, attached to the test's bridge. It is purged when dropped.
-struct Host {
-    name: String,
-    network: NetnsHost,
-    dir: tempfile::TempDir,
+pub(super) struct Host {
+    pub(super) name: String,
+    pub(super) network: NetnsHost,
+    pub(super) dir: tempfile::TempDir,
 }
 
 impl Host {
     /// Creates the hosts `n1` to `n<COUNT>`, and starts a cluster on the first.
-    fn start_network<const COUNT: usize>() -> anyhow::Result<[Self; COUNT]> {
+    pub(super) fn start_network<const COUNT: usize>() -> anyhow::Result<[Self; COUNT]> {
         host::output("ip", &["link", "add", "switch", "up", "type", "bridge"])?;
 
         let hosts = (1..=COUNT).map(Self::new).collect::<anyhow::Result<Vec<_>>>()?;
@@ -33,7 +33,7 @@ impl Host {
         hosts.try_into().map_err(|_| anyhow::anyhow!("wrong number of hosts"))
     }
 
-    fn new(number: usize) -> anyhow::Result<Self> {
+    pub(super) fn new(number: usize) -> anyhow::Result<Self> {
         let name = format!("n{number}");
         let network = NetnsHost::new(&name, &format!("10.81.0.{number}/24"))?;
         host::output("ip", &["link", "set", &name, "master", "switch"])?;
@@ -41,7 +41,7 @@ impl Host {
         Ok(Self { name, network, dir: tempfile::tempdir()? })
     }
 
-    fn ironclad(&self, arguments: &[&str]) -> anyhow::Result<String> {
+    pub(super) fn ironclad(&self, arguments: &[&str]) -> anyhow::Result<String> {
         self.ironclad_with_env(&[], arguments)
     }
 
@@ -51,7 +51,7 @@ impl Host {
         self.network.run("env", &[env, &[&binary], arguments, &["--data-dir", &dir]].concat())
     }
 
-    fn join_control_plane(&self, via: &Self) -> anyhow::Result<()> {
+    pub(super) fn join_control_plane(&self, via: &Self) -> anyhow::Result<()> {
         let command = via.ironclad(&["token", "create", "--control-plane"])?;
         let mut arguments: Vec<&str> = command.split_whitespace().skip(1).collect();
         arguments.extend(["--detach", "--node-name", &self.name]);
@@ -59,13 +59,13 @@ impl Host {
     }
 
     /// Waits until a write through this host succeeds, which needs a quorum.
-    fn expect_quorum(&self) -> anyhow::Result<()> {
+    pub(super) fn expect_quorum(&self) -> anyhow::Result<()> {
         host::block_on(eventually("a write succeeds", async || {
             self.ironclad(&["token", "create", "--quiet"]).map(drop)
         }))
     }
 
-    fn pid(&self) -> anyhow::Result<i32> {
+    pub(super) fn pid(&self) -> anyhow::Result<i32> {
         Ok(fs::read_to_string(self.dir.path().join("ironclad.pid"))?.trim().parse()?)
     }
 }
@@ -97,7 +97,7 @@ fn lost_store_never_bootstraps() -> anyhow::Result<()> {
     fs::remove_dir_all(first.dir.path().join("store"))?;
     expect_error(first.ironclad(&["up", "--detach"]), "already belongs to a cluster")?;
 
-    // Recover as the error message says.
+    // A purge removes the old member.
     let output = first.ironclad(&["down", "--purge"])?;
     ensure!(output.contains("Removed this host (10.81.0.1)"), "{output}");
     first.join_control_plane(&second)?;

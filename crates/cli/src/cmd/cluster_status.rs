@@ -1,6 +1,8 @@
 //! `ironclad cluster status`: shows control-plane hosts, leaders and certificate expiry.
 
-use anyhow::Context as _;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
 use client::Client;
 use client::client::Scope;
 use daemon::outln;
@@ -8,7 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use crate::context::{ClusterFlags, Session};
+use crate::context::ClusterFlags;
 use crate::printers::Table;
 use cluster::data_dir::DataDir;
 use cluster::progress::{NodeSummary, PodSummary, nodes_line, pods_line};
@@ -19,12 +21,8 @@ use daemon::block_on;
 const LEADER_LEASES: [(&str, &str); 2] =
     [("kube-scheduler", "scheduler"), ("kube-controller-manager", "controllers")];
 
-/// The `cluster` commands.
-#[derive(Debug, clap::Subcommand)]
-pub(crate) enum ClusterCommand {
-    /// Show control-plane hosts, leaders and certificate expiry
-    Status(StatusArgs),
-}
+/// Time limit of each group of requests to the API server.
+const API_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of `cluster status`.
 #[derive(Debug, clap::Args)]
@@ -33,29 +31,33 @@ pub(crate) struct StatusArgs {
     target: ClusterFlags,
 }
 
-/// Runs the command.
-pub(crate) fn main(ClusterCommand::Status(args): &ClusterCommand) -> anyhow::Result<()> {
-    block_on(async {
-        let session = Session::open(&args.target).await?;
-        let data_dir = session.require_local("'cluster status'")?;
-        let client = &session.client;
-        let members = store_membership::member_reports(data_dir).await?;
-        let leaders = lease_holders(client).await?;
-        let heading =
-            ["HOST", "STORE", "LEADER OF", "VERSION", "HEALTH"].map(str::to_owned).to_vec();
-        let rows = members.iter().map(|member| member_row(member, &leaders));
-        let rows: Vec<Vec<String>> = std::iter::once(heading).chain(rows).collect();
+/// Runs the command. It shows the members even if the API server does not work.
+pub(crate) fn main(args: &StatusArgs) -> anyhow::Result<()> {
+    daemon::net::tls::install_provider();
+    let selected = args.target.selection().resolve()?;
+    let data_dir = selected.local.as_ref().context(
+        "'cluster status' needs the cluster's data directory. Run it with sudo on a control-plane \
+         host, and pass --data-dir if the cluster does not use the default.",
+    )?;
 
-        if members.is_empty() {
-            outln!("Single-host control plane that other hosts cannot join.");
-        } else {
-            daemon::print_stdout(&Table::default().format_rows(&rows));
+    block_on(async {
+        let members = store_membership::member_reports(data_dir).await?;
+        if let Some(error) = lost_quorum_error(&members, data_dir) {
+            print_members(&members, &[]);
+            return Err(error);
         }
 
-        let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
-        let (pods, _) = client.list::<Pod>(&Scope::default()).await?;
-        outln!("\n{}", nodes_line(&nodes.iter().map(NodeSummary::from).collect::<Vec<_>>()));
-        outln!("{}", pods_line(&pods.iter().map(PodSummary::from).collect::<Vec<_>>()));
+        let leaders = within_timeout(async {
+            let client = Client::new(selected.open().await?.0, "ironclad");
+            Ok((lease_holders(&client).await?, client))
+        });
+        let (leaders, client) = leaders.await.inspect_err(|_| print_members(&members, &[]))?;
+
+        print_members(&members, &leaders);
+        if members.is_empty() {
+            outln!("Single-host control plane that other hosts cannot join.");
+        }
+        within_timeout(print_summary(&client)).await?;
 
         let CertificateExpiry { expiry, file } = earliest_expiry(data_dir)?;
         let days = (expiry - daemon::Clock::system().now().as_second()) / 86_400;
@@ -64,6 +66,47 @@ pub(crate) fn main(ClusterCommand::Status(args): &ClusterCommand) -> anyhow::Res
 
         Ok(())
     })
+}
+
+async fn within_timeout<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let result = tokio::time::timeout(API_TIMEOUT, work).await.ok();
+    result.context("the API server does not respond. See 'ironclad status'")?
+}
+
+/// Returns the error that says what to do, if there are several members and none has a leader.
+fn lost_quorum_error(members: &[MemberReport], data_dir: &DataDir) -> Option<anyhow::Error> {
+    let has_leader = |member: &MemberReport| member.state.as_ref().is_ok_and(|s| s.has_leader);
+    if members.len() < 2 || members.iter().any(has_leader) {
+        return None;
+    }
+
+    let flag = data_dir.flag();
+    Some(anyhow!(
+        "the control plane has no quorum: {} of its {} members must run and reach each other. Start \
+         them. If they are lost for good, stop Ironclad on a surviving host and run 'ironclad \
+         cluster reset{flag}' there.",
+        members.len() / 2 + 1,
+        members.len()
+    ))
+}
+
+fn print_members(members: &[MemberReport], leaders: &[Leader]) {
+    let heading = ["HOST", "STORE", "LEADER OF", "VERSION", "HEALTH"].map(str::to_owned).to_vec();
+    let rows = members.iter().map(|member| member_row(member, leaders));
+    let rows: Vec<Vec<String>> = std::iter::once(heading).chain(rows).collect();
+
+    if !members.is_empty() {
+        daemon::print_stdout(&Table::default().format_rows(&rows));
+    }
+}
+
+async fn print_summary(client: &Client) -> anyhow::Result<()> {
+    let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
+    let (pods, _) = client.list::<Pod>(&Scope::default()).await?;
+
+    outln!("\n{}", nodes_line(&nodes.iter().map(NodeSummary::from).collect::<Vec<_>>()));
+    outln!("{}", pods_line(&pods.iter().map(PodSummary::from).collect::<Vec<_>>()));
+    Ok(())
 }
 
 /// The elected instance of a control plane component.

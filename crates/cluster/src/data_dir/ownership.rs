@@ -18,8 +18,9 @@ pub const MARKER_FILE: &str = ".ironclad-data-dir";
 pub(crate) const MANAGED_DIRECTORIES: [&str; 3] = ["node", "store", "pki"];
 
 /// Files that Ironclad creates in a data directory. Each may have a temporary `.new` sibling.
-pub(crate) const MANAGED_FILES: [&str; 11] = [
+pub(crate) const MANAGED_FILES: [&str; 15] = [
     "admin.kubeconfig",
+    "backup-status.json",
     "flags.json",
     "ironclad.log",
     "ironclad.pid",
@@ -28,6 +29,9 @@ pub(crate) const MANAGED_FILES: [&str; 11] = [
     "member.json",
     "node-name",
     "ranges.json",
+    "recovery.json",
+    "release",
+    "restored.toml",
     "servers",
     "store-members",
 ];

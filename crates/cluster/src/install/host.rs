@@ -11,7 +11,7 @@ use auth::cert_dir::{CertDir, read_pair};
 
 use super::{
     CONFIG_DIR, DAEMONS, DATA_DIR, DaemonSpec, FileSource, GENERATED_FILE, InstallTarget,
-    InstalledFile, MANIFESTS_SERVICE, MANIFESTS_UNIT, RESTART_PENDING_FILE, binaries, unit_path,
+    InstalledFile, RESTART_PENDING_FILE, binaries, unit_path,
 };
 use crate::data_dir::DataDir;
 use crate::host_address::API_PORT;
@@ -174,13 +174,16 @@ impl InstallTarget {
         self.start_or_restart_service(&daemon.service(), restart_pending)
     }
 
-    /// Like `upgrade_daemon`, for the service that applies the manifests directory.
-    pub(super) fn upgrade_manifests_service(&self, restart_pending: bool) -> anyhow::Result<()> {
-        let changed = self.install_files(&[
-            InstalledFile::binary(MANIFESTS_SERVICE),
-            InstalledFile::text(unit_path(MANIFESTS_SERVICE), MANIFESTS_UNIT),
-        ])?;
-        self.start_or_restart_service(MANIFESTS_SERVICE, changed || restart_pending)
+    /// Like `upgrade_daemon`, for a service without a configuration file of its own.
+    pub(super) fn upgrade_helper_service(
+        &self,
+        service: &str,
+        unit: &str,
+        restart_pending: bool,
+    ) -> anyhow::Result<()> {
+        let files = [InstalledFile::binary(service), InstalledFile::text(unit_path(service), unit)];
+        let changed = self.install_files(&files)?;
+        self.start_or_restart_service(service, changed || restart_pending)
     }
 
     /// Stops and disables a service, if it is installed.

@@ -8,7 +8,7 @@ use super::{Layout, Settings, links};
 const REDACTED: &str = "<redacted>";
 
 /// The names of keys whose values are secrets.
-const SECRET_KEYS: [&str; 2] = ["password", "token"];
+const SECRET_KEYS: [&str; 3] = ["password", "token", "secret_access_key"];
 
 /// One effective setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,6 +55,7 @@ impl Settings {
     pub(super) fn leaves(&self) -> anyhow::Result<Vec<Leaf>> {
         let sections = [
             ("cluster", toml::Table::try_from(&self.cluster)?),
+            ("backup", toml::Table::try_from(&self.backup)?),
             ("log", toml::Table::try_from(&self.log)?),
             ("health", toml::Table::try_from(&self.health)?),
             ("store", toml::Table::try_from(&self.store)?),

@@ -308,6 +308,11 @@ async fn fetch_members(url: &str, tls: Option<&ClientTls>) -> anyhow::Result<Mem
     Ok(MemberList { cluster, members: Membership::new(response.members) })
 }
 
+/// Returns the IDs in the member file of `dir`, unless that is missing or damaged.
+pub(crate) fn recorded_identity(dir: &Path) -> Option<Identity> {
+    read_member_file(&dir.join(MEMBER_FILE)).ok().flatten().map(|file| file.identity)
+}
+
 fn read_member_file(path: &Path) -> anyhow::Result<Option<MemberFile>> {
     if !path.exists() {
         return Ok(None);

@@ -13,6 +13,7 @@ use daemon::{Disk as _, SystemDisk};
 
 use crate::apply::{ApplyBatch, StateMachine};
 use crate::entry::{CommittedEntry, EntryId};
+use crate::mvcc::Backend;
 use crate::raft::replica::{self, ReplicaError};
 use crate::server::join::RESTORE_REVISION_BUMP;
 use crate::server::startup::DataDir;
@@ -116,10 +117,10 @@ fn newest_state(
 }
 
 /// Applies the entries that directly follow `applied`. For a sole member, every synced entry is committed.
-fn replay(
+pub(crate) fn replay(
     applied: &mut StateMachine,
     entries: &[Entry],
-    backend: &DiskBackend,
+    backend: &dyn Backend,
 ) -> Result<(), ReplicaError> {
     let mut members = applied.members.clone();
 

@@ -8,7 +8,8 @@ use daemon::{PermanentError, private_files};
 use crate::config::Config;
 
 /// The entries that the store creates in a data directory. It leaves all others unchanged.
-const ENTRIES: [&str; 6] = ["log", "log.end", "member", "snapshots", "state", "state.mark"];
+pub(crate) const ENTRIES: [&str; 6] =
+    ["log", "log.end", "member", "snapshots", "state", "state.mark"];
 
 /// Returns whether `dir` holds a member's identity, WAL or snapshots.
 #[must_use]

@@ -1,0 +1,103 @@
+//! The `[backup]` section.
+
+use std::path::Path;
+
+use anyhow::{Context as _, bail, ensure};
+use serde::{Deserialize, Serialize};
+
+/// The `[backup]` section of `ironclad.toml`. It applies to control-plane hosts.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct BackupConfig {
+    /// Seconds between scheduled backups. 0 turns them off.
+    pub interval_s: u64,
+    /// How many scheduled backups are kept, and how many from before upgrades. Manual backups are
+    /// never deleted.
+    pub keep: usize,
+    /// Directory for backups. Defaults to `backups` in the data directory.
+    pub dir: String,
+    /// Take a backup before another release first opens the store.
+    pub before_upgrade: bool,
+    /// Encrypt backups with the passphrase in this file.
+    pub passphrase_file: String,
+    /// Encrypt backups to these age public keys (`age1…`).
+    pub recipients: Vec<String>,
+    /// An S3-compatible bucket that receives a copy of scheduled and manual backups.
+    pub s3: S3Config,
+}
+
+/// The `[backup.s3]` section. Empty values fall back to the `AWS_*` environment variables.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct S3Config {
+    /// The bucket and an optional prefix, as `s3://BUCKET/PREFIX`. Empty turns uploads off.
+    pub url: String,
+    /// URL of the server, such as `https://s3.example.com`. Defaults to Amazon S3.
+    pub endpoint: String,
+    /// The bucket's region.
+    pub region: String,
+    /// The access key ID. Without one, the credentials of the cloud instance are used.
+    pub access_key_id: String,
+    /// The secret access key.
+    pub secret_access_key: String,
+    /// PEM file with CA certificates to trust for the endpoint, in addition to the system's.
+    pub ca_file: String,
+}
+
+impl Default for BackupConfig {
+    fn default() -> Self {
+        Self {
+            interval_s: 12 * 3600,
+            keep: 5,
+            dir: String::new(),
+            before_upgrade: true,
+            passphrase_file: String::new(),
+            recipients: Vec::new(),
+            s3: S3Config::default(),
+        }
+    }
+}
+
+impl BackupConfig {
+    /// Checks the values. Each message starts with the key.
+    pub(super) fn validate(&self) -> anyhow::Result<()> {
+        ensure!(self.keep > 0, "keep must be at least 1. To turn backups off, set interval_s to 0");
+        ensure!(
+            self.passphrase_file.is_empty() || self.recipients.is_empty(),
+            "recipients cannot be combined with passphrase_file"
+        );
+
+        for (key, path) in [
+            ("dir", &self.dir),
+            ("passphrase_file", &self.passphrase_file),
+            ("s3.ca_file", &self.s3.ca_file),
+        ] {
+            ensure!(path.is_empty() || Path::new(path).is_absolute(), "{key} must be absolute");
+        }
+
+        for recipient in &self.recipients {
+            parse_recipient(recipient).context("recipients")?;
+        }
+
+        let bucket = self.s3.url.strip_prefix("s3://").and_then(|rest| rest.split('/').next());
+        ensure!(
+            self.s3.url.is_empty() || bucket.is_some_and(|bucket| !bucket.is_empty()),
+            "s3.url must have the form s3://BUCKET/PREFIX"
+        );
+        Ok(())
+    }
+}
+
+/// Parses an age public key, classic (`age1…`) or post-quantum (`age1pq1…`).
+#[allow(deprecated)] // `age-keygen` creates X25519 keys by default.
+pub(crate) fn parse_recipient(key: &str) -> anyhow::Result<Box<dyn age::Recipient>> {
+    if let Ok(recipient) = key.parse::<age::x25519::Recipient>() {
+        return Ok(Box::new(recipient));
+    }
+
+    // The error does not quote the value, which may be a private key that was pasted by mistake.
+    match key.parse::<age::pq::Recipient>() {
+        Ok(recipient) => Ok(Box::new(recipient)),
+        Err(_) => bail!("a recipient must be an age public key, such as age1…"),
+    }
+}

@@ -1,0 +1,294 @@
+//! Backups of a single host: integrity, encryption, the schedule, S3, and being killed.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use integration_tests::netns::command_with_pdeathsig;
+use integration_tests::store_cluster::eventually;
+use integration_tests::{Cluster, binary_path, expect_error, host};
+use k8s_openapi::api::core::v1::ConfigMap;
+use libtest_mimic::Trial;
+use serde_json::json;
+
+/// At how many evenly spaced moments each command is killed.
+const KILL_POINTS: u32 = 12;
+
+const S3_KEY_ID: &str = "backups";
+const S3_SECRET: &str = "s3-secret-of-the-test";
+
+pub(crate) fn trials() -> Vec<Trial> {
+    let has_age = host::command_succeeds("age", &["--version"]);
+
+    vec![
+        host::trial("backup_restores_onto_a_new_host_unless_damaged", restores_unless_damaged),
+        host::trial("backup_is_encrypted_in_the_age_format", encrypts).with_ignored_flag(!has_age),
+        host::trial("backup_is_taken_before_an_upgrade", backs_up_before_upgrade),
+        host::trial("backup_schedule_uploads_to_s3_and_reports_failures", schedule_uploads)
+            .with_ignored_flag(!rclone().exists()),
+        host::trial("drill_backup_restore_and_reset_survive_being_killed", survives_kills),
+    ]
+}
+
+/// Returns where `deploy/packages.sh` installs rclone, the S3 server.
+fn rclone() -> PathBuf {
+    let home = std::env::home_dir().unwrap_or_default();
+    let cache = std::env::var_os("XDG_CACHE_HOME").map_or(home.join(".cache"), PathBuf::from);
+    cache.join("ironclad-rclone/bin/rclone")
+}
+
+fn create_config_map(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+    let object = json!({"metadata": {"namespace": "default", "name": name}});
+    let object: ConfigMap = serde_json::from_value(object)?;
+    host::block_on(async { Ok(cluster.client()?.create(&object).await.map(drop)?) })
+}
+
+fn has_config_map(cluster: &Cluster, name: &str) -> anyhow::Result<bool> {
+    let names = cluster.run_cli(&["get", "configmaps"])?;
+    Ok(names.lines().any(|line| line.split(' ').next() == Some(name)))
+}
+
+/// Starts a cluster that has the ConfigMap `precious`.
+fn start_cluster(arguments: &[&str]) -> anyhow::Result<Cluster> {
+    let cluster = Cluster::new()?.with_args(arguments);
+    cluster.up()?;
+    create_config_map(&cluster, "precious")?;
+    Ok(cluster)
+}
+
+fn path_in(dir: &tempfile::TempDir, name: &str) -> String {
+    dir.path().join(name).display().to_string()
+}
+
+fn restores_unless_damaged() -> anyhow::Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let tokens = path_in(&scratch, "tokens.csv");
+    fs::write(&tokens, "static-token,ann,1\n")?;
+    let cluster = start_cluster(&["--token-file", &tokens, "--service-cidr", "10.200.0.0/16"])?;
+
+    let file = path_in(&scratch, "backup");
+    cluster.run_cli(&["backup", "create", "--output", &file])?;
+    ensure!(fs::metadata(&file)?.permissions().mode() & 0o777 == 0o600);
+    expect_error(cluster.run_cli(&["backup", "create", "--output", &file]), "already exists")?;
+    expect_error(cluster.run_cli(&["restore", &file]), "Stop it first")?;
+    create_config_map(&cluster, "later")?;
+
+    // A damaged file changes nothing.
+    let replacement = Cluster::new()?;
+    let intact = fs::read(&file)?;
+    let damaged = path_in(&scratch, "damaged");
+    for position in [0, 200, intact.len() / 2, intact.len() - 5] {
+        let mut flipped = intact.clone();
+        flipped[position] ^= 1;
+
+        for bytes in [&flipped[..], &intact[..position]] {
+            fs::write(&damaged, bytes)?;
+            expect_error(replacement.run_cli(&["restore", &damaged]), "damaged")?;
+        }
+    }
+    ensure!(replacement.dir().read_dir()?.next().is_none(), "a rejected restore wrote files");
+
+    // The file alone brings back the objects, the keys, the settings and the files that they name.
+    fs::remove_file(&tokens)?;
+    replacement.run_cli(&["restore", &file])?;
+    replacement.up()?;
+    ensure!(has_config_map(&replacement, "precious")? && !has_config_map(&replacement, "later")?);
+    for key in ["pki/ca.key", "pki/sa.key", "pki/cluster-id"] {
+        ensure!(fs::read(cluster.dir().join(key))? == fs::read(replacement.dir().join(key))?);
+    }
+    let settings = replacement.run_cli(&["config", "show", "--changed"])?;
+    ensure!(settings.contains("10.200.0.0/16") && settings.contains("pki/restored/"), "{settings}");
+
+    // In place, the old store is kept.
+    cluster.run_cli(&["down"])?;
+    let output = cluster.run_cli(&["restore", &file])?;
+    let old_data = output.split(' ').find(|word| word.contains("/before-restore-"));
+    ensure!(
+        Path::new(old_data.context("no old data")?.trim_end_matches('.'))
+            .join("store/log")
+            .exists()
+    );
+
+    let stranger = start_cluster(&[])?;
+    stranger.run_cli(&["down"])?;
+    expect_error(stranger.run_cli(&["restore", &file]), "belongs to another cluster")
+}
+
+fn encrypts() -> anyhow::Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let cluster = start_cluster(&[])?;
+    let verify = |arguments: &[&str]| cluster.run_cli(&[&["backup", "verify"], arguments].concat());
+
+    let [file, right, wrong] = ["by-passphrase", "right", "wrong"].map(|n| path_in(&scratch, n));
+    fs::write(&right, "correct horse\n")?;
+    fs::write(&wrong, "battery staple\n")?;
+    cluster.run_cli(&["backup", "create", "-o", &file, "--passphrase-file", &right])?;
+    expect_error(verify(&[&file]), "Pass --passphrase-file")?;
+    expect_error(verify(&[&file, "--passphrase-file", &wrong]), "the passphrase is wrong")?;
+    verify(&[&file, "--passphrase-file", &right])?;
+
+    let [file, key, plain] = ["by-key", "key", "plain"].map(|name| path_in(&scratch, name));
+    host::output("age-keygen", &["-o", &key])?;
+    let recipient = host::output("age-keygen", &["-y", &key])?;
+    cluster.run_cli(&["backup", "create", "-o", &file, "--recipient", recipient.trim()])?;
+    verify(&[&file, "--identity", &key])?;
+
+    // The standard tools can open it.
+    host::output("age", &["--decrypt", "--identity", &key, "--output", &plain, &file])?;
+    ensure!(host::output("tar", &["-tzf", &plain])?.contains("pki/ca.key"));
+
+    let bytes = fs::read(&file)?;
+    fs::write(&file, &bytes[..bytes.len() - 1])?;
+    expect_error(verify(&[&file, "--identity", &key]), "damaged")
+}
+
+fn backs_up_before_upgrade() -> anyhow::Result<()> {
+    let cluster = start_cluster(&[])?;
+    let upgrade_backups =
+        || anyhow::Ok(cluster.run_cli(&["backup", "list"])?.matches("-upgrade.").count());
+
+    cluster.run_cli(&["down"])?;
+    cluster.up()?;
+    ensure!(upgrade_backups()? == 0, "a restart counted as an upgrade");
+
+    cluster.run_cli(&["down"])?;
+    fs::write(cluster.dir().join("release"), "0.0.1 1\n")?;
+    let unwritable = cluster.run_cli(&["up", "--detach", "--set", "backup.dir=/proc/backups"]);
+    expect_error(unwritable, "cannot take a backup before the upgrade")?;
+
+    cluster.up()?;
+    ensure!(upgrade_backups()? == 1);
+
+    // A purge keeps what may be the last copy.
+    cluster.purge()?;
+    ensure!(upgrade_backups()? == 1);
+    Ok(())
+}
+
+/// An S3 server that keeps its buckets in a directory. It is killed when dropped.
+struct S3Server(Child);
+
+impl S3Server {
+    fn start(dir: &Path, address: &str) -> anyhow::Result<Self> {
+        let mut command = command_with_pdeathsig(&rclone().to_string_lossy());
+        command.args(["serve", "s3", "--config", "", "--addr", address]);
+        command.arg(format!("--auth-key={S3_KEY_ID},{S3_SECRET}")).arg(dir).stderr(Stdio::null());
+        Ok(Self(command.spawn()?))
+    }
+}
+
+impl Drop for S3Server {
+    fn drop(&mut self) {
+        let _already_exited = self.0.kill();
+        let _reaped = self.0.wait();
+    }
+}
+
+fn schedule_uploads() -> anyhow::Result<()> {
+    let buckets = tempfile::tempdir()?;
+    fs::create_dir(buckets.path().join("bucket"))?;
+    let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+    let s3_settings = format!(
+        "[backup.s3]\nurl = 's3://bucket/lab'\nendpoint = 'http://{address}'\n\
+         access_key_id = '{S3_KEY_ID}'\nsecret_access_key = '{S3_SECRET}'\n"
+    );
+
+    let cluster = Cluster::new()?;
+    let settings = format!("[backup]\ninterval_s = 2\nkeep = 2\n{s3_settings}");
+    fs::write(cluster.dir().join("ironclad.toml"), settings)?;
+    cluster.up()?;
+    create_config_map(&cluster, "precious")?;
+    ensure!(!cluster.run_cli(&["config", "show"])?.contains(S3_SECRET));
+
+    // While the server is down, `status` fails.
+    host::block_on(eventually("status reports the failure", async || {
+        expect_error(cluster.run_cli(&["status"]), "not healthy: backups")
+    }))?;
+
+    // Then uploads resume, and retention applies to both copies but not to a manual backup.
+    let _server = S3Server::start(buckets.path(), &address)?;
+    host::block_on(eventually("status recovers", async || cluster.run_cli(&["status"]).map(drop)))?;
+    let manual = cluster.run_cli(&["backup", "create"])?;
+    let url = manual.lines().find_map(|line| line.strip_prefix("Uploaded ")).context("no URL")?;
+
+    let mut seen = std::collections::BTreeSet::new();
+    host::block_on(eventually("old backups expire", async || {
+        let listing = cluster.run_cli(&["backup", "list"])?;
+        let scheduled = listing.split_whitespace().filter(|word| word.contains("-scheduled."));
+        let scheduled: Vec<String> = scheduled.map(str::to_owned).collect();
+        seen.extend(scheduled.iter().filter(|location| location.starts_with("s3://")).cloned());
+
+        ensure!(seen.len() > 3 && scheduled.len() == 4 && listing.contains(url), "{listing}");
+        Ok(())
+    }))?;
+
+    let replacement = Cluster::new()?.with_args(&["--set", "backup.interval_s=0"]);
+    fs::write(replacement.dir().join("ironclad.toml"), s3_settings)?;
+    replacement.run_cli(&["restore", url])?;
+    replacement.up()?;
+    ensure!(has_config_map(&replacement, "precious")?);
+    Ok(())
+}
+
+/// Runs a command to completion, then kills it at evenly spaced moments and calls `check` each time.
+fn kill_repeatedly(
+    cluster: &Cluster,
+    arguments: &[&str],
+    mut check: impl FnMut() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let started = Instant::now();
+    cluster.run_cli(arguments)?;
+    let duration = started.elapsed();
+
+    let mut command = Command::new(binary_path("ironclad")?);
+    command.args(arguments).arg("--data-dir").arg(cluster.dir()).stdout(Stdio::null());
+
+    // The files are replaced within the last moments, so one more kill waits for the journal.
+    for point in 1..=KILL_POINTS + 1 {
+        let mut child = command.spawn()?;
+        if point <= KILL_POINTS {
+            std::thread::sleep(duration * point / KILL_POINTS);
+        }
+        while point > KILL_POINTS
+            && !cluster.dir().join("recovery.json").exists()
+            && child.try_wait()?.is_none()
+        {
+            std::thread::sleep(Duration::from_micros(100));
+        }
+
+        child.kill()?;
+        child.wait()?;
+        check().with_context(|| format!("{arguments:?} was killed at point {point}"))?;
+    }
+
+    Ok(())
+}
+
+fn survives_kills() -> anyhow::Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let cluster = start_cluster(&[])?;
+
+    // Whatever is listed as a backup is complete.
+    kill_repeatedly(&cluster, &["backup", "create"], || Ok(()))?;
+    let listing = cluster.run_cli(&["backup", "list"])?;
+    for file in listing.split_whitespace().filter(|word| word.ends_with(".tar.gz")) {
+        cluster.run_cli(&["backup", "verify", file])?;
+    }
+
+    let file = path_in(&scratch, "backup");
+    cluster.run_cli(&["backup", "create", "--output", &file])?;
+    create_config_map(&cluster, "later")?;
+    cluster.kill()?;
+
+    // The cluster starts with the old store or the new one, and never with a mixture or nothing.
+    let start_and_find = |name: &str| {
+        cluster.run_cli(&["up", "--detach", "--api-only"])?;
+        ensure!(has_config_map(&cluster, name)?, "{name} was lost");
+        cluster.run_cli(&["down"]).map(drop)
+    };
+    kill_repeatedly(&cluster, &["cluster", "reset"], || start_and_find("later"))?;
+    kill_repeatedly(&cluster, &["restore", &file], || start_and_find("precious"))
+}
