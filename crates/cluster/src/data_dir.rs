@@ -200,7 +200,7 @@ impl DataDir {
 
     /// Returns the file that names the build that last ran here.
     pub(crate) fn release_file(&self) -> PathBuf {
-        self.0.join("release")
+        self.0.join("ironclad.release")
     }
 
     /// Waits until no other backup, restore or reset runs. The lock lasts until the file is dropped.
