@@ -15,6 +15,8 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::{Method, Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use nix::sys::signal::Signal;
+use nix::unistd::Pid;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use serde_json::Value;
@@ -162,6 +164,12 @@ impl ApiServers {
         kill_child(self.store.take())
     }
 
+    /// Returns the store's data directory.
+    #[must_use]
+    pub fn store_dir(&self) -> std::path::PathBuf {
+        self.dir.path().join("data")
+    }
+
     /// Kills a server with SIGKILL.
     ///
     /// # Errors
@@ -169,6 +177,16 @@ impl ApiServers {
     /// Fails if it is not running.
     pub fn kill_server(&mut self, index: usize) -> anyhow::Result<()> {
         kill_child(self.servers[index].take())
+    }
+
+    /// Sends a signal to a server.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it is not running.
+    pub fn signal_server(&self, index: usize, signal: Signal) -> anyhow::Result<()> {
+        let pid = self.servers[index].as_ref().context("the server is not running")?.id();
+        Ok(nix::sys::signal::kill(Pid::from_raw(pid.try_into()?), signal)?)
     }
 
     /// Returns a server's listen address.

@@ -3,12 +3,13 @@
 pub(crate) mod ha;
 pub(crate) mod large_objects;
 pub(crate) mod proxy_subresource;
+pub(crate) mod restored_store;
 
 use libtest_mimic::Trial;
 
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {
-    [ha::trials(), large_objects::trials(), proxy_subresource::trials()]
+    [ha::trials(), large_objects::trials(), proxy_subresource::trials(), restored_store::trials()]
         .into_iter()
         .flatten()
         .collect()

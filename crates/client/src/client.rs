@@ -49,6 +49,17 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Number of objects requested per page of a list.
 const LIST_PAGE_SIZE: i64 = 500;
 
+/// Response metadata of a watch that identifies the server's event history.
+const HISTORY_ID_KEY: &str = "ironclad-history-id";
+
+/// A watch that the server has accepted.
+pub(crate) struct OpenWatch {
+    pub(crate) events: tonic::Streaming<pb::WatchEvent>,
+    /// Revisions are comparable only between watches with the same ID. Servers of earlier releases
+    /// send none.
+    pub(crate) history_id: Option<String>,
+}
+
 /// Namespace and name of an object; the namespace is empty for cluster-scoped kinds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
@@ -329,6 +340,16 @@ impl Client {
         scope: &Scope,
         revision: i64,
     ) -> Result<tonic::Streaming<pb::WatchEvent>> {
+        Ok(self.open_watch(kind, scope, revision).await?.events)
+    }
+
+    /// Like `watch_raw`, but also returns the history that the events belong to.
+    pub(crate) async fn open_watch(
+        &self,
+        kind: &Kind,
+        scope: &Scope,
+        revision: i64,
+    ) -> Result<OpenWatch> {
         let request = pb::WatchRequest {
             key: kind.key(&scope.namespace, ""),
             label_selector: scope.labels.clone(),
@@ -338,7 +359,14 @@ impl Client {
         };
 
         // A request deadline would terminate the stream, so none is set.
-        call!(self, watch, tonic::Request::new(request))
+        let mut objects = self.objects.clone();
+        unary(async move {
+            let response = objects.watch(request).await?;
+            let history_id = response.metadata().get(HISTORY_ID_KEY);
+            let history_id = history_id.and_then(|id| id.to_str().ok()).map(str::to_owned);
+            Ok(response.map(|events| OpenWatch { events, history_id }))
+        })
+        .await
     }
 
     /// Creates an object, which may use `generateName`.

@@ -3,8 +3,9 @@
 //! Build a `Cache` with `Cache::builder`, adding an `InformerSpec` for each kind, and call
 //! `wait_for_sync` before reading. Use `changes` or `on_change` to react to updates.
 //!
-//! A broken watch resumes from the last revision seen. If that revision has expired (410 Gone), the
-//! informer relists and reports missing objects as deleted. Reads never wait for the server.
+//! A broken watch resumes from the last revision seen. The informer relists instead, and reports
+//! missing objects as deleted, if that revision has expired (410 Gone) or if the server has another
+//! event history, because a restored store reuses revisions. Reads never wait for the server.
 //! Reading a kind that was not registered is a programming error and panics.
 //!
 //! Upstream: `SharedInformer` and `Reflector` in `k8s.io/client-go/tools/cache`.
@@ -41,7 +42,7 @@ use wire::apiserver as pb;
 use wire::apiserver::watch_event::Type;
 
 use crate::client::{Client, Error, Key, Kind, Object, Scope};
-use store::{CachedObject, IndexFn, Store, StoreChange};
+use store::{CachedObject, IndexFn, Store, StoreChange, Version};
 
 const INITIAL_WATCH_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_WATCH_BACKOFF: Duration = Duration::from_secs(10);
@@ -235,6 +236,15 @@ pub struct Expectation {
     pub deleted: bool,
 }
 
+/// Why a watch ended early.
+#[derive(Debug, thiserror::Error)]
+enum WatchError {
+    #[error(transparent)]
+    Request(#[from] Error),
+    #[error("the server does not continue the event history of the last list")]
+    HistoryChanged,
+}
+
 type EventHandler = Box<dyn Fn(&Delta<'_>) + Send + Sync>;
 type WatchStartHandler = Box<dyn Fn() + Send + Sync>;
 
@@ -334,7 +344,7 @@ impl Cache {
 
         for mut object in objects {
             trim(&mut object);
-            store.put(Arc::new(object), None, 0);
+            store.put(Arc::new(object), None, Version::default());
         }
 
         store.end_relist(0);
@@ -568,20 +578,29 @@ impl Informer {
         }
     }
 
-    /// Watches forever. Resumes from the last revision, and relists if it has expired.
+    /// Watches forever. Resumes from the last revision if it can, and relists otherwise.
     async fn run_reflector(&self, client: &Client, notifiers: &Notifiers) {
         let mut backoff = Backoff::new(INITIAL_WATCH_BACKOFF, MAX_WATCH_BACKOFF);
+        let mut listed_from = None;
+
         loop {
-            let from_revision =
-                Some(self.store.read()).filter(|s| s.has_synced()).map_or(0, |s| s.revision());
-            let result = self.watch(client, notifiers, from_revision, &mut backoff).await;
-            let wait = backoff.delay();
+            let from_revision = self.store.read().resume_revision();
+            let result =
+                self.watch(client, notifiers, from_revision, &mut listed_from, &mut backoff).await;
 
             match result {
-                Err(error) if error.is_expired() => {
+                Err(WatchError::HistoryChanged) => {
+                    tracing::info!(kind = self.name, "the API server has changed, relisting");
+                    self.store.write().begin_relist();
+                    continue;
+                }
+                // A server of an earlier release responds with 504 to a revision in its future.
+                Err(WatchError::Request(error))
+                    if from_revision != 0 && (error.is_expired() || error.code() == 504) =>
+                {
                     tracing::info!(kind = self.name, from_revision, "watch expired, relisting");
-                    let result = self.watch(client, notifiers, 0, &mut backoff).await;
-                    tracing::debug!(kind = self.name, ?result, "watch ended");
+                    self.store.write().begin_relist();
+                    continue;
                 }
                 Err(error) => {
                     tracing::info!(kind = self.name, from_revision, %error, "watch failed");
@@ -589,28 +608,31 @@ impl Informer {
                 Ok(()) => tracing::debug!(kind = self.name, from_revision, "watch ended"),
             }
 
-            tokio::time::sleep(wait).await;
+            tokio::time::sleep(backoff.delay()).await;
         }
     }
 
-    /// Runs one watch until it ends. A `from_revision` of 0 starts with a full list.
+    /// Runs one watch until it ends. A `from_revision` of 0 starts with a full list, and records its
+    /// history ID in `listed_from`.
     async fn watch(
         &self,
         client: &Client,
         notifiers: &Notifiers,
         from_revision: i64,
+        listed_from: &mut Option<String>,
         backoff: &mut Backoff,
-    ) -> Result<(), Error> {
-        let mut stream = client.watch_raw(&self.kind, &self.scope, from_revision).await?;
+    ) -> Result<(), WatchError> {
+        let mut watch = client.open_watch(&self.kind, &self.scope, from_revision).await?;
         if from_revision == 0 {
+            *listed_from = watch.history_id;
             self.store.write().begin_relist();
-        } else {
-            self.store.write().resume_watch();
+        } else if watch.history_id != *listed_from {
+            return Err(WatchError::HistoryChanged);
         }
 
         self.watch_start_handlers.read().iter().for_each(|handler| handler());
 
-        while let Some(event) = stream.message().await? {
+        while let Some(event) = watch.events.message().await.map_err(Error::from)? {
             backoff.reset();
             self.apply(event, notifiers);
         }
@@ -633,8 +655,9 @@ impl Informer {
             Type::Added | Type::Modified => {
                 let decoded = (self.store.read().decode)(&object.json, revision);
                 let json = self.compact.then_some(&*object.json);
+                let version = Version::new(revision, &object.json);
                 match decoded {
-                    Ok(parsed) => changes.extend(self.store.write().put(parsed, json, revision)),
+                    Ok(parsed) => changes.extend(self.store.write().put(parsed, json, version)),
                     Err(error) => {
                         tracing::warn!(kind = self.name, object.name, %error, "skipping object that failed to decode")
                     }

@@ -521,10 +521,15 @@ impl PodWorker {
 
     /// Computes the pod's status and queues a patch if it has changed.
     fn report_status(&mut self, pod: &Pod, runtime_pod: &RuntimePod, now: Timestamp) {
-        // Start afresh after a rejected patch, and for a new mirror pod, which has no status yet.
+        // Start afresh after a rejected or lost patch, and for a new mirror pod, which has no status
+        // yet.
         let mirror = self.updates.mirror_pod();
         let mirror_uid = mirror.as_deref().map(crate::pod::uid);
-        if self.status_rejected.take() || mirror_uid != self.last_mirror_uid.as_deref() {
+        let is_in_doubt = self.updates.take_status_in_doubt();
+        if self.status_rejected.take()
+            || is_in_doubt
+            || mirror_uid != self.last_mirror_uid.as_deref()
+        {
             self.last_status = None;
             self.last_mirror_uid = mirror_uid.map(str::to_owned);
         }

@@ -30,6 +30,9 @@ use authorization::{CallAuthorizer, ObjectCall};
 /// An idle watch gets a bookmark after this long, so that it can resume from a recent revision.
 const BOOKMARK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
 
+/// Response metadata of a watch. A client must relist if the value differs from that of its last list.
+const HISTORY_ID_KEY: &str = "ironclad-history-id";
+
 pub(crate) mod authorization;
 pub(crate) mod explain;
 pub(crate) mod projection;
@@ -451,6 +454,8 @@ impl Objects for GrpcService {
             return Err(Status::internal("not a watch"));
         };
 
+        let history_id = watcher.history_id.unwrap_or_default();
+
         // Events are not buffered. The connection polls for the next one when it can send, until an
         // error ends the stream.
         let events = futures::stream::try_unfold(watcher, |mut watcher| async {
@@ -467,7 +472,11 @@ impl Objects for GrpcService {
         });
 
         let events = events.map(move |event| to_watch_event(event?, &projection));
-        Ok(Reply::new(Box::pin(events.take_until(self.ctx.shutdown.clone().cancelled_owned()))))
+        let events = events.take_until(self.ctx.shutdown.clone().cancelled_owned());
+
+        let mut reply = Reply::<Self::WatchStream>::new(Box::pin(events));
+        reply.metadata_mut().insert(HISTORY_ID_KEY, history_id.into());
+        Ok(reply)
     }
 
     async fn create(&self, call: Call<pb::CreateRequest>) -> Result<Reply<pb::Object>, Status> {

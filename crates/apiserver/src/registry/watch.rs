@@ -71,6 +71,8 @@ pub(crate) struct Watcher {
     /// The key prefix being watched, or a single key.
     key_scope: String,
     revision: i64,
+    /// The history that `revision` belongs to. `None` if the store has not reached that revision.
+    pub(crate) history_id: Option<u64>,
     pending: VecDeque<WatchEvent>,
     /// The timeout after which the watch ends.
     pub(crate) timeout: Option<std::time::Duration>,
@@ -83,7 +85,7 @@ impl Watcher {
     ///
     /// # Errors
     ///
-    /// Returns 410 if the watcher has fallen behind the history, and 401 if the Node of its
+    /// Returns 410 if the watcher has fallen behind the history or is not part of it, and 401 if the Node of its
     /// certificate was deleted.
     pub(crate) async fn next(&mut self) -> Result<WatchEvent, ApiError> {
         loop {
@@ -142,9 +144,17 @@ impl Watcher {
         }
 
         match self.resource_cache.changes_after(self.revision, MAX_CHANGES_PER_BATCH) {
-            HistoryRead::Expired => Err(too_old(self.revision)),
-            HistoryRead::Changes(changes) => Ok(changes),
+            HistoryRead::Changes(changes) if self.is_in_current_history() => Ok(changes),
+            _ if self.history_id.is_none() => Err(ApiError::Expired(format!(
+                "resource version {} is newer than the store, which may have been restored",
+                self.revision
+            ))),
+            _ => Err(too_old(self.revision)),
         }
+    }
+
+    fn is_in_current_history(&self) -> bool {
+        self.history_id == Some(self.cache.history_id())
     }
 
     fn enqueue(&mut self, changes: &[Arc<CacheEvent>]) -> bool {
@@ -182,6 +192,12 @@ impl Watcher {
         // Read the revision before checking for pending changes, so that the bookmark cannot skip
         // one.
         let revision = self.cache.revision();
+        if !self.is_in_current_history() {
+            // Let the next read report the expiry.
+            self.wakeup = None;
+            return None;
+        }
+
         match self.wakeup.as_mut().map(Wakeup::try_recv) {
             None | Some(Err(TryRecvError::Empty)) => {}
             Some(first_revision) => self.wake(first_revision.ok()),
@@ -311,6 +327,7 @@ impl Registry {
             ),
             key_scope,
             revision: 0,
+            history_id: Some(self.storage.cache.history_id()),
             pending: VecDeque::new(),
             timeout: options.timeout,
             bookmarks: options.bookmarks,
@@ -331,7 +348,13 @@ impl Registry {
                 ))
             })?;
 
-            self.wait_for_resource_version(&list.version).await?;
+            // A client that is ahead of the store has seen writes that a restore undid. Unlike
+            // 504, a 410 event makes every client library relist.
+            if watcher.revision > self.storage.cache.revision()
+                && watcher.revision > self.storage.wait_until_fresh().await?
+            {
+                watcher.history_id = None;
+            }
         }
 
         Ok(Outcome::Watch(Box::new(watcher)))

@@ -12,6 +12,7 @@ pub(crate) mod watcher_index;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -380,6 +381,7 @@ pub(crate) struct WatchCache {
     /// The built-in storage prefixes that have two segments, such as `services/specs`.
     two_segment_prefixes: Vec<String>,
     revision: watch::Sender<i64>,
+    history_id: AtomicU64,
     /// Notified when a reader waits for a revision that the cache has not reached.
     pub(crate) lagging: tokio::sync::Notify,
 }
@@ -398,6 +400,7 @@ impl WatchCache {
             resources: RwLock::new(resources),
             two_segment_prefixes,
             revision: watch::Sender::new(0),
+            history_id: AtomicU64::new(rand::random()),
             lagging: tokio::sync::Notify::new(),
         }
     }
@@ -422,6 +425,14 @@ impl WatchCache {
         *self.revision.borrow()
     }
 
+    /// Returns a random ID that changes whenever the cache is refilled.
+    ///
+    /// While it stays the same, a revision always means the same state. Otherwise the store may have
+    /// been restored, and may have assigned the revision again.
+    pub(crate) fn history_id(&self) -> u64 {
+        self.history_id.load(Ordering::SeqCst)
+    }
+
     /// Waits until the cache reaches `revision`. Returns `false` on timeout.
     pub(crate) async fn wait_for_revision(&self, revision: i64) -> bool {
         if self.revision() >= revision {
@@ -434,7 +445,8 @@ impl WatchCache {
         matches!(tokio::time::timeout(FRESHNESS_TIMEOUT, wait).await, Ok(Ok(_)))
     }
 
-    /// Replaces the contents with a full list at `revision`. `items` have full storage keys.
+    /// Replaces the contents with a full list at `revision`. `items` have full storage keys. All
+    /// watches expire, and the revision goes backwards if the store was restored.
     pub(crate) fn replace(&self, revision: i64, items: Vec<(Vec<u8>, Arc<Entry>)>) {
         let mut by_prefix: HashMap<String, BTreeMap<CompactString, Arc<Entry>>> = HashMap::new();
         for (key, entry) in items {
@@ -445,6 +457,8 @@ impl WatchCache {
             }
         }
 
+        // Change the ID before and after, so that watches that start in between also expire.
+        self.history_id.store(rand::random(), Ordering::SeqCst);
         for prefix in by_prefix.keys() {
             self.resource(prefix);
         }
@@ -452,7 +466,8 @@ impl WatchCache {
             resource_cache.reset(revision, by_prefix.remove(prefix).unwrap_or_default());
         }
 
-        self.advance_revision(revision);
+        self.revision.send_replace(revision);
+        self.history_id.store(rand::random(), Ordering::SeqCst);
         for resource_cache in self.resources.read().values() {
             resource_cache.notifier.send_replace(revision);
         }

@@ -183,6 +183,16 @@ impl Etcd {
         Ok((response.kvs.into_iter().next().map(to_stored), revision))
     }
 
+    /// Returns the record that a key had at `revision`, if any.
+    pub(super) async fn record_at(
+        &self,
+        key: &Bytes,
+        revision: i64,
+    ) -> Result<Option<wire::mvccpb::KeyValue>, StoreError> {
+        let request = RangeRequest { key: key.clone(), revision, ..RangeRequest::default() };
+        Ok(self.range(request).await?.kvs.pop())
+    }
+
     /// Returns the store's current revision, using a linearizable read.
     pub(crate) async fn revision(&self) -> Result<i64, StoreError> {
         let key = Bytes::from_static(b"/registry/~");

@@ -7,6 +7,7 @@
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hasher as _};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -82,7 +83,6 @@ struct CompressedJson {
     data: Box<[u8]>,
     dictionary: Arc<[u8]>,
     uncompressed_len: usize,
-    revision: i64,
 }
 
 /// Compresses JSON using an earlier object as the dictionary.
@@ -94,7 +94,7 @@ struct Compressor {
 }
 
 impl Compressor {
-    fn compress(&mut self, json: &[u8], revision: i64) -> CompressedJson {
+    fn compress(&mut self, json: &[u8]) -> CompressedJson {
         let data: Box<[u8]> = compress_with_dict(json, &self.dictionary).as_slice().into();
         let dictionary = self.dictionary.clone();
         self.remaining_uses = self.remaining_uses.saturating_sub(1);
@@ -103,7 +103,23 @@ impl Compressor {
             (self.dictionary, self.remaining_uses) = (json.into(), MIN_DICTIONARY_USES);
         }
 
-        CompressedJson { data, dictionary, uncompressed_len: json.len(), revision }
+        CompressedJson { data, dictionary, uncompressed_len: json.len() }
+    }
+}
+
+/// Identifies one state of an object. The revision alone does not, because a store that was restored
+/// from a file copy assigns the same revisions to other writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Version {
+    revision: i64,
+    json_hash: u64,
+}
+
+impl Version {
+    pub(crate) fn new(revision: i64, json: &[u8]) -> Self {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(json);
+        Self { revision, json_hash: hasher.finish() }
     }
 }
 
@@ -112,6 +128,7 @@ impl Compressor {
 struct StoreEntry {
     parsed: OnceLock<Arc<dyn CachedObject>>,
     compressed: Option<Box<CompressedJson>>,
+    version: Version,
     /// Whether the object was read since the last `Store::evict_parsed`.
     recently_read: AtomicBool,
 }
@@ -197,7 +214,7 @@ impl Store {
 
             (self.decode)(
                 &json.expect("the JSON was compressed by this store"),
-                compressed.revision,
+                entry.version.revision,
             )
             .expect("the JSON was decoded successfully before")
         })
@@ -243,19 +260,20 @@ impl Store {
         Some(self.indexes.iter().find(|i| i.name == index)?.keys.keys().cloned().collect())
     }
 
-    /// Records the start of a watch that first sends all existing objects.
+    /// Records that the next watch first sends all existing objects.
     pub(crate) fn begin_relist(&mut self) {
         self.relist = Some(BTreeSet::new());
     }
 
-    /// Records the start of a watch that continues from a known revision.
-    pub(crate) fn resume_watch(&mut self) {
-        self.relist = None;
+    /// Returns the revision from which a watch may continue, or 0 if it must list.
+    pub(crate) fn resume_revision(&self) -> i64 {
+        if self.synced && self.relist.is_none() { self.revision } else { 0 }
     }
 
     /// Ends a relist and removes the objects that it did not include.
     pub(crate) fn end_relist(&mut self, revision: i64) -> Vec<StoreChange> {
-        self.revision = revision.max(self.revision);
+        // After a restore, the list can be older than the previous one.
+        self.revision = revision;
         self.synced = true;
 
         let Some(listed_keys) = self.relist.take() else { return Vec::new() };
@@ -269,33 +287,29 @@ impl Store {
         self.revision = revision.max(self.revision);
     }
 
-    /// Adds or replaces an object. Returns `None` if its `resourceVersion` is unchanged. Passing
+    /// Adds or replaces an object. Returns `None` if its version is unchanged. Passing
     /// `json` makes the parsed form evictable.
     pub(crate) fn put(
         &mut self,
         new: Arc<dyn CachedObject>,
         json: Option<&[u8]>,
-        revision: i64,
+        version: Version,
     ) -> Option<StoreChange> {
         let key = Key::from_meta(new.meta());
-        let (key, old) = match self.objects.get_key_value(&key) {
-            Some((key, old)) => (key.clone(), Some(self.peek(old))),
-            None => (Arc::new(key), None),
-        };
+        let key = self.objects.get_key_value(&key).map_or_else(|| key.into(), |(k, _)| k.clone());
 
         if let Some(listed_keys) = &mut self.relist {
             // Relist items arrive in key order, so their revisions say nothing about progress.
             listed_keys.insert(key.clone());
         } else {
-            self.advance_revision(revision);
+            self.advance_revision(version.revision);
         }
 
-        let version = &new.meta().resource_version;
-        if version.is_some()
-            && old.as_ref().is_some_and(|old| old.meta().resource_version == *version)
-        {
+        let old_entry = self.objects.get(&key);
+        if version.revision != 0 && old_entry.is_some_and(|old| old.version == version) {
             return None;
         }
+        let old = old_entry.map(|old| self.peek(old));
 
         *self.newly_parsed.get_mut() += usize::from(json.is_some());
         if self.has_too_many_parsed() {
@@ -303,10 +317,15 @@ impl Store {
         }
 
         self.indexes.iter_mut().for_each(|index| index.update(&key, old.as_deref(), Some(&*new)));
-        let compressed = json.map(|json| Box::new(self.compressor.compress(json, revision)));
+        let compressed = json.map(|json| Box::new(self.compressor.compress(json)));
         self.objects.insert(
             key.clone(),
-            StoreEntry { parsed: new.clone().into(), compressed, recently_read: false.into() },
+            StoreEntry {
+                parsed: new.clone().into(),
+                compressed,
+                version,
+                recently_read: false.into(),
+            },
         );
 
         Some(StoreChange { key, old, new: Some(new) })
@@ -340,6 +359,10 @@ mod tests {
         .unwrap()
     }
 
+    fn at(revision: i64) -> Version {
+        Version::new(revision, b"")
+    }
+
     fn by_node(pod: &Pod) -> Vec<String> {
         pod.spec.iter().filter_map(|s| s.node_name.clone()).collect()
     }
@@ -356,10 +379,10 @@ mod tests {
     #[test]
     fn update_moves_object_between_index_values() {
         let mut store = store();
-        store.put(pod("a", "n1", 1), None, 1);
-        store.put(pod("b", "n1", 2), None, 2);
+        store.put(pod("a", "n1", 1), None, at(1));
+        store.put(pod("b", "n1", 2), None, at(2));
         assert_eq!(names(&store, "n1"), ["a", "b"]);
-        store.put(pod("a", "n2", 3), None, 3);
+        store.put(pod("a", "n2", 3), None, at(3));
 
         assert_eq!(
             (names(&store, "n1"), names(&store, "n2")),
@@ -376,12 +399,12 @@ mod tests {
     fn relist_removes_missing_and_skips_unchanged_objects() {
         let mut store = store();
         store.begin_relist();
-        store.put(pod("a", "n", 1), None, 1);
-        store.put(pod("b", "n", 2), None, 2);
+        store.put(pod("a", "n", 1), None, at(1));
+        store.put(pod("b", "n", 2), None, at(2));
         assert!(!store.has_synced());
         assert!(store.end_relist(5).is_empty());
         store.begin_relist();
-        assert!(store.put(pod("a", "n", 1), None, 1).is_none(), "unchanged");
+        assert!(store.put(pod("a", "n", 1), None, at(1)).is_none(), "unchanged");
 
         let removed = store.end_relist(9);
         assert_eq!(removed.len(), 1);
@@ -393,7 +416,7 @@ mod tests {
     fn idle_object_is_evicted_and_reparsed() {
         let mut store = store();
         let json = serde_json::to_vec(&pod("a", "n1", 1)).unwrap();
-        store.put(pod("a", "n1", 1), Some(&json), 1);
+        store.put(pod("a", "n1", 1), Some(&json), at(1));
 
         let first = store.get(&Key::new("d", "a")).unwrap();
         store.evict_parsed();
@@ -401,7 +424,7 @@ mod tests {
         store.evict_parsed();
         assert_eq!(Arc::strong_count(&first), 1);
 
-        let moved = store.put(pod("a", "n2", 2), None, 2).unwrap();
+        let moved = store.put(pod("a", "n2", 2), None, at(2)).unwrap();
         assert_eq!(moved.old.unwrap().meta(), first.meta());
         store.evict_parsed();
         assert_eq!(store.values("node").unwrap(), ["n2"]);
@@ -416,7 +439,7 @@ mod tests {
             let pod = pod(&format!("p-{i}"), &"node".repeat(i as usize / 500), i);
             let json = serde_json::to_vec(&pod).unwrap();
             total_bytes += json.len();
-            store.put(pod, Some(&json), i);
+            store.put(pod, Some(&json), at(i));
         }
 
         for key in store.keys() {
@@ -433,5 +456,23 @@ mod tests {
             entries().flat_map(|entries| &entries.compressed).map(|t| t.data.len()).sum::<usize>()
                 < total_bytes / 3
         );
+    }
+
+    #[test]
+    fn relist_after_a_restore_replaces_newer_and_same_revision_objects() {
+        let mut store = store();
+        store.put(pod("a", "n1", 7), None, Version::new(7, b"n1"));
+        store.put(pod("b", "n1", 9), None, at(9));
+        store.end_relist(9);
+        assert_eq!(store.resume_revision(), 9);
+
+        store.begin_relist();
+        assert!(store.put(pod("a", "n2", 7), None, Version::new(7, b"n2")).is_some());
+        assert_eq!(store.resume_revision(), 0, "an interrupted relist must start again");
+        assert!(store.put(pod("b", "n2", 3), None, at(3)).is_some());
+        store.end_relist(8);
+
+        assert_eq!(names(&store, "n2"), ["a", "b"]);
+        assert_eq!(store.resume_revision(), 8);
     }
 }

@@ -242,6 +242,13 @@ impl DependencyGraph {
         }
     }
 
+    /// Stops trusting the observed deletions, which a restore may have undone while a watch was
+    /// down. Their dependents are then deleted only once the API server confirms the absence.
+    fn forget_deletions(&mut self) {
+        self.deleted_uids.clear();
+        self.deletion_order.clear();
+    }
+
     /// Drops an object from the graph without treating it as deleted. Returns whether it was
     /// present.
     fn forget(&mut self, uid: &str) -> bool {
@@ -791,6 +798,7 @@ impl ResourceMonitor {
         let scope = Scope { projection: projection.into(), ..Scope::default() };
         let mut events = self.gc.client.watch_raw(&self.kind, &scope, 0).await?;
         let mut initial_uids = Some(BTreeSet::new());
+        self.gc.graph.lock().forget_deletions();
 
         while let Some(event) = events.next().await {
             let Ok(event) = event else { return Ok(()) };

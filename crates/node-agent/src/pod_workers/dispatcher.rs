@@ -48,6 +48,11 @@ impl PodDispatcher {
         let this = dispatcher.clone();
         let changed = dispatcher.changed.clone();
         dispatcher.cache.on_change::<Pod>(move |_| changed.notify_one());
+
+        let workers = dispatcher.deps.workers.clone();
+        dispatcher.cache.on_watch_start::<Pod>(move || {
+            workers.all().values().for_each(|updates| updates.record_watch_restart());
+        });
         ctx.tasks.spawn_loop("pods", async move { this.run_pod_loop().await });
 
         if dispatcher.deps.static_pods.is_enabled() {

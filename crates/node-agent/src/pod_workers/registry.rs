@@ -1,6 +1,7 @@
 //! The registry of pod workers, and the updates that the dispatcher and evictions send to them.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use client::Key;
@@ -33,6 +34,10 @@ pub(super) struct PodUpdates {
     /// The eviction that the worker has not yet handled.
     eviction: Mutex<Option<Eviction>>,
     evicted: Notify,
+    /// Whether the pod watch has restarted since the pod last changed.
+    watch_restarted: AtomicBool,
+    /// Whether the API server may have lost statuses that the worker has sent.
+    status_in_doubt: AtomicBool,
     /// Triggers a sync.
     pub(super) wake: Arc<Notify>,
 }
@@ -43,18 +48,35 @@ impl PodUpdates {
         self.pod.lock().clone()
     }
 
-    /// Sets the desired pod, and wakes the worker if its `resourceVersion` changed.
+    /// Sets the desired pod, and wakes the worker if it changed.
     pub(super) fn update_pod(&self, pod: Arc<Pod>) {
         if pod.metadata.deletion_timestamp.is_some() {
             self.terminating.cancel();
+        } else if self.terminating.is_cancelled() {
+            // A restore has undone the deletion. Finish it, and a new worker starts the pod afresh.
+            return self.remove_pod();
         }
 
+        // Compare the contents, because a restored store may reuse a `resourceVersion`.
         let mut desired = self.pod.lock();
-        let version = &pod.metadata.resource_version;
-        if desired.as_ref().is_none_or(|old| old.metadata.resource_version != *version) {
+        if desired.as_ref().is_none_or(|old| !Arc::ptr_eq(old, &pod) && *old != pod) {
+            if self.watch_restarted.swap(false, Ordering::SeqCst) {
+                self.status_in_doubt.store(true, Ordering::SeqCst);
+            }
+
             *desired = Some(pod);
             self.wake.notify_one();
         }
+    }
+
+    /// Records that the next version of the pod may come from a restored store, with an old status.
+    pub(super) fn record_watch_restart(&self) {
+        self.watch_restarted.store(true, Ordering::SeqCst);
+    }
+
+    /// Returns whether the API server may have lost a status since the last call.
+    pub(super) fn take_status_in_doubt(&self) -> bool {
+        self.status_in_doubt.swap(false, Ordering::SeqCst)
     }
 
     /// Tells the worker that its pod no longer exists.
@@ -233,4 +255,39 @@ impl PodEvictor for WorkerRegistry {
 fn container_ids(pod: &RuntimePod) -> impl Iterator<Item = &String> {
     let containers = pod.containers.iter().map(|container| &container.id);
     containers.chain(pod.sandboxes.iter().map(|sandbox| &sandbox.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn pod(phase: &str, deleted_at: Option<&str>) -> Arc<Pod> {
+        let metadata = json!({"resourceVersion": "7", "deletionTimestamp": deleted_at});
+        serde_json::from_value(json!({"metadata": metadata, "status": {"phase": phase}})).unwrap()
+    }
+
+    #[test]
+    fn restored_pod_with_the_same_resource_version_is_delivered_and_its_status_resent() {
+        let updates = PodUpdates::default();
+        updates.update_pod(pod("Running", None));
+        assert!(!updates.take_status_in_doubt());
+
+        updates.record_watch_restart();
+        updates.update_pod(pod("Pending", None));
+
+        assert_eq!(updates.desired_pod(), Some(pod("Pending", None)));
+        assert!(updates.take_status_in_doubt());
+    }
+
+    #[test]
+    fn worker_finishes_a_deletion_that_a_restore_has_undone() {
+        let updates = PodUpdates::default();
+        updates.update_pod(pod("Running", Some("2026-01-01T00:00:00Z")));
+
+        updates.update_pod(pod("Running", None));
+
+        assert_eq!(updates.desired_pod(), None);
+    }
 }

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use parking_lot::Mutex;
 
 /// A ConfigMap or a Secret.
-pub(crate) trait Referenced: Object {
+pub(crate) trait Referenced: Object + PartialEq {
     /// Returns the total size of its keys and values.
     fn data_bytes(&self) -> usize;
 }
@@ -45,7 +45,9 @@ impl<T: Referenced> Interner<T> {
 
         let mut objects = self.0.lock();
         let shared = objects.get(&uid).and_then(Weak::upgrade);
-        if let Some(shared) = shared.filter(|shared| shared.metadata() == object.metadata()) {
+
+        // Compare the data too, because a restored store may reuse a `resourceVersion`.
+        if let Some(shared) = shared.filter(|shared| **shared == object) {
             return shared;
         }
 
@@ -74,5 +76,18 @@ mod tests {
 
         assert!(Arc::ptr_eq(&first, &interner.intern(version("1"))));
         assert!(!Arc::ptr_eq(&first, &interner.intern(version("2"))));
+    }
+
+    #[test]
+    fn reused_resource_version_does_not_hide_new_data() {
+        let with_value = |value: &str| -> ConfigMap {
+            let metadata = json!({"uid": "u", "resourceVersion": "7"});
+            serde_json::from_value(json!({"metadata": metadata, "data": {"key": value}})).unwrap()
+        };
+        let interner = Interner::default();
+
+        let _held = interner.intern(with_value("before the restore"));
+
+        assert_eq!(*interner.intern(with_value("after")), with_value("after"));
     }
 }

@@ -46,8 +46,15 @@ pub(crate) async fn run_reflector(
     ctx: Context,
 ) -> anyhow::Result<()> {
     let backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
-    let mut reflector =
-        Reflector { etcd, cache, progress_requester, loaded: Some(loaded), backoff, resume: None };
+    let mut reflector = Reflector {
+        etcd,
+        cache,
+        progress_requester,
+        loaded: Some(loaded),
+        backoff,
+        resume: None,
+        last_event: None,
+    };
 
     while !ctx.shutdown.is_cancelled() {
         let result = tokio::select! {
@@ -76,14 +83,20 @@ struct Reflector {
     backoff: Backoff,
     /// The revision to resume the watch from. `None` forces a full relist.
     resume: Option<i64>,
+    /// The newest event in the cache. `None` if there has been none since the last list.
+    last_event: Option<Event>,
 }
 
 impl Reflector {
     /// Lists if necessary, then watches from the last revision until an error occurs.
     async fn list_and_watch(&mut self) -> anyhow::Result<()> {
         let start_revision = match self.resume {
-            Some(revision) => revision,
-            None => list_all(&self.etcd, &self.cache).await.context("failed to list the store")?,
+            Some(revision) if self.store_has_cached_history(revision).await? => revision,
+            _ => {
+                self.resume = None;
+                self.last_event = None;
+                list_all(&self.etcd, &self.cache).await.context("failed to list the store")?
+            }
         };
         self.resume = Some(start_revision);
 
@@ -156,6 +169,34 @@ impl Reflector {
         }
     }
 
+    /// Returns whether the store still has the history that the cache saw up to `revision`.
+    ///
+    /// A store that was restored from a file copy is behind the cache at first, and later has other
+    /// writes at the same revisions. So look for the last event, and not only at the revision.
+    async fn store_has_cached_history(&self, revision: i64) -> Result<bool, StoreError> {
+        let Some(event) = &self.last_event else { return Ok(false) };
+        let Some(cached) = &event.kv else { return Ok(false) };
+
+        let has_event = async {
+            let stored = self.etcd.record_at(&cached.key, revision).await?;
+            if event.r#type() == EventType::Put {
+                return Ok(stored.as_ref() == Some(cached));
+            }
+
+            let before = self.etcd.record_at(&cached.key, cached.mod_revision - 1).await?;
+            Ok(before.is_some() && stored.is_none())
+        };
+
+        match has_event.await {
+            Err(StoreError::Compacted) => Ok(false),
+            Ok(false) | Err(StoreError::FutureRevision) => {
+                tracing::info!(revision, "the store was restored, refilling the watch cache");
+                Ok(false)
+            }
+            result => result,
+        }
+    }
+
     /// Applies a watch response to the cache, and returns the revision up to which the cache is
     /// complete.
     fn apply_response(&mut self, message: WatchResponse) -> anyhow::Result<i64> {
@@ -167,6 +208,10 @@ impl Reflector {
 
         self.backoff.reset();
         let Some(reached) = delivered_revision(&message) else { return Ok(self.cache.revision()) };
+        if let Some(event) = message.events.last() {
+            self.last_event = Some(event.clone());
+        }
+
         let changes: Vec<StoreEvent> = message
             .events
             .into_iter()
