@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use apimachinery::error::ApiError;
 use auth::User;
-use auth::token::{BoundObjectRef, Claims, TokenSigner};
+use auth::token::{BoundObjectRef, BoundObjects, Claims, TokenSigner};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use daemon::net::tls::Peer;
 use http::request::Parts;
 
@@ -108,9 +109,11 @@ impl Authenticator {
         audiences: &[String],
     ) -> Result<(User, Claims), TokenError> {
         let now = self.clock.now().as_second();
-        let claims = self.signer.verify(token, now).map_err(|error| {
-            if error.is_expired() { TokenError::Expired } else { TokenError::Invalid }
-        })?;
+        let claims = match self.signer.verify(token, now) {
+            Ok(claims) => claims,
+            Err(error) if error.is_expired() => return Err(TokenError::Expired),
+            Err(_) => self.legacy_token_claims(token)?,
+        };
 
         if !claims.aud.iter().any(|a| audiences.contains(a)) {
             return Err(TokenError::Audience(claims.aud, audiences.to_vec()));
@@ -120,6 +123,37 @@ impl Authenticator {
         }
 
         Ok((claims.user(), claims))
+    }
+
+    /// Verifies a token that Kubernetes put into a Secret before the cluster was migrated, and
+    /// returns the claims of an equivalent token that is bound to the Secret.
+    fn legacy_token_claims(&self, token: &str) -> Result<Claims, TokenError> {
+        let legacy = self.signer.verify_legacy(token).map_err(|_| TokenError::Invalid)?;
+        let key = format!("{}/{}", legacy.namespace, legacy.secret_name);
+        let secret = self.cache.resource("secrets").get(&key).ok_or(TokenError::Invalidated)?;
+        let secret = secret.parsed();
+
+        if secret["data"]["token"].text() != BASE64_STANDARD.encode(token) {
+            return Err(TokenError::Invalidated);
+        }
+
+        let secret_uid = apimachinery::meta::uid(&secret).to_owned();
+        let account = legacy.service_account_name;
+        Ok(Claims {
+            aud: self.audiences.clone(),
+            exp: i64::MAX,
+            iat: 0,
+            iss: self.signer.issuer().to_owned(),
+            jti: String::new(),
+            nbf: 0,
+            sub: User::service_account(&legacy.namespace, &account).name,
+            kubernetes: BoundObjects {
+                namespace: legacy.namespace,
+                secret: Some(BoundObjectRef { name: legacy.secret_name, uid: secret_uid }),
+                serviceaccount: BoundObjectRef { name: account, uid: legacy.service_account_uid },
+                ..BoundObjects::default()
+            },
+        })
     }
 
     /// Returns whether every object that the token is bound to still exists. A terminating object

@@ -49,7 +49,8 @@ pub struct Claims {
     pub iat: i64,
     /// The issuer's URL.
     pub iss: String,
-    /// Unique id of the token.
+    /// Unique id of the token. Empty in tokens of Kubernetes before 1.30.
+    #[serde(default)]
     pub jti: String,
     /// The objects that the token is bound to.
     #[serde(rename = "kubernetes.io")]
@@ -58,6 +59,28 @@ pub struct Claims {
     pub nbf: i64,
     /// `system:serviceaccount:<namespace>:<name>`
     pub sub: String,
+}
+
+/// The issuer of the tokens that Kubernetes generates for token Secrets.
+const LEGACY_ISSUER: &str = "kubernetes/serviceaccount";
+
+/// The claims of a token that Kubernetes generated for a token Secret. It has no expiry or audience.
+///
+/// Upstream: `pkg/serviceaccount/legacy.go`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct LegacyClaims {
+    /// The namespace of the ServiceAccount and the Secret.
+    #[serde(rename = "kubernetes.io/serviceaccount/namespace")]
+    pub namespace: String,
+    /// The Secret that holds the token.
+    #[serde(rename = "kubernetes.io/serviceaccount/secret.name")]
+    pub secret_name: String,
+    /// The name of the ServiceAccount.
+    #[serde(rename = "kubernetes.io/serviceaccount/service-account.name")]
+    pub service_account_name: String,
+    /// The UID of the ServiceAccount.
+    #[serde(rename = "kubernetes.io/serviceaccount/service-account.uid")]
+    pub service_account_uid: String,
 }
 
 /// The objects that a token is bound to. Deleting one invalidates the token.
@@ -98,7 +121,9 @@ impl Claims {
             extra.insert(format!("authentication.kubernetes.io/{key}"), vec![value.to_owned()]);
         };
 
-        add_extra("credential-id", &format!("JTI={}", self.jti));
+        if !self.jti.is_empty() {
+            add_extra("credential-id", &format!("JTI={}", self.jti));
+        }
         if let Some(node) = &bound.node {
             add_extra("node-name", &node.name);
             add_extra("node-uid", &node.uid);
@@ -179,7 +204,7 @@ impl TokenSigner {
         Ok(pem)
     }
 
-    /// Loads a PKCS#8 PEM key. `issuer` is the `iss` claim of its tokens.
+    /// Loads a PKCS#8 or PKCS#1 PEM key. `issuer` is the `iss` claim of its tokens.
     ///
     /// # Errors
     ///
@@ -188,7 +213,9 @@ impl TokenSigner {
         let body: String = key_pem.lines().filter(|l| !l.starts_with("-----")).collect();
         let key_error = |e: &dyn std::fmt::Display| TokenError::Key(e.to_string());
         let der = STANDARD.decode(body.trim()).map_err(|e| key_error(&e))?;
-        let key = KeyPair::from_pkcs8(&der).map_err(|e| key_error(&e))?;
+        let key = KeyPair::from_pkcs8(&der)
+            .or_else(|_| KeyPair::from_der(&der))
+            .map_err(|e| key_error(&e))?;
         let public = key.public_key();
         let modulus = public.modulus();
         let exponent = public.exponent();
@@ -262,6 +289,19 @@ impl TokenSigner {
         }
 
         Ok(claims)
+    }
+
+    /// Verifies the signature of a legacy token from a migrated cluster, and returns its claims. The
+    /// caller must check that the Secret still holds the token.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the token is invalid or is not a legacy token.
+    pub fn verify_legacy(&self, token: &str) -> Result<LegacyClaims, TokenError> {
+        let mut validation = Validation::new(Algorithm::RS256);
+        validation.set_required_spec_claims(&["iss"]);
+        validation.set_issuer(&[LEGACY_ISSUER]);
+        Ok(jsonwebtoken::decode(token, &self.decoding, &validation)?.claims)
     }
 
     fn check_signature(&self, token: &str) -> Result<Claims, TokenError> {

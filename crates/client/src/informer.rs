@@ -192,6 +192,9 @@ pub struct Delta<'a> {
     pub old: Option<&'a ObjectMeta>,
     /// The metadata after the change. `None` for a delete.
     pub new: Option<&'a ObjectMeta>,
+    /// The object was missing from a relist, so its deletion was not observed. A restore may have
+    /// undone its creation. Upstream: `DeletedFinalStateUnknown`.
+    pub missing_from_relist: bool,
     objects: &'a StoreChange,
 }
 
@@ -669,7 +672,7 @@ impl Informer {
             changes.extend(self.store.write().end_relist(revision));
         }
         for change in &changes {
-            self.notify_handlers(change);
+            self.notify_handlers(change, event.initial_done);
         }
         if event.initial_done {
             notifiers.listed.send_modify(|n| *n += 1);
@@ -681,12 +684,13 @@ impl Informer {
         }
     }
 
-    fn notify_handlers(&self, applied: &StoreChange) {
+    fn notify_handlers(&self, applied: &StoreChange, ends_relist: bool) {
         let change = Delta {
             kind: self.name,
             key: &applied.key,
             old: applied.old.as_ref().map(|o| o.meta()),
             new: applied.new.as_ref().map(|o| o.meta()),
+            missing_from_relist: ends_relist && applied.new.is_none(),
             objects: applied,
         };
 

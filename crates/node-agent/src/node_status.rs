@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use apimachinery::quantity::Quantity;
@@ -504,13 +505,22 @@ impl NodeStatusUpdater {
         // Wake only on Node changes, because the cache also holds pods.
         let changed = Arc::new(Notify::new());
         let notify = changed.clone();
-        self.cache.on_change::<Node>(move |_| notify.notify_one());
+        let vanished = Arc::new(AtomicBool::new(false));
+        self.cache.on_change::<Node>({
+            let vanished = vanished.clone();
+            move |delta| {
+                vanished.store(delta.missing_from_relist, Ordering::SeqCst);
+                notify.notify_one();
+            }
+        });
         self.cache.wait_for_sync().await;
 
         let mut registered = false;
         loop {
             let stored = self.cache.get::<Node>("", &self.settings.name);
-            if registered && stored.is_none() {
+
+            // A Node that vanished without a deletion may be newer than a restored backup.
+            if registered && stored.is_none() && !vanished.load(Ordering::SeqCst) {
                 tracing::warn!(
                     "this node was removed from the cluster: restart its agent to register it again"
                 );

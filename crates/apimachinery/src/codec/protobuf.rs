@@ -368,6 +368,48 @@ pub fn decode(raw: &[u8], ty: &Type) -> Result<Value> {
     Ok(Value::Object(out))
 }
 
+/// Returns the fields of a message that `decode` drops although they have a value, each as the name
+/// of its type and its number, such as `PodSpec field 99`.
+pub fn unknown_fields(raw: &[u8], ty: &Type) -> Vec<String> {
+    let mut found = Vec::new();
+    collect_unknown_fields(raw, ty, &[], 0, &mut found);
+    found.sort();
+    found.dedup();
+    found
+}
+
+fn collect_unknown_fields(
+    raw: &[u8],
+    ty: &Type,
+    prefix: &[u32],
+    depth: usize,
+    found: &mut Vec<String>,
+) {
+    if depth > MAX_DEPTH {
+        return;
+    }
+
+    for (number, wire) in FieldReader(raw).flatten() {
+        let path = [prefix, &[number]].concat();
+        let field = ty.fields.iter().find(|field| field.numbers.starts_with(&path));
+
+        match (field, wire) {
+            // Go writes the zero value of every field that is not a pointer.
+            (None, WireValue::Int(0) | WireValue::Fixed(0) | WireValue::Bytes([])) => {}
+            (None, _) => found.push(format!("{} field {number}", ty.short_name())),
+            (Some(field), WireValue::Bytes(inner)) if field.numbers.len() > path.len() => {
+                collect_unknown_fields(inner, ty, &path, depth + 1, found);
+            }
+            (Some(field), WireValue::Bytes(inner)) if !matches!(field.shape, Shape::Map(_)) => {
+                if let Some(inner_type) = field.shape.object() {
+                    collect_unknown_fields(inner, inner_type, &[], depth + 1, found);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
 /// Decodes the fields of `ty` whose field number path starts with `prefix`.
 fn decode_into(
     raw: &[u8],
@@ -515,7 +557,8 @@ fn decode_value(wire: WireValue<'_>, shape: &Shape, depth: usize) -> Result<Valu
     })
 }
 
-fn decode_string_field(message: &[u8], field_number: u32) -> Result<String> {
+/// Returns one string field of a message that has no schema, or an empty string if it is absent.
+pub fn decode_string_field(message: &[u8], field_number: u32) -> Result<String> {
     for part in FieldReader(message) {
         if let (n, WireValue::Bytes(b)) = part?
             && n == field_number
@@ -658,5 +701,19 @@ mod tests {
             let _ = decode(&bytes, ty);
             let _ = decode_envelope(&bytes);
         }
+    }
+
+    #[test]
+    fn unknown_fields_are_reported_only_if_they_have_a_value() {
+        let ty = schema::find_type("io.k8s.api.core.v1.Pod").unwrap();
+        let mut message = encode_message(&pod(), ty);
+        assert!(unknown_fields(&message, ty).is_empty());
+
+        let mut spec = Vec::new();
+        put_int(900, 0, &mut spec);
+        put_bytes(901, b"value", &mut spec);
+        put_bytes(2, &spec, &mut message);
+
+        assert_eq!(unknown_fields(&message, ty), ["PodSpec field 901"]);
     }
 }
