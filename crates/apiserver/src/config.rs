@@ -42,6 +42,9 @@ pub struct StoreConfig {
     /// The compaction interval in seconds, or 0 to disable compaction. Watches and continue tokens
     /// from compacted revisions expire. kube-apiserver: `--etcd-compaction-interval`.
     pub compaction_interval_s: u64,
+    /// Start even if stored values cannot be decoded. Their objects appear to be deleted, so the
+    /// garbage collector deletes their dependents.
+    pub skip_undecodable: bool,
 }
 
 impl Default for StoreConfig {
@@ -50,6 +53,7 @@ impl Default for StoreConfig {
             endpoints: "http://127.0.0.1:2379".into(),
             tls: TlsFiles::default(),
             compaction_interval_s: 200,
+            skip_undecodable: false,
         }
     }
 }
@@ -58,7 +62,7 @@ impl Default for StoreConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TokenConfig {
-    /// Path to the RSA key (PKCS#8 PEM) that signs service account tokens. kube-apiserver:
+    /// Path to the RSA key (PEM) that signs service account tokens. kube-apiserver:
     /// `--service-account-signing-key-file`.
     pub key: String,
     /// The issuer of service account tokens. kube-apiserver: `--service-account-issuer`.

@@ -42,6 +42,7 @@ mod storage;
 pub use admission::plugins::node_restriction::node_may_set_label;
 pub use config::{Config, StoreConfig, TokenConfig};
 pub use egress::node_client::LocalAgents;
+pub use storage::codec::{DecodeFailure, StoredObject, UndecodableValue, decode_stored_object};
 
 use authentication::Authenticator;
 use authentication::legacy_token::LegacyTokenTracker;
@@ -62,7 +63,7 @@ use registry::Registry;
 use registry::resources::service::ServiceNetwork;
 use storage::Storage;
 use storage::cacher::WatchCache;
-use storage::cacher::reflector::{ProgressRequester, run_reflector};
+use storage::cacher::reflector::{OnUndecodable, ProgressRequester, run_reflector};
 use storage::etcd::Etcd;
 
 /// A running API server that can be served on sockets and called in-process.
@@ -192,15 +193,19 @@ async fn open_storage(config: &Config, store: Channel, ctx: &Context) -> anyhow:
     let progress_requester = ProgressRequester::new(etcd.clone());
     let (loaded_tx, loaded_rx) = oneshot::channel();
 
+    let on_undecodable =
+        if config.store.skip_undecodable { OnUndecodable::Skip } else { OnUndecodable::Fail };
     let reflector = run_reflector(
         etcd.clone(),
         cache.clone(),
         progress_requester.clone(),
+        on_undecodable,
         loaded_tx,
         ctx.clone(),
     );
     ctx.tasks.spawn_critical("watch cache", reflector);
-    loaded_rx.await.context("failed to initialize the watch cache")?;
+    let loaded = loaded_rx.await.context("failed to initialize the watch cache")?;
+    loaded.map_err(|error| daemon::PermanentError(error.to_string()))?;
 
     Ok(Storage::new(catalog, cache, etcd, progress_requester))
 }

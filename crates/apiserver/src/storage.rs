@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 mod batch;
 pub(crate) mod cacher;
+pub(crate) mod codec;
 pub(crate) mod compact;
 pub(crate) mod etcd;
 pub(crate) mod keys;
@@ -154,6 +155,6 @@ impl Storage {
     ) -> Result<Option<Arc<Entry>>, ApiError> {
         let key = keys::object_key(resource, namespace, name);
         let (stored, _) = self.etcd.get(&key).await.map_err(store_error)?;
-        Ok(stored.as_ref().map(Entry::from_stored))
+        Ok(stored.as_ref().map(Entry::from_stored).transpose()?)
     }
 }

@@ -14,6 +14,7 @@ use daemon::Context;
 use crate::controllers::endpoint_reconciler;
 use crate::registry::Registry;
 use crate::registry::create::FieldTracking;
+use crate::registry::resources::service::repair_allocations;
 use crate::registry::update::UpdatedObject;
 use crate::request::{Action, MANAGER, Request, WriteOptions};
 
@@ -50,6 +51,11 @@ pub(crate) async fn ensure_bootstrap_objects(
     ensure_exists(registry, default_kubernetes_service(registry, advertised)?).await?;
     ensure_exists(registry, token_tracking_config_map(registry)).await?;
 
+    // Services that Kubernetes stored lack some records, so add them before anything is allocated.
+    // A full store must not prevent the start, and the loop tries again.
+    if let Err(error) = repair_allocations(registry).await {
+        tracing::info!(error = format!("{error:#}"), "failed to repair Service allocations");
+    }
     ctx.tasks.spawn_loop(
         "service repair",
         run_service_repair(registry.clone(), default_kubernetes_service(registry, advertised)?),
@@ -66,7 +72,7 @@ async fn run_service_repair(registry: Arc<Registry>, kubernetes_service: Value) 
         changes.mark_unchanged();
         let result = ensure_exists(&registry, kubernetes_service.clone())
             .await
-            .and(crate::registry::resources::service::repair_ip_allocations(&registry).await);
+            .and(repair_allocations(&registry).await);
         tokio::time::sleep(MIN_REPAIR_INTERVAL).await;
 
         match result {

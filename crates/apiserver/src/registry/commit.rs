@@ -137,7 +137,8 @@ impl Registry {
                 if current.as_ref().map_or(0, |stored| stored.revision) == expected_revision {
                     return Ok(Err(CommitResult::PreconditionFailed));
                 }
-                Ok(Err(CommitResult::Conflict(current.as_ref().map(Entry::from_stored))))
+                let current = current.as_ref().map(Entry::from_stored).transpose()?;
+                Ok(Err(CommitResult::Conflict(current)))
             }
         }
     }

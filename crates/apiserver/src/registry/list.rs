@@ -434,8 +434,12 @@ impl Registry {
             let max_keys = if filter.is_some() { usize::MAX } else { max_items - found.len() };
             let Some(page) = pager.next(max_keys).await.map_err(list_error)? else { break };
 
-            let entries = page.iter().map(|item| (key(&item.key), Entry::from_stored(item)));
-            found.extend(entries.filter(|(_, entry)| filter.is_none_or(|f| f.matches(entry))));
+            for item in &page {
+                let entry = Entry::from_stored(item)?;
+                if filter.is_none_or(|filter| filter.matches(&entry)) {
+                    found.push((key(&item.key), entry));
+                }
+            }
         }
 
         Ok(Page { entries: found, revision, remaining: pager.remaining() })

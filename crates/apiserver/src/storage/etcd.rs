@@ -42,7 +42,7 @@ pub(crate) const MAX_WRITES_PER_TXN: usize = MAX_TXN_OPS * MAX_TXN_OPS;
 pub(crate) struct StoredValue {
     /// The full storage key.
     pub(crate) key: Bytes,
-    /// The stored value.
+    /// The stored value, which may be in Kubernetes' format. See `codec`.
     pub(crate) value: Bytes,
     /// The revision of the last write.
     pub(crate) revision: i64,

@@ -9,7 +9,7 @@ use apimachinery::value::Value;
 use bytes::Bytes;
 use wire::apiserver as pb;
 
-use crate::storage::cacher::entry::metadata_brace;
+use crate::storage::codec::metadata_brace;
 
 /// Maximum number of field paths in a projection.
 const MAX_PROJECTION_FIELDS: usize = 100;

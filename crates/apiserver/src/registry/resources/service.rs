@@ -566,29 +566,41 @@ fn node_port_error(service: &Value, port: i64, message: &str) -> ApiError {
     ApiError::invalid("", "Service", apimachinery::meta::name(service), errors)
 }
 
-/// Recreates missing IPAddress objects for existing Services.
+/// Recreates missing IPAddress objects and node port keys for existing Services.
+///
+/// This also replaces the bitmaps under `/registry/ranges/`, in which Kubernetes records them.
 ///
 /// # Errors
 ///
 /// Fails if the store fails.
-pub(crate) async fn repair_ip_allocations(registry: &Registry) -> anyhow::Result<()> {
+pub(crate) async fn repair_allocations(registry: &Registry) -> anyhow::Result<()> {
     let services = registry.storage.resource("", "v1", "services");
-    let allocated = registry.storage.cache.resource("ipaddresses");
-    for (_, entry) in registry.storage.resource_cache(&services).list("", "") {
+    let allocated_ips = registry.storage.cache.resource("ipaddresses");
+    let allocated_ports = registry.storage.cache.resource(NODE_PORTS_PREFIX);
+
+    for (owner, entry) in registry.storage.resource_cache(&services).list("", "") {
         tokio::task::coop::consume_budget().await;
         let service = entry.parse();
-        for ip in cluster_ips(&service).iter().filter(|ip| allocated.get(ip).is_none()) {
+
+        let ips = cluster_ips(&service).into_iter().filter(|ip| allocated_ips.get(ip).is_none());
+        let ips = ips.map(|ip| (ip_key(&ip), ip_object(registry, &ip, &service)));
+        let ports = node_ports(&service).into_iter();
+        let ports =
+            ports.filter(|port| allocated_ports.get(&format!("nodeports/{port}")).is_none());
+        let ports = ports.map(|port| (port_key(port), Bytes::from(owner.to_string())));
+        let missing: Vec<(Bytes, Bytes)> = ips.chain(ports).collect();
+
+        for (record_key, value) in missing {
             let namespace = apimachinery::meta::namespace(&service);
             let name = apimachinery::meta::name(&service);
             let key = crate::storage::keys::object_key(&services, namespace, name);
 
             let expect = [
                 Precondition { key, revision: entry.revision },
-                Precondition { key: ip_key(ip), revision: 0 },
+                Precondition { key: record_key.clone(), revision: 0 },
             ];
 
-            let claim =
-                Write::Put { key: ip_key(ip), value: ip_object(registry, ip, &service), lease: 0 };
+            let claim = Write::Put { key: record_key, value, lease: 0 };
             registry.storage.etcd.txn(&expect, vec![claim]).await?;
         }
     }

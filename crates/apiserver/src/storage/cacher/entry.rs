@@ -3,11 +3,12 @@
 use std::borrow::Borrow;
 use std::sync::{Arc, OnceLock};
 
-use apimachinery::raw_json::{FieldFilter, string_end};
+use apimachinery::raw_json::FieldFilter;
 use apimachinery::value::Value;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::storage::codec::{self, UndecodableValue, metadata_brace};
 use crate::storage::etcd::StoredValue;
 
 /// An object in its served form, shared by all readers.
@@ -74,9 +75,9 @@ impl Entry {
         conversions.push((id.to_owned(), converted));
     }
 
-    /// Creates an entry from a key-value pair read from the store.
-    pub(crate) fn from_stored(stored: &StoredValue) -> Arc<Self> {
-        Self::new(&stored.value, stored.revision)
+    /// Decodes a key-value pair read from the store.
+    pub(crate) fn from_stored(stored: &StoredValue) -> Result<Arc<Self>, UndecodableValue> {
+        Ok(Self::new(&codec::decode(&stored.key, stored.value.clone())?, stored.revision))
     }
 
     /// Returns a copy with another `resourceVersion`, for the last state in a `DELETED` event.
@@ -98,8 +99,8 @@ impl Entry {
         first.unwrap_or_else(|| apimachinery::meta::type_meta(&self.parse()).0 == version)
     }
 
-    /// Parses the object without caching the result. Returns `Null` for invalid JSON, which this
-    /// server never writes.
+    /// Parses the object without caching the result. Returns `Null` for invalid JSON, which
+    /// `codec` lets through only for keys that hold no API object.
     pub(crate) fn parse(&self) -> Value {
         apimachinery::codec::json::parse_stored(&self.bytes).unwrap_or(Value::Null)
     }
@@ -165,36 +166,6 @@ fn replace_revision(json: &[u8], revision: i64) -> Option<Bytes> {
             .concat()
             .into(),
     )
-}
-
-/// Returns the position of the `{` that opens the top-level `metadata`.
-pub(crate) fn metadata_brace(json: &[u8]) -> Option<usize> {
-    let mut offset = 0;
-    let mut depth = 0_usize;
-    while offset < json.len() {
-        match json[offset] {
-            b'{' | b'[' => depth += 1,
-            b'}' | b']' => depth = depth.checked_sub(1)?,
-            b'"' => {
-                let end = string_end(json, offset)?;
-                if depth == 1 && &json[offset..=end] == b"\"metadata\"" {
-                    let rest = json[end + 1..].iter().position(|b| !b.is_ascii_whitespace())?;
-                    if json[end + 1 + rest] == b':' {
-                        let from = end + 2 + rest;
-                        let open = json[from..].iter().position(|b| !b.is_ascii_whitespace())?;
-                        return (json[from + open] == b'{').then_some(from + open);
-                    }
-                }
-
-                offset = end;
-            }
-            _ => {}
-        }
-
-        offset += 1;
-    }
-
-    None
 }
 
 #[cfg(test)]

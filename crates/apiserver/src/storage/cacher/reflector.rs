@@ -20,6 +20,7 @@ use wire::mvccpb::event::EventType;
 
 use super::entry::Entry;
 use super::{StoreEvent, WatchCache};
+use crate::storage::codec::{self, UndecodableValue};
 use crate::storage::etcd::{Etcd, StoreError};
 use crate::storage::keys;
 use crate::storage::pager::Pager;
@@ -37,12 +38,40 @@ const MAX_WAITING_READERS: usize = 4096;
 /// fresh as a linearizable read. etcd's may be older.
 const PROGRESS_HEADER: &str = "ironclad-progress";
 
-/// Fills the cache and keeps it current until shutdown. Signals `loaded` after the initial list.
+/// Maximum number of undecodable values that one error names.
+const MAX_REPORTED_VALUES: usize = 10;
+
+/// What a list does with values that cannot be decoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnUndecodable {
+    /// Fail. Controllers would otherwise act as if those objects had been deleted.
+    Fail,
+    /// Log them and leave them out.
+    Skip,
+}
+
+/// The values that a list could not decode.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{examples}. Repair or delete these keys ({count} in total). To start without their objects, \
+     set store.skip_undecodable=true for the API server"
+)]
+pub(crate) struct UndecodableStore {
+    examples: String,
+    count: usize,
+}
+
+/// Receives the outcome of the initial list.
+type Loaded = oneshot::Sender<Result<(), UndecodableStore>>;
+
+/// Fills the cache and keeps it current until shutdown. Signals `loaded` after the initial list, and
+/// gives up if that has undecodable values.
 pub(crate) async fn run_reflector(
     etcd: Etcd,
     cache: Arc<WatchCache>,
     progress_requester: ProgressRequester,
-    loaded: oneshot::Sender<()>,
+    on_undecodable: OnUndecodable,
+    loaded: Loaded,
     ctx: Context,
 ) -> anyhow::Result<()> {
     let backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
@@ -50,6 +79,7 @@ pub(crate) async fn run_reflector(
         etcd,
         cache,
         progress_requester,
+        on_undecodable,
         loaded: Some(loaded),
         backoff,
         resume: None,
@@ -62,8 +92,20 @@ pub(crate) async fn run_reflector(
             result = reflector.list_and_watch() => result,
         };
 
-        if let Err(error) = result {
-            tracing::info!(error = format!("{error:#}"), "store watch failed, reconnecting");
+        match result.map_err(anyhow::Error::downcast::<UndecodableStore>) {
+            Ok(()) => {}
+            Err(Ok(error)) => {
+                if let Some(loaded) = reflector.loaded.take() {
+                    // The receiver is gone only during shutdown.
+                    let _ = loaded.send(Err(error));
+                    ctx.shutdown.cancelled().await;
+                    return Ok(());
+                }
+                tracing::error!(%error, "failed to refill the watch cache, will retry");
+            }
+            Err(Err(error)) => {
+                tracing::info!(error = format!("{error:#}"), "store watch failed, reconnecting");
+            }
         }
 
         tokio::select! {
@@ -79,7 +121,8 @@ struct Reflector {
     etcd: Etcd,
     cache: Arc<WatchCache>,
     progress_requester: ProgressRequester,
-    loaded: Option<oneshot::Sender<()>>,
+    on_undecodable: OnUndecodable,
+    loaded: Option<Loaded>,
     backoff: Backoff,
     /// The revision to resume the watch from. `None` forces a full relist.
     resume: Option<i64>,
@@ -95,14 +138,14 @@ impl Reflector {
             _ => {
                 self.resume = None;
                 self.last_event = None;
-                list_all(&self.etcd, &self.cache).await.context("failed to list the store")?
+                list_all(&self.etcd, &self.cache, self.on_undecodable).await?
             }
         };
         self.resume = Some(start_revision);
 
         if let Some(loaded) = self.loaded.take() {
             // The receiver is gone only during shutdown.
-            let _ = loaded.send(());
+            let _ = loaded.send(Ok(()));
         }
 
         let (requests, stream) = mpsc::channel(4);
@@ -218,7 +261,10 @@ impl Reflector {
             .filter_map(|event| {
                 let deleted = event.r#type() == EventType::Delete;
                 let kv = event.kv?;
-                let value = if deleted { None } else { Some(kv.value) };
+
+                // Keep the last readable version. Writes to the object fail with the same error.
+                let value = (!deleted).then(|| codec::decode(&kv.key, kv.value)).transpose();
+                let value = value.inspect_err(log_undecodable).ok()?;
                 Some(StoreEvent { revision: kv.mod_revision, key: kv.key, value })
             })
             .collect();
@@ -283,18 +329,39 @@ fn watch_create_request(start_revision: i64) -> WatchRequest {
 }
 
 /// Lists the whole registry at one revision into the cache.
-async fn list_all(etcd: &Etcd, cache: &WatchCache) -> Result<i64, StoreError> {
+async fn list_all(
+    etcd: &Etcd,
+    cache: &WatchCache,
+    on_undecodable: OnUndecodable,
+) -> anyhow::Result<i64> {
     let start = Bytes::from_static(keys::ROOT.as_bytes());
     let mut pager = Pager::new(etcd, start, keys::prefix_range_end(keys::ROOT), 0);
 
     let mut items = Vec::new();
-    while let Some(page) = pager.next(usize::MAX).await? {
-        // Copy the keys, so that they do not keep whole response buffers alive.
-        items.extend(page.iter().map(|item| (item.key.to_vec(), Entry::from_stored(item))));
+    let mut undecodable = Vec::new();
+    while let Some(page) = pager.next(usize::MAX).await.context("failed to list the store")? {
+        for item in &page {
+            match Entry::from_stored(item) {
+                // Copy the key, so that it does not keep the whole response buffer alive.
+                Ok(entry) => items.push((item.key.to_vec(), entry)),
+                Err(error) => undecodable.push(error),
+            }
+        }
     }
+
+    if on_undecodable == OnUndecodable::Fail && !undecodable.is_empty() {
+        let examples = undecodable.iter().take(MAX_REPORTED_VALUES).map(ToString::to_string);
+        let examples = examples.collect::<Vec<_>>().join("; ");
+        return Err(UndecodableStore { examples, count: undecodable.len() }.into());
+    }
+    undecodable.iter().for_each(log_undecodable);
 
     cache.replace(pager.revision(), items);
     Ok(pager.revision())
+}
+
+fn log_undecodable(error: &UndecodableValue) {
+    tracing::error!(key = error.key, cause = %error.cause, "skipping an undecodable stored value");
 }
 
 type Reader = oneshot::Sender<i64>;
