@@ -79,9 +79,18 @@ pub fn sync_revisions<T: Object>(
 ) -> SyncedRevisions {
     let highest = revisions.iter().map(|r| r.revision).max().unwrap_or(0);
     let data = template_patch(pod_template);
-    let has_same_data = |r: &&Arc<ControllerRevision>| r.data.as_ref().is_some_and(|d| d.0 == data);
 
-    if let Some(existing) = revisions.iter().filter(has_same_data).max_by_key(|r| r.revision) {
+    // Other releases encode the same template differently. Kubernetes before 1.34 adds
+    // `creationTimestamp: null`, for example.
+    let has_template = |revision: &&Arc<ControllerRevision>| {
+        revision.data.as_ref().is_some_and(|stored| stored.0 == data)
+            || template(revision).as_ref() == Some(pod_template)
+    };
+    let mut newest_first: Vec<_> = revisions.iter().collect();
+    newest_first.sort_by_key(|r| r.revision);
+    newest_first.reverse();
+
+    if let Some(existing) = newest_first.into_iter().find(has_template) {
         let plan = if existing.revision == highest {
             plan
         } else {

@@ -285,11 +285,13 @@ fn relabel_duplicate_revision_pods(
     newest: &UpdateRevision,
 ) -> Plan {
     let newest_revision = history.iter().find(|r| r.metadata.name.as_ref() == Some(&newest.name));
-    let duplicates = history
-        .iter()
-        .filter(|r| newest_revision.is_some_and(|newest_revision| newest_revision.data == r.data));
-    let hashes: Vec<_> =
-        duplicates.map(|r| history::hash(r)).filter(|h| *h != newest.hash).collect();
+    let in_use: BTreeSet<&str> = owned.iter().map(|pod| pod_revision_hash(pod)).collect();
+    let is_duplicate = |revision: &&Arc<ControllerRevision>| {
+        history::hash(revision) != newest.hash
+            && in_use.contains(history::hash(revision))
+            && newest_revision.is_some_and(|n| history::template(n) == history::template(revision))
+    };
+    let hashes: Vec<_> = history.iter().filter(is_duplicate).map(|r| history::hash(r)).collect();
 
     Plan::new().push_each(
         owned.iter().filter(|pod| hashes.contains(&pod_revision_hash(pod))),

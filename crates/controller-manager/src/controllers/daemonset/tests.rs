@@ -248,6 +248,27 @@ fn a_duplicate_revision_replaces_no_pod() {
 }
 
 #[test]
+fn revision_that_an_older_kubernetes_encoded_replaces_no_pod() {
+    let mut cluster = Cluster::new(&["a"], json!({}));
+    cluster.step();
+    let expected = cluster.plan().actions;
+    let current = ControllerRevision::clone(&cluster.revisions[0]);
+
+    let data = &mut Arc::make_mut(&mut cluster.revisions[0]).data.as_mut().unwrap().0;
+    data["spec"]["template"]["metadata"]["creationTimestamp"] = json!(null);
+    assert_eq!(cluster.plan().actions, expected);
+
+    // Kubernetes 1.34 added a second revision for the same template, but kept the pods.
+    let mut second = ControllerRevision { revision: 2, ..current };
+    second.metadata.name = Some("new".into());
+    second.metadata.labels = Some([(REVISION_HASH_LABEL.to_owned(), "new".to_owned())].into());
+    cluster.revisions.push(Arc::new(second));
+
+    let label = json!({"metadata": {"labels": {REVISION_HASH_LABEL: "new"}}});
+    assert_eq!(cluster.plan().actions, [Action::merge(&*cluster.pods[0], label)]);
+}
+
+#[test]
 fn nodes_are_read_again_only_after_they_or_the_spec_have_changed() {
     let shared = Cache::fake();
 
