@@ -18,6 +18,7 @@ pub(crate) mod install;
 pub(crate) mod join;
 pub(crate) mod kubeconfig;
 pub(crate) mod logs;
+pub(crate) mod migrate;
 pub(crate) mod node;
 pub(crate) mod rollout;
 pub(crate) mod simulate;

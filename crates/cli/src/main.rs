@@ -42,6 +42,8 @@ enum Command {
     Up(up::Args),
     /// Join this host to an existing cluster
     Join(join::Args),
+    /// Copy a Kubernetes cluster from its etcd into a new data directory
+    Migrate(cmd::migrate::Args),
     /// Install or upgrade Ironclad as systemd services
     Install(install::Args),
     /// Remove Ironclad's systemd services
@@ -188,6 +190,7 @@ fn main() -> ExitCode {
     let result = match cli.command {
         Command::Up(args) => exit_success(up::main(args)),
         Command::Join(args) => exit_success(join::main(args)),
+        Command::Migrate(args) => exit_success(cmd::migrate::main(args)),
         Command::Install(args) => exit_success(install::install(args)),
         Command::Uninstall(args) => exit_success(install::uninstall(args)),
         Command::Config(command) => exit_success(config::main(command)),

@@ -230,6 +230,11 @@ impl DataDir {
         self.pki().join("cluster-id")
     }
 
+    /// The file that exists while `ironclad migrate` fills this directory.
+    pub(crate) fn migration_marker(&self) -> PathBuf {
+        self.pki().join("migrating")
+    }
+
     /// The addresses of the store's members, one per line. Empty if this host is the only member.
     pub(crate) fn store_members_file(&self) -> PathBuf {
         self.0.join("store-members")

@@ -53,6 +53,13 @@ pub(crate) fn check_local_state(data_dir: &DataDir, store: StoreLocation) -> any
         )));
     }
 
+    if data_dir.migration_marker().exists() {
+        bail!(PermanentError(format!(
+            "the migration into {} was interrupted. Run 'ironclad migrate' again.",
+            data_dir.dir().display()
+        )));
+    }
+
     let has_run = has_run_before(data_dir);
     let has_data = store::has_data(&data_dir.store_dir());
 

@@ -8,6 +8,7 @@
 //! - [`data_dir`] is the layout on disk, and `identity` stops a host that has lost state from
 //!   becoming a new cluster.
 //! - [`backup`] saves a control-plane host, and [`recovery`] restores or resets one.
+//! - [`migrate`] fills a new data directory from a Kubernetes cluster.
 //! - [`leave`] and [`purge`] remove a host.
 //!
 //! This crate does for Ironclad what kubeadm does for Kubernetes. The `ironclad` binary only parses
@@ -33,6 +34,7 @@ pub mod join;
 pub mod kubeconfig;
 pub mod leave;
 pub mod manifests;
+pub mod migrate;
 pub mod multicall;
 mod node_address;
 pub mod node_components;

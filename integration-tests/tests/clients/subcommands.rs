@@ -128,6 +128,7 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
     tour.fails("join --data-dir elsewhere", "has not joined a cluster")?;
     tour.succeeds("install --dry-run --root . --address 192.0.2.1", "would write")?;
     tour.succeeds("uninstall --dry-run --root .", "--purge")?;
+    tour.fails("migrate --from-etcd http://127.0.0.1:1 --pki . --data-dir new", "ca.crt")?;
     tour.fails("csi-controller", "error")?;
     tour.succeeds("daemon scheduler --help", "Usage: ironclad-scheduler")?;
     tour.succeeds("daemon pki pki", "certificates are in pki")?;

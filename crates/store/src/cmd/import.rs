@@ -184,28 +184,14 @@ async fn read_source(args: &ImportArgs) -> anyhow::Result<(EntryId, StateMachine
     let mut keys = KeySnapshot::default();
     keys.read(&source).await?;
 
-    let leases = read_leases(&source, keys.leases).await?;
+    let leases = read_leases(&source, std::mem::take(&mut keys.leases)).await?;
     let count = keys.records.len();
     eprintln!("{count} keys and {} leases at revision {}", leases.len(), keys.revision);
 
     let auth = read_auth(&source, &login, auth_enabled, args.without_passwords).await?;
-    let metadata =
-        MvccMetadata { revision: keys.revision, compacted: -1, leases, alarms: Vec::new() };
-    let mut mvcc = MvccStore::from_metadata(&metadata);
-    keys.records.sort_unstable_by_key(|kv| kv.mod_revision);
-
-    let mut last_revision = Revision { main: 0, sub: 0 };
-    for kv in keys.records {
-        // The order within a transaction is not exposed, but neither is the history that would
-        // reveal it.
-        let sub = if kv.mod_revision == last_revision.main { last_revision.sub + 1 } else { 0 };
-        last_revision = Revision { main: kv.mod_revision, sub };
-
-        let put = Event { r#type: EventType::Put.into(), kv: Some(kv), prev_kv: None };
-        mvcc.load(last_revision, &put);
-    }
-
-    Ok((keys.source_id, StateMachine { mvcc, auth, ..StateMachine::default() }))
+    let source_id = keys.source_id;
+    let mvcc = keys.into_mvcc(leases);
+    Ok((source_id, StateMachine { mvcc, auth, ..StateMachine::default() }))
 }
 
 /// Connects to the first reachable member.
@@ -284,17 +270,72 @@ struct SourceConnection {
 }
 
 /// All keys of the source at one revision.
-#[derive(Default)]
-struct KeySnapshot {
-    revision: i64,
+#[derive(Debug, Default)]
+pub struct KeySnapshot {
+    /// The source's revision.
+    pub revision: i64,
     /// The source's cluster ID (in `index`) and Raft term, from which the new cluster ID is
     /// derived.
     source_id: EntryId,
-    records: Vec<KeyValue>,
+    /// The keys with their values and revisions.
+    pub records: Vec<KeyValue>,
     leases: BTreeSet<i64>,
 }
 
 impl KeySnapshot {
+    /// Reads all keys from the first reachable member at `urls`. Nothing is written to it.
+    ///
+    /// # Errors
+    /// Fails if no member is reachable or the read fails.
+    pub async fn fetch(urls: &[String], tls: Option<&ClientTls>) -> anyhow::Result<Self> {
+        let urls = bootstrap::parse_urls(&urls.join(","))?;
+        let channel = connect_any(&urls, tls).await?;
+
+        let mut keys = Self::default();
+        keys.read(&InterceptedService::new(channel, TokenInterceptor(None))).await?;
+        Ok(keys)
+    }
+
+    /// Creates a single-member store with these keys, `revision_bump` revisions after the source.
+    /// The keys that had a lease expire after `lease_ttl_seconds`.
+    ///
+    /// # Errors
+    /// Fails if the data directory is not empty, or disk I/O fails.
+    pub fn create_store(
+        self,
+        config: &crate::Config,
+        lease_ttl_seconds: i64,
+        revision_bump: i64,
+    ) -> anyhow::Result<()> {
+        snapshot::prepare_data_dir(Path::new(&config.data_dir))?;
+
+        let source_id = self.source_id;
+        let leases = self.leases.iter().map(|id| (*id, lease_ttl_seconds)).collect();
+        let state = StateMachine { mvcc: self.into_mvcc(leases), ..StateMachine::default() };
+        snapshot::create_store(config, source_id, state, revision_bump).map(drop)
+    }
+
+    /// Builds the MVCC state. `leases` are pairs of ID and TTL.
+    fn into_mvcc(mut self, leases: Vec<(i64, i64)>) -> MvccStore {
+        let metadata =
+            MvccMetadata { revision: self.revision, compacted: -1, leases, alarms: Vec::new() };
+        let mut mvcc = MvccStore::from_metadata(&metadata);
+        self.records.sort_unstable_by_key(|kv| kv.mod_revision);
+
+        let mut last_revision = Revision { main: 0, sub: 0 };
+        for kv in self.records {
+            // The order within a transaction is not exposed, but neither is the history that would
+            // reveal it.
+            let sub = if kv.mod_revision == last_revision.main { last_revision.sub + 1 } else { 0 };
+            last_revision = Revision { main: kv.mod_revision, sub };
+
+            let put = Event { r#type: EventType::Put.into(), kv: Some(kv), prev_kv: None };
+            mvcc.load(last_revision, &put);
+        }
+
+        mvcc
+    }
+
     async fn read(&mut self, source: &SourceChannel) -> anyhow::Result<()> {
         let mut client = KvClient::new(source.clone()).max_decoding_message_size(PAGE_BYTES_MAX);
         let mut start_key = Bytes::from_static(&[0]);
