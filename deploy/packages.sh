@@ -71,3 +71,14 @@ fetch_rclone() {
   rm -rf "$cache"
   micromamba create --quiet --yes --prefix "$cache" --override-channels --channel conda-forge 'rclone>=1.68' >/dev/null
 }
+
+# fetch_kubernetes: installs kubeadm, kube-apiserver and kube-controller-manager from conda-forge into the cache,
+# as the source of the migration tests. Requires micromamba.
+fetch_kubernetes() {
+  local cache="${XDG_CACHE_HOME:-$HOME/.cache}/ironclad-kubernetes"
+  [ -x "$cache/bin/kube-apiserver" ] && return 0
+  command -v micromamba >/dev/null || return 1
+  echo "fetching Kubernetes"
+  rm -rf "$cache"
+  micromamba create --quiet --yes --prefix "$cache" --override-channels --channel conda-forge 'kubernetes-server=1.34' >/dev/null
+}

@@ -21,6 +21,7 @@ if $install; then
   fetch_vm_kernel || echo "cannot download the VM kernel: VM tests will be ignored" >&2
   fetch_helm || echo "cannot download Helm: Helm tests will be ignored" >&2
   fetch_rclone || echo "cannot install rclone with micromamba: the S3 test will be ignored" >&2
+  fetch_kubernetes || echo "cannot download Kubernetes: migration tests will be ignored" >&2
   command -v cargo-nextest >/dev/null || cargo install --locked cargo-nextest
 fi
 # In CI, keep the target directory in the cache so that a fresh checkout rebuilds only what changed.
