@@ -1,12 +1,14 @@
 //! Tests of the cluster lifecycle: start, join, install, leave and purge.
 
 pub(crate) mod backup;
+pub(crate) mod api_vip;
 pub(crate) mod compose;
 pub(crate) mod data_dir;
 pub(crate) mod doctor;
 pub(crate) mod install;
 pub(crate) mod manifests;
 pub(crate) mod membership;
+pub(crate) mod migrate;
 pub(crate) mod multi_node;
 pub(crate) mod multi_process;
 pub(crate) mod node_credentials;
@@ -21,12 +23,14 @@ use libtest_mimic::Trial;
 pub(crate) fn trials() -> Vec<Trial> {
     [
         backup::trials(),
+        api_vip::trials(),
         compose::trials(),
         data_dir::trials(),
         doctor::trials(),
         install::trials(),
         manifests::trials(),
         membership::trials(),
+        migrate::trials(),
         multi_node::trials(),
         multi_process::trials(),
         node_credentials::trials(),

@@ -44,6 +44,9 @@ pub(crate) struct HostFlags {
     /// IP address at which pods and other nodes reach this host's API server [default: the node IP]
     #[arg(long, value_name = "IP")]
     advertise_address: Option<IpAddr>,
+    /// Unused IP address in the hosts' subnet at which one working control-plane host serves the API
+    #[arg(long, value_name = "IP")]
+    api_vip: Option<IpAddr>,
     /// Turn off built-in components
     #[arg(long, value_name = "COMPONENT,…", value_delimiter = ',', value_parser = Component::ALL.map(Component::name))]
     disable: Vec<String>,
@@ -142,6 +145,7 @@ impl From<HostFlags> for Overrides {
         add_flag(all, "--node-taint", "node-agent.taints", flags.node_taint);
         add_flag(all, "--tls-san", "cluster.tls_san", flags.tls_san);
         add_flag(all, "--advertise-address", "cluster.advertise_address", flags.advertise_address);
+        add_flag(all, "--api-vip", "cluster.api_vip", flags.api_vip);
         add_flag(all, "--disable", "cluster.disable", flags.disable);
         add_flag(all, "--proxy-mode", "proxy.mode", flags.proxy_mode);
         add_flag(all, "--log", "log.filter", flags.log);

@@ -19,6 +19,7 @@ pub(crate) fn configured_subject(
     addresses.push(service_address(&cluster.service_cidr, API_OFFSET)?);
     addresses.push(cluster.api_listen.ip());
     addresses.extend(cluster.advertise_ip());
+    addresses.extend(cluster.api_vip());
 
     let subject = Subject::client("kube-apiserver", None)
         .serving(API_HOSTS)

@@ -105,6 +105,9 @@ pub(crate) async fn run(
     });
     let url = write_admin_kubeconfig(&pki, cluster, data_dir)?;
     progress.running(names::API_SERVER);
+    if let Some(address) = cluster.api_vip() {
+        crate::api_vip::start(address, server.channel(admin_user()), progress, &ctx);
+    }
 
     if cluster.mode != Mode::ApiOnly {
         start_scheduler_and_controllers(
@@ -255,6 +258,8 @@ pub(crate) const SERVICE_CIDR_KEY: &str = "serviceCIDR";
 pub(crate) const LOAD_BALANCER_POOLS_KEY: &str = "loadBalancerPools";
 pub(crate) const CLUSTER_DOMAIN_KEY: &str = "clusterDomain";
 pub(crate) const DISABLE_KEY: &str = "disabledComponents";
+/// The key of `cluster-info` with the virtual IP of the API. It is empty if there is none.
+pub const API_VIP_KEY: &str = "apiVIP";
 
 /// Builds the `cluster-info` ConfigMap. `server` is the URL that other hosts use, and `ca` is the
 /// CA certificate in PEM.
@@ -263,7 +268,9 @@ pub(crate) fn cluster_info_config_map(
     ca: &str,
     cluster: &ClusterConfig,
 ) -> anyhow::Result<ConfigMap> {
-    let kubeconfig = kubeconfig::without_credentials(server, ca).to_string();
+    let virtual_server = cluster.api_vip().map(|ip| SocketAddr::new(ip, cluster.api_listen.port()));
+    let server = virtual_server.map_or_else(|| server.to_owned(), |at| format!("https://{at}"));
+    let kubeconfig = kubeconfig::without_credentials(&server, ca).to_string();
     let disabled: Vec<&str> = cluster.disable.iter().copied().map(Component::name).collect();
 
     Ok(serde_json::from_value(json!({
@@ -275,6 +282,7 @@ pub(crate) fn cluster_info_config_map(
             LOAD_BALANCER_POOLS_KEY: cluster.load_balancer_pools.join(","),
             CLUSTER_DOMAIN_KEY: cluster.cluster_domain,
             DISABLE_KEY: disabled.join(","),
+            API_VIP_KEY: cluster.api_vip,
         },
     }))?)
 }

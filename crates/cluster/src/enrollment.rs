@@ -5,8 +5,8 @@
 //! has moved. It keeps its name, pods and data, and its old key proves that it is the same node.
 
 use crate::control_plane::{
-    CLUSTER_DOMAIN_KEY, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE, DISABLE_KEY, LOAD_BALANCER_POOLS_KEY,
-    POD_CIDR_KEY, SERVICE_CIDR_KEY,
+    API_VIP_KEY, CLUSTER_DOMAIN_KEY, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE, DISABLE_KEY,
+    LOAD_BALANCER_POOLS_KEY, POD_CIDR_KEY, SERVICE_CIDR_KEY,
 };
 use crate::control_plane_keys::{ControlPlaneKeys, KEYS_NAMESPACE, KEYS_PREFIX};
 use crate::control_plane_keys::{JoinToken, split_token};
@@ -17,12 +17,14 @@ use crate::doctor::{self, ClusterCidrs, Phase};
 use crate::host_address::{self, parse_server};
 use crate::preflight::Intent;
 use crate::settings::ClusterConfig;
-use crate::{store_membership, supervisor};
+use crate::{apiserver_endpoints, store_membership, supervisor};
 use anyhow::{Context as _, bail, ensure};
+use auth::pki::Subject;
 use client::Client;
-use daemon::net::tls::ClientTls;
+use daemon::net::tls::{ClientIdentity, ClientTls};
 use daemon::{Context, outln};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use std::net::IpAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -161,6 +163,7 @@ pub(crate) fn enroll(
             service_cidr: required_value(SERVICE_CIDR_KEY)?,
             load_balancer_pools: list(LOAD_BALANCER_POOLS_KEY),
             cluster_domain: data.get(CLUSTER_DOMAIN_KEY).cloned(),
+            api_vip: data.get(API_VIP_KEY).filter(|address| !address.is_empty()).cloned(),
             disable: list(DISABLE_KEY),
             initial_cluster: None,
         };
@@ -183,8 +186,14 @@ pub(crate) fn enroll(
         keys.write(data_dir, &ca)?;
         let configured = cluster.node_ips().first().copied();
         let own_address = configured.map_or_else(|| source_address(&host, port), Ok)?;
+        let is_virtual = config
+            .api_vip
+            .as_ref()
+            .is_some_and(|ip| ip.parse().ok() == host.parse::<IpAddr>().ok());
+        let member =
+            if is_virtual { find_member(&url, data_dir, &ctx).await? } else { host.clone() };
         config.initial_cluster =
-            Some(store_membership::register_learner(data_dir, own_address, &host, &ctx).await?);
+            Some(store_membership::register_learner(data_dir, own_address, &member, &ctx).await?);
         config.write(data_dir)?;
 
         // A former member kept the ID until now. With it, an empty store would count as lost.
@@ -255,6 +264,24 @@ async fn download_shared_keys(
 
     let secret = client.get::<Secret>(KEYS_NAMESPACE, &name).await;
     ControlPlaneKeys::unseal(&secret.context("cannot download the control-plane keys")?, key)
+}
+
+/// Returns the address of a running control-plane host, because the store does not listen on the
+/// virtual IP at `url`. The CA's key must be in the data directory.
+async fn find_member(url: &str, data_dir: &DataDir, ctx: &Context) -> anyhow::Result<String> {
+    let pki = crate::identity::open_pki(&data_dir.pki(), ctx)?;
+    let subject = Subject::client("kubernetes-admin", Some(auth::identity::MASTERS));
+    let admin = pki.ensure_certificate("admin", &subject)?;
+    let identity = Some(ClientIdentity { cert: admin.cert, key: admin.key });
+    let tls = ClientTls { ca: pki.ca().to_owned(), identity, server_name: None };
+
+    let client = Client::new(daemon::net::channel::connect(url, Some(&tls))?, "ironclad-join");
+    let slice = client.get::<EndpointSlice>("default", "kubernetes").await;
+    let mut urls =
+        apiserver_endpoints::urls_from_slice(&slice.context("cannot list the API servers")?);
+    apiserver_endpoints::reachable_first(&mut urls);
+
+    Ok(parse_server(urls.first().context("the cluster lists no API server")?)?.0)
 }
 
 /// Returns this host's source address towards the API server, which other nodes use to reach it.

@@ -91,6 +91,7 @@ pub fn start(args: &JoinOptions) -> anyhow::Result<()> {
     settings.print_notices();
 
     if credentials.config.initial_cluster.is_some() {
+        crate::api_vip::check(&settings.cluster)?;
         identity::check_local_state(&data_dir, StoreLocation::Local)?;
     }
     data_dir.prepare()?;

@@ -15,6 +15,7 @@
 //! flags and calls it.
 
 mod api_certificate;
+mod api_vip;
 pub mod apiserver_endpoints;
 pub mod backup;
 pub mod component_status;

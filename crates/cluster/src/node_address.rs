@@ -72,6 +72,9 @@ impl AddressDetector {
         deliberate.extend(self.servers.iter().find_map(host_address::source_address_for));
         deliberate.extend(host_address::default_route_addresses());
 
+        // The holder of the virtual IP reaches that address from the address itself.
+        deliberate.retain(|address| Some(*address) != self.cluster.api_vip());
+
         // Pod interfaces, and the proxy in IPVS mode, give the host addresses of the cluster.
         let cidrs = self.cluster.pod_cidr.split(',').chain(self.cluster.service_cidr.split(','));
         let cidrs: Vec<_> = cidrs.flat_map(proxy::linux::routes::parse_cidr).collect();

@@ -187,6 +187,10 @@ pub(crate) async fn start(
         proxy::linux::routes::remove_loopback_address(dns_address, ctx).await?;
     }
 
+    // No Service may take over the API server's port on the virtual IP.
+    let mut protected_addresses = settings.proxy.protected_addresses.clone();
+    protected_addresses.extend(settings.cluster.api_vip().map(|address| address.to_string()));
+
     let node_ip = join_addresses(&node.addresses);
     let config = proxy::Config {
         pod_routes: settings.proxy.pod_routes
@@ -195,6 +199,7 @@ pub(crate) async fn start(
         node_name: node.name.clone(),
         node_ip: node_ip.clone(),
         dns_address: if has_dns { dns_address.to_string() } else { String::new() },
+        protected_addresses,
         ..settings.proxy.clone()
     };
 

@@ -67,6 +67,7 @@ pub fn start(args: &UpOptions) -> anyhow::Result<()> {
 
     settings.print_notices();
     AddressDetector::new(&settings.cluster, &[]).initial()?;
+    crate::api_vip::check(&settings.cluster)?;
     let has_external_store = !settings.cluster.store_endpoints.is_empty();
     let store = if has_external_store { StoreLocation::External } else { StoreLocation::Local };
     identity::check_local_state(&data_dir, store)?;

@@ -39,6 +39,7 @@ mod predicates;
 mod protected_ports;
 pub mod proxier;
 mod repairs;
+pub mod virtual_ip;
 
 pub use config::Config;
 use config::DualStackCidrs;
@@ -311,7 +312,7 @@ struct FamilyDataPlane<A> {
 
 impl<A: Address + l2::NeighborProtocol> FamilyDataPlane<A> {
     fn start(proxier: proxier::Proxier<A>, ctx: &Context) -> Self {
-        Self { frontends: FrontendMap::default(), proxier, announcer: l2::start(ctx) }
+        Self { frontends: FrontendMap::default(), proxier, announcer: l2::start(ctx).candidates }
     }
 }
 

@@ -2,11 +2,13 @@
 //! kubeconfig.
 
 use std::ffi::CString;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
 use cluster::data_dir::DataDir;
 use cluster::kubeconfig::export::{AdminExport, OnConflict};
+use cluster::settings::{Overrides, Settings};
 use daemon::outln;
 use nix::unistd::{self, User};
 
@@ -21,7 +23,8 @@ pub(crate) struct Args {
     /// Data directory of the cluster [default: /var/lib/ironclad for root]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Address or DNS name at which the client reaches the API server [default: loopback]
+    /// Address or DNS name at which the client reaches the API server [default: the virtual IP, or
+    /// loopback]
     #[arg(long, value_name = "HOST[:PORT]")]
     server: Option<String>,
     /// Name of the context and the cluster in the kubeconfig
@@ -45,7 +48,13 @@ pub(crate) struct Args {
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     let data_dir = DataDir::new(args.data_dir.as_deref());
     let admin_file = cluster::connection::kubeconfig_path(&data_dir)?;
-    let export = AdminExport::new(&data_dir, &args.name, args.server.as_deref())?;
+    let settings = Settings::load(&data_dir, &Overrides::default());
+    let virtual_ip = settings.ok().and_then(|settings| settings.cluster.api_vip());
+    let server = args.server.clone().or(virtual_ip.map(|address| match address {
+        IpAddr::V4(_) => address.to_string(),
+        IpAddr::V6(_) => format!("[{address}]"),
+    }));
+    let export = AdminExport::new(&data_dir, &args.name, server.as_deref())?;
 
     if let Some(host) = export.uncovered_host() {
         eprintln!(

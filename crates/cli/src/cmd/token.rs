@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::context::{ClusterFlags, Session};
 use crate::printers::Table;
-use cluster::control_plane::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
+use cluster::control_plane::{API_VIP_KEY, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
 use cluster::control_plane_keys::{ControlPlaneKeys, KEYS_PREFIX};
 use cluster::data_dir::DataDir;
 use cluster::{apiserver_endpoints, kubeconfig, store_membership};
@@ -141,9 +141,14 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     let info = client.get::<ConfigMap>(CLUSTER_INFO_NAMESPACE, CLUSTER_INFO).await;
     let info =
         info.context("cannot read the cluster-info ConfigMap, which 'ironclad install' creates")?;
-    let kubeconfig = info.data.and_then(|mut data| data.remove("kubeconfig")).unwrap_or_default();
+    let mut data = info.data.unwrap_or_default();
+    let kubeconfig = data.remove("kubeconfig").unwrap_or_default();
     let kubeconfig::ClusterEndpoint { server, ca } = kubeconfig::parse_cluster_info(&kubeconfig)?;
-    let server = session.local.as_ref().and_then(running_server).unwrap_or(server);
+
+    // With a virtual IP, that is the address in `cluster-info`.
+    let has_virtual_ip = data.get(API_VIP_KEY).is_some_and(|address| !address.is_empty());
+    let local = session.local.as_ref().filter(|_| !has_virtual_ip);
+    let server = local.and_then(running_server).unwrap_or(server);
     let hash = auth::pubkey_pin::fingerprint(&ca)?;
     let role_flag = if args.control_plane { " --control-plane" } else { "" };
 

@@ -23,6 +23,9 @@ pub struct JoinConfig {
     /// The cluster domain, if the cluster publishes it.
     #[serde(default)]
     pub(crate) cluster_domain: Option<String>,
+    /// The virtual IP of the API, if the cluster has one.
+    #[serde(default)]
+    pub(crate) api_vip: Option<String>,
     /// The built-in components that the cluster has turned off.
     #[serde(default)]
     pub(crate) disable: Vec<String>,

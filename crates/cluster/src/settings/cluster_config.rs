@@ -23,6 +23,9 @@ pub struct ClusterConfig {
     /// IP address at which pods and other nodes reach this API server, such as a public address
     /// behind NAT. Defaults to the node's. Flag: `--advertise-address`.
     pub advertise_address: String,
+    /// An unused IP address in the control-plane hosts' subnet. One of them holds it at a time, and
+    /// serves the API on it. Flag: `--api-vip`.
+    pub api_vip: String,
     /// DNS names and IP addresses for the API server's certificate, in addition to the hostname and
     /// the host's addresses. Flag: `--tls-san`.
     pub tls_san: Vec<String>,
@@ -130,6 +133,7 @@ impl Default for ClusterConfig {
             node_name: String::new(),
             node_ip: String::new(),
             advertise_address: String::new(),
+            api_vip: String::new(),
             tls_san: Vec::new(),
             api_listen: (Ipv4Addr::UNSPECIFIED, API_PORT).into(),
             pod_cidr,
@@ -169,6 +173,12 @@ impl ClusterConfig {
         self.advertise_address.parse().ok()
     }
 
+    /// Returns `api_vip`, if it is set.
+    #[must_use]
+    pub fn api_vip(&self) -> Option<IpAddr> {
+        self.api_vip.parse().ok()
+    }
+
     /// Checks the values. Each message starts with the key.
     pub(super) fn validate(&mut self) -> anyhow::Result<()> {
         self.cluster_domain = self.cluster_domain.trim_end_matches('.').to_owned();
@@ -196,7 +206,34 @@ impl ClusterConfig {
         if !self.advertise_address.is_empty() {
             self.check_host_address("advertise_address", &self.advertise_address)?;
         }
+        if !self.api_vip.is_empty() {
+            self.check_api_vip()?;
+        }
 
+        Ok(())
+    }
+
+    fn check_api_vip(&self) -> anyhow::Result<()> {
+        self.check_host_address("api_vip", &self.api_vip)?;
+        let address: IpAddr = self.api_vip.parse()?;
+
+        ensure!(
+            self.api_listen.ip().is_unspecified(),
+            "api_vip: the API server must listen on all addresses, but api_listen is {}",
+            self.api_listen
+        );
+        ensure!(
+            self.advertise_ip() != Some(address) && !self.node_ips().contains(&address),
+            "api_vip: {address} moves between hosts, so it cannot be node_ip or advertise_address"
+        );
+
+        let networks = self.pod_cidr.split(',').chain(self.service_cidr.split(','));
+        for network in networks.chain(self.load_balancer_pools.iter().map(String::as_str)) {
+            ensure!(
+                !range_contains(network, address),
+                "api_vip: {address} is in {network}, from which the cluster allocates addresses"
+            );
+        }
         Ok(())
     }
 
@@ -219,10 +256,49 @@ impl ClusterConfig {
     }
 }
 
+/// Returns whether a CIDR, a range `FIRST-LAST` or a single address contains `address`.
+fn range_contains(range: &str, address: IpAddr) -> bool {
+    let (first, last) = range.split_once('-').unwrap_or((range, range));
+    match (first.trim().parse::<IpAddr>(), last.trim().parse()) {
+        (Ok(first), Ok(last)) => (first..=last).contains(&address),
+        _ => proxy::linux::routes::parse_cidr(range).is_ok_and(|cidr| cidr.contains(&address)),
+    }
+}
+
 fn check_dns_name(key: &str, name: &str) -> anyhow::Result<()> {
     ensure!(
         validate_dns_subdomain(name).is_empty(),
         "{key}: {name:?} is not a DNS name. Use lowercase letters, digits, '-' and '.'"
     );
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn api_vip_must_be_an_address_that_nothing_else_uses() {
+        for (api_vip, error) in [
+            ("192.0.2.100", None),
+            ("vip.example.com", Some("not an IP address")),
+            ("fd00::1", Some("not of an IP family")),
+            ("192.0.2.1", Some("cannot be node_ip")),
+            ("192.0.2.15", Some("is in 192.0.2.10-192.0.2.20")),
+            ("10.96.0.7", Some("is in 10.96.0.0/16")),
+        ] {
+            let mut cluster = ClusterConfig {
+                api_vip: api_vip.into(),
+                node_ip: "192.0.2.1".into(),
+                load_balancer_pools: vec!["192.0.2.10-192.0.2.20".into()],
+                ..ClusterConfig::default()
+            };
+
+            match (cluster.validate(), error) {
+                (Ok(()), None) => {}
+                (Err(actual), Some(expected)) if actual.to_string().contains(expected) => {}
+                (result, _) => panic!("{api_vip}: {result:?}"),
+            }
+        }
+    }
 }

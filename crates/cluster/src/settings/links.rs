@@ -72,8 +72,13 @@ const WIRING_KEYS: [&str; 20] = [
 ];
 
 /// The keys that only a single process supports.
-const SINGLE_PROCESS_KEYS: [&str; 4] =
-    ["cluster.mode", "cluster.api_listen", "cluster.store_endpoints", "health.listen"];
+const SINGLE_PROCESS_KEYS: [&str; 5] = [
+    "cluster.mode",
+    "cluster.api_vip",
+    "cluster.api_listen",
+    "cluster.store_endpoints",
+    "health.listen",
+];
 
 fn links(layout: Layout) -> impl Iterator<Item = &'static Link> {
     let host_links = HOST_LINKS.iter().filter(move |_| layout == Layout::SingleProcess);
@@ -117,6 +122,8 @@ pub(super) fn resolve(
             entry.path = vec!["cluster".to_owned(), link.cluster_key.to_owned()];
         }
 
+        // A host may join a cluster that has a virtual IP, although it cannot hold it.
+        let is_given = !matches!(entry.source, Source::Recorded(_));
         let message = match layout {
             Layout::SingleProcess if is_wiring_key(&key) => match entry.path[1].as_str() {
                 name @ ("log" | "health") => {
@@ -124,9 +131,11 @@ pub(super) fn resolve(
                 }
                 _ => format!("{key} has no effect, because Ironclad sets it for a single process"),
             },
-            Layout::SeparateServices if SINGLE_PROCESS_KEYS.contains(&key.as_str()) => format!(
-                "{key} is not supported with one service per daemon. Install with --one-process"
-            ),
+            Layout::SeparateServices if SINGLE_PROCESS_KEYS.contains(&key.as_str()) && is_given => {
+                format!(
+                    "{key} is not supported with one service per daemon. Install with --one-process"
+                )
+            }
             _ => {
                 resolved.push(entry);
                 continue;

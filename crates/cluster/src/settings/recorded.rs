@@ -38,6 +38,9 @@ impl Recorded {
 
             let domain = joined.cluster_domain.as_deref();
             recorded.entries.extend(domain.map(|d| entry("cluster.cluster_domain", d.into())));
+            recorded
+                .entries
+                .extend(joined.api_vip.as_deref().map(|ip| entry("cluster.api_vip", ip.into())));
             return Ok(recorded);
         }
 

@@ -10,7 +10,7 @@ use futures::TryStreamExt as _;
 use ipnet::IpNet;
 use nix::net::if_::if_indextoname;
 use nix::sys::socket::SockaddrStorage;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, CacheInfo};
 use rtnetlink::packet_route::route::RouteAttribute;
 use rtnetlink::{Handle, RouteMessageBuilder};
 
@@ -237,6 +237,24 @@ pub(crate) async fn add_host_address(
     request.execute().await.with_context(|| format!("cannot add the address {address}"))
 }
 
+/// Adds an address to the loopback interface, or renews it. The kernel removes it after
+/// `lifetime_seconds`.
+pub(crate) async fn lease_loopback_address(
+    handle: &Handle,
+    address: IpAddr,
+    lifetime_seconds: u32,
+) -> anyhow::Result<()> {
+    let mut lifetimes = CacheInfo::default();
+    lifetimes.ifa_preferred = lifetime_seconds;
+    lifetimes.ifa_valid = lifetime_seconds;
+
+    let index = loopback_index(handle).await?;
+    let mut request = handle.address().add(index, address, host_prefix_len(address)).replace();
+    request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
+    request.message_mut().attributes.push(AddressAttribute::CacheInfo(lifetimes));
+    request.execute().await.with_context(|| format!("cannot add the address {address}"))
+}
+
 /// Brings an interface up.
 pub(crate) async fn set_link_up(handle: &Handle, index: u32) -> anyhow::Result<()> {
     let up = rtnetlink::LinkUnspec::new_with_index(index).up().build();
@@ -248,8 +266,15 @@ pub(crate) async fn set_link_up(handle: &Handle, index: u32) -> anyhow::Result<(
 /// # Errors
 /// Fails if it exists and cannot be removed.
 pub async fn remove_loopback_address(address: IpAddr, ctx: &Context) -> anyhow::Result<()> {
-    let handle = connect_rtnetlink(ctx)?;
-    let index = loopback_index(&handle).await?;
+    delete_loopback_address(&connect_rtnetlink(ctx)?, address).await
+}
+
+/// Like `remove_loopback_address`, on an open connection.
+pub(crate) async fn delete_loopback_address(
+    handle: &Handle,
+    address: IpAddr,
+) -> anyhow::Result<()> {
+    let index = loopback_index(handle).await?;
     let mut addresses = handle.address().get().set_link_index_filter(index).execute();
 
     while let Some(message) = addresses.try_next().await.context("cannot list addresses")? {

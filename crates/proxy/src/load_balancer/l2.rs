@@ -149,7 +149,7 @@ impl<A: NeighborProtocol> Claims<A> {
         let due = self.0.iter_mut().filter(|(_, claim)| claim.next_announcement <= now);
         due.map(|(address, claim)| {
             if !claim.is_owner {
-                tracing::info!(%address, "announcing load balancer IP from this node");
+                tracing::info!(%address, "announcing IP from this node");
             }
             (claim.is_owner, claim.next_announcement) = (true, now + ANNOUNCE_INTERVAL);
             *address
@@ -175,7 +175,7 @@ impl<A: NeighborProtocol> Claims<A> {
         }
 
         if claim.is_owner {
-            tracing::info!(%address, "another node took over load balancer IP");
+            tracing::info!(%address, "another node took over IP");
         }
 
         let takeover_time = now + TAKEOVER_TIMEOUT + claim_backoff(address, claim.local_mac);
@@ -189,6 +189,11 @@ impl<A: NeighborProtocol> Claims<A> {
         {
             claim.next_announcement = now + claim_backoff(address, claim.local_mac);
         }
+    }
+
+    /// Returns the IPs that this node owns, in order.
+    fn owned(&self) -> impl Iterator<Item = A> {
+        self.0.iter().filter(|(_, claim)| claim.is_owner).map(|(address, _)| *address)
     }
 
     /// Returns the local MAC address if this node owns the IP.
@@ -226,17 +231,31 @@ fn find_links<A: NeighborProtocol>(addresses: &BTreeSet<A>) -> anyhow::Result<Li
     Ok(addresses.iter().filter_map(find_link).collect())
 }
 
-/// Starts the announcer and returns the sender for its candidate IPs. It opens no socket until
-/// there are any.
-pub(crate) fn start<A: NeighborProtocol>(ctx: &Context) -> watch::Sender<BTreeSet<A>> {
-    let (sender, receiver) = watch::channel(BTreeSet::new());
-    ctx.tasks.spawn_critical("load balancer announcer", run::<A>(receiver, ctx.clone()));
-    sender
+/// Returns whether an IP is on a local subnet.
+pub(crate) fn is_on_link<A: NeighborProtocol>(address: A) -> bool {
+    find_links(&[address].into()).is_ok_and(|links| !links.is_empty())
+}
+
+/// The handle of a running announcer.
+pub(crate) struct Announcer<A> {
+    /// Sets the IPs that this node is a candidate for. Dropping it stops the announcer.
+    pub(crate) candidates: watch::Sender<BTreeSet<A>>,
+    /// The IPs that this node owns.
+    pub(crate) owned: watch::Receiver<BTreeSet<A>>,
+}
+
+/// Starts the announcer. It opens no socket until there are candidate IPs.
+pub(crate) fn start<A: NeighborProtocol>(ctx: &Context) -> Announcer<A> {
+    let (candidates, candidate_ips) = watch::channel(BTreeSet::new());
+    let (owned_ips, owned) = watch::channel(BTreeSet::new());
+    ctx.tasks.spawn_critical("IP announcer", run::<A>(candidate_ips, owned_ips, ctx.clone()));
+    Announcer { candidates, owned }
 }
 
 /// Runs the election and answers address resolution requests until shutdown.
 async fn run<A: NeighborProtocol>(
     mut candidate_ips: watch::Receiver<BTreeSet<A>>,
+    owned_ips: watch::Sender<BTreeSet<A>>,
     ctx: Context,
 ) -> anyhow::Result<()> {
     while candidate_ips.borrow_and_update().is_empty() {
@@ -258,6 +277,9 @@ async fn run<A: NeighborProtocol>(
         let now = ctx.clock.monotonic();
         for address in claims.due(now) {
             send_message(&socket, &links, address, NeighborMessage::Announce);
+        }
+        if !owned_ips.is_closed() && !claims.owned().eq(owned_ips.borrow().iter().copied()) {
+            owned_ips.send_replace(claims.owned().collect());
         }
 
         let wait =
