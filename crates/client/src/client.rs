@@ -360,13 +360,14 @@ impl Client {
 
         // A request deadline would terminate the stream, so none is set.
         let mut objects = self.objects.clone();
-        unary(async move {
+        let timer = self.metrics.as_ref().map(|metrics| metrics.start("watch"));
+        let call = async move {
             let response = objects.watch(request).await?;
             let history_id = response.metadata().get(HISTORY_ID_KEY);
             let history_id = history_id.and_then(|id| id.to_str().ok()).map(str::to_owned);
             Ok(response.map(|events| OpenWatch { events, history_id }))
-        })
-        .await
+        };
+        unary(call, timer).await
     }
 
     /// Creates an object, which may use `generateName`.
