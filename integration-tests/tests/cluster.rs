@@ -1,7 +1,7 @@
 //! Tests of the cluster lifecycle: start, join, install, leave and purge.
 
-pub(crate) mod backup;
 pub(crate) mod api_vip;
+pub(crate) mod backup;
 pub(crate) mod compose;
 pub(crate) mod data_dir;
 pub(crate) mod doctor;
