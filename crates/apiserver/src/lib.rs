@@ -128,6 +128,10 @@ async fn build_server(
     let nodes = Arc::new(NodeConnections::new(cache.clone(), config.node.client()?, local));
     let aggregator = Arc::new(Aggregator::new(cache.clone(), ctx.clock.clone()));
     let metrics = Metrics::new(&ctx.metrics);
+    for files in [&config.tls, &config.node, &config.store.tls] {
+        daemon::metrics::track_certificates(&ctx.metrics, [&files.ca, &files.cert]);
+    }
+
     let registry = Arc::new(Registry::new(
         storage.clone(),
         authorizer.clone(),

@@ -16,7 +16,25 @@ use crate::authorization::rbac::Attributes;
 const LATENCY_BUCKETS_SECONDS: [f64; 16] =
     [0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.5, 2.0, 5.0, 10.0, 20.0, 30.0, 60.0];
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+/// Upper bounds of the remaining lifetime of a client certificate: from zero to a year.
+const EXPIRATION_BUCKETS_SECONDS: [f64; 14] = [
+    0.0,
+    1800.0,
+    3600.0,
+    7200.0,
+    21_600.0,
+    43_200.0,
+    86_400.0,
+    172_800.0,
+    345_600.0,
+    604_800.0,
+    2_592_000.0,
+    7_776_000.0,
+    15_552_000.0,
+    31_104_000.0,
+];
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RequestLabels {
     verb: &'static str,
     group: Str,
@@ -24,6 +42,7 @@ struct RequestLabels {
     resource: Str,
     subresource: Str,
     scope: &'static str,
+    component: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -43,6 +62,9 @@ pub(crate) struct Metrics {
     durations: Family<RequestLabels, Histogram, fn() -> Histogram>,
     objects: Family<Label, Gauge>,
     queues: Family<Label, Gauge>,
+    queue_adds: Family<Label, Counter>,
+    terminations: Family<ResponseLabels, Counter>,
+    certificate_lifetimes: Histogram,
 }
 
 impl Metrics {
@@ -53,6 +75,9 @@ impl Metrics {
             durations: Family::new_with_constructor(|| Histogram::new(LATENCY_BUCKETS_SECONDS)),
             objects: Family::default(),
             queues: Family::default(),
+            queue_adds: Family::default(),
+            terminations: Family::default(),
+            certificate_lifetimes: Histogram::new(EXPIRATION_BUCKETS_SECONDS),
         };
 
         let requests = metrics.requests.clone();
@@ -62,15 +87,37 @@ impl Metrics {
             requests,
         );
 
-        let help = "Latency from receiving the request headers to sending the response headers, in \
-             seconds";
+        let help = "Seconds from receiving the request headers to sending the response headers";
         registry.register("apiserver_request_duration_seconds", help, metrics.durations.clone());
+
+        let help = "The same latency, under the name that service level objectives use";
+        registry.register(
+            "apiserver_request_sli_duration_seconds",
+            help,
+            metrics.durations.clone(),
+        );
+
+        let help = "Number of requests that the API server ended at their deadline";
+        registry.register("apiserver_request_terminations", help, metrics.terminations.clone());
+
+        // Create one series, so that the rate of terminations is zero instead of missing.
+        metrics.add_terminations(RequestLabels::default(), 0);
+
+        let help = "Remaining lifetime in seconds of the client certificate of each request";
+        registry.register(
+            "apiserver_client_certificate_expiration_seconds",
+            help,
+            metrics.certificate_lifetimes.clone(),
+        );
 
         let help = "Number of stored objects, by resource";
         registry.register("apiserver_storage_objects", help, metrics.objects.clone());
 
         let help = "Current depth of each internal work queue";
         registry.register("workqueue_depth", help, metrics.queues.clone());
+
+        let help = "Number of passes of each internal controller";
+        registry.register("workqueue_adds", help, metrics.queue_adds.clone());
         metrics
     }
 
@@ -82,7 +129,45 @@ impl Metrics {
         code: u16,
         latency: Duration,
     ) {
-        let scope = match (request.name.is_empty(), request.namespace.is_empty()) {
+        let labels = RequestLabels::new(resource, request);
+        self.durations.get_or_create(&labels).observe(latency.as_secs_f64());
+        self.requests.get_or_create(&ResponseLabels { kind: labels, code }).inc();
+    }
+
+    /// Records a request that reached its deadline. Only a REST request for a resource has labels.
+    pub(crate) fn observe_termination(&self, target: Option<(&Resource, &Attributes<'_>)>) {
+        let labels = target.map(|(resource, request)| RequestLabels::new(resource, request));
+        self.add_terminations(labels.unwrap_or_default(), 1);
+    }
+
+    fn add_terminations(&self, kind: RequestLabels, count: u64) {
+        let code = http::StatusCode::GATEWAY_TIMEOUT.as_u16();
+        self.terminations.get_or_create(&ResponseLabels { kind, code }).inc_by(count);
+    }
+
+    /// Records the remaining lifetime of a request's client certificate.
+    pub(crate) fn observe_client_certificate(&self, remaining_seconds: i64) {
+        self.certificate_lifetimes.observe(remaining_seconds as f64);
+    }
+
+    /// Sets the depth of an internal work queue.
+    pub(crate) fn set_queue_depth(&self, name: &'static str, depth: i64) {
+        let labels = [("name", name.to_owned())];
+        let previous = self.queues.get_or_create(&labels).set(depth);
+        self.queue_adds.get_or_create(&labels).inc_by(u64::try_from(depth - previous).unwrap_or(0));
+    }
+
+    /// Sets the number of stored objects of a resource.
+    pub(crate) fn set_object_count(&self, resource: String, objects: usize) {
+        let objects = i64::try_from(objects).unwrap_or(i64::MAX);
+        self.objects.get_or_create(&[("resource", resource)]).set(objects);
+    }
+}
+
+impl RequestLabels {
+    fn new(resource: &Resource, request: &Attributes<'_>) -> Self {
+        let is_collection = request.name.is_empty() && request.verb != "create";
+        let scope = match (is_collection, request.namespace.is_empty()) {
             (false, _) => "resource",
             (true, false) => "namespace",
             (true, true) => "cluster",
@@ -101,7 +186,7 @@ impl Metrics {
             _ => "other",
         };
 
-        let labels = RequestLabels {
+        Self {
             verb,
             group: resource.group.clone(),
             version: resource.version.clone(),
@@ -112,20 +197,7 @@ impl Metrics {
                 .map(|s| s.name.clone())
                 .unwrap_or_default(),
             scope,
-        };
-
-        self.durations.get_or_create(&labels).observe(latency.as_secs_f64());
-        self.requests.get_or_create(&ResponseLabels { kind: labels, code }).inc();
-    }
-
-    /// Sets the depth of an internal work queue.
-    pub(crate) fn set_queue_depth(&self, name: &'static str, depth: i64) {
-        self.queues.get_or_create(&[("name", name.to_owned())]).set(depth);
-    }
-
-    /// Sets the number of stored objects of a resource.
-    pub(crate) fn set_object_count(&self, resource: String, objects: usize) {
-        let objects = i64::try_from(objects).unwrap_or(i64::MAX);
-        self.objects.get_or_create(&[("resource", resource)]).set(objects);
+            component: "apiserver",
+        }
     }
 }

@@ -396,6 +396,8 @@ async fn open_store(
         config.peer = member.peer;
     }
 
+    // The store shares the process's tasks, because its failure stops the process.
+    let ctx = &Context { metrics: ctx.metrics.for_embedded_daemon(names::STORE), ..ctx.clone() };
     let store = ::store::open(&config, ctx).await.context("cannot open the store")?;
     let channel = daemon::net::channel::in_memory(store.routes(), ());
     if let Some(own_address) = member_address {
@@ -430,8 +432,13 @@ fn start_scheduler_and_controllers(
     let leader_elect = member_address.is_some();
     let identity = member_address.map(|address| address.to_string()).unwrap_or_default();
 
+    // The daemons need no certificate of their own, but verify those of their metrics clients.
+    let pki_file = |name: &str| data_dir.pki().join(name).display().to_string();
+    let tls = daemon::net::tls::TlsFiles { ca: pki_file("ca.crt"), ..Default::default() };
+
     let channel = server.channel(User::authenticated("system:kube-scheduler", &[]));
     let config = scheduler::Config {
+        tls: tls.clone(),
         leader_elect,
         identity: identity.clone(),
         ..settings.scheduler.clone()
@@ -442,13 +449,13 @@ fn start_scheduler_and_controllers(
         async move { scheduler::start(&config, channel, daemon_ctx).await }
     });
 
-    let pki_file = |name: &str| data_dir.pki().join(name).display().to_string();
     let signing =
         controller_manager::SigningConfig { cert: pki_file("ca.crt"), key: pki_file("ca.key") };
     let config = controller_manager::Config {
         leader_elect,
         identity,
         signing,
+        tls,
         ..settings.controller_manager.clone()
     };
 

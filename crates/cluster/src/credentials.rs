@@ -10,12 +10,14 @@ use auth::pki::{CertKeyPair, Subject};
 use auth::previous_certificate::key_matches;
 use auth::{User, node_component, previous_certificate};
 use client::{Cache, Client, InformerSpec};
+use daemon::metrics::{UnsuffixedCounter, track_certificates};
 use daemon::net::channel::ServerList;
 use daemon::net::tls::{ClientIdentity, ClientTls, ServerTls};
-use daemon::{Channel, Context};
+use daemon::{Channel, Context, Metrics};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::Node;
+use prometheus_client::metrics::gauge::Gauge;
 use serde_json::json;
 
 use crate::data_dir::DataDir;
@@ -56,6 +58,10 @@ pub struct NodeCredentials {
     pub(crate) servers: ServerList,
     /// Held while the serving certificate is read or replaced, which takes two files.
     serving_lock: tokio::sync::Mutex<()>,
+    /// The number of failed attempts to renew the client certificates.
+    client_renew_errors: Gauge,
+    /// The number of failed attempts to obtain or renew the serving certificate.
+    serving_renew_errors: Gauge,
 }
 
 /// Returns the certificate subject of a node.
@@ -66,7 +72,37 @@ pub(crate) fn node_subject(node: &str) -> Subject {
 impl NodeCredentials {
     fn new(data_dir: &DataDir, config: JoinConfig) -> Self {
         let servers = ServerList::new(config.servers.clone());
-        Self { config, pki: data_dir.pki(), servers, serving_lock: tokio::sync::Mutex::default() }
+        Self {
+            config,
+            pki: data_dir.pki(),
+            servers,
+            serving_lock: tokio::sync::Mutex::default(),
+            client_renew_errors: Gauge::default(),
+            serving_renew_errors: Gauge::default(),
+        }
+    }
+
+    /// Exports renewal failures and the expiry of the certificates in the node agent's `registry`.
+    pub(crate) fn register_metrics(&self, registry: &Metrics) {
+        let help = "Number of failed attempts to renew the node's client certificates";
+        let errors = UnsuffixedCounter(self.client_renew_errors.clone());
+        registry.register(
+            "kubelet_certificate_manager_client_expiration_renew_errors",
+            help,
+            errors,
+        );
+
+        let help = "Number of failed attempts to renew the node's serving certificate";
+        let errors = UnsuffixedCounter(self.serving_renew_errors.clone());
+        registry.register("kubelet_server_expiration_renew_errors", help, errors);
+
+        let files = ["ca", NODE_CERT, SERVING_CERT, PROXY.file, DNS.file];
+        track_certificates(registry, files.map(|file| self.certificate_path(file)));
+    }
+
+    /// Returns the path of the certificate with this file name.
+    pub(crate) fn certificate_path(&self, file: &str) -> PathBuf {
+        self.pki.join(format!("{file}.crt"))
     }
 
     /// Loads the state of an earlier `join`, or returns `None` if the host has not joined.
@@ -238,7 +274,10 @@ impl NodeCredentials {
 
                 match result {
                     Ok(tls) => return tls,
-                    Err(error) => tracing::warn!(error = format!("{error:#}"), "{SERVING_FAILED}"),
+                    Err(error) => {
+                        self.serving_renew_errors.inc();
+                        tracing::warn!(error = format!("{error:#}"), "{SERVING_FAILED}");
+                    }
                 }
                 tokio::time::sleep(backoff.delay()).await;
             }
@@ -349,15 +388,19 @@ impl NodeCredentials {
 
     /// Renews the client certificates or else the serving certificate. Returns whether any was due.
     async fn renew_all(&self, addresses: &[IpAddr], ctx: &Context) -> anyhow::Result<bool> {
-        if self.renew_client_certificates(ctx).await? {
+        let renewed = self.renew_client_certificates(ctx).await;
+        self.client_renew_errors.inc_by(renewed.is_err().into());
+        if renewed? {
             return Ok(true);
         }
 
         let is_serving_due =
             read_pair(&self.pki, SERVING_CERT)?.is_some_and(|pair| needs_renewal(&pair, ctx));
         if is_serving_due {
-            self.ensure_serving_certificate(&crate::host_address::join_addresses(addresses), ctx)
-                .await?;
+            let addresses = crate::host_address::join_addresses(addresses);
+            let renewed = self.ensure_serving_certificate(&addresses, ctx).await;
+            self.serving_renew_errors.inc_by(renewed.is_err().into());
+            renewed?;
         }
         Ok(is_serving_due)
     }

@@ -233,6 +233,11 @@ pub(crate) async fn start(
     if !settings.is_set("node-agent.cluster_dns") {
         config.cluster_dns = dns_address.to_string();
     }
+    if let ApiServerHandle::Remote(credentials) = api {
+        // The agent gets a channel, and reads this file only to report its expiry.
+        config.tls.cert =
+            credentials.certificate_path(crate::credentials::NODE_CERT).display().to_string();
+    }
 
     let handle = api.clone();
     let agent_progress = progress.clone();
@@ -330,6 +335,7 @@ async fn run_node_agent(
         ApiServerHandle::Remote(credentials) => {
             let serving = credentials.wait_for_serving(&config.node_ip, &ctx).await;
             let Some(serving) = serving else { return Ok(()) };
+            credentials.register_metrics(&ctx.metrics);
             node_agent::serve(&config.listen, &serving, service, ctx).await
         }
     }

@@ -14,6 +14,7 @@ mod backup_config;
 mod cluster_config;
 mod links;
 mod portable;
+mod monitoring;
 mod recorded;
 mod report;
 mod saved_flags;
@@ -240,6 +241,7 @@ impl Settings {
 
         if layout == Layout::SingleProcess {
             settings.use_data_dir_defaults(data_dir);
+            settings.use_monitoring_defaults();
             if !settings.is_set("proxy.dns_port") {
                 settings.proxy.dns_port = DNS_LISTEN_PORT;
             }

@@ -2,6 +2,7 @@
 
 use anyhow::Context as _;
 use auth::pki::{CertKeyPair, CertificateAuthority};
+use daemon::ListenAddress;
 use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +14,12 @@ pub struct Config {
     pub server: String,
     /// Client certificate and key, and the API server's CA certificate.
     pub tls: TlsFiles,
+    /// Address on which to serve health checks and authenticated metrics over HTTPS. Empty disables
+    /// it. kube-controller-manager: `--bind-address` and `--secure-port`.
+    pub metrics_listen: ListenAddress,
+    /// The serving certificate of `metrics_listen`, and the CA of its clients. The defaults are a
+    /// self-signed certificate and the cluster's CA.
+    pub metrics_tls: TlsFiles,
     /// Cluster CIDR from which node pod CIDRs are allocated: IPv4, IPv6, or both separated by a
     /// comma. Upstream: `--cluster-cidr`.
     pub pod_cidr: String,
@@ -72,6 +79,8 @@ impl Default for Config {
         Self {
             server: "https://127.0.0.1:6443".into(),
             tls: TlsFiles::default(),
+            metrics_listen: ListenAddress::wildcard(10257),
+            metrics_tls: TlsFiles::default(),
             pod_cidr: "10.244.0.0/16".into(),
             load_balancer: true,
             load_balancer_pools: Vec::new(),

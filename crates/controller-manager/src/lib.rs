@@ -16,10 +16,11 @@ use client::controller::{self, DynController};
 
 use client::leader_election::{LeaderElectionConfig, run_as_leader};
 use client::{Cache, Client, Controller, Executor, Recorder};
+use daemon::metrics::track_certificates;
 use daemon::{Channel, Context, DaemonFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-
+use secure_serving::SecureServing;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
@@ -143,7 +144,16 @@ async fn run_with_leader_election(
     ctx: Context,
 ) -> anyhow::Result<()> {
     let settings = ControllerSettings::load(config, ca)?;
-    let client = Client::new(channel, COMPONENT);
+    let client = Client::new(channel, COMPONENT).with_metrics(&ctx);
+
+    track_certificates(&ctx.metrics, [&config.tls.ca, &config.tls.cert]);
+    let serving = SecureServing {
+        setting: "controller-manager.metrics_listen",
+        address: config.metrics_listen,
+        files: &config.metrics_tls,
+        cluster_ca: &config.tls.ca,
+    };
+    serving.start(&client, &ctx)?;
     ctx.health.started();
 
     if !config.leader_elect {

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::Context as _;
+use daemon::ListenAddress;
 use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +18,9 @@ pub struct Config {
     pub server: String,
     /// Client certificate and the API server's CA.
     pub tls: TlsFiles,
+    /// Address on which to serve metrics and health checks, without TLS or authentication. Empty
+    /// disables it. CoreDNS: the `prometheus` plugin.
+    pub metrics_listen: ListenAddress,
     /// Address and port to serve on, over UDP and TCP. The address must be local. `ironclad-proxy`
     /// adds it to the host, and redirects its port 53 to the proxy's `dns_port`.
     pub listen: String,
@@ -39,6 +43,7 @@ impl Default for Config {
         Self {
             server: "https://127.0.0.1:6443".into(),
             tls: TlsFiles::default(),
+            metrics_listen: ListenAddress::loopback(9153),
             listen: "10.96.0.10:53".into(),
             publish: true,
             domain: "cluster.local".into(),

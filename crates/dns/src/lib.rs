@@ -56,7 +56,10 @@ pub fn start(config: &Config, channel: Channel, ctx: Context) -> DaemonFuture<'_
 
 async fn run_server(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
     let zone = Arc::new(RwLock::new(Zone::new(&config.domain)));
-    let client = Client::new(channel, "kube-dns");
+    daemon::net::health_endpoints::serve_metrics("dns.metrics_listen", config.metrics_listen, &ctx);
+    daemon::metrics::track_certificates(&ctx.metrics, [&config.tls.ca, &config.tls.cert]);
+
+    let client = Client::new(channel, "kube-dns").with_metrics(&ctx);
     let cache = Cache::builder(client.clone())
         .kind::<Namespace>(InformerSpec::all().project(&["metadata.name"]))
         .kind::<Service>(InformerSpec::all())

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Context as _;
+use daemon::ListenAddress;
 use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +15,9 @@ pub struct Config {
     pub server: String,
     /// Client certificate and the API server's CA.
     pub tls: TlsFiles,
+    /// Address on which to serve metrics and health checks, without TLS or authentication. Empty
+    /// disables it. The port opens with the first Ingress.
+    pub metrics_listen: ListenAddress,
     /// Address and port for HTTP. The controller binds it only once an Ingress exists.
     pub http: String,
     /// Address and port of HTTPS.
@@ -32,6 +36,7 @@ impl Default for Config {
         Self {
             server: "https://127.0.0.1:6443".into(),
             tls: TlsFiles::default(),
+            metrics_listen: ListenAddress::loopback(10254),
             http: "0.0.0.0:80".into(),
             https: "0.0.0.0:443".into(),
             addresses: Vec::new(),

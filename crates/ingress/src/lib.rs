@@ -74,7 +74,7 @@ pub fn start(config: &Config, channel: Channel, ctx: Context) -> DaemonFuture<'_
 }
 
 async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
-    let client = Client::new(channel, "ironclad-ingress");
+    let client = Client::new(channel, "ironclad-ingress").with_metrics(&ctx);
     let ingress_cache = Cache::builder(client.clone())
         .kind::<Ingress>(InformerSpec::all())
         .kind::<IngressClass>(InformerSpec::all())
@@ -97,6 +97,13 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
             changed = changes.changed() => changed?,
         }
     }
+
+    // Like ports 80 and 443, this one was left to other Ingress controllers until now.
+    daemon::net::health_endpoints::serve_metrics(
+        "ingress.metrics_listen",
+        config.metrics_listen,
+        &ctx,
+    );
 
     let cache = Cache::builder(client.clone())
         .kind::<Ingress>(predicates::indexed_ingresses())

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
+use daemon::ListenAddress;
 use daemon::net::tls::TlsFiles;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Taint;
@@ -33,6 +34,9 @@ pub struct Config {
     pub server: String,
     /// Client certificate for the API server, and the CA that verifies the server.
     pub tls: TlsFiles,
+    /// Address on which to serve `/healthz`, without TLS or authentication. Empty disables it.
+    /// Kubelet: `healthzBindAddress` and `healthzPort`.
+    pub healthz_listen: ListenAddress,
     /// Address on which to serve logs, exec and the other kubelet endpoints. Kubelet: `address` and
     /// `port`.
     pub listen: String,
@@ -181,6 +185,7 @@ impl Default for Config {
         Self {
             server: "https://127.0.0.1:6443".into(),
             tls: TlsFiles::default(),
+            healthz_listen: ListenAddress::loopback(10248),
             listen: "0.0.0.0:10250".into(),
             serving: TlsFiles::default(),
             node_name: String::new(),

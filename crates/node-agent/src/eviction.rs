@@ -12,12 +12,14 @@ use daemon::Context;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 
+use crate::cm::allocatable::SIGNALS;
 use crate::cm::allocatable::{NodeAllocatableConfig, PressureTracker, ThresholdMet};
 use crate::events::node_event_ref;
 use crate::host::cgroup;
 use crate::host::disk_usage::disk_usage_by_entry;
 use crate::host::machine_info::MachineInfo;
 use crate::images::gc::ImageGcManager;
+use crate::metrics::KubeletMetrics;
 use crate::pod::eviction::{
     EVICTED_REASON, Eviction, EvictionSignal, PodUsage, check_storage_limits, has_storage_limit,
     is_critical, select_victim,
@@ -29,6 +31,15 @@ use crate::volumes::VolumeManager;
 
 /// How often the eviction thresholds are checked.
 const MONITORING_PERIOD: Duration = Duration::from_secs(10);
+
+/// The `eviction_signal` label of a pod that exceeded one of its own storage limits.
+const STORAGE_LIMIT_SIGNAL: &str = "ephemeralpodfs.limit";
+
+/// The pods to evict in one round, and the name of the signal that caused it.
+struct Evictions {
+    signal: &'static str,
+    pods: Vec<Eviction>,
+}
 
 /// The pod workers, as the eviction manager and graceful node shutdown see them. Upstream:
 /// `ActivePodsFunc` and `KillPodFunc`.
@@ -61,14 +72,21 @@ impl EvictionManager {
     /// Checks for pods to evict every `MONITORING_PERIOD`. Never returns.
     pub(crate) async fn run(self) {
         let mut pressure = PressureTracker::default();
+        let metrics: KubeletMetrics = self.ctx.metrics.get_or_register();
+        for signal in SIGNALS.map(|(name, _)| name).into_iter().chain([STORAGE_LIMIT_SIGNAL]) {
+            metrics.record_evictions(signal, 0);
+        }
 
         // Until the pods are known, the images they need would look unused.
         self.cache.wait_for_sync().await;
         loop {
             let mut wait = MONITORING_PERIOD;
-            for eviction in self.synchronize(&mut pressure).await {
+            let Evictions { signal, pods } = self.synchronize(&mut pressure).await;
+            for eviction in pods {
                 // Right after startup, a pod may not have a worker yet. Retry sooner in that case.
-                if !self.evictor.evict(eviction) {
+                if self.evictor.evict(eviction) {
+                    metrics.record_evictions(signal, 1);
+                } else {
                     wait = MONITORING_PERIOD / 10;
                 }
             }
@@ -78,7 +96,7 @@ impl EvictionManager {
     }
 
     /// Checks the thresholds and storage limits once, and returns the pods to evict.
-    async fn synchronize(&self, pressure: &mut PressureTracker) -> Vec<Eviction> {
+    async fn synchronize(&self, pressure: &mut PressureTracker) -> Evictions {
         let mut threshold_met = self.observe_signals(pressure).await;
         if let Some(met) = threshold_met {
             let message = format!("Attempting to reclaim {}", met.signal.resource());
@@ -111,8 +129,9 @@ impl EvictionManager {
         let pods: Vec<Arc<Pod>> =
             pods.filter(|pod| threshold_met.is_some() || has_storage_limit(pod)).collect();
 
+        let mut signal = STORAGE_LIMIT_SIGNAL;
         if pods.is_empty() {
-            return Vec::new();
+            return Evictions { signal, pods: Vec::new() };
         }
 
         // Pods that exceed their own storage limits are evicted first.
@@ -144,6 +163,10 @@ impl EvictionManager {
                 "evicting pod under node pressure"
             );
 
+            signal = SIGNALS
+                .iter()
+                .find(|(_, other)| *other == threshold_met)
+                .map_or(signal, |(name, _)| name);
             let grace_seconds = grace_seconds
                 .into_iter()
                 .chain(pod.spec.as_ref().map(runtime_config::termination_grace_seconds))
@@ -157,7 +180,7 @@ impl EvictionManager {
             });
         }
 
-        evictions
+        Evictions { signal, pods: evictions }
     }
 
     /// Observes all eviction signals, publishes the pressure conditions, and returns the first

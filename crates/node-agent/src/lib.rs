@@ -30,6 +30,7 @@ pub mod host;
 pub mod images;
 mod keyed_mutex;
 pub mod logs;
+mod metrics;
 mod node_shutdown;
 pub mod node_status;
 mod plugin_manager;
@@ -115,6 +116,7 @@ async fn serve_node_api(
         "serving.ca is required: set it to the CA that signs client certificates"
     );
 
+    metrics::track_serving_certificate(&ctx.metrics, &serving.cert, &ctx.clock);
     let listener = daemon::net::server::bind(address, Transport::Tls).await?;
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter.set_serving::<NodeServer<NodeService>>().await;

@@ -34,6 +34,7 @@ use crate::allocation::AllocationManager;
 use crate::cm::dra::DraManager;
 use crate::cm::pod_cgroups::PodCgroupManager;
 use crate::events::object_ref;
+use crate::metrics::KubeletMetrics;
 use crate::pod::eviction::EVICTED_REASON;
 use crate::pod::limits::{POD_TOO_LARGE, SetupError};
 use crate::pod::restart::should_restart;
@@ -88,6 +89,7 @@ pub(crate) struct WorkerDependencies {
     pub(crate) starter: Arc<StarterDependencies>,
     pub(crate) prober: Arc<Prober>,
     pub(crate) status_manager: StatusManager,
+    pub(crate) metrics: KubeletMetrics,
     pub(crate) ctx: Context,
 }
 
@@ -128,6 +130,8 @@ struct PodWorker {
     /// The IDs of the containers whose background stop has finished.
     stopped_containers: Arc<Mutex<Vec<String>>>,
     starter: ContainerStarter,
+    /// When the worker started. `None` once the pod's start latency has been recorded.
+    first_seen: Option<Duration>,
     deletion_finished: bool,
     /// Whether the pod's volumes have been torn down.
     volumes_released: bool,
@@ -149,6 +153,7 @@ impl PodWorker {
         let state = PodState { start_time: Some(deps.ctx.clock.now()), ..PodState::default() };
 
         Self {
+            first_seen: Some(deps.ctx.clock.monotonic()),
             deps,
             uid,
             updates,
@@ -182,11 +187,16 @@ impl PodWorker {
 
         loop {
             let span = self.new_sync_span();
+            let operation = if self.previous_pod.is_none() { "create" } else { "sync" };
+            let started = self.deps.ctx.clock.monotonic();
             let result = tokio::select! {
                 () = shutdown.cancelled() => return,
                 result = self.sync_pod().instrument(span.clone()) => result,
             };
             consecutive_syncs += 1;
+
+            let duration = self.deps.ctx.clock.monotonic().saturating_sub(started);
+            self.deps.metrics.record_pod_sync(operation, duration);
 
             let wait = match result {
                 Ok(PodSyncResult::Removed) => return,
@@ -313,6 +323,21 @@ impl PodWorker {
             self.state.evicted =
                 Some(PodFailure { reason: REASON.to_owned(), message: MESSAGE.to_owned() });
             self.record_event(pod, None, "Normal", REASON, MESSAGE);
+        }
+    }
+
+    /// Records how long the pod took to start, when its status first leaves `Pending`.
+    fn record_start_latency(&mut self, pod: &Pod, desired: &PodStatus) {
+        let stored_phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+        let has_started = matches!(desired.phase.as_deref(), Some("Running" | "Succeeded"));
+
+        if stored_phase == Some("Pending")
+            && has_started
+            && let Some(first_seen) = self.first_seen.take()
+        {
+            self.deps
+                .metrics
+                .record_pod_start(self.deps.ctx.clock.monotonic().saturating_sub(first_seen));
         }
     }
 
@@ -540,6 +565,7 @@ impl PodWorker {
         }
 
         let mut desired = generate_pod_status(pod, runtime_pod, &self.state, &self.deps.node, now);
+        self.record_start_latency(pod, &desired);
         let last_status = self.last_status.as_ref().or(pod.status.as_ref());
 
         // A terminated pod keeps its IPs, even if it finished before the cache showed them.

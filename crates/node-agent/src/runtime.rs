@@ -9,9 +9,11 @@ pub(crate) mod cdi;
 pub mod containerd;
 mod convert;
 mod generic;
+mod instrumented;
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -26,12 +28,14 @@ use wire::cri::runtime_service_client::RuntimeServiceClient;
 use crate::host::cni::CniProvider;
 use crate::pod::resources::LinuxResources;
 use crate::pod::runtime_config::{ContainerRunSpec, ImageUser, SandboxSpec};
-use crate::pod::{RuntimeContainer, RuntimePod, Sandbox};
+use crate::pod::{RuntimeContainer, RuntimePod, RuntimeState, Sandbox};
 pub use containerd::events::RuntimeEvent;
 use convert::{
-    POD_NAME, POD_NAMESPACE, POD_UID, container_from_cri, image_from_cri, stats_from_cri,
-    timestamp_from_nanos, to_cri_container_config, to_cri_resources, to_cri_sandbox_config,
+    POD_NAME, POD_NAMESPACE, POD_UID, container_from_cri, image_from_cri, state_from_cri,
+    stats_from_cri, timestamp_from_nanos, to_cri_container_config, to_cri_resources,
+    to_cri_sandbox_config,
 };
+use instrumented::{CallRecorder, InstrumentedChannel};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -193,8 +197,8 @@ pub struct RegistryCredentials {
 #[derive(Clone, Debug)]
 pub struct Runtime {
     channel: Channel,
-    runtime: RuntimeServiceClient<Channel>,
-    images: ImageServiceClient<Channel>,
+    runtime: RuntimeServiceClient<InstrumentedChannel>,
+    images: ImageServiceClient<InstrumentedChannel>,
     is_containerd: bool,
 }
 
@@ -225,8 +229,22 @@ impl Runtime {
     /// Creates a client for the containerd behind `channel`.
     #[must_use]
     pub fn new(channel: Channel) -> Self {
-        let runtime = RuntimeServiceClient::new(channel.clone());
-        let images = ImageServiceClient::new(channel.clone());
+        Self::with_recorder(channel, None)
+    }
+
+    /// Returns a client that records its CRI calls in the daemon's metrics.
+    pub(crate) fn instrumented(self, ctx: &daemon::Context) -> Self {
+        let recorder =
+            CallRecorder { metrics: ctx.metrics.get_or_register(), clock: ctx.clock.clone() };
+        let is_containerd = self.is_containerd;
+        Self { is_containerd, ..Self::with_recorder(self.channel, Some(Arc::new(recorder))) }
+    }
+
+    fn with_recorder(channel: Channel, recorder: Option<Arc<CallRecorder>>) -> Self {
+        let instrumented = InstrumentedChannel { channel: channel.clone(), recorder };
+        let runtime = RuntimeServiceClient::new(instrumented.clone());
+        let images = ImageServiceClient::new(instrumented);
+
         Self {
             runtime: runtime.max_decoding_message_size(MAX_RESPONSE_BYTES),
             images: images.max_decoding_message_size(MAX_RESPONSE_BYTES),
@@ -284,6 +302,19 @@ impl Runtime {
     /// If the runtime does not respond.
     pub async fn pods(&self) -> Result<BTreeMap<String, RuntimePod>> {
         self.list_pods(HashMap::new()).await
+    }
+
+    /// Returns the state of every container of a pod, with one quick call.
+    ///
+    /// # Errors
+    /// If the runtime does not respond within two seconds.
+    pub(crate) async fn container_states(&self) -> Result<Vec<RuntimeState>> {
+        let request = with_timeout(cri::ListContainersRequest::default(), PROBE_TIMEOUT);
+        let containers =
+            self.runtime.clone().list_containers(request).await?.into_inner().containers;
+
+        let of_pods = containers.iter().filter(|container| container.labels.contains_key(POD_UID));
+        Ok(of_pods.map(|container| state_from_cri(container.state())).collect())
     }
 
     /// Returns the sandboxes and containers of one pod.

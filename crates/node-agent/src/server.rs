@@ -9,6 +9,7 @@ pub(crate) mod attach;
 pub(crate) mod http_endpoints;
 pub(crate) mod idle_timeout;
 pub(crate) mod images;
+mod state_metrics;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;

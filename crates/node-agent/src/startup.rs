@@ -7,6 +7,9 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use client::{Cache, Client, InformerSpec, Recorder};
+use daemon::metrics::{track_certificates, track_filesystem};
+use daemon::net::health_endpoints::{health_response, not_found};
+use daemon::net::optional_listener::OptionalListener;
 use daemon::{Channel, Context};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use parking_lot::Mutex;
@@ -39,7 +42,7 @@ use crate::volumes::csi::registry;
 use crate::volumes::watch_manager::WatchManager;
 use crate::volumes::{VolumeManager, object_cache};
 use crate::{
-    cni_dir, embedded_containerd, events, node_shutdown, plugin_manager, static_pods,
+    cni_dir, embedded_containerd, events, metrics, node_shutdown, plugin_manager, static_pods,
     status_manager,
 };
 
@@ -53,12 +56,15 @@ pub(crate) async fn start_agent(
         .with_context(|| format!("cannot create {}", config.data_dir.display()))?;
 
     let mut settings = config.settings()?;
+    start_monitoring(config, &settings.name, ctx);
+
     let ReadyRuntime { runtime, cni_conf_dir } = init_runtime(config).await?;
+    let runtime = runtime.instrumented(ctx);
     if config.containerd_address.is_empty() {
         ctx.tasks.spawn_critical("containerd", embedded_containerd(config).supervise(ctx.clone()));
     }
 
-    let client = Client::new(channel, "kubelet");
+    let client = Client::new(channel, "kubelet").with_metrics(ctx);
     let name = settings.name.clone();
     let cache = Cache::builder(client.clone())
         .kind::<Pod>(InformerSpec::all().fields(&format!("spec.nodeName={name}")))
@@ -117,6 +123,28 @@ pub(crate) async fn start_agent(
     wiring.start_node_status(settings, cni_conf_dir);
     wiring.start_housekeeping();
     Ok(wiring.node_service())
+}
+
+/// Serves the local health endpoint, and registers the metrics that follow from the configuration.
+fn start_monitoring(config: &Config, node: &str, ctx: &Context) {
+    let health = ctx.health.clone();
+    OptionalListener::plain("node-agent.healthz_listen", config.healthz_listen).spawn(
+        ctx,
+        move |request| {
+            std::future::ready(
+                health_response(request.uri.path(), &health).unwrap_or_else(not_found),
+            )
+        },
+    );
+
+    metrics::register_node_name(&ctx.metrics, node);
+    track_filesystem(&ctx.metrics, &config.data_dir);
+    track_certificates(&ctx.metrics, [&config.tls.ca, &config.tls.cert, &config.serving.cert]);
+
+    // An agent in the API server's process has no client certificate.
+    if let Ok(pem) = std::fs::read_to_string(&config.tls.cert) {
+        metrics::track_client_certificate(&ctx.metrics, &pem, &ctx.clock);
+    }
 }
 
 /// Creates the directory that holds the pods' volumes, and returns its path.
@@ -195,8 +223,7 @@ impl Wiring<'_> {
             ctx.clock.now(),
         ));
 
-        let cgroups =
-            Arc::new(PodCgroupManager::new(node.clone(), self.cache.clone(), ctx.clock.clone()));
+        let cgroups = Arc::new(PodCgroupManager::new(node.clone(), self.cache.clone(), ctx));
         ctx.tasks.spawn_loop("QoS cgroups", cgroups.clone().run_qos_update_loop());
 
         let allocation = AllocationManager {
@@ -249,6 +276,7 @@ impl Wiring<'_> {
             starter: Arc::new(starter),
             prober: Arc::new(prober),
             status_manager: status_manager::StatusManager::start(self.client.clone(), ctx),
+            metrics: ctx.metrics.get_or_register(),
             ctx: self.ctx.clone(),
         };
         PodDispatcher::start(self.cache.clone(), deps, ctx);

@@ -6,12 +6,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
-use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
+use crate::host::cgroup::usage::{CgroupUsage, DeviceIo};
 use crate::runtime::ContainerStats;
 
 const NANOS_PER_SECOND: f64 = 1e9;
@@ -172,37 +171,6 @@ pub fn resource_metrics(sample: &StatsSample) -> String {
     output
 }
 
-/// Renders the running pod count and PVC usage for `/metrics`, under the kubelet's names so that
-/// standard alerts work.
-#[must_use]
-pub fn kubelet_metrics(pods: &[Arc<Pod>], claims: &[(String, Value)]) -> String {
-    let phases = pods.iter().filter_map(|pod| pod.status.as_ref()?.phase.as_deref());
-    let running = phases.filter(|phase| *phase == "Running").count();
-    let mut output = format!("# TYPE kubelet_running_pods gauge\nkubelet_running_pods {running}\n");
-    let labels = |pvc_ref: &Value| {
-        format!("namespace={},persistentvolumeclaim={}", pvc_ref["namespace"], pvc_ref["name"])
-    };
-
-    // Report each PVC once, even if several pods mount it.
-    let claims: BTreeMap<_, _> =
-        claims.iter().map(|(_, stats)| (labels(&stats["pvcRef"]), stats)).collect();
-    for (name, field) in [
-        ("available_bytes", "availableBytes"),
-        ("capacity_bytes", "capacityBytes"),
-        ("used_bytes", "usedBytes"),
-        ("inodes", "inodes"),
-        ("inodes_free", "inodesFree"),
-        ("inodes_used", "inodesUsed"),
-    ] {
-        output.push_str(&format!("# TYPE kubelet_volume_stats_{name} gauge\n"));
-        for (labels, stats) in &claims {
-            output.push_str(&format!("kubelet_volume_stats_{name}{{{labels}}} {}\n", stats[field]));
-        }
-    }
-
-    output
-}
-
 /// The network statistics of one pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodNetworkStats {
@@ -245,6 +213,80 @@ fn network_rows(network_stats: &[PodNetworkStats], column: usize) -> Vec<(String
     rows.collect()
 }
 
+/// Returns cAdvisor's labels of a container. `extra_labels` is empty or ends with a comma.
+fn cadvisor_labels(
+    stats: &ContainerStats,
+    images: &HashMap<String, String>,
+    extra_labels: &str,
+) -> String {
+    let ContainerStats { container, id, namespace, pod, .. } = stats;
+    let image = images.get(id).map_or("", String::as_str);
+
+    format!(
+        "{{container={container:?},{extra_labels}id={:?},image={image:?},\
+         name={id:?},namespace={namespace:?},pod={pod:?}}}",
+        format!("/{id}"),
+    )
+}
+
+/// Renders the families of `/metrics/cadvisor` that come from cgroups. `images` and `usage` are
+/// keyed by container ID.
+#[must_use]
+pub fn cadvisor_cgroup_metrics(
+    sample: &StatsSample,
+    images: &HashMap<String, String>,
+    usage: &HashMap<String, CgroupUsage>,
+) -> String {
+    let mut output = String::new();
+    let containers = || sample.containers.iter().filter_map(|c| Some((c, usage.get(&c.id)?)));
+    let mut write = |name: &str, help: &str, rows: Vec<(String, String)>| {
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        write_metric_family(&mut output, sample.timestamp, MetricHeader { name, kind, help }, rows);
+    };
+
+    type UsageValue = fn(&CgroupUsage) -> Option<String>;
+    let by_container: [(&str, &str, UsageValue); 5] = [
+        ("container_cpu_cfs_periods_total", "Number of elapsed enforcement periods.", |usage| {
+            Some(usage.throttling?.periods.to_string())
+        }),
+        ("container_cpu_cfs_throttled_periods_total", "Number of throttled periods.", |usage| {
+            Some(usage.throttling?.throttled_periods.to_string())
+        }),
+        ("container_cpu_cfs_throttled_seconds_total", "Time spent throttled.", |usage| {
+            Some(format_seconds(usage.throttling?.throttled_ns))
+        }),
+        ("container_memory_cache", "Page cache in bytes.", |usage| {
+            Some(usage.cache_bytes?.to_string())
+        }),
+        ("container_memory_swap", "Swap usage in bytes.", |usage| {
+            Some(usage.swap_bytes?.to_string())
+        }),
+    ];
+    for (name, help, value) in by_container {
+        let rows = containers()
+            .filter_map(|(c, usage)| Some((cadvisor_labels(c, images, ""), value(usage)?)));
+        write(name, help, rows.collect());
+    }
+
+    type IoValue = fn(&DeviceIo) -> u64;
+    let by_device: [(&str, &str, IoValue); 4] = [
+        ("container_fs_reads_total", "Number of completed reads.", |io| io.reads),
+        ("container_fs_writes_total", "Number of completed writes.", |io| io.writes),
+        ("container_fs_reads_bytes_total", "Number of bytes read.", |io| io.read_bytes),
+        ("container_fs_writes_bytes_total", "Number of bytes written.", |io| io.written_bytes),
+    ];
+    for (name, help, value) in by_device {
+        let rows = containers().flat_map(|(c, usage)| {
+            usage.io.iter().map(move |(device, io)| {
+                (cadvisor_labels(c, images, &format!("device={device:?},")), value(io).to_string())
+            })
+        });
+        write(name, help, rows.collect());
+    }
+
+    output
+}
+
 /// Renders the commonly used subset of `/metrics/cadvisor`. `images` maps container IDs to images.
 #[must_use]
 pub fn cadvisor_metrics(
@@ -253,19 +295,7 @@ pub fn cadvisor_metrics(
     network_stats: &[PodNetworkStats],
 ) -> String {
     let mut output = String::new();
-    let labels = |c: &ContainerStats, extra_labels: &str| {
-        let image = images.get(&c.id).map_or("", String::as_str);
-        let container = &c.container;
-        let id = &c.id;
-        let namespace = &c.namespace;
-        let pod = &c.pod;
-
-        format!(
-            "{{container={container:?},{extra_labels}id={:?},image={image:?},\
-                 name={id:?},namespace={namespace:?},pod={pod:?}}}",
-            format!("/{id}"),
-        )
-    };
+    let labels = |c: &ContainerStats, extra_labels: &str| cadvisor_labels(c, images, extra_labels);
 
     let container_rows =
         |extra_labels: &str, value: fn(&ContainerStats) -> String| -> Vec<(String, String)> {
@@ -505,13 +535,5 @@ mod tests {
         assert_eq!(container["cpu"]["usageNanoCores"], 200_000_000);
         assert_eq!(output["pods"][0]["podRef"]["uid"], "u");
         assert_eq!(output["node"]["memory"]["workingSetBytes"], 40 << 10);
-    }
-
-    #[test]
-    fn shared_pvc_is_reported_once() {
-        let stats = json!({"pvcRef": {"namespace": "n", "name": "c"}, "usedBytes": 7});
-        let output = kubelet_metrics(&[], &["a", "b"].map(|uid| (uid.to_owned(), stats.clone())));
-        let row = r#"kubelet_volume_stats_used_bytes{namespace="n",persistentvolumeclaim="c"} 7"#;
-        assert_eq!(output.matches(row).count(), 1, "{output}");
     }
 }

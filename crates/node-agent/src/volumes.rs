@@ -13,6 +13,7 @@ mod expand;
 mod image;
 mod nfs;
 pub(crate) mod object_cache;
+pub(crate) mod plugin_name;
 pub mod projected;
 mod pvc;
 pub mod quota;
@@ -40,6 +41,7 @@ use parking_lot::Mutex;
 use tonic::transport::Channel;
 
 use crate::host::mounts::{SUB_PATHS_DIR, unmount_below};
+use crate::metrics::{KubeletMetrics, Outcome};
 use crate::pod::env::{self, EnvSources};
 use crate::pod::limits::SetupError;
 use crate::pod::runtime_config::{
@@ -93,6 +95,7 @@ pub struct VolumeManager {
     node: String,
     clock: Clock,
     tasks: Tasks,
+    metrics: KubeletMetrics,
     /// The tokens by pod UID, then by volume name and path.
     tokens: Arc<Mutex<HashMap<String, HashMap<String, CachedToken>>>>,
     /// The mounted volumes by pod UID and volume name. They stay usable without the API server.
@@ -187,6 +190,7 @@ impl VolumeManager {
             node,
             clock,
             tasks,
+            metrics: ctx.metrics.get_or_register(),
             tokens,
             mounted,
             stats_lock: Arc::default(),
@@ -246,7 +250,14 @@ impl VolumeManager {
             }
 
             let name = &volume.name;
-            match self.prepare_volume(pod, volume, node, sources, &mut quota).await {
+            let started = self.clock.monotonic();
+            let result = self.prepare_volume(pod, volume, node, sources, &mut quota).await;
+
+            let outcome = if result.is_ok() { Outcome::Success } else { Outcome::Failure };
+            let duration = self.clock.monotonic().saturating_sub(started);
+            self.metrics.record_volume_mount(plugin_name::plugin_name(volume), outcome, duration);
+
+            match result {
                 Ok(path) => drop(volume_paths.insert(name.clone(), path)),
                 // Charts often declare volumes that they mount only conditionally.
                 Err(error) if !crate::pod::uses_volume(pod, name) => {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use anyhow::{Context as _, ensure};
+use daemon::ListenAddress;
 use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +37,12 @@ pub struct Config {
     pub server: String,
     /// Client certificate and the API server's CA.
     pub tls: TlsFiles,
+    /// Address on which to serve metrics and health checks, without TLS or authentication. Empty
+    /// disables it. kube-proxy: `metricsBindAddress`.
+    pub metrics_listen: ListenAddress,
+    /// Address on which to serve `/healthz` and `/livez` to load balancers. Empty disables it.
+    /// kube-proxy: `healthzBindAddress`.
+    pub healthz_listen: ListenAddress,
     /// Name of this node. kube-proxy: `--hostname-override`.
     pub node_name: String,
     /// Pod CIDR of the cluster, or one per IP family, comma-separated. Pod traffic leaving it is
@@ -87,6 +94,8 @@ impl Default for Config {
         Self {
             server: "https://127.0.0.1:6443".into(),
             tls: TlsFiles::default(),
+            metrics_listen: ListenAddress::loopback(10249),
+            healthz_listen: ListenAddress::wildcard(10256),
             node_name: String::new(),
             pod_cidr: "10.244.0.0/16".into(),
             service_cidr: "10.96.0.0/16".into(),

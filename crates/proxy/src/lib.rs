@@ -20,7 +20,8 @@ use anyhow::Context as _;
 use client::informer::service_key_index;
 use client::plan::object_reference;
 use client::{Cache, Client, InformerSpec, Key, Recorder};
-use daemon::{Backoff, Channel, Context, DaemonFuture};
+use daemon::net::health_endpoints::serve_metrics;
+use daemon::{Backoff, Channel, Context, DaemonFuture, ListenAddress};
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
@@ -30,6 +31,7 @@ mod healthcheck;
 mod host_settings;
 pub mod linux;
 mod load_balancer;
+mod metrics;
 pub mod model;
 pub mod network_policy;
 mod network_policy_controller;
@@ -38,6 +40,7 @@ mod port_protector;
 mod predicates;
 mod protected_ports;
 pub mod proxier;
+mod proxy_health;
 mod repairs;
 pub mod virtual_ip;
 
@@ -46,6 +49,7 @@ use config::DualStackCidrs;
 use host_settings::HostSettings;
 use linux::routes;
 use load_balancer::l2;
+use metrics::{IpFamily, SyncMetrics};
 use model::change_tracker::{FrontendMap, ModelChange};
 use model::{Address, DnsServer, HealthCheck, LocalNode, ServiceModel, host_ports, service_limits};
 
@@ -54,6 +58,7 @@ use parking_lot::Mutex;
 use port_protector::{Change, PortProtector};
 use proxier::nftables::firewall::{self, ClusterTraffic};
 use proxier::nftables::monitor::NftablesMonitor;
+use proxy_health::ProxyHealth;
 use repairs::Repairs;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
@@ -74,11 +79,13 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 const EXCLUDE_FROM_LB_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// The Node fields that the proxy caches.
-const NODE_FIELDS: [&str; 6] = [
+const NODE_FIELDS: [&str; 8] = [
     "metadata.name",
+    "metadata.deletionTimestamp",
     "metadata.labels",
     "spec.podCIDR",
     "spec.podCIDRs",
+    "spec.taints",
     "status.addresses",
     "status.daemonEndpoints",
 ];
@@ -110,7 +117,12 @@ pub fn start(config: &Config, channel: Channel, ctx: Context) -> DaemonFuture<'_
 
 /// Runs the sync loop until shutdown. Corresponds to kube-proxy's `syncProxyRules` loop.
 async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
-    let client = Client::new(channel, "kube-proxy");
+    // With Service proxying turned off, kube-proxy's ports belong to its replacement.
+    let if_proxying = |address| if config.services { address } else { ListenAddress::NONE };
+    serve_metrics("proxy.metrics_listen", if_proxying(config.metrics_listen), &ctx);
+    daemon::metrics::track_certificates(&ctx.metrics, [&config.tls.ca, &config.tls.cert]);
+
+    let client = Client::new(channel, "kube-proxy").with_metrics(&ctx);
     let events = Recorder::start(client.clone(), "kube-proxy", &config.node_name, &ctx);
     let mut protector = PortProtector::new(config, events.clone(), ctx.clock.clone()).await?;
     let repairs = Repairs::new(&ctx.metrics);
@@ -128,6 +140,10 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
     };
     let mut changes = cache.changes();
     let dirty = track_changes(&cache, config.host_ports);
+    let metrics = SyncMetrics::new(&cache, &ctx);
+    let mut triggers = Vec::new();
+    let health =
+        ProxyHealth::serve(if_proxying(config.healthz_listen), &cache, &config.node_name, &ctx);
 
     ctx.shutdown.run_until_cancelled(cache.wait_for_sync()).await;
     let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
@@ -153,6 +169,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
 
         let zone = node_label(&cache, &config.node_name, ZONE_LABEL);
         let unreachable = reachability.borrow_and_update().clone();
+        metrics.take_triggers(&mut triggers);
         let mut keys = std::mem::take(&mut *dirty.lock());
         let nodes_changed = node_changes.borrow_and_update().has_changed();
         let protection = protector.refresh(&cache, nodes_changed)?;
@@ -200,7 +217,8 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
 
         // Program the data plane. Passing no change set requests a full sync.
         if !synced || changed || data_plane.has_pending_work() {
-            let result = data_plane.sync(synced.then_some(change), &nodes).await;
+            health.sync_started();
+            let result = data_plane.sync(synced.then_some(change), &nodes, &metrics).await;
             synced = result.is_ok();
             if synced && data_plane.has_nftables() {
                 table.set_programmed();
@@ -209,6 +227,11 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
             let pending = data_plane.has_pending_work();
             resync_delay = retry_after(result, &mut backoff, &ctx)
                 .or(pending.then_some(PENDING_RESYNC_INTERVAL));
+        }
+
+        if synced {
+            health.sync_succeeded();
+            metrics.record_programmed(&mut triggers);
         }
 
         tokio::select! {
@@ -387,10 +410,13 @@ impl DualStackDataPlane {
         &mut self,
         change: Option<DualStackChange>,
         nodes: &NodeAddresses,
+        metrics: &SyncMetrics,
     ) -> anyhow::Result<()> {
         let (change_v4, change_v6) = change.map(|change| (change.ipv4, change.ipv6)).unzip();
-        self.ipv4.proxier.sync(change_v4, &self.ipv4.frontends, &nodes.ipv4).await?;
-        self.ipv6.proxier.sync(change_v6, &self.ipv6.frontends, &nodes.ipv6).await?;
+        let ipv4 = self.ipv4.proxier.sync(change_v4, &self.ipv4.frontends, &nodes.ipv4);
+        metrics.observe_sync(IpFamily::V4, ipv4).await?;
+        let ipv6 = self.ipv6.proxier.sync(change_v6, &self.ipv6.frontends, &nodes.ipv6);
+        metrics.observe_sync(IpFamily::V6, ipv6).await?;
 
         self.ipv4.proxier.sync_neighbors(&nodes.on_link).await?;
         self.ipv6.proxier.sync_neighbors(&nodes.on_link).await

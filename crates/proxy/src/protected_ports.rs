@@ -13,9 +13,19 @@ use std::str::FromStr;
 use crate::model::{Address, DNS_PORT, Frontend, Protocol, ServiceModel};
 
 /// Default of the `protected_ports` setting: SSH, the store's client and peer ports, the API
-/// server, the node agent, and the pod network's VXLAN tunnel.
-pub(crate) const DEFAULT_PORTS: [&str; 6] =
-    ["22/tcp", "2379/tcp", "2380/tcp", "6443/tcp", "10250/tcp", "8472/udp"];
+/// server, the node agent, the proxy's health check, the metrics of the controller manager and the
+/// scheduler, and the pod network's VXLAN tunnel.
+pub(crate) const DEFAULT_PORTS: [&str; 9] = [
+    "22/tcp",
+    "2379/tcp",
+    "2380/tcp",
+    "6443/tcp",
+    "10250/tcp",
+    "10256/tcp",
+    "10257/tcp",
+    "10259/tcp",
+    "8472/udp",
+];
 
 /// A port number with its protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -451,12 +451,22 @@ impl SchedulerCache {
 
     /// Schedules the pods in order. Each result is assumed immediately, so later pods see it.
     pub fn schedule_batch(&mut self, pods: Vec<Arc<Pod>>) -> Vec<ScheduledPod> {
+        self.schedule_batch_with(pods, || {})
+    }
+
+    /// Like `schedule_batch`, and calls `after_cycle` after each pod's scheduling cycle.
+    pub fn schedule_batch_with(
+        &mut self,
+        pods: Vec<Arc<Pod>>,
+        mut after_cycle: impl FnMut(),
+    ) -> Vec<ScheduledPod> {
         let mut results = Vec::with_capacity(pods.len());
         for members in split_by_group(&pods) {
             let first = results.len();
             for pod in members {
                 let _span = scheduling_cycle_span(pod).entered();
                 results.push(self.schedule_one(pod.clone(), None));
+                after_cycle();
             }
             self.enforce_group_minimum(&mut results[first..]);
         }

@@ -4,6 +4,7 @@ pub mod kube_scheduler;
 pub(crate) mod plugin_args;
 
 use anyhow::Context as _;
+use daemon::ListenAddress;
 use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +19,12 @@ pub struct Config {
     pub server: String,
     /// The client certificate and the API server's CA certificate.
     pub tls: TlsFiles,
+    /// Address on which to serve health checks and authenticated metrics over HTTPS. Empty disables
+    /// it. kube-scheduler: `--bind-address` and `--secure-port`.
+    pub metrics_listen: ListenAddress,
+    /// The serving certificate of `metrics_listen`, and the CA of its clients. The defaults are a
+    /// self-signed certificate and the cluster's CA.
+    pub metrics_tls: TlsFiles,
     /// Schedule pods whose `spec.schedulerName` has this value. Ignored if `profiles` is set.
     pub scheduler_name: String,
     /// Path to a `KubeSchedulerConfiguration` file that defines profiles with their plugins,
@@ -36,6 +43,8 @@ impl Default for Config {
         Self {
             server: "https://127.0.0.1:6443".into(),
             tls: TlsFiles::default(),
+            metrics_listen: ListenAddress::wildcard(10259),
+            metrics_tls: TlsFiles::default(),
             scheduler_name: "default-scheduler".into(),
             profiles: String::new(),
             leader_elect: true,

@@ -15,7 +15,9 @@
 use anyhow::Context as _;
 use client::Client;
 use client::leader_election::{LeaderElectionConfig, run_as_leader};
+use daemon::metrics::track_certificates;
 use daemon::{Channel, Context, DaemonFuture};
+use secure_serving::SecureServing;
 use tokio_util::sync::CancellationToken;
 
 pub mod algorithm;
@@ -26,6 +28,7 @@ pub mod event_handlers;
 pub mod explain;
 pub mod extender;
 pub mod framework;
+mod metrics;
 pub mod plugins;
 pub mod queue;
 mod schedule_one;
@@ -54,7 +57,8 @@ pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
 ///
 /// # Errors
 ///
-/// Fails if the `KubeSchedulerConfiguration` file is invalid. All other failures are retried.
+/// Fails if the `KubeSchedulerConfiguration` file or `metrics_tls` is invalid. All other failures
+/// are retried.
 pub fn start(config: &Config, channel: Channel, ctx: Context) -> DaemonFuture<'_> {
     Box::pin(run_with_leader_election(config, channel, ctx))
 }
@@ -65,9 +69,18 @@ async fn run_with_leader_election(
     channel: Channel,
     ctx: Context,
 ) -> anyhow::Result<()> {
-    let client = Client::new(channel.clone(), "kube-scheduler");
+    let client = Client::new(channel.clone(), "kube-scheduler").with_metrics(&ctx);
     let configuration = config.load_configuration()?;
     let leader_cache = LeaderCache::default();
+
+    track_certificates(&ctx.metrics, [&config.tls.ca, &config.tls.cert]);
+    let serving = SecureServing {
+        setting: "scheduler.metrics_listen",
+        address: config.metrics_listen,
+        files: &config.metrics_tls,
+        cluster_ca: &config.tls.ca,
+    };
+    serving.start(&client, &ctx)?;
 
     let explain_server = server::run(
         channel,

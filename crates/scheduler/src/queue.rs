@@ -46,10 +46,34 @@ struct SortKey {
     key: Key,
 }
 
+/// One attempt to schedule a pod, for the metrics.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Attempt {
+    /// How often the pod has been popped, including this time.
+    pub number: u32,
+    /// When the pod was popped this time.
+    pub started: Duration,
+    /// When the pod was popped for the first time.
+    pub first_started: Duration,
+}
+
+/// The number of pods in each sub-queue.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PendingPods {
+    /// The pods that are ready to be scheduled.
+    pub active: usize,
+    /// The pods that are backing off.
+    pub backoff: usize,
+    /// The pods that wait for an event.
+    pub unschedulable: usize,
+}
+
 #[derive(Debug, Clone)]
 struct QueuedPod {
     sort_key: SortKey,
+    /// The number of failed attempts that the backoff is based on.
     attempts: u32,
+    last_attempt: Attempt,
     state: QueueState,
     /// The namespace and name of the pod's group.
     group: Option<Key>,
@@ -104,6 +128,7 @@ impl SchedulingQueue {
         let sort_key =
             SortKey { priority: std::cmp::Reverse(priority), created_seconds, key: key.clone() };
         let attempts = self.pods.get(key).map_or(0, |w| w.attempts);
+        let last_attempt = self.last_attempt(key);
         self.remove(key);
 
         if let Some(group) = &group {
@@ -113,7 +138,7 @@ impl SchedulingQueue {
         self.active.insert(sort_key.clone());
         self.pods.insert(
             key.clone(),
-            QueuedPod { sort_key, attempts, state: QueueState::Active, group },
+            QueuedPod { sort_key, attempts, last_attempt, state: QueueState::Active, group },
         );
     }
 
@@ -128,6 +153,20 @@ impl SchedulingQueue {
     #[must_use]
     pub fn is_idle(&self, key: &Key) -> bool {
         self.pods.get(key).is_some_and(|queued| queued.state != QueueState::InFlight)
+    }
+
+    /// Returns the attempt that began when the pod was last popped.
+    #[must_use]
+    pub fn last_attempt(&self, key: &Key) -> Attempt {
+        self.pods.get(key).map(|queued| queued.last_attempt).unwrap_or_default()
+    }
+
+    /// Counts the pods that are not in flight.
+    #[must_use]
+    pub fn pending_pods(&self) -> PendingPods {
+        let unschedulable = self.unschedulable.values().map(BTreeSet::len).sum();
+        let backoff = self.due.len().saturating_sub(unschedulable);
+        PendingPods { active: self.active.len(), backoff, unschedulable }
     }
 
     /// Removes a pod from the queue.
@@ -194,11 +233,22 @@ impl SchedulingQueue {
             let members = group.and_then(|group| self.groups.get(group)).cloned();
             for key in members.unwrap_or_else(|| BTreeSet::from([key])) {
                 self.set_state(&key, QueueState::InFlight);
+                self.start_attempt(&key, now);
                 popped.push(key);
             }
         }
 
         popped
+    }
+
+    fn start_attempt(&mut self, key: &Key, now: Duration) {
+        let Some(QueuedPod { last_attempt, .. }) = self.pods.get_mut(key) else { return };
+        if last_attempt.number == 0 {
+            last_attempt.first_started = now;
+        }
+
+        last_attempt.number = last_attempt.number.saturating_add(1);
+        last_attempt.started = now;
     }
 
     /// Marks a pod as unschedulable after `plugins` rejected it at `now`.
@@ -273,6 +323,24 @@ impl SchedulingQueue {
 mod tests {
     use super::*;
     use crate::framework::plugin_names::Plugin;
+
+    #[test]
+    fn attempts_and_pending_pods_are_counted_across_updates() {
+        let seconds = Duration::from_secs;
+        let [a, b, c] = ["a", "b", "c"].map(|name| Key::new("default", name));
+        let mut queue = SchedulingQueue::default();
+        [&a, &b, &c].into_iter().for_each(|key| queue.add(key, 0, 0, None));
+
+        queue.pop_batch(seconds(5), 2);
+        queue.add_unschedulable(&a, seconds(5), PluginSet::from_slice(&[Plugin::VolumeBinding]));
+        queue.add_backoff(&b, seconds(100));
+        assert_eq!(queue.pending_pods(), PendingPods { active: 1, backoff: 1, unschedulable: 1 });
+
+        queue.add(&a, 0, 0, None);
+        queue.pop_batch(seconds(9), 2);
+        let expected = Attempt { number: 2, started: seconds(9), first_started: seconds(5) };
+        assert_eq!(queue.last_attempt(&a), expected);
+    }
 
     const SECOND: Duration = Duration::from_secs(1);
     const FIT: PluginSet = PluginSet::from_slice(&[Plugin::NodeResourcesFit]);

@@ -38,11 +38,12 @@ use crate::framework::plugin_names::{Plugin, PluginSet};
 use crate::framework::pod_info::PodInfo;
 use crate::framework::slim_pod::Pod;
 use crate::framework::storage::SELECTED_NODE_ANNOTATION;
+use crate::metrics::{self, AttemptResult, SchedulerMetrics};
 use crate::plugins::dynamic_resources::{
     self, BindingStatus, ClaimReservation, ExtendedClaim, FINALIZER, has_binding_conditions,
 };
 use crate::plugins::volume_binding::BindingAction;
-use crate::queue::SchedulingQueue;
+use crate::queue::{Attempt, SchedulingQueue};
 
 /// Maximum number of pods scheduled and bound per iteration.
 const MAX_BATCH_SIZE: usize = 500;
@@ -58,6 +59,7 @@ struct AssumedPod {
     pod_info: PodInfo,
     pod: Arc<Pod>,
     node: String,
+    attempt: Attempt,
 }
 
 /// An assumed pod whose ResourceClaims must be updated before it is bound.
@@ -99,6 +101,7 @@ struct SchedulerHandle {
     /// One event recorder per profile, keyed by scheduler name.
     recorders: BTreeMap<String, Recorder>,
     extenders: Arc<[Extender]>,
+    metrics: SchedulerMetrics,
     ctx: Context,
 }
 
@@ -115,6 +118,12 @@ impl SchedulerHandle {
         if let Some(recorder) = self.recorders.get(&pod_info.profile.name) {
             recorder.record(object_reference(regarding), event_type, reason, message);
         }
+    }
+
+    /// Records in the metrics that a scheduling attempt has just ended.
+    fn record_attempt(&self, result: AttemptResult, pod_info: &PodInfo, attempt: Attempt) {
+        let now = self.ctx.clock.monotonic();
+        self.metrics.record_attempt(result, &pod_info.profile.name, attempt, now);
     }
 
     /// Applies `update` to the scheduler state and wakes the scheduling loop.
@@ -141,8 +150,16 @@ pub(crate) async fn run(
         Arc::new(Mutex::new(SchedulerCache::new(configuration.profiles, configuration.backoff)));
     let wakeup = Notify::new();
     let extenders = configuration.extenders;
-    let shared =
-        Arc::new(SchedulerHandle { state, wakeup, recorders, extenders, ctx: ctx.clone() });
+    metrics::track_pending_pods(&ctx.metrics, &state);
+    let metrics = ctx.metrics.get_or_register();
+    let shared = Arc::new(SchedulerHandle {
+        state,
+        wakeup,
+        recorders,
+        extenders,
+        metrics,
+        ctx: ctx.clone(),
+    });
     let handle = shared.clone();
     let dispatch: Arc<Dispatcher> = Arc::new(move |update| handle.update_state(update));
 
@@ -196,7 +213,13 @@ async fn schedule_batch(
         let pods = pods.filter(|pod| state.should_schedule(pod));
         let (for_extenders, in_tree) = pods.partition(needs_extender);
 
-        (state.schedule_batch(in_tree), for_extenders)
+        let mut cycle_start = shared.ctx.clock.monotonic();
+        let record_cycle = || {
+            let now = shared.ctx.clock.monotonic();
+            shared.metrics.record_algorithm(now.saturating_sub(cycle_start));
+            cycle_start = now;
+        };
+        (state.schedule_batch_with(in_tree, record_cycle), for_extenders)
     };
 
     results.extend(schedule_with_extenders(client, cache, shared, for_extenders).await);
@@ -217,9 +240,12 @@ async fn run_binding_cycles(
     let mut unschedulable = Vec::new();
 
     for ScheduledPod { pod_info, pod, result } in results {
+        // Read this now, because a pod leaves the queue as soon as it is bound.
+        let attempt = shared.state.lock().queue.last_attempt(&pod_info.key);
         let assumed = match result {
-            ScheduleResult::Node(node) => AssumedPod { pod_info, pod, node },
+            ScheduleResult::Node(node) => AssumedPod { pod_info, pod, node, attempt },
             ScheduleResult::Unschedulable(fit_error) => {
+                shared.record_attempt(AttemptResult::Unschedulable, &pod_info, attempt);
                 unschedulable.push(UnschedulablePod { pod_info, pod, fit_error });
                 continue;
             }
@@ -274,7 +300,7 @@ async fn create_extended_resource_claim(
     shared: &SchedulerHandle,
     assumed: &AssumedPod,
 ) -> bool {
-    let AssumedPod { pod_info, pod, node } = assumed;
+    let AssumedPod { pod_info, pod, node, .. } = assumed;
     let build_claim = || {
         let snapshot = &shared.state.lock().snapshot;
         let node = snapshot.node_by_name(node)?;
@@ -402,12 +428,20 @@ async fn schedule_with_extenders(
     for group in split_by_group(&pods) {
         let first = results.len();
         for pod in group {
+            let cycle_start = shared.ctx.clock.monotonic();
             let cycle = schedule_one_with_extenders(client, cache, shared, pod);
-            match cycle.instrument(scheduling_cycle_span(pod)).await {
+            let result = cycle.instrument(scheduling_cycle_span(pod)).await;
+            shared
+                .metrics
+                .record_algorithm(shared.ctx.clock.monotonic().saturating_sub(cycle_start));
+
+            match result {
                 Ok(item) => results.push(item),
                 Err(error) => {
                     let mut state = shared.state.lock();
                     let pod_info = state.snapshot.pod_info(pod);
+                    let attempt = state.queue.last_attempt(&pod_info.key);
+                    shared.record_attempt(AttemptResult::Error, &pod_info, attempt);
                     state.queue.add_backoff(&pod_info.key, shared.ctx.clock.monotonic());
                     shared.record_event(
                         &pod_info,
@@ -512,6 +546,7 @@ async fn reserve_devices(
         for reservation in &reservations {
             if let Err(error) = reserve_claim(client, shared, pod_info, reservation).await {
                 tracing::info!(key = %pod_info.key, %error, "failed to reserve devices, retrying");
+                shared.record_attempt(AttemptResult::Error, pod_info, assumed.attempt);
                 shared.state.lock().handle_bind_failure(pod_info, shared.ctx.clock.monotonic());
                 continue 'pods;
             }
@@ -659,6 +694,7 @@ async fn bind_batch(client: &Client, shared: &SchedulerHandle, assumed: &[&Assum
             let now = shared.ctx.clock.monotonic();
             let mut state = shared.state.lock();
             for assumed in assumed {
+                shared.record_attempt(AttemptResult::Error, &assumed.pod_info, assumed.attempt);
                 state.handle_bind_failure(&assumed.pod_info, now);
             }
         }
@@ -671,15 +707,17 @@ fn finish_binding<T>(
     assumed: &AssumedPod,
     result: Result<T, impl std::fmt::Display>,
 ) {
-    let AssumedPod { pod_info, pod, node } = assumed;
+    let AssumedPod { pod_info, pod, node, attempt } = assumed;
     let key = &pod_info.key;
     let Err(error) = result else {
+        shared.record_attempt(AttemptResult::Scheduled, pod_info, *attempt);
         let message = format!("Successfully assigned {key} to {node}");
         shared.record_event(pod_info, pod, "Normal", "Scheduled", message);
         return;
     };
 
     tracing::info!(%key, node, %error, "failed to bind pod");
+    shared.record_attempt(AttemptResult::Error, pod_info, *attempt);
     shared.state.lock().handle_bind_failure(pod_info, shared.ctx.clock.monotonic());
 }
 
@@ -744,6 +782,7 @@ async fn handle_scheduling_failures(
             deallocate_claim(client, claim).await;
         }
         if let Some(preemption) = fit_error.preemptions.first() {
+            shared.metrics.record_preemption(preemption.victims.len());
             preempt_victims(client, cache, shared, pod_info, preemption, &timestamp).await;
         }
     }

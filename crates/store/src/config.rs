@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use daemon::ListenAddress;
 use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,10 @@ pub struct Config {
     pub client: Client,
     /// Peer listener settings.
     pub peer: Peer,
+    /// Address on which to serve metrics and health checks, without TLS or authentication. Empty
+    /// disables it. `ironclad up` and `install` default to `127.0.0.1:2381`. etcd:
+    /// `--listen-metrics-urls`.
+    pub metrics_listen: ListenAddress,
     /// Size limit for keys and values, in bytes. Writes are rejected above it. etcd:
     /// `--quota-backend-bytes`.
     pub quota_bytes: u64,
@@ -102,6 +107,7 @@ impl Default for Config {
             initial_cluster_token: "etcd-cluster".into(),
             client: Client::default(),
             peer: Peer::default(),
+            metrics_listen: ListenAddress::NONE,
             quota_bytes: 8 << 30,
             auto_compaction: AutoCompaction::default(),
             disk_reserve_bytes: 64 << 20,

@@ -29,7 +29,6 @@ use daemon::net::server::Transport;
 
 pub use config::Config;
 pub use member::{Store, open};
-use server::metrics;
 pub use storage::data_dir::has_data;
 
 /// Response header of `Maintenance.Status` that carries the Ironclad release. The `version` field
@@ -77,7 +76,6 @@ async fn listen(
     let transport = if tls.is_some() { Transport::Tls } else { Transport::PlainText };
     let listener = daemon::net::server::bind(&client.listen, transport).await?;
     tracing::info!(address = %listener.local_addr()?, "serving clients");
-    metrics::register(&ctx.metrics, store.server());
 
     let server = store.server().clone();
     let metrics = ctx.metrics.clone();

@@ -120,6 +120,10 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     ctx.tasks.spawn(shut_down(server.clone(), ctx.shutdown.clone(), peer_shutdown));
     ctx.tasks.spawn_critical("state", fail_on_damage(server.clone(), ctx.shutdown.clone()));
 
+    // Start this before there is a leader, because a member without one must be able to say so.
+    crate::server::metrics::register(&ctx.metrics, server, config);
+    crate::api::http_endpoints::serve_metrics(config.metrics_listen, server, ctx);
+
     // Serve peer traffic, unless this is a single-member cluster.
     if let Some(listener) = peer_listener {
         let tls = match config.peer.tls.as_str() {

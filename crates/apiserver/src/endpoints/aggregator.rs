@@ -30,6 +30,7 @@ use crate::endpoints::streaming::proxy::proxy_request;
 use crate::storage::cacher::WatchCache;
 
 pub(crate) mod controller;
+mod metrics;
 
 /// The common name of the front-proxy client certificate.
 const FRONT_PROXY_CLIENT_NAME: &str = "front-proxy-client";

@@ -17,7 +17,7 @@ use crate::pod::eviction::EvictionSignal;
 use crate::pod::resources::cpu_shares;
 
 /// The eviction signals by their configuration names.
-const SIGNALS: [(&str, EvictionSignal); 6] = [
+pub(crate) const SIGNALS: [(&str, EvictionSignal); 6] = [
     ("memory.available", EvictionSignal::Memory),
     ("nodefs.available", EvictionSignal::Disk),
     ("nodefs.inodesFree", EvictionSignal::Inodes),

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::Cache;
-use daemon::Clock;
+use daemon::{Clock, Context};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
 use crate::host::cgroup::{self, CgroupLimits};
+use crate::metrics::KubeletMetrics;
 use crate::pod::admission::{is_active, standard_requests};
 use crate::pod::resources::{self, QosClass, qos_class};
 use crate::pod::runtime_config::NodeInfo;
@@ -28,6 +29,7 @@ pub(crate) struct PodCgroupManager {
     node: Arc<NodeInfo>,
     cache: Cache,
     clock: Clock,
+    metrics: KubeletMetrics,
     /// The settings last written to the QoS cgroups, to avoid redundant writes.
     qos_cgroup_limits: Mutex<Option<[CgroupLimits; 3]>>,
     /// When each pod's cgroup was removed, by UID. The runtime may still be creating a sandbox that a
@@ -36,11 +38,12 @@ pub(crate) struct PodCgroupManager {
 }
 
 impl PodCgroupManager {
-    pub(crate) fn new(node: Arc<NodeInfo>, cache: Cache, clock: Clock) -> Self {
+    pub(crate) fn new(node: Arc<NodeInfo>, cache: Cache, ctx: &Context) -> Self {
         Self {
             node,
             cache,
-            clock,
+            clock: ctx.clock.clone(),
+            metrics: ctx.metrics.get_or_register(),
             qos_cgroup_limits: Mutex::default(),
             recently_removed: Mutex::default(),
         }
@@ -85,7 +88,11 @@ impl PodCgroupManager {
             return Err(std::io::Error::other("the pod uses more memory than its new limit"));
         }
 
-        cgroup::create_or_update(&path, &limits)
+        let started = self.clock.monotonic();
+        let result = cgroup::create_or_update(&path, &limits);
+        self.metrics
+            .record_cgroup_operation("update", self.clock.monotonic().saturating_sub(started));
+        result
     }
 
     /// Updates the QoS cgroups. Burstable pods get CPU shares for the sum of their requests, and
@@ -135,8 +142,12 @@ impl PodCgroupManager {
 
     /// Kills the processes in the cgroup of a pod that has left the node, and removes the cgroup.
     pub(crate) async fn remove_pod_cgroup(&self, uid: &str) -> std::io::Result<()> {
+        let started = self.clock.monotonic();
         self.kill_and_remove(uid).await?;
-        self.recently_removed.lock().insert(uid.to_owned(), self.clock.monotonic());
+
+        let now = self.clock.monotonic();
+        self.metrics.record_cgroup_operation("destroy", now.saturating_sub(started));
+        self.recently_removed.lock().insert(uid.to_owned(), now);
         Ok(())
     }
 

@@ -7,6 +7,7 @@
 //! Upstream: `pkg/kubelet/cm`.
 
 pub mod systemd;
+pub mod usage;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -10,6 +10,7 @@ use client::{Cache, Key};
 use daemon::{Backoff, Context};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Node, Pod};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::registry::PodUpdates;
@@ -38,13 +39,20 @@ pub(crate) struct PodDispatcher {
     deps: Arc<WorkerDependencies>,
     /// Signals that the set of desired pods may have changed.
     changed: Arc<Notify>,
+    /// When the last relist began, on the monotonic clock.
+    last_relist: Mutex<Option<Duration>>,
 }
 
 impl PodDispatcher {
     /// Starts the dispatcher's tasks. Until the pod informer has synced, only static pods are acted
     /// on.
     pub(crate) fn start(cache: Cache, deps: WorkerDependencies, ctx: &Context) {
-        let dispatcher = Arc::new(Self { cache, deps: Arc::new(deps), changed: Arc::default() });
+        let dispatcher = Arc::new(Self {
+            cache,
+            deps: Arc::new(deps),
+            changed: Arc::default(),
+            last_relist: Mutex::default(),
+        });
         let this = dispatcher.clone();
         let changed = dispatcher.changed.clone();
         dispatcher.cache.on_change::<Pod>(move |_| changed.notify_one());
@@ -223,7 +231,14 @@ impl PodDispatcher {
     /// Lists the runtime to rebuild the container-to-pod map, and starts workers to clean up
     /// orphaned pods.
     async fn relist(self: &Arc<Self>) {
-        let pods = match self.deps.runtime.pods().await {
+        let clock = &self.deps.ctx.clock;
+        let started = clock.monotonic();
+        let interval =
+            self.last_relist.lock().replace(started).map(|last| started.saturating_sub(last));
+        let pods = self.deps.runtime.pods().await;
+        self.deps.metrics.record_relist(clock.monotonic().saturating_sub(started), interval);
+
+        let pods = match pods {
             Ok(pods) => pods,
             Err(error) => {
                 tracing::warn!(%error, "failed to list pods in the runtime");

@@ -36,14 +36,17 @@ pub(super) fn timestamp_from_nanos(nanoseconds: i64) -> Option<Timestamp> {
     time.filter(|_| nanoseconds > 0)
 }
 
-pub(super) fn container_from_cri(status: cri::ContainerStatus) -> RuntimeContainer {
-    let state = match status.state() {
+pub(super) fn state_from_cri(state: cri::ContainerState) -> RuntimeState {
+    match state {
         cri::ContainerState::ContainerCreated => RuntimeState::Created,
         cri::ContainerState::ContainerRunning => RuntimeState::Running,
         cri::ContainerState::ContainerExited => RuntimeState::Exited,
         cri::ContainerState::ContainerUnknown => RuntimeState::Unknown,
-    };
+    }
+}
 
+pub(super) fn container_from_cri(status: cri::ContainerStatus) -> RuntimeContainer {
+    let state = state_from_cri(status.state());
     let annotation = |key: &str| status.annotations.get(key).cloned().unwrap_or_default();
     let message_path = annotation(MESSAGE_PATH_ANNOTATION);
 

@@ -9,21 +9,19 @@
 
 use std::collections::HashMap;
 
-use auth::User;
 use client::Client;
-use daemon::net::tls::Peer;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
-use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
-use k8s_openapi::api::authorization::v1::{
-    ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec,
-};
+use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReviewSpec};
 use k8s_openapi::api::core::v1::Pod;
+use secure_serving::delegated::{self, Authentication};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use crate::server::{NodeService, runtime_error_to_status};
-use crate::stats::{self, PodNetworkStats};
+use crate::host::cgroup::usage::{self, CgroupUsage};
+use crate::runtime::ContainerStats;
+use crate::server::{NodeService, runtime_error_to_status, state_metrics};
+use crate::stats::{self, PodNetworkStats, StatsSample};
 use crate::volumes::stats::{VolumeFilter, fs_stats};
 
 const JSON_CONTENT_TYPE: &str = "application/json";
@@ -78,13 +76,7 @@ impl NodeService {
                 Ok(Page::new(list.to_string(), JSON_CONTENT_TYPE))
             }
             "configz" => Ok(Page::new(self.configz().to_string(), JSON_CONTENT_TYPE)),
-            "metrics" => {
-                let kubelet_metrics = stats::kubelet_metrics(
-                    &self.cache.list::<Pod>(),
-                    &self.volume_stats(VolumeFilter::Claims).await,
-                );
-                Ok(Page::new(kubelet_metrics + &self.ctx.metrics.render(), PROMETHEUS_CONTENT_TYPE))
-            }
+            "metrics" => Ok(Page::new(self.kubelet_metrics().await, PROMETHEUS_CONTENT_TYPE)),
             "stats/summary" => Ok(Page::new(
                 self.stats_summary(only_cpu_and_memory).await?.to_string(),
                 JSON_CONTENT_TYPE,
@@ -97,13 +89,44 @@ impl NodeService {
             "metrics/cadvisor" => {
                 let PodDetails { images, traffic } = self.pod_details().await?;
                 let sample = self.sample().await?;
-                Ok(Page::new(
-                    stats::cadvisor_metrics(&sample, &images, &traffic),
-                    PROMETHEUS_CONTENT_TYPE,
-                ))
+                let text = stats::cadvisor_metrics(&sample, &images, &traffic)
+                    + &stats::cadvisor_cgroup_metrics(
+                        &sample,
+                        &images,
+                        &self.cgroup_usage(&sample).await,
+                    );
+                Ok(Page::new(text, PROMETHEUS_CONTENT_TYPE))
             }
             _ => Err(Status::not_found("404 page not found")),
         }
+    }
+
+    /// Renders `/metrics`. It works while the runtime is down, because it is needed most then.
+    async fn kubelet_metrics(&self) -> String {
+        let (states, claims) =
+            tokio::join!(self.runtime.container_states(), self.volume_stats(VolumeFilter::Claims));
+        let registry = &self.ctx.metrics;
+
+        state_metrics::register_pods(registry, &self.cache.list::<Pod>());
+        state_metrics::register_claims(registry, &claims);
+        state_metrics::register_containers(registry, &states.unwrap_or_default());
+
+        registry.render()
+    }
+
+    /// Reads the cgroup of each container in `sample`. The result is keyed by container ID.
+    async fn cgroup_usage(&self, sample: &StatsSample) -> HashMap<String, CgroupUsage> {
+        let root = self.node.cgroup_root.clone();
+        let containers = sample.containers.clone();
+
+        let read = move || {
+            let usage_of = |c: ContainerStats| {
+                let usage = usage::read_container(&root, &c.uid, &c.id)?;
+                Some((c.id, usage))
+            };
+            containers.into_iter().filter_map(usage_of).collect()
+        };
+        self.ctx.tasks.spawn_blocking(read).await.unwrap_or_default()
     }
 
     /// Builds `/stats/summary`. CPU rates are computed against the previous request's sample.
@@ -243,14 +266,10 @@ async fn authorize(
         }
     };
 
-    let certificate = head.extensions.get::<Peer>().and_then(Peer::certificate);
-    let user = match certificate.and_then(|leaf| User::from_certificate(leaf)) {
-        Some(user) => Some(user),
-        None => authenticate_token(client, head).await.map_err(internal_error)?,
+    let authentication = delegated::authenticate(client, head).await.map_err(internal_error)?;
+    let Authentication::User(user) = authentication else {
+        return Err(HttpError { code: StatusCode::UNAUTHORIZED, text: "Unauthorized".to_owned() });
     };
-
-    let user =
-        user.ok_or(HttpError { code: StatusCode::UNAUTHORIZED, text: "Unauthorized".to_owned() })?;
     let verb = match head.method {
         Method::GET | Method::HEAD => "get",
         Method::POST => "create",
@@ -261,27 +280,19 @@ async fn authorize(
 
     let subresources = subresources(path);
     for subresource in subresources {
-        let review = SubjectAccessReview {
-            spec: SubjectAccessReviewSpec {
-                user: Some(user.name.clone()),
-                uid: Some(user.uid.clone()),
-                groups: Some(user.groups.clone()),
-                extra: Some(user.extra.clone()),
-                resource_attributes: Some(ResourceAttributes {
-                    verb: Some(verb.to_owned()),
-                    version: Some("v1".to_owned()),
-                    resource: Some("nodes".to_owned()),
-                    subresource: Some((*subresource).to_owned()),
-                    name: Some(node.to_owned()),
-                    ..Default::default()
-                }),
+        let action = SubjectAccessReviewSpec {
+            resource_attributes: Some(ResourceAttributes {
+                verb: Some(verb.to_owned()),
+                version: Some("v1".to_owned()),
+                resource: Some("nodes".to_owned()),
+                subresource: Some((*subresource).to_owned()),
+                name: Some(node.to_owned()),
                 ..Default::default()
-            },
+            }),
             ..Default::default()
         };
 
-        let review = client.create(&review).await.map_err(internal_error)?;
-        if review.status.is_some_and(|status| status.allowed) {
+        if delegated::is_allowed(client, &user, action).await.map_err(internal_error)? {
             return Ok(());
         }
     }
@@ -305,32 +316,6 @@ fn subresources(path: &str) -> &'static [&'static str] {
         "configz" => &["configz", "proxy"],
         _ => &["proxy"],
     }
-}
-
-/// Authenticates the request's bearer token with a TokenReview. Returns `None` if it is missing or
-/// invalid.
-async fn authenticate_token(
-    client: &Client,
-    head: &http::request::Parts,
-) -> Result<Option<User>, client::Error> {
-    let text = head.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let Some(token) = text.and_then(|text| text.strip_prefix("Bearer ")).map(str::trim) else {
-        return Ok(None);
-    };
-    if token.is_empty() {
-        return Ok(None);
-    }
-
-    let spec = TokenReviewSpec { token: token.to_owned(), audiences: None };
-    let review = client.create(&TokenReview { spec, ..Default::default() }).await?;
-    let status = review.status.filter(|status| status.authenticated == Some(true));
-
-    Ok(status.and_then(|status| status.user).map(|user| User {
-        name: user.username.unwrap_or_default(),
-        uid: user.uid.unwrap_or_default(),
-        groups: user.groups.unwrap_or_default(),
-        extra: user.extra.unwrap_or_default(),
-    }))
 }
 
 #[cfg(test)]

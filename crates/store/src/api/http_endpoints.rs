@@ -1,4 +1,4 @@
-//! The plain HTTP endpoints on the client port, as in etcd: `/health`, `/livez`, `/readyz` with
+//! The plain HTTP endpoints on the client port and the metrics port, as in etcd: `/health`, `/livez`, `/readyz` with
 //! their individual checks, `/version` and `/metrics`.
 
 use std::convert::Infallible;
@@ -7,11 +7,15 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use daemon::ListenAddress;
 use daemon::metrics::Metrics;
 use daemon::net::channel::BoxError;
+use daemon::net::health_endpoints::{metrics_response, response};
+use daemon::net::optional_listener::{FullResponse, OptionalListener};
 use futures::future::{BoxFuture, Either};
 use tonic::body::Body;
 use tonic::codegen::Service;
+use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use wire::etcdserverpb::AlarmType;
 
@@ -60,46 +64,72 @@ where
                 return Either::Right(self.routes.call(request));
             }
 
-            let not_found = text_response(StatusCode::NOT_FOUND, "404 page not found\n");
-            return Either::Left(Box::pin(std::future::ready(Ok(not_found))));
+            return Either::Left(Box::pin(std::future::ready(Ok(not_found().map(Body::new)))));
         };
 
-        let method = request.method().clone();
-        let query = HealthQuery::parse(request.uri().query());
+        let (request, _body) = request.into_parts();
         let server = self.server.clone();
         let metrics = self.metrics.clone();
 
         Either::Left(Box::pin(async move {
-            if method != Method::GET {
-                let mut rejection =
-                    text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-                rejection.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
-                return Ok(rejection);
-            }
-
-            Ok(match endpoint {
-                HttpEndpoint::Health => {
-                    health_response(&query, &alarms(&server), check_read(&server, &query).await)
-                }
-                HttpEndpoint::Live(single_check) => {
-                    checks_response(&query, &[("serializable_read", Ok(()))], single_check)
-                }
-                HttpEndpoint::Ready(single_check) => checks_response(
-                    &query,
-                    &readiness(&server, &query, single_check).await,
-                    single_check,
-                ),
-                HttpEndpoint::Version => {
-                    let text = format!(
-                        "{{\"etcdserver\":\"{VERSION}\",\"etcdcluster\":\"{VERSION}\",\
-                         \"storage\":\"{VERSION}\"}}"
-                    );
-                    text_response(StatusCode::OK, &text)
-                }
-                HttpEndpoint::Metrics => text_response(StatusCode::OK, &metrics.render()),
-            })
+            Ok(respond(endpoint, &request, &server, &metrics).await.map(Body::new))
         }))
     }
+}
+
+/// Serves the HTTP endpoints, and no gRPC, on `address`. etcd: `--listen-metrics-urls`.
+pub(crate) fn serve_metrics(address: ListenAddress, server: &Arc<Server>, ctx: &daemon::Context) {
+    let server = server.clone();
+    let metrics = ctx.metrics.clone();
+
+    OptionalListener::plain("store.metrics_listen", address).spawn(ctx, move |request| {
+        let server = server.clone();
+        let metrics = metrics.clone();
+        async move {
+            match HttpEndpoint::from_path(request.uri.path()) {
+                Some(endpoint) => respond(endpoint, &request, &server, &metrics).await,
+                None => not_found(),
+            }
+        }
+    });
+}
+
+async fn respond(
+    endpoint: HttpEndpoint,
+    request: &Parts,
+    server: &Server,
+    metrics: &Metrics,
+) -> FullResponse {
+    if request.method != Method::GET {
+        let mut rejection = text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+        rejection.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+        return rejection;
+    }
+
+    let query = HealthQuery::parse(request.uri.query());
+    match endpoint {
+        HttpEndpoint::Health => {
+            health_response(&query, &alarms(server), check_read(server, &query).await)
+        }
+        HttpEndpoint::Live(single_check) => {
+            checks_response(&query, &[("serializable_read", Ok(()))], single_check)
+        }
+        HttpEndpoint::Ready(single_check) => {
+            checks_response(&query, &readiness(server, &query, single_check).await, single_check)
+        }
+        HttpEndpoint::Version => {
+            let text = format!(
+                "{{\"etcdserver\":\"{VERSION}\",\"etcdcluster\":\"{VERSION}\",\
+                         \"storage\":\"{VERSION}\"}}"
+            );
+            text_response(StatusCode::OK, &text)
+        }
+        HttpEndpoint::Metrics => metrics_response(metrics.render()),
+    }
+}
+
+fn not_found() -> FullResponse {
+    text_response(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
 /// The names of etcd's liveness checks.
@@ -229,7 +259,7 @@ fn health_response(
     query: &HealthQuery,
     alarms: &[AlarmType],
     read: Result<(), CheckError>,
-) -> Response<Body> {
+) -> FullResponse {
     let alarm = alarms.iter().find(|alarm| !query.excludes(alarm.as_str_name()));
     let alarm = alarm.map_or(Ok(()), |alarm| Err(CheckError::Alarm(*alarm)));
 
@@ -250,7 +280,7 @@ fn checks_response(
     query: &HealthQuery,
     checks: &[(&str, Result<(), CheckError>)],
     single_check: Option<&str>,
-) -> Response<Body> {
+) -> FullResponse {
     let mut text = String::new();
     let mut code = StatusCode::OK;
     let is_selected = |name: &str| {
@@ -274,12 +304,8 @@ fn checks_response(
     }
 }
 
-fn text_response(code: StatusCode, text: &str) -> Response<Body> {
-    let mut response = Response::new(Body::new(text.to_owned()));
-    *response.status_mut() = code;
-    let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
-    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-    response
+fn text_response(code: StatusCode, text: &str) -> FullResponse {
+    response(code, "text/plain; charset=utf-8", text.to_owned())
 }
 
 #[cfg(test)]

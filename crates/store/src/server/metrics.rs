@@ -3,16 +3,17 @@
 //! Gauges are computed at scrape time and add no cost to requests.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
-use daemon::metrics::Metrics;
+use daemon::metrics::{Metrics, track_certificates, track_filesystem};
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
+use crate::config::Config;
 use crate::server::Server;
 
 /// Metrics that are updated as events happen.
@@ -65,7 +66,8 @@ impl Drop for PendingProposal<'_> {
 
 /// A gauge that is computed at scrape time.
 struct ScrapeGauge {
-    server: Arc<Server>,
+    /// The registry may outlive the member, and must not keep its files open.
+    server: Weak<Server>,
     compute: fn(&Server) -> i64,
 }
 
@@ -77,7 +79,8 @@ impl fmt::Debug for ScrapeGauge {
 
 impl EncodeMetric for ScrapeGauge {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        encoder.encode_gauge(&(self.compute)(&self.server))
+        let Some(server) = self.server.upgrade() else { return Ok(()) };
+        encoder.encode_gauge(&(self.compute)(&server))
     }
 
     fn metric_type(&self) -> MetricType {
@@ -86,8 +89,14 @@ impl EncodeMetric for ScrapeGauge {
 }
 
 /// Registers a member's metrics.
-pub fn register(registry: &Metrics, server: &Arc<Server>) {
-    let gauge = |compute: fn(&Server) -> i64| ScrapeGauge { server: server.clone(), compute };
+pub fn register(registry: &Metrics, server: &Arc<Server>, config: &Config) {
+    track_filesystem(registry, config.data_dir.as_ref());
+    for files in [&config.client.files, &config.peer.files] {
+        track_certificates(registry, [&files.ca, &files.cert]);
+    }
+
+    let gauge =
+        |compute: fn(&Server) -> i64| ScrapeGauge { server: Arc::downgrade(server), compute };
     let has_leader = gauge(|s| i64::from(s.leader.load(Ordering::Relaxed) != 0));
     registry.register("etcd_server_has_leader", "Whether the cluster has a leader", has_leader);
 

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 
 use crate::controllers::bootstrap::{create_or_replace, ensure_exists, new_object};
 use crate::controllers::crd;
+use crate::endpoints::aggregator::metrics::AvailabilityMetrics;
 use crate::endpoints::aggregator::{
     Aggregator, Availability, FrontProxyCerts, ProxyTarget, RemoteApiService,
 };
@@ -85,12 +86,16 @@ pub(crate) fn start(
         let mut services = registry.storage.cache.resource(API_SERVICES_PREFIX).subscribe();
         let mut crds = registry.storage.cache.resource(CRDS_PREFIX).subscribe();
         let mut is_initialized = false;
+        let metrics = AvailabilityMetrics::new(&ctx.metrics);
 
         loop {
+            let previous = aggregator.remote.load_full();
             let needs_retry = tokio::select! {
                 () = ctx.shutdown.cancelled() => return Ok(()),
                 needs_retry = reconcile(&registry, &aggregator, &client_ca, &mut is_initialized) => needs_retry,
             };
+
+            metrics.update(&previous, &aggregator.remote.load());
 
             let interval = if needs_retry { UNAVAILABLE_CHECK_INTERVAL } else { AVAILABLE_CHECK_INTERVAL };
             let needs_polling = needs_retry || !aggregator.remote_services().is_empty();

@@ -16,6 +16,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Deadline;
 
+/// A response extension that marks a request as cancelled by this filter.
+#[derive(Clone, Copy)]
+pub(super) struct Terminated;
+
 impl Filter for Deadline {
     async fn handle(&self, request: HttpRequest, next: &Next) -> HttpResponse {
         let timeout = match request_timeout(&request) {
@@ -26,10 +30,12 @@ impl Filter for Deadline {
 
         let encoding = ErrorEncoding::for_request(request.headers());
         tokio::time::timeout(timeout, next.run(request)).await.unwrap_or_else(|_| {
-            encoding.encode(&ApiError::Timeout {
+            let mut response = encoding.encode(&ApiError::Timeout {
                 message: "request did not complete within the allotted timeout".into(),
                 retry_after_s: None,
-            })
+            });
+            response.extensions_mut().insert(Terminated);
+            response
         })
     }
 }

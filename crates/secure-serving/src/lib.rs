@@ -1,0 +1,150 @@
+//! The HTTPS port of the scheduler and the controller manager, and the delegated authentication
+//! that the node agent shares with them.
+//!
+//! `/healthz`, `/livez` and `/readyz` are open to everyone. `/metrics` needs the verb `get` on that
+//! non-resource URL, which the ClusterRole `system:monitoring` grants.
+//!
+//! Upstream: `SecureServingOptions` in `k8s.io/apiserver/pkg/server/options`.
+
+pub mod delegated;
+
+use anyhow::Context as _;
+use auth::User;
+use auth::pki::{CertKeyPair, CertificateAuthority, LEAF_VALIDITY, Subject};
+use client::Client;
+use daemon::net::health_endpoints::{health_response, metrics_response, not_found, response};
+use daemon::net::optional_listener::{FullResponse, OptionalListener};
+use daemon::net::tls::{ServerTls, TlsFiles};
+use daemon::{Context, ListenAddress};
+use http::StatusCode;
+use http::request::Parts;
+use k8s_openapi::api::authorization::v1::{NonResourceAttributes, SubjectAccessReviewSpec};
+use serde_json::json;
+
+use delegated::Authentication;
+
+/// Where and how a component serves HTTPS.
+#[derive(Debug, Clone, Copy)]
+pub struct SecureServing<'a> {
+    /// The configuration key of `address`, for messages.
+    pub setting: &'static str,
+    /// Where to listen.
+    pub address: ListenAddress,
+    /// The serving certificate, and the CA of client certificates. Without a certificate, a
+    /// self-signed one is generated in memory, as upstream does.
+    pub files: &'a TlsFiles,
+    /// The path of the cluster's CA certificate, which is used if `files` has no CA.
+    pub cluster_ca: &'a str,
+}
+
+impl SecureServing<'_> {
+    /// Serves the daemon's health and metrics until shutdown. `client` sends the reviews.
+    ///
+    /// # Errors
+    /// If a configured certificate or key is unreadable or invalid.
+    pub fn start(self, client: &Client, ctx: &Context) -> anyhow::Result<()> {
+        let Self { setting, address, .. } = self;
+        if address == ListenAddress::NONE {
+            return Ok(());
+        }
+
+        let tls = self.server_tls(ctx).and_then(|tls| tls.config());
+        let tls = tls.with_context(|| format!("cannot set up TLS for {setting}"))?;
+        daemon::metrics::track_certificates(&ctx.metrics, [&self.files.cert]);
+
+        let client = client.clone();
+        let handler_ctx = ctx.clone();
+        OptionalListener { setting, address, tls: Some(tls) }.spawn(ctx, move |request| {
+            handle_request(request, client.clone(), handler_ctx.clone())
+        });
+        Ok(())
+    }
+
+    fn server_tls(&self, ctx: &Context) -> anyhow::Result<ServerTls> {
+        let read = |path: &str| {
+            std::fs::read_to_string(path).with_context(|| format!("cannot read {path:?}"))
+        };
+
+        let CertKeyPair { cert, key } = if self.files.cert.is_empty() {
+            self_signed_certificate(ctx.clock.now().as_second())?
+        } else {
+            CertKeyPair { cert: read(&self.files.cert)?, key: read(&self.files.key)? }
+        };
+
+        let ca_file = [self.files.ca.as_str(), self.cluster_ca].into_iter().find(|f| !f.is_empty());
+        let client_ca = ca_file.map(read).transpose()?;
+
+        // A client may authenticate with a token instead.
+        Ok(ServerTls { cert, key, client_ca, client_required: false })
+    }
+}
+
+/// Generates a certificate for `localhost` from a CA that is then discarded.
+fn self_signed_certificate(now: i64) -> anyhow::Result<CertKeyPair> {
+    let subject = Subject::client("localhost", None).serving(["localhost", "127.0.0.1"]);
+    Ok(CertificateAuthority::generate("localhost-ca", now)?.issue(&subject, now, LEAF_VALIDITY)?)
+}
+
+async fn handle_request(request: Parts, client: Client, ctx: Context) -> FullResponse {
+    let path = request.uri.path();
+    if let Some(response) = health_response(path, &ctx.health) {
+        return response;
+    }
+    if path != "/metrics" {
+        return not_found();
+    }
+
+    match check_access(&request, &client).await {
+        Ok(None) => metrics_response(ctx.metrics.render()),
+        Ok(Some(denial)) => denial,
+        Err(error) => {
+            tracing::warn!(%error, "delegated authentication or authorization failed");
+            let message = "cannot ask the API server whether this request is allowed";
+            status_response(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", message)
+        }
+    }
+}
+
+/// Returns the response that denies the request, or `None` if it is allowed.
+async fn check_access(
+    request: &Parts,
+    client: &Client,
+) -> Result<Option<FullResponse>, client::Error> {
+    let user = match delegated::authenticate(client, request).await? {
+        Authentication::User(user) => user,
+        Authentication::Anonymous => User::anonymous(),
+        Authentication::InvalidToken => {
+            return Ok(Some(status_response(
+                StatusCode::UNAUTHORIZED,
+                "Unauthorized",
+                "Unauthorized",
+            )));
+        }
+    };
+
+    // As upstream, an administrator's certificate works without the API server.
+    if user.in_group(auth::identity::MASTERS) {
+        return Ok(None);
+    }
+
+    let path = request.uri.path();
+    let verb = request.method.as_str().to_lowercase();
+    let attributes =
+        NonResourceAttributes { path: Some(path.to_owned()), verb: Some(verb.clone()) };
+    let action =
+        SubjectAccessReviewSpec { non_resource_attributes: Some(attributes), ..Default::default() };
+    if delegated::is_allowed(client, &user, action).await? {
+        return Ok(None);
+    }
+
+    let message = format!("forbidden: User {:?} cannot {verb} path {path:?}", user.name);
+    Ok(Some(status_response(StatusCode::FORBIDDEN, "Forbidden", &message)))
+}
+
+fn status_response(code: StatusCode, reason: &str, message: &str) -> FullResponse {
+    let status = json!({
+        "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
+        "message": message, "reason": reason, "code": code.as_u16(),
+    });
+    response(code, "application/json", status.to_string())
+}
