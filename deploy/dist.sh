@@ -58,7 +58,7 @@ strip=$machine-linux-gnu-strip
 [ "$machine" != "$(uname -m)" ] || strip=strip
 $strip -o "$work/$name/ironclad" "$binary"
 chmod 755 "$work/$name/ironclad"
-cp -r --no-preserve=mode "$repo"/{LICENSE,README.md,CHANGELOG.md,docs} "$work/$name/"
+cp -r --no-preserve=mode "$repo"/{LICENSE,README.md,CHANGELOG.md,docs,deploy/monitoring} "$work/$name/"
 tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" -c "$name" |
   gzip -n >"$output/$name.tar.gz"
 
@@ -67,7 +67,7 @@ root=$work/deb
 doc=$root/usr/share/doc/ironclad
 install -D "$work/$name/ironclad" "$root/usr/bin/ironclad"
 mkdir -p "$doc" "$root/DEBIAN"
-cp -r "$work/$name"/docs/* "$work/$name/CHANGELOG.md" "$doc/"
+cp -r "$work/$name"/docs/* "$work/$name"/{CHANGELOG.md,monitoring} "$doc/"
 cp "$work/$name/LICENSE" "$doc/copyright"
 install "$repo"/deploy/debian/{postinst,prerm} "$root/DEBIAN/"
 

@@ -9,6 +9,7 @@ pub(crate) mod install;
 pub(crate) mod manifests;
 pub(crate) mod membership;
 pub(crate) mod migrate;
+pub(crate) mod monitoring;
 pub(crate) mod multi_node;
 pub(crate) mod multi_process;
 pub(crate) mod node_credentials;
@@ -31,6 +32,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         manifests::trials(),
         membership::trials(),
         migrate::trials(),
+        monitoring::trials(),
         multi_node::trials(),
         multi_process::trials(),
         node_credentials::trials(),

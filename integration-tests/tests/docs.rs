@@ -124,15 +124,21 @@ fn metrics_reference_is_up_to_date() {
     {
         let code: Vec<&str> = source.lines().collect();
         let code = code.join("\n");
-        let registered =
-            code.split(".register(").skip(1).map(|rest| rest.split(");").next().unwrap());
-        let mut help_before =
-            code.split("let help = \"").skip(1).map(|rest| rest.split('"').next().unwrap());
 
-        for call in registered {
-            let mut texts = call.split('"').skip(1).step_by(2);
-            let Some(name) = texts.next() else { continue };
-            let help = texts.next().or_else(|| help_before.next()).unwrap_or_default();
+        // A call is `register("name", "help", ..)`, or has `help` from the last `let help = ".."`.
+        let first_literal = |text: &str| text.split('"').nth(1).map(str::to_owned);
+        for (position, call) in code.match_indices(".register(") {
+            let arguments = code[position + call.len()..].trim_start();
+            let Some((name, rest)) = arguments.strip_prefix('"').and_then(|a| a.split_once("\","))
+            else {
+                continue;
+            };
+            let help = match rest.trim_start().starts_with("help") {
+                true => code[..position].rsplit("let help =").next().and_then(first_literal),
+                false => first_literal(rest),
+            };
+
+            let help = help.unwrap_or_default();
             let daemon = source.path.split('/').nth(1).unwrap_or_default();
             rows.push(format!("| {daemon} | `{name}` | {help} |"));
         }
@@ -140,7 +146,9 @@ fn metrics_reference_is_up_to_date() {
 
     rows.sort();
     let text = format!(
-        "# Metrics\n\n{GENERATED_NOTICE} Served at `/metrics` of `health.listen`; counters end in `_total`.\n\n\
+        "# Metrics\n\n{GENERATED_NOTICE} Most counters are served with the suffix `_total`.\n\
+         Every daemon has the rows marked `daemon`, and every client of the API server those marked `client`.\n\
+         [Monitor a cluster](operations/monitoring.md) lists the ports.\n\n\
          | daemon | metric | what it counts |\n|---|---|---|\n{}\n",
         rows.join("\n")
     );

@@ -13,8 +13,8 @@
 mod backup_config;
 mod cluster_config;
 mod links;
-mod portable;
 mod monitoring;
+mod portable;
 mod recorded;
 mod report;
 mod saved_flags;

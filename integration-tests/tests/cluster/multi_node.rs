@@ -23,6 +23,7 @@ use crate::chaos::disk_full;
 mod addresses;
 mod dual_stack;
 mod partition;
+mod prometheus;
 mod rejoin;
 
 /// Node name (also the veth name) and subnet of each joining host. The first host is .1 on every
@@ -68,6 +69,13 @@ pub(crate) fn trials() -> Vec<Trial> {
     trials.push(host::trial_unless_missing(&missing, "root_node_follows_address_changes", || {
         host::block_on(addresses::nodes_follow_address_changes())
     }));
+
+    missing.extend(super::monitoring::missing_prometheus());
+    trials.push(host::trial_unless_missing(
+        &missing,
+        "root_node_prometheus_alerts_on_quorum_loss",
+        || host::block_on(prometheus::quorum_loss_fires_alerts()),
+    ));
     trials
 }
 

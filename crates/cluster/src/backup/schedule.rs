@@ -47,7 +47,13 @@ impl daemon::Config for ServiceConfig {}
 /// Runs `ironclad-backup-scheduler`.
 pub(crate) async fn run_service(config: ServiceConfig, ctx: Context) -> anyhow::Result<()> {
     let data_dir = DataDir::new(config.data_dir.as_deref());
-    start(&data_dir, &Settings::load(&data_dir, &Overrides::default())?, &ctx);
+    let settings = Settings::load(&data_dir, &Overrides::default())?;
+    start(&data_dir, &settings, &ctx);
+    daemon::net::health_endpoints::serve_metrics(
+        "backup.metrics_listen",
+        settings.backup.metrics_listen,
+        &ctx,
+    );
 
     ctx.health.started();
     ctx.shutdown.cancelled().await;

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
+use daemon::ListenAddress;
 use serde::{Deserialize, Serialize};
 
 /// The `[backup]` section of `ironclad.toml`. It applies to control-plane hosts.
@@ -22,6 +23,9 @@ pub struct BackupConfig {
     pub passphrase_file: String,
     /// Encrypt backups to these age public keys (`age1…`).
     pub recipients: Vec<String>,
+    /// With one service per daemon, the address on which the schedule serves its metrics, without
+    /// TLS or authentication. Empty disables it. In a single process, the API server serves them.
+    pub metrics_listen: ListenAddress,
     /// An S3-compatible bucket that receives a copy of scheduled and manual backups.
     pub s3: S3Config,
 }
@@ -53,6 +57,7 @@ impl Default for BackupConfig {
             before_upgrade: true,
             passphrase_file: String::new(),
             recipients: Vec::new(),
+            metrics_listen: ListenAddress::loopback(2382),
             s3: S3Config::default(),
         }
     }
