@@ -16,7 +16,7 @@ use source::{ETCD_URL, Source, kubernetes_binary};
 
 const OBJECTS: &str = include_str!("migrate/objects.yaml");
 const WIDGET: &str =
-    "{apiVersion: example.com/v1, kind: Widget, metadata: {name: w, namespace: shop}, spec: {}}";
+    "apiVersion: example.com/v1\nkind: Widget\nmetadata: {name: w, namespace: shop}\nspec: {}";
 
 const ENCRYPTION_CONFIG: &str = "
 apiVersion: apiserver.config.k8s.io/v1

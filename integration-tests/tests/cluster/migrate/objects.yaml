@@ -14,7 +14,6 @@ metadata: {name: shop}
 apiVersion: v1
 kind: List
 items:
-- {apiVersion: v1, kind: ServiceAccount, metadata: {name: default, namespace: shop}}
 - {apiVersion: v1, kind: ServiceAccount, metadata: {name: robot, namespace: shop}, automountServiceAccountToken: false}
 - apiVersion: v1
   kind: Secret
