@@ -162,6 +162,7 @@ fn one_of_three_loses_its_disk() -> anyhow::Result<()> {
     // Only the store of the third is lost. It joins again without a purge.
     third.crash()?;
     fs::remove_dir_all(third.dir.path().join("store"))?;
+    second.expect_quorum()?;
     third.join_control_plane(&second)?;
     third.expect_healthy_members(3)?;
 
