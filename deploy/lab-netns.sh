@@ -48,7 +48,7 @@ up() {
 The nodes are the network namespaces lab-one, lab-two, … Try:
   nsenter --net=/run/netns/lab-one kubectl --kubeconfig $lab/one/admin.kubeconfig get nodes -o wide
   nsenter --net=/run/netns/lab-two ip route          # routes to other nodes' pods
-  kill -9 \$(cat $lab/two/ironclad.pid)               # simulate a node failure; pods keep running
+  kill -9 \$(cat $lab/two/watchdog.pid $lab/two/ironclad.pid)  # simulate a node failure; pods keep running
   nsenter --net=/run/netns/lab-two $ironclad join --detach --data-dir $lab/two
 Remove the lab: just lab-netns down
 END

@@ -39,6 +39,11 @@ step format; cargo fmt --all --check
 step lints; cargo clippy --workspace --all-targets --locked -- -D warnings
 # With --tests, dependencies get the same features as under nextest and are compiled only once.
 step "build the daemons and tests"; cargo build --workspace --bins --tests --locked
+if [ "$profile" = slow ] && [ -z "${IRONCLAD_OLD_BINARY:-}" ]; then
+  step "build the release to upgrade from"
+  IRONCLAD_OLD_BINARY=$(deploy/build-old-release.sh)
+  export IRONCLAD_OLD_BINARY
+fi
 # CI has all dependencies installed, so an ignored node test is a failure.
 if [ -n "${CI:-}" ] && [ "$(id -u)" -eq 0 ]; then
   step "check for ignored node tests"

@@ -199,6 +199,37 @@ pub fn kill(pids: &[i32]) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Kills the detached cluster in `data_dir` with SIGKILL, as the loss of its host would: first the
+/// watchdog, which would restart it, and then the cluster process. Waits until both have exited.
+///
+/// # Errors
+///
+/// Fails if it is not running.
+pub fn kill_cluster(data_dir: &Path) -> anyhow::Result<()> {
+    // A cluster in the foreground has no watchdog.
+    let watchdog = read_pid(&data_dir.join("watchdog.pid")).ok();
+    let watchdog = watchdog.filter(|pid| !command_line(*pid).is_empty());
+
+    for pid in watchdog.into_iter().chain([read_pid(&data_dir.join("ironclad.pid"))?]) {
+        kill(&[pid])?;
+        while Path::new(&format!("/proc/{pid}/exe")).exists() {
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
+    }
+
+    Ok(())
+}
+
+/// Reads a PID file.
+///
+/// # Errors
+///
+/// Fails if it is missing or malformed.
+pub fn read_pid(file: &Path) -> anyhow::Result<i32> {
+    let text = std::fs::read_to_string(file).with_context(|| file.display().to_string())?;
+    Ok(text.trim().parse()?)
+}
+
 /// Lists a cluster's mounts, processes, network state and files. Unrelated host activity is
 /// excluded, so that two snapshots can be compared.
 ///

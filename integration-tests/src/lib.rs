@@ -128,21 +128,13 @@ impl Cluster {
         self.ironclad(&arguments).map(drop)
     }
 
-    /// Kills the cluster process with SIGKILL.
+    /// Kills the cluster process and its watchdog with SIGKILL, so that it stays dead.
     ///
     /// # Errors
     ///
     /// Fails if it is not running.
     pub fn kill(&self) -> anyhow::Result<()> {
-        let pid = std::fs::read_to_string(self.dir().join("ironclad.pid")).context("no pid")?;
-        let status = Command::new("kill").args(["-9", pid.trim()]).status()?;
-        anyhow::ensure!(status.success(), "kill -9 {}", pid.trim());
-
-        while Path::new("/proc").join(pid.trim()).join("exe").exists() {
-            std::thread::sleep(std::time::Duration::from_millis(10));
-        }
-
-        Ok(())
+        host::kill_cluster(self.dir())
     }
 
     /// Stops the cluster and deletes all its state.

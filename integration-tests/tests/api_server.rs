@@ -1,6 +1,7 @@
 //! Tests of API servers that run as separate processes.
 
 pub(crate) mod ha;
+pub(crate) mod health;
 pub(crate) mod large_objects;
 pub(crate) mod proxy_subresource;
 pub(crate) mod restored_store;
@@ -9,8 +10,14 @@ use libtest_mimic::Trial;
 
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {
-    [ha::trials(), large_objects::trials(), proxy_subresource::trials(), restored_store::trials()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        ha::trials(),
+        health::trials(),
+        large_objects::trials(),
+        proxy_subresource::trials(),
+        restored_store::trials(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }

@@ -1,5 +1,6 @@
 //! Tests that kill daemons or fill disks while the cluster works.
 
+pub(crate) mod detached;
 pub(crate) mod disk_full;
 pub(crate) mod node;
 pub(crate) mod restart;
@@ -9,7 +10,7 @@ use libtest_mimic::Trial;
 
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {
-    [disk_full::trials(), node::trials(), restart::trials(), rollout::trials()]
+    [detached::trials(), disk_full::trials(), node::trials(), restart::trials(), rollout::trials()]
         .into_iter()
         .flatten()
         .collect()

@@ -16,6 +16,7 @@ pub(crate) mod node_credentials;
 pub(crate) mod packaging;
 pub(crate) mod purge;
 pub(crate) mod recovery_drills;
+pub(crate) mod rolling_upgrade;
 pub(crate) mod settings;
 
 use libtest_mimic::Trial;
@@ -39,6 +40,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         packaging::trials(),
         purge::trials(),
         recovery_drills::trials(),
+        rolling_upgrade::trials(),
         settings::trials(),
     ]
     .into_iter()

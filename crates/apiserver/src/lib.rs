@@ -56,6 +56,7 @@ use endpoints::discovery::Discovery;
 use endpoints::filters::{FilterChain, Handler};
 use endpoints::grpc::authorization::CallAuthorizer;
 use endpoints::grpc::{self, GrpcService};
+use endpoints::health::HealthChecker;
 use endpoints::rest::RestHandler;
 use endpoints::streaming::StreamingHandler;
 use metrics::Metrics;
@@ -159,11 +160,13 @@ async fn build_server(
 
     // The REST front end.
     let signer = authenticator.signer.clone();
+    let health = Arc::new(HealthChecker::new(storage.clone(), ctx.clone()));
     let discovery = Discovery::discovered(
         storage.clone(),
         aggregator.clone(),
         signer,
         metrics.clone(),
+        health.clone(),
         ctx.clone(),
     );
     let streaming =
@@ -177,7 +180,7 @@ async fn build_server(
         CallAuthorizer::new(authorizer.clone(), storage.clone(), metrics.clone(), clock.clone());
     let service =
         GrpcService { registry, authorizer: Arc::new(call_authorizer), nodes, ctx: ctx.clone() };
-    let grpc = grpc::routes(service).await;
+    let grpc = grpc::routes(service, health);
 
     let filters = FilterChain { authenticator, authorizer, storage, aggregator, metrics, clock };
     Ok(Server { handler: endpoints::handler(filters, rest, grpc), ctx: ctx.clone() })

@@ -177,6 +177,9 @@ fn print_error(error: &anyhow::Error) {
 fn main() -> ExitCode {
     daemon::private_files::tighten_umask();
     supervisor::restore_name();
+    if let Some(exit_code) = cluster::watchdog::run_if_requested() {
+        return exit_code;
+    }
     if let Some(exit_code) = cluster::multicall::run_by_process_name() {
         return exit_code;
     }

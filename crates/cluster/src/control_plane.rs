@@ -87,6 +87,7 @@ pub(crate) async fn run(
         EmptyStore::Reject
     };
 
+    let standby_dns = node_components::StandbyDns::start(settings, data_dir, &ctx).await;
     progress.starting(names::STORE);
     let store = tokio::select! {
         store = open_store(settings, options, member_address, data_dir, &ctx) => store?,
@@ -157,6 +158,7 @@ pub(crate) async fn run(
             agents,
             serving,
         });
+        standby_dns.stop().await;
         node_components::start(settings, &node, &api_server, data_dir, progress, &ctx).await?;
 
         let admin = server.channel(admin_user());

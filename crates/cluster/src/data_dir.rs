@@ -2,13 +2,16 @@
 
 pub(crate) mod join_config;
 pub mod ownership;
+mod pid_file;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use nix::unistd::{Pid, getppid};
 
 use crate::host_address;
 use ownership::Marker;
+pub(crate) use pid_file::PidFile;
 
 /// The directory, inside the data directory, that holds local-path volumes.
 pub(crate) const LOCAL_PATH_DIRECTORY: &str = "local-path";
@@ -304,21 +307,35 @@ impl DataDir {
         self.0.join("ironclad.log")
     }
 
-    /// Returns the PID of the running cluster process, which holds a lock on the PID file.
-    pub fn running_pid(&self) -> Option<nix::unistd::Pid> {
-        let file = std::fs::File::open(self.pid_file()).ok()?;
-        let pid: i32 = std::io::read_to_string(&file).ok()?.trim().parse().ok()?;
+    /// Returns the PID file of the watchdog that restarts a detached cluster process.
+    pub(crate) fn watchdog_pid_file(&self) -> PathBuf {
+        self.0.join("watchdog.pid")
+    }
 
-        // A killed process no longer has an executable link.
-        if std::fs::read_link(format!("/proc/{pid}/exe")).is_err() {
-            wait_for_threads(pid);
-            return None;
-        }
+    /// Returns the PID of the running cluster process, or of the watchdog that is about to restart
+    /// it. The directory is in use in both cases.
+    pub fn running_pid(&self) -> Option<Pid> {
+        self.process_pid().or_else(|| self.watchdog_pid())
+    }
 
-        // The PID alone proves nothing, because PIDs are reused after a reboot.
-        let lock = file.try_lock_shared();
-        matches!(lock, Err(std::fs::TryLockError::WouldBlock))
-            .then_some(nix::unistd::Pid::from_raw(pid))
+    /// Returns the PID of the watchdog if the cluster process has crashed and will be restarted.
+    pub fn restarting_pid(&self) -> Option<Pid> {
+        self.watchdog_pid().filter(|_| self.process_pid().is_none())
+    }
+
+    /// Returns the PID of the running cluster process.
+    pub(crate) fn process_pid(&self) -> Option<Pid> {
+        pid_file::read_live_pid(&self.pid_file())
+    }
+
+    /// Returns the PID of the running watchdog, unless it has started this very process.
+    pub(crate) fn watchdog_pid(&self) -> Option<Pid> {
+        pid_file::read_live_pid(&self.watchdog_pid_file()).filter(|pid| *pid != getppid())
+    }
+
+    /// Returns the file in which the DNS server saves the cluster's records.
+    pub(crate) fn dns_zone_file(&self) -> PathBuf {
+        self.node_dir().join("dns-zone.json")
     }
 }
 
@@ -331,20 +348,6 @@ pub(crate) fn write_if_changed(file: &Path, text: &str) -> anyhow::Result<bool> 
 
     auth::cert_dir::write_file(file, text)?;
     Ok(true)
-}
-
-/// Waits up to ten seconds for the threads of a killed process, which hold its ports and locks
-/// while blocked on disk I/O.
-fn wait_for_threads(pid: i32) {
-    let is_dying = || {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-        status.starts_with("Name:\tironclad")
-            && !(status.contains("State:\tZ") && status.contains("Threads:\t1\n"))
-    };
-
-    for _ in (0..1000).take_while(|_| is_dying()) {
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
 }
 
 #[cfg(test)]

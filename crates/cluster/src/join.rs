@@ -48,11 +48,21 @@ pub fn start(args: &JoinOptions) -> anyhow::Result<()> {
         );
     }
 
+    if data_dir.join_config_file().exists() {
+        supervisor::cancel_pending_restart(&data_dir)?;
+    }
     recovery::finish_interrupted(&data_dir)?;
     recovery::rejoin::discard_stale_member(&args.invitation, &data_dir)?;
 
     let running_pid = data_dir.running_pid();
     if let Some(pid) = running_pid.filter(|_| args.invitation.server.is_none()) {
+        // The watchdog may have restarted it after a crash.
+        let has_joined = data_dir.join_config_file().exists();
+        if args.detach && has_joined && !load_settings()?.has_new_flags(&data_dir)? {
+            outln!("The node in {} is already running (process {pid}).", data_dir.dir().display());
+            return daemon::block_on(readiness::wait_until_started(&data_dir, pid));
+        }
+
         bail!(
             "Ironclad is already running (process {pid}) in {}. Stop it with 'ironclad down'",
             data_dir.dir().display()

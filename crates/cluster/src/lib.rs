@@ -53,3 +53,4 @@ pub mod store_membership;
 pub mod supervisor;
 pub mod support_bundle;
 pub mod up;
+pub mod watchdog;

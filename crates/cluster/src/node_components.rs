@@ -216,8 +216,7 @@ pub(crate) async fn start(
     });
 
     if has_dns {
-        let listen = SocketAddr::new(dns_address, settings.proxy.dns_port).to_string();
-        start_dns(dns::Config { listen, ..settings.dns.clone() }, api.clone(), progress, ctx);
+        start_dns(dns_config(settings, data_dir)?, api.clone(), progress, ctx);
     }
 
     let mut config = node_agent::Config {
@@ -288,6 +287,51 @@ async fn check_sandbox(config: node_agent::Config, progress: Progress) {
     progress.running(names::SANDBOX);
 }
 
+fn dns_config(settings: &Settings, data_dir: &DataDir) -> anyhow::Result<dns::Config> {
+    let address = service_address(&settings.cluster.service_cidr, DNS_OFFSET)?;
+    let mut config = settings.dns.clone();
+
+    config.listen = SocketAddr::new(address, settings.proxy.dns_port).to_string();
+    if !settings.is_set("dns.zone_file") {
+        config.zone_file = data_dir.dns_zone_file().display().to_string();
+    }
+    Ok(config)
+}
+
+/// A DNS server that answers from the saved zone while this host's control plane starts. Without a
+/// quorum, that takes until the other members are back. Dropping it stops it.
+pub(crate) struct StandbyDns(Context);
+
+impl StandbyDns {
+    /// Starts the server, if this host has served cluster DNS before.
+    pub(crate) async fn start(settings: &Settings, data_dir: &DataDir, ctx: &Context) -> Self {
+        // It must not share the metrics of the DNS server that replaces it.
+        let standby = Self(Context::new(ctx.shutdown.child_token()));
+
+        // After a reboot the address is missing, and no pod runs that could send queries.
+        if settings.cluster.has_node()
+            && settings.cluster.is_enabled(Component::Dns)
+            && let Ok(config) = dns_config(settings, data_dir)
+            && let Err(error) = dns::serve_saved_zone(&config, &standby.0).await
+        {
+            tracing::debug!(error = format!("{error:#}"), "failed to serve the saved DNS zone");
+        }
+        standby
+    }
+
+    /// Stops the server, and waits until its port is free.
+    pub(crate) async fn stop(self) {
+        self.0.shutdown.cancel();
+        let _stopped_anyway = self.0.tasks.join().await;
+    }
+}
+
+impl Drop for StandbyDns {
+    fn drop(&mut self) {
+        self.0.shutdown.cancel();
+    }
+}
+
 fn start_dns(config: dns::Config, api: ApiServerHandle, progress: &Progress, ctx: &Context) {
     supervise(names::DNS, progress, ctx, move |daemon_ctx| {
         let config = config.clone();
@@ -295,7 +339,10 @@ fn start_dns(config: dns::Config, api: ApiServerHandle, progress: &Progress, ctx
         let api = api.clone();
 
         async move {
-            api.wait_for_registration(&daemon_ctx).await;
+            // A node with a saved zone has registered before, and must answer without the API server.
+            if !std::path::Path::new(&config.zone_file).exists() {
+                api.wait_for_registration(&daemon_ctx).await;
+            }
             dns::start(&config, channel?, daemon_ctx).await
         }
     });

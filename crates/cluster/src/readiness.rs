@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use daemon::{Context, outln};
+use nix::unistd::Pid;
 use tokio::sync::watch;
 
 use crate::component_status::{self, ComponentStatus, State};
@@ -74,6 +75,15 @@ async fn poll_until_ready(
         let is_slow = start.elapsed() > QUIET_PERIOD;
         tokio::time::sleep(if is_slow { SLOW_POLL_INTERVAL } else { FAST_POLL_INTERVAL }).await;
     }
+}
+
+/// Like [`wait_until_ready`], but only if the process `pid` is still starting.
+pub(crate) async fn wait_until_started(data_dir: &DataDir, pid: Pid) -> anyhow::Result<()> {
+    let has_started = component_status::query(pid).await.is_ok_and(|report| {
+        report.is_complete && report.components.iter().all(|c| c.state != State::Starting)
+    });
+
+    if has_started { Ok(()) } else { wait_until_ready(data_dir, DETACH_TIMEOUT).await }
 }
 
 /// Waits until the host is ready, and prints what it is waiting for.

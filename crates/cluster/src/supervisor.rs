@@ -14,12 +14,13 @@ use daemon::{Backoff, Context, PermanentError, outln};
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use node_agent::host::priority;
 use prometheus_client::metrics::counter::Counter;
 use tokio_util::sync::CancellationToken;
 
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, PidFile};
 use crate::progress::Progress;
-use crate::settings::Settings;
+use crate::settings::{Overrides, Settings};
 
 /// How often a daemon's readiness is read while it starts, and afterwards.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -27,6 +28,11 @@ const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Set for a process whose predecessor has run the preflight checks.
 pub(crate) const CHECKED_VARIABLE: &str = "IRONCLAD_HOST_CHECKED";
+
+/// Set for the watchdog of a detached process: the data directory, and the PID of the command that
+/// waits for the start.
+pub(crate) const WATCHDOG_VARIABLE: &str = "IRONCLAD_WATCHDOG_DIR";
+pub(crate) const LAUNCHER_VARIABLE: &str = "IRONCLAD_LAUNCHER_PID";
 
 /// How long daemons may take to shut down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -36,7 +42,7 @@ const THREADS_TIMEOUT: Duration = Duration::from_secs(5);
 const DAEMON_INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const DAEMON_MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// Set after a restart by `exec`: the number of seconds that the previous process waited.
+/// Set after a restart: the number of seconds that the previous process or the watchdog waited.
 const RESTART_DELAY_VARIABLE: &str = "IRONCLAD_WAITED_S";
 const MIN_RESTART_DELAY_SECONDS: u64 = 5;
 const MAX_RESTART_DELAY_SECONDS: u64 = 60;
@@ -79,17 +85,10 @@ where
     daemon::telemetry::init(&log)?;
     daemon::net::tls::install_provider();
 
-    // A re-executed process keeps its PID, and the disk may be full.
-    if std::env::var_os(RESTART_DELAY_VARIABLE).is_none() {
-        std::fs::write(data_dir.pid_file(), format!("{}\n", std::process::id()))
-            .with_context(|| format!("cannot write {}", data_dir.pid_file().display()))?;
-    }
+    let pid_file = PidFile::create(data_dir.pid_file())?;
 
-    // The lock shows that the PID file is current.
-    let pid_lock =
-        std::fs::File::open(data_dir.pid_file()).and_then(|file| file.lock().map(|()| file));
-    let _pid_lock =
-        pid_lock.with_context(|| format!("cannot lock {}", data_dir.pid_file().display()))?;
+    // Threads inherit the CPU weight, so raise it before the runtime starts any.
+    protect_from_workloads();
     let runtime = daemon::runtime()?;
 
     let outcome = runtime.block_on(async {
@@ -99,6 +98,8 @@ where
         if !settings.health.listen.is_empty() {
             daemon::net::health_endpoints::start(&settings.health.listen, &ctx).await?;
         }
+
+        daemon::log_rotation::start(data_dir.log_file(), &ctx);
 
         let address_changes = Counter::<u64>::default();
         address_changes.inc_by(number_from_environment(ADDRESS_CHANGES_VARIABLE).unwrap_or(0));
@@ -111,11 +112,14 @@ where
         let stop = ctx.shutdown.clone();
         let signalled = CancellationToken::new();
         let on_signal = signalled.clone();
+        let health = ctx.health.clone();
+        let shutdown_delay = settings.health.shutdown_delay();
 
         ctx.tasks.spawn(async move {
             tokio::select! {
                 () = daemon::wait_for_shutdown_signal() => {
                     on_signal.cancel();
+                    stop.run_until_cancelled(health.drain(shutdown_delay)).await;
                     stop.cancel();
                 }
                 () = stop.cancelled() => {}
@@ -150,10 +154,18 @@ where
     });
 
     runtime.shutdown_timeout(THREADS_TIMEOUT);
-
-    // `down --purge` may already have removed the file.
-    let _ = std::fs::remove_file(data_dir.pid_file());
+    pid_file.remove();
     outcome
+}
+
+/// Gives this process precedence over the pods and the container runtime, as far as the host permits.
+fn protect_from_workloads() {
+    if let Err(error) = priority::raise_cpu_weight() {
+        tracing::info!(%error, "failed to raise the CPU weight of the process");
+    }
+    if let Err(error) = priority::lower_oom_score() {
+        tracing::info!(%error, "failed to lower the OOM score of the process");
+    }
 }
 
 /// Runs `work`. Once shutdown begins, it and its tasks get `SHUTDOWN_TIMEOUT` to finish.
@@ -183,8 +195,7 @@ async fn run_with_shutdown_timeout(
 
 /// Re-executes the process after a backoff longer than the last one, unless a signal arrives first.
 async fn restart_process(error: anyhow::Error, previous_delay_s: u64) -> anyhow::Result<()> {
-    let delay_s =
-        (previous_delay_s * 2).clamp(MIN_RESTART_DELAY_SECONDS, MAX_RESTART_DELAY_SECONDS);
+    let delay_s = next_restart_delay_s(previous_delay_s);
     tracing::error!(
         error = format!("{error:#}"),
         wait_s = delay_s,
@@ -199,8 +210,13 @@ async fn restart_process(error: anyhow::Error, previous_delay_s: u64) -> anyhow:
     Err(restart_command(delay_s).exec()).context("cannot restart the process")
 }
 
+/// Returns the seconds to wait before a restart, given the previous wait or 0.
+pub(crate) fn next_restart_delay_s(previous_delay_s: u64) -> u64 {
+    (previous_delay_s * 2).clamp(MIN_RESTART_DELAY_SECONDS, MAX_RESTART_DELAY_SECONDS)
+}
+
 /// Returns the command that repeats this one, after it has waited for `delay_s` seconds.
-fn restart_command(delay_s: u64) -> Command {
+pub(crate) fn restart_command(delay_s: u64) -> Command {
     let mut command = self_command();
 
     // The operator accepted one loss, not every future one.
@@ -213,30 +229,47 @@ fn number_from_environment(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Sends SIGTERM to the cluster's process and waits until it has exited.
+/// Sends SIGTERM to the cluster's process and its watchdog, and waits until both have exited.
 ///
 /// # Errors
 /// If the process cannot be signalled, or does not exit in time.
 pub fn stop(data_dir: &DataDir, pid: Pid) -> anyhow::Result<()> {
-    match kill(pid, Signal::SIGTERM) {
-        // A member that has just left the control plane exits by itself.
-        Ok(()) | Err(Errno::ESRCH) => {}
-        Err(error) => {
-            return Err(std::io::Error::from(error)).context(format!("cannot stop process {pid}"));
+    terminate(data_dir, pid)?;
+    outln!("Stopped the cluster (process {pid}).");
+    Ok(())
+}
+
+/// Stops a watchdog that is waiting to restart a crashed process, so that this command can start the
+/// cluster at once, and with its own flags.
+pub(crate) fn cancel_pending_restart(data_dir: &DataDir) -> anyhow::Result<()> {
+    data_dir.restarting_pid().map_or(Ok(()), |watchdog| terminate(data_dir, watchdog))
+}
+
+fn terminate(data_dir: &DataDir, pid: Pid) -> anyhow::Result<()> {
+    // Tell the watchdog first, so that it does not restart a process that dies while it shuts down.
+    for pid in data_dir.watchdog_pid().into_iter().chain([pid]) {
+        match kill(pid, Signal::SIGTERM) {
+            // A member that has just left the control plane exits by itself.
+            Ok(()) | Err(Errno::ESRCH) => {}
+            Err(error) => {
+                let error = std::io::Error::from(error);
+                return Err(error).context(format!("cannot stop process {pid}"));
+            }
         }
     }
 
-    for _ in 0..STOP_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
+    let settings = Settings::load(data_dir, &Overrides::default());
+    let timeout = STOP_TIMEOUT + settings.map(|s| s.health.shutdown_delay()).unwrap_or_default();
+    for _ in 0..timeout.as_millis() / POLL_INTERVAL.as_millis() {
         std::thread::sleep(POLL_INTERVAL);
         if data_dir.running_pid().is_none() {
-            outln!("Stopped the cluster (process {pid}).");
             return Ok(());
         }
     }
 
     bail!(
         "process {pid} did not exit within {}s. See {}, or stop it with 'kill -9 {pid}'",
-        STOP_TIMEOUT.as_secs(),
+        timeout.as_secs(),
         data_dir.log_file().display()
     )
 }
@@ -284,7 +317,8 @@ pub(crate) fn without_options(
     kept
 }
 
-/// Starts this command again in the background without `--detach`, and waits for `ready`.
+/// Starts this command again in the background without `--detach`, under a watchdog, and waits for
+/// `ready`.
 pub(crate) fn detach(
     data_dir: &DataDir,
     ready: impl Future<Output = anyhow::Result<()>>,
@@ -297,6 +331,8 @@ pub(crate) fn detach(
 
     // A separate process group keeps terminal signals from reaching the daemons.
     command.process_group(0).env(CHECKED_VARIABLE, "1");
+    command.env(WATCHDOG_VARIABLE, data_dir.dir());
+    command.env(LAUNCHER_VARIABLE, std::process::id().to_string());
     let mut child = command.spawn().context("cannot start the daemons")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
 

@@ -165,6 +165,14 @@ fn logs(data_dir: &DataDir) -> Vec<BundleFile> {
         BundleFile::new("logs/containerd.log", tail(&containerd_log)),
     ];
 
+    // The current log is nearly empty after a rotation.
+    for (name, log) in [("ironclad", data_dir.log_file()), ("containerd", containerd_log)] {
+        let previous = daemon::log_rotation::previous_path(&log);
+        if previous.exists() {
+            files.push(BundleFile::new(format!("logs/{name}.log.previous"), tail(&previous)));
+        }
+    }
+
     for service in data_dir.installed_services() {
         let command = ["journalctl", "--no-pager", "--lines=10000", "--unit", &service];
         let journal = host_commands::output(&command, SOURCE_TIMEOUT);

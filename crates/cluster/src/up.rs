@@ -46,6 +46,7 @@ pub fn start(args: &UpOptions) -> anyhow::Result<()> {
 
     // Reject invalid settings before creating anything.
     let settings = Settings::load_for(Layout::SingleProcess, &data_dir, &args.overrides)?;
+    supervisor::cancel_pending_restart(&data_dir)?;
     if let Some(pid) = data_dir.running_pid() {
         let dir = data_dir.dir().display();
         if settings.has_new_flags(&data_dir)? {
@@ -62,7 +63,9 @@ pub fn start(args: &UpOptions) -> anyhow::Result<()> {
         }
 
         outln!("The cluster in {dir} is already running (process {pid}).");
-        return Ok(());
+
+        // The watchdog may have restarted it a moment ago.
+        return daemon::block_on(readiness::wait_until_started(&data_dir, pid));
     }
 
     settings.print_notices();

@@ -187,6 +187,10 @@ async fn run_controllers(
     let executor =
         Executor::new(client.clone(), Recorder::start(client.clone(), COMPONENT, "", &leader_ctx));
     node_lifecycle::NodeHealthTracker::start(&cache, &leader_ctx.clock);
+    leader_ctx.tasks.spawn_loop(
+        "node heartbeat monitor",
+        node_lifecycle::NodeHealthTracker::monitor_contact(cache.clone(), client.clone()),
+    );
     settings.attach_to(&cache);
 
     let enabled = CONTROLLERS

@@ -36,6 +36,9 @@ pub struct Config {
     /// Path of the `resolv.conf` that lists the default upstream resolvers. Changes apply within
     /// seconds. Empty for none.
     pub resolv_conf: String,
+    /// File in which the cluster's records are saved. After a restart, the server answers from it
+    /// until it reaches the API server. Empty for none.
+    pub zone_file: String,
 }
 
 impl Default for Config {
@@ -50,6 +53,7 @@ impl Default for Config {
             upstream: Vec::new(),
             stubs: Vec::new(),
             resolv_conf: "/etc/resolv.conf".into(),
+            zone_file: String::new(),
         }
     }
 }

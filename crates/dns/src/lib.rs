@@ -2,6 +2,7 @@
 //!
 //! `zone` holds the records of Services, endpoints and pods. `server` serves them over UDP and TCP
 //! and forwards other names upstream. Informers update the zone one Service at a time.
+//! `saved_zone` keeps a copy on disk for restarts during an API server outage.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,6 +20,7 @@ use parking_lot::{Mutex, RwLock};
 mod config;
 mod kube_dns_service;
 mod metrics;
+mod saved_zone;
 pub mod server;
 pub mod zone;
 
@@ -54,10 +56,46 @@ pub fn start(config: &Config, channel: Channel, ctx: Context) -> DaemonFuture<'_
     Box::pin(run_server(config, channel, ctx))
 }
 
+/// Answers from the saved zone until `ctx` shuts down, for a host that has no connection to an API
+/// server yet. Does nothing if there is no saved zone.
+///
+/// # Errors
+/// Fails if the listen address cannot be bound.
+pub async fn serve_saved_zone(config: &Config, ctx: &Context) -> anyhow::Result<()> {
+    if let Some(zone) = saved_zone::load(config) {
+        serve_zone(config, Arc::new(RwLock::new(zone)), ctx).await?;
+    }
+    Ok(())
+}
+
+/// Starts the tasks that serve `zone`, and returns the bound address.
+async fn serve_zone(
+    config: &Config,
+    zone: Arc<RwLock<Zone>>,
+    ctx: &Context,
+) -> anyhow::Result<SocketAddr> {
+    let metrics = Metrics::new(&ctx.metrics);
+    let listen = config.address()?;
+    let resolvers = config.resolvers_by_domain()?;
+    let server = server::start(listen, zone, resolvers.clone(), metrics.clone(), ctx).await?;
+
+    let address = server.address;
+    ctx.tasks
+        .spawn_loop("resolv.conf", follow_resolv_conf(config.clone(), resolvers, server, metrics));
+    Ok(address)
+}
+
 async fn run_server(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
+    // Without a saved zone, do not listen yet: an empty zone would deny that any name exists.
     let zone = Arc::new(RwLock::new(Zone::new(&config.domain)));
     daemon::net::health_endpoints::serve_metrics("dns.metrics_listen", config.metrics_listen, &ctx);
     daemon::metrics::track_certificates(&ctx.metrics, [&config.tls.ca, &config.tls.cert]);
+
+    let mut early_address = None;
+    if let Some(saved) = saved_zone::load(config) {
+        *zone.write() = saved;
+        early_address = Some(serve_zone(config, zone.clone(), &ctx).await?);
+    }
 
     let client = Client::new(channel, "kube-dns").with_metrics(&ctx);
     let cache = Cache::builder(client.clone())
@@ -75,16 +113,19 @@ async fn run_server(config: &Config, channel: Channel, ctx: Context) -> anyhow::
 
     changes.mark_unchanged();
     mark_all(&cache, &dirty);
-    update_zone(&cache, &dirty, &zone);
+    let current = RwLock::new(Zone::new(&config.domain));
+    update_zone(&cache, &dirty, &current);
+    *zone.write() = current.into_inner();
 
-    let metrics = Metrics::new(&ctx.metrics);
-    let listen = config.address()?;
-    let resolvers = config.resolvers_by_domain()?;
-    let server =
-        server::start(listen, zone.clone(), resolvers.clone(), metrics.clone(), &ctx).await?;
-    let address = server.address;
-    ctx.tasks
-        .spawn_loop("resolv.conf", follow_resolv_conf(config.clone(), resolvers, server, metrics));
+    if !config.zone_file.is_empty() {
+        let file = config.zone_file.clone().into();
+        ctx.tasks.spawn(saved_zone::keep_saving(file, zone.clone(), ctx.clone()));
+    }
+
+    let address = match early_address {
+        Some(address) => address,
+        None => serve_zone(config, zone.clone(), &ctx).await?,
+    };
     tracing::info!(%address, domain = config.domain, "serving DNS");
     ctx.health.started();
 

@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use serde::{Deserialize, Serialize};
 
 /// The version of the specification, as `dns-version.<domain>` states it.
 const SPEC_VERSION: &str = "1.1.0";
@@ -21,7 +22,7 @@ const CNAME_CHAIN_MAX: usize = 8;
 const SRV_TARGETS_MAX: usize = 16_384;
 
 /// The data of a DNS record. Names are lowercase and have no trailing dot.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RecordValue {
     /// An IPv4 address.
     A(Ipv4Addr),
@@ -157,7 +158,39 @@ pub struct Zone {
     serial: u32,
 }
 
+/// The contents of a zone, in the form in which they are saved to disk.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ZoneSnapshot {
+    domain: String,
+    records: Vec<(RecordOwner, Vec<ZoneEntry>)>,
+    anonymous_endpoints: HashMap<String, Box<[IpAddr]>>,
+}
+
 impl Zone {
+    /// Returns a copy of the zone's contents.
+    pub(crate) fn snapshot(&self) -> ZoneSnapshot {
+        ZoneSnapshot {
+            domain: self.domain.clone(),
+            records: self.records_by_owner.clone().into_iter().collect(),
+            anonymous_endpoints: self.anonymous_endpoints.clone(),
+        }
+    }
+
+    /// Rebuilds a zone. Returns `None` if the snapshot is of another domain than `domain`.
+    pub(crate) fn from_snapshot(domain: &str, snapshot: ZoneSnapshot) -> Option<Self> {
+        let mut zone = Self::new(domain);
+        if zone.domain != snapshot.domain {
+            return None;
+        }
+
+        for (owner, records) in snapshot.records {
+            zone.replace(owner, records);
+        }
+        zone.anonymous_endpoints = snapshot.anonymous_endpoints;
+        Some(zone)
+    }
+
     /// Creates an empty zone for `domain`, usually `cluster.local`.
     #[must_use]
     pub fn new(domain: &str) -> Self {

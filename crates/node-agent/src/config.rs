@@ -133,6 +133,9 @@ pub struct Config {
     pub image_maximum_gc_age_s: u32,
     /// Maximum number of concurrent image pulls. Kubelet: `maxParallelImagePulls`.
     pub max_parallel_image_pulls: usize,
+    /// Maximum number of pod sandboxes, and of containers, that are started at once. 0 means twice
+    /// the number of CPUs.
+    pub max_parallel_pod_starts: usize,
     /// Directory of registry mirrors and certificates for the embedded containerd, as
     /// `<registry>/hosts.toml`. Ignored if it does not exist.
     pub registries_dir: PathBuf,
@@ -221,6 +224,7 @@ impl Default for Config {
             image_minimum_gc_age_s: 120,
             image_maximum_gc_age_s: 0,
             max_parallel_image_pulls: 4,
+            max_parallel_pod_starts: 0,
             registries_dir: "/etc/containerd/certs.d".into(),
             registries: BTreeMap::new(),
             http_proxy: HttpProxy::default(),
@@ -269,6 +273,10 @@ impl daemon::Config for Config {
         ensure!(
             (1..=1000).contains(&self.max_parallel_image_pulls),
             "max_parallel_image_pulls: must be from 1 to 1000"
+        );
+        ensure!(
+            self.max_parallel_pod_starts <= 1000,
+            "max_parallel_pod_starts: must be from 0 to 1000"
         );
 
         ensure!(

@@ -5,5 +5,6 @@ pub mod cni;
 pub(crate) mod disk_usage;
 pub mod machine_info;
 pub mod mounts;
+pub mod priority;
 pub mod resolver;
 pub(crate) mod userns;

@@ -14,6 +14,7 @@ pub(crate) mod dispatcher;
 pub(crate) mod registry;
 mod runtime_status;
 pub mod start;
+pub(crate) mod start_limiter;
 mod stop;
 mod volume_refresh;
 
@@ -731,8 +732,15 @@ impl PodWorker {
 
     /// Completes the deletion of a terminated pod in the API server.
     async fn finish_deletion(&mut self, pod: &Pod) -> Result<(), Error> {
+        // The pod stays until its volumes are unmounted. Once it is gone, they may be detached, or
+        // mounted by its replacement on another node.
+        if let Err(error) = self.deps.volumes.tear_down(&self.uid).await {
+            let message = format!("failed to tear down the pod's volumes: {error}");
+            self.record_event(pod, None, "Warning", "FailedUnmount", message.clone());
+            return Err(Error::other(message));
+        }
         if let Err(error) = self.deps.volumes.remove_pod_files(&self.uid).await {
-            tracing::warn!(%error, "failed to remove pod volumes");
+            tracing::warn!(%error, "failed to remove pod files");
         }
 
         self.deps.status_manager.flush(&self.uid).await;

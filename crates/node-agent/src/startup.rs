@@ -32,6 +32,7 @@ use crate::pod_workers::WorkerDependencies;
 use crate::pod_workers::dispatcher::PodDispatcher;
 use crate::pod_workers::registry::WorkerRegistry;
 use crate::pod_workers::start::StarterDependencies;
+use crate::pod_workers::start_limiter::StartLimiter;
 use crate::prober::manager::{ProbeMetrics, Prober};
 use crate::runtime;
 use crate::runtime::Runtime;
@@ -62,6 +63,7 @@ pub(crate) async fn start_agent(
     let runtime = runtime.instrumented(ctx);
     if config.containerd_address.is_empty() {
         ctx.tasks.spawn_critical("containerd", embedded_containerd(config).supervise(ctx.clone()));
+        daemon::log_rotation::start(embedded_containerd(config).log_file(), ctx);
     }
 
     let client = Client::new(channel, "kubelet").with_metrics(ctx);
@@ -243,6 +245,8 @@ impl Wiring<'_> {
             cache: self.cache.clone(),
             runtime: self.runtime.clone(),
             puller: puller::ImagePuller::new(&config.data_dir, config.max_parallel_image_pulls),
+            sandbox_starts: StartLimiter::new(config.max_parallel_pod_starts),
+            container_starts: StartLimiter::new(config.max_parallel_pod_starts),
             volumes: self.volumes.clone(),
             devices: self.devices.clone(),
             dra: self.dra.clone(),

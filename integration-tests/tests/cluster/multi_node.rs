@@ -2,7 +2,6 @@
 #![allow(clippy::disallowed_methods)] // Tests use the real clock.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -22,6 +21,7 @@ use crate::chaos::disk_full;
 
 mod addresses;
 mod dual_stack;
+mod outage;
 mod partition;
 mod prometheus;
 mod rejoin;
@@ -56,6 +56,12 @@ pub(crate) fn trials() -> Vec<Trial> {
         }),
         ("root_node_recovers_from_a_partition", || {
             host::block_on(partition::worker_recovers_from_partition())
+        }),
+        ("root_node_dns_answers_after_a_restart_without_quorum", || {
+            host::block_on(outage::dns_answers_without_quorum())
+        }),
+        ("root_node_paused_control_plane_marks_only_dead_nodes", || {
+            host::block_on(outage::pause_marks_only_dead_nodes())
         }),
         ("root_node_worker_rejoins_with_a_new_token", || host::block_on(rejoin::worker())),
         ("root_node_flags_configure_both_nodes", || {
@@ -128,16 +134,9 @@ impl JoinedHost {
         self.host.run("env", &[&clock[..], &[&binary], args, &["--data-dir", &dir]].concat())
     }
 
-    /// Kills the node's process with SIGKILL.
+    /// Kills the node's process and its watchdog with SIGKILL.
     fn kill(&self) -> anyhow::Result<()> {
-        let pid = std::fs::read_to_string(self.dir.path().join("ironclad.pid")).context("pid")?;
-        host::kill(&[pid.trim().parse()?])?;
-
-        while Path::new("/proc").join(pid.trim()).join("exe").exists() {
-            std::thread::sleep(Duration::from_millis(10));
-        }
-
-        Ok(())
+        host::kill_cluster(self.dir.path())
     }
 
     /// Returns the pods that respond to this host's requests to `address`.

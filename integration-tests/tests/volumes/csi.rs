@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -47,6 +48,8 @@ struct FakeCsiDriver {
     mounts: Arc<Mutex<BTreeMap<PathBuf, HashMap<String, String>>>>,
     /// Volumes expanded on this node, with their new size in bytes.
     expanded: Arc<Mutex<Vec<(String, i64)>>>,
+    /// How many more calls of `NodeUnpublishVolume` fail.
+    unpublish_failures: Arc<AtomicU32>,
 }
 
 impl FakeCsiDriver {
@@ -156,6 +159,15 @@ impl Node for FakeCsiDriver {
         &self,
         request: Request<pb::NodeUnpublishVolumeRequest>,
     ) -> Result<Response<pb::NodeUnpublishVolumeResponse>, Status> {
+        let decrement = |count: u32| count.checked_sub(1);
+        if self
+            .unpublish_failures
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, decrement)
+            .is_ok()
+        {
+            return Err(Status::internal("the device is busy"));
+        }
+
         self.unmount(&request.into_inner().target_path)?;
         Ok(Response::new(pb::NodeUnpublishVolumeResponse {}))
     }
@@ -376,6 +388,25 @@ async fn create_pods_sharing_claim(watcher: &ClusterWatcher) -> anyhow::Result<(
     watcher.create::<Pod>(reader("second", claim)).await
 }
 
+/// A deleted pod stays in the API until the driver has unpublished its volume.
+async fn check_pod_outlasts_its_mounts(
+    watcher: &ClusterWatcher,
+    disks: &FakeCsiDriver,
+) -> anyhow::Result<()> {
+    let mount_count = disks.mounts.lock().len();
+    watcher.create::<Pod>(reader("busy", json!({"csi": {"driver": DRIVER}}))).await?;
+    watcher.wait_for_ready_pods("busy", 1).await?;
+
+    disks.unpublish_failures.store(3, Ordering::SeqCst);
+    watcher.client.delete::<Pod>("default", "busy", DeleteOptions::default()).await?;
+    watcher
+        .wait_for("the pod is deleted", |watcher| watcher.pods("busy").is_empty().then_some(()))
+        .await?;
+
+    ensure!(disks.mounts.lock().len() == mount_count, "its volume is still published");
+    Ok(())
+}
+
 async fn mounts_csi_volumes() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
@@ -386,6 +417,7 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
         socket: driver_dir.path().join("csi.sock"),
         mounts: Arc::default(),
         expanded: Arc::default(),
+        unpublish_failures: Arc::default(),
     };
     fs::create_dir(driver_dir.path().join("disk-1"))?;
     fs::write(driver_dir.path().join("disk-1/text"), "from the disk")?;
@@ -436,6 +468,8 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
         .await
         .context("a volume that is a device")?;
 
+    check_pod_outlasts_its_mounts(&watcher, &disks).await.context("a failing unmount")?;
+
     // An inline ephemeral volume shares the pod's lifetime.
     watcher.create::<Pod>(reader("own", json!({"csi": {"driver": DRIVER}}))).await?;
     watcher.wait_for_ready_pods("own", 1).await?;
@@ -454,9 +488,5 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
     controller::check_provisioning(&cluster, &watcher, &disks).await.context("controller calls")?;
     registrar.abort();
     driver.abort();
-    cluster.check_log(&[
-        "failed to remove pod volumes",
-        "not found in the list of registered CSI drivers",
-        "failed to sync pod",
-    ])
+    cluster.check_log(&["not found in the list of registered CSI drivers", "failed to sync pod"])
 }

@@ -102,6 +102,7 @@ impl EndpointReconciler {
         loop {
             tokio::select! {
                 () = ctx.shutdown.cancelled() => break,
+                () = ctx.health.wait_until_draining() => break,
                 _ = renewal.tick() => {
                     if let Err(error) = self.renew_lease().await {
                         tracing::info!(error = format!("{error:#}"), "failed to renew the API server lease");
@@ -127,7 +128,10 @@ impl EndpointReconciler {
             }
         }
 
-        self.deregister().await
+        // Pods move to the other servers while this one drains.
+        self.deregister().await?;
+        ctx.shutdown.cancelled().await;
+        Ok(())
     }
 
     /// Removes this server from the endpoints on shutdown.

@@ -19,7 +19,7 @@ use super::rest::negotiation::{self, ResponseTransform};
 use super::rest::query::Query;
 use super::rest::{HttpResponse, full_response, response};
 use crate::endpoints::aggregator::{Aggregator, RemoteApiService};
-use crate::endpoints::health::serve_health;
+use crate::endpoints::health::HealthChecker;
 use crate::metrics::Metrics;
 use crate::request::Format;
 use crate::storage::Storage;
@@ -40,6 +40,7 @@ pub(crate) struct Discovery {
     /// Its public keys are published for OIDC discovery.
     signer: Arc<TokenSigner>,
     metrics: Metrics,
+    health: Arc<HealthChecker>,
     documents: cache::DiscoveryCache,
     ctx: daemon::Context,
 }
@@ -50,6 +51,7 @@ impl Discovery {
         aggregator: Arc<Aggregator>,
         signer: Arc<TokenSigner>,
         metrics: Metrics,
+        health: Arc<HealthChecker>,
         ctx: daemon::Context,
     ) -> Self {
         Self {
@@ -57,6 +59,7 @@ impl Discovery {
             aggregator,
             signer,
             metrics,
+            health,
             documents: cache::DiscoveryCache::default(),
             ctx,
         }
@@ -139,7 +142,7 @@ impl Discovery {
     }
 
     /// Serves the non-resource paths.
-    pub(crate) fn serve_non_resource(
+    pub(crate) async fn serve_non_resource(
         &self,
         path: &str,
         query: &Query,
@@ -157,7 +160,7 @@ impl Discovery {
         };
         let path = path.trim_end_matches('/');
 
-        if let Some(response) = serve_health(&self.ctx, path, query) {
+        if let Some(response) = self.health.serve(path, query).await {
             return Ok(response);
         }
 

@@ -58,7 +58,7 @@ pub(crate) struct GrpcService {
 }
 
 /// Builds the router for the gRPC services.
-pub(crate) async fn routes(service: GrpcService) -> Routes {
+pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChecker>) -> Routes {
     let reflection = daemon::reflection_service(
         wire::DESCRIPTORS,
         &[
@@ -73,7 +73,7 @@ pub(crate) async fn routes(service: GrpcService) -> Routes {
     let node = pb::node_server::NodeServer::new(service.clone());
     let images = pb::images_server::ImagesServer::new(service.clone());
     let objects = pb::objects_server::ObjectsServer::new(service.clone());
-    reporter.set_serving::<pb::objects_server::ObjectsServer<GrpcService>>().await;
+    service.ctx.tasks.spawn_loop("health checks", checker.monitor(reporter));
 
     let placement = explain::ExplainService::new(
         service.registry.storage.clone(),

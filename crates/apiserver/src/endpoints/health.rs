@@ -1,69 +1,239 @@
-//! The health endpoints: `/healthz`, `/livez` and `/readyz`.
+//! The health endpoints: `/healthz`, `/livez` and `/readyz`, and the status of the gRPC health
+//! service.
 //!
 //! Upstream: `k8s.io/apiserver/pkg/server/healthz`.
 
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use daemon::Context;
 use http::StatusCode;
+use tokio::sync::Mutex;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
 
 use crate::endpoints::rest::query::Query;
 use crate::endpoints::rest::{HttpResponse, full_response};
+use crate::storage::Storage;
+use crate::storage::etcd::StoreError;
 
-/// Serves `/healthz`, `/livez`, `/readyz` and their individual checks. Returns `None` for other
-/// paths.
-pub(crate) fn serve_health(
-    ctx: &daemon::Context,
-    path: &str,
-    query: &Query,
-) -> Option<HttpResponse> {
-    let mut parts = path.trim_start_matches('/').splitn(2, '/');
-    let endpoint = parts.next().filter(|e| matches!(*e, "healthz" | "livez" | "readyz"))?;
-    let failing_checks = ctx.health.failing_checks();
-    let mut checks = vec!["ping", "etcd"];
+/// Time limit of a read from the store. kube-apiserver: `--etcd-healthcheck-timeout`.
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
-    if endpoint == "readyz" {
-        checks.extend(["informer-sync", "shutdown"]);
+/// How often the checks run without a request.
+const MONITOR_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The gRPC services whose health is reported. The empty name is the server as a whole.
+const GRPC_SERVICES: [&str; 2] = ["", "ironclad.api.v1.Objects"];
+
+/// What a check tests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Check {
+    /// The server handles requests.
+    Ping,
+    /// A linearizable read succeeds, which needs the store's quorum.
+    Store,
+    /// The watch cache keeps up with the store. It passes while the store is down, as upstream.
+    WatchCache,
+    /// A step of the startup has finished. The server listens only after all of them.
+    StartupStep,
+    /// The process has not been told to shut down.
+    Shutdown,
+}
+
+/// The checks of all three endpoints, by upstream's names.
+const COMMON_CHECKS: [(&str, Check); 6] = [
+    ("ping", Check::Ping),
+    ("etcd", Check::Store),
+    ("poststarthook/start-system-namespaces-controller", Check::StartupStep),
+    ("poststarthook/rbac/bootstrap-roles", Check::StartupStep),
+    ("poststarthook/scheduling/bootstrap-system-priority-classes", Check::StartupStep),
+    ("poststarthook/bootstrap-controller", Check::StartupStep),
+];
+
+/// The checks that only `/readyz` has.
+const READINESS_CHECKS: [(&str, Check); 3] = [
+    ("etcd-readiness", Check::Store),
+    ("informer-sync", Check::WatchCache),
+    ("shutdown", Check::Shutdown),
+];
+
+/// Why a check fails.
+#[derive(Debug, Clone, thiserror::Error)]
+enum CheckError {
+    #[error("error getting data from etcd: {0}")]
+    Store(Arc<StoreError>),
+    #[error("the watch cache is behind the store")]
+    CacheBehind,
+    #[error("process is shutting down")]
+    ShuttingDown,
+}
+
+/// The result of one read from the store.
+#[derive(Debug, Clone)]
+struct StoreProbe {
+    /// When the read finished, on the monotonic clock.
+    finished_at: Duration,
+    revision: Result<i64, Arc<StoreError>>,
+}
+
+/// Runs the health checks.
+#[derive(Debug)]
+pub(crate) struct HealthChecker {
+    storage: Arc<Storage>,
+    /// Locked during a read. Anonymous clients may call the endpoints, so concurrent requests share
+    /// one read.
+    last_probe: Mutex<Option<StoreProbe>>,
+    ctx: Context,
+}
+
+impl HealthChecker {
+    pub(crate) fn new(storage: Arc<Storage>, ctx: Context) -> Self {
+        Self { storage, last_probe: Mutex::default(), ctx }
     }
 
-    let content_type = "text/plain; charset=utf-8";
-    if let Some(check) = parts.next() {
-        return Some(match checks.contains(&check) {
-            true if failing_checks.contains(&check) => full_response(
-                StatusCode::INTERNAL_SERVER_ERROR,
-                content_type,
-                "internal server error: not ready\n",
-            ),
-            true => full_response(StatusCode::OK, content_type, "ok"),
-            false => full_response(StatusCode::NOT_FOUND, content_type, "404 page not found\n"),
-        });
-    }
-
-    let excluded = query.all("exclude");
-    let failed: Vec<&&str> = checks
-        .iter()
-        .filter(|check| failing_checks.contains(*check) && !excluded.iter().any(|e| e == **check))
-        .collect();
-
-    if failed.is_empty() && query.get("verbose").is_none() {
-        return Some(full_response(StatusCode::OK, content_type, "ok"));
-    }
-
-    let mut body = String::new();
-    for check in &checks {
-        let line = if excluded.iter().any(|e| e == check) {
-            format!("[+]{check} excluded: ok\n")
-        } else if failed.contains(&check) {
-            format!("[-]{check} failed: not ready\n")
-        } else {
-            format!("[+]{check} ok\n")
+    /// Serves `/healthz`, `/livez`, `/readyz` and their individual checks. Returns `None` for other
+    /// paths and for unknown checks.
+    pub(crate) async fn serve(&self, path: &str, query: &Query) -> Option<HttpResponse> {
+        let mut parts = path.trim_matches('/').splitn(2, '/');
+        let endpoint = parts.next()?;
+        let checks = match endpoint {
+            "healthz" | "livez" => COMMON_CHECKS.to_vec(),
+            "readyz" => [&COMMON_CHECKS[..], &READINESS_CHECKS].concat(),
+            _ => return None,
         };
-        body.push_str(&line);
+
+        let requested_at = self.ctx.clock.monotonic();
+        if let Some(name) = parts.next() {
+            let (_, check) = checks.iter().find(|(known, _)| *known == name)?;
+            return Some(match self.run(*check, requested_at).await {
+                Ok(()) => text_response(StatusCode::OK, "ok".to_owned()),
+                Err(error) => text_response(
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    format!("internal server error: {error}\n"),
+                ),
+            });
+        }
+
+        let mut excluded: Vec<String> = query.all("exclude");
+        let mut report = String::new();
+        let mut has_failed = false;
+
+        for (name, check) in checks {
+            let line = if excluded.iter().any(|other| other == name) {
+                format!("[+]{name} excluded: ok\n")
+            } else if self.run(check, requested_at).await.is_ok() {
+                format!("[+]{name} ok\n")
+            } else {
+                // These endpoints are public. The path of a single check needs authorization, and
+                // gives the reason.
+                has_failed = true;
+                format!("[-]{name} failed: reason withheld\n")
+            };
+
+            report.push_str(&line);
+            excluded.retain(|other| other != name);
+        }
+
+        if !excluded.is_empty() {
+            let names: Vec<String> = excluded.iter().map(|name| format!("{name:?}")).collect();
+            let _infallible = writeln!(
+                report,
+                "warn: some health checks cannot be excluded: no matches for {}",
+                names.join(",")
+            );
+        }
+
+        Some(if has_failed {
+            let body = format!("{report}{endpoint} check failed\n");
+            text_response(StatusCode::INTERNAL_SERVER_ERROR, body)
+        } else if query.get("verbose").is_some() {
+            text_response(StatusCode::OK, format!("{report}{endpoint} check passed\n"))
+        } else {
+            text_response(StatusCode::OK, "ok".to_owned())
+        })
     }
 
-    let (code, outcome) = if failed.is_empty() {
-        (StatusCode::OK, "passed")
-    } else {
-        (StatusCode::INTERNAL_SERVER_ERROR, "failed")
-    };
-    body.push_str(&format!("{endpoint} check {outcome}\n"));
+    /// Keeps the process's readiness and the gRPC health service current. Never returns.
+    pub(crate) async fn monitor(self: Arc<Self>, reporter: HealthReporter) {
+        let health = &self.ctx.health;
+        let report = async |status| {
+            for service in GRPC_SERVICES {
+                reporter.set_service_status(service, status).await;
+            }
+        };
 
-    Some(full_response(code, content_type, body))
+        let follow_store = async {
+            let mut was_working = true;
+            loop {
+                tokio::time::sleep(MONITOR_INTERVAL).await;
+
+                let result = self.run(Check::Store, self.ctx.clock.monotonic()).await;
+                if std::mem::replace(&mut was_working, result.is_ok()) == result.is_ok() {
+                    continue;
+                }
+
+                if let Err(error) = result {
+                    tracing::info!(%error, "the API server is not ready");
+                    health.set_not_ready("etcd");
+                    report(ServingStatus::NotServing).await;
+                } else {
+                    tracing::info!("the API server is ready again");
+                    health.set_ready("etcd");
+                    report(ServingStatus::Serving).await;
+                }
+            }
+        };
+
+        report(ServingStatus::Serving).await;
+        tokio::select! {
+            () = follow_store => {}
+            () = health.wait_until_draining() => {}
+        }
+
+        report(ServingStatus::NotServing).await;
+        std::future::pending().await
+    }
+
+    /// Runs one check for a request that arrived at the monotonic time `requested_at`.
+    async fn run(&self, check: Check, requested_at: Duration) -> Result<(), CheckError> {
+        match check {
+            Check::Ping | Check::StartupStep => Ok(()),
+            Check::Store => {
+                self.store_revision(requested_at).await.map(drop).map_err(CheckError::Store)
+            }
+            Check::WatchCache => {
+                let Ok(revision) = self.store_revision(requested_at).await else { return Ok(()) };
+                let is_current = self.storage.cache.wait_for_revision(revision).await;
+                if is_current { Ok(()) } else { Err(CheckError::CacheBehind) }
+            }
+            Check::Shutdown => {
+                let is_stopping = self.ctx.health.is_draining() || self.ctx.shutdown.is_cancelled();
+                if is_stopping { Err(CheckError::ShuttingDown) } else { Ok(()) }
+            }
+        }
+    }
+
+    /// Reads the store's revision, unless another read has finished since `requested_at`.
+    async fn store_revision(&self, requested_at: Duration) -> Result<i64, Arc<StoreError>> {
+        let mut last_probe = self.last_probe.lock().await;
+        if let Some(probe) = last_probe.as_ref().filter(|probe| probe.finished_at > requested_at) {
+            return probe.revision.clone();
+        }
+
+        let read = tokio::time::timeout(STORE_TIMEOUT, self.storage.etcd.revision()).await;
+        let revision = read.unwrap_or(Err(StoreError::Timeout)).map_err(Arc::new);
+
+        let finished_at = self.ctx.clock.monotonic();
+        *last_probe = Some(StoreProbe { finished_at, revision: revision.clone() });
+        revision
+    }
+}
+
+fn text_response(code: StatusCode, body: String) -> HttpResponse {
+    let mut response = full_response(code, "text/plain; charset=utf-8", body);
+    let no_sniff = http::HeaderValue::from_static("nosniff");
+    response.headers_mut().insert(http::header::X_CONTENT_TYPE_OPTIONS, no_sniff);
+    response
 }

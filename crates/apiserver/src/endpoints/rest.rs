@@ -83,7 +83,9 @@ impl RestHandler {
         let path = match &info.target {
             RequestTarget::Resource(path) => path,
             RequestTarget::Other => {
-                return self.discovery.serve_non_resource(&info.path, &info.query, accept(parts));
+                let response =
+                    self.discovery.serve_non_resource(&info.path, &info.query, accept(parts));
+                return Box::pin(response).await;
             }
             target => {
                 self.registry.storage.wait_for_catalog().await;

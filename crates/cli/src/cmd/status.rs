@@ -53,6 +53,15 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
 pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
     data_dir.check_visible()?;
     let dir = data_dir.dir().display();
+    if let Some(watchdog) = data_dir.restarting_pid() {
+        bail!(
+            "the cluster process in {dir} is not running, and its watchdog (process {watchdog}) is \
+             about to restart it. See {}. To keep it stopped, run 'ironclad down{}'.",
+            log_location(data_dir),
+            data_dir.flag()
+        );
+    }
+
     let mut text = match data_dir.running_pid() {
         Some(pid) => format!("process     {pid}\nlog         {}\n", log_location(data_dir)),
         None if cluster::install::is_installed(data_dir) => {

@@ -18,11 +18,12 @@ pub const MARKER_FILE: &str = ".ironclad-data-dir";
 pub(crate) const MANAGED_DIRECTORIES: [&str; 3] = ["node", "store", "pki"];
 
 /// Files that Ironclad creates in a data directory. Each may have a temporary `.new` sibling.
-pub(crate) const MANAGED_FILES: [&str; 15] = [
+pub(crate) const MANAGED_FILES: [&str; 17] = [
     "admin.kubeconfig",
     "backup-status.json",
     "flags.json",
     "ironclad.log",
+    "ironclad.log.previous",
     "ironclad.pid",
     "ironclad.release",
     "manifests-errors",
@@ -34,6 +35,7 @@ pub(crate) const MANAGED_FILES: [&str; 15] = [
     "restored.toml",
     "servers",
     "store-members",
+    "watchdog.pid",
 ];
 
 /// The contents of the marker file.

@@ -1,7 +1,8 @@
 //! The node lifecycle controller: marks nodes without heartbeats as unreachable and taints nodes by
 //! condition.
 //!
-//! Heartbeats are timed on the controller's own clock, because a node's clock may be wrong.
+//! Heartbeats are timed on the controller's own clock, because a node's clock may be wrong. A node
+//! is not blamed for a time in which the control plane was paused or had no quorum.
 //! NoExecute taints are rate limited per zone, and suspended while no node is Ready, since the
 //! control plane itself is then probably partitioned.
 //!
@@ -11,7 +12,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use client::{Action, Cache, Client, Controller, Key, Plan, Trigger};
 use daemon::Clock;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -26,6 +27,13 @@ const NODE_MONITOR_GRACE_PERIOD: Duration = Duration::from_secs(50);
 /// Upper bound on the lease renewal interval. A longer gap across all nodes suggests that the
 /// controller was disconnected.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(15);
+
+/// How often the controller confirms that it would receive heartbeats.
+const CONTACT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A longer time without such a confirmation is an outage of the control plane. A shorter one, plus
+/// `LEASE_RENEW_INTERVAL`, fits into the grace period.
+const MAX_CONTACT_GAP: Duration = Duration::from_secs(20);
 
 /// Minimum interval between NoExecute taints within a zone. A partially disrupted large zone uses
 /// the secondary interval.
@@ -71,9 +79,24 @@ struct Heartbeats {
     /// The latest heartbeat of any node.
     last: Duration,
     nodes: HashMap<String, Duration>,
+    /// When the Lease informer was last known to be current. `None` if that is not monitored.
+    last_contact: Option<Duration>,
 }
 
 impl Heartbeats {
+    /// Records that the Lease informer is current. After an outage, restarts every node's grace
+    /// period.
+    fn record_contact(&mut self, now: Duration) {
+        if self.is_out_of_contact(now) {
+            self.observing_since = now;
+        }
+        self.last_contact = Some(now);
+    }
+
+    fn is_out_of_contact(&self, now: Duration) -> bool {
+        self.last_contact.is_some_and(|contact| now.saturating_sub(contact) > MAX_CONTACT_GAP)
+    }
+
     /// Handles a restart of the lease watch. If no heartbeat arrived recently, restarts every
     /// node's grace period, so that an API server outage does not mark all nodes unreachable.
     fn resume(&mut self, now: Duration) {
@@ -84,6 +107,11 @@ impl Heartbeats {
 
     /// Returns the time since a node's last heartbeat.
     fn heartbeat_age(&self, name: &str, now: Duration) -> Duration {
+        // When a paused process continues, its timers fire before any heartbeat can arrive.
+        if self.is_out_of_contact(now) {
+            return Duration::ZERO;
+        }
+
         let last = self.nodes.get(name).copied().unwrap_or_default();
         now.saturating_sub(last.max(self.observing_since))
     }
@@ -125,6 +153,23 @@ impl NodeHealthTracker {
         });
 
         cache.insert_extension(tracker);
+    }
+
+    /// Keeps confirming that the API server can read from the store and that the Lease informer is
+    /// current, for the tracker that is attached to `cache`. Runs until it is cancelled.
+    pub(crate) async fn monitor_contact(cache: Cache, client: Client) {
+        let Some(tracker) = cache.extension::<Self>() else { return };
+        let record_contact = || tracker.heartbeats.lock().record_contact(tracker.clock.monotonic());
+        record_contact();
+
+        loop {
+            tokio::time::sleep(CONTACT_INTERVAL).await;
+
+            let caught_up = cache.catch_up(&client, &["Lease"]);
+            if let Ok(Ok(())) = tokio::time::timeout(MAX_CONTACT_GAP, caught_up).await {
+                record_contact();
+            }
+        }
     }
 
     fn record_heartbeat(&self, key: &Key, exists: bool) {
@@ -524,6 +569,22 @@ mod tests {
         heartbeats.resume(s(100));
         assert_eq!(heartbeats.heartbeat_age("a", s(101)), s(1));
         assert_eq!(heartbeats.heartbeat_age("new", s(101)), s(1));
+    }
+
+    #[test]
+    fn pause_of_the_control_plane_does_not_age_heartbeats() {
+        let s = Duration::from_secs;
+        let mut heartbeats = Heartbeats::default();
+        heartbeats.record_contact(s(5));
+
+        // The timer of a node may fire before or after the first contact.
+        assert_eq!(heartbeats.heartbeat_age("a", s(75)), s(0));
+        heartbeats.record_contact(s(76));
+        assert_eq!(heartbeats.heartbeat_age("a", s(77)), s(1));
+
+        // A node that stays silent is still noticed.
+        (80..=130).step_by(5).for_each(|second| heartbeats.record_contact(s(second)));
+        assert!(heartbeats.heartbeat_age("a", s(130)) > NODE_MONITOR_GRACE_PERIOD);
     }
 
     #[test]

@@ -17,6 +17,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::node::v1::RuntimeClass;
 use parking_lot::Mutex;
 
+use super::start_limiter::StartLimiter;
 use crate::cm::device_manager::{ContainerRef, DeviceManager};
 use crate::cm::dra::DraManager;
 use crate::cm::state::AssignmentState;
@@ -160,6 +161,10 @@ pub(crate) struct StarterDependencies {
     pub(crate) cache: Cache,
     pub(crate) runtime: Runtime,
     pub(crate) puller: ImagePuller,
+    pub(crate) sandbox_starts: StartLimiter,
+    /// Separate from `sandbox_starts`, so that a pod that has its sandbox does not wait for those of
+    /// all later pods.
+    pub(crate) container_starts: StartLimiter,
     pub(crate) volumes: VolumeManager,
     pub(crate) devices: Arc<DeviceManager>,
     pub(crate) dra: Arc<DraManager>,
@@ -242,7 +247,8 @@ impl ContainerStarter {
             SandboxFailure::new("FailedPrepareDynamicResources", message)
         })?;
 
-        Ok(self.deps.runtime.run_sandbox(&config).await.map_err(SandboxError::Runtime)?)
+        let started = self.deps.sandbox_starts.run(self.deps.runtime.run_sandbox(&config)).await;
+        Ok(started.map_err(SandboxError::Runtime)?)
     }
 
     /// Returns the sandbox configuration, with the runtime handler and user namespace resolved.
@@ -458,25 +464,42 @@ impl ContainerStarter {
         config
             .cdi_devices
             .extend(deps.dra.cdi_devices(pod, container).map_err(StartFailure::config_error)?);
-        let id = self.create_container(sandbox, &config, &sandbox_spec).await?;
-        if let Err(error) =
-            crate::logs::symlinks::create(&deps.node.log_dir, pod, &container.name, attempt, &id)
-        {
-            tracing::warn!(%error, container = id, "failed to create container log symlink");
-        }
+        let start = async {
+            let id = self.create_container(sandbox, &config, &sandbox_spec).await?;
+            self.start_created_container(pod, &container.name, attempt, &id).await.map(|()| id)
+        };
+        let id = deps.container_starts.run(Box::pin(start)).await?;
 
-        let event_ref = object_ref(pod, Some(&container.name));
-        deps.events.record(event_ref.clone(), "Normal", "Created", "Container created");
-        deps.runtime
-            .start_container(&id)
-            .await
-            .map_err(|error| StartFailure::new("RunContainerError", error.description()))?;
-
-        deps.events.record(event_ref, "Normal", "Started", "Container started");
         if container_type != ContainerType::Init {
             self.run_post_start_hook(pod, container, &id, &ips).await?;
         }
 
+        Ok(())
+    }
+
+    /// Links the log of the new container `id`, and starts it.
+    async fn start_created_container(
+        &self,
+        pod: &Pod,
+        name: &str,
+        attempt: u32,
+        id: &str,
+    ) -> Result<(), StartFailure> {
+        let deps = &self.deps;
+        if let Err(error) =
+            crate::logs::symlinks::create(&deps.node.log_dir, pod, name, attempt, id)
+        {
+            tracing::warn!(%error, container = id, "failed to create container log symlink");
+        }
+
+        let event_ref = object_ref(pod, Some(name));
+        deps.events.record(event_ref.clone(), "Normal", "Created", "Container created");
+        deps.runtime
+            .start_container(id)
+            .await
+            .map_err(|error| StartFailure::new("RunContainerError", error.description()))?;
+
+        deps.events.record(event_ref, "Normal", "Started", "Container started");
         Ok(())
     }
 

@@ -24,6 +24,7 @@ use super::registries::{self, Registry};
 use super::snapshotter;
 use crate::host::cni;
 use crate::host::mounts::{unmount_below, unmount_inside};
+use crate::host::priority;
 
 const CONFIG_FILE: &str = "config.toml";
 
@@ -95,6 +96,11 @@ impl EmbeddedContainerd {
     #[must_use]
     pub fn cni_state_dir(&self) -> PathBuf {
         self.dir.join("cni/state")
+    }
+
+    /// Returns the path of containerd's log.
+    pub(crate) fn log_file(&self) -> PathBuf {
+        self.dir.join("containerd.log")
     }
 
     fn pid_file(&self) -> PathBuf {
@@ -226,7 +232,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         auth::cert_dir::write_file(&config, &self.render_config())
             .context("cannot write containerd's configuration")?;
 
-        let log = daemon::private_files::append(&self.dir.join("containerd.log"))
+        let log = daemon::private_files::append(&self.log_file())
             .context("cannot open containerd's log")?;
 
         let mut command = std::process::Command::new(&self.binary);
@@ -234,7 +240,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
             command.env_remove(name);
         }
 
-        let mut child = command
+        command
             .envs(&self.environment)
             .arg("--config")
             .arg(&config)
@@ -243,8 +249,8 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
             .stderr(log)
             // Otherwise containerd would send systemd notifications on our behalf.
             .env_remove("NOTIFY_SOCKET")
-            .process_group(0)
-            .spawn()
+            .process_group(0);
+        let mut child = priority::spawn_with_normal_priority(&mut command)
             .with_context(|| format!("cannot start {}", self.binary))?;
         std::fs::write(self.pid_file(), child.id().to_string())
             .context("cannot write containerd.pid")?;

@@ -1,0 +1,75 @@
+//! PID files. The process holds a lock on its file, which shows that the PID is current.
+
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use nix::unistd::Pid;
+
+/// The PID file of this process. Dropping it releases the lock and leaves the file.
+#[derive(Debug)]
+pub(crate) struct PidFile {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl PidFile {
+    /// Writes this process's PID to `path`, and locks the file.
+    pub(crate) fn create(path: PathBuf) -> anyhow::Result<Self> {
+        let file = write_and_lock(&path);
+        let lock = file.with_context(|| format!("cannot write {}", path.display()))?;
+        Ok(Self { path, _lock: lock })
+    }
+
+    /// Deletes the file.
+    pub(crate) fn remove(self) {
+        // `down --purge` may already have removed it.
+        let _ignored = std::fs::remove_file(&self.path);
+    }
+}
+
+fn write_and_lock(path: &Path) -> io::Result<File> {
+    let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+    let text = format!("{}\n", std::process::id());
+
+    // The disk may be full. A re-executed process keeps its PID, and a restarted one reuses the
+    // file's block.
+    if io::read_to_string(&file).ok().as_ref() != Some(&text) {
+        file.write_all_at(text.as_bytes(), 0)?;
+        file.set_len(text.len() as u64)?;
+    }
+
+    file.lock()?;
+    Ok(file)
+}
+
+/// Returns the PID in the file at `path`, if that process is running and holds the lock.
+pub(super) fn read_live_pid(path: &Path) -> Option<Pid> {
+    let file = File::open(path).ok()?;
+    let pid: i32 = io::read_to_string(&file).ok()?.trim().parse().ok()?;
+
+    // A killed process no longer has an executable link.
+    if std::fs::read_link(format!("/proc/{pid}/exe")).is_err() {
+        wait_for_threads(pid);
+        return None;
+    }
+
+    // The PID alone proves nothing, because PIDs are reused after a reboot.
+    matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)).then_some(Pid::from_raw(pid))
+}
+
+/// Waits up to ten seconds for the threads of a killed process, which hold its ports and locks
+/// while blocked on disk I/O.
+fn wait_for_threads(pid: i32) {
+    let is_dying = || {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        status.starts_with("Name:\tironclad")
+            && !(status.contains("State:\tZ") && status.contains("Threads:\t1\n"))
+    };
+
+    for _ in (0..1000).take_while(|_| is_dying()) {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+}

@@ -1,0 +1,81 @@
+//! The CPU weight and OOM score of the process that runs a host's daemons.
+//!
+//! Pods compete with that process as one cgroup. containerd, its shims, the OCI runtime and CNI
+//! plugins share the process's own cgroup, where each of their threads counts as much as one of ours.
+//! A nice value raises our weight among them, without leaving a cgroup that systemd or a container
+//! runtime manages.
+
+use std::io;
+use std::process::{Child, Command};
+
+use thread_priority::{
+    NormalThreadSchedulePolicy, ThreadPriority, ThreadPriorityValue, ThreadSchedulePolicy,
+};
+
+/// The priorities, on a scale from 0 to 99, that correspond to the nice values 0 and -5. The second
+/// has three times the CPU weight of the first.
+const NORMAL_PRIORITY: u8 = 47;
+const RAISED_PRIORITY: u8 = 60;
+
+/// The same as the kubelet's. Guaranteed pods have -997.
+const OOM_SCORE_ADJ: &str = "-999";
+
+/// The position of the nice value among the fields that follow the name in `/proc/PID/stat`.
+const NICE_FIELD_INDEX: usize = 16;
+
+/// Gives this thread, and the threads that it starts, three times the default CPU weight. Keeps a
+/// nice value that the operator has chosen.
+///
+/// # Errors
+/// Fails without `CAP_SYS_NICE`.
+pub fn raise_cpu_weight() -> io::Result<()> {
+    if current_nice()? == 0 { set_priority(RAISED_PRIORITY) } else { Ok(()) }
+}
+
+/// Makes the OOM killer choose any pod before this process.
+///
+/// # Errors
+/// Fails without `CAP_SYS_RESOURCE`.
+pub fn lower_oom_score() -> io::Result<()> {
+    std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ)
+}
+
+/// Spawns a process that does not inherit a raised CPU weight. Containers inherit the nice value of
+/// their runtime.
+pub(crate) fn spawn_with_normal_priority(command: &mut Command) -> io::Result<Child> {
+    let spawn = || {
+        if current_nice()? < 0 {
+            set_priority(NORMAL_PRIORITY)?;
+        }
+        command.spawn()
+    };
+
+    // On Linux, each thread has its own nice value.
+    std::thread::scope(|scope| {
+        std::thread::Builder::new()
+            .spawn_scoped(scope, spawn)?
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+fn current_nice() -> io::Result<i8> {
+    let stat = std::fs::read_to_string("/proc/thread-self/stat")?;
+    let fields = stat.rsplit(')').next().unwrap_or_default();
+    let nice = fields.split_whitespace().nth(NICE_FIELD_INDEX).unwrap_or_default();
+    nice.parse().map_err(io::Error::other)
+}
+
+fn set_priority(priority: u8) -> io::Result<()> {
+    let priority = ThreadPriorityValue::try_from(priority).map_err(io::Error::other)?;
+    let result = thread_priority::set_thread_priority_and_policy(
+        thread_priority::thread_native_id(),
+        ThreadPriority::Crossplatform(priority),
+        ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Other),
+    );
+
+    result.map_err(|error| match error {
+        thread_priority::Error::OS(code) => io::Error::from_raw_os_error(code),
+        other => io::Error::other(other),
+    })
+}
