@@ -53,7 +53,7 @@ deny:
 
 # Simulate 10,000 store clusters, with different seeds each day
 sim-nightly:
-    FIRST=$(( $(date +%s) / 86400 * 10000 )) SEEDS=10000 cargo test --release -p ironclad-store --test simulation seeds_keep
+    FIRST=$(( $(date +%s) / 86400 * 10000 )) SEEDS=10000 cargo test --release -p ironclad-store --test simulation invariants_hold
 
 # Build all binaries in release mode. Including a benchmark gives all recipes the same features.
 [private]
@@ -91,7 +91,7 @@ lab-nightly: released
 
 # Replay one store simulation
 sim seed:
-    SEED={{seed}} cargo test -p ironclad-store --test simulation seeds_keep -- --nocapture
+    SEED={{seed}} cargo test -p ironclad-store --test simulation invariants_hold -- --nocapture
 
 # Start a cluster from this checkout, in target/cluster
 up:

@@ -77,7 +77,8 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     crate::storage::data_dir::prepare(config)?;
 
     let tls = if config.peer.tls == "files" { config.peer.files.client()? } else { None };
-    let bootstrap = join::resolve_identity(config, tls.as_ref(), ctx).await?;
+    let mut peer_client = join::GrpcPeerClient::new(tls.as_ref(), ctx);
+    let bootstrap = join::resolve_identity(&daemon::SystemDisk, config, &mut peer_client).await?;
 
     // Bind first, so that a start that fails on a busy port does not touch the WAL or the state.
     let peer_transport = if config.peer.tls == "files" {

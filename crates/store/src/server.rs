@@ -8,7 +8,7 @@ pub mod metrics;
 pub mod pipeline;
 pub mod recovery;
 pub(crate) mod salvage;
-pub(crate) mod startup;
+pub mod startup;
 pub mod watch_sink;
 
 use std::path::PathBuf;

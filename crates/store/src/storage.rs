@@ -6,6 +6,6 @@
 pub mod backend;
 pub mod backup;
 pub mod block;
-pub(crate) mod data_dir;
+pub mod data_dir;
 pub mod snapshot;
 pub mod wal;

@@ -1,6 +1,8 @@
 //! Deterministic simulation of whole clusters under crashes, torn writes, partitions, lossy
 //! networks, slow disks and clock skew, while clients read, write, hold leases and watch.
 //!
+//! A second scenario covers startup, recovery and joining.
+//!
 //! `SEED=n` runs one seed and prints its violations. `SEEDS=n` runs that many, starting at `FIRST`.
 //! Injected bugs prove that the checks can fail.
 
@@ -16,9 +18,11 @@ mod cluster;
 mod coverage;
 #[path = "simulation/member.rs"]
 mod member;
+#[path = "simulation/startup.rs"]
+mod startup;
 
-use cluster::SimulatedCluster;
-use coverage::Coverage;
+use cluster::{Scenario, SimulatedCluster};
+use coverage::{Coverage, LifecycleCoverage};
 use member::Bug;
 
 /// Number of seeds that CI runs.
@@ -33,8 +37,8 @@ const REGRESSION_SEEDS: [u64; 1] = [
 /// Number of parallel tests that the seeds are split across.
 const SHARDS: u64 = 4;
 
-fn run(seed: u64, bug: Option<Bug>) -> (SimulatedCluster, Vec<String>) {
-    let mut cluster = SimulatedCluster::new(seed, bug);
+fn run(scenario: Scenario, seed: u64, bug: Option<Bug>) -> (SimulatedCluster, Vec<String>) {
+    let mut cluster = SimulatedCluster::new(scenario, seed, bug);
     cluster.run();
     let violations = checks::violations(&cluster);
     (cluster, violations)
@@ -44,22 +48,31 @@ fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Runs one shard of the seeds and returns its coverage counters.
-fn run_shard(shard: u64) -> Coverage {
+/// Returns the seeds to run.
+fn seeds() -> std::ops::Range<u64> {
     let first = env_number("FIRST").unwrap_or(0);
-    let seeds = match env_number("SEED") {
+    match env_number("SEED") {
         Some(seed) => seed..seed + 1,
         None => first..first + env_number("SEEDS").unwrap_or(SEEDS),
-    };
+    }
+}
 
+/// Runs one seed, and asserts that it violates no invariant.
+fn run_checked(scenario: Scenario, seed: u64) -> SimulatedCluster {
+    let (cluster, violations) = run(scenario, seed, None);
+    let describe =
+        |(id, member): (u64, &member::SimMember)| format!("{id}: {}\n", member.describe());
+    let members: String = cluster.members().map(describe).collect();
+
+    assert!(violations.is_empty(), "{scenario:?} SEED={seed}\n{members}{}", violations.join("\n"));
+    cluster
+}
+
+/// Runs one shard of the seeds and returns its coverage counters.
+fn run_shard(shard: u64) -> Coverage {
     let mut coverage = Coverage::default();
-    for seed in seeds.filter(|seed| seed % SHARDS == shard) {
-        let (cluster, violations) = run(seed, None);
-        let members =
-            cluster.members().map(|(id, member)| format!("{id}: {}\n", member.describe()));
-        let text = || [members.collect::<String>(), violations.join("\n")].concat();
-        assert!(violations.is_empty(), "SEED={seed}\n{}", text());
-        coverage.add(&cluster.coverage);
+    for seed in seeds().filter(|seed| seed % SHARDS == shard) {
+        coverage.add(&run_checked(Scenario::Replication, seed).coverage);
     }
 
     println!("{coverage:?}");
@@ -76,8 +89,7 @@ fn assert_coverage(coverage: &Coverage) {
 #[test]
 fn regression_seeds_pass() {
     for seed in REGRESSION_SEEDS {
-        let (_, violations) = run(seed, None);
-        assert!(violations.is_empty(), "SEED={seed}\n{}", violations.join("\n"));
+        run_checked(Scenario::Replication, seed);
     }
 }
 
@@ -102,20 +114,37 @@ fn invariants_hold_shard_3() {
 }
 
 #[test]
-fn simulation_is_deterministic() {
-    for seed in 0..5 {
-        let (first_run, _) = run(seed, None);
-        let (second_run, _) = run(seed, None);
-        assert_eq!(first_run.trace, second_run.trace, "SEED={seed}");
+fn invariants_hold_across_startup_recovery_and_joining() {
+    let mut coverage = LifecycleCoverage::default();
+    for seed in seeds() {
+        coverage.add(run_checked(Scenario::Lifecycle, seed).lifecycle_coverage);
     }
 
-    assert_ne!(run(1, None).0.trace, run(2, None).0.trace);
+    println!("{coverage:?}");
+    if env_number("SEED").is_none() {
+        assert!(coverage.min_count() > 0, "some of these never happened: {coverage:?}");
+    }
+}
+
+#[test]
+fn simulation_is_deterministic() {
+    for scenario in [Scenario::Replication, Scenario::Lifecycle] {
+        let trace = |seed| run(scenario, seed, None).0.trace;
+        for seed in 0..5 {
+            assert_eq!(trace(seed), trace(seed), "{scenario:?} SEED={seed}");
+        }
+
+        assert_ne!(trace(1), trace(2));
+    }
 }
 
 /// Asserts that some CI seed detects `bug` with a violation containing one of `patterns`.
 fn assert_bug_detected(bug: Bug, patterns: &[&str]) {
+    let is_lifecycle = bug == Bug::RejoinAfterDataLoss;
+    let scenario = if is_lifecycle { Scenario::Lifecycle } else { Scenario::Replication };
+
     let detection = (0..env_number("SEEDS").unwrap_or(SEEDS)).find_map(|seed| {
-        let (_, detection) = run(seed, Some(bug));
+        let (_, detection) = run(scenario, seed, Some(bug));
         let matches_pattern =
             |text: &String| patterns.iter().any(|patterns| text.contains(patterns));
         detection.into_iter().find(matches_pattern).map(|text| (seed, text))
@@ -164,4 +193,9 @@ fn detects_joint_change_with_single_quorum() {
 #[test]
 fn detects_duplicated_proposal() {
     assert_bug_detected(Bug::RepeatedProposal, &["impossible after"]);
+}
+
+#[test]
+fn detects_member_that_rejoins_after_data_loss() {
+    assert_bug_detected(Bug::RejoinAfterDataLoss, &["forgot data"]);
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use daemon::net::tls::ClientTls;
-use daemon::{Backoff, Context, Disk as _, SystemDisk};
+use daemon::{Backoff, Context, Disk, SystemDisk};
 use wire::etcdserverpb::cluster_client::ClusterClient;
 use wire::etcdserverpb::{Member, MemberListRequest};
 
@@ -17,6 +17,7 @@ use crate::membership::bootstrap::{cluster_id, member_id};
 use crate::membership::{Identity, Membership};
 use crate::server::startup::DataDir;
 use crate::storage::backend::DiskBackend;
+use crate::storage::data_dir::exists;
 use crate::storage::snapshot;
 use crate::storage::wal::{self, WalEnd};
 
@@ -65,39 +66,72 @@ pub struct Bootstrap {
     pub stage: Option<Stage>,
 }
 
+/// The other members, as a starting member reaches them.
+pub trait PeerClient {
+    /// Returns the membership that the peer at `url` knows.
+    fn member_list(&self, url: &str) -> impl Future<Output = anyhow::Result<MemberList>> + Send;
+
+    /// Waits before the peers are tried again. Fails if the start must be abandoned.
+    fn wait_before_retry(&mut self) -> impl Future<Output = anyhow::Result<()>> + Send;
+}
+
+/// Reaches the peers over gRPC.
+pub(crate) struct GrpcPeerClient<'a> {
+    tls: Option<&'a ClientTls>,
+    backoff: Backoff,
+    ctx: &'a Context,
+}
+
+impl<'a> GrpcPeerClient<'a> {
+    pub(crate) fn new(tls: Option<&'a ClientTls>, ctx: &'a Context) -> Self {
+        Self { tls, backoff: Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX), ctx }
+    }
+}
+
+impl PeerClient for GrpcPeerClient<'_> {
+    async fn member_list(&self, url: &str) -> anyhow::Result<MemberList> {
+        fetch_members(url, self.tls).await
+    }
+
+    async fn wait_before_retry(&mut self) -> anyhow::Result<()> {
+        let delay = tokio::time::sleep(self.backoff.delay());
+        self.ctx.shutdown.run_until_cancelled(delay).await.context("stopped while joining")
+    }
+}
+
 /// Determines this member's identity, asking its peers if necessary.
 ///
 /// # Errors
 /// Fails if the configuration contradicts the data directory, or the cluster does not list this
 /// member.
 pub async fn resolve_identity(
+    disk: &impl Disk,
     config: &Config,
-    tls: Option<&ClientTls>,
-    ctx: &Context,
+    peers: &mut impl PeerClient,
 ) -> anyhow::Result<Bootstrap> {
     let dir = Path::new(&config.data_dir);
     ensure!(
-        !dir.join(INCOMPLETE_MARKER).exists(),
+        !exists(disk, &dir.join(INCOMPLETE_MARKER)),
         "{}: a restore or import into this directory did not finish; run it again, or \
              remove the directory",
         dir.display()
     );
 
     let file = dir.join(MEMBER_FILE);
-    let recorded = read_member_file(&file)?;
+    let recorded = read_member_file(disk, &file)?;
     let recorded_identity = recorded.map(|recorded| recorded.identity);
-    let stage = determine_stage(&DataDir::new(dir), recorded)?;
+    let stage = determine_stage(disk, &DataDir::new(dir), recorded)?;
 
     // Until its first snapshot arrives, a joining member has no peer addresses on disk and must ask
     // again.
     let joining = config.initial_cluster_state == "existing"
-        && snapshot::list(&SystemDisk, &dir.join("snapshots"))?.is_empty();
+        && snapshot::list(disk, &dir.join("snapshots"))?.is_empty();
     let bootstrap_info = if joining {
-        Bootstrap { stage, ..join(config, tls, ctx).await? }
+        Bootstrap { stage, ..join(config, peers).await? }
     } else {
         let (identity, members) = new_cluster(config, recorded_identity)?;
         if recorded_identity.is_none() && stage.is_some() {
-            ensure_not_bootstrapped(config, identity, tls).await?;
+            ensure_not_bootstrapped(config, identity, peers).await?;
         }
 
         let initial_state = StateMachine {
@@ -122,18 +156,22 @@ pub async fn resolve_identity(
     }
 
     if stage == Some(Stage::New) {
-        write_member_file(&file, bootstrap_info.identity, Stage::New)?;
+        write_member_file(disk, &file, bootstrap_info.identity, Stage::New)?;
     }
 
     Ok(bootstrap_info)
 }
 
 /// Determines `Bootstrap::stage` from the member file and the files beside it.
-fn determine_stage(dir: &DataDir, recorded: Option<MemberFile>) -> anyhow::Result<Option<Stage>> {
-    let snapshots = snapshot::list(&SystemDisk, &dir.snapshots)?;
-    let has_run = wal::has_segments(&SystemDisk, &dir.wal)?
-        || WalEnd::path(&dir.wal).exists()
-        || DiskBackend::exists(&dir.root);
+fn determine_stage(
+    disk: &impl Disk,
+    dir: &DataDir,
+    recorded: Option<MemberFile>,
+) -> anyhow::Result<Option<Stage>> {
+    let snapshots = snapshot::list(disk, &dir.snapshots)?;
+    let has_run = wal::has_segments(disk, &dir.wal)?
+        || exists(disk, &WalEnd::path(&dir.wal))
+        || DiskBackend::exists(disk, &dir.root);
     let has_only_initial_snapshot = matches!(snapshots[..], [(EntryId { index: 1, .. }, _)]);
 
     Ok(match recorded.map(|recorded| recorded.stage) {
@@ -197,22 +235,22 @@ pub fn init_restored_member(
     let cluster = cluster_id([identity.cluster, source_hash]);
     let dir = Path::new(&config.data_dir);
     SystemDisk.create_dir(dir)?;
-    write_member_file(&dir.join(MEMBER_FILE), Identity { cluster, ..identity }, Stage::New)?;
+    write_member_file(
+        &SystemDisk,
+        &dir.join(MEMBER_FILE),
+        Identity { cluster, ..identity },
+        Stage::New,
+    )?;
 
     Ok(members)
 }
 
 /// Looks up this member's ID in the member list of the cluster being joined.
-async fn join(
-    config: &Config,
-    tls: Option<&ClientTls>,
-    ctx: &Context,
-) -> anyhow::Result<Bootstrap> {
+async fn join(config: &Config, peers: &mut impl PeerClient) -> anyhow::Result<Bootstrap> {
     let local_urls = config.peer.urls()?;
-    let mut backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX);
     for _ in 0..JOIN_ROUNDS_MAX {
         for url in other_peer_urls(config)? {
-            match fetch_members(&url, tls).await {
+            match peers.member_list(&url).await {
                 Err(error) => {
                     tracing::info!(
                         url,
@@ -247,10 +285,7 @@ async fn join(
             }
         }
 
-        tokio::select! {
-            () = ctx.shutdown.cancelled() => bail!("stopped while joining"),
-            () = tokio::time::sleep(backoff.delay()) => {}
-        }
+        peers.wait_before_retry().await?;
     }
 
     bail!("cannot fetch the member list from any of {}", config.initial_cluster)
@@ -261,11 +296,11 @@ async fn join(
 async fn ensure_not_bootstrapped(
     config: &Config,
     identity: Identity,
-    tls: Option<&ClientTls>,
+    peers: &impl PeerClient,
 ) -> anyhow::Result<()> {
     for url in other_peer_urls(config)? {
         // An unreachable peer may be bootstrapping too.
-        let Ok(MemberList { cluster, members }) = fetch_members(&url, tls).await else { continue };
+        let Ok(MemberList { cluster, members }) = peers.member_list(&url).await else { continue };
         ensure!(
             cluster == identity.cluster,
             "{url} is of cluster {cluster:x}, but initial_cluster and its token make {:x}; a member \
@@ -291,10 +326,12 @@ fn other_peer_urls(config: &Config) -> anyhow::Result<Vec<String>> {
 }
 
 /// The membership that a peer reports.
-struct MemberList {
+#[derive(Debug, Clone)]
+pub struct MemberList {
     /// The cluster ID.
-    cluster: u64,
-    members: Membership,
+    pub cluster: u64,
+    /// The members.
+    pub members: Membership,
 }
 
 async fn fetch_members(url: &str, tls: Option<&ClientTls>) -> anyhow::Result<MemberList> {
@@ -310,15 +347,16 @@ async fn fetch_members(url: &str, tls: Option<&ClientTls>) -> anyhow::Result<Mem
 
 /// Returns the IDs in the member file of `dir`, unless that is missing or damaged.
 pub(crate) fn recorded_identity(dir: &Path) -> Option<Identity> {
-    read_member_file(&dir.join(MEMBER_FILE)).ok().flatten().map(|file| file.identity)
+    read_member_file(&SystemDisk, &dir.join(MEMBER_FILE)).ok().flatten().map(|file| file.identity)
 }
 
-fn read_member_file(path: &Path) -> anyhow::Result<Option<MemberFile>> {
-    if !path.exists() {
+fn read_member_file(disk: &impl Disk, path: &Path) -> anyhow::Result<Option<MemberFile>> {
+    if !exists(disk, path) {
         return Ok(None);
     }
 
-    let text = std::fs::read_to_string(path)?;
+    let bytes = disk.read(path)?;
+    let text = String::from_utf8_lossy(&bytes);
     let mut fields = text.split_whitespace();
     let mut next_hex = || fields.next().and_then(|w| u64::from_str_radix(w, 16).ok());
 
@@ -338,17 +376,18 @@ fn read_member_file(path: &Path) -> anyhow::Result<Option<MemberFile>> {
 
 /// Writes the member file. Older versions ignore the stage.
 pub(crate) fn write_member_file(
+    disk: &impl Disk,
     path: &Path,
     identity: Identity,
     stage: Stage,
 ) -> anyhow::Result<()> {
     if let Some(dir) = path.parent() {
-        SystemDisk.create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        disk.create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
 
     let stage = if stage == Stage::New { "new" } else { "started" };
     let text = format!("1 {:016x} {:016x} {stage}\n", identity.cluster, identity.member);
-    Ok(SystemDisk.replace(path, text.as_bytes())?)
+    Ok(disk.replace(path, text.as_bytes())?)
 }
 
 /// Default revision bump on restore, beyond any revision that clients of the old store may have

@@ -3,14 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use daemon::{Disk as _, PermanentError, SystemDisk};
+use daemon::{Disk, PermanentError, SystemDisk};
 
+use crate::apply::StateMachine;
 use crate::config::Config;
 use crate::membership::Identity;
+use crate::mvcc::Backend;
 use crate::server::join::{self, MEMBER_FILE, Stage};
 use crate::server::recovery::{Recovery, RecoveryError, recover, recover_at_least};
 use crate::server::salvage;
-use crate::storage::backend::DiskBackend;
+use crate::storage::backend::{BackendError, DiskBackend};
 use crate::storage::snapshot;
 use crate::storage::wal::{self, WalEnd, WalSizes};
 
@@ -21,15 +23,59 @@ const DATA_LOSS_ADVICE: &str = "Acknowledged writes may be lost, so the store do
     accept_data_loss) to continue with the remaining data";
 
 /// The paths within a member's data directory.
-pub(crate) struct DataDir {
+#[derive(Debug)]
+pub struct DataDir {
     pub(crate) root: PathBuf,
     pub(crate) wal: PathBuf,
     pub(crate) snapshots: PathBuf,
 }
 
 impl DataDir {
-    pub(crate) fn new(root: &Path) -> Self {
+    /// Returns the paths below `root`.
+    #[must_use]
+    pub fn new(root: &Path) -> Self {
         Self { root: root.to_owned(), wal: root.join("log"), snapshots: root.join("snapshots") }
+    }
+}
+
+/// What a start needs from the backend that holds the applied state.
+pub trait StateBackend: Backend {
+    /// Returns the index of the last applied entry, or 0 if there is none.
+    ///
+    /// # Errors
+    /// Fails if the backend cannot be read.
+    fn last_applied_index(&self) -> Result<u64, BackendError>;
+
+    /// Returns the state, unless it is missing or cannot be trusted.
+    ///
+    /// # Errors
+    /// Fails if the backend cannot be read.
+    fn load_verified(&self) -> Result<Option<StateMachine>, BackendError>;
+
+    /// Replaces the contents with `applied`, which may then drop its copies of the values.
+    ///
+    /// # Errors
+    /// Fails if the backend cannot be written.
+    fn rebuild_from(&mut self, applied: &mut StateMachine) -> Result<(), BackendError>;
+}
+
+impl StateBackend for DiskBackend {
+    fn last_applied_index(&self) -> Result<u64, BackendError> {
+        self.applied_index()
+    }
+
+    fn load_verified(&self) -> Result<Option<StateMachine>, BackendError> {
+        if self.is_verified() { self.load() } else { Ok(None) }
+    }
+
+    fn rebuild_from(&mut self, applied: &mut StateMachine) -> Result<(), BackendError> {
+        if !self.is_verified() {
+            self.recreate()?;
+        }
+
+        self.rebuild(applied)?;
+        applied.mvcc.evict_all_values();
+        Ok(())
     }
 }
 
@@ -51,7 +97,8 @@ pub(crate) fn load(config: &Config, bootstrap: &join::Bootstrap) -> anyhow::Resu
         .with_context(|| format!("cannot create {}", dir.snapshots.display()))?;
 
     let mut backend = DiskBackend::open(&dir.root)?;
-    let result = match recover_intact(&dir, bootstrap, &mut backend) {
+    let intact = recover_intact(&SystemDisk, &dir, WalSizes::default(), bootstrap, &mut backend);
+    let result = match intact {
         Ok(recovered) => {
             if config.accept_data_loss {
                 tracing::info!("accept_data_loss is set, but no data is missing");
@@ -80,56 +127,69 @@ pub(crate) fn load(config: &Config, bootstrap: &join::Bootstrap) -> anyhow::Resu
             "truncated a torn write at the end of the WAL"
         );
     }
-    if bootstrap.stage != Some(Stage::Started) {
-        join::write_member_file(&dir.root.join(MEMBER_FILE), identity, Stage::Started)?;
-    }
+    record_started(&SystemDisk, &dir, bootstrap, identity)?;
     Ok(LoadedMember { identity, backend, recovered })
 }
 
-/// Recovers a data directory from which nothing is missing, and rebuilds the state if necessary.
-fn recover_intact(
+/// Records that the member has a WAL. This must precede its first vote or acknowledgement.
+///
+/// # Errors
+/// Fails on disk errors.
+pub fn record_started(
+    disk: &impl Disk,
     dir: &DataDir,
     bootstrap: &join::Bootstrap,
-    backend: &mut DiskBackend,
-) -> Result<Recovery, RecoveryError> {
-    let has_wal = wal::has_segments(&SystemDisk, &dir.wal)?;
+    identity: Identity,
+) -> anyhow::Result<()> {
+    if bootstrap.stage == Some(Stage::Started) {
+        return Ok(());
+    }
+    join::write_member_file(disk, &dir.root.join(MEMBER_FILE), identity, Stage::Started)
+}
+
+/// Recovers a data directory from which nothing is missing, and rebuilds the state if necessary.
+///
+/// # Errors
+/// Fails if data is missing or damaged, or on disk errors.
+pub fn recover_intact<D: Disk>(
+    disk: &D,
+    dir: &DataDir,
+    sizes: WalSizes,
+    bootstrap: &join::Bootstrap,
+    backend: &mut impl StateBackend,
+) -> Result<Recovery<D>, RecoveryError> {
+    let has_wal = wal::has_segments(disk, &dir.wal)?;
     match bootstrap.stage {
         None => return Err(RecoveryError::MemberFileMissing(dir.root.join(MEMBER_FILE))),
         Some(Stage::New) => {
-            let is_empty = !has_wal && snapshot::list(&SystemDisk, &dir.snapshots)?.is_empty();
+            let is_empty = !has_wal && snapshot::list(disk, &dir.snapshots)?.is_empty();
             if is_empty && bootstrap.initial_state.entry_id.index > 0 {
-                snapshot::save(&SystemDisk, &dir.snapshots, &bootstrap.initial_state, backend)?;
+                snapshot::save(disk, &dir.snapshots, &bootstrap.initial_state, backend)?;
             }
         }
         Some(_) if !has_wal => return Err(RecoveryError::WalMissing(dir.wal.clone())),
         // The marker is durable before this stage is recorded. Older releases record neither.
-        Some(Stage::Started) if WalEnd::read(&SystemDisk, &dir.wal)?.is_none() => {
+        Some(Stage::Started) if WalEnd::read(disk, &dir.wal)?.is_none() => {
             return Err(RecoveryError::EndMarkerMissing(WalEnd::path(&dir.wal)));
         }
         Some(_) => {}
     }
 
     // An unverified state is rebuilt, but it still shows how far the WAL must reach.
-    let applied_index = backend.applied_index()?;
-    let cached = if backend.is_verified() { backend.load()? } else { None };
+    let applied_index = backend.last_applied_index()?;
+    let cached = backend.load_verified()?;
     let cached_entry_id = cached.as_ref().map(|cached| cached.entry_id);
 
-    let mut recovered = recover_at_least(
-        &SystemDisk,
-        &dir.wal,
-        WalSizes::default(),
-        &dir.snapshots,
-        cached,
-        applied_index,
-    )?;
+    let mut recovered =
+        recover_at_least(disk, &dir.wal, sizes, &dir.snapshots, cached, applied_index)?;
     if cached_entry_id != Some(recovered.applied.entry_id) {
-        rebuild_backend(backend, &mut recovered)?;
+        backend.rebuild_from(&mut recovered.applied)?;
     } else if recovered.applied.entry_id.index > 0
-        && snapshot::list(&SystemDisk, &dir.snapshots)?.is_empty()
+        && snapshot::list(disk, &dir.snapshots)?.is_empty()
     {
         // The state is the only copy, and a crash would discard it.
         tracing::warn!(path = %dir.snapshots.display(), "all snapshots are missing; writing a new one");
-        snapshot::save(&SystemDisk, &dir.snapshots, &recovered.applied, backend)?;
+        snapshot::save(disk, &dir.snapshots, &recovered.applied, backend)?;
     }
     Ok(recovered)
 }
@@ -146,19 +206,6 @@ fn recover_salvaged(
     let member = salvage::run(dir, backend, initial)?;
 
     let mut recovered = recover(&SystemDisk, &dir.wal, WalSizes::default(), &dir.snapshots, None)?;
-    rebuild_backend(backend, &mut recovered)?;
+    backend.rebuild_from(&mut recovered.applied)?;
     Ok((Identity { member, ..bootstrap.identity }, recovered))
-}
-
-fn rebuild_backend(
-    backend: &mut DiskBackend,
-    recovered: &mut Recovery,
-) -> Result<(), RecoveryError> {
-    if !backend.is_verified() {
-        backend.recreate()?;
-    }
-
-    backend.rebuild(&recovered.applied)?;
-    recovered.applied.mvcc.evict_all_values();
-    Ok(())
 }

@@ -148,8 +148,8 @@ impl DiskBackend {
 
     /// Returns whether a backend was ever opened below `dir`.
     #[must_use]
-    pub fn exists(dir: &Path) -> bool {
-        dir.join(MARK_FILE).exists() || dir.join(STATE_DIR).exists()
+    pub fn exists(disk: &impl daemon::Disk, dir: &Path) -> bool {
+        [MARK_FILE, STATE_DIR].iter().any(|name| super::data_dir::exists(disk, &dir.join(name)))
     }
 
     /// Replaces the backend with an empty one.

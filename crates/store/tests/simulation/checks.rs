@@ -138,6 +138,8 @@ fn check_members(cluster: &SimulatedCluster) -> Vec<String> {
         }
     }
 
+    problems
+        .extend(cluster.missing_members().iter().map(|id| format!("member {id} is not running")));
     if let Some((id, _)) = cluster.members().find(|(_, member)| !member.all_synced()) {
         problems.push(format!("a watcher of member {id} never caught up"));
     }

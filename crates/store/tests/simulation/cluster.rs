@@ -24,7 +24,10 @@ use super::member::{
     Bug, ClientResponse, Effects, PeerMessage, Request, SimMember, WatchMessage, bootstrap_disk,
     member_info, random_power_cut,
 };
-use crate::coverage::Coverage;
+use crate::coverage::{Coverage, LifecycleCoverage};
+
+#[path = "lifecycle.rs"]
+mod lifecycle;
 
 const TICK: Duration = Duration::from_millis(100);
 const CLIENTS: usize = 4;
@@ -39,6 +42,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// More space than a member can use up.
 const UNLIMITED_BYTES: u64 = 1 << 40;
+
+/// What a simulation concentrates on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scenario {
+    /// Replication and membership changes in a cluster that is already bootstrapped.
+    Replication,
+    /// Bootstrap, joining, restarts and lost files. See `lifecycle`.
+    Lifecycle,
+}
 
 enum Event {
     Tick(u64),
@@ -61,6 +73,10 @@ enum Event {
     FaultDuringJoint,
     Heal,
     Restart(u64),
+    /// Starts a new host that joins the cluster.
+    Join,
+    /// Replaces a member that has lost data.
+    Replace(u64),
     Watch(u64),
 }
 
@@ -118,6 +134,12 @@ pub struct SimulatedCluster {
     clients: Vec<Client>,
     next_request_id: u64,
     bug: Option<Bug>,
+    scenario: Scenario,
+    /// Empty unless this is the lifecycle scenario.
+    lifecycles: BTreeMap<u64, lifecycle::HostLifecycle>,
+    /// The cluster ID of the first member that started, in the lifecycle scenario.
+    cluster_id: Option<u64>,
+    pub lifecycle_coverage: LifecycleCoverage,
     pub history: ClientHistory,
     pub watch_clients: BTreeMap<u64, WatchClient>,
     /// Every entry that some member applied, by index.
@@ -135,17 +157,29 @@ pub struct SimulatedCluster {
 }
 
 impl SimulatedCluster {
-    /// A cluster of three or five on fresh disks.
-    pub fn new(seed: u64, bug: Option<Bug>) -> Self {
+    /// A cluster on fresh disks.
+    pub fn new(scenario: Scenario, seed: u64, bug: Option<Bug>) -> Self {
         let mut rng = Rng::new(seed);
-        let size = if rng.chance(70) { 3 } else { 5 };
         let mut event_queue = EventQueue::default();
-        let ids: Vec<u64> = (1..=size).collect();
         let mut hosts = BTreeMap::new();
+        let mut lifecycles = BTreeMap::new();
+
+        let ids: Vec<u64> = match scenario {
+            Scenario::Replication => (1..=if rng.chance(70) { 3 } else { 5 }).collect(),
+            Scenario::Lifecycle => {
+                lifecycles = lifecycle::founders(&mut rng);
+                lifecycles.keys().copied().collect()
+            }
+        };
+        for _ in ids.len()..3 {
+            event_queue.schedule_after(Duration::from_millis(rng.in_range(0..2000)), Event::Join);
+        }
 
         for id in &ids {
             let host = SimHost::new(&mut rng);
-            bootstrap_disk(&host.disk, &ids);
+            if scenario == Scenario::Replication {
+                bootstrap_disk(&host.disk, &ids);
+            }
 
             if bug == Some(Bug::EarlyAcknowledgement) {
                 host.disk.ignore_syncs();
@@ -178,6 +212,10 @@ impl SimulatedCluster {
             clients,
             next_request_id: 0,
             bug,
+            scenario,
+            lifecycles,
+            cluster_id: None,
+            lifecycle_coverage: LifecycleCoverage::default(),
             history: ClientHistory::default(),
             watch_clients: (0..WATCHERS).map(|watcher| (watcher, watch_client())).collect(),
             entries: BTreeMap::new(),
@@ -240,6 +278,8 @@ impl SimulatedCluster {
             Event::FaultDuringJoint => self.disrupt_joint_change(),
             Event::Heal => self.heal(),
             Event::Restart(id) => self.restart(id),
+            Event::Join => self.join_new_member(),
+            Event::Replace(id) => self.replace_member(id),
             Event::Watch(watcher) => self.connect_watcher(watcher),
         }
     }
@@ -266,6 +306,9 @@ impl SimulatedCluster {
         match member.step(inputs, local) {
             Ok(effects) => {
                 host.busy_until = now + effects.busy;
+                if let Some(lifecycle) = self.lifecycles.get_mut(&id) {
+                    lifecycle.record_progress(member);
+                }
                 if member.is_leader() && member.term() > self.term {
                     self.term = member.term();
                     self.coverage.leaders += 1;
@@ -273,6 +316,7 @@ impl SimulatedCluster {
 
                 self.route_effects(id, effects);
             }
+            Err(_) if self.scenario == Scenario::Lifecycle && self.rng.chance(50) => self.kill(id),
             Err(_) => self.crash(id),
         }
     }
@@ -526,10 +570,12 @@ impl SimulatedCluster {
     fn inject_fault(&mut self) {
         let ids: Vec<u64> = self.hosts.keys().copied().collect();
         let id = self.rng.pick(&ids).copied().unwrap_or(1);
-        let kind = self.rng.in_range(0..17);
+        let is_lifecycle = self.scenario == Scenario::Lifecycle;
+        let kind = self.rng.in_range(0..if is_lifecycle { 28 } else { 17 });
         self.trace_event(&[4, id, kind]);
 
         match kind {
+            13 | 14 | 17.. if is_lifecycle => self.inject_lifecycle_fault(id),
             0..3 => self.crash(id),
             3 => {
                 // Cut the power during one of the next disk operations.
@@ -641,6 +687,10 @@ impl SimulatedCluster {
             return;
         }
 
+        if self.scenario == Scenario::Lifecycle {
+            return self.start_from_disk(id, rng);
+        }
+
         match SimMember::start(&host.disk, id, self.bug, (rng, host.now(now))) {
             Ok(member) => host.member = Some(member),
             Err(error) => self.handle_start_failure(id, &error),
@@ -748,6 +798,9 @@ impl SimulatedCluster {
         for id in ids {
             self.hosts[&id].disk.set_delay(Duration::ZERO);
             self.hosts[&id].disk.set_free(u64::MAX);
+            if self.scenario == Scenario::Lifecycle {
+                self.hosts[&id].disk.cut_after(u64::MAX);
+            }
             self.event_queue.schedule_after(Duration::ZERO, Event::Restart(id));
         }
     }

@@ -29,9 +29,9 @@ use wire::etcdserverpb::{
 };
 use wire::mvccpb::Event;
 
-const SIZES: WalSizes = WalSizes { segment_bytes: 8 << 10, preallocate_bytes: 2 << 10 };
-const LOG: &str = "/member/log";
-const SNAPSHOTS: &str = "/member/snapshots";
+pub const SIZES: WalSizes = WalSizes { segment_bytes: 8 << 10, preallocate_bytes: 2 << 10 };
+pub const LOG: &str = "/member/log";
+pub const SNAPSHOTS: &str = "/member/snapshots";
 
 /// Entries after which a member makes a snapshot.
 const SNAPSHOT_ENTRIES: u64 = 20;
@@ -60,6 +60,8 @@ pub enum Bug {
     SingleQuorum,
     /// The network duplicates forwarded proposals, which the real transport never does.
     RepeatedProposal,
+    /// A member that has lost data starts again with an empty directory and its old ID.
+    RejoinAfterDataLoss,
 }
 
 /// A client request.
@@ -163,7 +165,7 @@ pub fn bootstrap_disk(disk: &SimDisk, ids: &[u64]) {
 /// Returns the membership record of a member.
 pub fn member_info(id: u64, is_learner: bool) -> ClusterMember {
     let name = format!("m{id}");
-    let peer_ur_ls = vec![format!("m{id}")];
+    let peer_ur_ls = vec![format!("http://{name}:2380")];
     ClusterMember { id, name, is_learner, peer_ur_ls, ..ClusterMember::default() }
 }
 
@@ -173,13 +175,25 @@ impl SimMember {
         disk: &SimDisk,
         id: u64,
         bug: Option<Bug>,
-        (mut rng, now): (Rng, Duration),
+        (rng, now): (Rng, Duration),
     ) -> io::Result<Self> {
         let snapshots = Path::new(SNAPSHOTS);
         disk.create_dir(Path::new("/member"))?;
 
         let recovered =
             recover(disk, Path::new(LOG), SIZES, snapshots, None).map_err(io::Error::other)?;
+        Self::from_recovery(disk, id, bug, recovered, (rng, now))
+    }
+
+    /// Starts a member with the data that was recovered from its disk.
+    pub fn from_recovery(
+        disk: &SimDisk,
+        id: u64,
+        bug: Option<Bug>,
+        recovered: Recovery<SimDisk>,
+        (mut rng, now): (Rng, Duration),
+    ) -> io::Result<Self> {
+        let snapshots = snapshot::list(disk, Path::new(SNAPSHOTS))?;
         let Recovery { applied, wal: log, hard_state, log_start, entries, .. } = recovered;
         let members = applied.members.clone();
         let entry_id = applied.entry_id;
@@ -204,12 +218,17 @@ impl SimMember {
             previous_state: (bug == Some(Bug::ShortSnapshot)).then(|| applied.clone()),
             lessor: Lessor::new(applied.mvcc.leases(), now),
             applied,
-            last_snapshot: entry_id,
+            last_snapshot: snapshots.first().map(|(newest, _)| *newest).unwrap_or_default(),
             watchers: BTreeMap::new(),
             reads: BTreeMap::new(),
             deferred: Vec::new(),
             rng,
         })
+    }
+
+    /// Shuts the member down cleanly, and returns the state that its backend keeps.
+    pub fn stop(self) -> Option<StateMachine> {
+        self.replica.close().ok().map(|()| self.applied)
     }
 
     /// Returns whether it considers itself the leader.
