@@ -127,8 +127,7 @@ async fn moves_to_a_working_host() -> anyhow::Result<()> {
 
     // A killed process cannot remove the address, so the kernel must.
     let first = new_holder(&hosts, VIP, "").await?;
-    let pid = std::fs::read_to_string(first.dir.path().join("ironclad.pid"))?;
-    host::kill(&[pid.trim().parse()?])?;
+    host::kill_cluster(first.dir.path())?;
     let second = new_holder(&hosts, VIP, first.name).await?;
     expect_write(kubeconfig.path()).await?;
     first.ironclad(if first.name == "n1" { "up --detach" } else { "join --detach" })?;
