@@ -72,6 +72,7 @@ pub struct NodeService {
     exec_counter: Arc<AtomicU64>,
     pub(crate) last_sample: Arc<Mutex<Option<StatsSample>>>,
     pub(crate) probe_metrics: Arc<ProbeMetrics>,
+    recent_grants: secure_serving::RecentGrants,
     pub(crate) volumes: Option<crate::volumes::VolumeManager>,
     /// The idle timeout of streaming sessions. Zero disables it.
     pub(crate) idle_timeout: Duration,
@@ -104,6 +105,7 @@ impl NodeService {
             exec_counter,
             last_sample,
             probe_metrics,
+            recent_grants: secure_serving::RecentGrants::default(),
             volumes: None,
             idle_timeout: Duration::ZERO,
         }

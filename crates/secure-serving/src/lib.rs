@@ -7,6 +7,7 @@
 //! Upstream: `SecureServingOptions` in `k8s.io/apiserver/pkg/server/options`.
 
 pub mod delegated;
+mod recent_grants;
 
 use anyhow::Context as _;
 use auth::User;
@@ -22,6 +23,7 @@ use k8s_openapi::api::authorization::v1::{NonResourceAttributes, SubjectAccessRe
 use serde_json::json;
 
 use delegated::Authentication;
+pub use recent_grants::{Decision, RecentGrants};
 
 /// Where and how a component serves HTTPS.
 #[derive(Debug, Clone, Copy)]
@@ -53,9 +55,10 @@ impl SecureServing<'_> {
         daemon::metrics::track_certificates(&ctx.metrics, [&self.files.cert]);
 
         let client = client.clone();
+        let grants = RecentGrants::default();
         let handler_ctx = ctx.clone();
         OptionalListener { setting, address, tls: Some(tls) }.spawn(ctx, move |request| {
-            handle_request(request, client.clone(), handler_ctx.clone())
+            handle_request(request, client.clone(), grants.clone(), handler_ctx.clone())
         });
         Ok(())
     }
@@ -85,7 +88,12 @@ fn self_signed_certificate(now: i64) -> anyhow::Result<CertKeyPair> {
     Ok(CertificateAuthority::generate("localhost-ca", now)?.issue(&subject, now, LEAF_VALIDITY)?)
 }
 
-async fn handle_request(request: Parts, client: Client, ctx: Context) -> FullResponse {
+async fn handle_request(
+    request: Parts,
+    client: Client,
+    grants: RecentGrants,
+    ctx: Context,
+) -> FullResponse {
     let path = request.uri.path();
     if let Some(response) = health_response(path, &ctx.health) {
         return response;
@@ -94,9 +102,9 @@ async fn handle_request(request: Parts, client: Client, ctx: Context) -> FullRes
         return not_found();
     }
 
-    match check_access(&request, &client).await {
-        Ok(None) => metrics_response(ctx.metrics.render()),
-        Ok(Some(denial)) => denial,
+    match grants.decide(&request, &ctx.clock, review_access(&request, &client)).await {
+        Ok(Decision::Allowed) => metrics_response(ctx.metrics.render()),
+        Ok(Decision::Denied(response)) => response,
         Err(error) => {
             tracing::warn!(%error, "delegated authentication or authorization failed");
             let message = "cannot ask the API server whether this request is allowed";
@@ -105,16 +113,16 @@ async fn handle_request(request: Parts, client: Client, ctx: Context) -> FullRes
     }
 }
 
-/// Returns the response that denies the request, or `None` if it is allowed.
-async fn check_access(
+/// Asks the API server whether the request is allowed.
+async fn review_access(
     request: &Parts,
     client: &Client,
-) -> Result<Option<FullResponse>, client::Error> {
+) -> Result<Decision<FullResponse>, client::Error> {
     let user = match delegated::authenticate(client, request).await? {
         Authentication::User(user) => user,
         Authentication::Anonymous => User::anonymous(),
         Authentication::InvalidToken => {
-            return Ok(Some(status_response(
+            return Ok(Decision::Denied(status_response(
                 StatusCode::UNAUTHORIZED,
                 "Unauthorized",
                 "Unauthorized",
@@ -124,7 +132,7 @@ async fn check_access(
 
     // As upstream, an administrator's certificate works without the API server.
     if user.in_group(auth::identity::MASTERS) {
-        return Ok(None);
+        return Ok(Decision::Allowed);
     }
 
     let path = request.uri.path();
@@ -134,11 +142,11 @@ async fn check_access(
     let action =
         SubjectAccessReviewSpec { non_resource_attributes: Some(attributes), ..Default::default() };
     if delegated::is_allowed(client, &user, action).await? {
-        return Ok(None);
+        return Ok(Decision::Allowed);
     }
 
     let message = format!("forbidden: User {:?} cannot {verb} path {path:?}", user.name);
-    Ok(Some(status_response(StatusCode::FORBIDDEN, "Forbidden", &message)))
+    Ok(Decision::Denied(status_response(StatusCode::FORBIDDEN, "Forbidden", &message)))
 }
 
 fn status_response(code: StatusCode, reason: &str, message: &str) -> FullResponse {

@@ -156,6 +156,7 @@ async fn daemons_survive_crashes() -> anyhow::Result<()> {
     watcher.wait_for_ready_pods("web", 2).await?;
     watcher.wait_for_ready_pods("solo", 1).await?;
     eventually("the Service responds", async || probe(&address).await).await?;
+    check_monitoring_ports().await?;
     let load = LoadGenerator::start(&address);
 
     // Kill and restart each daemon in turn. No request may fail.
@@ -174,6 +175,23 @@ async fn daemons_survive_crashes() -> anyhow::Result<()> {
     for daemon in DAEMONS {
         check_log(&daemons.log(daemon), EXPECTED_WARNINGS).context(daemon)?;
     }
+    Ok(())
+}
+
+/// With the packaged configuration, each daemon answers on upstream's port.
+async fn check_monitoring_ports() -> anyhow::Result<()> {
+    for url in [
+        "http://127.0.0.1:2381/health",
+        "http://127.0.0.1:9153/metrics",
+        "http://127.0.0.1:10248/healthz",
+        "http://127.0.0.1:10249/metrics",
+        "http://127.0.0.1:10256/healthz",
+        "https://127.0.0.1:10257/healthz",
+        "https://127.0.0.1:10259/healthz",
+    ] {
+        eventually(url, async || host::output("curl", &["-fsSk", url])).await?;
+    }
+
     Ok(())
 }
 

@@ -14,6 +14,7 @@ use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReviewSpec};
 use k8s_openapi::api::core::v1::Pod;
+use secure_serving::Decision;
 use secure_serving::delegated::{self, Authentication};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
@@ -215,26 +216,23 @@ pub(crate) async fn handle_request<B>(
     let only_cpu_and_memory =
         head.uri.query().is_some_and(|query| query.contains("only_cpu_and_memory=true"));
 
-    let (code, text, content_type) =
-        match authorize(&service.client, &service.node.name, &head, path).await {
-            Err(HttpError { code, text }) => (code, text, TEXT_CONTENT_TYPE),
-            Ok(()) if head.method != Method::GET => (
-                StatusCode::METHOD_NOT_ALLOWED,
-                "405: Method Not Allowed".to_owned(),
-                TEXT_CONTENT_TYPE,
-            ),
-            Ok(()) => match service.render_endpoint(path, only_cpu_and_memory).await {
-                Ok(Page { body, content_type }) => (StatusCode::OK, body, content_type),
-                Err(status) if status.code() == Code::NotFound => {
-                    (StatusCode::NOT_FOUND, format!("{}\n", status.message()), TEXT_CONTENT_TYPE)
-                }
-                Err(status) => (
-                    StatusCode::INTERNAL_SERVER_ERROR,
-                    status.message().to_owned(),
-                    TEXT_CONTENT_TYPE,
-                ),
-            },
-        };
+    let (code, text, content_type) = match authorize(&service, &head, path).await {
+        Err(HttpError { code, text }) => (code, text, TEXT_CONTENT_TYPE),
+        Ok(()) if head.method != Method::GET => (
+            StatusCode::METHOD_NOT_ALLOWED,
+            "405: Method Not Allowed".to_owned(),
+            TEXT_CONTENT_TYPE,
+        ),
+        Ok(()) => match service.render_endpoint(path, only_cpu_and_memory).await {
+            Ok(Page { body, content_type }) => (StatusCode::OK, body, content_type),
+            Err(status) if status.code() == Code::NotFound => {
+                (StatusCode::NOT_FOUND, format!("{}\n", status.message()), TEXT_CONTENT_TYPE)
+            }
+            Err(status) => {
+                (StatusCode::INTERNAL_SERVER_ERROR, status.message().to_owned(), TEXT_CONTENT_TYPE)
+            }
+        },
+    };
 
     let mut response = Response::new(tonic::body::Body::new(Full::from(text)));
     *response.status_mut() = code;
@@ -251,25 +249,37 @@ struct HttpError {
     text: String,
 }
 
-/// Authenticates the client and checks its access to this node with a SubjectAccessReview.
+/// Checks that the request is allowed.
 async fn authorize(
+    service: &NodeService,
+    head: &http::request::Parts,
+    path: &str,
+) -> Result<(), HttpError> {
+    let review = review_access(&service.client, &service.node.name, head, path);
+
+    match service.recent_grants.decide(head, &service.ctx.clock, review).await {
+        Ok(Decision::Allowed) => Ok(()),
+        Ok(Decision::Denied(error)) => Err(error),
+        Err(error) => {
+            tracing::warn!(%error, "delegated authentication or authorization failed");
+            let text = "Internal Server Error".to_owned();
+            Err(HttpError { code: StatusCode::INTERNAL_SERVER_ERROR, text })
+        }
+    }
+}
+
+/// Authenticates the client and checks its access to this node with a SubjectAccessReview.
+async fn review_access(
     client: &Client,
     node: &str,
     head: &http::request::Parts,
     path: &str,
-) -> Result<(), HttpError> {
-    let internal_error = |error: client::Error| {
-        tracing::warn!(%error, "delegated authentication or authorization failed");
-        HttpError {
-            code: StatusCode::INTERNAL_SERVER_ERROR,
-            text: "Internal Server Error".to_owned(),
-        }
+) -> Result<Decision<HttpError>, client::Error> {
+    let Authentication::User(user) = delegated::authenticate(client, head).await? else {
+        let text = "Unauthorized".to_owned();
+        return Ok(Decision::Denied(HttpError { code: StatusCode::UNAUTHORIZED, text }));
     };
 
-    let authentication = delegated::authenticate(client, head).await.map_err(internal_error)?;
-    let Authentication::User(user) = authentication else {
-        return Err(HttpError { code: StatusCode::UNAUTHORIZED, text: "Unauthorized".to_owned() });
-    };
     let verb = match head.method {
         Method::GET | Method::HEAD => "get",
         Method::POST => "create",
@@ -292,8 +302,8 @@ async fn authorize(
             ..Default::default()
         };
 
-        if delegated::is_allowed(client, &user, action).await.map_err(internal_error)? {
-            return Ok(());
+        if delegated::is_allowed(client, &user, action).await? {
+            return Ok(Decision::Allowed);
         }
     }
 
@@ -303,7 +313,7 @@ async fn authorize(
         "Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{subresource_list}])"
     );
 
-    Err(HttpError { code: StatusCode::FORBIDDEN, text })
+    Ok(Decision::Denied(HttpError { code: StatusCode::FORBIDDEN, text }))
 }
 
 /// Returns the `nodes` subresources that grant access to a path. Any one of them suffices.
