@@ -400,7 +400,9 @@ async fn check_pod_outlasts_its_mounts(
     disks.unpublish_failures.store(3, Ordering::SeqCst);
     watcher.client.delete::<Pod>("default", "busy", DeleteOptions::default()).await?;
     watcher
-        .wait_for("the pod is deleted", |watcher| watcher.pods("busy").is_empty().then_some(()))
+        .wait_for("the pod is deleted", |watcher| {
+            watcher.get::<Pod>("default", "busy").is_none().then_some(())
+        })
         .await?;
 
     ensure!(disks.mounts.lock().len() == mount_count, "its volume is still published");

@@ -158,6 +158,11 @@ pub fn recover_intact<D: Disk>(
     bootstrap: &join::Bootstrap,
     backend: &mut impl StateBackend,
 ) -> Result<Recovery<D>, RecoveryError> {
+    // A killed process may have renamed a snapshot without syncing the directory. The WAL is about to
+    // refer to that snapshot, so a power loss must not take it back.
+    disk.sync_dir(&dir.snapshots)?;
+    disk.sync_dir(&dir.root)?;
+
     let has_wal = wal::has_segments(disk, &dir.wal)?;
     match bootstrap.stage {
         None => return Err(RecoveryError::MemberFileMissing(dir.root.join(MEMBER_FILE))),

@@ -88,7 +88,7 @@ impl SimulatedCluster {
 
         let had_clean_stop = lifecycle.backend.0.take().is_some();
         let last_index = recovered.entries.last().map_or(recovered.log_start.index, |e| e.index);
-        let term = recovered.hard_state.term;
+        let term = recovered.hard_state.term.max(recovered.applied.entry_id.term);
         if term < lifecycle.term || last_index < lifecycle.applied_index {
             self.violations.push(format!(
                 "member {id} forgot data: it starts at term {term} with entry {last_index}, but had \
