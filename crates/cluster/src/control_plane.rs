@@ -260,6 +260,7 @@ pub(crate) const SERVICE_CIDR_KEY: &str = "serviceCIDR";
 pub(crate) const LOAD_BALANCER_POOLS_KEY: &str = "loadBalancerPools";
 pub(crate) const CLUSTER_DOMAIN_KEY: &str = "clusterDomain";
 pub(crate) const DISABLE_KEY: &str = "disabledComponents";
+pub(crate) const API_PORT_KEY: &str = "apiPort";
 /// The key of `cluster-info` with the virtual IP of the API. It is empty if there is none.
 pub const API_VIP_KEY: &str = "apiVIP";
 
@@ -284,6 +285,7 @@ pub(crate) fn cluster_info_config_map(
             LOAD_BALANCER_POOLS_KEY: cluster.load_balancer_pools.join(","),
             CLUSTER_DOMAIN_KEY: cluster.cluster_domain,
             DISABLE_KEY: disabled.join(","),
+            API_PORT_KEY: cluster.api_listen.port().to_string(),
             API_VIP_KEY: cluster.api_vip,
         },
     }))?)

@@ -5,8 +5,8 @@
 //! has moved. It keeps its name, pods and data, and its old key proves that it is the same node.
 
 use crate::control_plane::{
-    API_VIP_KEY, CLUSTER_DOMAIN_KEY, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE, DISABLE_KEY,
-    LOAD_BALANCER_POOLS_KEY, POD_CIDR_KEY, SERVICE_CIDR_KEY,
+    API_PORT_KEY, API_VIP_KEY, CLUSTER_DOMAIN_KEY, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE,
+    DISABLE_KEY, LOAD_BALANCER_POOLS_KEY, POD_CIDR_KEY, SERVICE_CIDR_KEY,
 };
 use crate::control_plane_keys::{ControlPlaneKeys, KEYS_NAMESPACE, KEYS_PREFIX};
 use crate::control_plane_keys::{JoinToken, split_token};
@@ -163,6 +163,7 @@ pub(crate) fn enroll(
             service_cidr: required_value(SERVICE_CIDR_KEY)?,
             load_balancer_pools: list(LOAD_BALANCER_POOLS_KEY),
             cluster_domain: data.get(CLUSTER_DOMAIN_KEY).cloned(),
+            api_port: data.get(API_PORT_KEY).and_then(|port| port.parse().ok()),
             api_vip: data.get(API_VIP_KEY).filter(|address| !address.is_empty()).cloned(),
             disable: list(DISABLE_KEY),
             initial_cluster: None,

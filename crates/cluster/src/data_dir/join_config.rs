@@ -23,6 +23,9 @@ pub struct JoinConfig {
     /// The cluster domain, if the cluster publishes it.
     #[serde(default)]
     pub(crate) cluster_domain: Option<String>,
+    /// The port on which the cluster's API servers listen, if the cluster publishes it.
+    #[serde(default)]
+    pub(crate) api_port: Option<u16>,
     /// The virtual IP of the API, if the cluster has one.
     #[serde(default)]
     pub(crate) api_vip: Option<String>,

@@ -7,6 +7,7 @@ use proxy::linux::routes::parse_cidr;
 use super::ClusterConfig;
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
+use crate::host_address::API_PORT;
 
 /// The contents of `ranges.json`: the Service CIDR, the pod CIDR and the load balancer pools.
 type RangesFile = (String, String, Vec<String>);
@@ -41,6 +42,14 @@ impl Recorded {
             recorded
                 .entries
                 .extend(joined.api_vip.as_deref().map(|ip| entry("cluster.api_vip", ip.into())));
+
+            // The `kubernetes` Service and the virtual IP have one port for all API servers.
+            let port = joined.api_port.filter(|_| joined.initial_cluster.is_some());
+            if let Some(port) = port.filter(|port| *port != API_PORT) {
+                recorded
+                    .entries
+                    .push(entry("cluster.api_listen", format!("0.0.0.0:{port}").into()));
+            }
             return Ok(recorded);
         }
 
