@@ -5,6 +5,7 @@ pub(crate) mod health;
 pub(crate) mod large_objects;
 pub(crate) mod proxy_subresource;
 pub(crate) mod restored_store;
+pub(crate) mod undecodable_values;
 
 use libtest_mimic::Trial;
 
@@ -16,6 +17,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         large_objects::trials(),
         proxy_subresource::trials(),
         restored_store::trials(),
+        undecodable_values::trials(),
     ]
     .into_iter()
     .flatten()

@@ -113,12 +113,13 @@ async fn moves_to_a_working_host() -> anyhow::Result<()> {
     ];
 
     expect_error(hosts[0].ironclad("up --api-vip 10.82.0.1"), "is an address of this host")?;
-    hosts[0].ironclad(&format!("up --detach --no-node --api-vip {VIP}"))?;
-    let kubeconfig = hosts[0].export_kubeconfig(&format!("https://{VIP}:6443"))?;
+    hosts[0]
+        .ironclad(&format!("up --detach --no-node --api-listen 0.0.0.0:7443 --api-vip {VIP}"))?;
+    let kubeconfig = hosts[0].export_kubeconfig(&format!("https://{VIP}:7443"))?;
 
-    // The other hosts join through the virtual IP, and learn it from the cluster.
+    // The other hosts join through the virtual IP, and learn it and the port from the cluster.
     let command = hosts[0].ironclad("token create --control-plane")?;
-    ensure!(command.contains(&format!("--server https://{VIP}:6443")), "{command}");
+    ensure!(command.contains(&format!("--server https://{VIP}:7443")), "{command}");
     let join = command.strip_prefix("ironclad ").context("no join command")?;
     for host in &hosts[1..] {
         host.ironclad(&format!("{join} --detach --set cluster.mode=no-node"))?;

@@ -64,6 +64,9 @@ pub(crate) fn trials() -> Vec<Trial> {
             host::block_on(outage::pause_marks_only_dead_nodes())
         }),
         ("root_node_worker_rejoins_with_a_new_token", || host::block_on(rejoin::worker())),
+        ("root_node_that_is_newer_than_a_restored_store_registers_again", || {
+            host::block_on(rejoin::worker_newer_than_a_restored_store())
+        }),
         ("root_node_flags_configure_both_nodes", || {
             host::block_on(addresses::flags_configure_both_nodes())
         }),

@@ -1,11 +1,11 @@
-//! A worker joins again: after its certificates expired, and after it was purged.
+//! A worker joins again: after its certificates expired, after it was purged, and after a restore.
 
 use anyhow::{Context as _, ensure};
 use auth::cert_dir::write_pair;
 use auth::pki::Subject;
 use client::client::DeleteOptions;
-use integration_tests::Cluster;
 use integration_tests::store_cluster::eventually;
+use integration_tests::{Cluster, host};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
@@ -56,4 +56,25 @@ fn expect_error(result: anyhow::Result<String>, advice: &str) -> anyhow::Result<
     let error = format!("{:#}", result.err().context("the join succeeded")?);
     ensure!(error.contains(advice), "{error}");
     Ok(())
+}
+
+/// The store is replaced by a file copy from before the worker joined. The worker keeps running.
+pub(super) async fn worker_newer_than_a_restored_store() -> anyhow::Result<()> {
+    let network = add_host(NEAR)?;
+    let cluster = Cluster::with_node()?.with_args(&["--node-ip", "10.78.0.1"]);
+    let store = cluster.dir().join("store");
+    let copy = tempfile::tempdir()?;
+
+    cluster.up()?;
+    cluster.run_cli(&["down"])?;
+    host::output("cp", &["-a", &store.to_string_lossy(), &copy.path().to_string_lossy()])?;
+    cluster.up()?;
+    let _worker = JoinedHost::new("near", network, &join_command(&cluster)?)?;
+
+    cluster.run_cli(&["down"])?;
+    std::fs::remove_dir_all(&store)?;
+    std::fs::rename(copy.path().join("store"), &store)?;
+    cluster.up()?;
+
+    super::wait_for_ready_nodes(&cluster.watcher().await?, &["n1", "near"]).await
 }
