@@ -107,6 +107,7 @@ pub(super) async fn pause_marks_only_dead_nodes() -> anyhow::Result<()> {
     dead.kill()?;
     host::output("kill", &["-STOP", &pid])?;
     tokio::time::sleep(PAUSE).await;
+    let continued_at = daemon::Clock::system().now() - Duration::from_secs(1);
     host::output("kill", &["-CONT", &pid])?;
 
     // The dead node gets a new grace period too.
@@ -114,6 +115,10 @@ pub(super) async fn pause_marks_only_dead_nodes() -> anyhow::Result<()> {
     let marked = eventually("a node is marked NotReady", async || {
         let (events, _) = cluster.client()?.list::<Event>(&Scope::default()).await?;
         let marks = events.into_iter().filter(|e| e.reason.as_deref() == Some("NodeNotReady"));
+
+        // Every node is NotReady for a moment when it registers.
+        let marks =
+            marks.filter(|e| e.last_timestamp.as_ref().is_some_and(|t| t.0 >= continued_at));
         let names: Vec<String> = marks.filter_map(|event| event.involved_object.name).collect();
 
         ensure!(!names.is_empty());
