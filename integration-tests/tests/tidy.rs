@@ -72,7 +72,15 @@ const CONFINED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("raft::", &["crates/store/src/raft/node.rs"]),
     ("sled::", &["crates/store/src/storage/backend.rs"]),
     ("nftnl", &["crates/proxy/src/proxier/nftables.rs"]),
-    ("hickory_server", &["crates/dns/src/server.rs", "crates/dns/src/server/forward.rs"]),
+    (
+        "hickory_server",
+        &[
+            "crates/dns/src/server.rs",
+            "crates/dns/src/server/forward.rs",
+            // This file names only its log target.
+            "crates/daemon/src/telemetry.rs",
+        ],
+    ),
     (
         "wire::cri",
         &["crates/node-agent/src/runtime.rs", "crates/node-agent/src/runtime/convert.rs"],

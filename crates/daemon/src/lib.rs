@@ -8,6 +8,7 @@
 //! `fs` abstracts crash-safe file operations. `net::channel` and `net::server` are the client and
 //! server ends of a connection, either over TLS or in memory.
 
+mod certificate;
 pub mod clock;
 pub mod config;
 pub mod context;

@@ -44,7 +44,7 @@ pub fn track_certificates(registry: &Metrics, files: impl IntoIterator<Item = im
 
 /// Returns `notAfter` of the first certificate in `pem`, in Unix seconds.
 fn not_after(pem: &[u8]) -> Option<i64> {
-    crate::net::tls::not_after(&CertificateDer::from_pem_slice(pem).ok()?)
+    crate::certificate::not_after(&CertificateDer::from_pem_slice(pem).ok()?)
 }
 
 /// Exports the size and free space of the filesystem that holds the daemon's `data_dir`.

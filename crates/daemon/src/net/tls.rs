@@ -96,7 +96,7 @@ impl Peer {
     /// Returns when the client's certificate expires, in Unix seconds.
     #[must_use]
     pub fn certificate_not_after(&self) -> Option<i64> {
-        *self.0.not_after.get_or_init(|| not_after(self.certificate()?))
+        *self.0.not_after.get_or_init(|| crate::certificate::not_after(self.certificate()?))
     }
 
     /// Returns the per-connection value, calling `init` on first use. Returns `None` if it was
@@ -107,12 +107,6 @@ impl Peer {
     ) -> Option<T> {
         self.0.extension.get_or_init(|| Box::new(init())).downcast_ref().cloned()
     }
-}
-
-/// Returns `notAfter` of a certificate, in Unix seconds.
-pub(crate) fn not_after(certificate: &CertificateDer<'_>) -> Option<i64> {
-    let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    Some(certificate.validity().not_after.timestamp())
 }
 
 fn read_pem(path: &str) -> anyhow::Result<String> {
