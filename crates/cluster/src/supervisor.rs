@@ -329,8 +329,7 @@ pub(crate) fn detach(
     let mut command = self_command();
     command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
 
-    // A separate process group keeps terminal signals from reaching the daemons.
-    command.process_group(0).env(CHECKED_VARIABLE, "1");
+    command.env(CHECKED_VARIABLE, "1");
     command.env(WATCHDOG_VARIABLE, data_dir.dir());
     command.env(LAUNCHER_VARIABLE, std::process::id().to_string());
     let mut child = command.spawn().context("cannot start the daemons")?;

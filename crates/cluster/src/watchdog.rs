@@ -12,7 +12,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use daemon::PermanentError;
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::{Pid, getppid};
+use nix::unistd::{Pid, getppid, setsid};
+use node_agent::host::priority;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::Instant;
 
@@ -31,8 +32,12 @@ const SIGNAL_EXIT_BASE: i32 = 128;
 pub fn run_if_requested() -> Option<ExitCode> {
     let data_dir = DataDir::new(Some(Path::new(&std::env::var_os(WATCHDOG_VARIABLE)?)));
 
-    // The cluster process reports whether the host permits this.
-    let _best_effort = node_agent::host::priority::lower_oom_score();
+    // A separate session keeps the terminal's signals from the daemons, and has its own CPU weight.
+    // The cluster process reports whether the host permits such changes.
+    if setsid().is_ok() {
+        let _best_effort = priority::raise_session_cpu_weight();
+    }
+    let _best_effort = priority::lower_oom_score();
 
     Some(match daemon::block_on(watch(&data_dir)) {
         Ok(status) => exit_code(status),

@@ -65,6 +65,10 @@ const FS_GROUP_MARKER_DIR: &str = "given";
 
 const DEFAULT_TOKEN_SECONDS: i64 = 3600;
 
+/// Nearly every new pod needs a token, and the API server signs each one. A hundred requests at once
+/// would delay the renewal of leases.
+const MAX_CONCURRENT_TOKEN_REQUESTS: usize = 4;
+
 /// A token is refreshed at this age, even if it is valid for much longer.
 const MAX_TOKEN_AGE: SignedDuration = SignedDuration::from_hours(24);
 
@@ -98,6 +102,8 @@ pub struct VolumeManager {
     metrics: KubeletMetrics,
     /// The tokens by pod UID, then by volume name and path.
     tokens: Arc<Mutex<HashMap<String, HashMap<String, CachedToken>>>>,
+    /// Bounds the concurrent token requests.
+    token_requests: Arc<tokio::sync::Semaphore>,
     /// The mounted volumes by pod UID and volume name. They stay usable without the API server.
     mounted: Arc<Mutex<HashMap<String, HashMap<String, MountedVolume>>>>,
     /// Held while collecting volume stats, so that a hung file server blocks only one thread.
@@ -193,6 +199,7 @@ impl VolumeManager {
             metrics: ctx.metrics.get_or_register(),
             tokens,
             mounted,
+            token_requests: Arc::new(tokio::sync::Semaphore::new(MAX_CONCURRENT_TOKEN_REQUESTS)),
             stats_lock: Arc::default(),
             events: None,
             snapshotter: Snapshotter::Overlayfs,
@@ -759,6 +766,7 @@ impl VolumeManager {
         };
 
         let key = Key::new(namespace(pod), service_account);
+        let _permit = self.token_requests.acquire().await;
         let reply = self.client.post::<ServiceAccount, _, TokenRequest>(&key, "token", &request);
         let reply = reply.await.map_err(VolumeError::TokenRequest)?;
         let status = reply.status.unwrap_or_default();

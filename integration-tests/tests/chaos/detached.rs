@@ -96,6 +96,10 @@ fn check_priorities(cluster: &Cluster, container_pid: i32) -> anyhow::Result<()>
             let values = nice_values(pid)?;
             ensure!(values == [expected], "{} has nice {values:?}", host::command_line(pid));
         }
+
+        if let Ok(session) = fs::read_to_string(format!("/proc/{pid}/autogroup")) {
+            ensure!(session.ends_with("nice -5\n"), "the session has {session}");
+        }
     }
 
     let shell = "echo -999 2>/dev/null >/proc/self/oom_score_adj; cat /proc/self/oom_score_adj";

@@ -37,6 +37,7 @@ pub(crate) mod authorization;
 pub(crate) mod explain;
 pub(crate) mod projection;
 mod streams;
+mod time_slice;
 
 /// Maximum number of batch items processed concurrently.
 const BATCH_CONCURRENCY: usize = 128;
@@ -348,7 +349,9 @@ impl GrpcService {
         F: Fn(T) -> R,
         R: Future<Output = Result<Outcome, ApiError>>,
     {
-        let results = futures::stream::iter(items).map(run_item).buffered(BATCH_CONCURRENCY);
+        let slice = time_slice::TimeSlice::new(&self.ctx.clock);
+        let running = futures::stream::iter(items).map(|item| slice.run_item(run_item(item)));
+        let results = running.buffered(BATCH_CONCURRENCY);
         let items = results
             .map(|result| match result {
                 Ok(Outcome::Object { object, .. }) => item_reply(&object.json),
@@ -358,9 +361,8 @@ impl GrpcService {
                     pb::ItemReply { status, ..pb::ItemReply::default() }
                 }
             })
-            .collect()
-            .await;
-        Ok(Reply::new(pb::BatchReply { items }))
+            .collect();
+        Ok(Reply::new(pb::BatchReply { items: slice.run_batch(items).await }))
     }
 }
 

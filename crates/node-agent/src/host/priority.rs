@@ -16,6 +16,7 @@ use thread_priority::{
 /// has three times the CPU weight of the first.
 const NORMAL_PRIORITY: u8 = 47;
 const RAISED_PRIORITY: u8 = 60;
+const RAISED_NICE: &str = "-5";
 
 /// The same as the kubelet's. Guaranteed pods have -997.
 const OOM_SCORE_ADJ: &str = "-999";
@@ -30,6 +31,17 @@ const NICE_FIELD_INDEX: usize = 16;
 /// Fails without `CAP_SYS_NICE`.
 pub fn raise_cpu_weight() -> io::Result<()> {
     if current_nice()? == 0 { set_priority(RAISED_PRIORITY) } else { Ok(()) }
+}
+
+/// Gives this process's session three times the default CPU weight.
+///
+/// Where no cgroup controls the CPU, the kernel divides it among sessions first (`sched_autogroup`),
+/// and a nice value counts only within one. Call this only in a session of Ironclad's own.
+///
+/// # Errors
+/// Fails without `CAP_SYS_NICE`, or if the kernel does not group by session.
+pub fn raise_session_cpu_weight() -> io::Result<()> {
+    if current_nice()? == 0 { std::fs::write("/proc/self/autogroup", RAISED_NICE) } else { Ok(()) }
 }
 
 /// Makes the OOM killer choose any pod before this process.
