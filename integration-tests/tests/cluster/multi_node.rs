@@ -23,6 +23,7 @@ mod addresses;
 mod dual_stack;
 mod outage;
 mod partition;
+mod pod_burst;
 mod prometheus;
 mod rejoin;
 
@@ -63,6 +64,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         ("root_node_paused_control_plane_marks_only_dead_nodes", || {
             host::block_on(outage::pause_marks_only_dead_nodes())
         }),
+        ("root_node_pod_burst_costs_no_leader_lease", || host::block_on(pod_burst::keeps_leases())),
         ("root_node_worker_rejoins_with_a_new_token", || host::block_on(rejoin::worker())),
         ("root_node_that_is_newer_than_a_restored_store_registers_again", || {
             host::block_on(rejoin::worker_newer_than_a_restored_store())
