@@ -187,12 +187,16 @@ pub(crate) fn enroll(
         keys.write(data_dir, &ca)?;
         let configured = cluster.node_ips().first().copied();
         let own_address = configured.map_or_else(|| source_address(&host, port), Ok)?;
-        let is_virtual = config
-            .api_vip
-            .as_ref()
-            .is_some_and(|ip| ip.parse().ok() == host.parse::<IpAddr>().ok());
-        let member =
-            if is_virtual { find_member(&url, data_dir, &ctx).await? } else { host.clone() };
+
+        // A DNS name may lead to a load balancer, and is not in the store's certificate.
+        let is_member_address = host.parse::<IpAddr>().is_ok_and(|address| {
+            config.api_vip.as_ref().is_none_or(|vip| vip.parse() != Ok(address))
+        });
+        let member = if is_member_address {
+            host.clone()
+        } else {
+            find_member(&url, data_dir, &ctx).await?
+        };
         config.initial_cluster =
             Some(store_membership::register_learner(data_dir, own_address, &member, &ctx).await?);
         config.write(data_dir)?;
@@ -267,9 +271,13 @@ async fn download_shared_keys(
     ControlPlaneKeys::unseal(&secret.context("cannot download the control-plane keys")?, key)
 }
 
-/// Returns the address of a running control-plane host, because the store does not listen on the
-/// virtual IP at `url`. The CA's key must be in the data directory.
-async fn find_member(url: &str, data_dir: &DataDir, ctx: &Context) -> anyhow::Result<String> {
+/// Returns the address of a running control-plane host, for a `url` with a virtual IP or a DNS name.
+/// The CA's key must be in the data directory.
+pub(crate) async fn find_member(
+    url: &str,
+    data_dir: &DataDir,
+    ctx: &Context,
+) -> anyhow::Result<String> {
     let pki = crate::identity::open_pki(&data_dir.pki(), ctx)?;
     let subject = Subject::client("kubernetes-admin", Some(auth::identity::MASTERS));
     let admin = pki.ensure_certificate("admin", &subject)?;

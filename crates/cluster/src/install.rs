@@ -287,6 +287,7 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
         target.check_prerequisites()?;
         recovery::finish_interrupted(&data_dir)?;
         recovery::rejoin::discard_stale_member(&args.invitation, &data_dir)?;
+        recovery::check_not_left_behind(&data_dir)?;
         args.run_preflight_checks(&data_dir)?;
 
         if data_dir.has_cluster() {
@@ -354,8 +355,8 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
 
     if data_dir.pki().exists() && data_dir.installed_pki().is_none() {
         bail!(
-            "{} contains a cluster created by 'ironclad up'. Pass --one-process to run it \
-                 as a service, or delete it with 'ironclad down --purge'",
+            "{} contains a cluster from 'ironclad up', 'restore' or 'migrate'. Pass --one-process \
+             to run it as a service, or delete it with 'ironclad down --purge'",
             data_dir.dir().display()
         );
     }

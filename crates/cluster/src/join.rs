@@ -69,6 +69,10 @@ pub fn start(args: &JoinOptions) -> anyhow::Result<()> {
         );
     }
 
+    if !supervisor::is_continuation() {
+        recovery::check_not_left_behind(&data_dir)?;
+    }
+
     let settings = load_settings()?;
     AddressDetector::new(&settings.cluster, &[]).initial()?;
     // Without a server or an earlier join, `enroll` explains what is missing.

@@ -23,6 +23,7 @@ use store::offline::{MEMBER_ENTRIES, StoreState};
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
 use crate::settings::{Overrides, Settings};
+use survivors::OtherMembers;
 use transaction::Transaction;
 
 /// The result of a restore or reset.
@@ -61,6 +62,29 @@ pub(crate) fn finish_interrupted(data_dir: &DataDir) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Fails if another control-plane host was reset or restored, which has left this member behind.
+///
+/// The former members could otherwise form a quorum among themselves, and be a second cluster with
+/// the same CA. This can only be detected while the recovered host is reachable.
+///
+/// # Errors
+/// Returns a [`PermanentError`] that says how to join again.
+pub fn check_not_left_behind(data_dir: &DataDir) -> anyhow::Result<()> {
+    // An invalid configuration is reported elsewhere.
+    let settings = Settings::load(data_dir, &Overrides::default());
+    let store_dir = settings.map_or_else(|_| data_dir.store_dir(), |s| s.store_dir(data_dir));
+    let Some(identity) = store::offline::member_identity(&store_dir) else { return Ok(()) };
+
+    if let Some(address) = OtherMembers::probe(data_dir)?.in_another_cluster(identity.cluster) {
+        bail!(PermanentError(format!(
+            "the control plane at {address} was reset or restored, and this host is no longer a \
+             member of it. Stop Ironclad here, then run the command that 'ironclad token create \
+             --control-plane' prints on {address}. If that host is the one that is wrong, stop it."
+        )));
+    }
+    Ok(())
+}
+
 /// Exclusive access to a stopped host's data directory.
 struct StoppedHost {
     store_dir: PathBuf,
@@ -73,7 +97,7 @@ impl StoppedHost {
     /// Locks the data directory, creating it if necessary, and completes an interrupted recovery.
     fn lock(data_dir: &DataDir) -> anyhow::Result<Self> {
         check_stopped(data_dir)?;
-        data_dir.prepare()?;
+        data_dir.prepare().with_context(|| format!("cannot use {}", data_dir.dir().display()))?;
         let maintenance_lock = data_dir.lock_for_maintenance()?;
         transaction::finish(data_dir)?;
 
@@ -124,7 +148,13 @@ fn stage_sole_member(
     state: StoreState,
 ) -> anyhow::Result<()> {
     let staging_dir = transaction.staging_dir(store_dir)?;
-    state.create_sole_member(&staging_dir, daemon::Clock::system().now().as_second())?;
+    let created = state.create_sole_member(&staging_dir, daemon::Clock::system().now().as_second());
+    created.with_context(|| {
+        format!(
+            "the cluster's data is unchanged, because {} cannot be written",
+            staging_dir.display()
+        )
+    })?;
     for name in MEMBER_ENTRIES {
         transaction.replace_with_staged(&store_dir.join(name));
     }

@@ -303,6 +303,8 @@ pub struct MemberStatus {
     pub role: &'static str,
     /// The Ironclad release that the member runs.
     pub version: String,
+    /// The ID of its Raft cluster, which a reset or restore changes.
+    pub cluster_id: u64,
     /// The index of the last Raft entry that it knows to be committed.
     pub raft_index: u64,
     /// Whether it has a leader, and therefore a quorum.
@@ -351,7 +353,8 @@ async fn read_status(data_dir: &DataDir, address: &str) -> anyhow::Result<Member
     let mut member = MaintenanceClient::new(channel(data_dir, address)?);
     let (headers, status, _) = member.status(StatusRequest {}).await?.into_parts();
 
-    let is_leader = status.header.is_some_and(|header| header.member_id == status.leader);
+    let header = status.header.unwrap_or_default();
+    let is_leader = header.member_id == status.leader;
     let role = match (status.is_learner, is_leader) {
         (true, _) => "learner",
         (_, true) => "leader",
@@ -362,6 +365,7 @@ async fn read_status(data_dir: &DataDir, address: &str) -> anyhow::Result<Member
     Ok(MemberStatus {
         role,
         version: release.unwrap_or("?").to_owned(),
+        cluster_id: header.cluster_id,
         raft_index: status.raft_index,
         has_leader: status.leader != 0,
         errors: status.errors,

@@ -74,6 +74,9 @@ pub fn start(args: &UpOptions) -> anyhow::Result<()> {
     let has_external_store = !settings.cluster.store_endpoints.is_empty();
     let store = if has_external_store { StoreLocation::External } else { StoreLocation::Local };
     identity::check_local_state(&data_dir, store)?;
+    if !supervisor::is_continuation() {
+        recovery::check_not_left_behind(&data_dir)?;
+    }
     preflight::run(&settings, &data_dir, Intent::Start)?;
 
     data_dir.prepare()?;

@@ -173,7 +173,10 @@ fn one_of_three_loses_its_disk() -> anyhow::Result<()> {
 }
 
 fn two_of_three_are_lost() -> anyhow::Result<()> {
+    // Join commands then name the virtual IP, on which no store listens.
     let [first, survivor, third] = Host::start_network()?;
+    first.ironclad(&["down"])?;
+    first.ironclad(&["up", "--detach", "--api-vip", "10.81.0.100"])?;
     survivor.join_control_plane(&first)?;
     third.join_control_plane(&first)?;
     first.deploy_example()?;
@@ -204,6 +207,11 @@ fn two_of_three_are_lost() -> anyhow::Result<()> {
     survivor.write_objects("after")?;
 
     // One host returns with its old store, and the other with an empty disk.
+    expect_error(first.ironclad(&["up", "--detach"]), "was reset or restored")?;
+    wait_until("the survivor holds the virtual IP", || {
+        let url = "https://10.81.0.100:6443/version";
+        first.network.run("curl", &["-sSkm2", "--noproxy", "*", url]).map(drop)
+    })?;
     first.join_control_plane(&survivor)?;
     third.join_control_plane(&survivor)?;
     survivor.expect_healthy_members(3)?;

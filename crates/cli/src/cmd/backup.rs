@@ -233,6 +233,9 @@ pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
 
     let recovered = restore::run(&data_dir, backup, RestoreOptions { force: args.force })?;
     outln!("Restored {} keys. The contents of volumes were not restored.", recovered.keys);
+    if !is_new_host {
+        outln!("This host keeps its own settings and manifests directory.");
+    }
     print_next_steps(&data_dir, &recovered);
 
     if let Some(address) = manifest.address.filter(|_| is_new_host) {

@@ -40,6 +40,8 @@ pub(crate) fn main(args: &StatusArgs) -> anyhow::Result<()> {
          host, and pass --data-dir if the cluster does not use the default.",
     )?;
 
+    cluster::recovery::check_not_left_behind(data_dir)?;
+
     block_on(async {
         let members = store_membership::member_reports(data_dir).await?;
         if let Some(error) = lost_quorum_error(&members, data_dir) {

@@ -40,12 +40,13 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     let Report { text, problems } = report(&data_dir)?;
     daemon::print_stdout(&text);
 
-    ensure!(
-        problems.is_empty(),
-        "not healthy: {}. Run 'ironclad doctor{}' to check the host.",
-        problems.join(", "),
-        data_dir.flag()
-    );
+    let flag = data_dir.flag();
+    let next_step = if problems.iter().any(|name| name == "store") {
+        format!("Run 'ironclad cluster status{flag}' to check the control plane")
+    } else {
+        format!("Run 'ironclad doctor{flag}' to check the host")
+    };
+    ensure!(problems.is_empty(), "not healthy: {}. {next_step}.", problems.join(", "));
     Ok(())
 }
 

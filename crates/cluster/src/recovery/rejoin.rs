@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use daemon::outln;
 use store::offline::{MEMBER_ENTRIES, member_identity};
+use tokio_util::sync::CancellationToken;
 use wire::etcdserverpb::MemberListRequest;
 use wire::etcdserverpb::cluster_client::ClusterClient;
 
@@ -16,7 +17,7 @@ use super::transaction::Transaction;
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
 use crate::enrollment::{self, Invitation};
-use crate::host_address::parse_server;
+use crate::host_address::{parse_server, url_host};
 use crate::settings::{Overrides, Settings};
 use crate::store_membership;
 
@@ -76,13 +77,25 @@ pub(crate) fn discard_stale_member(
 /// Returns whether the store at `server` has a quorum, and does not have this host's member.
 fn is_stale(data_dir: &DataDir, server: &str) -> anyhow::Result<bool> {
     daemon::net::tls::install_provider();
-    let (address, _port) = parse_server(server)?;
+    let (host, port) = parse_server(server)?;
     let store_dir = Settings::load(data_dir, &Overrides::default())?.store_dir(data_dir);
 
-    let response = daemon::block_on(async {
-        let mut client = ClusterClient::new(store_membership::channel(data_dir, &address)?);
+    let list_members = async |address: &str| {
+        let mut client = ClusterClient::new(store_membership::channel(data_dir, address)?);
         let request = client.member_list(MemberListRequest { linearizable: true });
-        Ok(tokio::time::timeout(MEMBER_LIST_TIMEOUT, request).await??.into_inner())
+        anyhow::Ok(tokio::time::timeout(MEMBER_LIST_TIMEOUT, request).await??.into_inner())
+    };
+
+    let response = daemon::block_on(async {
+        if let Ok(response) = list_members(&host).await {
+            return Ok(response);
+        }
+
+        // The store does not listen on a virtual IP or behind a load balancer.
+        let url = format!("https://{}:{port}", url_host(&host));
+        let ctx = daemon::Context::new(CancellationToken::new());
+        let member = enrollment::find_member(&url, data_dir, &ctx);
+        list_members(&tokio::time::timeout(MEMBER_LIST_TIMEOUT, member).await??).await
     })?;
 
     let cluster_id = response.header.context("the response has no header")?.cluster_id;

@@ -44,6 +44,7 @@ pub fn run(data_dir: &DataDir, options: ResetOptions) -> anyhow::Result<Recovere
 
     let others = OtherMembers::probe(data_dir)?;
     if !options.force {
+        super::check_not_left_behind(data_dir)?;
         check_quorum_is_lost(data_dir, &others, &state)?;
     }
 

@@ -43,6 +43,17 @@ impl OtherMembers {
         !self.0.is_empty() && self.running().len() + 1 > members / 2
     }
 
+    /// Returns a member that has a leader, but not in the Raft cluster `cluster_id`.
+    pub(super) fn in_another_cluster(&self, cluster_id: u64) -> Option<&str> {
+        let has_left = |member: &&MemberReport| {
+            member
+                .state
+                .as_ref()
+                .is_ok_and(|state| state.has_leader && state.cluster_id != cluster_id)
+        };
+        self.0.iter().find(has_left).map(|member| member.address.as_str())
+    }
+
     /// Returns a member that has committed entries after `raft_index`.
     pub(super) fn ahead_of(&self, raft_index: u64) -> Option<&str> {
         let is_ahead = |member: &&MemberReport| {
