@@ -264,7 +264,7 @@ fn bundle_has_no_secrets() -> anyhow::Result<()> {
     cluster.run_cli(&["apply", "-f", &dir.join("pods.yaml").to_string_lossy()])?;
 
     let settings = "# SECRET-comment\nhttp_proxy = 'http://ann:SECRET-proxy@proxy.example:3128'\n\
-                    [registries.'a.example']\npassword = 'SECRET-registry'\n";
+                    [registries.'a.example']\npassword = 'SECRET-registry'\npasword = 'SECRET-typo'\n";
     std::fs::write(dir.join("extra.toml"), settings)?;
     std::fs::write(dir.join("ironclad.toml"), "[node-agent]\npassword = SECRET-invalid\n")?;
     let log = format!("{}\n{key}{token}SECRET-registry SECRET-variable\n", cluster.log()?);
@@ -275,7 +275,8 @@ fn bundle_has_no_secrets() -> anyhow::Result<()> {
     run(proxy, &format!("doctor --bundle {archive}"), dir)?;
     let contents = host::output("tar", &["-xzOf", &archive])?;
 
-    for expected in ["cluster started", "default/once", "proxy.example:3128", "table ip ironclad"] {
+    // The configuration is invalid, so only its keys are kept.
+    for expected in ["cluster started", "default/once", "pasword = ", "table ip ironclad"] {
         ensure!(contents.contains(expected), "the bundle lacks {expected:?}");
     }
 
