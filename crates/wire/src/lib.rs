@@ -61,3 +61,8 @@ pub mod registration {
 pub mod csi {
     tonic::include_proto!("csi.v1");
 }
+
+/// The KMS v2 plugin API for encryption at rest (`proto/kms`).
+pub mod kms {
+    tonic::include_proto!("v2");
+}
