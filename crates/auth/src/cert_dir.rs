@@ -3,14 +3,16 @@
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::Write as _;
 use std::ops::Range;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use crate::ca_bundle;
 use crate::identity::MASTERS;
 use crate::pki::{
     CertKeyPair, CertificateAuthority, LEAF_VALIDITY, PkiError, Subject, ValidityPeriod, has_host,
     validity_period,
 };
+use crate::previous_certificate::key_matches;
 use crate::token::{TokenError, TokenSigner};
 
 /// An error while reading or populating the PKI directory.
@@ -47,7 +49,10 @@ pub enum CertDirError {
 }
 
 /// The common name of a generated CA.
-const CA_NAME: &str = "ironclad-ca";
+pub const CA_NAME: &str = "ironclad-ca";
+
+/// The file with the CA's certificate as its predecessor signed it. It exists after a rotation.
+pub const CROSS_SIGNED_CA_FILE: &str = "ca-cross-signed.crt";
 
 /// The client certificates of the cluster's components: file name, user and group.
 pub const COMPONENTS: [(&str, &str, Option<&str>); 6] = [
@@ -74,6 +79,8 @@ pub const API_HOSTS: [&str; 6] = [
 pub struct CertDir {
     dir: PathBuf,
     certificate_authority: CertificateAuthority,
+    /// The certificates that follow a serving certificate, as PEM.
+    chain: String,
     now: i64,
 }
 
@@ -88,7 +95,11 @@ impl CertDir {
     /// read or written.
     pub fn open(dir: &Path, now: i64) -> Result<Self, CertDirError> {
         fs::create_dir_all(dir).map_err(|e| file_error(dir, e))?;
-        fs::set_permissions(dir, Permissions::from_mode(0o700)).map_err(|e| file_error(dir, e))?;
+        let metadata = fs::metadata(dir).map_err(|e| file_error(dir, e))?;
+        if metadata.mode() & 0o777 != 0o700 && !is_shared_with_service(&metadata) {
+            fs::set_permissions(dir, Permissions::from_mode(0o700))
+                .map_err(|e| file_error(dir, e))?;
+        }
 
         let mut certificate_authority = match read_pair(dir, "ca")? {
             Some(pair) => CertificateAuthority::load(&pair)
@@ -101,7 +112,14 @@ impl CertDir {
             certificate_authority = extended;
         }
 
-        Ok(Self { dir: dir.to_owned(), certificate_authority, now })
+        // The file may be left over from another CA, after a restore.
+        let mut chain = fs::read_to_string(dir.join(CROSS_SIGNED_CA_FILE)).unwrap_or_default();
+        if !ca_bundle::share_a_ca(&chain, certificate_authority.certificate()) {
+            chain.clear();
+        }
+        chain.push_str(&certificate_authority.pair().cert);
+
+        Ok(Self { dir: dir.to_owned(), certificate_authority, chain, now })
     }
 
     /// Returns the path of a file in the directory.
@@ -110,14 +128,20 @@ impl CertDir {
         self.dir.join(file)
     }
 
-    /// Returns the CA certificate as PEM.
+    /// Returns the CA that signs.
+    #[must_use]
+    pub fn signer(&self) -> &CertificateAuthority {
+        &self.certificate_authority
+    }
+
+    /// Returns the bundle of trusted CA certificates as PEM.
     #[must_use]
     pub fn ca(&self) -> &str {
         &self.certificate_authority.pair().cert
     }
 
-    /// Returns the certificate and key called `name`. Issues them for `subject` if they are missing,
-    /// not valid yet, past 70% of their validity, or lack one of the subject's hosts.
+    /// Returns the certificate and key called `name`. Issues them for `subject` if they are missing
+    /// or not [current](Self::is_current).
     ///
     /// # Errors
     ///
@@ -128,8 +152,7 @@ impl CertDir {
         subject: &Subject,
     ) -> Result<CertKeyPair, CertDirError> {
         if let Some(pair) = read_pair(&self.dir, name)?
-            && !self.needs_renewal(&pair)
-            && subject.hosts.iter().all(|host| has_host(&pair.cert, host))
+            && self.is_current(&pair, subject)
         {
             return Ok(pair);
         }
@@ -148,14 +171,34 @@ impl CertDir {
         name: &str,
         subject: &Subject,
     ) -> Result<CertKeyPair, CertDirError> {
-        let pair = self.certificate_authority.issue(subject, self.now, LEAF_VALIDITY)?;
+        let pair = self.issue(subject)?;
         write_pair(&self.dir, name, &pair)?;
         Ok(pair)
     }
 
-    fn needs_renewal(&self, pair: &CertKeyPair) -> bool {
-        // Replace a certificate that cannot be parsed.
-        usable_period(&pair.cert).is_none_or(|period| !period.contains(&self.now))
+    /// Issues a certificate for `subject` without writing it to the directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a host is not a valid subject alternative name.
+    pub fn issue(&self, subject: &Subject) -> Result<CertKeyPair, CertDirError> {
+        let mut pair = self.certificate_authority.issue(subject, self.now, LEAF_VALIDITY)?;
+        if !subject.hosts.is_empty() {
+            pair.cert = pair.cert.replace(self.ca(), &self.chain);
+        }
+
+        Ok(pair)
+    }
+
+    /// Returns whether `pair` can stay in use: it is within the first 70% of its validity, comes
+    /// from the CA that signs now, and has the subject's hosts and the current chain.
+    #[must_use]
+    pub fn is_current(&self, pair: &CertKeyPair, subject: &Subject) -> bool {
+        usable_period(&pair.cert).is_some_and(|period| period.contains(&self.now))
+            && ca_bundle::is_issued_by(&pair.cert, self.certificate_authority.certificate())
+            && key_matches(pair)
+            && subject.hosts.iter().all(|host| has_host(&pair.cert, host))
+            && (subject.hosts.is_empty() || pair.cert.ends_with(&self.chain))
     }
 
     /// Returns the period, in Unix seconds, in which none of the directory's current certificates
@@ -256,13 +299,35 @@ pub fn write_pair(dir: &Path, name: &str, pair: &CertKeyPair) -> Result<(), Cert
     write_file(&dir.join(format!("{name}.crt")), &pair.cert)
 }
 
-/// Atomically writes a file with mode 0600.
+/// Returns whether root has shared a file or directory with one group and with nobody else, as
+/// `ironclad install` does for the daemons that run as their own users.
+fn is_shared_with_service(metadata: &fs::Metadata) -> bool {
+    metadata.uid() == 0 && metadata.gid() != 0 && metadata.mode() & 0o027 == 0
+}
+
+/// Lets the service that could read the file at `path` also read its `replacement`.
+fn keep_service_access(path: &Path, replacement: &fs::File) -> std::io::Result<()> {
+    let is_readable = |old: &fs::Metadata| is_shared_with_service(old) && old.mode() & 0o040 != 0;
+    let Some(old) = fs::metadata(path).ok().filter(is_readable) else { return Ok(()) };
+
+    if replacement.metadata()?.uid() == 0 {
+        std::os::unix::fs::fchown(replacement, None, Some(old.gid()))?;
+        replacement.set_permissions(Permissions::from_mode(0o640))?;
+    }
+    Ok(())
+}
+
+/// Atomically writes a file with mode 0600. A file that root has shared with the group of a service
+/// keeps that group and its read permission.
 ///
 /// # Errors
 ///
 /// Fails if the file cannot be written or synced.
 pub fn write_file(path: &Path, text: &str) -> Result<(), CertDirError> {
+    // A leftover of an interrupted write may have the group of another file with the same stem.
     let temporary = path.with_extension("new");
+    let _usually_missing = fs::remove_file(&temporary);
+
     let result = OpenOptions::new()
         .write(true)
         .create(true)
@@ -270,6 +335,7 @@ pub fn write_file(path: &Path, text: &str) -> Result<(), CertDirError> {
         .mode(0o600)
         .open(&temporary)
         .and_then(|mut file| {
+            keep_service_access(path, &file)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()
         })
@@ -395,5 +461,32 @@ mod tests {
         CertDir::open(dir.path(), 1_790_000_000).unwrap();
 
         assert!(!dir.path().join("ca.creating").exists());
+    }
+
+    #[test]
+    fn certificates_follow_the_signing_key_of_a_bundle() {
+        const NOW: i64 = 1_790_000_000;
+        let dir = tempfile::tempdir().unwrap();
+        let subject = Subject::client("server", None).serving(["a.example"]);
+        let pki = CertDir::open(dir.path(), NOW).unwrap();
+        let old_ca = pki.ca().to_owned();
+        let new = pki.signer().generate_successor(CA_NAME, NOW).unwrap();
+        let ensure = |now| CertDir::open(dir.path(), now)?.ensure_certificate("server", &subject);
+
+        // The bundle is written before the key, so its order must not decide who signs.
+        write_file(&pki.path("ca.crt"), &format!("{}{old_ca}", new.pair.cert)).unwrap();
+        write_file(&pki.path(CROSS_SIGNED_CA_FILE), &new.cross_signed).unwrap();
+        let before = ensure(NOW).unwrap().cert;
+        assert!(ca_bundle::is_issued_by(&before, &old_ca) && !before.contains(&new.cross_signed));
+
+        write_file(&pki.path("ca.key"), &new.pair.key).unwrap();
+        let after = ensure(NOW).unwrap().cert;
+        assert!(ca_bundle::is_issued_by(&after, &new.pair.cert));
+        assert_eq!(ca_bundle::certificates(&after)[1], new.cross_signed);
+
+        // Repairing the validity of the signer keeps the other CA.
+        ensure(0).unwrap();
+        let bundle = fs::read_to_string(pki.path("ca.crt")).unwrap();
+        assert!(validity_period(&bundle).unwrap().contains(0) && bundle.ends_with(&old_ca));
     }
 }

@@ -4,6 +4,7 @@
 //! This crate establishes who a user is. Authorization belongs to the API server.
 
 pub mod bootstrap;
+pub mod ca_bundle;
 pub mod cert_dir;
 pub mod csr;
 pub mod identity;

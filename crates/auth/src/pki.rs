@@ -11,6 +11,8 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::prelude::{GeneralName, X509Certificate};
 
+use crate::ca_bundle;
+
 /// Validity of a generated CA certificate.
 pub const CA_VALIDITY: Duration = Duration::from_secs(10 * 365 * 86400);
 
@@ -76,6 +78,8 @@ impl Subject {
 #[derive(Debug)]
 pub struct CertificateAuthority {
     pair: CertKeyPair,
+    /// The certificate in the bundle `pair.cert` that belongs to the key.
+    certificate: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -88,6 +92,25 @@ impl CertificateAuthority {
     pub fn generate(name: &str, now: i64) -> Result<Self, PkiError> {
         let params = certificate_params(name, None, now, CA_VALIDITY)?;
         Self::self_sign(params, &KeyPair::generate()?)
+    }
+
+    /// Generates the CA that replaces this one. It is called `name@now`, so that the two can be
+    /// told apart.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key cannot be generated.
+    pub fn generate_successor(&self, name: &str, now: i64) -> Result<Successor, PkiError> {
+        let key = KeyPair::generate()?;
+        let params = certificate_params(&format!("{name}@{now}"), None, now, CA_VALIDITY)?;
+
+        let mut cross_signed = as_ca(params.clone());
+        cross_signed.use_authority_key_identifier_extension = true;
+
+        Ok(Successor {
+            cross_signed: cross_signed.signed_by(&key, &self.issuer)?.pem(),
+            pair: Self::self_sign(params, &key)?.pair,
+        })
     }
 
     /// Reissues the certificate of a generated CA called `name` so that it is valid at `now` (Unix
@@ -103,55 +126,62 @@ impl CertificateAuthority {
     ///
     /// Fails if the certificate cannot be parsed or signed.
     pub fn extend_validity(&self, name: &str, now: i64) -> Result<Option<Self>, PkiError> {
-        let old = validity_period(&self.pair.cert)?;
-        let is_generated = with_certificate(&self.pair.cert, |certificate| {
-            certificate.subject() == certificate.issuer()
-                && certificate.subject().to_string() == format!("CN={name}")
+        let old = validity_period(&self.certificate)?;
+        let generated_name = with_certificate(&self.certificate, |certificate| {
+            let common_name = certificate.subject().to_string().strip_prefix("CN=")?.to_owned();
+            let is_generated = certificate.subject() == certificate.issuer()
+                && common_name.split('@').next() == Some(name);
+            is_generated.then_some(common_name)
         })?;
-        if old.contains(now) || !is_generated {
+        let Some(name) = generated_name.filter(|_| !old.contains(now)) else {
             return Ok(None);
-        }
+        };
 
-        let mut params = certificate_params(name, None, now, CA_VALIDITY)?;
+        let mut params = certificate_params(&name, None, now, CA_VALIDITY)?;
         params.not_before = params.not_before.min(to_datetime(old.not_before)?);
         params.not_after = params.not_after.max(to_datetime(old.not_after)?);
-        Self::self_sign(params, &KeyPair::from_pem(&self.pair.key)?).map(Some)
+        let extended = Self::self_sign(params, &KeyPair::from_pem(&self.pair.key)?)?;
+
+        let bundle = ca_bundle::certificates(&self.pair.cert).concat();
+        let cert = bundle.replace(&self.certificate, &extended.certificate);
+        Self::load(&CertKeyPair { cert, key: self.pair.key.clone() }).map(Some)
     }
 
-    fn self_sign(mut params: CertificateParams, key: &KeyPair) -> Result<Self, PkiError> {
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-
-        params.key_usages = vec![
-            KeyUsagePurpose::KeyCertSign,
-            KeyUsagePurpose::CrlSign,
-            KeyUsagePurpose::DigitalSignature,
-        ];
-
-        let cert = params.self_signed(key)?;
+    fn self_sign(params: CertificateParams, key: &KeyPair) -> Result<Self, PkiError> {
+        let cert = as_ca(params).self_signed(key)?;
         Self::load(&CertKeyPair { cert: cert.pem(), key: key.serialize_pem() })
     }
 
-    /// Loads a CA from PEM.
+    /// Loads a CA from PEM. `pair.cert` may be a bundle, in which the key selects the certificate.
     ///
     /// # Errors
     ///
-    /// Fails if the certificate or key cannot be parsed, or if they are not a pair.
+    /// Fails if a certificate or the key cannot be parsed, or if no certificate is for that key.
     pub fn load(pair: &CertKeyPair) -> Result<Self, PkiError> {
         let key = KeyPair::from_pem(&pair.key)?;
+        der(&pair.cert)?;
 
-        let der = CertificateDer::from_pem_slice(pair.cert.as_bytes())
-            .map_err(|error| PkiError::Pem(error.to_string()))?;
-        let (_, certificate) = x509_parser::parse_x509_certificate(&der)
-            .map_err(|error| PkiError::Pem(error.to_string()))?;
-        if *certificate.public_key().subject_public_key.data != *key.public_key_raw() {
-            return Err(PkiError::KeyMismatch);
+        for certificate in ca_bundle::certificates(&pair.cert) {
+            let has_key = with_certificate(&certificate, |parsed| {
+                *parsed.public_key().subject_public_key.data == *key.public_key_raw()
+            })?;
+
+            if has_key {
+                let issuer = Issuer::from_ca_cert_pem(&certificate, key)?;
+                return Ok(Self { pair: pair.clone(), certificate, issuer });
+            }
         }
 
-        let issuer = Issuer::from_ca_cert_pem(&pair.cert, key)?;
-        Ok(Self { pair: pair.clone(), issuer })
+        Err(PkiError::KeyMismatch)
     }
 
-    /// Returns the CA's certificate and key.
+    /// Returns the certificate of the signing key as PEM, without the rest of the bundle.
+    #[must_use]
+    pub fn certificate(&self) -> &str {
+        &self.certificate
+    }
+
+    /// Returns the CA's bundle and key.
     #[must_use]
     pub fn pair(&self) -> &CertKeyPair {
         &self.pair
@@ -201,6 +231,26 @@ impl CertificateAuthority {
 
         Ok(CertKeyPair { cert, key: key.serialize_pem() })
     }
+}
+
+/// A new CA that replaces an existing one.
+#[derive(Debug)]
+pub struct Successor {
+    /// Its self-signed certificate and its key.
+    pub pair: CertKeyPair,
+    /// A certificate for the same name and key that the old CA signed, as PEM (`NewWithOld` in
+    /// RFC 4210, section 4.4). With it, clients that know only the old CA accept the new one's servers.
+    pub cross_signed: String,
+}
+
+fn as_ca(mut params: CertificateParams) -> CertificateParams {
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![
+        KeyUsagePurpose::KeyCertSign,
+        KeyUsagePurpose::CrlSign,
+        KeyUsagePurpose::DigitalSignature,
+    ];
+    params
 }
 
 fn certificate_params(

@@ -17,6 +17,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::User;
+use crate::ca_bundle::{is_issued_by_any, is_signed_by};
 use crate::pki::{CertKeyPair, der};
 
 /// Annotation with the earlier certificate, as PEM.
@@ -80,7 +81,7 @@ pub fn prove(
     ]))
 }
 
-/// Checks the proof in a CSR's `annotations` against the CA certificate `ca_pem`.
+/// Checks the proof in a CSR's `annotations` against the CA bundle `ca_pem`.
 ///
 /// # Errors
 /// If there is no proof, the CA did not issue the certificate, or its key did not sign the request.
@@ -95,10 +96,8 @@ pub fn verify(
 
     let certificate_der = der(certificate_pem).map_err(|_| ProofError::MalformedCertificate)?;
     let certificate = parse(&certificate_der)?;
-    let ca_der = der(ca_pem).map_err(|_| ProofError::UnknownIssuer)?;
-    let ca = parse(&ca_der).map_err(|_| ProofError::UnknownIssuer)?;
 
-    if !is_signed_by(&ca, certificate.tbs_certificate.as_ref(), &certificate.signature_value.data) {
+    if !is_issued_by_any(certificate_pem, ca_pem) {
         return Err(ProofError::UnknownIssuer);
     }
     if !is_signed_by(&certificate, &[SIGNATURE_CONTEXT, request_pem].concat(), &signature) {
@@ -153,16 +152,6 @@ fn sign(key_pem: &str, message: &[u8]) -> Result<Vec<u8>, ProofError> {
 fn parse(der: &[u8]) -> Result<X509Certificate<'_>, ProofError> {
     let parsed = X509Certificate::from_der(der).map_err(|_| ProofError::MalformedCertificate);
     parsed.map(|(_, certificate)| certificate)
-}
-
-/// Returns whether the key of `signer` signed `message`, with any algorithm that TLS accepts.
-fn is_signed_by(signer: &X509Certificate<'_>, message: &[u8], signature: &[u8]) -> bool {
-    let public_key = &signer.public_key().subject_public_key.data;
-    let algorithms = default_provider().signature_verification_algorithms.all;
-
-    algorithms
-        .iter()
-        .any(|algorithm| algorithm.verify_signature(public_key, message, signature).is_ok())
 }
 
 #[cfg(test)]

@@ -10,22 +10,20 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{
     ClientConfig, ClientConnection, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
-use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+use crate::ca_bundle::{spki_fingerprint, to_pem};
 use crate::pki::{PkiError, der};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
-const PEM_COLUMNS: usize = 64;
 
 /// Returns the fingerprint of a CA certificate: `sha256:` and 64 hex digits.
 ///
@@ -36,26 +34,49 @@ pub fn fingerprint(pem: &str) -> Result<String, PkiError> {
     spki_fingerprint(&der(pem)?).ok_or_else(|| PkiError::Pem("no certificate".to_owned()))
 }
 
-fn spki_fingerprint(certificate: &[u8]) -> Option<String> {
-    let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
-    let digest = aws_lc_rs::digest::digest(
-        &aws_lc_rs::digest::SHA256,
-        certificate.tbs_certificate.subject_pki.raw,
-    );
-    Some(digest.as_ref().iter().fold("sha256:".to_owned(), |text, b| format!("{text}{b:02x}")))
-}
-
-/// Connects to `host:port` and returns the CA certificate with this fingerprint, as PEM.
+/// Connects to `host:port` and returns the CA certificate that has one of the comma-separated
+/// `fingerprints`, as PEM.
 ///
 /// # Errors
 ///
-/// Fails if the server is unreachable or its certificate was not issued by that CA.
-pub fn fetch_pinned_ca(host: &str, port: u16, fingerprint: &str) -> anyhow::Result<String> {
+/// Fails if the server is unreachable or its certificate does not lead to such a CA.
+pub fn fetch_pinned_ca(host: &str, port: u16, fingerprints: &str) -> anyhow::Result<String> {
+    Ok(handshake(host, port, TrustAnchor::Pinned(fingerprints.to_lowercase()))?.ca)
+}
+
+/// Connects to `host:port`, verifies the server with the bundle `ca`, and returns the certificates
+/// that it presents as PEM, starting with its own.
+///
+/// # Errors
+///
+/// Fails if the server is unreachable or its certificate does not lead to a CA in the bundle.
+pub fn fetch_chain(host: &str, port: u16, ca: &str) -> anyhow::Result<String> {
+    Ok(handshake(host, port, TrustAnchor::Bundle(ca.to_owned()))?.chain)
+}
+
+/// What a server's certificate must lead to.
+#[derive(Debug)]
+enum TrustAnchor {
+    /// A CA in the server's own chain with one of these comma-separated fingerprints.
+    Pinned(String),
+    /// A CA in this PEM bundle.
+    Bundle(String),
+}
+
+/// The certificates of a verified server, as PEM.
+#[derive(Debug, Clone)]
+struct VerifiedServer {
+    /// The CA that it was verified with.
+    ca: String,
+    chain: String,
+}
+
+fn handshake(host: &str, port: u16, anchor: TrustAnchor) -> anyhow::Result<VerifiedServer> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let pinned = Arc::new(PinnedCaVerifier {
-        fingerprint: fingerprint.to_lowercase(),
+        anchor,
         provider: provider.clone(),
-        pinned_ca: OnceLock::new(),
+        verified: OnceLock::new(),
     });
 
     let config = ClientConfig::builder_with_provider(provider)
@@ -81,25 +102,20 @@ pub fn fetch_pinned_ca(host: &str, port: u16, fingerprint: &str) -> anyhow::Resu
     // Writing drives the handshake. The empty request and any response are ignored.
     stream.write_all(b"\r\n").with_context(|| format!("TLS with {endpoint}"))?;
     let _response = stream.read(&mut [0; 1]);
-    match pinned.pinned_ca.get() {
-        Some(ca) => Ok(pem(ca)),
-        None => bail!("{endpoint} presented no certificate"),
+
+    // Only a finished handshake proves that the server has the certificate's key.
+    match pinned.verified.get() {
+        Some(server) if !connection.is_handshaking() => Ok(server.clone()),
+        _ => bail!("{endpoint} presented no certificate"),
     }
 }
 
-fn pem(der: &[u8]) -> String {
-    let text = BASE64_STANDARD.encode(der);
-    let lines = text.as_bytes().chunks(PEM_COLUMNS).map(String::from_utf8_lossy);
-    let lines: String = lines.map(|line| format!("{line}\n")).collect();
-    format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
-}
-
-/// Accepts only certificates issued by the pinned CA, which the server must include in its chain.
+/// Accepts only certificates that lead to the trust anchor, and records the server's chain.
 #[derive(Debug)]
 struct PinnedCaVerifier {
-    fingerprint: String,
+    anchor: TrustAnchor,
     provider: Arc<CryptoProvider>,
-    pinned_ca: OnceLock<CertificateDer<'static>>,
+    verified: OnceLock<VerifiedServer>,
 }
 
 impl ServerCertVerifier for PinnedCaVerifier {
@@ -111,25 +127,40 @@ impl ServerCertVerifier for PinnedCaVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let pinned =
-            |c: &&CertificateDer<'_>| spki_fingerprint(c).is_some_and(|f| f == self.fingerprint);
-        let Some(ca) = intermediates.iter().find(pinned) else {
-            return Err(Error::General(format!(
-                "the server presented no CA certificate with the fingerprint {}",
-                self.fingerprint
-            )));
+        let ca = match &self.anchor {
+            TrustAnchor::Bundle(bundle) => bundle.clone(),
+            TrustAnchor::Pinned(fingerprints) => {
+                let is_pinned = |ca: &&CertificateDer<'_>| {
+                    spki_fingerprint(ca)
+                        .is_some_and(|f| fingerprints.split(',').any(|pin| pin == f))
+                };
+
+                // A cross-signed certificate has the same key as the self-signed one after it.
+                let ca = intermediates.iter().rfind(is_pinned).ok_or_else(|| {
+                    Error::General(format!(
+                        "the server presented no CA certificate with the fingerprint {fingerprints}"
+                    ))
+                })?;
+                to_pem(ca)
+            }
         };
 
         let mut roots = RootCertStore::empty();
-        roots.add(ca.clone().into_owned())?;
+        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(ca.as_bytes()).flatten());
 
         let webpki =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone());
         let webpki = webpki.build().map_err(|error| Error::General(error.to_string()))?;
-        let verified =
-            webpki.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)?;
+        let verified = webpki.verify_server_cert(
+            end_entity,
+            intermediates,
+            server_name,
+            ocsp_response,
+            now,
+        )?;
 
-        self.pinned_ca.get_or_init(|| ca.clone().into_owned());
+        let chain = std::iter::once(end_entity).chain(intermediates).map(|c| to_pem(c)).collect();
+        self.verified.get_or_init(|| VerifiedServer { ca, chain });
         Ok(verified)
     }
 
@@ -163,7 +194,6 @@ mod tests {
     use std::net::TcpListener;
 
     use rustls::pki_types::PrivateKeyDer;
-    use rustls::pki_types::pem::PemObject as _;
     use rustls::{ServerConfig, ServerConnection};
 
     use super::*;
@@ -196,11 +226,15 @@ mod tests {
         port
     }
 
-    #[test]
-    fn only_servers_of_pinned_ca_are_trusted() {
+    fn now() -> i64 {
         #[allow(clippy::disallowed_methods)] // TLS validates certificates against the real time.
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
-        let now = i64::try_from(now.as_secs()).unwrap();
+        i64::try_from(now.as_secs()).unwrap()
+    }
+
+    #[test]
+    fn only_servers_of_pinned_ca_are_trusted() {
+        let now = now();
         let ours = CertificateAuthority::generate("ours", now).unwrap();
         let other = CertificateAuthority::generate("other", now).unwrap();
         let pin = fingerprint(&ours.pair().cert).unwrap();
@@ -211,5 +245,30 @@ mod tests {
         for port in [serve(&other, &["127.0.0.1"], now), serve(&ours, &["10.0.0.1"], now)] {
             assert!(fetch_pinned_ca("127.0.0.1", port, &pin).is_err());
         }
+    }
+
+    #[test]
+    fn client_of_the_old_ca_accepts_a_server_of_the_cross_signed_one() {
+        let now = now();
+        let old = CertificateAuthority::generate("ours", now).unwrap();
+        let new = old.generate_successor("ours", now).unwrap();
+        let server = |chain: &[&str]| {
+            let pair = crate::pki::CertKeyPair { cert: chain.concat(), key: new.pair.key.clone() };
+            serve(&CertificateAuthority::load(&pair).unwrap(), &["127.0.0.1"], now)
+        };
+        let old = old.certificate();
+        let old_pin = fingerprint(old).unwrap();
+
+        let during = [&new.cross_signed, &new.pair.cert, old];
+        assert_eq!(fetch_pinned_ca("127.0.0.1", server(&during), &old_pin).unwrap(), old);
+
+        // A pin of the retired CA admits no further hosts.
+        let after = &during[..2];
+        let both_pins = format!("{old_pin},{}", fingerprint(&new.pair.cert).unwrap());
+        assert!(fetch_pinned_ca("127.0.0.1", server(after), &old_pin).is_err());
+        assert_eq!(fetch_pinned_ca("127.0.0.1", server(after), &both_pins).unwrap(), new.pair.cert);
+
+        assert!(fetch_chain("127.0.0.1", server(after), old).unwrap().ends_with(&new.pair.cert));
+        assert!(fetch_chain("127.0.0.1", server(&[&new.pair.cert]), old).is_err());
     }
 }

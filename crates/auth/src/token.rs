@@ -139,17 +139,64 @@ impl Claims {
     }
 }
 
-/// Signs and verifies service account tokens with an RSA key (RS256).
+/// Signs and verifies service account tokens with RSA keys (RS256).
 pub struct TokenSigner {
     key_pem: String,
+    /// The ID of the key that signs.
     key_id: String,
     issuer: String,
     encoding: EncodingKey,
+    /// The keys whose tokens are accepted. There are two while the key is rotated.
+    verification_keys: Vec<VerificationKey>,
+    /// Caches verified signatures, because a client sends the same token with every request.
+    verified_cache: Mutex<VerifiedTokenCache>,
+}
+
+/// The public half of a service account key.
+struct VerificationKey {
+    /// The `kid` of its tokens: the SHA-256 of its `SubjectPublicKeyInfo`, as upstream.
+    id: String,
     decoding: DecodingKey,
     modulus: Vec<u8>,
     exponent: Vec<u8>,
-    /// Caches verified signatures, because a client sends the same token with every request.
-    verified_cache: Mutex<VerifiedTokenCache>,
+}
+
+impl VerificationKey {
+    /// Derives the public key from one PKCS#8 or PKCS#1 private key in PEM.
+    fn from_private_key(key_pem: &str) -> Result<Self, TokenError> {
+        let body: String = key_pem.lines().filter(|l| !l.starts_with("-----")).collect();
+        let key_error = |e: &dyn std::fmt::Display| TokenError::Key(e.to_string());
+        let der = STANDARD.decode(body.trim()).map_err(|e| key_error(&e))?;
+        let key = KeyPair::from_pkcs8(&der)
+            .or_else(|_| KeyPair::from_der(&der))
+            .map_err(|e| key_error(&e))?;
+
+        let public = key.public_key();
+        let modulus = public.modulus().big_endian_without_leading_zero().to_vec();
+        let exponent = public.exponent().big_endian_without_leading_zero().to_vec();
+        let spki: PublicKeyX509Der<'_> = public.as_der().map_err(|e| key_error(&e))?;
+        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, spki.as_ref());
+
+        Ok(Self {
+            id: URL_SAFE_NO_PAD.encode(digest.as_ref()),
+            decoding: DecodingKey::from_rsa_raw_components(&modulus, &exponent),
+            modulus,
+            exponent,
+        })
+    }
+}
+
+/// Splits PEM text into its blocks.
+#[must_use]
+pub fn split_keys(pem: &str) -> Vec<String> {
+    const BEGIN: &str = "-----BEGIN ";
+    pem.split(BEGIN).skip(1).map(|block| format!("{BEGIN}{}\n", block.trim_end())).collect()
+}
+
+/// Returns the `kid` in a token's header, without verifying the token.
+#[must_use]
+pub fn key_id_of_token(token: &str) -> Option<String> {
+    jsonwebtoken::decode_header(token).ok()?.kid
 }
 
 /// Maximum number of cached tokens, at under 1 KiB each.
@@ -204,36 +251,31 @@ impl TokenSigner {
         Ok(pem)
     }
 
-    /// Loads a PKCS#8 or PKCS#1 PEM key. `issuer` is the `iss` claim of its tokens.
+    /// Loads one or more PKCS#8 or PKCS#1 PEM keys. The first one signs, and all of them verify.
+    /// `issuer` is the `iss` claim of the tokens.
     ///
     /// # Errors
     ///
-    /// Fails if the text contains no RSA key.
+    /// Fails if the text contains no RSA key, or a block that is not one.
     pub fn load(key_pem: &str, issuer: &str) -> Result<Self, TokenError> {
-        let body: String = key_pem.lines().filter(|l| !l.starts_with("-----")).collect();
-        let key_error = |e: &dyn std::fmt::Display| TokenError::Key(e.to_string());
-        let der = STANDARD.decode(body.trim()).map_err(|e| key_error(&e))?;
-        let key = KeyPair::from_pkcs8(&der)
-            .or_else(|_| KeyPair::from_der(&der))
-            .map_err(|e| key_error(&e))?;
-        let public = key.public_key();
-        let modulus = public.modulus();
-        let exponent = public.exponent();
-        let modulus = modulus.big_endian_without_leading_zero().to_vec();
-        let exponent = exponent.big_endian_without_leading_zero().to_vec();
-        let spki: PublicKeyX509Der<'_> = public.as_der().map_err(|e| key_error(&e))?;
-        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, spki.as_ref());
+        let keys = split_keys(key_pem);
+        let signing_key = keys.first().ok_or_else(|| TokenError::Key("no PEM block".to_owned()))?;
+        let verification_keys = keys.iter().map(|key| VerificationKey::from_private_key(key));
 
         Ok(Self {
-            key_id: URL_SAFE_NO_PAD.encode(digest.as_ref()),
+            key_id: VerificationKey::from_private_key(signing_key)?.id,
             issuer: issuer.to_owned(),
-            encoding: EncodingKey::from_rsa_pem(key_pem.as_bytes())?,
-            decoding: DecodingKey::from_rsa_raw_components(&modulus, &exponent),
+            encoding: EncodingKey::from_rsa_pem(signing_key.as_bytes())?,
+            verification_keys: verification_keys.collect::<Result<_, _>>()?,
             key_pem: key_pem.to_owned(),
-            modulus,
-            exponent,
             verified_cache: Mutex::default(),
         })
+    }
+
+    /// Returns the IDs of the keys, starting with the one that signs.
+    #[must_use]
+    pub fn key_ids(&self) -> Vec<String> {
+        self.verification_keys.iter().map(|key| key.id.clone()).collect()
     }
 
     /// Returns the `iss` claim of this signer's tokens.
@@ -301,7 +343,7 @@ impl TokenSigner {
         let mut validation = Validation::new(Algorithm::RS256);
         validation.set_required_spec_claims(&["iss"]);
         validation.set_issuer(&[LEGACY_ISSUER]);
-        Ok(jsonwebtoken::decode(token, &self.decoding, &validation)?.claims)
+        self.decode(token, &validation)
     }
 
     fn check_signature(&self, token: &str) -> Result<Claims, TokenError> {
@@ -312,20 +354,42 @@ impl TokenSigner {
         validation.validate_exp = false;
         validation.validate_nbf = false;
         validation.set_issuer(&[&self.issuer]);
-        Ok(jsonwebtoken::decode::<Claims>(token, &self.decoding, &validation)?.claims)
+        self.decode(token, &validation)
     }
 
-    /// Returns the public key as a JSON Web Key Set, for `/openid/v1/jwks`.
+    /// Returns the claims of a token that any of the keys signed. Old tokens have no `kid`.
+    fn decode<T: serde::de::DeserializeOwned>(
+        &self,
+        token: &str,
+        validation: &Validation,
+    ) -> Result<T, TokenError> {
+        let bad_signature = jsonwebtoken::errors::ErrorKind::InvalidSignature;
+
+        for key in &self.verification_keys {
+            match jsonwebtoken::decode(token, &key.decoding, validation) {
+                Err(error) if *error.kind() == bad_signature => {}
+                decoded => return Ok(decoded?.claims),
+            }
+        }
+
+        Err(bad_signature.into_error())
+    }
+
+    /// Returns the public keys as a JSON Web Key Set, for `/openid/v1/jwks`.
     #[must_use]
     pub fn jwks(&self) -> serde_json::Value {
-        serde_json::json!({"keys": [{
-            "use": "sig",
-            "kty": "RSA",
-            "kid": self.key_id,
-            "alg": "RS256",
-            "n": URL_SAFE_NO_PAD.encode(&self.modulus),
-            "e": URL_SAFE_NO_PAD.encode(&self.exponent),
-        }]})
+        let to_jwk = |key: &VerificationKey| {
+            serde_json::json!({
+                "use": "sig",
+                "kty": "RSA",
+                "kid": key.id,
+                "alg": "RS256",
+                "n": URL_SAFE_NO_PAD.encode(&key.modulus),
+                "e": URL_SAFE_NO_PAD.encode(&key.exponent),
+            })
+        };
+
+        serde_json::json!({"keys": Vec::from_iter(self.verification_keys.iter().map(to_jwk))})
     }
 }
 
@@ -444,5 +508,20 @@ mod tests {
         assert!(users["t1"].in_group("b") && users["t1"].in_group(AUTHENTICATED));
         assert_eq!(users["t2"].name, "bob");
         assert!(parse_static_tokens("lonely").is_err());
+    }
+
+    #[test]
+    fn first_key_signs_and_every_key_verifies() {
+        let old = TokenSigner::generate_key().unwrap();
+        let new = TokenSigner::generate_key().unwrap();
+        let load = |keys: &[&str]| TokenSigner::load(&keys.concat(), "https://issuer").unwrap();
+        let old_token = load(&[&old, &new]).sign(&claims(100)).unwrap();
+        let both = load(&[&new, &old]);
+        let new_token = both.sign(&claims(100)).unwrap();
+
+        assert!(both.verify(&old_token, 50).is_ok());
+        assert!(load(&[&new]).verify(&new_token, 50).is_ok());
+        assert!(load(&[&new]).verify(&old_token, 50).is_err());
+        assert_eq!(both.jwks()["keys"][1]["kid"], key_id_of_token(&old_token).unwrap());
     }
 }

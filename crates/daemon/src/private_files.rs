@@ -5,7 +5,9 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
 use std::path::Path;
 
 /// Mode of a private file.
@@ -15,6 +17,7 @@ pub const FILE_MODE: u32 = 0o600;
 pub const DIRECTORY_MODE: u32 = 0o700;
 
 const GROUP_AND_OTHER_BITS: u32 = 0o077;
+const OTHER_BITS: u32 = 0o007;
 const STICKY_BIT: u32 = 0o1000;
 
 /// Creates `dir` with mode 0700, or restricts it to that mode if it exists.
@@ -45,7 +48,8 @@ pub fn append(path: &Path) -> io::Result<File> {
 
 /// Removes all group and other permissions from a regular file or directory.
 ///
-/// Does nothing if `path` is missing, is a device such as `/dev/stderr`, or has the sticky bit.
+/// Does nothing if `path` is missing, is a device such as `/dev/stderr`, or has the sticky bit. It
+/// also keeps what root has shared with one group only, as `ironclad install` does for its services.
 ///
 /// # Errors
 /// Returns the I/O error if the mode cannot be read or changed.
@@ -57,7 +61,8 @@ pub fn restrict(path: &Path) -> io::Result<()> {
 
     let mode = metadata.permissions().mode();
     let is_private = mode & GROUP_AND_OTHER_BITS == 0;
-    let is_shared = mode & STICKY_BIT != 0;
+    let is_for_service = metadata.uid() == 0 && metadata.gid() != 0 && mode & OTHER_BITS == 0;
+    let is_shared = mode & STICKY_BIT != 0 || is_for_service;
     if is_private || is_shared || !(metadata.is_file() || metadata.is_dir()) {
         return Ok(());
     }
