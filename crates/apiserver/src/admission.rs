@@ -16,6 +16,7 @@ use crate::request::{Action, Request, Warnings};
 use crate::storage::Storage;
 use plugins::ValidatingPlugin;
 
+mod cel_authorizer;
 mod chain;
 mod matching;
 pub(crate) mod plugins;

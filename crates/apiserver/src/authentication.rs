@@ -50,7 +50,8 @@ impl Authenticator {
     /// # Errors
     ///
     /// Returns 401 for invalid credentials.
-    pub(crate) fn authenticate(&self, parts: &Parts) -> Result<Arc<User>, ApiError> {
+    #[allow(clippy::unused_async)]
+    pub(crate) async fn authenticate(&self, parts: &Parts) -> Result<Arc<User>, ApiError> {
         // An in-process caller attaches its user directly.
         if let Some(user) = parts.extensions.get::<Arc<User>>() {
             return Ok(user.clone());

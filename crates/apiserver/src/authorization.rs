@@ -1,5 +1,6 @@
 //! Authorization: `system:masters`, then the Node authorizer, then RBAC.
 
+mod decision;
 pub(crate) mod node;
 pub(crate) mod node_component;
 pub(crate) mod rbac;
@@ -12,6 +13,7 @@ use arc_swap::ArcSwap;
 use auth::User;
 
 use crate::storage::cacher::WatchCache;
+pub(crate) use decision::{Decision, Verdict};
 use node_component::NodeBinding;
 use rbac::{Attributes, RbacObjects, RbacPolicy};
 
@@ -22,14 +24,6 @@ const RBAC_RESOURCES: [&str; 4] = ["clusterroles", "roles", "clusterrolebindings
 pub(crate) struct Authorizer {
     cache: Arc<WatchCache>,
     policy: ArcSwap<CachedPolicy>,
-}
-
-/// The result of an authorization check.
-#[derive(Debug)]
-pub(crate) struct AccessDecision {
-    pub(crate) allowed: bool,
-    /// Set if an RBAC binding allows the request.
-    pub(crate) reason: Option<String>,
 }
 
 #[derive(Debug, Default)]
@@ -66,62 +60,75 @@ impl Authorizer {
         inspect(&cached.policy)
     }
 
-    /// Returns whether `user` may perform the request.
-    pub(crate) fn allows(&self, user: &User, attributes: &Attributes<'_>) -> bool {
+    /// Asks the authorizers in order, until one allows or denies the request.
+    #[allow(clippy::unused_async)]
+    pub(crate) async fn authorize(&self, user: &User, attributes: &Attributes<'_>) -> Decision {
         if self.is_node_binding_revoked(user, attributes) {
-            return false;
-        }
-
-        user.in_group(auth::identity::MASTERS)
-            || user.node().is_some_and(|node| self.node_allows(node, attributes))
-            || self.with_policy(|policy| policy.allows(user, attributes))
-    }
-
-    /// Returns whether `user` may perform the request, and the reason if an RBAC binding allows it.
-    pub(crate) fn explain(&self, user: &User, attributes: &Attributes<'_>) -> AccessDecision {
-        if self.is_node_binding_revoked(user, attributes) {
-            return AccessDecision { allowed: false, reason: None };
+            return Decision::new(Verdict::Deny);
         }
 
         if user.in_group(auth::identity::MASTERS)
             || user.node().is_some_and(|node| self.node_allows(node, attributes))
         {
-            return AccessDecision { allowed: true, reason: None };
+            return Decision::new(Verdict::Allow);
         }
-        let source = self.with_policy(|policy| policy.allowing_binding(user, attributes));
-        AccessDecision {
-            allowed: source.is_some(),
-            reason: source.map(|source| format!("RBAC: allowed by {source}")),
+
+        match self.with_policy(|policy| policy.allowing_binding(user, attributes)) {
+            Some(binding) => Decision::new(Verdict::Allow).with_reason(binding),
+            None => Decision::new(Verdict::NoOpinion),
         }
     }
 
-    /// Authorizes a request.
+    /// Returns whether `user` has a permission.
+    pub(crate) async fn allows(&self, user: &User, attributes: &Attributes<'_>) -> bool {
+        self.authorize(user, attributes).await.is_allowed()
+    }
+
+    /// Requires a permission in addition to that for the request itself, such as `impersonate`.
     ///
     /// # Errors
     ///
-    /// Returns 403 with upstream's message.
-    pub(crate) fn check(&self, user: &User, attributes: &Attributes<'_>) -> Result<(), ApiError> {
-        if self.allows(user, attributes) { Ok(()) } else { Err(forbidden(user, attributes)) }
+    /// Returns 403 with upstream's message, or 500 if an authorizer failed.
+    pub(crate) async fn require(
+        &self,
+        user: &User,
+        attributes: &Attributes<'_>,
+    ) -> Result<(), ApiError> {
+        to_result(&self.authorize(user, attributes).await, user, attributes)
     }
 
-    /// Authorizes a request that may have a field selector. A selector on `metadata.name` counts as
-    /// naming that object.
-    pub(crate) fn check_with_selector(
+    /// Authorizes a request itself. Every REST request and gRPC call is decided here.
+    ///
+    /// # Errors
+    ///
+    /// Returns 403 with upstream's message, or 500 if an authorizer failed.
+    pub(crate) async fn check(
+        &self,
+        user: &User,
+        attributes: &Attributes<'_>,
+    ) -> Result<(), ApiError> {
+        let decision = self.authorize(user, attributes).await;
+        to_result(&decision, user, attributes)
+    }
+
+    /// Like [`Self::check`], for a request that may have a field selector. A selector on
+    /// `metadata.name` counts as naming that object.
+    pub(crate) async fn check_with_selector(
         &self,
         user: &User,
         attributes: Attributes<'_>,
     ) -> Result<(), ApiError> {
-        let is_collection = attributes.name.is_empty()
-            && matches!(attributes.verb, "list" | "watch" | "deletecollection");
-        let fields = is_collection
-            .then(|| api::field_selector::FieldSelector::parse(attributes.fields).ok())
-            .flatten();
+        // Other verbs ignore selectors, so an authorizer must not rely on them.
+        if !matches!(attributes.verb, "list" | "watch" | "deletecollection") {
+            return self.check(user, &Attributes { fields: "", labels: "", ..attributes }).await;
+        }
 
-        let name = fields
-            .as_ref()
-            .and_then(|selector| selector.requires_exact_match("metadata.name"))
-            .unwrap_or(attributes.name);
-        self.check(user, &Attributes { name, ..attributes })
+        let fields = api::field_selector::FieldSelector::parse(attributes.fields).ok();
+        let name = match attributes.name {
+            "" => fields.as_ref().and_then(|fields| fields.requires_exact_match("metadata.name")),
+            name => Some(name),
+        };
+        self.check(user, &Attributes { name: name.unwrap_or_default(), ..attributes }).await
     }
 
     /// Returns whether `user` holds a proxy or DNS certificate of a Node that does not exist.
@@ -144,11 +151,21 @@ impl Authorizer {
     }
 }
 
+/// Converts a decision that does not allow the request to its error.
+fn to_result(decision: &Decision, user: &User, attributes: &Attributes<'_>) -> Result<(), ApiError> {
+    match &decision.error {
+        _ if decision.is_allowed() => Ok(()),
+        Some(error) => Err(ApiError::Internal(error.to_string())),
+        None => Err(forbidden(user, attributes, decision.reason())),
+    }
+}
+
 /// Builds the 403 error with upstream's message.
-pub(crate) fn forbidden(user: &User, attributes: &Attributes<'_>) -> ApiError {
+fn forbidden(user: &User, attributes: &Attributes<'_>, reason: &str) -> ApiError {
+    let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     if attributes.resource.is_empty() {
         return ApiError::ForbiddenPath(format!(
-            "User {:?} cannot {} path {:?}",
+            "User {:?} cannot {} path {:?}{reason}",
             user.name, attributes.verb, attributes.path
         ));
     }
@@ -164,7 +181,7 @@ pub(crate) fn forbidden(user: &User, attributes: &Attributes<'_>) -> ApiError {
         resource: ResourceName::new(attributes.group, attributes.resource),
         name: attributes.name.to_owned(),
         message: format!(
-            "User {:?} cannot {} resource \"{}{slash}{}\" in API group {:?} {scope}",
+            "User {:?} cannot {} resource \"{}{slash}{}\" in API group {:?} {scope}{reason}",
             user.name,
             attributes.verb,
             attributes.resource,

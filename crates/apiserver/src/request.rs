@@ -1,7 +1,7 @@
 //! The transport-independent requests that the REST and gRPC front ends pass to the registry.
 
 use std::collections::HashSet;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use api::resource::Resource;
@@ -13,8 +13,10 @@ use parking_lot::Mutex;
 use crate::authorization::rbac::Attributes;
 use crate::storage::keys::cache_key;
 
-/// The user name of the API server's own requests.
-pub(crate) const APISERVER_USER: &str = "system:apiserver";
+/// The user of the API server's own requests. A client can have the same name, so
+/// [`Request::is_internal`] compares addresses.
+static APISERVER_USER: LazyLock<Arc<User>> =
+    LazyLock::new(|| Arc::new(User::authenticated("system:apiserver", &[auth::identity::MASTERS])));
 
 /// The encoding of a body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,12 +113,21 @@ pub(crate) enum Action {
 }
 
 impl Action {
-    /// Returns the field selector of a list or watch, or an empty string for other verbs.
+    /// Returns the field selector of a request on a collection, or else an empty string.
     pub(crate) fn field_selector(&self) -> &str {
+        self.list_options().map_or("", |list| &list.fields)
+    }
+
+    /// Returns the label selector of a request on a collection, or else an empty string.
+    pub(crate) fn label_selector(&self) -> &str {
+        self.list_options().map_or("", |list| &list.labels)
+    }
+
+    fn list_options(&self) -> Option<&ListOptions> {
         match self {
-            Self::List(list) => &list.fields,
-            Self::Watch(watch) => &watch.list.fields,
-            _ => "",
+            Self::List(list) | Self::DeleteCollection { list, .. } => Some(list),
+            Self::Watch(watch) => Some(&watch.list),
+            _ => None,
         }
     }
 
@@ -154,11 +165,13 @@ impl Request {
         Attributes {
             verb: self.action.verb(),
             group: &self.resource.group,
+            version: &self.resource.version,
             resource: &self.resource.plural,
             subresource: &self.subresource,
             namespace: &self.namespace,
             name: &self.name,
             fields: self.action.field_selector(),
+            labels: self.action.label_selector(),
             path: "",
         }
     }
@@ -198,8 +211,13 @@ impl Request {
         name: &str,
         action: Action,
     ) -> Self {
-        let user = Arc::new(User::authenticated(APISERVER_USER, &[auth::identity::MASTERS]));
+        let user = APISERVER_USER.clone();
         Self { action, ..Self::new_get(user, resource, subresource, namespace, name) }
+    }
+
+    /// Returns whether the API server itself makes this request.
+    pub(crate) fn is_internal(&self) -> bool {
+        Arc::ptr_eq(&self.user, &APISERVER_USER)
     }
 
     /// Builds the request for a write that results from this one. Policies and webhooks skip it.

@@ -42,7 +42,7 @@ mod parser;
 pub mod re2;
 
 pub use checker::Type;
-pub use library::authz::{AuthorizeFn, Authorizer, AuthzCheck};
+pub use library::authz::{AuthorizeFn, Authorizer, AuthzCheck, AuthzDecision};
 pub use library::parse_cidr;
 
 /// A CEL runtime value. Corresponds to `ref.Val` in cel-go.
@@ -88,8 +88,8 @@ pub enum Val {
     Type(&'static str),
     /// The `authorizer` variable of admission policies, or a check being built from it.
     Authorizer(Arc<Authorizer>),
-    /// An authorization decision: whether the request is allowed, and the reason.
-    Decision(bool, Arc<str>),
+    /// An authorization decision.
+    Decision(Arc<AuthzDecision>),
 }
 
 /// The items of a list.

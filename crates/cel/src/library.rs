@@ -276,7 +276,7 @@ pub(super) fn call_member(name: &str, receiver: &Val, args: &[Val]) -> Option<Re
             _ => return None,
         })),
         (Val::Authorizer(authorizer), _) => authorizer.call(name, args),
-        (Val::Decision(allowed, reason), []) => authz::call_decision_method(*allowed, reason, name),
+        (Val::Decision(decision), []) => decision.call(name),
         (Val::Format(format), [Val::String(text)]) if name == "validate" => {
             let validate = FORMATS.iter().find(|(format_name, _)| format_name == format)?.1;
             let messages: Vec<Val> =
@@ -433,7 +433,7 @@ pub(super) fn format_value(val: &Val) -> String {
         Val::Cidr(cidr) => cidr.to_string(),
         Val::Type(name) | Val::Format(name) => (*name).to_owned(),
         Val::Authorizer(_) => val.type_name().to_owned(),
-        Val::Decision(allowed, _) => allowed.to_string(),
+        Val::Decision(decision) => decision.allowed.to_string(),
         Val::Url(url) => format!("{}://{}{}", url.scheme, url.host, url.path),
         Val::Optional(Some(val)) => format_value(val),
         Val::Optional(None) => "none".to_owned(),

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::net::tls_policy::TlsPolicy;
 use crate::telemetry::LogConfig;
 use entry::{Entry, Source};
 
@@ -132,6 +133,8 @@ pub struct FullConfig<C> {
     pub log: LogConfig,
     /// Health and metrics endpoint settings.
     pub health: HealthListen,
+    /// The TLS versions and cipher suites of all listeners.
+    pub tls_policy: TlsPolicy,
     /// The daemon's own settings, at the top level of the file.
     #[serde(flatten)]
     pub daemon: C,
@@ -189,6 +192,7 @@ fn load_with<C: Config>(
     }
 
     let mut config = build_full::<C>(&entries)?;
+    config.tls_policy.validate().map_err(|error| ConfigError::Value(error.context("tls_policy")))?;
     config.daemon.validate().map_err(ConfigError::Value)?;
     Ok(config)
 }
@@ -197,11 +201,12 @@ fn load_with<C: Config>(
 fn build_full<C: Config>(entries: &[Entry]) -> Result<FullConfig<C>, ConfigError> {
     // Split the entries manually: with `serde(flatten)`, unknown keys would be accepted and numbers
     // would not be parsed from strings.
-    let is_common =
-        |entry: &&Entry| entry.path.first().is_some_and(|k| k == "log" || k == "health");
+    let is_common = |entry: &&Entry| {
+        entry.path.first().is_some_and(|k| k == "log" || k == "health" || k == "tls_policy")
+    };
     let own_entries: Vec<Entry> = entries.iter().filter(|e| !is_common(e)).cloned().collect();
 
-    // Neither section is a value.
+    // None of these sections is a value.
     let is_scalar = |entry: &&Entry| entry.path.len() == 1 && !entry.value.is_table();
     if let Some(scalar) = entries.iter().filter(is_common).find(is_scalar) {
         let message = format!("{} is a section, not a setting", scalar.key());
@@ -211,6 +216,7 @@ fn build_full<C: Config>(entries: &[Entry]) -> Result<FullConfig<C>, ConfigError
     Ok(FullConfig {
         log: entry::build(Some("log"), entries)?,
         health: entry::build(Some("health"), entries)?,
+        tls_policy: entry::build(Some("tls_policy"), entries)?,
         daemon: entry::build(None, &own_entries)?,
     })
 }

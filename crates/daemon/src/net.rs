@@ -10,4 +10,5 @@ pub mod optional_listener;
 pub(crate) mod reflection;
 pub mod server;
 pub mod tls;
+pub mod tls_policy;
 pub(crate) mod write_coalescing;

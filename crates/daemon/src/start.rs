@@ -51,6 +51,7 @@ where
         Action::Run => {
             let config = load::<C>(name, args)?;
             telemetry::init(&config.log)?;
+            config.tls_policy.install();
             return runtime()?.block_on(supervise(config, run));
         }
     }

@@ -78,12 +78,12 @@ impl CertificateStore {
     }
 
     /// Returns a TLS server configuration that uses these certificates.
-    pub(crate) fn server_config(&self) -> Arc<ServerConfig> {
+    pub(crate) fn server_config(&self) -> anyhow::Result<Arc<ServerConfig>> {
         daemon::net::tls::install_provider();
-        let builder = ServerConfig::builder().with_no_client_auth();
+        let builder = daemon::net::tls_policy::server_builder()?.with_no_client_auth();
         let mut config = builder.with_cert_resolver(Arc::new(self.clone()));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Arc::new(config)
+        Ok(Arc::new(config))
     }
 }
 

@@ -10,14 +10,12 @@ use apimachinery::error::ApiError;
 use apimachinery::json;
 use apimachinery::selector::LabelSelector;
 use apimachinery::value::Value;
-use auth::User;
-use cel::{Authorizer, AuthzCheck, Error, Val};
+use cel::{AuthzCheck, Error, Val};
 
 use super::AdmissionAttributes;
-use crate::authorization::AccessDecision;
-use crate::authorization::rbac::Attributes;
+use super::cel_authorizer::CelAuthorizer;
 use crate::conversion;
-use crate::request::{APISERVER_USER, Action, FieldValidation, WriteOptions};
+use crate::request::{Action, FieldValidation, WriteOptions};
 
 /// The API group that is exempt from policies and webhooks, so that a broken one can always be
 /// removed.
@@ -36,7 +34,7 @@ pub(super) fn is_exempt(attrs: &AdmissionAttributes<'_>) -> bool {
         _ => false,
     };
     request.resource.group == EXEMPT_GROUP
-        || request.user.name == APISERVER_USER
+        || request.is_internal()
         || already_admitted
 }
 
@@ -313,49 +311,11 @@ pub(super) fn request_options(attrs: &AdmissionAttributes<'_>) -> RequestOptions
     }
 }
 
-/// Builds the CEL `authorizer` variable.
-fn cel_authorizer(attrs: &AdmissionAttributes<'_>) -> Val {
-    let request = attrs.request;
-    let authorizer = attrs.authorizer.clone();
-    let user = request.user.clone();
-
-    let authorize = move |check: &AuthzCheck, verb: &str| {
-        let account = check
-            .service_account
-            .as_ref()
-            .map(|(account_namespace, name)| User::service_account(account_namespace, name));
-
-        let attributes = Attributes {
-            verb,
-            group: &check.group,
-            resource: &check.resource,
-            subresource: &check.subresource,
-            namespace: &check.namespace,
-            name: &check.name,
-            fields: "",
-            path: &check.path,
-        };
-
-        let user = account.as_ref().unwrap_or(&user);
-        let AccessDecision { allowed, reason } = authorizer.explain(user, &attributes);
-        (allowed, reason.unwrap_or_default())
-    };
-
-    let check = AuthzCheck {
-        group: request.resource.group.to_string(),
-        resource: request.resource.plural.to_string(),
-        subresource: request.subresource.clone(),
-        namespace: request.namespace.clone(),
-        name: object_name(attrs).to_owned(),
-        ..AuthzCheck::default()
-    };
-    Authorizer::new(Arc::new(authorize), check).into()
-}
-
 /// The variables that CEL expressions can read.
 pub(super) struct Activation {
     values: Vec<(&'static str, Val)>,
     variables: Vec<(String, Val)>,
+    authorizer: CelAuthorizer,
 }
 
 impl Activation {
@@ -366,15 +326,26 @@ impl Activation {
         namespace_object: Option<&Value>,
         params: &Value,
     ) -> Self {
+        let request = attrs.request;
+        let authorizer = CelAuthorizer::new(attrs.authorizer.clone(), request.user.clone());
+        let request_resource = AuthzCheck {
+            group: request.resource.group.to_string(),
+            resource: request.resource.plural.to_string(),
+            subresource: request.subresource.clone(),
+            namespace: request.namespace.clone(),
+            name: object_name(attrs).to_owned(),
+            ..AuthzCheck::default()
+        };
+
         let values = vec![
             ("object", Val::from(&*versioned.object)),
             ("oldObject", Val::from(&*versioned.old)),
             ("request", Val::from(&admission_request(attrs, versioned))),
             ("params", Val::from(params)),
             ("namespaceObject", namespace_object.map_or(Val::Null, Val::from)),
-            ("authorizer", cel_authorizer(attrs)),
+            ("authorizer", authorizer.variable(request_resource)),
         ];
-        Self { values, variables: Vec::new() }
+        Self { values, variables: Vec::new(), authorizer }
     }
 
     /// Replaces the `object` variable after a mutation.
@@ -384,36 +355,36 @@ impl Activation {
     }
 
     /// Evaluates an expression.
-    pub(super) fn eval(&self, expression: &str) -> Result<Val, Error> {
-        self.eval_with(expression, &VALIDATION_VARIABLES)
+    pub(super) async fn eval(&self, expression: &str) -> Result<Val, Error> {
+        self.eval_with(expression, &VALIDATION_VARIABLES).await
     }
 
     /// Evaluates a mutation expression, which may construct objects.
-    pub(super) fn eval_mutation(&self, expression: &str) -> Result<Val, Error> {
-        self.eval_with(expression, &MUTATION_VARIABLES)
+    pub(super) async fn eval_mutation(&self, expression: &str) -> Result<Val, Error> {
+        self.eval_with(expression, &MUTATION_VARIABLES).await
     }
 
-    fn eval_with(&self, expression: &str, names: &'static [&'static str]) -> Result<Val, Error> {
+    async fn eval_with(&self, expression: &str, names: &'static [&'static str]) -> Result<Val, Error> {
         let program = cel::compile_cached(expression, names);
         let program = program.as_ref().as_ref().map_err(Clone::clone)?;
         let mut values = self.values.clone();
         values.push(("variables", Val::map(self.variables.iter().cloned())));
-        program.run(&values)
+        self.authorizer.run(program, &values).await
     }
 
     /// Evaluates a boolean expression.
-    pub(super) fn eval_bool(&self, expression: &str) -> Result<bool, Error> {
-        match self.eval(expression)? {
+    pub(super) async fn eval_bool(&self, expression: &str) -> Result<bool, Error> {
+        match self.eval(expression).await? {
             Val::Bool(result) => Ok(result),
             _ => Err(Error("must evaluate to bool".to_owned())),
         }
     }
 
     /// Evaluates `matchConditions`. A false condition takes precedence over an error in another.
-    pub(super) fn matches_conditions(&self, conditions: &Value) -> Result<bool, Error> {
+    pub(super) async fn matches_conditions(&self, conditions: &Value) -> Result<bool, Error> {
         let mut result = Ok(true);
         for condition in conditions.items() {
-            match self.eval_bool(condition["expression"].text()) {
+            match self.eval_bool(condition["expression"].text()).await {
                 Ok(false) => return Ok(false),
                 outcome => result = result.and(outcome),
             }
@@ -423,10 +394,10 @@ impl Activation {
     }
 
     /// Evaluates a policy's `variables` in order.
-    pub(super) fn bind_variables(&mut self, variables: &Value) {
+    pub(super) async fn bind_variables(&mut self, variables: &Value) {
         for variable in variables.items() {
             // A variable that fails to evaluate causes an error only in expressions that use it.
-            if let Ok(value) = self.eval(variable["expression"].text()) {
+            if let Ok(value) = self.eval(variable["expression"].text()).await {
                 self.variables.push((variable["name"].text().to_owned(), value));
             }
         }

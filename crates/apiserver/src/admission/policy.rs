@@ -96,7 +96,7 @@ pub(super) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), 
         for params in &bound_policy.params {
             let activation =
                 Activation::new(attrs, &versioned, namespace_object.as_deref(), params);
-            violations.extend(evaluate_validations(&bound_policy.policy["spec"], activation));
+            violations.extend(evaluate_validations(&bound_policy.policy["spec"], activation).await);
         }
 
         drop(versioned);
@@ -144,7 +144,7 @@ struct Violation {
 }
 
 /// Evaluates a policy's validations, and returns those that fail.
-fn evaluate_validations(spec: &Value, mut activation: Activation) -> Vec<Violation> {
+async fn evaluate_validations(spec: &Value, mut activation: Activation) -> Vec<Violation> {
     let ignore_failures = spec["failurePolicy"].text() == "Ignore";
     let on_error = |message: String| {
         if ignore_failures {
@@ -154,21 +154,21 @@ fn evaluate_validations(spec: &Value, mut activation: Activation) -> Vec<Violati
         }
     };
 
-    match activation.matches_conditions(&spec["matchConditions"]) {
+    match activation.matches_conditions(&spec["matchConditions"]).await {
         Ok(true) => {}
         Ok(false) => return Vec::new(),
         Err(error) => return on_error(error.to_string()),
     }
 
-    activation.bind_variables(&spec["variables"]);
+    activation.bind_variables(&spec["variables"]).await;
     let mut violations = Vec::new();
     for rule in spec["validations"].items() {
         let expression = rule["expression"].text();
-        match activation.eval_bool(expression) {
+        match activation.eval_bool(expression).await {
             Ok(true) => {}
             Ok(false) => violations.push(Violation {
                 reason: rule["reason"].text().to_owned(),
-                message: failure_message(rule, expression, &activation),
+                message: failure_message(rule, expression, &activation).await,
             }),
             Err(error) => {
                 violations.extend(on_error(format!(
@@ -183,10 +183,10 @@ fn evaluate_validations(spec: &Value, mut activation: Activation) -> Vec<Violati
 
 /// Returns the message for a failed validation: its `messageExpression`, else its `message`, else a
 /// default.
-fn failure_message(rule: &Value, expression: &str, activation: &Activation) -> String {
+async fn failure_message(rule: &Value, expression: &str, activation: &Activation) -> String {
     let evaluated = match rule["messageExpression"].text() {
         "" => None,
-        text => activation.eval(text).ok(),
+        text => activation.eval(text).await.ok(),
     };
 
     match (evaluated, rule["message"].text()) {
@@ -268,16 +268,16 @@ async fn apply_mutations(
         .map_err(|error| PolicyError::evaluation(error.message()))?;
     let mut activation = Activation::new(attrs, &versioned, namespace_object, params);
 
-    if !activation.matches_conditions(&spec["matchConditions"]).map_err(PolicyError::evaluation)? {
+    if !activation.matches_conditions(&spec["matchConditions"]).await.map_err(PolicyError::evaluation)? {
         return Ok(attrs.object.clone());
     }
 
-    activation.bind_variables(&spec["variables"]);
+    activation.bind_variables(&spec["variables"]).await;
     let target = object_resource(attrs, &bound_policy.resource);
     for mutation in spec["mutations"].items() {
         let is_apply_configuration = mutation["patchType"].text() == "ApplyConfiguration";
         let kind = if is_apply_configuration { "applyConfiguration" } else { "jsonPatch" };
-        let evaluated = activation.eval_mutation(mutation[kind]["expression"].text());
+        let evaluated = activation.eval_mutation(mutation[kind]["expression"].text()).await;
         let evaluated =
             evaluated.and_then(|evaluated| evaluated.to_json()).map_err(PolicyError::evaluation)?;
 
@@ -390,7 +390,7 @@ pub(super) async fn authorize_param_access(
     let verb = if spec["paramRef"].has("selector") { "list" } else { "get" };
     let attributes = Attributes { verb, group, resource, namespace, name, ..Attributes::default() };
 
-    if attrs.authorizer.allows(&attrs.request.user, &attributes) {
+    if attrs.authorizer.allows(&attrs.request.user, &attributes).await {
         return Ok(());
     }
 

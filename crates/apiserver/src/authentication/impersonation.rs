@@ -18,7 +18,7 @@ use crate::authorization::rbac::Attributes;
 /// # Errors
 ///
 /// Returns 403 if impersonation is not allowed, and 400 if the headers name no user.
-pub(crate) fn impersonate(
+pub(crate) async fn impersonate(
     user: Arc<User>,
     headers: &HeaderMap,
     authorizer: &Authorizer,
@@ -57,7 +57,7 @@ pub(crate) fn impersonate(
     let account = name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
     let identity =
         ImpersonatedIdentity { name: &name, account, groups: &groups, uid: &uid, extra: &extra };
-    identity.authorize(&user, authorizer, action)?;
+    identity.authorize(&user, authorizer, action).await?;
 
     if groups.is_empty()
         && let Some((namespace, _)) = account
@@ -90,13 +90,13 @@ struct ImpersonatedIdentity<'a> {
 
 impl ImpersonatedIdentity<'_> {
     /// Checks that `user` may act as this identity.
-    fn authorize(
+    async fn authorize(
         &self,
         user: &User,
         authorizer: &Authorizer,
         action: Option<Attributes<'_>>,
     ) -> Result<(), ApiError> {
-        let Err(denied) = self.check(user, authorizer, "impersonate", "") else { return Ok(()) };
+        let Err(denied) = self.check(user, authorizer, "impersonate", "").await else { return Ok(()) };
 
         // Constrained impersonation never grants a node identity or `system:masters` (KEP-5284).
         let is_privileged = self.name.starts_with("system:node:")
@@ -105,52 +105,44 @@ impl ImpersonatedIdentity<'_> {
 
         let mode = if self.account.is_some() { "serviceaccount" } else { "user-info" };
         let verb = format!("impersonate-on:{mode}:{}", action.verb);
-        authorizer.check(user, &Attributes { verb: &verb, ..action })?;
+        authorizer.require(user, &Attributes { verb: &verb, ..action }).await?;
 
-        self.check(user, authorizer, &format!("impersonate:{mode}"), "authentication.k8s.io")
+        self.check(user, authorizer, &format!("impersonate:{mode}"), "authentication.k8s.io").await
     }
 
     /// Checks that `user` may impersonate every part of the identity. `group` is the API group for
     /// users, groups and service accounts.
-    fn check(
+    async fn check(
         &self,
         user: &User,
         authorizer: &Authorizer,
         verb: &str,
         group: &str,
     ) -> Result<(), ApiError> {
-        let authorize =
-            |group: &str, resource: &str, subresource: &str, namespace: &str, name: &str| {
-                let attributes = Attributes {
-                    verb,
-                    group,
-                    resource,
-                    subresource,
-                    namespace,
-                    name,
-                    ..Attributes::default()
-                };
-                authorizer.check(user, &attributes)
-            };
+        let own = Attributes { verb, group, ..Attributes::default() };
+        let detail = Attributes { group: "authentication.k8s.io", ..own };
 
-        match self.account {
-            Some((namespace, name)) => authorize(group, "serviceaccounts", "", namespace, name)?,
-            None => authorize(group, "users", "", "", self.name)?,
-        }
-
+        let mut parts = vec![match self.account {
+            Some((namespace, name)) => {
+                Attributes { resource: "serviceaccounts", namespace, name, ..own }
+            }
+            None => Attributes { resource: "users", name: self.name, ..own },
+        }];
         for name in self.groups {
-            authorize(group, "groups", "", "", name)?;
+            parts.push(Attributes { resource: "groups", name, ..own });
         }
         if !self.uid.is_empty() {
-            authorize("authentication.k8s.io", "uids", "", "", self.uid)?;
+            parts.push(Attributes { resource: "uids", name: self.uid, ..detail });
         }
-
-        for (key, values) in self.extra {
-            for value in values {
-                authorize("authentication.k8s.io", "userextras", key, "", value)?;
+        for (subresource, values) in self.extra {
+            for name in values {
+                parts.push(Attributes { resource: "userextras", subresource, name, ..detail });
             }
         }
 
+        for part in &parts {
+            authorizer.require(user, part).await?;
+        }
         Ok(())
     }
 }

@@ -14,6 +14,8 @@ use auth::User;
 pub(crate) struct Attributes<'a> {
     pub(crate) verb: &'a str,
     pub(crate) group: &'a str,
+    /// The API version, or empty if the check applies to all versions.
+    pub(crate) version: &'a str,
     /// The plural resource name, or empty for a non-resource request.
     pub(crate) resource: &'a str,
     pub(crate) subresource: &'a str,
@@ -21,6 +23,8 @@ pub(crate) struct Attributes<'a> {
     pub(crate) name: &'a str,
     /// The field selector of a list or watch.
     pub(crate) fields: &'a str,
+    /// The label selector of a list or watch.
+    pub(crate) labels: &'a str,
     /// The URL path of a non-resource request.
     pub(crate) path: &'a str,
 }
@@ -150,7 +154,7 @@ struct Grant {
     /// Empty for a ClusterRoleBinding.
     namespace: String,
     rules: Arc<Vec<PolicyRule>>,
-    /// Describes the binding, role and subject, for the reason in access reviews.
+    /// Describes the binding, role and subject, as the reason of a decision.
     source: Arc<str>,
 }
 
@@ -222,8 +226,8 @@ impl RbacPolicy {
             };
 
             let source = format!(
-                "{binding_kind} {binding_name:?} of {kind} {name:?} to {subject_kind} \
-                 {display_name:?}"
+                "RBAC: allowed by {binding_kind} {binding_name:?} of {kind} {name:?} to \
+                 {subject_kind} {display_name:?}"
             );
 
             let grant = Grant {
@@ -255,11 +259,6 @@ impl RbacPolicy {
         self.grants(user)
             .filter(move |grant| grant.namespace.is_empty() || grant.namespace == namespace)
             .flat_map(|grant| grant.rules.iter())
-    }
-
-    /// Returns whether `user` is in `system:masters` or a binding allows the request.
-    pub(crate) fn allows(&self, user: &User, attributes: &Attributes<'_>) -> bool {
-        user.in_group(auth::identity::MASTERS) || self.allowing_binding(user, attributes).is_some()
     }
 
     /// Describes the binding that allows the request, if there is one.
@@ -329,14 +328,14 @@ mod tests {
         });
 
         let user = User::authenticated("system:serviceaccount:home:sa", &[]);
-        assert!(policy.allows(&user, &request("get", "pods", "")));
+        assert!(policy.allowing_binding(&user, &request("get", "pods", "")).is_some());
         assert_eq!(
             policy.allowing_binding(&user, &request("get", "pods", "")).as_deref(),
             Some(r#"RoleBinding "b/ns" of ClusterRole "r" to ServiceAccount "sa/home""#)
         );
 
         let elsewhere = Attributes { namespace: "other", ..request("get", "pods", "") };
-        assert!(!policy.allows(&user, &elsewhere));
+        assert!(policy.allowing_binding(&user, &elsewhere).is_none());
     }
 
     #[test]

@@ -242,7 +242,7 @@ impl GrpcService {
         action: Action,
     ) -> Result<Outcome, Status> {
         let call = ObjectCall { user, key, subresource: String::new(), action };
-        let run = async { self.execute(&self.authorizer.authorize_objects(call)?).await };
+        let run = async { self.execute(&self.authorizer.authorize_objects(call).await?).await };
         run.await.map_err(|error| to_grpc_status(&error))
     }
 
@@ -270,7 +270,7 @@ impl GrpcService {
         projection: &Projection,
     ) -> Result<Reply<pb::Object>, Status> {
         let run = async {
-            let request = self.authorizer.authorize_objects(call)?;
+            let request = self.authorizer.authorize_objects(call).await?;
             match self.execute(&request).await? {
                 Outcome::Object { object, .. } => {
                     projection.apply(object.json, request.warnings.all())
@@ -298,7 +298,7 @@ impl GrpcService {
         let action = Action::Create { body: json_body(Bytes::new()), options: options.clone() };
 
         let call = ObjectCall { user, key: Some(key), subresource: "binding".into(), action };
-        let request = self.authorizer.authorize_objects(call)?;
+        let request = self.authorizer.authorize_objects(call).await?;
 
         // Build the Binding that a REST client would send.
         let binding = apimachinery::json!({
@@ -330,7 +330,7 @@ impl GrpcService {
 
         // Parse the patch only after authorization.
         let call = ObjectCall { user, key: item.key.take(), subresource: "status".into(), action };
-        let mut request = self.authorizer.authorize_objects(call)?;
+        let mut request = self.authorizer.authorize_objects(call).await?;
         if let Action::Patch { body, .. } = &mut request.action {
             body.bytes = status_patch(&item)?;
         }
@@ -494,7 +494,7 @@ impl Objects for GrpcService {
         let user = authenticated_user(&call)?;
         self.run_batch(call.into_inner().items, |message| {
             let call = create_call(user.clone(), message);
-            async move { self.execute(&self.authorizer.authorize_objects(call?)?).await }
+            async move { self.execute(&self.authorizer.authorize_objects(call?).await?).await }
         })
         .await
     }
@@ -592,23 +592,22 @@ impl Objects for GrpcService {
         }
 
         // A resource's last change is reported only to users who may watch it.
-        let last_change_revision = |resource: &Resource| {
+        let catalog = self.registry.storage.catalog.load_full();
+        let mut revisions = Vec::new();
+        for resource in catalog.all() {
             let is_visible = wants_changed
                 && resource.has_verb("watch")
-                && self.authorizer.may_watch(&user, resource);
-            if is_visible {
-                self.registry.storage.resource_cache(resource).last_change_revision()
-            } else {
-                0
-            }
-        };
+                && self.authorizer.may_watch(&user, resource).await;
+            let revision = is_visible
+                .then(|| self.registry.storage.resource_cache(resource).last_change_revision());
+            revisions.push(revision.unwrap_or_default());
+        }
 
         let to_strings = |list: &[std::borrow::Cow<'static, str>]| -> Vec<String> {
             list.iter().map(ToString::to_string).collect()
         };
-        let catalog = self.registry.storage.catalog.load();
 
-        let kinds = catalog.all().iter().map(|resource| pb::ResourceKind {
+        let kinds = catalog.all().iter().zip(revisions).map(|(resource, changed)| pb::ResourceKind {
             resource: Some(pb::Resource {
                 group: resource.group.to_string(),
                 version: resource.version.to_string(),
@@ -622,7 +621,7 @@ impl Objects for GrpcService {
             verbs: to_strings(&resource.verbs),
             subresources: resource.subresources.iter().map(|s| s.name.to_string()).collect(),
             columns: resource.columns.iter().map(to_proto_column).collect(),
-            changed: last_change_revision(resource),
+            changed,
         });
 
         Ok(Reply::new(pb::ResourcesReply { kinds: kinds.collect() }))

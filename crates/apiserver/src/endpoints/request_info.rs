@@ -126,11 +126,13 @@ impl RestRequestInfo {
         Attributes {
             verb,
             group: &path.group,
+            version: &path.version,
             resource: &path.resource,
             subresource: &path.subresource,
             namespace: &path.namespace,
             name: &path.name,
             fields: self.query.get("fieldSelector").unwrap_or_default(),
+            labels: self.query.get("labelSelector").unwrap_or_default(),
             path: "",
         }
     }

@@ -429,7 +429,7 @@ impl Registry {
     ) -> Result<Outcome, ApiError> {
         let create =
             crate::authorization::rbac::Attributes { verb: "create", ..request.attributes() };
-        self.authorizer.check(&request.user, &create)?;
+        self.authorizer.require(&request.user, &create).await?;
 
         if !request.resource.has_verb("create") && !request.resource.custom {
             return Err(ApiError::MethodNotAllowed);

@@ -40,10 +40,23 @@ pub struct AuthzCheck {
     pub subresource: String,
     pub namespace: String,
     pub name: String,
+    pub field_selector: String,
+    pub label_selector: String,
 }
 
-/// Authorizes a check with the given verb. Returns whether it is allowed, and the reason.
-pub type AuthorizeFn = Arc<dyn Fn(&AuthzCheck, &str) -> (bool, String) + Send + Sync>;
+/// The result of an authorization check.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AuthzDecision {
+    /// Whether the request is allowed.
+    pub allowed: bool,
+    /// The authorizer's explanation. May be empty.
+    pub reason: String,
+    /// Why an authorizer failed, if one did.
+    pub error: Option<String>,
+}
+
+/// Authorizes a check with the given verb.
+pub type AuthorizeFn = Arc<dyn Fn(&AuthzCheck, &str) -> AuthzDecision + Send + Sync>;
 
 /// The state of the check builder, which decides the functions that may be called next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,13 +148,15 @@ impl Authorizer {
                 check.namespace = string_arg(0)?
             }
             (BuilderStage::Complete, "name") if is_resource_check => check.name = string_arg(0)?,
-            // RBAC ignores selectors, so only the argument type is checked.
-            (BuilderStage::Complete, "fieldSelector" | "labelSelector") if is_resource_check => {
-                drop(string_arg(0)?)
+            (BuilderStage::Complete, "fieldSelector") if is_resource_check => {
+                check.field_selector = string_arg(0)?
+            }
+            (BuilderStage::Complete, "labelSelector") if is_resource_check => {
+                check.label_selector = string_arg(0)?
             }
             (BuilderStage::Complete, "check") => {
-                let (allowed, reason) = (self.authorize)(&self.check, &string_arg(0)?);
-                return Ok(Val::Decision(allowed, reason.into()));
+                let decision = (self.authorize)(&self.check, &string_arg(0)?);
+                return Ok(Val::Decision(Arc::new(decision)));
             }
             _ => return no_overload(),
         }
@@ -156,20 +171,17 @@ impl From<Authorizer> for Val {
     }
 }
 
-/// Calls a member function of a decision.
-pub(crate) fn call_decision_method(
-    allowed: bool,
-    reason: &Arc<str>,
-    function: &str,
-) -> Result<Val> {
-    Ok(match function {
-        "allowed" => Val::Bool(allowed),
-        "reason" => Val::String(reason.clone()),
-        // Our authorizers never return an error.
-        "errored" => Val::Bool(false),
-        "error" => Val::text(""),
-        _ => return no_overload(),
-    })
+impl AuthzDecision {
+    /// Calls a member function of the decision.
+    pub(crate) fn call(&self, function: &str) -> Result<Val> {
+        Ok(match function {
+            "allowed" => Val::Bool(self.allowed),
+            "reason" => Val::text(&self.reason),
+            "errored" => Val::Bool(self.error.is_some()),
+            "error" => Val::text(self.error.as_deref().unwrap_or_default()),
+            _ => return no_overload(),
+        })
+    }
 }
 
 #[cfg(test)]
@@ -184,7 +196,8 @@ mod tests {
             let AuthzCheck { path, group, resource, subresource, namespace, name, .. } = check;
             let text =
                 [path, group, resource, subresource, namespace, name].map(String::as_str).join("|");
-            (verb == "get", format!("{}{verb} {text}", subject.unwrap_or_default()))
+            let reason = format!("{}{verb} {text}", subject.unwrap_or_default());
+            AuthzDecision { allowed: verb == "get", reason, error: None }
         };
 
         let request =

@@ -45,7 +45,7 @@ const HOST_LINKS: [Link; 5] = [
 ];
 
 /// The keys that have no meaning for any daemon inside a single process.
-const PROCESS_KEYS: [&str; 4] = ["server", "tls", "log", "health"];
+const PROCESS_KEYS: [&str; 5] = ["server", "tls", "log", "health", "tls_policy"];
 
 /// The further keys with which a single process connects its daemons.
 const WIRING_KEYS: [&str; 20] = [
@@ -126,7 +126,7 @@ pub(super) fn resolve(
         let is_given = !matches!(entry.source, Source::Recorded(_));
         let message = match layout {
             Layout::SingleProcess if is_wiring_key(&key) => match entry.path[1].as_str() {
-                name @ ("log" | "health") => {
+                name @ ("log" | "health" | "tls_policy") => {
                     format!("{key} has no effect when the daemons share one process. Use [{name}]")
                 }
                 _ => format!("{key} has no effect, because Ironclad sets it for a single process"),
@@ -192,7 +192,7 @@ pub(super) fn derived_entries(
     }
 
     if layout == Layout::SeparateServices {
-        derived.extend(service_log_entries(entries));
+        derived.extend(service_process_entries(entries));
     }
 
     Ok(derived)
@@ -215,11 +215,12 @@ fn switches(component: Component) -> Vec<(&'static str, toml::Value)> {
     }
 }
 
-/// Copies the `[log]` section to each service that does not set the same key itself.
-fn service_log_entries(entries: &[Entry]) -> Vec<Entry> {
+/// Copies `[log]` and `[tls_policy]` to each service that does not set the same key itself.
+fn service_process_entries(entries: &[Entry]) -> Vec<Entry> {
     let mut copies = Vec::new();
 
-    for entry in entries.iter().filter(|entry| entry.within("log").is_some()) {
+    let is_copied = |entry: &&Entry| entry.within("log").or(entry.within("tls_policy")).is_some();
+    for entry in entries.iter().filter(is_copied) {
         for section in DAEMON_SECTIONS {
             let source = Source::Derived(entry.key());
             let copy = Entry { source, ..entry.clone() }.in_section(section);

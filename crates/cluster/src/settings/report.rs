@@ -58,6 +58,7 @@ impl Settings {
             ("backup", toml::Table::try_from(&self.backup)?),
             ("log", toml::Table::try_from(&self.log)?),
             ("health", toml::Table::try_from(&self.health)?),
+            ("tls_policy", toml::Table::try_from(&self.tls_policy)?),
             ("store", toml::Table::try_from(&self.store)?),
             ("apiserver", toml::Table::try_from(&self.apiserver)?),
             ("scheduler", toml::Table::try_from(&self.scheduler)?),

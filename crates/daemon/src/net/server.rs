@@ -200,11 +200,12 @@ pub fn serve_connection<S, B>(
 {
     // Use a child token, because it is locked on every poll of the connection.
     let shutdown = ctx.shutdown.child_token();
+    let clock = ctx.clock.clone();
     inline_executor::spawn(&ctx.tasks, |executor| async move {
         let connection = async {
             stream.set_nodelay(true)?;
             let (io, identity): (Box<dyn ConnectionIo>, _) = match tls {
-                None => (Box::new(stream), Peer::new(None)),
+                None => (Box::new(stream), Peer::new(Vec::new())),
                 Some(tls) => match tls_handshake(stream, peer, &tls.into()).await? {
                     Some((stream, identity)) => (Box::new(stream), identity),
                     None => return Ok(()),
@@ -215,13 +216,36 @@ pub fn serve_connection<S, B>(
                 InvalidAuthority::Reject => io,
                 InvalidAuthority::Repair => Box::new(AuthorityFixup::new(io)),
             };
-            serve_http(io, make_service(identity), executor, shutdown).await
+
+            let expiry = close_on_expiry(identity.certificate_not_after(), &clock, shutdown.clone());
+            tokio::select! {
+                biased;
+                result = serve_http(io, make_service(identity), executor, shutdown) => result,
+                never = expiry => match never {},
+            }
         };
 
         if let Err(error) = connection.await {
             tracing::debug!(%peer, error = format!("{error:#}"), "connection ended");
         }
     });
+}
+
+/// Closes a connection when its client certificate expires at `not_after`, in Unix seconds. The
+/// handshake checks the certificate only once, and a client that has renewed it must reconnect.
+async fn close_on_expiry(
+    not_after: Option<i64>,
+    clock: &crate::Clock,
+    close: CancellationToken,
+) -> Infallible {
+    if let Some(not_after) = not_after {
+        // A certificate is valid during the second that `notAfter` names.
+        let remaining_s = not_after.saturating_sub(clock.now().as_second()).saturating_add(1);
+        tokio::time::sleep(Duration::from_secs(remaining_s.try_into().unwrap_or(0))).await;
+        close.cancel();
+    }
+
+    std::future::pending().await
 }
 
 /// Performs the server side of the TLS handshake. Returns `None` if the client disconnects or the
@@ -246,7 +270,7 @@ async fn tls_handshake(
     };
 
     let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let identity = Peer::new(certificates.first().map(|leaf| leaf.clone().into_owned()));
+    let identity = Peer::new(certificates.to_vec());
     Ok(Some((stream, identity)))
 }
 

@@ -70,7 +70,8 @@ pub struct Peer(Arc<PeerState>);
 
 #[derive(Debug)]
 struct PeerState {
-    certificate: Option<CertificateDer<'static>>,
+    /// The certificates that the client presented, leaf first.
+    chain: Vec<CertificateDer<'static>>,
     /// The certificate's `notAfter`, parsed on first use.
     not_after: OnceLock<Option<i64>>,
     /// Per-connection data that the service derives from the certificate. Only the service knows
@@ -79,9 +80,9 @@ struct PeerState {
 }
 
 impl Peer {
-    pub(crate) fn new(certificate: Option<CertificateDer<'static>>) -> Self {
+    pub(crate) fn new(chain: Vec<CertificateDer<'static>>) -> Self {
         Self(Arc::new(PeerState {
-            certificate,
+            chain,
             not_after: OnceLock::new(),
             extension: OnceLock::new(),
         }))
@@ -90,13 +91,26 @@ impl Peer {
     /// Returns the client's verified leaf certificate, if it presented one.
     #[must_use]
     pub fn certificate(&self) -> Option<&CertificateDer<'static>> {
-        self.0.certificate.as_ref()
+        self.0.chain.first()
     }
 
-    /// Returns when the client's certificate expires, in Unix seconds.
+    /// Returns the certificates that the client presented after its leaf certificate.
+    #[must_use]
+    pub fn intermediates(&self) -> &[CertificateDer<'static>] {
+        self.0.chain.get(1..).unwrap_or_default()
+    }
+
+    /// Returns whether the client's certificate has expired at `now`. The handshake checks this
+    /// only once, and a connection may stay open for longer than a certificate is valid.
+    #[must_use]
+    pub fn is_certificate_expired(&self, now: jiff::Timestamp) -> bool {
+        self.certificate_not_after().is_some_and(|not_after| not_after < now.as_second())
+    }
+
+    /// Returns when the client's certificate, or one of its intermediates, expires, in Unix seconds.
     #[must_use]
     pub fn certificate_not_after(&self) -> Option<i64> {
-        *self.0.not_after.get_or_init(|| crate::certificate::not_after(self.certificate()?))
+        *self.0.not_after.get_or_init(|| self.0.chain.iter().filter_map(crate::certificate::not_after).min())
     }
 
     /// Returns the per-connection value, calling `init` on first use. Returns `None` if it was
@@ -188,7 +202,7 @@ impl ServerTls {
         }
 
         let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes()).context("server key")?;
-        let builder = ServerConfig::builder();
+        let builder = super::tls_policy::server_builder()?;
         let builder = match &self.client_ca {
             None => builder.with_no_client_auth(),
             Some(ca) => {

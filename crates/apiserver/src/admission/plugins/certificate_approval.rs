@@ -21,6 +21,6 @@ impl ValidatingPlugin for CertificateApproval {
         }
 
         let signer = signer_name(attrs.old.unwrap_or(attrs.object));
-        authorize_signer(attrs, "approve", signer, "approve requests with")
+        authorize_signer(attrs, "approve", signer, "approve requests with").await
     }
 }

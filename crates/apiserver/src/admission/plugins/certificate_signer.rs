@@ -42,21 +42,19 @@ pub(super) fn new_certificate_request(
 
 /// Checks that the user has `verb` on the signer, either by its full name or as `<domain>/*`.
 /// `action` describes the operation in the error message.
-pub(super) fn authorize_signer(
+pub(super) async fn authorize_signer(
     attrs: &AdmissionAttributes<'_>,
     verb: &str,
     signer: &str,
     action: &str,
 ) -> Result<(), ApiError> {
     let domain = signer.split('/').next().unwrap_or_default();
-    let allowed = [signer.to_owned(), format!("{domain}/*")].iter().any(|name| {
+    for name in [signer, &format!("{domain}/*")] {
         let attributes =
             Attributes { verb, group: GROUP, resource: "signers", name, ..Attributes::default() };
-        attrs.authorizer.allows(&attrs.request.user, &attributes)
-    });
-
-    if allowed {
-        return Ok(());
+        if attrs.authorizer.allows(&attrs.request.user, &attributes).await {
+            return Ok(());
+        }
     }
 
     Err(attrs.forbidden(format!("user not permitted to {action} signerName {signer:?}")))

@@ -18,7 +18,7 @@ impl ValidatingPlugin for CertificateSigning {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
         match attrs.old.filter(|_| is_csr_subresource(attrs, "status")) {
             Some(old) if old["status"] != attrs.object["status"] => {
-                authorize_signer(attrs, "sign", signer_name(old), "sign requests with")
+                authorize_signer(attrs, "sign", signer_name(old), "sign requests with").await
             }
             _ => Ok(()),
         }

@@ -22,7 +22,7 @@ impl ValidatingPlugin for ClusterTrustBundleAttest {
 
         match signer_name(attrs.object) {
             "" => Ok(()),
-            signer => authorize_signer(attrs, "attest", signer, "attest for"),
+            signer => authorize_signer(attrs, "attest", signer, "attest for").await,
         }
     }
 }

@@ -51,7 +51,7 @@ impl ValidatingPlugin for DynamicResourceAllocation {
                     &mut errors,
                 );
             }
-            ("resourceclaims", "status") => authorize_status_update(attrs, &mut errors),
+            ("resourceclaims", "status") => authorize_status_update(attrs, &mut errors).await,
             _ => {}
         }
 
@@ -90,7 +90,7 @@ fn validate_admin_access(
 }
 
 /// Authorizes a status update against the synthetic `binding` and `driver` subresources.
-fn authorize_status_update(attrs: &AdmissionAttributes<'_>, errors: &mut FieldErrors) {
+async fn authorize_status_update(attrs: &AdmissionAttributes<'_>, errors: &mut FieldErrors) {
     let new = &attrs.object["status"];
     let null = Value::Null;
     let old = attrs.old.map_or(&null, |old| &old["status"]);
@@ -104,7 +104,7 @@ fn authorize_status_update(attrs: &AdmissionAttributes<'_>, errors: &mut FieldEr
     let verb = base.verb;
     if ["allocation", "reservedFor"].iter().any(|key| old[*key] != new[*key]) {
         let attributes = Attributes { subresource: "binding", namespace: "", name: "", ..base };
-        if let Err(error) = attrs.authorizer.check(&attrs.request.user, &attributes) {
+        if let Err(error) = attrs.authorizer.require(&attrs.request.user, &attributes).await {
             let message = format!(
                 "changing status.allocation or status.reservedFor requires resource=\"resourceclaims/binding\", \
                  verb=\"{verb}\" permission: {error}"
@@ -129,12 +129,15 @@ fn authorize_status_update(attrs: &AdmissionAttributes<'_>, errors: &mut FieldEr
     }
 
     for driver in changed_drivers(&new["devices"], &old["devices"]) {
-        let check = |verb: &String| {
+        let mut denials = Vec::new();
+        for verb in &verbs {
             let attributes = Attributes { verb, subresource: "driver", name: driver, ..base };
-            attrs.authorizer.check(&attrs.request.user, &attributes)
-        };
+            match attrs.authorizer.require(&attrs.request.user, &attributes).await {
+                Ok(()) => break,
+                Err(error) => denials.push(error),
+            }
+        }
 
-        let denials: Vec<ApiError> = verbs.iter().map_while(|verb| check(verb).err()).collect();
         if let Some(error) = denials.first().filter(|_| denials.len() == verbs.len()) {
             let message = format!(
                 "changing status.devices requires resource=\"resourceclaims/driver\", \

@@ -67,7 +67,7 @@ impl ValidatingPlugin for RbacEscalation {
                     "escalate",
                     &attrs.resource.plural,
                     apimachinery::meta::name(attrs.object),
-                ) {
+                ).await {
                     return Ok(());
                 }
 
@@ -91,7 +91,7 @@ impl ValidatingPlugin for RbacEscalation {
                     ("clusterroles", "")
                 };
 
-                if is_allowed(attrs, "bind", plural, &name) {
+                if is_allowed(attrs, "bind", plural, &name).await {
                     return Ok(());
                 }
 
@@ -107,11 +107,11 @@ impl ValidatingPlugin for RbacEscalation {
     }
 }
 
-fn is_allowed(attrs: &AdmissionAttributes<'_>, verb: &str, resource: &str, name: &str) -> bool {
+async fn is_allowed(attrs: &AdmissionAttributes<'_>, verb: &str, resource: &str, name: &str) -> bool {
     let namespace = attrs.request.namespace.as_str();
     let attributes =
         Attributes { verb, group: GROUP, resource, namespace, name, ..Attributes::default() };
-    attrs.authorizer.allows(&attrs.request.user, &attributes)
+    attrs.authorizer.allows(&attrs.request.user, &attributes).await
 }
 
 /// Checks that the user holds every permission in `rules`. Upstream: `ConfirmNoEscalation`.

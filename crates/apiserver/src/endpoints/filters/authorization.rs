@@ -22,12 +22,13 @@ pub(super) struct Authorization {
 
 impl Filter for Authorization {
     async fn handle(&self, request: HttpRequest, next: &Next) -> HttpResponse {
-        let decision = request_user(request.extensions()).and_then(|user| {
-            match &*RequestInfo::for_request(&request) {
-                RequestInfo::Rest(rest) => self.authorize_rest(&user, rest),
-                RequestInfo::Grpc(method) => self.authorize_grpc(&user, *method),
-            }
-        });
+        let info = RequestInfo::for_request(&request);
+        let user = request_user(request.extensions());
+        let decision = match (user, &*info) {
+            (Ok(user), RequestInfo::Rest(rest)) => self.authorize_rest(&user, rest).await,
+            (Ok(user), RequestInfo::Grpc(method)) => self.authorize_grpc(&user, *method).await,
+            (Err(error), _) => Err(error),
+        };
 
         match decision {
             Ok(()) => next.run(request).await,
@@ -37,22 +38,22 @@ impl Filter for Authorization {
 }
 
 impl Authorization {
-    fn authorize_rest(&self, user: &User, info: &RestRequestInfo) -> Result<(), ApiError> {
+    async fn authorize_rest(&self, user: &User, info: &RestRequestInfo) -> Result<(), ApiError> {
         let attributes = info.attributes();
-        self.authorizer.check_with_selector(user, attributes)?;
+        self.authorizer.check_with_selector(user, attributes).await?;
 
         // A WebSocket upgrade is a GET, but read-only users must not get a shell, so `create` is
         // required too (KEP-4006).
         if let RequestTarget::Resource(path) = &info.target
             && path.streaming_subresource().is_some_and(|subresource| subresource.is_interactive())
         {
-            self.authorizer.check(user, &Attributes { verb: "create", ..attributes })?;
+            self.authorizer.check(user, &Attributes { verb: "create", ..attributes }).await?;
         }
 
         Ok(())
     }
 
-    fn authorize_grpc(&self, user: &User, method: GrpcMethodKind) -> Result<(), ApiError> {
+    async fn authorize_grpc(&self, user: &User, method: GrpcMethodKind) -> Result<(), ApiError> {
         let needs_discovery = match method {
             GrpcMethodKind::Discovery | GrpcMethodKind::Reflection => true,
             // These are expensive even if every item is denied, so they are closed to anonymous
@@ -67,6 +68,6 @@ impl Authorization {
         }
 
         self.authorizer
-            .check(user, &Attributes { verb: "get", path: "/apis", ..Attributes::default() })
+            .check(user, &Attributes { verb: "get", path: "/apis", ..Attributes::default() }).await
     }
 }

@@ -17,7 +17,7 @@ pub(super) struct Impersonation {
 
 impl Filter for Impersonation {
     async fn handle(&self, mut request: HttpRequest, next: &Next) -> HttpResponse {
-        match self.switch_user(&mut request) {
+        match self.switch_user(&mut request).await {
             Ok(()) => next.run(request).await,
             Err(error) => reject(request, error).await,
         }
@@ -25,7 +25,7 @@ impl Filter for Impersonation {
 }
 
 impl Impersonation {
-    fn switch_user(&self, request: &mut HttpRequest) -> Result<(), ApiError> {
+    async fn switch_user(&self, request: &mut HttpRequest) -> Result<(), ApiError> {
         if !request.headers().keys().any(|name| name.as_str().starts_with("impersonate-")) {
             return Ok(());
         }
@@ -39,7 +39,8 @@ impl Impersonation {
         };
 
         let caller = request_user(request.extensions())?;
-        let user = impersonate(caller, request.headers(), &self.authorizer, action)?;
+        let headers = request.headers();
+        let user = Box::pin(impersonate(caller, headers, &self.authorizer, action)).await?;
         tracing::Span::current().record("impersonated_user", user.name.as_str());
         request.extensions_mut().insert(user);
 

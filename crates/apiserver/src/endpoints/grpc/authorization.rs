@@ -55,29 +55,30 @@ impl CallAuthorizer {
     ///
     /// Returns 400 without a key, 403 if the user lacks permission, and only then 404 if the
     /// resource does not exist.
-    pub(super) fn authorize_objects(&self, call: ObjectCall) -> Result<Request, ApiError> {
+    pub(super) async fn authorize_objects(&self, call: ObjectCall) -> Result<Request, ApiError> {
         let ObjectCall { user, key, subresource, action } = call;
         let key = key.ok_or_else(|| ApiError::bad_request("key is required"))?;
         let gvr = key.resource.unwrap_or_default();
 
-        let check_unresolved = |action: &Action| {
-            let attributes = Attributes {
-                verb: action.verb(),
-                group: &gvr.group,
-                resource: &gvr.resource,
-                subresource: &subresource,
-                namespace: &key.namespace,
-                name: &key.name,
-                fields: action.field_selector(),
-                path: "",
-            };
-            self.authorizer.check_with_selector(&user, attributes)
+        let unresolved = Attributes {
+            verb: action.verb(),
+            group: &gvr.group,
+            version: &gvr.version,
+            resource: &gvr.resource,
+            subresource: &subresource,
+            namespace: &key.namespace,
+            name: &key.name,
+            ..Attributes::default()
         };
 
         let Some(resource) = self.storage.find_resource(&gvr.group, &gvr.version, &gvr.resource)
         else {
             // Authorize first, so that a 404 does not reveal which resources exist.
-            check_unresolved(&action)?;
+            let fields = action.field_selector();
+            let labels = action.label_selector();
+            let attributes = Attributes { fields, labels, ..unresolved };
+            self.authorizer.check_with_selector(&user, attributes).await?;
+
             return Err(ApiError::NotFound {
                 resource: ResourceName::new(gvr.group, "resources"),
                 name: gvr.resource,
@@ -87,14 +88,15 @@ impl CallAuthorizer {
         let request =
             Request::new_get(user.clone(), resource, &subresource, &key.namespace, &key.name);
         let request = Request { action, ..request };
-        let Err(denied) = self.authorizer.check_with_selector(&user, request.attributes()) else {
+        let Err(denied) = self.authorizer.check_with_selector(&user, request.attributes()).await else {
             return Ok(request);
         };
         self.metrics.observe_request(&request.resource, &request.attributes(), 403, Duration::ZERO);
 
         // A cluster-scoped resource drops the namespace. Saying so would reveal that it exists.
-        if !key.namespace.is_empty() {
-            check_unresolved(&request.action)?;
+        if !key.namespace.is_empty() && !request.resource.namespaced {
+            let attributes = Attributes { namespace: &key.namespace, ..request.attributes() };
+            self.authorizer.check_with_selector(&user, attributes).await?;
         }
         Err(denied)
     }
@@ -120,18 +122,18 @@ impl CallAuthorizer {
     }
 
     /// Returns whether `user` may watch all objects of a resource.
-    pub(super) fn may_watch(&self, user: &User, resource: &Resource) -> bool {
+    pub(super) async fn may_watch(&self, user: &User, resource: &Resource) -> bool {
         let attributes = Attributes {
             verb: "watch",
             group: &resource.group,
             resource: &resource.plural,
             ..Attributes::default()
         };
-        self.authorizer.allows(user, &attributes)
+        self.authorizer.allows(user, &attributes).await
     }
 
     /// Authorizes logs, exec, attach or port forwarding, and returns the request for the pod.
-    pub(super) fn authorize_pod_stream(
+    pub(super) async fn authorize_pod_stream(
         &self,
         user: Arc<User>,
         subresource: StreamingSubresource,
@@ -139,27 +141,27 @@ impl CallAuthorizer {
         name: &str,
     ) -> Result<Request, ApiError> {
         let verb = if subresource.is_interactive() { Verb::Create } else { Verb::Get };
-        self.authorize_pod(user, verb, subresource.as_str(), namespace, name)
+        self.authorize_pod(user, verb, subresource.as_str(), namespace, name).await
     }
 
     /// Authorizes asking for a pod's scheduling explanation, and returns the request for the pod.
-    pub(super) fn authorize_explain(
+    pub(super) async fn authorize_explain(
         &self,
         user: Arc<User>,
         namespace: &str,
         name: &str,
     ) -> Result<Request, ApiError> {
-        self.authorize_pod(user, Verb::Get, "why", namespace, name)
+        self.authorize_pod(user, Verb::Get, "why", namespace, name).await
     }
 
     /// Authorizes answering scheduling explanations, which only a user that may bind pods can do.
-    pub(super) fn authorize_scheduler(&self, user: &Arc<User>) -> Result<(), ApiError> {
-        self.authorize_pod(user.clone(), Verb::Create, "binding", "", "").map(drop)
+    pub(super) async fn authorize_scheduler(&self, user: &Arc<User>) -> Result<(), ApiError> {
+        self.authorize_pod(user.clone(), Verb::Create, "binding", "", "").await.map(drop)
     }
 
     /// Authorizes reading a page of the kubelet API, such as `stats/summary` or `pods`. Each needs
     /// the `nodes` subresource that the kubelet requires for it (KEP-2862).
-    pub(super) fn authorize_node_page(
+    pub(super) async fn authorize_node_page(
         &self,
         user: &User,
         node: &str,
@@ -167,25 +169,29 @@ impl CallAuthorizer {
     ) -> Result<(), ApiError> {
         let check = |subresource| self.authorize_node(user, Verb::Get, subresource, node);
 
-        match page.split('/').next().unwrap_or_default() {
-            subresource @ ("stats" | "metrics") => check(subresource),
-            subresource @ ("healthz" | "configz") => check(subresource).or_else(|_| check("proxy")),
-            "pods" | "runningpods" => check("pods").or_else(|_| check("proxy")),
-            _ => check("proxy"),
+        let narrow = match page.split('/').next().unwrap_or_default() {
+            subresource @ ("stats" | "metrics") => return check(subresource).await,
+            subresource @ ("healthz" | "configz") => subresource,
+            "pods" | "runningpods" => "pods",
+            _ => return check("proxy").await,
+        };
+        match check(narrow).await {
+            Ok(()) => Ok(()),
+            Err(_) => check("proxy").await,
         }
     }
 
     /// Authorizes an operation on a node's images, which needs `nodes/proxy`.
-    pub(super) fn authorize_images(
+    pub(super) async fn authorize_images(
         &self,
         user: &User,
         verb: Verb,
         node: &str,
     ) -> Result<(), ApiError> {
-        self.authorize_node(user, verb, "proxy", node)
+        self.authorize_node(user, verb, "proxy", node).await
     }
 
-    fn authorize_pod(
+    async fn authorize_pod(
         &self,
         user: Arc<User>,
         verb: Verb,
@@ -197,11 +203,11 @@ impl CallAuthorizer {
         let request = Request::new_get(user, pods, subresource, namespace, name);
 
         let attributes = Attributes { verb: verb.as_str(), ..request.attributes() };
-        self.authorizer.check(&request.user, &attributes)?;
+        self.authorizer.check(&request.user, &attributes).await?;
         Ok(request)
     }
 
-    fn authorize_node(
+    async fn authorize_node(
         &self,
         user: &User,
         verb: Verb,
@@ -215,6 +221,6 @@ impl CallAuthorizer {
             name,
             ..Attributes::default()
         };
-        self.authorizer.check(user, &attributes)
+        self.authorizer.check(user, &attributes).await
     }
 }

@@ -116,7 +116,7 @@ impl Placement for ExplainService {
     async fn why(&self, call: Call<pb::WhyRequest>) -> Result<Reply<pb::WhyReply>, Status> {
         let user = authenticated_user(&call)?;
         let pb::WhyRequest { namespace, name } = call.into_inner();
-        let request = self.authorizer.authorize_explain(user, &namespace, &name);
+        let request = self.authorizer.authorize_explain(user, &namespace, &name).await;
         let request = request.map_err(|error| to_grpc_status(&error))?;
         self.explain(&request).await.map(Reply::new)
     }
@@ -126,7 +126,7 @@ impl Placement for ExplainService {
         call: Call<Streaming<pb::WhyAnswer>>,
     ) -> Result<Reply<Self::AnswerStream>, Status> {
         let user = authenticated_user(&call)?;
-        self.authorizer.authorize_scheduler(&user).map_err(|error| to_grpc_status(&error))?;
+        self.authorizer.authorize_scheduler(&user).await.map_err(|error| to_grpc_status(&error))?;
 
         let (sender, requests) = mpsc::channel(MAX_QUEUED_REQUESTS);
         self.broker.lock().schedulers.push(sender.clone());

@@ -44,7 +44,7 @@ impl GrpcService {
     ) -> Result<Request, Status> {
         let admit = async {
             let request =
-                self.authorizer.authorize_pod_stream(user, subresource, namespace, name)?;
+                self.authorizer.authorize_pod_stream(user, subresource, namespace, name).await?;
             if let Some(mut options) = options {
                 self.registry
                     .admit_subresource(&request, &request.resource, &mut options, None)
@@ -191,7 +191,7 @@ impl Node for GrpcService {
         let user = authenticated_user(&call)?;
         let message = call.into_inner();
         self.authorizer
-            .authorize_node_page(&user, &message.node, &message.page)
+            .authorize_node_page(&user, &message.node, &message.page).await
             .map_err(|error| to_grpc_status(&error))?;
 
         let mut agent =
@@ -203,15 +203,14 @@ impl Node for GrpcService {
 impl GrpcService {
     /// Authorizes `nodes/proxy`, as for the kubelet API, and returns a client for the node's
     /// images.
-    fn images_client<T>(
+    async fn images_client(
         &self,
-        call: &Call<T>,
+        user: Arc<User>,
         verb: Verb,
         node: &str,
     ) -> Result<ImagesClient<Channel>, Status> {
-        let user = authenticated_user(call)?;
         self.authorizer
-            .authorize_images(&user, verb, node)
+            .authorize_images(&user, verb, node).await
             .map_err(|error| to_grpc_status(&error))?;
 
         let channel = self.nodes.channel(node).map_err(|error| to_grpc_status(&error))?;
@@ -227,7 +226,8 @@ impl Images for GrpcService {
         &self,
         call: Call<pb::ListImagesRequest>,
     ) -> Result<Reply<pb::ListImagesReply>, Status> {
-        let mut agent = self.images_client(&call, Verb::Get, &call.get_ref().node)?;
+        let user = authenticated_user(&call)?;
+        let mut agent = self.images_client(user, Verb::Get, &call.get_ref().node).await?;
         agent.list(call.into_inner()).await.map_err(|e| from_agent_status(&e))
     }
 
@@ -243,7 +243,8 @@ impl Images for GrpcService {
             )));
         };
 
-        let mut agent = self.images_client(&call, Verb::Create, &node)?;
+        let user = authenticated_user(&call)?;
+        let mut agent = self.images_client(user, Verb::Create, &node).await?;
         let input =
             prepend_first(pb::LoadImageInput { input: Some(Input::Node(node)) }, call.into_inner());
         agent.load(input).await.map_err(|e| from_agent_status(&e))
@@ -253,7 +254,8 @@ impl Images for GrpcService {
         &self,
         call: Call<pb::PullImageRequest>,
     ) -> Result<Reply<Self::PullStream>, Status> {
-        let mut agent = self.images_client(&call, Verb::Create, &call.get_ref().node)?;
+        let user = authenticated_user(&call)?;
+        let mut agent = self.images_client(user, Verb::Create, &call.get_ref().node).await?;
         Ok(forward_stream(
             agent.pull(call.into_inner()).await.map_err(|e| from_agent_status(&e))?.into_inner(),
         ))
@@ -263,7 +265,8 @@ impl Images for GrpcService {
         &self,
         call: Call<pb::RemoveImageRequest>,
     ) -> Result<Reply<pb::RemoveImageReply>, Status> {
-        let mut agent = self.images_client(&call, Verb::Delete, &call.get_ref().node)?;
+        let user = authenticated_user(&call)?;
+        let mut agent = self.images_client(user, Verb::Delete, &call.get_ref().node).await?;
         agent.remove(call.into_inner()).await.map_err(|e| from_agent_status(&e))
     }
 }

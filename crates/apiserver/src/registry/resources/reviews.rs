@@ -7,7 +7,7 @@ use apimachinery::selector::LabelSelector;
 use apimachinery::value::{Map, Value};
 use auth::User;
 
-use crate::authorization::AccessDecision;
+use crate::authorization::Verdict;
 use crate::authorization::rbac::{Attributes, PolicyRule};
 use crate::registry::{Outcome, Registry, decode};
 use crate::request::{Action, Request};
@@ -62,9 +62,9 @@ pub(crate) async fn create_review(
 
             status
         }
-        "SelfSubjectAccessReview" => review_access(registry, &request.user, &object),
+        "SelfSubjectAccessReview" => review_access(registry, &request.user, &object).await,
         "SubjectAccessReview" | "LocalSubjectAccessReview" => {
-            review_access(registry, &review_subject(&object), &object)
+            review_access(registry, &review_subject(&object), &object).await
         }
         "SelfSubjectRulesReview"
             if object.str_at(&["spec", "namespace"]).unwrap_or("").is_empty() =>
@@ -120,7 +120,7 @@ fn review_subject(object: &Value) -> User {
 }
 
 /// Returns the status of an access review.
-fn review_access(registry: &Registry, user: &User, object: &Value) -> Value {
+async fn review_access(registry: &Registry, user: &User, object: &Value) -> Value {
     let field = |section: &str, key: &str| object.str_at(&["spec", section, key]).unwrap_or("");
     let attributes = if object.at(&["spec", "nonResourceAttributes"]).is_some() {
         Attributes {
@@ -132,6 +132,7 @@ fn review_access(registry: &Registry, user: &User, object: &Value) -> Value {
         Attributes {
             verb: field("resourceAttributes", "verb"),
             group: field("resourceAttributes", "group"),
+            version: field("resourceAttributes", "version"),
             resource: field("resourceAttributes", "resource"),
             subresource: field("resourceAttributes", "subresource"),
             namespace: field("resourceAttributes", "namespace"),
@@ -141,11 +142,17 @@ fn review_access(registry: &Registry, user: &User, object: &Value) -> Value {
     };
 
     let mut status = Value::Object(Map::default());
-    let AccessDecision { allowed, reason } = registry.authorizer.explain(user, &attributes);
-    status.set("allowed", Value::Bool(allowed));
+    let decision = registry.authorizer.authorize(user, &attributes).await;
+    status.set("allowed", Value::Bool(decision.is_allowed()));
 
-    if let Some(reason) = reason {
-        status.set("reason", reason);
+    if decision.verdict == Verdict::Deny {
+        status.set("denied", Value::Bool(true));
+    }
+    if !decision.reason().is_empty() {
+        status.set("reason", decision.reason());
+    }
+    if let Some(error) = &decision.error {
+        status.set("evaluationError", &**error);
     }
 
     let raw_selector =

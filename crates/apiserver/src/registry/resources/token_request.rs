@@ -156,33 +156,31 @@ async fn restrict_node_request(
         .await?
         .map(|entry| entry.parse());
 
-    let check_audience = |audience: &Value| match &pod {
-        Some(pod) if !is_audience_allowed(registry, request, pod, audience.text()) => {
-            Err(Denial(format!(
+    let forbidden = |Denial(message)| ApiError::Forbidden {
+        resource: request.resource.resource_name(),
+        name: request.name.clone(),
+        message,
+        causes: Vec::new(),
+    };
+    node_restriction::admit_token_request(token_request, pod.as_ref(), node).map_err(forbidden)?;
+
+    let Some(pod) = &pod else { return Ok(()) };
+    for audience in token_request["spec"]["audiences"].items() {
+        if !is_audience_allowed(registry, request, pod, audience.text()).await {
+            return Err(forbidden(Denial(format!(
                 "audience {audience} not found in pod spec volume, {} is not authorized to \
                  request tokens for this audience",
                 request.user.name
-            )))
+            ))));
         }
-        _ => Ok(()),
-    };
+    }
 
-    let allowed = node_restriction::admit_token_request(token_request, pod.as_ref(), node);
-    allowed
-        .and_then(|()| {
-            token_request["spec"]["audiences"].items().iter().try_for_each(check_audience)
-        })
-        .map_err(|Denial(message)| ApiError::Forbidden {
-            resource: request.resource.resource_name(),
-            name: request.name.clone(),
-            message,
-            causes: Vec::new(),
-        })
+    Ok(())
 }
 
 /// NodeRestriction: returns whether one of the pod's volumes needs this audience, or the node is
 /// authorized to request it (KEP-4412).
-fn is_audience_allowed(
+async fn is_audience_allowed(
     registry: &Registry,
     request: &Request,
     pod: &Value,
@@ -228,7 +226,7 @@ fn is_audience_allowed(
     let attributes =
         Attributes { verb, resource: audience, subresource: "", ..request.attributes() };
     pod["spec"]["volumes"].items().iter().any(needs_audience)
-        || registry.authorizer.allows(&request.user, &attributes)
+        || registry.authorizer.allows(&request.user, &attributes).await
 }
 
 /// Returns the requested audiences, or the API server's own if none were requested.
