@@ -11,8 +11,12 @@ use integration_tests::{binary_path, host};
 
 /// The file with the settings common to all daemons, and the files with shared config structs.
 const COMMON: &str = "crates/daemon/src/config.rs";
-const STRUCTS: &[&str] =
-    &["crates/daemon/src/net/tls.rs", "crates/daemon/src/net/tls_policy.rs", "crates/daemon/src/telemetry.rs", COMMON];
+const STRUCTS: &[&str] = &[
+    "crates/daemon/src/net/tls.rs",
+    "crates/daemon/src/net/tls_policy.rs",
+    "crates/daemon/src/telemetry.rs",
+    COMMON,
+];
 const GENERATED_NOTICE: &str = "Written by a test from the code (`just bless`).";
 const TABLE_HEADER: &str = "| Key | Default | Description |\n|---|---|---|\n";
 
@@ -93,7 +97,11 @@ fn config_reference_is_up_to_date() {
         ),
         ("log", "LogConfig", toml::Value::try_from(daemon::telemetry::LogConfig::default())),
         ("health", "HealthListen", toml::Value::try_from(daemon::config::HealthListen::default())),
-        ("tls_policy", "TlsPolicy", toml::Value::try_from(daemon::net::tls_policy::TlsPolicy::default())),
+        (
+            "tls_policy",
+            "TlsPolicy",
+            toml::Value::try_from(daemon::net::tls_policy::TlsPolicy::default()),
+        ),
     ];
     for (section, struct_name, values) in sections {
         write!(text, "\n## [{section}]\n\n{TABLE_HEADER}").unwrap();

@@ -152,7 +152,11 @@ impl Authorizer {
 }
 
 /// Converts a decision that does not allow the request to its error.
-fn to_result(decision: &Decision, user: &User, attributes: &Attributes<'_>) -> Result<(), ApiError> {
+fn to_result(
+    decision: &Decision,
+    user: &User,
+    attributes: &Attributes<'_>,
+) -> Result<(), ApiError> {
     match &decision.error {
         _ if decision.is_allowed() => Ok(()),
         Some(error) => Err(ApiError::Internal(error.to_string())),

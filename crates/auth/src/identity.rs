@@ -14,6 +14,10 @@ pub const UNAUTHENTICATED: &str = "system:unauthenticated";
 /// The superuser group.
 pub const MASTERS: &str = "system:masters";
 
+/// The common names of the API server's client certificates. Node agents trust them without
+/// asking an authorizer.
+pub const API_SERVER_CLIENT_NAMES: &[&str] = &["kube-apiserver", "kube-apiserver-kubelet-client"];
+
 /// The user that makes a request. Corresponds to `UserInfo` in `authentication.k8s.io`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {

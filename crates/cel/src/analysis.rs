@@ -14,6 +14,25 @@ impl Program {
         is_referenced
     }
 
+    /// Returns whether the expression contains `variable.field`, `variable.?field` or
+    /// `has(variable.field)`.
+    #[must_use]
+    pub fn selects_field(&self, variable: &str, field: &str) -> bool {
+        let is_variable = |expr: &Expr| matches!(expr, Expr::Ident(name) if **name == *variable);
+
+        let mut is_selected = false;
+        visit(&self.0, &mut |expr| {
+            is_selected |= match expr {
+                Expr::Has { operand, name, .. } => is_variable(operand) && **name == *field,
+                Expr::Member(operand, members) if is_variable(operand) => {
+                    matches!(members.first(), Some(Member::Field { name, .. }) if **name == *field)
+                }
+                _ => false,
+            }
+        });
+        is_selected
+    }
+
     /// Returns the nesting depth of comprehensions. Comprehensions over literals do not count,
     /// because their size is fixed.
     #[must_use]

@@ -192,7 +192,10 @@ fn load_with<C: Config>(
     }
 
     let mut config = build_full::<C>(&entries)?;
-    config.tls_policy.validate().map_err(|error| ConfigError::Value(error.context("tls_policy")))?;
+    config
+        .tls_policy
+        .validate()
+        .map_err(|error| ConfigError::Value(error.context("tls_policy")))?;
     config.daemon.validate().map_err(ConfigError::Value)?;
     Ok(config)
 }

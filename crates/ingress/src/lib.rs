@@ -128,7 +128,8 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
     let workers = workers::start(&ctx)?;
     for (address, listener) in [(&config.http, Listener::Http), (&config.https, Listener::Https)] {
         let address = address.parse()?;
-        let tls = (listener == Listener::Https).then(|| certificates.server_config()).transpose()?;
+        let tls =
+            (listener == Listener::Https).then(|| certificates.server_config()).transpose()?;
 
         let listener_problems = listener_problems.clone();
         let wake = wake.clone();

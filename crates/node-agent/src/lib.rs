@@ -67,10 +67,6 @@ use runtime::containerd::process::EmbeddedContainerd;
 use server::{NodeService, http_endpoints};
 use volumes::csi::registry;
 
-/// Users that may call the gRPC API (logs, exec and so on), in addition to the `system:masters`
-/// group.
-const ALLOWED_USERS: &[&str] = &["kube-apiserver", "kube-apiserver-kubelet-client"];
-
 /// Runs the agent as a standalone daemon that talks to the API server over the network.
 ///
 /// # Errors
@@ -162,7 +158,8 @@ fn authorize_caller(request: Request<()>) -> Result<Request<()>, Status> {
         .and_then(|leaf| auth::identity::User::from_certificate(leaf));
 
     let is_allowed = user.is_some_and(|user| {
-        ALLOWED_USERS.contains(&user.name.as_str()) || user.in_group(auth::identity::MASTERS)
+        auth::identity::API_SERVER_CLIENT_NAMES.contains(&user.name.as_str())
+            || user.in_group(auth::identity::MASTERS)
     });
 
     if is_allowed {

@@ -33,9 +33,7 @@ pub(super) fn is_exempt(attrs: &AdmissionAttributes<'_>) -> bool {
         Action::Delete(_) => request.subresource == "eviction",
         _ => false,
     };
-    request.resource.group == EXEMPT_GROUP
-        || request.is_internal()
-        || already_admitted
+    request.resource.group == EXEMPT_GROUP || request.is_internal() || already_admitted
 }
 
 /// Returns the resource that describes the written object's kind. For some subresources it differs
@@ -364,7 +362,11 @@ impl Activation {
         self.eval_with(expression, &MUTATION_VARIABLES).await
     }
 
-    async fn eval_with(&self, expression: &str, names: &'static [&'static str]) -> Result<Val, Error> {
+    async fn eval_with(
+        &self,
+        expression: &str,
+        names: &'static [&'static str],
+    ) -> Result<Val, Error> {
         let program = cel::compile_cached(expression, names);
         let program = program.as_ref().as_ref().map_err(Clone::clone)?;
         let mut values = self.values.clone();

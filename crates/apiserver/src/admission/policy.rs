@@ -268,7 +268,11 @@ async fn apply_mutations(
         .map_err(|error| PolicyError::evaluation(error.message()))?;
     let mut activation = Activation::new(attrs, &versioned, namespace_object, params);
 
-    if !activation.matches_conditions(&spec["matchConditions"]).await.map_err(PolicyError::evaluation)? {
+    if !activation
+        .matches_conditions(&spec["matchConditions"])
+        .await
+        .map_err(PolicyError::evaluation)?
+    {
         return Ok(attrs.object.clone());
     }
 

@@ -159,7 +159,8 @@ async fn call_webhook(
     let conditions = &hook["matchConditions"];
     if !conditions.is_empty() {
         match Activation::new(attrs, &versioned, namespace_object.as_deref(), &Value::Null)
-            .matches_conditions(conditions).await
+            .matches_conditions(conditions)
+            .await
         {
             Ok(true) => {}
             Ok(false) => return Ok(None),

@@ -96,7 +96,9 @@ impl ImpersonatedIdentity<'_> {
         authorizer: &Authorizer,
         action: Option<Attributes<'_>>,
     ) -> Result<(), ApiError> {
-        let Err(denied) = self.check(user, authorizer, "impersonate", "").await else { return Ok(()) };
+        let Err(denied) = self.check(user, authorizer, "impersonate", "").await else {
+            return Ok(());
+        };
 
         // Constrained impersonation never grants a node identity or `system:masters` (KEP-5284).
         let is_privileged = self.name.starts_with("system:node:")

@@ -5,6 +5,7 @@
 //! <https://kubernetes.io/docs/reference/access-authn-authz/node/>.
 
 use api::field_selector::FieldSelector;
+use apimachinery::selector::{LabelSelector, Op, Requirement};
 use apimachinery::value::Value;
 
 use super::rbac::Attributes;
@@ -21,106 +22,118 @@ const SECRET_REFERENCES: &[(&str, &str)] = &[
     ("azureFile", "secretName"),
 ];
 
+/// The label that assigns a `local-path` PersistentVolume to a node.
+const VOLUME_NODE_LABEL: &str = "ironclad.io/node";
+
 /// Decides a node's request from its pods' references. `None` defers to the `system:node`
-/// ClusterRole.
+/// ClusterRole. The NodeRestriction admission plugin checks what only the request body shows.
 pub(crate) fn authorize_node(
     cache: &WatchCache,
     node: &str,
     attributes: &Attributes<'_>,
 ) -> Option<bool> {
-    let is_read = matches!(attributes.verb, "get" | "list" | "watch");
-    let has_name = !attributes.name.is_empty();
+    // Unscheduled pods have an empty node name too.
+    if node.is_empty() {
+        return Some(false);
+    }
+
+    let Attributes { verb, subresource, namespace, name, .. } = *attributes;
+    let is_get = verb == "get" && subresource.is_empty();
+    let is_list = matches!(verb, "list" | "watch") && subresource.is_empty();
 
     // A pod's references are namespaced, so they never authorize a request across all namespaces.
-    let pods = |namespace: &str| {
-        if namespace.is_empty() { Vec::new() } else { pods_on_node(cache, node, namespace) }
+    let is_used_by_pod = || {
+        !namespace.is_empty()
+            && !name.is_empty()
+            && pods_on_node(cache, node, namespace)
+                .iter()
+                .any(|pod| pod_references(pod, attributes))
+    };
+    let is_used_by_volume = || {
+        !namespace.is_empty()
+            && !name.is_empty()
+            && volumes_on_node(cache, node).iter().any(|v| volume_references_secret(v, attributes))
     };
 
-    let selects_own_node = |field| {
-        attributes.verb != "get"
-            && FieldSelector::parse(attributes.fields)
-                .is_ok_and(|selector| selector.requires_exact_match(field) == Some(node))
+    let selects_own_node = || {
+        FieldSelector::parse(attributes.fields)
+            .is_ok_and(|selector| selector.requires_exact_match("spec.nodeName") == Some(node))
+    };
+    let is_on_own_node = |key: &str| {
+        let object = cache.resource(attributes.resource).get(key);
+        object.is_some_and(|object| object.parse()["spec"]["nodeName"].text() == node)
     };
 
     Some(match (attributes.group, attributes.resource) {
-        ("", "secrets" | "configmaps") => {
-            is_read
-                && has_name
-                && (pods(attributes.namespace).iter().any(|pod| pod_references(pod, attributes))
-                    || (attributes.resource == "secrets"
-                        && !attributes.namespace.is_empty()
-                        && volumes_on_node(cache, node)
-                            .iter()
-                            .any(|v| volume_references_secret(v, attributes))))
-        }
-        ("", "nodes") if is_read && attributes.subresource.is_empty() => {
-            attributes.name == node || selects_own_node("metadata.name")
-        }
-        ("", "pods") if is_read && attributes.subresource.is_empty() => {
-            let pod = cache
-                .resource("pods")
-                .get(&format!("{}/{}", attributes.namespace, attributes.name));
-            selects_own_node("spec.nodeName")
-                || pod.is_some_and(|pod| pod.parse()["spec"]["nodeName"].text() == node)
+        ("", "secrets") => (is_get || is_list) && (is_used_by_pod() || is_used_by_volume()),
+        ("", "configmaps") => (is_get || is_list) && is_used_by_pod(),
+        ("", "nodes") if is_get || is_list => name == node,
+        ("", "pods") if is_get || is_list => {
+            (is_list && selects_own_node()) || is_on_own_node(&format!("{namespace}/{name}"))
         }
         ("", "persistentvolumeclaims") => {
-            let updates_status =
-                attributes.subresource == "status" && matches!(attributes.verb, "update" | "patch");
-            (is_read || updates_status)
-                && has_name
-                && pods(attributes.namespace).iter().any(|pod| pod_references(pod, attributes))
+            let updates_status = subresource == "status" && matches!(verb, "update" | "patch");
+            (is_get || updates_status) && is_used_by_pod()
         }
-        ("", "serviceaccounts") if attributes.subresource == "token" => {
-            attributes.verb == "create"
-                && pods(attributes.namespace).iter().any(|pod| pod_references(pod, attributes))
+        ("", "serviceaccounts") => {
+            (is_get || (verb == "create" && subresource == "token")) && is_used_by_pod()
         }
-        // Nodes watch PersistentVolumes to find their own `local-path` volumes, and release them on
-        // deletion.
-        ("", "persistentvolumes") if !has_name => matches!(attributes.verb, "list" | "watch"),
-        ("", "persistentvolumes") if attributes.verb == "patch" => {
-            let attachment =
-                cache.resource("persistentvolumes").get(attributes.name).map(|entry| entry.parse());
-            attachment.is_some_and(|volume| {
-                apimachinery::meta::label(&volume, "ironclad.io/node") == Some(node)
-                    && volume.at(&["metadata", "deletionTimestamp"]).is_some()
-            })
+        ("", "persistentvolumes") if is_get => {
+            volumes_on_node(cache, node).iter().any(|v| apimachinery::meta::name(v) == name)
         }
+        // Unlike a kubelet, a node agent watches its own `local-path` volumes, and releases them
+        // when they are deleted.
+        ("", "persistentvolumes") if is_list => selects_own_volumes(attributes.labels, node),
         ("", "persistentvolumes") => {
-            is_read
-                && volumes_on_node(cache, node)
-                    .iter()
-                    .any(|v| apimachinery::meta::name(v) == attributes.name)
+            verb == "patch" && subresource.is_empty() && is_own_deleted_volume(cache, node, name)
         }
-        ("resource.k8s.io", "resourceclaims") => {
-            is_read
-                && has_name
-                && pods(attributes.namespace).iter().any(|pod| pod_references(pod, attributes))
-        }
-        ("storage.k8s.io", "volumeattachments") => {
-            let attachment = cache.resource("volumeattachments").get(attributes.name);
-            is_read && attachment.is_some_and(|a| a.parse()["spec"]["nodeName"].text() == node)
-        }
+        ("resource.k8s.io", "resourceclaims") => is_get && is_used_by_pod(),
+        ("resource.k8s.io", "resourceslices") => match verb {
+            _ if !subresource.is_empty() => false,
+            "create" => true,
+            "get" | "update" | "patch" | "delete" => is_on_own_node(name),
+            "list" | "watch" | "deletecollection" => selects_own_node(),
+            _ => false,
+        },
+        ("storage.k8s.io", "volumeattachments") => is_get && is_on_own_node(name),
         ("coordination.k8s.io", "leases") | ("storage.k8s.io", "csinodes") => {
-            // The name is unknown when a create is authorized. The NodeRestriction admission plugin
-            // checks it.
-            let is_own = attributes.verb == "create" || attributes.name == node;
+            // The name is unknown when a create is authorized.
+            let is_own = verb == "create" || name == node;
             let verbs = ["get", "create", "update", "patch", "delete"];
-            let in_scope =
-                attributes.resource == "csinodes" || attributes.namespace == "kube-node-lease";
+            let in_scope = attributes.resource == "csinodes" || namespace == "kube-node-lease";
 
-            is_own && in_scope && verbs.contains(&attributes.verb)
+            is_own && in_scope && subresource.is_empty() && verbs.contains(&verb)
         }
         _ => return None,
     })
 }
 
-/// Returns the pods on a node. An empty `namespace` means all namespaces.
+/// Returns whether a label selector matches only the `local-path` volumes of `node`.
+fn selects_own_volumes(labels: &str, node: &str) -> bool {
+    let is_own = |requirement: &Requirement| {
+        requirement.key == VOLUME_NODE_LABEL
+            && matches!(&requirement.op, Op::In(values) if *values == [node])
+    };
+    LabelSelector::parse(labels).is_ok_and(|selector| selector.requirements.iter().any(is_own))
+}
+
+fn is_own_deleted_volume(cache: &WatchCache, node: &str, name: &str) -> bool {
+    cache.resource("persistentvolumes").get(name).is_some_and(|entry| {
+        let volume = entry.parse();
+        apimachinery::meta::label(&volume, VOLUME_NODE_LABEL) == Some(node)
+            && apimachinery::meta::deletion_timestamp(&volume).is_some()
+    })
+}
+
+/// Returns the pods on a node, except mirror pods, which the node itself creates. An empty
+/// `namespace` means all namespaces.
 fn pods_on_node(cache: &WatchCache, node: &str, namespace: &str) -> Vec<Value> {
     let prefix = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };
     let pods = cache.resource("pods").list_by_node(node, &prefix).entries;
     pods.into_iter()
         .map(|(_, entry)| entry.parse())
         .filter(|pod| pod.str_at(&["spec", "nodeName"]) == Some(node))
+        .filter(|pod| apimachinery::meta::annotation(pod, "kubernetes.io/config.mirror").is_none())
         .collect()
 }
 

@@ -4,7 +4,6 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use auth::User;
@@ -607,22 +606,23 @@ impl Objects for GrpcService {
             list.iter().map(ToString::to_string).collect()
         };
 
-        let kinds = catalog.all().iter().zip(revisions).map(|(resource, changed)| pb::ResourceKind {
-            resource: Some(pb::Resource {
-                group: resource.group.to_string(),
-                version: resource.version.to_string(),
-                resource: resource.plural.to_string(),
-            }),
-            kind: resource.kind.to_string(),
-            singular: resource.singular.to_string(),
-            short_names: to_strings(&resource.short_names),
-            categories: to_strings(&resource.categories),
-            namespaced: resource.namespaced,
-            verbs: to_strings(&resource.verbs),
-            subresources: resource.subresources.iter().map(|s| s.name.to_string()).collect(),
-            columns: resource.columns.iter().map(to_proto_column).collect(),
-            changed,
-        });
+        let kinds =
+            catalog.all().iter().zip(revisions).map(|(resource, changed)| pb::ResourceKind {
+                resource: Some(pb::Resource {
+                    group: resource.group.to_string(),
+                    version: resource.version.to_string(),
+                    resource: resource.plural.to_string(),
+                }),
+                kind: resource.kind.to_string(),
+                singular: resource.singular.to_string(),
+                short_names: to_strings(&resource.short_names),
+                categories: to_strings(&resource.categories),
+                namespaced: resource.namespaced,
+                verbs: to_strings(&resource.verbs),
+                subresources: resource.subresources.iter().map(|s| s.name.to_string()).collect(),
+                columns: resource.columns.iter().map(to_proto_column).collect(),
+                changed,
+            });
 
         Ok(Reply::new(pb::ResourcesReply { kinds: kinds.collect() }))
     }

@@ -217,7 +217,8 @@ pub fn serve_connection<S, B>(
                 InvalidAuthority::Repair => Box::new(AuthorityFixup::new(io)),
             };
 
-            let expiry = close_on_expiry(identity.certificate_not_after(), &clock, shutdown.clone());
+            let expiry =
+                close_on_expiry(identity.certificate_not_after(), &clock, shutdown.clone());
             tokio::select! {
                 biased;
                 result = serve_http(io, make_service(identity), executor, shutdown) => result,

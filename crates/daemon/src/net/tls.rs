@@ -81,11 +81,7 @@ struct PeerState {
 
 impl Peer {
     pub(crate) fn new(chain: Vec<CertificateDer<'static>>) -> Self {
-        Self(Arc::new(PeerState {
-            chain,
-            not_after: OnceLock::new(),
-            extension: OnceLock::new(),
-        }))
+        Self(Arc::new(PeerState { chain, not_after: OnceLock::new(), extension: OnceLock::new() }))
     }
 
     /// Returns the client's verified leaf certificate, if it presented one.
@@ -110,7 +106,10 @@ impl Peer {
     /// Returns when the client's certificate, or one of its intermediates, expires, in Unix seconds.
     #[must_use]
     pub fn certificate_not_after(&self) -> Option<i64> {
-        *self.0.not_after.get_or_init(|| self.0.chain.iter().filter_map(crate::certificate::not_after).min())
+        *self
+            .0
+            .not_after
+            .get_or_init(|| self.0.chain.iter().filter_map(crate::certificate::not_after).min())
     }
 
     /// Returns the per-connection value, calling `init` on first use. Returns `None` if it was

@@ -16,7 +16,10 @@ const TLS12_SUITES: &[(&str, CipherSuite)] = {
     &[
         ("TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256", C::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256),
         ("TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384", C::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384),
-        ("TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305", C::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256),
+        (
+            "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305",
+            C::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+        ),
         (
             "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
             C::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
@@ -87,7 +90,8 @@ impl TlsPolicy {
     /// # Errors
     /// If a name is unknown, or the list leaves TLS 1.2 without a cipher suite.
     pub fn validate(&self) -> anyhow::Result<()> {
-        let supported = || TLS12_SUITES.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
+        let supported =
+            || TLS12_SUITES.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
 
         for name in &self.cipher_suites {
             if tls12_suite(name).is_none() && !IGNORED_SUITES.contains(&name.as_str()) {
@@ -120,7 +124,10 @@ impl TlsPolicy {
             SupportedCipherSuite::Tls12(_) if self.min_version == TlsVersion::Tls13 => false,
             SupportedCipherSuite::Tls12(_) => {
                 self.cipher_suites.is_empty()
-                    || self.cipher_suites.iter().any(|name| tls12_suite(name) == Some(suite.suite()))
+                    || self
+                        .cipher_suites
+                        .iter()
+                        .any(|name| tls12_suite(name) == Some(suite.suite()))
             }
         }
     }

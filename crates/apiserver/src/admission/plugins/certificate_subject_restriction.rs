@@ -1,5 +1,5 @@
 //! The CertificateSubjectRestriction admission plugin: rejects a request for a client certificate
-//! in the `system:masters` group.
+//! in the `system:masters` group, or with the API server's own name. Both bypass authorization.
 //!
 //! Upstream: `plugin/pkg/admission/certificates/subjectrestriction`.
 
@@ -21,10 +21,20 @@ impl ValidatingPlugin for CertificateSubjectRestriction {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
         let Some(csr) = new_certificate_request(attrs) else { return Ok(()) };
 
-        let is_masters = csr.groups.iter().any(|group| group == auth::identity::MASTERS);
-        if is_masters && signer_name(attrs.object) == CLIENT_SIGNER {
+        if signer_name(attrs.object) != CLIENT_SIGNER {
+            return Ok(());
+        }
+
+        if csr.groups.iter().any(|group| group == auth::identity::MASTERS) {
             return Err(attrs.forbidden(format!(
                 "use of {CLIENT_SIGNER} signer with system:masters group is not allowed"
+            )));
+        }
+
+        if auth::identity::API_SERVER_CLIENT_NAMES.contains(&csr.name.as_str()) {
+            return Err(attrs.forbidden(format!(
+                "use of {CLIENT_SIGNER} signer with the common name {} is not allowed",
+                csr.name
             )));
         }
 

@@ -82,6 +82,7 @@ fn admit(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
         ("", "pods", "status") => admit_pod_status(attrs, node),
         ("", "nodes", "" | "status") => admit_node(attrs, node),
         ("", "persistentvolumeclaims", "status") => admit_claim_status(attrs, node),
+        ("", "persistentvolumes", "") => admit_volume(attrs, node),
         ("coordination.k8s.io", "leases", "") => admit_lease(attrs, node),
         ("storage.k8s.io", "csinodes", "") if target_name(attrs) != node => Err(Denial(
             "can only access CSINode with the same name as the requesting node".to_owned(),
@@ -237,6 +238,24 @@ pub(crate) fn check_before_update(request: &Request, old: &Value) -> Result<(), 
     })
 }
 
+/// NodeRestriction: rejects a node's eviction of another node's pod, before it counts against a
+/// PodDisruptionBudget.
+///
+/// # Errors
+///
+/// Returns 403 with upstream's message.
+pub(crate) fn check_before_eviction(request: &Request, pod: &Value) -> Result<(), ApiError> {
+    match request.user.node() {
+        Some(node) if spec_node_name(pod) != node => Err(ApiError::Forbidden {
+            resource: request.resource.resource_name(),
+            name: request.name.clone(),
+            message: format!("node {node} can only evict pods with spec.nodeName set to itself"),
+            causes: Vec::new(),
+        }),
+        _ => Ok(()),
+    }
+}
+
 fn check_pod_is_on_node(pod: &Value, node: &str) -> Decision {
     if spec_node_name(pod) == node {
         return Ok(());
@@ -367,6 +386,23 @@ fn admit_claim_status(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
         "node {node:?} is not allowed to update fields other than status.capacity and \
          status.conditions"
     )))
+}
+
+/// A node may update a PersistentVolume only to remove finalizers, once it has deleted the data.
+fn admit_volume(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
+    let Some(old) = attrs.old.filter(|_| !attrs.is_delete()) else { return Ok(()) };
+    let without_allowed_fields = |volume: &Value| {
+        let mut volume = volume.clone();
+        for key in ["finalizers", "managedFields", "resourceVersion"] {
+            volume.remove_at(&["metadata", key]);
+        }
+        volume
+    };
+
+    if without_allowed_fields(old) == without_allowed_fields(attrs.object) {
+        return Ok(());
+    }
+    Err(Denial(format!("node {node:?} can only remove finalizers from a PersistentVolume")))
 }
 
 fn admit_lease(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {

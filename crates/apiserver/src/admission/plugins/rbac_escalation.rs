@@ -67,7 +67,9 @@ impl ValidatingPlugin for RbacEscalation {
                     "escalate",
                     &attrs.resource.plural,
                     apimachinery::meta::name(attrs.object),
-                ).await {
+                )
+                .await
+                {
                     return Ok(());
                 }
 
@@ -107,7 +109,12 @@ impl ValidatingPlugin for RbacEscalation {
     }
 }
 
-async fn is_allowed(attrs: &AdmissionAttributes<'_>, verb: &str, resource: &str, name: &str) -> bool {
+async fn is_allowed(
+    attrs: &AdmissionAttributes<'_>,
+    verb: &str,
+    resource: &str,
+    name: &str,
+) -> bool {
     let namespace = attrs.request.namespace.as_str();
     let attributes =
         Attributes { verb, group: GROUP, resource, namespace, name, ..Attributes::default() };

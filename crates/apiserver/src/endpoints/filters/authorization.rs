@@ -68,6 +68,7 @@ impl Authorization {
         }
 
         self.authorizer
-            .check(user, &Attributes { verb: "get", path: "/apis", ..Attributes::default() }).await
+            .check(user, &Attributes { verb: "get", path: "/apis", ..Attributes::default() })
+            .await
     }
 }

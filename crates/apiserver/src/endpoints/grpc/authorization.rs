@@ -88,7 +88,8 @@ impl CallAuthorizer {
         let request =
             Request::new_get(user.clone(), resource, &subresource, &key.namespace, &key.name);
         let request = Request { action, ..request };
-        let Err(denied) = self.authorizer.check_with_selector(&user, request.attributes()).await else {
+        let Err(denied) = self.authorizer.check_with_selector(&user, request.attributes()).await
+        else {
             return Ok(request);
         };
         self.metrics.observe_request(&request.resource, &request.attributes(), 403, Duration::ZERO);

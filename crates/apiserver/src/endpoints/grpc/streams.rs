@@ -191,7 +191,8 @@ impl Node for GrpcService {
         let user = authenticated_user(&call)?;
         let message = call.into_inner();
         self.authorizer
-            .authorize_node_page(&user, &message.node, &message.page).await
+            .authorize_node_page(&user, &message.node, &message.page)
+            .await
             .map_err(|error| to_grpc_status(&error))?;
 
         let mut agent =
@@ -210,7 +211,8 @@ impl GrpcService {
         node: &str,
     ) -> Result<ImagesClient<Channel>, Status> {
         self.authorizer
-            .authorize_images(&user, verb, node).await
+            .authorize_images(&user, verb, node)
+            .await
             .map_err(|error| to_grpc_status(&error))?;
 
         let channel = self.nodes.channel(node).map_err(|error| to_grpc_status(&error))?;

@@ -6,6 +6,7 @@
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
+use crate::admission::plugins::node_restriction;
 use crate::registry::create::FieldTracking;
 use crate::registry::subresource::{created_status, resource_for_kind};
 use crate::registry::update::UpdatedObject;
@@ -64,6 +65,8 @@ impl Registry {
             .get_consistent(&request.resource, &request.namespace, &request.name)
             .await?;
         let pod = entry.ok_or_else(|| request.not_found())?.parse();
+        node_restriction::check_before_eviction(request, &pod)?;
+
         let phase = pod.str_at(&["status", "phase"]);
         let ignores_pdb = matches!(phase, Some("Succeeded" | "Failed" | "Pending"))
             || apimachinery::meta::deletion_timestamp(&pod).is_some();
