@@ -334,6 +334,7 @@ fn start_threads(
         disk_reserve_bytes: config.disk_reserve_bytes,
         snapshot_entries: config.snapshot_entries.max(1),
         snapshot_dir: Path::new(&config.data_dir).join("snapshots"),
+        snapshot_lock: Mutex::new(()),
         raft_requests: raft_sender,
         members: watch::Sender::new(initial_members),
         is_sole_member: AtomicBool::new(false),

@@ -3,6 +3,7 @@
 //!
 //! The Raft and apply loops run on their own threads behind it. Upstream: etcd's `EtcdServer`.
 
+pub mod defragment;
 pub mod join;
 pub mod metrics;
 pub mod pipeline;
@@ -93,6 +94,8 @@ pub struct Server {
     pub snapshot_entries: u64,
     /// The snapshot directory.
     pub snapshot_dir: PathBuf,
+    /// Held while a snapshot is saved, because all are written under one temporary name.
+    pub snapshot_lock: Mutex<()>,
     /// The Raft thread's request queue.
     pub raft_requests: SyncSender<RaftRequest>,
     /// Publishes membership changes.

@@ -8,7 +8,7 @@ use store::{Config, Store};
 use tokio_util::sync::CancellationToken;
 use wire::etcdserverpb::alarm_request::AlarmAction;
 use wire::etcdserverpb::{
-    AlarmRequest, AlarmType, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
+    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
 };
 
 fn config(dir: &std::path::Path) -> Config {
@@ -196,5 +196,72 @@ async fn format_2_files_are_readable_and_writable() {
         // New entries are appended in the current format.
         put(server, 1).await;
         stop(store, ctx).await;
+    }
+}
+
+/// Returns the names of the entries of `dir` that hold `marker` in any file.
+fn entries_containing(dir: &std::path::Path, marker: &[u8]) -> Vec<String> {
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(dir).unwrap().map(Result::unwrap) {
+        let is_found = if entry.path().is_dir() {
+            !entries_containing(&entry.path(), marker).is_empty()
+        } else {
+            let bytes = std::fs::read(entry.path()).unwrap();
+            bytes.windows(marker.len()).any(|window| window == marker)
+        };
+
+        names.extend(is_found.then(|| entry.file_name().into_string().unwrap()));
+    }
+
+    names.sort();
+    names
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn defragment_erases_compacted_values_from_all_files() {
+    // It has no repetitions, so LZ4 stores it literally.
+    const MARKER: &[u8] = b"Zq8Xw3Vn5Tb1Ry7Pm";
+    let dir = tempfile::tempdir().unwrap();
+    let large_value = "x".repeat(100_000);
+    let put_large = async |server: &Server, prefix: &[u8]| {
+        let value = [prefix, large_value.as_bytes()].concat().into();
+        let request = PutRequest { key: "secret".into(), value, ..Default::default() };
+        server.propose(&Proposer::Store, &Op::Put(request)).await.unwrap();
+    };
+
+    // The value reaches every kind of file.
+    let (store, ctx) = open_store(dir.path()).await;
+    put_large(store.server(), MARKER).await;
+    for n in 0..30 {
+        put(store.server(), n).await;
+    }
+    stop(store, ctx).await;
+    assert_eq!(entries_containing(dir.path(), MARKER), ["log", "snapshots", "state"]);
+
+    let (store, ctx) = open_store(dir.path()).await;
+    let server = store.server();
+    put_large(server, b"").await;
+    let revision = server.current_header().revision;
+    let compact = Op::Compact(CompactionRequest { revision, physical: false });
+    server.propose(&Proposer::Store, &compact).await.unwrap();
+
+    store::server::defragment::run(server, &ctx).await.unwrap();
+    assert_eq!(entries_containing(dir.path(), MARKER), [""; 0]);
+    assert_eq!(server.current_header().revision, revision);
+
+    // Nothing is lost by a clean stop, by a crash, or by a crash that damages the newer snapshot.
+    put(server, 99).await;
+    let crashed = crash_copy(dir.path());
+    let damaged = crash_copy(dir.path());
+    let snapshots = std::fs::read_dir(damaged.path().join("snapshots")).unwrap();
+    std::fs::write(snapshots.map(|entry| entry.unwrap().path()).max().unwrap(), "").unwrap();
+    stop(store, ctx).await;
+
+    for dir in [dir, crashed, damaged] {
+        let (store, ctx) = open_store(dir.path()).await;
+        assert_eq!(value(store.server(), "k1"), "99");
+        assert!(value(store.server(), "secret") == large_value);
+        stop(store, ctx).await;
+        assert_eq!(entries_containing(dir.path(), MARKER), [""; 0]);
     }
 }

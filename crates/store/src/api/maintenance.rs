@@ -26,6 +26,7 @@ use crate::error::RequestError;
 use crate::mvcc::{self, Error, Op, Reply};
 use crate::raft::replica::ReplicaInput;
 use crate::raft::request::RaftRequest;
+use crate::server::defragment::{self, DefragmentError};
 use crate::storage::backup;
 
 /// The only valid downgrade target for `VERSION`.
@@ -118,7 +119,12 @@ impl Maintenance for Services {
     ) -> Result<Response<DefragmentResponse>, Status> {
         self.ensure_voter()?;
         self.require_admin(request).await?;
-        // The LSM backend compacts itself, so there is nothing to defragment.
+
+        defragment::run(&self.server, &self.ctx).await.map_err(|error| match error {
+            DefragmentError::Request(error) => error.into(),
+            DefragmentError::Disk(_) => Status::internal(error.to_string()),
+            DefragmentError::Busy => Status::unavailable(error.to_string()),
+        })?;
         Ok(Response::new(DefragmentResponse { header: Some(self.server.current_header()) }))
     }
 

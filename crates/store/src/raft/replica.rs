@@ -328,6 +328,25 @@ impl<D: Disk> Replica<D> {
         Ok(output)
     }
 
+    /// See [`Wal::seal_active_segment`].
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn seal_wal(&mut self) -> Result<Option<u64>, WalError> {
+        self.wal.seal_active_segment()
+    }
+
+    /// Drops the log up to the `older` of two snapshots. A member that is further behind receives
+    /// the `newer` one, so the dropped entries never reach another disk.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn release_log(&mut self, older: EntryId, newer: EntryId) -> Result<(), WalError> {
+        self.node.set_snapshot(newer);
+        self.node.compact(older.index);
+        self.wal.release(older.index)
+    }
+
     /// Closes the WAL at a clean stop.
     ///
     /// # Errors

@@ -1,9 +1,11 @@
 //! The requests that other threads send to the Raft thread.
 
+use crate::entry::EntryId;
 use crate::error::RequestError;
 use crate::membership::MembershipChange;
 use crate::mvcc::Reply;
 use crate::raft::replica::ReplicaInput;
+use crate::storage::backend::Rewrite;
 use tokio::sync::oneshot;
 
 /// Delivers the result of a proposal.
@@ -25,6 +27,27 @@ pub enum RaftRequest {
     ReadIndex(ReadIndexSender),
     /// Delivers a peer message or snapshot event.
     Step(ReplicaInput),
+    /// Runs one step of a defragmentation.
+    Defragment(DefragmentStep),
     /// Stops the thread.
     Stop,
+}
+
+/// The steps of a defragmentation that must run in the write pipeline.
+#[derive(Debug)]
+pub enum DefragmentStep {
+    /// Rewrites the backend after it has received all applied entries.
+    RewriteBackend(oneshot::Sender<Rewrite>),
+    /// Starts a new WAL segment. Responds with the highest index in the earlier ones, or with
+    /// `None` if the disk is full.
+    SealWal(oneshot::Sender<Option<u64>>),
+    /// Drops the log entries that two new snapshots cover, from the disk and from memory.
+    ReleaseWal {
+        /// The older snapshot.
+        older: EntryId,
+        /// The newer snapshot.
+        newer: EntryId,
+        /// Signals completion.
+        done: oneshot::Sender<()>,
+    },
 }

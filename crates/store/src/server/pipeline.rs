@@ -17,6 +17,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use daemon::SystemDisk;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use crate::apply::{ApplyBatch, StateMachine};
 use crate::auth::TokenEffect;
@@ -26,8 +27,9 @@ use crate::lessor::Lessor;
 use crate::mvcc::RevisionEvents;
 use crate::raft::node::OutgoingMessage;
 use crate::raft::replica::{ApplyTask, Replica, ReplicaInput, ReplicaOutput, TICK_MS};
-use crate::raft::request::{RaftRequest, ReadIndexSender, ReplySender};
+use crate::raft::request::{DefragmentStep, RaftRequest, ReadIndexSender, ReplySender};
 use crate::server::Server;
+use crate::storage::backend::Rewrite;
 use crate::storage::{snapshot, wal};
 use crate::watch::UnsyncedWatcher;
 
@@ -57,6 +59,8 @@ pub enum ApplyJob {
     ReleaseReads(Vec<ReadIndexSender>),
     /// Requests a snapshot.
     Snapshot,
+    /// Requests a rewrite of the backend.
+    RewriteBackend(oneshot::Sender<Rewrite>),
 }
 
 /// State shared with the Raft thread so that it can apply a lone write inline, which is faster than
@@ -119,6 +123,8 @@ pub enum BackendJob {
     Rebuild(Box<StateMachine>, SyncSender<()>),
     /// Requests a snapshot.
     Snapshot,
+    /// Copies the backend into new files.
+    Rewrite(oneshot::Sender<Rewrite>),
 }
 
 /// A request to the snapshot thread.
@@ -173,7 +179,7 @@ impl PendingRequests {
                 inputs.push(ReplicaInput::Read(self.register(Waiter::Read(reader))))
             }
             RaftRequest::Step(input) => inputs.push(input),
-            RaftRequest::Stop => {}
+            RaftRequest::Defragment(_) | RaftRequest::Stop => {}
         }
 
         bytes
@@ -261,13 +267,35 @@ pub fn raft_thread(
         let mut bytes = 0;
         let mut next = Some(first);
         while let Some(request) = next {
-            if matches!(request, RaftRequest::Stop) {
-                return Ok(replica.close()?);
+            match request {
+                RaftRequest::Stop => return Ok(replica.close()?),
+                RaftRequest::Defragment(step) => {
+                    run_defragment_step(step, &mut replica, |job| apply_state.enqueue(jobs, job))?;
+                }
+                request => bytes += pending.accept(request, &mut inputs),
             }
-            bytes += pending.accept(request, &mut inputs);
             next = if bytes > BATCH_BYTES_MAX { None } else { requests.try_recv().ok() };
         }
     }
+}
+
+fn run_defragment_step(
+    step: DefragmentStep,
+    replica: &mut Replica,
+    enqueue: impl FnOnce(ApplyJob) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    match step {
+        DefragmentStep::RewriteBackend(done) => enqueue(ApplyJob::RewriteBackend(done))?,
+        DefragmentStep::SealWal(done) => {
+            let _receiver_dropped = done.send(replica.seal_wal()?);
+        }
+        DefragmentStep::ReleaseWal { older, newer, done } => {
+            replica.release_log(older, newer)?;
+            let _receiver_dropped = done.send(());
+        }
+    }
+
+    Ok(())
 }
 
 fn publish_status(server: &Server, replica: &Replica, output: &ReplicaOutput) {
@@ -358,6 +386,10 @@ pub fn apply_thread(
             Ok(ApplyJob::Snapshot) => {
                 flush(&|_| true)?;
                 backend_jobs.send(BackendJob::Snapshot)?;
+            }
+            Ok(ApplyJob::RewriteBackend(done)) => {
+                flush(&|_| true)?;
+                backend_jobs.send(BackendJob::Rewrite(done))?;
             }
             Err(RecvTimeoutError::Timeout) => {
                 // Flush only if nothing was applied inline while this thread waited.
@@ -553,6 +585,10 @@ pub fn backend_thread(
                 let _receiver_dropped = done.send(());
                 continue;
             }
+            BackendJob::Rewrite(done) => {
+                let _receiver_dropped = done.send(server.backend.rewrite()?);
+                continue;
+            }
             BackendJob::Snapshot => SnapshotRequest::Now,
         };
 
@@ -578,6 +614,7 @@ pub fn snapshot_thread(server: &Server, request: &Receiver<SnapshotRequest>) -> 
 
     while let Ok(request) = request.recv() {
         if request == SnapshotRequest::Close {
+            let _snapshot_guard = server.snapshot_lock.lock();
             return Ok(server.backend.close()?);
         }
 
@@ -614,15 +651,16 @@ pub fn snapshot_thread(server: &Server, request: &Receiver<SnapshotRequest>) -> 
 }
 
 /// A snapshot file that was just written.
-struct SavedSnapshot {
+pub(super) struct SavedSnapshot {
     /// The last log entry that it covers.
-    entry_id: EntryId,
+    pub(super) entry_id: EntryId,
     /// The size of the file.
     bytes: u64,
 }
 
 /// Saves a snapshot and releases the WAL segments that two snapshots cover.
-fn save_snapshot(server: &Server) -> io::Result<SavedSnapshot> {
+pub(super) fn save_snapshot(server: &Server) -> io::Result<SavedSnapshot> {
+    let _snapshot_guard = server.snapshot_lock.lock();
     let _rebuild_guard = server.rebuild_lock.read();
     let _backend_guard = server.backend.read_guard();
     let applied = server.applied.read().clone();

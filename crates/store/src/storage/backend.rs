@@ -6,6 +6,7 @@
 //! rebuilt.
 
 mod integrity;
+mod rewrite;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -31,6 +32,7 @@ use crate::mvcc::record::{self, MvccMetadata, REVISION_BYTES};
 use crate::mvcc::{self, Backend, LARGE_BYTES, MvccStore, Revision, RevisionEvents};
 use crate::storage::block::{self, Block, BlockBuilder};
 use integrity::Integrity;
+pub use rewrite::Rewrite;
 
 /// Key prefix of event blocks, followed by the block's first revision.
 const EVENTS_PREFIX: u8 = b'b';

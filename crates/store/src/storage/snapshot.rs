@@ -30,6 +30,9 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// How many snapshots are kept.
 const RETAINED_SNAPSHOTS: usize = 2;
 
+/// The temporary name of a snapshot that a peer is sending.
+const DOWNLOAD_FILE: &str = "arriving";
+
 /// Writes one snapshot, block by block.
 #[derive(Debug)]
 pub struct SnapshotWriter<D: Disk = SystemDisk> {
@@ -345,6 +348,17 @@ pub fn read_chunks<D: Disk>(
     }
 }
 
+/// Deletes what an interrupted [`receive`] left behind. A running one fails, and the peer retries.
+///
+/// # Errors
+/// Fails on disk errors.
+pub fn remove_partial_download<D: Disk>(disk: &D, dir: &Path) -> io::Result<()> {
+    match disk.remove(&dir.join(DOWNLOAD_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
 /// Writes a peer's snapshot to `dir`, then verifies, syncs and renames it. Returns its membership.
 ///
 /// # Errors
@@ -356,7 +370,7 @@ pub fn receive<D: Disk>(
     chunks: impl Iterator<Item = Bytes>,
 ) -> io::Result<Membership> {
     disk.create_dir(dir)?;
-    let temp_path = dir.join("arriving");
+    let temp_path = dir.join(DOWNLOAD_FILE);
     let mut file = disk.create(&temp_path)?;
 
     for chunk in chunks {

@@ -373,6 +373,20 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
+    /// Starts a new segment, and returns the index that [`Wal::release`] needs in order to delete
+    /// all earlier ones. Returns `None` if the disk is too full for a new segment.
+    ///
+    /// # Errors
+    /// Fails on disk errors.
+    pub fn seal_active_segment(&mut self) -> Result<Option<u64>, WalError> {
+        self.sync()?;
+        let sequence = self.sequence;
+        self.roll()?;
+
+        let last_index = self.sealed.iter().map(|segment| segment.last_index).max();
+        Ok(last_index.filter(|_| self.sequence > sequence))
+    }
+
     /// Returns whether the disk is full and only preallocated space remains.
     #[must_use]
     pub fn is_full(&self) -> bool {
