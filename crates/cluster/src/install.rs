@@ -37,6 +37,10 @@ const ENVIRONMENT_FILE: &str = "/etc/ironclad/environment";
 /// The file with the services' settings that follow from flags and from `[cluster]`.
 const GENERATED_FILE: &str = "/etc/ironclad/generated.toml";
 
+/// The file that declares the users of the services.
+const USERS_FILE: &str = "/etc/sysusers.d/ironclad.conf";
+const USERS: &str = include_str!("../../../deploy/systemd/sysusers.conf");
+
 /// Marker file that exists until all services have restarted after a change to shared files.
 const RESTART_PENDING_FILE: &str = "/etc/ironclad/restart-owed";
 const DISCOVER_TIMER: &str = "discover-ironclad.timer";
@@ -676,6 +680,9 @@ pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
         .chain([MANIFESTS_SERVICE, BACKUP_SERVICE, "ironclad"].map(str::to_owned));
     let mut files = vec![format!("{UNIT_DIR}/ironclad-.service.d"), LEGACY_IMAGES_DIR.to_owned()];
     files.push(format!("{UNIT_DIR}/ironclad-node-agent.service.d"));
+
+    // The users themselves stay, so that their IDs never pass to others while files still have them.
+    files.push(USERS_FILE.to_owned());
     files.extend(DROP_INS.map(|(name, _)| format!("{UNIT_DIR}/{name}")));
     let stop_flag = if target.root.is_none() { &["--now"][..] } else { &[] };
     for timer in TIMERS.into_iter().filter(|timer| target.resolve(UNIT_DIR).join(timer).exists()) {

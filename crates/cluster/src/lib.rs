@@ -47,6 +47,7 @@ mod readiness;
 pub mod recorded_members;
 pub mod recovery;
 mod redaction;
+mod service_users;
 pub mod settings;
 pub mod status;
 pub mod store_membership;

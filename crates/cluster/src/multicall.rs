@@ -31,6 +31,7 @@ const PROGRAMS: &[Program] = &[
     daemon!("ingress", ingress::run),
     daemon!("manifests", crate::manifests::service::run),
     daemon!("backup-scheduler", crate::backup::schedule::run_service),
+    Program { name: "prepare", main: crate::service_users::main },
     Program { name: "pki", main: auth::pki_command::main },
 ];
 

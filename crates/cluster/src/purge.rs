@@ -124,6 +124,9 @@ impl<'a> Purge<'a> {
             purge.delete_managed_file(name)?;
         }
         purge.delete_volumes(options)?;
+
+        // systemd creates this directory for the API server, even if it writes no audit log.
+        remove_if_empty(&purge.dir.join("audit"))?;
         purge.delete_tree(&purge.dir.join(RECOVERY_STAGING_DIR))?;
         purge.keep_backups()?;
 

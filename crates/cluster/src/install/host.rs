@@ -11,11 +11,12 @@ use auth::cert_dir::{CertDir, read_pair};
 
 use super::{
     CONFIG_DIR, DAEMONS, DATA_DIR, DaemonSpec, FileSource, GENERATED_FILE, InstallTarget,
-    InstalledFile, RESTART_PENDING_FILE, binaries, unit_path,
+    InstalledFile, LOG_DIR, RESTART_PENDING_FILE, USERS, USERS_FILE, binaries, unit_path,
 };
 use crate::data_dir::DataDir;
 use crate::host_address::API_PORT;
-use crate::settings::{CONFIG_FILE, ClusterConfig, Settings};
+use crate::service_users::{self, UNPRIVILEGED_DAEMONS};
+use crate::settings::{CONFIG_FILE, ClusterConfig, Layout, Overrides, Settings};
 use crate::{api_certificate, credentials, kubeconfig, node_components};
 
 impl InstallTarget {
@@ -158,8 +159,9 @@ impl InstallTarget {
             return self.disable_service(&daemon.service());
         }
 
-        let [settings, binary, unit] = daemon.files(cluster)?;
+        let [settings, binary, mut unit] = daemon.files(cluster)?;
         let mut restart_pending = self.install_file(&settings)? || restart_pending;
+        self.create_users()?;
         if !self.dry_run {
             // Validate the configuration with the new binary before replacing the old one.
             let file = self.resolve(&settings.destination);
@@ -170,8 +172,43 @@ impl InstallTarget {
                 })?;
         }
 
+        // A drop-in may choose another user or further groups.
+        let has_drop_ins = self.resolve(&format!("{}.d", unit.destination)).exists();
+        if daemon.name == "proxy" && self.proxy_needs_root() {
+            let text = daemon.unit.replace("User=ironclad-proxy", "User=root");
+            unit.source = FileSource::Text(text);
+        } else if self.is_live() && UNPRIVILEGED_DAEMONS.contains(&daemon.name) && !has_drop_ins {
+            service_users::check_access(daemon.name)?;
+        }
+
         restart_pending |= self.install_files(&[binary, unit])?;
         self.start_or_restart_service(&daemon.service(), restart_pending)
+    }
+
+    /// Creates the users of the services and the log directory. An image without a user database
+    /// gets the users at its first boot.
+    fn create_users(&self) -> anyhow::Result<()> {
+        self.install_file(&InstalledFile::text(USERS_FILE.to_owned(), USERS))?;
+        if self.dry_run {
+            return Ok(());
+        }
+
+        std::fs::create_dir_all(self.resolve(LOG_DIR))
+            .with_context(|| format!("cannot create {LOG_DIR}"))?;
+        if !self.resolve("/etc/passwd").exists() {
+            return Ok(());
+        }
+
+        let mut command = Command::new("systemd-sysusers");
+        command.arg("--root").arg(self.resolve("/")).arg("ironclad.conf");
+        run_command(&mut command).context("cannot create the users of the services")
+    }
+
+    /// Returns whether the proxy runs in userspace mode, which enters the pods' network namespaces.
+    fn proxy_needs_root(&self) -> bool {
+        let overrides = Overrides::default();
+        Settings::load_for(Layout::SeparateServices, &self.data_dir(), &overrides)
+            .is_ok_and(|settings| settings.proxy.mode == proxy::ProxyMode::Userspace)
     }
 
     /// Like `upgrade_daemon`, for a service without a configuration file of its own.
