@@ -1,5 +1,6 @@
 //! Outbound connections from the API server to node agents, Services and webhooks.
 
+pub(crate) mod kubeconfig_webhook;
 pub(crate) mod node_client;
 pub(crate) mod service_resolver;
 pub(crate) mod webhook;

@@ -28,6 +28,7 @@ mod admission;
 mod authentication;
 mod authorization;
 mod config;
+mod config_file;
 mod controllers;
 mod conversion;
 mod egress;

@@ -43,6 +43,9 @@ pub use crate::object::Object;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a request waits in total for an overloaded server before it fails with 429.
+const MAX_RETRY_WAIT: Duration = Duration::from_secs(15);
+
 /// Maximum size of a response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
@@ -144,11 +147,14 @@ impl std::fmt::Display for Kind {
 /// Calls a gRPC method. The future is boxed because the compiler cannot prove tonic's future `Send`
 /// for every caller lifetime.
 macro_rules! call {
-    ($client:expr, $method:ident, $request:expr) => {{
-        let mut objects = $client.objects.clone();
-        let request = $request;
+    ($client:expr, $method:ident, $message:expr) => {{
+        let objects = $client.objects.clone();
         let timer = $client.metrics.as_ref().map(|metrics| metrics.start(stringify!($method)));
-        unary(async move { objects.$method(request).await }, timer).await
+        let send = move |request| {
+            let mut objects = objects.clone();
+            async move { objects.$method(request).await }.boxed()
+        };
+        unary(send_with_retries($message, send), timer).await
     }};
 }
 
@@ -259,7 +265,7 @@ impl Client {
     pub async fn get_raw(&self, kind: &Kind, namespace: &str, name: &str) -> Result<pb::Object> {
         let key = kind.key(namespace, name);
         let request = pb::GetRequest { key, ..Default::default() };
-        call!(self, get, with_deadline(request))
+        call!(self, get, request)
     }
 
     /// Gets the `scale` subresource of an object.
@@ -269,7 +275,7 @@ impl Client {
     pub async fn get_scale(&self, kind: &Kind, key: &Key) -> Result<pb::Object> {
         let key = kind.key(&key.namespace, &key.name);
         let request = pb::GetRequest { key, subresource: "scale".into(), ..Default::default() };
-        call!(self, get, with_deadline(request))
+        call!(self, get, request)
     }
 
     /// Gets an object using the namespace and projection of `scope`. The selectors are ignored.
@@ -284,7 +290,7 @@ impl Client {
     ) -> Result<pb::Object> {
         let key = kind.key(&scope.namespace, name);
         let request = pb::GetRequest { key, projection: scope.projection(), ..Default::default() };
-        call!(self, get, with_deadline(request))
+        call!(self, get, request)
     }
 
     /// Lists the objects in `scope` and returns them with the list's revision.
@@ -316,7 +322,7 @@ impl Client {
                 ..Default::default()
             };
 
-            let mut stream = call!(self, list, with_deadline(request))?;
+            let mut stream = call!(self, list, request)?;
             while let Some(chunk) = stream.message().await? {
                 revision = chunk.revision;
                 objects.extend(chunk.items);
@@ -394,7 +400,7 @@ impl Client {
         let mut request = self.create_request(kind, namespace, body);
         request.key = kind.key(namespace, name);
         subresource.clone_into(&mut request.subresource);
-        call!(self, create, with_deadline(request))
+        call!(self, create, request)
     }
 
     /// Builds one item for `create_many`. `body` is the object as JSON.
@@ -414,9 +420,7 @@ impl Client {
         &self,
         items: Vec<pb::CreateRequest>,
     ) -> Result<Vec<Result<pb::ItemReply>>> {
-        let send = |items| async {
-            call!(self, create_many, with_deadline(pb::CreateManyRequest { items }))
-        };
+        let send = |items| async { call!(self, create_many, pb::CreateManyRequest { items }) };
         send_in_chunks(items, |item| item.json.len(), send).await
     }
 
@@ -449,7 +453,7 @@ impl Client {
             json: to_json(object)?,
             options: self.write_options(),
         };
-        parse(&call!(self, update, with_deadline(request))?)
+        parse(&call!(self, update, request)?)
     }
 
     /// Patches an object or one of its subresources.
@@ -494,7 +498,7 @@ impl Client {
             force,
             options: self.write_options(),
         };
-        call!(self, patch, with_deadline(request))
+        call!(self, patch, request)
     }
 
     /// Deletes an object.
@@ -528,7 +532,7 @@ impl Client {
             propagation_policy: options.propagation.to_owned(),
             dry_run: false,
         };
-        call!(self, delete, with_deadline(request))
+        call!(self, delete, request)
     }
 
     /// Deletes all objects of a kind in `scope` and returns their number.
@@ -542,7 +546,7 @@ impl Client {
             field_selector: scope.fields.clone(),
             ..Default::default()
         };
-        Ok(call!(self, delete_collection, with_deadline(request))?.deleted)
+        Ok(call!(self, delete_collection, request)?.deleted)
     }
 
     /// Binds pods to nodes. Returns one result per binding, in order, with the revision of the
@@ -551,7 +555,7 @@ impl Client {
     /// # Errors
     /// If the request fails as a whole.
     pub async fn bind(&self, items: Vec<pb::Binding>) -> Result<Vec<Result<i64>>> {
-        let send = |items| async { call!(self, bind, with_deadline(pb::BindRequest { items })) };
+        let send = |items| async { call!(self, bind, pb::BindRequest { items }) };
         let replies = send_in_chunks(items, |_| 0, send).await?;
         Ok(replies.into_iter().map(|reply| Ok(reply?.revision)).collect())
     }
@@ -562,9 +566,7 @@ impl Client {
     /// # Errors
     /// If the request fails as a whole.
     pub async fn update_status(&self, items: Vec<pb::StatusPatch>) -> Result<Vec<Result<i64>>> {
-        let send = |items| async {
-            call!(self, update_status, with_deadline(pb::UpdateStatusRequest { items }))
-        };
+        let send = |items| async { call!(self, update_status, pb::UpdateStatusRequest { items }) };
         let replies = send_in_chunks(items, |item| item.merge_patch.len(), send).await?;
         Ok(replies.into_iter().map(|reply| Ok(reply?.revision)).collect())
     }
@@ -574,7 +576,7 @@ impl Client {
     /// # Errors
     /// Any API or transport error.
     pub async fn resources(&self) -> Result<Vec<pb::ResourceKind>> {
-        let request = with_deadline(pb::ResourcesRequest { changed: false });
+        let request = pb::ResourcesRequest { changed: false };
         Ok(call!(self, resources, request)?.kinds)
     }
 
@@ -584,7 +586,7 @@ impl Client {
     /// # Errors
     /// Any API or transport error.
     pub async fn last_changes(&self) -> Result<Vec<pb::ResourceKind>> {
-        let request = with_deadline(pb::ResourcesRequest { changed: true });
+        let request = pb::ResourcesRequest { changed: true };
         Ok(call!(self, resources, request)?.kinds)
     }
 
@@ -639,6 +641,31 @@ fn with_deadline<T>(message: T) -> tonic::Request<T> {
 
 type Reply<T> = std::result::Result<tonic::Response<T>, tonic::Status>;
 
+/// Returns how long to wait before repeating a request that API Priority and Fairness rejected. The
+/// server has not executed such a request.
+fn retry_after(status: &tonic::Status) -> Option<Duration> {
+    let seconds = status.metadata().get("retry-after")?.to_str().ok()?.parse().ok()?;
+    (status.code() == tonic::Code::ResourceExhausted).then_some(Duration::from_secs(seconds))
+}
+
+/// Sends a request, and repeats it while the server is overloaded.
+async fn send_with_retries<M: Clone, T>(
+    message: M,
+    send: impl Fn(tonic::Request<M>) -> BoxFuture<'static, Reply<T>>,
+) -> Reply<T> {
+    let mut remaining = MAX_RETRY_WAIT;
+    loop {
+        let reply = send(with_deadline(message.clone())).await;
+        let delay = reply.as_ref().err().and_then(retry_after);
+        let Some(delay) = delay.filter(|delay| !delay.is_zero() && *delay <= remaining) else {
+            return reply;
+        };
+
+        remaining -= delay;
+        tokio::time::sleep(daemon::jitter(delay)).await;
+    }
+}
+
 /// Awaits a request under a client-side deadline, which also covers transports that ignore gRPC
 /// timeouts.
 fn unary<T: 'static>(
@@ -662,6 +689,25 @@ fn unary<T: 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn only_a_rejection_with_retry_after_is_repeated() {
+        for (header, succeeds) in [(Some("1"), true), (Some("32"), false), (None, false)] {
+            let is_first = std::sync::atomic::AtomicBool::new(true);
+            let send = move |_: tonic::Request<()>| {
+                let mut status = tonic::Status::resource_exhausted("too many requests");
+                if let Some(seconds) = header {
+                    status.metadata_mut().insert("retry-after", seconds.parse().unwrap());
+                }
+
+                let is_first = is_first.swap(false, std::sync::atomic::Ordering::Relaxed);
+                let reply = if is_first { Err(status) } else { Ok(tonic::Response::new(())) };
+                std::future::ready(reply).boxed()
+            };
+
+            assert_eq!(send_with_retries((), send).await.is_ok(), succeeds, "{header:?}");
+        }
+    }
 
     #[test]
     fn attached_status_overrides_grpc_code() {

@@ -2,6 +2,7 @@
 
 pub(crate) mod authority_fixup;
 pub mod channel;
+pub mod connection_limit;
 pub(crate) mod connection_pool;
 pub mod health_endpoints;
 pub mod http_client;

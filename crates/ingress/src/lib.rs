@@ -326,7 +326,7 @@ fn serve_connection(
         stream,
         peer,
         tls,
-        daemon::net::server::InvalidAuthority::Reject,
+        &daemon::net::server::ListenerOptions::default(),
         |_| service,
         ctx,
     );

@@ -24,8 +24,8 @@ pub mod server;
 pub mod storage;
 pub mod watch;
 
-use daemon::net::server::InvalidAuthority;
 use daemon::net::server::Transport;
+use daemon::net::server::{InvalidAuthority, ListenerOptions};
 
 pub use config::Config;
 pub use member::{Store, open};
@@ -85,7 +85,7 @@ async fn listen(
         listener,
         tls,
         service,
-        InvalidAuthority::Repair,
+        ListenerOptions { invalid_authority: InvalidAuthority::Repair, ..Default::default() },
         ctx.clone(),
     );
     ctx.tasks.spawn_critical("client", serving);

@@ -4,6 +4,7 @@
 mod control_plane;
 mod extensions;
 mod filters;
+mod frontends;
 mod kube_rs;
 mod protocol;
 mod scheduler;

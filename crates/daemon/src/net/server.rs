@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures::future::{AbortHandle, Abortable};
 use http::{Request, Response};
 use http_body::Body;
 use hyper::body::Incoming;
@@ -24,6 +25,7 @@ use tower::{Service, ServiceExt};
 use crate::context::Context;
 use crate::net::authority_fixup::AuthorityFixup;
 use crate::net::channel::BoxError;
+use crate::net::connection_limit::UnauthenticatedLimit;
 use crate::net::connection_pool::MAX_CONCURRENT_STREAMS;
 use crate::net::inline_executor::{self, InlineExecutor};
 use crate::net::tls::Peer;
@@ -120,19 +122,30 @@ where
     S: Clone + Send + Sync + 'static,
     B: ResponseBody,
 {
-    serve_with(listener, tls, service, InvalidAuthority::Reject, ctx).await
+    serve_with(listener, tls, service, ListenerOptions::default(), ctx).await
 }
 
 /// What a listener does with an HTTP/2 request whose `:authority` header is malformed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum InvalidAuthority {
     /// Reset the stream, as RFC 9113 requires.
+    #[default]
     Reject,
     /// Replace the illegal characters. Some etcd clients send a whole URL in this header.
     Repair,
 }
 
-/// Like [`serve`], with a choice of how to treat malformed `:authority` headers.
+/// How a listener treats its connections.
+#[derive(Debug, Clone, Default)]
+pub struct ListenerOptions {
+    /// What to do with malformed `:authority` headers.
+    pub invalid_authority: InvalidAuthority,
+    /// Limits the connections that have no client certificate, until the service calls
+    /// [`Peer::mark_authenticated`].
+    pub unauthenticated_limit: Option<Arc<UnauthenticatedLimit>>,
+}
+
+/// Like [`serve`], with options.
 ///
 /// # Errors
 /// Fails only if the listener itself breaks.
@@ -140,7 +153,7 @@ pub async fn serve_with<S, B>(
     listener: TcpListener,
     tls: Option<Arc<ServerConfig>>,
     service: S,
-    invalid_authority: InvalidAuthority,
+    options: ListenerOptions,
     ctx: Context,
 ) -> anyhow::Result<()>
 where
@@ -156,7 +169,7 @@ where
                 request
             }))
         };
-        serve_connection(stream, address, tls.clone(), invalid_authority, make_service, &ctx);
+        serve_connection(stream, address, tls.clone(), &options, make_service, &ctx);
     })
     .await;
 
@@ -191,7 +204,7 @@ pub fn serve_connection<S, B>(
     stream: TcpStream,
     peer: SocketAddr,
     tls: Option<Arc<ServerConfig>>,
-    invalid_authority: InvalidAuthority,
+    options: &ListenerOptions,
     make_service: impl FnOnce(Peer) -> S + Send + 'static,
     ctx: &Context,
 ) where
@@ -201,6 +214,11 @@ pub fn serve_connection<S, B>(
     // Use a child token, because it is locked on every poll of the connection.
     let shutdown = ctx.shutdown.child_token();
     let clock = ctx.clock.clone();
+    let invalid_authority = options.invalid_authority;
+
+    let (close, closed) = AbortHandle::new_pair();
+    let slot = options.unauthenticated_limit.as_ref().map(|limit| limit.admit(peer.ip(), close));
+
     inline_executor::spawn(&ctx.tasks, |executor| async move {
         let connection = async {
             stream.set_nodelay(true)?;
@@ -211,6 +229,8 @@ pub fn serve_connection<S, B>(
                     None => return Ok(()),
                 },
             };
+
+            identity.set_origin(peer, slot.filter(|_| identity.certificate().is_none()));
 
             let io = match invalid_authority {
                 InvalidAuthority::Reject => io,
@@ -226,7 +246,7 @@ pub fn serve_connection<S, B>(
             }
         };
 
-        if let Err(error) = connection.await {
+        if let Ok(Err(error)) = Abortable::new(connection, closed).await {
             tracing::debug!(%peer, error = format!("{error:#}"), "connection ended");
         }
     });

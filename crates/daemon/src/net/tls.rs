@@ -1,15 +1,19 @@
 //! TLS settings, and the rustls configurations built from them.
 
 use std::any::Any;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, bail};
+use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use serde::{Deserialize, Serialize};
+
+use crate::net::connection_limit::UnauthenticatedSlot;
 
 /// Paths of the PEM files for one side of a TLS connection. An empty path is unused.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -77,11 +81,37 @@ struct PeerState {
     /// Per-connection data that the service derives from the certificate. Only the service knows
     /// its type.
     extension: OnceLock<Box<dyn Any + Send + Sync>>,
+    address: OnceLock<SocketAddr>,
+    /// Present until the client authenticates, if the listener limits such connections.
+    unauthenticated_slot: Mutex<Option<UnauthenticatedSlot>>,
 }
 
 impl Peer {
     pub(crate) fn new(chain: Vec<CertificateDer<'static>>) -> Self {
-        Self(Arc::new(PeerState { chain, not_after: OnceLock::new(), extension: OnceLock::new() }))
+        Self(Arc::new(PeerState {
+            chain,
+            not_after: OnceLock::new(),
+            extension: OnceLock::new(),
+            address: OnceLock::new(),
+            unauthenticated_slot: Mutex::new(None),
+        }))
+    }
+
+    /// Records what the listener knew about the connection before the handshake.
+    pub(crate) fn set_origin(&self, address: SocketAddr, slot: Option<UnauthenticatedSlot>) {
+        self.0.address.get_or_init(|| address);
+        *self.0.unauthenticated_slot.lock() = slot;
+    }
+
+    /// Returns the client's address.
+    #[must_use]
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.0.address.get().copied()
+    }
+
+    /// Exempts the connection from the listener's limit on unauthenticated connections.
+    pub fn mark_authenticated(&self) {
+        self.0.unauthenticated_slot.lock().take();
     }
 
     /// Returns the client's verified leaf certificate, if it presented one.
