@@ -40,6 +40,20 @@ pub const TARGETS: &[Target] = &[
         // Opens stream 1 with the header "streamtype: data", and ends it with two bytes.
         b"\x80\x03\x00\x01\x00\x00\x00%\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00x\xf9\xe3\xc6\xa7\xc2\x02\xa6#Fp:+)JM\xccE*J\x12\x01\x00\x00\x00\xff\xff\x00\x00\x00\x01\x01\x00\x00\x02hi",
     ]),
+    ("authentication_config", authentication_config, &[
+        b"apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration\nanonymous: {enabled: true, conditions: [{path: /livez}]}\n\
+        jwt:\n- issuer: {url: 'https://a', audiences: [b]}\n  claimValidationRules: [{expression: claims.exp > 1}]\n  claimMappings:\n    \
+        username: {claim: email, prefix: ''}\n    groups: {expression: \"claims.a__dot__b.split(',')\"}\n    \
+        extra: [{key: a.io/b, valueExpression: claims.aud}]\n  userValidationRules: [{expression: user.uid == ''}]\n\0\
+        {\"keys\":[{\"kty\":\"RSA\",\"n\":\"AAAA\",\"e\":\"AQAB\"},{\"kty\":\"EC\",\"crv\":\"P-256\",\"x\":\"AA\",\"y\":\"AA\"}]}\0\
+        {\"iss\":\"https://a\",\"aud\":[\"b\"],\"exp\":2,\"email\":\"c\",\"a.b\":\"d,e\"}",
+    ]),
+    ("authorization_config", authorization_config, &[
+        b"apiVersion: apiserver.config.k8s.io/v1\nkind: AuthorizationConfiguration\nauthorizers:\n- {type: RBAC, name: rbac}\n\
+        - type: Webhook\n  name: a\n  webhook:\n    timeout: 3s\n    authorizedTTL: 1h5m\n    subjectAccessReviewVersion: v1\n    \
+        matchConditionSubjectAccessReviewVersion: v1\n    failurePolicy: Deny\n    connectionInfo: {type: KubeConfigFile, kubeConfigFile: /a}\n    \
+        matchConditions: [{expression: has(request.resourceAttributes)}]\n",
+    ]),
     // A leading apostrophe selects the Pod resource.
     ("apply", apply, &[
         b"'{\"kind\":\"Pod\",\"metadata\":{\"name\":\"a\",\"managedFields\":[{\"manager\":\"b\",\"operation\":\"Update\",\
@@ -120,6 +134,16 @@ pub fn websocket(data: &[u8]) {
 /// Fuzzes SPDY frames.
 pub fn spdy(data: &[u8]) {
     apiserver::fuzzing::spdy(data);
+}
+
+/// Parses an AuthenticationConfiguration, a JSON Web Key Set and a token.
+pub fn authentication_config(data: &[u8]) {
+    apiserver::fuzzing::authentication_config(data);
+}
+
+/// Parses an AuthorizationConfiguration.
+pub fn authorization_config(data: &[u8]) {
+    apiserver::fuzzing::authorization_config(data);
 }
 
 /// Selects a resource with the first byte, and returns it with the remaining input.

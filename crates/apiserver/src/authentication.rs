@@ -1,9 +1,14 @@
-//! Authentication: in-process callers, bearer tokens (static, bootstrap and service account),
-//! client certificates and anonymous requests.
+//! Authentication: in-process callers, the front proxy, bearer tokens (static, bootstrap, service
+//! account, OIDC and webhook), client certificates and anonymous requests, in that order.
 
 pub(crate) mod bootstrap_token;
+pub(crate) mod configuration;
+pub(crate) mod external;
 pub(crate) mod impersonation;
+pub(crate) mod jwt;
 pub(crate) mod legacy_token;
+mod request_header;
+mod token_webhook;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,9 +21,10 @@ use daemon::net::tls::Peer;
 use http::request::Parts;
 
 use crate::storage::cacher::WatchCache;
+use request_header::CertificateRole;
 
-/// Why a service account token is invalid. Only TokenReview reveals the reason.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+/// Why a bearer token is invalid. Only TokenReview reveals the reason.
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum TokenError {
     /// The signature is invalid, or the token is not yet valid.
     #[error("")]
@@ -30,6 +36,39 @@ pub(crate) enum TokenError {
     /// An object that the token is bound to no longer exists.
     #[error("service account token has been invalidated")]
     Invalidated,
+    #[error("oidc: {0}")]
+    Jwt(jwt::JwtError),
+    #[error(transparent)]
+    Webhook(token_webhook::TokenWebhookError),
+}
+
+/// The user of a valid bearer token. Upstream: `authenticator.Response`.
+#[derive(Debug)]
+pub(crate) struct AuthenticatedToken {
+    pub(crate) user: User,
+    /// Those of the requested audiences that the token is valid for. Never empty.
+    pub(crate) audiences: Vec<String>,
+}
+
+impl AuthenticatedToken {
+    fn new(user: User, valid_for: &[String], requested: &[String]) -> Result<Self, TokenError> {
+        let audiences: Vec<String> =
+            requested.iter().filter(|audience| valid_for.contains(audience)).cloned().collect();
+        if audiences.is_empty() {
+            return Err(TokenError::Audience(valid_for.to_vec(), requested.to_vec()));
+        }
+
+        Ok(Self { user, audiences })
+    }
+}
+
+/// What the client certificate of a connection proves.
+#[derive(Debug, Clone)]
+enum CertificateIdentity {
+    User(Arc<User>),
+    /// The client may name users in headers, but is not a user itself.
+    FrontProxy,
+    Invalid,
 }
 
 /// Authenticates requests by all supported methods.
@@ -41,62 +80,132 @@ pub(crate) struct Authenticator {
     pub(crate) audiences: Vec<String>,
     pub(crate) static_tokens: BTreeMap<String, User>,
     pub(crate) legacy_token_tracker: legacy_token::LegacyTokenTracker,
+    pub(crate) external: external::ExternalAuthenticators,
     pub(crate) clock: daemon::Clock,
 }
 
 impl Authenticator {
-    /// Authenticates a request, before impersonation. A request without credentials is anonymous.
+    /// Authenticates a request, before impersonation, and removes the front proxy's headers.
     ///
     /// # Errors
     ///
-    /// Returns 401 for invalid credentials.
-    #[allow(clippy::unused_async)]
-    pub(crate) async fn authenticate(&self, parts: &Parts) -> Result<Arc<User>, ApiError> {
+    /// Returns 401 for invalid credentials, and for none if anonymous access is off.
+    pub(crate) async fn authenticate(&self, parts: &mut Parts) -> Result<Arc<User>, ApiError> {
         // An in-process caller attaches its user directly.
         if let Some(user) = parts.extensions.get::<Arc<User>>() {
             return Ok(user.clone());
         }
 
-        if let Some(header) = parts.headers.get(http::header::AUTHORIZATION) {
-            let authorization = header.to_str().unwrap_or("");
-            if let Some((scheme, token)) = authorization.split_once(' ')
-                && scheme.eq_ignore_ascii_case("bearer")
-            {
-                return self.authenticate_token(token.trim()).map(Arc::new);
-            }
-        }
+        let peer = parts.extensions.get::<Peer>();
+        let certificate = peer.and_then(|peer| self.certificate_identity(peer));
 
-        if let Some(peer) = parts.extensions.get::<Peer>()
-            && let Some(leaf) = peer.certificate()
+        if let Some(request_header) = &self.external.request_header
+            && let Some(user) = request_header.take_user(&mut parts.headers)
+            && matches!(certificate, Some(CertificateIdentity::FrontProxy))
         {
-            // Parse the certificate once per connection.
-            let parse_user = || certificate_user(leaf).map(Arc::new);
-            let user = peer.get_or_init(parse_user).unwrap_or_else(parse_user);
-            return user.ok_or(ApiError::Unauthorized);
+            return Ok(Arc::new(add_authenticated_group(user)));
         }
 
-        Ok(Arc::new(User::anonymous()))
+        if let Some(token) = bearer_token(parts) {
+            return match self.authenticate_token(token, &self.audiences).await {
+                Ok(token) => Ok(Arc::new(token.user)),
+                Err(error) => {
+                    tracing::debug!(%error, "rejected a bearer token");
+                    Err(ApiError::Unauthorized)
+                }
+            };
+        }
+
+        match certificate {
+            Some(CertificateIdentity::User(user)) => Ok(user),
+            None if self.external.allows_anonymous(parts.uri.path()) => {
+                Ok(Arc::new(User::anonymous()))
+            }
+            _ => Err(ApiError::Unauthorized),
+        }
     }
 
-    /// Authenticates a bearer token.
+    /// Identifies the client's certificate. Returns `None` if it presented none.
+    fn certificate_identity(&self, peer: &Peer) -> Option<CertificateIdentity> {
+        let leaf = peer.certificate()?;
+        let now = self.clock.now();
+        if peer.is_certificate_expired(now) {
+            return Some(CertificateIdentity::Invalid);
+        }
+
+        let identify = || {
+            let front_proxy = self.external.request_header.as_ref();
+            match front_proxy.map_or(CertificateRole::Client, |p| p.certificate_role(peer, now)) {
+                CertificateRole::Client => certificate_user(leaf)
+                    .map_or(CertificateIdentity::Invalid, |u| CertificateIdentity::User(u.into())),
+                CertificateRole::FrontProxy => CertificateIdentity::FrontProxy,
+                CertificateRole::Nothing => CertificateIdentity::Invalid,
+            }
+        };
+
+        // Parse the certificate once per connection.
+        Some(peer.get_or_init(identify).unwrap_or_else(identify))
+    }
+
+    /// Authenticates a bearer token for one of `audiences`, for a request or a TokenReview.
     ///
     /// # Errors
     ///
-    /// Returns 401 if the token is invalid.
-    pub(crate) fn authenticate_token(&self, token: &str) -> Result<User, ApiError> {
+    /// Returns the reason why the token is invalid.
+    pub(crate) async fn authenticate_token(
+        &self,
+        token: &str,
+        audiences: &[String],
+    ) -> Result<AuthenticatedToken, TokenError> {
+        if let Some(user) = self.static_or_bootstrap_user(token) {
+            return AuthenticatedToken::new(user, &self.audiences, audiences);
+        }
+
+        match self.verify_service_account_token(token, audiences) {
+            Ok((user, claims)) => AuthenticatedToken::new(user, &claims.aud, audiences),
+            // Other errors mean that this cluster signed the token, so no webhook should see it.
+            Err(TokenError::Invalid) => {
+                Box::pin(self.authenticate_external(token, audiences)).await
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn static_or_bootstrap_user(&self, token: &str) -> Option<User> {
         if let Some(user) = self.static_tokens.get(token) {
-            return Ok(user.clone());
+            return Some(user.clone());
         }
 
-        if let Some(name) = bootstrap_token::secret_name(token) {
-            let secret = self.cache.resource("secrets").get(&format!("kube-system/{name}"));
-            let user = secret
-                .and_then(|s| bootstrap_token::authenticate(token, &s.parse(), self.clock.now()));
-            return user.ok_or(ApiError::Unauthorized);
-        }
+        let name = bootstrap_token::secret_name(token)?;
+        let secret = self.cache.resource("secrets").get(&format!("kube-system/{name}"))?;
+        bootstrap_token::authenticate(token, &secret.parse(), self.clock.now())
+    }
 
-        let verified = self.verify_service_account_token(token, &self.audiences);
-        verified.map(|(user, _)| user).map_err(|_| ApiError::Unauthorized)
+    /// Tries the JWT issuers, and then the token webhook.
+    async fn authenticate_external(
+        &self,
+        token: &str,
+        audiences: &[String],
+    ) -> Result<AuthenticatedToken, TokenError> {
+        let jwt_error = match self.external.authenticate_jwt(token, self.clock.now()).await {
+            // The token's own audience names this API server.
+            Some(Ok(user)) => {
+                let user = add_authenticated_group(user);
+                return AuthenticatedToken::new(user, &self.audiences, audiences);
+            }
+            Some(Err(error)) => Some(TokenError::Jwt(error)),
+            None => None,
+        };
+
+        let Some(webhook) = &self.external.token_webhook else {
+            return Err(jwt_error.unwrap_or(TokenError::Invalid));
+        };
+        let reviewed = webhook.authenticate(token, audiences).await;
+        let reviewed = reviewed.map_err(|error| jwt_error.unwrap_or(TokenError::Webhook(error)))?;
+
+        let valid_for =
+            if reviewed.audiences.is_empty() { &self.audiences } else { &reviewed.audiences };
+        AuthenticatedToken::new(add_authenticated_group(reviewed.user), valid_for, audiences)
     }
 
     /// Verifies a service account token for one of `audiences`, and returns its user and claims.
@@ -104,7 +213,7 @@ impl Authenticator {
     /// # Errors
     ///
     /// Returns the reason why the token is invalid.
-    pub(crate) fn verify_service_account_token(
+    fn verify_service_account_token(
         &self,
         token: &str,
         audiences: &[String],
@@ -186,6 +295,25 @@ impl Authenticator {
                 .filter(|_| bound.pod.is_none())
                 .is_none_or(|node| exists("minions", node.name.clone(), &node.uid))
     }
+}
+
+fn bearer_token(parts: &Parts) -> Option<&str> {
+    let header = parts.headers.get(http::header::AUTHORIZATION)?.to_str().ok()?;
+    let (scheme, token) = header.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+}
+
+/// Adds `system:authenticated`, unless the external system says that the user is anonymous.
+/// Upstream: `AuthenticatedGroupAdder`.
+fn add_authenticated_group(mut user: User) -> User {
+    let is_classified = user.name == "system:anonymous"
+        || user.in_group(auth::identity::AUTHENTICATED)
+        || user.in_group(auth::identity::UNAUTHENTICATED);
+    if !is_classified {
+        user.groups.push(auth::identity::AUTHENTICATED.to_owned());
+    }
+
+    user
 }
 
 /// Returns the user of a verified client certificate.

@@ -1,29 +1,49 @@
-//! Authorization: `system:masters`, then the Node authorizer, then RBAC.
+//! Authorization: `system:masters`, then a chain of authorizers, by default Node and RBAC.
+//!
+//! Upstream: `pkg/kubeapiserver/authorizer`.
 
+pub(crate) mod configuration;
 mod decision;
 pub(crate) mod node;
 pub(crate) mod node_component;
 pub(crate) mod rbac;
+mod webhook;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use apimachinery::error::{ApiError, ResourceName};
 use apimachinery::value::Value;
 use arc_swap::ArcSwap;
 use auth::User;
+use daemon::{Clock, Context};
 
+use crate::config::AuthorizationConfig;
+use crate::config_file::ConfigFileError;
+use crate::config_reload::load_and_watch;
 use crate::storage::cacher::WatchCache;
+use configuration::Mode;
 pub(crate) use decision::{Decision, Verdict};
 use node_component::NodeBinding;
-use rbac::{Attributes, RbacObjects, RbacPolicy};
+use rbac::{Attributes, PolicyRule, RbacObjects, RbacPolicy};
+use webhook::{WebhookAuthorizer, WebhookSettings};
 
 const RBAC_RESOURCES: [&str; 4] = ["clusterroles", "roles", "clusterrolebindings", "rolebindings"];
 
-/// Authorizes requests using the RBAC objects in the watch cache.
+/// Authorizes requests. The Node authorizer and RBAC read from the watch cache.
 #[derive(Debug)]
 pub(crate) struct Authorizer {
     cache: Arc<WatchCache>,
     policy: ArcSwap<CachedPolicy>,
+    chain: Arc<ArcSwap<Vec<Mode<WebhookAuthorizer>>>>,
+}
+
+/// The permissions of a user, as far as the authorizers can list them.
+#[derive(Debug, Default)]
+pub(crate) struct UserRules {
+    pub(crate) rules: Vec<PolicyRule>,
+    /// Why the list is incomplete. Empty if it is complete.
+    pub(crate) gaps: BTreeSet<&'static str>,
 }
 
 #[derive(Debug, Default)]
@@ -34,9 +54,30 @@ struct CachedPolicy {
 }
 
 impl Authorizer {
-    /// Creates an authorizer that reads from `cache`.
-    pub(crate) fn new(cache: Arc<WatchCache>) -> Self {
-        Self { cache, policy: ArcSwap::default() }
+    /// Builds the configured chain, and starts following changes to its file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file, or the kubeconfig of a webhook, is invalid.
+    pub(crate) fn load(
+        config: &AuthorizationConfig,
+        cache: Arc<WatchCache>,
+        ctx: &Context,
+    ) -> Result<Self, ConfigFileError> {
+        let chain = Arc::new(ArcSwap::from_pointee(vec![Mode::Node, Mode::Rbac]));
+
+        if !config.config_file.is_empty() {
+            let chain = chain.clone();
+            let clock = ctx.clock.clone();
+            load_and_watch("authorization.config_file", &config.config_file, ctx, move |file| {
+                let modes = configuration::parse(file)?.into_iter();
+                let modes = modes.map(|mode| connect(mode, &clock)).collect::<Result<_, _>>()?;
+                chain.store(Arc::new(modes));
+                Ok(())
+            })?;
+        }
+
+        Ok(Self { cache, policy: ArcSwap::default(), chain })
     }
 
     /// Calls `inspect` with the current RBAC policy, rebuilding it if any RBAC object changed.
@@ -61,22 +102,78 @@ impl Authorizer {
     }
 
     /// Asks the authorizers in order, until one allows or denies the request.
-    #[allow(clippy::unused_async)]
     pub(crate) async fn authorize(&self, user: &User, attributes: &Attributes<'_>) -> Decision {
         if self.is_node_binding_revoked(user, attributes) {
             return Decision::new(Verdict::Deny);
         }
 
-        if user.in_group(auth::identity::MASTERS)
-            || user.node().is_some_and(|node| self.node_allows(node, attributes))
-        {
+        // As upstream, no configuration can lock out the superuser group.
+        if user.in_group(auth::identity::MASTERS) {
             return Decision::new(Verdict::Allow);
         }
 
-        match self.with_policy(|policy| policy.allowing_binding(user, attributes)) {
-            Some(binding) => Decision::new(Verdict::Allow).with_reason(binding),
-            None => Decision::new(Verdict::NoOpinion),
+        let chain = self.chain.load_full();
+        let mut undecided = Decision::new(Verdict::NoOpinion);
+        for mode in chain.iter() {
+            let decision = match mode {
+                Mode::Node if user.node().is_some_and(|n| self.node_allows(n, attributes)) => {
+                    Decision::new(Verdict::Allow)
+                }
+                Mode::Node => continue,
+                Mode::Rbac => match self.with_policy(|p| p.allowing_binding(user, attributes)) {
+                    Some(binding) => Decision::new(Verdict::Allow).with_reason(binding),
+                    None => continue,
+                },
+                Mode::AlwaysAllow => Decision::new(Verdict::Allow),
+                // Despite its name, upstream's leaves the request to the next authorizer.
+                Mode::AlwaysDeny => {
+                    Decision::new(Verdict::NoOpinion).with_reason("Everything is forbidden.")
+                }
+                Mode::Webhook(webhook) => Box::pin(webhook.authorize(user, attributes)).await,
+            };
+
+            if decision.verdict != Verdict::NoOpinion {
+                return decision;
+            }
+            undecided.append(decision);
         }
+
+        undecided
+    }
+
+    /// Lists what `user` may do in `namespace`. Upstream: `RuleResolver`.
+    pub(crate) fn rules_for(&self, user: &User, namespace: &str) -> UserRules {
+        let all = || vec!["*".to_owned()];
+        let everything = || {
+            let any_verb = PolicyRule { verbs: all(), ..PolicyRule::default() };
+            [
+                PolicyRule { groups: all(), resources: all(), ..any_verb.clone() },
+                PolicyRule { paths: all(), ..any_verb },
+            ]
+        };
+
+        let mut found = UserRules::default();
+        if user.in_group(auth::identity::MASTERS) {
+            found.rules.extend(everything());
+        }
+
+        for mode in self.chain.load().iter() {
+            match mode {
+                Mode::Rbac => {
+                    self.with_policy(|p| found.rules.extend(p.rules(user, namespace).cloned()));
+                }
+                Mode::AlwaysAllow => found.rules.extend(everything()),
+                Mode::Node if user.node().is_some() => {
+                    found.gaps.insert("node authorizer does not support user rule resolution");
+                }
+                Mode::Webhook(_) => {
+                    found.gaps.insert("webhook authorizer does not support user rule resolution");
+                }
+                Mode::Node | Mode::AlwaysDeny => {}
+            }
+        }
+
+        found
     }
 
     /// Returns whether `user` has a permission.
@@ -149,6 +246,20 @@ impl Authorizer {
             rules.iter().any(|rule| rule.allows(attributes))
         })
     }
+}
+
+/// Reads the kubeconfig of an authorizer that is a webhook.
+fn connect(
+    mode: Mode<WebhookSettings>,
+    clock: &Clock,
+) -> Result<Mode<WebhookAuthorizer>, ConfigFileError> {
+    Ok(match mode {
+        Mode::Node => Mode::Node,
+        Mode::Rbac => Mode::Rbac,
+        Mode::AlwaysAllow => Mode::AlwaysAllow,
+        Mode::AlwaysDeny => Mode::AlwaysDeny,
+        Mode::Webhook(settings) => Mode::Webhook(WebhookAuthorizer::load(settings, clock.clone())?),
+    })
 }
 
 /// Converts a decision that does not allow the request to its error.

@@ -23,6 +23,10 @@ pub struct Config {
     pub node_ports: String,
     /// Service account and static token settings.
     pub tokens: TokenConfig,
+    /// Single sign-on, anonymous access, the token webhook and the front proxy.
+    pub authentication: AuthenticationConfig,
+    /// The chain of authorizers.
+    pub authorization: AuthorizationConfig,
     /// Serve `metrics.k8s.io` from the node agents, unless an APIService such as metrics-server's
     /// serves it.
     pub metrics_api: bool,
@@ -58,6 +62,100 @@ impl Default for StoreConfig {
     }
 }
 
+/// Settings for authentication.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct AuthenticationConfig {
+    /// Path to an AuthenticationConfiguration with OIDC issuers, or empty for none. Changes apply
+    /// without a restart. kube-apiserver: `--authentication-config`.
+    pub config_file: String,
+    /// Run requests without credentials as `system:anonymous`, instead of rejecting them with 401.
+    /// kube-apiserver: `--anonymous-auth`.
+    pub anonymous: bool,
+    /// A webhook that authenticates bearer tokens.
+    pub token_webhook: TokenWebhookConfig,
+    /// An authenticating proxy in front of the API server.
+    pub request_header: RequestHeaderConfig,
+}
+
+impl Default for AuthenticationConfig {
+    fn default() -> Self {
+        Self {
+            config_file: String::new(),
+            anonymous: true,
+            token_webhook: TokenWebhookConfig::default(),
+            request_header: RequestHeaderConfig::default(),
+        }
+    }
+}
+
+/// Settings for the token webhook.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct TokenWebhookConfig {
+    /// Path to the kubeconfig of a webhook that reviews bearer tokens, or empty for none.
+    /// kube-apiserver: `--authentication-token-webhook-config-file`.
+    pub config_file: String,
+    /// The TokenReview version to send: `v1` or `v1beta1`. kube-apiserver:
+    /// `--authentication-token-webhook-version`.
+    pub version: String,
+    /// Seconds for which a response is reused, or 0 for no caching. kube-apiserver:
+    /// `--authentication-token-webhook-cache-ttl`.
+    pub cache_ttl_s: u64,
+}
+
+impl Default for TokenWebhookConfig {
+    fn default() -> Self {
+        Self { config_file: String::new(), version: "v1beta1".into(), cache_ttl_s: 120 }
+    }
+}
+
+/// Settings for an authenticating proxy.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RequestHeaderConfig {
+    /// Path to the CA bundle that verifies an authenticating proxy, or empty for none. It must not
+    /// be the cluster CA. kube-apiserver: `--requestheader-client-ca-file`.
+    pub client_ca_file: String,
+    /// The common names that the proxy's certificate may have. Empty allows any. kube-apiserver:
+    /// `--requestheader-allowed-names`.
+    pub allowed_names: Vec<String>,
+    /// The headers with the user name. The first value counts. kube-apiserver:
+    /// `--requestheader-username-headers`.
+    pub username_headers: Vec<String>,
+    /// The headers with the user's UID. kube-apiserver: `--requestheader-uid-headers`.
+    pub uid_headers: Vec<String>,
+    /// The headers with the user's groups. kube-apiserver: `--requestheader-group-headers`.
+    pub group_headers: Vec<String>,
+    /// The prefixes of headers with extra attributes. kube-apiserver:
+    /// `--requestheader-extra-headers-prefix`.
+    pub extra_headers_prefix: Vec<String>,
+}
+
+impl Default for RequestHeaderConfig {
+    fn default() -> Self {
+        Self {
+            client_ca_file: String::new(),
+            allowed_names: Vec::new(),
+            username_headers: vec!["X-Remote-User".into()],
+            // A proxy that does not know a header passes on its client's value, so, as upstream,
+            // the others are trusted only if they are configured.
+            uid_headers: Vec::new(),
+            group_headers: Vec::new(),
+            extra_headers_prefix: Vec::new(),
+        }
+    }
+}
+
+/// Settings for authorization.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct AuthorizationConfig {
+    /// Path to an AuthorizationConfiguration, or empty for Node and then RBAC. Changes apply
+    /// without a restart. kube-apiserver: `--authorization-config`.
+    pub config_file: String,
+}
+
 /// Settings for service account tokens and static tokens.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -82,6 +180,8 @@ impl Default for Config {
             service_cidr: "10.96.0.0/16".into(),
             node_ports: "30000-32767".into(),
             tokens: TokenConfig::default(),
+            authentication: AuthenticationConfig::default(),
+            authorization: AuthorizationConfig::default(),
             metrics_api: true,
             node: TlsFiles::default(),
         }

@@ -2,5 +2,6 @@
 
 pub(crate) mod kubeconfig_webhook;
 pub(crate) mod node_client;
+pub(crate) mod review_client;
 pub(crate) mod service_resolver;
 pub(crate) mod webhook;

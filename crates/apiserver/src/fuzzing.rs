@@ -8,6 +8,8 @@ use futures::StreamExt as _;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
+use crate::authentication::configuration::{CompiledConfiguration, ServerSettings};
+use crate::authentication::jwt;
 use crate::endpoints::request_info;
 use crate::endpoints::rest::query::Query;
 use crate::endpoints::rest::{negotiation, options};
@@ -45,6 +47,37 @@ pub fn request(data: &[u8]) {
             api::field_selector::FieldSelector::parse(&watch.list.fields),
         );
     }
+}
+
+/// Fuzzes the AuthenticationConfiguration parser. NUL bytes separate the file from a JWKS and a
+/// token's claims, which its issuers then verify and map.
+pub fn authentication_config(data: &[u8]) {
+    let mut parts = data.splitn(3, |byte| *byte == 0);
+    let mut next = || parts.next().unwrap_or_default();
+    let file = crate::config_file::ConfigFile::from_text("", "", String::from_utf8_lossy(next()));
+    let keys = jwt::key_set::parse_key_set(next()).unwrap_or_default();
+    let payload = next();
+
+    let settings = ServerSettings { own_issuer: String::new(), anonymous: true };
+    let Ok(config) = CompiledConfiguration::parse(&file, &settings) else { return };
+
+    let encode =
+        |bytes: &[u8]| base64::Engine::encode(&base64::prelude::BASE64_URL_SAFE_NO_PAD, bytes);
+    let token = format!("{}.{}.AAAA", encode(br#"{"alg":"RS256"}"#), encode(payload));
+    let header = jsonwebtoken::Header::new(jsonwebtoken::Algorithm::RS256);
+    let claims = serde_json::from_slice(payload).unwrap_or_default();
+    let _issuer = jwt::unverified_issuer(&token);
+
+    for issuer in config.issuers {
+        assert!(issuer.verify(&token, &header, &keys, jiff::Timestamp::UNIX_EPOCH).is_err());
+        let _user = issuer.mapper.map(&claims);
+    }
+}
+
+/// Fuzzes the AuthorizationConfiguration parser.
+pub fn authorization_config(data: &[u8]) {
+    let file = crate::config_file::ConfigFile::from_text("", "", String::from_utf8_lossy(data));
+    let _chain = crate::authorization::configuration::parse(&file);
 }
 
 /// Fuzzes WebSocket framing and remote command messages.

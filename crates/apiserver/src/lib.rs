@@ -29,6 +29,8 @@ mod authentication;
 mod authorization;
 mod config;
 mod config_file;
+mod config_reload;
+mod config_validation;
 mod controllers;
 mod conversion;
 mod egress;
@@ -41,13 +43,18 @@ mod request;
 mod storage;
 
 pub use admission::plugins::node_restriction::node_may_set_label;
-pub use config::{Config, StoreConfig, TokenConfig};
+pub use config::{
+    AuthenticationConfig, AuthorizationConfig, Config, RequestHeaderConfig, StoreConfig,
+    TokenConfig, TokenWebhookConfig,
+};
 pub use egress::node_client::LocalAgents;
 pub use storage::codec::{DecodeFailure, StoredObject, UndecodableValue, decode_stored_object};
 
 use authentication::Authenticator;
+use authentication::external::ExternalAuthenticators;
 use authentication::legacy_token::LegacyTokenTracker;
 use authorization::Authorizer;
+use config_file::ConfigFileError;
 use controllers::{
     bootstrap, crd, endpoint_reconciler, flow_schema_status, legacy_token_tracking, serving_names,
 };
@@ -73,6 +80,8 @@ use storage::etcd::Etcd;
 pub struct Server {
     /// The filter chain with both front ends behind it.
     handler: Handler,
+    /// The CA bundle of the front proxy, whose certificates the listener accepts too.
+    front_proxy_ca: Option<String>,
     ctx: Context,
 }
 
@@ -126,7 +135,9 @@ async fn build_server(
     let cache = &storage.cache;
 
     let authenticator = Arc::new(load_authenticator(config, cache.clone(), ctx)?);
-    let authorizer = Arc::new(Authorizer::new(cache.clone()));
+    let authorizer = Authorizer::load(&config.authorization, cache.clone(), ctx);
+    let authorizer = Arc::new(authorizer.map_err(ConfigFileError::into_permanent)?);
+    let front_proxy_ca = authenticator.external.front_proxy_ca().map(str::to_owned);
     let nodes = Arc::new(NodeConnections::new(cache.clone(), config.node.client()?, local));
     let aggregator = Arc::new(Aggregator::new(cache.clone(), ctx.clock.clone()));
     let metrics = Metrics::new(&ctx.metrics);
@@ -184,7 +195,11 @@ async fn build_server(
     let grpc = grpc::routes(service, health);
 
     let filters = FilterChain { authenticator, authorizer, storage, aggregator, metrics, clock };
-    Ok(Server { handler: endpoints::handler(filters, rest, grpc), ctx: ctx.clone() })
+    Ok(Server {
+        handler: endpoints::handler(filters, rest, grpc),
+        front_proxy_ca,
+        ctx: ctx.clone(),
+    })
 }
 
 /// Starts the reflector, and waits until it has filled the watch cache.
@@ -235,7 +250,11 @@ fn load_authenticator(
         static_tokens = parse_static_tokens(&text)?;
     }
 
+    let external = ExternalAuthenticators::load(config, &read_client_ca(config)?, ctx)
+        .map_err(|error| daemon::PermanentError(format!("{error:#}")))?;
+
     Ok(Authenticator {
+        external,
         cache,
         signer,
         audiences: vec![issuer.clone()],
@@ -287,6 +306,9 @@ impl Server {
 
         // Client certificates are optional, because a client may authenticate with a token.
         tls.client_required = false;
+        if let Some(ca) = &self.front_proxy_ca {
+            tls.client_ca = Some(format!("{}\n{ca}", tls.client_ca.unwrap_or_default()));
+        }
 
         let service =
             self.handler.map_request(|request: http::Request<Incoming>| request.map(Body::new));

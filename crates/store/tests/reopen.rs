@@ -8,7 +8,8 @@ use store::{Config, Store};
 use tokio_util::sync::CancellationToken;
 use wire::etcdserverpb::alarm_request::AlarmAction;
 use wire::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
+    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest,
+    RangeRequest,
 };
 
 fn config(dir: &std::path::Path) -> Config {

@@ -32,6 +32,24 @@ impl Decision {
         Self { reason: Some(reason.into()), ..self }
     }
 
+    pub(crate) fn with_error(self, error: impl Into<Arc<str>>) -> Self {
+        Self { error: Some(error.into()), ..self }
+    }
+
+    /// Adds the reason and error of another authorizer that has no opinion.
+    pub(crate) fn append(&mut self, other: Self) {
+        let join = |first: Option<Arc<str>>, second: Option<Arc<str>>, separator: &str| match (
+            first,
+            second.filter(|text| !text.is_empty()),
+        ) {
+            (Some(first), Some(second)) => Some(format!("{first}{separator}{second}").into()),
+            (first, second) => first.or(second),
+        };
+
+        self.reason = join(self.reason.take(), other.reason, "\n");
+        self.error = join(self.error.take(), other.error, ", ");
+    }
+
     pub(crate) fn is_allowed(&self) -> bool {
         self.verdict == Verdict::Allow
     }

@@ -15,7 +15,6 @@ pub(crate) struct Attributes<'a> {
     pub(crate) verb: &'a str,
     pub(crate) group: &'a str,
     /// The API version, or empty if the check applies to all versions.
-    #[allow(dead_code)]
     pub(crate) version: &'a str,
     /// The plural resource name, or empty for a non-resource request.
     pub(crate) resource: &'a str,

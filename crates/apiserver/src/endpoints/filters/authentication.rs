@@ -21,7 +21,7 @@ impl Filter for Authentication {
         let (mut parts, body) = request.into_parts();
         extract_websocket_token(&mut parts);
 
-        let result = self.authenticator.authenticate(&parts).await;
+        let result = self.authenticator.authenticate(&mut parts).await;
         let mut request = HttpRequest::from_parts(parts, body);
         let user = match result {
             Ok(user) => user,

@@ -7,8 +7,9 @@ use apimachinery::selector::LabelSelector;
 use apimachinery::value::{Map, Value};
 use auth::User;
 
-use crate::authorization::Verdict;
-use crate::authorization::rbac::{Attributes, PolicyRule};
+use crate::authentication::AuthenticatedToken;
+use crate::authorization::rbac::Attributes;
+use crate::authorization::{UserRules, Verdict};
 use crate::registry::{Outcome, Registry, decode};
 use crate::request::{Action, Request};
 
@@ -50,7 +51,7 @@ pub(crate) async fn create_review(
                 "token is required for TokenReview in authentication",
             ));
         }
-        "TokenReview" => review_token(registry, &object),
+        "TokenReview" => review_token(registry, &object).await,
         "SelfSubjectReview" => {
             let mut status = Value::Object(Map::default());
             status.set("userInfo", user_info(&request.user));
@@ -122,6 +123,9 @@ fn review_subject(object: &Value) -> User {
 /// Returns the status of an access review.
 async fn review_access(registry: &Registry, user: &User, object: &Value) -> Value {
     let field = |section: &str, key: &str| object.str_at(&["spec", section, key]).unwrap_or("");
+    let fields = review_field_selector(&object["spec"]["resourceAttributes"]["fieldSelector"]);
+    let labels = review_label_selector(&object["spec"]["resourceAttributes"]["labelSelector"]);
+
     let attributes = if object.at(&["spec", "nonResourceAttributes"]).is_some() {
         Attributes {
             verb: field("nonResourceAttributes", "verb"),
@@ -137,7 +141,9 @@ async fn review_access(registry: &Registry, user: &User, object: &Value) -> Valu
             subresource: field("resourceAttributes", "subresource"),
             namespace: field("resourceAttributes", "namespace"),
             name: field("resourceAttributes", "name"),
-            ..Attributes::default()
+            fields: &fields,
+            labels: &labels,
+            path: "",
         }
     };
 
@@ -176,8 +182,41 @@ async fn review_access(registry: &Registry, user: &User, object: &Value) -> Valu
     status
 }
 
+/// Returns the text of a review's field selector (KEP-4601). Requirements that have no text form
+/// are left out, which only asks for more access.
+fn review_field_selector(selector: &Value) -> String {
+    if let Some(raw) = selector["rawSelector"].as_str().filter(|raw| !raw.is_empty()) {
+        return raw.to_owned();
+    }
+
+    let escape = |text: &str| text.replace('\\', r"\\").replace(',', r"\,").replace('=', r"\=");
+    let terms = selector["requirements"].items().iter().filter_map(|requirement| {
+        let key = requirement["key"].text();
+        let [value] = requirement["values"].items() else { return None };
+        let operator = match requirement["operator"].text() {
+            _ if key.contains([',', '=', '!', '\\']) => return None,
+            "In" => "=",
+            "NotIn" => "!=",
+            _ => return None,
+        };
+        Some(format!("{key}{operator}{}", escape(value.text())))
+    });
+    terms.collect::<Vec<_>>().join(",")
+}
+
+/// Returns the text of a review's label selector, or an empty string if it is invalid.
+fn review_label_selector(selector: &Value) -> String {
+    if let Some(raw) = selector["rawSelector"].as_str().filter(|raw| !raw.is_empty()) {
+        return raw.to_owned();
+    }
+
+    let mut object = Value::object();
+    object.set("matchExpressions", Value::Array(selector["requirements"].items().to_vec()));
+    LabelSelector::from_object(&object).map(|selector| selector.to_string()).unwrap_or_default()
+}
+
 /// Returns the status of a TokenReview.
-fn review_token(registry: &Registry, object: &Value) -> Value {
+async fn review_token(registry: &Registry, object: &Value) -> Value {
     let token = object.str_at(&["spec", "token"]).unwrap_or("");
     let requested: Vec<String> = object
         .at(&["spec", "audiences"])
@@ -191,20 +230,10 @@ fn review_token(registry: &Registry, object: &Value) -> Value {
     let api_audiences = &registry.authenticator.audiences;
     let audiences = if requested.is_empty() { api_audiences.clone() } else { requested };
     let mut status = Value::Object(Map::default());
-    let static_user = registry.authenticator.static_tokens.get(token);
-
-    let authenticated =
-        match static_user.filter(|_| audiences.iter().any(|a| api_audiences.contains(a))) {
-            Some(user) => Ok((user.clone(), api_audiences.clone())),
-            None => registry.authenticator.verify_service_account_token(token, &audiences).map(
-                |(user, claims)| {
-                    (user, audiences.into_iter().filter(|a| claims.aud.contains(a)).collect())
-                },
-            ),
-        };
+    let authenticated = registry.authenticator.authenticate_token(token, &audiences).await;
 
     match authenticated {
-        Ok((user, audiences)) => {
+        Ok(AuthenticatedToken { user, audiences }) => {
             status.set("authenticated", Value::Bool(true));
             status.set("user", user_info(&user));
             status.set("audiences", array(audiences));
@@ -228,27 +257,7 @@ fn review_token(registry: &Registry, object: &Value) -> Value {
 /// Returns the status of a SelfSubjectRulesReview.
 fn review_rules(registry: &Registry, user: &User, object: &Value) -> Value {
     let namespace = object.str_at(&["spec", "namespace"]).unwrap_or("");
-    let rules: Vec<PolicyRule> = registry.authorizer.with_policy(|policy| {
-        let all_resources = PolicyRule {
-            verbs: vec!["*".into()],
-            groups: vec!["*".into()],
-            resources: vec!["*".into()],
-            ..PolicyRule::default()
-        };
-
-        let all_paths = PolicyRule {
-            verbs: vec!["*".into()],
-            paths: vec!["*".into()],
-            ..PolicyRule::default()
-        };
-
-        let granted = policy.rules(user, namespace).cloned();
-        if user.in_group(auth::identity::MASTERS) {
-            [all_resources, all_paths].into_iter().chain(granted).collect()
-        } else {
-            granted.collect()
-        }
-    });
+    let UserRules { rules, gaps } = registry.authorizer.rules_for(user, namespace);
 
     let mut resources = Vec::new();
     let mut paths = Vec::new();
@@ -274,7 +283,10 @@ fn review_rules(registry: &Registry, user: &User, object: &Value) -> Value {
     let mut status = Value::Object(Map::default());
     status.set("resourceRules", Value::Array(resources));
     status.set("nonResourceRules", Value::Array(paths));
-    status.set("incomplete", Value::Bool(false));
+    status.set("incomplete", Value::Bool(!gaps.is_empty()));
+    if !gaps.is_empty() {
+        status.set("evaluationError", Vec::from_iter(gaps).join(", "));
+    }
 
     status
 }
