@@ -205,6 +205,11 @@ impl Authorizer {
         attributes: &Attributes<'_>,
     ) -> Result<(), ApiError> {
         let decision = self.authorize(user, attributes).await;
+        if let Some(context) = crate::audit::current() {
+            let verdict = if decision.is_allowed() { "allow" } else { "forbid" };
+            context.set_authorization(verdict, decision.reason());
+        }
+
         to_result(&decision, user, attributes)
     }
 

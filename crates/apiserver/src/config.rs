@@ -3,6 +3,12 @@
 use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
+mod audit;
+mod flow_control;
+
+pub use audit::{AuditConfig, AuditLogConfig, AuditLogMode, AuditWebhookConfig};
+pub use flow_control::FlowControlConfig;
+
 /// Settings of `ironclad-apiserver`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -33,6 +39,10 @@ pub struct Config {
     /// The client certificate for calls to node agents, and the CA that verifies them.
     /// kube-apiserver: `--kubelet-client-certificate`.
     pub node: TlsFiles,
+    /// Overload protection.
+    pub flow_control: FlowControlConfig,
+    /// The audit log.
+    pub audit: AuditConfig,
 }
 
 /// Settings for the connection to the store.
@@ -184,6 +194,8 @@ impl Default for Config {
             authorization: AuthorizationConfig::default(),
             metrics_api: true,
             node: TlsFiles::default(),
+            flow_control: FlowControlConfig::default(),
+            audit: AuditConfig::default(),
         }
     }
 }

@@ -9,6 +9,7 @@ use tonic::service::Routes;
 use tower::ServiceExt as _;
 
 pub(crate) mod aggregator;
+mod audit_details;
 pub(crate) mod discovery;
 pub(crate) mod filters;
 pub(crate) mod grpc;

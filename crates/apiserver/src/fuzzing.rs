@@ -10,6 +10,8 @@ use tokio_tungstenite::tungstenite::protocol::Role;
 
 use crate::authentication::configuration::{CompiledConfiguration, ServerSettings};
 use crate::authentication::jwt;
+use crate::config_file::ConfigFile;
+use crate::endpoints::filters::grpc_outline::CallOutline;
 use crate::endpoints::request_info;
 use crate::endpoints::rest::query::Query;
 use crate::endpoints::rest::{negotiation, options};
@@ -78,6 +80,23 @@ pub fn authentication_config(data: &[u8]) {
 pub fn authorization_config(data: &[u8]) {
     let file = crate::config_file::ConfigFile::from_text("", "", String::from_utf8_lossy(data));
     let _chain = crate::authorization::configuration::parse(&file);
+}
+
+/// Fuzzes the classification of gRPC calls. The input is a line with the method, followed by the
+/// message.
+pub fn grpc_outline(data: &[u8]) {
+    let mut lines = data.splitn(2, |byte| *byte == b'\n');
+    let method = String::from_utf8_lossy(lines.next().unwrap_or_default());
+    let message = Bytes::copy_from_slice(lines.next().unwrap_or_default());
+
+    let _outline = CallOutline::decode(&format!("/ironclad.api.v1.Objects/{method}"), message);
+}
+
+/// Fuzzes the audit policy, and the search for the line of an invalid field.
+pub fn audit_policy(data: &[u8]) {
+    let file = ConfigFile::from_text("fuzz", "fuzz", String::from_utf8_lossy(data));
+    let _policy = crate::audit::Policy::parse(&file);
+    let _error = file.invalid("rules[1].resources[0].group", "");
 }
 
 /// Fuzzes WebSocket framing and remote command messages.

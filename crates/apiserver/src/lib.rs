@@ -17,7 +17,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use api::catalog::Catalog;
 use auth::token::{TokenSigner, parse_static_tokens};
-use daemon::net::server::Transport;
+use daemon::net::connection_limit::UnauthenticatedLimit;
+use daemon::net::server::{ListenerOptions, Transport};
 use daemon::{Channel, Context, DaemonFuture};
 use hyper::body::Incoming;
 use tokio::sync::oneshot;
@@ -25,6 +26,7 @@ use tonic::body::Body;
 use tower::ServiceExt as _;
 
 mod admission;
+mod audit;
 mod authentication;
 mod authorization;
 mod config;
@@ -35,6 +37,7 @@ mod controllers;
 mod conversion;
 mod egress;
 mod endpoints;
+mod flow_control;
 #[doc(hidden)]
 pub mod fuzzing;
 mod metrics;
@@ -44,12 +47,14 @@ mod storage;
 
 pub use admission::plugins::node_restriction::node_may_set_label;
 pub use config::{
-    AuthenticationConfig, AuthorizationConfig, Config, RequestHeaderConfig, StoreConfig,
-    TokenConfig, TokenWebhookConfig,
+    AuditConfig, AuditLogConfig, AuditLogMode, AuditWebhookConfig, AuthenticationConfig,
+    AuthorizationConfig, Config, FlowControlConfig, RequestHeaderConfig, StoreConfig, TokenConfig,
+    TokenWebhookConfig,
 };
 pub use egress::node_client::LocalAgents;
 pub use storage::codec::{DecodeFailure, StoredObject, UndecodableValue, decode_stored_object};
 
+use audit::Auditor;
 use authentication::Authenticator;
 use authentication::external::ExternalAuthenticators;
 use authentication::legacy_token::LegacyTokenTracker;
@@ -67,6 +72,7 @@ use endpoints::grpc::{self, GrpcService};
 use endpoints::health::HealthChecker;
 use endpoints::rest::RestHandler;
 use endpoints::streaming::StreamingHandler;
+use flow_control::FlowController;
 use metrics::Metrics;
 use registry::Registry;
 use registry::resources::service::ServiceNetwork;
@@ -129,6 +135,7 @@ async fn build_server(
     ctx: &Context,
 ) -> anyhow::Result<Server> {
     ctx.health.set_not_ready("etcd");
+    let auditor = Auditor::start(&config.audit, ctx)?.map(Arc::new);
 
     // Everything below reads from the watch cache, so fill it first.
     let storage = Arc::new(open_storage(config, store.clone(), ctx).await?);
@@ -170,6 +177,9 @@ async fn build_server(
     }
     ctx.health.set_ready("etcd");
 
+    let seats = config.flow_control.seats.get();
+    let flow_controller = Arc::new(FlowController::start(storage.clone(), seats, ctx));
+
     // The REST front end.
     let signer = authenticator.signer.clone();
     let health = Arc::new(HealthChecker::new(storage.clone(), ctx.clone()));
@@ -183,8 +193,14 @@ async fn build_server(
     );
     let streaming =
         StreamingHandler { registry: registry.clone(), nodes: nodes.clone(), ctx: ctx.clone() };
-    let rest =
-        RestHandler::new(registry.clone(), aggregator.clone(), discovery, streaming, ctx.clone());
+    let rest = RestHandler::new(
+        registry.clone(),
+        aggregator.clone(),
+        discovery,
+        streaming,
+        flow_controller.clone(),
+        ctx.clone(),
+    );
 
     // The gRPC front end.
     let clock = ctx.clock.clone();
@@ -194,7 +210,18 @@ async fn build_server(
         GrpcService { registry, authorizer: Arc::new(call_authorizer), nodes, ctx: ctx.clone() };
     let grpc = grpc::routes(service, health);
 
-    let filters = FilterChain { authenticator, authorizer, storage, aggregator, metrics, clock };
+    let filters = FilterChain {
+        authenticator,
+        authorizer,
+        storage,
+        aggregator,
+        auditor,
+        flow_controller,
+        is_flow_control_enabled: config.flow_control.enabled,
+        metrics,
+        tasks: ctx.tasks.clone(),
+        clock,
+    };
     Ok(Server {
         handler: endpoints::handler(filters, rest, grpc),
         front_proxy_ca,
@@ -286,6 +313,22 @@ fn advertise_address(config: &Config) -> anyhow::Result<SocketAddr> {
     Ok(SocketAddr::new(ip, listen.port()))
 }
 
+/// Creates the limit on unauthenticated connections, and registers its metrics.
+fn unauthenticated_limit(
+    config: &Config,
+    metrics: &daemon::Metrics,
+) -> Option<Arc<UnauthenticatedLimit>> {
+    let max_connections = config.flow_control.max_unauthenticated_connections.try_into().ok()?;
+    let limit = UnauthenticatedLimit::new(max_connections);
+
+    let help = "Number of connections that have not authenticated";
+    metrics.register("apiserver_unauthenticated_connections", help, limit.open.clone());
+    let help = "Number of unauthenticated connections that were closed to stay within the limit";
+    metrics.register("apiserver_unauthenticated_connections_closed", help, limit.evicted.clone());
+
+    Some(Arc::new(limit))
+}
+
 impl Server {
     /// Serves REST and gRPC on `listener` until shutdown.
     ///
@@ -312,7 +355,12 @@ impl Server {
 
         let service =
             self.handler.map_request(|request: http::Request<Incoming>| request.map(Body::new));
-        daemon::net::server::serve(listener, Some(tls.config()?), service, self.ctx).await
+        let options = ListenerOptions {
+            unauthenticated_limit: unauthenticated_limit(config, &self.ctx.metrics),
+            ..ListenerOptions::default()
+        };
+        daemon::net::server::serve_with(listener, Some(tls.config()?), service, options, self.ctx)
+            .await
     }
 
     /// Returns an in-process gRPC channel that is authenticated as `user`. Its calls pass through

@@ -30,11 +30,14 @@ pub(crate) mod conversion;
 pub(crate) mod create;
 pub(crate) mod decode;
 pub(crate) mod delete;
+mod keyed_lock;
 pub(crate) mod list;
 pub(crate) mod resources;
 pub(crate) mod subresource;
 pub(crate) mod update;
 pub(crate) mod watch;
+
+use keyed_lock::KeyedLock;
 
 /// Runs the API verbs. Each verb's methods are in the submodule of that name.
 #[derive(Debug)]
@@ -50,8 +53,8 @@ pub(crate) struct Registry {
     event_lease_cache: commit::EventLeaseCache,
     /// Separate from `object_locks`, because a writer that holds an object's lock may also need an
     /// allocation lock.
-    allocation_locks: create::StripedLock,
-    object_locks: create::StripedLock,
+    allocation_locks: KeyedLock,
+    object_locks: KeyedLock,
 }
 
 impl Registry {
@@ -71,8 +74,8 @@ impl Registry {
             authorizer,
             authenticator,
             event_lease_cache: commit::EventLeaseCache::default(),
-            allocation_locks: create::StripedLock::default(),
-            object_locks: create::StripedLock::default(),
+            allocation_locks: KeyedLock::default(),
+            object_locks: KeyedLock::default(),
         }
     }
 

@@ -1,8 +1,7 @@
 //! Maintains the `Dangling` condition of FlowSchemas, which says whether the referenced
 //! PriorityLevelConfiguration exists.
 //!
-//! Upstream's API Priority and Fairness config consumer does the same. These objects do not yet
-//! affect request queueing.
+//! Upstream's API Priority and Fairness config consumer does the same.
 
 use std::sync::Arc;
 

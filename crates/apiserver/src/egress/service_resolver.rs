@@ -3,7 +3,7 @@
 
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
-use rand::seq::IndexedRandom as _;
+use rand::seq::SliceRandom as _;
 
 use crate::storage::cacher::WatchCache;
 
@@ -20,32 +20,48 @@ pub(crate) fn resolve_service(
 ) -> Result<String, ApiError> {
     let service = cache.resource("services/specs").get(&format!("{namespace}/{name}"));
     let not_found = || ApiError::Unavailable(format!("service {name:?} not found"));
-    resolve_endpoint(cache, &service.ok_or_else(not_found)?.parsed(), &port.to_string())
-}
-
-/// Resolves a port of `service`, given by name or number, to a random ready endpoint.
-///
-/// # Errors
-///
-/// Returns 503 if there is none.
-pub(crate) fn resolve_endpoint(
-    cache: &WatchCache,
-    service: &Value,
-    port: &str,
-) -> Result<String, ApiError> {
+    let service = service.ok_or_else(not_found)?.parsed();
     if service["spec"]["type"].text() == "ExternalName" {
         return Ok(format!("{}:{port}", service["spec"]["externalName"].text()));
     }
 
+    let endpoints = ready_endpoints(cache, &service, &port.to_string())?;
+    endpoints.first().map(Endpoint::address).ok_or_else(|| no_endpoints(name))
+}
+
+/// One endpoint of a Service port.
+#[derive(Debug)]
+pub(crate) struct Endpoint {
+    pub(crate) ip: String,
+    port: i64,
+    /// The name in the endpoint's `targetRef`, or empty. It may be false.
+    pub(crate) target_name: String,
+}
+
+impl Endpoint {
+    /// Returns `host:port`.
+    pub(crate) fn address(&self) -> String {
+        join_host_port(&self.ip, self.port)
+    }
+}
+
+/// Returns the ready endpoints of a port of `service`, given by name or number, in random order.
+///
+/// # Errors
+///
+/// Returns 503 if there are none.
+pub(crate) fn ready_endpoints(
+    cache: &WatchCache,
+    service: &Value,
+    port: &str,
+) -> Result<Vec<Endpoint>, ApiError> {
     let slices = cache.resource("endpointslices");
     let slices = slices.list(&format!("{}/", apimachinery::meta::namespace(service)), "");
     let slices: Vec<Value> = slices.into_iter().map(|(_, entry)| entry.parse()).collect();
-    let endpoints = service_addresses(service, port, &slices)?;
 
-    endpoints
-        .choose(&mut rand::rng())
-        .cloned()
-        .ok_or_else(|| no_endpoints(apimachinery::meta::name(service)))
+    let mut endpoints = service_addresses(service, port, &slices)?;
+    endpoints.shuffle(&mut rand::rng());
+    Ok(endpoints)
 }
 
 pub(crate) fn items_at<'a>(value: &'a Value, path: &[&str]) -> &'a [Value] {
@@ -65,7 +81,7 @@ fn service_addresses(
     service: &Value,
     port: &str,
     slices: &[Value],
-) -> Result<Vec<String>, ApiError> {
+) -> Result<Vec<Endpoint>, ApiError> {
     let name = apimachinery::meta::name(service);
     let mut port_name = port;
     if let Ok(number) = port.parse::<i64>() {
@@ -94,7 +110,11 @@ fn service_addresses(
         for endpoint in items_at(slice, &["endpoints"]) {
             if endpoint.bool_at(&["conditions", "ready"]) != Some(false) {
                 let first = items_at(endpoint, &["addresses"]).first();
-                addresses.extend(first.map(|ip| join_host_port(ip.text(), target_port)));
+                addresses.extend(first.map(|ip| Endpoint {
+                    ip: ip.text().to_owned(),
+                    port: target_port,
+                    target_name: endpoint["targetRef"]["name"].text().to_owned(),
+                }));
             }
         }
     }
@@ -120,7 +140,10 @@ mod tests {
             {"addresses":["10.0.0.2"],"conditions":{"ready":false}}]}"#,
         );
 
-        let resolve = |port| service_addresses(&service, port, std::slice::from_ref(&slice));
+        let resolve = |port| {
+            let endpoints = service_addresses(&service, port, std::slice::from_ref(&slice));
+            endpoints.map(|all| all.iter().map(Endpoint::address).collect::<Vec<_>>())
+        };
         assert_eq!(resolve("80").unwrap(), ["10.0.0.1:8080"]);
         assert_eq!(resolve("web").unwrap(), ["10.0.0.1:8080"]);
         assert_eq!(resolve("").unwrap_err().status().0, 503);

@@ -18,14 +18,15 @@ use auth::pki::{CertKeyPair, CertificateAuthority, LEAF_VALIDITY, Subject};
 use daemon::net::http_client::HttpEndpoint;
 use daemon::net::tls::{ClientIdentity, ClientTls};
 use daemon::{Clock, Context};
+use http::header::LOCATION;
 use http::request::Parts;
-use http::{HeaderName, HeaderValue};
+use http::{HeaderName, HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use tonic::body::Body;
 
 use crate::egress::{service_resolver, webhook};
 use crate::endpoints::request_info::{RequestTarget, parse};
-use crate::endpoints::rest::HttpResponse;
+use crate::endpoints::rest::{HttpResponse, full_response};
 use crate::endpoints::streaming::proxy::proxy_request;
 use crate::storage::cacher::WatchCache;
 
@@ -199,7 +200,19 @@ impl RemoteApiService {
 
         let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
         let target = ProxyTarget::resolve(aggregator, &self.service, path)?;
-        proxy_request(ctx, parts, body, &target.http_endpoint(), &remote_user_headers(user)).await
+        let headers = remote_user_headers(user);
+        let response = proxy_request(ctx, parts, body, &target.http_endpoint(), &headers).await?;
+
+        // A client would follow a redirect, and send its credentials along (CVE-2022-3172).
+        if response.status().is_redirection() && response.headers().contains_key(LOCATION) {
+            return Ok(full_response(
+                StatusCode::BAD_GATEWAY,
+                "text/plain; charset=utf-8",
+                "the backend attempted to redirect this request, which is not permitted",
+            ));
+        }
+
+        Ok(response)
     }
 }
 

@@ -1,9 +1,7 @@
 //! The filter chain that every request passes through: REST and gRPC, from the network and from
 //! in-process channels.
 //!
-//! [`FilterChain::wrap`] lists the filters in order. Audit logging is not implemented and belongs
-//! after authentication. API Priority and Fairness is not implemented and belongs after
-//! impersonation.
+//! [`FilterChain::wrap`] lists the filters in order.
 //!
 //! Filters pass their results on as request extensions: an `Arc<RequestInfo>`, an `Arc<User>` and a
 //! [`BufferedBody`].
@@ -15,7 +13,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use apimachinery::error::ApiError;
-use daemon::Clock;
+use daemon::{Clock, Tasks};
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, header};
 use tonic::body::Body as HttpBody;
@@ -27,15 +25,21 @@ use super::grpc::to_grpc_status;
 use super::request_info::is_grpc;
 use super::rest::HttpResponse;
 use super::rest::response::error_response;
+use crate::audit::Auditor;
 use crate::authentication::Authenticator;
 use crate::authorization::Authorizer;
+use crate::flow_control::FlowController;
 use crate::metrics::Metrics;
 use crate::storage::Storage;
 
+mod audit;
 mod authentication;
 mod authorization;
 mod body_limit;
 mod deadline;
+mod flow_control;
+pub(crate) mod grpc_outline;
+mod guarded_body;
 mod impersonation;
 mod metrics;
 mod panic_recovery;
@@ -56,25 +60,42 @@ pub(crate) struct FilterChain {
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) storage: Arc<Storage>,
     pub(crate) aggregator: Arc<Aggregator>,
+    /// `None` if auditing is off.
+    pub(crate) auditor: Option<Arc<Auditor>>,
+    pub(crate) flow_controller: Arc<FlowController>,
+    pub(crate) is_flow_control_enabled: bool,
     pub(crate) metrics: Metrics,
+    pub(crate) tasks: Tasks,
     pub(crate) clock: Clock,
 }
 
 impl FilterChain {
     /// Wraps `handler` in the filters, outermost first.
     pub(crate) fn wrap(self, handler: Handler) -> Handler {
-        let Self { authenticator, authorizer, storage, aggregator, metrics, clock } = self;
+        let Self { authenticator, authorizer, storage, aggregator, metrics, clock, .. } = self;
+
+        let audit_request = self.auditor.as_ref().map(|_| audit::AuditRequest);
+        let audit_response =
+            self.auditor.map(|auditor| audit::AuditResponse { auditor, clock: clock.clone() });
+        let flow_control = flow_control::FlowControl {
+            controller: self.flow_controller,
+            is_enabled: self.is_flow_control_enabled,
+            tasks: self.tasks,
+        };
 
         ServiceBuilder::new()
             .layer(panic_recovery::PanicRecovery.into_layer())
             .layer(request_id::RequestId.into_layer())
             .layer(request_info::ParseRequestInfo.into_layer())
             .layer(metrics::RequestMetrics { metrics, storage, clock }.into_layer())
+            .layer(FilterLayer(audit_response.map(Arc::new)))
             .layer(deadline::Deadline.into_layer())
             .layer(authentication::Authentication { authenticator }.into_layer())
+            .layer(FilterLayer(audit_request.map(Arc::new)))
             .layer(impersonation::Impersonation { authorizer: authorizer.clone() }.into_layer())
+            .layer(flow_control.into_layer())
             .layer(authorization::Authorization { authorizer }.into_layer())
-            .layer(body_limit::BodyLimit::new(aggregator).into_layer())
+            .layer(body_limit::BodyLimit { aggregator }.into_layer())
             .service(handler)
     }
 }
@@ -89,7 +110,7 @@ trait Filter: Sized + Send + Sync + 'static {
     ) -> impl Future<Output = HttpResponse> + Send;
 
     fn into_layer(self) -> FilterLayer<Self> {
-        FilterLayer(Arc::new(self))
+        FilterLayer(Some(Arc::new(self)))
     }
 }
 
@@ -103,14 +124,15 @@ impl Next {
     }
 }
 
-/// Adapts a [`Filter`] to `tower::Layer`.
-struct FilterLayer<F>(Arc<F>);
+/// Adapts a [`Filter`] to `tower::Layer`. `None` adds nothing to the chain.
+struct FilterLayer<F>(Option<Arc<F>>);
 
 impl<F: Filter> Layer<Handler> for FilterLayer<F> {
     type Service = Handler;
 
     fn layer(&self, inner: Handler) -> Handler {
-        Handler::new(FilterService { filter: self.0.clone(), next: Arc::new(Next(inner)) })
+        let Some(filter) = self.0.clone() else { return inner };
+        Handler::new(FilterService { filter, next: Arc::new(Next(inner)) })
     }
 }
 
@@ -159,7 +181,14 @@ impl ErrorEncoding {
             Self::Rest { accept } => {
                 error_response(error, accept.as_ref().and_then(|accept| accept.to_str().ok()))
             }
-            Self::Grpc => to_grpc_status(error).into_http(),
+            Self::Grpc => {
+                // This tells the client that the call did not run, and may be repeated.
+                let mut response: HttpResponse = to_grpc_status(error).into_http();
+                if let ApiError::TooManyRequests { retry_after_s, .. } = error {
+                    response.headers_mut().insert(header::RETRY_AFTER, (*retry_after_s).into());
+                }
+                response
+            }
         }
     }
 }

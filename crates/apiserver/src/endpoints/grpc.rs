@@ -14,7 +14,9 @@ use tonic::{Request as Call, Response as Reply, Status, Streaming};
 use wire::apiserver as pb;
 use wire::apiserver::objects_server::Objects;
 
+use super::audit_details;
 use super::filters::{BODY_TIMEOUT, body_timeout_error, request_user};
+use crate::audit;
 use crate::egress::node_client::NodeConnections;
 use crate::endpoints::grpc::projection::{Projection, check_fields, item_reply};
 use crate::registry::watch::{EventKind, WatchEvent};
@@ -309,6 +311,10 @@ impl GrpcService {
             "target": {"kind": "Node", "name": item.node},
         });
 
+        if let Some(context) = audit::current().filter(|it| it.records(audit::Level::Request)) {
+            context.set_request_object(binding.clone());
+        }
+
         let bound = self.registry.apply_binding(&request, binding, &options);
         self.authorizer.observe(&request, bound).await
     }
@@ -349,7 +355,8 @@ impl GrpcService {
         R: Future<Output = Result<Outcome, ApiError>>,
     {
         let slice = time_slice::TimeSlice::new(&self.ctx.clock);
-        let running = futures::stream::iter(items).map(|item| slice.run_item(run_item(item)));
+        let running = futures::stream::iter(items)
+            .map(|item| slice.run_item(audit_details::record_batch_item(run_item(item))));
         let results = running.buffered(BATCH_CONCURRENCY);
         let items = results
             .map(|result| match result {

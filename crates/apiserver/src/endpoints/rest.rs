@@ -14,10 +14,12 @@ use http_body_util::Full;
 use tonic::body::Body as HttpBody;
 
 use super::aggregator::Aggregator;
+use super::audit_details;
 use super::discovery::Discovery;
 use super::filters::{self, BufferedBody, HttpRequest, request_user};
 use super::request_info::{RequestTarget, ResourcePath, RestRequestInfo, Verb};
 use super::streaming::StreamingHandler;
+use crate::flow_control::FlowController;
 use crate::registry::{Outcome, Registry};
 use crate::request::{Action, Body, PatchType, Request};
 
@@ -40,6 +42,7 @@ pub(crate) struct RestHandler {
     aggregator: Arc<Aggregator>,
     discovery: Discovery,
     streaming: StreamingHandler,
+    flow_controller: Arc<FlowController>,
     encoded_events: Arc<EncodedEventCache>,
     ctx: daemon::Context,
 }
@@ -50,9 +53,11 @@ impl RestHandler {
         aggregator: Arc<Aggregator>,
         discovery: Discovery,
         streaming: StreamingHandler,
+        flow_controller: Arc<FlowController>,
         ctx: daemon::Context,
     ) -> Self {
-        Self { registry, aggregator, discovery, streaming, encoded_events: Arc::default(), ctx }
+        let encoded_events = Arc::default();
+        Self { registry, aggregator, discovery, streaming, flow_controller, encoded_events, ctx }
     }
 
     /// Serves one request, rendering any error as a `Status`.
@@ -83,6 +88,10 @@ impl RestHandler {
         let path = match &info.target {
             RequestTarget::Resource(path) => path,
             RequestTarget::Other => {
+                if let Some(page) = self.flow_controller.debug_page(&info.path) {
+                    return Ok(full_response(StatusCode::OK, "text/plain; charset=utf-8", page));
+                }
+
                 let response =
                     self.discovery.serve_non_resource(&info.path, &info.query, accept(parts));
                 return Box::pin(response).await;
@@ -145,7 +154,11 @@ impl RestHandler {
         let deprecated = Some(request.resource.deprecation.to_string());
         request.warnings.add(deprecated.filter(|d| !d.is_empty()));
 
-        let mut response = match self.registry.run(&request).await {
+        audit_details::record_request(&request);
+        let result = self.registry.run(&request).await;
+        result.iter().for_each(|outcome| audit_details::record_outcome(&request, outcome));
+
+        let mut response = match result {
             Ok(Outcome::Watch(watcher)) => watch::watch_response(
                 &self.encoded_events,
                 &self.ctx,

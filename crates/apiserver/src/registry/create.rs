@@ -25,22 +25,6 @@ const MAX_CREATE_ATTEMPTS: usize = 64;
 /// only check them just beforehand, so that constant updates to either cannot block creates.
 const MAX_GUARDED_ATTEMPTS: usize = 8;
 
-/// Serializes writers that lost a race for a quota or an object. If they all retried at once, only
-/// one would win each round.
-#[derive(Debug, Default)]
-pub(crate) struct StripedLock {
-    stripes: [tokio::sync::Mutex<()>; 32],
-    hasher: std::hash::RandomState,
-}
-
-impl StripedLock {
-    /// Locks the stripe for `name`. Waiters are served in FIFO order.
-    pub(super) async fn lock(&self, name: &str) -> tokio::sync::MutexGuard<'_, ()> {
-        let [stripe, ..] = std::hash::BuildHasher::hash_one(&self.hasher, name).to_le_bytes();
-        self.stripes[usize::from(stripe) % self.stripes.len()].lock().await
-    }
-}
-
 impl Registry {
     pub(crate) async fn create(
         &self,

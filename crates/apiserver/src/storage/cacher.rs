@@ -290,6 +290,23 @@ impl ResourceCache {
         self.state.read().objects.len()
     }
 
+    /// Estimates the size in bytes of the first `limit` objects whose keys start with `prefix`. It
+    /// stops counting at `enough_bytes`.
+    pub(crate) fn measure(&self, prefix: &str, limit: usize, enough_bytes: usize) -> usize {
+        let state = self.state.read();
+        let objects = state.objects.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+
+        let mut bytes = 0;
+        for (_, entry) in objects.take_while(|(key, _)| key.starts_with(prefix)).take(limit) {
+            bytes += entry.bytes.len();
+            if bytes >= enough_bytes {
+                break;
+            }
+        }
+
+        bytes
+    }
+
     /// Returns the revision of the latest change.
     pub(crate) fn last_change_revision(&self) -> i64 {
         self.state.read().last_change

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use apimachinery::error::ApiError;
 use auth::User;
+use auth::identity::UNAUTHENTICATED;
+use daemon::net::tls::Peer;
 use http::Extensions;
 
 use super::{Filter, HttpRequest, HttpResponse, Next, reject};
@@ -27,6 +29,12 @@ impl Filter for Authentication {
             Ok(user) => user,
             Err(error) => return reject(request, error).await,
         };
+
+        if let Some(peer) = request.extensions().get::<Peer>()
+            && !user.in_group(UNAUTHENTICATED)
+        {
+            peer.mark_authenticated();
+        }
 
         tracing::Span::current().record("user", user.name.as_str());
         request.extensions_mut().insert(user);

@@ -1,7 +1,7 @@
 //! Reads the request body before a handler decodes it, within limits on size and time.
 //!
-//! REST bodies also share a memory budget, and gRPC batches have a limit on their items. Bodies that
-//! are streamed to a node, a pod or an extension API server pass through unread.
+//! Bodies are charged to the memory of their flow, and gRPC batches have a limit on their items.
+//! Bodies that are streamed to a node, a pod or an extension API server pass through unread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,17 +9,19 @@ use std::time::Duration;
 use apimachinery::error::ApiError;
 use auth::identity::UNAUTHENTICATED;
 use bytes::{Buf as _, Bytes, BytesMut};
+use futures::FutureExt as _;
 use http::{HeaderMap, header};
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use prost::Message as _;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::flow_control::{SharedTicket, Ticket};
 use super::{Filter, HttpBody, HttpRequest, HttpResponse, Next, reject, request_user};
 use crate::endpoints::aggregator::Aggregator;
 use crate::endpoints::request_info::{
     GrpcMethodKind, RequestInfo, RequestTarget, RestRequestInfo, Verb,
 };
+use crate::flow_control::BodyMemory;
 
 /// The size of the compression flag and the length that precede a gRPC message.
 const GRPC_HEADER_BYTES: usize = 5;
@@ -40,65 +42,39 @@ const MAX_BODY_BYTES: usize = 3 << 20;
 /// How long a client may take to send its body.
 pub(crate) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The memory budget for all in-flight REST bodies. A parsed body can be twenty times
-/// larger, so this corresponds to slightly more than a gigabyte.
-const TOTAL_BUDGET_KIB: usize = 64 << 10;
-
-/// The half of the budget reserved for the first `HEAD_BYTES` of each body, so that a few large
-/// stalled bodies cannot starve small ones.
-const HEAD_BUDGET_KIB: usize = TOTAL_BUDGET_KIB / 2;
-/// How much of each body is charged to `HEAD_BUDGET_KIB`.
-const HEAD_BYTES: usize = 64 << 10;
-
 /// Maximum number of bytes drained from the body of a rejected request.
 const MAX_DRAIN_BYTES: usize = 256 << 10;
 /// Maximum time spent draining the body of a rejected request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The `Retry-After` value when the budget is exhausted.
-const RETRY_AFTER_SECONDS: u32 = 1;
 
 /// The complete body of a request, as a request extension.
 #[derive(Debug, Clone)]
 pub(crate) struct BufferedBody(pub(crate) Bytes);
 
 pub(super) struct BodyLimit {
-    aggregator: Arc<Aggregator>,
-    budget: BodyBudget,
+    pub(super) aggregator: Arc<Aggregator>,
 }
 
 impl Filter for BodyLimit {
     async fn handle(&self, mut request: HttpRequest, next: &Next) -> HttpResponse {
-        // The permit is held until the response is ready.
-        let mut permit = self.budget.permit();
-
-        let read = match &*RequestInfo::for_request(&request) {
-            RequestInfo::Rest(info) if self.is_local_write(info) => {
-                permit.read(std::mem::take(request.body_mut())).await
-            }
+        let grpc_method = match &*RequestInfo::for_request(&request) {
+            RequestInfo::Rest(info) if self.is_local_write(info) => None,
             RequestInfo::Rest(_)
             | RequestInfo::Grpc(GrpcMethodKind::ClientStreaming | GrpcMethodKind::Reflection) => {
                 return next.run(request).await;
             }
-            RequestInfo::Grpc(method) => read_grpc_body(&mut request, *method).await,
+            RequestInfo::Grpc(method) => Some(*method),
         };
 
-        match read {
-            Ok(bytes) => {
-                *request.body_mut() = HttpBody::new(Full::new(bytes.clone()));
-                request.extensions_mut().insert(BufferedBody(bytes));
-                next.run(request).await
-            }
+        // The memory stays charged until the response is ready.
+        match buffer_body(&mut request, grpc_method).await {
+            Ok(_memory) => next.run(request).await,
             Err(error) => reject(request, error).await,
         }
     }
 }
 
 impl BodyLimit {
-    pub(super) fn new(aggregator: Arc<Aggregator>) -> Self {
-        Self { aggregator, budget: BodyBudget::default() }
-    }
-
     /// Returns whether this server decodes the body, instead of ignoring or proxying it.
     fn is_local_write(&self, info: &RestRequestInfo) -> bool {
         let RequestTarget::Resource(path) = &info.target else { return false };
@@ -109,22 +85,57 @@ impl BodyLimit {
     }
 }
 
-/// Reads the body of a gRPC call that has one request message.
+/// Reads the whole body into the request, and then waits for the request's seats.
 ///
-/// It is not charged to the budget. Any authenticated user can get this far, and must not be able
-/// to exhaust something that the cluster's own components need.
-async fn read_grpc_body(
+/// # Errors
+///
+/// Returns 413 if the body is too large, 429 if the flow has no memory or seats left, and 504 on
+/// timeout.
+async fn buffer_body(
     request: &mut HttpRequest,
-    method: GrpcMethodKind,
-) -> Result<Bytes, ApiError> {
-    let is_anonymous = request_user(request.extensions())?.in_group(UNAUTHENTICATED);
-    let max_bytes = if is_anonymous { MAX_ANONYMOUS_GRPC_BODY_BYTES } else { MAX_GRPC_BODY_BYTES };
-    let body = read_body(std::mem::take(request.body_mut()), max_bytes, |_| Ok(())).await?;
+    grpc_method: Option<GrpcMethodKind>,
+) -> Result<BodyMemory, ApiError> {
+    let ticket = request.extensions().get::<SharedTicket>().cloned();
+    let ticket = ticket.ok_or_else(|| ApiError::Internal("the request has no flow".into()))?;
+    let mut ticket = ticket.lock().await;
+    let mut memory = ticket.body_memory();
 
-    if method == GrpcMethodKind::Batch {
-        check_batch_size(&body)?;
+    let is_anonymous = request_user(request.extensions())?.in_group(UNAUTHENTICATED);
+    let max_bytes = match grpc_method {
+        None => MAX_BODY_BYTES,
+        Some(_) if is_anonymous => MAX_ANONYMOUS_GRPC_BODY_BYTES,
+        Some(_) => MAX_GRPC_BODY_BYTES,
+    };
+
+    let body = std::mem::take(request.body_mut());
+    let reading = read_frames(body, max_bytes, |bytes| memory.grow(bytes));
+    let bytes = wait_without_seat(&mut ticket, reading).await?;
+
+    if grpc_method == Some(GrpcMethodKind::Batch) {
+        check_batch_size(&bytes)?;
     }
-    Ok(body)
+    if grpc_method.is_some() && bytes.len() >= GRPC_HEADER_BYTES {
+        ticket.classify_grpc_message(request.uri().path(), bytes.slice(GRPC_HEADER_BYTES..));
+    }
+    ticket.take_seat().await?;
+
+    *request.body_mut() = HttpBody::new(Full::new(bytes.clone()));
+    request.extensions_mut().insert(BufferedBody(bytes));
+    Ok(memory)
+}
+
+/// Completes `reading`. If the body has not arrived yet, the request leaves its seat to others.
+async fn wait_without_seat(
+    ticket: &mut Ticket,
+    reading: impl Future<Output = Result<Bytes, ApiError>>,
+) -> Result<Bytes, ApiError> {
+    let mut reading = std::pin::pin!(reading);
+    if let Some(result) = reading.as_mut().now_or_never() {
+        return result;
+    }
+
+    ticket.leave_seat();
+    tokio::time::timeout(BODY_TIMEOUT, reading).await.unwrap_or_else(|_| Err(body_timeout_error()))
 }
 
 /// Any batch request, with the contents of its items skipped. Decoding it allocates nothing.
@@ -153,38 +164,6 @@ fn check_batch_size(body: &[u8]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The memory budget shared by all REST bodies.
-#[derive(Debug)]
-struct BodyBudget {
-    heads: Arc<Semaphore>,
-    rest: Arc<Semaphore>,
-}
-
-impl Default for BodyBudget {
-    fn default() -> Self {
-        Self {
-            heads: Arc::new(Semaphore::new(HEAD_BUDGET_KIB)),
-            rest: Arc::new(Semaphore::new(TOTAL_BUDGET_KIB - HEAD_BUDGET_KIB)),
-        }
-    }
-}
-
-/// One request's share of the budget, held until the request completes.
-#[derive(Debug)]
-struct BodyPermit<'a> {
-    budget: &'a BodyBudget,
-    head: Option<OwnedSemaphorePermit>,
-    rest: Option<OwnedSemaphorePermit>,
-    bytes: usize,
-}
-
-impl BodyBudget {
-    /// Returns an empty permit for one request.
-    fn permit(&self) -> BodyPermit<'_> {
-        BodyPermit { budget: self, head: None, rest: None, bytes: 0 }
-    }
-}
-
 /// Drains the body of a rejected request. Otherwise the connection is closed after the response,
 /// and the client's next request on it fails.
 pub(crate) async fn drain(headers: &HeaderMap, body: HttpBody) {
@@ -200,55 +179,12 @@ pub(crate) async fn drain(headers: &HeaderMap, body: HttpBody) {
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, draining).await;
 }
 
-impl BodyPermit<'_> {
-    fn grow(&mut self, bytes: usize) -> Result<(), ApiError> {
-        let (semaphore, held) = if self.bytes < HEAD_BYTES {
-            (&self.budget.heads, &mut self.head)
-        } else {
-            (&self.budget.rest, &mut self.rest)
-        };
-        self.bytes += bytes;
-
-        let kib = u32::try_from(bytes.div_ceil(1024)).unwrap_or(u32::MAX);
-        let acquired = semaphore.clone().try_acquire_many_owned(kib);
-        let acquired = acquired.map_err(|_| ApiError::TooManyRequests {
-            message: "too many requests, please try again later".into(),
-            retry_after_s: RETRY_AFTER_SECONDS,
-        })?;
-
-        match held {
-            Some(held) => held.merge(acquired),
-            None => *held = Some(acquired),
-        }
-
-        Ok(())
-    }
-
-    /// Reads a body, charging it to the budget.
-    ///
-    /// # Errors
-    ///
-    /// Returns 413 if it is too large, 429 if the budget is exhausted, and 504 on timeout.
-    async fn read(&mut self, body: HttpBody) -> Result<Bytes, ApiError> {
-        read_body(body, MAX_BODY_BYTES, |bytes| self.grow(bytes)).await
-    }
-}
-
 /// Returns the error for a body that did not arrive within [`BODY_TIMEOUT`].
 pub(crate) fn body_timeout_error() -> ApiError {
     ApiError::Timeout { message: "the request body took too long".into(), retry_after_s: None }
 }
 
 /// Reads a whole body, and calls `charge` with the size in bytes of each frame.
-async fn read_body(
-    body: HttpBody,
-    max_bytes: usize,
-    charge: impl FnMut(usize) -> Result<(), ApiError>,
-) -> Result<Bytes, ApiError> {
-    let read = tokio::time::timeout(BODY_TIMEOUT, read_frames(body, max_bytes, charge)).await;
-    read.unwrap_or_else(|_| Err(body_timeout_error()))
-}
-
 async fn read_frames(
     body: HttpBody,
     max_bytes: usize,
@@ -295,31 +231,6 @@ mod tests {
         HttpBody::new(http_body_util::StreamBody::new(futures::stream::iter(pieces)))
     }
 
-    #[tokio::test]
-    async fn large_bodies_cannot_starve_small_ones() {
-        let budget = BodyBudget::default();
-        let large = 2 << 20;
-        let mut held = Vec::new();
-
-        loop {
-            let mut permit = budget.permit();
-            match permit.read(body(large)).await {
-                Ok(read) => assert_eq!(read.len(), large),
-                Err(error) => {
-                    assert_eq!(error.status().0, 429);
-                    break;
-                }
-            }
-
-            held.push(permit);
-            assert!(held.len() * large <= TOTAL_BUDGET_KIB << 10);
-        }
-
-        assert!(budget.permit().read(body(4 << 10)).await.is_ok());
-        held.pop();
-        assert!(budget.permit().read(body(large)).await.is_ok());
-    }
-
     /// Builds a gRPC message with `items` empty items.
     fn batch(items: usize) -> Vec<u8> {
         let length = u32::try_from(2 * items).unwrap().to_be_bytes();
@@ -337,7 +248,7 @@ mod tests {
     #[tokio::test]
     async fn oversized_body_is_rejected() {
         let error =
-            BodyBudget::default().permit().read(body(MAX_BODY_BYTES + 1)).await.unwrap_err();
+            read_frames(body(MAX_BODY_BYTES + 1), MAX_BODY_BYTES, |_| Ok(())).await.unwrap_err();
         assert_eq!(error.status().0, 413);
     }
 }

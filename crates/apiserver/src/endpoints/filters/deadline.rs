@@ -41,7 +41,7 @@ impl Filter for Deadline {
 }
 
 /// Returns the time that a request may take, or `None` if it is long-running.
-fn request_timeout(request: &HttpRequest) -> Result<Option<Duration>, ApiError> {
+pub(super) fn request_timeout(request: &HttpRequest) -> Result<Option<Duration>, ApiError> {
     let info = RequestInfo::for_request(request);
     if info.is_long_running() {
         return Ok(None);

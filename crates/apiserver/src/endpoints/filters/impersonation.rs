@@ -42,6 +42,9 @@ impl Impersonation {
         let headers = request.headers();
         let user = Box::pin(impersonate(caller, headers, &self.authorizer, action)).await?;
         tracing::Span::current().record("impersonated_user", user.name.as_str());
+        if let Some(context) = crate::audit::current() {
+            context.set_impersonated_user(user.clone());
+        }
         request.extensions_mut().insert(user);
 
         Ok(())

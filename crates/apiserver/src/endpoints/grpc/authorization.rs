@@ -1,19 +1,23 @@
 //! Authorizes gRPC calls, after the filter chain has bounded their size and tonic has decoded them.
 //!
 //! Each call, and each item of a batch, needs the same permission as its REST equivalent. The
-//! services have no other access to the authorizer, and get their `Request`s only from here.
+//! services have no other access to the authorizer, and get their `Request`s only from here. This
+//! is therefore also where a call is described to the audit log.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::resource::Resource;
 use apimachinery::error::{ApiError, ResourceName};
+use apimachinery::value::Value;
 use auth::User;
 use daemon::Clock;
 use wire::apiserver as pb;
 
+use crate::audit;
 use crate::authorization::Authorizer;
 use crate::authorization::rbac::Attributes;
+use crate::endpoints::audit_details;
 use crate::endpoints::request_info::{StreamingSubresource, Verb};
 use crate::metrics::Metrics;
 use crate::registry::Outcome;
@@ -77,6 +81,7 @@ impl CallAuthorizer {
             let fields = action.field_selector();
             let labels = action.label_selector();
             let attributes = Attributes { fields, labels, ..unresolved };
+            audit_details::record_grpc_operation(&attributes, None)?;
             self.authorizer.check_with_selector(&user, attributes).await?;
 
             return Err(ApiError::NotFound {
@@ -88,6 +93,8 @@ impl CallAuthorizer {
         let request =
             Request::new_get(user.clone(), resource, &subresource, &key.namespace, &key.name);
         let request = Request { action, ..request };
+        audit_details::record_grpc_operation(&request.attributes(), None)?;
+
         let Err(denied) = self.authorizer.check_with_selector(&user, request.attributes()).await
         else {
             return Ok(request);
@@ -102,22 +109,30 @@ impl CallAuthorizer {
         Err(denied)
     }
 
-    /// Awaits the `work` of an authorized request, and records it in the request metrics.
+    /// Awaits the `work` of an authorized request, and records it in the request metrics and the
+    /// audit log.
     pub(super) async fn observe(
         &self,
         request: &Request,
         work: impl Future<Output = Result<Outcome, ApiError>>,
     ) -> Result<Outcome, ApiError> {
+        audit_details::record_request(request);
         let started = self.clock.monotonic();
         let result = work.await;
         let latency = self.clock.monotonic().saturating_sub(started);
 
         let code = match &result {
             Ok(Outcome::Object { created: true, .. }) => 201,
+            Ok(Outcome::Status { code, .. }) => *code,
             Ok(_) => 200,
             Err(error) => error.status().0,
         };
         self.metrics.observe_request(&request.resource, &request.attributes(), code, latency);
+
+        if let (Some(context), Ok(outcome)) = (audit::current(), &result) {
+            context.set_status(code, None);
+            audit_details::record_outcome(request, outcome);
+        }
 
         result
     }
@@ -140,9 +155,10 @@ impl CallAuthorizer {
         subresource: StreamingSubresource,
         namespace: &str,
         name: &str,
+        options: Option<&Value>,
     ) -> Result<Request, ApiError> {
         let verb = if subresource.is_interactive() { Verb::Create } else { Verb::Get };
-        self.authorize_pod(user, verb, subresource.as_str(), namespace, name).await
+        self.authorize_pod(user, verb, subresource.as_str(), namespace, name, options).await
     }
 
     /// Authorizes asking for a pod's scheduling explanation, and returns the request for the pod.
@@ -152,12 +168,12 @@ impl CallAuthorizer {
         namespace: &str,
         name: &str,
     ) -> Result<Request, ApiError> {
-        self.authorize_pod(user, Verb::Get, "why", namespace, name).await
+        self.authorize_pod(user, Verb::Get, "why", namespace, name, None).await
     }
 
     /// Authorizes answering scheduling explanations, which only a user that may bind pods can do.
     pub(super) async fn authorize_scheduler(&self, user: &Arc<User>) -> Result<(), ApiError> {
-        self.authorize_pod(user.clone(), Verb::Create, "binding", "", "").await.map(drop)
+        self.authorize_pod(user.clone(), Verb::Create, "binding", "", "", None).await.map(drop)
     }
 
     /// Authorizes reading a page of the kubelet API, such as `stats/summary` or `pods`. Each needs
@@ -199,11 +215,13 @@ impl CallAuthorizer {
         subresource: &str,
         namespace: &str,
         name: &str,
+        options: Option<&Value>,
     ) -> Result<Request, ApiError> {
         let pods = self.storage.resource("", "v1", "pods");
         let request = Request::new_get(user, pods, subresource, namespace, name);
 
         let attributes = Attributes { verb: verb.as_str(), ..request.attributes() };
+        audit_details::record_grpc_operation(&attributes, options)?;
         self.authorizer.check(&request.user, &attributes).await?;
         Ok(request)
     }
@@ -217,11 +235,13 @@ impl CallAuthorizer {
     ) -> Result<(), ApiError> {
         let attributes = Attributes {
             verb: verb.as_str(),
+            version: "v1",
             resource: "nodes",
             subresource,
             name,
             ..Attributes::default()
         };
+        audit_details::record_grpc_operation(&attributes, None)?;
         self.authorizer.check(user, &attributes).await
     }
 }

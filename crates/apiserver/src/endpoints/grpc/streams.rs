@@ -43,8 +43,10 @@ impl GrpcService {
         options: Option<Value>,
     ) -> Result<Request, Status> {
         let admit = async {
-            let request =
-                self.authorizer.authorize_pod_stream(user, subresource, namespace, name).await?;
+            let request = self
+                .authorizer
+                .authorize_pod_stream(user, subresource, namespace, name, options.as_ref())
+                .await?;
             if let Some(mut options) = options {
                 self.registry
                     .admit_subresource(&request, &request.resource, &mut options, None)

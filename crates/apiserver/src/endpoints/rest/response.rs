@@ -30,6 +30,7 @@ pub(crate) fn error_response(error: &ApiError, accept: Option<&str>) -> HttpResp
     let format = super::negotiation::negotiate_plain_format(accept).unwrap_or(Format::Json);
     let status = error.to_status();
     let mut response = encode_status(&status, code, format);
+    response.extensions_mut().insert(FailureStatus(status));
 
     if let Some(seconds) = error.retry_after_s() {
         response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
@@ -37,6 +38,10 @@ pub(crate) fn error_response(error: &ApiError, accept: Option<&str>) -> HttpResp
 
     response
 }
+
+/// The `Status` of an error response, as a response extension for the audit log.
+#[derive(Debug, Clone)]
+pub(crate) struct FailureStatus(pub(crate) Value);
 
 fn encode_status(status: &Value, code: u16, format: Format) -> HttpResponse {
     let code = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);

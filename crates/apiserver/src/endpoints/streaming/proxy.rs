@@ -72,11 +72,7 @@ pub(crate) async fn serve_proxy(
     let address = if request.resource.plural == "pods" {
         pod_address(&object, port)?
     } else {
-        let address = service_resolver::resolve_endpoint(&storage.cache, &object, port)?;
-        let allowed = address
-            .parse::<std::net::SocketAddr>()
-            .is_ok_and(|socket_address| is_proxyable_ip(socket_address.ip()));
-        allowed.then_some(address).ok_or_else(|| service_resolver::no_endpoints(name))?
+        service_pod_address(storage, &object, port)?
     };
 
     let query = parts.uri.query().map(|q| format!("?{q}")).unwrap_or_default();
@@ -217,6 +213,31 @@ fn is_proxyable_ip(ip: IpAddr) -> bool {
     }
 }
 
+/// Returns the address of a random ready pod of a Service.
+///
+/// An editor of the namespace can put any address into an ExternalName Service or into Endpoints.
+/// Only the IPs of that namespace's pods are used, which an editor cannot choose. Upstream:
+/// `isValidAddress` in `pkg/registry/core/service/storage`.
+fn service_pod_address(storage: &Storage, service: &Value, port: &str) -> Result<String, ApiError> {
+    let namespace = apimachinery::meta::namespace(service);
+    let pods = storage.cache.resource("pods");
+
+    let is_pod_of_namespace = |endpoint: &service_resolver::Endpoint| {
+        let has_ip = |pod: &Value| {
+            let ips = items_at(pod, &["status", "podIPs"]).iter().map(|entry| entry["ip"].text());
+            ips.chain([pod["status"]["podIP"].text()]).any(|ip| ip == endpoint.ip)
+        };
+        let pod = pods.get(&format!("{namespace}/{}", endpoint.target_name));
+        endpoint.ip.parse().is_ok_and(is_proxyable_ip)
+            && pod.is_some_and(|pod| has_ip(&pod.parse()))
+    };
+
+    let endpoints = service_resolver::ready_endpoints(&storage.cache, service, port)?;
+    let endpoint = endpoints.into_iter().find(is_pod_of_namespace);
+    let no_endpoints = || service_resolver::no_endpoints(apimachinery::meta::name(service));
+    Ok(endpoint.ok_or_else(no_endpoints)?.address())
+}
+
 fn pod_address(pod: &Value, port: &str) -> Result<String, ApiError> {
     let ip = pod.str_at(&["status", "podIP"]).filter(|ip| ip.parse().is_ok_and(is_proxyable_ip));
     let ip = ip.ok_or_else(|| ApiError::BadRequest("address not allowed".to_owned()))?;
@@ -325,7 +346,7 @@ pub(crate) async fn proxy_request(
         parts.extensions.get::<OnUpgrade>().filter(|_| upgraded_protocol.is_some())
     {
         let server = hyper::upgrade::on(&mut response);
-        ctx.tasks.spawn(relay(client.clone(), server, ctx.shutdown.clone()));
+        upgrade::spawn_session(ctx, relay(client.clone(), server, ctx.shutdown.clone()));
     }
 
     let (mut head, body) = response.into_parts();

@@ -151,11 +151,15 @@ pub(crate) fn spawn_session(
         tokio::time::sleep(SHUTDOWN_GRACE_PERIOD).await;
     };
 
+    // The audit log records the request as complete when the session ends.
+    let audit_context = crate::audit::current();
+
     ctx.tasks.spawn(async move {
         tokio::select! {
             () = session => {}
             () = grace_period_over => {}
         }
+        drop(audit_context);
     });
 }
 
