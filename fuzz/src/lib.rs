@@ -35,6 +35,13 @@ pub const TARGETS: &[Target] = &[
         {\"preconditions\":{\"uid\":\"a\"},\"gracePeriodSeconds\":0,\"dryRun\":[\"All\"]}",
     ]),
     ("websocket", websocket, &[b"\x82\x83\0\0\0\0\0ab", b"\x82\x96\0\0\0\0\x04{\"Width\":1,\"Height\":2}\x88\x80\0\0\0\0"]),
+    ("encryption", encryption, &[
+        b"{apiVersion: apiserver.config.k8s.io/v1, kind: EncryptionConfiguration, resources: [{resources: ['*.*'], providers: [\
+        aescbc: {keys: [{name: a, secret: MDEyMzQ1Njc4OWFiY2RlZg==}]}, aesgcm: {keys: [{name: a, secret: MDEyMzQ1Njc4OWFiY2RlZg==}]}, \
+        identity: {}]}]}\0k8s:enc:aescbc:v1:a:0123456789abcdef0123456789abcdef",
+        b"{apiVersion: v1, kind: EncryptionConfig, resources: [{resources: [secrets], providers: [\
+        kms: {apiVersion: v2, name: a, endpoint: 'unix:///@a', timeout: 1s}]}]}\0\x0a\x01a\x12\x011\x1a\x01b\x28\x01",
+    ]),
     ("spdy", spdy, &[
         b"\x80\x03\0\x06\0\0\0\x04\0\0\0\x01\0\0\0\x01\x01\0\0\x01a\x80\x03\0\x07\0\0\0\x08\0\0\0\0\0\0\0\0",
         // Opens stream 1 with the header "streamtype: data", and ends it with two bytes.
@@ -144,6 +151,11 @@ pub fn authentication_config(data: &[u8]) {
 /// Parses an AuthorizationConfiguration.
 pub fn authorization_config(data: &[u8]) {
     apiserver::fuzzing::authorization_config(data);
+}
+
+/// Parses an `EncryptionConfiguration` and decrypts a stored value.
+pub fn encryption(data: &[u8]) {
+    apiserver::fuzzing::encryption(data);
 }
 
 /// Selects a resource with the first byte, and returns it with the remaining input.

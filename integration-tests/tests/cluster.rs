@@ -17,6 +17,7 @@ pub(crate) mod packaging;
 pub(crate) mod purge;
 pub(crate) mod recovery_drills;
 pub(crate) mod rolling_upgrade;
+pub(crate) mod secrets_encrypt;
 pub(crate) mod settings;
 
 use libtest_mimic::Trial;
@@ -41,6 +42,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         purge::trials(),
         recovery_drills::trials(),
         rolling_upgrade::trials(),
+        secrets_encrypt::trials(),
         settings::trials(),
     ]
     .into_iter()

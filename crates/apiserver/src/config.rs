@@ -22,6 +22,8 @@ pub struct Config {
     pub tls: TlsFiles,
     /// The connection to the store.
     pub store: StoreConfig,
+    /// Encryption at rest.
+    pub encryption: EncryptionConfig,
     /// The CIDR for Service cluster IPs: IPv4, IPv6, or one of each separated by a comma. The first
     /// is the default IP family. kube-apiserver: `--service-cluster-ip-range`.
     pub service_cidr: String,
@@ -166,6 +168,18 @@ pub struct AuthorizationConfig {
     pub config_file: String,
 }
 
+/// Settings for encryption at rest.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct EncryptionConfig {
+    /// Path to an `EncryptionConfiguration`, which replaces the keys that Ironclad manages. It is
+    /// reloaded when it changes. kube-apiserver: `--encryption-provider-config`.
+    pub provider_config: String,
+    /// Path to the keys that `ironclad secrets-encrypt` manages. The API server creates the file
+    /// for a new cluster, and needs write access to its directory.
+    pub key_file: String,
+}
+
 /// Settings for service account tokens and static tokens.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -187,6 +201,7 @@ impl Default for Config {
             advertise: String::new(),
             tls: TlsFiles::default(),
             store: StoreConfig::default(),
+            encryption: EncryptionConfig::default(),
             service_cidr: "10.96.0.0/16".into(),
             node_ports: "30000-32767".into(),
             tokens: TokenConfig::default(),

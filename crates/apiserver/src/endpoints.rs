@@ -11,6 +11,7 @@ use tower::ServiceExt as _;
 pub(crate) mod aggregator;
 mod audit_details;
 pub(crate) mod discovery;
+pub(crate) mod encryption;
 pub(crate) mod filters;
 pub(crate) mod grpc;
 pub(crate) mod health;

@@ -112,6 +112,12 @@ pub fn websocket(data: &[u8]) {
     });
 }
 
+/// Fuzzes encryption at rest. The input is an `EncryptionConfiguration`, a zero byte and a stored
+/// value.
+pub fn encryption(data: &[u8]) {
+    block_on(crate::encryption::fuzz(data));
+}
+
 /// Fuzzes SPDY framing.
 pub fn spdy(data: &[u8]) {
     block_on(async {

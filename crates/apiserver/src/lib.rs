@@ -36,6 +36,7 @@ mod config_validation;
 mod controllers;
 mod conversion;
 mod egress;
+pub mod encryption;
 mod endpoints;
 mod flow_control;
 #[doc(hidden)]
@@ -48,8 +49,8 @@ mod storage;
 pub use admission::plugins::node_restriction::node_may_set_label;
 pub use config::{
     AuditConfig, AuditLogConfig, AuditLogMode, AuditWebhookConfig, AuthenticationConfig,
-    AuthorizationConfig, Config, FlowControlConfig, RequestHeaderConfig, StoreConfig, TokenConfig,
-    TokenWebhookConfig,
+    AuthorizationConfig, Config, EncryptionConfig, FlowControlConfig, RequestHeaderConfig,
+    StoreConfig, TokenConfig, TokenWebhookConfig,
 };
 pub use egress::node_client::LocalAgents;
 pub use storage::codec::{DecodeFailure, StoredObject, UndecodableValue, decode_stored_object};
@@ -64,6 +65,7 @@ use controllers::{
     bootstrap, crd, endpoint_reconciler, flow_schema_status, legacy_token_tracking, serving_names,
 };
 use egress::node_client::NodeConnections;
+use encryption::Encryption;
 use endpoints::aggregator::{self, Aggregator};
 use endpoints::discovery::Discovery;
 use endpoints::filters::{FilterChain, Handler};
@@ -238,7 +240,16 @@ async fn open_storage(config: &Config, store: Channel, ctx: &Context) -> anyhow:
         catalog.all().iter().filter(|r| r.stored).map(|r| r.storage_prefix.to_string()).collect();
     prefixes.extend(["ironclad".into(), endpoint_reconciler::MASTER_LEASES_PREFIX.into()]);
 
-    let etcd = Etcd::new(store, ctx);
+    let encryption = Encryption::load(&config.encryption, &catalog, ctx.clock.clone()).await;
+    let encryption =
+        Arc::new(encryption.map_err(|error| daemon::PermanentError(format!("{error:#}")))?);
+    encryption.start(ctx);
+
+    let etcd = Etcd::new(store, encryption, ctx);
+    if !config.store.skip_undecodable {
+        storage::key_rotation::initialize_managed_keys(&etcd, ctx).await?;
+    }
+
     let cache = Arc::new(WatchCache::new(prefixes));
     let progress_requester = ProgressRequester::new(etcd.clone());
     let (loaded_tx, loaded_rx) = oneshot::channel();

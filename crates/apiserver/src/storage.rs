@@ -17,6 +17,7 @@ pub(crate) mod cacher;
 pub(crate) mod codec;
 pub(crate) mod compact;
 pub(crate) mod etcd;
+pub(crate) mod key_rotation;
 pub(crate) mod keys;
 pub(crate) mod pager;
 pub(crate) mod selectable;
@@ -155,6 +156,24 @@ impl Storage {
     ) -> Result<Option<Arc<Entry>>, ApiError> {
         let key = keys::object_key(resource, namespace, name);
         let (stored, _) = self.etcd.get(&key).await.map_err(store_error)?;
-        Ok(stored.as_ref().map(Entry::from_stored).transpose()?)
+        let Some(stored) = stored else { return Ok(None) };
+        Ok(Some(Entry::from_stored(&self.etcd, &stored).await?))
+    }
+
+    /// Returns whether an object is stored with another encryption key than a write would use.
+    pub(crate) async fn has_stale_key(
+        &self,
+        resource: &Resource,
+        namespace: &str,
+        name: &str,
+    ) -> Result<bool, ApiError> {
+        let key = keys::object_key(resource, namespace, name);
+        if !self.etcd.encryption.covers(&key) {
+            return Ok(false);
+        }
+
+        let (stored, _) = self.etcd.get(&key).await.map_err(store_error)?;
+        let Some(stored) = stored else { return Ok(false) };
+        Ok(self.etcd.decrypt(&key, stored.value).await?.is_stale)
     }
 }

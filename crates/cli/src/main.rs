@@ -59,6 +59,9 @@ enum Command {
     Backup(backup::BackupCommand),
     /// Restore the cluster from a backup, on this or a new host
     Restore(backup::RestoreArgs),
+    /// Show, enable or rotate the encryption of Secrets at rest
+    #[command(subcommand)]
+    SecretsEncrypt(cmd::secrets_encrypt::SecretsEncryptCommand),
     /// Cordon, drain, uncordon or remove nodes
     #[command(subcommand)]
     Node(node::NodeCommand),
@@ -197,6 +200,7 @@ fn main() -> ExitCode {
         Command::Install(args) => exit_success(install::install(args)),
         Command::Uninstall(args) => exit_success(install::uninstall(args)),
         Command::Config(command) => exit_success(config::main(command)),
+        Command::SecretsEncrypt(command) => exit_success(cmd::secrets_encrypt::main(&command)),
         Command::Cluster(command) => exit_success(cmd::cluster::main(&command)),
         Command::Backup(command) => exit_success(backup::main(command)),
         Command::Restore(args) => exit_success(backup::restore(&args)),

@@ -87,9 +87,14 @@ pub fn create(
 
     let is_up_to_date = confirm_up_to_date(data_dir);
     let store_dir = settings.store_dir(data_dir);
+    let read_keys = || std::fs::read(data_dir.encryption_key_file()).ok();
+    let encryption_keys = read_keys();
     let state = StoreState::read_member(&store_dir)
         .with_context(|| format!("cannot read the store in {}", store_dir.display()))?;
     let backup = contents::collect(data_dir, settings, state)?;
+
+    // Otherwise the backup could hold values whose key it lacks.
+    ensure!(read_keys() == encryption_keys, "the encryption keys are being rotated. Try again.");
 
     let name = BackupName::new(&backup.manifest, options.trigger, &options.encryption);
     let path = match &options.output {

@@ -333,6 +333,7 @@ fn api_config(settings: &Settings, data_dir: &DataDir, addresses: &[IpAddr]) -> 
     config.advertise = advertise.map(|address| address.to_string()).unwrap_or_default();
     config.tls = tls("apiserver");
     config.node = tls("apiserver");
+    config.encryption.key_file = data_dir.encryption_key_file().display().to_string();
     config.tokens.key = pki_file("sa.key");
     config
 }

@@ -28,6 +28,10 @@ pub(crate) const RECOVERY_STAGING_DIR: &str = ".ironclad-staging";
 /// The file in the data directory that holds this host's key in the inventory of manifests.
 pub(crate) const MANIFESTS_ID_FILE: &str = "manifests-id";
 
+/// The managed encryption keys, relative to the PKI directory. They have their own directory,
+/// because the API server replaces the file.
+pub(crate) const ENCRYPTION_KEY_FILE: &str = "encryption/keys.yaml";
+
 /// The default data directory of root.
 pub(crate) const ROOT_DATA_DIR: &str = "/var/lib/ironclad";
 
@@ -231,6 +235,12 @@ impl DataDir {
     /// The file beside the PKI that holds the cluster's ID.
     pub(crate) fn cluster_id_file(&self) -> PathBuf {
         self.pki().join("cluster-id")
+    }
+
+    /// Returns the file with the keys that encrypt Secrets at rest.
+    #[must_use]
+    pub fn encryption_key_file(&self) -> PathBuf {
+        self.pki().join(ENCRYPTION_KEY_FILE)
     }
 
     /// The file that exists while `ironclad migrate` fills this directory.

@@ -199,6 +199,7 @@ pub(crate) fn enroll(
         };
         config.initial_cluster =
             Some(store_membership::register_learner(data_dir, own_address, &member, &ctx).await?);
+        crate::secrets_encrypt::download_keys(data_dir, &url).await?;
         config.write(data_dir)?;
 
         // A former member kept the ID until now. With it, an empty store would count as lost.

@@ -120,7 +120,8 @@ fn missing_key_error(data_dir: &DataDir, missing: &Path) -> PermanentError {
     } else {
         format!(
             "If it is lost for good, move {pki} aside and run 'ironclad-pki {pki}' to create new \
-             keys; other nodes must then join again. If you purged the cluster and want a new one, \
+             keys, and copy the directory 'encryption' back into it; other nodes must then join \
+             again. If you purged the cluster and want a new one, \
              empty {store}.",
             pki = pki.display(),
             store = store.display(),

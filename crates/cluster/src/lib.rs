@@ -8,6 +8,7 @@
 //! - [`data_dir`] is the layout on disk, and `identity` stops a host that has lost state from
 //!   becoming a new cluster.
 //! - [`backup`] saves a control-plane host, and [`recovery`] restores or resets one.
+//! - [`secrets_encrypt`] enables and rotates encryption at rest on all control-plane hosts.
 //! - [`migrate`] fills a new data directory from a Kubernetes cluster.
 //! - [`leave`] and [`purge`] remove a host.
 //!
@@ -47,6 +48,7 @@ mod readiness;
 pub mod recorded_members;
 pub mod recovery;
 mod redaction;
+pub mod secrets_encrypt;
 mod service_users;
 pub mod settings;
 pub mod status;

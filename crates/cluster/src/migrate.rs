@@ -5,6 +5,7 @@
 //! Ironclad has built in, and `source_pki` reads the CA and the service account key. Nothing is
 //! written until all of them have succeeded.
 
+mod encryption;
 mod objects;
 mod replaced;
 mod report;
@@ -22,7 +23,7 @@ use store::cmd::import::KeySnapshot;
 use crate::data_dir::DataDir;
 use crate::settings::{FlagSetting, Layout, Overrides, Settings};
 use objects::Objects;
-use report::Report;
+use report::{Report, Section};
 use source_config::SourceConfig;
 use source_pki::SourcePki;
 
@@ -42,6 +43,8 @@ pub struct MigrateOptions {
     pub etcd_tls: TlsFiles,
     /// The source's PKI directory, such as `/etc/kubernetes/pki`.
     pub pki: PathBuf,
+    /// The source's `EncryptionConfiguration`, if it encrypts values at rest.
+    pub encryption_config: Option<PathBuf>,
     /// Data directory of the new cluster. Default: /var/lib/ironclad for root.
     pub data_dir: Option<PathBuf>,
     /// Only report what would be copied.
@@ -68,6 +71,15 @@ pub fn run(options: &MigrateOptions) -> anyhow::Result<()> {
     let mut snapshot = read_source(options)?;
 
     let mut report = Report::default();
+    if let Some(config_file) = &options.encryption_config {
+        encryption::decrypt(&mut snapshot.records, config_file, &mut report)?;
+        if given.apiserver.encryption.provider_config.is_empty() {
+            let finding = "The new cluster encrypts only Secrets, with a new key. To keep the \
+                           source's providers, pass --set apiserver.encryption.provider_config=FILE";
+            report.add(Section::Warnings, finding);
+        }
+    }
+
     let mut objects = Objects::decode(std::mem::take(&mut snapshot.records), &mut report)?;
     pki.check_belongs_to(&objects, &mut report);
 
@@ -138,7 +150,7 @@ fn write_data_dir(
     data_dir: &DataDir,
     settings: &Settings,
     pki: &SourcePki,
-    snapshot: KeySnapshot,
+    mut snapshot: KeySnapshot,
 ) -> anyhow::Result<()> {
     data_dir.prepare()?;
     daemon::private_files::create_dir(&data_dir.pki())
@@ -147,6 +159,7 @@ fn write_data_dir(
     write_file(&in_progress, "")?;
 
     pki.write(&data_dir.pki())?;
+    encryption::encrypt(&mut snapshot.records, data_dir, settings)?;
     settings.save_flags(data_dir)?;
     settings.record_cidrs(data_dir)?;
 

@@ -157,6 +157,9 @@ impl<'a> DaemonSettings<'a> {
         let is_log = |key: &&String| key.split('.').any(|level| level == "log");
         let named = self.values.keys().filter(|key| !is_log(key)).filter_map(|key| self.path(key));
 
+        // The API server owns this directory, and could link to any file from there.
+        let named = named.filter(|path| !path.starts_with(ENCRYPTION_KEYS_DIR));
+
         let files = named.chain([Self::own_file(self.daemon)]);
         files.filter_map(|path| path.canonicalize().ok()).filter(|path| path.is_file()).collect()
     }

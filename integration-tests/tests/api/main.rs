@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)] // Test code.
 
 mod control_plane;
+mod encryption;
 mod extensions;
 mod filters;
 mod frontends;

@@ -133,6 +133,10 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
     tour.succeeds("daemon scheduler --help", "Usage: ironclad-scheduler")?;
     tour.succeeds("daemon pki pki", "certificates are in pki")?;
 
+    tour.succeeds("secrets-encrypt enable @", "already encrypted")?;
+    tour.succeeds("secrets-encrypt rotate @", "All Secrets are encrypted")?;
+    tour.succeeds("secrets-encrypt status @", "Encryption at rest: enabled")?;
+
     tour.succeeds("backup create @ --output saved.tar.gz", "Wrote")?;
     tour.succeeds("backup list @", "No backups found")?;
     tour.succeeds("backup verify saved.tar.gz", "is intact")?;

@@ -183,15 +183,28 @@ fn cluster_on_source_etcd(source: &Source) -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-/// An encrypted Secret stops both the migration and an API server on the same etcd.
+/// Without its key, an encrypted Secret stops both the migration and an API server on the same etcd.
 fn encrypted_value_is_reported(source: &Source, target: &Cluster) -> anyhow::Result<()> {
     let key = "/registry/secrets/default/encrypted";
     let report = migrate(source, target, "", false)?;
-    expect_all(&report, &["secrets are encrypted at rest (provider aescbc)", key])?;
+    expect_all(&report, &["secrets are encrypted at rest", "--encryption-provider-config", key])?;
     ensure!(target.dir().read_dir()?.next().is_none(), "a failed migration wrote files");
 
     let error = format!("{key}: it is encrypted at rest");
     expect_error(cluster_on_source_etcd(source).map(drop), &error)
+}
+
+/// With the source's configuration, the Secret is copied and gets a new key.
+fn encrypted_value_is_copied(source: &Source) -> anyhow::Result<()> {
+    let target = Cluster::with_node()?;
+    let flag = source.expand("--encryption-provider-config @/encryption.yaml");
+    migrate(source, &target, &flag, true)?;
+
+    target.run_cli(&["up", "--detach", "--api-only"])?;
+    expect_all(&source.kubectl("super-admin", "get secret encrypted -o json")?, &["Yg=="])?;
+
+    let status = target.run_cli(&["secrets-encrypt", "status"])?;
+    expect_all(&status, &["Encryption at rest: enabled", "aesgcm:key-000001"])
 }
 
 async fn copies_a_kubeadm_cluster() -> anyhow::Result<()> {
@@ -203,6 +216,7 @@ async fn copies_a_kubeadm_cluster() -> anyhow::Result<()> {
     source.kubectl("super-admin", "create secret generic encrypted --from-literal a=b")?;
     source.stop_component();
     encrypted_value_is_reported(&source, &target)?;
+    encrypted_value_is_copied(&source)?;
     source.etcdctl("del /registry/secrets/default/encrypted")?;
 
     source.start_api_server("").await?;

@@ -13,6 +13,7 @@ use tokio::sync::Mutex;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
+use crate::encryption::KmsError;
 use crate::endpoints::rest::query::Query;
 use crate::endpoints::rest::{HttpResponse, full_response};
 use crate::storage::Storage;
@@ -38,6 +39,8 @@ enum Check {
     WatchCache,
     /// A step of the startup has finished. The server listens only after all of them.
     StartupStep,
+    /// The last status of every KMS plugin was healthy.
+    Kms,
     /// The process has not been told to shut down.
     Shutdown,
 }
@@ -66,6 +69,8 @@ enum CheckError {
     Store(Arc<StoreError>),
     #[error("the watch cache is behind the store")]
     CacheBehind,
+    #[error(transparent)]
+    Kms(#[from] KmsError),
     #[error("process is shutting down")]
     ShuttingDown,
 }
@@ -98,11 +103,16 @@ impl HealthChecker {
     pub(crate) async fn serve(&self, path: &str, query: &Query) -> Option<HttpResponse> {
         let mut parts = path.trim_matches('/').splitn(2, '/');
         let endpoint = parts.next()?;
-        let checks = match endpoint {
+        let mut checks = match endpoint {
             "healthz" | "livez" => COMMON_CHECKS.to_vec(),
             "readyz" => [&COMMON_CHECKS[..], &READINESS_CHECKS].concat(),
             _ => return None,
         };
+
+        // A restart does not repair a plugin, so liveness ignores it, as upstream.
+        if endpoint != "livez" && self.storage.etcd.encryption.current().transformers.has_kms() {
+            checks.push(("kms-providers", Check::Kms));
+        }
 
         let requested_at = self.ctx.clock.monotonic();
         if let Some(name) = parts.next() {
@@ -208,6 +218,7 @@ impl HealthChecker {
                 let is_current = self.storage.cache.wait_for_revision(revision).await;
                 if is_current { Ok(()) } else { Err(CheckError::CacheBehind) }
             }
+            Check::Kms => Ok(self.storage.etcd.encryption.current().transformers.kms_health()?),
             Check::Shutdown => {
                 let is_stopping = self.ctx.health.is_draining() || self.ctx.shutdown.is_cancelled();
                 if is_stopping { Err(CheckError::ShuttingDown) } else { Ok(()) }

@@ -19,6 +19,8 @@ use super::discovery::Discovery;
 use super::filters::{self, BufferedBody, HttpRequest, request_user};
 use super::request_info::{RequestTarget, ResourcePath, RestRequestInfo, Verb};
 use super::streaming::StreamingHandler;
+use crate::encryption;
+use crate::endpoints::encryption::EncryptionHandler;
 use crate::flow_control::FlowController;
 use crate::registry::{Outcome, Registry};
 use crate::request::{Action, Body, PatchType, Request};
@@ -43,6 +45,7 @@ pub(crate) struct RestHandler {
     discovery: Discovery,
     streaming: StreamingHandler,
     flow_controller: Arc<FlowController>,
+    encryption: EncryptionHandler,
     encoded_events: Arc<EncodedEventCache>,
     ctx: daemon::Context,
 }
@@ -56,8 +59,18 @@ impl RestHandler {
         flow_controller: Arc<FlowController>,
         ctx: daemon::Context,
     ) -> Self {
+        let encryption = EncryptionHandler::new(registry.storage.clone(), ctx.clone());
         let encoded_events = Arc::default();
-        Self { registry, aggregator, discovery, streaming, flow_controller, encoded_events, ctx }
+        Self {
+            registry,
+            aggregator,
+            discovery,
+            streaming,
+            flow_controller,
+            encryption,
+            encoded_events,
+            ctx,
+        }
     }
 
     /// Serves one request, rendering any error as a `Status`.
@@ -90,6 +103,12 @@ impl RestHandler {
             RequestTarget::Other => {
                 if let Some(page) = self.flow_controller.debug_page(&info.path) {
                     return Ok(full_response(StatusCode::OK, "text/plain; charset=utf-8", page));
+                }
+
+                if let Some(command) = info.path.strip_prefix(encryption::protocol::PATH_PREFIX) {
+                    let body = std::mem::take(body);
+                    return Box::pin(self.encryption.serve(&user, &parts.method, command, body))
+                        .await;
                 }
 
                 let response =

@@ -137,8 +137,10 @@ impl Registry {
                 if current.as_ref().map_or(0, |stored| stored.revision) == expected_revision {
                     return Ok(Err(CommitResult::PreconditionFailed));
                 }
-                let current = current.as_ref().map(Entry::from_stored).transpose()?;
-                Ok(Err(CommitResult::Conflict(current)))
+
+                let Some(current) = current else { return Ok(Err(CommitResult::Conflict(None))) };
+                let current = Entry::from_stored(&self.storage.etcd, &current).await?;
+                Ok(Err(CommitResult::Conflict(Some(current))))
             }
         }
     }

@@ -435,7 +435,7 @@ impl Registry {
             let Some(page) = pager.next(max_keys).await.map_err(list_error)? else { break };
 
             for item in &page {
-                let entry = Entry::from_stored(item)?;
+                let entry = Entry::from_stored(&self.storage.etcd, item).await?;
                 if filter.is_none_or(|filter| filter.matches(&entry)) {
                     found.push((key(&item.key), entry));
                 }

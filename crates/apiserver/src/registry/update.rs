@@ -317,10 +317,11 @@ impl Registry {
                 continue;
             };
 
-            // Any write migrates an object that is stored in an old version.
+            // Any write migrates an object that is stored in an old version or with an old key.
             let unchanged = is_no_op(&object, &old)
                 && (resource.conversion.is_none()
-                    || entry.has_api_version(&resource.storage_api_version()));
+                    || entry.has_api_version(&resource.storage_api_version()))
+                && !self.storage.has_stale_key(resource, &request.namespace, &request.name).await?;
 
             let committed = if unchanged {
                 // A no-op is decided on the cached object, so confirm once that the store agrees.

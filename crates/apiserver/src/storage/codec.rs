@@ -1,8 +1,8 @@
 //! Decodes stored values, including those that a kube-apiserver wrote.
 //!
 //! Ironclad stores canonical JSON in each resource's storage version. Kubernetes uses the same keys,
-//! but stores most kinds as protobuf, some in a beta version, and may encrypt them. Such values are
-//! converted when they are read, so that no other module sees them.
+//! but stores most kinds as protobuf, and some in a beta version. Such values are converted when they
+//! are read, so that no other module sees them. Decryption comes before that, in `Etcd::decode`.
 
 mod crd_v1beta1;
 
@@ -18,9 +18,8 @@ use apimachinery::value::Value;
 use bytes::Bytes;
 
 use super::keys;
-
-/// The start of a value that is encrypted at rest. `<provider>:<version>:<key name>:` follows.
-const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
+use crate::encryption::DecryptError;
+use crate::encryption::transformers::{describe_key, is_encrypted};
 
 /// The keys below this prefix hold Ironclad's own records, which are not API objects.
 const RECORDS_PREFIX: &str = "/registry/ironclad/";
@@ -65,9 +64,9 @@ pub struct UndecodableValue {
 /// Why a stored value cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeFailure {
-    /// Kubernetes encrypted the value with this provider, such as `aescbc` or `kms`.
-    #[error("it is encrypted at rest (provider {0}), which Ironclad does not support")]
-    Encrypted(String),
+    /// The encryption configuration cannot read the value.
+    #[error(transparent)]
+    Encrypted(DecryptError),
     /// The object is stored in an API version that Ironclad cannot convert.
     #[error("it is stored as {kind} in {api_version}, which Ironclad cannot convert")]
     UnknownVersion {
@@ -170,9 +169,8 @@ pub(crate) fn metadata_brace(json: &[u8]) -> Option<usize> {
 
 /// Parses a value that is not protobuf.
 fn parse(value: &[u8]) -> Result<Value, DecodeFailure> {
-    if let Some(rest) = value.strip_prefix(ENCRYPTED_PREFIX) {
-        let provider = rest.iter().take_while(|byte| byte.is_ascii_alphanumeric());
-        return Err(DecodeFailure::Encrypted(provider.map(|byte| char::from(*byte)).collect()));
+    if is_encrypted(value) {
+        return Err(DecodeFailure::Encrypted(DecryptError::MissingKey(describe_key(value))));
     }
     if !value.starts_with(b"{") {
         return Err(damaged("neither JSON nor Kubernetes' protobuf format"));

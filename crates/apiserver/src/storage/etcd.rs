@@ -1,6 +1,8 @@
 //! The etcd v3 client: the reads, conditional transactions, leases and compaction that the registry
-//! needs.
+//! needs. Transactions encrypt the values that the encryption configuration covers.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::error::ApiError;
@@ -8,19 +10,28 @@ use bytes::Bytes;
 use daemon::{Channel, Context};
 use tokio_util::task::TaskTracker;
 use tonic::{Code, IntoRequest, Request, Response, Status};
+use wire::etcdserverpb::cluster_client::ClusterClient;
 use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::lease_client::LeaseClient;
+use wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use wire::etcdserverpb::watch_client::WatchClient;
 use wire::etcdserverpb::{
-    CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, TxnRequest, compare, request_op, response_op,
+    CompactionRequest, Compare, DefragmentRequest, DeleteRangeRequest, LeaseGrantRequest,
+    MemberListRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, StatusRequest,
+    TxnRequest, compare, request_op, response_op,
 };
 
 use super::batch::TxnBatcher;
+use super::codec::{self, DecodeFailure, UndecodableValue};
 use super::pager::PAGE_BYTES;
+use crate::encryption::Encryption;
+use crate::encryption::transformers::{Decrypted, EncryptError};
 
 /// The timeout of each store request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The timeout of a defragmentation, which rewrites all of a member's files.
+const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Maximum size of a response, which may hold a page of large objects.
 pub(super) const MAX_MESSAGE_BYTES: usize = 256 << 20;
@@ -42,10 +53,12 @@ pub(crate) const MAX_WRITES_PER_TXN: usize = MAX_TXN_OPS * MAX_TXN_OPS;
 pub(crate) struct StoredValue {
     /// The full storage key.
     pub(crate) key: Bytes,
-    /// The stored value, which may be in Kubernetes' format. See `codec`.
+    /// The stored value, which may be encrypted or in Kubernetes' format. See `Etcd::decode`.
     pub(crate) value: Bytes,
     /// The revision of the last write.
     pub(crate) revision: i64,
+    /// The lease that the key is attached to, or 0.
+    pub(crate) lease: i64,
 }
 
 /// One page of a range.
@@ -77,6 +90,9 @@ pub(crate) enum StoreError {
     /// The store did not respond in time.
     #[error("store: request timed out")]
     Timeout,
+    /// A value was not written because it could not be encrypted.
+    #[error("cannot encrypt the object: {0}")]
+    Encrypt(#[from] EncryptError),
     /// Any other failure, such as an unreachable store.
     #[error("store: {0}")]
     Unavailable(String),
@@ -145,6 +161,8 @@ pub(crate) struct Etcd {
     kv: KvClient<Channel>,
     watch: WatchClient<Channel>,
     lease: LeaseClient<Channel>,
+    channel: Channel,
+    pub(crate) encryption: Arc<Encryption>,
     batcher: TxnBatcher,
     /// Tracks the transactions in flight.
     in_flight: TaskTracker,
@@ -152,11 +170,13 @@ pub(crate) struct Etcd {
 
 impl Etcd {
     /// Creates a client on `channel`.
-    pub(crate) fn new(channel: Channel, ctx: &Context) -> Self {
+    pub(crate) fn new(channel: Channel, encryption: Arc<Encryption>, ctx: &Context) -> Self {
         Self {
             kv: KvClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES),
             watch: WatchClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES),
             lease: LeaseClient::new(channel.clone()),
+            channel: channel.clone(),
+            encryption,
             batcher: TxnBatcher::start(channel, ctx),
             in_flight: TaskTracker::new(),
         }
@@ -165,6 +185,24 @@ impl Etcd {
     /// Returns a client for the watch service.
     pub(crate) fn watch(&self) -> WatchClient<Channel> {
         self.watch.clone()
+    }
+
+    /// Decrypts the stored value of `key`.
+    pub(crate) async fn decrypt(
+        &self,
+        key: &[u8],
+        value: Bytes,
+    ) -> Result<Decrypted, UndecodableValue> {
+        let current = self.encryption.current();
+        current.transformers.decrypt(key, value).await.map_err(|error| UndecodableValue {
+            key: String::from_utf8_lossy(key).into_owned(),
+            cause: DecodeFailure::Encrypted(error),
+        })
+    }
+
+    /// Returns the stored value of `key` as the watch cache holds it.
+    pub(crate) async fn decode(&self, key: &[u8], value: Bytes) -> Result<Bytes, UndecodableValue> {
+        codec::decode(key, self.decrypt(key, value).await?.value)
     }
 
     async fn range(
@@ -231,8 +269,20 @@ impl Etcd {
     pub(crate) async fn txn(
         &self,
         preconditions: &[Precondition],
-        writes: Vec<Write>,
+        mut writes: Vec<Write>,
     ) -> Result<TxnResult, StoreError> {
+        let mut write_guard = None;
+        for write in &mut writes {
+            if let Write::Put { key, value, .. } = write
+                && self.encryption.covers(key)
+            {
+                if write_guard.is_none() {
+                    write_guard = Some(self.encryption.begin_write().await);
+                }
+                *value = self.encryption.current().transformers.encrypt(key, value.clone())?;
+            }
+        }
+
         let request = || TxnRequest {
             compare: preconditions.iter().map(to_compare).collect(),
             success: write_ops(&writes),
@@ -312,6 +362,42 @@ impl Etcd {
         Ok(CompactionRound { next_version: version + 1, current_revision })
     }
 
+    /// Discards all history, and returns the revision up to which it did.
+    pub(crate) async fn compact_all(&self) -> Result<i64, StoreError> {
+        let revision = self.revision().await?;
+        let request = CompactionRequest { revision, physical: true };
+
+        match with_timeout(self.kv.clone().compact(request)).await.map_err(StoreError::from) {
+            Ok(_) | Err(StoreError::Compacted) => Ok(revision),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Defragments the member that this client is connected to, and returns its ID.
+    pub(crate) async fn defragment(&self) -> Result<u64, StoreError> {
+        let mut maintenance = MaintenanceClient::new(self.channel.clone());
+        let call = maintenance.defragment(DefragmentRequest {});
+        let response = tokio::time::timeout(DEFRAGMENT_TIMEOUT, call).await;
+
+        // etcd leaves this header out.
+        let header = match response.map_err(|_| StoreError::Timeout)??.into_inner().header {
+            None => with_timeout(maintenance.status(StatusRequest {})).await?.header,
+            header => header,
+        };
+        Ok(header.unwrap_or_default().member_id)
+    }
+
+    /// Returns the first peer URL of each member of the store, by ID.
+    pub(crate) async fn members(&self) -> Result<BTreeMap<u64, String>, StoreError> {
+        let mut cluster = ClusterClient::new(self.channel.clone());
+        let request = MemberListRequest { linearizable: true };
+        let members = with_timeout(cluster.member_list(request)).await?.members.into_iter();
+
+        Ok(members
+            .map(|it| (it.id, it.peer_ur_ls.into_iter().next().unwrap_or_default()))
+            .collect())
+    }
+
     /// Grants a lease that expires after `ttl_seconds`.
     pub(crate) async fn grant_lease(&self, ttl_seconds: i64) -> Result<i64, StoreError> {
         let mut lease = self.lease.clone();
@@ -329,7 +415,7 @@ pub(super) async fn with_timeout<T>(
 }
 
 fn to_stored(kv: wire::mvccpb::KeyValue) -> StoredValue {
-    StoredValue { key: kv.key, value: kv.value, revision: kv.mod_revision }
+    StoredValue { key: kv.key, value: kv.value, revision: kv.mod_revision, lease: kv.lease }
 }
 
 fn to_compare(Precondition { key, revision }: &Precondition) -> Compare {
@@ -398,6 +484,7 @@ pub(crate) fn store_error(error: StoreError) -> ApiError {
                  quota is exhausted. Free up space to resume writes"
                 .into(),
         ),
+        StoreError::Encrypt(_) => ApiError::Internal(error.to_string()),
         StoreError::FutureRevision => ApiError::Internal("revision in the future".into()),
         StoreError::Timeout | StoreError::Unavailable(_) => {
             tracing::warn!(%error, "store request failed");

@@ -98,8 +98,12 @@ mod tests {
         for (previous, value_bytes, expected) in
             [(32, 10, 128), (512, 10, 1000), (1000, 1 << 20, 8), (8, 20 << 20, 1)]
         {
-            let item =
-                StoredValue { key: Bytes::new(), value: vec![0; value_bytes].into(), revision: 1 };
+            let item = StoredValue {
+                key: Bytes::new(),
+                value: vec![0; value_bytes].into(),
+                revision: 1,
+                lease: 0,
+            };
             assert_eq!(next_page_keys(previous, &[item]), expected, "{value_bytes} bytes");
         }
     }

@@ -21,6 +21,9 @@ pub(crate) struct Args {
     /// Directory with the source's ca.crt, ca.key and sa.key, such as /etc/kubernetes/pki
     #[arg(long, value_name = "DIR")]
     pki: PathBuf,
+    /// The source's EncryptionConfiguration, if it encrypts values at rest
+    #[arg(long, value_name = "FILE")]
+    encryption_provider_config: Option<PathBuf>,
     /// Report what would and would not be copied, and write nothing
     #[arg(long)]
     dry_run: bool,
@@ -55,6 +58,7 @@ pub(crate) fn main(args: Args) -> anyhow::Result<()> {
             key: args.etcd_key.unwrap_or_default(),
         },
         pki: args.pki,
+        encryption_config: args.encryption_provider_config,
         data_dir: args.data_dir,
         dry_run: args.dry_run,
         overrides,

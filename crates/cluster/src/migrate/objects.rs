@@ -171,9 +171,9 @@ fn resource_name(path: &str) -> String {
 fn advice(failure: &DecodeFailure, resource: &str) -> String {
     let rewrite = format!("kubectl get {resource} -A -o json | kubectl replace -f -");
     match failure {
-        DecodeFailure::Encrypted(provider) => format!(
-            "The {resource} are encrypted at rest (provider {provider}). Make 'identity' the first \
-             provider in the EncryptionConfiguration, restart every kube-apiserver, and run: {rewrite}"
+        DecodeFailure::Encrypted(_) => format!(
+            "The {resource} are encrypted at rest. Pass the source's EncryptionConfiguration with \
+             --encryption-provider-config"
         ),
         DecodeFailure::UnknownVersion { api_version, .. } => format!(
             "Some {resource} are stored as {api_version}. Upgrade the source until it stores a \
@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(objects.allocation_ranges["servicenodeports"], "20000-20100");
         assert!(report.has_blockers());
         for expected in [
-            "secrets are encrypted at rest (provider kms)",
+            "secrets are encrypted at rest. Pass",
             "/registry/secrets/n/a",
             "does not serve podgroups",
             "unknown field \"x\"",

@@ -63,6 +63,7 @@ pub(crate) fn discard_stale_member(
         data_dir.kubeconfig(),
         data_dir.servers_file(),
         data_dir.store_members_file(),
+        data_dir.encryption_key_file(),
     ] {
         transaction.remove(&file);
     }

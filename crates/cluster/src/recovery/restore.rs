@@ -16,7 +16,7 @@ use crate::backup::archive::{Backup, Manifest};
 use crate::backup::contents::{MANIFESTS_DIR, PKI_DIR, SETTINGS_FILE, named_file_entry};
 use crate::data_dir::join_config::JoinConfig;
 use crate::data_dir::ownership::Marker;
-use crate::data_dir::{DataDir, MANIFESTS_ID_FILE, RECOVERY_STAGING_DIR};
+use crate::data_dir::{DataDir, ENCRYPTION_KEY_FILE, MANIFESTS_ID_FILE, RECOVERY_STAGING_DIR};
 
 /// The directory in the PKI for files that settings name and that a new host does not have.
 const RESTORED_FILES_DIR: &str = "restored";
@@ -80,6 +80,11 @@ pub fn run(
         None => data_dir.pki(),
     };
     stage_tree(&mut transaction, &files, PKI_DIR, &pki)?;
+
+    // Keys that were created after the backup would reject its plaintext Secrets.
+    if !files.contains_key(&format!("{PKI_DIR}/{ENCRYPTION_KEY_FILE}")) {
+        transaction.remove(&pki.join(ENCRYPTION_KEY_FILE));
+    }
 
     let is_configured = has_separate_services
         || data_dir.has_separate_services()

@@ -48,7 +48,8 @@ const HOST_LINKS: [Link; 5] = [
 const PROCESS_KEYS: [&str; 5] = ["server", "tls", "log", "health", "tls_policy"];
 
 /// The further keys with which a single process connects its daemons.
-const WIRING_KEYS: [&str; 20] = [
+const WIRING_KEYS: [&str; 21] = [
+    "apiserver.encryption.key_file",
     "apiserver.node",
     "apiserver.tokens.key",
     "controller-manager.identity",

@@ -8,8 +8,8 @@ use apimachinery::value::Value;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::storage::codec::{self, UndecodableValue, metadata_brace};
-use crate::storage::etcd::StoredValue;
+use crate::storage::codec::{UndecodableValue, metadata_brace};
+use crate::storage::etcd::{Etcd, StoredValue};
 
 /// An object in its served form, shared by all readers.
 #[derive(Debug)]
@@ -75,9 +75,12 @@ impl Entry {
         conversions.push((id.to_owned(), converted));
     }
 
-    /// Decodes a key-value pair read from the store.
-    pub(crate) fn from_stored(stored: &StoredValue) -> Result<Arc<Self>, UndecodableValue> {
-        Ok(Self::new(&codec::decode(&stored.key, stored.value.clone())?, stored.revision))
+    /// Decrypts and decodes a key-value pair read from the store.
+    pub(crate) async fn from_stored(
+        etcd: &Etcd,
+        stored: &StoredValue,
+    ) -> Result<Arc<Self>, UndecodableValue> {
+        Ok(Self::new(&etcd.decode(&stored.key, stored.value.clone()).await?, stored.revision))
     }
 
     /// Returns a copy with another `resourceVersion`, for the last state in a `DELETED` event.

@@ -20,7 +20,8 @@ use wire::mvccpb::event::EventType;
 
 use super::entry::Entry;
 use super::{StoreEvent, WatchCache};
-use crate::storage::codec::{self, UndecodableValue};
+use crate::encryption::DecryptError;
+use crate::storage::codec::{DecodeFailure, UndecodableValue};
 use crate::storage::etcd::{Etcd, StoreError};
 use crate::storage::keys;
 use crate::storage::pager::Pager;
@@ -202,7 +203,7 @@ impl Reflector {
             let Some(message) = fragments.complete_revisions(message) else { continue };
 
             let is_progress = message.events.is_empty() && !message.created;
-            let reached = self.apply_response(message)?;
+            let reached = self.apply_response(message).await?;
             if is_progress && progress_deadline.take().is_some() {
                 for reader in waiting.drain(..) {
                     // The reader may have been cancelled.
@@ -242,7 +243,7 @@ impl Reflector {
 
     /// Applies a watch response to the cache, and returns the revision up to which the cache is
     /// complete.
-    fn apply_response(&mut self, message: WatchResponse) -> anyhow::Result<i64> {
+    async fn apply_response(&mut self, message: WatchResponse) -> anyhow::Result<i64> {
         if message.canceled {
             // The resume revision was compacted, or the store was restored, so relist.
             self.resume = None;
@@ -255,23 +256,38 @@ impl Reflector {
             self.last_event = Some(event.clone());
         }
 
-        let changes: Vec<StoreEvent> = message
-            .events
-            .into_iter()
-            .filter_map(|event| {
-                let deleted = event.r#type() == EventType::Delete;
-                let kv = event.kv?;
+        let mut changes = Vec::with_capacity(message.events.len());
+        for event in message.events {
+            let is_deletion = event.r#type() == EventType::Delete;
+            let Some(kv) = event.kv else { continue };
 
+            let decoded =
+                if is_deletion { None } else { Some(self.etcd.decode(&kv.key, kv.value).await) };
+            match decoded.transpose() {
+                Ok(value) => {
+                    changes.push(StoreEvent { revision: kv.mod_revision, key: kv.key, value })
+                }
+                // The object exists, and may be readable after a reload. Going on would hide it.
+                Err(error) if self.must_wait_for(&error) => {
+                    tracing::error!(%error, "stopping the watch cache until the value is readable");
+                    self.resume = None;
+                    return Err(error.into());
+                }
                 // Keep the last readable version. Writes to the object fail with the same error.
-                let value = (!deleted).then(|| codec::decode(&kv.key, kv.value)).transpose();
-                let value = value.inspect_err(log_undecodable).ok()?;
-                Some(StoreEvent { revision: kv.mod_revision, key: kv.key, value })
-            })
-            .collect();
+                Err(error) => log_undecodable(&error),
+            }
+        }
+
         self.cache.apply(&changes, reached);
         self.resume = Some(self.cache.revision());
 
         Ok(reached)
+    }
+
+    /// Returns whether the cache must not advance past an event with this error.
+    fn must_wait_for(&self, error: &UndecodableValue) -> bool {
+        let is_encrypted = matches!(error.cause, DecodeFailure::Encrypted(_));
+        is_kms_failure(error) || (is_encrypted && self.on_undecodable == OnUndecodable::Fail)
     }
 }
 
@@ -341,9 +357,13 @@ async fn list_all(
     let mut undecodable = Vec::new();
     while let Some(page) = pager.next(usize::MAX).await.context("failed to list the store")? {
         for item in &page {
-            match Entry::from_stored(item) {
+            match Entry::from_stored(etcd, item).await {
                 // Copy the key, so that it does not keep the whole response buffer alive.
                 Ok(entry) => items.push((item.key.to_vec(), entry)),
+                Err(error) if is_kms_failure(&error) => {
+                    tracing::warn!(%error, "waiting for the KMS plugin");
+                    return Err(error.into());
+                }
                 Err(error) => undecodable.push(error),
             }
         }
@@ -358,6 +378,11 @@ async fn list_all(
 
     cache.replace(pager.revision(), items);
     Ok(pager.revision())
+}
+
+/// Returns whether the value may be readable as soon as a KMS plugin works.
+fn is_kms_failure(error: &UndecodableValue) -> bool {
+    matches!(error.cause, DecodeFailure::Encrypted(DecryptError::Kms(_)))
 }
 
 fn log_undecodable(error: &UndecodableValue) {
