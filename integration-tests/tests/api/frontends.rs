@@ -57,6 +57,7 @@ pub(crate) struct Call {
     subresource: String,
     namespace: String,
     name: String,
+    labels: String,
     body: Bytes,
 }
 
@@ -77,12 +78,18 @@ impl Call {
             subresource: parts.get(3).copied().unwrap_or_default().into(),
             namespace: namespace.into(),
             name: name.into(),
+            labels: String::new(),
             body: Bytes::new(),
         }
     }
 
     fn with_body(self, body: &Value) -> Self {
         Self { body: body.to_string().into(), ..self }
+    }
+
+    /// Sets the label selector of a list.
+    pub(crate) fn with_labels(self, selector: &str) -> Self {
+        Self { labels: selector.into(), ..self }
     }
 
     pub(crate) fn get(resource: &str, namespace: &str, name: &str) -> Self {
@@ -135,7 +142,11 @@ impl Call {
         let segments =
             [root, group, version, scope, &self.namespace, resource, &self.name, &self.subresource];
         let segments: Vec<&str> = segments.into_iter().filter(|s| !s.is_empty()).collect();
-        let query = if self.verb == Verb::Watch { "?watch=1" } else { "" };
+        let query = match self.verb {
+            Verb::Watch => "?watch=1".to_owned(),
+            _ if self.labels.is_empty() => String::new(),
+            _ => format!("?labelSelector={}", self.labels.replace(' ', "+")),
+        };
 
         let (method, content_type) = match self.verb {
             Verb::Get | Verb::List | Verb::Watch => (Method::GET, "application/json"),
@@ -150,14 +161,17 @@ impl Call {
     }
 
     fn to_grpc(&self) -> Request<Bytes> {
-        let Self { verb, resource, subresource, namespace, name, body } = self.clone();
+        let Self { verb, resource, subresource, namespace, name, labels, body } = self.clone();
         let key = Some(pb::Key { resource: Some(resource), namespace, name });
 
         let (method, message) = match verb {
             Verb::Get => {
                 ("Get", pb::GetRequest { key, subresource, ..Default::default() }.encode_to_vec())
             }
-            Verb::List => ("List", pb::ListRequest { key, ..Default::default() }.encode_to_vec()),
+            Verb::List => {
+                let message = pb::ListRequest { key, label_selector: labels, ..Default::default() };
+                ("List", message.encode_to_vec())
+            }
             Verb::Watch => {
                 ("Watch", pb::WatchRequest { key, ..Default::default() }.encode_to_vec())
             }

@@ -1,6 +1,9 @@
 //! API client tests against a control plane without a node.
 #![allow(clippy::unwrap_used)] // Test code.
 
+mod auth_backend;
+mod authentication;
+mod authorization;
 mod control_plane;
 mod encryption;
 mod extensions;
