@@ -56,6 +56,9 @@ pub struct Config {
     /// Unsafe sysctls that pods may set, as names or patterns such as `kernel.msg*`. Kubelet:
     /// `allowedUnsafeSysctls`.
     pub allowed_unsafe_sysctls: Vec<String>,
+    /// Apply the `RuntimeDefault` seccomp profile to containers that specify none. Kubelet:
+    /// `seccompDefault`.
+    pub seccomp_default: bool,
     /// IP address of the cluster DNS server. Empty disables cluster DNS. Kubelet: `clusterDNS`.
     pub cluster_dns: String,
     /// DNS domain of the cluster. Kubelet: `clusterDomain`.
@@ -197,6 +200,7 @@ impl Default for Config {
             taints: Vec::new(),
             pods_max: 110,
             allowed_unsafe_sysctls: Vec::new(),
+            seccomp_default: false,
             cluster_dns: String::new(),
             cluster_domain: "cluster.local".into(),
             static_pods_dir: String::new(),
@@ -501,6 +505,7 @@ impl Config {
             memory_qos: self.memory_qos()?,
             pod_pids_limit: Some(i64::from(self.pod_pids_limit)).filter(|limit| *limit > 0),
             unsafe_sysctls: self.allowed_unsafe_sysctls.clone(),
+            seccomp_default: self.seccomp_default,
             cluster_dns: self.cluster_dns.clone(),
             cluster_domain: self.cluster_domain.clone(),
             cgroup_root: self.cgroup_root.clone(),

@@ -87,6 +87,8 @@ pub struct NodeSettings {
     pub pod_pids_limit: Option<i64>,
     /// The unsafe sysctls that pods may set.
     pub unsafe_sysctls: Vec<String>,
+    /// Whether containers without a seccomp profile get `RuntimeDefault`.
+    pub seccomp_default: bool,
     /// The cluster DNS address, or empty.
     pub cluster_dns: String,
     /// The cluster domain, such as `cluster.local`.
@@ -123,6 +125,7 @@ pub fn build_node_info(settings: &NodeSettings, machine: &MachineInfo) -> NodeIn
         image_dir: settings.data_dir.clone(),
         log_dir: settings.log_dir.clone(),
         seccomp_dir: seccomp_dir(&settings.data_dir),
+        seccomp_default: settings.seccomp_default,
     }
 }
 

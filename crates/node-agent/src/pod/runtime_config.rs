@@ -4,7 +4,7 @@
 //! Upstream: `generatePodSandboxConfig` and `generateContainerConfig` in `pkg/kubelet/kuberuntime`.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::{
     Container, Pod, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext, VolumeMount,
@@ -64,6 +64,8 @@ pub struct NodeInfo {
     pub log_dir: String,
     /// The directory that `Localhost` seccomp profiles are relative to.
     pub seccomp_dir: PathBuf,
+    /// Whether containers without a seccomp profile get `RuntimeDefault`.
+    pub seccomp_default: bool,
 }
 
 /// The configuration of a pod sandbox. Corresponds to CRI's `PodSandboxConfig`.
@@ -399,7 +401,7 @@ pub fn sandbox_config(pod: &Pod, node: &NodeInfo, attempt: u32) -> SandboxSpec {
             strict_groups: has_strict_groups_policy(Some(&context)),
             privileged: super::containers(&spec).any(|(_, c)| privileged(c) == Some(true)),
             selinux: context.se_linux_options.as_ref().map(selinux_label),
-            seccomp: sandbox_seccomp(&spec, &context),
+            seccomp: sandbox_seccomp(&spec, &context, node),
             ..SecuritySettings::default()
         },
     }
@@ -522,7 +524,7 @@ pub fn container_config(
             huge_pages: resources::huge_page_limits(&spec, container, &node.huge_page_sizes),
             ..resources::linux_resources(&spec, container, node)
         },
-        security: effective_security(pod, &spec, container, image_user, &node.seccomp_dir)?,
+        security: effective_security(pod, &spec, container, image_user, node)?,
         ..ContainerRunSpec::default()
     })
 }
@@ -587,7 +589,7 @@ fn effective_security(
     spec: &PodSpec,
     container: &Container,
     image_user: &ImageUser,
-    seccomp_dir: &Path,
+    node: &NodeInfo,
 ) -> Result<SecuritySettings, WaitingReason> {
     let pod_context = spec.security_context.clone().unwrap_or_default();
     let container_context = container.security_context.clone().unwrap_or_default();
@@ -621,7 +623,7 @@ fn effective_security(
         no_new_privileges: container_context.allow_privilege_escalation == Some(false),
         add_capabilities: capabilities.add.unwrap_or_default(),
         drop_capabilities: capabilities.drop.unwrap_or_default(),
-        seccomp: seccomp_profile(&container_context, &pod_context, seccomp_dir),
+        seccomp: seccomp_profile(&container_context, &pod_context, node),
         apparmor: apparmor_profile(container_context.app_armor_profile.as_ref())
             .or_else(|| apparmor_from_annotation(pod, container))
             .or_else(|| apparmor_profile(pod_context.app_armor_profile.as_ref())),
@@ -671,13 +673,16 @@ fn verify_run_as_non_root(
 /// The kubelet always uses `RuntimeDefault`, but compiling the filter doubles runc's init time for
 /// a sandbox. It is skipped if no container has a profile and none can reach the pause process,
 /// which takes no input.
-fn sandbox_seccomp(spec: &PodSpec, pod_context: &PodSecurityContext) -> ConfinementProfile {
+fn sandbox_seccomp(
+    spec: &PodSpec,
+    pod_context: &PodSecurityContext,
+    node: &NodeInfo,
+) -> ConfinementProfile {
     let is_pause_reachable =
         spec.share_process_namespace == Some(true) || spec.host_pid == Some(true);
     let is_filtered = super::containers(spec).any(|(_, container)| {
         let container_context = container.security_context.clone().unwrap_or_default();
-        seccomp_profile(&container_context, pod_context, Path::new(""))
-            != ConfinementProfile::Unconfined
+        seccomp_profile(&container_context, pod_context, node) != ConfinementProfile::Unconfined
     });
 
     if is_pause_reachable || is_filtered {
@@ -687,10 +692,11 @@ fn sandbox_seccomp(spec: &PodSpec, pod_context: &PodSecurityContext) -> Confinem
     }
 }
 
+/// Returns the container's seccomp profile, else the pod's, else the node's default.
 fn seccomp_profile(
     container_context: &SecurityContext,
     pod_context: &PodSecurityContext,
-    seccomp_dir: &Path,
+    node: &NodeInfo,
 ) -> ConfinementProfile {
     let profile: Option<&SeccompProfile> =
         container_context.seccomp_profile.as_ref().or(pod_context.seccomp_profile.as_ref());
@@ -698,8 +704,9 @@ fn seccomp_profile(
         Some("RuntimeDefault") => ConfinementProfile::RuntimeDefault,
         Some("Localhost") => {
             let file = profile.and_then(|p| p.localhost_profile.clone()).unwrap_or_default();
-            ConfinementProfile::Localhost(format!("{}/{file}", seccomp_dir.display()))
+            ConfinementProfile::Localhost(format!("{}/{file}", node.seccomp_dir.display()))
         }
+        None if node.seccomp_default => ConfinementProfile::RuntimeDefault,
         _ => ConfinementProfile::Unconfined,
     }
 }
@@ -778,6 +785,31 @@ mod tests {
     }
 
     #[test]
+    fn seccomp_default_applies_only_without_a_profile() {
+        use ConfinementProfile::{RuntimeDefault, Unconfined};
+        use serde_json::json;
+
+        let unconfined = json!({"seccompProfile": {"type": "Unconfined"}});
+        for (seccomp_default, pod_context, container_context, want) in [
+            (false, json!({}), json!({}), Unconfined),
+            (true, json!({}), json!({}), RuntimeDefault),
+            (true, unconfined.clone(), json!({}), Unconfined),
+            (true, json!({}), unconfined.clone(), Unconfined),
+        ] {
+            let containers = json!([{"name": "c", "securityContext": container_context}]);
+            let spec = json!({"securityContext": pod_context, "containers": containers});
+            let spec: PodSpec = serde_json::from_value(spec).unwrap();
+            let pod = pod(spec.clone());
+            let node = NodeInfo { seccomp_default, ..node() };
+
+            let security =
+                effective_security(&pod, &spec, &spec.containers[0], &ImageUser::Uid(0), &node);
+            assert_eq!(security.unwrap().seccomp, want, "{spec:?}");
+            assert_eq!(sandbox_config(&pod, &node, 0).security.seccomp, want, "{spec:?}");
+        }
+    }
+
+    #[test]
     fn apparmor_proc_mount_and_strict_groups_are_configured() {
         let spec = serde_json::json!({
             "securityContext": {"appArmorProfile": {"type": "RuntimeDefault"}, "supplementalGroupsPolicy": "Strict"},
@@ -793,7 +825,7 @@ mod tests {
                 &spec,
                 &spec.containers[at],
                 &ImageUser::Uid(0),
-                Path::new(""),
+                &node(),
             )
         };
         let plain = security_at(0).unwrap();

@@ -174,6 +174,7 @@ impl NodeService {
             "cgroupDriver": if node.cgroup_root.ends_with(".slice") { "systemd" } else { "cgroupfs" },
             "podLogsDir": node.log_dir,
             "allowedUnsafeSysctls": node.unsafe_sysctls,
+            "seccompDefault": node.seccomp_default,
         }})
     }
 
