@@ -55,6 +55,14 @@ pub const TARGETS: &[Target] = &[
         {\"keys\":[{\"kty\":\"RSA\",\"n\":\"AAAA\",\"e\":\"AQAB\"},{\"kty\":\"EC\",\"crv\":\"P-256\",\"x\":\"AA\",\"y\":\"AA\"}]}\0\
         {\"iss\":\"https://a\",\"aud\":[\"b\"],\"exp\":2,\"email\":\"c\",\"a.b\":\"d,e\"}",
     ]),
+    ("admission_config", admission_config, &[
+        b"apiVersion: apiserver.config.k8s.io/v1\nkind: AdmissionConfiguration\nplugins:\n- {name: PodNodeSelector, path: a}\n\
+        - name: PodSecurity\n  configuration:\n    apiVersion: pod-security.admission.config.k8s.io/v1\n    kind: PodSecurityConfiguration\n    \
+        defaults: {enforce: baseline, warn-version: v1.30}\n    exemptions: {namespaces: [a], usernames: [b], runtimeClasses: [c]}\n\
+        - name: EventRateLimit\n  configuration:\n    apiVersion: eventratelimit.admission.k8s.io/v1alpha1\n    kind: Configuration\n    \
+        limits: [{type: User, qps: 1, burst: 2, cacheSize: 3}]\n\0\
+        podNodeSelectorPluginConfig: {clusterDefaultNodeSelector: 'a=b,c=d', e: f=g}\n",
+    ]),
     ("authorization_config", authorization_config, &[
         b"apiVersion: apiserver.config.k8s.io/v1\nkind: AuthorizationConfiguration\nauthorizers:\n- {type: RBAC, name: rbac}\n\
         - type: Webhook\n  name: a\n  webhook:\n    timeout: 3s\n    authorizedTTL: 1h5m\n    subjectAccessReviewVersion: v1\n    \
@@ -146,6 +154,11 @@ pub fn spdy(data: &[u8]) {
 /// Parses an AuthenticationConfiguration, a JSON Web Key Set and a token.
 pub fn authentication_config(data: &[u8]) {
     apiserver::fuzzing::authentication_config(data);
+}
+
+/// Parses an AdmissionConfiguration and a file that it names.
+pub fn admission_config(data: &[u8]) {
+    apiserver::fuzzing::admission_config(data);
 }
 
 /// Parses an AuthorizationConfiguration.

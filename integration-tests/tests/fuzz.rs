@@ -188,5 +188,5 @@ macro_rules! feeds {
 feeds! {
     request websocket spdy authentication_config authorization_config apply table rules expression definition label_selector field_selector quantity instant json_path json_text
     yaml_text object protobuf json_patch
-    merge_patch strategic_patch etcd_request auth_request store_op peer_message store_record dns_name
+    admission_config merge_patch strategic_patch etcd_request auth_request store_op peer_message store_record dns_name
 }

@@ -14,10 +14,12 @@ use tracing::debug;
 use crate::authorization::Authorizer;
 use crate::request::{Action, Request, Warnings};
 use crate::storage::Storage;
-use plugins::ValidatingPlugin;
+use plugins::{Plugins, ValidatingPlugin};
 
+mod audit_annotations;
 mod cel_authorizer;
 mod chain;
+pub(crate) mod configuration;
 mod matching;
 pub(crate) mod plugins;
 mod policy;
@@ -48,6 +50,7 @@ pub(crate) fn is_policy_input(resource: &Resource) -> bool {
 
 /// The write that admission is evaluating. Upstream: `admission.Attributes`.
 pub(crate) struct AdmissionAttributes<'a> {
+    pub(crate) plugins: &'a Plugins,
     pub(crate) storage: &'a Storage,
     pub(crate) authorizer: &'a Arc<Authorizer>,
     pub(crate) request: &'a Request,
@@ -138,7 +141,7 @@ pub(crate) async fn admit_subresource(attrs: &mut AdmissionAttributes<'_>) -> Re
 }
 
 async fn run_mutating_plugins(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    for plugin in plugins::MUTATING {
+    for plugin in &attrs.plugins.mutating {
         let result = plugin.admit(attrs).await;
         result.inspect_err(|error| debug!(?plugin, %error, "admission rejected the request"))?;
     }
@@ -147,7 +150,7 @@ async fn run_mutating_plugins(attrs: &mut AdmissionAttributes<'_>) -> Result<(),
 }
 
 async fn run_validating_plugins(
-    plugins: &[&dyn ValidatingPlugin],
+    plugins: &[Arc<dyn ValidatingPlugin>],
     attrs: &AdmissionAttributes<'_>,
 ) -> Result<(), ApiError> {
     for plugin in plugins {
@@ -166,7 +169,7 @@ async fn run_validating_plugins(
 /// Returns the first rejection.
 pub(crate) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
     if attrs.is_delete() {
-        run_validating_plugins(plugins::VALIDATING_DELETES, attrs).await?;
+        run_validating_plugins(&attrs.plugins.validating_deletes, attrs).await?;
 
         // Mutating webhooks are called for deletes too.
         chain::MutationChain::default().run(attrs).await?;
@@ -174,7 +177,7 @@ pub(crate) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), 
         return webhook::validate(attrs).await;
     }
 
-    run_validating_plugins(plugins::VALIDATING, attrs).await?;
+    run_validating_plugins(&attrs.plugins.validating, attrs).await?;
     policy::authorize_param_access(attrs).await?;
     policy::validate(attrs).await?;
 

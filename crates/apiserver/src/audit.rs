@@ -32,7 +32,7 @@ use log_file::LogFile;
 use policy::{Stage, Verdict};
 use webhook::WebhookBackend;
 
-pub(crate) use event::{Operation, Origin};
+pub(crate) use event::{Operation, Origin, truncate};
 pub(crate) use policy::{Level, Policy};
 
 const DEFAULT_POLICY: &str = include_str!("../../../deploy/audit-policy.yaml");

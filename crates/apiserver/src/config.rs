@@ -3,9 +3,12 @@
 use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
+mod admission;
 mod audit;
 mod flow_control;
 
+pub use admission::AdmissionConfig;
+pub(crate) use admission::PluginSelectionError;
 pub use audit::{AuditConfig, AuditLogConfig, AuditLogMode, AuditWebhookConfig};
 pub use flow_control::FlowControlConfig;
 
@@ -35,6 +38,8 @@ pub struct Config {
     pub authentication: AuthenticationConfig,
     /// The chain of authorizers.
     pub authorization: AuthorizationConfig,
+    /// Admission plugins and their configuration.
+    pub admission: AdmissionConfig,
     /// Serve `metrics.k8s.io` from the node agents, unless an APIService such as metrics-server's
     /// serves it.
     pub metrics_api: bool,
@@ -207,6 +212,7 @@ impl Default for Config {
             tokens: TokenConfig::default(),
             authentication: AuthenticationConfig::default(),
             authorization: AuthorizationConfig::default(),
+            admission: AdmissionConfig::default(),
             metrics_api: true,
             node: TlsFiles::default(),
             flow_control: FlowControlConfig::default(),
@@ -222,22 +228,5 @@ impl Default for TokenConfig {
             issuer: "https://kubernetes.default.svc.cluster.local".into(),
             file: String::new(),
         }
-    }
-}
-
-impl daemon::Config for Config {
-    fn validate(&mut self) -> anyhow::Result<()> {
-        crate::registry::resources::service::ServiceNetwork::parse(
-            &self.service_cidr,
-            &self.node_ports,
-        )?;
-
-        anyhow::ensure!(
-            self.listen.parse::<std::net::SocketAddr>().is_ok(),
-            "listen: {:?} is not an address and port such as 0.0.0.0:6443",
-            self.listen
-        );
-
-        Ok(())
     }
 }

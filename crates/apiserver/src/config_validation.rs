@@ -1,4 +1,4 @@
-//! Validation that the authentication and authorization configuration files share.
+//! Validation that the authentication, authorization and admission configuration files share.
 
 use std::collections::HashSet;
 

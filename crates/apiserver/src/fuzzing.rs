@@ -8,6 +8,7 @@ use futures::StreamExt as _;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
+use crate::admission::configuration::PluginConfigurations;
 use crate::authentication::configuration::{CompiledConfiguration, ServerSettings};
 use crate::authentication::jwt;
 use crate::config_file::ConfigFile;
@@ -80,6 +81,16 @@ pub fn authentication_config(data: &[u8]) {
 pub fn authorization_config(data: &[u8]) {
     let file = crate::config_file::ConfigFile::from_text("", "", String::from_utf8_lossy(data));
     let _chain = crate::authorization::configuration::parse(&file);
+}
+
+/// Fuzzes the AdmissionConfiguration parser. A NUL byte separates the file from the contents of
+/// every file that it names.
+pub fn admission_config(data: &[u8]) {
+    let text = String::from_utf8_lossy(data);
+    let (main, referenced) = text.split_once('\0').unwrap_or((&text, ""));
+
+    let read = |path: &str| Ok(ConfigFile::from_text("", path, referenced));
+    let _plugins = PluginConfigurations::parse(&ConfigFile::from_text("", "", main), read);
 }
 
 /// Fuzzes the classification of gRPC calls. The input is a line with the method, followed by the

@@ -48,13 +48,14 @@ mod storage;
 
 pub use admission::plugins::node_restriction::node_may_set_label;
 pub use config::{
-    AuditConfig, AuditLogConfig, AuditLogMode, AuditWebhookConfig, AuthenticationConfig,
-    AuthorizationConfig, Config, EncryptionConfig, FlowControlConfig, RequestHeaderConfig,
-    StoreConfig, TokenConfig, TokenWebhookConfig,
+    AdmissionConfig, AuditConfig, AuditLogConfig, AuditLogMode, AuditWebhookConfig,
+    AuthenticationConfig, AuthorizationConfig, Config, EncryptionConfig, FlowControlConfig,
+    RequestHeaderConfig, StoreConfig, TokenConfig, TokenWebhookConfig,
 };
 pub use egress::node_client::LocalAgents;
 pub use storage::codec::{DecodeFailure, StoredObject, UndecodableValue, decode_stored_object};
 
+use admission::plugins::Plugins;
 use audit::Auditor;
 use authentication::Authenticator;
 use authentication::external::ExternalAuthenticators;
@@ -82,6 +83,21 @@ use storage::Storage;
 use storage::cacher::WatchCache;
 use storage::cacher::reflector::{OnUndecodable, ProgressRequester, run_reflector};
 use storage::etcd::Etcd;
+
+impl daemon::Config for Config {
+    fn validate(&mut self) -> anyhow::Result<()> {
+        ServiceNetwork::parse(&self.service_cidr, &self.node_ports)?;
+
+        anyhow::ensure!(
+            self.listen.parse::<SocketAddr>().is_ok(),
+            "listen: {:?} is not an address and port such as 0.0.0.0:6443",
+            self.listen
+        );
+        self.admission.validate()?;
+
+        Ok(())
+    }
+}
 
 /// A running API server that can be served on sockets and called in-process.
 #[derive(Clone)]
@@ -138,6 +154,8 @@ async fn build_server(
 ) -> anyhow::Result<Server> {
     ctx.health.set_not_ready("etcd");
     let auditor = Auditor::start(&config.audit, ctx)?.map(Arc::new);
+    let admission_plugins = Plugins::load(&config.admission, &ctx.clock)
+        .map_err(|error| daemon::PermanentError(error.to_string()))?;
 
     // Everything below reads from the watch cache, so fill it first.
     let storage = Arc::new(open_storage(config, store.clone(), ctx).await?);
@@ -158,6 +176,7 @@ async fn build_server(
         storage.clone(),
         authorizer.clone(),
         authenticator.clone(),
+        admission_plugins,
         nodes.clone(),
         ServiceNetwork::parse(&config.service_cidr, &config.node_ports)?,
         ctx.clock.clone(),

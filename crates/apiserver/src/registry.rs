@@ -15,6 +15,7 @@ use daemon::Clock;
 use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
 
+use crate::admission::plugins::{Plugins, resource_quota};
 use crate::admission::{self, AdmissionAttributes};
 use crate::authentication::Authenticator;
 use crate::authorization::Authorizer;
@@ -22,6 +23,7 @@ use crate::egress::node_client::NodeConnections;
 use crate::registry::watch::Watcher;
 use crate::request::{Action, List, Object, Request};
 use crate::storage::Storage;
+use crate::storage::txn::TxnExtras;
 use resources::resource_metrics::{self, ResourceMetrics};
 use resources::service::ServiceNetwork;
 
@@ -49,6 +51,7 @@ pub(crate) struct Registry {
     authorizer: Arc<Authorizer>,
     /// Answers TokenReviews and signs the tokens of TokenRequests.
     authenticator: Arc<Authenticator>,
+    admission_plugins: Plugins,
     resource_metrics: ResourceMetrics,
     event_lease_cache: commit::EventLeaseCache,
     /// Separate from `object_locks`, because a writer that holds an object's lock may also need an
@@ -62,6 +65,7 @@ impl Registry {
         storage: Arc<Storage>,
         authorizer: Arc<Authorizer>,
         authenticator: Arc<Authenticator>,
+        admission_plugins: Plugins,
         nodes: Arc<NodeConnections>,
         service_network: ServiceNetwork,
         clock: Clock,
@@ -73,6 +77,7 @@ impl Registry {
             clock,
             authorizer,
             authenticator,
+            admission_plugins,
             event_lease_cache: commit::EventLeaseCache::default(),
             allocation_locks: KeyedLock::default(),
             object_locks: KeyedLock::default(),
@@ -89,6 +94,7 @@ impl Registry {
         old: Option<&Value>,
     ) -> Result<(), ApiError> {
         let mut attrs = AdmissionAttributes {
+            plugins: &self.admission_plugins,
             storage: &self.storage,
             authorizer: &self.authorizer,
             request,
@@ -97,6 +103,22 @@ impl Registry {
             old,
         };
         admission::admit_subresource(&mut attrs).await
+    }
+
+    /// Runs the ResourceQuota admission plugin, if it is enabled. See
+    /// [`resource_quota::charge_quota`].
+    fn charge_quota(
+        &self,
+        resource: &Resource,
+        object: &Value,
+        old: Option<&Value>,
+        extras: &mut TxnExtras,
+    ) -> Result<(), ApiError> {
+        if !self.admission_plugins.resource_quota {
+            return Ok(());
+        }
+
+        resource_quota::charge_quota(&self.storage, self.clock.now(), resource, object, old, extras)
     }
 
     /// Runs an authorized request. Each verb is boxed separately, because a read's future is much

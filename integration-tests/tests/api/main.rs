@@ -1,6 +1,7 @@
 //! API client tests against a control plane without a node.
 #![allow(clippy::unwrap_used)] // Test code.
 
+mod admission_config;
 mod auth_backend;
 mod authentication;
 mod authorization;

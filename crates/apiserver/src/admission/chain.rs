@@ -10,6 +10,7 @@ use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
 use super::AdmissionAttributes;
+use super::audit_annotations::Round;
 use super::policy::{self, BoundPolicy};
 use super::webhook::{self, Webhook};
 
@@ -57,7 +58,7 @@ impl MutationChain {
         attrs: &mut AdmissionAttributes<'_>,
     ) -> Result<bool, ApiError> {
         for mutator in mutators(attrs).await? {
-            Box::pin(self.invoke(attrs, &mutator)).await?;
+            Box::pin(self.invoke(attrs, &mutator, Round::First)).await?;
         }
         Ok(self.last_output.is_some())
     }
@@ -80,7 +81,7 @@ impl MutationChain {
 
         for mutator in mutators(attrs).await? {
             if self.needs_reinvocation.contains(&mutator.id()) {
-                Box::pin(self.invoke(attrs, &mutator)).await?;
+                Box::pin(self.invoke(attrs, &mutator, Round::Reinvocation)).await?;
             }
         }
 
@@ -91,10 +92,11 @@ impl MutationChain {
         &mut self,
         attrs: &mut AdmissionAttributes<'_>,
         mutator: &Mutator,
+        round: Round,
     ) -> Result<(), ApiError> {
         let changed = match mutator {
             Mutator::Policy(bound) => policy::mutate(attrs, bound).await?,
-            Mutator::Webhook(hook) => webhook::mutate(attrs, hook).await?,
+            Mutator::Webhook(hook) => webhook::mutate(attrs, hook, round).await?,
         };
 
         if changed {
@@ -113,11 +115,16 @@ impl MutationChain {
 /// Returns the mutating policies and webhooks in invocation order. Policies do not apply to
 /// deletes.
 async fn mutators(attrs: &AdmissionAttributes<'_>) -> Result<Vec<Mutator>, ApiError> {
-    let policies = match attrs.is_delete() {
-        true => Vec::new(),
-        false => policy::matching_policies(attrs, "mutating").await?,
-    };
+    let mut mutators = Vec::new();
+    if attrs.plugins.policies.mutating && !attrs.is_delete() {
+        let policies = policy::matching_policies(attrs, "mutating").await?;
+        mutators.extend(policies.into_iter().map(Mutator::Policy));
+    }
 
-    let webhooks = webhook::list_webhooks(attrs, "mutating").into_iter().map(Mutator::Webhook);
-    Ok(policies.into_iter().map(Mutator::Policy).chain(webhooks).collect())
+    if attrs.plugins.webhooks.mutating {
+        mutators
+            .extend(webhook::list_webhooks(attrs, "mutating").into_iter().map(Mutator::Webhook));
+    }
+
+    Ok(mutators)
 }

@@ -1,9 +1,10 @@
 //! The ValidatingAdmissionPolicy and MutatingAdmissionPolicy admission plugins, which evaluate CEL
-//! expressions. A policy takes effect only through a binding. Audit annotations are not supported.
+//! expressions. A policy takes effect only through a binding.
 //!
 //! See <https://kubernetes.io/docs/reference/access-authn-authz/validating-admission-policy/> and
 //! <https://kubernetes.io/docs/reference/access-authn-authz/mutating-admission-policy/>.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::resource::Resource;
@@ -12,12 +13,16 @@ use apimachinery::selector::LabelSelector;
 use apimachinery::value::Value;
 
 use super::AdmissionAttributes;
+use super::audit_annotations;
 use super::matching::{
     Activation, is_exempt, match_resource, object_resource, request_namespace, to_versioned,
 };
 use crate::authorization::rbac::Attributes;
 use crate::conversion;
 use crate::storage::Storage;
+
+/// Maximum size of the value of one of a policy's `auditAnnotations`.
+const MAX_AUDIT_ANNOTATION_BYTES: usize = 10 << 10;
 
 /// A policy and one of its bindings that match the request.
 pub(super) struct BoundPolicy {
@@ -86,36 +91,84 @@ pub(super) async fn matching_policies(
 ///
 /// # Errors
 ///
-/// Returns the first violation whose binding has the `Deny` action.
+/// Returns the first violation whose binding has the `Deny` action, or the first audit annotation
+/// that cannot be evaluated.
 pub(super) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    for bound_policy in matching_policies(attrs, "validating").await? {
+    if !attrs.plugins.policies.validating {
+        return Ok(());
+    }
+
+    // The policies after a denial still run, for their warnings and audit annotations.
+    let bound_policies = matching_policies(attrs, "validating").await?;
+    let mut first_denial = None;
+    let mut annotations = AuditAnnotationCollector::default();
+
+    for bound_policy in &bound_policies {
         let namespace_object = request_namespace(attrs);
-        let mut violations = Vec::new();
-        let versioned = to_versioned(attrs, bound_policy.resource).await?;
+        let versioned = to_versioned(attrs, bound_policy.resource.clone()).await?;
 
         for params in &bound_policy.params {
             let activation =
                 Activation::new(attrs, &versioned, namespace_object.as_deref(), params);
-            violations.extend(evaluate_validations(&bound_policy.policy["spec"], activation).await);
+            let result = evaluate_policy(&bound_policy.policy["spec"], activation).await;
+
+            first_denial = first_denial.or(apply_actions(attrs, bound_policy, &result).err());
+            annotations.add(apimachinery::meta::name(&bound_policy.policy), result.annotations);
         }
+    }
 
-        drop(versioned);
-        for Violation { reason, message: error } in violations {
-            let actions = bound_policy.binding["spec"]["validationActions"].items();
-            let has_action = |action: &str| actions.iter().any(|a| a.text() == action);
-            if has_action("Deny") {
-                let message = format!("{} denied request: {error}", bound_policy.name);
-                return Err(denied(attrs, &reason, message));
-            }
+    annotations.publish();
+    first_denial.map_or(Ok(()), Err)
+}
 
-            if has_action("Warn") {
-                let text = format!("Validation failed for {}: {error}", bound_policy.name);
-                attrs.request.warnings.add([text]);
+/// Applies the binding's `validationActions` to the result of one evaluation.
+fn apply_actions(
+    attrs: &AdmissionAttributes<'_>,
+    bound_policy: &BoundPolicy,
+    result: &ValidateResult<'_>,
+) -> Result<(), ApiError> {
+    let BoundPolicy { name, binding, .. } = bound_policy;
+    let actions = binding["spec"]["validationActions"].items();
+    let has_action = |action: &str| actions.iter().any(|a| a.text() == action);
+
+    for Violation { expression_index, message, .. } in &result.violations {
+        if has_action("Audit") {
+            audit_annotations::validation_failure(binding, *expression_index, message);
+        }
+        if has_action("Warn") {
+            attrs.request.warnings.add([format!("Validation failed for {name}: {message}")]);
+        }
+    }
+
+    let deny = |reason, message| denied(attrs, reason, format!("{name} denied request: {message}"));
+    if let Some(violation) = result.violations.first().filter(|_| has_action("Deny")) {
+        return Err(deny(&violation.reason, &violation.message));
+    }
+
+    // As upstream, this denies the request whatever the actions are.
+    result.annotation_error.as_ref().map_or(Ok(()), |message| Err(deny("Invalid", message)))
+}
+
+/// The distinct values of each policy's `auditAnnotations` across its bindings and parameters, by
+/// policy name and key.
+#[derive(Default)]
+struct AuditAnnotationCollector<'a>(BTreeMap<(&'a str, &'a str), Vec<String>>);
+
+impl<'a> AuditAnnotationCollector<'a> {
+    fn add(&mut self, policy: &'a str, annotations: BTreeMap<&'a str, String>) {
+        for (key, value) in annotations {
+            let values = self.0.entry((policy, key)).or_default();
+            if !values.contains(&value) {
+                values.push(value);
             }
         }
     }
 
-    Ok(())
+    fn publish(self) {
+        for ((policy, key), values) in self.0 {
+            audit_annotations::annotate_for(policy, key, &values.join(", "));
+        }
+    }
 }
 
 fn denied(attrs: &AdmissionAttributes<'_>, reason: &str, message: String) -> ApiError {
@@ -138,47 +191,90 @@ fn denied(attrs: &AdmissionAttributes<'_>, reason: &str, message: String) -> Api
 /// A failed validation of a policy.
 #[derive(Debug)]
 struct Violation {
+    /// The position in the policy's `validations`.
+    expression_index: usize,
     /// The `Status` reason, such as `Invalid`.
     reason: String,
     message: String,
 }
 
-/// Evaluates a policy's validations, and returns those that fail.
-async fn evaluate_validations(spec: &Value, mut activation: Activation) -> Vec<Violation> {
-    let ignore_failures = spec["failurePolicy"].text() == "Ignore";
-    let on_error = |message: String| {
-        if ignore_failures {
-            Vec::new()
-        } else {
-            vec![Violation { reason: "Invalid".to_owned(), message }]
-        }
+/// The result of evaluating a validating policy with one parameter object.
+#[derive(Debug, Default)]
+struct ValidateResult<'a> {
+    violations: Vec<Violation>,
+    /// The `auditAnnotations` that have a value, by key.
+    annotations: BTreeMap<&'a str, String>,
+    /// Why an audit annotation could not be evaluated, unless the policy ignores failures.
+    annotation_error: Option<String>,
+}
+
+/// Evaluates a policy's match conditions, validations and audit annotations.
+async fn evaluate_policy(spec: &Value, mut activation: Activation) -> ValidateResult<'_> {
+    let mut result = ValidateResult::default();
+    let fails_closed = spec["failurePolicy"].text() != "Ignore";
+    let on_error = |expression_index, message| {
+        fails_closed.then(|| Violation { expression_index, reason: "Invalid".to_owned(), message })
     };
 
     match activation.matches_conditions(&spec["matchConditions"]).await {
         Ok(true) => {}
-        Ok(false) => return Vec::new(),
-        Err(error) => return on_error(error.to_string()),
+        Ok(false) => return result,
+        Err(error) => {
+            result.violations.extend(on_error(0, error.to_string()));
+            return result;
+        }
     }
 
     activation.bind_variables(&spec["variables"]).await;
-    let mut violations = Vec::new();
-    for rule in spec["validations"].items() {
+    for (expression_index, rule) in spec["validations"].items().iter().enumerate() {
         let expression = rule["expression"].text();
         match activation.eval_bool(expression).await {
             Ok(true) => {}
-            Ok(false) => violations.push(Violation {
+            Ok(false) => result.violations.push(Violation {
+                expression_index,
                 reason: rule["reason"].text().to_owned(),
                 message: failure_message(rule, expression, &activation).await,
             }),
             Err(error) => {
-                violations.extend(on_error(format!(
-                    "expression '{expression}' resulted in error: {error}"
-                )));
+                let message = format!("expression '{expression}' resulted in error: {error}");
+                result.violations.extend(on_error(expression_index, message));
             }
         }
     }
 
-    violations
+    for annotation in spec["auditAnnotations"].items() {
+        match annotation_value(annotation["valueExpression"].text(), &activation).await {
+            Ok(value) if !value.is_empty() => {
+                result.annotations.insert(annotation["key"].text(), value);
+            }
+            Err(error) if fails_closed => {
+                result.annotation_error.get_or_insert_with(|| error.to_string());
+            }
+            _ => {}
+        }
+    }
+
+    result
+}
+
+/// Evaluates the `valueExpression` of an audit annotation. An empty result omits the annotation.
+async fn annotation_value(
+    expression: &str,
+    activation: &Activation,
+) -> Result<String, PolicyError> {
+    match activation.eval(expression).await {
+        Ok(cel::Val::Null) => Ok(String::new()),
+        Ok(cel::Val::String(text)) => {
+            Ok(crate::audit::truncate(text.trim(), MAX_AUDIT_ANNOTATION_BYTES).to_owned())
+        }
+        Ok(_) => Err(PolicyError::Evaluation(format!(
+            "valueExpression '{expression}' resulted in unsupported return type. Return type must \
+             be either string or null."
+        ))),
+        Err(error) => Err(PolicyError::Evaluation(format!(
+            "expression '{expression}' resulted in error: {error}"
+        ))),
+    }
 }
 
 /// Returns the message for a failed validation: its `messageExpression`, else its `message`, else a

@@ -1,5 +1,4 @@
-//! The MutatingAdmissionWebhook and ValidatingAdmissionWebhook admission plugins. Audit annotations
-//! are not supported.
+//! The MutatingAdmissionWebhook and ValidatingAdmissionWebhook admission plugins.
 //!
 //! Upstream: `k8s.io/apiserver/pkg/admission/plugin/webhook`. See
 //! <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/>.
@@ -7,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::json;
 use apimachinery::value::Value;
@@ -14,9 +14,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::AdmissionAttributes;
+use super::audit_annotations::{Round, WebhookAnnotator, annotate_for};
 use super::matching::{
-    Activation, admission_request, is_exempt, match_resource, object_resource, request_namespace,
-    request_options, to_versioned,
+    Activation, VersionedAttributes, admission_request, is_exempt, match_resource, object_resource,
+    request_namespace, request_options, to_versioned,
 };
 use crate::conversion;
 use crate::egress::webhook;
@@ -26,7 +27,10 @@ const DEFAULT_TIMEOUT_SECONDS: i64 = 10;
 /// One entry in a webhook configuration.
 pub(super) struct Webhook {
     config: Arc<Value>,
+    /// The position in the configuration.
     index: usize,
+    /// The position among the webhooks of all configurations.
+    overall_index: usize,
 }
 
 impl Webhook {
@@ -37,6 +41,11 @@ impl Webhook {
     /// Returns a unique identifier: `<configuration>/<webhook>`.
     pub(super) fn id(&self) -> String {
         format!("{}/{}", apimachinery::meta::name(&self.config), self.value()["name"].text())
+    }
+
+    fn annotator(&self, round: Round, index: usize) -> WebhookAnnotator<'_> {
+        let configuration = apimachinery::meta::name(&self.config);
+        WebhookAnnotator { configuration, webhook: self.value()["name"].text(), round, index }
     }
 
     /// Returns whether `reinvocationPolicy` is `IfNeeded`.
@@ -52,11 +61,15 @@ pub(super) fn list_webhooks(attrs: &AdmissionAttributes<'_>, kind: &str) -> Vec<
         return Vec::new();
     }
 
-    let webhooks_of = |config: Arc<Value>| {
-        let count = config["webhooks"].items().len();
-        (0..count).map(move |index| Webhook { config: config.clone(), index })
-    };
-    configs.list("", "").into_iter().flat_map(|(_, entry)| webhooks_of(entry.parsed())).collect()
+    let mut webhooks = Vec::new();
+    for (_, entry) in configs.list("", "") {
+        let config = entry.parsed();
+        for index in 0..config["webhooks"].items().len() {
+            webhooks.push(Webhook { config: config.clone(), index, overall_index: webhooks.len() });
+        }
+    }
+
+    webhooks
 }
 
 /// The ValidatingAdmissionWebhook plugin: calls all matching webhooks concurrently.
@@ -65,19 +78,27 @@ pub(super) fn list_webhooks(attrs: &AdmissionAttributes<'_>, kind: &str) -> Vec<
 ///
 /// Returns the first denial, or the first call failure with `failurePolicy: Fail`.
 pub(super) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    let hooks = list_webhooks(attrs, "validating");
-    if hooks.is_empty() {
+    if !attrs.plugins.webhooks.validating {
         return Ok(());
     }
 
-    let calls = hooks.iter().map(|hook| call_webhook(attrs, hook));
-    for response in futures::future::join_all(calls).await {
-        if let Some(response) = response? {
-            add_warnings(attrs, &response);
-        }
+    let attrs = &*attrs;
+    let hooks = list_webhooks(attrs, "validating");
+    let mut calls = Vec::new();
+
+    for hook in &hooks {
+        let Some(versioned) = Box::pin(match_webhook(attrs, hook)).await? else { continue };
+        let annotator = hook.annotator(Round::First, calls.len());
+
+        calls.push(async move {
+            if call_webhook(attrs, hook, versioned).await?.is_none() {
+                annotator.validation_failed_open();
+            }
+            Ok(())
+        });
     }
 
-    Ok(())
+    futures::future::join_all(calls).await.into_iter().collect()
 }
 
 /// The MutatingAdmissionWebhook plugin: calls one webhook, applies its patch, and returns whether
@@ -89,26 +110,49 @@ pub(super) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), 
 pub(super) async fn mutate(
     attrs: &mut AdmissionAttributes<'_>,
     hook: &Webhook,
+    round: Round,
 ) -> Result<bool, ApiError> {
-    let Some(response) = call_webhook(attrs, hook).await? else { return Ok(false) };
-    add_warnings(attrs, &response);
+    let Some(versioned) = match_webhook(attrs, hook).await? else { return Ok(false) };
+    let resource = versioned.resource.clone();
+    let annotator = hook.annotator(round, hook.overall_index);
 
+    let changed = match call_webhook(attrs, hook, versioned).await {
+        Ok(Some(response)) => apply_patch(attrs, &response, resource, annotator).await,
+        Ok(None) => {
+            annotator.mutation_failed_open();
+            Ok(false)
+        }
+        Err(error) => Err(error),
+    };
+
+    annotator.mutation(matches!(changed, Ok(true)));
+    changed
+}
+
+/// Applies the patch in a webhook's response, and returns whether the object changed. `resource` is
+/// the version in which the webhook was sent the object.
+async fn apply_patch(
+    attrs: &mut AdmissionAttributes<'_>,
+    response: &Value,
+    resource: Arc<Resource>,
+    annotator: WebhookAnnotator<'_>,
+) -> Result<bool, ApiError> {
     let patch = response["patch"].text();
     if patch.is_empty() || attrs.is_delete() {
         return Ok(false);
     }
 
     let patch_error = |reason: String| {
-        ApiError::Internal(format!("webhook {:?}: patch: {reason}", hook.value()["name"].text()))
+        ApiError::Internal(format!("webhook {:?}: patch: {reason}", annotator.webhook))
     };
     let patch = STANDARD.decode(patch).map_err(|error| patch_error(error.to_string()))?;
     let patch =
         apimachinery::codec::json::parse(&patch).map_err(|error| patch_error(error.message()))?;
 
-    // The patch applies to the version of the object that the webhook was sent.
-    let namespace_object = request_namespace(attrs);
-    let resource = match_resource(attrs, hook.value(), namespace_object.as_deref());
-    let resource = resource.unwrap_or_else(|| attrs.request.resource.clone());
+    if patch.as_array().is_some_and(<[Value]>::is_empty) {
+        return Ok(false);
+    }
+
     let versioned = to_versioned(attrs, resource).await?;
     let new = apimachinery::patch::json::apply(versioned.object.into_owned(), &patch);
     let new = new.map_err(|error| patch_error(error.message()))?;
@@ -125,51 +169,50 @@ pub(super) async fn mutate(
     let new = new.map_err(|error| patch_error(error.message()))?.value;
     let changed = new != *attrs.object;
     *attrs.object = new;
+    annotator.patch(&patch);
 
     Ok(changed)
 }
 
-fn add_warnings(attrs: &mut AdmissionAttributes<'_>, response: &Value) {
-    let warnings = response["warnings"].items().iter().map(|text| text.text().to_owned());
-    attrs.request.warnings.add(warnings);
-}
-
-/// Calls a webhook and returns its response if it allows the request. Returns `None` if the webhook
-/// does not match, or if it failed with `failurePolicy: Ignore`.
-async fn call_webhook(
-    attrs: &AdmissionAttributes<'_>,
+/// Returns the request's objects in the version that the webhook asks for, or `None` if its rules,
+/// selectors or match conditions exclude the request.
+async fn match_webhook<'a>(
+    attrs: &'a AdmissionAttributes<'_>,
     hook: &Webhook,
-) -> Result<Option<Value>, ApiError> {
+) -> Result<Option<VersionedAttributes<'a>>, ApiError> {
     let hook = hook.value();
-    let name = hook["name"].text();
     let namespace_object = request_namespace(attrs);
     let Some(resource) = match_resource(attrs, hook, namespace_object.as_deref()) else {
         return Ok(None);
     };
 
     let versioned = to_versioned(attrs, resource).await?;
-    let on_failure = |reason: String| {
-        if hook["failurePolicy"].text() == "Ignore" {
-            tracing::info!(webhook = name, reason, "failed calling webhook, failing open");
-            return Ok(None);
-        }
-        Err(ApiError::Internal(format!("failed calling webhook {name:?}: {reason}")))
-    };
-
     let conditions = &hook["matchConditions"];
-    if !conditions.is_empty() {
-        match Activation::new(attrs, &versioned, namespace_object.as_deref(), &Value::Null)
-            .matches_conditions(conditions)
-            .await
-        {
-            Ok(true) => {}
-            Ok(false) => return Ok(None),
-            Err(error) if hook["failurePolicy"].text() != "Ignore" => {
-                return Err(attrs.forbidden(error.to_string()));
-            }
-            Err(error) => return on_failure(format!("match conditions: {error}")),
-        }
+    if conditions.is_empty() {
+        return Ok(Some(versioned));
     }
+
+    let activation = Activation::new(attrs, &versioned, namespace_object.as_deref(), &Value::Null);
+    match activation.matches_conditions(conditions).await {
+        Ok(matches) => Ok(matches.then_some(versioned)),
+        Err(error) if hook["failurePolicy"].text() == "Ignore" => {
+            let webhook = hook["name"].text();
+            tracing::info!(webhook, %error, "failed to evaluate match conditions, skipping webhook");
+            Ok(None)
+        }
+        Err(error) => Err(attrs.forbidden(error.to_string())),
+    }
+}
+
+/// Calls a webhook, records its warnings and audit annotations, and returns its response if it
+/// allows the request. Returns `None` if it failed with `failurePolicy: Ignore`.
+async fn call_webhook(
+    attrs: &AdmissionAttributes<'_>,
+    hook: &Webhook,
+    versioned: VersionedAttributes<'_>,
+) -> Result<Option<Value>, ApiError> {
+    let hook = hook.value();
+    let name = hook["name"].text();
 
     let supports_dry_run = ["None", "NoneOnDryRun"].contains(&hook["sideEffects"].text());
     if request_options(attrs).dry_run && !supports_dry_run {
@@ -200,10 +243,29 @@ async fn call_webhook(
     )
     .await;
 
-    match response {
-        Ok(response) if response["allowed"].as_bool() == Some(true) => Ok(Some(response)),
-        Ok(mut response) => Err(denied(name, response.remove("status").unwrap_or_default())),
-        Err(reason) => on_failure(format!("failed to call webhook: {reason}")),
+    let mut response = match response {
+        Ok(response) => response,
+        Err(reason) if hook["failurePolicy"].text() == "Ignore" => {
+            tracing::info!(webhook = name, %reason, "failed calling webhook, failing open");
+            return Ok(None);
+        }
+        Err(reason) => {
+            return Err(ApiError::Internal(format!(
+                "failed calling webhook {name:?}: failed to call webhook: {reason}"
+            )));
+        }
+    };
+
+    let warnings = response["warnings"].items().iter().map(|text| text.text().to_owned());
+    attrs.request.warnings.add(warnings);
+    for (key, value) in response["auditAnnotations"].members() {
+        annotate_for(name, key, value.text());
+    }
+
+    if response["allowed"].as_bool() == Some(true) {
+        Ok(Some(response))
+    } else {
+        Err(denied(name, response.remove("status").unwrap_or_default()))
     }
 }
 

@@ -132,7 +132,7 @@ pub(super) fn response_status(code: u16, failure: Option<&Value>) -> Value {
 }
 
 /// Returns at most the first `max_bytes` of `text`.
-pub(super) fn truncate(text: &str, max_bytes: usize) -> &str {
+pub(crate) fn truncate(text: &str, max_bytes: usize) -> &str {
     let end = (0..=max_bytes.min(text.len())).rfind(|end| text.is_char_boundary(*end));
     &text[..end.unwrap_or(0)]
 }

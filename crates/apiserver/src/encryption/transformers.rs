@@ -172,7 +172,10 @@ impl Transformers {
                 ("secretbox", keys, Cipher::secretbox)
             }
             _ => {
-                return Some(vec![Provider { prefix: String::new(), kind: ProviderKind::Identity }]);
+                return Some(vec![Provider {
+                    prefix: String::new(),
+                    kind: ProviderKind::Identity,
+                }]);
             }
         };
 

@@ -9,7 +9,6 @@ use apimachinery::value::Value;
 use super::commit::CommitResult;
 use super::{Registry, decode};
 use crate::admission;
-use crate::admission::plugins::resource_quota;
 use crate::registry::{Outcome, resources};
 use crate::request::{Body, Request, WriteOptions};
 use crate::storage::cacher::entry::Entry;
@@ -70,14 +69,7 @@ impl Registry {
                     return Err(already_exists(resource, &candidate, None));
                 }
 
-                resource_quota::charge_quota(
-                    &self.storage,
-                    self.clock.now(),
-                    resource,
-                    &candidate,
-                    None,
-                    &mut extras,
-                )?;
+                self.charge_quota(resource, &candidate, None, &mut extras)?;
                 return Ok(self.encode_for_storage(resource, candidate).await?.entry(0));
             }
 
@@ -106,6 +98,7 @@ impl Registry {
         let resource = &request.resource;
         let extras = resources::allocate(self, resource, object, None)?;
         let mut attrs = admission::AdmissionAttributes {
+            plugins: &self.admission_plugins,
             storage: &self.storage,
             authorizer: &self.authorizer,
             request,
@@ -139,6 +132,7 @@ impl Registry {
             };
 
             let attrs = admission::AdmissionAttributes {
+                plugins: &self.admission_plugins,
                 storage: &self.storage,
                 authorizer: &self.authorizer,
                 request,
@@ -152,14 +146,7 @@ impl Registry {
             extras
                 .preconditions
                 .extend(preconditions.into_iter().filter(|_| attempt < MAX_GUARDED_ATTEMPTS));
-            resource_quota::charge_quota(
-                &self.storage,
-                self.clock.now(),
-                resource,
-                &object,
-                None,
-                &mut extras,
-            )?;
+            self.charge_quota(resource, &object, None, &mut extras)?;
 
             let encoded = self.encode_for_storage(resource, object).await?;
             match self.put(resource, &encoded, 0, extras).await? {
@@ -211,6 +198,7 @@ impl Registry {
         tracking.record(None, &mut object, request, now);
 
         let mut attrs = admission::AdmissionAttributes {
+            plugins: &self.admission_plugins,
             storage: &self.storage,
             authorizer: &self.authorizer,
             request,

@@ -169,6 +169,7 @@ impl Registry {
 
         let mut object = old.clone();
         let mut attrs = admission::AdmissionAttributes {
+            plugins: &self.admission_plugins,
             storage: &self.storage,
             authorizer: &self.authorizer,
             request,

@@ -142,7 +142,11 @@ impl Registry {
 
         let uid = apimachinery::meta::uid(binding);
         let binding_metadata = &binding["metadata"];
-        let topology = pod_topology_labels::node_topology_labels(&self.storage, node);
+        let topology = if self.admission_plugins.pod_topology_labels {
+            pod_topology_labels::node_topology_labels(&self.storage, node)
+        } else {
+            Vec::new()
+        };
 
         let change = |old: Option<&Value>| {
             let old = old.ok_or_else(|| pod_request.not_found())?;

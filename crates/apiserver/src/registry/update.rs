@@ -14,7 +14,6 @@ use super::commit::CommitResult;
 use super::create::FieldTracking;
 use super::{Registry, decode};
 use crate::admission;
-use crate::admission::plugins::resource_quota;
 use crate::registry::{Outcome, resources};
 use crate::request::{Body, FieldValidation, Format, PatchType, Request, WriteOptions};
 use crate::storage::cacher::entry::Entry;
@@ -369,15 +368,7 @@ impl Registry {
         entry: &Entry,
         mut extras: TxnExtras,
     ) -> Result<CommitResult, ApiError> {
-        let now = self.clock.now();
-        resource_quota::charge_quota(
-            &self.storage,
-            now,
-            resource,
-            &object,
-            Some(old),
-            &mut extras,
-        )?;
+        self.charge_quota(resource, &object, Some(old), &mut extras)?;
 
         let encoded = self.encode_for_storage(resource, object).await?;
         Ok(CommitResult::Done(encoded.entry(entry.revision)))
@@ -401,14 +392,7 @@ impl Registry {
                 .await;
         }
 
-        resource_quota::charge_quota(
-            &self.storage,
-            self.clock.now(),
-            resource,
-            &object,
-            Some(&old),
-            &mut extras,
-        )?;
+        self.charge_quota(resource, &object, Some(&old), &mut extras)?;
         drop(old);
         self.put(
             resource,
@@ -472,6 +456,7 @@ impl Registry {
         tracking.record(Some(old), &mut object, request, now);
 
         let mut attrs = admission::AdmissionAttributes {
+            plugins: &self.admission_plugins,
             storage: &self.storage,
             authorizer: &self.authorizer,
             request,

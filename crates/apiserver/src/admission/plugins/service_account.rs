@@ -3,12 +3,15 @@
 //!
 //! Upstream: `plugin/pkg/admission/serviceaccount`.
 
+use std::sync::Arc;
+
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use tonic::async_trait;
 
-use super::{MutatingPlugin, append_at};
+use super::{MutatingPlugin, ValidatingPlugin, append_at};
 use crate::admission::AdmissionAttributes;
+use crate::authorization::node::find_disallowed_secret;
 
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
@@ -26,7 +29,7 @@ impl MutatingPlugin for ServiceAccount {
         if !attrs.is_create_of("", "pods") {
             return Ok(());
         }
-        if apimachinery::meta::annotation(attrs.object, "kubernetes.io/config.mirror").is_some() {
+        if is_mirror_pod(attrs.object) {
             return check_mirror_pod(attrs);
         }
 
@@ -37,30 +40,13 @@ impl MutatingPlugin for ServiceAccount {
         attrs.object.set_at(&["spec", "serviceAccountName"], name.as_str());
         attrs.object.set_at(&["spec", "serviceAccount"], name.as_str());
 
-        let storage = attrs.storage;
-        let accounts = storage.resource("", "v1", "serviceaccounts");
-        let namespace = &attrs.request.namespace;
-
-        let account_entry =
-            match storage.resource_cache(&accounts).get(&format!("{namespace}/{name}")) {
-                Some(entry) => Some(entry),
-                None => storage.get_from_store(&accounts, namespace, &name).await?,
-            };
-
-        let Some(account) = account_entry.map(|entry| entry.parsed()) else {
-            return Err(attrs.forbidden(format!(
-                "error looking up service account {namespace}/{name}: serviceaccount {name:?} \
-                 not found"
-            )));
-        };
-
+        let account = pod_service_account(attrs).await?;
         if attrs.object.at(&["spec", "imagePullSecrets"]).is_none_or(Value::is_empty)
             && let Some(secrets) = account.get("imagePullSecrets").filter(|s| !s.is_empty())
         {
             attrs.object.set_at(&["spec", "imagePullSecrets"], secrets.clone());
         }
 
-        check_mountable_secrets(attrs, &account)?;
         let automount = attrs
             .object
             .bool_at(&["spec", "automountServiceAccountToken"])
@@ -75,32 +61,139 @@ impl MutatingPlugin for ServiceAccount {
     }
 }
 
-/// Enforces the `kubernetes.io/enforce-mountable-secrets` annotation.
-fn check_mountable_secrets(
-    attrs: &AdmissionAttributes<'_>,
-    account: &Value,
-) -> Result<(), ApiError> {
-    if apimachinery::meta::annotation(account, "kubernetes.io/enforce-mountable-secrets")
-        != Some("true")
-    {
-        return Ok(());
+#[async_trait]
+impl ValidatingPlugin for ServiceAccount {
+    /// Checks the Secrets of a new pod, including those that webhooks added, and of ephemeral
+    /// containers (CVE-2023-2728).
+    async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        let is_create = attrs.is_create_of("", "pods");
+        let is_pod = attrs.resource.group.is_empty() && attrs.resource.plural == "pods";
+        if !(is_create || (is_pod && attrs.request.subresource == "ephemeralcontainers")) {
+            return Ok(());
+        }
+        if is_create && is_mirror_pod(attrs.object) {
+            return check_mirror_pod(attrs);
+        }
+
+        let account = pod_service_account(attrs).await?;
+        if !enforces_mountable_secrets(&account) {
+            return Ok(());
+        }
+
+        let spec = &attrs.object["spec"];
+        let check = MountableSecrets { attrs, account: &account };
+        if !is_create {
+            return check.containers("ephemeral container", &spec["ephemeralContainers"]);
+        }
+
+        check.volumes(&spec["volumes"])?;
+        check.containers("init container", &spec["initContainers"])?;
+        check.containers("container", &spec["containers"])?;
+        check.image_pull_secrets(&spec["imagePullSecrets"])
+    }
+}
+
+fn is_mirror_pod(pod: &Value) -> bool {
+    apimachinery::meta::annotation(pod, "kubernetes.io/config.mirror").is_some()
+}
+
+/// Returns the service account that the pod names.
+async fn pod_service_account(attrs: &AdmissionAttributes<'_>) -> Result<Arc<Value>, ApiError> {
+    let namespace = &attrs.request.namespace;
+    let name = attrs.object["spec"]["serviceAccountName"].text();
+    if name.is_empty() {
+        let pod = apimachinery::meta::name(attrs.object);
+        return Err(
+            attrs.forbidden(format!("no service account specified for pod {namespace}/{pod}"))
+        );
     }
 
-    for field in ["volumes", "initContainers", "containers", "imagePullSecrets"] {
-        let listed = account[if field == "imagePullSecrets" { field } else { "secrets" }].items();
-        let allowed = |name: &str| listed.iter().any(|secret| secret["name"].text() == name);
-        let spec = object([(field, attrs.object["spec"][field].clone())]);
+    let storage = attrs.storage;
+    let accounts = storage.resource("", "v1", "serviceaccounts");
+    let entry = match storage.resource_cache(&accounts).get(&format!("{namespace}/{name}")) {
+        Some(entry) => Some(entry),
+        None => storage.get_from_store(&accounts, namespace, name).await?,
+    };
 
-        if let Some(name) = crate::authorization::node::find_disallowed_secret(&spec, allowed) {
-            return Err(attrs.forbidden(format!(
-                "secret {name:?} in {field} is not allowed because service account {} does not \
-                 reference that secret",
-                apimachinery::meta::name(account)
-            )));
+    entry.map(|entry| entry.parsed()).ok_or_else(|| {
+        attrs.forbidden(format!(
+            "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
+        ))
+    })
+}
+
+/// Returns whether `kubernetes.io/enforce-mountable-secrets` is true, as Go's `ParseBool` reads it.
+fn enforces_mountable_secrets(account: &Value) -> bool {
+    let value = apimachinery::meta::annotation(account, "kubernetes.io/enforce-mountable-secrets");
+    matches!(value, Some("1" | "t" | "T" | "true" | "True" | "TRUE"))
+}
+
+/// Checks that a pod references only the Secrets that its service account lists.
+struct MountableSecrets<'a> {
+    attrs: &'a AdmissionAttributes<'a>,
+    account: &'a Value,
+}
+
+impl MountableSecrets<'_> {
+    /// Unlike upstream, this covers every volume type that has a Secret, such as `projected`.
+    fn volumes(&self, volumes: &Value) -> Result<(), ApiError> {
+        match self.find_unlisted(volumes) {
+            Some(secret) => {
+                Err(self.deny(&format!("volume with secret.secretName={secret:?}"), "secret"))
+            }
+            None => Ok(()),
         }
     }
 
-    Ok(())
+    /// Checks `env` and `envFrom` (CVE-2024-3177). `label` names the kind of container.
+    fn containers(&self, label: &str, containers: &Value) -> Result<(), ApiError> {
+        for container in containers.items() {
+            let in_env = container["env"].items().iter().find_map(|variable| {
+                Some((format!("envVar {}", variable["name"].text()), self.find_unlisted(variable)?))
+            });
+            let in_env_from =
+                || Some(("envFrom".into(), self.find_unlisted(&container["envFrom"])?));
+
+            if let Some((source, secret)) = in_env.or_else(in_env_from) {
+                let name = container["name"].text();
+                let reference = format!(
+                    "{label} {name} with {source} referencing secret.secretName={secret:?}"
+                );
+                return Err(self.deny(&reference, "secret"));
+            }
+        }
+
+        Ok(())
+    }
+
+    fn image_pull_secrets(&self, secrets: &Value) -> Result<(), ApiError> {
+        for (i, secret) in secrets.items().iter().enumerate() {
+            let name = secret["name"].text();
+            if !self.is_listed("imagePullSecrets", name) {
+                let reference = format!("imagePullSecrets[{i}].name={name:?}");
+                return Err(self.deny(&reference, "imagePullSecret"));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Returns a Secret that this part of a pod references and the account's `secrets` lack.
+    fn find_unlisted(&self, part: &Value) -> Option<String> {
+        find_disallowed_secret(part, |name| self.is_listed("secrets", name))
+    }
+
+    fn is_listed(&self, list: &str, name: &str) -> bool {
+        self.account[list].items().iter().any(|secret| secret["name"].text() == name)
+    }
+
+    fn deny(&self, reference: &str, kind: &str) -> ApiError {
+        let account = apimachinery::meta::name(self.account);
+        self.attrs.forbidden(format!(
+            "{reference} is not allowed because service account {account} does not reference that \
+             {kind}"
+        ))
+    }
 }
 
 /// A mirror pod may not reference service accounts, secrets or tokens.
@@ -110,14 +203,13 @@ fn check_mirror_pod(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
         return Err(attrs.forbidden("a mirror pod may not reference service accounts"));
     }
 
-    let volumes = spec["volumes"].items();
-    if volumes.iter().any(|v| v.has("secret")) {
+    if find_disallowed_secret(spec, str::is_empty).is_some() {
         return Err(attrs.forbidden("a mirror pod may not reference secrets"));
     }
 
     let projects_token =
         |v: &Value| v["projected"]["sources"].items().iter().any(|s| s.has("serviceAccountToken"));
-    if volumes.iter().any(projects_token) {
+    if spec["volumes"].items().iter().any(projects_token) {
         return Err(
             attrs.forbidden("a mirror pod may not use ServiceAccountToken volume projections")
         );
