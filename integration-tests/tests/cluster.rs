@@ -2,6 +2,7 @@
 
 pub(crate) mod api_vip;
 pub(crate) mod backup;
+pub(crate) mod certificates;
 pub(crate) mod compose;
 pub(crate) mod data_dir;
 pub(crate) mod doctor;
@@ -27,6 +28,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     [
         backup::trials(),
         api_vip::trials(),
+        certificates::trials(),
         compose::trials(),
         data_dir::trials(),
         doctor::trials(),

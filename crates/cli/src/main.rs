@@ -68,6 +68,9 @@ enum Command {
     /// Create, list or delete join tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
+    /// List, renew, rotate or revoke certificates and keys
+    #[command(subcommand)]
+    Certificate(cmd::certificate::CertificateCommand),
     /// Stop the cluster on this host; --purge also deletes its data
     Down(down::Args),
     /// Show whether each component on this host works
@@ -206,6 +209,7 @@ fn main() -> ExitCode {
         Command::Restore(args) => exit_success(backup::restore(&args)),
         Command::Node(command) => exit_success(node::main(&command)),
         Command::Token(command) => exit_success(token::main(&command)),
+        Command::Certificate(command) => exit_success(cmd::certificate::main(&command)),
         Command::Down(args) => exit_success(down::main(&args)),
         Command::Status(args) => exit_success(status::main(&args)),
         Command::Doctor(args) => exit_success(doctor::main(args)),

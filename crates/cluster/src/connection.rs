@@ -8,6 +8,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use client::Client;
 use daemon::Channel;
 use daemon::net::http_client::HttpEndpoint;
+use daemon::net::tls::ClientIdentity;
 use wire::apiserver::ResourceKind;
 
 use crate::apiserver_endpoints;
@@ -70,9 +71,8 @@ impl ClusterSelection {
 
         // Names and addresses repeat between clusters, but the CA's key does not.
         let data_dir = DataDir::new(self.data_dir.as_deref());
-        let fingerprint = |of: &Connection| auth::pubkey_pin::fingerprint(&of.tls.ca).ok();
         let is_local = kubeconfig::read_admin(&data_dir.kubeconfig())
-            .is_ok_and(|admin| fingerprint(&admin) == fingerprint(&connection));
+            .is_ok_and(|admin| auth::ca_bundle::share_a_ca(&admin.tls.ca, &connection.tls.ca));
 
         Ok(SelectedCluster { connection, local: is_local.then_some(data_dir) })
     }
@@ -228,17 +228,25 @@ pub fn kubeconfig_variable() -> Vec<PathBuf> {
     std::env::split_paths(&list).filter(|path| !path.as_os_str().is_empty()).collect()
 }
 
-/// Connects as the administrator to this host's API server, or to another one if it is down.
+/// Connects with the host's own credentials to its API server, or to another one if it is down.
 pub fn admin_channel(data_dir: &DataDir) -> anyhow::Result<Channel> {
-    connect(
-        &kubeconfig::read_admin(&kubeconfig_path(data_dir)?)?,
-        apiserver_endpoints::saved_urls(data_dir),
-    )
+    connect(&host_connection(data_dir)?, apiserver_endpoints::saved_urls(data_dir))
 }
 
-/// Connects as the administrator to this host's API server only, for health checks.
+/// Connects with the host's own credentials to its API server only, for health checks.
 pub fn local_admin_channel(data_dir: &DataDir) -> anyhow::Result<Channel> {
-    connect(&kubeconfig::read_admin(&kubeconfig_path(data_dir)?)?, Vec::new())
+    connect(&host_connection(data_dir)?, Vec::new())
+}
+
+/// Returns the connection of Ironclad's own tasks on a control-plane host. They use `admin.crt` in
+/// the PKI, which is in `system:masters`, because they must work while the kubeconfig is revoked.
+pub(crate) fn host_connection(data_dir: &DataDir) -> anyhow::Result<Connection> {
+    let mut connection = kubeconfig::read_admin(&kubeconfig_path(data_dir)?)?;
+
+    if let Ok(Some(pair)) = auth::cert_dir::read_pair(&data_dir.pki(), "admin") {
+        connection.tls.identity = Some(ClientIdentity { cert: pair.cert, key: pair.key });
+    }
+    Ok(connection)
 }
 
 /// Returns the path of the data directory's kubeconfig, or explains why it cannot be used.

@@ -8,7 +8,6 @@ use anyhow::Context as _;
 use apiserver::{LocalAgents, Server};
 use auth::User;
 use auth::cert_dir::CertDir;
-use auth::pki::Subject;
 use client::{Client, Patch};
 use daemon::net::server::Transport;
 use daemon::net::tls::ServerTls;
@@ -20,17 +19,20 @@ use crate::component_status::names;
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
 use crate::identity::{self, EmptyStore};
+pub use crate::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
 use crate::node_address::{AddressDetector, NodeAddresses};
 use crate::node_components::{self, ApiServerHandle, InProcessApiServer, NodeConfig};
 use crate::progress::Progress;
 use crate::settings::{ClusterConfig, Component, Mode, Settings};
 use crate::supervisor::{Reload, supervise};
 use crate::{
-    api_certificate, apiserver_endpoints, host_address, kubeconfig, node_role, store_membership,
+    admin_credentials, api_certificate, apiserver_endpoints, host_address, key_rotation,
+    kubeconfig, node_role, store_membership,
 };
 
-/// The interval between checks of the wall clock, which may be set or may jump after a suspend.
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval between checks for a requested renewal and of the wall clock, which may be set or may
+/// jump after a suspend.
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long the store may wait for a leader before the user is told.
 const QUORUM_HINT_DELAY: Duration = Duration::from_secs(15);
@@ -57,7 +59,8 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let cluster = &settings.cluster;
     let pki = identity::open_pki(&data_dir.pki(), &ctx)?;
-    pki.ensure_component_credentials()?;
+    identity::ensure_component_credentials(data_dir, &pki)?;
+    data_dir.finish_renewal()?;
 
     let other_servers = options.joined.map(|joined| joined.servers.as_slice()).unwrap_or_default();
     let detector = AddressDetector::new(cluster, other_servers);
@@ -104,7 +107,7 @@ pub(crate) async fn run(
         let config = config.clone();
         async move { server.serve(&config, listener).await }
     });
-    let url = write_admin_kubeconfig(&pki, cluster, data_dir)?;
+    let url = maintain_kubeconfigs(&pki, cluster, data_dir, &server, &ctx).await?;
     progress.running(names::API_SERVER);
     if let Some(address) = cluster.api_vip() {
         crate::api_vip::start(address, server.channel(admin_user()), progress, &ctx);
@@ -170,7 +173,9 @@ pub(crate) async fn run(
 
     // Without a node or other hosts, nothing depends on the host's address.
     let followed = Some(&detected).filter(|_| cluster.has_node() || member_address.is_some());
-    run_until_reload(&pki, &detector, followed, &ctx).await
+    let rotation_step =
+        key_rotation::wait_for_step(data_dir, &node_name, server.channel(admin_user()), &ctx);
+    run_until_reload(data_dir, &pki, rotation_step, &detector, followed, &ctx).await
 }
 
 /// Says what to do once one of several members has waited too long for the others.
@@ -188,20 +193,30 @@ async fn report_missing_quorum(data_dir: &DataDir, progress: &Progress) -> Infal
     std::future::pending().await
 }
 
-/// Writes the admin kubeconfig for clients on this host, and returns its server URL.
-fn write_admin_kubeconfig(
+/// Writes the administrator's kubeconfigs and keeps them valid. Returns their server URL.
+async fn maintain_kubeconfigs(
     pki: &CertDir,
     cluster: &ClusterConfig,
     data_dir: &DataDir,
+    server: &Server,
+    ctx: &Context,
 ) -> anyhow::Result<String> {
-    let admin = pki.ensure_certificate("admin", &Subject::client("kubernetes-admin", None))?;
     let mut local_endpoint = cluster.api_listen;
     if local_endpoint.ip().is_unspecified() {
         local_endpoint.set_ip(Ipv4Addr::LOCALHOST.into());
     }
-
     let url = format!("https://{local_endpoint}");
-    kubeconfig::write(&data_dir.kubeconfig(), &url, pki.ca(), &admin)?;
+
+    // A full disk or a failing webhook must not stop the start.
+    let channel = server.channel(admin_user());
+    let client = Client::new(channel.clone(), "ironclad");
+    if let Err(error) = admin_credentials::sync(data_dir, &url, &client, ctx).await {
+        let error = format!("{error:#}");
+        tracing::info!(error, "failed to update the admin kubeconfig, will retry");
+        admin_credentials::write_offline(data_dir, pki, &url)?;
+    }
+
+    ctx.tasks.spawn(admin_credentials::run(data_dir.clone(), url.clone(), channel, ctx.clone()));
     Ok(url)
 }
 
@@ -218,18 +233,22 @@ fn track_api_servers(server: &Server, data_dir: DataDir, ctx: &Context) {
     );
 }
 
-/// Waits for shutdown. Returns a [`Reload`] earlier if a certificate needs renewal, or if the host
-/// moves away from `addresses`.
+/// Waits for shutdown. Returns a [`Reload`] earlier if a certificate needs renewal, if
+/// `rotation_step` completes, or if the host moves away from `addresses`.
 async fn run_until_reload(
+    data_dir: &DataDir,
     pki: &CertDir,
+    rotation_step: impl Future<Output = ()>,
     detector: &AddressDetector,
     addresses: Option<&NodeAddresses>,
     ctx: &Context,
 ) -> anyhow::Result<()> {
     let usable_period = pki.usable_period();
     let certificates_due = async {
-        while usable_period.contains(&ctx.clock.now().as_second()) {
-            tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;
+        while usable_period.contains(&ctx.clock.now().as_second())
+            && !data_dir.renewal_request_file().exists()
+        {
+            tokio::time::sleep(RENEWAL_CHECK_INTERVAL).await;
         }
     };
     let address_changed = async {
@@ -242,6 +261,7 @@ async fn run_until_reload(
     let outcome = tokio::select! {
         () = ctx.shutdown.cancelled() => Ok(()),
         () = certificates_due => Err(Reload::CertificatesDue.into()),
+        () = rotation_step => Err(Reload::KeysRotated.into()),
         () = address_changed => Err(Reload::AddressChanged.into()),
     };
 
@@ -249,11 +269,6 @@ async fn run_until_reload(
     ctx.tasks.join().await.and(outcome)
 }
 
-/// The namespace of `cluster-info`, the public ConfigMap that joining nodes read. It has kubeadm's
-/// format plus the cluster's CIDRs.
-pub const CLUSTER_INFO_NAMESPACE: &str = "kube-public";
-/// The name of that ConfigMap.
-pub const CLUSTER_INFO: &str = "cluster-info";
 /// The keys of `cluster-info` that Ironclad adds to kubeadm's format.
 pub(crate) const POD_CIDR_KEY: &str = "podCIDR";
 pub(crate) const SERVICE_CIDR_KEY: &str = "serviceCIDR";
@@ -308,8 +323,9 @@ pub(crate) async fn publish_cluster_info(info: ConfigMap, channel: Channel, ctx:
     }
 }
 
+/// Returns the identity of the tasks in this process that manage the cluster itself.
 fn admin_user() -> User {
-    User::authenticated("kubernetes-admin", &[auth::identity::MASTERS])
+    User::authenticated("ironclad:control-plane", &[auth::identity::MASTERS])
 }
 
 /// Builds the configuration of the in-process API server.

@@ -6,7 +6,7 @@
 use crate::data_dir::DataDir;
 use anyhow::Context as _;
 use auth::bootstrap::{seal, unseal};
-use auth::cert_dir::write_file;
+use auth::cert_dir::{CROSS_SIGNED_CA_FILE, write_file};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Value, json};
@@ -40,6 +40,11 @@ pub struct ControlPlaneKeys(Vec<(&'static str, String)>);
 /// written.
 const SHARED_KEY_FILES: [&str; 4] = ["ca.key", "sa.key", "store/ca.crt", "store/ca.key"];
 
+/// Returns the shared files. A cluster whose CA was rotated also has a cross-signed certificate.
+fn shared_files(has_cross_signed: bool) -> impl Iterator<Item = &'static str> {
+    SHARED_KEY_FILES.into_iter().chain(has_cross_signed.then_some(CROSS_SIGNED_CA_FILE))
+}
+
 impl ControlPlaneKeys {
     /// Reads the keys from the PKI of a control-plane host.
     pub fn open(data_dir: &DataDir) -> anyhow::Result<Self> {
@@ -56,7 +61,8 @@ impl ControlPlaneKeys {
             ))
         };
 
-        SHARED_KEY_FILES.into_iter().map(read).collect::<anyhow::Result<_>>().map(Self)
+        let has_cross_signed = data_dir.pki().join(CROSS_SIGNED_CA_FILE).exists();
+        shared_files(has_cross_signed).map(read).collect::<anyhow::Result<_>>().map(Self)
     }
 
     /// Encrypts the keys as Secret data, because components that read all Secrets, such as Ingress
@@ -83,7 +89,8 @@ impl ControlPlaneKeys {
                     .context("cannot decrypt the control-plane keys with the token")?,
             ))
         };
-        SHARED_KEY_FILES.into_iter().map(read).collect::<anyhow::Result<_>>().map(Self)
+        let has_cross_signed = data.contains_key(CROSS_SIGNED_CA_FILE);
+        shared_files(has_cross_signed).map(read).collect::<anyhow::Result<_>>().map(Self)
     }
 
     /// Writes the keys and the CA certificate to the PKI directory.

@@ -1,5 +1,7 @@
 //! The credentials of a joined node: requests its certificates through the CSR API and renews them.
 
+pub(crate) mod trust;
+
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -29,6 +31,12 @@ pub(crate) const NODE_CERT: &str = "node";
 /// File name of the node's serving certificate.
 pub(crate) const SERVING_CERT: &str = "node-serving";
 
+/// The file names of all certificates of a node.
+const CERTIFICATES: [&str; 4] = [NODE_CERT, PROXY.file, DNS.file, SERVING_CERT];
+
+/// Interval between checks for a new CA bundle and for a requested renewal.
+const CA_POLL_PERIOD: Duration = Duration::from_secs(10);
+
 /// How long to wait for a CSR. Only manual approval takes longer.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -53,6 +61,7 @@ const SERVING_FAILED: &str = "failed to obtain a serving certificate";
 pub struct NodeCredentials {
     /// The cluster that this host has joined.
     pub config: JoinConfig,
+    data_dir: DataDir,
     pki: PathBuf,
     /// The current list of API servers.
     pub(crate) servers: ServerList,
@@ -74,6 +83,7 @@ impl NodeCredentials {
         let servers = ServerList::new(config.servers.clone());
         Self {
             config,
+            data_dir: data_dir.clone(),
             pki: data_dir.pki(),
             servers,
             serving_lock: tokio::sync::Mutex::default(),
@@ -123,10 +133,6 @@ impl NodeCredentials {
         daemon::private_files::create_dir(&credentials.pki)
             .with_context(|| format!("cannot create {}", credentials.pki.display()))?;
 
-        if data_dir.join_config_file().exists() {
-            credentials.check_same_cluster(&auth::pubkey_pin::fingerprint(ca)?, data_dir)?;
-        }
-
         let name = &credentials.config.node;
         let signer = "kubernetes.io/kube-apiserver-client-kubelet";
         let client = Client::new(bootstrap_channel, "ironclad-join");
@@ -153,17 +159,21 @@ impl NodeCredentials {
         credentials.config.write(data_dir)
     }
 
-    /// Checks that the CA of this host, if it still has it, has the fingerprint `ca_hash`.
-    pub(crate) fn check_same_cluster(
-        &self,
-        ca_hash: &str,
-        data_dir: &DataDir,
-    ) -> anyhow::Result<()> {
+    /// Checks that the cluster at `server`, whose CA has one of the comma-separated fingerprints in
+    /// `ca_hash`, is the one that this host's CA belongs to, if it still has that.
+    pub(crate) fn check_same_cluster(&self, server: &str, ca_hash: &str) -> anyhow::Result<()> {
         let Ok(ca) = self.ca() else { return Ok(()) };
+        let own = auth::ca_bundle::fingerprints(&ca);
+        if ca_hash.split(',').any(|hash| own.contains(&hash.to_lowercase())) {
+            return Ok(());
+        }
+
+        // The CA may have been rotated while this host was off. The old one has signed the new one.
+        let (host, port) = crate::host_address::parse_server(server)?;
         ensure!(
-            auth::pubkey_pin::fingerprint(&ca)?.eq_ignore_ascii_case(ca_hash),
+            auth::pubkey_pin::fetch_chain(&host, port, &ca).is_ok(),
             "{} belongs to another cluster. Run 'ironclad down --purge' first",
-            data_dir.dir().display()
+            self.data_dir.dir().display()
         );
         Ok(())
     }
@@ -230,7 +240,8 @@ impl NodeCredentials {
     ) -> anyhow::Result<ServerTls> {
         let _lock = self.serving_lock.lock().await;
         let previous = read_pair(&self.pki, SERVING_CERT)?.filter(key_matches);
-        let is_current = |pair: &&CertKeyPair| covers(pair, addresses) && !needs_renewal(pair, ctx);
+        let is_current =
+            |pair: &&CertKeyPair| covers(pair, addresses) && !self.is_serving_due(pair, ctx);
         if let Some(pair) = previous.as_ref().filter(is_current) {
             return self.server_tls(pair.clone());
         }
@@ -322,6 +333,7 @@ impl NodeCredentials {
         self.check_node_certificate()?;
 
         let client = self.client()?;
+        let ca = self.ca()?;
         let mut renewed = false;
         let subject_of_node = node_subject(&self.config.node);
         let client_signer = "kubernetes.io/kube-apiserver-client";
@@ -332,20 +344,38 @@ impl NodeCredentials {
         ];
         for (file, signer, subject) in certificates {
             let current = read_pair(&self.pki, file)?;
-            let current = current.filter(|pair| key_matches(pair) && !needs_renewal(pair, ctx));
-            if current.as_ref().is_some_and(|pair| !self.lacks_binding(pair)) {
+            let current = current.filter(|pair| key_matches(pair) && !self.is_due(file, pair, ctx));
+            let is_outdated = |pair: &CertKeyPair| {
+                self.lacks_binding(pair) || !auth::ca_bundle::is_issued_by(&pair.cert, &ca)
+            };
+            if current.as_ref().is_some_and(|pair| !is_outdated(pair)) {
                 continue;
             }
 
             let pair = request_certificate(&client, signer, &subject, None, ctx).await?;
 
-            // A control plane of an earlier release adds no binding, so nothing would be gained.
-            if current.is_none() || !self.lacks_binding(&pair) {
+            // Nothing is gained if the signer is of an earlier release, which adds no binding, or has
+            // not switched to the new CA yet.
+            if current.is_none() || !is_outdated(&pair) {
                 write_pair(&self.pki, file, &pair)?;
                 renewed = true;
             }
         }
         Ok(renewed)
+    }
+
+    /// Returns whether the certificate `pair` in `file` is old, or predates `certificate rotate`.
+    fn is_due(&self, file: &str, pair: &CertKeyPair, ctx: &Context) -> bool {
+        let modified = |path: PathBuf| path.metadata().and_then(|file| file.modified()).ok();
+        let requested_at = modified(self.data_dir.renewal_request_file());
+
+        needs_renewal(pair, ctx) || modified(self.certificate_path(file)) < requested_at
+    }
+
+    /// Like `is_due`. The client certificate shows that the signer has switched to a new CA.
+    fn is_serving_due(&self, pair: &CertKeyPair, ctx: &Context) -> bool {
+        self.is_due(SERVING_CERT, pair, ctx)
+            || (self.is_from_old_ca(SERVING_CERT) && !self.is_from_old_ca(NODE_CERT))
     }
 
     /// Returns whether `pair` is a proxy or DNS certificate that is not bound to this node.
@@ -358,51 +388,82 @@ impl NodeCredentials {
         })
     }
 
-    /// Checks certificates periodically and returns after a renewal. The caller must then restart
-    /// the components that use them.
+    /// Checks the certificates and the cluster's CA periodically, and returns after a change. The
+    /// caller must then restart the components that use them.
     pub(crate) async fn wait_for_renewal(&self, addresses: &[IpAddr], ctx: &Context) {
         // The first tick is immediate, because a host that was off may be close to expiry.
         let mut interval = tokio::time::interval(RENEW_PERIOD);
+        let mut ca_poll = tokio::time::interval(CA_POLL_PERIOD);
+        ca_poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut backoff = daemon::Backoff::new(Duration::from_secs(1), RENEW_PERIOD);
+        let mut has_reported = false;
+
         loop {
-            interval.tick().await;
-            match self.renew_all(addresses, ctx).await {
-                Ok(true) => return,
-                Ok(false) => {}
-                Err(error) => {
-                    tracing::warn!(
-                        error = format!("{error:#}"),
-                        "failed to renew certificates, will retry"
-                    );
-                    interval.reset_after(backoff.delay());
+            let is_renewal_time = tokio::select! {
+                _ = interval.tick() => true,
+                _ = ca_poll.tick() => self.data_dir.renewal_request_file().exists(),
+            };
+
+            let bundle = self.new_ca_bundle(ctx).await;
+            let written =
+                bundle.and_then(|new| new.map(|pem| self.write_ca_bundle(&pem)).transpose());
+            if let Err(error) = &written {
+                tracing::debug!(%error, "failed to update the CA bundle");
+            }
+            let has_new_bundle = matches!(written, Ok(Some(())));
+
+            if is_renewal_time || has_new_bundle {
+                match self.renew_all(addresses, ctx).await {
+                    Ok(true) => return,
+                    Ok(false) => {}
+                    Err(error) => {
+                        tracing::warn!(
+                            error = format!("{error:#}"),
+                            "failed to renew certificates, will retry"
+                        );
+                        interval.reset_after(backoff.delay());
+                    }
+                }
+
+                // Legacy certificates stop working as soon as the whole cluster has been upgraded,
+                // and those of an old CA when it is retired.
+                let is_legacy = |file| self.pair(file).is_ok_and(|pair| self.lacks_binding(&pair));
+                if is_legacy(PROXY.file) || is_legacy(DNS.file) || self.depends_on_old_ca() {
+                    interval.reset_after(backoff.delay().min(RETRY_PERIOD));
                 }
             }
 
-            // Legacy certificates stop working as soon as the whole cluster has been upgraded.
-            let is_legacy = |file| self.pair(file).is_ok_and(|pair| self.lacks_binding(&pair));
-            if is_legacy(PROXY.file) || is_legacy(DNS.file) {
-                interval.reset_after(backoff.delay().min(RETRY_PERIOD));
+            if has_new_bundle {
+                return;
             }
+            has_reported = has_reported || self.report_ca_bundle().await.unwrap_or(false);
         }
     }
 
-    /// Renews the client certificates or else the serving certificate. Returns whether any was due.
+    /// Renews the certificates that are due. Returns whether any was replaced.
     async fn renew_all(&self, addresses: &[IpAddr], ctx: &Context) -> anyhow::Result<bool> {
-        let renewed = self.renew_client_certificates(ctx).await;
-        self.client_renew_errors.inc_by(renewed.is_err().into());
-        if renewed? {
-            return Ok(true);
-        }
+        let has_new_client = self.renew_client_certificates(ctx).await;
+        self.client_renew_errors.inc_by(has_new_client.is_err().into());
+        let has_new_client = has_new_client?;
 
         let is_serving_due =
-            read_pair(&self.pki, SERVING_CERT)?.is_some_and(|pair| needs_renewal(&pair, ctx));
+            read_pair(&self.pki, SERVING_CERT)?.is_some_and(|pair| self.is_serving_due(&pair, ctx));
         if is_serving_due {
             let addresses = crate::host_address::join_addresses(addresses);
             let renewed = self.ensure_serving_certificate(&addresses, ctx).await;
             self.serving_renew_errors.inc_by(renewed.is_err().into());
-            renewed?;
+
+            // The new client certificates must be loaded anyway. The next check reports the error.
+            if !has_new_client {
+                renewed?;
+            }
         }
-        Ok(is_serving_due)
+
+        let is_renewed = has_new_client || is_serving_due;
+        if !is_renewed {
+            self.data_dir.finish_renewal()?;
+        }
+        Ok(is_renewed)
     }
 }
 

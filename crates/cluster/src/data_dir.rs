@@ -78,7 +78,10 @@ impl DataDir {
     pub(crate) fn prepare(&self) -> anyhow::Result<()> {
         ownership::claim(&self.0)?;
 
-        for path in [self.pki(), self.kubeconfig(), self.join_config_file(), self.log_file()] {
+        let kubeconfigs = [self.kubeconfig(), self.super_admin_kubeconfig()];
+        for path in
+            [self.pki(), self.join_config_file(), self.log_file()].into_iter().chain(kubeconfigs)
+        {
             daemon::private_files::restrict_tree(&path)
                 .with_context(|| format!("cannot restrict the mode of {}", path.display()))?;
         }
@@ -278,6 +281,26 @@ impl DataDir {
     /// Returns the path of the admin kubeconfig.
     pub fn kubeconfig(&self) -> PathBuf {
         self.0.join("admin.kubeconfig")
+    }
+
+    /// Returns the path of the break-glass kubeconfig, which is in `system:masters`.
+    pub fn super_admin_kubeconfig(&self) -> PathBuf {
+        self.0.join("super-admin.kubeconfig")
+    }
+
+    /// Returns the file that exists from `certificate rotate` until the certificates are renewed.
+    pub(crate) fn renewal_request_file(&self) -> PathBuf {
+        self.0.join("renew-certificates")
+    }
+
+    /// Records that a requested renewal is done, if there was one.
+    pub(crate) fn finish_renewal(&self) -> anyhow::Result<()> {
+        let file = self.renewal_request_file();
+        if !file.exists() {
+            return Ok(());
+        }
+
+        std::fs::remove_file(&file).with_context(|| format!("cannot remove {}", file.display()))
     }
 
     /// Returns the file that lists API server URLs, one per line.

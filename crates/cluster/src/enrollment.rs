@@ -10,7 +10,7 @@ use crate::control_plane::{
 };
 use crate::control_plane_keys::{ControlPlaneKeys, KEYS_NAMESPACE, KEYS_PREFIX};
 use crate::control_plane_keys::{JoinToken, split_token};
-use crate::credentials::NodeCredentials;
+use crate::credentials::{NodeCredentials, trust};
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
 use crate::doctor::{self, ClusterCidrs, Phase};
@@ -43,7 +43,7 @@ pub struct Invitation {
     pub token: Option<String>,
     /// Read the join token from this file.
     pub token_file: Option<PathBuf>,
-    /// Fingerprint of the cluster CA's public key.
+    /// Fingerprint of the cluster CA's public key, or several separated by commas.
     pub ca_hash: Option<String>,
     /// Join as a control-plane node, which also runs the store, API server, scheduler and
     /// controllers.
@@ -145,6 +145,10 @@ pub(crate) fn enroll(
             ),
             _ => anyhow::Error::from(error).context("cannot read the cluster-info ConfigMap"),
         })?;
+
+        // During a rotation, the cluster has another CA besides the pinned one.
+        let bundle = trust::confirmed_bundle(&info, &ca, vec![url.clone()], &ctx).await?;
+        let ca = bundle.unwrap_or(ca);
         let data = info.data.unwrap_or_default();
         let required_value = |key: &str| {
             data.get(key)
@@ -311,7 +315,7 @@ pub(crate) fn rejoin(
     else {
         return Ok(false);
     };
-    joined.check_same_cluster(ca_hash, data_dir)?;
+    joined.check_same_cluster(server, ca_hash)?;
 
     // Control-plane hosts have the CA's key and issue their own certificates.
     if joined.config.initial_cluster.is_some() {

@@ -8,7 +8,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use auth::cert_dir::{CertDir, CertDirError};
+use auth::cert_dir::{COMPONENTS, CertDir, CertDirError};
+use auth::pki::Subject;
 use bytes::Bytes;
 use daemon::{Backoff, Channel, Context, PermanentError};
 use wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -144,6 +145,21 @@ pub(crate) fn open_pki(dir: &Path, ctx: &Context) -> anyhow::Result<CertDir> {
         }
         error => error.into(),
     })
+}
+
+/// Issues the client certificates of a control-plane host's components that are missing or due, or
+/// all of them after `ironclad certificate rotate`.
+pub(crate) fn ensure_component_credentials(
+    data_dir: &DataDir,
+    pki: &CertDir,
+) -> anyhow::Result<()> {
+    if data_dir.renewal_request_file().exists() {
+        for (file, user, group) in COMPONENTS {
+            pki.reissue_certificate(file, &Subject::client(user, group))?;
+        }
+    }
+
+    Ok(pki.ensure_component_credentials()?)
 }
 
 /// Rejects `--accept-data-loss` on one of several control-plane hosts.

@@ -6,6 +6,7 @@
 mod binaries;
 mod control_plane;
 mod host;
+mod key_rotation;
 mod worker;
 
 use daemon::outln;
@@ -76,8 +77,8 @@ pub struct InstallOptions {
     /// Only renew expiring certificates and restart the affected daemons (a timer does this
     /// daily).
     pub certificates: bool,
-    /// Only refresh the list of API servers and renew a worker's certificates (a timer does this
-    /// every minute).
+    /// Only refresh the list of API servers, follow a key rotation and renew a worker's certificates
+    /// (a timer does this every minute).
     pub discover: bool,
     /// IP address of this host, or one per IP family. Default: detected.
     pub address: Vec<IpAddr>,
@@ -303,7 +304,8 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
         return worker::install(args, &data_dir);
     }
     if args.discover {
-        return daemon::block_on(control_plane::save_api_servers(&data_dir));
+        daemon::block_on(control_plane::save_api_servers(&data_dir))?;
+        return key_rotation::follow(args, &data_dir);
     }
 
     target.check_prerequisites()?;
@@ -365,6 +367,7 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
         );
     }
 
+    let _lock = target.lock()?;
     install_separate_services(args, &data_dir)
 }
 
@@ -451,7 +454,7 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
     if args.certificates {
         let renewed = target.ensure_certificates(&node, &addresses, cluster, false)?;
         return target.for_each_daemon(renewed, |daemon, restart_pending| {
-            if daemon.name == "apiserver" && restart_pending && target.root.is_none() {
+            if daemon.name == "scheduler" && restart_pending && target.root.is_none() {
                 target.systemctl(&["try-restart", MANIFESTS_SERVICE])?;
             }
             match restart_pending && target.root.is_none() && daemon.is_enabled(cluster) {
@@ -489,7 +492,12 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
     wait_until_ready(data_dir)?;
     daemon::block_on(async {
         let ctx = daemon::Context::new(tokio_util::sync::CancellationToken::new());
-        node_role::mark_control_plane(node, crate::connection::admin_channel(data_dir)?, ctx).await;
+        let channel = crate::connection::admin_channel(data_dir)?;
+        let server = crate::connection::host_connection(data_dir)?.server;
+        let client = client::Client::new(channel.clone(), "ironclad");
+        crate::admin_credentials::sync(data_dir, &server, &client, &ctx).await?;
+
+        node_role::mark_control_plane(node, channel, ctx).await;
         control_plane::publish_cluster_info(data_dir, cluster, advertise_address).await
     })?;
     outln!("The cluster is ready. Try:\n  export KUBECONFIG={}", data_dir.kubeconfig().display());

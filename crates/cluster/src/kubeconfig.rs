@@ -16,6 +16,13 @@ use base64::engine::general_purpose::STANDARD;
 use daemon::net::tls::{ClientIdentity, ClientTls};
 use serde_json::{Value, json};
 
+/// The namespace of `cluster-info`, the public ConfigMap that joining nodes read. It has kubeadm's
+/// format plus the cluster's CIDRs.
+pub const CLUSTER_INFO_NAMESPACE: &str = "kube-public";
+
+/// The name of that ConfigMap.
+pub const CLUSTER_INFO: &str = "cluster-info";
+
 /// Name of the cluster entry, and of the context, that Ironclad maintains.
 const CLUSTER_NAME: &str = "ironclad";
 

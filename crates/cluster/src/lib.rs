@@ -5,6 +5,9 @@
 //! - [`settings`] loads `ironclad.toml` and the saved flags.
 //! - [`install`] runs them as systemd services instead.
 //! - [`enrollment`] and [`credentials`] obtain and renew a joined host's certificates.
+//! - [`admin_credentials`] writes and revokes the administrator's kubeconfigs.
+//! - [`certificates`] drives a rotation of the CA or the service account key, and [`key_rotation`]
+//!   is each control-plane host's part in it.
 //! - [`data_dir`] is the layout on disk, and `identity` stops a host that has lost state from
 //!   becoming a new cluster.
 //! - [`backup`] saves a control-plane host, and [`recovery`] restores or resets one.
@@ -15,10 +18,12 @@
 //! This crate does for Ironclad what kubeadm does for Kubernetes. The `ironclad` binary only parses
 //! flags and calls it.
 
+pub mod admin_credentials;
 mod api_certificate;
 mod api_vip;
 pub mod apiserver_endpoints;
 pub mod backup;
+pub mod certificates;
 pub mod component_status;
 pub mod connection;
 pub mod control_plane;
@@ -33,6 +38,7 @@ mod host_networks;
 mod identity;
 pub mod install;
 pub mod join;
+pub mod key_rotation;
 pub mod kubeconfig;
 pub mod leave;
 pub mod manifests;

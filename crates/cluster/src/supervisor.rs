@@ -61,6 +61,8 @@ pub(crate) enum Reload {
     AddressChanged,
     #[error("certificates are due for renewal, or the clock was set")]
     CertificatesDue,
+    #[error("the CA or the service account key is being rotated")]
+    KeysRotated,
 }
 
 /// Runs `work` as the data directory's process until it finishes or is signalled. If it returns a

@@ -523,7 +523,7 @@ const VERBS: &[(&str, &str)] = &[
     ("create rolebinding rb --clusterrole=view --user=ann", "created"),
     ("auth can-i list pods --as ann", "yes"),
     ("!auth can-i delete pods --as ann", "no"),
-    ("auth whoami", "system:masters"),
+    ("auth whoami", "ironclad:cluster-admins:"),
     ("auth reconcile -f ROLE", "reconciled"),
     ("!create -f CLAIM", "requires the `resource.kubernetes.io/admin-access: true` label"),
     ("label namespace default resource.kubernetes.io/admin-access=true", "labeled"),

@@ -137,11 +137,18 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
     tour.succeeds("secrets-encrypt rotate @", "All Secrets are encrypted")?;
     tour.succeeds("secrets-encrypt status @", "Encryption at rest: enabled")?;
 
+    // `cluster::certificates` runs whole rotations.
+    tour.succeeds("certificate list @", "super-admin.kubeconfig")?;
+    tour.succeeds("certificate revoke-admin @", "Revoked all copies")?;
+    tour.succeeds("certificate rotate-ca @ --finish", "No rotation is in progress")?;
+    tour.succeeds("certificate rotate-service-account-key @ --finish", "No rotation")?;
+
     tour.succeeds("backup create @ --output saved.tar.gz", "Wrote")?;
     tour.succeeds("backup list @", "No backups found")?;
     tour.succeeds("backup verify saved.tar.gz", "is intact")?;
 
     tour.succeeds("down @", "Stopped the cluster")?;
+    tour.succeeds("certificate rotate @", "when it starts")?;
     tour.succeeds("restore @ saved.tar.gz", "Restored")?;
     tour.succeeds("cluster reset @", "the only control-plane member")?;
     ensure!(tour.remaining.is_empty(), "these subcommands have no step: {:?}", tour.remaining);

@@ -301,16 +301,20 @@ fn check_joinable(root: &str) -> anyhow::Result<()> {
         running.push(command.args(["--config", &settings]).spawn()?);
     }
 
+    // `admin.kubeconfig` gets its rights from `ironclad-manifests`, which does not run here.
+    let kubeconfig = format!("--kubeconfig={data}/super-admin.kubeconfig");
+    let create_token = ["token", "create", "--quiet", "--data-dir", &data, &kubeconfig];
+
     let served = host::block_on(eventually(
         "the API server serves before the host has its address",
-        async || ironclad(&["token", "create", "--quiet", "--data-dir", &data]).map(drop),
+        async || ironclad(&create_token).map(drop),
     ));
     host::add_uplink(ADDRESS, "192.0.2.1")?;
 
     let shared_keys = host::block_on(eventually("its keys can be shared", async || {
-        let status = ironclad(&["cluster", "status", "--data-dir", &data])?;
+        let status = ironclad(&["cluster", "status", "--data-dir", &data, &kubeconfig])?;
         ensure!(status.contains(ADDRESS) && status.contains("leader"), "{status}");
-        ironclad(&["token", "create", "--control-plane", "--quiet", "--data-dir", &data]).map(drop)
+        ironclad(&[&create_token[..], &["--control-plane"]].concat()).map(drop)
     }));
 
     for mut daemon in running {

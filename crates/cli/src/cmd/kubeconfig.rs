@@ -18,7 +18,7 @@ use nix::unistd::{self, User};
   sudo ironclad kubeconfig --merge
   sudo ironclad kubeconfig --server k8s.example.com > cluster.kubeconfig
 
-The credentials give full access to the cluster.")]
+The credentials give full access to the cluster. 'ironclad certificate revoke-admin' revokes them.")]
 pub(crate) struct Args {
     /// Data directory of the cluster [default: /var/lib/ironclad for root]
     #[arg(long, value_name = "DIR")]

@@ -107,7 +107,10 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
 
     // Read the keys first, so that a failure leaves no token behind.
     let keys = match args.control_plane {
-        true => Some(ControlPlaneKeys::open(session.require_local("--control-plane")?)?),
+        true => {
+            cluster::key_rotation::check_not_in_progress(client).await?;
+            Some(ControlPlaneKeys::open(session.require_local("--control-plane")?)?)
+        }
         false => None,
     };
 
@@ -149,7 +152,7 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     let has_virtual_ip = data.get(API_VIP_KEY).is_some_and(|address| !address.is_empty());
     let local = session.local.as_ref().filter(|_| !has_virtual_ip);
     let server = local.and_then(running_server).unwrap_or(server);
-    let hash = auth::pubkey_pin::fingerprint(&ca)?;
+    let hash = auth::ca_bundle::fingerprints(&ca).join(",");
     let role_flag = if args.control_plane { " --control-plane" } else { "" };
 
     outln!("ironclad join --server {server} --token {join_token} --ca-hash {hash}{role_flag}");

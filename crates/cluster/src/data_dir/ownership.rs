@@ -18,7 +18,7 @@ pub const MARKER_FILE: &str = ".ironclad-data-dir";
 pub(crate) const MANAGED_DIRECTORIES: [&str; 3] = ["node", "store", "pki"];
 
 /// Files that Ironclad creates in a data directory. Each may have a temporary `.new` sibling.
-pub(crate) const MANAGED_FILES: [&str; 17] = [
+pub(crate) const MANAGED_FILES: [&str; 19] = [
     "admin.kubeconfig",
     "backup-status.json",
     "flags.json",
@@ -32,9 +32,11 @@ pub(crate) const MANAGED_FILES: [&str; 17] = [
     "node-name",
     "ranges.json",
     "recovery.json",
+    "renew-certificates",
     "restored.toml",
     "servers",
     "store-members",
+    "super-admin.kubeconfig",
     "watchdog.pid",
 ];
 

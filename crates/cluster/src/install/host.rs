@@ -17,7 +17,7 @@ use crate::data_dir::DataDir;
 use crate::host_address::API_PORT;
 use crate::service_users::{self, UNPRIVILEGED_DAEMONS};
 use crate::settings::{CONFIG_FILE, ClusterConfig, Layout, Overrides, Settings};
-use crate::{api_certificate, credentials, kubeconfig, node_components};
+use crate::{admin_credentials, api_certificate, credentials, identity, node_components};
 
 impl InstallTarget {
     /// Checks for root and systemd.
@@ -140,11 +140,24 @@ impl InstallTarget {
             return DAEMONS.iter().try_for_each(|daemon| action(daemon, restart_pending));
         }
 
-        write_atomically(&marker, b"", 0o644)
-            .with_context(|| format!("cannot write {RESTART_PENDING_FILE}"))?;
+        self.mark_restart_pending()?;
         DAEMONS.iter().try_for_each(|daemon| action(daemon, true))?;
         std::fs::remove_file(marker)
             .with_context(|| format!("cannot remove {RESTART_PENDING_FILE}"))
+    }
+
+    /// Records that all services must restart, in case this run is interrupted before they have.
+    pub(super) fn mark_restart_pending(&self) -> anyhow::Result<()> {
+        write_atomically(&self.resolve(RESTART_PENDING_FILE), b"", 0o644)
+            .with_context(|| format!("cannot write {RESTART_PENDING_FILE}"))
+    }
+
+    /// Waits until no other installation or timer changes this host. The lock lasts until the file
+    /// is dropped. A host without an installation needs none.
+    pub(super) fn lock(&self) -> anyhow::Result<Option<std::fs::File>> {
+        let Ok(dir) = std::fs::File::open(self.resolve(CONFIG_DIR)) else { return Ok(None) };
+        dir.lock().context("cannot lock the configuration directory")?;
+        Ok(Some(dir))
     }
 
     /// Updates a daemon's files and starts its service. The service is restarted if its files
@@ -331,14 +344,14 @@ impl InstallTarget {
         let before = pki_contents();
         let now = daemon::Clock::system().now().as_second();
         let pki = CertDir::open(&dir, now)?;
-        pki.ensure_component_credentials()?;
+        let data_dir = self.data_dir();
+        identity::ensure_component_credentials(&data_dir, &pki)?;
+        let reissue = address_changed || data_dir.renewal_request_file().exists();
 
         // Reissue for a configured name, but not whenever the host gains a secondary address.
         let configured = api_certificate::configured_subject(cluster, node, addresses)?;
-        let existing = read_pair(&dir, "apiserver")?.map(|pair| pair.cert).unwrap_or_default();
-        let is_current = auth::cert_dir::usable_period(&existing).is_some_and(|p| p.contains(&now))
-            && configured.hosts.iter().all(|host| auth::pki::has_host(&existing, host));
-        if address_changed || !is_current {
+        let existing = read_pair(&dir, "apiserver")?;
+        if reissue || !existing.is_some_and(|pair| pki.is_current(&pair, &configured)) {
             let subject = match self.root {
                 Some(_) => configured,
                 None => api_certificate::with_local_host(configured),
@@ -348,18 +361,17 @@ impl InstallTarget {
 
         let subject = credentials::node_subject(node).serving([node]);
         let subject = subject.serving(addresses.iter().map(ToString::to_string));
-        if address_changed {
+        if reissue {
             pki.reissue_certificate("node", &subject)?;
         } else {
             pki.ensure_certificate("node", &subject)?;
         }
 
-        let data_dir = self.data_dir();
         node_components::record_service_network(&data_dir, &cluster.service_cidr)?;
 
-        let admin = read_pair(&dir, "admin")?.context("the admin certificate is missing")?;
         let server = format!("https://127.0.0.1:{API_PORT}");
-        kubeconfig::write(&data_dir.kubeconfig(), &server, pki.ca(), &admin)?;
+        admin_credentials::write_offline(&data_dir, &pki, &server)?;
+        data_dir.finish_renewal()?;
         Ok(before != pki_contents())
     }
 }

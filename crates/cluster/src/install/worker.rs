@@ -86,9 +86,7 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
     data_dir.prepare()?;
 
     // Serialize upgrades and timer runs.
-    let lock = std::fs::File::open(target.resolve(CONFIG_DIR))
-        .context("cannot open the configuration directory")?;
-    lock.lock().context("cannot lock the configuration directory")?;
+    let _lock = target.lock()?;
     let rejoined = !is_joining && rejoin(&args.invitation, &cluster, data_dir)?;
 
     // Load the settings again, now with those that came from the cluster.
@@ -102,6 +100,13 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
     let discovered = daemon::block_on(discover_api_servers(&mut credentials, data_dir));
     let addresses = worker_addresses(args, &settings.cluster, &credentials)?;
     let changed = write_environment(target, &credentials, &addresses)? || rejoined;
+
+    // A control plane of an earlier release does not let nodes read the bundle.
+    if let Ok(Some(bundle)) = daemon::block_on(credentials.new_ca_bundle(&ctx)) {
+        target.mark_restart_pending()?;
+        credentials.write_ca_bundle(&bundle)?;
+    }
+
     if args.discover || args.certificates {
         // Restart even if renewal fails, because the next run would not see the environment change.
         let renewed = daemon::block_on(credentials.renew_client_certificates(&ctx));
@@ -128,6 +133,8 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
     )?;
     let changed = write_environment(target, &credentials, &addresses)?;
     restart(target, &[NODE_AGENT], changed || old_certificate != Some(serving.cert))?;
+    data_dir.finish_renewal()?;
+    daemon::block_on(credentials.report_ca_bundle())?;
 
     let is_timer = args.discover || args.certificates;
     if is_timer { Ok(()) } else { super::wait_until_ready(data_dir) }

@@ -6,6 +6,8 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
+use auth::ca_bundle;
+use auth::cert_dir::CROSS_SIGNED_CA_FILE;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -33,6 +35,8 @@ pub struct AdminExport {
     /// The name of the cluster and context entries. The user entry is `<name>-admin`.
     name: String,
     ca: String,
+    /// The CA's certificate as its predecessor signed it. Empty if the CA was never rotated.
+    cross_signed: String,
     cluster: Value,
     user: Value,
     uncovered_host: Option<String>,
@@ -71,7 +75,16 @@ impl AdminExport {
             "client-certificate-data": STANDARD.encode(&identity.cert),
             "client-key-data": STANDARD.encode(&identity.key),
         });
-        Ok(Self { name: name.to_owned(), ca: admin.tls.ca, cluster, user, uncovered_host })
+        let cross_signed = std::fs::read_to_string(data_dir.pki().join(CROSS_SIGNED_CA_FILE));
+        let cross_signed = cross_signed.unwrap_or_default();
+        Ok(Self {
+            name: name.to_owned(),
+            ca: admin.tls.ca,
+            cross_signed,
+            cluster,
+            user,
+            uncovered_host,
+        })
     }
 
     /// Returns the server's host if the API server's certificate does not name it.
@@ -133,15 +146,16 @@ impl AdminExport {
     /// Returns whether adding the entries would replace any that an earlier export of this cluster
     /// did not write.
     fn conflicts_with(&self, existing: &Kubeconfig) -> bool {
-        let fingerprint = |pem: &str| auth::pubkey_pin::fingerprint(pem).ok();
+        let is_our_ca = |ca: &str| {
+            ca_bundle::share_a_ca(ca, &self.ca)
+                || ca_bundle::is_issued_by_any(&self.cross_signed, ca)
+        };
         let is_foreign_context = existing.entry("context", &self.name).is_ok_and(|context| {
             context["cluster"] != *self.name || context["user"] != *self.user_name()
         });
 
         let is_foreign_cluster = match existing.entry("cluster", &self.name) {
-            Ok(cluster) => {
-                !super::ca(cluster).is_ok_and(|ca| fingerprint(&ca) == fingerprint(&self.ca))
-            }
+            Ok(cluster) => !super::ca(cluster).is_ok_and(|ca| is_our_ca(&ca)),
             Err(_) => existing.entry("user", &self.user_name()).is_ok(),
         };
         is_foreign_context || is_foreign_cluster

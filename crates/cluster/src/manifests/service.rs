@@ -1,13 +1,14 @@
-//! `ironclad-manifests`: applies the manifests directory of a host with one service per daemon.
+//! `ironclad-manifests`: applies the manifests directory of a host with one service per daemon. It
+//! also keeps the administrator's kubeconfigs valid.
 
 use std::path::PathBuf;
 
 use daemon::Context;
 use serde::{Deserialize, Serialize};
 
-use crate::connection;
 use crate::data_dir::DataDir;
 use crate::settings::{Overrides, Settings};
+use crate::{admin_credentials, connection};
 
 /// Settings of `ironclad-manifests`. The directory itself is `cluster.manifests_dir`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -24,6 +25,10 @@ pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let data_dir = DataDir::new(config.data_dir.as_deref());
     let dir = Settings::load(&data_dir, &Overrides::default())?.cluster.manifests_dir;
     let channel = connection::admin_channel(&data_dir)?;
+
+    // This is the host's only long-running service with these credentials.
+    let server = connection::host_connection(&data_dir)?.server;
+    ctx.tasks.spawn(admin_credentials::run(data_dir.clone(), server, channel.clone(), ctx.clone()));
 
     ctx.health.started();
     super::run(dir.into(), data_dir, channel, ctx).await

@@ -17,6 +17,7 @@ use crate::backup::contents::{MANIFESTS_DIR, PKI_DIR, SETTINGS_FILE, named_file_
 use crate::data_dir::join_config::JoinConfig;
 use crate::data_dir::ownership::Marker;
 use crate::data_dir::{DataDir, ENCRYPTION_KEY_FILE, MANIFESTS_ID_FILE, RECOVERY_STAGING_DIR};
+use crate::key_rotation::SERIAL_FILE;
 
 /// The directory in the PKI for files that settings name and that a new host does not have.
 const RESTORED_FILES_DIR: &str = "restored";
@@ -84,6 +85,11 @@ pub fn run(
     // Keys that were created after the backup would reject its plaintext Secrets.
     if !files.contains_key(&format!("{PKI_DIR}/{ENCRYPTION_KEY_FILE}")) {
         transaction.remove(&pki.join(ENCRYPTION_KEY_FILE));
+    }
+
+    // The backup may be from the start of a rotation that this host has since completed.
+    if !files.contains_key(&format!("{PKI_DIR}/{SERIAL_FILE}")) {
+        transaction.remove(&pki.join(SERIAL_FILE));
     }
 
     let is_configured = has_separate_services
