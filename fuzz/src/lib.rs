@@ -69,6 +69,11 @@ pub const TARGETS: &[Target] = &[
         matchConditionSubjectAccessReviewVersion: v1\n    failurePolicy: Deny\n    connectionInfo: {type: KubeConfigFile, kubeConfigFile: /a}\n    \
         matchConditions: [{expression: has(request.resourceAttributes)}]\n",
     ]),
+    ("audit_policy", audit_policy, &[include_bytes!("../../deploy/audit-policy.yaml")]),
+    ("grpc_outline", grpc_outline, &[
+        b"List\n\x0a\x0f\x0a\x0a\x12\x02v1\x1a\x04pods\x12\x01a",
+        b"CreateMany\n\x0a\x11\x0a\x0f\x0a\x0a\x12\x02v1\x1a\x04pods\x12\x01a\x0a\0",
+    ]),
     // A leading apostrophe selects the Pod resource.
     ("apply", apply, &[
         b"'{\"kind\":\"Pod\",\"metadata\":{\"name\":\"a\",\"managedFields\":[{\"manager\":\"b\",\"operation\":\"Update\",\
@@ -164,6 +169,16 @@ pub fn admission_config(data: &[u8]) {
 /// Parses an AuthorizationConfiguration.
 pub fn authorization_config(data: &[u8]) {
     apiserver::fuzzing::authorization_config(data);
+}
+
+/// Parses an audit `Policy`.
+pub fn audit_policy(data: &[u8]) {
+    apiserver::fuzzing::audit_policy(data);
+}
+
+/// Finds the resources that a gRPC call names, as API Priority and Fairness does.
+pub fn grpc_outline(data: &[u8]) {
+    apiserver::fuzzing::grpc_outline(data);
 }
 
 /// Parses an `EncryptionConfiguration` and decrypts a stored value.

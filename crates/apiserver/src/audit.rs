@@ -13,6 +13,7 @@ mod policy;
 mod webhook;
 
 use std::io::Write as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -108,6 +109,10 @@ impl Auditor {
         if !config.is_enabled() {
             return Ok(None);
         }
+
+        // Under systemd, the working directory is the state directory.
+        let config = &mut config.clone();
+        config.default_log_to(Path::new("."));
 
         let policy = load_policy(config).map_err(ConfigFileError::into_permanent)?;
         let log = match config.log.path.as_str() {

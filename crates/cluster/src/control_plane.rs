@@ -351,6 +351,7 @@ fn api_config(settings: &Settings, data_dir: &DataDir, addresses: &[IpAddr]) -> 
     config.node = tls("apiserver");
     config.encryption.key_file = data_dir.encryption_key_file().display().to_string();
     config.tokens.key = pki_file("sa.key");
+    config.audit.default_log_to(data_dir.dir());
     config
 }
 

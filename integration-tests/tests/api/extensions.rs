@@ -127,6 +127,10 @@ async fn handle_request(request: Request<Incoming>) -> Result<Response<Full<Byte
             let list = json!({"kind": "APIResourceList", "groupVersion": "wardle.example.com/v1alpha1", "resources": [row]});
             return Ok(Response::new(list.to_string().into()));
         }
+        "/apis/wardle.example.com/v1alpha1/redirects" => {
+            let redirect = Response::builder().status(302).header("location", "https://example.com");
+            return Ok(redirect.body(Full::default()).unwrap());
+        }
         path => {
             let user = head.headers.get("x-remote-user").map(|user| user.to_str().unwrap());
             let echo = json!({"path": path, "user": user, "proof": head.headers.contains_key("authorization")});
@@ -569,6 +573,9 @@ async fn aggregated_api_server_serves_its_group() {
         Ok(())
     };
     eventually("the aggregated API server responds", is_proxied).await.unwrap();
+
+    // A redirect does not reach the client (CVE-2022-3172).
+    assert_eq!(fixture.get("/apis/wardle.example.com/v1alpha1/redirects").await.0, 502);
 
     // The group appears in discovery and the APIServices become available.
     let (_, groups) = fixture.get("/apis").await;

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)] // Test code.
 
 mod admission_config;
+mod audit;
 mod auth_backend;
 mod authentication;
 mod authorization;
@@ -9,8 +10,10 @@ mod control_plane;
 mod encryption;
 mod extensions;
 mod filters;
+mod flow_control;
 mod frontends;
 mod kube_rs;
 mod protocol;
+mod proxy;
 mod scheduler;
 mod security;

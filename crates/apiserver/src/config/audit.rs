@@ -1,7 +1,11 @@
 //! Settings for the audit log.
 
+use std::path::Path;
+
 use daemon::PermanentError;
 use serde::{Deserialize, Serialize};
+
+const DEFAULT_LOG_PATH: &str = "audit/audit.log";
 
 /// Settings for the audit log.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -25,27 +29,29 @@ impl AuditConfig {
         self.enabled || !self.policy_file.is_empty()
     }
 
-    /// Returns whether a log or a webhook is configured.
-    #[must_use]
-    pub fn has_backend(&self) -> bool {
+    /// Selects `audit/audit.log` below `directory` if auditing is on and no backend is configured.
+    pub fn default_log_to(&mut self, directory: &Path) {
+        if self.is_enabled() && !self.has_backend() {
+            self.log.path = directory.join(DEFAULT_LOG_PATH).display().to_string();
+        }
+    }
+
+    fn has_backend(&self) -> bool {
         !self.log.path.is_empty() || !self.webhook.config_file.is_empty()
     }
 
     /// Rejects settings that would silently record nothing.
     pub(crate) fn validate(&self) -> Result<(), PermanentError> {
-        let problem = if self.is_enabled() && !self.has_backend() {
-            "the audit log has no backend. Set apiserver.audit.log.path or \
-             apiserver.audit.webhook.config_file."
-        } else if self.webhook.batch_max_size == 0 || self.webhook.buffer_size == 0 {
-            "apiserver.audit.webhook.batch_max_size and buffer_size must be at least 1."
-        } else {
-            if self.has_backend() && !self.is_enabled() {
-                tracing::warn!("no audit events are recorded until apiserver.audit.enabled is set");
-            }
-            return Ok(());
-        };
+        if self.webhook.batch_max_size == 0 || self.webhook.buffer_size == 0 {
+            return Err(PermanentError(
+                "apiserver.audit.webhook.batch_max_size and buffer_size must be at least 1.".into(),
+            ));
+        }
 
-        Err(PermanentError(problem.into()))
+        if self.has_backend() && !self.is_enabled() {
+            tracing::warn!("no audit events are recorded until apiserver.audit.enabled is set");
+        }
+        Ok(())
     }
 }
 

@@ -20,9 +20,11 @@ const REQUEST_COLUMNS: &str = "PriorityLevelName FlowSchemaName QueueIndex Reque
 /// The cells of one line, after the level's name.
 type Row = Vec<String>;
 
+type RenderRows<'a> = &'a dyn Fn(&LevelState) -> Vec<Row>;
+
 /// Returns the text of a page such as `dump_queues`, or `None` if there is no such page.
 pub(super) fn render(page: &str, levels: &[Arc<PriorityLevel>], clock: &Clock) -> Option<String> {
-    let (columns, rows): (_, &dyn Fn(&LevelState) -> Vec<Row>) = match page {
+    let (columns, rows): (_, RenderRows<'_>) = match page {
         "dump_priority_levels" => (LEVEL_COLUMNS, &|state| vec![level_row(state)]),
         "dump_queues" => (QUEUE_COLUMNS, &queue_rows),
         "dump_requests" => (REQUEST_COLUMNS, &|state| request_rows(state, clock)),

@@ -229,7 +229,7 @@ fn service_pod_address(storage: &Storage, service: &Value, port: &str) -> Result
         };
         let pod = pods.get(&format!("{namespace}/{}", endpoint.target_name));
         endpoint.ip.parse().is_ok_and(is_proxyable_ip)
-            && pod.is_some_and(|pod| has_ip(&pod.parse()))
+            && pod.map(|pod| pod.parse()).is_some_and(|pod| has_ip(&pod) && !is_finished(&pod))
     };
 
     let endpoints = service_resolver::ready_endpoints(&storage.cache, service, port)?;
@@ -238,7 +238,16 @@ fn service_pod_address(storage: &Storage, service: &Value, port: &str) -> Result
     Ok(endpoint.ok_or_else(no_endpoints)?.address())
 }
 
+/// A finished pod still shows its IP, which a pod of another namespace may have by now.
+fn is_finished(pod: &Value) -> bool {
+    matches!(pod["status"]["phase"].text(), "Succeeded" | "Failed")
+}
+
 fn pod_address(pod: &Value, port: &str) -> Result<String, ApiError> {
+    if is_finished(pod) {
+        return Err(ApiError::BadRequest("cannot proxy to a pod that has finished".to_owned()));
+    }
+
     let ip = pod.str_at(&["status", "podIP"]).filter(|ip| ip.parse().is_ok_and(is_proxyable_ip));
     let ip = ip.ok_or_else(|| ApiError::BadRequest("address not allowed".to_owned()))?;
     let ports: Vec<&Value> = items_at(pod, &["spec", "containers"])
