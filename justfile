@@ -152,6 +152,7 @@ bench-store seconds="5":
 bench-apiserver seconds="5" objects="10000":
     cargo build --release {{control_plane}} --example load_api
     integration-tests/benchmarks/apiserver.sh "{{target}}/release" {{seconds}} {{objects}}
+    integration-tests/benchmarks/security.sh "{{target}}/release" {{seconds}}
 
 # Compare `ironclad up` with the Kubernetes control plane in KUBERNETES_BIN
 bench-planes:

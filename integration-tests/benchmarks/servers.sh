@@ -1,8 +1,8 @@
-# shellcheck shell=sh disable=SC2154
+# shellcheck shell=sh disable=SC2154,SC2086
 # Starts and stops a store and an API server for benchmarks. Uses the binaries in $bin if $target is `ours`,
 # otherwise those in $KUBERNETES_BIN. They listen on $port and the next two ports, store data in $data and read
-# certificates from $pki.
-server='' store=''
+# certificates from $pki. $server_flags are further arguments for ironclad-apiserver.
+server='' store='' server_flags=''
 
 start_store() {
     case $target in
@@ -26,7 +26,7 @@ start_server() {
         "$bin/ironclad-apiserver" --set listen="127.0.0.1:$port" --set store.endpoints="http://127.0.0.1:$((port + 1))" \
             --set tls.ca="$pki/ca.crt" --set tls.cert="$pki/apiserver.crt" --set tls.key="$pki/apiserver.key" \
             --set node.ca="$pki/ca.crt" --set node.cert="$pki/apiserver.crt" --set node.key="$pki/apiserver.key" \
-            --set tokens.key="$pki/sa.key" >>"$data/apiserver.log" 2>&1 &
+            --set tokens.key="$pki/sa.key" $server_flags >>"$data/apiserver.log" 2>&1 &
         ;;
     *)
         "$KUBERNETES_BIN/kube-apiserver" --bind-address 127.0.0.1 --secure-port "$port" \

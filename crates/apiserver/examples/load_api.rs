@@ -86,7 +86,9 @@ impl LoadConfig {
         for arg in args {
             let (name, value) = arg.split_once('=').context("name=value")?;
             match name {
-                "kind" => config.kind = Kind::parse(value).context("pod, configmap or lease")?,
+                "kind" => {
+                    config.kind = Kind::parse(value).context("pod, configmap, secret or lease")?
+                }
                 "clients" => config.clients = value.parse().context("clients")?,
                 "watchers" => config.watchers = value.parse().context("watchers")?,
                 "connections" => config.connections = value.parse().context("connections")?,

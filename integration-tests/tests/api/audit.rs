@@ -80,7 +80,12 @@ async fn events_describe_rest_and_grpc_requests_alike() {
         let patch = json!({"data": {"text": "b"}});
 
         for (call, verb, uri, code) in [
-            (Call::create("v1/configmaps", "default", &config_map(name, "a")), "create", collection, 201),
+            (
+                Call::create("v1/configmaps", "default", &config_map(name, "a")),
+                "create",
+                collection,
+                201,
+            ),
             (Call::get("v1/configmaps", "default", name), "get", &object, 200),
             (Call::merge_patch("v1/configmaps", "default", name, &patch), "patch", &object, 200),
             (Call::list("v1/configmaps", "default"), "list", collection, 200),
@@ -125,7 +130,8 @@ async fn default_policy_records_denials_but_no_secret_data() {
         let event = fixture.last_event(&reply, "ResponseComplete").await;
         assert_eq!(event["level"], "Metadata", "{event}");
 
-        let event = fixture.last_event(&eve.send(frontend, &create).await, "ResponseComplete").await;
+        let event =
+            fixture.last_event(&eve.send(frontend, &create).await, "ResponseComplete").await;
         assert_eq!(event["user"]["username"], "kubernetes-admin", "{event}");
         assert_eq!(event["impersonatedUser"]["username"], "eve", "{event}");
         assert_eq!(event["responseStatus"]["code"], 403, "{event}");

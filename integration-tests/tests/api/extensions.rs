@@ -128,7 +128,8 @@ async fn handle_request(request: Request<Incoming>) -> Result<Response<Full<Byte
             return Ok(Response::new(list.to_string().into()));
         }
         "/apis/wardle.example.com/v1alpha1/redirects" => {
-            let redirect = Response::builder().status(302).header("location", "https://example.com");
+            let redirect =
+                Response::builder().status(302).header("location", "https://example.com");
             return Ok(redirect.body(Full::default()).unwrap());
         }
         path => {

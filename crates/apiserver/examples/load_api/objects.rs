@@ -1,4 +1,5 @@
-//! The objects that the load generator writes: a 2.5 KiB pod, a 1 KiB ConfigMap and a node Lease.
+//! The objects that the load generator writes: a 2.5 KiB pod, a 1 KiB ConfigMap or Secret, and a
+//! node Lease.
 
 use bytes::Bytes;
 
@@ -13,6 +14,7 @@ pub(crate) enum Kind {
     /// A pod with a unique spec.
     UniquePod,
     ConfigMap,
+    Secret,
     Lease,
 }
 
@@ -22,6 +24,7 @@ impl Kind {
             "pod" => Some(Self::Pod),
             "lonepod" => Some(Self::UniquePod),
             "configmap" => Some(Self::ConfigMap),
+            "secret" => Some(Self::Secret),
             "lease" => Some(Self::Lease),
             _ => None,
         }
@@ -34,6 +37,7 @@ impl Kind {
         match self {
             Self::Pod | Self::UniquePod => collection("/api/v1", "pods"),
             Self::ConfigMap => collection("/api/v1", "configmaps"),
+            Self::Secret => collection("/api/v1", "secrets"),
             Self::Lease => collection("/apis/coordination.k8s.io/v1", "leases"),
         }
     }
@@ -50,6 +54,7 @@ impl Kind {
                     .collect();
                 CONFIG_MAP.replace("NAME", name).replace("DATA", &data.join(","))
             }
+            Self::Secret => SECRET.replace("NAME", name).replace("DATA", &"dmFs".repeat(256)),
             Self::Lease => LEASE.replace("NAME", name),
         };
 
@@ -59,6 +64,9 @@ impl Kind {
 
 const CONFIG_MAP: &str = r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"NAME","labels":{
 "app.kubernetes.io/name":"config","tier":"web","round":"0"}},"data":{DATA}}"#;
+
+const SECRET: &str =
+    r#"{"apiVersion":"v1","kind":"Secret","metadata":{"name":"NAME"},"data":{"key":"DATA"}}"#;
 
 const LEASE: &str = r#"{"apiVersion":"coordination.k8s.io/v1","kind":"Lease","metadata":{"name":"NAME"},
 "spec":{"holderIdentity":"NAME","leaseDurationSeconds":40,"renewTime":"2026-01-01T00:00:00.000000Z"}}"#;

@@ -419,8 +419,8 @@ mod tests {
     fn removed_requests_leave_no_state() {
         let mut set = QueueSet::new(2, Some(QUEUING));
         for flow in 0..10 {
- let _arrival = set.arrive(demand(flow, 1), (), Duration::ZERO);
-}
+            let _arrival = set.arrive(demand(flow, 1), (), Duration::ZERO);
+        }
         set.set_queuing(None);
 
         for id in [9, 0, 3, 1, 2, 4, 8, 5, 6, 7] {
