@@ -123,6 +123,7 @@ pub const TARGETS: &[Target] = &[
     ("peer_message", peer_message, &[b"\n\x02\x08\x03\n\0", b"\n\x08\x08\x05\x10\x02\x1a\x02\x08\x03\x12\x01x"]),
     ("store_record", store_record, &[b"\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\x03abc"]),
     ("dns_name", dns_name, &[b"web.default.svc.cluster.local", b"_http._tcp.web.default.svc.cluster.local", b"1-2-3-4.a.pod"]),
+    ("ingress_path", ingress_path, &[b"//a/./b/../%61dmin/%2e%2E/", b"/a%2Fb;c=d/e\\f/caf%c3%a9%25"]),
 ];
 
 fn text(data: &[u8]) -> &str {
@@ -487,5 +488,25 @@ pub fn dns_name(data: &[u8]) {
     let name = text(data).to_ascii_lowercase();
     for query_type in [QueryType::A, QueryType::Aaaa, QueryType::Srv] {
         let _answer = lookup(&zone, &Query { name: &name, query_type, rotation: data.len() });
+    }
+}
+
+/// Fuzzes the Ingress path normalizer. Its result must be normal, also for a backend that decodes it.
+pub fn ingress_path(data: &[u8]) {
+    use ingress::path::{lenient_key, match_key, normalize};
+
+    // Rule paths are not normalized, so any text must have a stable key.
+    let rule_key = match_key(text(data));
+    assert_eq!(match_key(&rule_key), rule_key);
+
+    let Ok(path) = normalize(text(data)) else { return };
+    assert_eq!(normalize(&path).as_ref(), Ok(&path));
+
+    let key = match_key(&path);
+    let lenient = lenient_key(&key).ok().flatten();
+    for key in [Some(&*key), lenient.as_deref()].into_iter().flatten() {
+        assert!(key.starts_with('/') || key == "*", "{key}");
+        assert!(!key.contains("//"), "{key}");
+        assert!(key.split('/').all(|segment| segment != "." && segment != ".."), "{key}");
     }
 }

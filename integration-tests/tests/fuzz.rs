@@ -186,8 +186,9 @@ macro_rules! feeds {
 }
 
 feeds! {
-    request websocket encryption spdy authentication_config authorization_config audit_policy
-    grpc_outline apply table rules expression definition label_selector field_selector quantity instant json_path json_text
-    yaml_text object protobuf json_patch
-    admission_config merge_patch strategic_patch etcd_request auth_request store_op peer_message store_record dns_name
+    request websocket encryption spdy authentication_config admission_config authorization_config
+    audit_policy grpc_outline apply table rules expression definition label_selector field_selector
+    quantity instant json_path json_text yaml_text object protobuf json_patch merge_patch
+    strategic_patch etcd_request auth_request store_op peer_message store_record dns_name
+    ingress_path
 }

@@ -2,16 +2,20 @@
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
-/// Headers that identify the client, scheme and host. Backends trust them, so client-supplied
-/// values are replaced.
-const FORWARDED_HEADERS: [&str; 4] =
-    ["x-forwarded-for", "x-real-ip", "x-forwarded-proto", "x-forwarded-host"];
-const FORWARDED_NAMES: [HeaderName; 4] = [
-    HeaderName::from_static(FORWARDED_HEADERS[0]),
-    HeaderName::from_static(FORWARDED_HEADERS[1]),
-    HeaderName::from_static(FORWARDED_HEADERS[2]),
-    HeaderName::from_static(FORWARDED_HEADERS[3]),
+/// Headers that the proxy sets to identify the client, scheme and host.
+const FORWARDED_HEADERS: [HeaderName; 4] = [
+    HeaderName::from_static("x-forwarded-for"),
+    HeaderName::from_static("x-real-ip"),
+    HeaderName::from_static("x-forwarded-proto"),
+    HeaderName::from_static("x-forwarded-host"),
 ];
+
+/// Headers that backends trust to come from a proxy, in addition to `X-Forwarded-*`. CGI turns
+/// `Proxy` into `HTTP_PROXY` (CVE-2016-5385). Some frameworks let the last two replace the path,
+/// which bypasses the Ingress rules (CVE-2018-14773).
+const PROXY_ONLY_HEADERS: [&str; 6] =
+    ["forwarded", "x-forwarded", "x-real-ip", "proxy", "x-original-url", "x-rewrite-url"];
+const PROXY_ONLY_PREFIX: &str = "x-forwarded-";
 
 /// Connection-level facts about a request.
 pub(crate) struct RequestOrigin<'a> {
@@ -39,7 +43,7 @@ pub(crate) fn backend_request_headers(
     let connection_headers = connection_options(original);
     let mut cookies = 0;
     for (name, value) in original {
-        let is_replaced = name == header::HOST || FORWARDED_HEADERS.contains(&name.as_str());
+        let is_replaced = name == header::HOST || is_proxy_only(name);
         if !is_replaced && !is_hop_by_hop(name, &connection_headers) {
             cookies += usize::from(name == header::COOKIE);
             headers.append(name, value.clone());
@@ -56,7 +60,7 @@ pub(crate) fn backend_request_headers(
     };
 
     let forwarded = [origin.peer.clone(), origin.peer.clone(), scheme, origin.host.clone()];
-    for (name, value) in FORWARDED_NAMES.into_iter().zip(forwarded) {
+    for (name, value) in FORWARDED_HEADERS.into_iter().zip(forwarded) {
         headers.insert(name, value);
     }
 
@@ -66,6 +70,19 @@ pub(crate) fn backend_request_headers(
     }
 
     headers
+}
+
+/// Returns whether a client must not send a header. Any punctuation counts as `-`, because CGI,
+/// WSGI and PHP map `X_Forwarded_For` and `X-Forwarded-For` to the same variable.
+fn is_proxy_only(name: &HeaderName) -> bool {
+    let name = name.as_str();
+    let starts_with = |prefix: &str| {
+        let canonical = name.bytes().map(|b| if b.is_ascii_alphanumeric() { b } else { b'-' });
+        canonical.take(prefix.len()).eq(prefix.bytes())
+    };
+
+    starts_with(PROXY_ONLY_PREFIX)
+        || PROXY_ONLY_HEADERS.iter().any(|header| header.len() == name.len() && starts_with(header))
 }
 
 /// Returns the requested upgrade protocol, unless it is `h2c`. An h2c tunnel would let the client

@@ -1,9 +1,9 @@
 //! The built-in Ingress controller: a reverse proxy for HTTP and HTTPS.
 //!
-//! `routes` maps a request to a backend. `proxy` forwards it, with rewritten `headers`, over
-//! connections from `pool`. `certificates` selects the TLS certificate by SNI. Routes and
-//! certificates are swapped atomically, without affecting requests in flight. `problems` records
-//! events on Ingresses that cannot be served.
+//! `path` normalizes a request's path, and `routes` maps it to a backend. `proxy` forwards the
+//! request, with rewritten `headers`, over connections from `pool`. `certificates` selects the TLS
+//! certificate by SNI. Routes and certificates are swapped atomically, without affecting requests
+//! in flight. `problems` records events on Ingresses that cannot be served.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -29,6 +29,7 @@ mod config;
 mod default_class;
 mod headers;
 mod metrics;
+pub mod path;
 mod pool;
 mod predicates;
 mod problems;

@@ -1,5 +1,6 @@
 //! The reverse proxy: routes a request, forwards it to an endpoint and returns the response.
 
+use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use bytes::Bytes;
 use daemon::Context;
 use http::header::{self, HeaderValue};
 use http::request::Parts as Head;
-use http::{Response, StatusCode};
+use http::{Response, StatusCode, Uri};
 use http_body_util::{Either, Full};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -17,6 +18,7 @@ use parking_lot::Mutex;
 use crate::certificates::CertificateStore;
 use crate::headers::{self, RequestOrigin};
 use crate::metrics::{CachedCounter, Metrics};
+use crate::path::{self, PathError};
 use crate::pool::{BackendError, BackendRequest, ConnectionPool, PooledBody};
 use crate::rate_limit::RateLimiter;
 use crate::replay_body::ReplayBody;
@@ -65,12 +67,16 @@ fn without_port(authority: &HeaderValue) -> &str {
     stripped.unwrap_or(host).trim_end_matches('.')
 }
 
-/// Returns whether a path has a `..` segment, even percent-encoded, which could escape the matched
-/// rule.
-fn has_dot_segment(path: &str) -> bool {
-    let decoded = || path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/");
-    let is_suspicious = path.as_bytes().windows(2).any(|pair| pair == b".." || pair[0] == b'%');
-    is_suspicious && decoded().split('/').any(|part| part == "..")
+/// Normalizes the path of a request, so that the backend receives the path that was routed. The
+/// query is not changed.
+fn normalize_uri(uri: &mut Uri) -> Result<(), PathError> {
+    let Cow::Owned(mut target) = path::normalize(uri.path())? else { return Ok(()) };
+    if let Some(query) = uri.query() {
+        target.extend(["?", query]);
+    }
+
+    *uri = Uri::try_from(target).map_err(|_| PathError::InvalidEscape)?;
+    Ok(())
 }
 
 impl IngressProxy {
@@ -120,16 +126,18 @@ impl ClientConnection {
         let client_upgrade = head.extensions.remove::<OnUpgrade>();
         let authority = requested_host(head);
         let host = without_port(&authority);
-        let path = head.uri.path();
         let started = shared.access_log.then(|| shared.ctx.clock.monotonic());
-        let backend = shared.routes.load().find(host, path).cloned();
 
-        let response = match &backend {
-            _ if has_dot_segment(path) => {
-                text_response(StatusCode::BAD_REQUEST, "the path must not contain \"..\"")
+        let route = normalize_uri(&mut head.uri)
+            .and_then(|()| Ok(shared.routes.load().find(host, head.uri.path())?.cloned()));
+        let path = head.uri.path();
+
+        let response = match &route {
+            Err(error) => text_response(StatusCode::BAD_REQUEST, &error.to_string()),
+            Ok(None) => {
+                text_response(StatusCode::NOT_FOUND, "no Ingress rule matches this request")
             }
-            None => text_response(StatusCode::NOT_FOUND, "no Ingress rule matches this request"),
-            Some(backend) => match self.local_response(head, backend, host) {
+            Ok(Some(backend)) => match self.local_response(head, backend, host) {
                 Some(rejection) => rejection,
                 None => {
                     let upgrade = client_upgrade
@@ -149,6 +157,7 @@ impl ClientConnection {
         };
 
         let status = response.status().as_u16();
+        let backend = route.ok().flatten();
         let ingress = backend.as_ref().map_or("", |backend| backend.ingress.as_str());
         shared.metrics.record_request(ingress, status, &mut self.last_counter.lock());
 

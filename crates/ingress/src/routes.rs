@@ -12,6 +12,8 @@ use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressClass, ServiceBackendPort};
 
+use crate::path::{self, PathError};
+
 /// The `spec.controller` value of IngressClasses that this controller serves.
 pub const CONTROLLER: &str = "ironclad.io/ingress";
 /// The name of the IngressClass that this controller creates.
@@ -52,6 +54,7 @@ pub struct Backend {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PathRule {
     exact: bool,
+    /// The rule's path as a [`path::match_key`].
     path: String,
     backend: Arc<Backend>,
 }
@@ -266,7 +269,7 @@ impl RoutingTable {
                     let Some(backend) = backends.resolve(&path.backend) else { continue };
                     paths.push(PathRule {
                         exact: path.path_type == "Exact",
-                        path: path.path.clone().unwrap_or_else(|| "/".to_owned()),
+                        path: path::match_key(path.path.as_deref().unwrap_or("/")).into_owned(),
                         backend,
                     });
                 }
@@ -294,17 +297,32 @@ impl RoutingTable {
         routes
     }
 
-    /// Returns the backend for a host and path.
-    #[must_use]
-    pub fn find(&self, host: &str, path: &str) -> Option<&Arc<Backend>> {
+    /// Returns the backend for a host and a [normalized](path::normalize) path.
+    ///
+    /// # Errors
+    /// Fails if a backend could read the path as one that belongs to another rule.
+    pub fn find(&self, host: &str, path: &str) -> Result<Option<&Arc<Backend>>, PathError> {
+        let key = path::match_key(path);
+        let rule = self.find_rule(host, &key);
+
+        if let Some(lenient) = path::lenient_key(&key)? {
+            let lenient_rule = self.find_rule(host, &lenient);
+            if lenient_rule.map(std::ptr::from_ref) != rule.map(std::ptr::from_ref) {
+                return Err(PathError::Ambiguous);
+            }
+        }
+
+        Ok(rule.map(|rule| &rule.backend).or(self.default.as_ref()))
+    }
+
+    fn find_rule(&self, host: &str, path: &str) -> Option<&PathRule> {
         let lower = host.bytes().any(|b| b.is_ascii_uppercase()).then(|| host.to_lowercase());
         let host = lower.as_deref().unwrap_or(host);
         let find_for_host =
             |host: &str| self.hosts.get(host)?.iter().find(|rule| rule.matches(path));
         let wildcard = || find_for_host(&format!("*.{}", host.split_once('.')?.1));
-        let matching_rule = find_for_host(host).or_else(wildcard).or_else(|| find_for_host(""));
 
-        matching_rule.map(|path| &path.backend).or(self.default.as_ref())
+        find_for_host(host).or_else(wildcard).or_else(|| find_for_host(""))
     }
 }
 
@@ -360,6 +378,10 @@ mod tests {
         )
     }
 
+    fn backend<'a>(routes: &'a RoutingTable, host: &str, path: &str) -> &'a Arc<Backend> {
+        routes.find(host, path).unwrap().unwrap()
+    }
+
     fn to(service: &str) -> Value {
         json!({"service": {"name": service, "port": {"name": "web"}}})
     }
@@ -395,9 +417,46 @@ mod tests {
             ("a.b.example", "/", None),
             ("example", "/", None),
         ] {
-            let found = routes.find(host, path);
+            let found = routes.find(host, path).unwrap();
             let found = found.map(|backend| backend.endpoints[0].port());
             assert_eq!(found, port, "{host}{path}");
+        }
+    }
+
+    #[test]
+    fn rules_match_regardless_of_percent_encoding() {
+        let paths = [("Prefix", "/", "a"), ("Prefix", "/café", "bb"), ("Exact", "/a%3Ab", "ccc")];
+        let routes = routes(&[json!({"rules": [rule("h", &paths)]})]);
+
+        for (path, port) in [("/caf%c3%A9/x", 2), ("/café", 2), ("/a:b", 3), ("/a%3ab", 3)] {
+            assert_eq!(backend(&routes, "h", path).endpoints[0].port(), port, "{path}");
+        }
+    }
+
+    #[test]
+    fn paths_that_a_backend_could_read_as_another_rule_are_rejected() {
+        let paths = [("Prefix", "/", "a"), ("Prefix", "/admin", "bb")];
+        let routes = routes(&[json!({"rules": [rule("h", &paths)]})]);
+
+        for path in [
+            "/admin%2fusers",
+            "/%2Fadmin",
+            "/.%2Fadmin",
+            "/admin\\users",
+            "/%5Cadmin",
+            "/admin;x",
+            "/;x/admin",
+            "/;x%2Fy/admin",
+            "/x/..;/admin",
+            "/x%2F..%2Fadmin",
+            "/admin/..%5Cx",
+        ] {
+            assert_eq!(routes.find("h", path), Err(PathError::Ambiguous), "{path}");
+        }
+
+        for (path, port) in [("/projects/a%2Fb", 1), ("/cart;jsessionid=1", 1), ("/admin/a%2Fb", 2)]
+        {
+            assert_eq!(backend(&routes, "h", path).endpoints[0].port(), port, "{path}");
         }
     }
 
@@ -405,9 +464,9 @@ mod tests {
     fn unmatched_requests_use_default_backend() {
         let named = json!({"defaultBackend": to("ccc"), "rules": [rule("a.example", &[("Exact", "/x", "a")])]});
         let routes = routes(&[named]);
-        let port = |host: &str, path: &str| routes.find(host, path).unwrap().endpoints[0].port();
+        let port = |host: &str, path: &str| backend(&routes, host, path).endpoints[0].port();
         assert_eq!((port("a.example", "/x"), port("a.example", "/y"), port("b", "/x")), (1, 3, 3));
-        assert_eq!(routes.find("b", "/").unwrap().endpoints.len(), 1, "only ready pods serve");
+        assert_eq!(backend(&routes, "b", "/").endpoints.len(), 1, "only ready pods serve");
     }
 
     #[test]
@@ -437,6 +496,6 @@ mod tests {
         let routes =
             routes(&[json!({"rules": [rule("h", &[("Exact", "/1", "a"), ("Exact", "/2", "a")])]})]);
 
-        assert!(Arc::ptr_eq(routes.find("h", "/1").unwrap(), routes.find("h", "/2").unwrap()));
+        assert!(Arc::ptr_eq(backend(&routes, "h", "/1"), backend(&routes, "h", "/2")));
     }
 }

@@ -432,7 +432,84 @@ fn cookies_are_joined_and_rule_bypasses_are_blocked() {
 
         let response = get("/a..b");
         assert!(response.contains("cookie: a=1; b=2") && !response.contains("h2c"), "{response}");
-        assert!(get("/open/%2E./closed").starts_with("HTTP/1.1 400"));
+        assert!(get("/open/%2E.%2Fclosed").starts_with("HTTP/1.1 400"));
+    });
+}
+
+/// Sends a GET request for `plain.example`. Each line of `headers` ends with `\n`.
+fn get(proxy: SocketAddr, target: &str, headers: &str) -> String {
+    let request =
+        format!("GET {target} HTTP/1.1\nhost: plain.example\nconnection: close\n{headers}\n");
+    exchange(TcpStream::connect(proxy).unwrap(), &request, "")
+}
+
+#[test]
+fn every_spelling_of_a_path_matches_its_rule_and_is_forwarded_normalized() {
+    // Only `/admin` has a rule, so a request that misses it gets 404.
+    let api = fake_cluster(&[start_backend()], json!({}));
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let path = json!({"pathType": "Prefix", "path": "/admin", "backend": backend});
+    api.put(
+        "networking.k8s.io",
+        "ingresses",
+        json!({
+            "metadata": {"namespace": "ns", "name": "web"},
+            "spec": {"rules": [{"host": "plain.example", "http": {"paths": [path]}}]},
+        }),
+    );
+
+    with_controller(&api, |http, _| {
+        for (target, forwarded) in [
+            ("//admin", "/admin"),
+            ("/./admin", "/admin"),
+            ("/x/../admin", "/admin"),
+            ("/x/%2e%2e/admin", "/admin"),
+            ("/%61dmin", "/admin"),
+            ("http://plain.example//admin", "/admin"),
+            ("//admin/a%2fb?next=//x/../%61", "/admin/a%2fb?next=//x/../%61"),
+        ] {
+            let response = get(http, target, "");
+            assert!(
+                response.contains(&format!("GET {forwarded} HTTP/1.1")),
+                "{target}: {response}"
+            );
+        }
+
+        for (target, status) in
+            [("/admin/../x", 404), ("/admin%2Fx", 400), ("/admin;x", 400), ("/admin/%zz", 400)]
+        {
+            let response = get(http, target, "");
+            assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{target}: {response}");
+        }
+    });
+}
+
+#[test]
+fn client_supplied_proxy_headers_do_not_reach_the_backend() {
+    with_controller(&fake_cluster(&[start_backend()], json!({})), |http, _| {
+        for name in [
+            "Forwarded",
+            "X-Forwarded-For",
+            "X-Forwarded-Port",
+            "X-Forwarded-Client-Cert",
+            "X_Forwarded_For",
+            "X-Forwarded_Proto",
+            "X.Forwarded.Host",
+            "X-Real-IP",
+            "X_Real_IP",
+            "Proxy",
+            "X-Original-URL",
+            "X-Rewrite-URL",
+        ] {
+            let response = get(http, "/", &format!("{name}: spoofed\n"));
+            assert!(response.contains("x-forwarded-for: 127.0.0.1"), "{name}: {response}");
+            assert!(!response.contains("spoofed"), "{name}: {response}");
+        }
+
+        for name in ["api_key", "proxy-status", "x-forward"] {
+            let response = get(http, "/", &format!("{name}: kept\n"));
+            assert!(response.contains(&format!("{name}: kept")), "{response}");
+        }
     });
 }
 
