@@ -3,7 +3,8 @@
 //!
 //! Upstream: `pkg/kubelet/eviction`.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::cm::allocatable::SIGNALS;
 use crate::cm::allocatable::{NodeAllocatableConfig, PressureTracker, ThresholdMet};
 use crate::events::node_event_ref;
 use crate::host::cgroup;
-use crate::host::disk_usage::disk_usage_by_entry;
+use crate::host::disk_usage::{disk_usage, disk_usage_by_entry};
 use crate::host::machine_info::MachineInfo;
 use crate::images::gc::ImageGcManager;
 use crate::metrics::KubeletMetrics;
@@ -232,25 +233,59 @@ impl EvictionManager {
             pod_usage.pids = i64::try_from(processes).unwrap_or(i64::MAX);
 
             let logs = PathBuf::from(runtime_config::pod_log_dir(&self.node.log_dir, &pod));
-            let volumes = self.volumes.pod_dir(uid(&pod)).join("volumes/kubernetes.io~empty-dir");
-            let sizes = self
-                .ctx
-                .tasks
-                .spawn_blocking(move || (disk_usage_by_entry(&logs), disk_usage_by_entry(&volumes)))
-                .await;
+            let pod_dir = self.volumes.pod_dir(uid(&pod));
+            let measuring = self.ctx.tasks.spawn_blocking(move || {
+                add_file_usage(&mut pod_usage, &logs, &pod_dir);
+                pod_usage
+            });
 
-            let (logs, volumes) = sizes.unwrap_or_default();
-            for (container, size) in logs {
-                *pod_usage.disk.entry(container).or_default() += size.bytes;
-                pod_usage.inodes += size.inodes;
-            }
-
-            pod_usage.inodes += volumes.values().map(|size| size.inodes).sum::<i64>();
-            pod_usage.volumes =
-                volumes.into_iter().map(|(name, size)| (name, size.bytes)).collect();
+            let pod_usage = measuring.await.unwrap_or_default();
             results.push(((*pod).clone(), pod_usage));
         }
 
         results
+    }
+}
+
+/// Adds the files outside the writable layers that a pod's containers can fill: logs, termination
+/// messages, `/etc/hosts` (CVE-2020-8557) and emptyDir volumes.
+fn add_file_usage(usage: &mut PodUsage, log_dir: &Path, pod_dir: &Path) {
+    let device = std::fs::metadata(pod_dir).map_or(0, |metadata| metadata.dev());
+    let hosts = ("/etc/hosts".to_owned(), disk_usage(&pod_dir.join("etc-hosts"), device));
+    let logs = disk_usage_by_entry(log_dir);
+    let messages = disk_usage_by_entry(&pod_dir.join("containers"));
+
+    for (name, size) in logs.into_iter().chain(messages).chain([hosts]) {
+        *usage.disk.entry(name).or_default() += size.bytes;
+        usage.inodes += size.inodes;
+    }
+
+    for (name, size) in disk_usage_by_entry(&pod_dir.join("volumes/kubernetes.io~empty-dir")) {
+        usage.volumes.insert(name, size.bytes);
+        usage.inodes += size.inodes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_file_and_termination_message_count_as_ephemeral_storage() {
+        let resources = serde_json::json!({"limits": {"ephemeral-storage": "1Mi"}});
+        let pod =
+            serde_json::json!({"spec": {"containers": [{"name": "c", "resources": resources}]}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+
+        for (file, is_counted) in [("etc-hosts", true), ("containers/c/0", true), ("other", false)]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            std::fs::create_dir_all(dir.path().join("containers/c")).unwrap();
+            std::fs::write(dir.path().join(file), vec![1; 2 << 20]).unwrap();
+
+            let mut usage = PodUsage::default();
+            add_file_usage(&mut usage, &dir.path().join("logs"), dir.path());
+            assert_eq!(check_storage_limits(&pod, &usage).is_some(), is_counted, "{file}");
+        }
     }
 }

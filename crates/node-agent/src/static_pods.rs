@@ -6,10 +6,10 @@
 //! Upstream: `pkg/kubelet/config/file.go` and `pkg/kubelet/pod/mirror_client.go`.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use api::catalog::Catalog;
 use api::resource::Resource;
@@ -91,11 +91,23 @@ impl StaticPods {
     }
 
     /// Rereads the directory and returns whether the pods changed. An invalid file keeps its last
-    /// valid pod.
+    /// valid pod, and an unreadable directory keeps all pods.
     pub(crate) fn reload(&self) -> bool {
         let Some(resource) = &self.pod_resource else { return false };
-        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+        let listed: io::Result<Vec<PathBuf>> = fs::read_dir(&self.dir)
+            .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+
+        let mut paths = match listed {
+            Ok(paths) => paths,
+            // As in the kubelet, a missing directory has no pods.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            Err(error) => {
+                let dir = self.dir.display();
+                tracing::warn!(%dir, %error, "failed to read the static pod directory");
+                return false;
+            }
+        };
+
         let is_hidden = |path: &PathBuf| {
             path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'))
         };
@@ -294,6 +306,25 @@ mod tests {
         - {name: c, image: x}\n";
 
     #[test]
+    fn unreadable_directory_keeps_its_static_pods() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("manifests");
+        fs::create_dir(&dir).unwrap();
+        fs::write(dir.join("web.yaml"), MANIFEST).unwrap();
+        let static_pods = StaticPods::new(dir.to_str().unwrap(), "n1", Timestamp::MAX);
+
+        // Unlike missing permissions, a symlink loop also stops root.
+        fs::remove_dir_all(&dir).unwrap();
+        std::os::unix::fs::symlink(&dir, &dir).unwrap();
+        assert!(!static_pods.reload());
+        assert_eq!(static_pods.pods_with_mirrors(&[]).len(), 1);
+
+        fs::remove_file(&dir).unwrap();
+        assert!(static_pods.reload());
+        assert!(static_pods.pods_with_mirrors(&[]).is_empty());
+    }
+
+    #[test]
     fn manifests_become_static_pods_with_mirrors() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("web.yaml"), MANIFEST).unwrap();
@@ -302,6 +333,7 @@ mod tests {
         let static_pods = StaticPods::new(dir.path().to_str().unwrap(), "n1", Timestamp::MAX);
         let MirroredPod { pod, mirror } = static_pods.pods_with_mirrors(&[]).remove(0);
         assert_eq!((name(&pod), namespace(&pod), mirror), ("web-n1", "default", None));
+        assert!(crate::pod::eviction::is_static(&pod));
         assert_eq!(pod.spec.as_ref().unwrap().restart_policy.as_deref(), Some("Always"));
         assert!(
             static_pods.contains(uid(&pod)) && !static_pods.reload(),

@@ -19,7 +19,8 @@ pub(crate) const EVICTED_REASON: &str = "Evicted";
 pub struct PodUsage {
     /// The memory working set in bytes, by container.
     pub memory: BTreeMap<String, i64>,
-    /// The size of the writable layer and logs in bytes, by container.
+    /// The size of the writable layer, logs and termination messages in bytes, by container. The
+    /// pod's hosts file has the key `/etc/hosts`.
     pub disk: BTreeMap<String, i64>,
     /// The disk usage in bytes, by emptyDir volume.
     pub volumes: BTreeMap<String, i64>,
@@ -220,8 +221,13 @@ pub fn is_critical(pod: &Pod) -> bool {
 pub fn is_static(pod: &Pod) -> bool {
     let annotation =
         |key: &str| pod.metadata.annotations.as_ref().and_then(|annotations| annotations.get(key));
+
+    // Any user can set annotations. A pod with the mirror annotation is never run, and only a static
+    // pod has a hash as its UID: the API server assigns UUIDs.
+    let has_hash_uid = !uid(pod).contains('-');
     annotation("kubernetes.io/config.mirror").is_some()
-        || annotation("kubernetes.io/config.source").is_some_and(|source| source != "api")
+        || (has_hash_uid
+            && annotation("kubernetes.io/config.source").is_some_and(|source| source != "api"))
 }
 
 fn container_request(container: &Container, signal: EvictionSignal) -> Quantity {
@@ -262,6 +268,18 @@ mod tests {
         let disk = one("c", disk);
         let volumes = one("v", volume);
         PodUsage { memory, disk, volumes, ..PodUsage::default() }
+    }
+
+    #[test]
+    fn source_annotation_does_not_make_an_api_pod_critical() {
+        let with_uid = |uid: &str| -> Pod {
+            let annotations = json!({"kubernetes.io/config.source": "file"});
+            let pod = json!({"metadata": {"uid": uid, "annotations": annotations}});
+            serde_json::from_value(pod).unwrap()
+        };
+
+        assert!(!is_critical(&with_uid("0b5c3f0e-6f0e-4d0a-9d55-3c1f6a7e8b90")));
+        assert!(is_critical(&with_uid("0b5c3f0e6f0e4d0a9d553c1f6a7e8b90")));
     }
 
     #[test]

@@ -658,6 +658,12 @@ fn verify_run_as_non_root(
         (None, ImageUser::Uid(0)) => {
             format!("container has runAsNonRoot and image will run as root {location}")
         }
+        // The runtime truncates the ID to 32 bits, which can make it 0 (CVE-2024-40635).
+        (None, ImageUser::Uid(id)) if !(1..=i64::from(i32::MAX)).contains(id) => format!(
+            "container has runAsNonRoot and image has an invalid user id ({id}). It must be \
+             between 1 and {} {location}",
+            i32::MAX
+        ),
         (None, ImageUser::Name(name)) if !name.is_empty() => format!(
             "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify \
              user is non-root {location}"
@@ -893,6 +899,9 @@ mod tests {
              container: c)"
         );
 
-        assert!(container_config(&pod, &c, &node(), 0, &ImageUser::Uid(1000)).is_ok());
+        for (id, is_allowed) in [(1000, true), (1 << 32, false), (-(1 << 32), false)] {
+            let config = container_config(&pod, &c, &node(), 0, &ImageUser::Uid(id));
+            assert_eq!(config.is_ok(), is_allowed, "{id}");
+        }
     }
 }

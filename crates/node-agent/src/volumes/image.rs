@@ -158,11 +158,11 @@ async fn ensure_unpacked(
     let mut parent = String::new();
 
     for (diff, layer) in diff_ids.iter().zip(&layers) {
-        let chain = chain_id(&parent, &json_string(diff));
-        unpack_layer(channel, snapshotter, &chain, &parent, layer, lease)
+        let diff_id = json_string(diff);
+        unpack_layer(channel, snapshotter, &diff_id, &parent, layer, lease)
             .await
             .context("cannot unpack a layer")?;
-        parent = chain;
+        parent = chain_id(&parent, &diff_id);
     }
 
     Ok(parent)
@@ -179,18 +179,30 @@ fn chain_id(parent: &str, diff: &str) -> String {
     format!("sha256:{hex}")
 }
 
-/// Applies one layer on top of `parent` and commits it as the snapshot `chain`, unless that exists.
+/// Checks that a layer's contents have the digest that the image declares. All images share
+/// snapshots by that digest, so a false one would put the layer into other pods' containers.
+fn verify_diff_id(applied: Option<&Descriptor>, diff_id: &str) -> anyhow::Result<()> {
+    let actual = applied.map_or("unknown", |applied| &applied.digest);
+    if applied.is_none() || actual != diff_id {
+        bail!("the layer's digest is {actual}, but the image declares {diff_id}");
+    }
+
+    Ok(())
+}
+
+/// Applies one layer on top of `parent` and commits it under its chain ID, unless that exists.
 async fn unpack_layer(
     channel: &Channel,
     snapshotter: Snapshotter,
-    chain: &str,
+    diff_id: &str,
     parent: &str,
     layer: &Value,
     lease: &str,
 ) -> anyhow::Result<()> {
+    let chain = chain_id(parent, diff_id);
     let mut snapshots = SnapshotsClient::new(channel.clone());
     let snapshotter = || snapshotter.to_string();
-    let request = snap::StatSnapshotRequest { snapshotter: snapshotter(), key: chain.to_owned() };
+    let request = snap::StatSnapshotRequest { snapshotter: snapshotter(), key: chain.clone() };
 
     match snapshots.stat(with_namespace_and_timeout(request, None)).await {
         Ok(_) => return Ok(()),
@@ -221,9 +233,10 @@ async fn unpack_layer(
 
     let request = pb::ApplyRequest { diff: Some(diff), mounts, ..Default::default() };
     let mut differ = pb::diff_client::DiffClient::new(channel.clone());
-    differ.apply(with_namespace_and_timeout(request, Some(lease))).await?;
+    let reply = differ.apply(with_namespace_and_timeout(request, Some(lease))).await?;
+    verify_diff_id(reply.get_ref().applied.as_ref(), diff_id)?;
 
-    let name = chain.to_owned();
+    let name = chain;
     let labels = HashMap::new();
     let request = snap::CommitSnapshotRequest { snapshotter: snapshotter(), name, key, labels };
 
@@ -258,6 +271,14 @@ async fn read_json_blob(channel: &Channel, digest: &str) -> anyhow::Result<Value
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn layer_must_have_the_digest_that_the_image_declares() {
+        let applied = Descriptor { digest: "sha256:a".to_owned(), ..Descriptor::default() };
+        assert!(verify_diff_id(Some(&applied), "sha256:a").is_ok());
+        assert!(verify_diff_id(Some(&applied), "sha256:b").is_err());
+        assert!(verify_diff_id(None, "unknown").is_err());
+    }
 
     #[test]
     fn chain_id_covers_parent_layers() {

@@ -68,6 +68,8 @@ fn mount_args(source: &NFSVolumeSource, options: &[String], dir: &Path) -> Vec<S
         args.extend(["-o".to_owned(), options.join(",")]);
     }
 
+    // The pod chooses the server's name, which `mount` must not read as an option such as `--fstab`.
+    args.push("--".to_owned());
     args.extend([format!("{server}:{}", source.path), dir.display().to_string()]);
     args
 }
@@ -91,10 +93,22 @@ mod tests {
 
         assert_eq!(
             command_line(&source("fd00::1", false), &[]),
-            "-t nfs [fd00::1]:/exports/a /there"
+            "-t nfs -- [fd00::1]:/exports/a /there"
         );
 
         let with_options = command_line(&source("files.example", true), &["vers=4.1", "hard"]);
-        assert_eq!(with_options, "-t nfs -o vers=4.1,hard,ro files.example:/exports/a /there");
+        assert_eq!(with_options, "-t nfs -o vers=4.1,hard,ro -- files.example:/exports/a /there");
+    }
+
+    #[test]
+    fn server_name_is_never_read_as_a_mount_option() {
+        let source = NFSVolumeSource {
+            path: "/fstab".to_owned(),
+            read_only: None,
+            server: "--fstab=/volume/a".to_owned(),
+        };
+
+        let args = mount_args(&source, &[], Path::new("/there"));
+        assert_eq!(args, ["-t", "nfs", "--", "--fstab=/volume/a:/fstab", "/there"]);
     }
 }
