@@ -148,7 +148,12 @@ impl Services {
         Ok((Some(self.server.header(applied.mvcc.revision())), result))
     }
 
-    async fn hash_password(&self, password: String) -> Result<String, Status> {
+    /// Hashes a new password. That is slow, so the caller must have the `root` role first.
+    async fn hash_password(&self, proposer: &Proposer, password: String) -> Result<String, Status> {
+        // This member may not yet have applied the change that granted the role.
+        self.server.linearizable_read().await?;
+        self.server.applied.read().auth.require_admin(proposer).map_err(RequestError::Auth)?;
+
         let salt = rand::random();
         let hashed = self.ctx.tasks.spawn_blocking(move || password::hash(&password, salt)).await;
         hashed.map_err(|error| Status::internal(error.to_string()))
@@ -311,7 +316,7 @@ impl Auth for Services {
 
         user.hashed_password = match user.options {
             Some(options) if options.no_password => String::new(),
-            _ => self.hash_password(password).await?,
+            _ => self.hash_password(&proposer, password).await?,
         };
 
         let header = self.propose_auth_change(&proposer, AuthOp::UserAdd(user)).await?;
@@ -324,7 +329,8 @@ impl Auth for Services {
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
         let proposer = self.authenticate_request(&request).await?;
         let mut user = request.into_inner();
-        user.hashed_password = self.hash_password(std::mem::take(&mut user.password)).await?;
+        user.hashed_password =
+            self.hash_password(&proposer, std::mem::take(&mut user.password)).await?;
         let header = self.propose_auth_change(&proposer, AuthOp::UserChangePassword(user)).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
     }

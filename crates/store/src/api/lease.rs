@@ -15,8 +15,10 @@ use wire::etcdserverpb::{
 
 use super::Services;
 use super::errors::{no_leader, unexpected_reply};
+use crate::auth::AuthStore;
 use crate::error::RequestError;
 use crate::mvcc::{Op, Reply};
+use crate::proposal::Proposer;
 
 impl Services {
     /// Resets a lease to its full TTL, forwarding to the leader, which tracks deadlines.
@@ -44,6 +46,16 @@ impl Services {
         let header = Some(self.server.current_header());
         Ok(LeaseKeepAliveResponse { header, id, ttl })
     }
+}
+
+/// Checks that the caller may read every key of a lease.
+fn authorize_keys<'a>(
+    auth: &AuthStore,
+    proposer: &Proposer,
+    keys: impl IntoIterator<Item = &'a Bytes>,
+) -> Result<(), RequestError> {
+    let authorize = |key| auth.authorize_read(proposer, key, &Bytes::new());
+    keys.into_iter().try_for_each(authorize).map_err(RequestError::Auth)
 }
 
 type KeepAlives = Pin<Box<dyn Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send>>;
@@ -113,6 +125,9 @@ impl Lease for Services {
             // The response can list every key of the lease, and the API has no paging for it.
             let mut leader = LeaseClient::new(leader).max_decoding_message_size(usize::MAX);
             let mut reply = leader.lease_time_to_live(request).await?;
+
+            // The leader trusts its peers, so the caller is authorized here.
+            authorize_keys(&server.applied.read().auth, &proposer, &reply.get_ref().keys)?;
             server.fill_header(&mut reply.get_mut().header);
             return Ok(reply);
         }
@@ -135,13 +150,7 @@ impl Lease for Services {
             response.granted_ttl = lease.ttl_s;
 
             if request.keys {
-                for key in &lease.keys {
-                    applied
-                        .auth
-                        .authorize_read(&proposer, key, &Bytes::new())
-                        .map_err(RequestError::Auth)?;
-                }
-
+                authorize_keys(&applied.auth, &proposer, &lease.keys)?;
                 response.keys = lease.keys.iter().cloned().collect();
             }
         }
