@@ -45,12 +45,28 @@ impl Table {
     }
 }
 
-/// Truncates a cell at its first line break.
+/// Truncates a cell at its first line break, and escapes control characters.
 fn first_line(cell: &str) -> String {
     match cell.find(['\n', '\r', '\u{c}']) {
-        Some(index) => format!("{}...", &cell[..index]),
-        None => cell.to_owned(),
+        Some(index) => format!("{}...", escape_terminal(&cell[..index])),
+        None => escape_terminal(cell),
     }
+}
+
+/// Makes control characters other than tabs and newlines visible, so that text from another user
+/// cannot control the terminal (CVE-2021-25743). Upstream: `printers.EscapeTerminal`.
+pub(crate) fn escape_terminal(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character {
+            '\u{1b}' => escaped.push_str("^["),
+            '\t' | '\n' => escaped.push(character),
+            _ if character.is_control() => escaped.extend(character.escape_default()),
+            _ => escaped.push(character),
+        }
+    }
+
+    escaped
 }
 
 /// Renders a template such as `{.metadata.name}{"\n"}` or `{range .items[*]}{.metadata.name} {end}`.
@@ -155,6 +171,12 @@ mod tests {
         let text = table.format_rows(&[row(&["NAME", "A"]), row(&["web-0", "two\nlines"])]);
         assert_eq!(text, "NAME    A\nweb-0   two...\n");
         assert_eq!(table.format_rows(&[row(&["a", "b"])]), "a       b\n");
+    }
+
+    #[test]
+    fn table_cells_cannot_control_the_terminal() {
+        let text = Table::default().format_rows(&[vec!["a\u{1b}[2J\u{9b}b\u{8}".to_owned()]]);
+        assert_eq!(text, "a^[[2J\\u{9b}b\\u{8}\n");
     }
 
     #[test]

@@ -6,6 +6,7 @@ use apimachinery::time::Timestamp;
 use apimachinery::value::{Map, Value};
 
 use super::{items, join_items, key_value_pairs, plain_text, text_or_none};
+use crate::printers::escape_terminal;
 
 /// Number of spaces between columns.
 const COLUMN_GAP: usize = 2;
@@ -25,7 +26,7 @@ impl PrefixWriter {
 
     /// Writes a line of cells, indented by `level`.
     pub(super) fn line(&mut self, level: usize, cells: &[&str]) {
-        self.lines.push(format!("{}{}", "  ".repeat(level), cells.join("\t")));
+        self.lines.push(format!("{}{}", "  ".repeat(level), escape_terminal(&cells.join("\t"))));
     }
 
     /// Writes `heading: value`, with `<none>` for an empty value.
