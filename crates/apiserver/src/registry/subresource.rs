@@ -48,7 +48,11 @@ impl Registry {
             ("pods", "eviction") => self.evict(request).await,
             ("serviceaccounts", "token") => resources::token_request::create(self, request).await,
             (_, "scale") => self.scale(request).await,
-            _ => self.run_restricted(request).await,
+            (_, "status" | "finalize" | "approval" | "ephemeralcontainers" | "resize") => {
+                self.run_restricted(request).await
+            }
+            // Permission for a streaming subresource, such as `log`, must not reveal the object.
+            _ => Err(ApiError::MethodNotAllowed),
         }
     }
 

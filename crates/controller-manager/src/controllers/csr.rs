@@ -481,6 +481,34 @@ mod tests {
     }
 
     #[test]
+    fn auto_approval_never_covers_other_users_or_groups() {
+        let rule = |signer: &str, name: &str, group: Option<&str>| {
+            let csr = auth::csr::generate_csr(&auth::pki::Subject::client(name, group)).unwrap();
+            let mut request = Arc::unwrap_or_clone(request(signer, &NODE_USAGES, json!([])));
+            request.spec.request = ByteString(csr.request.into_bytes());
+            approval_rule(&request).map(|rule| rule.subresource)
+        };
+
+        let nodes = Some("system:nodes");
+        assert_eq!(rule(KUBELET_CLIENT, "system:node:other", nodes), Some("nodeclient"));
+        assert_eq!(rule(APISERVER_CLIENT, "system:kube-proxy", None), Some("nodepart"));
+
+        for signer in [KUBELET_CLIENT, KUBELET_SERVING, APISERVER_CLIENT] {
+            for (name, group) in [
+                ("system:node:node1", Some("system:masters")),
+                ("system:kube-proxy", Some("system:masters")),
+                ("system:kube-proxy", nodes),
+                ("kubernetes-admin", nodes),
+                ("kubernetes-admin", None),
+                ("kube-apiserver", None),
+                ("system:kube-controller-manager", None),
+            ] {
+                assert_eq!(rule(signer, name, group), None, "{signer} {name} {group:?}");
+            }
+        }
+    }
+
+    #[test]
     fn node_renewal_needs_selfnodeclient() {
         let is_self_request = request(KUBELET_CLIENT, &NODE_USAGES, json!([]));
         assert_eq!(approval_rule(&is_self_request).unwrap().subresource, "selfnodeclient");

@@ -13,7 +13,7 @@ use crate::admission::AdmissionAttributes;
 use crate::authorization::rbac::Attributes;
 
 pub(super) const GROUP: &str = "certificates.k8s.io";
-const CSRS: &str = "certificatesigningrequests";
+pub(super) const CSRS: &str = "certificatesigningrequests";
 
 /// Returns the `spec.signerName` of a CSR or ClusterTrustBundle.
 pub(super) fn signer_name(object: &Value) -> &str {
@@ -28,7 +28,7 @@ pub(super) fn is_csr_subresource(attrs: &AdmissionAttributes<'_>, subresource: &
 }
 
 /// Parses the PKCS#10 request of a CSR that is being created. Returns `None` for other writes, and
-/// for a malformed request, which validation or the signer rejects.
+/// for a malformed request, which the built-in signers reject.
 pub(super) fn new_certificate_request(
     attrs: &AdmissionAttributes<'_>,
 ) -> Option<CertificateRequest> {

@@ -7,7 +7,7 @@ use apimachinery::error::ApiError;
 use tonic::async_trait;
 
 use super::ValidatingPlugin;
-use super::certificate_signer::{new_certificate_request, signer_name};
+use super::certificate_signer::{CSRS, GROUP, new_certificate_request, signer_name};
 use crate::admission::AdmissionAttributes;
 
 /// The signer of client certificates that the API server accepts.
@@ -19,11 +19,17 @@ pub(super) struct CertificateSubjectRestriction;
 #[async_trait]
 impl ValidatingPlugin for CertificateSubjectRestriction {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-        let Some(csr) = new_certificate_request(attrs) else { return Ok(()) };
-
-        if signer_name(attrs.object) != CLIENT_SIGNER {
+        if !attrs.is_create_of(GROUP, CSRS) || signer_name(attrs.object) != CLIENT_SIGNER {
             return Ok(());
         }
+
+        // Another signer could accept a request that is not understood here.
+        let Some(csr) = new_certificate_request(attrs) else {
+            return Err(attrs.forbidden(
+                "failed to parse CSR: it is malformed, has an invalid signature, or requests an \
+                 unsupported extension",
+            ));
+        };
 
         if csr.groups.iter().any(|group| group == auth::identity::MASTERS) {
             return Err(attrs.forbidden(format!(
