@@ -88,6 +88,15 @@ impl ConfigFile {
     }
 }
 
+/// Deserializes a field that may be `null` or left empty, as Go allows for any list.
+pub(crate) fn null_as_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+where
+    D: serde::Deserializer<'de>,
+    T: serde::Deserialize<'de> + Default,
+{
+    <Option<T> as serde::Deserialize>::deserialize(deserializer).map(Option::unwrap_or_default)
+}
+
 /// The position within one enclosing YAML collection.
 enum Position {
     /// The next node is a key.

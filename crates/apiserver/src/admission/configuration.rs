@@ -40,8 +40,7 @@ pub(crate) struct PluginConfigurations {
 struct AdmissionConfiguration<C> {
     api_version: String,
     kind: String,
-    #[serde(default = "Vec::new")]
-    plugins: Vec<PluginEntry<C>>,
+    plugins: Option<Vec<PluginEntry<C>>>,
 }
 
 #[derive(Deserialize)]
@@ -81,7 +80,7 @@ impl PluginConfigurations {
 
         let mut result = Self::default();
         let configuration: AdmissionConfiguration<PluginDocument> = file.parse()?;
-        for (i, entry) in configuration.plugins.into_iter().enumerate() {
+        for (i, entry) in configuration.plugins.into_iter().flatten().enumerate() {
             if let Some(document) = entry.configuration {
                 let added = result.add(&entry.name, document);
                 let parent = format!("plugins[{i}].configuration");
@@ -140,9 +139,11 @@ impl PluginConfigurations {
 /// ignored, since a misspelled `PodSecurity` would leave the cluster unprotected.
 fn check_outline(outline: &AdmissionConfiguration<IgnoredAny>) -> Result<(), InvalidField> {
     check_type(&outline.api_version, &outline.kind, API_VERSIONS, "AdmissionConfiguration")?;
-    check_unique("plugins", ".name", outline.plugins.iter().map(|entry| &entry.name))?;
 
-    for (i, entry) in outline.plugins.iter().enumerate() {
+    let plugins = outline.plugins.as_deref().unwrap_or_default();
+    check_unique("plugins", ".name", plugins.iter().map(|entry| &entry.name))?;
+
+    for (i, entry) in plugins.iter().enumerate() {
         if !CONFIGURABLE.contains(&entry.name.as_str()) {
             let reason =
                 format!("only {} can be configured, not {:?}", CONFIGURABLE.join(", "), entry.name);

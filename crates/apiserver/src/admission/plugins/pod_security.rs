@@ -20,6 +20,7 @@ use super::ValidatingPlugin;
 use crate::admission::AdmissionAttributes;
 use crate::admission::matching::request_namespace;
 use crate::audit;
+use crate::config_file::null_as_default;
 use crate::config_validation::{InvalidField, check_unique};
 use crate::request::Action;
 
@@ -192,8 +193,11 @@ pub(in crate::admission) struct Defaults {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub(in crate::admission) struct Exemptions {
+    #[serde(deserialize_with = "null_as_default")]
     usernames: Vec<String>,
+    #[serde(deserialize_with = "null_as_default")]
     namespaces: Vec<String>,
+    #[serde(deserialize_with = "null_as_default")]
     runtime_classes: Vec<String>,
 }
 
