@@ -52,6 +52,39 @@ async fn streaming_permissions_do_not_reveal_the_object() {
 }
 
 #[tokio::test]
+async fn node_cannot_set_its_owners_or_use_resource_claims_in_mirror_pods() {
+    let servers = ApiServers::start(1).await.unwrap();
+    let admin = Caller::admin(&servers).await;
+    let node = admin.impersonate("system:node:n1", &["system:nodes"]);
+
+    let register = Call::create("v1/nodes", "", &json!({"metadata": {"name": "n1"}}));
+    let uid = node.send(Frontend::Rest, &register).await.ok()["metadata"]["uid"].clone();
+    let owners =
+        json!([{"apiVersion": "v1", "kind": "Node", "name": "n1", "uid": uid, "controller": true}]);
+
+    let annotations = json!({"kubernetes.io/config.mirror": "hash"});
+    let mirror_pod = json!({
+        "metadata": {"name": "web", "annotations": annotations, "ownerReferences": owners},
+        "spec": {
+            "nodeName": "n1",
+            "containers": [{"name": "c", "image": "i"}],
+            "resourceClaims": [{"name": "gpu", "resourceClaimName": "gpu"}],
+        },
+    });
+    let set_owners = json!({"metadata": {"ownerReferences": owners}});
+
+    for frontend in Frontend::ALL {
+        for (call, message) in [
+            (Call::merge_patch("v1/nodes", "", "n1", &set_owners), "modify ownerReferences"),
+            (Call::create("v1/pods", "default", &mirror_pod), "reference resourceclaims"),
+        ] {
+            let reply = node.send(frontend, &call).await;
+            assert!(reply.message().contains(message), "{frontend:?}: {reply:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn client_csr_that_cannot_be_parsed_is_rejected() {
     let servers = ApiServers::start(1).await.unwrap();
     let admin = Caller::admin(&servers).await;
