@@ -85,6 +85,54 @@ async fn node_cannot_set_its_owners_or_use_resource_claims_in_mirror_pods() {
 }
 
 #[tokio::test]
+async fn node_reads_a_volume_and_its_secret_only_if_it_is_bound_to_the_claim() {
+    let servers = ApiServers::start(1).await.unwrap();
+    let admin = Caller::admin(&servers).await;
+    let modes = json!(["ReadWriteOnce"]);
+
+    // Both claims name a volume, but only the volume `own` is bound to the namespace `default`.
+    for (name, bound_namespace) in [("own", "default"), ("foreign", "kube-system")] {
+        let secret = json!({"namespace": "kube-system", "name": name});
+        create(&admin, "v1/secrets", "kube-system", &json!({"metadata": secret})).await;
+
+        let volume = json!({"metadata": {"name": name}, "spec": {
+            "capacity": {"storage": "1"}, "accessModes": modes,
+            "claimRef": {"namespace": bound_namespace, "name": name},
+            "csi": {"driver": "a.io", "volumeHandle": name, "nodePublishSecretRef": secret},
+        }});
+        create(&admin, "v1/persistentvolumes", "", &volume).await;
+
+        let claim = json!({"metadata": {"name": name}, "spec": {
+            "accessModes": modes, "resources": {"requests": {"storage": "1"}}, "volumeName": name,
+        }});
+        create(&admin, "v1/persistentvolumeclaims", "default", &claim).await;
+    }
+
+    let mount = |name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}});
+    let pod = json!({"metadata": {"name": "web"}, "spec": {
+        "nodeName": "n1", "serviceAccountName": "web",
+        "containers": [{"name": "c", "image": "i"}], "volumes": [mount("own"), mount("foreign")],
+    }});
+    create(&admin, "v1/serviceaccounts", "default", &json!({"metadata": {"name": "web"}})).await;
+    create(&admin, "v1/pods", "default", &pod).await;
+
+    // A consistent read waits for the watch cache, from which the Node authorizer reads.
+    admin.send(Frontend::Rest, &Call::get("v1/pods", "default", "web")).await.ok();
+    let node = admin.impersonate("system:node:n1", &["system:nodes"]);
+
+    for frontend in Frontend::ALL {
+        for (name, code) in [("own", 200), ("foreign", 403)] {
+            for (resource, namespace) in
+                [("v1/persistentvolumes", ""), ("v1/secrets", "kube-system")]
+            {
+                let reply = node.send(frontend, &Call::get(resource, namespace, name)).await;
+                assert_eq!(reply.code, code, "{frontend:?} {resource} {name}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn client_csr_that_cannot_be_parsed_is_rejected() {
     let servers = ApiServers::start(1).await.unwrap();
     let admin = Caller::admin(&servers).await;

@@ -145,10 +145,16 @@ fn volumes_on_node(cache: &WatchCache, node: &str) -> Vec<Value> {
 
     for pod in pods_on_node(cache, node, "") {
         let namespace = apimachinery::meta::namespace(&pod);
-        for claim in pod_claim_names(&pod) {
-            let claim = claims.get(&format!("{namespace}/{claim}")).map(|entry| entry.parse());
+        for name in pod_claim_names(&pod) {
+            let claim = claims.get(&format!("{namespace}/{name}")).map(|entry| entry.parse());
             let volume = claim.and_then(|c| volumes.get(c["spec"]["volumeName"].text()));
-            bound_volumes.extend(volume.map(|entry| entry.parse()));
+
+            // A tenant's claim can name any volume, so the volume must name the claim too.
+            let is_bound = |volume: &Value| {
+                let claim_ref = &volume["spec"]["claimRef"];
+                claim_ref["namespace"].text() == namespace && claim_ref["name"].text() == name
+            };
+            bound_volumes.extend(volume.map(|entry| entry.parse()).filter(is_bound));
         }
     }
 
