@@ -176,6 +176,11 @@ impl SelectedCluster {
             _ if cause.contains("expired") || cause.contains("not valid yet") => {
                 "Check the clocks of this host and the server.".to_owned()
             }
+            _ if cause.contains("UnknownCA") => {
+                "It does not trust the CA of the client certificate, which may have been rotated. \
+                 Get a new kubeconfig with 'ironclad kubeconfig' on a control-plane host."
+                    .to_owned()
+            }
             _ if cause.contains("certificate") => {
                 "The kubeconfig may belong to another cluster. Get a new one with 'ironclad \
                  kubeconfig' on a control-plane host."

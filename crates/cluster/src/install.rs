@@ -32,6 +32,9 @@ const UNIT_DIR: &str = "/etc/systemd/system";
 const DATA_DIR: &str = "/var/lib/ironclad";
 const LOG_DIR: &str = "/var/log/ironclad";
 
+/// The `RuntimeDirectory` of the DNS server, which systemd keeps when the service stops.
+const DNS_RUNTIME_DIR: &str = "/run/ironclad-dns";
+
 /// The environment file with host-specific settings for all services.
 const ENVIRONMENT_FILE: &str = "/etc/ironclad/environment";
 
@@ -691,6 +694,7 @@ pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
 
     // The users themselves stay, so that their IDs never pass to others while files still have them.
     files.push(USERS_FILE.to_owned());
+    files.push(crate::service_users::SETTINGS_DIR.to_owned());
     files.extend(DROP_INS.map(|(name, _)| format!("{UNIT_DIR}/{name}")));
     let stop_flag = if target.root.is_none() { &["--now"][..] } else { &[] };
     for timer in TIMERS.into_iter().filter(|timer| target.resolve(UNIT_DIR).join(timer).exists()) {
@@ -716,6 +720,7 @@ pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
             [ENVIRONMENT_FILE, GENERATED_FILE, RESTART_PENDING_FILE, LOG_DIR].map(str::to_owned),
         );
         files.push(format!("{CONFIG_DIR}/pki"));
+        files.push(DNS_RUNTIME_DIR.to_owned());
     }
 
     for file in files.iter().map(|file| target.resolve(file)).filter(|file| file.exists()) {

@@ -33,7 +33,7 @@ const ENCRYPTION_KEYS_DIR: &str = "/etc/ironclad/pki/encryption";
 
 /// The directory with each daemon's part of the shared configuration files. Those files are not
 /// readable themselves, because they may hold the credentials for backups.
-const SETTINGS_DIR: &str = "/run/ironclad-services";
+pub(crate) const SETTINGS_DIR: &str = "/run/ironclad-services";
 
 const GROUP_READ: u32 = 0o040;
 const GROUP_WRITE: u32 = 0o020;

@@ -98,7 +98,8 @@ fn revoke_admin_revokes_copies() -> anyhow::Result<()> {
 
     // The FlowSchema must exempt the group that the binding names, and no earlier one.
     let exempt_group = || {
-        let bound = cli("get clusterrolebinding ironclad:cluster-admins -o jsonpath={..name}")?;
+        let path = "{.subjects[*].name}";
+        let bound = cli(&format!("get clusterrolebinding ironclad:cluster-admins -o jsonpath={path}"))?;
         let path = "{.spec.rules[*].subjects[*].group.name}";
         let exempt = cli(&format!("get flowschema ironclad-cluster-admins -o jsonpath={path}"))?;
         ensure!(words(&bound).contains(&exempt.trim()), "{exempt} is not in {bound}");
@@ -228,8 +229,9 @@ fn rotate_ca_keeps_the_cluster_available() -> anyhow::Result<()> {
 
     apply(on_first, POD)?;
     on_first("wait --for=condition=Ready pod/web --timeout 90s")?;
-    let container = || on_first("get pod web -o jsonpath={..containerID}");
+    let container = || on_first("get pod web -o jsonpath={.status.containerStatuses[0].containerID}");
     let old_container = container()?;
+    ensure!(old_container.contains("://"), "unexpected container ID {old_container:?}");
     let old_ca = bundle(first)?;
 
     // A client that knows only the old CA works throughout, and another host takes over the command.
@@ -250,7 +252,7 @@ fn rotate_ca_keeps_the_cluster_available() -> anyhow::Result<()> {
     // No host trusts the old CA any more.
     for (old, new) in old_kubeconfigs.iter().zip(&new_kubeconfigs) {
         run_as(on_worker, new, "get nodes")?;
-        ensure!(run_as(on_worker, old, "get nodes").is_err(), "the old CA is still trusted");
+        expect_error(run_as(on_worker, old, "get nodes"), "does not trust the CA")?;
     }
     for host in [first, second, third, worker] {
         ensure!(bundle(host)? == bundle(first)?, "{} has another bundle", host.name);
