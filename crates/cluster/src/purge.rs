@@ -31,6 +31,7 @@ pub struct PurgeOptions {
 enum Reason {
     Volume,
     Backup,
+    AuditLog,
     MountPoint,
     Symlink,
     NotOurs,
@@ -41,6 +42,7 @@ impl fmt::Display for Reason {
         formatter.write_str(match self {
             Self::Volume => "local-path volume with data",
             Self::Backup => "backups or old data, with the cluster's keys and Secrets",
+            Self::AuditLog => "audit logs",
             Self::MountPoint => "mount point; its contents were not deleted",
             Self::Symlink => "symlink; its target was not deleted",
             Self::NotOurs => "not created by Ironclad",
@@ -124,14 +126,15 @@ impl<'a> Purge<'a> {
             purge.delete_managed_file(name)?;
         }
         purge.delete_volumes(options)?;
-
-        // systemd creates this directory for the API server, even if it writes no audit log.
-        remove_if_empty(&purge.dir.join("audit"))?;
+        purge.keep_audit_logs()?;
         purge.delete_tree(&purge.dir.join(RECOVERY_STAGING_DIR))?;
         purge.keep_backups()?;
 
         // The marker stays with our own data, so that a later purge accepts the directory.
-        if !purge.kept.iter().any(|kept| matches!(kept.reason, Reason::Volume | Reason::Backup)) {
+        let is_ours = |kept: &KeptPath| {
+            matches!(kept.reason, Reason::Volume | Reason::Backup | Reason::AuditLog)
+        };
+        if !purge.kept.iter().any(is_ours) {
             purge.delete_managed_file(MARKER_FILE)?;
         }
         purge.list_remaining_entries()?;
@@ -205,6 +208,17 @@ impl<'a> Purge<'a> {
             }
         }
 
+        Ok(())
+    }
+
+    /// Reports the API server's audit logs. systemd creates their directory even if there are none.
+    fn keep_audit_logs(&mut self) -> io::Result<()> {
+        let dir = self.dir.join("audit");
+        remove_if_empty(&dir)?;
+
+        if dir.exists() {
+            self.keep(dir, Reason::AuditLog);
+        }
         Ok(())
     }
 

@@ -99,7 +99,8 @@ fn revoke_admin_revokes_copies() -> anyhow::Result<()> {
     // The FlowSchema must exempt the group that the binding names, and no earlier one.
     let exempt_group = || {
         let path = "{.subjects[*].name}";
-        let bound = cli(&format!("get clusterrolebinding ironclad:cluster-admins -o jsonpath={path}"))?;
+        let bound =
+            cli(&format!("get clusterrolebinding ironclad:cluster-admins -o jsonpath={path}"))?;
         let path = "{.spec.rules[*].subjects[*].group.name}";
         let exempt = cli(&format!("get flowschema ironclad-cluster-admins -o jsonpath={path}"))?;
         ensure!(words(&bound).contains(&exempt.trim()), "{exempt} is not in {bound}");
@@ -229,7 +230,8 @@ fn rotate_ca_keeps_the_cluster_available() -> anyhow::Result<()> {
 
     apply(on_first, POD)?;
     on_first("wait --for=condition=Ready pod/web --timeout 90s")?;
-    let container = || on_first("get pod web -o jsonpath={.status.containerStatuses[0].containerID}");
+    let container =
+        || on_first("get pod web -o jsonpath={.status.containerStatuses[0].containerID}");
     let old_container = container()?;
     ensure!(old_container.contains("://"), "unexpected container ID {old_container:?}");
     let old_ca = bundle(first)?;
