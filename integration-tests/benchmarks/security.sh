@@ -16,13 +16,21 @@ pki=$data/pki
 "$current/ironclad-pki" "$pki" >>"$data/pki.log"
 
 # load_api reads its identity from admin.crt and admin.key.
-user=$data/user
-mkdir "$user" && cp "$pki/ca.crt" "$user"
-openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=load -days 1 \
-    -CA "$pki/ca.crt" -CAkey "$pki/ca.key" -addext basicConstraints=CA:FALSE -addext extendedKeyUsage=clientAuth \
-    -keyout "$user/admin.key" -out "$user/admin.crt" 2>>"$data/pki.log"
+for user in load noisy; do
+    mkdir "$data/$user" && cp "$pki/ca.crt" "$data/$user"
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj "/O=load/CN=$user" -days 1 \
+        -CA "$pki/ca.crt" -CAkey "$pki/ca.key" -addext basicConstraints=CA:FALSE -addext extendedKeyUsage=clientAuth \
+        -keyout "$data/$user/admin.key" -out "$data/$user/admin.crt" 2>>"$data/pki.log"
+done
 
-# start CONFIGURATION: starts an empty cluster in which the user may do everything.
+# load USER OPERATION SETTING…
+load() {
+    user=$1
+    shift
+    "$current/examples/load_api" "127.0.0.1:$port" "$data/$user" "$@"
+}
+
+# start CONFIGURATION: starts an empty cluster in which both users may do everything.
 start() {
     stop
     rm -rf "$data/store" "$data/audit" "$data/keys"
@@ -43,7 +51,7 @@ start() {
     "$current/examples/load_api" "127.0.0.1:$port" "$pki" wait >>"$data/quiet.log"
     curl --silent --show-error --fail --noproxy '*' --output /dev/null \
         --cacert "$pki/ca.crt" --cert "$pki/admin.crt" --key "$pki/admin.key" --header 'Content-Type: application/json' \
-        --data '{"metadata":{"name":"load"},"roleRef":{"kind":"ClusterRole","name":"cluster-admin"},"subjects":[{"kind":"User","name":"load"}]}' \
+        --data '{"metadata":{"name":"load"},"roleRef":{"kind":"ClusterRole","name":"cluster-admin"},"subjects":[{"kind":"Group","name":"load"}]}' \
         "https://127.0.0.1:$port/apis/rbac.authorization.k8s.io/v1/clusterrolebindings"
 }
 
@@ -51,7 +59,7 @@ start() {
 measure() {
     label=$1
     shift
-    row=$("$current/examples/load_api" "127.0.0.1:$port" "$user" "$@" seconds="$seconds")
+    row=$(load load "$@" seconds="$seconds")
     echo "$row" | awk -F '|' '{ print $3 + 0 }' >>"$data/$label.$configuration"
 }
 
@@ -78,4 +86,17 @@ for label in 'create pod, 64 clients' 'get pod, 16 clients' 'create Secret, 64 c
             awk '{ rate[NR] = $1 } END { printf " | %d (%d to %d)", rate[int((NR + 1) / 2)], rate[1], rate[NR] }'
     done
     printf ' |\n'
+done
+
+printf '\nOne user creates ConfigMaps while 200 clients of another list 1,000 pods:\n'
+for configuration in none default; do
+    start "$configuration"
+    load noisy create kind=pod count=1000 >>"$data/quiet.log"
+    load noisy list kind=pod clients=200 connections=8 seconds=20 >"$data/noisy.row" &
+    noisy=$!
+
+    sleep 3
+    echo "| $configuration, quiet user $(load load create kind=configmap clients=1 seconds=12)"
+    wait "$noisy"
+    echo "| $configuration, noisy user $(cat "$data/noisy.row")"
 done

@@ -206,6 +206,18 @@ impl Encryption {
         Ok(())
     }
 
+    /// Waits until all KMS plugins are healthy, because startup writes objects. Call it after
+    /// [`Self::start`], which polls them.
+    pub(crate) async fn wait_for_kms(&self) {
+        let health = || self.current().transformers.kms_health();
+        let Err(error) = health() else { return };
+        tracing::warn!(%error, "waiting for the KMS plugin");
+
+        while health().is_err() {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+        }
+    }
+
     /// Reloads the file and polls the KMS plugins until shutdown.
     pub(crate) fn start(self: &Arc<Self>, ctx: &Context) {
         if self.source == KeySource::None {

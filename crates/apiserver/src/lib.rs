@@ -263,6 +263,8 @@ async fn open_storage(config: &Config, store: Channel, ctx: &Context) -> anyhow:
     let encryption =
         Arc::new(encryption.map_err(|error| daemon::PermanentError(format!("{error:#}")))?);
     encryption.start(ctx);
+    let kms_ready = ctx.shutdown.run_until_cancelled(encryption.wait_for_kms()).await;
+    kms_ready.context("stopped while waiting for the KMS plugin")?;
 
     let etcd = Etcd::new(store, encryption, ctx);
     if !config.store.skip_undecodable {

@@ -154,7 +154,7 @@ async fn failed_webhook_may_defer_to_rbac_and_the_chain_reloads() {
 }
 
 /// Creates a ValidatingAdmissionPolicy for the creation of Secrets.
-async fn add_secret_policy(admin: &Caller, validation: Value) {
+async fn add_secret_policy(admin: &Caller, variables: Value, validation: Value) {
     let group = "admissionregistration.k8s.io/v1";
     let rule = json!({
         "apiGroups": [""], "apiVersions": ["v1"], "resources": ["secrets"], "operations": ["CREATE"],
@@ -163,6 +163,7 @@ async fn add_secret_policy(admin: &Caller, validation: Value) {
     let mut policy = named("secrets");
     policy["spec"] =
         json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [validation]});
+    policy["spec"]["variables"] = variables;
     create(admin, &format!("{group}/validatingadmissionpolicies"), "", policy).await;
 
     let mut binding = named("secrets");
@@ -184,11 +185,11 @@ async fn reviews_and_admission_policies_follow_the_chain() {
         "expression": format!(
             "{check}('allow').check('delete').allowed() && {check}(object.type).check('get').allowed()"
         ),
-        "messageExpression": format!(
-            "{check}(object.type).check('get').errored() ? 'errored' : {check}(object.type).check('get').reason()"
-        ),
+        "messageExpression": "string(variables.reason)",
     });
-    add_secret_policy(&admin, validation).await;
+    let decision = format!("{check}(object.type).check('get')");
+    let reason = format!("{decision}.errored() ? 'errored' : {decision}.reason()");
+    add_secret_policy(&admin, json!([{"name": "reason", "expression": reason}]), validation).await;
 
     for frontend in Frontend::ALL {
         for (name, expected) in [
@@ -226,7 +227,7 @@ async fn reviews_and_admission_policies_follow_the_chain() {
 async fn api_server_names_give_no_privileges() {
     let servers = ApiServers::start(1).await.unwrap();
     let admin = Caller::admin(&servers).await;
-    add_secret_policy(&admin, json!({"expression": "false"})).await;
+    add_secret_policy(&admin, json!([]), json!({"expression": "false"})).await;
 
     for frontend in Frontend::ALL {
         let lookalike = admin.impersonate("system:apiserver", &["system:masters"]);
