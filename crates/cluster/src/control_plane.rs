@@ -173,8 +173,9 @@ pub(crate) async fn run(
 
     // Without a node or other hosts, nothing depends on the host's address.
     let followed = Some(&detected).filter(|_| cluster.has_node() || member_address.is_some());
+    let own_node = cluster.has_node().then_some(node_name.as_str());
     let rotation_step =
-        key_rotation::wait_for_step(data_dir, &node_name, server.channel(admin_user()), &ctx);
+        key_rotation::wait_for_step(data_dir, own_node, server.channel(admin_user()), &ctx);
     run_until_reload(data_dir, &pki, rotation_step, &detector, followed, &ctx).await
 }
 

@@ -186,16 +186,18 @@ impl Record {
         Ok(write_file(&pki.join(SERIAL_FILE), &self.rotation.serial.to_string())?)
     }
 
-    /// Reports that this host, and its Node called `node`, run with the files of the current step.
+    /// Reports that this host, and its `node` if it has one, run with the files of the current step.
     pub(crate) async fn acknowledge(
         &self,
         client: &Client,
         data_dir: &DataDir,
-        node: &str,
+        node: Option<&str>,
     ) -> anyhow::Result<()> {
-        match report_bundle(client, node, &read_pki_file(&data_dir.pki(), "ca.crt")?).await {
-            Err(error) if !error.is_not_found() => return Err(error.into()),
-            _ => {}
+        if let Some(node) = node {
+            match report_bundle(client, node, &read_pki_file(&data_dir.pki(), "ca.crt")?).await {
+                Err(error) if !error.is_not_found() => return Err(error.into()),
+                _ => {}
+            }
         }
 
         let now = daemon::Clock::system().now().as_second();
@@ -242,7 +244,12 @@ pub async fn check_not_in_progress(client: &Client) -> anyhow::Result<()> {
 
 /// Takes part in rotations for a host that runs in one process. Returns when the host has applied a
 /// step, and must restart.
-pub(crate) async fn wait_for_step(data_dir: &DataDir, node: &str, channel: Channel, ctx: &Context) {
+pub(crate) async fn wait_for_step(
+    data_dir: &DataDir,
+    node: Option<&str>,
+    channel: Channel,
+    ctx: &Context,
+) {
     let pki = data_dir.pki();
     let running_serial = applied_serial(&pki);
     let client = Client::new(channel, "ironclad");

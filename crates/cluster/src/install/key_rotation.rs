@@ -51,7 +51,7 @@ pub(super) fn follow(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resul
 
     with_timeout(async {
         control_plane::publish_cluster_info(data_dir, &cluster, address).await?;
-        record.acknowledge(&connect()?, data_dir, saved(NODE_NAME_VARIABLE)?).await
+        record.acknowledge(&connect()?, data_dir, Some(saved(NODE_NAME_VARIABLE)?)).await
     })
 }
 
