@@ -112,7 +112,14 @@ fn config_reference_is_up_to_date() {
         let program = binary_path(&format!("ironclad-{daemon}")).unwrap().display().to_string();
         let printed = host::output(&program, &["--print-config"]).unwrap();
         let values: toml::Value = toml::from_str(&printed).unwrap();
-        let mut structs = parse_structs(&format!("crates/{daemon}/src/config.rs"));
+        let mut structs = BTreeMap::new();
+
+        let module = format!("crates/{daemon}/src/config");
+        for source in sources() {
+            if source.path.strip_prefix(&module).is_some_and(|rest| rest.starts_with(['.', '/'])) {
+                structs.extend(parse_structs(&source.path));
+            }
+        }
 
         for path in STRUCTS {
             structs.extend(parse_structs(path));

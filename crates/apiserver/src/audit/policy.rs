@@ -6,7 +6,7 @@ use auth::User;
 use serde::Deserialize;
 
 use super::event::Operation;
-use crate::config_file::{ConfigFile, ConfigFileError};
+use crate::config_file::{ConfigFile, ConfigFileError, null_as_default};
 
 /// How much is recorded. Each level includes the ones before it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -78,9 +78,9 @@ pub(crate) struct Policy {
     kind: String,
     #[serde(default, rename = "metadata")]
     _metadata: serde::de::IgnoredAny,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     rules: Vec<Rule>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     omit_stages: Vec<Stage>,
     #[serde(default)]
     omit_managed_fields: bool,
@@ -91,19 +91,19 @@ pub(crate) struct Policy {
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Rule {
     level: Level,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     users: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     user_groups: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     verbs: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     resources: Vec<GroupResources>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     namespaces: Vec<String>,
-    #[serde(default, rename = "nonResourceURLs")]
+    #[serde(default, rename = "nonResourceURLs", deserialize_with = "null_as_default")]
     non_resource_urls: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     omit_stages: Vec<Stage>,
     omit_managed_fields: Option<bool>,
 }
@@ -112,7 +112,9 @@ struct Rule {
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 struct GroupResources {
     group: String,
+    #[serde(deserialize_with = "null_as_default")]
     resources: Vec<String>,
+    #[serde(deserialize_with = "null_as_default")]
     resource_names: Vec<String>,
 }
 
@@ -243,6 +245,12 @@ mod tests {
     use super::*;
 
     const HEADER: &str = "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules:\n";
+
+    #[test]
+    fn list_may_be_left_empty() {
+        parse(&format!("{HEADER}- level: Metadata\n  users:\n  verbs: null\nomitStages:\n"))
+            .unwrap();
+    }
 
     fn parse(text: &str) -> Result<Policy, String> {
         Policy::parse(&ConfigFile::from_text("x", "p.yaml", text)).map_err(|e| e.to_string())

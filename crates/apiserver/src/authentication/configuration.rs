@@ -11,7 +11,7 @@ use serde::Deserialize;
 use super::jwt::JwtIssuer;
 use super::jwt::claims::{ClaimMapper, ClaimMappings, ClaimValidationRule, UserValidationRule};
 use super::jwt::key_set::KeySource;
-use crate::config_file::{ConfigFile, ConfigFileError};
+use crate::config_file::{ConfigFile, ConfigFileError, null_as_default};
 use crate::config_validation::{InvalidField, check_type, check_unique};
 
 /// Maximum number of issuers, as upstream.
@@ -28,6 +28,7 @@ const API_VERSIONS: &[&str] = &[
 struct AuthenticationConfiguration {
     api_version: String,
     kind: String,
+    #[serde(deserialize_with = "null_as_default")]
     jwt: Vec<JwtEntry>,
     anonymous: Option<AnonymousAccess>,
 }
@@ -36,8 +37,10 @@ struct AuthenticationConfiguration {
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 struct JwtEntry {
     issuer: Issuer,
+    #[serde(deserialize_with = "null_as_default")]
     claim_validation_rules: Vec<ClaimValidationRule>,
     claim_mappings: ClaimMappings,
+    #[serde(deserialize_with = "null_as_default")]
     user_validation_rules: Vec<UserValidationRule>,
 }
 
@@ -48,6 +51,7 @@ struct Issuer {
     #[serde(rename = "discoveryURL")]
     discovery_url: String,
     certificate_authority: String,
+    #[serde(deserialize_with = "null_as_default")]
     audiences: Vec<String>,
     audience_match_policy: String,
     egress_selector_type: String,
@@ -59,6 +63,7 @@ struct Issuer {
 pub(crate) struct AnonymousAccess {
     enabled: bool,
     /// Empty means all paths.
+    #[serde(deserialize_with = "null_as_default")]
     conditions: Vec<AnonymousCondition>,
 }
 

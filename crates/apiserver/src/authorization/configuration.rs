@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use super::Verdict;
 use super::webhook::{ReviewVersion, WebhookSettings};
-use crate::config_file::{ConfigFile, ConfigFileError};
+use crate::config_file::{ConfigFile, ConfigFileError, null_as_default};
 use crate::config_validation::{Expression, InvalidField, ResultType, check_type, check_unique};
 
 const API_VERSIONS: &[&str] = &[
@@ -29,6 +29,7 @@ const DEFAULT_UNAUTHORIZED_TTL: Duration = Duration::from_secs(30);
 struct AuthorizationConfiguration {
     api_version: String,
     kind: String,
+    #[serde(deserialize_with = "null_as_default")]
     authorizers: Vec<AuthorizerEntry>,
 }
 
@@ -54,6 +55,7 @@ struct Webhook {
     match_condition_subject_access_review_version: String,
     failure_policy: String,
     connection_info: ConnectionInfo,
+    #[serde(deserialize_with = "null_as_default")]
     match_conditions: Vec<MatchCondition>,
 }
 

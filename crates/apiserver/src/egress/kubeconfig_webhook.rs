@@ -12,7 +12,7 @@ use daemon::net::tls::{ClientIdentity, ClientTls};
 use http::{Method, StatusCode};
 use serde::Deserialize;
 
-use crate::config_file::{ConfigFile, ConfigFileError};
+use crate::config_file::{ConfigFile, ConfigFileError, null_as_default};
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -54,8 +54,11 @@ impl std::fmt::Debug for KubeconfigWebhook {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
 struct Kubeconfig {
+    #[serde(deserialize_with = "null_as_default")]
     clusters: Vec<NamedEntry>,
+    #[serde(deserialize_with = "null_as_default")]
     users: Vec<NamedEntry>,
+    #[serde(deserialize_with = "null_as_default")]
     contexts: Vec<NamedEntry>,
     current_context: String,
 }

@@ -9,6 +9,8 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
 
+use crate::config_file::null_as_default;
+
 pub(super) const API_VERSION: &str = "apiserver.config.k8s.io/v1";
 pub(super) const KIND: &str = "EncryptionConfiguration";
 
@@ -26,7 +28,7 @@ const NON_REST_RESOURCES: [&str; 3] =
 pub(crate) struct EncryptionConfiguration {
     pub(super) api_version: String,
     pub(super) kind: String,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub(super) resources: Vec<ResourceConfiguration>,
 }
 
@@ -34,7 +36,9 @@ pub(crate) struct EncryptionConfiguration {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct ResourceConfiguration {
+    #[serde(deserialize_with = "null_as_default")]
     pub(super) resources: Vec<String>,
+    #[serde(deserialize_with = "null_as_default")]
     pub(super) providers: Vec<ProviderConfiguration>,
 }
 
@@ -52,6 +56,7 @@ pub(super) struct ProviderConfiguration {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct KeysConfiguration {
+    #[serde(deserialize_with = "null_as_default")]
     pub(super) keys: Vec<Key>,
 }
 
