@@ -34,6 +34,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     trials.extend([
         host::trial("certificate_revoke_admin_revokes_every_copy", revoke_admin_revokes_copies),
         host::trial("certificate_rotation_retires_old_tokens", rotation_retires_old_tokens),
+        host::trial("certificate_rotate_ca_waits_for_an_absent_node", rotate_ca_waits_for_a_node),
     ]);
     trials
 }
@@ -162,6 +163,18 @@ fn rotation_retires_old_tokens() -> anyhow::Result<()> {
     expect_output(cli, &format!("{rotate} --finish --force"), "is retired")?;
     expect(&old, UNAUTHORIZED)?;
     expect(&new, "forbidden")
+}
+
+fn rotate_ca_waits_for_a_node() -> anyhow::Result<()> {
+    // This host runs no node, so the Node of the same name belongs to another host.
+    let cluster = Cluster::new()?.with_args(&["--node-name", "absent"]);
+    cluster.up()?;
+    let cli: Cli = &|line| cluster.run_cli(&words(line));
+    apply(cli, "{apiVersion: v1, kind: Node, metadata: {name: absent}}")?;
+
+    expect_output(cli, "certificate rotate-ca --timeout 2m", "node absent: start it")?;
+    expect_error(cli("certificate rotate-ca --finish"), "still depend on the old CA")?;
+    expect_output(cli, "certificate rotate-ca --finish --force", "is retired").map(drop)
 }
 
 /// Starts `rotate-ca` on `host`, and kills it with SIGKILL when it announces `step`.

@@ -22,7 +22,7 @@ use serde_json::json;
 use crate::chaos::disk_full;
 
 /// Emulated CPUs are about twenty times slower.
-const VM_TIMEOUT: Duration = Duration::from_secs(1200);
+const VM_TIMEOUT: Duration = Duration::from_secs(3600);
 const ADDRESS: &str = "192.0.2.2";
 
 /// A unit that gives the VM an address, since it has no network.
