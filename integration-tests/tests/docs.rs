@@ -219,9 +219,17 @@ fn packaged_configs_and_units_are_valid() {
 
         let unit = repo_path(&format!("deploy/systemd/ironclad-{daemon}.service"));
         let unit = std::fs::read_to_string(unit).unwrap();
+
+        // A daemon with its own user cannot read the shared files, and gets a copy of its settings.
+        let shared = match unit.contains("\nUser=") {
+            true => format!("/run/ironclad-services/{daemon}.toml"),
+            false => {
+                "/etc/ironclad/ironclad.toml --shared-config /etc/ironclad/generated.toml".into()
+            }
+        };
         let start = format!(
             "ExecStart=/usr/bin/ironclad-{daemon} --config /etc/ironclad/{daemon}.toml \
-             --shared-config /etc/ironclad/ironclad.toml --shared-config /etc/ironclad/generated.toml\n"
+             --shared-config {shared}\n"
         );
         assert!(unit.contains(&start), "ironclad-{daemon}.service does not start it");
     }
