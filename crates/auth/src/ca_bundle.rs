@@ -32,8 +32,8 @@ pub(crate) fn to_pem(der: &[u8]) -> String {
 #[must_use]
 pub fn is_issued_by(certificate: &str, bundle: &str) -> bool {
     let verify = || {
-        let certificate = crate::pki::der(certificate).ok()?;
-        let ca = crate::pki::der(bundle).ok()?;
+        let certificate = CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?;
+        let ca = CertificateDer::from_pem_slice(bundle.as_bytes()).ok()?;
         let (_, certificate) = X509Certificate::from_der(&certificate).ok()?;
         let (_, ca) = X509Certificate::from_der(&ca).ok()?;
 
