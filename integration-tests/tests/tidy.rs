@@ -70,7 +70,10 @@ const CRATES: &[(&str, &[&str])] = &[
 /// Third-party types, and the only files that may use them.
 const CONFINED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("raft::", &["crates/store/src/raft/node.rs"]),
-    ("sled::", &["crates/store/src/storage/backend.rs"]),
+    (
+        "sled::",
+        &["crates/store/src/storage/backend.rs", "crates/store/src/storage/backend/rewrite.rs"],
+    ),
     ("nftnl", &["crates/proxy/src/proxier/nftables.rs"]),
     (
         "hickory_server",

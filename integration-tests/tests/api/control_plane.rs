@@ -8,7 +8,8 @@ use client::client::{DeleteOptions, Scope};
 use client::{Client, Patch};
 use integration_tests::Cluster;
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, Service, ServiceAccount};
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Secret, Service, ServiceAccount};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use serde_json::json;
 
@@ -213,4 +214,31 @@ async fn services_allocate_from_added_service_cidrs() {
     })
     .await;
     assert!(client.create(&service()).await.is_err());
+}
+
+#[tokio::test]
+async fn last_node_becomes_unknown_while_a_leader_renews_its_lease() {
+    let cluster = Cluster::new().unwrap();
+    cluster.up().unwrap();
+    let client = cluster.client().unwrap();
+
+    let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+    let node = json!({"metadata": {"name": "silent"}, "status": ready});
+    client.create::<Node>(&serde_json::from_value(node).unwrap()).await.unwrap();
+
+    // The grace period is 50 seconds.
+    for second in 0..90 {
+        let lease =
+            json!({"metadata": {"name": format!("leader-{second}"), "namespace": "default"}});
+        client.create::<Lease>(&serde_json::from_value(lease).unwrap()).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+
+        let node = client.get::<Node>("", "silent").await.unwrap();
+        let conditions = node.status.and_then(|status| status.conditions).unwrap_or_default();
+        if conditions.iter().any(|c| c.type_ == "Ready" && c.status == "Unknown") {
+            return;
+        }
+    }
+
+    panic!("the node is still Ready");
 }

@@ -12,7 +12,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Action, Cache, Client, Controller, Key, Plan, Trigger};
+use client::client::Scope;
+use client::{Action, Cache, Client, Controller, Key, Kind, Plan, Trigger};
 use daemon::Clock;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -165,8 +166,15 @@ impl NodeHealthTracker {
         loop {
             tokio::time::sleep(CONTACT_INTERVAL).await;
 
-            let caught_up = cache.catch_up(&client, &["Lease"]);
-            if let Ok(Ok(())) = tokio::time::timeout(MAX_CONTACT_GAP, caught_up).await {
+            let confirmed = async {
+                tokio::select! {
+                    Ok(()) = cache.catch_up(&client, &["Lease"]) => {}
+                    Some(()) = confirm_no_missed_heartbeat(&cache, &client) => {}
+                    else => return false,
+                }
+                true
+            };
+            if tokio::time::timeout(MAX_CONTACT_GAP, confirmed).await == Ok(true) {
                 record_contact();
             }
         }
@@ -200,6 +208,20 @@ impl NodeHealthTracker {
     fn reserve_eviction(&self, node: &Node) -> Option<Duration> {
         self.zones.lock().reserve_eviction(node, self.clock.monotonic())
     }
+}
+
+/// Compares the Lease informer with a consistent list, after [`CONTACT_INTERVAL`]. Returns `None` if
+/// the list fails or has a newer Lease.
+///
+/// The informer sees only node Leases, so it catches up with a leader's renewal only at the next
+/// heartbeat. If all nodes are down, there is none.
+async fn confirm_no_missed_heartbeat(cache: &Cache, client: &Client) -> Option<()> {
+    tokio::time::sleep(CONTACT_INTERVAL).await;
+
+    let scope = Scope { namespace: "kube-node-lease".into(), ..Scope::default() };
+    let (leases, _) = client.list_raw(&Kind::of::<Lease>(), &scope).await.ok()?;
+    let observed = cache.revision::<Lease>();
+    leases.iter().all(|lease| lease.revision <= observed).then_some(())
 }
 
 /// Returns the node's NoExecute taints with `timeAdded` filled in.

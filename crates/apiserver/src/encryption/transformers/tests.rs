@@ -1,3 +1,5 @@
+//! Tests of the encryption providers, including values that kube-apiserver wrote.
+
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 
 use super::*;
