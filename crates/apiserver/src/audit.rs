@@ -355,7 +355,18 @@ impl AuditContext {
 
     /// Records the HTTP status code and, after a failure, the `Status`.
     pub(crate) fn set_status(&self, code: u16, failure: Option<&Value>) {
-        self.state.lock().event.response_status = Some(event::response_status(code, failure));
+        let mut state = self.state.lock();
+        let mut status = event::response_status(code, failure);
+
+        // The error of a write may quote its body, such as the data of an invalid Secret.
+        let verb = state.event.operation.as_ref().map(|operation| operation.verb.as_str());
+        let has_body = !matches!(verb, Some("get" | "list" | "watch" | "delete"));
+        let may_quote_body = has_body && !matches!(code, 401 | 404 | 409 | 429);
+        if may_quote_body && state.verdict.level < Level::Request {
+            status.remove_at(&["message"]);
+        }
+
+        state.event.response_status = Some(status);
     }
 
     /// Returns whether [`Self::set_status`] has been called.

@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use apiserver::encryption::offline::find_missing_key;
 use store::offline::StoreState;
 use wire::etcdserverpb::MemberListRequest;
 use wire::etcdserverpb::cluster_client::ClusterClient;
@@ -95,6 +96,7 @@ pub fn create(
 
     // Otherwise the backup could hold values whose key it lacks.
     ensure!(read_keys() == encryption_keys, "the encryption keys are being rotated. Try again.");
+    check_has_encryption_keys(&backup, data_dir, settings)?;
 
     let name = BackupName::new(&backup.manifest, options.trigger, &options.encryption);
     let path = match &options.output {
@@ -155,6 +157,34 @@ fn check_has_store(data_dir: &DataDir, settings: &Settings) -> anyhow::Result<()
         data_dir.dir().display()
     );
     Ok(())
+}
+
+/// Fails if the API server could not decrypt the backup's values with the keys that it contains.
+fn check_has_encryption_keys(
+    backup: &Backup,
+    data_dir: &DataDir,
+    settings: &Settings,
+) -> anyhow::Result<()> {
+    // The administrator has accepted that some values are lost.
+    if settings.apiserver.store.skip_undecodable {
+        return Ok(());
+    }
+
+    let path = match settings.apiserver.encryption.provider_config.as_str() {
+        "" => data_dir.encryption_key_file(),
+        path => path.into(),
+    };
+    let config = std::fs::read(&path).unwrap_or_default();
+
+    match find_missing_key(&config, backup.state.values()) {
+        None => Ok(()),
+        Some(key) => bail!(
+            "the store has values that are encrypted with {key}, but {} is missing or lacks that \
+             key, so a backup could not be restored. Copy the file from another control-plane host \
+             or an earlier backup.",
+            path.display()
+        ),
+    }
 }
 
 /// Returns whether the local member's files have every acknowledged write. A follower may lag, but

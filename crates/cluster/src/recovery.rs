@@ -35,6 +35,8 @@ pub struct Recovered {
     pub old_data: Vec<PathBuf>,
     /// The addresses of the other control-plane hosts, which are no longer members.
     pub former_members: Vec<String>,
+    /// A copy of the administrator's `EncryptionConfiguration` from the backup, if it has one.
+    pub encryption_config: Option<PathBuf>,
 }
 
 /// Completes a restore, reset or rejoin that was interrupted after its commit point. Call this

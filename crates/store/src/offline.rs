@@ -122,6 +122,12 @@ impl StoreState {
         self.0.mvcc.index().len()
     }
 
+    /// Returns the value of every key.
+    pub fn values(&self) -> impl Iterator<Item = &[u8]> {
+        let histories = self.0.mvcc.index().iter();
+        histories.filter_map(|(_, history)| history.live_at(self.revision())?.value.as_deref())
+    }
+
     /// Returns the size of all keys and values, in bytes.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {

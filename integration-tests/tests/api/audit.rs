@@ -137,6 +137,14 @@ async fn default_policy_records_denials_but_no_secret_data() {
         assert_eq!(event["responseStatus"]["code"], 403, "{event}");
         assert_eq!(event["annotations"]["authorization.k8s.io/decision"], "forbid", "{event}");
 
+        // The error quotes the invalid patch.
+        let patch = json!({"data": {"a": "aHVudGVyMg==", "port": 5432}});
+        let call = Call::merge_patch("v1/secrets", "default", frontend.name(), &patch);
+        let reply = fixture.admin.send(frontend, &call).await;
+        let event = fixture.last_event(&reply, "ResponseComplete").await;
+        assert_eq!(event["responseStatus"]["code"], reply.code, "{event}");
+        assert_eq!(event["responseStatus"]["message"], Value::Null, "{event}");
+
         let reply = stranger.send(frontend, &create).await;
         let event = fixture.last_event(&reply, "ResponseStarted").await;
         assert_eq!(event["responseStatus"]["code"], 401, "{event}");

@@ -91,6 +91,16 @@ fn enable_erases_plaintext() -> anyhow::Result<()> {
     expect_output(cli, "secrets-encrypt rotate", "which is not changed")?;
     cli("down")?;
 
+    // A restore hands over the administrator's file, which may have keys that were removed since.
+    cli("backup create --output @/own-file")?;
+    expect_output(cli, "restore @/own-file", "The backup's EncryptionConfiguration is in")?;
+    ensure!(fs::read_to_string(dir.join("pki/restored/encryption-config.yaml"))? == NO_ENCRYPTION);
+    for entry in fs::read_dir(dir)?.flatten() {
+        if entry.file_name().to_string_lossy().starts_with("before-restore-") {
+            fs::remove_dir_all(entry.path())?;
+        }
+    }
+
     // An existing cluster stays as it is.
     cli(&format!("{up} --unset apiserver.encryption.provider_config"))?;
     expect_output(cli, "secrets-encrypt status", "disabled")?;
@@ -120,6 +130,7 @@ fn enable_erases_plaintext() -> anyhow::Result<()> {
     fs::rename(dir.join(KEY_FILE), scratch.path().join("keys"))?;
     expect_error(cli(&up), "keys.yaml is missing")?;
     ensure!(!dir.join(KEY_FILE).exists());
+    expect_error(cli("backup create --output @/no-key"), "could not be restored")?;
     fs::rename(scratch.path().join("keys"), dir.join(KEY_FILE))?;
 
     for (recovery, status) in [

@@ -331,7 +331,9 @@ mod tests {
         assert!(policy.allowing_binding(&user, &request("get", "pods", "")).is_some());
         assert_eq!(
             policy.allowing_binding(&user, &request("get", "pods", "")).as_deref(),
-            Some(r#"RoleBinding "b/ns" of ClusterRole "r" to ServiceAccount "sa/home""#)
+            Some(
+                r#"RBAC: allowed by RoleBinding "b/ns" of ClusterRole "r" to ServiceAccount "sa/home""#
+            )
         );
 
         let elsewhere = Attributes { namespace: "other", ..request("get", "pods", "") };

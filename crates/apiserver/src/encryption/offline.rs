@@ -1,4 +1,4 @@
-//! Encrypts and decrypts stored values without an API server, for `ironclad migrate`.
+//! Encrypts and decrypts stored values without an API server, for `ironclad migrate` and backups.
 
 use std::path::Path;
 
@@ -6,9 +6,12 @@ use api::catalog::Catalog;
 use daemon::Clock;
 use wire::mvccpb::KeyValue;
 
+use super::config::EncryptionConfiguration;
 use super::keyring::Keyring;
+use super::transformers::{describe_key, is_encrypted};
 use super::{DecryptError, Encryption, write_key_file};
 use crate::config::EncryptionConfig;
+use crate::config_file::ConfigFile;
 
 /// The providers of one `EncryptionConfiguration` file.
 #[derive(Debug)]
@@ -46,6 +49,39 @@ impl OfflineEncryption {
         record.value = self.0.current().transformers.encrypt(&record.key, record.value.clone())?;
         Ok(())
     }
+}
+
+/// Returns the first key, such as `aesgcm:key1`, that one of the stored `values` names and that the
+/// `EncryptionConfiguration` in `config` lacks. An invalid configuration lacks every key.
+pub fn find_missing_key<'a>(
+    config: &[u8],
+    values: impl Iterator<Item = &'a [u8]>,
+) -> Option<String> {
+    let file = ConfigFile::from_text("encryption", "", String::from_utf8_lossy(config));
+    let resources = file.parse::<EncryptionConfiguration>().map(|config| config.resources);
+
+    let mut known = Vec::new();
+    for provider in resources.iter().flatten().flat_map(|resource| &resource.providers) {
+        known.extend(provider.kms.iter().map(|kms| format!("kms:{}", kms.name)));
+
+        for (name, config) in [
+            ("aesgcm", &provider.aesgcm),
+            ("aescbc", &provider.aescbc),
+            ("secretbox", &provider.secretbox),
+        ] {
+            let keys = config.iter().flat_map(|config| &config.keys);
+            known.extend(keys.map(|key| format!("{name}:{}", key.name)));
+        }
+    }
+
+    // A configured name may itself contain colons and any other character.
+    let describe = |key: &String| {
+        let (provider, name) = key.split_once(':').unwrap_or_default();
+        describe_key(format!("k8s:enc:{provider}:v1:{name}:").as_bytes())
+    };
+    let known: Vec<String> = known.iter().map(describe).collect();
+
+    values.filter(|value| is_encrypted(value)).map(describe_key).find(|key| !known.contains(key))
 }
 
 /// Writes the managed key file of a new cluster.

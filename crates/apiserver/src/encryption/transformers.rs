@@ -28,7 +28,9 @@ const MAX_PREFIX_BYTES: usize = 128;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecryptError {
     /// The configuration does not have the key that the value names.
-    #[error("it is encrypted at rest with {0}, and that key is not configured. Restore the key")]
+    #[error(
+        "it is encrypted at rest with {0}, and that key is not configured. Restore the key from a backup or another control-plane host"
+    )]
     MissingKey(String),
     /// The key of that name does not fit.
     #[error("it cannot be decrypted with {0}: the key is wrong or the value is damaged")]

@@ -298,8 +298,8 @@ mod tests {
         let old = json!({"apiVersion": "apps/v1beta1", "kind": "Deployment"});
 
         for (key, value, expected) in [
-            ("secrets/n/a", "k8s:enc:aescbc:v1:key1:...".into(), "at rest (provider aescbc)"),
-            ("x.io/widgets/a", "k8s:enc:kms:v2:vault:...".into(), "at rest (provider kms)"),
+            ("secrets/n/a", "k8s:enc:aescbc:v1:key1:...".into(), "at rest with aescbc:key1"),
+            ("x.io/widgets/a", "k8s:enc:kms:v2:vault:...".into(), "at rest with kms:vault"),
             ("secrets/n/a", secret.slice(..secret.len() - 7), "unexpected EOF"),
             ("pods/n/a", secret, "a Secret under the key of another resource"),
             ("deployments/n/a", as_protobuf(&old, "v1"), "Deployment in apps/v1beta1"),

@@ -236,6 +236,13 @@ pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
     if !is_new_host {
         outln!("This host keeps its own settings and manifests directory.");
     }
+    if let Some(path) = &recovered.encryption_config {
+        outln!(
+            "The backup's EncryptionConfiguration is in {}. If you have removed keys since, add them \
+             to your own file again.",
+            path.display()
+        );
+    }
     print_next_steps(&data_dir, &recovered);
 
     if let Some(address) = manifest.address.filter(|_| is_new_host) {

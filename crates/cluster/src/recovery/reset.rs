@@ -52,7 +52,8 @@ pub fn run(data_dir: &DataDir, options: ResetOptions) -> anyhow::Result<Recovere
     let mut transaction = Transaction::new(data_dir, &host.store_dir, "reset");
     stage_sole_member(&mut transaction, data_dir, &host.store_dir, state)?;
 
-    Ok(Recovered { keys, old_data: transaction.commit()?, former_members: others.addresses() })
+    let old_data = transaction.commit()?;
+    Ok(Recovered { keys, old_data, former_members: others.addresses(), encryption_config: None })
 }
 
 fn check_quorum_is_lost(

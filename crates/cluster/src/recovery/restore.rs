@@ -103,7 +103,17 @@ pub fn run(
         stage_settings(&mut transaction, data_dir, &files)?;
     }
 
-    Ok(Recovered { keys, old_data: transaction.commit()?, former_members: others.addresses() })
+    // The host keeps its own EncryptionConfiguration, which may have dropped the backup's keys.
+    let setting = ["apiserver", "encryption", "provider_config"].map(String::from);
+    let mut encryption_config = None;
+    if let Some(contents) = files.get(&named_file_entry(&setting)) {
+        let path = pki.join(RESTORED_FILES_DIR).join("encryption-config.yaml");
+        transaction.write(&path, contents)?;
+        encryption_config = Some(path);
+    }
+
+    let old_data = transaction.commit()?;
+    Ok(Recovered { keys, old_data, former_members: others.addresses(), encryption_config })
 }
 
 /// Rejects a directory with another cluster, whose containers and addresses would remain.

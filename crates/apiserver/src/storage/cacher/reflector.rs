@@ -370,9 +370,14 @@ async fn list_all(
     }
 
     if on_undecodable == OnUndecodable::Fail && !undecodable.is_empty() {
+        let count = undecodable.len();
+
+        // One example suffices for a missing key, whose values should not be deleted.
+        undecodable
+            .dedup_by(|a, b| matches!(a.cause, DecodeFailure::Encrypted(_)) && a.cause == b.cause);
         let examples = undecodable.iter().take(MAX_REPORTED_VALUES).map(ToString::to_string);
         let examples = examples.collect::<Vec<_>>().join("; ");
-        return Err(UndecodableStore { examples, count: undecodable.len() }.into());
+        return Err(UndecodableStore { examples, count }.into());
     }
     undecodable.iter().for_each(log_undecodable);
 

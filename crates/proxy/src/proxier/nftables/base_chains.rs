@@ -76,8 +76,9 @@ pub(crate) fn replace_table<A: IpFamily>(
         commit_batch(&batch.finalize())
     };
 
-    // Another program may have added objects that `clear` does not handle.
-    write(true).or_else(|error| {
+    // Another program may have changed the table just after `clear` listed it, so try twice. It may
+    // also have added objects that `clear` does not handle.
+    write(true).or_else(|_| write(true)).or_else(|error| {
         write(false)?;
         let error = format!("{error:#}");
         tracing::warn!(error, table = ?name, "failed to flush the nftables table, so it was recreated");
