@@ -304,7 +304,9 @@ fn lazy_root_type(kind: String, declared_schema: DeclaredSchema) -> Ref<Type> {
 
         let mut ty = object_type(&kind, &openapi, 0);
         add_meta_fields(&mut ty);
-        ty.openapi = openapi;
+
+        // The copy lacks the spare capacity that the parser gives every object.
+        ty.openapi = openapi.clone();
         ty
     })
 }

@@ -126,7 +126,7 @@ impl Trigger {
     }
 
     /// Like `own`, but only for changes that match `predicate`. Use it if most objects of the kind
-    /// are irrelevant.
+    /// are irrelevant. It also applies to the initial list, which arrives as additions.
     #[must_use]
     pub const fn own_if(kind: &'static str, predicate: fn(&Delta<'_>) -> bool) -> Self {
         Self { kind, mapper: KeyMapper::Own(predicate) }
@@ -189,6 +189,22 @@ impl DynController {
         cache.keys(primary_kind(self.triggers))
     }
 
+    /// Calls `enqueue` for the objects that are already cached, and then for each change.
+    ///
+    /// Call it before the initial list arrives. The triggers then skip the objects that do not
+    /// concern the controller, which for several controllers is almost every pod.
+    fn subscribe(
+        &self,
+        cache: &Cache,
+        enqueue: impl Fn(Lane, Key) + Clone + Send + Sync + 'static,
+    ) {
+        self.add_event_handlers(cache, enqueue.clone());
+
+        for key in self.keys(cache) {
+            enqueue(Lane::default(), key);
+        }
+    }
+
     /// Registers event handlers that call `enqueue` for each affected key.
     pub fn add_event_handlers(
         &self,
@@ -221,15 +237,11 @@ pub async fn run(
 ) {
     let queue = Queue::named(controller.name, &ctx);
     let handler_queue = queue.clone();
-    controller.add_event_handlers(&cache, move |lane, key| handler_queue.add_to(lane, key));
+    controller.subscribe(&cache, move |lane, key| handler_queue.add_to(lane, key));
 
     tokio::select! {
         () = leading.cancelled() => return queue.stop_metrics(),
         () = cache.wait_for_sync() => {}
-    }
-
-    for key in controller.keys(&cache) {
-        queue.add(key);
     }
 
     tracing::info!(controller = controller.name, "controller started");
@@ -446,5 +458,32 @@ mod tests {
         assert!(is_observed(10, Type::Deleted).await);
         assert!(!is_observed(10, Type::Bookmark).await, "bookmarks are not a backlog");
         assert!(!is_observed(100, Type::Deleted).await, "the wait must be bounded");
+    }
+
+    #[test]
+    fn subscription_enqueues_cached_objects_and_filters_later_ones() {
+        const TRIGGERS: &[Trigger] = &[Trigger::own_if("Pod", |change| change.key.name == "match")];
+        let controller = DynController {
+            name: "test",
+            triggers: TRIGGERS,
+            max_concurrent_reconciles: 1,
+            reconcile: |_, _, _, _| None,
+        };
+
+        let cache = Cache::fake().with_objects(InformerSpec::<Pod>::all(), Vec::new());
+        let add = |name: &str| {
+            let json = serde_json::json!({"metadata": {"name": name}}).to_string().into();
+            let object = Some(pb::Object { json, ..pb::Object::default() });
+            let event = pb::WatchEvent { r#type: Type::Added.into(), object, initial_done: false };
+            cache.apply_event("Pod", event);
+        };
+
+        let (sender, enqueued) = std::sync::mpsc::channel();
+        add("early");
+        controller.subscribe(&cache, move |_, key| sender.send(key.name).unwrap());
+        add("other");
+        add("match");
+
+        assert_eq!(Vec::from_iter(enqueued.try_iter()), ["early", "match"]);
     }
 }

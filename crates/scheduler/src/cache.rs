@@ -316,15 +316,8 @@ impl SchedulerCache {
 
     /// Handles a Service event. Service selectors determine default spread constraints.
     pub fn service_changed(&mut self, key: &Key, new: Option<&Service>) {
-        let selectors = self.snapshot.services.entry(key.namespace.clone()).or_default();
-        match new.and_then(|service| service.spec.as_ref()?.selector.clone()) {
-            Some(selector) => selectors.insert(key.name.clone(), selector),
-            None => selectors.remove(&key.name),
-        };
-
-        if selectors.is_empty() {
-            self.snapshot.services.remove(&key.namespace);
-        }
+        let selector = new.and_then(|service| service.spec.as_ref()?.selector.clone());
+        self.snapshot.services.update(key, selector);
     }
 
     /// Handles a PodDisruptionBudget event.

@@ -43,6 +43,10 @@ const CONNECTIONS: usize = 4;
 /// Maximum number of concurrent requests of one kind.
 const MAX_CONCURRENT_REQUESTS: usize = 128;
 
+/// Maximum number of concurrent Lease renewals. Real nodes do not wait for each other, so this lets
+/// 5,000 nodes keep their schedule while a request takes two seconds.
+const MAX_CONCURRENT_RENEWALS: usize = 1024;
+
 /// Maximum number of status updates per batch.
 const BATCH_PODS: usize = 200;
 
@@ -203,7 +207,12 @@ impl NodeSimulator {
     /// Does the work of the nodes' agents. Never returns.
     async fn simulate(&self) {
         let volumes = local_volumes::run(self.client(0), |node| self.is_simulated(node), &self.ctx);
-        tokio::join!(self.renew_leases(), self.simulate_pods(), volumes);
+        tokio::join!(
+            self.renew_leases(),
+            self.restore_node_conditions(),
+            self.simulate_pods(),
+            volumes
+        );
     }
 
     fn client(&self, index: usize) -> &Client {
@@ -225,8 +234,13 @@ impl NodeSimulator {
     }
 
     fn is_simulated(&self, node: &str) -> bool {
-        let number = node.strip_prefix(self.config.prefix.as_str());
-        number.and_then(|n| n.parse::<usize>().ok()).is_some_and(|n| n < self.config.count)
+        self.index_of(node).is_some()
+    }
+
+    /// Returns the number of a node, or `None` if it is not part of this simulation.
+    fn index_of(&self, node: &str) -> Option<usize> {
+        let index = node.strip_prefix(self.config.prefix.as_str())?.parse().ok()?;
+        (index < self.config.count).then_some(index)
     }
 
     async fn register(&self, index: usize) -> Result<(), Error> {
@@ -251,6 +265,7 @@ impl NodeSimulator {
             "ephemeral-storage": EPHEMERAL_STORAGE, "pods": self.config.pods.to_string()});
         let condition = |kind: &str, is_true: bool, reason: &str| {
             json!({"type": kind, "status": if is_true { "True" } else { "False" }, "reason": reason,
+                "message": "The node is simulated.",
                 "lastHeartbeatTime": Time(now), "lastTransitionTime": Time(now)})
         };
 
@@ -297,22 +312,51 @@ impl NodeSimulator {
     async fn renew_leases(&self) {
         let period = self.config.renew;
         let start_time = self.ctx.clock.monotonic();
-        let due = futures::stream::iter(0_u64..).map(|nth| async move {
-            let at = start_time + period.mul_f64(nth as f64 / self.config.count.max(1) as f64);
-            tokio::time::sleep(at.saturating_sub(self.ctx.clock.monotonic())).await;
-            (nth % self.config.count.max(1) as u64) as usize
-        });
 
-        // Leases become due one at a time, and up to `MAX_CONCURRENT_REQUESTS` renewals run
-        // concurrently.
-        let renewals = due.buffered(1).map(|index| async move {
+        // Each renewal has its own timer. With a single one, a busy host would start only one renewal
+        // per wakeup, and fall further and further behind.
+        let indexes = (0..self.config.count).cycle().zip(0_u64..);
+        let renewals = futures::stream::iter(indexes).map(|(index, nth)| async move {
+            let due = start_time + period.mul_f64(nth as f64 / self.config.count as f64);
+            tokio::time::sleep(due.saturating_sub(self.ctx.clock.monotonic())).await;
+
             let now = MicroTime(self.ctx.clock.now());
             let patch = Patch::Merge(json!({"spec": {"renewTime": now}}));
             let name = self.name(index);
             let result = self.client(index).patch::<Lease>(LEASE_NAMESPACE, &name, "", patch).await;
             self.record_result(&self.counters.renewed, 1, result.map(drop));
         });
-        renewals.buffer_unordered(MAX_CONCURRENT_REQUESTS).for_each(|()| async {}).await;
+
+        let concurrency = self.config.count.clamp(1, MAX_CONCURRENT_RENEWALS);
+        renewals.buffer_unordered(concurrency).for_each(|()| async {}).await;
+    }
+
+    /// Reports nodes as Ready again after the control plane has marked them as unreachable, as a
+    /// node agent does.
+    async fn restore_node_conditions(&self) {
+        let nodes = InformerSpec::<Node>::compact()
+            .labels(&format!("{FLEET_LABEL}={}", self.label()))
+            .project(&["status.conditions"])
+            .index("unreachable", index_unreachable_nodes);
+        let cache = Cache::builder(self.clients[0].clone()).kind(nodes).start(&self.ctx);
+
+        loop {
+            tokio::time::sleep(self.config.renew).await;
+
+            let names = cache.index_values::<Node>("unreachable");
+            let indexes: Vec<usize> = names.iter().filter_map(|name| self.index_of(name)).collect();
+            futures::stream::iter(indexes)
+                .for_each_concurrent(MAX_CONCURRENT_REQUESTS, |index| self.report_ready(index))
+                .await;
+        }
+    }
+
+    async fn report_ready(&self, index: usize) {
+        let status = self.node(index, self.ctx.clock.now()).status.unwrap_or_default();
+        let patch = Patch::Strategic(json!({"status": {"conditions": status.conditions}}));
+
+        let result = self.client(index).patch::<Node>("", &self.name(index), "status", patch).await;
+        self.record_result(&self.counters.statuses_written, 1, result.map(drop));
     }
 
     fn record_result(&self, counter: &AtomicU64, count: u64, result: Result<(), Error>) {
@@ -496,6 +540,15 @@ impl NodeSimulator {
         outln!("{} nodes removed", removed.context("cannot remove the nodes")?);
         Ok(())
     }
+}
+
+/// Index function: the name of a node that has missed its heartbeats.
+fn index_unreachable_nodes(node: &Node) -> Vec<String> {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let is_unreachable =
+        conditions.any(|condition| condition.reason.as_deref() == Some("NodeStatusUnknown"));
+
+    Vec::from_iter(node.metadata.name.clone().filter(|_| is_unreachable))
 }
 
 /// Returns the pod's next transition, or `None` if it is not bound to a node.

@@ -18,6 +18,9 @@ const BEHAVIOR_ANNOTATION: &str = "ironclad.io/simulate";
 /// Delay before a crashed container restarts.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
+/// Delay before a pod's Ready condition is corrected: the kubelet's status sync period.
+const RECOVERY_DELAY: Duration = Duration::from_secs(10);
+
 /// Exit code of a failed container.
 const FAILURE_EXIT_CODE: i32 = 1;
 
@@ -45,6 +48,8 @@ pub(crate) enum PodTransition {
     Crash,
     /// The containers restart.
     Restart,
+    /// The pod, which was marked as not ready while its node was unreachable, is ready again.
+    Recover,
     /// The containers complete successfully.
     Succeed,
     /// The containers fail permanently.
@@ -92,6 +97,7 @@ pub(crate) fn next_transition(
         "Running" if containers.iter().any(|c| !c.ready) => {
             Some((PodTransition::Restart, RESTART_DELAY))
         }
+        "Running" if is_marked_not_ready(pod) => Some((PodTransition::Recover, RECOVERY_DELAY)),
         "Running" if behavior == "running" => None,
         "Running" => {
             let transition = match (policy, fails) {
@@ -106,6 +112,11 @@ pub(crate) fn next_transition(
     }
 }
 
+fn is_marked_not_ready(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "False")
+}
+
 /// Returns the status merge patch for a transition, or `None` for `Stop`.
 pub(crate) fn status_patch(
     pod: &Pod,
@@ -115,7 +126,9 @@ pub(crate) fn status_patch(
 ) -> Option<Value> {
     let (phase, ready, reason) = match transition {
         PodTransition::Stop => return None,
-        PodTransition::Start | PodTransition::Restart => ("Running", true, None),
+        PodTransition::Start | PodTransition::Restart | PodTransition::Recover => {
+            ("Running", true, None)
+        }
         PodTransition::Crash => ("Running", false, Some("ContainersNotReady")),
         PodTransition::Succeed => ("Succeeded", false, Some("PodCompleted")),
         PodTransition::Fail => ("Failed", false, Some("PodFailed")),
@@ -195,10 +208,14 @@ fn container_status(
     let waiting = json!({"waiting": {"reason": "CrashLoopBackOff"}});
     let started = json!({"running": {"startedAt": Time(now)}});
     let (state, last_state) = match transition {
+        PodTransition::Recover if previous.is_some() => return json!(previous),
         PodTransition::Crash => (waiting, Some(terminated(FAILURE_EXIT_CODE, "Error"))),
         PodTransition::Fail => (terminated(FAILURE_EXIT_CODE, "Error"), None),
         PodTransition::Succeed => (terminated(0, "Completed"), None),
-        PodTransition::Start | PodTransition::Restart | PodTransition::Stop => {
+        PodTransition::Start
+        | PodTransition::Restart
+        | PodTransition::Recover
+        | PodTransition::Stop => {
             (started, previous.and_then(|s| s.last_state.as_ref()).map(|s| json!(s)))
         }
     };
@@ -323,5 +340,19 @@ mod tests {
         assert_eq!(due(1), due(1));
         assert!((1..20).any(|seed| due(seed) != due(1)));
         assert!((1..200).all(|seed| (500..1500).contains(&due(seed).as_millis())));
+    }
+
+    #[test]
+    fn pod_of_an_unreachable_node_recovers_without_a_restart() {
+        let mut pod = pod("Always");
+        simulate(&mut pod, CONFIG, 9);
+        let healthy = pod.status.clone();
+
+        let conditions = pod.status.as_mut().unwrap().conditions.as_mut().unwrap();
+        let ready = conditions.iter_mut().find(|condition| condition.type_ == "Ready").unwrap();
+        ready.status = "False".into();
+
+        assert_eq!(simulate(&mut pod, CONFIG, 9), [PodTransition::Recover]);
+        assert_eq!(pod.status, healthy);
     }
 }

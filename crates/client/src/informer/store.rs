@@ -20,6 +20,10 @@ use crate::client::{Key, Object};
 /// eviction. This bounds bursts, because the allocator is slow to return memory.
 const MAX_NEWLY_PARSED: usize = 256;
 
+/// Number of objects that index queries may leave parsed between two evictions. It is higher,
+/// because a controller rereads all pods of a workload for each change. A parsed pod takes 6 KiB.
+const MAX_PARSED_BY_QUERIES: usize = 8192;
+
 /// A cached object of any kind.
 pub(crate) trait CachedObject: Any + Send + Sync {
     fn meta(&self) -> &ObjectMeta;
@@ -156,9 +160,13 @@ impl Store {
         self.objects.values().map(|entry| self.parse_and_retain(entry)).collect()
     }
 
-    /// Returns the object and keeps it parsed until it is evicted.
+    /// Returns the object and keeps it parsed until it is evicted, unless too many are parsed.
     fn parse_and_retain(&self, entry: &StoreEntry) -> Arc<dyn CachedObject> {
         entry.recently_read.store(true, Ordering::Relaxed);
+        if self.newly_parsed.load(Ordering::Relaxed) >= MAX_PARSED_BY_QUERIES {
+            return self.peek(entry);
+        }
+
         let parse = || {
             self.newly_parsed.fetch_add(1, Ordering::Relaxed);
             self.peek(entry)
@@ -430,5 +438,22 @@ mod tests {
 
         assert_eq!(names(&store, "n2"), ["a", "b"]);
         assert_eq!(store.resume_revision(), 8);
+    }
+
+    #[test]
+    fn index_queries_keep_a_bounded_number_of_objects_parsed() {
+        let mut store = store();
+        let count = MAX_PARSED_BY_QUERIES + 100;
+        for number in 0..count {
+            let pod = pod(&format!("p-{number}"), "n1", 1);
+            let json = serde_json::to_vec(&pod).unwrap();
+            store.put(pod, Some(&json), at(1));
+        }
+        store.evict_parsed();
+
+        assert_eq!(names(&store, "n1").len(), count);
+
+        let parsed = store.objects.values().filter(|entry| entry.parsed.get().is_some());
+        assert_eq!(parsed.count(), MAX_PARSED_BY_QUERIES);
     }
 }

@@ -17,6 +17,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 
 use crate::framework::pod_claims::{ExtendedResources, PodClaim, pod_claims};
 use crate::framework::profile::Profile;
+use crate::framework::service_selectors::{ServiceSelectors, contains_all_labels};
 use crate::framework::slim_pod::{Container, InlineDisk, Pod, PodSpec, Volume};
 
 /// The topology key whose domains are single nodes.
@@ -365,20 +366,10 @@ pub enum SpreadSelector {
     },
 }
 
-/// Service selectors, keyed by namespace and then by Service name.
-pub type Services = HashMap<String, BTreeMap<String, BTreeMap<String, String>>>;
-
-fn contains_all_labels(
-    labels: &BTreeMap<String, String>,
-    required: &BTreeMap<String, String>,
-) -> bool {
-    required.iter().all(|(key, value)| labels.get(key) == Some(value))
-}
-
 impl SpreadSelector {
     /// Returns the selector for the pod's default constraints, or `None` if it has neither a
     /// Service nor a replicating controller. Upstream: `helper.DefaultSelector`.
-    pub(crate) fn default_for(pod: &Pod, services: &Services) -> Option<Self> {
+    pub(crate) fn default_for(pod: &Pod, services: &ServiceSelectors) -> Option<Self> {
         let meta = &pod.metadata;
         let same_controller = meta.owner_references.iter().flatten().any(|owner| {
             let kind = (owner.api_version.as_str(), owner.kind.as_str());
@@ -389,11 +380,9 @@ impl SpreadSelector {
                 )
         });
 
-        let in_namespace = meta.namespace.as_ref().and_then(|namespace| services.get(namespace));
-        let selectors = in_namespace.into_iter().flat_map(BTreeMap::values);
-        let matching = selectors
-            .filter(|s| meta.labels.as_ref().is_some_and(|labels| contains_all_labels(labels, s)));
-        let labels: BTreeMap<String, String> = matching.flat_map(BTreeMap::clone).collect();
+        let namespace = meta.namespace.as_deref().unwrap_or_default();
+        let labels = meta.labels.as_ref().map(|labels| services.merge_matching(namespace, labels));
+        let labels = labels.unwrap_or_default();
 
         (same_controller || !labels.is_empty()).then_some(Self::Default { labels, same_controller })
     }
@@ -731,7 +720,7 @@ mod tests {
     fn default_constraints_count_pods_of_the_same_service() {
         let web = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
         let mut snapshot = crate::framework::snapshot::Snapshot::default();
-        snapshot.services.entry("ns".into()).or_default().insert("s".into(), web);
+        snapshot.services.update(&Key::new("ns", "s"), Some(web));
 
         let [own, other, other_namespace] =
             [("ns", "web"), ("ns", "db"), ("far", "web")].map(|(ns, app)| {
@@ -751,7 +740,7 @@ mod tests {
     fn default_selector_combines_services_and_controller() {
         let web = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
         let mut snapshot = crate::framework::snapshot::Snapshot::default();
-        snapshot.services.entry("ns".into()).or_default().insert("s".into(), web);
+        snapshot.services.update(&Key::new("ns", "s"), Some(web));
 
         let pods = [("ReplicaSet", "web"), ("ReplicaSet", "db"), ("Other", "web"), ("Other", "db")];
         let pod_infos = pods.map(|(kind, app)| {

@@ -17,10 +17,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::dra::DraCache;
 use crate::framework::pod_info::{
-    Namespaces, NonZeroRequests, PodInfo, PodRequests, PodSignature, Resources, Services,
-    SpreadSelector,
+    Namespaces, NonZeroRequests, PodInfo, PodRequests, PodSignature, Resources, SpreadSelector,
 };
 use crate::framework::profile::Profiles;
+use crate::framework::service_selectors::ServiceSelectors;
 use crate::framework::slim_pod::Pod;
 use crate::framework::storage::StorageCache;
 
@@ -269,7 +269,7 @@ pub struct Snapshot {
     /// Namespace labels, for affinity terms.
     pub namespaces: Namespaces,
     /// Service selectors, for default spread constraints.
-    pub services: Services,
+    pub services: ServiceSelectors,
     /// PodDisruptionBudgets, for preemption.
     pub pdbs: BTreeMap<Key, PdbInfo>,
     /// Claims, volumes and the other storage objects.
