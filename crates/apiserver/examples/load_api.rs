@@ -115,7 +115,7 @@ impl LoadConfig {
 }
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 // The generator competes with the servers for CPU, and two threads would spend a third of their
 // time waking each other.

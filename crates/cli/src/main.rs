@@ -13,7 +13,7 @@ use cmd::{
 
 /// The same allocator as the standalone API server, which is the busiest component.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 mod cmd;
 mod context;

@@ -3,7 +3,7 @@
 /// Objects are trees of small, short-lived allocations, on which glibc's allocator spends a quarter
 /// of the CPU time.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> std::process::ExitCode {
     daemon::start("controller-manager", controller_manager::run)

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The same allocator as the daemon's.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() {
     daemon::runtime().unwrap().block_on(serve());

@@ -1,8 +1,8 @@
 //! The `ironclad-ingress` daemon.
 
-/// mimalloc is faster for the many small allocations of a request.
+/// jemalloc is faster for the many small allocations of a request.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> std::process::ExitCode {
     daemon::start("ingress", ingress::run)

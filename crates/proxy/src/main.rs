@@ -1,8 +1,8 @@
 //! The `ironclad-proxy` daemon.
 
-/// Unlike glibc's allocator, mimalloc returns the memory of the initial list to the OS.
+/// Unlike glibc's allocator, jemalloc returns the memory of the initial list to the OS.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> std::process::ExitCode {
     daemon::start("proxy", proxy::run)

@@ -3,7 +3,7 @@
 /// API objects are trees of small, short-lived allocations. With glibc's allocator they cost a
 /// quarter of the CPU time.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> std::process::ExitCode {
     daemon::start("scheduler", scheduler::run)

@@ -1,5 +1,9 @@
 //! The `ironclad-store` binary.
 
+/// Returns the memory of a burst of writes to the OS.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 fn main() -> std::process::ExitCode {
     store::cmd::main()
 }

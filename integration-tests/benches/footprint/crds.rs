@@ -12,7 +12,7 @@ use rand::seq::IndexedRandom as _;
 use serde_json::{Map, Value, json};
 use tokio::time::sleep;
 
-use crate::usage::{Usage, report_change};
+use crate::usage::{Usage, report_memory_change};
 use crate::workloads::{NAMESPACE, start_control_plane};
 
 const CRD_COUNT: usize = 185;
@@ -63,11 +63,11 @@ pub(crate) async fn run() -> anyhow::Result<()> {
         integration_tests::store_cluster::eventually("the CRD is served", create).await?;
     }
 
-    let scenario = format!("{CRD_COUNT} CRDs ({} MB of JSON): memory", json_bytes / 1_000_000);
+    let scenario = format!("{CRD_COUNT} CRDs ({} MB of JSON)", json_bytes / 1_000_000);
     for (delay_s, moment) in [(30, "after 30 seconds"), (690, "after 12 minutes")] {
         sleep(Duration::from_secs(delay_s)).await;
         let after = Usage::of(&cluster)?;
-        report_change(&format!("{scenario} {moment}"), before.resident_mib, after.resident_mib);
+        report_memory_change(&format!("{scenario} {moment}"), before, after);
     }
 
     Ok(())

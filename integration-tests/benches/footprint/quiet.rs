@@ -11,7 +11,7 @@ use rand::distr::{Alphanumeric, SampleString as _};
 use serde_json::{Value, from_value, json};
 use tokio::time::sleep;
 
-use crate::usage::{Usage, report, report_change};
+use crate::usage::{Usage, report, report_change, report_memory_change};
 use crate::workloads::{NAMESPACE, start_control_plane};
 
 /// How long startup work may take to subside.
@@ -34,7 +34,7 @@ pub(crate) async fn idle_writes() -> anyhow::Result<()> {
 
     let rate = (after.written_bytes - before.written_bytes) / 1000.0 / REST_TIME.as_secs_f64();
     report("Idle one-node cluster: disk writes", format_args!("{rate:.1} kB/s"));
-    report_change("Idle one-node cluster: memory", before.resident_mib, after.resident_mib);
+    report_memory_change("Idle one-node cluster", before, after);
     Ok(())
 }
 
@@ -46,7 +46,7 @@ pub(crate) async fn after_rewrites() -> anyhow::Result<()> {
         measure_burst::<ConfigMap>(3900, Duration::from_millis(200), patch).await?;
 
     let scenario = "12 minutes after 3,900 ConfigMap rewrites";
-    report_change(&format!("{scenario}: memory"), before.resident_mib, after.resident_mib);
+    report_memory_change(scenario, before, after);
     report_change(&format!("{scenario}: disk"), before.store_mib, after.store_mib);
     Ok(())
 }

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use client::Client;
 use client::client::Scope;
+use futures::{StreamExt as _, TryStreamExt as _};
 use integration_tests::{Cluster, SimulatedNodes, binary_path};
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Event, Node};
 use tokio::time::sleep;
 
 use crate::chart::{self, Sample};
@@ -16,6 +17,7 @@ use crate::workloads::{create_application, start_control_plane};
 
 const NODES_PER_DEPLOYMENT: u32 = 10;
 const REPLICAS: u32 = 300;
+const CONCURRENT_CREATES: usize = 10;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
@@ -50,9 +52,7 @@ async fn measure(nodes: u32) -> anyhow::Result<Sample> {
     wait_for_count("nodes", nodes, async || untainted_nodes(&client).await).await?;
 
     let started_at = Instant::now();
-    for number in 0..deployments {
-        create_application(&client, &format!("app-{number}"), REPLICAS).await?;
-    }
+    create_applications(&client, deployments).await?;
     wait_for_count("pods", pods, async || ready_pods(&client).await).await?;
     let ready_s = started_at.elapsed().as_secs_f64();
     report(&format!("{scenario}: time until Ready"), format_args!("{ready_s:.0} s"));
@@ -70,7 +70,27 @@ async fn measure(nodes: u32) -> anyhow::Result<Sample> {
     cluster.kill()?;
     measure_start(&cluster, nodes, &format!("{scenario}, kill -9")).await?;
 
+    let unreachable = unreachable_nodes(&cluster.client()?).await?;
+    report(&format!("{scenario}: nodes marked unreachable"), format_args!("{unreachable}"));
+
     Ok(Sample { nodes, ready_s, resident_mib: running.resident_mib })
+}
+
+async fn create_applications(client: &Client, count: u32) -> anyhow::Result<()> {
+    let create =
+        async |number| create_application(client, &format!("app-{number}"), REPLICAS).await;
+    futures::stream::iter(0..count)
+        .map(create)
+        .buffer_unordered(CONCURRENT_CREATES)
+        .try_collect()
+        .await
+}
+
+/// Counts the nodes that were marked as unreachable, although they kept sending heartbeats.
+async fn unreachable_nodes(client: &Client) -> anyhow::Result<usize> {
+    let scope = Scope { fields: "reason=NodeNotReady".into(), ..Scope::default() };
+    let (events, _revision) = client.list::<Event>(&scope).await?;
+    Ok(events.len())
 }
 
 async fn measure_start(cluster: &Cluster, nodes: u32, scenario: &str) -> anyhow::Result<()> {
@@ -78,6 +98,15 @@ async fn measure_start(cluster: &Cluster, nodes: u32, scenario: &str) -> anyhow:
     cluster.up()?;
     let elapsed_s = started_at.elapsed().as_secs_f64();
     report(&format!("{scenario}: time to start"), format_args!("{elapsed_s:.0} s"));
+
+    // The scheduler and the controllers fill their caches after the API server is ready.
+    let client = cluster.client()?;
+    let pods = ready_pods(&client).await?;
+    create_application(&client, &format!("probe-{pods}"), 1).await?;
+    wait_for_count("pods", pods + 1, async || ready_pods(&client).await).await?;
+
+    let elapsed_s = started_at.elapsed().as_secs_f64();
+    report(&format!("{scenario}: new pod Ready after"), format_args!("{elapsed_s:.0} s"));
 
     settled_usage(cluster, nodes, &format!("{scenario}: memory")).await.map(drop)
 }

@@ -21,7 +21,8 @@ const MIN_MINUTES: u32 = 30;
 /// How far a peak in the last third of the run may exceed the peak in the middle third.
 const TOLERANCE: f64 = 1.15;
 
-const COLUMNS: [&str; 3] = ["memory (MiB)", "data directory (MiB)", "file descriptors"];
+/// Memory is the heap, because pages of the binary that the kernel drops could hide a leak.
+const COLUMNS: [&str; 3] = ["heap (MiB)", "data directory (MiB)", "file descriptors"];
 
 pub(crate) async fn run(minutes: u32) -> anyhow::Result<()> {
     ensure!(minutes >= MIN_MINUTES, "a soak needs at least {MIN_MINUTES} minutes");
@@ -46,10 +47,10 @@ pub(crate) async fn run(minutes: u32) -> anyhow::Result<()> {
         }
         ensure!(replaced > replaced_before, "no pod was running in minute {minute}");
 
-        let Usage { resident_mib, file_descriptors, .. } = Usage::of(&cluster)?;
+        let Usage { heap_mib, file_descriptors, .. } = Usage::of(&cluster)?;
         let disk_mib = disk_mib(cluster.dir())?;
-        println!("{minute}, {replaced}, {resident_mib:.0}, {disk_mib:.0}, {file_descriptors}");
-        samples.push([resident_mib, disk_mib, file_descriptors]);
+        println!("{minute}, {replaced}, {heap_mib:.0}, {disk_mib:.0}, {file_descriptors}");
+        samples.push([heap_mib, disk_mib, file_descriptors]);
     }
 
     // A restart would have reset the usage.

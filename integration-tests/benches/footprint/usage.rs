@@ -59,3 +59,10 @@ pub(crate) fn report(measurement: &str, result: std::fmt::Arguments<'_>) {
 pub(crate) fn report_change(measurement: &str, before_mib: f64, after_mib: f64) {
     report(measurement, format_args!("{before_mib:.0} MiB -> {after_mib:.0} MiB"));
 }
+
+/// Prints the memory before and after a scenario. The heap is the steadier number, because the
+/// kernel may drop pages of the binary at any time.
+pub(crate) fn report_memory_change(scenario: &str, before: Usage, after: Usage) {
+    report_change(&format!("{scenario}: memory"), before.resident_mib, after.resident_mib);
+    report_change(&format!("{scenario}: heap"), before.heap_mib, after.heap_mib);
+}
