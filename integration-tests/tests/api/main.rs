@@ -17,3 +17,4 @@ mod protocol;
 mod proxy;
 mod scheduler;
 mod security;
+mod simulator;
