@@ -83,6 +83,9 @@ fn check_priorities(cluster: &Cluster, container_pid: i32) -> anyhow::Result<()>
             threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
         let nice = |stat: String| Some(stat.rsplit(')').next()?.split(' ').nth(17)?.to_owned());
 
+        // The allocator starts its threads before `main`. They only return unused memory.
+        let stats = stats.filter(|stat| !stat.contains("(jemalloc_bg_thd)"));
+
         let mut values: Vec<String> = stats.filter_map(nice).collect();
         values.dedup();
         Ok(values)
