@@ -418,7 +418,8 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
     let driver_dir = tempfile::tempdir()?;
     let disks = FakeCsiDriver {
         disks: driver_dir.path().to_owned(),
-        socket: driver_dir.path().join("csi.sock"),
+        // Other tests take and release `/var/lib/kubelet` at any time.
+        socket: cluster.dir().join("node/plugins/csi.sock"),
         mounts: Arc::default(),
         expanded: Arc::default(),
         unpublish_failures: Arc::default(),
@@ -454,6 +455,9 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
             "{name} read something else"
         );
     }
+    let paths: Vec<_> = disks.mounts.lock().keys().cloned().collect();
+    ensure!(paths.iter().all(|path| path.starts_with(cluster.dir())), "{paths:?}");
+
     let contexts: Vec<_> = disks.mounts.lock().values().cloned().collect();
     ensure!(contexts.len() == 3, "one for the node and one for each pod: {contexts:?}");
     let has = |key: &str, value: &str| {

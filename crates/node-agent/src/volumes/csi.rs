@@ -275,7 +275,7 @@ impl VolumeManager {
             volume_id: source.handle.clone(),
             publish_context,
             staging_target_path: staging,
-            target_path: self.drivers.driver_path(&target),
+            target_path: self.drivers.driver_path(&driver, &target),
             volume_capability: Some(capability),
             readonly: source.read_only,
             secrets: self.fetch_secret(source.publish_secret.as_ref()).await?,
@@ -323,7 +323,7 @@ impl VolumeManager {
         }
 
         fs::create_dir_all(dir)?;
-        let staging = self.drivers.driver_path(dir);
+        let staging = self.drivers.driver_path(driver, dir);
         let request = pb::NodeStageVolumeRequest {
             volume_id: source.handle.clone(),
             publish_context: publish_context.clone(),
@@ -365,10 +365,10 @@ impl VolumeManager {
 
         let request = pb::NodeExpandVolumeRequest {
             volume_id: source.handle.clone(),
-            volume_path: self.drivers.driver_path(&target),
+            volume_path: self.drivers.driver_path(&driver, &target),
             capacity_range: Some(pb::CapacityRange { required_bytes: bytes, limit_bytes: 0 }),
             staging_target_path: if needs_staging {
-                self.drivers.driver_path(&staging)
+                self.drivers.driver_path(&driver, &staging)
             } else {
                 String::new()
             },
@@ -454,7 +454,7 @@ impl VolumeManager {
 
             let request = pb::NodeUnpublishVolumeRequest {
                 volume_id: record.volume_handle.clone(),
-                target_path: self.drivers.driver_path(&target),
+                target_path: self.drivers.driver_path(&driver, &target),
             };
 
             let result =
@@ -469,7 +469,7 @@ impl VolumeManager {
             if staging.exists() && !self.is_used_by_other_pod(&volume_dir, &record) {
                 let request = pb::NodeUnstageVolumeRequest {
                     volume_id: record.volume_handle.clone(),
-                    staging_target_path: self.drivers.driver_path(&staging),
+                    staging_target_path: self.drivers.driver_path(&driver, &staging),
                 };
 
                 let result =

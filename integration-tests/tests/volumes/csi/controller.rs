@@ -153,6 +153,7 @@ async fn sidecar(
     cluster: &Cluster,
     watcher: &ClusterWatcher,
     dir: &Path,
+    socket: &Path,
 ) -> anyhow::Result<Command> {
     let example = repo_path("docs/examples/csi-controller.yaml");
     cluster.run_cli(&["apply", "-f", &example.to_string_lossy()])?;
@@ -166,7 +167,8 @@ async fn sidecar(
 
     let mut command = Command::new(binary_path("ironclad")?);
     command
-        .args(["csi-controller", "--csi-address", "csi.sock", "--account-dir", "."])
+        .args(["csi-controller", "--account-dir", ".", "--csi-address"])
+        .arg(socket)
         .envs([("KUBERNETES_SERVICE_HOST", "127.0.0.1"), ("KUBERNETES_SERVICE_PORT", "6443")])
         .current_dir(dir)
         .kill_on_drop(true);
@@ -228,7 +230,7 @@ pub(super) async fn check_provisioning(
     watcher: &ClusterWatcher,
     disks: &FakeCsiDriver,
 ) -> anyhow::Result<()> {
-    let mut command = sidecar(cluster, watcher, &disks.disks).await?;
+    let mut command = sidecar(cluster, watcher, &disks.disks, &disks.socket).await?;
     wait_for("the sidecar rejects a driver that has not opted in", async || {
         let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await??;
         Ok(String::from_utf8_lossy(&output.stderr).contains("lacks the annotation"))

@@ -88,8 +88,17 @@ impl CsiDriverRegistry {
         Self { data_dir: dir.to_owned(), kubelet_dir: link_kubelet_dir(dir), ..Self::default() }
     }
 
-    /// Translates a path in the data directory to the path that drivers use.
-    pub(crate) fn driver_path(&self, path: &Path) -> String {
+    /// Translates a path in the data directory to the path that `driver` uses.
+    ///
+    /// A driver that registers a socket in the data directory was configured for that directory,
+    /// usually because another cluster owned `/var/lib/kubelet`. It keeps these paths when
+    /// `/var/lib/kubelet` becomes free: its container does not mount that path, and CSI requires
+    /// the same path for publishing and unpublishing.
+    pub(crate) fn driver_path(&self, driver: &CsiDriver, path: &Path) -> String {
+        if driver.socket.starts_with(&self.data_dir) {
+            return path.display().to_string();
+        }
+
         let rest = path.strip_prefix(&self.data_dir);
         rest.map_or_else(|_| path.to_owned(), |rest| self.kubelet_dir.join(rest))
             .display()
@@ -313,14 +322,22 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_translated_to_kubelet_dir() {
+    fn paths_follow_the_directory_of_the_driver_socket() {
         let drivers = CsiDriverRegistry {
             data_dir: "/data/node".into(),
             kubelet_dir: KUBELET_DIR.into(),
             ..CsiDriverRegistry::default()
         };
-        assert_eq!(drivers.driver_path(Path::new("/data/node/pods/u")), "/var/lib/kubelet/pods/u");
-        assert_eq!(drivers.driver_path(Path::new("/elsewhere")), "/elsewhere");
+
+        for (socket, path, expected) in [
+            ("/var/lib/kubelet/plugins/d/csi.sock", "/data/node/pods/u", "/var/lib/kubelet/pods/u"),
+            ("/var/lib/kubelet/plugins/d/csi.sock", "/elsewhere", "/elsewhere"),
+            ("/data/node/plugins/d/csi.sock", "/data/node/pods/u", "/data/node/pods/u"),
+            ("/run/d/csi.sock", "/data/node/pods/u", "/var/lib/kubelet/pods/u"),
+        ] {
+            let driver = CsiDriver { socket: socket.into(), ..CsiDriver::default() };
+            assert_eq!(drivers.driver_path(&driver, Path::new(path)), expected, "{socket}");
+        }
     }
 
     #[tokio::test]
