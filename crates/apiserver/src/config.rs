@@ -63,7 +63,8 @@ pub struct StoreConfig {
     /// The compaction interval in seconds, or 0 to disable compaction. Watches and continue tokens
     /// from compacted revisions expire. kube-apiserver: `--etcd-compaction-interval`.
     pub compaction_interval_s: u64,
-    /// How long Events are kept, in seconds, plus up to a minute. kube-apiserver: `--event-ttl`.
+    /// How long Events are kept, in seconds, plus up to a minute, or 0 to keep them until they are
+    /// deleted. A change does not affect existing Events. kube-apiserver: `--event-ttl`.
     pub event_ttl_s: u32,
     /// Start even if stored values cannot be decoded. Their objects appear to be deleted, so the
     /// garbage collector deletes their dependents.

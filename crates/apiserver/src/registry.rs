@@ -65,7 +65,7 @@ pub(crate) struct Registry {
 /// The settings that the registry needs.
 pub(crate) struct RegistryOptions {
     pub(crate) service_network: ServiceNetwork,
-    /// How long Events are kept.
+    /// How long Events are kept. Zero disables their expiry.
     pub(crate) event_ttl: Duration,
 }
 

@@ -298,9 +298,13 @@ async fn repeated_pod_spec_is_still_validated_and_admitted() {
     assert_eq!(send("e", "i").await.0, 403);
 }
 
-#[tokio::test]
-async fn events_are_stored_with_a_one_hour_ttl() {
-    let (servers, rest) = start().await;
+/// Creates an Event on a server with `settings`, and returns the TTL of its store lease in seconds,
+/// or `None` if it has no lease.
+async fn stored_event_ttl(settings: &[&str]) -> Option<i64> {
+    let mut servers = ApiServers::prepare(1).unwrap();
+    super::auth_backend::start_with(&mut servers, settings).await;
+
+    let rest = servers.rest(0).await.unwrap();
     let event = json!({"metadata": {"name": "e"}, "involvedObject": {"namespace": "default"}});
     post(&rest, "/api/v1/namespaces/default/events", event).await;
 
@@ -310,8 +314,20 @@ async fn events_are_stored_with_a_one_hour_ttl() {
         serde_json::from_str(&text.unwrap()).unwrap()
     };
 
-    let lease = etcdctl(&["get", "/registry/events/default/e"])["kvs"][0]["lease"].as_i64();
-    let ttl_seconds =
-        etcdctl(&["lease", "timetolive", &format!("{:x}", lease.unwrap())])["ttl"].as_i64();
+    let stored = etcdctl(&["get", "/registry/events/default/e"]);
+    assert_eq!(stored["count"], 1);
+
+    let lease = stored["kvs"][0]["lease"].as_i64()?;
+    Some(etcdctl(&["lease", "timetolive", &format!("{lease:x}")])["ttl"].as_i64().unwrap())
+}
+
+#[tokio::test]
+async fn events_are_stored_with_a_one_hour_ttl() {
+    let ttl_seconds = stored_event_ttl(&[]).await;
     assert!((3600..=3660).contains(&ttl_seconds.unwrap()), "{ttl_seconds:?}");
+}
+
+#[tokio::test]
+async fn event_ttl_of_zero_disables_expiry() {
+    assert_eq!(stored_event_ttl(&["store.event_ttl_s=0"]).await, None);
 }
