@@ -18,11 +18,24 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The first third of the run fills the histories, which takes two compactions.
 const MIN_MINUTES: u32 = 30;
 
-/// How far a peak in the last third of the run may exceed the peak in the middle third.
+/// How far the median of the last third of the run may exceed that of the middle third. Peaks
+/// are not comparable, because the store's size rises and falls with snapshots and compactions.
 const TOLERANCE: f64 = 1.15;
 
 /// Memory is the heap, because pages of the binary that the kernel drops could hide a leak.
-const COLUMNS: [&str; 3] = ["heap (MiB)", "data directory (MiB)", "file descriptors"];
+const COLUMNS: [&str; 4] = ["heap (MiB)", "store (MiB)", "other files (MiB)", "file descriptors"];
+
+/// Logs in the data directory. They grow until they are rotated, which takes hours, so their size
+/// is printed but not compared.
+const ROTATED_LOGS: [&str; 4] = [
+    "ironclad.log",
+    "ironclad.log.previous",
+    "node/containerd/containerd.log",
+    "node/containerd/containerd.log.previous",
+];
+
+/// One value for each of `COLUMNS`.
+type Sample = [f64; COLUMNS.len()];
 
 pub(crate) async fn run(minutes: u32) -> anyhow::Result<()> {
     ensure!(minutes >= MIN_MINUTES, "a soak needs at least {MIN_MINUTES} minutes");
@@ -38,7 +51,7 @@ pub(crate) async fn run(minutes: u32) -> anyhow::Result<()> {
     let mut samples = Vec::new();
     let mut replaced = 0;
 
-    println!("minute, pods replaced, {}", COLUMNS.join(", "));
+    println!("minute, pods replaced, {}, logs (MiB)", COLUMNS.join(", "));
     for minute in 1..=minutes {
         let replaced_before = replaced;
         while started_at.elapsed() < SAMPLE_INTERVAL * minute {
@@ -47,10 +60,14 @@ pub(crate) async fn run(minutes: u32) -> anyhow::Result<()> {
         }
         ensure!(replaced > replaced_before, "no pod was running in minute {minute}");
 
-        let Usage { heap_mib, file_descriptors, .. } = Usage::of(&cluster)?;
-        let disk_mib = disk_mib(cluster.dir())?;
-        println!("{minute}, {replaced}, {heap_mib:.0}, {disk_mib:.0}, {file_descriptors}");
-        samples.push([heap_mib, disk_mib, file_descriptors]);
+        let Usage { heap_mib, store_mib, file_descriptors, .. } = Usage::of(&cluster)?;
+        let logs_mib = rotated_logs_mib(&cluster)?;
+        let other_mib = disk_mib(cluster.dir())? - store_mib - logs_mib;
+
+        let sample = [heap_mib, store_mib, other_mib, file_descriptors];
+        let values = sample.map(|value| format!("{value:.0}")).join(", ");
+        println!("{minute}, {replaced}, {values}, {logs_mib:.0}");
+        samples.push(sample);
     }
 
     // A restart would have reset the usage.
@@ -76,17 +93,27 @@ async fn delete_oldest_pod(client: &Client) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-fn check_is_flat(samples: &[[f64; 3]]) -> anyhow::Result<()> {
+fn rotated_logs_mib(cluster: &Cluster) -> anyhow::Result<f64> {
+    let paths = ROTATED_LOGS.map(|log| cluster.dir().join(log));
+    paths.iter().filter(|path| path.exists()).map(|path| disk_mib(path)).sum()
+}
+
+fn median(samples: &[Sample], column: usize) -> f64 {
+    let mut values: Vec<f64> = samples.iter().map(|sample| sample[column]).collect();
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
+fn check_is_flat(samples: &[Sample]) -> anyhow::Result<()> {
     let third = samples.len() / 3;
     let mut growing = Vec::new();
 
     for (column, name) in COLUMNS.into_iter().enumerate() {
-        let peak = |part: &[[f64; 3]]| part.iter().map(|sample| sample[column]).fold(0.0, f64::max);
-        let middle = peak(&samples[third..2 * third]);
-        let last = peak(&samples[2 * third..]);
+        let middle = median(&samples[third..2 * third], column);
+        let last = median(&samples[2 * third..], column);
 
         report(
-            &format!("Peak {name}, middle and last third"),
+            &format!("Median {name}, middle and last third"),
             format_args!("{middle:.0} -> {last:.0}"),
         );
         if last > middle * TOLERANCE {
