@@ -10,7 +10,7 @@ use rtnetlink::Handle;
 
 use crate::config::{Config, ProxyMode};
 use crate::linux::network_state::NetworkState;
-use crate::linux::routes::{self, RESYNC_INTERVAL};
+use crate::linux::routes::{self, DUMMY_INTERFACE, RESYNC_INTERVAL};
 use crate::repairs::{RepairKind, Repairs};
 
 const LOOPBACK: &str = "lo";
@@ -108,8 +108,12 @@ impl HostSettings {
             repairs.record(RepairKind::Link, LOOPBACK);
         }
 
+        // While the DNS address is missing, the IPVS proxier binds it like any other Service IP.
         let host_has = |ip: &IpAddr| {
-            state.interfaces.values().any(|interface| interface.addresses.contains(ip))
+            let mut interfaces = state.interfaces.iter();
+            interfaces.any(|(name, interface)| {
+                name != DUMMY_INTERFACE && interface.addresses.contains(ip)
+            })
         };
         for address in self.loopback_addresses.iter().filter(|address| !host_has(address)) {
             routes::add_host_address(handle, loopback.index, *address).await?;

@@ -207,6 +207,10 @@ impl<A: IpFamily> IpvsProxier<A> {
                     repairs.record(RepairKind::Address, DUMMY_INTERFACE);
                     self.needs_sync = true;
                 }
+
+                // Release the addresses that have returned to another interface.
+                let mut local_ips = routes::local_addresses::<A>()?.into_iter();
+                self.needs_sync |= local_ips.any(|ip| dummy.addresses.contains(&ip.into()));
             }
             _ => {
                 self.dummy_index = ensure_dummy_interface(&self.handle).await?;

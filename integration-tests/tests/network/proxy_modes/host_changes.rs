@@ -118,6 +118,13 @@ pub(crate) fn network_state_is_restored(mode: ProxyMode) {
     }
     restored("routes, addresses and forwarding");
 
+    if mode == ProxyMode::Ipvs {
+        // This is the state after a sync that ran while the DNS address was missing.
+        ip(&format!("addr add {DNS}/32 dev kube-ipvs0"));
+        ip(&format!("addr del {DNS}/32 dev lo"));
+        restored("the DNS address on the loopback interface");
+    }
+
     ip("link del ironclad.vxlan");
     ip("link set veth5 down");
     match mode {
