@@ -18,8 +18,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The first third of the run fills the histories, which takes two compactions.
 const MIN_MINUTES: u32 = 30;
 
-/// How far the median of the last third of the run may exceed that of the middle third. Peaks
-/// are not comparable, because the store's size rises and falls with snapshots and compactions.
+/// How far the minimum of the last third of the run may exceed that of the middle third. A leak
+/// raises the minimum, whereas the store's peaks depend on the timing of its snapshots.
 const TOLERANCE: f64 = 1.15;
 
 /// Memory is the heap, because pages of the binary that the kernel drops could hide a leak.
@@ -98,10 +98,8 @@ fn rotated_logs_mib(cluster: &Cluster) -> anyhow::Result<f64> {
     paths.iter().filter(|path| path.exists()).map(|path| disk_mib(path)).sum()
 }
 
-fn median(samples: &[Sample], column: usize) -> f64 {
-    let mut values: Vec<f64> = samples.iter().map(|sample| sample[column]).collect();
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
+fn minimum(samples: &[Sample], column: usize) -> f64 {
+    samples.iter().map(|sample| sample[column]).fold(f64::INFINITY, f64::min)
 }
 
 fn check_is_flat(samples: &[Sample]) -> anyhow::Result<()> {
@@ -109,11 +107,11 @@ fn check_is_flat(samples: &[Sample]) -> anyhow::Result<()> {
     let mut growing = Vec::new();
 
     for (column, name) in COLUMNS.into_iter().enumerate() {
-        let middle = median(&samples[third..2 * third], column);
-        let last = median(&samples[2 * third..], column);
+        let middle = minimum(&samples[third..2 * third], column);
+        let last = minimum(&samples[2 * third..], column);
 
         report(
-            &format!("Median {name}, middle and last third"),
+            &format!("Minimum {name}, middle and last third"),
             format_args!("{middle:.0} -> {last:.0}"),
         );
         if last > middle * TOLERANCE {
