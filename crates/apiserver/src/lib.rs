@@ -120,7 +120,7 @@ impl std::fmt::Debug for Server {
 ///
 /// # Errors
 ///
-/// Fails if the configuration is invalid or the store is unreachable.
+/// Fails if the configuration is invalid or the store rejects the bootstrap objects.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let tls = config.store.tls.client()?;
     let store = daemon::net::channel::connect(&config.store.endpoints, tls.as_ref())?;
@@ -133,11 +133,11 @@ pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
 }
 
 /// Connects to the store, fills the watch cache and creates the bootstrap objects. `local` holds
-/// the node agents that run in this process.
+/// the node agents that run in this process. Waits while the store is unreachable.
 ///
 /// # Errors
 ///
-/// Fails if the configuration is invalid or the store is unreachable.
+/// Fails if the configuration is invalid or the store rejects the bootstrap objects.
 pub fn open<'a>(
     config: &'a Config,
     store: Channel,

@@ -93,7 +93,7 @@ pub async fn run(config: &Config) -> anyhow::Result<()> {
     let name = driver.name.clone();
 
     ensure!(
-        annotation(&client.get::<CSIDriver>("", &name).await?, OPT_IN_ANNOTATION) == Some("true"),
+        annotation(&get_csi_driver(&client, &name).await?, OPT_IN_ANNOTATION) == Some("true"),
         "CSIDriver {name} lacks the annotation {OPT_IN_ANNOTATION}=true: set it once no other \
          provisioner, attacher or resizer serves it"
     );
@@ -154,6 +154,21 @@ fn in_cluster_client(dir: &Path) -> anyhow::Result<(Client, String)> {
     let channel = daemon::net::channel::connect(&format!("https://{server}"), Some(&tls))?;
     let channel = daemon::net::channel::with_bearer_token_file(channel, dir.join("token"));
     Ok((Client::new(channel, "ironclad-csi-controller"), read("namespace")?))
+}
+
+/// Reads a CSIDriver, and waits while the API server or its store is unavailable.
+async fn get_csi_driver(client: &Client, name: &str) -> Result<CSIDriver, client::Error> {
+    let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+    loop {
+        match client.get("", name).await {
+            Err(
+                error @ (client::Error::Transport(_)
+                | client::Error::Api { code: 429 | 503 | 504, .. }),
+            ) => tracing::info!(%error, "waiting for the API server"),
+            result => return result,
+        }
+        tokio::time::sleep(backoff.delay()).await;
+    }
 }
 
 /// Queries the driver's name and capabilities.

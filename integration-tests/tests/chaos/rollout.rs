@@ -8,12 +8,13 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use client::{Client, Patch};
 use futures::StreamExt as _;
+use integration_tests::host::Trial;
 use integration_tests::processes::DaemonProcesses;
 use integration_tests::{ClusterWatcher, SimulatedNodes, host, is_ready, name};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
-use libtest_mimic::Trial;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 
 const DEPLOYMENTS: usize = 200;
 const REPLICAS: usize = 2;
@@ -27,7 +28,6 @@ const KILL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum concurrent writes.
 const WRITES_MAX: usize = 16;
-const ATTEMPTS: usize = 600;
 
 pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![("root_node_rollouts_survive_control_plane_crashes", || {
@@ -54,18 +54,11 @@ fn deployment(nth: usize) -> Value {
 async fn retry<T, F: Future<Output = Result<T, client::Error>>>(
     mut write: impl FnMut() -> F,
 ) -> anyhow::Result<()> {
-    let mut last_error = None;
-    for _ in 0..ATTEMPTS {
-        match write().await {
-            Ok(_) => return Ok(()),
-            Err(error) if error.is_already_exists() => return Ok(()),
-            Err(error) => last_error = Some(error),
-        }
-
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-
-    Err(last_error.context("never tried")?.into())
+    eventually("the API server accepts a write", async || match write().await {
+        Err(error) if !error.is_already_exists() => Err(error.into()),
+        _ => Ok(()),
+    })
+    .await
 }
 
 async fn create(client: &Client) -> anyhow::Result<()> {
@@ -142,10 +135,6 @@ async fn kill_each(daemons: &mut DaemonProcesses) -> anyhow::Result<()> {
         tokio::time::sleep(KILL_INTERVAL).await;
         daemons.kill(daemon)?;
         daemons.start(daemon)?;
-
-        // An API server that loses its store while starting exits, and nothing here restarts it.
-        let client = daemons.client()?;
-        retry(|| client.get::<Namespace>("", "default")).await?;
     }
 
     Ok(())

@@ -6,10 +6,12 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
+use anyhow::Context as _;
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
-use daemon::Context;
+use daemon::{Backoff, Context};
 
 use crate::controllers::endpoint_reconciler;
 use crate::registry::Registry;
@@ -17,6 +19,7 @@ use crate::registry::create::FieldTracking;
 use crate::registry::resources::service::repair_allocations;
 use crate::registry::update::UpdatedObject;
 use crate::request::{Action, MANAGER, Request, WriteOptions};
+use crate::storage::etcd::StoreError;
 
 const MANIFESTS: [&str; 3] = [
     include_str!("../../../../deploy/manifests/bootstrap.jsonl"),
@@ -32,17 +35,87 @@ const FLOW_CONTROL_MANAGER: &str = "api-priority-and-fairness-config-producer-v1
 const FLOW_CONTROL_GROUP: &str = "flowcontrol.apiserver.k8s.io";
 
 /// The minimum interval between runs of the Service repair loop.
-const MIN_REPAIR_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
+const MIN_REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 
 /// Maximum number of bootstrap objects that are written at once.
 const MAX_CONCURRENT_WRITES: usize = 30;
 
-/// Creates missing bootstrap objects and starts publishing this server's endpoint.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Creates missing bootstrap objects and starts publishing this server's endpoint. Waits for the
+/// store if it becomes unavailable.
 pub(crate) async fn ensure_bootstrap_objects(
     registry: &Arc<Registry>,
     advertised: SocketAddr,
     ctx: &Context,
+) -> anyhow::Result<()> {
+    retry_during_store_outage(registry, ctx, || create_missing_objects(registry, advertised))
+        .await?;
+
+    // Services that Kubernetes stored lack some records, so add them before anything is allocated.
+    // A full store must not prevent the start, and the loop tries again.
+    if let Err(error) = repair_allocations(registry).await {
+        tracing::info!(error = format!("{error:#}"), "failed to repair Service allocations");
+    }
+    ctx.tasks.spawn_loop(
+        "service repair",
+        run_service_repair(registry.clone(), default_kubernetes_service(registry, advertised)?),
+    );
+
+    let start_reconciler = || endpoint_reconciler::start(registry, advertised, ctx);
+    retry_during_store_outage(registry, ctx, start_reconciler).await
+}
+
+/// Repeats an idempotent startup step for as long as it fails because the store is unavailable.
+///
+/// # Errors
+///
+/// Fails with any other error of the step, or if shutdown begins.
+async fn retry_during_store_outage<F>(
+    registry: &Registry,
+    ctx: &Context,
+    step: impl Fn() -> F,
+) -> anyhow::Result<()>
+where
+    F: Future<Output = anyhow::Result<()>>,
+{
+    let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
+    let mut result = step().await;
+
+    while let Err(error) = &result
+        && is_store_outage(error)
+    {
+        tracing::info!(error = format!("{error:#}"), "waiting for the store");
+        let delay = ctx.shutdown.run_until_cancelled(tokio::time::sleep(backoff.delay())).await;
+        delay.context("stopped while waiting for the store")?;
+
+        // A write whose response was lost may have been committed, so the step must see it.
+        result = match registry.storage.wait_until_fresh().await {
+            Ok(_revision) => step().await,
+            Err(error) => Err(error.into()),
+        };
+    }
+
+    result
+}
+
+fn is_store_outage(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(StoreError::Unavailable(_) | StoreError::Timeout))
+        || matches!(
+            error.downcast_ref(),
+            Some(
+                ApiError::Unavailable(_)
+                    | ApiError::Timeout { .. }
+                    | ApiError::VersionTooLarge { .. }
+            )
+        )
+}
+
+async fn create_missing_objects(
+    registry: &Arc<Registry>,
+    advertised: SocketAddr,
 ) -> anyhow::Result<()> {
     // Concurrent writes share the store's transactions. The first file has the namespaces.
     for text in MANIFESTS {
@@ -55,19 +128,7 @@ pub(crate) async fn ensure_bootstrap_objects(
 
     ensure_exists(registry, default_service_cidr(registry)).await?;
     ensure_exists(registry, default_kubernetes_service(registry, advertised)?).await?;
-    ensure_exists(registry, token_tracking_config_map(registry)).await?;
-
-    // Services that Kubernetes stored lack some records, so add them before anything is allocated.
-    // A full store must not prevent the start, and the loop tries again.
-    if let Err(error) = repair_allocations(registry).await {
-        tracing::info!(error = format!("{error:#}"), "failed to repair Service allocations");
-    }
-    ctx.tasks.spawn_loop(
-        "service repair",
-        run_service_repair(registry.clone(), default_kubernetes_service(registry, advertised)?),
-    );
-
-    endpoint_reconciler::start(registry, advertised, ctx).await
+    ensure_exists(registry, token_tracking_config_map(registry)).await
 }
 
 async fn ensure_manifest(registry: &Arc<Registry>, line: &str) -> anyhow::Result<()> {
@@ -140,7 +201,7 @@ pub(crate) async fn ensure_exists(registry: &Arc<Registry>, object: Value) -> an
         Ok(_) | Err(ApiError::AlreadyExists { .. }) => Ok(()),
         Err(error) => {
             let kind = &request.resource.kind;
-            Err(anyhow::anyhow!("{kind} {}/{}: {error}", request.namespace, request.name))
+            Err(error).context(format!("{kind} {}/{}", request.namespace, request.name))
         }
     }
 }
@@ -171,7 +232,7 @@ async fn reconcile_rbac(registry: &Arc<Registry>, desired: &Value) -> anyhow::Re
     registry
         .guaranteed_update(&request, change, &track, false)
         .await
-        .map_err(|error| anyhow::anyhow!("{} {}: {error}", request.resource.kind, request.name))?;
+        .with_context(|| format!("{} {}", request.resource.kind, request.name))?;
 
     Ok(())
 }
@@ -300,7 +361,7 @@ pub(crate) async fn create_or_replace(
     registry
         .guaranteed_update(&request, change, &track, false)
         .await
-        .map_err(|error| anyhow::anyhow!("{}: {error}", request.name))?;
+        .with_context(|| request.name.to_string())?;
 
     Ok(())
 }
