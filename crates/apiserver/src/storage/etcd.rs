@@ -387,6 +387,12 @@ impl Etcd {
         Ok(header.unwrap_or_default().member_id)
     }
 
+    /// Returns the version of the member that the channel is connected to, such as `3.5.13`.
+    pub(crate) async fn version(&self) -> Result<String, StoreError> {
+        let mut maintenance = MaintenanceClient::new(self.channel.clone());
+        Ok(with_timeout(maintenance.status(StatusRequest {})).await?.version)
+    }
+
     /// Returns the first peer URL of each member of the store, by ID.
     pub(crate) async fn members(&self) -> Result<BTreeMap<u64, String>, StoreError> {
         let mut cluster = ClusterClient::new(self.channel.clone());

@@ -16,8 +16,8 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use wire::etcdserverpb::watch_request::RequestUnion;
 use wire::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
-use wire::mvccpb::Event;
 use wire::mvccpb::event::EventType;
+use wire::mvccpb::{Event, KeyValue};
 
 use super::entry::Entry;
 use super::{StoreEvent, WatchCache};
@@ -50,6 +50,30 @@ pub(crate) enum OnUndecodable {
     Fail,
     /// Log them and leave them out.
     Skip,
+}
+
+/// How the reflector learns that the cache has reached a revision that changed no registry key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RevisionSource {
+    ProgressNotifications,
+    /// The watch covers all keys, so every revision has an event. This is for an etcd whose
+    /// progress notifications can overtake events.
+    EventsOfAllKeys,
+}
+
+impl RevisionSource {
+    /// Returns the source that is safe with this version of etcd.
+    ///
+    /// Upstream: `RequestWatchProgress` in `k8s.io/apiserver/pkg/storage/feature`.
+    fn for_etcd(version: &str) -> Self {
+        let numbers: Vec<u32> = version.split(['.', '-']).map_while(|n| n.parse().ok()).collect();
+        match numbers[..] {
+            [3, 4, 31.., ..] | [3, 5, 13.., ..] | [3, 6.., ..] | [4.., ..] => {
+                Self::ProgressNotifications
+            }
+            _ => Self::EventsOfAllKeys,
+        }
+    }
 }
 
 /// The values that a list could not decode.
@@ -86,6 +110,7 @@ pub(crate) async fn run_reflector(
         backoff,
         resume: None,
         last_event: None,
+        revision_source: RevisionSource::ProgressNotifications,
     };
 
     while !ctx.shutdown.is_cancelled() {
@@ -130,6 +155,7 @@ struct Reflector {
     resume: Option<i64>,
     /// The newest event in the cache. `None` if there has been none since the last list.
     last_event: Option<Event>,
+    revision_source: RevisionSource,
 }
 
 impl Reflector {
@@ -152,13 +178,26 @@ impl Reflector {
 
         let (requests, stream) = mpsc::channel(4);
         requests
-            .send(watch_create_request(start_revision + 1))
+            .send(watch_create_request(start_revision + 1, self.revision_source))
             .await
             .context("failed to open the watch")?;
 
         let response = self.etcd.watch().watch(ReceiverStream::new(stream)).await;
         let response = response.context("failed to open the watch")?;
         let reliable_progress = response.metadata().contains_key(PROGRESS_HEADER);
+        let uses_progress = self.revision_source == RevisionSource::ProgressNotifications;
+        if uses_progress && !reliable_progress {
+            let version = self.etcd.version().await.context("failed to read etcd's version")?;
+            self.revision_source = RevisionSource::for_etcd(&version);
+            if self.revision_source == RevisionSource::EventsOfAllKeys {
+                tracing::info!(
+                    version,
+                    "etcd has unordered progress notifications, watching all keys"
+                );
+                return Ok(());
+            }
+        }
+
         let mut events = response.into_inner();
         let (reader_sender, mut readers) = mpsc::channel(MAX_WAITING_READERS);
 
@@ -173,7 +212,7 @@ impl Reflector {
 
         loop {
             let message = tokio::select! {
-                () = self.cache.lagging.notified(), if progress_deadline.is_none() => None,
+                () = self.cache.lagging.notified(), if uses_progress && progress_deadline.is_none() => None,
                 _ = readers.recv_many(&mut waiting, MAX_WAITING_READERS), if progress_deadline.is_none() => None,
                 Some(()) = OptionFuture::from(progress_deadline.map(sleep_until)) => {
                     anyhow::bail!("timed out waiting for a progress notification")
@@ -260,7 +299,8 @@ impl Reflector {
         let mut changes = Vec::with_capacity(message.events.len());
         for event in message.events {
             let is_deletion = event.r#type() == EventType::Delete;
-            let Some(kv) = event.kv else { continue };
+            let in_registry = |kv: &KeyValue| kv.key.starts_with(keys::ROOT.as_bytes());
+            let Some(kv) = event.kv.filter(in_registry) else { continue };
 
             let decoded =
                 if is_deletion { None } else { Some(self.etcd.decode(&kv.key, kv.value).await) };
@@ -333,10 +373,18 @@ fn delivered_revision(message: &WatchResponse) -> Option<i64> {
     }
 }
 
-fn watch_create_request(start_revision: i64) -> WatchRequest {
+fn watch_create_request(start_revision: i64, revision_source: RevisionSource) -> WatchRequest {
+    let (key, range_end) = match revision_source {
+        RevisionSource::ProgressNotifications => {
+            (Bytes::from_static(keys::ROOT.as_bytes()), keys::prefix_range_end(keys::ROOT))
+        }
+        // This is etcd's notation for all keys.
+        RevisionSource::EventsOfAllKeys => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
+    };
+
     let create = WatchCreateRequest {
-        key: Bytes::from_static(keys::ROOT.as_bytes()),
-        range_end: keys::prefix_range_end(keys::ROOT),
+        key,
+        range_end,
         start_revision,
         // Otherwise etcd sends a lagging watcher up to 1,000 revisions in one message.
         fragment: true,
@@ -435,7 +483,6 @@ impl ProgressRequester {
 #[cfg(test)]
 mod tests {
     use wire::etcdserverpb::ResponseHeader;
-    use wire::mvccpb::KeyValue;
 
     use super::*;
 
@@ -458,6 +505,16 @@ mod tests {
         assert_eq!(receive(&[7, 7], true), None);
         assert_eq!(receive(&[7, 8], false), Some((5, 8)));
         assert_eq!(receive(&[9], false), Some((1, 9)));
+    }
+
+    #[test]
+    fn progress_notifications_are_used_only_with_a_fixed_etcd() {
+        for version in ["3.4.31", "3.5.13", "3.6.0-rc.1", "4.0.0"] {
+            assert_eq!(RevisionSource::for_etcd(version), RevisionSource::ProgressNotifications);
+        }
+        for version in ["3.3.27", "3.4.30", "3.5.12", "unknown", ""] {
+            assert_eq!(RevisionSource::for_etcd(version), RevisionSource::EventsOfAllKeys);
+        }
     }
 
     #[test]
