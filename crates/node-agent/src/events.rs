@@ -3,7 +3,7 @@
 
 use client::plan::object_reference;
 use client::{Cache, Recorder};
-use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, ObjectReference, Pod};
 
 use crate::pod::{ContainerType, find_container};
 
@@ -37,15 +37,6 @@ pub(crate) fn node_event_ref(name: &str) -> ObjectReference {
 pub(crate) fn record_node_events(events: Recorder, cache: &Cache, name: String) {
     events.record(node_event_ref(&name), "Normal", "Starting", "Starting kubelet.");
 
-    let reasons = |node: Option<&Node>| -> Vec<String> {
-        let conditions = node.and_then(|node| node.status.as_ref()?.conditions.as_ref());
-        let kubelet_reasons = conditions
-            .into_iter()
-            .flatten()
-            .filter_map(|c| c.reason.as_ref()?.strip_prefix("Kubelet"));
-        kubelet_reasons.map(|reason| format!("Node{reason}")).collect()
-    };
-
     let boot_id = |node: Option<&Node>| -> Option<String> {
         Some(node?.status.as_ref()?.node_info.as_ref()?.boot_id.clone()).filter(|id| !id.is_empty())
     };
@@ -58,12 +49,66 @@ pub(crate) fn record_node_events(events: Recorder, cache: &Cache, name: String) 
             events.record(node_event_ref(&name), "Warning", "Rebooted", message);
         }
 
-        let old_reasons = reasons(change.old_as());
-        for reason in
-            reasons(change.new_as()).iter().filter(|new_reason| !old_reasons.contains(new_reason))
-        {
+        for reason in condition_event_reasons(change.old_as(), change.new_as()) {
             let message = format!("Node {name} status is now: {reason}");
-            events.record(node_event_ref(&name), "Normal", reason, message);
+            events.record(node_event_ref(&name), "Normal", &reason, message);
         }
     });
+}
+
+/// Returns the event reasons for the agent's conditions that differ between `old` and `new`. `old`
+/// is `None` when the node registers and when the agent restarts.
+///
+/// The first `Ready` condition is no transition and has no event, whereas the first pressure
+/// conditions do. Upstream: `ReadyCondition` in `pkg/kubelet/nodestatus`.
+fn condition_event_reasons(old: Option<&Node>, new: Option<&Node>) -> Vec<String> {
+    let has_changed = |condition: &&NodeCondition| match conditions(old)
+        .iter()
+        .find(|previous| previous.type_ == condition.type_)
+    {
+        Some(previous) => previous.reason != condition.reason,
+        None => condition.type_ != "Ready",
+    };
+
+    let changed = conditions(new).iter().filter(has_changed);
+    let reasons = changed.filter_map(|c| c.reason.as_ref()?.strip_prefix("Kubelet"));
+    reasons.map(|reason| format!("Node{reason}")).collect()
+}
+
+fn conditions(node: Option<&Node>) -> &[NodeCondition] {
+    node.and_then(|node| node.status.as_ref()?.conditions.as_deref()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn node(ready_reason: &str) -> Node {
+        let conditions = json!([
+            {"type": "DiskPressure", "status": "", "reason": "KubeletHasNoDiskPressure"},
+            {"type": "Ready", "status": "", "reason": ready_reason},
+        ]);
+        serde_json::from_value(json!({"status": {"conditions": conditions}})).unwrap()
+    }
+
+    #[test]
+    fn node_readiness_events_are_recorded_only_for_transitions() {
+        let cases = [
+            (None, "KubeletNotReady", vec!["NodeHasNoDiskPressure"]),
+            (None, "KubeletReady", vec!["NodeHasNoDiskPressure"]),
+            (Some("KubeletNotReady"), "KubeletNotReady", vec![]),
+            (Some("KubeletNotReady"), "KubeletReady", vec!["NodeReady"]),
+            (Some("KubeletReady"), "KubeletNotReady", vec!["NodeNotReady"]),
+            (Some("NodeStatusUnknown"), "KubeletReady", vec!["NodeReady"]),
+            // The node lifecycle controller records this one.
+            (Some("KubeletReady"), "NodeStatusUnknown", vec![]),
+        ];
+
+        for (old, new, expected) in cases {
+            let reasons = condition_event_reasons(old.map(node).as_ref(), Some(&node(new)));
+            assert_eq!(reasons, expected, "{old:?} to {new}");
+        }
+    }
 }

@@ -8,17 +8,18 @@ use client::client::{DeleteOptions, Scope};
 use hyper::Method;
 use integration_tests::apiservers::Target;
 use integration_tests::netns::run_in_netns;
-use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, binary_path, host};
 use k8s_openapi::api::core::v1::{Event, Service};
 use serde_json::json;
+use testkit::wait::eventually;
 
 use super::{FAR, JoinedHost, NEAR, add_host, join_command};
 
 const OWN_NETWORK: &str = "/proc/thread-self/ns/net";
 
-/// Longer than the 50 seconds after which a silent node is marked NotReady.
-const PAUSE: Duration = Duration::from_secs(65);
+/// The node monitor grace period and the node lease duration, at 40% of their defaults.
+const GRACE_PERIOD: Duration = Duration::from_secs(20);
+const NODE_LEASE_SETTING: &str = "node-agent.node_lease_duration_s=16";
 
 /// Returns whether cluster DNS in the network namespace `network` has an address for the Service.
 fn resolves(network: &str, service: &str) -> anyhow::Result<bool> {
@@ -98,27 +99,26 @@ pub(super) async fn dns_answers_without_quorum() -> anyhow::Result<()> {
 pub(super) async fn pause_marks_only_dead_nodes() -> anyhow::Result<()> {
     let near = add_host(NEAR)?;
     let far = add_host(FAR)?;
-    let cluster = Cluster::with_node()?;
+    let grace =
+        format!("controller-manager.node_monitor_grace_period_s={}", GRACE_PERIOD.as_secs());
+    let cluster = Cluster::with_node()?.with_args(&["--set", &grace, "--set", NODE_LEASE_SETTING]);
     cluster.up()?;
-    let _healthy = JoinedHost::new("healthy", near, &join_command(&cluster)?)?;
-    let dead = JoinedHost::new("dead", far, &join_command(&cluster)?)?;
+
+    let join = || anyhow::Ok(format!("{} --set {NODE_LEASE_SETTING}", join_command(&cluster)?));
+    let _healthy = JoinedHost::new("healthy", near, &join()?)?;
+    let dead = JoinedHost::new("dead", far, &join()?)?;
 
     let pid = host::read_pid(&cluster.dir().join("ironclad.pid"))?.to_string();
     dead.kill()?;
     host::output("kill", &["-STOP", &pid])?;
-    tokio::time::sleep(PAUSE).await;
-    let continued_at = daemon::Clock::system().now() - Duration::from_secs(1);
+    tokio::time::sleep(GRACE_PERIOD * 13 / 10).await;
     host::output("kill", &["-CONT", &pid])?;
 
     // The dead node gets a new grace period too.
-    tokio::time::sleep(Duration::from_secs(45)).await;
+    tokio::time::sleep(GRACE_PERIOD * 9 / 10).await;
     let marked = eventually("a node is marked NotReady", async || {
         let (events, _) = cluster.client()?.list::<Event>(&Scope::default()).await?;
         let marks = events.into_iter().filter(|e| e.reason.as_deref() == Some("NodeNotReady"));
-
-        // Every node is NotReady for a moment when it registers.
-        let marks =
-            marks.filter(|e| e.last_timestamp.as_ref().is_some_and(|t| t.0 >= continued_at));
         let names: Vec<String> = marks.filter_map(|event| event.involved_object.name).collect();
 
         ensure!(!names.is_empty());
