@@ -9,19 +9,20 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use client::Patch;
 use client::client::{DeleteOptions, Scope};
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, ClusterWatcher, host};
 use k8s_openapi::api::core::v1::{Node as ApiNode, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, VolumeAttachment};
-use libtest_mimic::Trial;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use testkit::registrar::Registrar;
+use testkit::wait::eventually_within;
 use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -33,9 +34,10 @@ use wire::csi::{self as pb, node_service_capability as ability};
 
 const DRIVER: &str = "disks.example.com";
 const UNIQUE_VOLUME_NAME: &str = "kubernetes.io/csi/disks.example.com^disk-1";
+const REGISTRATION_SOCKET: &str = "node/plugins_registry/disks-reg.sock";
 
-/// Longer than the node agent's resync period, which bounds its recovery after a crash.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+/// Far below the node agent's resync and relist periods, which would hide a lost wake-up.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![("root_node_mounts_csi_volumes", || host::block_on(mounts_csi_volumes()))])
@@ -216,39 +218,21 @@ impl Node for FakeCsiDriver {
     }
 }
 
-/// Polls until `done` returns true.
-async fn wait_for(
-    description: &str,
-    mut done: impl AsyncFnMut() -> anyhow::Result<bool>,
-) -> anyhow::Result<()> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while !done().await? {
-        ensure!(Instant::now() < deadline, "timed out waiting for: {description}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-
-    Ok(())
-}
-
 async fn attachments(watcher: &ClusterWatcher) -> anyhow::Result<Vec<VolumeAttachment>> {
     Ok(watcher.client.list::<VolumeAttachment>(&Scope::default()).await?.0)
 }
 
 /// Acts as the external-attacher: waits for the VolumeAttachment and marks it attached.
 async fn attach(watcher: &ClusterWatcher, volume: &str) -> anyhow::Result<()> {
-    let mut found = None;
-    wait_for("the volume is to be attached", async || {
-        let mut candidates = attachments(watcher).await?.into_iter();
-        let volume_name = |a: &VolumeAttachment| a.spec.source.persistent_volume_name.clone();
-        found = candidates
-            .find(|a| volume_name(a).as_deref() == Some(volume))
-            .and_then(|a| a.metadata.name);
-        Ok(found.is_some())
+    let name = eventually_within(WAIT_TIMEOUT, "the volume is to be attached", async || {
+        let all = attachments(watcher).await?;
+        let found =
+            all.iter().find(|a| a.spec.source.persistent_volume_name.as_deref() == Some(volume));
+        found.and_then(|a| a.metadata.name.clone()).with_context(|| format!("{all:?}"))
     })
     .await?;
 
     let attached = json!({"status": {"attached": true, "attachmentMetadata": {"slot": "7"}}});
-    let name = found.context("no name")?;
     watcher
         .client
         .patch::<VolumeAttachment>("", &name, "status", Patch::Merge(attached))
@@ -324,14 +308,15 @@ async fn check_node_expansion(
     let pending = Patch::Merge(pending);
 
     watcher.client.patch::<PersistentVolumeClaim>("default", "disk-1", "status", pending).await?;
-    wait_for("the claim is larger", async || {
+    eventually_within(WAIT_TIMEOUT, "the claim is larger", async || {
         let claim = watcher.client.get::<PersistentVolumeClaim>("default", "disk-1").await?;
         let status = json!(claim.status);
         let is_finished = status["conditions"].as_array().is_none_or(Vec::is_empty)
             && status["allocatedResourceStatuses"]
                 .as_object()
                 .is_none_or(|statuses| statuses.is_empty());
-        Ok(status["capacity"] == size && is_finished)
+        ensure!(status["capacity"] == size && is_finished, "{status}");
+        Ok(())
     })
     .await?;
 
@@ -411,6 +396,57 @@ async fn check_pod_outlasts_its_mounts(
     Ok(())
 }
 
+/// Waits until the driver has no mounts. A failure shows them, the pods and the cluster's log.
+async fn wait_until_unmounted(
+    cluster: &Cluster,
+    watcher: &ClusterWatcher,
+    disks: &FakeCsiDriver,
+) -> anyhow::Result<()> {
+    let unmounted = eventually_within(WAIT_TIMEOUT, "nothing is mounted", async || {
+        let mounts = disks.mounts.lock();
+        ensure!(mounts.is_empty(), "{:?}", mounts.keys());
+        Ok(())
+    });
+    unmounted.await.with_context(|| {
+        let pods = json!(watcher.list::<Pod>());
+        let log = cluster.log().unwrap_or_default();
+        format!("mounts: {:?}\npods: {pods}\n{log}", disks.mounts.lock().keys())
+    })
+}
+
+/// A pod is force-deleted while its driver is not registered. Its volume is unpublished as soon as
+/// the driver is back, although the pod's worker has given up by then.
+async fn check_orphan_is_unmounted_on_registration(
+    cluster: &Cluster,
+    watcher: &ClusterWatcher,
+    disks: &FakeCsiDriver,
+) -> anyhow::Result<()> {
+    watcher.create::<Pod>(reader("orphan", json!({"csi": {"driver": DRIVER}}))).await?;
+    watcher.wait_for_ready_pods("orphan", 1).await?;
+
+    let socket = cluster.dir().join(REGISTRATION_SOCKET);
+    fs::remove_file(&socket)?;
+    eventually_within(WAIT_TIMEOUT, "the driver has left the CSINode", async || {
+        let drivers = watcher.client.get::<CSINode>("", "n1").await?.spec.drivers;
+        ensure!(drivers.is_empty(), "{drivers:?}");
+        Ok(())
+    })
+    .await?;
+
+    let force = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
+    watcher.client.delete::<Pod>("default", "orphan", force).await?;
+    eventually_within(WAIT_TIMEOUT, "the cleanup has failed", async || {
+        let log = cluster.log()?;
+        ensure!(log.contains("failed to clean up pod"), "{log}");
+        Ok(())
+    })
+    .await?;
+
+    // The server runs until the test ends.
+    let _registrar = disks.serve(&socket)?;
+    wait_until_unmounted(cluster, watcher, disks).await
+}
+
 async fn mounts_csi_volumes() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
@@ -434,18 +470,22 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
         .await?;
     // Register the driver with the node.
     let driver = disks.serve(&disks.socket)?;
-    let registrar = disks.serve(&cluster.dir().join("node/plugins_registry/disks-reg.sock"))?;
-    wait_for("the driver is in the CSINode", async || {
-        let node = watcher.client.get::<CSINode>("", "n1").await;
-        Ok(node.is_ok_and(|node| node.spec.drivers.first().is_some_and(|d| d.node_id == "here")))
+    let registrar = disks.serve(&cluster.dir().join(REGISTRATION_SOCKET))?;
+    eventually_within(WAIT_TIMEOUT, "the driver is in the CSINode", async || {
+        let drivers = watcher.client.get::<CSINode>("", "n1").await?.spec.drivers;
+        ensure!(drivers.first().is_some_and(|d| d.node_id == "here"), "{drivers:?}");
+        Ok(())
     })
     .await?;
 
     // Two pods share a volume. It is mounted only after it is attached: staged once and published
     // twice.
     create_pods_sharing_claim(&watcher).await?;
-    wait_for("the volume is to be attached", async || Ok(!attachments(&watcher).await?.is_empty()))
-        .await?;
+    eventually_within(WAIT_TIMEOUT, "the volume is to be attached", async || {
+        ensure!(!attachments(&watcher).await?.is_empty(), "no VolumeAttachment");
+        Ok(())
+    })
+    .await?;
     ensure!(disks.mounts.lock().is_empty(), "mounted before it was attached");
     attach(&watcher, "disk-1").await?;
     for name in ["first", "second"] {
@@ -490,13 +530,16 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
     cluster.kill()?;
     cluster.up()?;
     watcher = cluster.watcher().await?;
-    wait_for("nothing is mounted", async || Ok(disks.mounts.lock().is_empty()))
+    wait_until_unmounted(&cluster, &watcher, &disks).await.context("after a crash")?;
+    eventually_within(WAIT_TIMEOUT, "the volume is detached", async || {
+        let left = attachments(&watcher).await?;
+        ensure!(left.is_empty(), "{left:?}");
+        Ok(())
+    })
+    .await?;
+    check_orphan_is_unmounted_on_registration(&cluster, &watcher, &disks)
         .await
-        .with_context(|| {
-            format!("{:?}\n{}", disks.mounts.lock().keys(), cluster.log().unwrap_or_default())
-        })?;
-    wait_for("the volume is detached", async || Ok(attachments(&watcher).await?.is_empty()))
-        .await?;
+        .context("an orphaned pod")?;
     controller::check_provisioning(&cluster, &watcher, &disks).await.context("controller calls")?;
     registrar.abort();
     driver.abort();

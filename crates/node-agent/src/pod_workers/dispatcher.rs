@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use client::{Cache, Key};
 use daemon::{Backoff, Context};
-use futures::StreamExt;
+use futures::{FutureExt as _, StreamExt};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -135,8 +135,19 @@ impl PodDispatcher {
                 worker.run().await;
                 dispatcher.deps.workers.remove(&uid);
                 dispatcher.changed.notify_one();
+
+                // A plugin may have registered just after the worker's last cleanup attempt.
+                let was_woken = updates.wake.notified().now_or_never().is_some();
+                if was_woken && dispatcher.has_leftovers(&uid) {
+                    dispatcher.deps.ctx.shutdown.run_until_cancelled(dispatcher.relist()).await;
+                }
             });
         })
+    }
+
+    /// Returns whether a pod still has volumes or ResourceClaims, which only a plugin can release.
+    fn has_leftovers(&self, uid: &str) -> bool {
+        self.deps.volumes.pod_dir(uid).exists() || self.deps.dra.pod_uids().contains(uid)
     }
 
     /// Polls the static pod manifests and keeps their mirror pods up to date.
@@ -159,7 +170,7 @@ impl PodDispatcher {
 
     /// Wakes the affected workers when device health changes, and all workers when a plugin
     /// registers.
-    async fn run_plugin_change_loop(&self) {
+    async fn run_plugin_change_loop(self: &Arc<Self>) {
         let WorkerDependencies { allocation, volumes, workers, .. } = &*self.deps;
         loop {
             tokio::select! {
@@ -167,7 +178,12 @@ impl PodDispatcher {
                     let affected = allocation.pods_with_exclusive_resources();
                     workers.wake_where(|uid| affected.contains(uid));
                 }
-                () = volumes.wait_for_plugin() => workers.wake_where(|_| true),
+                () = volumes.wait_for_plugin() => {
+                    workers.wake_where(|_| true);
+
+                    // An orphaned pod whose cleanup failed for lack of the plugin has no worker.
+                    self.relist().await;
+                }
             }
         }
     }

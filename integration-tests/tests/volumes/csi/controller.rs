@@ -15,13 +15,14 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass};
 use serde_json::{Value, json};
+use testkit::wait::eventually_within;
 use tokio::process::Command;
 use tonic::{Request, Response, Status};
 use wire::csi::controller_server::Controller;
 use wire::csi::identity_server::Identity;
 use wire::csi::{self as pb, controller_service_capability as ability, plugin_capability};
 
-use super::{DRIVER, FakeCsiDriver, WAIT_TIMEOUT, reader, wait_for};
+use super::{DRIVER, FakeCsiDriver, WAIT_TIMEOUT, reader};
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -209,9 +210,11 @@ async fn check_expansion(
     ] {
         let resize = Patch::Merge(json!({"spec": {"resources": {"requests": {"storage": size}}}}));
         watcher.client.patch::<PersistentVolumeClaim>("default", "made", "", resize).await?;
-        wait_for(expected, async || {
+        eventually_within(WAIT_TIMEOUT, expected, async || {
             let claim = watcher.client.get::<PersistentVolumeClaim>("default", "made").await?;
-            Ok(json!(claim.status)[field]["storage"] == expected)
+            let status = json!(claim.status);
+            ensure!(status[field]["storage"] == expected, "{status}");
+            Ok(())
         })
         .await?;
     }
@@ -231,9 +234,11 @@ pub(super) async fn check_provisioning(
     disks: &FakeCsiDriver,
 ) -> anyhow::Result<()> {
     let mut command = sidecar(cluster, watcher, &disks.disks, &disks.socket).await?;
-    wait_for("the sidecar rejects a driver that has not opted in", async || {
+    eventually_within(WAIT_TIMEOUT, "the sidecar demands an opt-in", async || {
         let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await??;
-        Ok(String::from_utf8_lossy(&output.stderr).contains("lacks the annotation"))
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(stderr.contains("lacks the annotation"), "{stderr}");
+        Ok(())
     })
     .await?;
     let opt_in = json!({"metadata": {"annotations": {"ironclad.io/csi-controller": "true"}}});
@@ -264,8 +269,11 @@ pub(super) async fn check_provisioning(
     // A volume does not leak if its PVC is deleted while provisioning is in progress.
     fs::write(disks.disks.join(STALL), "")?;
     let stalled_volume = create_claim(watcher, "late", "Immediate").await?;
-    wait_for("the driver is at work", async || Ok(disks.disks.join(&stalled_volume).exists()))
-        .await?;
+    eventually_within(WAIT_TIMEOUT, "the driver is at work", async || {
+        ensure!(disks.disks.join(&stalled_volume).exists(), "no disk {stalled_volume}");
+        Ok(())
+    })
+    .await?;
     for name in ["made", "late"] {
         watcher
             .client
@@ -273,13 +281,14 @@ pub(super) async fn check_provisioning(
             .await?;
     }
     fs::remove_file(disks.disks.join(STALL))?;
-    wait_for("only the static volumes remain", async || {
+    eventually_within(WAIT_TIMEOUT, "only the static volumes remain", async || {
         let volumes = watcher.client.list::<PersistentVolume>(&Scope::default()).await?.0;
         let is_there = |name: &str| disks.disks.join(name).exists();
-        Ok(volumes.len() == 2
-            && is_there("disk-1")
-            && !is_there(&volume_name)
-            && !is_there(&stalled_volume))
+        ensure!(volumes.len() == 2, "{volumes:?}");
+        ensure!(is_there("disk-1"), "disk-1 was deleted");
+        ensure!(!is_there(&volume_name), "{volume_name} exists");
+        ensure!(!is_there(&stalled_volume), "{stalled_volume} exists");
+        Ok(())
     })
     .await
 }
