@@ -10,6 +10,7 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use serde_json::{Map, Value, json};
+use testkit::wait::eventually;
 use tokio::time::sleep;
 
 use crate::usage::{Usage, report_memory_change};
@@ -60,7 +61,7 @@ pub(crate) async fn run() -> anyhow::Result<()> {
         let create = async || {
             Ok(client.create_raw(&kind, NAMESPACE, "", "", object.to_string().into()).await?)
         };
-        integration_tests::store_cluster::eventually("the CRD is served", create).await?;
+        eventually("the CRD is served", create).await?;
     }
 
     let scenario = format!("{CRD_COUNT} CRDs ({} MB of JSON)", json_bytes / 1_000_000);

@@ -17,7 +17,7 @@ use std::process::{Child, Command};
 use anyhow::{Context as _, bail, ensure};
 use integration_tests::host;
 
-const USAGE: &str = "usage: just bench-footprint [idle | rewrites | leases | crds | scale [NODES...] | soak MINUTES]";
+const USAGE: &str = "usage: just bench-footprint [idle | rewrites | leases | crds | scale [NODES...] | soak MINUTES | soak-leak MINUTES CONFIG_MAPS_PER_MINUTE]";
 
 /// These scenarios mostly wait, so they run at the same time.
 const CONCURRENT_SCENARIOS: [&str; 4] = ["idle", "rewrites", "leases", "crds"];
@@ -38,7 +38,10 @@ fn main() -> anyhow::Result<()> {
         ("crds", []) => host::block_on(crds::run()),
         ("scale", []) => host::block_on(scale::run(&DEFAULT_NODE_COUNTS)),
         ("scale", node_counts) => host::block_on(scale::run(node_counts)),
-        ("soak", &[minutes]) => host::block_on(soak::run(minutes)),
+        ("soak", &[minutes]) => host::block_on(soak::run(minutes, None)),
+        ("soak-leak", &[minutes, config_maps]) => {
+            host::block_on(soak::run(minutes, Some(soak::InjectedLeak::new(config_maps))))
+        }
         _ => bail!(USAGE),
     }
 }

@@ -1,4 +1,5 @@
-//! `just soak`: replaces real pods at a steady rate, and fails if resource usage keeps growing.
+//! `just soak`: replaces real pods at a steady rate, and fails if resource usage is too high or
+//! keeps growing. `integration_tests::soak` has the criterion.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +7,9 @@ use anyhow::ensure;
 use client::Client;
 use client::client::{DeleteOptions, Scope};
 use integration_tests::Cluster;
-use k8s_openapi::api::core::v1::Pod;
+use integration_tests::soak::{MIN_MINUTES, RESOURCES, cap_violations, growth, growth_violations};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 
 use crate::usage::{Usage, disk_mib, report};
 use crate::workloads::{NAMESPACE, create_application};
@@ -15,15 +18,8 @@ const REPLICAS: u32 = 10;
 const REPLACEMENT_INTERVAL: Duration = Duration::from_secs(2);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The first third of the run fills the histories, which takes two compactions.
-const MIN_MINUTES: u32 = 30;
-
-/// How far the minimum of the last third of the run may exceed that of the middle third. A leak
-/// raises the minimum, whereas the store's peaks depend on the timing of its snapshots.
-const TOLERANCE: f64 = 1.15;
-
-/// Memory is the heap, because pages of the binary that the kernel drops could hide a leak.
-const COLUMNS: [&str; 4] = ["heap (MiB)", "store (MiB)", "other files (MiB)", "file descriptors"];
+/// The size of each ConfigMap that an injected leak creates.
+const LEAKED_CONFIG_MAP_BYTES: usize = 256 << 10;
 
 /// Logs in the data directory. They grow until they are rotated, which takes hours, so their size
 /// is printed but not compared.
@@ -34,10 +30,7 @@ const ROTATED_LOGS: [&str; 4] = [
     "node/containerd/containerd.log.previous",
 ];
 
-/// One value for each of `COLUMNS`.
-type Sample = [f64; COLUMNS.len()];
-
-pub(crate) async fn run(minutes: u32) -> anyhow::Result<()> {
+pub(crate) async fn run(minutes: u32, mut leak: Option<InjectedLeak>) -> anyhow::Result<()> {
     ensure!(minutes >= MIN_MINUTES, "a soak needs at least {MIN_MINUTES} minutes");
 
     // By default, Events accumulate for an hour, which would hide a leak for the whole run.
@@ -51,8 +44,13 @@ pub(crate) async fn run(minutes: u32) -> anyhow::Result<()> {
     let mut samples = Vec::new();
     let mut replaced = 0;
 
-    println!("minute, pods replaced, {}, logs (MiB)", COLUMNS.join(", "));
+    let names = RESOURCES.map(|resource| resource.name);
+    println!("minute, pods replaced, {}, logs (MiB)", names.join(", "));
     for minute in 1..=minutes {
+        if let Some(leak) = &mut leak {
+            leak.grow(&cluster, minute).await?;
+        }
+
         let replaced_before = replaced;
         while started_at.elapsed() < SAMPLE_INTERVAL * minute {
             ticks.tick().await;
@@ -68,11 +66,21 @@ pub(crate) async fn run(minutes: u32) -> anyhow::Result<()> {
         let values = sample.map(|value| format!("{value:.0}")).join(", ");
         println!("{minute}, {replaced}, {values}, {logs_mib:.0}");
         samples.push(sample);
+
+        let violations = cap_violations(&sample);
+        ensure!(violations.is_empty(), "usage is too high: {}", violations.join("; "));
     }
 
     // A restart would have reset the usage.
     ensure!(cluster.log()?.matches("cluster started").count() <= 1, "the cluster has restarted");
-    check_is_flat(&samples)
+
+    for (name, rise) in names.into_iter().zip(growth(&samples)) {
+        report(&format!("Growth of {name} in the last two thirds"), format_args!("{rise:+.1}"));
+    }
+
+    let violations = growth_violations(&samples);
+    ensure!(violations.is_empty(), "usage keeps growing: {}", violations.join("; "));
+    Ok(())
 }
 
 /// Deletes the oldest running pod. Returns `false` if there is none.
@@ -98,27 +106,37 @@ fn rotated_logs_mib(cluster: &Cluster) -> anyhow::Result<f64> {
     paths.iter().filter(|path| path.exists()).map(|path| disk_mib(path)).sum()
 }
 
-fn minimum(samples: &[Sample], column: usize) -> f64 {
-    samples.iter().map(|sample| sample[column]).fold(f64::INFINITY, f64::min)
+/// A leak that is injected through the API, to show that the soak fails. It also leaves one
+/// connection open every two minutes.
+pub(crate) struct InjectedLeak {
+    config_maps_per_minute: u32,
+    clients: Vec<Client>,
 }
 
-fn check_is_flat(samples: &[Sample]) -> anyhow::Result<()> {
-    let third = samples.len() / 3;
-    let mut growing = Vec::new();
-
-    for (column, name) in COLUMNS.into_iter().enumerate() {
-        let middle = minimum(&samples[third..2 * third], column);
-        let last = minimum(&samples[2 * third..], column);
-
-        report(
-            &format!("Minimum {name}, middle and last third"),
-            format_args!("{middle:.0} -> {last:.0}"),
-        );
-        if last > middle * TOLERANCE {
-            growing.push(name);
-        }
+impl InjectedLeak {
+    pub(crate) fn new(config_maps_per_minute: u32) -> Self {
+        Self { config_maps_per_minute, clients: Vec::new() }
     }
 
-    ensure!(growing.is_empty(), "still growing: {}", growing.join(", "));
-    Ok(())
+    /// Leaks one minute's worth of heap, disk and file descriptors.
+    async fn grow(&mut self, cluster: &Cluster, minute: u32) -> anyhow::Result<()> {
+        let client = cluster.client()?;
+        for index in 0..self.config_maps_per_minute {
+            // Random data, because the store and the watch cache compress values.
+            let data = (0..LEAKED_CONFIG_MAP_BYTES).map(|_| rand::random::<u8>()).collect();
+            let mut config_map = ConfigMap {
+                binary_data: Some([("data".to_owned(), ByteString(data))].into()),
+                ..ConfigMap::default()
+            };
+            config_map.metadata.namespace = Some(NAMESPACE.to_owned());
+            config_map.metadata.name = Some(format!("leak-{minute}-{index}"));
+
+            client.create(&config_map).await?;
+        }
+
+        if minute.is_multiple_of(2) {
+            self.clients.push(client);
+        }
+        Ok(())
+    }
 }
