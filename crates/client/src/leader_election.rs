@@ -26,6 +26,7 @@
 //! # }
 //! ```
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use daemon::{Context, jitter};
@@ -37,6 +38,12 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::{Client, Error, Kind, Scope, parse};
+
+/// Upstream's default lease duration, in seconds.
+pub const DEFAULT_LEASE_SECONDS: u32 = 15;
+
+/// The lease durations that a daemon's settings accept, in seconds.
+pub const LEASE_SECONDS: RangeInclusive<u32> = 5..=3600;
 
 /// The factor by which the only candidate extends its lease duration and its renew deadline.
 const SOLE_CANDIDATE_FACTOR: u32 = 12;
@@ -120,10 +127,22 @@ impl LeaderElectionConfig {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             identity: if identity.is_empty() { default_identity() } else { identity.to_owned() },
-            lease_duration: Duration::from_secs(15),
+            lease_duration: Duration::from_secs(DEFAULT_LEASE_SECONDS.into()),
             renew_deadline: Duration::from_secs(10),
             retry_period: Duration::from_secs(2),
             candidates: Candidates::default(),
+        }
+    }
+
+    /// Sets the lease duration, and keeps the default proportions of the other intervals.
+    #[must_use]
+    pub fn with_lease_seconds(self, seconds: u32) -> Self {
+        let lease_duration = Duration::from_secs(seconds.into());
+        Self {
+            lease_duration,
+            renew_deadline: lease_duration * 2 / 3,
+            retry_period: lease_duration * 2 / 15,
+            ..self
         }
     }
 }

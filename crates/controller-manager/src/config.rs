@@ -2,9 +2,9 @@
 
 use anyhow::Context as _;
 use auth::pki::{CertKeyPair, CertificateAuthority};
-use client::leader_election::Candidates;
-use daemon::ListenAddress;
+use client::leader_election::{self, Candidates};
 use daemon::net::tls::TlsFiles;
+use daemon::{ListenAddress, ensure_in_range};
 use serde::{Deserialize, Serialize};
 
 /// Settings of `ironclad-controller-manager`.
@@ -34,12 +34,23 @@ pub struct Config {
     /// Acquire the leader lease before running controllers. Disable only with a single instance.
     /// Upstream: `--leader-elect`.
     pub leader_elect: bool,
+    /// Seconds after which another instance takes over from a leader that has crashed, from 5 to
+    /// 3600. The leader steps down if it cannot renew its lease in two thirds of that time.
+    /// Upstream: `--leader-elect-lease-duration`.
+    pub leader_elect_lease_duration_s: u32,
     /// Whether other replicas may exist. This is not a setting: `ironclad up` derives it from the store.
     #[serde(skip)]
     pub candidates: Candidates,
     /// Leader election identity. If empty, each process generates its own. A process that restarts
     /// with the same identity takes over its lease immediately.
     pub identity: String,
+    /// Seconds without a heartbeat after which a node is marked unreachable, from 10 to 3600. Keep
+    /// it above every node's `node_lease_duration_s`, or healthy nodes may be marked too. Upstream:
+    /// `--node-monitor-grace-period`.
+    pub node_monitor_grace_period_s: u32,
+    /// Seconds between two evaluations of each HorizontalPodAutoscaler, from 1 to 3600. Upstream:
+    /// `--horizontal-pod-autoscaler-sync-period`.
+    pub horizontal_pod_autoscaler_sync_period_s: u32,
     /// Node directory for volumes of the built-in `local-path` StorageClass. If empty, the class is
     /// not created.
     pub local_path: String,
@@ -89,8 +100,11 @@ impl Default for Config {
             load_balancer: true,
             load_balancer_pools: Vec::new(),
             leader_elect: true,
+            leader_elect_lease_duration_s: leader_election::DEFAULT_LEASE_SECONDS,
             candidates: Candidates::default(),
             identity: String::new(),
+            node_monitor_grace_period_s: 50,
+            horizontal_pod_autoscaler_sync_period_s: 15,
             local_path: "/var/lib/ironclad/local-path".into(),
             signing: SigningConfig::default(),
         }
@@ -99,6 +113,20 @@ impl Default for Config {
 
 impl daemon::Config for Config {
     fn validate(&mut self) -> anyhow::Result<()> {
+        let lease_seconds = self.leader_elect_lease_duration_s;
+        ensure_in_range(
+            "leader_elect_lease_duration_s",
+            lease_seconds,
+            leader_election::LEASE_SECONDS,
+        )?;
+        ensure_in_range(
+            "node_monitor_grace_period_s",
+            self.node_monitor_grace_period_s,
+            10..=3600,
+        )?;
+        let sync_period = self.horizontal_pod_autoscaler_sync_period_s;
+        ensure_in_range("horizontal_pod_autoscaler_sync_period_s", sync_period, 1..=3600)?;
+
         crate::controllers::service_lb::AddressPools::parse(&self.load_balancer_pools)?;
         crate::controllers::node_ipam::parse(&self.pod_cidr).map(drop)
     }

@@ -164,7 +164,8 @@ async fn run_with_leader_election(
     let election = LeaderElectionConfig {
         candidates: config.candidates.clone(),
         ..LeaderElectionConfig::new("kube-system", "kube-controller-manager", &config.identity)
-    };
+    }
+    .with_lease_seconds(config.leader_elect_lease_duration_s);
     let leader_ctx = ctx.clone();
     let leader_client = client.clone();
 
@@ -188,7 +189,11 @@ async fn run_controllers(
     let cache = shared_informers(&client).start(&leader_ctx);
     let executor =
         Executor::new(client.clone(), Recorder::start(client.clone(), COMPONENT, "", &leader_ctx));
-    node_lifecycle::NodeHealthTracker::start(&cache, &leader_ctx.clock);
+    node_lifecycle::NodeHealthTracker::start(
+        &cache,
+        &leader_ctx.clock,
+        settings.node_monitor_grace_period,
+    );
     leader_ctx.tasks.spawn_loop(
         "node heartbeat monitor",
         node_lifecycle::NodeHealthTracker::monitor_contact(cache.clone(), client.clone()),

@@ -1,12 +1,15 @@
 //! The parsed configuration that individual controllers read.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use auth::pki::CertificateAuthority;
 use client::{Cache, Controller as _};
 
 use crate::config::Config;
 use crate::controllers::node_ipam::{self, ClusterCidrs};
+use crate::controllers::node_lifecycle::NodeMonitorGracePeriod;
+use crate::controllers::pod_autoscaler::HpaSyncPeriod;
 use crate::controllers::service_lb::{AddressPools, ServiceLbController};
 use crate::controllers::serviceaccount::RootCa;
 use crate::controllers::volume::persistent_volume::LocalPathRoot;
@@ -24,6 +27,10 @@ pub struct ControllerSettings {
     pub local_path_root: LocalPathRoot,
     /// The CA that signs approved CSRs. `None` disables signing.
     pub signing_ca: Option<Arc<CertificateAuthority>>,
+    /// The time after which a silent node is marked unreachable.
+    pub node_monitor_grace_period: NodeMonitorGracePeriod,
+    /// The time between two reconciles of every HorizontalPodAutoscaler.
+    pub hpa_sync_period: HpaSyncPeriod,
     /// The names of the controllers that do not run.
     pub disabled_controllers: Vec<&'static str>,
 }
@@ -31,12 +38,17 @@ pub struct ControllerSettings {
 impl ControllerSettings {
     /// Parses `config` and loads the signing CA. `root_ca` is a PEM certificate.
     pub(crate) fn load(config: &Config, root_ca: &str) -> anyhow::Result<Self> {
+        let seconds = |value: u32| Duration::from_secs(value.into());
         Ok(Self {
             cluster_cidrs: ClusterCidrs(node_ipam::parse(&config.pod_cidr)?),
             load_balancer_pools: AddressPools::parse(&config.load_balancer_pools)?,
             root_ca: RootCa(root_ca.to_owned()),
             local_path_root: LocalPathRoot(config.local_path.clone()),
             signing_ca: config.signing.load_ca()?.map(Arc::new),
+            node_monitor_grace_period: NodeMonitorGracePeriod(seconds(
+                config.node_monitor_grace_period_s,
+            )),
+            hpa_sync_period: HpaSyncPeriod(seconds(config.horizontal_pod_autoscaler_sync_period_s)),
             disabled_controllers: Vec::from_iter(
                 (!config.load_balancer).then_some(ServiceLbController::NAME),
             ),
@@ -49,6 +61,7 @@ impl ControllerSettings {
         cache.insert_extension(Arc::new(self.load_balancer_pools.clone()));
         cache.insert_extension(Arc::new(self.root_ca.clone()));
         cache.insert_extension(Arc::new(self.local_path_root.clone()));
+        cache.insert_extension(Arc::new(self.hpa_sync_period));
         if let Some(ca) = &self.signing_ca {
             cache.insert_extension(ca.clone());
         }

@@ -3,6 +3,8 @@
 
 pub mod entry;
 
+use std::fmt::Display;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use serde::de::DeserializeOwned;
@@ -22,6 +24,19 @@ pub trait Config: Serialize + DeserializeOwned + Default + Send + 'static {
     fn validate(&mut self) -> anyhow::Result<()> {
         Ok(())
     }
+}
+
+/// Checks that the value of the setting `key` is within `range`.
+///
+/// # Errors
+/// If it is not. The message names the key and the range.
+pub fn ensure_in_range<T>(key: &str, value: T, range: RangeInclusive<T>) -> anyhow::Result<()>
+where
+    T: PartialOrd + Display,
+{
+    let (min, max) = (range.start(), range.end());
+    anyhow::ensure!(range.contains(&value), "{key}: must be from {min} to {max}");
+    Ok(())
 }
 
 /// The command-line arguments common to all daemons.

@@ -27,7 +27,7 @@ pub mod tasks;
 pub mod telemetry;
 
 pub use clock::{Backoff, Clock, jitter};
-pub use config::Config;
+pub use config::{Config, ensure_in_range};
 pub use context::{Context, DaemonFuture};
 pub use fs::{Disk, DiskFile, SystemDisk};
 pub use metrics::Metrics;

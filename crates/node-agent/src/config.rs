@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use daemon::ListenAddress;
 use daemon::net::tls::TlsFiles;
+use daemon::{ListenAddress, ensure_in_range};
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Taint;
 use serde::{Deserialize, Serialize};
@@ -164,6 +165,10 @@ pub struct Config {
     /// Seconds of inactivity after which exec, attach and port-forward sessions are closed. 0
     /// disables the timeout. Kubelet: `streamingConnectionIdleTimeout`.
     pub streaming_connection_idle_timeout_s: u32,
+    /// Duration of the node's heartbeat Lease in seconds, from 4 to 3600. The agent renews it four
+    /// times in that time. Keep it below the controller manager's `node_monitor_grace_period_s`.
+    /// Kubelet: `nodeLeaseDurationSeconds`.
+    pub node_lease_duration_s: u32,
     /// Directory for the agent's state. Kubelet: `--root-dir`.
     pub data_dir: PathBuf,
     /// Directory for pod logs. Defaults to `/var/log/pods` with the default `data_dir` and the
@@ -240,6 +245,7 @@ impl Default for Config {
             container_log_max_size_mib: 10,
             container_log_max_files: 5,
             streaming_connection_idle_timeout_s: 4 * 3600,
+            node_lease_duration_s: 40,
             data_dir: "/var/lib/ironclad/node".into(),
             log_dir: String::new(),
             cgroup_root: "kubepods".into(),
@@ -277,14 +283,9 @@ impl daemon::Config for Config {
             );
         }
 
-        ensure!(
-            (1..=1000).contains(&self.max_parallel_image_pulls),
-            "max_parallel_image_pulls: must be from 1 to 1000"
-        );
-        ensure!(
-            self.max_parallel_pod_starts <= 1000,
-            "max_parallel_pod_starts: must be from 0 to 1000"
-        );
+        ensure_in_range("max_parallel_image_pulls", self.max_parallel_image_pulls, 1..=1000)?;
+        ensure_in_range("max_parallel_pod_starts", self.max_parallel_pod_starts, 0..=1000)?;
+        ensure_in_range("node_lease_duration_s", self.node_lease_duration_s, 4..=3600)?;
 
         ensure!(
             self.container_log_max_size_mib > 0,
@@ -502,6 +503,7 @@ impl Config {
             labels: self.labels.clone(),
             taints: self.taints.iter().map(|text| parse_taint(text)).collect::<Result<_, _>>()?,
             port: self.port()?,
+            lease_duration: Duration::from_secs(self.node_lease_duration_s.into()),
             max_pods: i64::from(self.pods_max),
             swap_allowed: self.swap_behavior == "LimitedSwap",
             allocatable_config: self.allocatable_config()?,

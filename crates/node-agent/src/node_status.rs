@@ -41,8 +41,9 @@ use crate::volumes::VolumeManager;
 /// Declares that the attach/detach controller, not the node, attaches volumes.
 const ATTACHED_BY_CONTROLLER: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 const LEASE_NAMESPACE: &str = "kube-node-lease";
-const LEASE_SECONDS: i32 = 40;
-const LEASE_PERIOD: Duration = Duration::from_secs(10);
+
+/// How many times the Lease is renewed within its duration, as in the kubelet.
+const RENEWALS_PER_LEASE: u32 = 4;
 
 /// How often the status is recomputed. Kubelet: `nodeStatusUpdateFrequency`.
 const STATUS_UPDATE_PERIOD: Duration = Duration::from_secs(10);
@@ -75,6 +76,8 @@ pub struct NodeSettings {
     pub taints: Vec<Taint>,
     /// The port that the agent serves on.
     pub port: u16,
+    /// The duration of the heartbeat Lease.
+    pub lease_duration: Duration,
     /// The maximum number of pods.
     pub max_pods: i64,
     /// Whether pods may use swap.
@@ -685,7 +688,7 @@ impl NodeStatusUpdater {
             let wait = match self.renew_lease().await {
                 Ok(()) => {
                     backoff.reset();
-                    jitter(LEASE_PERIOD)
+                    jitter(self.settings.lease_duration / RENEWALS_PER_LEASE)
                 }
                 Err(error) => {
                     tracing::info!(%error, "failed to renew node lease");
@@ -700,9 +703,10 @@ impl NodeStatusUpdater {
     async fn renew_lease(&self) -> Result<(), Error> {
         let name = &self.settings.name;
         let now = self.ctx.clock.now();
+        let seconds = i32::try_from(self.settings.lease_duration.as_secs()).unwrap_or(i32::MAX);
         let patch = json!({"spec": {
             "holderIdentity": name,
-            "leaseDurationSeconds": LEASE_SECONDS,
+            "leaseDurationSeconds": seconds,
             "renewTime": MicroTime(now),
         }});
 
@@ -730,7 +734,7 @@ impl NodeStatusUpdater {
             },
             spec: Some(LeaseSpec {
                 holder_identity: Some(name.clone()),
-                lease_duration_seconds: Some(LEASE_SECONDS),
+                lease_duration_seconds: Some(seconds),
                 renew_time: Some(MicroTime(now)),
                 ..Default::default()
             }),

@@ -4,9 +4,9 @@ pub mod kube_scheduler;
 pub(crate) mod plugin_args;
 
 use anyhow::Context as _;
-use client::leader_election::Candidates;
-use daemon::ListenAddress;
+use client::leader_election::{self, Candidates};
 use daemon::net::tls::TlsFiles;
+use daemon::{ListenAddress, ensure_in_range};
 use serde::{Deserialize, Serialize};
 
 use crate::framework::profile::Profiles;
@@ -34,6 +34,10 @@ pub struct Config {
     /// Acquire the leader lease before scheduling. Disable only if a single instance runs.
     /// kube-scheduler: `--leader-elect`.
     pub leader_elect: bool,
+    /// Seconds after which another instance takes over from a leader that has crashed, from 5 to
+    /// 3600. The leader steps down if it cannot renew its lease in two thirds of that time.
+    /// kube-scheduler: `--leader-elect-lease-duration`.
+    pub leader_elect_lease_duration_s: u32,
     /// Whether other replicas may exist. This is not a setting: `ironclad up` derives it from the store.
     #[serde(skip)]
     pub candidates: Candidates,
@@ -52,6 +56,7 @@ impl Default for Config {
             scheduler_name: "default-scheduler".into(),
             profiles: String::new(),
             leader_elect: true,
+            leader_elect_lease_duration_s: leader_election::DEFAULT_LEASE_SECONDS,
             candidates: Candidates::default(),
             identity: String::new(),
         }
@@ -78,6 +83,12 @@ impl Config {
 
 impl daemon::Config for Config {
     fn validate(&mut self) -> anyhow::Result<()> {
+        let lease_seconds = self.leader_elect_lease_duration_s;
+        ensure_in_range(
+            "leader_elect_lease_duration_s",
+            lease_seconds,
+            leader_election::LEASE_SECONDS,
+        )?;
         self.load_configuration().map(drop)
     }
 }

@@ -100,7 +100,8 @@ async fn run_with_leader_election(
     let election = LeaderElectionConfig {
         candidates: config.candidates.clone(),
         ..LeaderElectionConfig::new("kube-system", "kube-scheduler", &config.identity)
-    };
+    }
+    .with_lease_seconds(config.leader_elect_lease_duration_s);
     let leader_client = client.clone();
     let leader_ctx = ctx.clone();
 

@@ -22,20 +22,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-/// Time without a heartbeat after which a node's conditions become `Unknown`.
-const NODE_MONITOR_GRACE_PERIOD: Duration = Duration::from_secs(50);
-
-/// Upper bound on the lease renewal interval. A longer gap across all nodes suggests that the
-/// controller was disconnected.
-const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(15);
-
-/// How often the controller confirms that it would receive heartbeats.
-const CONTACT_INTERVAL: Duration = Duration::from_secs(5);
-
-/// A longer time without such a confirmation is an outage of the control plane. A shorter one, plus
-/// `LEASE_RENEW_INTERVAL`, fits into the grace period.
-const MAX_CONTACT_GAP: Duration = Duration::from_secs(20);
-
 /// Minimum interval between NoExecute taints within a zone. A partially disrupted large zone uses
 /// the secondary interval.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
@@ -61,6 +47,36 @@ const CONDITION_TAINTS: [(&str, &str); 4] = [
     ("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
 ];
 
+/// The time without a heartbeat after which a node's conditions become `Unknown`. The controller's
+/// other intervals are fractions of it.
+#[derive(Clone, Copy, Debug)]
+pub struct NodeMonitorGracePeriod(pub Duration);
+
+impl Default for NodeMonitorGracePeriod {
+    fn default() -> Self {
+        Self(Duration::from_secs(50))
+    }
+}
+
+impl NodeMonitorGracePeriod {
+    /// Upper bound on the lease renewal interval. A longer gap across all nodes suggests that the
+    /// controller was disconnected.
+    fn lease_renew_interval(self) -> Duration {
+        self.0 * 3 / 10
+    }
+
+    /// How often the controller confirms that it would receive heartbeats.
+    fn contact_interval(self) -> Duration {
+        self.0 / 10
+    }
+
+    /// A longer time without such a confirmation is an outage of the control plane. A shorter one,
+    /// plus a lease renewal interval, fits into the grace period.
+    fn max_contact_gap(self) -> Duration {
+        self.0 * 4 / 10
+    }
+}
+
 /// Tracks node heartbeats and zone health.
 #[derive(Debug)]
 pub struct NodeHealthTracker {
@@ -75,6 +91,7 @@ pub struct NodeHealthTracker {
 /// Node heartbeat times on the monotonic clock.
 #[derive(Debug, Default)]
 struct Heartbeats {
+    grace_period: NodeMonitorGracePeriod,
     /// When observation started or resumed.
     observing_since: Duration,
     /// The latest heartbeat of any node.
@@ -95,13 +112,14 @@ impl Heartbeats {
     }
 
     fn is_out_of_contact(&self, now: Duration) -> bool {
-        self.last_contact.is_some_and(|contact| now.saturating_sub(contact) > MAX_CONTACT_GAP)
+        let max_gap = self.grace_period.max_contact_gap();
+        self.last_contact.is_some_and(|contact| now.saturating_sub(contact) > max_gap)
     }
 
     /// Handles a restart of the lease watch. If no heartbeat arrived recently, restarts every
     /// node's grace period, so that an API server outage does not mark all nodes unreachable.
     fn resume(&mut self, now: Duration) {
-        if now.saturating_sub(self.last) > LEASE_RENEW_INTERVAL {
+        if now.saturating_sub(self.last) > self.grace_period.lease_renew_interval() {
             self.observing_since = now;
         }
     }
@@ -121,11 +139,12 @@ impl Heartbeats {
 impl NodeHealthTracker {
     /// Starts tracking Lease and Node updates, and attaches the tracker to `cache`, where
     /// `NodeLifecycleController` reads it.
-    pub fn start(cache: &Cache, clock: &Clock) {
+    pub fn start(cache: &Cache, clock: &Clock, grace_period: NodeMonitorGracePeriod) {
         let observing_since = clock.monotonic();
+        let heartbeats = Heartbeats { grace_period, observing_since, ..Heartbeats::default() };
         let tracker = Arc::new(Self {
             clock: clock.clone(),
-            heartbeats: Mutex::new(Heartbeats { observing_since, ..Heartbeats::default() }),
+            heartbeats: Mutex::new(heartbeats),
             zones: Mutex::default(),
             taint_times: Mutex::default(),
         });
@@ -163,18 +182,20 @@ impl NodeHealthTracker {
         let record_contact = || tracker.heartbeats.lock().record_contact(tracker.clock.monotonic());
         record_contact();
 
+        let grace_period = tracker.heartbeats.lock().grace_period;
+        let interval = grace_period.contact_interval();
         loop {
-            tokio::time::sleep(CONTACT_INTERVAL).await;
+            tokio::time::sleep(interval).await;
 
             let confirmed = async {
                 tokio::select! {
                     Ok(()) = cache.catch_up(&client, &["Lease"]) => {}
-                    Some(()) = confirm_no_missed_heartbeat(&cache, &client) => {}
+                    Some(()) = confirm_no_missed_heartbeat(&cache, &client, interval) => {}
                     else => return false,
                 }
                 true
             };
-            if tokio::time::timeout(MAX_CONTACT_GAP, confirmed).await == Ok(true) {
+            if tokio::time::timeout(grace_period.max_contact_gap(), confirmed).await == Ok(true) {
                 record_contact();
             }
         }
@@ -210,13 +231,17 @@ impl NodeHealthTracker {
     }
 }
 
-/// Compares the Lease informer with a consistent list, after [`CONTACT_INTERVAL`]. Returns `None` if
-/// the list fails or has a newer Lease.
+/// Compares the Lease informer with a consistent list, after `delay`. Returns `None` if the list
+/// fails or has a newer Lease.
 ///
 /// The informer sees only node Leases, so it catches up with a leader's renewal only at the next
 /// heartbeat. If all nodes are down, there is none.
-async fn confirm_no_missed_heartbeat(cache: &Cache, client: &Client) -> Option<()> {
-    tokio::time::sleep(CONTACT_INTERVAL).await;
+async fn confirm_no_missed_heartbeat(
+    cache: &Cache,
+    client: &Client,
+    delay: Duration,
+) -> Option<()> {
+    tokio::time::sleep(delay).await;
 
     let scope = Scope { namespace: "kube-node-lease".into(), ..Scope::default() };
     let (leases, _) = client.list_raw(&Kind::of::<Lease>(), &scope).await.ok()?;
@@ -339,6 +364,7 @@ fn zone_key(node: &Node) -> [String; 2] {
 pub struct NodeLifecycleState {
     node: Arc<Node>,
     heartbeat_age: Duration,
+    grace_period: Duration,
     /// The wait until the node may be tainted NoExecute. `None` if it is healthy or evictions are
     /// suspended.
     eviction_delay: Option<Duration>,
@@ -363,11 +389,11 @@ impl Controller for NodeLifecycleController {
         let tracker = cache.extension::<NodeHealthTracker>()?;
         let heartbeat_age =
             tracker.heartbeats.lock().heartbeat_age(&key.name, tracker.clock.monotonic());
-        let healthy = heartbeat_age <= NODE_MONITOR_GRACE_PERIOD
-            && matches!(ready_status(&node), "True" | "");
+        let grace_period = tracker.heartbeats.lock().grace_period.0;
+        let healthy = heartbeat_age <= grace_period && matches!(ready_status(&node), "True" | "");
         let eviction_delay = if healthy { None } else { tracker.reserve_eviction(&node) };
 
-        Some(NodeLifecycleState { node, heartbeat_age, eviction_delay })
+        Some(NodeLifecycleState { node, heartbeat_age, grace_period, eviction_delay })
     }
 
     fn reconcile(state: &NodeLifecycleState, now: Timestamp) -> Plan {
@@ -375,7 +401,7 @@ impl Controller for NodeLifecycleController {
         let mut plan = Plan::new();
         let mut ready = ready_status(node).to_owned();
 
-        if state.heartbeat_age > NODE_MONITOR_GRACE_PERIOD && ready != "Unknown" {
+        if state.heartbeat_age > state.grace_period && ready != "Unknown" {
             plan = plan.push(Action::status(node, unknown_conditions(node, now)));
             plan = plan.push(Action::event(
                 node,
@@ -398,9 +424,9 @@ impl Controller for NodeLifecycleController {
         }
 
         let grace_left =
-            NODE_MONITOR_GRACE_PERIOD.saturating_sub(state.heartbeat_age) + Duration::from_secs(1);
-        plan.requeue_after(if state.heartbeat_age > NODE_MONITOR_GRACE_PERIOD {
-            NODE_MONITOR_GRACE_PERIOD
+            state.grace_period.saturating_sub(state.heartbeat_age) + Duration::from_secs(1);
+        plan.requeue_after(if state.heartbeat_age > state.grace_period {
+            state.grace_period
         } else {
             grace_left
         })
@@ -535,8 +561,9 @@ mod tests {
     fn plan(node: &Arc<Node>, eviction_delay: Option<u64>, silent_s: u64) -> (Vec<String>, String) {
         let heartbeat_age = Duration::from_secs(silent_s);
         let eviction_delay = eviction_delay.map(Duration::from_secs);
+        let grace_period = NodeMonitorGracePeriod::default().0;
         let plan = NodeLifecycleController::reconcile(
-            &NodeLifecycleState { node: node.clone(), heartbeat_age, eviction_delay },
+            &NodeLifecycleState { node: node.clone(), heartbeat_age, grace_period, eviction_delay },
             at(9),
         );
 
@@ -606,7 +633,7 @@ mod tests {
 
         // A node that stays silent is still noticed.
         (80..=130).step_by(5).for_each(|second| heartbeats.record_contact(s(second)));
-        assert!(heartbeats.heartbeat_age("a", s(130)) > NODE_MONITOR_GRACE_PERIOD);
+        assert!(heartbeats.heartbeat_age("a", s(130)) > heartbeats.grace_period.0);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The HorizontalPodAutoscaler (HPA) controller.
 //!
-//! Each HPA is reconciled every 15 seconds and whenever a spec changes: read the target's scale,
+//! Each HPA is reconciled every sync period and whenever a spec changes: read the target's scale,
 //! compute a replica count per metric (`metrics`), apply the scaling `behavior`, then write the
 //! scale and status. Recent recommendations are kept in memory only, so a new leader starts without
 //! them.
@@ -36,13 +36,21 @@ use behavior::{ConditionReason, DESIRED_WITHIN_RANGE, NormalizedReplicas, Scalin
 use metrics::{MetricError, MetricResult, ScaleTarget};
 use replica_calculator::Tolerance;
 
-const SYNC_PERIOD: Duration = Duration::from_secs(15);
-
 /// Maximum number of HPAs reconciled concurrently.
 const MAX_CONCURRENT_SYNCS: usize = 16;
 
 /// Default fraction by which a metric may deviate from its target without causing scaling.
 const DEFAULT_TOLERANCE: f64 = 0.1;
+
+/// The time between two reconciles of every HPA.
+#[derive(Clone, Copy, Debug)]
+pub struct HpaSyncPeriod(pub Duration);
+
+impl Default for HpaSyncPeriod {
+    fn default() -> Self {
+        Self(Duration::from_secs(15))
+    }
+}
 
 /// Runs the HPA controller until `leading` is cancelled.
 pub async fn run(
@@ -52,6 +60,7 @@ pub async fn run(
     ctx: Context,
     leading: CancellationToken,
 ) {
+    let sync_period = cache.extension_or_default::<HpaSyncPeriod>().0;
     let mut histories: HashMap<String, ScalingHistory> = HashMap::new();
     let mut mapper = RestMapper::default();
     let changed = Arc::new(Notify::new());
@@ -69,7 +78,7 @@ pub async fn run(
         tokio::select! {
             () = leading.cancelled() => return,
             () = changed.notified() => {}
-            () = tokio::time::sleep(jitter(SYNC_PERIOD)) => {}
+            () = tokio::time::sleep(jitter(sync_period)) => {}
         }
 
         let hpas = cache.list::<HorizontalPodAutoscaler>();

@@ -88,6 +88,7 @@ fn settings() -> ControllerSettings {
         local_path_root: LocalPathRoot("/volumes".to_owned()),
         signing_ca: Some(Arc::new(CertificateAuthority::generate("ca", 1_893_456_000).unwrap())),
         disabled_controllers: Vec::new(),
+        ..ControllerSettings::default()
     }
 }
 

@@ -56,7 +56,7 @@ impl SimulatedCluster {
         let unused = Client::new(testkit::fake_api::FakeApi::new().channel(), "test");
         let cache = controller_manager::shared_informers(&unused).build_without_watches();
         let clock = Clock::manual("2030-01-01T00:00:00Z".parse().unwrap());
-        NodeHealthTracker::start(&cache, &clock);
+        NodeHealthTracker::start(&cache, &clock, settings.node_monitor_grace_period);
         settings.attach_to(&cache);
 
         let queue = Arc::<Mutex<BTreeSet<WorkItem>>>::default();
