@@ -1,13 +1,10 @@
 //! Tests of historical watches through the gRPC services of an in-process member.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
-use store::Config;
+use rand::{Rng as _, SeedableRng as _};
 use tokio_stream::StreamExt;
-use tokio_util::sync::CancellationToken;
 use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::request_op::Request;
 use wire::etcdserverpb::watch_client::WatchClient;
@@ -16,6 +13,8 @@ use wire::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
     WatchRequest,
 };
+
+use crate::running_store::RunningStore;
 
 fn create_request(
     key: &'static [u8],
@@ -34,9 +33,7 @@ fn create_request(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_from_first_revision_replays_all_events() {
     let dir = tempfile::tempdir().unwrap();
-    let config = Config { data_dir: dir.path().display().to_string(), ..Config::default() };
-    let ctx = daemon::Context::new(CancellationToken::new());
-    let member = store::open(&config, &ctx).await.unwrap();
+    let RunningStore { store: member, ctx } = RunningStore::start(dir.path()).await.unwrap();
     let channel = daemon::net::channel::in_memory(member.routes(), ());
 
     for value in ["1", "2"] {
@@ -76,9 +73,7 @@ async fn watch_from_first_revision_replays_all_events() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prev_kv_is_delivered_for_evicted_values() {
     let dir = tempfile::tempdir().unwrap();
-    let config = Config { data_dir: dir.path().display().to_string(), ..Config::default() };
-    let ctx = daemon::Context::new(CancellationToken::new());
-    let member = store::open(&config, &ctx).await.unwrap();
+    let RunningStore { store: member, ctx } = RunningStore::start(dir.path()).await.unwrap();
     let channel = daemon::net::channel::in_memory(member.routes(), ());
     let mut kv = KvClient::new(channel.clone());
 
@@ -144,29 +139,11 @@ async fn prev_kv_is_delivered_for_evicted_values() {
 /// changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_is_canceled_when_backend_loses_history() {
-    // sled's page cache occasionally serves the whole history, so that the damage is never read.
-    for _ in 0..3 {
-        if let Some(end_reason) = watch_damaged_backend().await {
-            assert!(!end_reason.is_empty());
-            return;
-        }
-    }
-
-    panic!("the watch never read the damaged files");
-}
-
-/// Watches a member whose backend files were zeroed. Returns why the watch ended, or `None` if it
-/// received the whole history intact.
-#[allow(clippy::unwrap_used)] // Test code.
-async fn watch_damaged_backend() -> Option<String> {
     let dir = tempfile::tempdir().unwrap();
-    let config = Config { data_dir: dir.path().display().to_string(), ..Config::default() };
-    let ctx = daemon::Context::new(CancellationToken::new());
-    let member = store::open(&config, &ctx).await.unwrap();
-    let channel = daemon::net::channel::in_memory(member.routes(), ());
-    let mut kv = KvClient::new(channel.clone());
+    let writer = RunningStore::start(dir.path()).await.unwrap();
+    let mut kv = KvClient::new(daemon::net::channel::in_memory(writer.store.routes(), ()));
 
-    // The values are incompressible, and small enough for sled to drop them from its cache.
+    // The values are incompressible, so that they fill many of sled's pages.
     let mut random = StdRng::seed_from_u64(7);
     let mut value = || {
         let mut value = vec![7; 3 << 10];
@@ -174,7 +151,7 @@ async fn watch_damaged_backend() -> Option<String> {
         value.into()
     };
 
-    for n in 0..300 {
+    for n in 0..50 {
         let puts = (0..100).map(|m| PutRequest {
             key: format!("k{n}-{m}").into(),
             value: value(),
@@ -185,18 +162,16 @@ async fn watch_damaged_backend() -> Option<String> {
         kv.txn(TxnRequest { success: success.collect(), ..Default::default() }).await.unwrap();
     }
 
-    // Wait until the last value is persisted, so that the watch is first to hit the damage. The
-    // next write evicts them from memory.
-    while member.server().persisted_revision.load(Ordering::Acquire) < 301 {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-
-    kv.put(PutRequest { key: "other".into(), ..Default::default() }).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    // sled evicts pages lazily, so its cache may hold every value. A restart empties it, because
+    // the member loads only the events.
+    drop(kv);
+    writer.stop().await;
+    let RunningStore { store: member, ctx } = RunningStore::start(dir.path()).await.unwrap();
+    let channel = daemon::net::channel::in_memory(member.routes(), ());
 
     // Destroy the backend's files under the running member.
     let zeroed_bytes = zero_files(&dir.path().join("state")).unwrap();
-    assert!(zeroed_bytes > 50 << 20, "only {zeroed_bytes} bytes of state were on disk");
+    assert!(zeroed_bytes > 10 << 20, "only {zeroed_bytes} bytes of state were on disk");
 
     let requests =
         tokio_stream::iter([create_request(b"k", b"l", 1)]).chain(tokio_stream::pending());
@@ -209,7 +184,7 @@ async fn watch_damaged_backend() -> Option<String> {
         while let Ok(Some(response)) = stream.message().await {
             if response.canceled {
                 assert_eq!(response.compact_revision, 0, "{response:?}");
-                return Some(response.cancel_reason);
+                return response.cancel_reason;
             }
 
             for kv in response.events.into_iter().filter_map(|event| event.kv) {
@@ -222,12 +197,12 @@ async fn watch_damaged_backend() -> Option<String> {
                 assert!(kv.value.len() == 3 << 10 && kv.value[0] == 7, "{kv:?}");
             }
 
-            if last_revision == 301 {
-                return None;
+            if last_revision == 51 {
+                return String::new();
             }
         }
 
-        Some("the member ended".to_owned())
+        "the member ended".to_owned()
     };
 
     let end_reason = tokio::time::timeout(Duration::from_secs(30), end_reason).await;
@@ -236,12 +211,11 @@ async fn watch_damaged_backend() -> Option<String> {
     ctx.shutdown.cancel();
     let end_reason =
         end_reason.unwrap_or_else(|_| panic!("no end in time, after {last_revision} revisions"));
-    println!("received {last_revision} revisions, then {end_reason:?}");
+    assert!(!end_reason.is_empty(), "no error after {last_revision} revisions");
     drop(stream);
 
     // The backend cannot close cleanly any more, so ignore the error.
     drop(ctx.tasks.join().await);
-    end_reason
 }
 
 /// Zeroes every file under `dir` and returns the total size in bytes.

@@ -1,6 +1,5 @@
 //! Power loss tests: acknowledged writes must survive a power cut at any disk operation of the WAL
 //! or snapshots, including during recovery.
-#![allow(clippy::unwrap_used)] // Clippy does not recognize test helpers as test code.
 
 use std::io;
 use std::path::Path;

@@ -12,8 +12,8 @@ use store::server::join::MemberList;
 use testkit::sim::{Rng, SimDisk};
 
 use super::{Event, FAULTS_UNTIL, SimHost, SimulatedCluster, TICK};
-use crate::member::{Bug, SimMember, random_power_cut};
-use crate::startup::{self, ReachablePeers, SimBackend, StartError, member_config};
+use crate::simulation::member::{Bug, SimMember, random_power_cut};
+use crate::simulation::startup::{self, ReachablePeers, SimBackend, StartError, member_config};
 
 /// The delay before a failed start is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(200);

@@ -20,13 +20,12 @@ use wire::etcdserverpb::WatchCreateRequest;
 use wire::mvccpb::Event as Happening;
 
 use super::clients::{ClientHistory, MAX_CLOCK_RATE_PERCENT, Pending};
+use super::coverage::{Coverage, LifecycleCoverage};
 use super::member::{
     Bug, ClientResponse, Effects, PeerMessage, Request, SimMember, WatchMessage, bootstrap_disk,
     member_info, random_power_cut,
 };
-use crate::coverage::{Coverage, LifecycleCoverage};
 
-#[path = "lifecycle.rs"]
 mod lifecycle;
 
 const TICK: Duration = Duration::from_millis(100);

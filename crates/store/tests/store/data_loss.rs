@@ -1,17 +1,17 @@
 //! A member with damaged files starts with all acknowledged writes, or does not start and names the file.
-#![allow(clippy::unwrap_used)] // Clippy does not recognize test helpers as test code.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use rand::RngCore as _;
+use rand::Rng as _;
+use store::Config;
 use store::membership::{MemberOp, MembershipChange};
 use store::mvcc::Op;
 use store::proposal::Proposer;
-use store::{Config, Store};
 use tempfile::TempDir;
-use tokio_util::sync::CancellationToken;
 use wire::etcdserverpb::{Member, PutRequest, RangeRequest};
+
+use crate::running_store::RunningStore;
 
 const KEYS: usize = 30;
 const SEGMENT: &str = "log/00000001.wal";
@@ -22,24 +22,9 @@ type Damage = fn(&Path);
 /// A label, and the function that damages the directory.
 type Fault = (&'static str, Damage);
 
-struct RunningStore {
-    store: Store,
-    ctx: daemon::Context,
-}
-
 impl RunningStore {
-    async fn start(dir: &Path) -> anyhow::Result<Self> {
-        Self::start_with(dir, Config::default()).await
-    }
-
     async fn start_accepting_loss(dir: &Path) -> anyhow::Result<Self> {
         Self::start_with(dir, Config { accept_data_loss: true, ..Config::default() }).await
-    }
-
-    async fn start_with(dir: &Path, config: Config) -> anyhow::Result<Self> {
-        let config = Config { data_dir: dir.display().to_string(), ..config };
-        let ctx = daemon::Context::new(CancellationToken::new());
-        Ok(Self { store: store::open(&config, &ctx).await?, ctx })
     }
 
     async fn put(&self, number: usize, value_bytes: usize) {
@@ -54,12 +39,6 @@ impl RunningStore {
     fn key_count(&self) -> usize {
         let request = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
         self.store.server().range(&Proposer::Store, &request).unwrap().kvs.len()
-    }
-
-    async fn stop(self) {
-        self.ctx.shutdown.cancel();
-        drop(self.store);
-        self.ctx.tasks.join().await.unwrap();
     }
 }
 

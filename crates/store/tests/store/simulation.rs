@@ -8,17 +8,11 @@
 
 #![allow(unreachable_pub)] // These modules are private to one test binary.
 
-#[path = "simulation/checks.rs"]
 mod checks;
-#[path = "simulation/clients.rs"]
 mod clients;
-#[path = "simulation/cluster.rs"]
 mod cluster;
-#[path = "simulation/coverage.rs"]
 mod coverage;
-#[path = "simulation/member.rs"]
 mod member;
-#[path = "simulation/startup.rs"]
 mod startup;
 
 use cluster::{Scenario, SimulatedCluster};

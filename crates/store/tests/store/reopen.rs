@@ -1,28 +1,23 @@
 //! Restart tests: acknowledged writes survive both clean shutdowns and crashes.
-#![allow(clippy::unwrap_used)] // Clippy does not recognize test helpers as test code.
 
+use store::Config;
 use store::mvcc::{Error, Op, Reply};
 use store::proposal::Proposer;
 use store::server::Server;
-use store::{Config, Store};
-use tokio_util::sync::CancellationToken;
 use wire::etcdserverpb::alarm_request::AlarmAction;
 use wire::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest,
     RangeRequest,
 };
 
-fn config(dir: &std::path::Path) -> Config {
-    Config {
-        data_dir: dir.to_string_lossy().into_owned(),
-        snapshot_entries: 20,
-        ..Config::default()
-    }
+use crate::running_store::RunningStore;
+
+fn config() -> Config {
+    Config { snapshot_entries: 20, ..Config::default() }
 }
 
-async fn open_store(dir: &std::path::Path) -> (Store, daemon::Context) {
-    let ctx = daemon::Context::new(CancellationToken::new());
-    (store::open(&config(dir), &ctx).await.unwrap(), ctx)
+async fn open_store(dir: &std::path::Path) -> RunningStore {
+    RunningStore::start_with(dir, config()).await.unwrap()
 }
 
 async fn put(server: &Server, n: u32) {
@@ -38,12 +33,6 @@ fn value(server: &Server, key: &'static str) -> String {
     let request = RangeRequest { key: key.into(), ..Default::default() };
     let kvs = server.range(&Proposer::Store, &request).unwrap().kvs;
     String::from_utf8_lossy(&kvs[0].value).into_owned()
-}
-
-async fn stop(store: Store, ctx: daemon::Context) {
-    ctx.shutdown.cancel();
-    drop(store);
-    ctx.tasks.join().await.unwrap();
 }
 
 fn copy(from: &std::path::Path, to: &std::path::Path) -> std::io::Result<()> {
@@ -76,26 +65,25 @@ fn crash_copy(dir: &std::path::Path) -> tempfile::TempDir {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clean_restart_preserves_state() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, ctx) = open_store(dir.path()).await;
+    let store = open_store(dir.path()).await;
     for n in 0..100 {
         put(store.server(), n).await;
     }
 
-    stop(store, ctx).await;
-    let (store, ctx) = open_store(dir.path()).await;
+    store.stop().await;
+    let store = open_store(dir.path()).await;
     assert_eq!(value(store.server(), "k1"), "99");
     put(store.server(), 100).await;
     assert_eq!(store.server().current_header().revision, 102);
-    stop(store, ctx).await;
+    store.stop().await;
 }
 
 /// Below the disk reserve, puts are rejected but deletes still succeed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_rejects_puts_until_space_is_available() {
     let dir = tempfile::tempdir().unwrap();
-    let full = Config { disk_reserve_bytes: u64::MAX, ..config(dir.path()) };
-    let ctx = daemon::Context::new(CancellationToken::new());
-    let store = store::open(&full, &ctx).await.unwrap();
+    let full = Config { disk_reserve_bytes: u64::MAX, ..config() };
+    let store = RunningStore::start_with(dir.path(), full).await.unwrap();
     let server = store.server();
     let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
     let op = Op::Put(put);
@@ -115,10 +103,10 @@ async fn full_disk_rejects_puts_until_space_is_available() {
 
     let deleted = accepted.min(1);
     assert_eq!(server.current_header().revision, 1 + accepted + deleted);
-    stop(store, ctx).await;
+    store.stop().await;
 
     // Restart with the normal disk reserve.
-    let (store, ctx) = open_store(dir.path()).await;
+    let store = open_store(dir.path()).await;
     let server = store.server();
     assert!(server.applied.read().mvcc.has_no_space_alarm(), "the alarm outlives a restart");
     server.propose_with_quota(&Proposer::Store, &op).await.unwrap();
@@ -138,14 +126,14 @@ async fn full_disk_rejects_puts_until_space_is_available() {
 
     let rejected = server.propose_with_quota(&Proposer::Store, &op).await;
     assert_eq!(rejected, Err(Error::NoSpace.into()), "another member's alarm must block writes");
-    stop(store, ctx).await;
+    store.stop().await;
 }
 
 /// Recovers from the WAL and snapshots alone, as after a power loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovers_from_wal_and_snapshots_alone() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, ctx) = open_store(dir.path()).await;
+    let store = open_store(dir.path()).await;
     let grant = Op::Grant(LeaseGrantRequest { id: 9, ttl: 600 });
     store.server().propose(&Proposer::Store, &grant).await.unwrap();
 
@@ -157,15 +145,15 @@ async fn recovers_from_wal_and_snapshots_alone() {
 
         // After every tenth write, recover from a copy of the files.
         let crashed = crash_copy(dir.path());
-        let (recovered, ctx) = open_store(crashed.path()).await;
+        let recovered = open_store(crashed.path()).await;
         let key: &'static str = ["k0", "k1", "k2", "k3", "k4", "k5", "k6"][n as usize % 7];
         assert_eq!(value(recovered.server(), key), n.to_string());
         assert_eq!(recovered.server().current_header().revision, i64::from(n) + 2);
         assert_eq!(recovered.server().applied.read().mvcc.leases().iter().count(), 1);
-        stop(recovered, ctx).await;
+        recovered.stop().await;
     }
 
-    stop(store, ctx).await;
+    store.stop().await;
 }
 
 /// The fixture is a killed member with format 2 WAL and snapshots. It holds 60 puts of seven keys,
@@ -180,7 +168,7 @@ async fn format_2_files_are_readable_and_writable() {
 
     std::fs::copy(fixture.join("member"), dir.path().join("member")).unwrap();
     for puts in 0..2 {
-        let (store, ctx) = open_store(dir.path()).await;
+        let store = open_store(dir.path()).await;
         let server = store.server();
         let keys = [("k0", "v56"), ("k2", "v58"), ("leased", "x"), ("last", "one")];
 
@@ -196,7 +184,7 @@ async fn format_2_files_are_readable_and_writable() {
 
         // New entries are appended in the current format.
         put(server, 1).await;
-        stop(store, ctx).await;
+        store.stop().await;
     }
 }
 
@@ -231,22 +219,22 @@ async fn defragment_erases_compacted_values_from_all_files() {
     };
 
     // The value reaches every kind of file.
-    let (store, ctx) = open_store(dir.path()).await;
+    let store = open_store(dir.path()).await;
     put_large(store.server(), MARKER).await;
     for n in 0..30 {
         put(store.server(), n).await;
     }
-    stop(store, ctx).await;
+    store.stop().await;
     assert_eq!(entries_containing(dir.path(), MARKER), ["log", "snapshots", "state"]);
 
-    let (store, ctx) = open_store(dir.path()).await;
+    let store = open_store(dir.path()).await;
     let server = store.server();
     put_large(server, b"").await;
     let revision = server.current_header().revision;
     let compact = Op::Compact(CompactionRequest { revision, physical: false });
     server.propose(&Proposer::Store, &compact).await.unwrap();
 
-    store::server::defragment::run(server, &ctx).await.unwrap();
+    store::server::defragment::run(server, &store.ctx).await.unwrap();
     assert_eq!(entries_containing(dir.path(), MARKER), [""; 0]);
     assert_eq!(server.current_header().revision, revision);
 
@@ -256,13 +244,13 @@ async fn defragment_erases_compacted_values_from_all_files() {
     let damaged = crash_copy(dir.path());
     let snapshots = std::fs::read_dir(damaged.path().join("snapshots")).unwrap();
     std::fs::write(snapshots.map(|entry| entry.unwrap().path()).max().unwrap(), "").unwrap();
-    stop(store, ctx).await;
+    store.stop().await;
 
     for dir in [dir, crashed, damaged] {
-        let (store, ctx) = open_store(dir.path()).await;
+        let store = open_store(dir.path()).await;
         assert_eq!(value(store.server(), "k1"), "99");
         assert!(value(store.server(), "secret") == large_value);
-        stop(store, ctx).await;
+        store.stop().await;
         assert_eq!(entries_containing(dir.path(), MARKER), [""; 0]);
     }
 }

@@ -1,0 +1,10 @@
+//! Tests of the store through its public interface. They share one binary to save link time.
+#![allow(clippy::unwrap_used)] // Clippy does not recognize test helpers as test code.
+
+mod data_loss;
+mod model;
+mod power_loss;
+mod reopen;
+mod running_store;
+mod simulation;
+mod watch;
