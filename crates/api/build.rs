@@ -23,7 +23,9 @@ const SOURCE_VARIABLE: &str = "IRONCLAD_K8S_OPENAPI_DIR";
 const LOCK_FILE: &str = "../../Cargo.lock";
 
 fn main() -> Result<()> {
-    println!("cargo:rerun-if-changed={LOCK_FILE}");
+    // The descriptions belong to the Kubernetes version that this file names. Watching the lock
+    // file would rebuild the API server after every unrelated update.
+    println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-env-changed={SOURCE_VARIABLE}");
 
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);

@@ -1,7 +1,8 @@
 //! Builds the static binaries of the pause and demo images, which `images::builtin` embeds.
 //!
 //! They need other compiler flags than the rest of the workspace, and Cargo's artifact dependencies
-//! are unstable. This script therefore runs a second Cargo, with its own target directory.
+//! are unstable. This script therefore runs a second Cargo, with its own target directory. That
+//! Cargo reuses the AWS-LC that the outer one has compiled.
 
 use std::env;
 use std::error::Error;
@@ -26,6 +27,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .current_dir(&workspace)
         .args(["build", "--profile=image", "--offline", "--target", &target])
         .args(IMAGES.map(|image| format!("--package=ironclad-{image}")))
+        .args(aws_lc_overrides(&target).unwrap_or_default())
         .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"))
         // The outer Cargo has locked its own directories.
         .env("CARGO_TARGET_DIR", &target_dir)
@@ -45,4 +47,28 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rustc-env=IMAGE_BINARIES_DIR={}", binaries.display());
     println!("cargo::rerun-if-changed=../../deploy/images");
     Ok(())
+}
+
+/// Returns the arguments that replace the build script of `aws-lc-sys`, which compiles the C
+/// library, with its result from the outer build. Without them, the second Cargo runs that script.
+///
+/// See <https://doc.rust-lang.org/cargo/reference/build-scripts.html#overriding-build-scripts>.
+fn aws_lc_overrides(target: &str) -> Option<Vec<String>> {
+    // `aws-lc-rs` exports its metadata under names that contain its version.
+    let metadata = |key: &str| {
+        let is_key = |name: &str| name.starts_with("DEP_AWS_LC_RS_") && name.ends_with(key);
+        let (_, value) = env::vars_os().find(|(name, _)| name.to_str().is_some_and(is_key))?;
+        value.into_string().ok()
+    };
+
+    let library = metadata("_LIBCRYPTO")?;
+    let links = library.strip_suffix("_crypto")?;
+    let settings = [
+        format!("rustc-link-lib=['static={library}']"),
+        format!("rustc-link-search=[{:?}]", format!("native={}", metadata("_LIBDIR")?)),
+        // Selects the pregenerated bindings.
+        "rustc-cfg=['universal']".to_owned(),
+        format!("include={:?}", metadata("_INCLUDE")?),
+    ];
+    Some(settings.map(|setting| format!("--config=target.{target}.{links}.{setting}")).into())
 }

@@ -1,11 +1,10 @@
-//! The CEL expressions in API objects: the variables that each kind of expression can use, and how
-//! it is compiled.
+//! Validation of the CEL expressions in API objects, and the environment of CRD validation rules.
 //!
 //! Validation compiles new expressions strictly. Stored expressions are compiled with
 //! [`cel::Env::compile_stored`], so that what an earlier release accepted keeps working.
 
-pub mod admission;
-pub mod device_selector;
+pub(crate) mod admission;
+pub(crate) mod device_selector;
 pub(crate) mod validation_rules;
 
 use apimachinery::error::{FieldErrors, FieldReason};

@@ -7,11 +7,11 @@
 //! - `disabled_fields` drops the fields of features that are off.
 //! - `openapi` generates the OpenAPI documents, and `apiextensions` turns CRDs into resources.
 //! - `managedfields` implements server-side apply, and `printers` the tables of `kubectl get`.
-//! - `pod_security` and `quota` evaluate the Pod Security Standards and ResourceQuota usage.
-//! - `pod_resources` computes a pod's effective requests and limits.
+//! - `pod_security` evaluates the Pod Security Standards.
 //!
 //! The object tree, codecs, patches and selectors are in the `apimachinery` crate, and the
-//! expression language is in `cel`.
+//! expression language is in `cel`. Only the API server depends on this crate: rules that other
+//! components need too are in `component_helpers`.
 //!
 //! This crate has no clock, randomness or I/O: callers pass in timestamps and random bytes.
 
@@ -27,11 +27,8 @@ pub mod field_selector;
 mod go_format;
 pub mod managedfields;
 pub mod openapi;
-pub mod pod_resources;
 pub mod pod_security;
 pub mod printers;
-pub mod qos;
-pub mod quota;
 pub mod resource;
 mod service_type;
 pub mod strategy;

@@ -243,7 +243,7 @@ fn empty_object(resource: &Resource) -> &Value {
         let mut v = if resource.custom {
             Value::object()
         } else {
-            crate::defaults::zero_object(&resource.schema)
+            apimachinery::canonical::zero_object(&resource.schema)
         };
         v.set("apiVersion", resource.api_version());
         v.set("kind", resource.kind.as_ref());

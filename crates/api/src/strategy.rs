@@ -392,7 +392,7 @@ pub(crate) mod kinds {
             merge_match_label_keys(obj);
         }
 
-        let class = crate::qos::qos_class(&obj["spec"]);
+        let class = component_helpers::qos::qos_class(&obj["spec"]);
         obj.set("status", apimachinery::json!({"phase": "Pending", "qosClass": class}));
 
         if !obj["spec"]["schedulingGates"].is_empty() {

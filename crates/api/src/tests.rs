@@ -9,7 +9,7 @@ use apimachinery::value::Value;
 fn zero_values_are_dropped_from_nested_schemas() {
     let mut props =
         json!({"items": {"format": "", "minimum": 0, "additionalProperties": {"nullable": false}}});
-    crate::defaults::canonicalize(
+    apimachinery::canonical::canonicalize(
         &mut props,
         schema::find_type(
             "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps",

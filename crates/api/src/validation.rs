@@ -27,17 +27,11 @@ pub mod scheduling;
 mod schema_path;
 pub mod storage;
 
-pub use core::affinity::validate_node_affinity;
-
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use crate::resource::Resource;
-use apimachinery::error::FieldErrors;
+use apimachinery::error::{FieldErrors, FieldPath, add_invalid};
 use apimachinery::value::Value;
-
-/// A field path. It is formatted lazily, only when there is an error to report.
-pub type FieldPath<'a> = fmt::Arguments<'a>;
 
 /// The error message for a change to an immutable field.
 pub const FIELD_IMMUTABLE: &str = "field is immutable";
@@ -215,18 +209,6 @@ pub(crate) fn validate_non_negative(path: FieldPath<'_>, v: &Value, errs: &mut F
 }
 
 pub(crate) const NON_NEGATIVE: &str = "must be greater than or equal to 0";
-
-/// Adds an "Invalid value" error for each message from a name validator.
-pub(crate) fn add_invalid(
-    path: FieldPath<'_>,
-    value: &str,
-    messages: Vec<String>,
-    errs: &mut FieldErrors,
-) {
-    for message in messages {
-        errs.invalid(path, value, message);
-    }
-}
 
 /// Validates the optional `hostname` of the load balancer ingress point at `field_path`.
 fn validate_load_balancer_hostname(field_path: FieldPath<'_>, host: &str, errs: &mut FieldErrors) {

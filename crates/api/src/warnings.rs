@@ -6,8 +6,8 @@ pub(crate) mod volume_paths;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::validation::FieldPath;
 use crate::{apparmor, x509};
+use apimachinery::error::FieldPath;
 use apimachinery::meta;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;

@@ -263,6 +263,21 @@ impl FieldErrors {
     }
 }
 
+/// A field path. It is formatted lazily, only when there is an error to report.
+pub type FieldPath<'a> = fmt::Arguments<'a>;
+
+/// Adds an "Invalid value" error for each message from a name validator.
+pub fn add_invalid(
+    path: FieldPath<'_>,
+    value: &str,
+    messages: Vec<String>,
+    errs: &mut FieldErrors,
+) {
+    for message in messages {
+        errs.invalid(path, value, message);
+    }
+}
+
 /// A server-side apply conflict: a field that another manager owns.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ApplyConflict {

@@ -2,7 +2,8 @@
 //!
 //! - [`value`] is the tree that represents any object, [`meta`] reads its metadata, and [`schema`]
 //!   describes its fields.
-//! - [`codec`] reads and writes JSON, YAML and protobuf.
+//! - [`codec`] reads and writes JSON, YAML and protobuf, and [`canonical`] gives objects the form
+//!   that a Go server would write.
 //! - [`patch`] implements JSON patch, merge patch and strategic merge patch.
 //! - [`selector`], [`quantity`], [`intstr`], [`time`], [`names`], [`strfmt`], [`url`] and
 //!   [`jsonpath`] parse the small formats that appear in objects.
@@ -10,6 +11,7 @@
 //!
 //! This crate has no clock, no randomness and no I/O. Upstream: `k8s.io/apimachinery`.
 
+pub mod canonical;
 pub mod codec;
 pub mod compressed_json;
 pub mod error;

@@ -3,7 +3,7 @@
 
 use std::fmt::Display;
 
-use saphyr_parser::{Event, Parser};
+use granit_parser::{Event, Parser};
 use serde::de::DeserializeOwned;
 use serde_saphyr::{MessageFormatter as _, UserMessageFormatter};
 
@@ -112,7 +112,8 @@ fn find_line(text: &str, field: &str) -> usize {
     let mut stack: Vec<Position> = Vec::new();
     let mut best_line = 1;
 
-    for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
+    let options = granit_parser::options! { emit_comments: false };
+    for (event, span) in Parser::new_from_str_with_options(text, options).map_while(Result::ok) {
         let is_key = matches!(stack.last(), Some(Position::Key));
         if let (Event::Scalar(key, ..), Some(top @ Position::Key)) = (&event, stack.last_mut()) {
             *top = Position::Value(key.to_string());

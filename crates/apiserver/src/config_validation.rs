@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use api::expressions::admission::{object_type, user_info_type};
+use cel::admission::{object_type, user_info_type};
 use cel::{Env, Program, Type, Val};
 
 use crate::config_file::{ConfigFile, ConfigFileError};

@@ -22,11 +22,15 @@
 //! | `estimator` | Computes the worst-case cost from the size limits in a [`schema`] |
 //! | `optimizer` | Folds constants |
 //! | `eval` | Evaluates the tree, and charges the actual `cost` to a `meter` |
+//!
+//! [`admission`] and [`device_selector`] declare the variables of those kinds of expression.
 
+pub mod admission;
 mod ast;
 mod checker;
 mod cost;
 mod declarations;
+pub mod device_selector;
 mod error;
 pub mod escaping;
 mod estimator;

@@ -5,10 +5,12 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use anyhow::ensure;
 use daemon::Context;
 use dns::Config;
 use serde_json::{Value, json};
 use testkit::fake_api::FakeApi;
+use testkit::wait::eventually_within;
 use tokio_util::sync::CancellationToken;
 
 const TYPE_A: u16 = 1;
@@ -184,14 +186,9 @@ async fn start_with(config: Config) -> Running {
     let task_ctx = ctx.clone();
     ctx.tasks.spawn_critical("dns", async move { dns::start(&config, channel, task_ctx).await });
 
-    for _ in 0..100 {
-        if tokio::net::TcpStream::connect(server).await.is_ok() {
-            return Running { api, server, ctx };
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-
-    panic!("the server does not come up");
+    let connect = async || Ok(tokio::net::TcpStream::connect(server).await?);
+    eventually_within(TIMEOUT, "the server listens", connect).await.unwrap();
+    Running { api, server, ctx }
 }
 
 /// Repeats a query on a blocking thread until the response satisfies `predicate`.
@@ -200,19 +197,13 @@ async fn query_until(
     name: &'static str,
     predicate: impl Fn(&DnsResponse) -> bool,
 ) -> DnsResponse {
-    let mut last = None;
-    for _ in 0..100 {
-        let response =
-            tokio::task::spawn_blocking(move || query_udp(server, name, TYPE_A)).await.unwrap();
-        if predicate(&response) {
-            return response;
-        }
-
-        last = Some(response);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-
-    panic!("{name}: {last:?}");
+    eventually_within(Duration::from_secs(2), name, async || {
+        let response = tokio::task::spawn_blocking(move || query_udp(server, name, TYPE_A)).await?;
+        ensure!(predicate(&response), "{response:?}");
+        Ok(response)
+    })
+    .await
+    .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -291,12 +282,16 @@ async fn upstreams_follow_resolv_conf() {
         [(1, format!("nameserver {}\n", start_upstream()), 0), (2, String::new(), 5)]
     {
         std::fs::write(&path, text).unwrap();
-        let counted = async {
-            while !ctx.metrics.render().contains(&format!("dns_upstream_reloads_total {reloads}")) {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        tokio::time::timeout(2 * TIMEOUT, counted).await.unwrap();
+        eventually_within(2 * TIMEOUT, "the file is reloaded", async || {
+            let metrics = ctx.metrics.render();
+            ensure!(
+                metrics.contains(&format!("dns_upstream_reloads_total {reloads}")),
+                "{metrics}"
+            );
+            Ok(())
+        })
+        .await
+        .unwrap();
         query_until(server, "example.org", |response| response.rcode == rcode).await;
     }
 

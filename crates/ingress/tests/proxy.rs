@@ -11,6 +11,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use serde_json::{Value, json};
 use testkit::fake_api::FakeApi;
+use testkit::wait::{DEFAULT_TIMEOUT, eventually_blocking};
 use tokio_util::sync::CancellationToken;
 
 /// A certificate for `shop.example`, generated with openssl and valid for 100 years.
@@ -139,9 +140,8 @@ fn with_controller(
         });
 
         let done = tokio::task::spawn_blocking(move || {
-            while TcpStream::connect(http).is_err() || TcpStream::connect(https).is_err() {
-                std::thread::sleep(Duration::from_millis(5));
-            }
+            let connect = || Ok([TcpStream::connect(http)?, TcpStream::connect(https)?]);
+            eventually_blocking(DEFAULT_TIMEOUT, "the controller listens", connect).unwrap();
             test(http, https);
         });
         done.await.unwrap();

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use api::catalog::Catalog;
-use api::resource::Resource;
+use apimachinery::canonical::canonicalize_keeping_lists;
 use apimachinery::codec::yaml;
+use apimachinery::schema;
 use client::client::{Client, DeleteOptions};
+use component_helpers::pod_defaults::default_pod;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
@@ -44,7 +45,6 @@ pub(crate) fn static_pod_uid(pod: &Pod) -> Option<&str> {
 pub(crate) struct StaticPods {
     dir: PathBuf,
     node: String,
-    pod_resource: Option<Arc<Resource>>,
     /// When the agent started.
     agent_started_at: Timestamp,
     pods: Mutex<BTreeMap<PathBuf, Arc<Pod>>>,
@@ -68,18 +68,10 @@ pub(crate) struct MirroredPod {
 impl StaticPods {
     /// Loads the static pods in `dir`. An empty `dir` disables static pods.
     pub(crate) fn new(dir: &str, node: &str, agent_started_at: Timestamp) -> Self {
-        let resource =
-            (!dir.is_empty()).then(|| Catalog::builtin().find("", "v1", "pods").cloned());
         let dir = PathBuf::from(dir);
         let node = node.to_owned();
 
-        let static_pods = Self {
-            dir,
-            node,
-            pod_resource: resource.flatten(),
-            agent_started_at,
-            pods: Mutex::default(),
-        };
+        let static_pods = Self { dir, node, agent_started_at, pods: Mutex::default() };
         static_pods.reload();
 
         static_pods
@@ -87,13 +79,16 @@ impl StaticPods {
 
     /// Returns whether a manifest directory is configured.
     pub(crate) fn is_enabled(&self) -> bool {
-        self.pod_resource.is_some()
+        !self.dir.as_os_str().is_empty()
     }
 
     /// Rereads the directory and returns whether the pods changed. An invalid file keeps its last
     /// valid pod, and an unreadable directory keeps all pods.
     pub(crate) fn reload(&self) -> bool {
-        let Some(resource) = &self.pod_resource else { return false };
+        if !self.is_enabled() {
+            return false;
+        }
+
         let listed: io::Result<Vec<PathBuf>> = fs::read_dir(&self.dir)
             .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
 
@@ -115,7 +110,7 @@ impl StaticPods {
         paths.retain(|path| path.is_file() && !is_hidden(path));
         let mut loaded = BTreeMap::new();
         for path in paths {
-            match self.parse_manifest(resource, &path) {
+            match self.parse_manifest(&path) {
                 Ok(pod) => drop(loaded.insert(path, Arc::new(pod))),
                 Err(error) => {
                     loaded
@@ -134,14 +129,16 @@ impl StaticPods {
 
     /// Parses a manifest and applies the static pod defaults: name suffix, UID, annotations and
     /// toleration.
-    fn parse_manifest(&self, resource: &Resource, path: &Path) -> anyhow::Result<Pod> {
+    fn parse_manifest(&self, path: &Path) -> anyhow::Result<Pod> {
         anyhow::ensure!(fs::metadata(path)?.len() <= MAX_MANIFEST_BYTES, "the file is too large");
         let bytes = fs::read(path)?;
 
         // The YAML parser also accepts JSON.
-        let decoded = yaml::decode(&bytes, &resource.schema);
+        let pod_type = schema::find_type("io.k8s.api.core.v1.Pod").expect("Pod is a built-in type");
+        let decoded = yaml::decode(&bytes, pod_type);
         let mut value = decoded.map_err(|error| anyhow::anyhow!(error.message()))?.value;
-        api::defaults::apply_defaults(&mut value, resource);
+        default_pod(&mut value);
+        canonicalize_keeping_lists(&mut value, pod_type);
 
         let mut json = Vec::new();
         value.write_to(&mut json);

@@ -1,6 +1,6 @@
 //! Netlink interfaces of the Linux kernel: conntrack, routes and addresses.
 
 pub mod conntrack;
-pub(crate) mod netlink;
+pub mod netlink;
 pub(crate) mod network_state;
 pub mod routes;

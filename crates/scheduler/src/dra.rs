@@ -144,8 +144,7 @@ impl DraCache {
     fn compile(&mut self, selectors: &[DeviceSelector]) {
         for selector in selectors.iter().filter_map(|s| s.cel.as_ref()) {
             if !self.programs.contains_key(&selector.expression) {
-                let program =
-                    api::expressions::device_selector::compile_stored(&selector.expression);
+                let program = cel::device_selector::compile_stored(&selector.expression);
                 self.programs.insert(selector.expression.clone(), program);
             }
         }

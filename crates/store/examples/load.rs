@@ -20,7 +20,7 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use daemon::Clock;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 use tonic::transport::Channel;

@@ -1,7 +1,7 @@
 //! Resource definitions for the core (`v1`) group.
 
 use super::{READ_WRITE_VERBS, ResourceDef};
-use crate::defaults::{kinds, pod};
+use crate::defaults::kinds;
 use crate::resource::{Generation, NameRule};
 use crate::strategy::{kinds as strategy, service};
 use crate::{printers, validation};
@@ -155,7 +155,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .status_validator(validation::core::pod_status::validate_pod_status)
         .warnings(crate::warnings::pod_warnings)
         .on_create(strategy::prepare_pod_create)
-        .defaults(pod::default_pod),
+        .defaults(component_helpers::pod_defaults::default_pod),
     ResourceDef::namespaced(("", "v1"), "PodTemplate", "podtemplates")
         .generation(Generation::Spec)
         .columns("Name, Containers, Images, Pod Labels", printers::workloads::print_pod_template)

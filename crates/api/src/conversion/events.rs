@@ -42,6 +42,6 @@ pub(crate) fn event_from_core(object: &mut Value) {
 /// Canonicalizes a converted object against the schema with the given OpenAPI name.
 pub(crate) fn canonicalize_as(object: &mut Value, name: &str) {
     if let Some(ty) = apimachinery::schema::find_type(name) {
-        crate::defaults::canonicalize(object, ty);
+        apimachinery::canonical::canonicalize(object, ty);
     }
 }

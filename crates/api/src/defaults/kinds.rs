@@ -2,9 +2,9 @@
 //!
 //! Upstream: the `SetDefaults_*` functions in `pkg/apis/*/v1/defaults.go`.
 
-use super::pod::{default_template_at, round_resource_list};
 use apimachinery::meta::TEMPLATE_GENERATION_ANNOTATION;
 use apimachinery::value::Value;
+use component_helpers::pod_defaults::{default_template_at, round_resource_list};
 
 /// Returns the object's `spec`, creating it if it is absent.
 fn spec_mut(obj: &mut Value) -> &mut Value {
@@ -283,7 +283,7 @@ pub fn default_namespace(obj: &mut Value) {
 /// Sets the defaults of a Node.
 pub fn default_node(obj: &mut Value) {
     if let Some(spec) = obj.get_mut("spec") {
-        super::pod::sync_singular_and_plural(spec, "podCIDR", |cidr| cidr);
+        component_helpers::pod_defaults::sync_singular_and_plural(spec, "podCIDR", |cidr| cidr);
     }
 
     if let Some(status) = obj.get_mut("status") {

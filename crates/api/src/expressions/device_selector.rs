@@ -1,37 +1,11 @@
-//! The CEL selectors of DeviceClasses and ResourceClaims.
+//! Validates the CEL selectors of DeviceClasses and ResourceClaims.
 //!
 //! Upstream: `k8s.io/dynamic-resource-allocation/cel`.
 
-use cel::schema::DeclType;
-use cel::{CompileError, Env, PER_CALL_COST_LIMIT, Program, SizeLimits, Type};
+use cel::device_selector::{device_type, environment};
+use cel::{PER_CALL_COST_LIMIT, SizeLimits, Type};
 
 use super::InvalidExpression;
-
-// The limits that validation enforces on a ResourceSlice.
-const MAX_DOMAIN_BYTES: u64 = 63;
-const MAX_NAME_BYTES: u64 = 32;
-const MAX_ATTRIBUTE_BYTES: u64 = 64;
-const MAX_ATTRIBUTES_AND_CAPACITIES: u64 = 32;
-
-fn device_type() -> DeclType {
-    let string = |max_bytes| DeclType::scalar(Type::String, max_bytes);
-    let by_domain_and_name = |value| {
-        let by_name = DeclType::map(string(MAX_NAME_BYTES), value, MAX_ATTRIBUTES_AND_CAPACITIES);
-        DeclType::map(string(MAX_DOMAIN_BYTES), by_name, MAX_ATTRIBUTES_AND_CAPACITIES)
-    };
-
-    let fields = [
-        ("driver", string(MAX_DOMAIN_BYTES)),
-        ("attributes", by_domain_and_name(DeclType::scalar(Type::Any, MAX_ATTRIBUTE_BYTES))),
-        ("capacity", by_domain_and_name(DeclType::scalar(Type::QUANTITY, 0))),
-        ("allowMultipleAllocations", DeclType::scalar(Type::Bool, 1)),
-    ];
-    DeclType::object("kubernetes.DRADevice", fields)
-}
-
-fn environment(device: &DeclType) -> Env {
-    Env::default().with_bind_macro().with_variable("device", device.cel_type())
-}
 
 /// Checks the types and the estimated cost of a new selector.
 pub(crate) fn validate(source: &str) -> Result<(), InvalidExpression> {
@@ -48,15 +22,6 @@ pub(crate) fn validate(source: &str) -> Result<(), InvalidExpression> {
     let cost = checked.estimate_cost(SizeLimits::Variable(&device));
     checked.into_program()?;
     if cost > PER_CALL_COST_LIMIT { Err(InvalidExpression::TooExpensive) } else { Ok(()) }
-}
-
-/// Compiles a stored selector. Its only variable is `device`.
-///
-/// # Errors
-///
-/// Fails on a syntax error.
-pub fn compile_stored(source: &str) -> Result<Program, CompileError> {
-    environment(&device_type()).compile_stored(source)
 }
 
 #[cfg(test)]

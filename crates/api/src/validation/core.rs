@@ -722,7 +722,7 @@ fn validate_pv_spec(spec: &Value, errs: &mut FieldErrors) {
             let detail = "must specify required node constraints";
             errs.required("spec.nodeAffinity.required", detail);
         } else {
-            super::core::affinity::validate_node_selector(
+            component_helpers::node_affinity::validate_node_selector(
                 format_args!("spec.nodeAffinity.required"),
                 required,
                 errs,

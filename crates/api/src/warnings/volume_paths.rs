@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::MAX_WARNINGS;
-use crate::validation::FieldPath;
+use apimachinery::error::FieldPath;
 use apimachinery::value::Value;
 
 /// A file path and the source that writes it. The source is empty if the volume has only one.

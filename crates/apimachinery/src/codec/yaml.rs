@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use saphyr_parser::{Event, Parser, ScalarStyle, Span};
+use granit_parser::{Event, Parser, ScalarStyle, Span, StrInput};
 
 use super::{DecodeError, Decoded, ExpansionBudget, MAX_DEPTH, json};
 use crate::error::{ApiError, Result};
@@ -33,8 +33,9 @@ fn parse_untyped(bytes: &[u8]) -> std::result::Result<Decoded, DecodeError> {
         return Ok(decoded);
     }
 
+    let options = granit_parser::options! { emit_comments: false };
     let mut reader = Reader {
-        events: Parser::new_from_str(text),
+        events: Parser::new_from_str_with_options(text, options),
         anchors: BTreeMap::new(),
         budget: ExpansionBudget::new(),
         duplicate_keys: Vec::new(),
@@ -51,7 +52,7 @@ fn parse_untyped(bytes: &[u8]) -> std::result::Result<Decoded, DecodeError> {
 }
 
 struct Reader<'a> {
-    events: Parser<'a, saphyr_parser::StrInput<'a>>,
+    events: Parser<'a, StrInput<'a>>,
     anchors: BTreeMap<usize, Value>,
     budget: ExpansionBudget,
     duplicate_keys: Vec<String>,
@@ -67,7 +68,11 @@ impl<'a> Reader<'a> {
     fn next_event(&mut self) -> ReadResult<(Event<'a>, Span)> {
         match self.events.next() {
             Some(Ok(e)) => Ok(e),
-            Some(Err(e)) => Err(syntax_error(e)),
+            Some(Err(e)) => {
+                // The parser counts lines from 1, and columns from 0.
+                let (line, column) = (e.marker().line(), e.marker().col() + 1);
+                Err(syntax_error(format_args!("{} at line {line} column {column}", e.info())))
+            }
             None => Err(syntax_error("unexpected end of stream")),
         }
     }
@@ -76,7 +81,7 @@ impl<'a> Reader<'a> {
         loop {
             match self.next_event()? {
                 (Event::StreamEnd, _) => return Ok(Value::Null),
-                (Event::StreamStart | Event::DocumentStart(_) | Event::Nothing, _) => {}
+                (Event::StreamStart | Event::DocumentStart(..), _) => {}
                 other => return self.read_node(other, 0),
             }
         }
@@ -89,13 +94,12 @@ impl<'a> Reader<'a> {
 
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
-                let tagged =
-                    tag.as_ref().filter(|t| t.handle.contains("yaml.org") || t.handle == "!!");
-                let suffix = tagged.map(|t| t.suffix.as_str());
+                let tagged = tag.as_ref().filter(|t| t.handle().contains("yaml.org"));
+                let suffix = tagged.map(|t| t.suffix());
                 (resolve_scalar(&text, style, suffix), anchor)
             }
-            Event::SequenceStart(anchor, _) => (self.read_sequence(depth)?, anchor),
-            Event::MappingStart(anchor, _) => (self.read_mapping(depth)?, anchor),
+            Event::SequenceStart(_, anchor, _) => (self.read_sequence(depth)?, anchor),
+            Event::MappingStart(_, anchor, _) => (self.read_mapping(depth)?, anchor),
             Event::Alias(id) => {
                 let value = self
                     .anchors
@@ -333,14 +337,16 @@ fn write_scalar(value: &Value, indent: usize, out: &mut String) {
     }
 }
 
+/// Returns whether a character is not printable (YAML 1.2, section 5.1), or is one that some
+/// parsers treat as a line break or a byte order mark.
+fn needs_escape(c: char) -> bool {
+    (c.is_control() && !matches!(c, '\n' | '\t'))
+        || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
+}
+
 /// Returns whether a string has several lines, and needs neither escapes nor an indentation or
 /// "keep" indicator as a literal block (YAML 1.2, section 8.1).
 fn fits_literal_block(s: &str) -> bool {
-    let needs_escape = |c: char| {
-        (c.is_control() && !matches!(c, '\n' | '\t'))
-            || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
-    };
-
     s.contains('\n')
         && !s.contains(needs_escape)
         && !s.starts_with(char::is_whitespace)
@@ -368,7 +374,14 @@ fn write_quoted(s: &str, out: &mut String) {
         quoted.clear();
         crate::value::write_string(text, &mut quoted);
 
-        out.push_str(&String::from_utf8_lossy(&quoted[1..quoted.len() - 1]));
+        // JSON allows some characters that YAML does not, such as DEL.
+        for c in String::from_utf8_lossy(&quoted[1..quoted.len() - 1]).chars() {
+            if needs_escape(c) {
+                let _ = write!(out, "\\u{:04x}", u32::from(c));
+            } else {
+                out.push(c);
+            }
+        }
         out.push_str(&part[text.len()..]);
     }
     out.push('"');
@@ -448,6 +461,20 @@ mod tests {
             let outer = crate::json!({"x": inner, (key.as_str()): {"y": more}});
             assert_eq!(parse(&encode(&outer)).unwrap().value, outer);
         }
+    }
+
+    #[test]
+    fn unprintable_characters_are_escaped() {
+        let value = json!({"a": "\u{1}\u{7f}\u{85}\u{9f}\u{ffff}"});
+
+        assert_eq!(encode(&value), b"a: \"\\u0001\\u007f\\u0085\\u009f\\uffff\"\n");
+        assert_eq!(parse(&encode(&value)).unwrap().value, value);
+    }
+
+    #[test]
+    fn comments_are_ignored() {
+        let text = "# a\na: # b\n  # c\n  - 1 # d\n# e\n";
+        assert_eq!(parse(text.as_bytes()).unwrap().value, json!({"a": [1]}));
     }
 
     #[test]

@@ -5,8 +5,8 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use api::expressions::admission::Role;
 use apimachinery::value::Value;
+use cel::admission::Role;
 use cel::{AuthzCheck, BudgetExceeded, CompileError, CostBudget, EvalError, Program, Val};
 
 use super::AdmissionAttributes;

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
-use api::expressions::admission::{PolicyScope, Role};
 use apimachinery::value::Value;
+use cel::admission::{PolicyScope, Role};
 use cel::{CompileError, Program, Type};
 use parking_lot::Mutex;
 

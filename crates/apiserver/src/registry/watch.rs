@@ -271,7 +271,7 @@ fn bookmark_event(resource: &Resource, revision: i64, bookmark: Bookmark) -> Wat
     let mut object = if resource.custom {
         Value::object()
     } else {
-        api::defaults::zero_object(&resource.schema)
+        apimachinery::canonical::zero_object(&resource.schema)
     };
     object.set("apiVersion", resource.api_version());
     object.set("kind", resource.kind.as_ref());

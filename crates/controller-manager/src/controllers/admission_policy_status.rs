@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::expressions::admission::{PolicyScope, Role, builtin_object_type};
 use apimachinery::meta::split_api_version;
+use cel::admission::{PolicyScope, Role, builtin_object_type};
 use cel::schema::DeclType;
 use cel::{CompileError, Type};
 use client::{Cache, Client, Error, Executor, Kind, Plan};

@@ -10,10 +10,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::quota::{Usage, matches_scopes, object_usage, tracked_resource};
 use apimachinery::value::Value;
 use client::client::Scope;
 use client::{Cache, Client, Kind};
+use component_helpers::quota::{Usage, matches_scopes, object_usage, tracked_resource};
 use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service,
 };

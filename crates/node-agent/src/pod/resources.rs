@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use api::pod_resources::{ContainerKind, PodTotal};
 use apimachinery::quantity::Quantity;
+use component_helpers::pod_resources::{ContainerKind, PodTotal};
 use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 

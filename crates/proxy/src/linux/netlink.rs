@@ -161,7 +161,7 @@ pub(crate) fn query<R: NetlinkDeserializable, T>(
 ///
 /// # Errors
 /// Fails if the kernel has no such family.
-pub(crate) fn resolve_generic_family(name: &str) -> anyhow::Result<u16> {
+pub fn resolve_generic_family(name: &str) -> anyhow::Result<u16> {
     let nlas = vec![GenlCtrlAttrs::FamilyName(name.to_owned())];
     let request = GenlMessage::from_payload(GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas });
 
@@ -240,18 +240,5 @@ mod tests {
         }
         assert_eq!(payload_lengths(20), [4]);
         assert_eq!(split_messages(&[0; 3]).count(), 0);
-    }
-
-    #[test]
-    fn root_generic_netlink_family_is_resolved() {
-        const GENL_ID_CTRL: u16 = 0x10;
-
-        // Forcing the socket buffer sizes needs `CAP_NET_ADMIN`.
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
-
-        assert_eq!(resolve_generic_family("nlctrl").unwrap(), GENL_ID_CTRL);
-        assert!(resolve_generic_family("no-such-family").is_err());
     }
 }

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::defaults;
+use apimachinery::canonical::canonicalize;
 use apimachinery::codec::yaml;
 use apimachinery::{FieldErrors, Value, schema};
 
@@ -126,7 +126,7 @@ pub(crate) fn decode_typed(value: Value, name: &str) -> Result<Value, ConfigErro
     }
 
     let mut value = decoded.value;
-    defaults::canonicalize(&mut value, ty);
+    canonicalize(&mut value, ty);
     Ok(value)
 }
 

@@ -1,8 +1,8 @@
 //! Parses and validates plugin arguments (`pluginConfig`). Upstream:
 //! `pkg/scheduler/apis/config/validation/validation_pluginargs.go`.
 
-use api::validation;
 use apimachinery::{FieldErrors, Value, names, schema};
+use component_helpers::node_affinity::validate_node_affinity;
 use k8s_openapi::api::core::v1::{NodeAffinity, TopologySpreadConstraint};
 use serde::de::DeserializeOwned;
 
@@ -88,11 +88,7 @@ fn apply_plugin_args(
         "NodeAffinity" => {
             let added = &args["addedAffinity"];
             if !added.is_null() {
-                validation::validate_node_affinity(
-                    format_args!("{path}.addedAffinity"),
-                    added,
-                    errs,
-                );
+                validate_node_affinity(format_args!("{path}.addedAffinity"), added, errs);
             }
 
             if let Some(added) = deserialize_optional::<NodeAffinity>(path, added, errs) {

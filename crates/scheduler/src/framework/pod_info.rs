@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, LazyLock};
 
-use api::pod_resources::{ContainerKind, PodTotal};
 use apimachinery::quantity::Quantity;
 use apimachinery::selector::{LabelSelector, Op, Requirement};
 use client::Key;
 use client::scheduling_helpers::HostPort;
+use component_helpers::pod_resources::{ContainerKind, PodTotal};
 use k8s_openapi::api::core::v1::{
     NodeSelector, PodAffinityTerm, PreferredSchedulingTerm, Toleration, TopologySpreadConstraint,
 };

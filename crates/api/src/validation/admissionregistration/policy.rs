@@ -5,13 +5,13 @@
 use std::collections::BTreeSet;
 
 use super::webhook::{validate_match_conditions, validate_rule_with_operations};
-use crate::expressions::admission::{PolicyScope, Role};
 use crate::validation::{
     FieldPath, add_invalid, validate_label_selector, validate_optional_enum, validate_required_enum,
 };
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::value::Value;
+use cel::admission::{PolicyScope, Role};
 
 const ACTIONS: [&str; 3] = ["Audit", "Deny", "Warn"];
 const REASONS: [&str; 3] = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
@@ -353,7 +353,8 @@ pub(super) fn validate_expression(
         return None;
     }
 
-    scope.validate(role, source).inspect_err(|error| error.report(field_path, source, errs)).ok()
+    let result = crate::expressions::admission::validate(scope, role, source);
+    result.inspect_err(|error| error.report(field_path, source, errs)).ok()
 }
 
 /// Validates a MutatingAdmissionPolicyBinding.

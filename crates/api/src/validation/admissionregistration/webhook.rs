@@ -4,13 +4,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::expressions::admission::{PolicyScope, Role};
 use crate::validation::{
     FieldPath, add_invalid, validate_enum, validate_label_selector, validate_optional_enum,
 };
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::value::Value;
+use cel::admission::{PolicyScope, Role};
 
 const OPERATIONS: [&str; 5] = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 const SCOPES: [&str; 3] = ["*", "Cluster", "Namespaced"];

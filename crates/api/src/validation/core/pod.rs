@@ -552,7 +552,7 @@ fn validate_pod_level_resources(path: FieldPath<'_>, pod_spec: &Value, errs: &mu
     resources::validate_pod_resources(field_path, pod_level, errs);
     let parse = |v: &Value| v.as_str().and_then(|text| Quantity::parse(text).ok());
     for field_name in ["requests", "limits"] {
-        let sums = crate::quota::containers_total(pod_spec, field_name);
+        let sums = component_helpers::quota::containers_total(pod_spec, field_name);
 
         // Container limits may add up to more than the pod's limit, except for huge pages.
         for (key, sum) in

@@ -20,7 +20,7 @@ pub fn validate_pod_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
     let spec_changed = new["spec"] != old["spec"];
     let mut defaulted_old =
         (spec_changed && old["spec"].has("resources")).then(|| old["spec"].clone());
-    defaulted_old.iter_mut().for_each(crate::defaults::pod::default_pod_level_requests);
+    defaulted_old.iter_mut().for_each(component_helpers::pod_defaults::default_pod_level_requests);
 
     let new_spec = &new["spec"];
     let old_spec = defaulted_old.as_ref().unwrap_or(&old["spec"]);
@@ -266,7 +266,7 @@ pub fn validate_pod_resize(new: &Value, old: &Value, errs: &mut FieldErrors) {
     }
 
     super::pod::validate_pod_metadata_and_spec(new, errs);
-    if crate::qos::qos_class(new_spec) != crate::qos::qos_class(old_spec) {
+    if component_helpers::qos::qos_class(new_spec) != component_helpers::qos::qos_class(old_spec) {
         let class = new["status"]["qosClass"].text();
         errs.invalid("spec", class, "Pod QOS Class may not change as a result of resizing");
     }
@@ -400,7 +400,7 @@ mod tests {
                 list.items_mut()[0].set("resources", resources);
             }
 
-            crate::defaults::pod::default_pod(&mut pod);
+            component_helpers::pod_defaults::default_pod(&mut pod);
             pod
         };
 

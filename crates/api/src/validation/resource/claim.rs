@@ -6,13 +6,13 @@
 use std::collections::HashSet;
 
 use crate::go_format::to_go_field_names;
-use crate::validation::core::affinity::validate_node_selector;
 use crate::validation::core::resources::is_extended_resource;
 use crate::validation::core::volumes::validate_csi_name;
 use crate::validation::{FIELD_IMMUTABLE, FieldPath, add_invalid, validate_required_enum};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::value::Value;
+use component_helpers::node_affinity::validate_node_selector;
 
 /// Maximum number of requests, selectors, constraints or configurations.
 const MAX_LIST_ITEMS: usize = 32;

@@ -6,12 +6,12 @@ use super::claim::{
     TAINT_EFFECTS, validate_attribute_name, validate_binding_conditions, validate_driver_name,
     validate_list, validate_pool_name, validate_set,
 };
-use crate::validation::core::affinity::validate_node_selector;
 use crate::validation::{FIELD_IMMUTABLE, FieldPath, add_invalid, validate_required_enum};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
+use component_helpers::node_affinity::validate_node_selector;
 
 const MAX_DEVICES: usize = 128;
 

@@ -147,7 +147,7 @@ fn quantity(value: &Value) -> Option<Quantity> {
 /// Returns the pod's total `requests` or `limits` as a resource list.
 fn pod_total(spec: &Value, field: &str) -> Value {
     let mut total = Value::Object(Map::default());
-    for (key, amount) in api::quota::pod_total(spec, field) {
+    for (key, amount) in component_helpers::quota::pod_total(spec, field) {
         total.set(&key, amount.to_string());
     }
     total

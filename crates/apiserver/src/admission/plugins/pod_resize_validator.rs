@@ -23,7 +23,7 @@ impl ValidatingPlugin for PodResizeValidator {
             return Ok(());
         };
 
-        let requests = api::quota::pod_total(&attrs.object["spec"], "requests");
+        let requests = component_helpers::quota::pod_total(&attrs.object["spec"], "requests");
         let shortfall = |name: &str| {
             let amount = if name == "cpu" { Quantity::milli_value } else { Quantity::value };
             let allocatable =

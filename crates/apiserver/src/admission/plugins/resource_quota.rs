@@ -4,12 +4,12 @@
 //! Upstream: `k8s.io/apiserver/pkg/admission/plugin/resourcequota`.
 
 use api::managedfields::FieldManager;
-use api::quota::{Usage, matches_scopes, missing_requirements, object_usage};
 use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::quantity::Quantity;
 use apimachinery::time::Timestamp;
 use apimachinery::value::Value;
+use component_helpers::quota::{Usage, matches_scopes, missing_requirements, object_usage};
 
 use crate::request::MANAGER;
 use crate::storage::etcd::{Precondition, Write};

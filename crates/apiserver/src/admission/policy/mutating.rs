@@ -2,11 +2,11 @@
 //!
 //! Upstream: `k8s.io/apiserver/pkg/admission/plugin/policy/mutating`.
 
-use api::expressions::admission::Role;
 use api::managedfields::untracked::{self, MergeError};
 use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
+use cel::admission::Role;
 use cel::{CostBudget, EvalError, Val};
 
 use super::{BoundPolicy, fails_closed, mutation_denied};

@@ -129,7 +129,7 @@ mod tests {
         let ty = apimachinery::schema::find_type("io.k8s.api.core.v1.Pod").unwrap();
         let mut new = apimachinery::patch::strategic::apply(tree(&pod), &tree(&patch), ty).unwrap();
 
-        api::defaults::canonicalize(&mut new, ty);
+        apimachinery::canonical::canonicalize(&mut new, ty);
         json!(serde_json::from_slice::<Pod>(&new.to_bytes()).unwrap().status)
     }
 

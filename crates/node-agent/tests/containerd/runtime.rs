@@ -3,12 +3,10 @@
 //! Requires root, containerd, runc, the CNI plugins and the static image binaries. The test is
 //! ignored if any is missing.
 
-mod harness;
-
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context as _, ensure};
 use node_agent::host::cni;
 use node_agent::host::machine_info::DnsSettings;
 use node_agent::host::mounts::unmount_below;
@@ -20,15 +18,12 @@ use node_agent::pod::runtime_config::{
 use node_agent::runtime::containerd::exec::{ExecCommand, ExecProcess};
 use node_agent::runtime::containerd::process::EmbeddedContainerd;
 use node_agent::runtime::{ExecOutput, Runtime, RuntimeEvent};
+use testkit::wait::eventually_within;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::{CNI_BIN, wait_for};
+use crate::{CNI_BIN, RUNTIME_TIMEOUT};
 
-fn main() {
-    harness::run_root_test("root_containerd_runs_a_pod_and_leaves_nothing", run_test)
-}
-
-async fn run_test() -> anyhow::Result<()> {
+pub(crate) async fn run_test() -> anyhow::Result<()> {
     let scratch = tempfile::tempdir()?;
     let before = host_resources();
     let containerd = EmbeddedContainerd::new(
@@ -112,17 +107,26 @@ async fn run_pod_lifecycle(containerd: &EmbeddedContainerd, scratch: &Path) -> a
     builtin::BuiltinImage { name: import::DEMO_IMAGE, entrypoint: "old", ..builtin::PAUSE }
         .import(&channel)
         .await?;
-    let old_image = wait_for(async || Ok(runtime.image(import::DEMO_IMAGE).await?)).await?;
+    let old_image = eventually_within(RUNTIME_TIMEOUT, "the image is imported", async || {
+        runtime.image(import::DEMO_IMAGE).await?.context("no image")
+    })
+    .await?;
 
     for image in [builtin::PAUSE, builtin::DEMO] {
         image.import(&channel).await?;
     }
-    let demo_image = wait_for(async || {
-        Ok(runtime.image(import::DEMO_IMAGE).await?.filter(|image| image.id != old_image.id))
+    let demo_image = eventually_within(RUNTIME_TIMEOUT, "the image is replaced", async || {
+        let image = runtime.image(import::DEMO_IMAGE).await?.context("no image")?;
+        ensure!(image.id != old_image.id, "the old image");
+        Ok(image)
     })
     .await?;
-    wait_for(async || Ok(runtime.health().await?.not_ready_reason.is_empty().then_some(())))
-        .await?;
+    eventually_within(RUNTIME_TIMEOUT, "the runtime is ready", async || {
+        let reason = runtime.health().await?.not_ready_reason;
+        ensure!(reason.is_empty(), "{reason}");
+        Ok(())
+    })
+    .await?;
 
     // Run a sandbox with one container, and subscribe to events before it starts.
     let spec = sandbox_spec(scratch);
@@ -156,7 +160,8 @@ async fn run_pod_lifecycle(containerd: &EmbeddedContainerd, scratch: &Path) -> a
         "{runtime_pod:?}"
     );
     let ip = runtime_pod.sandboxes[0].ips.first().context("no address")?.clone();
-    let page = wait_for(async || Ok(fetch(&ip).await.ok())).await?;
+    let page =
+        eventually_within(RUNTIME_TIMEOUT, "the pod responds", async || fetch(&ip).await).await?;
     ensure!(page.contains("Hello from a test\npod: web\n"), "{page}");
 
     check_exec(&runtime, scratch, &id).await.context("exec")?;
@@ -177,9 +182,11 @@ async fn run_pod_lifecycle(containerd: &EmbeddedContainerd, scratch: &Path) -> a
         matches!(&event, RuntimeEvent::Exit { container, exit_info: end } if *container == id && end.finished_at.is_some()),
         "{event:?}"
     );
-    let exited = wait_for(async || {
+    let exited = eventually_within(RUNTIME_TIMEOUT, "the container exits", async || {
         let pod = runtime.pod("0f7c").await?;
-        Ok(pod.latest("demo").filter(|c| c.state == RuntimeState::Exited).cloned())
+        let container = pod.latest("demo").context("no container")?;
+        ensure!(container.state == RuntimeState::Exited, "{container:?}");
+        Ok(container.clone())
     })
     .await?;
     ensure!(exited.exit_code == 0, "{exited:?}");

@@ -5,8 +5,6 @@
 //! ignored if any is missing.
 #![allow(clippy::disallowed_methods)] // The test measures real elapsed time.
 
-mod harness;
-
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,6 +14,7 @@ use node_agent::Config;
 use node_agent::images::import;
 use serde_json::{Value, json};
 use testkit::fake_api::FakeApi;
+use testkit::wait::eventually_within;
 use tokio_util::sync::CancellationToken;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -24,10 +23,6 @@ const CGROUP_ROOT: &str = "ironclad-agent-test";
 /// The names of all pods in the scenario.
 const POD_NAMES: [&str; 10] =
     ["web", "second", "crash", "done", "late", "noimage", "noconfig", "asked", "own", "vital"];
-
-fn main() {
-    harness::run_root_test("root_containerd_agent_runs_pods", run_test)
-}
 
 fn config(scratch: &Path) -> Config {
     Config {
@@ -41,7 +36,7 @@ fn config(scratch: &Path) -> Config {
     }
 }
 
-async fn run_test() -> anyhow::Result<()> {
+pub(crate) async fn run_test() -> anyhow::Result<()> {
     let scratch = tempfile::tempdir()?;
     let config = config(&scratch.path().join("node"));
     let outcome = scenario(&config).await;
@@ -197,13 +192,12 @@ async fn scenario(config: &Config) -> anyhow::Result<()> {
     let runtime = node_agent::runtime::Runtime::new(node_agent::runtime::unix_channel(
         &node_agent::embedded_containerd(config).socket(),
     ));
-    for _ in 0..100 {
-        if runtime.pods().await?.is_empty() {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    ensure!(runtime.pods().await?.is_empty(), "pods are left: {:#?}", runtime.pods().await?);
+    eventually_within(Duration::from_secs(10), "the runtime has no pods", async || {
+        let pods = runtime.pods().await?;
+        ensure!(pods.is_empty(), "{pods:#?}");
+        Ok(())
+    })
+    .await?;
     agent.stop().await?;
     for dir in ["pods", "logs"] {
         let leftovers: Vec<_> =
@@ -330,9 +324,7 @@ async fn check_stop_signal(api: &FakeApi, config: &Config) -> anyhow::Result<()>
 /// Checks that a container gets an exclusive CPU, and is then preempted for a critical pod.
 async fn check_exclusive_cpu_and_preemption(api: &FakeApi, config: &Config) -> anyhow::Result<()> {
     let cpus = std::thread::available_parallelism()?.get() - 1;
-    if cpus == 0 {
-        return Ok(()); // The host has no CPU to spare.
-    }
+
     // A Guaranteed pod with a whole CPU. Its init container prints the CPUs that it may use.
     let amounts = json!({"cpu": "1", "memory": "32Mi"});
     let resources = json!({"limits": amounts, "requests": amounts});

@@ -3,8 +3,6 @@
 //!
 //! Requires root, containerd, runc and the CNI plugins. The test is ignored if any is missing.
 
-mod harness;
-
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,15 +21,11 @@ use serde_json::{Value, json};
 use testkit::fake_api::FakeApi;
 use tokio_util::sync::CancellationToken;
 
-use crate::harness::CNI_BIN;
+use crate::CNI_BIN;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn main() {
-    harness::run_root_test("root_containerd_node_registers_and_becomes_ready", run_test)
-}
-
-async fn run_test() -> anyhow::Result<()> {
+pub(crate) async fn run_test() -> anyhow::Result<()> {
     let scratch = tempfile::tempdir()?;
     let dir = scratch.path().join("containerd");
     let containerd = EmbeddedContainerd::new(&dir, "containerd", Path::new(CNI_BIN));
@@ -83,6 +77,7 @@ async fn check_node_becomes_ready(
     let settings = NodeSettings {
         name: "n1".to_owned(),
         ips: vec!["192.0.2.1".to_owned()],
+        lease_duration: std::time::Duration::from_secs(40),
         max_pods: 110,
         port: 10250,
         data_dir: scratch.to_owned(),

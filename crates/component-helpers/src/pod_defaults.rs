@@ -54,11 +54,7 @@ fn drop_init_container_annotations(pod_or_template: &mut Value) {
 
 /// Keeps a legacy singular field and its plural list in sync, such as `podIP` and `podIPs`. The
 /// singular field wins on conflict.
-pub(super) fn sync_singular_and_plural(
-    v: &mut Value,
-    singular: &str,
-    to_list_item: fn(Value) -> Value,
-) {
+pub fn sync_singular_and_plural(v: &mut Value, singular: &str, to_list_item: fn(Value) -> Value) {
     let list = format!("{singular}s");
     let singular_value = v[singular].clone();
     let first = v[list.as_str()].items().first().cloned();
@@ -203,7 +199,7 @@ fn default_pod_level_hugepage_limits(spec: &mut Value) {
 
 /// Defaults pod-level requests to the sum of the container requests, or else to the pod-level
 /// limit.
-pub(crate) fn default_pod_level_requests(spec: &mut Value) {
+pub fn default_pod_level_requests(spec: &mut Value) {
     let limits = spec["resources"]["limits"].clone();
     if limits.is_empty() {
         return;

@@ -3,8 +3,6 @@
 //! Requires root, containerd, runc, the CNI plugins and the static image binaries. The test is
 //! ignored if any is missing.
 
-mod harness;
-
 use std::path::Path;
 use std::time::Duration;
 
@@ -20,6 +18,7 @@ use node_agent::pod::runtime_config::{
 use node_agent::runtime::Runtime;
 use node_agent::runtime::containerd::process::EmbeddedContainerd;
 use node_agent::server::NodeService;
+use testkit::wait::eventually_within;
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 use wire::apiserver as pb;
@@ -27,7 +26,7 @@ use wire::apiserver::exec_input::Input;
 use wire::apiserver::exec_output::Output;
 use wire::apiserver::node_client::NodeClient;
 
-use crate::harness::{CNI_BIN, wait_for};
+use crate::{CNI_BIN, RUNTIME_TIMEOUT};
 
 const CGROUP: &str = "/ironclad-serve-test";
 const UID: &str = "5e7e";
@@ -35,11 +34,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Client = NodeClient<daemon::Channel>;
 
-fn main() {
-    harness::run_root_test("root_containerd_node_service_serves_a_pod", run_test)
-}
-
-async fn run_test() -> anyhow::Result<()> {
+pub(crate) async fn run_test() -> anyhow::Result<()> {
     let scratch = tempfile::tempdir()?;
     let dir = scratch.path().join("containerd");
     let containerd = EmbeddedContainerd::new(&dir, "containerd", Path::new(CNI_BIN));
@@ -73,9 +68,16 @@ async fn check_node_service(
         image.import(&channel).await?;
     }
     let runtime = Runtime::new(channel);
-    let demo_image = wait_for(async || Ok(runtime.image(import::DEMO_IMAGE).await?)).await?;
-    wait_for(async || Ok(runtime.health().await?.not_ready_reason.is_empty().then_some(())))
-        .await?;
+    let demo_image = eventually_within(RUNTIME_TIMEOUT, "the image is imported", async || {
+        runtime.image(import::DEMO_IMAGE).await?.context("no image")
+    })
+    .await?;
+    eventually_within(RUNTIME_TIMEOUT, "the runtime is ready", async || {
+        let reason = runtime.health().await?.not_ready_reason;
+        ensure!(reason.is_empty(), "{reason}");
+        Ok(())
+    })
+    .await?;
     let id = start_pod(&runtime, scratch, &demo_image.id).await?;
 
     // Serve the node service over an in-memory channel. It needs no API server.
@@ -145,7 +147,7 @@ fn log_request() -> pb::LogsRequest {
 }
 
 async fn check_logs(mut client: Client) -> anyhow::Result<()> {
-    let text = wait_for(async || {
+    let text = eventually_within(RUNTIME_TIMEOUT, "the container logs a line", async || {
         let mut stream = client.logs(log_request()).await?.into_inner();
         let mut text = Vec::new();
         while let Some(chunk) = stream.message().await? {
@@ -153,7 +155,8 @@ async fn check_logs(mut client: Client) -> anyhow::Result<()> {
         }
 
         let text = String::from_utf8(text)?;
-        Ok((!text.is_empty()).then_some(text))
+        ensure!(!text.is_empty(), "an empty log");
+        Ok(text)
     })
     .await?;
     ensure!(text.contains("listening on port 8080\n"), "{text}");
