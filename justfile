@@ -1,9 +1,8 @@
 # Commands for development, tests and benchmarks. docs/benchmarks.md has the benchmark results.
 
 target := env("CARGO_TARGET_DIR", "target")
-# The binaries that control plane benchmarks start. Naming a package instead would change the features and rebuild everything.
-control_plane := "--bin ironclad-pki --bin ironclad-store --bin ironclad-apiserver"
-workloads := control_plane + " --bin ironclad-scheduler --bin ironclad-controller-manager --bin ironclad --bench workloads"
+# The targets of the workload benchmarks. Naming a package instead would change the features and rebuild everything.
+workloads := "--bin ironclad --bench workloads"
 # Runs integration tests against release binaries. Debug builds are too slow for 100 pods or for QEMU.
 night := 'PROGRAMS="$(realpath ' + target + '/release)" cargo test --workspace --test daemons --'
 
@@ -11,7 +10,7 @@ night := 'PROGRAMS="$(realpath ' + target + '/release)" cargo test --workspace -
 default:
     @just --list
 
-# Install missing packages, then run what CI runs: formatting, lints and tests
+# Install missing packages, then run the gate of CI: formatting, lints and tests
 ci:
     deploy/test.sh
 
@@ -19,9 +18,9 @@ ci:
 test:
     deploy/test.sh --no-install
 
-# Run the slow tier: QEMU, Docker and chaos tests (needs root)
-test-slow:
-    deploy/test.sh --slow
+# Run all other tests, or those of some areas; add --resume to continue a run (needs root)
+test-full *options:
+    deploy/test.sh --full {{options}}
 
 # Run the Kubernetes conformance suite against a cluster with two or more nodes (docs/conformance.md)
 conformance e2e_test kubeconfig focus='\[Conformance\]':
@@ -47,18 +46,14 @@ fmt:
 lint:
     cargo clippy --workspace --all-targets -- -D warnings
 
-# Check the licenses, sources and duplicate versions of dependencies (needs cargo-deny)
-deny:
-    cargo deny check bans licenses sources
-
 # Simulate 10,000 store clusters, with different seeds each day
 sim-nightly:
-    FIRST=$(( $(date +%s) / 86400 * 10000 )) SEEDS=10000 cargo test --release -p ironclad-store --test simulation invariants_hold
+    FIRST=$(( $(date +%s) / 86400 * 10000 )) SEEDS=10000 cargo test --release -p ironclad-store --test store simulation::invariants_hold
 
-# Build all binaries in release mode. Including a benchmark gives all recipes the same features.
+# Build `ironclad` in release mode. Including a benchmark gives all recipes the same features.
 [private]
 released:
-    cargo build --release --bins --bench cluster
+    cargo build --release --bin ironclad --bench cluster
 
 # Kill the daemons 500 times while 100 pods are replaced (needs root)
 kills-nightly: released
@@ -76,11 +71,6 @@ outage-nightly: released
 power-nightly: released
     POWER_CUT=1 {{night}} enforces_cgroup_v2_limits
 
-# Test AppArmor and SELinux in virtual machines (needs root)
-confined-nightly: released
-    bash -c 'source deploy/packages.sh && install_missing apparmor secilc'
-    CONFINED=1 {{night}} confined_by
-
 # Kill two of five control-plane hosts, including the leader (needs root)
 five-nightly: released
     MEMBERS=5 {{night}} control_plane_survives_leader_loss
@@ -91,7 +81,7 @@ lab-nightly: released
 
 # Replay one store simulation
 sim seed:
-    SEED={{seed}} cargo test -p ironclad-store --test simulation invariants_hold -- --nocapture
+    SEED={{seed}} cargo test -p ironclad-store --test store simulation::invariants_hold -- --nocapture
 
 # Start a cluster from this checkout, in target/cluster
 up:
@@ -111,14 +101,9 @@ lab-compose what="up":
     [ {{what}} = down ] || cargo build --profile quick --bin ironclad
     deploy/lab-compose.sh {{what}} "{{target}}/quick/ironclad"
 
-# Test `ironclad install` and an upgrade under systemd in a virtual machine (needs root)
-boot-systemd: released
-    bash -c 'source deploy/packages.sh && install_missing debootstrap "${TEST_PACKAGES[@]}" && fetch_vm_kernel && fetch_vm_debian'
-    {{night}} boot
-
 # Regenerate the reference pages and golden files
 bless:
-    BLESS=1 cargo test --workspace --test docs
+    BLESS=1 cargo test --workspace --test unprivileged docs::
     BLESS=1 cargo test -p ironclad-store --lib golden
 
 # Measure the start time and idle footprint of a one-node cluster (needs root)
@@ -140,31 +125,31 @@ bench-node: released
 
 # Kill, pause and partition three store members under load (needs root)
 chaos seed="1" seconds="0":
-    cargo build -p ironclad-store -p ironclad-auth --bins
+    cargo build --workspace --bin ironclad --test daemons
     SEED={{seed}} SECONDS={{seconds}} cargo test --workspace --test daemons store_chaos
 
 # Run a fuzz target and add what it finds to the corpus
 fuzz name seconds="600":
-    FUZZ_UNPACK=$PWD/target/corpus cargo test --workspace --test fuzz every_target
+    FUZZ_UNPACK=$PWD/target/corpus cargo test --workspace --test unprivileged every_target
     cd fuzz && RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=../target/fuzz cargo fuzz run -s none {{name}} ../target/corpus/{{name}} -- -max_total_time={{seconds}}
     mkdir -p target/corpus-small/{{name}}
     cd fuzz && RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=../target/fuzz cargo fuzz run -s none {{name}} -- -merge=1 ../target/corpus-small/{{name}} ../target/corpus/{{name}}
-    FUZZ_PACK=$PWD/target/corpus-small cargo test --workspace --test fuzz every_target
+    FUZZ_PACK=$PWD/target/corpus-small cargo test --workspace --test unprivileged every_target
 
 # Compare the store with etcd (30 minutes)
 bench-store seconds="5":
-    cargo build --release --bin ironclad-store --example load
+    cargo build --release --bin ironclad --example load
     integration-tests/benchmarks/store.sh "{{target}}/release" {{seconds}}
 
 # Measure the API server; also kube-apiserver and etcd if KUBERNETES_BIN has them (5 minutes)
 bench-apiserver seconds="5" objects="10000":
-    cargo build --release {{control_plane}} --example load_api
+    cargo build --release --bin ironclad --example load_api
     integration-tests/benchmarks/apiserver.sh "{{target}}/release" {{seconds}} {{objects}}
     integration-tests/benchmarks/security.sh "{{target}}/release" {{seconds}}
 
 # Compare `ironclad up` with the Kubernetes control plane in KUBERNETES_BIN
 bench-planes:
-    cargo build --release --bin ironclad --bin ironclad-pki --example load_api
+    cargo build --release --bin ironclad --example load_api
     integration-tests/benchmarks/control-planes.sh "{{target}}/release"
 
 # Compare validation of every field with the kube-apiserver in KUBERNETES_BIN (30 minutes for all kinds)
@@ -174,7 +159,7 @@ compare *kinds:
 
 # Run the control plane scenarios against the Kubernetes binaries in KUBERNETES_BIN (needs root)
 compare-scenarios name="":
-    cargo build --workspace --bins --tests
+    cargo build --workspace --bin ironclad --test daemons
     integration-tests/compare/scenarios.sh "{{target}}/debug" {{name}}
 
 # Record the decisions of the kube-scheduler in KUBERNETES_BIN as test data
@@ -184,7 +169,7 @@ record-placements:
 
 # Measure the proxy with 10,000 Services; also kube-proxy if KUBERNETES_BIN has it (needs root)
 bench-proxy:
-    cargo build --release {{control_plane}} --bin ironclad-proxy --bin ironclad-dns --bin ironclad --bench proxy
+    cargo build --release --bin ironclad --bench proxy
     cargo bench --bench proxy
 
 # Compare the DNS server with dnsmasq and BIND

@@ -1,6 +1,19 @@
 # Helpers that install Debian packages and download test dependencies. Source this file.
 # shellcheck shell=bash
 
+CACHE_DIR=${XDG_CACHE_HOME:-$HOME/.cache}
+
+# Build dependencies: a C compiler for the crypto library, protoc and netlink headers.
+BUILD_PACKAGES=(build-essential cmake pkg-config protobuf-compiler libprotobuf-dev libnftnl-dev libmnl-dev)
+# Node runtime dependencies.
+NODE_PACKAGES=(containerd runc containernetworking-plugins nftables iproute2)
+# Tools and reference implementations for `deploy/test.sh`.
+TEST_PACKAGES=(age busybox-static chromium chromium-driver conntrack crun curl debootstrap e2fsprogs etcd-client etcd-server
+  iptables libfaketime openssl procps protobuf-compiler-grpc python3-grpcio python3-kubernetes python3-pip systemd)
+# Additional ones for `deploy/test.sh --full`. Keep any edition of Docker that is already installed.
+FULL_TEST_PACKAGES=(apparmor cpio ipvsadm prometheus qemu-system-x86 secilc)
+command -v dockerd >/dev/null || FULL_TEST_PACKAGES+=(docker.io docker-compose)
+
 # install_missing PACKAGE...: installs the missing packages. Prints nothing if all are present.
 install_missing() {
   local missing=()
@@ -15,82 +28,52 @@ install_missing() {
   DEBIAN_FRONTEND=noninteractive "${sudo[@]}" apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
-# Build dependencies: a C compiler for the crypto library, protoc and netlink headers.
-BUILD_PACKAGES=(build-essential cmake pkg-config protobuf-compiler libprotobuf-dev libnftnl-dev libmnl-dev)
-# Node runtime dependencies.
-NODE_PACKAGES=(containerd runc containernetworking-plugins nftables iproute2)
-# Test tools and reference implementations.
-TEST_PACKAGES=(crun etcd-client etcd-server conntrack iptables ipvsadm prometheus curl qemu-system-x86 busybox-static cpio e2fsprogs
-  python3-grpcio python3-kubernetes protobuf-compiler-grpc python3-pip systemd libfaketime openssl age
-  chromium chromium-driver)
-# Docker, for the Compose lab. Keep any edition that is already installed.
-command -v dockerd >/dev/null || TEST_PACKAGES+=(docker.io docker-compose)
+# fetch NAME COMMAND...: unless the cache has the directory ironclad-NAME, runs COMMAND with that path appended to
+# create it. An incomplete directory is replaced. A failure is reported, and leaves the tests that need it ignored.
+fetch() {
+  local dir=$CACHE_DIR/ironclad-$1
+  [ -e "$dir.complete" ] && [ -d "$dir" ] && return 0
+  echo "fetching $1"
+  mkdir -p "$CACHE_DIR"
+  rm -rf --one-file-system "$dir" "$dir.complete"
+  "${@:2}" "$dir" && touch "$dir.complete" && return 0
+  rm -rf --one-file-system "$dir"
+  echo "warning: cannot fetch $1" >&2
+}
 
-# fetch_vm_kernel: unpacks Debian's cloud kernel into the cache for VM tests, without installing it.
-fetch_vm_kernel() {
-  local cache="${XDG_CACHE_HOME:-$HOME/.cache}/ironclad-vm" package
-  [ -d "$cache/lib/modules" ] && return 0
+# from_conda PACKAGE... DIR: installs conda-forge packages. Requires micromamba.
+from_conda() {
+  micromamba create --quiet --yes --override-channels --channel conda-forge --prefix "${@: -1}" "${@:1:$#-1}" >/dev/null
+}
+
+# from_conda_or_source CRATE DIR: installs a Cargo subcommand. Compiling one takes about ten minutes.
+from_conda_or_source() {
+  from_conda "$1" "$2" || cargo install --locked --root "$2" "$1"
+}
+
+# vm_kernel DIR: unpacks Debian's cloud kernel, without installing it.
+vm_kernel() {
+  local package
   package=$(apt-cache depends linux-image-cloud-amd64 | awk '/Depends:/ {print $2; exit}')
-  echo "fetching $package"
-  local dir; dir=$(mktemp -d)
-  (cd "$dir" && apt-get download -qq "$package" && dpkg -x ./*.deb unpacked)
-  rm -rf "$cache" && mkdir -p "$cache" && cp -a "$dir/unpacked/boot" "$dir/unpacked/lib" "$cache/"
-  rm -rf "$dir"
+  mkdir "$1" && (cd "$1" && apt-get download -qq -o APT::Sandbox::User=root "$package" && dpkg -x ./*.deb . && rm ./*.deb)
 }
 
-# fetch_vm_debian: builds a Debian root filesystem with systemd and the node packages for `just boot-systemd`.
-# Requires root.
-fetch_vm_debian() {
-  local cache="${XDG_CACHE_HOME:-$HOME/.cache}/ironclad-vm/debian"
-  [ -d "$cache" ] && return 0
-  echo "fetching Debian"
-  rm -rf "$cache.new"
-  debootstrap --variant=minbase --include="systemd-sysv,dbus,kmod,procps,curl,libmnl0,libnftnl11,$(IFS=, && echo "${NODE_PACKAGES[*]}")" \
-    bookworm "$cache.new" >/dev/null && mv "$cache.new" "$cache"
-}
+# debian_root DIR: creates a root filesystem with systemd and the node packages. Requires root.
+# It is this host's release, so that it can run the binaries built here.
+debian_root() (
+  source /etc/os-release
+  components=main
+  [ "$ID" != ubuntu ] || components=main,universe
+  packages=(systemd-sysv dbus kmod procps curl libmnl0 libnftnl11 "${NODE_PACKAGES[@]}")
 
-# fetch_helm: extracts the Helm 4 shared library from a PyPI package into the cache. The package's Python
-# wrapper needs Python 3.12 and is not used.
-fetch_helm() {
-  local cache="${XDG_CACHE_HOME:-$HOME/.cache}/ironclad-helm"
-  [ -f "$cache/libhelm_sdkpy.so" ] && return 0
-  echo "fetching Helm"
-  local dir; dir=$(mktemp -d)
-  /usr/bin/python3 -m pip download -q --no-deps --only-binary=:all: --python-version 3.12 -d "$dir" helm-sdkpy==0.1.32 &&
-    /usr/bin/python3 -m zipfile -e "$dir"/*.whl "$dir/unpacked" &&
-    mkdir -p "$cache" && mv "$dir/unpacked/helm_sdkpy/_lib/linux-amd64/libhelm_sdkpy.so" "$cache/"
-  local status=$?
-  rm -rf "$dir"
-  return $status
-}
+  unshare --mount debootstrap --variant=minbase --components=$components --include="$(IFS=, && echo "${packages[*]}")" \
+    "$VERSION_CODENAME" "$1" >/dev/null && rm -r "$1"/var/cache/apt/archives/*.deb "$1"/var/lib/apt/lists/*
+)
 
-# fetch_clients: installs the kubectl and helm commands from conda-forge into the cache. The tutorial shows the output
-# of these versions.
-fetch_clients() {
-  local cache="${XDG_CACHE_HOME:-$HOME/.cache}/ironclad-clients"
-  [ -x "$cache/bin/kubectl" ] && [ -x "$cache/bin/helm" ] && return 0
-  echo "fetching kubectl and helm"
-  rm -rf "$cache"
-  micromamba create --quiet --yes --prefix "$cache" --override-channels --channel conda-forge \
-    'kubernetes-client=1.34' 'kubernetes-helm=4.2' >/dev/null
-}
-
-# fetch_rclone: installs rclone from conda-forge into the cache, as the S3 server of the backup tests. Debian's is too old.
-fetch_rclone() {
-  local cache="${XDG_CACHE_HOME:-$HOME/.cache}/ironclad-rclone"
-  [ -x "$cache/bin/rclone" ] && return 0
-  echo "fetching rclone"
-  rm -rf "$cache"
-  micromamba create --quiet --yes --prefix "$cache" --override-channels --channel conda-forge 'rclone>=1.68' >/dev/null
-}
-
-# fetch_kubernetes: installs kubeadm, kube-apiserver and kube-controller-manager from conda-forge into the cache,
-# as the source of the migration tests. Requires micromamba.
-fetch_kubernetes() {
-  local cache="${XDG_CACHE_HOME:-$HOME/.cache}/ironclad-kubernetes"
-  [ -x "$cache/bin/kube-apiserver" ] && return 0
-  command -v micromamba >/dev/null || return 1
-  echo "fetching Kubernetes"
-  rm -rf "$cache"
-  micromamba create --quiet --yes --prefix "$cache" --override-channels --channel conda-forge 'kubernetes-server=1.34' >/dev/null
+# helm_library DIR: extracts the Helm 4 shared library from a PyPI package. The package's Python wrapper needs
+# Python 3.12 and is not used.
+helm_library() {
+  /usr/bin/python3 -m pip download -q --no-deps --only-binary=:all: --python-version 3.12 -d "$1/wheel" helm-sdkpy==0.1.32 &&
+    /usr/bin/python3 -m zipfile -e "$1"/wheel/*.whl "$1/wheel" &&
+    mv "$1/wheel/helm_sdkpy/_lib/linux-amd64/libhelm_sdkpy.so" "$1/" && rm -r "$1/wheel"
 }

@@ -1,54 +1,170 @@
 #!/usr/bin/env bash
-# Installs what the tests need, then checks formatting and lints and runs the unit and integration tests.
-#   --no-install   skip the installation
-#   --slow         run the slow tier instead: QEMU, Docker and chaos tests
+# Installs what the tests need, checks formatting and lints, and runs one of the two test tiers.
+#
+#   deploy/test.sh                    Run the gate, as CI does
+#   deploy/test.sh --full [AREA...]   Run all other tests, or those of some areas
+#
+#   --resume       With --full, leave out the tests that have passed since the last run without --resume
+#   --no-install   Install nothing
+#
+# Tests that need root or a missing tool are skipped and listed. .config/nextest.toml assigns tests to the tiers.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source deploy/packages.sh
 
-install=true
-profile=default
-for argument in "$@"; do
-  case $argument in
-  --no-install) install=false ;;
-  --slow) profile=slow ;;
-  *) echo "usage: $0 [--no-install] [--slow]" >&2 && exit 2 ;;
-  esac
-done
+usage() { sed -n '2,/^set /s/^# \?//p' deploy/test.sh; }
+fail() { echo "error: $1" >&2 && exit "${2:-1}"; }
+step() { printf '\n== [%d:%02d] %s\n' $((SECONDS / 60)) $((SECONDS % 60)) "$*"; }
+
+parse_arguments() {
+  local known_areas
+  known_areas=$(sed -n 's/^ *("\([a-z_]*\)", .*::trials()),$/\1/p' integration-tests/tests/main.rs | xargs)
+
+  tier=gate install=true resume=false areas=()
+  for argument in "$@"; do
+    case $argument in
+    --full) tier=full ;;
+    --resume) resume=true ;;
+    --no-install) install=false ;;
+    -h | --help) usage && echo "Areas: $known_areas" && exit ;;
+    -*) fail "unknown option $argument. See '$0 --help'." 2 ;;
+    *)
+      [[ " $known_areas " == *" $argument "* ]] || fail "unknown area '$argument'. Choose from: $known_areas" 2
+      areas+=("$argument")
+      ;;
+    esac
+  done
+
+  if [ $tier = gate ] && { $resume || [ ${#areas[@]} -gt 0 ]; }; then
+    fail "--resume and areas need --full. See '$0 --help'." 2
+  fi
+}
+
+install_tools() {
+  install_missing "${BUILD_PACKAGES[@]}"
+  command -v cargo-nextest >/dev/null || fetch nextest from_conda_or_source cargo-nextest
+  # The tutorial shows the output of these versions.
+  fetch clients from_conda kubernetes-client=1.34 kubernetes-helm=4.2
+  fetch helm helm_library
+
+  if [ $tier = full ]; then
+    command -v cargo-deny >/dev/null || fetch deny from_conda_or_source cargo-deny
+    timeout 60 cargo deny fetch db 2>/dev/null || echo "warning: cannot fetch the RustSec database" >&2
+    # The S3 server of the backup tests. Debian's is too old.
+    fetch rclone from_conda 'rclone>=1.68'
+    # The cluster that the migration tests start from.
+    fetch kubernetes from_conda kubernetes-server=1.34
+  fi
+
+  [ "$(id -u)" -eq 0 ] || return 0
+  install_missing "${NODE_PACKAGES[@]}" "${TEST_PACKAGES[@]}"
+  fetch debian debian_root
+  if [ $tier = full ]; then
+    install_missing "${FULL_TEST_PACKAGES[@]}"
+    fetch vm vm_kernel
+  fi
+}
+
+configure_cargo() {
+  # In CI, keep the target directory in the cache so that a fresh checkout reuses the dependencies.
+  if [ -n "${CI:-}" ]; then
+    export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$CACHE_DIR/ironclad-target} CARGO_INCREMENTAL=0
+  fi
+
+  # Clippy is a complete compiler. Building with it saves the second pass over all crates that `cargo clippy` makes.
+  RUSTC_WORKSPACE_WRAPPER=$(command -v clippy-driver) || fail "Clippy is missing. Run 'rustup component add clippy'."
+  export RUSTC_WORKSPACE_WRAPPER CLIPPY_ARGS=-Dwarnings CARGO_PROFILE_DEV_DEBUG=false
+
+  # Use a fixed seed so that failures are reproducible. Set PROPTEST_RNG_SEED to try other inputs.
+  export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
+}
+
+# list_tests FILTER OPTION...: prints the names of the matching tests, without their binary.
+list_tests() {
+  cargo nextest list --workspace --locked --cargo-quiet --ignore-default-filter --message-format oneline -E "$@" | cut -d ' ' -f 2-
+}
+
+# Prints the tests in the log whose last result is PASS.
+passed_tests() {
+  sed -nE 's/^ *([A-Z+ -]+[A-Z]) \[ *[0-9.]+s\] \([^)]*\) [^ ]+ ([^ ]+)$/\2 \1/p' "$log" |
+    awk '{ result[$1] = $2 } END { for (test in result) if (result[test] ~ /^(PASS|LEAK)$/) print test }'
+}
+
+# Purges the clusters that interrupted tests have left in TMPDIR. They are detached, so signals do not reach them.
+remove_leftovers() {
+  local isolate=()
+  # The purge must not touch the network of this host.
+  [ "$(id -u)" -ne 0 ] || isolate=(unshare --net)
+
+  for pid_file in "$TMPDIR"/*/ironclad.pid; do
+    [ -e "$pid_file" ] || continue
+    "${isolate[@]}" "$target_dir/debug/ironclad" down --purge --force --delete-volumes --data-dir "${pid_file%/*}" || true
+  done
+  rm -rf --one-file-system "$TMPDIR"
+}
+
+parse_arguments "$@"
+PATH=$CACHE_DIR/ironclad-clients/bin:$PATH:$CACHE_DIR/ironclad-nextest/bin:$CACHE_DIR/ironclad-deny/bin
+configure_cargo
+target_dir=${CARGO_TARGET_DIR:-target}
+results=$target_dir/test-results/$tier
+log=$results/log
+mkdir -p "$results"
 
 if $install; then
-  install_missing "${BUILD_PACKAGES[@]}" "${NODE_PACKAGES[@]}" "${TEST_PACKAGES[@]}"
-  fetch_vm_kernel || echo "cannot download the VM kernel: VM tests will be ignored" >&2
-  fetch_helm || echo "cannot download Helm: Helm tests will be ignored" >&2
-  fetch_clients || echo "cannot install kubectl and helm with micromamba: tutorial tests will be ignored" >&2
-  fetch_rclone || echo "cannot install rclone with micromamba: the S3 test will be ignored" >&2
-  fetch_kubernetes || echo "cannot download Kubernetes: migration tests will be ignored" >&2
-  command -v cargo-nextest >/dev/null || cargo install --locked cargo-nextest
+  step "install tools"
+  install_tools
 fi
-# In CI, keep the target directory in the cache so that a fresh checkout rebuilds only what changed.
-if [ -n "${CI:-}" ] && [ -z "${CARGO_TARGET_DIR:-}" ]; then
-  cache="${XDG_CACHE_HOME:-$HOME/.cache}/ironclad-target"
-  mkdir -p "$cache" && export CARGO_TARGET_DIR="$cache"
-  # Each new checkout path invalidates incremental state, which would grow by gigabytes per run.
-  export CARGO_INCREMENTAL=0
-fi
-# Use a fixed seed so that failures are reproducible. Set PROPTEST_RNG_SEED to try other inputs.
-export PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-1}"
+command -v cargo-nextest >/dev/null || fail "cargo-nextest is missing. Run without --no-install."
 
-step() { printf '\n== %s\n' "$*"; }
-step format; cargo fmt --all --check
-step lints; cargo clippy --workspace --all-targets --locked -- -D warnings
-# With --tests, dependencies get the same features as under nextest and are compiled only once.
-step "build the daemons and tests"; cargo build --workspace --bins --tests --locked
-if [ "$profile" = slow ] && [ -z "${IRONCLAD_OLD_BINARY:-}" ]; then
-  step "build the release to upgrade from"
-  IRONCLAD_OLD_BINARY=$(deploy/build-old-release.sh)
-  export IRONCLAD_OLD_BINARY
+step "check formatting"
+cargo fmt --all --check
+step "lint and build"
+cargo build --workspace --all-targets --locked
+
+selected='default()'
+if [ $tier = full ]; then
+  selected='not default()'
+  [ ${#areas[@]} -eq 0 ] || selected+=" & test(/^($(IFS='|' && echo "${areas[*]}"))::/)"
+
+  if [ -z "${IRONCLAD_OLD_BINARY:-}" ] && [ "$(id -u)" -eq 0 ] && list_tests "$selected" --run-ignored all | grep rolling_upgrade >/dev/null; then
+    step "build the release to upgrade from"
+    IRONCLAD_OLD_BINARY=$(deploy/build-old-release.sh)
+    export IRONCLAD_OLD_BINARY
+  fi
 fi
-# CI has all dependencies installed, so an ignored node test is a failure.
-if [ -n "${CI:-}" ] && [ "$(id -u)" -eq 0 ]; then
-  step "check for ignored node tests"
-  ignored=$(cargo nextest list --profile "$profile" --workspace --locked --run-ignored only -E 'test(root_)' | tee -a /dev/stderr)
-  [ -z "$ignored" ] || { echo "this host lacks prerequisites for the node tests listed above" >&2; exit 1; }
+
+IRONCLAD_SKIP_REPORT=$(realpath "$results")/prerequisites list_tests "$selected" --run-ignored only >"$results/skipped"
+awk 'FILENAME == ARGV[1] { reason[$1] = $0; next } { print "SKIP", ($1 in reason ? reason[$1] : $1) }' \
+  "$results/prerequisites" "$results/skipped" >"$results/skip-reasons"
+
+# CI must not pass because an installation failed.
+if [ -n "${CI:-}" ] && [ "$(id -u)" -eq 0 ] && [ $tier = gate ] && [ -s "$results/skipped" ]; then
+  cat "$results/skip-reasons" >&2
+  fail "this host lacks prerequisites of the tests above"
 fi
-step tests; cargo nextest run --profile "$profile" --workspace --locked --no-fail-fast
+
+$resume || rm -f "$log"
+touch "$log"
+remaining="($selected)$(passed_tests | sed 's/.*/ - test(=&)/' | tr -d '\n')"
+
+# The name is short because of the limit on socket paths. Some tests switch to other users.
+TMPDIR=$(mktemp -d --tmpdir icXXX) && chmod 1777 "$TMPDIR"
+export TMPDIR
+trap remove_leftovers EXIT
+
+step "run the tests"
+status=0
+cargo nextest run --workspace --locked --cargo-quiet --ignore-default-filter -E "$remaining" \
+  --no-fail-fast --no-tests=pass --color never 2>&1 | tee -a "$log" || status=$?
+
+step summary
+list_tests "$selected" >"$results/selected"
+grep -vxFf <(passed_tests) "$results/selected" >"$results/failed" || true
+cat "$results/skip-reasons"
+sed 's/^/FAIL /' "$results/failed"
+
+failed=$(wc -l <"$results/failed")
+echo "$tier: $(($(wc -l <"$results/selected") - failed)) passed, $failed failed, $(wc -l <"$results/skipped") skipped"
+[ "$failed" -eq 0 ] || fail "the output of the failed tests is in $log"
+exit $status

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use client::client::DeleteOptions;
 use client::{Cache, Client, InformerSpec};
 use daemon::Context;
+use integration_tests::binary_path;
 use integration_tests::processes::DaemonProcesses;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use nix::sys::signal::{SIGKILL, kill};
@@ -59,7 +60,8 @@ fn main() {
     run_command("ip", &["link", "set", "lo", "up"]);
 
     let dir = tempfile::tempdir().unwrap();
-    let cluster = BenchCluster { dir: dir.path().join("cluster"), binary: binary_path("ironclad") };
+    let cluster =
+        BenchCluster { dir: dir.path().join("cluster"), binary: binary_path("ironclad").unwrap() };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
 
     println!("metric                                  median       min       max    goal");
@@ -519,12 +521,4 @@ fn read_proc_mib(file: &str, field: &str) -> f64 {
 fn run_command(binary: &str, arguments: &[&str]) {
     let status = Command::new(binary).args(arguments).status().unwrap();
     assert!(status.success(), "{binary} {arguments:?}");
-}
-
-/// Returns the path of a binary in this target directory.
-fn binary_path(name: &str) -> PathBuf {
-    let bench_binary = std::env::current_exe().unwrap();
-    let path = bench_binary.ancestors().nth(2).unwrap().join(name);
-    assert!(path.exists(), "{} is not built: run `just bench-cluster`", path.display());
-    path
 }

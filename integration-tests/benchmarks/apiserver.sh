@@ -44,7 +44,7 @@ reset_cluster() {
 }
 
 pki=$data/pki
-"$bin/ironclad-pki" "$pki" >>"$data/pki.log"
+"$bin/ironclad" daemon pki "$pki" >>"$data/pki.log"
 measure() {
     reset_cluster
     # Restart on existing data, so that startup time excludes bootstrapping.

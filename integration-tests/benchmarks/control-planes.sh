@@ -74,7 +74,7 @@ nth() {
 }
 
 middle=$(((turns + 1) / 2))
-"$bin/ironclad-pki" "$pki" >/dev/null
+"$bin/ironclad" daemon pki "$pki" >/dev/null
 cat >"$data/kubeconfig" <<END
 {apiVersion: v1, kind: Config, current-context: it, contexts: [{name: it, context: {cluster: it, user: it}}],
  clusters: [{name: it, cluster: {server: "https://127.0.0.1:$port", certificate-authority: "$pki/ca.crt"}}],

@@ -13,7 +13,7 @@ data=$(mktemp -d)
 trap 'stop; rm -rf "$data"' EXIT
 
 pki=$data/pki
-"$current/ironclad-pki" "$pki" >>"$data/pki.log"
+"$current/ironclad" daemon pki "$pki" >>"$data/pki.log"
 
 # load_api reads its identity from admin.crt and admin.key.
 for user in load noisy; do

@@ -7,7 +7,7 @@ server='' store='' server_flags=''
 start_store() {
     case $target in
     ours)
-        "$bin/ironclad-store" --set data_dir="$data/store" --set client.listen="127.0.0.1:$((port + 1))" \
+        "$bin/ironclad" daemon store --set data_dir="$data/store" --set client.listen="127.0.0.1:$((port + 1))" \
             --set initial_cluster="bench=http://127.0.0.1:$((port + 2))" --set name=bench \
             --set peer.listen="127.0.0.1:$((port + 2))" >>"$data/store.log" 2>&1 &
         ;;
@@ -23,7 +23,7 @@ start_store() {
 start_server() {
     case $target in
     ours)
-        "$bin/ironclad-apiserver" --set listen="127.0.0.1:$port" --set store.endpoints="http://127.0.0.1:$((port + 1))" \
+        "$bin/ironclad" daemon apiserver --set listen="127.0.0.1:$port" --set store.endpoints="http://127.0.0.1:$((port + 1))" \
             --set tls.ca="$pki/ca.crt" --set tls.cert="$pki/apiserver.crt" --set tls.key="$pki/apiserver.key" \
             --set node.ca="$pki/ca.crt" --set node.cert="$pki/apiserver.crt" --set node.key="$pki/apiserver.key" \
             --set tokens.key="$pki/sa.key" $server_flags >>"$data/apiserver.log" 2>&1 &

@@ -27,7 +27,7 @@ start() {
                 --listen-peer-urls "http://$peer" --initial-advertise-peer-urls "http://$peer" \
                 --quota-backend-bytes 8589934592 >>"$dir/log" 2>&1 &
         else
-            "$bin/ironclad-store" --set name="m$i" --set data_dir="$dir/data" \
+            "$bin/ironclad" daemon store --set name="m$i" --set data_dir="$dir/data" \
                 --set initial_cluster="$cluster" --set peer.listen="$peer" \
                 --set client.listen="$client" >>"$dir/log" 2>&1 &
         fi

@@ -10,7 +10,7 @@ up() {
     local port=${*: -3:1} pki=${*: -1}/pki
     cd "${*: -1}"
     exec >ironclad.log 2>&1
-    "$BUILD/ironclad-pki" pki 127.0.0.1
+    "$BUILD/ironclad" daemon pki pki 127.0.0.1
     start() { "$KUBERNETES_BIN/$1" "${@:2}" & echo $! >>pids; }
     start etcd
     start kube-apiserver --secure-port "${port#*:}" --advertise-address 192.0.2.2 --etcd-servers http://127.0.0.1:2379 \

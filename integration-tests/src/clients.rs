@@ -6,12 +6,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
+use testkit::wait::eventually;
 use tokio::task::JoinSet;
 use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use wire::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest, StatusRequest, StatusResponse};
 
-use crate::store_cluster::{StoreCluster, eventually};
+use crate::store_cluster::StoreCluster;
 
 /// Number of concurrent writers.
 const WRITERS: usize = 4;

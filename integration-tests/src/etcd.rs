@@ -6,11 +6,11 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::Context as _;
+use testkit::wait::eventually;
 use wire::etcdserverpb::RangeRequest;
 use wire::etcdserverpb::kv_client::KvClient;
 
 use crate::binary_path;
-use crate::store_cluster::eventually;
 
 /// Returns whether `etcd` and `etcdctl` are installed.
 #[must_use]

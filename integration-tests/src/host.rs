@@ -4,34 +4,73 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
-use std::sync::Mutex;
 
 use anyhow::{Context as _, bail, ensure};
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::{Arguments, Failed};
 
 /// A named test. It runs in its own network namespace with no external connectivity.
 pub type Test = (&'static str, fn() -> anyhow::Result<()>);
 
-/// Prerequisites that tests need and this host does not have.
-static MISSING_PREREQUISITES: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+/// Names a file that receives a line `TEST needs PREREQUISITES` for each ignored test.
+const SKIP_REPORT_VARIABLE: &str = "IRONCLAD_SKIP_REPORT";
 
-/// Runs the selected tests serially, because they share disks, cgroups and networks. Prints any
-/// missing prerequisites; tests that need them are ignored.
-#[must_use]
-pub fn run(trials: Vec<Trial>) -> ExitCode {
-    let mut arguments = Arguments::from_args();
-    arguments.test_threads = Some(1);
+/// A test that is reported as ignored if this host lacks one of its prerequisites.
+pub struct Trial {
+    name: String,
+    missing: Vec<&'static str>,
+    test: Box<dyn FnOnce() -> anyhow::Result<()> + Send>,
+}
 
-    let all_missing =
-        MISSING_PREREQUISITES.lock().map(|all_missing| all_missing.clone()).unwrap_or_default();
-    if !all_missing.is_empty() {
-        eprintln!(
-            "missing prerequisites: {}",
-            all_missing.into_iter().collect::<Vec<_>>().join(", ")
-        );
+impl Trial {
+    /// Ignores the test unless the host has `prerequisite`.
+    #[must_use]
+    pub fn requires(mut self, prerequisite: &'static str, is_available: bool) -> Self {
+        self.missing.extend((!is_available).then_some(prerequisite));
+        self
+    }
+}
+
+/// Runs the selected tests of `areas` serially, and names each `AREA::NAME`.
+///
+/// # Errors
+///
+/// Fails if the report of ignored tests cannot be written.
+pub fn run(areas: Vec<(&str, Vec<Trial>)>) -> anyhow::Result<ExitCode> {
+    let mut skip_report = String::new();
+    let mut trials = Vec::new();
+
+    for (area, area_trials) in areas {
+        for Trial { name, missing, test } in area_trials {
+            let name = format!("{area}::{name}");
+            if !missing.is_empty() {
+                skip_report += &format!("{name} needs {}\n", missing.join("; "));
+            }
+
+            let test = move || test().map_err(|error| Failed::from(format!("{error:#}")));
+            let trial = libtest_mimic::Trial::test(name, test);
+            trials.push(trial.with_ignored_flag(!missing.is_empty()));
+        }
     }
 
-    libtest_mimic::run(&arguments, trials).exit_code()
+    // nextest hides the output of a listing, so `deploy/test.sh` reads a file.
+    let mut arguments = Arguments::from_args();
+    match std::env::var_os(SKIP_REPORT_VARIABLE) {
+        Some(path) => std::fs::write(path, skip_report).context(SKIP_REPORT_VARIABLE)?,
+        None if !arguments.exact => eprint!("{skip_report}"),
+        None => {}
+    }
+
+    // A test moves its thread to another network namespace.
+    arguments.test_threads = Some(1);
+    Ok(libtest_mimic::run(&arguments, trials).exit_code())
+}
+
+/// Returns a path in the cache directory, where `deploy/packages.sh` puts the tools that it
+/// downloads.
+#[must_use]
+pub fn cache_path(path: &str) -> PathBuf {
+    let default = || std::env::home_dir().unwrap_or_default().join(".cache");
+    std::env::var_os("XDG_CACHE_HOME").map_or_else(default, PathBuf::from).join(path)
 }
 
 /// Returns whether a command succeeds. Skips the check under `--exact`, because nextest already ran
@@ -47,7 +86,7 @@ pub fn trial(
     name: impl Into<String>,
     test: impl FnOnce() -> anyhow::Result<()> + Send + 'static,
 ) -> Trial {
-    Trial::test(name, move || test().map_err(|error| Failed::from(format!("{error:#}"))))
+    Trial { name: name.into(), missing: Vec::new(), test: Box::new(test) }
 }
 
 /// Creates tests that need a host that can run pods.
@@ -78,11 +117,8 @@ pub fn trial_unless_missing(
     name: impl Into<String>,
     test: impl FnOnce() -> anyhow::Result<()> + Send + 'static,
 ) -> Trial {
-    if let Ok(mut all_missing) = MISSING_PREREQUISITES.lock() {
-        all_missing.extend(missing);
-    }
     let run = move || enter_new_netns().context("no network namespace").and_then(|()| test());
-    trial(name, run).with_ignored_flag(!missing.is_empty())
+    Trial { missing: missing.to_vec(), ..trial(name, run) }
 }
 
 /// Runs the async body of a test.
@@ -131,11 +167,12 @@ fn enter_new_netns() -> anyhow::Result<()> {
 ///
 /// # Errors
 ///
-/// Fails with its stderr.
+/// Fails with its stderr, or its stdout if that is empty.
 pub fn output(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let output = Command::new(program).args(arguments).output().context(program.to_owned())?;
     if !output.status.success() {
-        bail!("{program} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        let report = if output.stderr.is_empty() { &output.stdout } else { &output.stderr };
+        bail!("{program} {arguments:?}: {}", String::from_utf8_lossy(report));
     }
     Ok(String::from_utf8(output.stdout)?)
 }

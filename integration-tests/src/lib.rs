@@ -13,9 +13,11 @@ pub mod load;
 pub mod netns;
 pub mod processes;
 pub mod sandbox;
+pub mod soak;
 pub mod source;
 pub mod store_cluster;
 pub mod store_netns;
+pub mod systemd;
 pub mod vm;
 mod wait;
 
@@ -39,19 +41,42 @@ pub struct Cluster {
 /// Returns the path of a workspace binary, in `$PROGRAMS` if set and otherwise in the target
 /// directory.
 ///
+/// For a name such as `ironclad-store`, returns a link to the multi-call binary `ironclad`, which
+/// is what users run. The daemons' own binaries are never used.
+///
 /// # Errors
 ///
-/// Fails if the binary is not built. Run `cargo build --bins`.
+/// Fails if the binary is not built, or if the link cannot be created.
 pub fn binary_path(name: &str) -> anyhow::Result<PathBuf> {
+    if name.starts_with("ironclad-") {
+        return multicall_link(name);
+    }
+
     let test_binary = std::env::current_exe()?;
     let dir = test_binary.ancestors().nth(2).context("the test's directory")?;
     let path = std::env::var_os("PROGRAMS").map_or(dir.to_owned(), PathBuf::from).join(name);
 
     if !path.exists() {
-        bail!("{} is not built: cargo build --workspace --bins", path.display());
+        bail!("{} is not built: cargo build --workspace --bin ironclad --examples", path.display());
     }
 
     Ok(path)
+}
+
+/// Returns the symbolic link `multicall/<name>` beside `ironclad`, and creates it if necessary.
+fn multicall_link(name: &str) -> anyhow::Result<PathBuf> {
+    let dir = binary_path("ironclad")?.with_file_name("multicall");
+    std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+
+    // Creation is atomic, and concurrent tests all create the same link. Unlike a hard link, it
+    // stays valid when Cargo replaces the binary.
+    let link = dir.join(name);
+    match std::os::unix::fs::symlink("../ironclad", &link) {
+        Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
+            Err(error).with_context(|| format!("cannot create {}", link.display()))
+        }
+        _ => Ok(link),
+    }
 }
 
 impl Cluster {

@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use k8s_openapi::api::core::v1::Service;
 use serde_json::json;
+use testkit::wait::eventually;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use crate::ClusterWatcher;
-use crate::store_cluster::eventually;
 
 /// Number of concurrent clients.
 const CLIENTS: usize = 4;

@@ -1,12 +1,12 @@
 //! Simulates another host with a network namespace and a veth pair.
 //!
 //! The namespace is anonymous and disappears with its last process.
-#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::ensure;
+use testkit::wait::eventually_blocking;
 
 use crate::host;
 
@@ -69,12 +69,12 @@ impl NetnsHost {
         let new = Self { keeper_process, port: port.to_owned() };
         let parent_netns = std::fs::read_link("/proc/self/ns/net")?;
         let pid = new.keeper_process.id().to_string();
-        let deadline = Instant::now() + NETNS_TIMEOUT;
 
-        while std::fs::read_link(format!("/proc/{pid}/ns/net")).is_ok_and(|ns| ns == parent_netns) {
-            ensure!(Instant::now() < deadline, "no network namespace");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        eventually_blocking(NETNS_TIMEOUT, "a new network namespace", || {
+            let netns = std::fs::read_link(format!("/proc/{pid}/ns/net"))?;
+            ensure!(netns != parent_netns, "process {pid} is in {}", netns.display());
+            Ok(())
+        })?;
 
         for args in [
             &["link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", &pid][..],

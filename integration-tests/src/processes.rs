@@ -247,6 +247,11 @@ impl Drop for DaemonProcesses {
             let _gone = child.kill().and_then(|()| child.wait());
         }
 
+        // Only a node leaves something outside the directory.
+        if !self.dir.path().join("var/node").exists() {
+            return;
+        }
+
         let var = self.dir.path().join("var").display().to_string();
         let purged = binary_path("ironclad").and_then(|ironclad| {
             host::output(&ironclad.display().to_string(), &["down", "--purge", "--data-dir", &var])

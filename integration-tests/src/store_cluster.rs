@@ -4,9 +4,10 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use testkit::wait::eventually;
 
 use crate::{binary_path, host};
 
@@ -214,19 +215,14 @@ impl StoreCluster {
     ///
     /// Fails on timeout.
     pub async fn wait_for_exit(&mut self, index: usize) -> anyhow::Result<ExitStatus> {
-        let mut child = self.members[index].child.take().context("the member is not running")?;
-        let deadline = Instant::now() + WAIT_TIMEOUT;
-        loop {
-            if let Some(status) = child.try_wait()? {
-                return Ok(status);
-            }
+        let member = &mut self.members[index];
+        let child = member.child.as_mut().context("the member is not running")?;
+        let description = format!("{} exits", Self::name(index));
+        let status =
+            eventually(&description, async || child.try_wait()?.context("it is running")).await?;
 
-            if Instant::now() > deadline {
-                self.members[index].child = Some(child);
-                anyhow::bail!("{} did not exit", Self::name(index));
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        member.child = None;
+        Ok(status)
     }
 
     fn log_file(&self, index: usize) -> std::path::PathBuf {
@@ -277,27 +273,6 @@ impl Drop for StoreCluster {
 
         if std::thread::panicking() {
             eprintln!("the members' logs were in {}", self.dir.path().display());
-        }
-    }
-}
-
-/// Polls `check` until it succeeds.
-///
-/// # Errors
-///
-/// Returns the last error on timeout.
-pub async fn eventually<T>(
-    description: &str,
-    mut check: impl AsyncFnMut() -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        match check().await {
-            Ok(found) => return Ok(found),
-            Err(error) if Instant::now() > deadline => {
-                return Err(error.context(description.to_owned()));
-            }
-            Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }
 }

@@ -2,8 +2,8 @@
 //! cgroup v2 and full capabilities.
 //!
 //! QEMU boots Debian's cloud kernel without hardware acceleration, from a disk with copies of the
-//! host's binaries. The guest runs the test's own executable. `deploy/test.sh` downloads the
-//! kernel.
+//! host's binaries. The guest runs the test's own executable. `deploy/test.sh --full` downloads
+//! the kernel.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -90,7 +90,7 @@ pub fn missing_prerequisites() -> Vec<&'static str> {
 #[must_use]
 pub fn missing_vm_prerequisites() -> Vec<&'static str> {
     let has = [
-        (kernel().is_ok(), "a kernel for a virtual machine (deploy/test.sh fetches it)"),
+        (kernel().is_ok(), "a kernel for a virtual machine (deploy/test.sh --full fetches it)"),
         (which("qemu-system-x86_64").is_some(), "qemu-system-x86"),
         (which("busybox").is_some() && which("cpio").is_some(), "busybox-static and cpio"),
         (which("mke2fs").is_some(), "e2fsprogs"),
@@ -302,9 +302,7 @@ struct Kernel {
 
 /// Returns the kernel image and module directory extracted from Debian's package.
 fn kernel() -> anyhow::Result<Kernel> {
-    let home = std::env::home_dir().unwrap_or_default();
-    let cache = std::env::var_os("XDG_CACHE_HOME").map_or(home.join(".cache"), PathBuf::from);
-    let root = cache.join("ironclad-vm");
+    let root = crate::host::cache_path("ironclad-vm");
 
     let first_entry = |dir: &str| -> anyhow::Result<PathBuf> {
         let listed = std::fs::read_dir(root.join(dir))?.flatten().map(|entry| entry.path());
@@ -411,7 +409,12 @@ poweroff -f
     )
 }
 
-fn write_executable(path: &Path, text: &str) -> anyhow::Result<()> {
+/// Writes a script that every user can run.
+///
+/// # Errors
+///
+/// Fails if the file cannot be written.
+pub fn write_executable(path: &Path, text: &str) -> anyhow::Result<()> {
     use std::os::unix::fs::PermissionsExt as _;
     std::fs::write(path, text)?;
     Ok(std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))?)

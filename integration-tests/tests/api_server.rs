@@ -7,7 +7,7 @@ pub(crate) mod proxy_subresource;
 pub(crate) mod restored_store;
 pub(crate) mod undecodable_values;
 
-use libtest_mimic::Trial;
+use integration_tests::host::Trial;
 
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {

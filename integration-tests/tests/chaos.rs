@@ -6,7 +6,7 @@ pub(crate) mod node;
 pub(crate) mod restart;
 pub(crate) mod rollout;
 
-use libtest_mimic::Trial;
+use integration_tests::host::Trial;
 
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {

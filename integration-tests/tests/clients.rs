@@ -10,7 +10,7 @@ pub(crate) mod sandbox;
 pub(crate) mod streaming;
 pub(crate) mod subcommands;
 
-use libtest_mimic::Trial;
+use integration_tests::host::Trial;
 
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {

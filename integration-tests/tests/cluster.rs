@@ -21,7 +21,7 @@ pub(crate) mod rolling_upgrade;
 pub(crate) mod secrets_encrypt;
 pub(crate) mod settings;
 
-use libtest_mimic::Trial;
+use integration_tests::host::Trial;
 
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {

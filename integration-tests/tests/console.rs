@@ -10,8 +10,8 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use anyhow::Context as _;
 use integration_tests::binary_path;
+use integration_tests::host::Trial;
 use integration_tests::netns::command_with_pdeathsig;
-use libtest_mimic::Trial;
 
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {

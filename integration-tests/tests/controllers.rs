@@ -5,7 +5,7 @@ pub(crate) mod fault_injection;
 pub(crate) mod stale_cache;
 pub(crate) mod workloads;
 
-use libtest_mimic::Trial;
+use integration_tests::host::Trial;
 
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {

@@ -8,7 +8,7 @@ pub(crate) mod import;
 pub(crate) mod kube_apiserver_compat;
 pub(crate) mod member_replace;
 
-use libtest_mimic::Trial;
+use integration_tests::host::Trial;
 
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {

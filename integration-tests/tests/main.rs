@@ -10,42 +10,43 @@ mod cluster;
 mod console;
 mod controllers;
 mod datastore;
+mod dependencies;
 mod network;
 mod node;
 mod scenarios;
+mod systemd;
 mod tutorial;
 mod volumes;
 
 use std::process::ExitCode;
 
-use cluster::install;
 use network::proxy_modes;
 use node::{apparmor_selinux, cgroup2};
 
-fn main() -> ExitCode {
+fn main() -> anyhow::Result<ExitCode> {
     match std::env::args().nth(1).as_deref() {
-        Some(cgroup2::INSIDE) => return cgroup2::main(),
-        Some(apparmor_selinux::INSIDE) => return apparmor_selinux::main(),
-        Some(proxy_modes::INSIDE) => return proxy_modes::main(),
-        Some(tutorial::INSIDE) => return tutorial::main(),
-        Some(install::BOOT) => return install::main(),
+        Some(cgroup2::INSIDE) => return Ok(cgroup2::main()),
+        Some(apparmor_selinux::INSIDE) => return Ok(apparmor_selinux::main()),
+        Some(proxy_modes::INSIDE) => return Ok(proxy_modes::main()),
+        Some(tutorial::INSIDE) => return Ok(tutorial::main()),
         _ => {}
     }
 
-    let trials = [
-        api_server::trials(),
-        chaos::trials(),
-        clients::trials(),
-        cluster::trials(),
-        console::trials(),
-        controllers::trials(),
-        datastore::trials(),
-        network::trials(),
-        node::trials(),
-        scenarios::trials(),
-        tutorial::trials(),
-        volumes::trials(),
-    ];
-
-    integration_tests::host::run(trials.into_iter().flatten().collect())
+    // These are the areas of `deploy/test.sh --full AREA`.
+    integration_tests::host::run(vec![
+        ("api_server", api_server::trials()),
+        ("chaos", chaos::trials()),
+        ("clients", clients::trials()),
+        ("cluster", cluster::trials()),
+        ("console", console::trials()),
+        ("controllers", controllers::trials()),
+        ("datastore", datastore::trials()),
+        ("dependencies", dependencies::trials()),
+        ("network", network::trials()),
+        ("node", node::trials()),
+        ("scenarios", scenarios::trials()),
+        ("systemd", systemd::trials()),
+        ("tutorial", tutorial::trials()),
+        ("volumes", volumes::trials()),
+    ])
 }

@@ -1,14 +1,15 @@
 //! Tests of Services, proxy modes and NetworkPolicy.
 
+mod netlink;
 pub(crate) mod network_policy;
 pub(crate) mod proxy_modes;
 pub(crate) mod services;
 
-use libtest_mimic::Trial;
+use integration_tests::host::Trial;
 
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {
-    [network_policy::trials(), proxy_modes::trials(), services::trials()]
+    [netlink::trials(), network_policy::trials(), proxy_modes::trials(), services::trials()]
         .into_iter()
         .flatten()
         .collect()

@@ -10,7 +10,7 @@ pub(crate) mod pods;
 pub(crate) mod runtimes;
 pub(crate) mod tenant_limits;
 
-use libtest_mimic::Trial;
+use integration_tests::host::Trial;
 
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {

@@ -9,10 +9,11 @@ use anyhow::{Context as _, bail, ensure};
 use http_body_util::BodyExt as _;
 use hyper::Method;
 use integration_tests::apiservers::{RestClient, Target};
+use integration_tests::host::Trial;
 use integration_tests::processes::repo_path;
 use integration_tests::{Cluster, binary_path, host};
-use libtest_mimic::Trial;
 use serde_json::Value;
+use testkit::wait::eventually_within;
 
 const SOON_TIMEOUT: Duration = Duration::from_secs(45);
 const STILL_DURATION: Duration = Duration::from_secs(1);
@@ -140,10 +141,7 @@ impl ScriptRunner {
             }
             ("reconnect", "") => self.rest = self.target.rest().await?,
             ("soon", step) => {
-                while let Err(error) = self.execute(step).await {
-                    ensure!(started_at.elapsed() < SOON_TIMEOUT, error);
-                    tokio::time::sleep(POLL_INTERVAL + started_at.elapsed() / 10).await;
-                }
+                eventually_within(SOON_TIMEOUT, step, async || self.execute(step).await).await?;
             }
             ("still", step) => {
                 while started_at.elapsed() < STILL_DURATION {

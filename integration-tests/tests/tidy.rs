@@ -11,7 +11,9 @@ use integration_tests::source::{Source, files, sources};
 const CRATES: &[(&str, &[&str])] = &[
     ("apimachinery", &[]),
     ("cel", &["apimachinery"]),
-    ("api", &["apimachinery", "cel"]),
+    ("component-helpers", &["apimachinery"]),
+    // Only the API server may depend on `api`, so that a change to it rebuilds no other daemon.
+    ("api", &["apimachinery", "cel", "component-helpers"]),
     ("wire", &[]),
     ("auth", &[]),
     ("daemon", &["auth"]),
@@ -21,13 +23,39 @@ const CRATES: &[(&str, &[&str])] = &[
     ("diagnosis", &["apimachinery"]),
     ("operations", &["apimachinery", "client", "daemon", "wire"]),
     ("console", &["apimachinery", "client", "daemon", "operations", "wire"]),
-    ("apiserver", &["api", "apimachinery", "cel", "wire", "auth", "daemon", "diagnosis"]),
-    ("scheduler", &["api", "apimachinery", "cel", "client", "daemon", "secure-serving", "wire"]),
+    (
+        "apiserver",
+        &["api", "apimachinery", "cel", "component-helpers", "wire", "auth", "daemon", "diagnosis"],
+    ),
+    (
+        "scheduler",
+        &["apimachinery", "cel", "component-helpers", "client", "daemon", "secure-serving", "wire"],
+    ),
     (
         "controller-manager",
-        &["api", "apimachinery", "cel", "client", "daemon", "secure-serving", "auth", "wire"],
+        &[
+            "apimachinery",
+            "cel",
+            "component-helpers",
+            "client",
+            "daemon",
+            "secure-serving",
+            "auth",
+            "wire",
+        ],
     ),
-    ("node-agent", &["api", "apimachinery", "client", "daemon", "secure-serving", "auth", "wire"]),
+    (
+        "node-agent",
+        &[
+            "apimachinery",
+            "component-helpers",
+            "client",
+            "daemon",
+            "secure-serving",
+            "auth",
+            "wire",
+        ],
+    ),
     ("proxy", &["apimachinery", "client", "daemon"]),
     ("dns", &["client", "daemon"]),
     ("ingress", &["client", "daemon"]),
@@ -45,7 +73,6 @@ const CRATES: &[(&str, &[&str])] = &[
             "daemon",
             "node-agent",
             "operations",
-            "proxy",
             "sandbox",
             "scheduler",
             "simulator",
@@ -155,6 +182,44 @@ fn crate_dependencies_are_allowed() {
     }
 
     assert_no_violations("crate dependencies that are not listed in CRATES", &violations);
+}
+
+#[test]
+fn targets_that_disable_tests_have_none() {
+    let sources = sources();
+    let mut violations = Vec::new();
+
+    for manifest in files("", "Cargo.toml") {
+        let text = std::fs::read_to_string(repo_path(&manifest)).unwrap();
+        let package: toml::Table = toml::from_str(&text).unwrap();
+        let folder = manifest.trim_end_matches("Cargo.toml");
+
+        let mut forbid = |target: &toml::Value, setting: &str, markers: &[&str]| {
+            if target.get(setting).and_then(toml::Value::as_bool) != Some(false) {
+                return;
+            }
+
+            // A binary is one file. A library is everything in `src`.
+            let path = target.get("path").and_then(toml::Value::as_str).unwrap_or("src/");
+            let prefix = format!("{folder}{path}");
+            for source in sources.iter().filter(|source| source.path.starts_with(&prefix)) {
+                if markers.iter().any(|marker| source.text.contains(marker)) {
+                    violations.push(format!("{}: {manifest} has {setting} = false", source.path));
+                }
+            }
+        };
+
+        let library = package.get("lib");
+        let binaries = package.get("bin").and_then(toml::Value::as_array).into_iter().flatten();
+        for target in binaries.chain(library) {
+            forbid(target, "test", &["#[test]", "#[tokio::test"]);
+        }
+        if let Some(library) = library {
+            forbid(library, "doctest", &["/// ```", "//! ```"]);
+        }
+    }
+
+    assert_no_violations("tests that never run", &violations);
 }
 
 #[test]

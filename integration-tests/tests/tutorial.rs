@@ -12,9 +12,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::processes::repo_path;
 use integration_tests::{host, vm};
-use libtest_mimic::Trial;
 
 use page::{Page, RunsOn, Step};
 use shell::Shell;
@@ -72,11 +72,9 @@ fn missing_tools(tools: &[&'static str]) -> Vec<&'static str> {
     tools.iter().copied().filter(|tool| vm::which(tool).is_none()).collect()
 }
 
-/// Returns the directory in which `fetch_clients` of `deploy/packages.sh` puts kubectl and helm.
+/// Returns the directory in which `deploy/test.sh` puts kubectl and helm.
 fn clients_dir() -> PathBuf {
-    let home = std::env::home_dir().unwrap_or_default();
-    let cache = std::env::var_os("XDG_CACHE_HOME").map_or(home.join(".cache"), PathBuf::from);
-    cache.join("ironclad-clients/bin")
+    host::cache_path("ironclad-clients/bin")
 }
 
 fn chapter_files() -> anyhow::Result<Vec<String>> {

@@ -2,7 +2,7 @@
 
 pub(crate) mod csi;
 
-use libtest_mimic::Trial;
+use integration_tests::host::Trial;
 
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use integration_tests::apiservers::ApiServers;
-use integration_tests::store_cluster::eventually;
 use prost::Message as _;
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 use wire::apiserver as pb;
 
-use crate::auth_backend::{Backend, start_with, wait_for_log, write_file};
-use crate::frontends::{Call, Caller, Frontend, Reply, grpc_request};
+use crate::api::auth_backend::{Backend, start_with, wait_for_log, write_file};
+use crate::api::frontends::{Call, Caller, Frontend, Reply, grpc_request};
 
 /// Records the namespace `default` in full and at every stage, and nothing else.
 const FULL_POLICY: &str = "apiVersion: audit.k8s.io/v1

@@ -13,6 +13,7 @@ use hyper::{Request, Response};
 use integration_tests::apiservers::ApiServers;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 use tokio_util::sync::CancellationToken;
 
 /// An HTTPS server with a certificate from the cluster CA, which records what it is sent.
@@ -122,5 +123,5 @@ pub(crate) async fn wait_for_log(servers: &ApiServers, text: &str) {
         anyhow::ensure!(log.contains(text), "{log}");
         Ok(())
     };
-    integration_tests::store_cluster::eventually(text, is_logged).await.unwrap();
+    eventually(text, is_logged).await.unwrap();
 }

@@ -20,8 +20,8 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 
-use crate::auth_backend::{Backend, read_pki, start_with, wait_for_log, write_file};
-use crate::frontends::{Call, Caller, Frontend};
+use crate::api::auth_backend::{Backend, read_pki, start_with, wait_for_log, write_file};
+use crate::api::frontends::{Call, Caller, Frontend};
 
 const HOUR: Duration = Duration::from_secs(3600);
 

@@ -3,11 +3,11 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use integration_tests::apiservers::ApiServers;
-use integration_tests::store_cluster::eventually;
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 
-use crate::auth_backend::{Backend, start_with, wait_for_log, write_file};
-use crate::frontends::{Call, Caller, Frontend};
+use crate::api::auth_backend::{Backend, start_with, wait_for_log, write_file};
+use crate::api::frontends::{Call, Caller, Frontend};
 
 const AUTHORIZATION: &str = "authorization.k8s.io/v1";
 const CONFIG_MAPS: &str = "v1/configmaps";

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use anyhow::ensure;
 use client::client::{DeleteOptions, Scope};
 use client::{Client, Patch};
 use integration_tests::Cluster;
@@ -12,21 +13,20 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Secret, Service, ServiceAccount};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use serde_json::json;
+use testkit::wait::eventually_within;
 
-async fn wait_for<T>(description: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
-    for _ in 0..400 {
-        if let Some(found) = check().await {
-            return found;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-
-    panic!("timed out waiting for: {description}");
-}
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn pods(client: &Client) -> Vec<Pod> {
     let scope = Scope { namespace: "default".into(), ..Scope::default() };
     client.list::<Pod>(&scope).await.map(|(pods, _)| pods).unwrap_or_default()
+}
+
+/// Returns the pods of the `default` namespace if there are exactly `count`.
+async fn expect_pods(client: &Client, count: usize) -> anyhow::Result<Vec<Pod>> {
+    let pods = pods(client).await;
+    ensure!(pods.len() == count, "{} pods", pods.len());
+    Ok(pods)
 }
 
 fn deployment(replicas: i32) -> Deployment {
@@ -49,13 +49,16 @@ async fn deployment_and_acknowledged_writes_survive_sigkill() {
     let cluster = Cluster::new().unwrap();
     cluster.up().unwrap();
     let client = cluster.client().unwrap();
-    wait_for("the default service account", async || {
-        client.get::<ServiceAccount>("default", "default").await.ok()
+    eventually_within(WAIT_TIMEOUT, "the default service account", async || {
+        Ok(client.get::<ServiceAccount>("default", "default").await?)
     })
-    .await;
+    .await
+    .unwrap();
     client.create(&deployment(3)).await.unwrap();
     let first =
-        wait_for("three pods", async || Some(pods(&client).await).filter(|p| p.len() == 3)).await;
+        eventually_within(WAIT_TIMEOUT, "three pods", async || expect_pods(&client, 3).await)
+            .await
+            .unwrap();
 
     // Kill the process during writes. Every acknowledged write must survive.
     let writer = {
@@ -94,10 +97,14 @@ async fn deployment_and_acknowledged_writes_survive_sigkill() {
     // The controllers still work: scale down, then garbage-collect.
     let patch = client::Patch::Merge(json!({"spec": {"replicas": 1}}));
     client.patch::<Deployment>("default", "web", "", patch).await.unwrap();
-    wait_for("one pod", async || (pods(&client).await.len() == 1).then_some(())).await;
+    eventually_within(WAIT_TIMEOUT, "one pod", async || expect_pods(&client, 1).await)
+        .await
+        .unwrap();
     let options = client::client::DeleteOptions::default();
     client.delete::<Deployment>("default", "web", options).await.unwrap();
-    wait_for("no pod", async || pods(&client).await.is_empty().then_some(())).await;
+    eventually_within(WAIT_TIMEOUT, "no pod", async || expect_pods(&client, 0).await)
+        .await
+        .unwrap();
 }
 
 fn token(id: &str, expiration: &str) -> Secret {
@@ -125,11 +132,12 @@ async fn bootstrap_tokens_sign_until_they_expire() {
         "data": {"kubeconfig": "apiVersion: v1\n", "jws-kubeconfig-000000": "of a token that is gone"}
     });
 
-    wait_for("cluster-info exists", async || {
+    eventually_within(WAIT_TIMEOUT, "cluster-info exists", async || {
         let change = Patch::Merge(info.clone());
-        client.patch::<ConfigMap>("kube-public", "cluster-info", "", change).await.ok()
+        Ok(client.patch::<ConfigMap>("kube-public", "cluster-info", "", change).await?)
     })
-    .await;
+    .await
+    .unwrap();
 
     // One token never expires and the other expires in four seconds.
     let expiration = jiff::Timestamp::now() + Duration::from_secs(4);
@@ -144,17 +152,24 @@ async fn bootstrap_tokens_sign_until_they_expire() {
 
     let has_signers = async |wanted: &[&str]| {
         let found: Option<Vec<String>> = signed_by().await;
-        found.filter(|ids| *ids == wanted).map(drop)
+        ensure!(found.as_ref().is_some_and(|ids| *ids == wanted), "signed by {found:?}");
+        Ok(())
     };
-    wait_for("both sign", async || has_signers(&["abcdef", "ghijkl"]).await).await;
+    eventually_within(WAIT_TIMEOUT, "both sign", async || has_signers(&["abcdef", "ghijkl"]).await)
+        .await
+        .unwrap();
 
-    wait_for("the one that expires is deleted", async || {
+    eventually_within(WAIT_TIMEOUT, "the one that expires is deleted", async || {
         let result = client.get::<Secret>("kube-system", "bootstrap-token-ghijkl").await;
-        result.is_err_and(|error| error.is_not_found()).then_some(())
+        ensure!(result.as_ref().is_err_and(client::Error::is_not_found), "{result:?}");
+        Ok(())
     })
-    .await;
+    .await
+    .unwrap();
 
-    wait_for("its signature too", async || has_signers(&["abcdef"]).await).await;
+    eventually_within(WAIT_TIMEOUT, "its signature too", async || has_signers(&["abcdef"]).await)
+        .await
+        .unwrap();
     let info = client.get::<ConfigMap>("kube-public", "cluster-info").await.unwrap();
     let jws = &info.data.unwrap()["jws-kubeconfig-abcdef"];
     let wanted =
@@ -176,12 +191,14 @@ async fn services_allocate_from_added_service_cidrs() {
     let client = cluster.client().unwrap();
     let has_condition = async |name: &str, status: &str, reason: &str| {
         let found = readiness(&client, name).await;
-        (found == Some((status.to_owned(), reason.to_owned()))).then_some(())
+        ensure!(found == Some((status.to_owned(), reason.to_owned())), "{found:?}");
+        Ok(())
     };
-    wait_for("the default ServiceCIDR is ready", async || {
+    eventually_within(WAIT_TIMEOUT, "the default ServiceCIDR is ready", async || {
         has_condition("kubernetes", "True", "").await
     })
-    .await;
+    .await
+    .unwrap();
     let service = || -> Service {
         serde_json::from_value(json!({
             "metadata": {"name": "web", "namespace": "default"},
@@ -197,28 +214,35 @@ async fn services_allocate_from_added_service_cidrs() {
     )
     .unwrap();
     client.create(&service_cidr).await.unwrap();
-    wait_for("the new ServiceCIDR is ready", async || has_condition("more", "True", "").await)
-        .await;
+    eventually_within(WAIT_TIMEOUT, "the new ServiceCIDR is ready", async || {
+        has_condition("more", "True", "").await
+    })
+    .await
+    .unwrap();
     client.create(&service()).await.unwrap();
 
     // A deleted ServiceCIDR remains until its last Service is deleted.
     client.delete::<ServiceCIDR>("", "more", DeleteOptions::default()).await.unwrap();
-    wait_for("the ServiceCIDR is terminating while in use", async || {
+    eventually_within(WAIT_TIMEOUT, "the ServiceCIDR is terminating while in use", async || {
         has_condition("more", "False", "Terminating").await
     })
-    .await;
+    .await
+    .unwrap();
     client.delete::<Service>("default", "web", DeleteOptions::default()).await.unwrap();
-    wait_for("the object is deleted", async || {
+    eventually_within(WAIT_TIMEOUT, "the object is deleted", async || {
         let result = client.get::<ServiceCIDR>("", "more").await;
-        result.is_err_and(|error| error.is_not_found()).then_some(())
+        ensure!(result.as_ref().is_err_and(client::Error::is_not_found), "{result:?}");
+        Ok(())
     })
-    .await;
+    .await
+    .unwrap();
     assert!(client.create(&service()).await.is_err());
 }
 
 #[tokio::test]
 async fn last_node_becomes_unknown_while_a_leader_renews_its_lease() {
-    let cluster = Cluster::new().unwrap();
+    let grace_period = ["--set", "controller-manager.node_monitor_grace_period_s=10"];
+    let cluster = Cluster::new().unwrap().with_args(&grace_period);
     cluster.up().unwrap();
     let client = cluster.client().unwrap();
 
@@ -226,8 +250,8 @@ async fn last_node_becomes_unknown_while_a_leader_renews_its_lease() {
     let node = json!({"metadata": {"name": "silent"}, "status": ready});
     client.create::<Node>(&serde_json::from_value(node).unwrap()).await.unwrap();
 
-    // The grace period is 50 seconds.
-    for second in 0..90 {
+    // The default grace period would take longer than this.
+    for second in 0..40 {
         let lease =
             json!({"metadata": {"name": format!("leader-{second}"), "namespace": "default"}});
         client.create::<Lease>(&serde_json::from_value(lease).unwrap()).await.unwrap();

@@ -4,10 +4,11 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use hyper::Request;
 use integration_tests::apiservers::ApiServers;
-use integration_tests::store_cluster::{StoreCluster, etcdctl, eventually};
+use integration_tests::store_cluster::{StoreCluster, etcdctl};
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 
-use crate::frontends::{Call, Caller, Frontend};
+use crate::api::frontends::{Call, Caller, Frontend};
 
 async fn create(admin: &Caller, resource: &str, namespace: &str, object: &Value) {
     admin.send(Frontend::Rest, &Call::create(resource, namespace, object)).await.ok();

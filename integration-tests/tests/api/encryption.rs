@@ -10,13 +10,13 @@ use bytes::Bytes;
 use hyper::Method;
 use integration_tests::apiservers::{ApiServers, RestClient};
 use integration_tests::clients;
-use integration_tests::store_cluster::eventually;
 use serde_json::{Value, json};
 use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::{PutRequest, RangeRequest};
 
-use crate::frontends::{Call, Caller, Frontend};
+use crate::api::frontends::{Call, Caller, Frontend};
 use kms_plugin::KmsPlugin;
+use testkit::wait::eventually;
 
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const IDENTITY: &str = "identity: {}";

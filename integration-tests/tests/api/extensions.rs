@@ -15,9 +15,9 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response};
 use integration_tests::apiservers::{ApiServers, RestClient, WatchStream};
-use integration_tests::store_cluster::eventually;
 use integration_tests::{binary_path, host};
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 use tokio_util::sync::CancellationToken;
 
 const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";

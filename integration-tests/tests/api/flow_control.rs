@@ -11,14 +11,14 @@ use hyper::Request;
 use hyper::body::Frame;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use integration_tests::apiservers::ApiServers;
-use integration_tests::store_cluster::eventually;
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::auth_backend::start_with;
-use crate::frontends::{Call, Caller, Frontend};
+use crate::api::auth_backend::start_with;
+use crate::api::frontends::{Call, Caller, Frontend};
 
 const FLOW_SCHEMAS: &str = "flowcontrol.apiserver.k8s.io/v1/flowschemas";
 const PRIORITY_LEVELS: &str = "flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations";

@@ -6,7 +6,7 @@ use hyper::Method;
 use integration_tests::apiservers::ApiServers;
 use serde_json::{Value, json};
 
-use crate::frontends::{Call, Caller, Frontend};
+use crate::api::frontends::{Call, Caller, Frontend};
 
 /// An address that is reserved for documentation. The API server must not try to reach it.
 const TARGET_IP: &str = "192.0.2.7";

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use bytes::Bytes;
 use client::Client;
 use http_body_util::{BodyExt as _, Full};
@@ -16,8 +17,11 @@ use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use testkit::wait::eventually_within;
 use wire::apiserver as pb;
 use wire::apiserver::placement_client::PlacementClient;
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 const PROFILES: &str = "
 apiVersion: kubescheduler.config.k8s.io/v1
@@ -30,17 +34,6 @@ profiles:
   - {name: NodeResourcesFit, args: {scoringStrategy: {type: MostAllocated}}}
 ";
 
-async fn wait_for<T>(description: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
-    for _ in 0..400 {
-        if let Some(found) = check().await {
-            return found;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-
-    panic!("timed out waiting for: {description}");
-}
-
 async fn create_pod(client: &Client, name: &str, cpu: &str, extra_spec: &Value) {
     let mut spec = json!({"containers": [{"name": "c", "image": "c:1", "resources": {"requests": {"cpu": cpu}}}]});
     for (key, value) in extra_spec.as_object().into_iter().flatten() {
@@ -52,10 +45,12 @@ async fn create_pod(client: &Client, name: &str, cpu: &str, extra_spec: &Value) 
 }
 
 async fn node_of(client: &Client, pod: &str) -> String {
-    wait_for(&format!("a node for {pod}"), async || {
-        client.get::<Pod>("default", pod).await.ok()?.spec?.node_name
+    eventually_within(WAIT_TIMEOUT, &format!("a node for {pod}"), async || {
+        let pod = client.get::<Pod>("default", pod).await?;
+        pod.spec.and_then(|spec| spec.node_name).with_context(|| format!("{:?}", pod.status))
     })
     .await
+    .unwrap()
 }
 
 #[tokio::test]
@@ -68,10 +63,11 @@ async fn profiles_control_placement_and_decisions_are_explained() {
     cluster.up().unwrap();
     let _fleet = SimulatedNodes::start(cluster.dir(), &["--count", "3"]).unwrap();
     let client = cluster.client().unwrap();
-    wait_for("the default service account", async || {
-        client.get::<ServiceAccount>("default", "default").await.ok()
+    eventually_within(WAIT_TIMEOUT, "the default service account", async || {
+        Ok(client.get::<ServiceAccount>("default", "default").await?)
     })
-    .await;
+    .await
+    .unwrap();
 
     // The bin-packing profile fills one node, while the default profile spreads pods.
     let packed = json!({"schedulerName": "bin-packing"});
@@ -87,10 +83,11 @@ async fn profiles_control_placement_and_decisions_are_explained() {
     create_pod(&client, "large", "1000", &json!({})).await;
     let mut placement = PlacementClient::new(cluster.channel().unwrap());
     let request = |name: &str| pb::WhyRequest { namespace: "default".into(), name: name.into() };
-    let explanation = wait_for("an explanation", async || {
-        placement.why(request("packed-1")).await.ok().map(tonic::Response::into_inner)
+    let explanation = eventually_within(WAIT_TIMEOUT, "an explanation", async || {
+        Ok(placement.why(request("packed-1")).await?.into_inner())
     })
-    .await;
+    .await
+    .unwrap();
     assert_eq!(
         (explanation.node.as_str(), explanation.nodes, explanation.fitting),
         (first.as_str(), 3, 3)
@@ -133,10 +130,11 @@ async fn resource_claims_are_allocated_and_shared() {
     cluster.up().unwrap();
     let _fleet = SimulatedNodes::start(cluster.dir(), &["--count", "2"]).unwrap();
     let client = cluster.client().unwrap();
-    wait_for("the default service account", async || {
-        client.get::<ServiceAccount>("default", "default").await.ok()
+    eventually_within(WAIT_TIMEOUT, "the default service account", async || {
+        Ok(client.get::<ServiceAccount>("default", "default").await?)
     })
-    .await;
+    .await
+    .unwrap();
     // Publish a single device and create two claims that both select it.
     let selector = json!([{"cel": {"expression": "device.driver == 'gpu.example.com'"}}]);
     let class = json!({"metadata": {"name": "gpu"}, "spec": {"selectors": selector}});
@@ -169,11 +167,14 @@ async fn resource_claims_are_allocated_and_shared() {
     assert_eq!(finalizers, ["resource.kubernetes.io/delete-protection"]);
 
     // The second claim cannot be allocated, so its pod stays pending.
-    let explanation = wait_for("a reason", async || {
-        let status = client.get::<Pod>("default", "third").await.ok()?.status?;
-        status.conditions?.into_iter().find(|c| c.type_ == "PodScheduled")?.message
+    let explanation = eventually_within(WAIT_TIMEOUT, "a reason", async || {
+        let status = client.get::<Pod>("default", "third").await?.status;
+        let conditions = status.and_then(|status| status.conditions).unwrap_or_default();
+        let scheduled = conditions.iter().find(|c| c.type_ == "PodScheduled");
+        scheduled.and_then(|c| c.message.clone()).with_context(|| format!("{conditions:?}"))
     })
-    .await;
+    .await
+    .unwrap();
     assert!(
         explanation.starts_with("0/2 nodes are available: 2 cannot allocate all claims."),
         "{explanation}"
@@ -253,10 +254,11 @@ extenders:
 
     let _fleet = SimulatedNodes::start(cluster.dir(), &["--count", "3"]).unwrap();
     let client = cluster.client().unwrap();
-    wait_for("the default service account", async || {
-        client.get::<ServiceAccount>("default", "default").await.ok()
+    eventually_within(WAIT_TIMEOUT, "the default service account", async || {
+        Ok(client.get::<ServiceAccount>("default", "default").await?)
     })
-    .await;
+    .await
+    .unwrap();
 
     // Each extender manages one resource, so the requested resource selects the extender.
     let requesting = |resource: &str| {
@@ -271,7 +273,11 @@ extenders:
     // Without the extender's scores an empty node would win.
     create_pod(&client, "preferred", "1", &requesting("example.com/c")).await;
     assert!(node_of(&client, "preferred").await.ends_with('1'));
-    wait_for("a call to bind", async || bound.lock().first().cloned()).await;
+    eventually_within(WAIT_TIMEOUT, "a call to bind", async || {
+        bound.lock().first().cloned().context("no call")
+    })
+    .await
+    .unwrap();
 
     // The scheduler does not bind a pod that an extender is responsible for.
     assert_eq!(client.get::<Pod>("default", "bound").await.unwrap().spec.unwrap().node_name, None);

@@ -9,8 +9,8 @@ use http_body_util::{BodyStream, StreamBody};
 use hyper::body::Incoming;
 use hyper::{Method, Request};
 use integration_tests::apiservers::{ApiServers, RestClient, WatchStream};
-use integration_tests::store_cluster::eventually;
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 

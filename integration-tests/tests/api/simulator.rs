@@ -2,10 +2,10 @@
 
 use anyhow::ensure;
 use client::Patch;
-use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, SimulatedNodes};
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
+use testkit::wait::eventually;
 
 #[tokio::test]
 async fn simulated_node_recovers_after_it_was_marked_unreachable() -> anyhow::Result<()> {

@@ -11,10 +11,11 @@ use anyhow::{Context as _, ensure};
 use hyper::Method;
 use integration_tests::apiservers::{ApiServers, RestClient, Target, WatchStream};
 use integration_tests::host;
-use integration_tests::store_cluster::{WAIT_TIMEOUT, eventually};
-use libtest_mimic::Trial;
+use integration_tests::host::Trial;
+use integration_tests::store_cluster::WAIT_TIMEOUT;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 

@@ -5,8 +5,8 @@ use http_body_util::BodyExt as _;
 use hyper::Method;
 use integration_tests::apiservers::ApiServers;
 use integration_tests::host;
-use integration_tests::store_cluster::eventually;
-use libtest_mimic::Trial;
+use integration_tests::host::Trial;
+use testkit::wait::eventually;
 
 pub(crate) fn trials() -> Vec<Trial> {
     vec![host::trial("api_server_health_follows_the_store_and_shutdown", || {

@@ -8,10 +8,10 @@ use client::Kind;
 use client::client::Scope;
 use hyper::Method;
 use integration_tests::apiservers::ApiServers;
-use integration_tests::store_cluster::eventually;
+use integration_tests::host::Trial;
 use integration_tests::{clients, connect, etcd, host};
 use k8s_openapi::api::core::v1::ConfigMap;
-use libtest_mimic::Trial;
+use testkit::wait::eventually;
 use wire::etcdserverpb::PutRequest;
 use wire::etcdserverpb::kv_client::KvClient;
 
@@ -29,7 +29,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     vec![
         host::trial("large_objects_load_from_the_store", || host::block_on(on_store())),
         host::trial("large_objects_load_from_etcd", || host::block_on(on_etcd()))
-            .with_ignored_flag(!etcd::is_installed()),
+            .requires("etcd", etcd::is_installed()),
     ]
 }
 

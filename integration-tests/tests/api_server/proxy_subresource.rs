@@ -5,7 +5,7 @@ use anyhow::ensure;
 use hyper::Method;
 use integration_tests::apiservers::ApiServers;
 use integration_tests::host;
-use libtest_mimic::Trial;
+use integration_tests::host::Trial;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;

@@ -3,9 +3,9 @@
 use anyhow::ensure;
 use hyper::Method;
 use integration_tests::apiservers::ApiServers;
-use integration_tests::store_cluster::eventually;
+use integration_tests::host::Trial;
 use integration_tests::{clients, host};
-use libtest_mimic::Trial;
+use testkit::wait::eventually;
 
 const KEY: &str = "/registry/configmaps/default/broken";
 const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";

@@ -3,15 +3,14 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use daemon::log_rotation::{MAX_LOG_BYTES, previous_path};
-use integration_tests::store_cluster::eventually;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, container_status, expect_error, host};
 use k8s_openapi::api::core::v1::Pod;
-use libtest_mimic::Trial;
 use serde_json::json;
+use testkit::wait::eventually;
 
 use crate::node::pods::pod;
 
@@ -26,9 +25,11 @@ async fn crash(cluster: &Cluster) -> anyhow::Result<i32> {
     let pid = host::read_pid(&cluster.dir().join("ironclad.pid"))?;
     host::kill(&[pid])?;
 
-    while Path::new(&format!("/proc/{pid}")).exists() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    eventually("the watchdog reaps the cluster process", async || {
+        ensure!(!Path::new(&format!("/proc/{pid}")).exists(), "process {pid} exists");
+        Ok(())
+    })
+    .await?;
     host::read_pid(&cluster.dir().join("watchdog.pid"))
 }
 

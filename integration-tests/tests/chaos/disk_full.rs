@@ -6,18 +6,18 @@
 use std::fs::File;
 use std::io::{ErrorKind, Write as _};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use auth::pki::{CertKeyPair, CertificateAuthority, LEAF_VALIDITY, Subject};
 use client::Client;
+use integration_tests::host::Trial;
 use integration_tests::load::{LoadGenerator, expose};
-use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, host};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::ConfigMap;
-use libtest_mimic::Trial;
 use serde_json::json;
+use testkit::wait::{eventually, eventually_within};
 
 use crate::cluster::multi_node::config_map;
 
@@ -118,19 +118,18 @@ pub(crate) async fn write_until(
     prefix: &str,
     wanted: WriteOutcome,
 ) -> anyhow::Result<String> {
-    let deadline = Instant::now() + DETECTION_TIMEOUT;
-    for n in 0.. {
-        let name = format!("{prefix}-{n}");
+    let mut attempt = 0;
+    eventually_within(DETECTION_TIMEOUT, &format!("the outcome of {prefix} writes"), async || {
+        let name = format!("{prefix}-{attempt}");
+        attempt += 1;
+
         match client.create(&config_map(&name)).await.map(drop).map_err(anyhow::Error::from) {
-            Ok(()) if wanted == WriteOutcome::Accepted => return Ok(name),
-            Err(error) if wanted == WriteOutcome::Rejected => return Ok(format!("{error:#}")),
-            result => ensure!(Instant::now() < deadline, "{prefix}: still {result:?}"),
+            Ok(()) if wanted == WriteOutcome::Accepted => Ok(name),
+            Err(error) if wanted == WriteOutcome::Rejected => Ok(format!("{error:#}")),
+            result => bail!("{result:?}"),
         }
-
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-
-    Ok(String::new())
+    })
+    .await
 }
 
 async fn recovers_from_full_disk(disk: &Path) -> anyhow::Result<()> {

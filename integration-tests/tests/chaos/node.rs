@@ -6,16 +6,17 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use client::Patch;
 use client::client::DeleteOptions;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, ClusterWatcher, host};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Pod;
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
+use testkit::wait::eventually_within;
 
 mod outages;
 
@@ -209,22 +210,16 @@ async fn check_no_leaks(
         .wait_for("no pod is left", |watcher| watcher.list::<Pod>().is_empty().then_some(()))
         .await?;
 
-    let deadline = Instant::now() + CLEANUP_TIMEOUT;
-    loop {
+    let cleaned_up = eventually_within(CLEANUP_TIMEOUT, "no resource is leaked", async || {
         let current = pod_resources(dir)?;
         let left: Vec<&String> = current.difference(before).collect();
-        if left.is_empty() {
-            return Ok(());
-        }
+        ensure!(left.is_empty(), "{left:#?}");
+        Ok(())
+    });
+    let Err(error) = cleaned_up.await else { return Ok(()) };
 
-        if Instant::now() > deadline {
-            let containerd_log =
-                std::fs::read_to_string(dir.join("node/containerd/containerd.log"))?;
-            let errors = containerd_log.lines().filter(|line| !line.contains("level=info"));
-            let errors: Vec<&str> = errors.collect();
-            bail!("leaked resources: {left:#?}\n{}", errors.join("\n"));
-        }
-
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    let containerd_log = std::fs::read_to_string(dir.join("node/containerd/containerd.log"))?;
+    let errors: Vec<&str> =
+        containerd_log.lines().filter(|line| !line.contains("level=info")).collect();
+    bail!("{error:#}\n{}", errors.join("\n"))
 }

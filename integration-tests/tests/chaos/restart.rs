@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, ClusterWatcher, container_status, host, is_ready, uid};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 
 pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![
@@ -37,9 +38,7 @@ async fn renews_certificates() -> anyhow::Result<()> {
         Ok(cluster.client()?.list::<Pod>(&client::client::Scope::default()).await?)
     };
 
-    integration_tests::store_cluster::eventually("the renewed certificate is accepted", renewed)
-        .await
-        .map(drop)
+    eventually("the renewed certificate is accepted", renewed).await.map(drop)
 }
 
 fn deployment(name: &str, replicas: u32) -> Value {

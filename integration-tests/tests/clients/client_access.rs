@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, binary_path, expect_error, host};
-use libtest_mimic::Trial;
 
 pub(crate) fn trials() -> Vec<Trial> {
     host::trials_unless_missing(

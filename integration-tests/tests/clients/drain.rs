@@ -4,9 +4,9 @@ use anyhow::{Context as _, ensure};
 use auth::cert_dir::CertDir;
 use auth::pki::Subject;
 use integration_tests::host;
+use integration_tests::host::Trial;
 use integration_tests::processes::repo_path;
 use integration_tests::sandbox::Sandbox;
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
 pub(crate) fn trials() -> Vec<Trial> {

@@ -9,13 +9,13 @@ use anyhow::{Context as _, ensure};
 use client::{Client, Patch};
 use hyper::Method;
 use integration_tests::apiservers::{RestClient, Target};
+use integration_tests::host::Trial;
 use integration_tests::processes::repo_path;
-use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, SimulatedNodes, host};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::ConfigMap;
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
+use testkit::wait::{eventually, eventually_within};
 
 /// The system Python, used only to call the Helm library.
 const PYTHON: &str = "/usr/bin/python3";
@@ -49,25 +49,23 @@ const EXTRA_OBJECTS: [&str; 4] = [
 ];
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let missing = !library().exists();
+    let has_helm = library().exists();
     let trial = |name: &str, server_side: bool| {
         let test = move || host::block_on(release_lifecycle(server_side));
-        host::trial(name, test).with_ignored_flag(missing)
+        host::trial(name, test).requires("the Helm library", has_helm)
     };
 
     vec![
         trial("helm_releases_by_server_side_apply", true),
         trial("helm_releases_by_three_way_patches", false),
         host::trial("helm_replaces_builtin_metrics_api", || host::block_on(replace_metrics_api()))
-            .with_ignored_flag(missing),
+            .requires("the Helm library", has_helm),
     ]
 }
 
-/// Returns the path where `fetch_helm` in `deploy/packages.sh` installs the Helm library.
+/// Returns the path where `deploy/test.sh` installs the Helm library.
 fn library() -> PathBuf {
-    let home = || PathBuf::from(std::env::var_os("HOME").unwrap_or_default()).join(".cache");
-    let cache = std::env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from);
-    cache.join("ironclad-helm/libhelm_sdkpy.so")
+    host::cache_path("ironclad-helm/libhelm_sdkpy.so")
 }
 
 struct Helm<'c>(&'c Cluster);
@@ -307,13 +305,10 @@ async fn edit_manually(client: &Client) -> anyhow::Result<()> {
 
 /// Waits until the uninstalled release's pods are deleted.
 async fn wait_for_no_pods(rest: &RestClient) -> anyhow::Result<()> {
-    for _ in 0..300 {
+    eventually_within(Duration::from_secs(30), "the pods are deleted", async || {
         let pods = get(rest, "api/v1/namespaces/shop/pods").await?.context("no list")?;
-        if pods["items"] == json!([]) {
-            return Ok(());
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-
-    anyhow::bail!("pods are left")
+        ensure!(pods["items"] == json!([]), "{pods}");
+        Ok(())
+    })
+    .await
 }

@@ -6,8 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use futures::StreamExt as _;
 use integration_tests::host;
+use integration_tests::host::Trial;
 use integration_tests::sandbox::{expect_exit, sandbox_command};
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
@@ -18,10 +20,10 @@ use kube::runtime::finalizer::{self, finalizer};
 use kube::runtime::wait::{await_condition, conditions};
 use kube::runtime::{Controller, watcher};
 use kube::{Api, Client, CustomResource, CustomResourceExt, Resource as _, ResourceExt as _};
-use libtest_mimic::Trial;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use testkit::wait::eventually_within;
 
 const FINALIZER: &str = "example.org/farewell";
 const MANAGER: &str = "greeter";
@@ -45,7 +47,8 @@ fn in_sandbox(name: &'static str, test: impl AsyncFnOnce(Client) + Send + 'stati
         }
 
         let mut command = sandbox_command("")?;
-        let output = expect_exit(command.arg(std::env::current_exe()?).args(["--exact", name]), 0)?;
+        command.arg(std::env::current_exe()?).args(["--exact", &format!("clients::{name}")]);
+        let output = expect_exit(&mut command, 0)?;
         anyhow::ensure!(output.contains("1 passed"), "{output}");
         Ok(())
     })
@@ -280,10 +283,9 @@ async fn operator_reconciles(client: Client) {
     wait_for(&crds, CRD_NAME, "the kind gone", |definition| definition.is_none()).await;
 
     // The API server stops serving the resource asynchronously.
-    let unserved = async {
-        while greetings.list(&ListParams::default()).await.is_ok() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(10), unserved).await.unwrap();
+    eventually_within(Duration::from_secs(10), "the resource is not served", async || {
+        greetings.list(&ListParams::default()).await.err().context("a list succeeded")
+    })
+    .await
+    .unwrap();
 }

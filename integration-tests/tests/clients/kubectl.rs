@@ -4,38 +4,43 @@
 pub(crate) mod registry;
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use futures::StreamExt as _;
 use integration_tests::apiservers::Target;
+use integration_tests::host::Trial;
 use integration_tests::load::fetch;
 use integration_tests::{Cluster, binary_path, host};
-use libtest_mimic::Trial;
 use serde_json::json;
+use testkit::wait::eventually_blocking;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let paths = std::env::var("PATH").unwrap_or_default();
-    let mut tests: Vec<host::Test> = vec![("root_node_ironclad_cli_commands", || {
-        host::block_on(async { ironclad_cli_commands() })
-    })];
+    let missing = host::missing_prerequisites();
+    let missing_for_kubectl = [missing.clone(), Vec::from_iter(host::missing_kubectl())].concat();
 
-    if paths.split(':').any(|dir| Path::new(dir).join("kubectl").exists()) {
-        tests.push(("root_node_kubectl_streaming_commands", || {
-            host::block_on(kubectl_streaming_commands())
-        }));
-        tests.push(("root_control_plane_kubectl_verbs", || {
-            host::block_on(async { kubectl_verbs() })
-        }));
-    } else {
-        eprintln!("kubectl is not installed, skipping the kubectl tests");
-    }
-
-    host::trials(tests)
+    host::trials_each(vec![
+        (
+            missing,
+            ("root_node_ironclad_cli_commands", || {
+                host::block_on(async { ironclad_cli_commands() })
+            }),
+        ),
+        (
+            missing_for_kubectl.clone(),
+            ("root_node_kubectl_streaming_commands", || {
+                host::block_on(kubectl_streaming_commands())
+            }),
+        ),
+        (
+            missing_for_kubectl,
+            ("root_control_plane_kubectl_verbs", || host::block_on(async { kubectl_verbs() })),
+        ),
+    ])
 }
 
 const PODS: &str = r#"
@@ -270,14 +275,9 @@ fn check_trust_bundles(terminal: &Terminal) -> anyhow::Result<()> {
     let crd = include_str!("../../../docs/examples/cluster-trust-bundles.yaml");
     apply("kind.yaml", crd)?.expect_stdout("clustertrustbundles.certificates.k8s.io created")?;
 
-    // Retry until the CRD is established.
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while let Err(error) =
-        apply("trust.yaml", TRUST_BUNDLE_MANIFEST)?.expect_stdout("pod/trusting created")
-    {
-        ensure!(Instant::now() < deadline, "{error:#}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    eventually_blocking(Duration::from_secs(10), "the CRD is established", || {
+        apply("trust.yaml", TRUST_BUNDLE_MANIFEST)?.expect_stdout("pod/trusting created").map(drop)
+    })?;
 
     terminal.ironclad(&["wait", "--for=condition=Ready", "pod/trusting"], "")?;
     let read = ["exec", "trusting", "--", "/demo", "cat", "/trust/signer", "/trust/one"];

@@ -4,17 +4,17 @@
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::processes::repo_path;
 use integration_tests::sandbox::{expect_exit, sandbox_command};
 use integration_tests::{Cluster, binary_path, host};
-use libtest_mimic::Trial;
 
 /// The system interpreter, which finds Debian's Python packages.
 const PYTHON: &str = "/usr/bin/python3";
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let trial = |name: &str, modules: &str, test: fn() -> anyhow::Result<()>| {
-        host::trial(name, test).with_ignored_flag(!python_has(modules))
+    let trial = |name: &str, modules: &'static str, test: fn() -> anyhow::Result<()>| {
+        host::trial(name, test).requires(modules, python_has(modules))
     };
 
     vec![

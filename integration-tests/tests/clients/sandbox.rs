@@ -4,17 +4,19 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::sandbox::{Sandbox, expect_exit, sandbox_command};
 use integration_tests::{binary_path, host};
-use libtest_mimic::Trial;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
+use testkit::wait::eventually_blocking;
 
 const WORKLOADS: &str = "integration-tests/tests/clients/manifests/workloads.yaml";
 const NOBODY: u32 = 65534;
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn trials() -> Vec<Trial> {
     vec![
@@ -24,16 +26,6 @@ pub(crate) fn trials() -> Vec<Trial> {
         host::trial("sandbox_is_private_and_needs_no_root", is_private_and_unprivileged),
         host::trial("sandboxes_run_concurrently", run_concurrently),
     ]
-}
-
-fn eventually(what: &str, is_done: impl Fn() -> anyhow::Result<bool>) -> anyhow::Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(120);
-    while !is_done()? {
-        ensure!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-
-    Ok(())
 }
 
 fn runs_workloads() -> anyhow::Result<()> {
@@ -61,7 +53,11 @@ fn runs_workloads() -> anyhow::Result<()> {
     }
 
     sandbox.run_cli("delete namespace shop --timeout 2m", 0)?;
-    eventually("the volumes are deleted", || Ok(!sandbox.run_cli("get pv", 0)?.contains("pvc-")))
+    eventually_blocking(CLEANUP_TIMEOUT, "the volumes are deleted", || {
+        let volumes = sandbox.run_cli("get pv", 0)?;
+        ensure!(!volumes.contains("pvc-"), "{volumes}");
+        Ok(())
+    })
 }
 
 fn returns_exit_codes() -> anyhow::Result<()> {
@@ -116,7 +112,10 @@ fn leaves_nothing() -> anyhow::Result<()> {
         let status = sandbox.process.wait()?;
         ensure!(status.code() == exit_code, "{ending}: {status}");
         if exit_code.is_none() {
-            eventually("the directory is removed", || Ok(!sandbox.dir.exists()))?;
+            eventually_blocking(CLEANUP_TIMEOUT, "the directory is removed", || {
+                ensure!(!sandbox.dir.exists(), "{} exists", sandbox.dir.display());
+                Ok(())
+            })?;
         }
 
         ensure!(!sandbox.dir.exists(), "{ending}: the directory is left");

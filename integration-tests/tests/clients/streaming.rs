@@ -6,8 +6,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, host};
-use libtest_mimic::Trial;
 use nix::sys::socket::{setsockopt, sockopt};
 
 /// Longer than two of kubectl's ping periods of five seconds.

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
-use integration_tests::store_cluster::eventually;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, SimulatedNodes, binary_path, host};
-use libtest_mimic::Trial;
+use testkit::wait::eventually;
 
 const MANIFEST: &str = "
 apiVersion: apps/v1

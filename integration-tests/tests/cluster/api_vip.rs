@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::netns::{NetnsHost, addr_add_args};
-use integration_tests::store_cluster::eventually;
 use integration_tests::{binary_path, expect_error, host};
-use libtest_mimic::Trial;
+use testkit::wait::eventually;
 
 pub(crate) fn trials() -> Vec<Trial> {
     let mut missing = host::missing_prerequisites();

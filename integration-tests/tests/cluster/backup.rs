@@ -7,12 +7,12 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::netns::command_with_pdeathsig;
-use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, binary_path, expect_error, host};
 use k8s_openapi::api::core::v1::ConfigMap;
-use libtest_mimic::Trial;
 use serde_json::json;
+use testkit::wait::eventually;
 
 /// At how many evenly spaced moments each command is killed.
 const KILL_POINTS: u32 = 12;
@@ -25,19 +25,17 @@ pub(crate) fn trials() -> Vec<Trial> {
 
     vec![
         host::trial("backup_restores_onto_a_new_host_unless_damaged", restores_unless_damaged),
-        host::trial("backup_is_encrypted_in_the_age_format", encrypts).with_ignored_flag(!has_age),
+        host::trial("backup_is_encrypted_in_the_age_format", encrypts).requires("age", has_age),
         host::trial("backup_is_taken_before_an_upgrade", backs_up_before_upgrade),
         host::trial("backup_schedule_uploads_to_s3_and_reports_failures", schedule_uploads)
-            .with_ignored_flag(!rclone().exists()),
+            .requires("rclone", rclone().exists()),
         host::trial("drill_backup_restore_and_reset_survive_being_killed", survives_kills),
     ]
 }
 
 /// Returns where `deploy/packages.sh` installs rclone, the S3 server.
 fn rclone() -> PathBuf {
-    let home = std::env::home_dir().unwrap_or_default();
-    let cache = std::env::var_os("XDG_CACHE_HOME").map_or(home.join(".cache"), PathBuf::from);
-    cache.join("ironclad-rclone/bin/rclone")
+    host::cache_path("ironclad-rclone/bin/rclone")
 }
 
 fn create_config_map(cluster: &Cluster, name: &str) -> anyhow::Result<()> {

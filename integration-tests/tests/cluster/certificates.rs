@@ -9,11 +9,11 @@ use anyhow::{Context as _, ensure};
 use auth::ca_bundle;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use integration_tests::store_cluster::eventually;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, binary_path, expect_error, host};
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
+use testkit::wait::eventually;
 
 use super::membership::Host;
 

@@ -5,19 +5,20 @@
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use auth::cert_dir::write_pair;
 use auth::pki::Subject;
 use client::Client;
+use integration_tests::host::Trial;
 use integration_tests::load::LoadGenerator;
 use integration_tests::processes::repo_path;
 use integration_tests::{binary_path, host};
 use k8s_openapi::api::core::v1::ConfigMap;
-use libtest_mimic::Trial;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use testkit::wait::eventually_blocking;
 
 use crate::chaos::disk_full::{self, WriteOutcome};
 
@@ -79,7 +80,7 @@ impl Docker {
             .spawn()?;
 
         let docker = Self { dir, daemon };
-        eventually("Docker responds", || docker.run("docker", &["info"]))?;
+        eventually_blocking(WAIT_TIMEOUT, "Docker responds", || docker.run("docker", &["info"]))?;
         Ok(docker)
     }
 
@@ -115,7 +116,7 @@ impl Docker {
 
     /// Waits until the Service at `ip` responds on a host.
     fn wait_for_service(&self, host: &str, ip: &str) -> anyhow::Result<()> {
-        eventually(&format!("the Service responds on {host}"), || {
+        eventually_blocking(WAIT_TIMEOUT, &format!("the Service responds on {host}"), || {
             let page = self.exec(host, &["curl", "-sS", "--max-time", "3", ip])?;
             ensure!(page.contains("Hello from Ironclad"), "{page}");
             Ok(())
@@ -124,7 +125,9 @@ impl Docker {
 
     /// Drains and restarts a host, because its pods would die with the container.
     fn reboot(&self, host: &str, ip: &str) -> anyhow::Result<()> {
-        let command = |line: &str| eventually(line, || self.exec("control1", &["sh", "-c", line]));
+        let command = |line: &str| {
+            eventually_blocking(WAIT_TIMEOUT, line, || self.exec("control1", &["sh", "-c", line]))
+        };
         command(&format!("ironclad node drain {host}"))?;
         command("ironclad rollout status -n hello deployment/hello")?;
         self.run("docker", &["restart", host])?;
@@ -154,22 +157,6 @@ impl Drop for Docker {
 
 fn script() -> String {
     repo_path("deploy/lab-compose.sh").display().to_string()
-}
-
-fn eventually<T>(
-    description: &str,
-    mut check: impl FnMut() -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        match check() {
-            Ok(found) => return Ok(found),
-            Err(error) if Instant::now() > deadline => {
-                return Err(error.context(description.to_owned()));
-            }
-            Err(_) => std::thread::sleep(Duration::from_millis(200)),
-        }
-    }
 }
 
 async fn six_host_lab() -> anyhow::Result<()> {
@@ -203,7 +190,7 @@ async fn six_host_lab() -> anyhow::Result<()> {
     let load = LoadGenerator::start(WORKER3_NODE_PORT);
     docker.run("docker", &["network", "disconnect", "lab", "worker1"])?;
     docker.run("docker", &["network", "connect", "--ip", "10.77.0.21", "lab", "worker1"])?;
-    eventually("the worker reaches the pods of others again", || {
+    eventually_blocking(WAIT_TIMEOUT, "the worker reaches the pods of others again", || {
         let routes = docker.exec("worker1", &["ip", "route"])?;
         ensure!(routes.contains("via 10.77.0.12 "), "{routes}");
         Ok(())
@@ -213,7 +200,7 @@ async fn six_host_lab() -> anyhow::Result<()> {
     // Kill one control plane host. The other two keep the quorum.
     docker.run("docker", &["kill", "control1"])?;
     for verb in ["cordon", "uncordon"] {
-        eventually("two of three take writes", || {
+        eventually_blocking(WAIT_TIMEOUT, "two of three take writes", || {
             docker.exec("control2", &["ironclad", "node", verb, "worker1"])
         })?;
     }
@@ -264,7 +251,7 @@ async fn power_cut(docker: &Docker, ip: &str) -> anyhow::Result<()> {
     for (host, name, ..) in &backdated {
         disk_full::wait_for_renewal(&docker.data_path(host, &format!("pki/{name}.crt"))?).await?;
     }
-    eventually("the member's Lease shows the skewed clock", || {
+    eventually_blocking(WAIT_TIMEOUT, "the member's Lease shows the skewed clock", || {
         let request =
             "ironclad get lease -n kube-node-lease control2 -o 'jsonpath={.spec.renewTime}'";
         let renew_time: jiff::Timestamp =

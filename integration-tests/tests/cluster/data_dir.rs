@@ -5,11 +5,11 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
-use integration_tests::store_cluster::eventually;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, binary_path, expect_error, host};
-use libtest_mimic::Trial;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use testkit::wait::eventually;
 
 pub(crate) fn trials() -> Vec<Trial> {
     let mut trials = host::trials_unless_missing(

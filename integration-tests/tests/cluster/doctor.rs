@@ -6,9 +6,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::netns::NetnsHost;
 use integration_tests::{Cluster, binary_path, expect_error, host};
-use libtest_mimic::Trial;
+use testkit::wait::eventually_blocking;
 
 const PODS: &str = "
 apiVersion: v1
@@ -132,21 +133,19 @@ fn cidrs_avoid_host_networks() -> anyhow::Result<()> {
 
 /// Polls `status` until it reports `component` in `state`.
 fn wait_for_status(cluster: &Cluster, component: &str, state: &str) -> anyhow::Result<String> {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
+    let description = format!("{component} is {state}");
+    let (row, output) = eventually_blocking(Duration::from_secs(60), &description, || {
         let mut command = std::process::Command::new(binary_path("ironclad")?);
         let output = command.args(["status", "--data-dir"]).arg(cluster.dir()).output()?;
-        let text = String::from_utf8(output.stdout)?;
+        let text = String::from_utf8(output.stdout.clone())?;
 
         let row = text.lines().find_map(|line| line.strip_prefix(component));
-        if let Some(row) = row.filter(|row| row.trim_start().starts_with(state)) {
-            ensure!(state == "ok" || !output.status.success(), "status succeeded:\n{text}");
-            return Ok(row.to_owned());
-        }
+        let row = row.filter(|row| row.trim_start().starts_with(state));
+        Ok((row.with_context(|| text.clone())?.to_owned(), output))
+    })?;
 
-        ensure!(Instant::now() < deadline, "{component} is not {state}:\n{text}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    ensure!(state == "ok" || !output.status.success(), "status succeeded: {output:?}");
+    Ok(row)
 }
 
 fn readiness_waits_for_a_sandbox() -> anyhow::Result<()> {

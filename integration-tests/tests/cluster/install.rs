@@ -1,69 +1,26 @@
 //! `ironclad install` produces valid systemd units, and `uninstall` removes everything.
 //!
-//! With the argument `boot` (`just boot-systemd`), a Debian VM boots from such an image, forms a
-//! cluster, and upgrades each service while pods run. That takes minutes.
+//! These tests install into a directory. The `systemd` module runs the units.
 #![allow(clippy::disallowed_methods)] // Test code.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::netns::command_with_pdeathsig;
-use integration_tests::processes::{DAEMONS, repo_path};
-use integration_tests::store_cluster::eventually;
-use integration_tests::{Cluster, ClusterWatcher, binary_path, host, vm};
+use integration_tests::processes::DAEMONS;
+use integration_tests::{Cluster, ClusterWatcher, binary_path, host};
 use k8s_openapi::api::core::v1::Node;
-use libtest_mimic::Trial;
 use serde_json::json;
+use testkit::wait::eventually;
 
 use crate::chaos::disk_full;
 
-/// Emulated CPUs are about twenty times slower.
-const VM_TIMEOUT: Duration = Duration::from_secs(3600);
 const ADDRESS: &str = "192.0.2.2";
-
-/// A unit that gives the VM an address, since it has no network.
-const NETWORK_UNIT: &str = "[Unit]
-Before=network-online.target ironclad-store.service
-[Service]
-Type=oneshot
-ExecStart=/bin/sh -c 'ip link add uplink type dummy; ip addr add 192.0.2.2/24 dev uplink; \
-ip link set uplink up; ip route add default via 192.0.2.1'
-[Install]
-WantedBy=multi-user.target
-";
-const CHECK_UNIT: &str = "[Unit]
-After=ironclad-ingress.service
-[Service]
-Type=oneshot
-TimeoutStartSec=infinity
-StandardOutput=tty
-StandardError=tty
-TTYPath=/dev/ttyS0
-ExecStart=/look
-[Install]
-WantedBy=multi-user.target
-";
-
-/// The argument that selects the slow install-and-boot test.
-pub(crate) const BOOT: &str = "boot";
-
-/// Boots an installed system and prints its output.
-pub(crate) fn main() -> ExitCode {
-    match boot() {
-        Ok(output) => {
-            println!("{output}");
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            println!("{error:#}");
-            ExitCode::FAILURE
-        }
-    }
-}
 
 pub(crate) fn trials() -> Vec<Trial> {
     let mut missing = host::missing_among(&["root"]);
@@ -366,43 +323,4 @@ pub(crate) async fn check_installed_worker(
         ensure!(settings.contains("node-serving.crt") == (daemon == "node-agent"), "{settings}");
     }
     Ok(())
-}
-
-/// Boots the Debian image from `deploy/packages.sh` with Ironclad and a check script installed.
-fn boot() -> anyhow::Result<String> {
-    let home = std::env::home_dir().unwrap_or_default();
-    let cache = std::env::var_os("XDG_CACHE_HOME").map_or(home.join(".cache"), PathBuf::from);
-    let debian = cache.join("ironclad-vm/debian/.").display().to_string();
-    let dir = tempfile::tempdir()?;
-    let root = dir.path().join("root");
-    let root_dir = root.display().to_string();
-
-    host::output("cp", &["-a", &debian, &root_dir]).context("just boot-systemd fetches it")?;
-    ironclad(&["install", "--root", &root_dir, "--address", ADDRESS, "--node-name", "vm"])?;
-
-    // Debug info makes up most of the binary's size. `strip` keeps its hard links.
-    host::output("strip", &["--strip-debug", &format!("{root_dir}/usr/bin/ironclad")])?;
-
-    let check_script =
-        std::fs::read_to_string(repo_path("integration-tests/tests/cluster/install/look.sh"))?;
-    let hello = std::fs::read_to_string(repo_path("docs/examples/hello.yaml"))?;
-
-    for (path, text) in [
-        ("look", check_script.replace("VERDICT", vm::EXIT_CODE_MARKER)),
-        // Kernel modules are copied in just before boot.
-        ("init", "#!/bin/sh\nmount -t proc proc /proc; /sbin/depmod; exec /sbin/init\n".to_owned()),
-        ("hello.yaml", hello),
-        ("etc/hostname", "vm\n".to_owned()),
-        ("etc/systemd/system/network.service", NETWORK_UNIT.to_owned()),
-        ("etc/systemd/system/look.service", CHECK_UNIT.to_owned()),
-    ] {
-        std::fs::write(root.join(path), text)?;
-    }
-
-    for program in ["init", "look"] {
-        host::output("chmod", &["755", &root.join(program).display().to_string()])?;
-    }
-
-    host::output("systemctl", &["--root", &root_dir, "enable", "network", "look"])?;
-    vm::boot(&root, 1, VM_TIMEOUT)
 }

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use client::Patch;
-use integration_tests::store_cluster::eventually;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, host};
 use k8s_openapi::api::core::v1::ConfigMap;
-use libtest_mimic::Trial;
 use serde_json::json;
+use testkit::wait::eventually;
 
 /// The custom resource comes before the CRD and the namespace that it needs.
 const SHOP: &str = "

@@ -7,12 +7,12 @@ use std::process::Command;
 
 use anyhow::{Context as _, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use integration_tests::store_cluster::eventually;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, binary_path, etcd, expect_error, host};
-use libtest_mimic::Trial;
 use serde_json::Value;
 
 use source::{ETCD_URL, Source, kubernetes_binary};
+use testkit::wait::eventually;
 
 const OBJECTS: &str = include_str!("migrate/objects.yaml");
 const WIDGET: &str =

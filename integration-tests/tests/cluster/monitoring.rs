@@ -4,13 +4,13 @@
 use std::net::TcpListener;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::processes::repo_path;
-use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, host};
 use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
-use libtest_mimic::Trial;
 use serde_json::json;
+use testkit::wait::eventually;
 
 pub(crate) fn trials() -> Vec<Trial> {
     let no_promtool = missing_prometheus();
@@ -19,7 +19,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     vec![
         host::trial("alerts_have_runbooks_and_unit_tests", alerts_have_runbooks_and_unit_tests),
         host::trial("alerts_pass_promtool_tests", alerts_pass_promtool_tests)
-            .with_ignored_flag(no_promtool.is_some()),
+            .requires("Prometheus", no_promtool.is_none()),
         host::trial_unless_missing(&no_netns, "root_metrics_ports_delegate_authorization", || {
             host::block_on(metrics_ports_delegate_authorization())
         }),

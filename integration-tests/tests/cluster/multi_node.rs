@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use client::client::Kind;
+use integration_tests::host::Trial;
 use integration_tests::load::{LoadGenerator, expose};
 use integration_tests::netns::{NetnsHost, run_in_netns};
 use integration_tests::processes::repo_path;
-use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, ClusterWatcher, binary_path, host, name};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Secret, Service, ServiceAccount};
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
+use testkit::wait::{eventually, eventually_within};
 
 use crate::chaos::disk_full;
 
@@ -200,16 +200,12 @@ async fn wait_for_all_backends(
     description: &str,
     request: impl Fn() -> anyhow::Result<BTreeSet<String>>,
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + LAG_MAX;
-    loop {
-        let backends = request();
-        if backends.as_ref().is_ok_and(|backends| backends.len() == NODES.len()) {
-            return Ok(());
-        }
-
-        ensure!(Instant::now() < deadline, "{description}: {backends:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually_within(LAG_MAX, description, async || {
+        let backends = request()?;
+        ensure!(backends.len() == NODES.len(), "{backends:?}");
+        Ok(())
+    })
+    .await
 }
 
 /// Three control plane hosts with clocks a minute apart survive the loss of the first, which holds

@@ -8,22 +8,27 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use client::client::DeleteOptions;
+use integration_tests::host::Trial;
 use integration_tests::load::{LoadGenerator, fetch};
 use integration_tests::processes::{DAEMONS, DaemonProcesses};
 use integration_tests::{ClusterWatcher, check_log, container_status, host, is_ready, name, uid};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
+use testkit::wait::eventually_within;
 
 /// Maximum time for nftables rules and DNS to catch up with the API.
 const CATCH_UP_MAX: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Maximum handover time after a leader releases its Lease. The successor watches the Lease instead
-/// of polling.
-const HANDOVER_MAX: Duration = Duration::from_secs(2);
+/// Maximum time from the release of a Lease until the successor's controllers work, including their
+/// startup. It is a quarter of the polling interval of [`SLOW_POLLING`], so the successor must watch
+/// the Lease.
+const HANDOVER_MAX: Duration = Duration::from_secs(10);
+
+/// Settings of a candidate that polls the Lease every 40 seconds.
+const SLOW_POLLING: &[&str] = &["leader_elect=true", "leader_elect_lease_duration_s=300"];
 
 /// Warnings that are expected while another daemon is down.
 const EXPECTED_WARNINGS: &[&str] =
@@ -84,22 +89,6 @@ async fn service(watcher: &ClusterWatcher, name: &str, app: &str) -> anyhow::Res
     Ok(service["spec"]["clusterIP"].as_str().context("no cluster IP")?.to_owned())
 }
 
-async fn eventually<T>(
-    description: &str,
-    mut check: impl AsyncFnMut() -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let deadline = Instant::now() + CATCH_UP_MAX;
-    loop {
-        match check().await {
-            Ok(found) => return Ok(found),
-            Err(error) if Instant::now() > deadline => {
-                return Err(error.context(description.to_owned()));
-            }
-            Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
-        }
-    }
-}
-
 /// Resolves a Service through the cluster DNS with a hand-built query (RFC 1035).
 fn resolve(service: &str) -> anyhow::Result<Ipv4Addr> {
     let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
@@ -137,7 +126,7 @@ async fn daemons_survive_crashes() -> anyhow::Result<()> {
         if daemon == "proxy" {
             // The proxy adds the DNS listen address. Under systemd, the DNS server would be
             // restarted until it exists.
-            eventually("the DNS server's address", async || {
+            eventually_within(CATCH_UP_MAX, "the DNS server's address", async || {
                 let addresses = host::output("ip", &["addr"])?;
                 ensure!(addresses.contains("10.96.0.10"), "none");
                 Ok(())
@@ -146,7 +135,10 @@ async fn daemons_survive_crashes() -> anyhow::Result<()> {
         }
     }
     // Start two Deployments and send traffic to one of them.
-    let watcher = eventually("the API server responds", async || daemons.watcher().await).await?;
+    let watcher = eventually_within(CATCH_UP_MAX, "the API server responds", async || {
+        daemons.watcher().await
+    })
+    .await?;
     watcher
         .wait_for("the node is ready", |watcher| watcher.get::<Node>("", "n1").filter(is_ready))
         .await?;
@@ -155,7 +147,7 @@ async fn daemons_survive_crashes() -> anyhow::Result<()> {
     let address = format!("{}:80", service(&watcher, "web", "web").await?);
     watcher.wait_for_ready_pods("web", 2).await?;
     watcher.wait_for_ready_pods("solo", 1).await?;
-    eventually("the Service responds", async || probe(&address).await).await?;
+    eventually_within(CATCH_UP_MAX, "the Service responds", async || probe(&address).await).await?;
     check_monitoring_ports().await?;
     let load = LoadGenerator::start(&address);
 
@@ -189,7 +181,8 @@ async fn check_monitoring_ports() -> anyhow::Result<()> {
         "https://127.0.0.1:10257/healthz",
         "https://127.0.0.1:10259/healthz",
     ] {
-        eventually(url, async || host::output("curl", &["-fsSk", url])).await?;
+        eventually_within(CATCH_UP_MAX, url, async || host::output("curl", &["-fsSk", url]))
+            .await?;
     }
 
     Ok(())
@@ -207,7 +200,7 @@ async fn upgrade(
         daemons.stop(daemon)?;
         daemons.start(daemon)?;
         let annotation_patch = json!({"metadata": {"annotations": {daemon: "upgraded"}}});
-        eventually("a write", async || {
+        eventually_within(CATCH_UP_MAX, "a write", async || {
             watcher.merge_patch::<Service>("web", annotation_patch.clone()).await
         })
         .await?;
@@ -249,22 +242,26 @@ async fn static_pod_runs_standalone() -> anyhow::Result<()> {
     )?;
 
     let is_ready = async || fetch("127.0.0.1:8080", "/readyz").await;
-    eventually("running", is_ready).await?;
+    eventually_within(CATCH_UP_MAX, "running", is_ready).await?;
     // Hiding the manifest stops the pod. Restore it while the pod is still terminating.
     std::fs::rename(&file, &hidden)?;
-    eventually("the pod is terminating", async || is_ready().await.err().context("not yet"))
-        .await?;
+    eventually_within(CATCH_UP_MAX, "the pod is terminating", async || {
+        is_ready().await.err().context("not yet")
+    })
+    .await?;
     std::fs::rename(&hidden, &file)?;
     daemons.start("store")?;
     daemons.start("apiserver")?;
-    eventually("the container restarts", is_ready).await?;
+    eventually_within(CATCH_UP_MAX, "the container restarts", is_ready).await?;
 
     // Logs are served through the mirror pod.
     let binary = integration_tests::binary_path("ironclad")?;
     let data = daemons.kubeconfig()?;
     let args = ["logs", "own-n1", "--data-dir", &data.to_string_lossy()];
-    let output =
-        eventually("its log", async || host::output(&binary.to_string_lossy(), &args)).await?;
+    let output = eventually_within(CATCH_UP_MAX, "its log", async || {
+        host::output(&binary.to_string_lossy(), &args)
+    })
+    .await?;
 
     ensure!(output.contains("listening"), "{output}");
     Ok(())
@@ -364,21 +361,24 @@ async fn check_proxy_outage(
     ensure!(early.is_err(), "the Service worked while the proxy was down");
     daemons.start("proxy")?;
 
-    eventually("the new Service responds", async || probe(&address).await).await.map(drop)
+    eventually_within(CATCH_UP_MAX, "the new Service responds", async || probe(&address).await)
+        .await
+        .map(drop)
 }
 
 async fn check_dns_outage(
     daemons: &mut DaemonProcesses,
     watcher: &ClusterWatcher,
 ) -> anyhow::Result<()> {
-    eventually("a name is known", async || resolve("web")).await?;
+    eventually_within(CATCH_UP_MAX, "a name is known", async || resolve("web")).await?;
     daemons.kill("dns")?;
 
     let address = service(watcher, "named", "web").await?;
     ensure!(resolve("web").is_err(), "a name resolved while the DNS server was down");
     daemons.start("dns")?;
 
-    let resolved = eventually("the new name is known", async || resolve("named")).await?;
+    let resolved =
+        eventually_within(CATCH_UP_MAX, "the new name is known", async || resolve("named")).await?;
     ensure!(resolved.to_string() == address, "{resolved} for {address}");
     Ok(())
 }
@@ -389,6 +389,13 @@ async fn check_api_outage(
     watcher: &ClusterWatcher,
     daemon: &'static str,
 ) -> anyhow::Result<()> {
+    // The node agent would warn that it cannot report a pod that is still terminating.
+    watcher
+        .wait_for("no pod is terminating", |watcher| {
+            let pods = watcher.list::<Pod>();
+            pods.iter().all(|pod| pod["metadata"]["deletionTimestamp"].is_null()).then_some(())
+        })
+        .await?;
     let pods = watcher.wait_for_ready_pods("solo", 2).await?;
 
     // Pick a container that has never restarted, so that there is no backoff.
@@ -405,9 +412,12 @@ async fn check_api_outage(
     host::kill(&host::container_processes(id.as_str().context("no id")?)?)?;
 
     let ip = victim["status"]["podIP"].as_str().context("no address")?;
-    eventually("the container runs again", async || probe(&format!("{ip}:8080")).await).await?;
+    eventually_within(CATCH_UP_MAX, "the container runs again", async || {
+        probe(&format!("{ip}:8080")).await
+    })
+    .await?;
     daemons.start(daemon)?;
-    eventually("a write", async || scale(watcher, "web", 4).await).await?;
+    eventually_within(CATCH_UP_MAX, "a write", async || scale(watcher, "web", 4).await).await?;
     watcher.wait_for_rollout("web").await?;
 
     watcher
@@ -421,7 +431,8 @@ async fn check_api_outage(
     // Once a new Service responds, the proxy has reconnected. Scaling down earlier would leave it
     // with a stale endpoint.
     let address = format!("{}:80", service(watcher, &format!("after-{daemon}"), "web").await?);
-    eventually("the new Service responds", async || probe(&address).await).await?;
+    eventually_within(CATCH_UP_MAX, "the new Service responds", async || probe(&address).await)
+        .await?;
     scale(watcher, "web", 3).await?;
     watcher.wait_for_rollout("web").await?;
 
@@ -433,7 +444,7 @@ async fn check_api_outage(
 /// One of two controller managers leads. The other takes over at once after a graceful stop, and on
 /// Lease expiry after a crash.
 async fn leader_election_fails_over() -> anyhow::Result<()> {
-    const ELECT: &[&str] = &["leader_elect=true"];
+    const ELECT: &[&str] = &["leader_elect=true", "leader_elect_lease_duration_s=9"];
     let mut daemons = DaemonProcesses::prepare()?;
     daemons.start("store")?;
     daemons.start("apiserver")?;
@@ -441,7 +452,10 @@ async fn leader_election_fails_over() -> anyhow::Result<()> {
     for name in ["first", "second"] {
         pids.insert(name, daemons.start_as(name, "controller-manager", ELECT)?);
     }
-    let watcher = eventually("the API server responds", async || daemons.watcher().await).await?;
+    let watcher = eventually_within(CATCH_UP_MAX, "the API server responds", async || {
+        daemons.watcher().await
+    })
+    .await?;
     let wait_for_leader = async |pids: &BTreeMap<&'static str, u32>| {
         watcher
             .wait_for("one of the two leads", |watcher| {
@@ -470,7 +484,7 @@ async fn leader_election_fails_over() -> anyhow::Result<()> {
     wait_for_pod_count(3).await?;
 
     // After a graceful stop, the standby takes over at once.
-    pids.insert(old, daemons.start_as(old, "controller-manager", ELECT)?);
+    pids.insert(old, daemons.start_as(old, "controller-manager", SLOW_POLLING)?);
     daemons.stop(new)?;
     pids.remove(new);
     let requested = Instant::now();

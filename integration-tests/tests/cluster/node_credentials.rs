@@ -10,15 +10,15 @@ use auth::pki::{CertKeyPair, CertificateAuthority, LEAF_VALIDITY, Subject};
 use client::client::{DeleteOptions, Kind, Scope};
 use client::{Client, Patch};
 use daemon::net::tls::{ClientIdentity, ClientTls};
-use integration_tests::store_cluster::eventually;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, host};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Node, Pod, Service, ServiceAccount};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::rbac::v1::{ClusterRole, Role};
 use k8s_openapi::{ByteString, Resource};
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 
 use crate::chaos::disk_full;
 

@@ -2,15 +2,15 @@
 //! takes long to compress. `just test-deb` runs a real package.
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::processes::repo_path;
 use integration_tests::{expect_error, host};
-use libtest_mimic::Trial;
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let missing = !host::command_succeeds("dpkg-deb", &["--version"]);
+    let has_dpkg = host::command_succeeds("dpkg-deb", &["--version"]);
     vec![
         host::trial("release_files_install_only_with_a_valid_checksum", install_verifies_checksum)
-            .with_ignored_flag(missing),
+            .requires("dpkg-deb", has_dpkg),
     ]
 }
 

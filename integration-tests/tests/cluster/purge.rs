@@ -3,14 +3,15 @@
 
 use std::collections::BTreeSet;
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, ClusterWatcher, container_status, host, uid};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Service};
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
+use testkit::wait::eventually_within;
 
 pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![
@@ -66,11 +67,10 @@ async fn create_workloads(watcher: &ClusterWatcher) -> anyhow::Result<Vec<Value>
         .await?;
 
     let pods = watcher.wait_for_ready_pods("web", 2).await?;
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while let Err(error) = TcpStream::connect(("127.0.0.1", HOST_PORT)) {
-        ensure!(Instant::now() < deadline, "the host port does not answer: {error}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually_within(Duration::from_secs(30), "the host port responds", async || {
+        Ok(TcpStream::connect(("127.0.0.1", HOST_PORT))?)
+    })
+    .await?;
 
     Ok(pods)
 }

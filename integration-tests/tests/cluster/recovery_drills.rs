@@ -2,18 +2,18 @@
 //! and with every write that was acknowledged before the recovery point.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::ensure;
+use integration_tests::host::Trial;
 use integration_tests::processes::repo_path;
 use integration_tests::{expect_error, host};
-use libtest_mimic::Trial;
+use testkit::wait::eventually_blocking;
 
 use super::membership::Host;
 
 /// How long a cluster may take to converge. A leader election Lease of a lost host must expire.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The URL of the example application's NodePort, on any node.
 const NODE_PORT_URL: &str = "http://127.0.0.1:30080/";
@@ -24,19 +24,6 @@ pub(crate) fn trials() -> Vec<Trial> {
         ("root_node_drill_one_of_three_loses_its_disk", one_of_three_loses_its_disk),
         ("root_node_drill_two_of_three_are_lost", two_of_three_are_lost),
     ])
-}
-
-fn wait_until(description: &str, check: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let deadline = Instant::now() + RECOVERY_TIMEOUT;
-    loop {
-        match check() {
-            Ok(()) => return Ok(()),
-            Err(error) if Instant::now() > deadline => {
-                return Err(error.context(description.to_owned()));
-            }
-            Err(_) => std::thread::sleep(POLL_INTERVAL),
-        }
-    }
 }
 
 impl Host {
@@ -69,7 +56,7 @@ impl Host {
         self.apply(&example.replace("Hello from Ironclad", greeting))?;
         self.ironclad(&["rollout", "restart", "-n", "hello", "deployment/hello"])?;
 
-        wait_until("the new pods serve", || {
+        eventually_blocking(RECOVERY_TIMEOUT, "the new pods serve", || {
             for _ in 0..10 {
                 let page = node.network.run("curl", &["-sSm2", "--noproxy", "*", NODE_PORT_URL])?;
                 ensure!(page.contains(greeting), "{page}");
@@ -79,7 +66,7 @@ impl Host {
     }
 
     fn expect_healthy_members(&self, count: usize) -> anyhow::Result<()> {
-        wait_until("all members are healthy", || {
+        eventually_blocking(RECOVERY_TIMEOUT, "all members are healthy", || {
             let status = self.ironclad(&["cluster", "status"])?;
             let members = status.lines().filter(|line| line.starts_with("10.81."));
             ensure!(members.map(|line| line.ends_with(" ok")).eq(vec![true; count]), "{status}");
@@ -92,10 +79,10 @@ impl Host {
         let argument = format!("--data-dir {}", self.dir.path().display());
         let is_ours = |pid: &i32| host::command_line(*pid).replace('\0', " ").contains(&argument);
 
-        wait_until("the processes exit", || {
+        eventually_blocking(RECOVERY_TIMEOUT, "the processes exit", || {
             let pids: Vec<i32> = host::processes().filter(is_ours).collect();
             host::kill(&pids)?;
-            ensure!(pids.is_empty());
+            ensure!(pids.is_empty(), "{pids:?}");
             Ok(())
         })
     }
@@ -192,7 +179,7 @@ fn two_of_three_are_lost() -> anyhow::Result<()> {
     first.crash()?;
 
     // The survivor says what is wrong, and gives its data.
-    wait_until("the survivor reports the lost quorum", || {
+    eventually_blocking(RECOVERY_TIMEOUT, "the survivor reports the lost quorum", || {
         expect_error(survivor.ironclad(&["cluster", "status"]), "ironclad cluster reset")
     })?;
     let scratch = tempfile::tempdir()?;
@@ -208,7 +195,7 @@ fn two_of_three_are_lost() -> anyhow::Result<()> {
 
     // One host returns with its old store, and the other with an empty disk.
     expect_error(first.ironclad(&["up", "--detach"]), "was reset or restored")?;
-    wait_until("the survivor holds the virtual IP", || {
+    eventually_blocking(RECOVERY_TIMEOUT, "the survivor holds the virtual IP", || {
         let url = "https://10.81.0.100:6443/version";
         first.network.run("curl", &["-sSkm2", "--noproxy", "*", url]).map(drop)
     })?;

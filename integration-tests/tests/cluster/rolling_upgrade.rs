@@ -10,13 +10,13 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use client::Client;
 use client::client::Scope;
+use integration_tests::host::Trial;
 use integration_tests::netns::NetnsHost;
-use integration_tests::store_cluster::eventually;
 use integration_tests::{binary_path, container_status, host, is_ready};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 use tokio_util::sync::CancellationToken;
 
 use super::multi_node::config_map;

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use integration_tests::store_cluster::eventually;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, binary_path, expect_error, host};
-use libtest_mimic::Trial;
+use testkit::wait::eventually;
 
 use super::membership::Host;
 

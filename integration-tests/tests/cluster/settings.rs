@@ -6,11 +6,11 @@ use anyhow::{Context as _, ensure};
 use auth::cert_dir::CertDir;
 use auth::pki::{Subject, has_host};
 use integration_tests::etcd::{self, ChildGuard};
-use integration_tests::store_cluster::eventually;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, binary_path, expect_error, host};
 use k8s_openapi::api::core::v1::{Namespace, Service};
-use libtest_mimic::Trial;
 use serde_json::json;
+use testkit::wait::eventually;
 
 use crate::chaos::disk_full::clock_skew_env;
 
@@ -24,9 +24,9 @@ pub(crate) fn trials() -> Vec<Trial> {
         }),
         host::trial("settings_errors_stop_up_before_it_writes", errors_stop_up),
         host::trial("settings_reach_an_etcd_over_tls", || host::block_on(etcd_over_tls()))
-            .with_ignored_flag(!etcd::is_installed()),
+            .requires("etcd", etcd::is_installed()),
         host::trial("wrong_clock_at_first_start_is_repaired", || host::block_on(wrong_clock()))
-            .with_ignored_flag(!has_faketime),
+            .requires("libfaketime", has_faketime),
     ]
 }
 

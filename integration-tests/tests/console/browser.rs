@@ -2,23 +2,22 @@
 
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use fantoccini::actions::{InputSource as _, KeyAction, KeyActions};
 use fantoccini::{Client, ClientBuilder, Locator};
 use hyper_util::client::legacy::connect::HttpConnector;
 use integration_tests::netns::command_with_pdeathsig;
-use integration_tests::store_cluster::eventually;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
+use testkit::wait::{eventually, eventually_within};
 
 /// Each test has its own network namespace, so the port is free.
 const DRIVER_PORT: u16 = 9515;
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 // WebDriver's codes for special keys.
 pub(super) const ENTER: &str = "\u{e007}";
@@ -111,21 +110,18 @@ impl Browser {
         Ok(self.client.execute(script, Vec::new()).await?)
     }
 
+    /// Repeats `step` until it succeeds. The timeout error includes the text of the page.
     async fn retry(
         &self,
         description: &str,
         step: impl AsyncFn() -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let deadline = Instant::now() + STEP_TIMEOUT;
-        loop {
-            let Err(error) = step().await else { return Ok(()) };
-            if Instant::now() > deadline {
-                let page =
-                    self.run("return `${location} ${window.faults} ${document.body.innerText}`");
-                return Err(error).context(format!("{description} on the page {}", page.await?));
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
+        let Err(error) = eventually_within(STEP_TIMEOUT, description, step).await else {
+            return Ok(());
+        };
+
+        let page = self.run("return `${location} ${window.faults} ${document.body.innerText}`");
+        Err(error).context(format!("on the page {}", page.await?))
     }
 
     /// Waits until the number of visible elements that match and contain `text` is acceptable.

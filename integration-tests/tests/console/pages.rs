@@ -2,9 +2,9 @@
 
 use anyhow::ensure;
 use client::Key;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, host};
 use k8s_openapi::api::core::v1::ServiceAccount;
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
 use super::ConsoleProcess;

@@ -6,10 +6,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
-use integration_tests::store_cluster::eventually;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, host};
-use libtest_mimic::Trial;
 use serde_json::json;
+use testkit::wait::eventually;
 use tokio_tungstenite::tungstenite::{self, ClientRequestBuilder, Message};
 
 use super::ConsoleProcess;

@@ -2,11 +2,11 @@
 
 use anyhow::{Context as _, ensure};
 use client::Patch;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, ClusterWatcher, host, is_ready, name, uid};
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController, Service};
 use k8s_openapi::api::scheduling::v1::PriorityClass;
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
 const IMAGE: &str = "ironclad/demo:0.1.0";

@@ -10,6 +10,7 @@ use client::client::{DeleteOptions, Object, Patch};
 use daemon::{Channel, Context};
 use futures::StreamExt as _;
 use http_body_util::{BodyStream, StreamBody};
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, ClusterWatcher, SimulatedNodes, host, is_ready};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
@@ -18,7 +19,6 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use libtest_mimic::Trial;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use testkit::sim::rng::Rng;

@@ -10,13 +10,13 @@ use client::Client;
 use client::client::{DeleteOptions, Object, Scope};
 use futures::{StreamExt as _, TryStreamExt as _};
 use integration_tests::host;
+use integration_tests::host::Trial;
 use integration_tests::processes::DaemonProcesses;
-use integration_tests::store_cluster::eventually;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod, Secret, ServiceAccount};
-use libtest_mimic::Trial;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 
 /// Each pod has its own owner and PVC. Half of the owners are deleted with `Orphan`, the rest with
 /// `Foreground`.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use client::client::{DeleteOptions, Scope};
 use client::{Kind, Patch};
+use integration_tests::host::Trial;
 use integration_tests::load::{LoadGenerator, fetch};
 use integration_tests::{Cluster, ClusterWatcher, container_status, host, is_ready, name, uid};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
@@ -18,8 +19,8 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::storage::v1::StorageClass;
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
+use testkit::wait::eventually_within;
 
 const IMAGE: &str = "ironclad/demo:0.1.0";
 
@@ -106,12 +107,9 @@ async fn service(watcher: &ClusterWatcher, app: &str) -> anyhow::Result<String> 
 
 /// Waits until the address responds, which is a few milliseconds after the first pod is ready.
 async fn wait_for_response(address: &str) -> anyhow::Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while let Err(error) = fetch(address, "/").await {
-        ensure!(Instant::now() < deadline, "{address}: {error:#}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-
+    let description = format!("{address} responds");
+    eventually_within(Duration::from_secs(10), &description, async || fetch(address, "/").await)
+        .await?;
     Ok(())
 }
 
@@ -454,11 +452,11 @@ async fn provides_env_and_volumes() -> anyhow::Result<()> {
         .wait_for("the pod is gone", |s| s.get::<Pod>("default", "full").is_none().then_some(()))
         .await?;
 
-    let deadline = Instant::now() + Duration::from_secs(5);
-    while volumes_dir.exists() {
-        ensure!(Instant::now() < deadline, "{} is left", volumes_dir.display());
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    eventually_within(Duration::from_secs(5), "the volumes are removed", async || {
+        ensure!(!volumes_dir.exists(), "{} exists", volumes_dir.display());
+        Ok(())
+    })
+    .await?;
 
     cluster.check_log(&[])
 }
@@ -569,7 +567,8 @@ async fn runs_jobs_to_completion() -> anyhow::Result<()> {
 
 /// The metrics API is built in, and a HorizontalPodAutoscaler scales by it.
 async fn autoscales_by_metrics() -> anyhow::Result<()> {
-    let cluster = Cluster::with_node()?;
+    let sync_period = ["--set", "controller-manager.horizontal_pod_autoscaler_sync_period_s=2"];
+    let cluster = Cluster::with_node()?.with_args(&sync_period);
     cluster.up()?;
     let watcher = cluster.watcher().await?;
     let requests = json!({"resources": {"requests": {"memory": "1Mi", "cpu": "10m"}}});

@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use integration_tests::host;
-use integration_tests::store_cluster::{WAIT_TIMEOUT, eventually};
+use integration_tests::host::Trial;
+use integration_tests::store_cluster::WAIT_TIMEOUT;
 use integration_tests::store_netns::{MEMBERS, NetnsStoreCluster};
-use libtest_mimic::Trial;
 use testkit::sim::Rng;
 use tokio::task::JoinSet;
 use wire::etcdserverpb::kv_client::KvClient;
@@ -28,6 +28,7 @@ use wire::etcdserverpb::{HashKvRequest, LeaseLeasesRequest, PutRequest};
 use checks::WatchedEvents;
 use clients::{Change, Clients, MemberPicker};
 use nemesis::Nemesis;
+use testkit::wait::eventually;
 
 /// The default seed, used in CI.
 const SEED: u64 = 1;

@@ -9,8 +9,9 @@ use integration_tests::clients::{
     Writers, channel, count, ensure_has_keys, put, status, wait_for_equal_hashes, wait_for_leader,
 };
 use integration_tests::host;
-use integration_tests::store_cluster::{StoreCluster, etcdctl, eventually};
-use libtest_mimic::Trial;
+use integration_tests::host::Trial;
+use integration_tests::store_cluster::{StoreCluster, etcdctl};
+use testkit::wait::eventually;
 use tokio_stream::wrappers::ReceiverStream;
 use wire::etcdserverpb::alarm_request::AlarmAction;
 use wire::etcdserverpb::cluster_client::ClusterClient;
@@ -52,7 +53,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         host::trial("etcdctl_inspects_and_changes_membership", || {
             host::block_on(etcdctl_manages_membership())
         })
-        .with_ignored_flag(!has_etcdctl()),
+        .requires("etcdctl", has_etcdctl()),
     ]
 }
 

@@ -3,9 +3,9 @@
 
 use anyhow::ensure;
 use integration_tests::etcd::{self, check_serving, start_store};
-use integration_tests::store_cluster::eventually;
+use integration_tests::host::Trial;
 use integration_tests::{binary_path, host, processes};
-use libtest_mimic::Trial;
+use testkit::wait::eventually;
 
 const STEPS: &str = "2000";
 const SEEDS: [&str; 2] = ["1", "2"];
@@ -27,7 +27,7 @@ pub(crate) fn trials() -> Vec<Trial> {
 }
 
 fn trial(name: String, test: impl FnOnce() -> anyhow::Result<()> + Send + 'static) -> Trial {
-    host::trial(name, test).with_ignored_flag(!etcd::is_installed())
+    host::trial(name, test).requires("etcd", etcd::is_installed())
 }
 
 /// Runs a program with the endpoints of an empty etcd and an empty store, and returns its output.

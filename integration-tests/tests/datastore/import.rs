@@ -7,9 +7,10 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use integration_tests::etcd::{self, ChildGuard, start_store};
-use integration_tests::store_cluster::{etcdctl, eventually};
+use integration_tests::host::Trial;
+use integration_tests::store_cluster::etcdctl;
 use integration_tests::{binary_path, check_log, host};
-use libtest_mimic::Trial;
+use testkit::wait::eventually;
 use wire::etcdserverpb::auth_client::AuthClient;
 use wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use wire::etcdserverpb::kv_client::KvClient;
@@ -32,7 +33,7 @@ const LEASES: [(i64, i64); 3] = [(0x11, 600), (0x22, 3600), (0x33, 100_000)];
 
 pub(crate) fn trials() -> Vec<Trial> {
     let trial = |name: &str, test: fn() -> anyhow::Result<()>| {
-        host::trial(name, test).with_ignored_flag(!etcd::is_installed())
+        host::trial(name, test).requires("etcd", etcd::is_installed())
     };
 
     vec![

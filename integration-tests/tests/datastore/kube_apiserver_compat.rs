@@ -8,8 +8,9 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use integration_tests::etcd::{self, check_serving, start_store};
 use integration_tests::host;
-use integration_tests::store_cluster::{WAIT_TIMEOUT, eventually};
-use libtest_mimic::Trial;
+use integration_tests::host::Trial;
+use integration_tests::store_cluster::WAIT_TIMEOUT;
+use testkit::wait::eventually;
 use tokio::sync::mpsc::Sender;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Streaming};
@@ -39,7 +40,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         host::trial("store_kube_apiserver_suite_passes_on_etcd", || {
             host::block_on(run_against_etcd())
         })
-        .with_ignored_flag(!etcd::is_installed()),
+        .requires("etcd", etcd::is_installed()),
     ]
 }
 

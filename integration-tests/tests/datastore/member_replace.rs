@@ -11,9 +11,10 @@ use bytes::Bytes;
 use integration_tests::clients::{
     Writers, channel, ensure_has_keys, wait_for_equal_hashes, wait_for_leader,
 };
-use integration_tests::store_cluster::{StoreCluster, eventually};
+use integration_tests::host::Trial;
+use integration_tests::store_cluster::StoreCluster;
 use integration_tests::{binary_path, host};
-use libtest_mimic::Trial;
+use testkit::wait::eventually;
 use wire::etcdserverpb::cluster_client::ClusterClient;
 use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::maintenance_client::MaintenanceClient;

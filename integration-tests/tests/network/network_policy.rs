@@ -3,15 +3,16 @@
 #![allow(clippy::disallowed_methods)] // Tests use the real clock.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, ClusterWatcher, container_status, host, is_ready};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use libtest_mimic::Trial;
 use nix::sched::{CloneFlags, setns};
 use serde_json::{Value, json};
+use testkit::wait::eventually_blocking;
 
 const NAMESPACES: [&str; 3] = ["x", "y", "z"];
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -93,16 +94,11 @@ fn reachability_matrix(pods: &[Probe]) -> anyhow::Result<Vec<String>> {
 /// Polls until the matrix equals `wanted`. Rows are sources and columns are destinations, in the
 /// order x, y, z.
 fn expect_reachability(description: &str, pods: &[Probe], wanted: [&str; 9]) -> anyhow::Result<()> {
-    let deadline = Instant::now() + LAG_MAX;
-    loop {
+    eventually_blocking(LAG_MAX, description, || {
         let matrix = reachability_matrix(pods)?;
-        if matrix == wanted {
-            return Ok(());
-        }
-        if Instant::now() > deadline {
-            bail!("{description}:\n{}\nwanted:\n{}", matrix.join("\n"), wanted.join("\n"));
-        }
-    }
+        ensure!(matrix == wanted, "\n{}\nwanted:\n{}", matrix.join("\n"), wanted.join("\n"));
+        Ok(())
+    })
 }
 
 /// Checks that a pod cannot spoof another pod's source address.

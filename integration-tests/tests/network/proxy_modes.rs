@@ -12,9 +12,10 @@ use std::sync::Arc;
 use std::sync::mpsc::{TryRecvError, channel};
 use std::time::{Duration, Instant};
 
+use anyhow::ensure;
 use client::Key;
+use integration_tests::host::Trial;
 use integration_tests::{host, vm};
-use libtest_mimic::Trial;
 use nix::sched::{CloneFlags, unshare};
 use proxy::ProxyMode;
 use proxy::model::change_tracker::FrontendMap;
@@ -23,6 +24,7 @@ use proxy::network_policy::CompiledPolicies;
 use proxy::proxier::Proxier;
 use serde_json::json;
 use testkit::fake_api::FakeApi;
+use testkit::wait::eventually_blocking;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
@@ -52,6 +54,9 @@ const LOAD_BALANCER_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);
 const VM_TIMEOUT: Duration = Duration::from_secs(400);
 /// The argument that makes this executable run the in-VM cases.
 pub(crate) const INSIDE: &str = "inside-modes";
+
+/// Maximum time for the proxy to apply a change.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum time for another node to take over a load balancer address.
 const TAKEOVER_MAX: Duration = Duration::from_secs(2);
@@ -561,14 +566,17 @@ const HEALTH_CHECK_PORT: u16 = 32000;
 
 /// Waits until the health check response starts with `wanted`.
 async fn wait_for_health_check(wanted: &'static str) {
-    let check = || {
-        let mut stream = TcpStream::connect((NODE, HEALTH_CHECK_PORT)).ok()?;
-        stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: n\r\n\r\n").ok()?;
+    let check = move || {
+        let mut stream = TcpStream::connect((NODE, HEALTH_CHECK_PORT))?;
+        stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: n\r\n\r\n")?;
         let mut response = [0; 13];
-        stream.read_exact(&mut response).ok()?;
-        (response == wanted.as_bytes()).then_some(())
+        stream.read_exact(&mut response)?;
+        ensure!(response == wanted.as_bytes(), "{}", String::from_utf8_lossy(&response));
+        Ok(())
     };
-    tokio::task::spawn_blocking(move || eventually(wanted, check)).await.unwrap();
+    tokio::task::spawn_blocking(move || eventually_blocking(SYNC_TIMEOUT, wanted, check).unwrap())
+        .await
+        .unwrap();
 }
 
 /// Whether connections to a Service succeed.
@@ -704,17 +712,6 @@ fn announcing_node(client: &Netns, balancer: IpAddr) -> Option<u8> {
     })
 }
 
-fn eventually<T>(description: &str, mut check: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + 5 * TIMEOUT;
-    loop {
-        if let Some(found) = check() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for: {description}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
 /// One of two nodes announces a load balancer address. It fails over when that node is lost, and
 /// follows the endpoints under the `Local` policy.
 fn load_balancer_fails_over(network: &str, cluster_ip: &str, family: &str) {
@@ -770,14 +767,16 @@ fn load_balancer_fails_over(network: &str, cluster_ip: &str, family: &str) {
             })
         })
     });
-    let request = move || TcpStream::connect_timeout(&(balancer, 80).into(), TIMEOUT / 40).ok();
-    eventually("the load balancer responds", || client.run(request));
+    let request = move || TcpStream::connect_timeout(&(balancer, 80).into(), TIMEOUT / 40);
+    eventually_blocking(SYNC_TIMEOUT, "the load balancer responds", || Ok(client.run(request)?))
+        .unwrap();
     let first = announcing_node(&client, balancer).unwrap();
 
     // Disconnect the announcing node and time the takeover.
     ip(&format!("link set port-{first} down"));
     let disconnected_at = Instant::now();
-    eventually("another node takes over", || client.run(request));
+    eventually_blocking(SYNC_TIMEOUT, "another node takes over", || Ok(client.run(request)?))
+        .unwrap();
     println!("an {family} balancer was gone for {:?}", disconnected_at.elapsed());
     assert!(disconnected_at.elapsed() < TAKEOVER_MAX, "{:?}", disconnected_at.elapsed());
     let second = announcing_node(&client, balancer).unwrap();
@@ -787,9 +786,12 @@ fn load_balancer_fails_over(network: &str, cluster_ip: &str, family: &str) {
     ip(&format!("link set port-{first} up"));
     let standby = 11 + 12 - announcing_node(&client, balancer).unwrap();
     put("Local", &format!("n{standby}"));
-    eventually("the node with the endpoint announces the address", || {
-        announcing_node(&client, balancer).filter(|node| *node == standby)
-    });
+    eventually_blocking(SYNC_TIMEOUT, "the node with the endpoint announces the address", || {
+        let node = announcing_node(&client, balancer);
+        ensure!(node == Some(standby), "announced by {node:?}");
+        Ok(())
+    })
+    .unwrap();
     stop.cancel();
     for daemon in daemons {
         daemon.join().unwrap();

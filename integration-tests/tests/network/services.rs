@@ -3,15 +3,16 @@
 #![allow(clippy::disallowed_methods)] // Tests use the real clock.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::load::fetch;
 use integration_tests::{Cluster, ClusterWatcher, host};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
+use testkit::wait::eventually_within;
 
 const PODS: usize = 3;
 
@@ -47,27 +48,6 @@ async fn responding_pods(address: &str) -> anyhow::Result<BTreeSet<String>> {
     Ok(pods)
 }
 
-/// Polls `check` until it returns `Some`, for at most `RULES_MAX`.
-async fn eventually<T>(
-    description: &str,
-    mut check: impl AsyncFnMut() -> anyhow::Result<Option<T>>,
-) -> anyhow::Result<T> {
-    let deadline = Instant::now() + RULES_MAX;
-    loop {
-        let found = check().await;
-        if let Ok(Some(found)) = found {
-            return Ok(found);
-        }
-
-        if Instant::now() > deadline {
-            found.context(description.to_owned())?;
-            anyhow::bail!("timed out waiting for: {description}");
-        }
-
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
 async fn serves_services() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
@@ -101,12 +81,15 @@ async fn serves_services() -> anyhow::Result<()> {
 
     // A plain Service reaches every pod, and one with session affinity reaches just one.
     let plain = address(&plain)?;
-    eventually("all pods are in the rules", async || {
-        Ok((responding_pods(&plain).await?.len() == PODS).then_some(()))
+    eventually_within(RULES_MAX, "all pods are in the rules", async || {
+        let pods = responding_pods(&plain).await?;
+        ensure!(pods.len() == PODS, "{pods:?}");
+        Ok(())
     })
     .await?;
     let sticky = address(&sticky)?;
-    eventually("the Service responds", async || Ok(Some(fetch(&sticky, "/").await?))).await?;
+    eventually_within(RULES_MAX, "the Service responds", async || fetch(&sticky, "/").await)
+        .await?;
     let chosen = responding_pods(&sticky).await?;
     ensure!(chosen.len() == 1, "one client, but {chosen:?}");
 
@@ -114,8 +97,8 @@ async fn serves_services() -> anyhow::Result<()> {
     let node = watcher.get::<Node>("", "n1").context("no node")?;
     let ip = node["status"]["addresses"][0]["address"].as_str().context("no address")?;
     let port = &node_port_service["spec"]["ports"][0]["nodePort"];
-    eventually("the node port responds", async || {
-        Ok(Some(fetch(&format!("{ip}:{port}"), "/").await?))
+    eventually_within(RULES_MAX, "the node port responds", async || {
+        fetch(&format!("{ip}:{port}"), "/").await
     })
     .await?;
 
@@ -132,13 +115,14 @@ async fn serves_services() -> anyhow::Result<()> {
 
 /// A Service without endpoints refuses connections at once instead of timing out.
 async fn expect_refused(address: &str) -> anyhow::Result<()> {
-    eventually("the connection is refused", async || {
+    eventually_within(RULES_MAX, "the connection is refused", async || {
         let connecting = tokio::net::TcpStream::connect(address);
         let Ok(result) = tokio::time::timeout(Duration::from_millis(500), connecting).await else {
             anyhow::bail!("{address}: a timeout in place of a refusal");
         };
-        Ok(result.err().filter(|e| e.kind() == std::io::ErrorKind::ConnectionRefused))
+        let error = result.err().context("the connection was accepted")?;
+        ensure!(error.kind() == std::io::ErrorKind::ConnectionRefused, error);
+        Ok(())
     })
     .await
-    .map(drop)
 }

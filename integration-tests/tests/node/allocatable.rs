@@ -3,9 +3,9 @@
 #![allow(clippy::disallowed_methods)] // Test code.
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, host};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
 /// An eviction threshold that any running host is below.

@@ -1,4 +1,4 @@
-//! Pods under AppArmor and SELinux, each in a VM whose kernel enforces it: `just confined-nightly`.
+//! Pods under AppArmor and SELinux, each in a VM whose kernel enforces it.
 //!
 //! As in `cgroup2`, this executable runs on both the host and the guest.
 
@@ -7,9 +7,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, ClusterWatcher, host, vm};
 use k8s_openapi::api::core::v1::Pod;
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
 /// The argument that makes this executable run the in-VM checks.
@@ -37,12 +37,7 @@ printf 'process = "system_u:system_r:container_t:s0"\nfile = "system_u:object_r:
 dd if=/policy of=/sys/fs/selinux/load bs=1M
 echo 1 >/sys/fs/selinux/enforce"#;
 
-/// Returns no tests unless `CONFINED` is set, because two more VMs are too slow for every commit.
 pub(crate) fn trials() -> Vec<Trial> {
-    if std::env::var_os("CONFINED").is_none() {
-        return Vec::new();
-    }
-
     let apparmor = || {
         run_with_lsm("apparmor", |root| {
             vm::install(PARSER.as_ref(), &root.join(&PARSER[1..]), root)
@@ -50,13 +45,14 @@ pub(crate) fn trials() -> Vec<Trial> {
     };
 
     let selinux = || run_with_lsm("selinux", compile_policy);
-    host::trials_unless_missing(
-        &vm::missing_prerequisites(),
-        vec![
-            ("root_qemu_confined_by_apparmor", apparmor),
-            ("root_qemu_confined_by_selinux", selinux),
-        ],
-    )
+
+    let missing = vm::missing_prerequisites();
+    vec![
+        host::trial_unless_missing(&missing, "root_qemu_confined_by_apparmor", apparmor)
+            .requires("apparmor", Path::new(PARSER).exists()),
+        host::trial_unless_missing(&missing, "root_qemu_confined_by_selinux", selinux)
+            .requires("secilc", vm::which("secilc").is_some()),
+    ]
 }
 
 fn run_with_lsm(module: &str, add: fn(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {

@@ -10,9 +10,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, ClusterWatcher, container_status, host, uid, vm};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
 mod power_loss;

@@ -3,9 +3,9 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, container_status, expect_error, host};
 use k8s_openapi::api::core::v1::Pod;
-use libtest_mimic::Trial;
 use nix::sched::{CloneFlags, unshare};
 use serde_json::json;
 

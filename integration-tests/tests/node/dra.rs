@@ -10,13 +10,14 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use client::client::{DeleteOptions, Scope};
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, ClusterWatcher, host};
 use k8s_openapi::api::core::v1::{Event, Pod};
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
-use libtest_mimic::Trial;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use testkit::registrar::Registrar;
+use testkit::wait::eventually;
 use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -190,19 +191,20 @@ async fn containers_get_claimed_devices() -> anyhow::Result<()> {
 
     // The driver is not registered yet.
     let expected_message = format!("DRA driver {DRIVER} is not registered");
-    let mut is_waiting = false;
-    while !is_waiting {
+    eventually("an event names the missing driver", async || {
         let events = watcher.client.list::<Event>(&Scope::default()).await?.0;
-        is_waiting = events.iter().any(|event| {
-            event.reason.as_deref() == Some("FailedPrepareDynamicResources")
-                && event
-                    .message
-                    .as_ref()
-                    .is_some_and(|message| message.ends_with(&expected_message))
-        });
-
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
+        let messages: Vec<String> = events
+            .into_iter()
+            .filter(|event| event.reason.as_deref() == Some("FailedPrepareDynamicResources"))
+            .filter_map(|event| event.message)
+            .collect();
+        ensure!(
+            messages.iter().any(|message| message.ends_with(&expected_message)),
+            "{messages:?}"
+        );
+        Ok(())
+    })
+    .await?;
 
     // An unresponsive registration socket must not block other plugins.
     let registry = cluster.dir().join("node/plugins_registry");

@@ -4,14 +4,14 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use integration_tests::host::Trial;
 use integration_tests::load::fetch;
-use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, container_status, host};
 use k8s_openapi::api::core::v1::{Pod, Service};
-use libtest_mimic::Trial;
 use node_agent::images::builtin;
 use node_agent::runtime::containerd::process::EmbeddedContainerd;
 use serde_json::json;
+use testkit::wait::eventually;
 use tokio::net::UnixListener;
 use tonic::transport::Channel;
 use tower::ServiceExt as _;

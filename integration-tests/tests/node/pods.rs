@@ -2,7 +2,6 @@
 #![allow(clippy::disallowed_methods)] // Tests use the real clock.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,11 +9,12 @@ use anyhow::{Context as _, ensure};
 use client::Patch;
 use client::client::{DeleteOptions, Scope};
 use futures::StreamExt as _;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, ClusterWatcher, container_status, host, is_ready, uid};
 use k8s_openapi::api::core::v1::{Event, Node, Pod};
 use k8s_openapi::api::node::v1::RuntimeClass;
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
+use testkit::wait::eventually_within;
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -188,18 +188,14 @@ async fn wait_for_event(
     pod: &str,
     reason: &str,
 ) -> anyhow::Result<String> {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
+    eventually_within(Duration::from_secs(30), &format!("event {reason} of {pod}"), async || {
         let events = watcher.client.list::<Event>(&Scope::default()).await?.0;
         let mut pod_events =
             events.iter().filter(|e| e.involved_object.name.as_deref() == Some(pod));
-        if let Some(event) = pod_events.find(|e| e.reason.as_deref() == Some(reason)) {
-            return Ok(event.message.clone().unwrap_or_default());
-        }
-
-        ensure!(Instant::now() < deadline, "no event {reason} of {pod}: {events:#?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        let event = pod_events.find(|e| e.reason.as_deref() == Some(reason));
+        Ok(event.with_context(|| format!("{events:#?}"))?.message.clone().unwrap_or_default())
+    })
+    .await
 }
 
 async fn wait_for_failure(
@@ -382,13 +378,15 @@ async fn mounts_image_volumes() -> anyhow::Result<()> {
         })
         .await?;
     let dir = cluster.dir().join("node/pods").join(uid(&running));
-    let deadline = Instant::now() + Duration::from_secs(10);
-    let has_leftovers =
-        |dir: &Path| dir.exists() || !host::cgroups(&[uid(&running).to_owned()]).is_empty();
-    while has_leftovers(&dir) || mounted()? > 0 {
-        ensure!(Instant::now() < deadline, "something of {} is left", dir.display());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually_within(Duration::from_secs(10), "the pod is cleaned up", async || {
+        ensure!(!dir.exists(), "{} exists", dir.display());
+        let cgroups = host::cgroups(&[uid(&running).to_owned()]);
+        ensure!(cgroups.is_empty(), "{cgroups:?}");
+        let mounts = mounted()?;
+        ensure!(mounts == 0, "{mounts} mounts");
+        Ok(())
+    })
+    .await?;
     cluster.check_log(&[])
 }
 
@@ -467,11 +465,12 @@ async fn runs_static_pods() -> anyhow::Result<()> {
         })
         .await?;
     let id = id.as_str().unwrap_or_default().rsplit('/').next().unwrap_or_default().to_owned();
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while !host::cgroups(std::slice::from_ref(&id)).is_empty() {
-        ensure!(Instant::now() < deadline, "its container still runs");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually_within(Duration::from_secs(10), "the container exits", async || {
+        let cgroups = host::cgroups(std::slice::from_ref(&id));
+        ensure!(cgroups.is_empty(), "{cgroups:?}");
+        Ok(())
+    })
+    .await?;
 
     // The static pod starts before CNI is configured.
     cluster.check_log(&["cni plugin not initialized"])

@@ -3,12 +3,12 @@
 
 use anyhow::{Context as _, ensure};
 use client::client::DeleteOptions;
-use integration_tests::store_cluster::eventually;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, ClusterWatcher, container_status, host, uid};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
 use k8s_openapi::api::node::v1::RuntimeClass;
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 
 use crate::clients::kubectl::registry;
 use crate::node::pods::pod;

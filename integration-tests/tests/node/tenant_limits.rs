@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use client::client::Scope;
+use integration_tests::host::Trial;
 use integration_tests::{Cluster, ClusterWatcher, container_status, host, resident_mib};
 use k8s_openapi::api::core::v1::{ConfigMap, Event, Node, Pod, Service};
-use libtest_mimic::Trial;
 use serde_json::{Value, json};
+use testkit::wait::eventually_within;
 
 use crate::node::pods::pod;
 
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How much the oversized pods may add to the memory of `ironclad up`.
 const GROWTH_MIB_MAX: u64 = 64;
@@ -28,20 +28,19 @@ pub(crate) fn trials() -> Vec<Trial> {
 
 /// Waits for a Warning event about the object called `name` whose message contains `text`.
 async fn wait_for_warning(watcher: &ClusterWatcher, name: &str, text: &str) -> anyhow::Result<()> {
-    let matches = |event: &Event| {
+    let is_warning = |event: &Event| {
         event.involved_object.name.as_deref() == Some(name)
             && event.type_.as_deref() == Some("Warning")
-            && event.message.as_ref().is_some_and(|message| message.contains(text))
-    };
-    let poll = async {
-        while !watcher.client.list::<Event>(&Scope::default()).await?.0.iter().any(matches) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        anyhow::Ok(())
     };
 
-    let found = tokio::time::timeout(EVENT_TIMEOUT, poll).await;
-    found.with_context(|| format!("no event about {name} says {text:?}"))?
+    eventually_within(EVENT_TIMEOUT, &format!("a warning about {name} says {text:?}"), async || {
+        let events = watcher.client.list::<Event>(&Scope::default()).await?.0;
+        let warnings: Vec<String> =
+            events.into_iter().filter(is_warning).filter_map(|event| event.message).collect();
+        ensure!(warnings.iter().any(|message| message.contains(text)), "{warnings:?}");
+        Ok(())
+    })
+    .await
 }
 
 fn memory_mib(cluster: &Cluster) -> anyhow::Result<u64> {

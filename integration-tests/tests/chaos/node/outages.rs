@@ -9,11 +9,11 @@ use anyhow::{Context as _, ensure};
 use client::client::{DeleteOptions, Scope};
 use integration_tests::load::{LoadGenerator, fetch};
 use integration_tests::processes::DaemonProcesses;
-use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, ClusterWatcher, container_status, host, is_ready, name, uid};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{Event, Node, Pod};
 use serde_json::Value;
+use testkit::wait::eventually;
 
 use super::{check_no_leaks, deployment, env_or, pod_resources};
 

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use integration_tests::etcd::ChildGuard;
 use integration_tests::host;
 use integration_tests::netns::command_with_pdeathsig;
-use integration_tests::store_cluster::eventually;
+use testkit::wait::eventually;
 
 pub(super) const ETCD_URL: &str = "https://127.0.0.1:12379";
 
@@ -27,11 +27,9 @@ networking: {podSubnet: 10.32.0.0/16, serviceSubnet: 10.96.0.0/12, dnsDomain: co
 apiServer: {certSANs: [k8s.example.com], extraArgs: [{name: audit-log-maxage, value: '1'}]}
 ";
 
-/// Returns the path of a binary that `fetch_kubernetes` in `deploy/packages.sh` installs.
+/// Returns the path of a binary that `deploy/test.sh --full` installs.
 pub(super) fn kubernetes_binary(name: &str) -> PathBuf {
-    let home = || PathBuf::from(std::env::var_os("HOME").unwrap_or_default()).join(".cache");
-    let cache = std::env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from);
-    cache.join("ironclad-kubernetes/bin").join(name)
+    integration_tests::host::cache_path("ironclad-kubernetes/bin").join(name)
 }
 
 /// A Kubernetes cluster in the test's network namespace. In its command lines, `@` stands for its

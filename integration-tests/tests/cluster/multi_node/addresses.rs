@@ -2,10 +2,10 @@
 
 use anyhow::{Context as _, ensure};
 use client::Client;
-use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, host};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use testkit::wait::eventually;
 
 use super::{JoinedHost, NEAR, add_host, join_command};
 

@@ -4,10 +4,12 @@ use std::fs::read_to_string;
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 
+use anyhow::{Context as _, ensure};
 use integration_tests::container_status;
 use integration_tests::netns::{addr_add_args, run_in_netns};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
+use testkit::wait::eventually_within;
 
 use super::*;
 
@@ -158,17 +160,13 @@ async fn wait_for_reachability(
     pods: &[Probe],
     wanted: [bool; 2],
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + LAG_MAX;
     let first = pods[0].ipv6_address()?;
-    loop {
+    eventually_within(LAG_MAX, description, async || {
         let reachable = [pods[1].reaches(first)?, pods[2].reaches(first)?];
-        if reachable == wanted {
-            return Ok(());
-        }
-
-        ensure!(Instant::now() < deadline, "{description}: {reachable:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        ensure!(reachable == wanted, "{reachable:?}");
+        Ok(())
+    })
+    .await
 }
 
 async fn check_network_policies(watcher: &ClusterWatcher, pods: &[Probe]) -> anyhow::Result<()> {

@@ -3,12 +3,12 @@
 use anyhow::{Context as _, ensure};
 use client::Patch;
 use integration_tests::load::{LoadGenerator, expose, fetch};
-use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, container_status, host, uid};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 
 use super::{JoinedHost, NEAR, add_host, join_command, wait_for_ready_nodes};
 use crate::controllers::daemonset_statefulset::{wait_for_replacements, workload};

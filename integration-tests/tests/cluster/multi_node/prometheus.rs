@@ -9,12 +9,12 @@ use anyhow::{Context as _, ensure};
 use integration_tests::load::expose;
 use integration_tests::netns::{NetnsHost, command_with_pdeathsig};
 use integration_tests::processes::repo_path;
-use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, host};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use serde_json::{Value, json};
+use testkit::wait::eventually;
 
 use super::JoinedHost;
 

@@ -4,10 +4,10 @@ use anyhow::{Context as _, ensure};
 use auth::cert_dir::write_pair;
 use auth::pki::Subject;
 use client::client::DeleteOptions;
-use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, host};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use testkit::wait::eventually;
 
 use super::{JoinedHost, NEAR, add_host, join_command};
 use crate::chaos::disk_full;

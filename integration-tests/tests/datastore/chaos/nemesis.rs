@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use daemon::Channel;
-use integration_tests::store_cluster::{WAIT_TIMEOUT, eventually};
+use integration_tests::store_cluster::WAIT_TIMEOUT;
 use integration_tests::store_netns::{MEMBERS, NetnsStoreCluster, Partition};
 use nix::sys::signal::Signal;
 use testkit::sim::Rng;
+use testkit::wait::eventually;
 use tokio::task::JoinSet;
 use wire::etcdserverpb::alarm_request::AlarmAction;
 use wire::etcdserverpb::kv_client::KvClient;

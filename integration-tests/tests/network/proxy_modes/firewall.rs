@@ -2,11 +2,12 @@
 
 use std::net::Ipv4Addr;
 
+use anyhow::ensure;
 use proxy::ProxyMode;
 use tokio_util::sync::CancellationToken;
 
 use super::netns::{Netns, probe, probe_udp, serve};
-use super::node::{DNS, DNS_PORT, NODE_PORT, TestNode, put_service, shell, wait_until};
+use super::node::{DNS, DNS_PORT, NODE_PORT, TestNode, put_service, shell, wait_for_proxy};
 use super::{CLIENT, CLUSTER_IP, NODE, config, rules};
 
 /// The cluster IP of a Service whose endpoint is the host, like the API server's.
@@ -33,7 +34,10 @@ fn start_node() -> TestNode {
 
 /// Cluster traffic passes, while policies and the firewall still stop the rest.
 fn assert_only_cluster_traffic_passes(node: &TestNode) {
-    wait_until("a pod reaches the API server", || node.client_reaches(API_IP, 443));
+    wait_for_proxy("a pod reaches the API server", || {
+        ensure!(node.client_reaches(API_IP, 443));
+        Ok(())
+    });
     assert!(node.client_reaches(node.web.address, 8080), "{}", rules());
     assert!(node.client_reaches(CLUSTER_IP, 80));
     assert_eq!(node.client.run(|| probe_udp(DNS, 53)).unwrap(), 2);
@@ -75,8 +79,15 @@ pub(crate) fn native_nftables() {
 
     // A reload, as by `systemctl reload nftables`.
     shell(LOAD);
-    wait_until("the accept rules are back", || own_rule_count() == 6);
-    wait_until("the repair is counted", || node.repairs("firewall") > 0);
+    wait_for_proxy("the accept rules are back", || {
+        let found = own_rule_count();
+        ensure!(found == 6, "{found} rules");
+        Ok(())
+    });
+    wait_for_proxy("the repair is counted", || {
+        ensure!(node.repairs("firewall") > 0);
+        Ok(())
+    });
 
     purge(node);
     assert_eq!(rules(), firewall);
@@ -105,7 +116,10 @@ pub(crate) fn iptables() {
 
     // A rule that the administrator appends still takes effect.
     shell("iptables-nft -A FORWARD -s 10.244.0.7 -j DROP; iptables-nft -A FORWARD -j REJECT");
-    wait_until("the administrator's rule applies", || !node.client_reaches(node.web.address, 8080));
+    wait_for_proxy("the administrator's rule applies", || {
+        ensure!(!node.client_reaches(node.web.address, 8080));
+        Ok(())
+    });
     assert!(node.web.run(|| probe(CLUSTER_IP, 80)).is_ok());
     assert_eq!(list().matches("added by ironclad").count(), 6, "{}", list());
 

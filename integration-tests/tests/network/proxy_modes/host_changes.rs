@@ -3,11 +3,14 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use anyhow::ensure;
 use proxy::ProxyMode;
 use serde_json::json;
 
 use super::netns::{Netns, ip, probe, probe_udp, serve};
-use super::node::{DNS, DNS_PORT, TestNode, command, put_service, set_sysctl, shell, wait_until};
+use super::node::{
+    DNS, DNS_PORT, TestNode, command, put_service, set_sysctl, shell, wait_for_proxy,
+};
 use super::{CLIENT, CLUSTER_IP, NODE, config, rules};
 
 /// Far below the interval of the periodic check, so that only a notification can meet it.
@@ -30,7 +33,10 @@ pub(crate) fn tables_are_restored(mode: ProxyMode) {
 
     // The proxy's own changes are not repairs.
     put_service(&node.api, "other", ([10, 96, 0, 8].into(), 80), None, (node.web.address, 8080));
-    wait_until("the new Service works", || node.client_reaches([10, 96, 0, 8].into(), 80));
+    wait_for_proxy("the new Service works", || {
+        ensure!(node.client_reaches([10, 96, 0, 8].into(), 80));
+        Ok(())
+    });
     shell("nft add table ip unrelated; nft delete table ip unrelated");
     std::thread::sleep(Duration::from_millis(500));
     assert_eq!(node.repairs("nftables"), 0);
@@ -50,7 +56,11 @@ pub(crate) fn tables_are_restored(mode: ProxyMode) {
         let before = node.repairs("nftables");
         shell(&format!("nft '{change}'"));
 
-        let elapsed = wait_until(change, || sorted_rules() == intact);
+        let elapsed = wait_for_proxy(change, || {
+            let found = sorted_rules();
+            ensure!(found == intact, "{found:#?}");
+            Ok(())
+        });
         assert!(elapsed < NOTIFIED_REPAIR_MAX, "{change}: {elapsed:?}");
         assert!(node.repairs("nftables") > before, "{change}");
     }
@@ -105,7 +115,13 @@ pub(crate) fn network_state_is_restored(mode: ProxyMode) {
     assert_eq!(KINDS.map(|kind| node.repairs(kind)), [0; 7], "nothing was changed yet");
     let intact = network_state();
 
-    let restored = |change: &str| wait_until(change, || network_state() == intact);
+    let restored = |change: &str| {
+        wait_for_proxy(change, || {
+            let found = network_state();
+            ensure!(found == intact, "{found:#?}");
+            Ok(())
+        })
+    };
 
     for arguments in ["route del 10.96.0.0/16", "route del 10.244.0.5", "route del 10.244.1.0/24"] {
         ip(arguments);

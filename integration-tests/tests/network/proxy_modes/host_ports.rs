@@ -2,12 +2,14 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 
+use anyhow::ensure;
 use proxy::ProxyMode;
 use serde_json::json;
 use testkit::fake_api::FakeApi;
+use testkit::wait::eventually_blocking;
 
 use super::netns::{Netns, TIMEOUT, ip, probe};
-use super::{CLIENT, NODE, eventually, rules, with_daemon};
+use super::{CLIENT, NODE, SYNC_TIMEOUT, rules, with_daemon};
 
 /// A host port preserves the client address, and one bound to loopback is reachable only from the
 /// node.
@@ -47,16 +49,20 @@ pub(crate) fn host_ports(mode: ProxyMode) {
     let inner = api.clone();
 
     let check = move || {
-        eventually("the host port responds", || client.run(|| probe(NODE, 80)).ok());
+        eventually_blocking(SYNC_TIMEOUT, "the host port responds", || {
+            Ok(client.run(|| probe(NODE, 80))?)
+        })
+        .unwrap();
         assert_eq!(client.run(|| probe(NODE, 80)).unwrap(), (5, CLIENT), "{}", rules());
-        eventually("a datagram is answered", || {
+        eventually_blocking(SYNC_TIMEOUT, "a datagram is answered", || {
             client.run(|| {
                 let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
                 socket.set_read_timeout(Some(TIMEOUT / 4)).unwrap();
                 socket.send_to(b"?", (NODE, 80)).unwrap();
-                socket.recv_from(&mut [0]).ok()
+                Ok(socket.recv_from(&mut [0])?)
             })
-        });
+        })
+        .unwrap();
 
         for (from, port, pod) in [(NODE, 80, 5), (loopback, 80, 5), (loopback, 81, 6)] {
             assert_eq!(probe(from, port).unwrap().0, pod, "{from}:{port}\n{}", rules());
@@ -75,9 +81,12 @@ pub(crate) fn host_ports(mode: ProxyMode) {
 
         // The port is released when the pod terminates.
         put(&inner, &five, "Succeeded", wildcard_port);
-        eventually("the port is free", || {
-            client.run(|| probe(NODE, 80)).err().filter(|e| e.kind() == refused)
-        });
+        eventually_blocking(SYNC_TIMEOUT, "the port is free", || {
+            let result = client.run(|| probe(NODE, 80));
+            ensure!(result.as_ref().is_err_and(|error| error.kind() == refused), "{result:?}");
+            Ok(())
+        })
+        .unwrap();
     };
 
     with_daemon(mode, &api, async {

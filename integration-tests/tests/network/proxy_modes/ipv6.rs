@@ -5,10 +5,12 @@ use std::io::{Read as _, Write as _};
 use std::net::{Ipv6Addr, TcpListener, TcpStream, UdpSocket};
 use std::str::FromStr as _;
 
+use anyhow::{Context as _, ensure};
 use serde_json::json;
+use testkit::wait::eventually_blocking;
 
 use super::{
-    CLUSTER_IP, CancellationToken, FakeApi, Netns, ProxyMode, TIMEOUT, config, eventually, ip,
+    CLUSTER_IP, CancellationToken, FakeApi, Netns, ProxyMode, SYNC_TIMEOUT, TIMEOUT, config, ip,
     rules,
 };
 
@@ -96,9 +98,12 @@ pub(super) fn services_reach_endpoints(mode: ProxyMode) {
         });
 
         let _stop = stop.drop_guard();
-        eventually("the proxy has started", || health.has_started().then_some(()));
+        eventually_blocking(SYNC_TIMEOUT, "the proxy has started", || {
+            health.has_started().then_some(()).context("not started")
+        })
+        .unwrap();
         // The Service works over TCP, its NodePort and UDP, from the node and from a pod.
-        eventually("IPv6 is served", || probe().ok());
+        eventually_blocking(SYNC_TIMEOUT, "IPv6 is served", || Ok(probe()?)).unwrap();
         TcpStream::connect("[fd00::1]:30080").unwrap().read_exact(&mut [0]).unwrap();
 
         let socket = UdpSocket::bind("[::]:0").unwrap();
@@ -116,14 +121,20 @@ pub(super) fn services_reach_endpoints(mode: ProxyMode) {
 
         // Session affinity pins a client to one pod.
         put("ClientIP", &addresses);
-        eventually("a client keeps its pod", || {
-            (distinct_backends(&|| probe().unwrap()).len() == 1).then_some(())
-        });
+        eventually_blocking(SYNC_TIMEOUT, "a client keeps its pod", || {
+            let backends = distinct_backends(&|| probe().unwrap());
+            ensure!(backends.len() == 1, "{backends:?}");
+            Ok(())
+        })
+        .unwrap();
         put("None", &[]);
 
         let refused = std::io::ErrorKind::ConnectionRefused;
-        eventually("connections are refused without endpoints", || {
-            probe().err().filter(|error| error.kind() == refused)
-        });
+        eventually_blocking(SYNC_TIMEOUT, "connections are refused without endpoints", || {
+            let result = probe();
+            ensure!(result.as_ref().is_err_and(|error| error.kind() == refused), "{result:?}");
+            Ok(())
+        })
+        .unwrap();
     });
 }

@@ -2,10 +2,11 @@
 
 use std::net::Ipv4Addr;
 
+use anyhow::ensure;
 use proxy::ProxyMode;
 
 use super::netns::{Netns, ip, probe, probe_udp, serve};
-use super::node::{DNS, DNS_PORT, NODE_PORT, TestNode, command, set_sysctl, wait_until};
+use super::node::{DNS, DNS_PORT, NODE_PORT, TestNode, command, set_sysctl, wait_for_proxy};
 use super::{CLIENT, NODE, config};
 
 const LOCALHOST: Ipv4Addr = Ipv4Addr::LOCALHOST;
@@ -31,7 +32,10 @@ pub(crate) fn node_ports(mode: ProxyMode) {
     assert!(!attack_succeeds());
 
     node.api.remove("", "services", "ns", "web");
-    wait_until("the port is closed", || probe(LOCALHOST, NODE_PORT).is_err());
+    wait_for_proxy("the port is closed", || {
+        ensure!(probe(LOCALHOST, NODE_PORT).is_err());
+        Ok(())
+    });
 
     // The protection must not depend on any rule.
     node.stop_proxy();

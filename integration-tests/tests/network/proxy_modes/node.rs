@@ -5,8 +5,10 @@ use std::process::Command;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use anyhow::ensure;
 use serde_json::json;
 use testkit::fake_api::FakeApi;
+use testkit::wait::eventually_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::netns::{Netns, ip, probe};
@@ -37,12 +39,14 @@ pub(crate) fn shell(script: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Waits until `check` holds, and returns how long that took.
-pub(crate) fn wait_until(description: &str, mut check: impl FnMut() -> bool) -> Duration {
+/// Waits until `check` succeeds, and returns how long that took. Prints the rules on timeout.
+pub(crate) fn wait_for_proxy(
+    description: &str,
+    check: impl FnMut() -> anyhow::Result<()>,
+) -> Duration {
     let started_at = Instant::now();
-    while !check() {
-        assert!(started_at.elapsed() < FOLLOW_TIMEOUT, "timed out: {description}\n{}", rules());
-        std::thread::sleep(Duration::from_millis(20));
+    if let Err(error) = eventually_blocking(FOLLOW_TIMEOUT, description, check) {
+        panic!("{error:#}\n{}", rules());
     }
 
     started_at.elapsed()
@@ -81,8 +85,10 @@ impl TestNode {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(proxy::start(&config, channel, daemon_ctx)).unwrap();
         });
-        wait_until("the proxy starts", || {
-            ctx.health.has_started() && rules().contains("ironclad-policies")
+        wait_for_proxy("the proxy starts", || {
+            ensure!(ctx.health.has_started());
+            ensure!(rules().contains("ironclad-policies"));
+            Ok(())
         });
 
         Self { api, web, isolated, client, ctx, daemon: Some(daemon) }

@@ -2,12 +2,14 @@
 
 use std::net::{Ipv4Addr, TcpListener};
 
+use anyhow::ensure;
 use proxy::ProxyMode;
 use serde_json::json;
 use testkit::fake_api::FakeApi;
+use testkit::wait::eventually_blocking;
 
 use super::netns::{Netns, greet_and_echo, ip, probe};
-use super::{CLIENT, CLUSTER_IP, LOAD_BALANCER_IP, NODE, eventually, rules, with_daemon};
+use super::{CLIENT, CLUSTER_IP, LOAD_BALANCER_IP, NODE, SYNC_TIMEOUT, rules, with_daemon};
 
 /// A control-plane host that is not a node. Its API server has a non-default port.
 const CONTROL_PLANE: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 3);
@@ -95,9 +97,13 @@ pub(crate) fn stay_with_the_host(mode: ProxyMode) {
 
         // Unprotected ports and virtual addresses reach the pod.
         for (address, port) in [(NODE, 81), (NODE, 53), (CLUSTER_IP, 22), (LOAD_BALANCER_IP, 22)] {
-            eventually(&format!("the pod answers at {address}:{port}"), || {
-                response(address, port).filter(|responder_id| *responder_id == POD)
-            });
+            let description = format!("the pod answers at {address}:{port}");
+            eventually_blocking(SYNC_TIMEOUT, &description, || {
+                let responder = response(address, port);
+                ensure!(responder == Some(POD), "a response from {responder:?}");
+                Ok(())
+            })
+            .unwrap();
         }
         // Protected ports on host addresses still reach the host.
         for (address, port) in
@@ -108,11 +114,15 @@ pub(crate) fn stay_with_the_host(mode: ProxyMode) {
         assert_eq!(probe(CONTROL_PLANE, API_PORT).unwrap().0, HOST, "from the node itself");
 
         for kind in ["Service", "Pod"] {
-            eventually(&format!("the {kind} has an event"), || {
-                observer.all("", "events").into_iter().find(|event| {
+            eventually_blocking(SYNC_TIMEOUT, &format!("the {kind} has an event"), || {
+                let events = observer.all("", "events");
+                let is_conflict = |event: &serde_json::Value| {
                     event["reason"] == "HostPortConflict" && event["involvedObject"]["kind"] == kind
-                })
-            });
+                };
+                ensure!(events.iter().any(is_conflict), "{events:?}");
+                Ok(())
+            })
+            .unwrap();
         }
     };
     with_daemon(mode, &api, async {

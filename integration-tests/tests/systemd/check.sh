@@ -1,45 +1,82 @@
 #!/bin/bash
-# Runs in the VM started by install.rs. Checks the services and their users, then upgrades them and rotates their keys while pods are running.
-cd / || exit 1
-run() { echo "# $*" && "$@"; }
+# Usage: check.sh STEP...
+#
+# Runs on a host that systemd.rs has booted. Each step is a function of this file.
+set -Eeuo pipefail
+cd /
+WAIT_SECONDS=${WAIT_SECONDS:-60}
 
-check_install() (
-    set -e
-    until ironclad get nodes | grep -w Ready >/dev/null; do sleep 1; done
-    run ironclad get nodes
+run() {
+    echo "# [${SECONDS}s] $*"
+    "$@"
+}
+
+# Repeats a command until it succeeds. On timeout, prints its last output.
+eventually() {
+    local deadline=$((SECONDS + WAIT_SECONDS)) output
+    until output=$("$@" 2>&1); do
+        ((SECONDS < deadline)) || { echo "timed out waiting for: $*; last saw: $output" && return 1; }
+        sleep 0.2
+    done
+}
+
+install() {
+    run /release/ironclad install
+}
+
+install_one_process() {
+    run /release/ironclad install --one-process
+}
+
+serve_page() {
+    eventually ironclad wait --for=condition=Ready node/vm
     run systemctl --no-pager --plain --no-legend --full list-units 'ironclad*'
     run ironclad apply -f hello.yaml
-    run timeout 300 ironclad rollout status -n hello deployment/hello
-    ip=$(ironclad get -n hello service hello -o 'jsonpath={.spec.clusterIP}')
-    until curl -sS --max-time 5 "$ip"; do sleep 1; done
-    check_users
+    run timeout "$WAIT_SECONDS" ironclad rollout status -n hello deployment/hello
+    fetch_page
 
-    # Simulate a new build by appending a byte to the binary.
-    mkdir /new
-    cp /usr/bin/ironclad /new/
-    echo >>/new/ironclad
-    before=$(containers)
-    run /new/ironclad install --set apiserver.audit.enabled=true
-    check_encryption_and_audit
-    check_key_rotation
-    check_users
-    after=$(containers)
-    echo "containers before: $before"
-    echo "containers after:  $after"
-    [ "$before" = "$after" ]
-    # Retry: under emulation the API server is down long enough for nodes to be marked unreachable.
-    until curl -sS --max-time 5 "$ip"; do sleep 1; done
-    run ironclad get -n hello pods
-    run systemd-analyze --no-pager security ironclad-store ironclad-proxy | tail -1
+    # The name is resolved by the cluster's DNS server.
+    eventually ironclad exec -n hello deployment/hello -- /demo get hello.hello.svc.cluster.local:80 /
+    containers >containers.before
+}
+
+fetch_page() {
+    local ip
+    ip=$(ironclad get -n hello service hello -o 'jsonpath={.spec.clusterIP}')
+    eventually curl --silent --show-error --fail --max-time 5 "$ip"
+}
+
+containers() {
+    pgrep -x demo | sort -n
+}
+
+# Every service restarts with the new binary, and no container does.
+upgrade() {
+    # An appended byte stands in for a new build.
+    echo >>/release/ironclad
+    run /release/ironclad install
+    cmp /release/ironclad /usr/bin/ironclad
+
+    local unit
+    for unit in $(systemctl --plain --no-legend --type=service list-units 'ironclad*' | cut -d ' ' -f 1); do
+        [ "/proc/$(systemctl show -P MainPID "$unit")/exe" -ef /usr/bin/ironclad ]
+    done
+
+    fetch_page
+    containers | diff containers.before -
+}
+
+uninstall() {
     run ironclad uninstall --purge
+    if containers; then return 1; fi
 
     # A purge keeps backups and audit logs.
     rm -rf /var/lib/ironclad/{backups,audit,.ironclad-data-dir}
-    rmdir /var/lib/ironclad
+    [ ! -e /var/lib/ironclad ] || rmdir /var/lib/ironclad
     for path in /etc/ironclad /usr/bin/ironclad /run/ironclad-services; do
         [ ! -e $path ]
     done
-)
+}
 
 # Each daemon runs as its own user, and can read exactly these private keys.
 check_users() {
@@ -67,7 +104,9 @@ expect_keys() {
 }
 
 # The API server can write its encryption keys and its audit log.
-check_encryption_and_audit() {
+encrypt_and_audit() {
+    run ironclad install --set apiserver.audit.enabled=true
+
     local marker=Zq8Xw3Vn5Tb1Ry7Pm
     echo "{apiVersion: v1, kind: Secret, metadata: {name: s, annotations: {note: $marker}}}" >secret.yaml
     run ironclad apply -f secret.yaml
@@ -77,7 +116,7 @@ check_encryption_and_audit() {
     grep -c '"resource":"secrets"' /var/lib/ironclad/audit/audit.log
 }
 
-check_key_rotation() {
+rotate_keys() {
     run ironclad certificate rotate
     cp /var/lib/ironclad/admin.kubeconfig old.kubeconfig
     for command in rotate-ca rotate-service-account-key; do
@@ -89,14 +128,14 @@ check_key_rotation() {
     run ironclad certificate revoke-admin
     run ironclad certificate list
     run ironclad logs -n hello deployment/hello
+    containers | diff containers.before -
 }
 
-containers() {
-    pgrep -x demo | sort -n | tr '\n' ' '
+report_failure() {
+    ironclad why || true
+    journalctl --no-pager --lines=150 --unit='ironclad*'
 }
 
-check_install
-status=$?
-[ $status = 0 ] || journalctl --no-pager -u 'ironclad*' | tail -150
-echo "VERDICT$status"
-poweroff -f
+trap '[ $? = 0 ] || report_failure' EXIT
+trap 'echo "line $LINENO failed: $BASH_COMMAND"' ERR
+for step in "$@"; do run "$step"; done

@@ -18,3 +18,4 @@ mod proxy;
 mod scheduler;
 mod security;
 mod simulator;
+mod startup;
