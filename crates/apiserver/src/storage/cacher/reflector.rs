@@ -67,12 +67,13 @@ impl RevisionSource {
     /// Upstream: `RequestWatchProgress` in `k8s.io/apiserver/pkg/storage/feature`.
     fn for_etcd(version: &str) -> Self {
         let numbers: Vec<u32> = version.split(['.', '-']).map_while(|n| n.parse().ok()).collect();
-        match numbers[..] {
-            [3, 4, 31.., ..] | [3, 5, 13.., ..] | [3, 6.., ..] | [4.., ..] => {
-                Self::ProgressNotifications
-            }
-            _ => Self::EventsOfAllKeys,
-        }
+        let is_fixed = match numbers[..] {
+            [3, 4, patch, ..] => patch >= 31,
+            [3, 5, patch, ..] => patch >= 13,
+            [major, minor, ..] => (major, minor) > (3, 5),
+            _ => false,
+        };
+        if is_fixed { Self::ProgressNotifications } else { Self::EventsOfAllKeys }
     }
 }
 
