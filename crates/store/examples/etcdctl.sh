@@ -41,7 +41,14 @@ txn() {
 
 watch() {
     for endpoint in "$reference" "$ours"; do
-        timeout 2 etcdctl --endpoints="$endpoint" watch "$@" >"/tmp/etcdctl-watch.$$.${endpoint##*:}" 2>&1
+        output=/tmp/etcdctl-watch.$$.${endpoint##*:}
+        timeout 10 etcdctl --endpoints="$endpoint" watch "$@" >"$output" 2>&1 &
+
+        # The history arrives in one response. Allow a second for printing it, and for unwanted events.
+        until [ -s "$output" ] || ! kill -0 $! 2>/dev/null; do sleep 0.1; done
+        sleep 1
+        kill $! 2>/dev/null
+        wait $! 2>/dev/null
     done
     if cmp -s "/tmp/etcdctl-watch.$$.${reference##*:}" "/tmp/etcdctl-watch.$$.${ours##*:}"; then
         echo "same: watch $*"
