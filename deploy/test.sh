@@ -29,7 +29,8 @@ parse_arguments() {
     -h | --help) usage && echo "Areas: $known_areas" && exit ;;
     -*) fail "unknown option $argument. See '$0 --help'." 2 ;;
     *)
-      [[ " $known_areas " == *" $argument "* ]] || fail "unknown area '$argument'. Choose from: $known_areas" 2
+      tr ' ' '\n' <<<"$known_areas" | grep -qxFe "$argument" ||
+        fail "unknown area '$argument'. Choose from: $known_areas" 2
       areas+=("$argument")
       ;;
     esac
@@ -79,28 +80,49 @@ configure_cargo() {
   export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 }
 
-# list_tests FILTER OPTION...: prints the names of the matching tests, without their binary.
+# list_tests FILTER OPTION...: prints "BINARY NAME" for each matching test.
 list_tests() {
-  cargo nextest list --workspace --locked --cargo-quiet --ignore-default-filter --message-format oneline -E "$@" | cut -d ' ' -f 2-
+  cargo nextest list --workspace --locked --cargo-quiet --ignore-default-filter --message-format oneline -E "$@"
 }
 
-# Prints the tests in the log whose last result is PASS.
-passed_tests() {
-  sed -nE 's/^ *([A-Z+ -]+[A-Z]) \[ *[0-9.]+s\] \([^)]*\) [^ ]+ ([^ ]+)$/\2 \1/p' "$log" |
-    awk '{ result[$1] = $2 } END { for (test in result) if (result[test] ~ /^(PASS|LEAK)$/) print test }'
+# logged_tests RESULT_REGEX: prints "BINARY NAME" for each test whose last result in the log matches.
+logged_tests() {
+  sed -nE 's/^ *([A-Z+ -]+[A-Z]) \[ *[0-9.]+s\] \([^)]*\) ([^ ]+ [^ ]+)$/\2 \1/p' "$log" |
+    awk -v wanted="^($1)$" '{ result[$1 " " $2] = $3 } END { for (test in result) if (result[test] ~ wanted) print test }'
+}
+passed_tests() { logged_tests 'PASS|LEAK'; }
+
+# run_tests FILTER: runs nextest and appends its output to the log. After a signal, it waits until the tests have exited.
+run_tests() {
+  exec 3> >(trap '' INT TERM && exec tee -a "$log")
+  local tee=$!
+  cargo nextest run --workspace --locked --cargo-quiet --ignore-default-filter -E "$1" \
+    --no-fail-fast --no-tests=pass --color never >&3 2>&3 3>&- &
+  local nextest=$!
+  exec 3>&-
+
+  # The terminal sends SIGINT to nextest as well, and a second signal would make it kill the tests at once.
+  trap : INT
+  trap 'kill $nextest' TERM
+  wait $nextest || status=$?
+  while kill -0 $nextest 2>/dev/null; do wait $nextest || true; done
+  wait $tee
+  trap - INT TERM
 }
 
-# Purges the clusters that interrupted tests have left in TMPDIR. They are detached, so signals do not reach them.
+# Purges the clusters that interrupted tests have left in $scratch. They are detached, so signals do not reach them.
 remove_leftovers() {
   local isolate=()
   # The purge must not touch the network of this host.
   [ "$(id -u)" -ne 0 ] || isolate=(unshare --net)
 
-  for pid_file in "$TMPDIR"/*/ironclad.pid; do
-    [ -e "$pid_file" ] || continue
-    "${isolate[@]}" "$target_dir/debug/ironclad" down --purge --force --delete-volumes --data-dir "${pid_file%/*}" || true
-  done
-  rm -rf --one-file-system "$TMPDIR"
+  # Every user can write to the directory, so follow no links and skip the clusters of other users.
+  find "${scratch:?}" -xdev -mindepth 1 -maxdepth 1 -type d -user "$(id -u)" -print0 |
+    while IFS= read -rd '' data_dir; do
+      [ -f "$data_dir/ironclad.pid" ] || continue
+      "${isolate[@]}" "$target_dir/debug/ironclad" down --purge --force --delete-volumes --data-dir "$data_dir" </dev/null || true
+    done
+  rm -rf --one-file-system "$scratch"
 }
 
 parse_arguments "$@"
@@ -110,6 +132,8 @@ target_dir=${CARGO_TARGET_DIR:-target}
 results=$target_dir/test-results/$tier
 log=$results/log
 mkdir -p "$results"
+$resume || rm -f "$log"
+touch "$log"
 
 if $install; then
   step "install tools"
@@ -135,7 +159,7 @@ if [ $tier = full ]; then
 fi
 
 IRONCLAD_SKIP_REPORT=$(realpath "$results")/prerequisites list_tests "$selected" --run-ignored only >"$results/skipped"
-awk 'FILENAME == ARGV[1] { reason[$1] = $0; next } { print "SKIP", ($1 in reason ? reason[$1] : $1) }' \
+awk 'FILENAME == ARGV[1] { reason[$1] = $0; next } { print "SKIP", ($2 in reason ? reason[$2] : $2) }' \
   "$results/prerequisites" "$results/skipped" >"$results/skip-reasons"
 
 # CI must not pass because an installation failed.
@@ -144,27 +168,38 @@ if [ -n "${CI:-}" ] && [ "$(id -u)" -eq 0 ] && [ $tier = gate ] && [ -s "$result
   fail "this host lacks prerequisites of the tests above"
 fi
 
-$resume || rm -f "$log"
-touch "$log"
-remaining="($selected)$(passed_tests | sed 's/.*/ - test(=&)/' | tr -d '\n')"
+list_tests "$selected" >"$results/selected"
+[ -s "$results/selected" ] || [ -s "$results/skipped" ] || fail "no test of the full tier is in ${areas[*]}" 2
+earlier=$(grep -cxFf <(passed_tests) "$results/selected" || true)
 
 # The name is short because of the limit on socket paths. Some tests switch to other users.
-TMPDIR=$(mktemp -d --tmpdir icXXX) && chmod 1777 "$TMPDIR"
-export TMPDIR
+scratch=$(mktemp -d --tmpdir icXXX)
 trap remove_leftovers EXIT
+chmod 1777 "$scratch"
+export TMPDIR=$scratch
+
+status=0
+if [ $tier = gate ]; then
+  step "run the documentation tests"
+  cargo test --doc --workspace --locked >"$results/doc-log" 2>&1 || { cat "$results/doc-log" && fail "a documentation test failed"; }
+fi
 
 step "run the tests"
-status=0
-cargo nextest run --workspace --locked --cargo-quiet --ignore-default-filter -E "$remaining" \
-  --no-fail-fast --no-tests=pass --color never 2>&1 | tee -a "$log" || status=$?
+run_tests "($selected)$(passed_tests | sed -E 's/(.*) (.*)/ - (binary_id(=\1) \& test(=\2))/' | tr -d '\n')"
 
 step summary
-list_tests "$selected" >"$results/selected"
-grep -vxFf <(passed_tests) "$results/selected" >"$results/failed" || true
+grep -vxFf <(passed_tests) "$results/selected" >"$results/not-passed" || true
 cat "$results/skip-reasons"
-sed 's/^/FAIL /' "$results/failed"
+grep -vxFf <(logged_tests '.*') "$results/not-passed" | sed 's/^/NOT RUN /' || true
+grep -xFf <(logged_tests '.*') "$results/not-passed" | sed 's/^/FAIL /' || true
 
-failed=$(wc -l <"$results/failed")
-echo "$tier: $(($(wc -l <"$results/selected") - failed)) passed, $failed failed, $(wc -l <"$results/skipped") skipped"
-[ "$failed" -eq 0 ] || fail "the output of the failed tests is in $log"
+not_passed=$(wc -l <"$results/not-passed")
+passed=$(($(wc -l <"$results/selected") - not_passed))
+[ "$earlier" -eq 0 ] || passed+=" ($earlier in earlier runs)"
+echo "$tier: $passed passed, $not_passed failed or not run, $(wc -l <"$results/skipped") skipped"
+
+if [ "$not_passed" -gt 0 ]; then
+  [ $tier = gate ] || echo "To run only these again, add --resume."
+  fail "the output of the failed tests is in $log"
+fi
 exit $status
