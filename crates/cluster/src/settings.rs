@@ -188,6 +188,7 @@ impl Settings {
 
         let mut settings = Self::build(layout, data_dir, entries)?;
         recorded.check_compatible(&settings.cluster, data_dir)?;
+        warnings.extend(settings.heartbeat_warning());
         settings.warnings = warnings;
         settings.flags = flags;
         Ok(settings)
@@ -257,6 +258,21 @@ impl Settings {
         daemon::telemetry::check_filter(&settings.log.filter)?;
         check_node_labels(&settings.node_agent)?;
         Ok(settings)
+    }
+
+    /// Returns a warning if one late heartbeat would be enough to mark this node unreachable.
+    fn heartbeat_warning(&self) -> Option<String> {
+        // The node agent renews its Lease four times per duration.
+        let interval_s = self.node_agent.node_lease_duration_s / 4;
+        let grace_period_s = self.controller_manager.node_monitor_grace_period_s;
+
+        (2 * interval_s > grace_period_s).then(|| {
+            format!(
+                "this node sends a heartbeat every {interval_s} s, which is too slow for a grace \
+                 period of {grace_period_s} s. Lower node-agent.node_lease_duration_s, or raise \
+                 controller-manager.node_monitor_grace_period_s on the control-plane hosts"
+            )
+        })
     }
 
     /// Points the directories that were not configured into the data directory.

@@ -125,6 +125,15 @@ fn linked_setting_of_one_daemon_reaches_the_others() {
 }
 
 #[test]
+fn heartbeat_slower_than_the_grace_period_is_reported() {
+    let host = Host::with_files(&[]);
+    assert!(host.load(&set(&[])).unwrap().warnings.is_empty());
+
+    let settings = host.load(&set(&["node-agent.node_lease_duration_s=400"])).unwrap();
+    assert!(settings.warnings[0].contains("heartbeat every 100 s"), "{:?}", settings.warnings);
+}
+
+#[test]
 fn every_component_can_be_disabled() {
     let all = Component::ALL.map(Component::name).join(",");
 
