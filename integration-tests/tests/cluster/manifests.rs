@@ -6,7 +6,7 @@ use anyhow::ensure;
 use client::Patch;
 use integration_tests::host::Trial;
 use integration_tests::{Cluster, host};
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim};
 use serde_json::json;
 use testkit::wait::eventually;
 
@@ -18,16 +18,28 @@ metadata: {name: spring, namespace: shop}
 ---
 apiVersion: v1
 kind: Namespace
-metadata: {name: shop}
+metadata: {name: shop, annotations: {ironclad.io/prune: 'true'}}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
-metadata: {name: coupons.example.org}
+metadata: {name: coupons.example.org, annotations: {ironclad.io/prune: 'true'}}
 spec:
   group: example.org
   scope: Namespaced
   names: {kind: Coupon, plural: coupons}
   versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
+";
+
+/// Objects that hold data, and have not opted in to pruning.
+const DATA: &str = "
+{apiVersion: v1, kind: Namespace, metadata: {name: db}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+---
+{apiVersion: v1, kind: ConfigMap, metadata: {name: owner}}
 ";
 
 pub(crate) fn trials() -> Vec<Trial> {
@@ -104,6 +116,7 @@ async fn errors_prevent_pruning() -> anyhow::Result<()> {
 
     for (text, expected) in [
         ("a: [".to_owned(), "yaml:"),
+        ("\n".to_owned(), "the file has no objects"),
         (config_map("m", "").replace("ConfigMap", "ConfigMop"), "no matches for kind"),
         (config_map("Renamed", ""), "cannot apply ConfigMap default/Renamed"),
     ] {
@@ -142,8 +155,15 @@ async fn foreign_objects_are_kept() -> anyhow::Result<()> {
     cluster.client()?.patch::<ConfigMap>("kube-system", "ironclad-manifests", "", patch).await?;
 
     let config_maps = config_map("existing", "a: b") + &config_map("shared", "");
-    std::fs::write(&file, SHOP.to_owned() + &config_maps)?;
+    std::fs::write(&file, format!("{SHOP}---{DATA}{config_maps}"))?;
     wait_for(&cluster, "configmap shared -o name", "configmap/shared").await?;
+
+    // An operator makes its resource the owner of a claim.
+    let client = cluster.client()?;
+    let uid = client.get::<ConfigMap>("default", "owner").await?.metadata.uid;
+    let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": uid});
+    let patch = Patch::Merge(json!({"metadata": {"ownerReferences": [owner]}}));
+    client.patch::<PersistentVolumeClaim>("default", "data", "", patch).await?;
 
     std::fs::remove_file(&file)?;
     wait_for(&cluster, "coupon spring -n shop", "NotFound").await?;
@@ -151,10 +171,14 @@ async fn foreign_objects_are_kept() -> anyhow::Result<()> {
         "Kept ConfigMap default/existing",
         "Kept Namespace shop: deleting it would also delete Coupon shop/own",
         "Kept CustomResourceDefinition coupons.example.org",
+        "Kept Namespace db: it may hold data",
+        "Kept PersistentVolumeClaim default/data: it may hold data",
+        "Kept ConfigMap default/owner: it may hold data",
     ] {
         wait_for(&cluster, "events -n kube-system", event).await?;
     }
 
-    cluster.run_cli(&["get", "configmap", "existing", "shared"])?;
+    cluster.run_cli(&["get", "configmap", "existing", "shared", "owner"])?;
+    cluster.run_cli(&["get", "namespace/db", "pvc/data"])?;
     cluster.run_cli(&["get", "coupon", "own", "-n", "shop"]).map(drop)
 }

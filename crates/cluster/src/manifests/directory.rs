@@ -119,11 +119,12 @@ impl Listing {
 
 impl ListedFile {
     fn read(&self) -> anyhow::Result<Vec<Value>> {
-        // `command > file` leaves the file empty while the command runs, or if it fails.
-        ensure!(self.bytes > 0, "the file is empty. Delete it to prune its objects");
         ensure!(self.bytes <= MAX_FILE_BYTES, "the file exceeds {} MiB", MAX_FILE_BYTES >> 20);
+        let objects = parse_objects(&std::fs::read_to_string(&self.path)?)?;
 
-        parse_objects(&std::fs::read_to_string(&self.path)?)
+        // A command that writes the file may have failed, or still be running.
+        ensure!(!objects.is_empty(), "the file has no objects. Delete it to prune its objects");
+        Ok(objects)
     }
 }
 
@@ -232,7 +233,10 @@ mod tests {
     fn invalid_file_is_an_error_and_contributes_no_objects() {
         let valid = object("a");
         for (text, expected) in [
-            (String::new(), "the file is empty"),
+            (String::new(), "has no objects"),
+            ("\n".to_owned(), "has no objects"),
+            ("---\n# Source: chart/templates/a.yaml\n".to_owned(), "has no objects"),
+            ("{apiVersion: v1, kind: List, items: []}".to_owned(), "has no objects"),
             (format!("{valid}---\nkind: A\n  x: y\n"), "line 6"),
             (format!("{valid}---\nkind: A\n"), "line 4: an object must have"),
             (format!("{valid}{valid}"), "duplicate keys"),

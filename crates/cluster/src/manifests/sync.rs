@@ -1,7 +1,7 @@
 //! Applies manifests with server-side apply, and prunes the objects that are no longer listed.
 //!
 //! Pruning is cautious. It happens only after a sync without any error, and only to objects that
-//! the manifests directory created.
+//! the manifests directory created. Objects that hold data must also opt in.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,6 +11,7 @@ use apimachinery::meta;
 use apimachinery::value::Value;
 use client::client::{DeleteOptions, Scope};
 use client::{Client, Key, Kind, Patch, Recorder};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use wire::apiserver::ResourceKind;
 
 use super::directory::{Contents, Manifest};
@@ -18,6 +19,9 @@ use super::inventory::{self, Inventory, ObjectId};
 
 /// Marks an object that the manifests directory created. No other object is ever pruned.
 const CREATED_ANNOTATION: &str = "ironclad.io/created-from-manifest";
+
+/// The opt-in, with the value `true`, for pruning an object that [holds data](holds_data).
+const PRUNE_ANNOTATION: &str = "ironclad.io/prune";
 
 const NAMESPACE_KIND: &str = "Namespace";
 const CRD_KIND: &str = "CustomResourceDefinition";
@@ -214,11 +218,17 @@ impl Syncer {
         let Some(resource) = find_kind(discovery, &id.group, &id.kind) else { return Ok(()) };
         let Some(object) = self.get(&resource, id).await? else { return Ok(()) };
 
-        let reason_to_keep = if was_created_from_manifest(&object) {
+        let has_opted_in = meta::annotation(&object, PRUNE_ANNOTATION) == Some("true");
+        let reason_to_keep = if !was_created_from_manifest(&object) {
+            Some("the manifests directory did not create it".to_owned())
+        } else if !has_opted_in && (holds_data(id, &object) || self.owns_claim(&object).await?) {
+            Some(format!(
+                "it may hold data, and lacks the annotation {PRUNE_ANNOTATION}=true. If it is no \
+                 longer needed, delete it yourself"
+            ))
+        } else {
             let content = self.find_content(discovery, id, &object).await?;
             content.map(|content| format!("deleting it would also delete {content}"))
-        } else {
-            Some("the manifests directory did not create it".to_owned())
         };
 
         if let Some(reason) = reason_to_keep {
@@ -240,6 +250,21 @@ impl Syncer {
 
         tracing::info!(object = %id, "pruned object");
         Ok(())
+    }
+
+    /// Returns whether the garbage collector would delete a PersistentVolumeClaim with `object`, as
+    /// it does for the custom resources of many database operators.
+    async fn owns_claim(&self, object: &Value) -> anyhow::Result<bool> {
+        let scope = Scope {
+            namespace: meta::namespace(object).to_owned(),
+            projection: vec!["metadata.ownerReferences".to_owned()],
+            ..Scope::default()
+        };
+
+        let (claims, _) = self.client.list::<PersistentVolumeClaim>(&scope).await?;
+        let mut owners =
+            claims.iter().flat_map(|claim| claim.metadata.owner_references.iter().flatten());
+        Ok(owners.any(|owner| owner.uid == meta::uid(object)))
     }
 
     /// If `object` is a namespace or CRD, describes an object that would be lost with it.
@@ -290,6 +315,19 @@ impl Syncer {
 /// Returns whether objects of this kind contain others. They are applied first and pruned last.
 fn contains_objects(kind: &str) -> bool {
     [NAMESPACE_KIND, CRD_KIND].contains(&kind)
+}
+
+/// Returns whether deleting `object` can destroy data that its manifest would not bring back.
+fn holds_data(id: &ObjectId, object: &Value) -> bool {
+    match (id.group.as_str(), id.kind.as_str()) {
+        ("", "PersistentVolumeClaim" | "PersistentVolume" | NAMESPACE_KIND)
+        | ("apiextensions.k8s.io", CRD_KIND)
+        | ("snapshot.storage.k8s.io", "VolumeSnapshot" | "VolumeSnapshotContent") => true,
+        ("apps", "StatefulSet") => {
+            object["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"].text() == "Delete"
+        }
+        _ => false,
+    }
 }
 
 fn was_created_from_manifest(object: &Value) -> bool {
