@@ -132,6 +132,9 @@ impl EvidenceSource {
 }
 
 /// A suggested change.
+///
+/// Users run these commands without reading further. A command may change only the object that it
+/// names, and if it can lose data or remove a protection, the description must say so.
 #[derive(Debug, Clone)]
 pub struct Fix {
     /// An instruction, without a final period.
@@ -214,7 +217,7 @@ impl Finding {
 
     /// Adds a fix that has no command.
     pub(crate) fn advice(self, description: impl Display) -> Self {
-        self.fixes([Fix { description: text::truncate(description), command: None }])
+        self.fixes([Fix::advice(description)])
     }
 
     pub(crate) fn fixes(mut self, fixes: impl IntoIterator<Item = Fix>) -> Self {
@@ -226,6 +229,10 @@ impl Finding {
 impl Fix {
     pub(crate) fn new(description: impl Display, command: String) -> Self {
         Self { description: text::truncate(description), command: Some(command) }
+    }
+
+    pub(crate) fn advice(description: impl Display) -> Self {
+        Self { description: text::truncate(description), command: None }
     }
 }
 

@@ -170,6 +170,64 @@ fn thousand_failing_replicas_are_one_finding_and_one_log_read() {
     assert_eq!(cluster.log_reads.get(), 1);
 }
 
+/// Returns the commands of all fixes for `object`.
+fn fix_commands(cluster: &FakeCluster, object: &ObjectRef) -> Vec<String> {
+    let findings = diagnosis::diagnose(cluster, object, NOW).result.findings;
+    findings.into_iter().flat_map(|finding| finding.fixes).filter_map(|fix| fix.command).collect()
+}
+
+#[test]
+fn fix_for_an_immutable_pod_deletes_at_most_that_pod() {
+    for (metadata, expected) in [
+        (json!({}), Some("kubectl delete -n shop pod/a && kubectl apply -n shop -f FILE")),
+        (
+            owned_by("db.example/v1", "Cluster", "pg"),
+            Some("kubectl edit -n shop cluster.db.example/pg"),
+        ),
+        (owned_by("v1", "Node", "n1"), None),
+    ] {
+        let mut cluster = FakeCluster::with_node();
+        let mut pod = crashed_pod();
+        pod["metadata"] = metadata;
+        let pod = cluster.add("Pod/shop/a", pod);
+
+        let mut commands = fix_commands(&cluster, &pod);
+        commands.retain(|command| !command.starts_with("ironclad logs"));
+        assert_eq!(commands, Vec::from_iter(expected));
+    }
+}
+
+#[test]
+fn claim_that_names_a_volume_is_not_recreated() {
+    let mut cluster = FakeCluster::default();
+    cluster.add("PersistentVolume//restored", json!({"spec": {"storageClassName": "other"}}));
+    let claim = json!({"spec": {"volumeName": "restored"}, "status": {"phase": "Pending"}});
+    let claim = cluster.add("PersistentVolumeClaim/shop/data", claim);
+
+    assert_eq!(diagnosis::diagnose(&cluster, &claim, NOW).result.health, Health::Failing);
+    assert_eq!(fix_commands(&cluster, &claim), [""; 0]);
+}
+
+#[test]
+fn deployment_with_a_claim_gets_no_second_replica() {
+    let claim = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}});
+    for (volumes, is_scaled) in [(json!([]), true), (json!([claim]), false)] {
+        let mut cluster = FakeCluster::with_node();
+        let mut pod = pod(json!({"ready": true}));
+        pod["metadata"] = owned_by("apps/v1", "Deployment", "db");
+        pod["spec"]["volumes"] = volumes;
+        cluster.add("Pod/shop/db-1", pod);
+
+        let budget = cluster.add("PodDisruptionBudget.policy/shop/db", json!({
+            "spec": {"minAvailable": 1, "selector": {}},
+            "status": {"expectedPods": 1, "currentHealthy": 1, "desiredHealthy": 1, "disruptionsAllowed": 0},
+        }));
+
+        let commands = fix_commands(&cluster, &budget);
+        assert_eq!(commands.iter().any(|c| c.contains(" scale ")), is_scaled, "{commands:?}");
+    }
+}
+
 #[test]
 fn cron_job_is_judged_by_its_latest_run() {
     for (outcomes, problems) in [(["Failed", "Complete"], 0), (["Complete", "Failed"], 1)] {

@@ -273,7 +273,10 @@ fn unavailable(configuration: &Object, webhook: &str, detail: &str) -> Finding {
     Finding::new("WebhookUnavailable", this, cause)
         .advice("Start the webhook's server, and check its address and caBundle")
         .advice("If it blocks its own pods, exclude their namespace with a namespaceSelector")
-        .fix("If it was uninstalled, delete its configuration", command::ironclad("delete", this))
+        .fix(
+            "If it was uninstalled, delete its configuration, which ends all of its checks",
+            command::ironclad("delete", this),
+        )
 }
 
 /// Returns why a webhook's Service cannot respond, as far as objects show it.

@@ -73,7 +73,7 @@ fn inactive(
     if workload.field::<Option<i32>>(&["spec", "replicas"]) == Some(0) {
         let finding = Finding::new("ScaledToZero", target, format!("{target} is scaled to zero."));
         let scale = command::ironclad("scale", target) + " --replicas=1";
-        return vec![finding.degraded().fix("Scale it up", scale)];
+        return vec![finding.degraded().fix("If it is not stopped on purpose, scale it up", scale)];
     }
 
     let template: PodSpec = workload.field(&["spec", "template", "spec"]);

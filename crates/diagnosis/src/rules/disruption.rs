@@ -1,7 +1,7 @@
 //! Explains PodDisruptionBudgets that allow no eviction, and the drains that they block.
 
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, Volume};
 use k8s_openapi::api::policy::v1::{
     PodDisruptionBudget, PodDisruptionBudgetSpec, PodDisruptionBudgetStatus,
 };
@@ -82,11 +82,15 @@ fn exhausted(cluster: &Cluster, budget: &Object, pod: &Object) -> Finding {
         finding = finding.spec(format!("minAvailable is {minimum}"));
 
         let owner = TemplateOwner::of(cluster, pod).reference;
-        let is_scalable = owner.is::<Deployment>() || owner.is::<StatefulSet>();
+
+        // The replicas of a Deployment share its claims, and two databases would corrupt one.
+        let volumes: Vec<Volume> = pod.field(&["spec", "volumes"]);
+        let has_claim = volumes.iter().any(|volume| volume.persistent_volume_claim.is_some());
+        let is_scalable = (owner.is::<Deployment>() && !has_claim) || owner.is::<StatefulSet>();
         if is_scalable && !minimum.ends_with('%') && status.expected_pods.unwrap_or(0) <= required {
             let replicas = required.saturating_add(1);
             let scale = format!("{} --replicas={replicas}", command::ironclad("scale", &owner));
-            finding = finding.fix("Run a spare replica", scale);
+            finding = finding.fix("If the application supports it, run a spare replica", scale);
         }
     }
 
@@ -96,7 +100,10 @@ fn exhausted(cluster: &Cluster, budget: &Object, pod: &Object) -> Finding {
     }
 
     let relaxed = json!({"spec": {"minAvailable": null, "maxUnavailable": 1}});
-    finding.fix("Allow one pod to be unavailable", command::patch(this, &relaxed))
+    finding.fix(
+        "If the application can do without one pod, allow its eviction",
+        command::patch(this, &relaxed),
+    )
 }
 
 /// Returns why the pods of a cordoned node cannot be evicted.

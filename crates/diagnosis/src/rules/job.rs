@@ -105,7 +105,10 @@ fn suspended(object: &Object) -> Finding {
     Finding::new("Suspended", this, format!("{this} is suspended."))
         .degraded()
         .spec("suspend is true")
-        .fix("Resume it", command::patch(this, &json!({"spec": {"suspend": false}})))
+        .fix(
+            "If it is not suspended on purpose, resume it",
+            command::patch(this, &json!({"spec": {"suspend": false}})),
+        )
 }
 
 pub(super) fn assess_cron_job(cluster: &Cluster, cron_job: &Object) -> Assessment {

@@ -62,7 +62,9 @@ pub(super) fn create(missing: &ObjectRef) -> Fix {
                 "metadata": {"namespace": missing.namespace, "name": missing.name},
                 "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
             });
-            return Fix::new("Create a claim for a new, empty volume", command::apply(&claim));
+            let description =
+                "If there is no data to bring back, create a claim for an empty volume";
+            return Fix::new(description, command::apply(&claim));
         }
         _ => "ironclad apply -f FILE".to_owned(),
     };

@@ -230,7 +230,7 @@ pub(super) fn excludes_other_nodes(cluster: &Cluster, pod: &Object) -> Option<Fi
     let finding = Finding::new("BlockedByNetworkPolicy", policy, cause)
         .spec("The built-in controller runs on control-plane hosts, so no pod selector matches it")
         .fix(
-            "Allow the backend's port from anywhere, or with an ipBlock",
+            "Allow the backend's port from the control-plane hosts, with an ipBlock",
             command::kubectl("edit", policy),
         );
     Some(finding)

@@ -80,7 +80,7 @@ fn not_ready(cluster: &Cluster, node: &Object) -> Finding {
         )
         .fix("Check the node's components, on its host", "sudo ironclad status".to_owned())
         .fix(
-            "If the host is lost for good, remove the node",
+            "If the host and the local volumes on it are lost for good, remove the node",
             format!("sudo ironclad node remove {}", command::quote(node.name())),
         )
 }

@@ -176,7 +176,10 @@ pub(crate) fn backend_findings(cluster: &Cluster, service: &Object) -> Vec<Findi
         Some(workload) if workload.field::<Option<i32>>(&["spec", "replicas"]) == Some(0) => {
             let root = &workload.reference;
             let finding = Finding::new("ScaledToZero", root, format!("{root} is scaled to zero."));
-            vec![finding.fix("Scale it up", command::ironclad("scale", root) + " --replicas=1")]
+            vec![finding.fix(
+                "If it is not stopped on purpose, scale it up",
+                command::ironclad("scale", root) + " --replicas=1",
+            )]
         }
         Some(workload) => cluster.follow(&workload.reference),
         None => vec![unmatched_selector(cluster, service, &selector)],

@@ -147,9 +147,11 @@ fn no_matching_volume(
     };
     let finding = Finding::new("NoMatchingVolume", this, cause)
         .evidence(EvidenceSource::Spec, mismatches.iter().take(3))
-        .advice("Create a PersistentVolume with the claim's class, size and access modes")
-        .fixes([template::recreate(this, "Name a StorageClass that has a provisioner")]);
-    Some(finding)
+        .advice("Create a PersistentVolume with the claim's class, size and access modes");
+
+    // A volume that the claim names may have data, and be deleted with the claim.
+    let provision = || template::recreate(this, "Name a StorageClass that has a provisioner");
+    Some(finding.fixes(spec.volume_name.is_none().then(provision)))
 }
 
 /// Returns why a volume cannot satisfy a claim. Upstream: `FindMatchingVolume`.
@@ -193,14 +195,17 @@ pub(super) fn assess_volume(_cluster: &Cluster, volume: &Object) -> Assessment {
 
     match status.phase.as_deref().unwrap_or("Pending") {
         "Failed" => {
-            let finding =
-                Finding::new("ReclaimFailed", this, format!("{this} cannot be reclaimed."))
-                    .degraded()
-                    .status(status.message.unwrap_or_default())
-                    .fix(
-                        "Clean up its storage by hand, then delete it",
-                        command::ironclad("delete", this),
-                    );
+            let finding = Finding::new(
+                "ReclaimFailed",
+                this,
+                format!("{this} cannot be reclaimed."),
+            )
+            .degraded()
+            .status(status.message.unwrap_or_default())
+            .fix(
+                "If its data is no longer needed, clean up its storage by hand, then delete it",
+                command::ironclad("delete", this),
+            );
             Assessment::new("failed", [finding])
         }
         "Released" => Assessment::healthy("released; no claim can bind it while it has a claimRef"),

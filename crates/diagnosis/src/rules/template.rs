@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
-use k8s_openapi::api::core::v1::{Pod, ReplicationController};
+use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController};
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
@@ -34,17 +34,24 @@ pub(crate) fn stable_labels(pod: &Object) -> Labels {
 #[derive(Debug)]
 pub(crate) struct TemplateOwner {
     pub(crate) reference: ObjectRef,
+    /// The controller of `reference`, such as an operator's resource, or the Node of a static pod.
+    manager: Option<ObjectRef>,
 }
 
 impl TemplateOwner {
     /// Finds the owner for a pod or a workload. No built-in chain is longer than two controllers.
     pub(crate) fn of(cluster: &Cluster, object: &Object) -> Self {
         let Some(parent) = object.controller().filter(is_workload) else {
-            return Self { reference: object.reference.clone() };
+            return Self { reference: object.reference.clone(), manager: object.controller() };
         };
 
         let grandparent = cluster.get(&parent).found().and_then(|parent| parent.controller());
-        Self { reference: grandparent.filter(is_workload).unwrap_or(parent) }
+        match grandparent {
+            Some(grandparent) if is_workload(&grandparent) => {
+                Self { reference: grandparent, manager: None }
+            }
+            manager => Self { reference: parent, manager },
+        }
     }
 
     /// Returns a fix that needs the user's judgment.
@@ -75,19 +82,35 @@ impl TemplateOwner {
 
     fn change(&self, description: impl Display, command: String) -> Fix {
         let is_immutable = self.reference.is::<Pod>() || self.reference.is::<Job>();
-        if is_immutable {
-            return recreate(&self.reference, description);
+        match &self.manager {
+            _ if !is_immutable => Fix::new(description, command),
+            None => recreate(&self.reference, description),
+            Some(node) if node.is::<Node>() => {
+                Fix::advice(format!("{description}, in the static pod's manifest on {node}"))
+            }
+            Some(manager) => Fix::new(
+                format!("{description}, through {manager}, which manages it"),
+                command::kubectl("edit", manager),
+            ),
         }
-        Fix::new(description, command)
     }
 }
 
-/// Returns the fix for a field that cannot be updated.
+/// Returns the fix for a field that cannot be updated. It deletes only `object`, because the file
+/// may also have objects that hold data.
 pub(super) fn recreate(object: &ObjectRef, description: impl Display) -> Fix {
+    let kind = object.kind.kind.as_str();
+    let consequence = match kind {
+        "Pod" => "which empties its emptyDir and ephemeral volumes",
+        "Job" => "which runs it again from the start",
+        _ => "which gives it a new, empty volume",
+    };
+
+    let delete = command::kubectl("delete", object);
     let namespace = command::quote(&object.namespace);
     Fix::new(
-        format!("{description}. Then recreate the {} from its manifest", object.kind.kind),
-        format!("kubectl replace --force -n {namespace} -f FILE"),
+        format!("{description}. Then recreate the {kind} from its manifest, {consequence}"),
+        format!("{delete} && kubectl apply -n {namespace} -f FILE"),
     )
 }
 

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::admission;
 use crate::cluster::Cluster;
 use crate::command;
-use crate::finding::{Assessment, EvidenceSource, Finding, Health};
+use crate::finding::{Assessment, EvidenceSource, Finding, Fix, Health};
 use crate::object::Object;
 use crate::text;
 
@@ -125,10 +125,7 @@ pub(super) fn assess_deployment(cluster: &Cluster, deployment: &Object) -> Asses
             finding = finding.status(stall);
         }
         if let Some(revision) = serving {
-            finding = finding.fix(
-                "Roll back to the revision that is still serving",
-                rollback(deployment, revision),
-            );
+            finding = finding.fixes([rollback(deployment, revision)]);
         }
         findings.push(finding);
     }
@@ -142,8 +139,10 @@ pub(super) fn assess_deployment(cluster: &Cluster, deployment: &Object) -> Asses
     if spec.paused == Some(true) && replicas.updated < replicas.desired {
         let finding =
             Finding::new("RolloutPaused", this, format!("The rollout of {this} is paused."));
-        findings
-            .push(finding.degraded().fix("Resume it", command::kubectl("rollout resume", this)));
+        findings.push(finding.degraded().fix(
+            "If it is not paused on purpose, resume it",
+            command::kubectl("rollout resume", this),
+        ));
     }
 
     if findings.is_empty() && replicas.available < replicas.desired {
@@ -165,15 +164,23 @@ fn outlives_template(finding: &Finding) -> bool {
     matches!(&*finding.reason, "NodeNotReady" | "FinalizerPending" | "TerminationStalled")
 }
 
-fn rollback(deployment: &Object, revision: i64) -> String {
+fn rollback(deployment: &Object, revision: i64) -> Fix {
     let this = &deployment.reference;
     let Some(release) = deployment.annotation("meta.helm.sh/release-name") else {
-        return format!("{} --to-revision={revision}", command::ironclad("rollout undo", this));
+        return Fix::new(
+            "Roll back to the revision that is still serving",
+            format!("{} --to-revision={revision}", command::ironclad("rollout undo", this)),
+        );
     };
 
+    // Helm numbers its revisions differently, and the previous one need not be the one that serves.
     let namespace = deployment.annotation("meta.helm.sh/release-namespace");
-    let namespace = namespace.as_deref().unwrap_or(&this.namespace);
-    format!("helm rollback -n {} {}", command::quote(namespace), command::quote(&release))
+    let namespace = command::quote(namespace.as_deref().unwrap_or(&this.namespace));
+    Fix::new(
+        "Roll back to the last good revision in 'helm history'. This deletes the objects that \
+         later revisions added, including claims",
+        format!("helm rollback -n {namespace} {} REVISION", command::quote(&release)),
+    )
 }
 
 pub(super) fn assess_stateful_set(cluster: &Cluster, set: &Object) -> Assessment {
@@ -222,7 +229,12 @@ pub(super) fn assess_stateful_set(cluster: &Cluster, set: &Object) -> Assessment
             format!("The update's partition holds back the pods below ordinal {partition}.");
         let patch = json!({"spec": {"updateStrategy": {"rollingUpdate": {"partition": 0}}}});
         let finding = Finding::new("RolloutPartitioned", this, cause).severity(Health::Progressing);
-        findings.push(finding.fix("Update all pods", command::patch(this, &patch)));
+
+        // The partition is what keeps a broken template from the other pods.
+        let update =
+            Fix::new("If the updated pods work, update the rest", command::patch(this, &patch));
+        let is_safe = !findings.iter().any(Finding::needs_attention);
+        findings.push(finding.fixes(is_safe.then_some(update)));
     }
 
     replicas.assess(cluster, set, findings)

@@ -40,12 +40,18 @@ const FILTER_REASONS: &[(&str, &str)] = &[
 
 pub(super) fn check(pod: &PodContext) -> Vec<Finding> {
     if let Some(gate) = pod.spec.scheduling_gates.iter().flatten().next() {
-        let removal = json!([{"op": "remove", "path": "/spec/schedulingGates/0"}]);
+        // The test keeps the patch from removing another gate if the list has changed.
+        let path = "/spec/schedulingGates/0";
+        let removal =
+            json!([{"op": "test", "path": path, "value": gate}, {"op": "remove", "path": path}]);
         let cause = format!("The scheduling gate {:?} holds the pod back.", gate.name);
         let finding = pod
             .finding("SchedulingGated", cause)
             .advice("Check the controller that should remove the gate")
-            .fix("Remove the gate yourself", command::patch(&pod.object.reference, &removal));
+            .fix(
+                "If it is gone for good, remove the gate, which skips its checks",
+                command::patch(&pod.object.reference, &removal),
+            );
         return vec![finding];
     }
 
@@ -275,7 +281,8 @@ fn hint_fix(pod: &PodContext, hint: &SchedulingHint) -> Fix {
         if command.contains("kubernetes.io/") && !command.contains("node-role.") {
             return pod.owner.edit(format!("To use {node}, change the nodeSelector"));
         }
-        Fix::new(format!("If {node} qualifies, label it"), format!("{command} --overwrite"))
+        // Without --overwrite, kubectl keeps a value that other pods may select.
+        Fix::new(format!("If {node} qualifies, label it"), command.to_owned())
     } else if let Some(resource) = text::between(change, "reduce the ", " request") {
         pod.owner.set(
             description,
