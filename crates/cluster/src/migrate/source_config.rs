@@ -14,35 +14,57 @@ use crate::settings::Settings;
 
 const SERVICE_CIDR: &str = "cluster.service_cidr";
 
-/// The starts of the flags that kubeadm always sets, and that need nothing from the operator.
-const STANDARD_FLAGS: [&str; 27] = [
+/// The flags that kubeadm always sets, and that need nothing from the operator. One with a value
+/// here is standard only with that value. All others are reported.
+const STANDARD_FLAGS: &[&str] = &[
     "advertise-address",
-    "allocate-node-cidrs",
-    "allow-privileged",
+    "allocate-node-cidrs=true",
+    "allow-privileged=true",
     "authentication-kubeconfig",
     "authorization-kubeconfig",
     "authorization-mode=Node,RBAC",
-    "bind-address",
     "client-ca-file",
     "cluster-cidr",
     "cluster-name",
-    "cluster-signing-",
+    "cluster-signing-cert-file",
+    "cluster-signing-key-file",
     "controllers=*,bootstrapsigner,tokencleaner",
     "enable-admission-plugins=NodeRestriction",
-    "enable-bootstrap-token-auth",
-    "etcd-",
+    "enable-bootstrap-token-auth=true",
+    "etcd-cafile",
+    "etcd-certfile",
+    "etcd-keyfile",
+    "etcd-servers",
     "kubeconfig",
-    "kubelet-",
-    "leader-elect",
-    "proxy-client-",
-    "requestheader-",
+    "kubelet-client-certificate",
+    "kubelet-client-key",
+    "kubelet-preferred-address-types=InternalIP,ExternalIP,Hostname",
+    "leader-elect=true",
+    "proxy-client-cert-file",
+    "proxy-client-key-file",
+    "requestheader-allowed-names=front-proxy-client",
+    "requestheader-client-ca-file",
+    "requestheader-extra-headers-prefix=X-Remote-Extra-",
+    "requestheader-group-headers=X-Remote-Group",
+    "requestheader-username-headers=X-Remote-User",
     "root-ca-file",
     "secure-port",
-    "service-account-",
+    "service-account-issuer",
+    "service-account-key-file",
+    "service-account-private-key-file",
+    "service-account-signing-key-file",
     "service-cluster-ip-range",
     "service-node-port-range",
-    "tls-",
-    "use-service-account-credentials",
+    "tls-cert-file",
+    "tls-private-key-file",
+    "use-service-account-credentials=true",
+];
+
+/// Flags that restrict access, with the setting that takes their place.
+const RESTRICTING_FLAGS: [(&str, &str); 3] = [
+    ("kube-apiserver --bind-address", "cluster.api_listen"),
+    ("kube-apiserver --tls-cipher-suites", "tls_policy.cipher_suites"),
+    ("kube-apiserver --tls-min-version", "tls_policy.min_version"),
 ];
 
 /// The flags of one control-plane component, by name without dashes.
@@ -97,7 +119,7 @@ impl SourceConfig {
         let mut other_flags = Vec::new();
         for (component, flags) in &components {
             // Only the name is reported, because a value may be a secret.
-            let names = flags.iter().filter(|(name, value)| !is_standard(name, value));
+            let names = flags.iter().filter(|(name, value)| !is_standard(component, name, value));
             other_flags.extend(names.map(|(name, _)| format!("{component} --{name}")));
         }
 
@@ -114,6 +136,13 @@ impl SourceConfig {
     ) -> BTreeMap<&'static str, String> {
         for flag in &self.other_flags {
             report.add(Section::NotCopied, format!("The flag {flag}"));
+
+            let counterpart = RESTRICTING_FLAGS.iter().find(|(restricting, _)| restricting == flag);
+            if let Some((_, key)) = counterpart.filter(|(_, key)| !given.is_set(key)) {
+                let finding =
+                    format!("{flag} restricts access. To keep that, pass --set {key}=VALUE");
+                report.add(Section::Warnings, finding);
+            }
         }
 
         if let Some(source_cidr) = self.values.get(SERVICE_CIDR)
@@ -148,10 +177,15 @@ impl SourceConfig {
     }
 }
 
-fn is_standard(name: &str, value: &str) -> bool {
+fn is_standard(component: &str, name: &str, value: &str) -> bool {
+    if name == "bind-address" {
+        let default = if component == "kube-apiserver" { "0.0.0.0" } else { "127.0.0.1" };
+        return value == default;
+    }
+
     STANDARD_FLAGS.iter().any(|standard| match standard.split_once('=') {
         Some(flag) => flag == (name, value),
-        None => name.starts_with(standard),
+        None => name == *standard,
     })
 }
 
@@ -167,7 +201,7 @@ fn service_cidr(objects: &Objects) -> Option<String> {
     (!cidrs.is_empty()).then(|| cidrs.join(","))
 }
 
-/// Returns a component's flags from its mirror pod, and from its section of kubeadm's
+/// Returns a component's flags from its mirror pods, and from its section of kubeadm's
 /// configuration. The first value of a flag counts.
 fn flags(objects: &Objects, component: &str, kubeadm_section: &Value) -> Flags {
     let mut flags = Flags::new();
@@ -175,9 +209,10 @@ fn flags(objects: &Objects, component: &str, kubeadm_section: &Value) -> Flags {
         flags.entry(name.to_owned()).or_insert_with(|| value.to_owned());
     };
 
-    let mut pods = objects.below("pods/kube-system/").map(|(_, pod)| pod);
-    let pod = pods.find(|pod| meta::label(pod, "component") == Some(component)).unwrap_or_default();
-    for container in pod["spec"]["containers"].items() {
+    let pods = objects.below("pods/kube-system/").map(|(_, pod)| pod);
+    let pods: Vec<Value> =
+        pods.filter(|pod| meta::label(pod, "component") == Some(component)).collect();
+    for container in pods.iter().flat_map(|pod| pod["spec"]["containers"].items()) {
         let arguments = container["command"].items().iter().chain(container["args"].items());
         for flag in arguments.filter_map(|argument| argument.text().strip_prefix("--")) {
             let (name, value) = flag.split_once('=').unwrap_or((flag, ""));
@@ -211,6 +246,11 @@ scheduler: {extraArgs: {config: /etc/scheduler.yaml}}
             "--authorization-mode=Node,RBAC,Webhook",
             "--enable-admission-plugins=NodeRestriction",
             "--oidc-issuer-url=https://login",
+            "--allow-privileged=false",
+            "--bind-address=10.0.0.1",
+            "--service-account-max-token-expiration=1h",
+            "--tls-cert-file=/etc/kubernetes/pki/apiserver.crt",
+            "--tls-min-version=VersionTLS13",
         ];
         let pod = json!({
             "metadata": {"labels": {"component": "kube-apiserver"}},
@@ -236,8 +276,12 @@ scheduler: {extraArgs: {config: /etc/scheduler.yaml}}
         assert_eq!(
             config.other_flags,
             [
+                "kube-apiserver --allow-privileged",
                 "kube-apiserver --authorization-mode",
+                "kube-apiserver --bind-address",
                 "kube-apiserver --oidc-issuer-url",
+                "kube-apiserver --service-account-max-token-expiration",
+                "kube-apiserver --tls-min-version",
                 "kube-scheduler --config"
             ]
         );
