@@ -17,7 +17,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use wire::apiserver::StatsRequest;
 use wire::apiserver::node_client::NodeClient;
 
-use crate::backup::history::History;
+use crate::backup::history::{self, History};
 use crate::component_status::{self, ComponentStatus, DaemonReport, NodeProbes, State, names};
 use crate::connection::{connection_failure, local_admin_channel};
 use crate::credentials::{NODE_CERT, NodeCredentials, PROXY};
@@ -63,7 +63,8 @@ impl HostStatus {
             && store::has_data(&settings.store_dir(data_dir))
         {
             let now = daemon::Clock::system().now();
-            status.components.push(History::read(data_dir).status(&settings.backup, now));
+            let host_age = history::host_age(data_dir, now);
+            status.components.push(History::read(data_dir).status(&settings.backup, host_age, now));
         }
 
         match settings.map(|settings| settings.cluster.disable) {

@@ -1,6 +1,7 @@
 //! The outcome of this host's recent backups, for the schedule, the metrics and `ironclad status`.
 
 use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
 
 use apimachinery::time::human_duration;
 use jiff::Timestamp;
@@ -11,6 +12,19 @@ use crate::data_dir::DataDir;
 use crate::settings::BackupConfig;
 
 const COMPONENT: &str = "backups";
+
+/// How long a new host runs before its first backup, which would otherwise be empty.
+const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(600);
+
+/// How long a host may exist without any backup before `status` reports it.
+const FIRST_BACKUP_DEADLINE: Duration = Duration::from_secs(1800);
+
+/// Returns how long this host has belonged to its cluster, or zero if it has not started yet.
+pub(crate) fn host_age(data_dir: &DataDir, now: Timestamp) -> Duration {
+    let joined_at = data_dir.cluster_id_file().metadata().and_then(|file| file.modified());
+    let age = joined_at.ok().and_then(|time| SystemTime::from(now).duration_since(time).ok());
+    age.unwrap_or_default()
+}
 
 /// The contents of `backup-status.json`. Losing the file only causes an early backup.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -52,21 +66,42 @@ impl History {
         age_s.is_none_or(|age_s| age_s.unsigned_abs() >= interval_s)
     }
 
+    /// Returns how much longer the first scheduled backup waits. A restart does not prolong that.
+    pub(super) fn initial_delay(&self, host_age: Duration) -> Duration {
+        match self.last_scheduled {
+            Some(_) => Duration::ZERO,
+            None => FIRST_BACKUP_DELAY.saturating_sub(host_age),
+        }
+    }
+
     /// Returns the row of `ironclad status`.
-    pub(crate) fn status(&self, config: &BackupConfig, now: Timestamp) -> ComponentStatus {
+    pub(crate) fn status(
+        &self,
+        config: &BackupConfig,
+        host_age: Duration,
+        now: Timestamp,
+    ) -> ComponentStatus {
         let age_s = self.last_success.map(|last| (now.as_second() - last.as_second()).max(0));
         let age = match age_s {
             Some(age_s) => format!("the last good backup is {} old", human_duration(age_s)),
             None => "no backup yet".to_owned(),
         };
-        let is_stale = age_s.is_some_and(|age_s| age_s.unsigned_abs() / 2 > config.interval_s);
+        let is_stale = match age_s {
+            Some(age_s) => age_s.unsigned_abs() / 2 > config.interval_s,
+            None => host_age > FIRST_BACKUP_DEADLINE,
+        };
 
         match &self.error {
             _ if config.interval_s == 0 => ComponentStatus::new(COMPONENT, State::Disabled, age),
             Some(error) => {
                 ComponentStatus::new(COMPONENT, State::Degraded, format!("{age}; {error}"))
             }
-            None if is_stale => ComponentStatus::new(COMPONENT, State::Degraded, age),
+            None if is_stale => {
+                let detail = format!(
+                    "{age}; the schedule is not running. Take one with 'ironclad backup create'"
+                );
+                ComponentStatus::new(COMPONENT, State::Degraded, detail)
+            }
             None => ComponentStatus::new(COMPONENT, State::Ok, age),
         }
     }
@@ -81,15 +116,18 @@ mod tests {
         let now = Timestamp::from_second(1_800_000_000).unwrap();
         let hours_ago = |hours: i64| Timestamp::from_second(now.as_second() - hours * 3600).ok();
 
-        for (last_success, error, expected) in [
-            (None, None, State::Ok),
-            (hours_ago(13), None, State::Ok),
-            (hours_ago(25), None, State::Degraded),
-            (hours_ago(1), Some("the disk is full".to_owned()), State::Degraded),
+        for (host_age_s, last_success, error, expected) in [
+            (300, None, None, State::Ok),
+            (3600, None, None, State::Degraded),
+            (100_000, hours_ago(13), None, State::Ok),
+            (100_000, hours_ago(25), None, State::Degraded),
+            (100_000, hours_ago(1), Some("the disk is full".to_owned()), State::Degraded),
         ] {
             let history = History { last_success, error, ..History::default() };
             assert_eq!(
-                history.status(&BackupConfig::default(), now).state,
+                history
+                    .status(&BackupConfig::default(), Duration::from_secs(host_age_s), now)
+                    .state,
                 expected,
                 "{history:?}"
             );

@@ -14,7 +14,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use serde::{Deserialize, Serialize};
 
 use super::encryption::Encryption;
-use super::history::History;
+use super::history::{self, History};
 use super::name::Trigger;
 use super::{CreateOptions, s3};
 use crate::data_dir::DataDir;
@@ -23,9 +23,6 @@ use crate::supervisor;
 
 /// How often the schedule is checked, and the metric updated for manual backups.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-
-/// How long a new cluster runs before its first backup, which would otherwise be empty.
-const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(600);
 
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(60);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
@@ -129,10 +126,9 @@ impl Scheduler {
         let mut backoff =
             Backoff::new(MIN_RETRY_DELAY.min(interval), MAX_RETRY_DELAY.min(interval));
 
-        let mut earliest_attempt = clock.monotonic();
-        if History::read(&self.data_dir).last_scheduled.is_none() {
-            earliest_attempt += FIRST_BACKUP_DELAY.min(interval);
-        }
+        let host_age = history::host_age(&self.data_dir, clock.now());
+        let delay = History::read(&self.data_dir).initial_delay(host_age);
+        let mut earliest_attempt = clock.monotonic() + delay.min(interval);
 
         loop {
             let history = History::read(&self.data_dir);
