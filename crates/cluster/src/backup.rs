@@ -27,7 +27,7 @@ use wire::etcdserverpb::cluster_client::ClusterClient;
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
 use crate::recorded_members::recorded_members;
-use crate::settings::{BackupConfig, Settings};
+use crate::settings::{BackupConfig, Overrides, Settings};
 use crate::store_membership;
 use archive::{Backup, Manifest};
 use encryption::Encryption;
@@ -115,6 +115,27 @@ pub fn create(
 
     History::update(data_dir, |history| history.last_success = Some(manifest.created_at));
     Ok(CreatedBackup { path, manifest, is_up_to_date })
+}
+
+/// Takes and uploads a backup with the current keys, because restoring an earlier one would bring
+/// back the keys that a rotation has replaced. Returns `None` if this host takes no automatic backups.
+///
+/// # Errors
+/// If the backup or the upload fails.
+pub fn create_after_rotation(data_dir: &DataDir) -> anyhow::Result<Option<CreatedBackup>> {
+    let settings = Settings::load(data_dir, &Overrides::default())?;
+    if settings.backup.interval_s == 0 || !settings.cluster.store_endpoints.is_empty() {
+        return Ok(None);
+    }
+
+    let encryption = Encryption::from_config(&settings.backup);
+    let options = CreateOptions { trigger: Trigger::Rotation, output: None, encryption };
+    let created = create(data_dir, &settings, &options)?;
+
+    if !settings.backup.s3.url.is_empty() {
+        s3::upload(&created.path, &settings.backup)?;
+    }
+    Ok(Some(created))
 }
 
 /// Lists the backups in the backup directory, oldest first.

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use auth::cert_dir::{read_pair, write_file, write_pair};
 use auth::pki::{CertKeyPair, Subject};
 use auth::previous_certificate::key_matches;
@@ -159,23 +159,18 @@ impl NodeCredentials {
         credentials.config.write(data_dir)
     }
 
-    /// Checks that the cluster at `server`, whose CA has one of the comma-separated fingerprints in
-    /// `ca_hash`, is the one that this host's CA belongs to, if it still has that.
-    pub(crate) fn check_same_cluster(&self, server: &str, ca_hash: &str) -> anyhow::Result<()> {
-        let Ok(ca) = self.ca() else { return Ok(()) };
+    /// Returns whether the cluster at `server`, whose CA has one of the comma-separated fingerprints
+    /// in `ca_hash`, has this host's CA or its successor. It also does if this host has lost its CA.
+    pub(crate) fn trusts_cluster(&self, server: &str, ca_hash: &str) -> anyhow::Result<bool> {
+        let Ok(ca) = self.ca() else { return Ok(true) };
         let own = auth::ca_bundle::fingerprints(&ca);
         if ca_hash.split(',').any(|hash| own.contains(&hash.to_lowercase())) {
-            return Ok(());
+            return Ok(true);
         }
 
         // The CA may have been rotated while this host was off. The old one has signed the new one.
         let (host, port) = crate::host_address::parse_server(server)?;
-        ensure!(
-            auth::pubkey_pin::fetch_chain(&host, port, &ca).is_ok(),
-            "{} belongs to another cluster. Run 'ironclad down --purge' first",
-            self.data_dir.dir().display()
-        );
-        Ok(())
+        Ok(auth::pubkey_pin::fetch_chain(&host, port, &ca).is_ok())
     }
 
     /// Returns a channel to the API server that authenticates with the named certificate.
@@ -473,6 +468,13 @@ impl NodeCredentials {
 struct RequestRejected {
     user: String,
     message: String,
+}
+
+/// Returns whether the cluster rejected a join because the Node is still Ready, and the previous
+/// certificate, which would prove that this host is that node, is from a CA that it does not know.
+pub(crate) fn is_from_unknown_ca(error: &anyhow::Error) -> bool {
+    let reason = previous_certificate::ProofError::UnknownIssuer.to_string();
+    error.downcast_ref::<RequestRejected>().is_some_and(|error| error.message.contains(&reason))
 }
 
 fn is_expired(pair: &CertKeyPair, clock: &daemon::Clock) -> bool {

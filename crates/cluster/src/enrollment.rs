@@ -10,7 +10,7 @@ use crate::control_plane::{
 };
 use crate::control_plane_keys::{ControlPlaneKeys, KEYS_NAMESPACE, KEYS_PREFIX};
 use crate::control_plane_keys::{JoinToken, split_token};
-use crate::credentials::{NodeCredentials, trust};
+use crate::credentials::{NodeCredentials, is_from_unknown_ca, trust};
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
 use crate::doctor::{self, ClusterCidrs, Phase};
@@ -22,16 +22,22 @@ use anyhow::{Context as _, bail, ensure};
 use auth::pki::Subject;
 use client::Client;
 use daemon::net::tls::{ClientIdentity, ClientTls};
-use daemon::{Context, outln};
+use daemon::{Channel, Context, outln};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use std::net::IpAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// The environment variable that may hold the join token.
 const TOKEN_VARIABLE: &str = "IRONCLAD_TOKEN";
+
+/// How often, and how many times, a worker asks for its name back. By default, a Node becomes
+/// NotReady after about a minute.
+const NOT_READY_INTERVAL: Duration = Duration::from_secs(10);
+const NOT_READY_ATTEMPTS: usize = 18;
 
 /// The parameters for joining a cluster, as `ironclad token create` prints them.
 #[derive(Debug, Clone)]
@@ -133,23 +139,14 @@ pub(crate) fn enroll(
 
     runtime.block_on(async {
         let ctx = Context::new(CancellationToken::new());
-        let tls = ClientTls { ca: ca.clone(), identity: None, server_name: None };
-        let channel = daemon::net::channel::connect(&url, Some(&tls))?;
-        let channel = daemon::net::channel::with_bearer_token(channel, token)?;
+        let channel = connect_with_token(&url, &ca, token)?;
         let client = Client::new(channel.clone(), "ironclad-join");
-        let info = client.get::<ConfigMap>(CLUSTER_INFO_NAMESPACE, CLUSTER_INFO).await;
-        let info = info.map_err(|error| match error.code() {
-            401 => anyhow::anyhow!(
-                "the join token is invalid or has expired. Create a new one with 'ironclad \
-                     token create'"
-            ),
-            _ => anyhow::Error::from(error).context("cannot read the cluster-info ConfigMap"),
-        })?;
+        let info = read_cluster_info(&client).await?;
 
         // During a rotation, the cluster has another CA besides the pinned one.
         let bundle = trust::confirmed_bundle(&info, &ca, vec![url.clone()], &ctx).await?;
         let ca = bundle.unwrap_or(ca);
-        let data = info.data.unwrap_or_default();
+        let data = info.data.clone().unwrap_or_default();
         let required_value = |key: &str| {
             data.get(key)
                 .cloned()
@@ -185,7 +182,8 @@ pub(crate) fn enroll(
         // store as a learner.
         data_dir.prepare()?;
         if !invitation.control_plane {
-            return NodeCredentials::enroll(data_dir, config, &ca, channel, &ctx).await;
+            NodeCredentials::enroll(data_dir, config, &ca, channel, &ctx).await?;
+            return trust::record_cluster(data_dir, &info);
         }
         let keys = download_shared_keys(&client, token, key).await?;
         keys.write(data_dir, &ca)?;
@@ -215,12 +213,32 @@ pub(crate) fn enroll(
     Ok(())
 }
 
-/// Checks that `invitation` would admit a control-plane host, without changing anything.
-pub(crate) fn check_control_plane_token(invitation: &Invitation) -> anyhow::Result<()> {
+/// Returns a channel that verifies the server with `ca`, and authenticates with a join token.
+fn connect_with_token(url: &str, ca: &str, token: &str) -> anyhow::Result<Channel> {
+    let tls = ClientTls { ca: ca.to_owned(), identity: None, server_name: None };
+    let channel = daemon::net::channel::connect(url, Some(&tls))?;
+    daemon::net::channel::with_bearer_token(channel, token)
+}
+
+async fn read_cluster_info(client: &Client) -> anyhow::Result<ConfigMap> {
+    let info = client.get::<ConfigMap>(CLUSTER_INFO_NAMESPACE, CLUSTER_INFO).await;
+    info.map_err(|error| match error.code() {
+        401 => anyhow::anyhow!(
+            "the join token is invalid or has expired. Create a new one with 'ironclad token create'"
+        ),
+        _ => anyhow::Error::from(error).context("cannot read the cluster-info ConfigMap"),
+    })
+}
+
+/// Calls the cluster of `invitation` with its token, after verifying the cluster's CA.
+fn call_cluster<T>(
+    invitation: &Invitation,
+    call: impl AsyncFnOnce(Client, JoinToken<'_>) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let server = invitation.server.as_deref().context("--server is missing")?;
     let ca_hash = invitation.ca_hash.as_deref().context("--ca-hash is missing")?;
     let token = invitation.token()?;
-    let JoinToken { token, key } = split_token(&token);
+    let token = split_token(&token);
 
     let (host, port) = parse_server(server)?;
     let ca = auth::pubkey_pin::fetch_pinned_ca(&host, port, ca_hash)
@@ -228,11 +246,15 @@ pub(crate) fn check_control_plane_token(invitation: &Invitation) -> anyhow::Resu
     let url = format!("https://{}:{port}", host_address::url_host(&host));
 
     daemon::block_on(async {
-        let tls = ClientTls { ca, identity: None, server_name: None };
-        let channel = daemon::net::channel::connect(&url, Some(&tls))?;
-        let channel = daemon::net::channel::with_bearer_token(channel, token)?;
+        let channel = connect_with_token(&url, &ca, token.token)?;
+        call(Client::new(channel, "ironclad-join"), token).await
+    })
+}
 
-        let keys = download_shared_keys(&Client::new(channel, "ironclad-join"), token, key).await;
+/// Checks that `invitation` would admit a control-plane host, without changing anything.
+pub(crate) fn check_control_plane_token(invitation: &Invitation) -> anyhow::Result<()> {
+    call_cluster(invitation, async |client, JoinToken { token, key }| {
+        let keys = download_shared_keys(&client, token, key).await;
         keys.map(drop).context("this host must join again, with a new control-plane token")
     })
 }
@@ -315,11 +337,20 @@ pub(crate) fn rejoin(
     else {
         return Ok(false);
     };
-    joined.check_same_cluster(server, ca_hash)?;
+    let is_trusted = joined.trusts_cluster(server, ca_hash)?;
 
     // Control-plane hosts have the CA's key and issue their own certificates.
     if joined.config.initial_cluster.is_some() {
+        ensure!(
+            is_trusted,
+            "{} belongs to another cluster. Run 'ironclad down --purge' first. If it is the same \
+             cluster, restored from a backup, pass the restored host's own IP address as --server",
+            data_dir.dir().display()
+        );
         return Ok(false);
+    }
+    if !is_trusted {
+        check_restored_cluster(invitation, data_dir)?;
     }
     ensure!(
         !invitation.control_plane,
@@ -328,8 +359,8 @@ pub(crate) fn rejoin(
         joined.config.node
     );
 
-    let Err(error) = enroll(invitation, cluster, data_dir) else { return Ok(true) };
-    if joined.check_node_certificate().is_err() {
+    let Err(error) = enroll_again(invitation, cluster, data_dir) else { return Ok(true) };
+    if !is_trusted || is_from_unknown_ca(&error) || joined.check_node_certificate().is_err() {
         return Err(error);
     }
 
@@ -346,4 +377,45 @@ pub(crate) fn rejoin(
     config.servers.insert(0, url);
     config.write(data_dir)?;
     Ok(true)
+}
+
+/// Checks that a cluster whose CA this worker does not know is its own, restored from a backup from
+/// before a rotation of the CA.
+fn check_restored_cluster(invitation: &Invitation, data_dir: &DataDir) -> anyhow::Result<()> {
+    let info = call_cluster(invitation, async |client, _| read_cluster_info(&client).await);
+    ensure!(
+        trust::is_recorded_cluster(data_dir, &info?),
+        "{} belongs to another cluster. Run 'ironclad down --purge' first. If it is the same \
+         cluster with another CA, delete {} instead, and repeat this command",
+        data_dir.dir().display(),
+        data_dir.pki().join("ca.crt").display()
+    );
+    Ok(())
+}
+
+/// Enrolls a worker that has joined before. If the cluster does not know the CA of its certificate,
+/// the worker can have its name back only once its Node is NotReady, so this waits for that.
+fn enroll_again(
+    invitation: &Invitation,
+    cluster: &ClusterConfig,
+    data_dir: &DataDir,
+) -> anyhow::Result<()> {
+    let mut result = enroll(invitation, cluster, data_dir);
+    if result.as_ref().is_err_and(is_from_unknown_ca) {
+        outln!(
+            "The cluster does not know this node's certificate. Waiting until its Node is NotReady."
+        );
+    }
+
+    for _ in 0..NOT_READY_ATTEMPTS {
+        if !result.as_ref().is_err_and(is_from_unknown_ca) {
+            break;
+        }
+        daemon::block_on(async {
+            tokio::time::sleep(NOT_READY_INTERVAL).await;
+            Ok(())
+        })?;
+        result = enroll(invitation, cluster, data_dir);
+    }
+    result
 }

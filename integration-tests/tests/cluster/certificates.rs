@@ -27,10 +27,13 @@ const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: web}, \
     spec: {nodeName: n4, containers: [{name: web, image: 'ironclad/demo:0.1.0'}]}}";
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let mut trials = host::trials(vec![(
-        "root_node_certificate_rotate_ca_keeps_the_cluster_available",
-        rotate_ca_keeps_the_cluster_available,
-    )]);
+    let mut trials = host::trials(vec![
+        (
+            "root_node_certificate_rotate_ca_keeps_the_cluster_available",
+            rotate_ca_keeps_the_cluster_available,
+        ),
+        ("root_node_hosts_rejoin_after_a_restore_reverts_the_ca", restore_reverts_the_ca),
+    ]);
     trials.extend([
         host::trial("certificate_revoke_admin_revokes_every_copy", revoke_admin_revokes_copies),
         host::trial("certificate_rotation_retires_old_tokens", rotation_retires_old_tokens),
@@ -174,7 +177,8 @@ fn rotate_ca_waits_for_a_node() -> anyhow::Result<()> {
 
     expect_output(cli, "certificate rotate-ca --timeout 2m", "node absent: start it")?;
     expect_error(cli("certificate rotate-ca --finish"), "still depend on the old CA")?;
-    expect_output(cli, "certificate rotate-ca --finish --force", "is retired").map(drop)
+    expect_output(cli, "certificate rotate-ca --finish --force", "is retired")?;
+    expect_output(cli, "backup list", "rotation").map(drop)
 }
 
 /// Starts `rotate-ca` on `host`, and kills it with SIGKILL when it announces `step`.
@@ -287,4 +291,48 @@ fn rotate_ca_keeps_the_cluster_available() -> anyhow::Result<()> {
     on_first("certificate revoke-admin")?;
     expect_error(run_as(on_worker, &new_kubeconfigs[0], "get nodes"), "forbidden")?;
     late.expect_quorum()
+}
+
+fn restore_reverts_the_ca() -> anyhow::Result<()> {
+    let [first, second, worker, stranger] = &Host::start_network()?;
+    let on_first: Cli = &|line| first.ironclad(&words(line));
+    let join_worker = |via: &Host| {
+        let join = via.ironclad(&["token", "create"])?;
+        worker.ironclad(&words(&format!(
+            "{} --detach --node-name n4",
+            join.trim_start_matches("ironclad")
+        )))
+    };
+
+    second.join_control_plane(first)?;
+    join_worker(first)?;
+    apply(on_first, POD)?;
+    on_first("wait --for=condition=Ready pod/web --timeout 90s")?;
+    let container =
+        || on_first("get pod web -o jsonpath={.status.containerStatuses[0].containerID}");
+    let old_container = container()?;
+
+    let scratch = tempfile::tempdir()?;
+    let backup = scratch.path().join("backup.tar.gz").display().to_string();
+    on_first(&format!("backup create --output {backup}"))?;
+    on_first("certificate rotate-ca --timeout 3m")?;
+    on_first("certificate rotate-ca --finish --timeout 3m")?;
+
+    second.ironclad(&["down"])?;
+    on_first("down")?;
+    expect_output(on_first, &format!("restore {backup}"), "the backup has another CA")?;
+    on_first("up --detach")?;
+
+    // An unknown CA alone does not make a cluster this worker's own.
+    stranger.ironclad(&["up", "--detach", "--no-node"])?;
+    expect_error(join_worker(stranger), "belongs to another cluster")?;
+
+    second.join_control_plane(first)?;
+    second.expect_quorum()?;
+    join_worker(first)?;
+    host::block_on(eventually("the worker serves logs", async || {
+        expect_output(on_first, "logs web", "listening on port").map(drop)
+    }))?;
+    ensure!(container()? == old_container, "the pod restarted");
+    Ok(())
 }

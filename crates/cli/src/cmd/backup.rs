@@ -231,6 +231,7 @@ pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
     outln!("Restoring {}", args.source.source);
     print_manifest(&manifest);
 
+    let warnings = restore::rotation_warnings(&data_dir, &backup);
     let recovered = restore::run(&data_dir, backup, RestoreOptions { force: args.force })?;
     outln!("Restored {} keys. The contents of volumes were not restored.", recovered.keys);
     if !is_new_host {
@@ -243,13 +244,16 @@ pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
             path.display()
         );
     }
+    for warning in warnings {
+        outln!("Warning: {warning}");
+    }
     print_next_steps(&data_dir, &recovered);
 
     if let Some(address) = manifest.address.filter(|_| is_new_host) {
         outln!(
             "Workers reconnect by themselves if this host has the address {address}, or the DNS name \
-             or virtual IP that they joined.\nOtherwise run the command from 'ironclad token \
-             create' on each worker. Their pods keep running."
+             or virtual IP that they joined.\nOtherwise, or if the CA was rotated after this backup, \
+             run the command from 'ironclad token create' on each worker. Their pods keep running."
         );
     }
     Ok(())

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use cluster::admin_credentials;
 use cluster::certificates::coordinator::{self, KeyKind, RotateOptions};
 use cluster::certificates::{self, CertificateInfo};
@@ -119,10 +120,20 @@ fn rotate(args: &RotateArgs, kind: KeyKind) -> anyhow::Result<()> {
     let options =
         RotateOptions { kind, finish: args.finish, force: args.force, timeout: args.timeout };
 
+    let data_dir = args.host.data_dir();
     block_on(async {
         let ctx = Context::new(CancellationToken::new());
-        coordinator::rotate(&args.host.data_dir(), options, &ctx).await
-    })
+        coordinator::rotate(&data_dir, options, &ctx).await
+    })?;
+
+    let backup = cluster::backup::create_after_rotation(&data_dir).context(
+        "the rotation succeeded, but the backup with the new key failed. Take one with 'ironclad backup create'",
+    )?;
+    match backup {
+        Some(backup) => outln!("Took a backup with the new key: {}", backup.path.display()),
+        None => outln!("Take a backup now. Restoring an earlier one would bring back the old key."),
+    }
+    Ok(())
 }
 
 fn revoke_admin(data_dir: &DataDir) -> anyhow::Result<()> {

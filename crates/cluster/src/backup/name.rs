@@ -26,6 +26,8 @@ pub enum Trigger {
     Scheduled,
     /// Another release was about to open the store.
     Upgrade,
+    /// The CA or the service account key was rotated.
+    Rotation,
 }
 
 impl Trigger {
@@ -36,6 +38,7 @@ impl Trigger {
             Self::Manual => "manual",
             Self::Scheduled => "scheduled",
             Self::Upgrade => "upgrade",
+            Self::Rotation => "rotation",
         }
     }
 }
@@ -90,7 +93,7 @@ impl BackupName {
         let (rest, trigger) = rest.rsplit_once('-')?;
         let (node, time) = rest.rsplit_once('-')?;
 
-        let triggers = [Trigger::Manual, Trigger::Scheduled, Trigger::Upgrade];
+        let triggers = [Trigger::Manual, Trigger::Scheduled, Trigger::Upgrade, Trigger::Rotation];
         let time = DateTime::strptime(TIME_FORMAT, time).ok()?;
         Some(Self {
             cluster: cluster.to_owned(),

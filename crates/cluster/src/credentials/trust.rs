@@ -16,12 +16,17 @@ use serde_json::json;
 
 use super::NodeCredentials;
 use crate::data_dir::join_config::JoinConfig;
+use crate::data_dir::{DataDir, write_if_changed};
 use crate::host_address::parse_server;
 use crate::kubeconfig::{self, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
 
 /// The Node annotation that identifies the CA bundle that the node runs with. It is set only when
 /// all of the node's certificates come from the first CA in that bundle.
 pub(crate) const BUNDLE_ANNOTATION: &str = "ironclad.io/ca-bundle";
+
+/// The file in a worker's PKI directory with the UID of `cluster-info`. It identifies the cluster
+/// even if a restore has brought back a CA that the worker does not know.
+const CLUSTER_UID_FILE: &str = "cluster-uid";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -75,6 +80,18 @@ pub(crate) async fn confirmed_bundle(
     Ok(ctx.tasks.spawn_blocking(confirm).await?)
 }
 
+/// Records that this worker belongs to the cluster of `cluster_info`.
+pub(crate) fn record_cluster(data_dir: &DataDir, cluster_info: &ConfigMap) -> anyhow::Result<()> {
+    let uid = cluster_info.metadata.uid.as_deref().context("cluster-info has no UID")?;
+    write_if_changed(&data_dir.pki().join(CLUSTER_UID_FILE), uid).map(drop)
+}
+
+/// Returns whether this worker has recorded the cluster of `cluster_info`.
+pub(crate) fn is_recorded_cluster(data_dir: &DataDir, cluster_info: &ConfigMap) -> bool {
+    let recorded = std::fs::read_to_string(data_dir.pki().join(CLUSTER_UID_FILE));
+    recorded.is_ok_and(|uid| Some(uid) == cluster_info.metadata.uid)
+}
+
 /// Returns whether a server with this certificate `chain` runs with `bundle`.
 fn confirms(chain: &str, bundle: &str) -> bool {
     chain.ends_with(bundle) && ca_bundle::is_issued_by(chain, bundle)
@@ -86,6 +103,9 @@ impl NodeCredentials {
         let client = self.client()?;
         let info = client.get::<ConfigMap>(CLUSTER_INFO_NAMESPACE, CLUSTER_INFO);
         let info = tokio::time::timeout(REQUEST_TIMEOUT, info).await??;
+        if let Err(error) = record_cluster(&self.data_dir, &info) {
+            tracing::debug!(%error, "failed to record the cluster's UID");
+        }
 
         let urls = JoinConfig::read(&self.data_dir)?.context("member.json is missing")?.servers;
         confirmed_bundle(&info, &self.ca()?, urls, ctx).await

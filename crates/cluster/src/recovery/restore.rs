@@ -40,6 +40,30 @@ pub fn check_host(data_dir: &DataDir) -> anyhow::Result<()> {
     check_stopped(data_dir)
 }
 
+/// Returns a warning for each key that this host has rotated since `backup` was taken.
+#[must_use]
+pub fn rotation_warnings(data_dir: &DataDir, backup: &Backup) -> Vec<&'static str> {
+    let warnings = [
+        (
+            "ca.key",
+            "the backup has another CA than this host had, so a retired CA may be trusted again. \
+             Export kubeconfigs again, and run the command from 'ironclad token create' on each \
+             worker, which keeps its pods. Then repeat 'ironclad certificate rotate-ca'.",
+        ),
+        (
+            "sa.key",
+            "the backup has another service account key than this host had. Restart the pods that \
+             call the API, and repeat 'ironclad certificate rotate-service-account-key'.",
+        ),
+    ];
+
+    let differs = |file: &str| {
+        let local = std::fs::read(data_dir.pki().join(file)).ok();
+        local.is_some_and(|key| backup.files.get(&format!("{PKI_DIR}/{file}")) != Some(&key))
+    };
+    warnings.into_iter().filter(|(file, _)| differs(file)).map(|(_, warning)| warning).collect()
+}
+
 /// Restores a verified backup. The host becomes the only control-plane member.
 ///
 /// # Errors
