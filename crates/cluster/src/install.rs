@@ -719,8 +719,13 @@ pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
         files.extend(
             [ENVIRONMENT_FILE, GENERATED_FILE, RESTART_PENDING_FILE, LOG_DIR].map(str::to_owned),
         );
-        files.push(format!("{CONFIG_DIR}/pki"));
         files.push(DNS_RUNTIME_DIR.to_owned());
+
+        if target.dry_run {
+            files.push(format!("{CONFIG_DIR}/pki"));
+        } else if target.resolve(CONFIG_DIR).exists() {
+            purge::delete_installed_pki(&target.resolve(CONFIG_DIR))?;
+        }
     }
 
     for file in files.iter().map(|file| target.resolve(file)).filter(|file| file.exists()) {

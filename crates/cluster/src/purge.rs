@@ -11,7 +11,9 @@ use std::{fmt, fs};
 use anyhow::Context as _;
 use daemon::mounts::{MountTable, remove_tree};
 
-use crate::data_dir::ownership::{MANAGED_DIRECTORIES, MANAGED_FILES, MARKER_FILE, Marker};
+use crate::data_dir::ownership::{
+    self, MANAGED_DIRECTORIES, MANAGED_FILES, MARKER_FILE, Marker, Origin,
+};
 use crate::data_dir::{BACKUP_DIRECTORY, DataDir, OLD_DATA_PREFIX, RECOVERY_STAGING_DIR};
 
 /// The local-path provisioner names each volume's directory `pvc-<uid of the PVC>`.
@@ -93,10 +95,29 @@ pub(crate) fn delete_files(
             data_dir.store_dir().display()
         );
     }
+    if data_dir.dir().join("pki").exists() {
+        outln!(
+            "Move your keys and certificates out of {dir}/pki before you start a new cluster here."
+        );
+    }
     if kept.iter().any(|kept| kept.reason == Reason::Volume) {
         outln!(
             "To delete the volumes too: ironclad down --purge --delete-volumes --data-dir {dir}"
         );
+    }
+    Ok(())
+}
+
+/// Deletes the keys and certificates that `ironclad install` put into `config_dir`, and prints what
+/// was kept.
+pub(crate) fn delete_installed_pki(config_dir: &Path) -> anyhow::Result<()> {
+    let marker = Marker::default();
+    let mut purge = Purge::new(config_dir, &marker)?;
+    let deleted = purge.delete_managed_directory(Path::new("pki"));
+    deleted.with_context(|| format!("cannot delete the keys in {}", config_dir.display()))?;
+
+    for KeptPath { reason, path } in &purge.kept {
+        outln!("Kept {} ({reason}).", path.display());
     }
     Ok(())
 }
@@ -111,16 +132,15 @@ struct Purge<'a> {
 }
 
 impl<'a> Purge<'a> {
+    fn new(dir: &Path, marker: &'a Marker) -> io::Result<Self> {
+        Ok(Self { dir: dir.canonicalize()?, marker, mounts: MountTable::read()?, kept: Vec::new() })
+    }
+
     fn run(dir: &Path, marker: &'a Marker, options: PurgeOptions) -> io::Result<Vec<KeptPath>> {
-        let mut purge = Self {
-            dir: dir.canonicalize()?,
-            marker,
-            mounts: MountTable::read()?,
-            kept: Vec::new(),
-        };
+        let mut purge = Self::new(dir, marker)?;
 
         for name in MANAGED_DIRECTORIES {
-            purge.delete_managed_directory(name)?;
+            purge.delete_managed_directory(Path::new(name))?;
         }
         for name in MANAGED_FILES {
             purge.delete_managed_file(name)?;
@@ -148,16 +168,19 @@ impl<'a> Purge<'a> {
         Ok(purge.kept)
     }
 
-    /// Deletes the contents of a managed directory, except entries that predate Ironclad.
-    fn delete_managed_directory(&mut self, name: &str) -> io::Result<()> {
-        let path = self.dir.join(name);
+    /// Deletes what Ironclad created in a managed directory.
+    fn delete_managed_directory(&mut self, relative: &Path) -> io::Result<()> {
+        let path = self.dir.join(relative);
 
         for entry in self.list_if_safe(&path)? {
-            let relative = entry.strip_prefix(&self.dir).unwrap_or(&entry);
-            if self.marker.preexisting.contains(relative) {
-                self.keep(entry, Reason::NotOurs);
-            } else {
-                self.delete_tree(&entry)?;
+            let relative = relative.join(entry.file_name().unwrap_or_default());
+            match ownership::origin(&relative) {
+                _ if self.marker.preexisting.contains(&relative) => {
+                    self.keep(entry, Reason::NotOurs)
+                }
+                Origin::Ironclad => self.delete_tree(&entry)?,
+                Origin::Mixed => self.delete_managed_directory(&relative)?,
+                Origin::User => self.keep(entry, Reason::NotOurs),
             }
         }
 

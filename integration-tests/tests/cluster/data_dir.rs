@@ -71,7 +71,14 @@ fn purge_keeps_foreign_files() -> anyhow::Result<()> {
     let dir = cluster.dir();
     create_file(&dir.join("node/index.js"))?;
     cluster.up()?;
-    create_file(&dir.join("notes.txt"))?;
+    let added = [
+        "node/static-pods/a.yaml",
+        "notes.txt",
+        "pki/ca.key.bak",
+        "pki/store/notes",
+        "store/dump.db",
+    ];
+    added.iter().try_for_each(|file| create_file(&dir.join(file)))?;
     create_file(&dir.join("local-path/pvc-1/table.db"))?;
     fs::create_dir(dir.join("local-path/pvc-empty"))?;
 
@@ -79,14 +86,14 @@ fn purge_keeps_foreign_files() -> anyhow::Result<()> {
 
     ensure!(output.contains("pvc-1 (local-path volume with data)"), "{output}");
     ensure!(!dir.join("local-path/pvc-empty").exists());
-    let expected =
-        [".ironclad-data-dir", "local-path/pvc-1/table.db", "node/index.js", "notes.txt"];
+    let foreign = [&["node/index.js"][..], &added].concat();
+    let expected = [&[".ironclad-data-dir", "local-path/pvc-1/table.db"][..], &foreign].concat();
     ensure!(files_in(dir)? == expected, "{:?}", files_in(dir)?);
 
     // Volumes are deleted only on request, and foreign files never.
     cluster.run_cli(&["down", "--purge", "--delete-volumes"])?;
 
-    ensure!(files_in(dir)? == ["node/index.js", "notes.txt"], "{:?}", files_in(dir)?);
+    ensure!(files_in(dir)? == foreign, "{:?}", files_in(dir)?);
     Ok(())
 }
 
@@ -107,7 +114,7 @@ fn purge_stops_at_mounts() -> anyhow::Result<()> {
 
     let cluster = Cluster::from_dir(link.clone()).with_args(&["--no-node"]);
     cluster.up()?;
-    symlink(&disk, target.join("pki/elsewhere"))?;
+    symlink(&disk, target.join("pki/restored"))?;
     let mount_points = ["local-path", "store/snapshots/my disk"].map(|name| target.join(name));
     for mount_point in &mount_points {
         fs::create_dir(mount_point)?;

@@ -3,6 +3,7 @@
 //! `ironclad down --purge` works only on a marked directory, and deletes only what Ironclad created.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -10,12 +11,67 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
+use super::{OLD_DATA_PREFIX, RECOVERY_STAGING_DIR};
+
 /// Name of the marker file in the data directory.
 pub const MARKER_FILE: &str = ".ironclad-data-dir";
 
 /// Directories that Ironclad creates in a data directory, in the order in which a purge deletes
 /// them. The PKI is last: while it exists, an interrupted purge cannot be started as a new cluster.
 pub(crate) const MANAGED_DIRECTORIES: [&str; 3] = ["node", "store", "pki"];
+
+/// The names, without their extensions, of what Ironclad creates in each managed directory.
+const MANAGED_ENTRIES: [(&str, &str); 5] = [
+    (
+        "node",
+        "containerd device-plugins dns-zone exec logs network pins plugins plugins_registry pods \
+         pulls resource_claims",
+    ),
+    ("store", "incomplete log member snapshots state"),
+    (
+        "pki",
+        "admin apiserver ca ca-cross-signed cluster-id cluster-uid controller-manager dns \
+         encryption ingress migrating node node-serving proxy restored rotation-serial sa \
+         scheduler store",
+    ),
+    ("pki/encryption", "keys"),
+    ("pki/store", "address ca member"),
+];
+
+/// The extensions of those entries and of their temporary files.
+const MANAGED_EXTENSIONS: [&str; 10] =
+    ["", "creating", "crt", "end", "json", "key", "mark", "new", "unfinished", "yaml"];
+
+/// Who created an entry of a managed directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// Ironclad created it, and everything below it.
+    Ironclad,
+    /// It is itself a managed directory, which may also have the user's files.
+    Mixed,
+    User,
+}
+
+/// Judges an entry of a managed directory by its path relative to the data directory.
+pub(crate) fn origin(entry: &Path) -> Origin {
+    let text = |part: Option<&OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
+    let names_in =
+        |dir: &Path| MANAGED_ENTRIES.iter().find(|(managed, _)| dir == Path::new(managed));
+    if names_in(entry).is_some() {
+        return Origin::Mixed;
+    }
+
+    let stem = text(entry.file_stem());
+    let extension = text(entry.extension());
+    let names = entry.parent().and_then(names_in).map_or("", |(_, names)| names);
+    let has_our_name = names.split(' ').any(|name| name == stem)
+        && (MANAGED_EXTENSIONS.contains(&&*extension) || extension.starts_with("damaged-"));
+
+    // A recovery stages files here, and sets old ones aside if this is another file system.
+    let is_from_recovery =
+        stem == RECOVERY_STAGING_DIR || stem.starts_with(&format!(".{OLD_DATA_PREFIX}"));
+    if has_our_name || is_from_recovery { Origin::Ironclad } else { Origin::User }
+}
 
 /// Files that Ironclad creates in a data directory. Each may have a temporary `.new` sibling.
 pub(crate) const MANAGED_FILES: [&str; 19] = [
