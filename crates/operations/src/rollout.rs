@@ -18,6 +18,16 @@ const CHANGE_CAUSE_ANNOTATION: &str = "kubernetes.io/change-cause";
 const RESTARTED_AT_ANNOTATION: &str = "kubectl.kubernetes.io/restartedAt";
 const POD_TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
 
+/// Annotations that describe one Deployment or ReplicaSet, and not the revision that it runs.
+const BOOKKEEPING_ANNOTATIONS: [&str; 6] = [
+    "kubectl.kubernetes.io/last-applied-configuration",
+    REVISION_ANNOTATION,
+    "deployment.kubernetes.io/revision-history",
+    "deployment.kubernetes.io/desired-replicas",
+    "deployment.kubernetes.io/max-replicas",
+    "deprecated.deployment.rollback.to",
+];
+
 /// An error from a rollout operation.
 #[derive(Debug, thiserror::Error)]
 pub enum RolloutError {
@@ -50,7 +60,8 @@ pub struct Revision {
     pub revision: i64,
     /// The `kubernetes.io/change-cause` annotation.
     pub cause: Option<String>,
-    /// The strategic merge patch that restores the revision's `spec.template`.
+    /// The strategic merge patch that restores the revision's `spec.template` and, for a Deployment,
+    /// its annotations.
     pub patch: serde_json::Value,
 }
 
@@ -120,7 +131,7 @@ impl Workload {
             let entry = parse(entry)?;
             let owner = meta::controller(&entry).and_then(|owner| owner.str_at(&["uid"]));
             if owner == Some(meta::uid(&workload)) {
-                revisions.extend(read_revision(&entry));
+                revisions.extend(read_revision(&entry, &workload));
             }
         }
 
@@ -176,7 +187,7 @@ fn parse(object: &wire::apiserver::Object) -> Result<Value, client::Error> {
 }
 
 /// Reads the revision that a ControllerRevision or ReplicaSet records.
-fn read_revision(entry: &Value) -> Option<Revision> {
+fn read_revision(entry: &Value, workload: &Value) -> Option<Revision> {
     let cause = meta::annotation(entry, CHANGE_CAUSE_ANNOTATION).map(str::to_owned);
     if let Some(data) = entry.get("data") {
         return Some(Revision {
@@ -191,5 +202,42 @@ fn read_revision(entry: &Value) -> Option<Revision> {
     template["metadata"]["labels"].as_object_mut()?.remove(POD_TEMPLATE_HASH_LABEL);
     template["$patch"] = "replace".into();
 
-    Some(Revision { revision, cause, patch: json!({"spec": {"template": template}}) })
+    // A null deletes an annotation that only later revisions have.
+    let mut annotations = serde_json::Map::new();
+    for (key, _) in workload["metadata"]["annotations"].members() {
+        annotations.insert(key.to_owned(), serde_json::Value::Null);
+    }
+    for (key, value) in entry["metadata"]["annotations"].members() {
+        annotations.insert(key.to_owned(), value.into());
+    }
+    annotations.retain(|key, _| !BOOKKEEPING_ANNOTATIONS.contains(&key.as_str()));
+
+    let patch = json!({"metadata": {"annotations": annotations}, "spec": {"template": template}});
+    Some(Revision { revision, cause, patch })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deployment_rollback_restores_the_annotations_of_the_revision() {
+        let object = |annotations| {
+            let template = json!({"metadata": {"labels": {}}});
+            let json =
+                json!({"metadata": {"annotations": annotations}, "spec": {"template": template}});
+            apimachinery::codec::json::parse(json.to_string().as_bytes()).unwrap()
+        };
+        let replica_set =
+            object(json!({REVISION_ANNOTATION: "1", CHANGE_CAUSE_ANNOTATION: "good"}));
+        let deployment =
+            object(json!({REVISION_ANNOTATION: "2", CHANGE_CAUSE_ANNOTATION: "bad", "new": "x"}));
+
+        let patch = read_revision(&replica_set, &deployment).unwrap().patch;
+
+        assert_eq!(
+            patch["metadata"]["annotations"],
+            json!({CHANGE_CAUSE_ANNOTATION: "good", "new": null})
+        );
+    }
 }
