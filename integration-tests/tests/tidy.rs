@@ -64,6 +64,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "cli",
         &[
+            "api",
             "apimachinery",
             "auth",
             "client",

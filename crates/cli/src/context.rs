@@ -17,6 +17,9 @@ use wire::apiserver::placement_client::PlacementClient;
 use cluster::connection::ClusterSelection;
 use cluster::data_dir::DataDir;
 
+/// The name under which the CLI owns fields.
+pub(crate) const FIELD_MANAGER: &str = "ironclad";
+
 /// Maximum size of a streamed message.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
@@ -101,7 +104,7 @@ impl Session {
         let namespace = target.namespace.clone().or(cluster.connection.namespace);
 
         Ok(Self {
-            client: Client::new(channel.clone(), "ironclad"),
+            client: Client::new(channel.clone(), FIELD_MANAGER),
             namespace: namespace.unwrap_or_else(|| "default".to_owned()),
             local: cluster.local,
             channel,

@@ -38,6 +38,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         &missing,
         vec![
             ("root_node_every_subcommand_runs", every_subcommand_runs),
+            ("root_cli_apply_removes_fields_that_kubectl_applied", apply_takes_over_from_kubectl),
             ("root_cli_uses_a_kubeconfig_that_kubectl_edited", edited_kubeconfig_is_used),
         ],
     )
@@ -232,5 +233,33 @@ fn edited_kubeconfig_is_used() -> anyhow::Result<()> {
         Ok(())
     }))?;
     ensure!(!cluster.run_cli(&["get", "configmaps", "-n", "default"])?.contains("cluster-info"));
+    Ok(())
+}
+
+fn apply_takes_over_from_kubectl() -> anyhow::Result<()> {
+    let cluster = Cluster::new()?;
+    cluster.up()?;
+    let kubeconfig = format!("--kubeconfig={}", cluster.dir().join("admin.kubeconfig").display());
+    let file = cluster.dir().join("map.yaml").display().to_string();
+    let write = |data: &str| {
+        let manifest =
+            format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: m}}, data: {{{data}}}}}");
+        std::fs::write(&file, manifest)
+    };
+
+    for mode in ["--server-side=false", "--server-side=true"] {
+        write("kept: a, removed: b")?;
+        host::output("kubectl", &[&kubeconfig, "apply", mode, "-f", &file])?;
+        host::output(
+            "kubectl",
+            &[&kubeconfig, "patch", "cm/m", "-p", r#"{"data": {"other": "c"}}"#],
+        )?;
+
+        write("kept: a")?;
+        cluster.run_cli(&["apply", "-f", &file])?;
+
+        let data = cluster.run_cli(&["get", "cm/m", "-o", "jsonpath={.data}"])?;
+        ensure!(data.trim() == r#"{"kept":"a","other":"c"}"#, "{mode}: {data}");
+    }
     Ok(())
 }

@@ -6,17 +6,22 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use api::managedfields::fieldpath::FieldSet;
 use apimachinery::value::Value;
 use client::client::DeleteOptions as How;
-use client::{Key, Kind, Patch};
+use client::{Client, Key, Kind, Patch};
+use serde_json::json;
 use wire::apiserver::ResourceKind;
 
-use crate::context::{ClusterFlags, Session, items, kind_of, qualified_singular};
+use crate::context::{ClusterFlags, FIELD_MANAGER, Session, items, kind_of, qualified_singular};
 use crate::findings;
 use daemon::block_on;
 
 /// Poll interval while waiting for a deletion.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How many times a write is tried while others change the object.
+const CONFLICT_ATTEMPTS: usize = 5;
 
 /// The flags that select manifest files.
 #[derive(Debug, clap::Args)]
@@ -34,7 +39,7 @@ pub(crate) struct ManifestFiles {
 #[command(
     after_help = "Uses server-side apply with the field manager `ironclad`, and takes ownership of \
          conflicting\nfields. Fields that are removed from a manifest are removed from the \
-         object.\n\nExamples:\n  ironclad apply -f web.yaml\n  ironclad apply -R -f \
+         object,\nalso if 'kubectl apply' set them.\n\nExamples:\n  ironclad apply -f web.yaml\n  ironclad apply -R -f \
          manifests/\n  render | ironclad apply -f -"
 )]
 pub(crate) struct ApplyArgs {
@@ -239,10 +244,14 @@ async fn apply_one(session: &Session, object: &Value, force: bool) -> anyhow::Re
     let key = object_key(session, &resource, object);
 
     let existing = match session.client.get_raw(&kind, &key.namespace, &key.name).await {
-        Ok(existing) => Some(existing.revision),
+        Ok(existing) => Some(existing),
         Err(error) if error.is_not_found() => None,
         Err(error) => return Err(error.into()),
     };
+    let old_revision = existing.as_ref().map(|existing| existing.revision);
+    if let Some(existing) = existing.filter(|_| force) {
+        take_over_from_kubectl(&session.client, &kind, &key, existing).await?;
+    }
 
     let mut object = object.clone();
     if resource.namespaced {
@@ -255,7 +264,7 @@ async fn apply_one(session: &Session, object: &Value, force: bool) -> anyhow::Re
         eprintln!("Warning: {warning}");
     }
 
-    let outcome = match existing {
+    let outcome = match old_revision {
         None => "created",
         Some(revision) if revision == applied.revision => "unchanged",
         Some(_) => "configured",
@@ -263,6 +272,63 @@ async fn apply_one(session: &Session, object: &Value, force: bool) -> anyhow::Re
     outln!("{}/{} {outcome}", qualified_singular(&resource), key.name);
 
     Ok(())
+}
+
+/// Makes this client the owner of the fields that `kubectl apply` set, so that the next apply removes
+/// those that have left the manifest. Upstream: `k8s.io/client-go/util/csaupgrade`.
+async fn take_over_from_kubectl(
+    client: &Client,
+    kind: &Kind,
+    key: &Key,
+    mut live: wire::apiserver::Object,
+) -> anyhow::Result<()> {
+    for _ in 0..CONFLICT_ATTEMPTS {
+        let object: serde_json::Value = serde_json::from_slice(&live.json)?;
+        let Some(entries) = merge_kubectl_entries(&object["metadata"]["managedFields"]) else {
+            return Ok(());
+        };
+
+        let metadata =
+            json!({"managedFields": entries, "resourceVersion": live.revision.to_string()});
+        match client.patch_raw(kind, key, "", Patch::Merge(json!({"metadata": metadata}))).await {
+            Err(error) if error.is_conflict() => {
+                live = client.get_raw(kind, &key.namespace, &key.name).await?
+            }
+            result => return Ok(result.map(drop)?),
+        }
+    }
+    bail!("{key} keeps changing. Try again")
+}
+
+/// Returns `managed_fields` with the entries of `kubectl apply` merged into that of this client, or
+/// `None` if it has no such entries.
+fn merge_kubectl_entries(managed_fields: &serde_json::Value) -> Option<Vec<serde_json::Value>> {
+    let is_by = |entry: &serde_json::Value, manager: &str, operation: &str| {
+        entry["manager"] == manager
+            && entry["operation"] == operation
+            && entry["subresource"].is_null()
+    };
+    let is_kubectl = |entry: &serde_json::Value| {
+        is_by(entry, "kubectl-client-side-apply", "Update") || is_by(entry, "kubectl", "Apply")
+    };
+
+    let entries = managed_fields.as_array()?;
+    let mut merged = entries.iter().find(|entry| is_kubectl(entry))?.clone();
+    let (taken, mut others): (Vec<_>, Vec<_>) = entries
+        .iter()
+        .cloned()
+        .partition(|entry| is_kubectl(entry) || is_by(entry, FIELD_MANAGER, "Apply"));
+
+    let mut fields = FieldSet::default();
+    for entry in &taken {
+        fields.union(FieldSet::from_value(&Value::from(entry["fieldsV1"].clone())));
+    }
+
+    merged["manager"] = FIELD_MANAGER.into();
+    merged["operation"] = "Apply".into();
+    merged["fieldsV1"] = (&fields.to_value()).into();
+    others.push(merged);
+    Some(others)
 }
 
 /// Runs `delete`.
