@@ -27,7 +27,7 @@ const FIELDS_PER_SECTION: usize = 10;
 const USED_CRD_STEP: usize = 4;
 
 /// Descriptions are sentences from this text, which makes them compress like prose.
-const PROSE: &str = include_str!("../../../docs/limitations.md");
+const PROSE: &str = include_str!("../../../docs/store.md");
 const SENTENCES_PER_DESCRIPTION: usize = 3;
 
 pub(crate) async fn run() -> anyhow::Result<()> {
