@@ -15,7 +15,6 @@ mod system_logs;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,6 +29,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use wire::apiserver as pb;
 use wire::apiserver::node_server::{Node, NodeServer};
@@ -70,8 +70,6 @@ pub struct NodeService {
     pub(crate) ctx: Context,
     scratch_dir: PathBuf,
     pub(crate) node: Arc<NodeInfo>,
-    /// A counter that, with our PID, makes exec IDs unique.
-    exec_counter: Arc<AtomicU64>,
     pub(crate) last_sample: Arc<Mutex<Option<StatsSample>>>,
     pub(crate) probe_metrics: Arc<ProbeMetrics>,
     recent_grants: secure_serving::RecentGrants,
@@ -94,7 +92,6 @@ impl NodeService {
         scratch_dir: PathBuf,
         node: NodeInfo,
     ) -> Self {
-        let exec_counter = Arc::default();
         let last_sample = Arc::default();
         let node = Arc::new(node);
         let probe_metrics = Arc::default();
@@ -106,7 +103,6 @@ impl NodeService {
             ctx,
             scratch_dir,
             node,
-            exec_counter,
             last_sample,
             probe_metrics,
             recent_grants: secure_serving::RecentGrants::default(),
@@ -391,12 +387,13 @@ fn stderr(data: Bytes) -> pb::ExecOutput {
     pb::ExecOutput { output: Some(pb::exec_output::Output::Stderr(data)) }
 }
 
-/// Copies a pipe into the response until EOF or until the client disconnects.
+/// Copies a pipe into the response until EOF.
 ///
-/// Without `wrap` the output is discarded, so that a full pipe does not block the command.
+/// Without `wrap` or a client, the output is discarded, so that a full pipe does not block the
+/// command.
 async fn copy_output(
     pipe: Option<pipe::Receiver>,
-    wrap: Option<fn(Bytes) -> pb::ExecOutput>,
+    mut wrap: Option<fn(Bytes) -> pb::ExecOutput>,
     tx: Sender<pb::ExecOutput>,
 ) {
     let Some(mut pipe) = pipe else { return };
@@ -405,9 +402,10 @@ async fn copy_output(
         match pipe.read(&mut buffer).await {
             Ok(0) => return,
             Ok(n) => {
-                let Some(wrap) = wrap else { continue };
-                if tx.send(Ok(wrap(Bytes::copy_from_slice(&buffer[..n])))).await.is_err() {
-                    return;
+                if let Some(message) = wrap.map(|wrap| wrap(Bytes::copy_from_slice(&buffer[..n])))
+                    && tx.send(Ok(message)).await.is_err()
+                {
+                    wrap = None;
                 }
             }
             Err(error) => {
@@ -419,13 +417,17 @@ async fn copy_output(
 }
 
 /// Forwards the client's input and resize messages to an exec process until the input ends.
+/// Cancels `detached` if the client says that it is leaving.
 async fn copy_input(
     process: &mut ExecProcess,
-    input: &mut MessageStream<pb::ExecInput>,
-) -> Result<(), Status> {
+    mut input: MessageStream<pb::ExecInput>,
+    start: &pb::exec_input::Start,
+    detached: &CancellationToken,
+) {
     use pb::exec_input::Input;
-    let internal_error = |error: anyhow::Error| Status::internal(format!("{error:#}"));
-    while let Some(message) = input.try_next().await? {
+
+    // An error means that the client disconnected.
+    while let Ok(Some(message)) = input.try_next().await {
         match message.input {
             Some(Input::Stdin(data)) => {
                 let Some(stdin) = &mut process.stdin else { continue };
@@ -434,32 +436,44 @@ async fn copy_input(
                     process.stdin = None;
                 }
             }
-            Some(Input::StdinClosed(_)) if process.stdin.is_some() => {
-                process.close_stdin().await.map_err(internal_error)?;
-            }
+            Some(Input::StdinClosed(_)) => close_stdin(process, start).await,
             Some(Input::Resize(size)) => {
                 // A short-lived command may exit before the first resize arrives.
                 if let Err(error) = process.resize(size.width, size.height).await {
                     tracing::debug!(%error, "failed to resize terminal");
                 }
             }
-            _ => {}
+            Some(Input::Detach(_)) => {
+                detached.cancel();
+                break;
+            }
+            Some(Input::Start(_)) | None => {}
         }
     }
 
-    if process.stdin.is_some() {
-        process.close_stdin().await.map_err(internal_error)?;
-    }
+    close_stdin(process, start).await;
+}
 
-    Ok(())
+/// Closes the stdin of an exec process. A terminal stays open, because a hangup would kill the
+/// command.
+async fn close_stdin(process: &mut ExecProcess, start: &pb::exec_input::Start) {
+    if !start.tty
+        && process.stdin.is_some()
+        && let Err(error) = process.close_stdin().await
+    {
+        tracing::debug!(%error, "failed to close exec input");
+    }
 }
 
 /// Streams an exec process until it exits, then sends its exit code.
+///
+/// As with containerd's CRI plugin, the command outlives its client and the node agent.
 async fn run_exec(
     service: NodeService,
     mut process: ExecProcess,
     start: pb::exec_input::Start,
-    mut input: MessageStream<pb::ExecInput>,
+    input: MessageStream<pb::ExecInput>,
+    detached: CancellationToken,
     tx: Sender<pb::ExecOutput>,
 ) {
     let tasks = &service.ctx.tasks;
@@ -469,22 +483,15 @@ async fn run_exec(
     ];
 
     let exit = process.wait_owned();
-    let mut exit = std::pin::pin!(exit);
-    let mut input_open = true;
+    let forward_input = async {
+        copy_input(&mut process, input, &start, &detached).await;
+        std::future::pending().await
+    };
 
-    let code = loop {
-        tokio::select! {
-            code = &mut exit => break code,
-            result = copy_input(&mut process, &mut input), if input_open => {
-                input_open = false;
-                if let Err(status) = result {
-                    // The client disconnected, so kill the command.
-                    break Err(anyhow::anyhow!("{}", status.message()));
-                }
-            }
-            () = tx.closed() => break Err(anyhow::anyhow!("the client disconnected")),
-            () = service.ctx.shutdown.cancelled() => break Err(anyhow::anyhow!("shutting down")),
-        }
+    let code = tokio::select! {
+        code = exit => code,
+        never = forward_input => never,
+        () = service.ctx.shutdown.cancelled() => Err(anyhow::anyhow!("shutting down")),
     };
 
     if code.is_ok() {
@@ -495,15 +502,17 @@ async fn run_exec(
         while !remaining.is_zero()
             && tokio::time::timeout(FOLLOW_PERIOD, &mut drained).await.is_err()
         {
-            if tx.capacity() > 0 || service.ctx.shutdown.is_cancelled() {
+            if tx.capacity() > 0 || tx.is_closed() || service.ctx.shutdown.is_cancelled() {
                 remaining = remaining.saturating_sub(FOLLOW_PERIOD);
             }
         }
+
+        process.finish().await;
     } else {
-        process.kill_group();
+        close_stdin(&mut process, &start).await;
+        process.abandon();
     }
 
-    process.finish().await;
     for copy in &copies {
         copy.abort();
     }
@@ -688,15 +697,17 @@ impl Node for NodeService {
             tty: start.tty,
         };
 
-        let number = self.exec_counter.fetch_add(1, Ordering::Relaxed);
-        let id = format!("exec-{}-{number}", std::process::id());
+        let id = format!("exec-{:016x}", rand::random::<u64>());
         let process = ExecProcess::start(self.runtime.channel(), &command, &id, &self.scratch_dir)
             .await
             .map_err(|e| Status::internal(format!("{e:#}")))?;
         let (tx, rx) = mpsc::channel(STREAM_QUEUE_SIZE);
 
-        self.ctx.tasks.spawn(run_exec(self.clone(), process, start, input, tx));
-        Ok(Response::new(idle.wrap_output(ReceiverStream::new(rx))))
+        let detached = CancellationToken::new();
+        let output = ReceiverStream::new(rx).take_until(detached.clone().cancelled_owned());
+
+        self.ctx.tasks.spawn(run_exec(self.clone(), process, start, input, detached, tx));
+        Ok(Response::new(idle.wrap_output(output.boxed())))
     }
 
     async fn attach(

@@ -7,7 +7,6 @@
 //! closed.
 
 use anyhow::{Context as _, ensure};
-use bytes::Bytes;
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Container;
@@ -58,7 +57,8 @@ struct Outputs {
 struct Inputs {
     /// The write half of the output session.
     output: Sink,
-    input: Option<Sink>,
+    /// The input session of an attach with stdin.
+    input: Option<Socket>,
     /// Whether closing stdin closes the container's stdin (`stdinOnce`). Otherwise it ends the
     /// session.
     stdin_once: bool,
@@ -114,7 +114,6 @@ impl StreamSession {
         };
 
         let (sink, output) = output.split();
-        let input = input.map(|input| input.split().0);
         let outputs = Outputs { output, is_exec: exec_is_v5.is_some() };
         Self { outputs, inputs: Inputs { output: sink, input, stdin_once, exec_is_v5 } }
     }
@@ -149,31 +148,50 @@ impl Outputs {
 impl Inputs {
     /// Forwards one input message. Returns `false` if that ends the session.
     async fn forward(&mut self, input: Input) -> anyhow::Result<bool> {
-        let (socket, channel, data) = match input {
+        let message =
+            |channel: u8, data: &[u8]| Message::Binary([&[channel], data].concat().into());
+
+        match input {
             Input::Stdin(data) if self.exec_is_v5.is_some() => {
-                (Some(&mut self.output), STDIN_CHANNEL, data)
+                self.output.send(message(STDIN_CHANNEL, &data)).await?;
+            }
+            Input::Stdin(data) => {
+                if let Some(input) = &mut self.input {
+                    input.send(message(STDIN_CHANNEL, &data)).await?;
+                }
             }
             Input::StdinClosed(_) if self.exec_is_v5 == Some(true) => {
-                (Some(&mut self.output), CLOSE_CHANNEL, Bytes::from_static(&[STDIN_CHANNEL]))
+                self.output.send(message(CLOSE_CHANNEL, &[STDIN_CHANNEL])).await?;
             }
-            Input::Stdin(data) => (self.input.as_mut(), STDIN_CHANNEL, data),
-            Input::Resize(size) => {
-                let text = format!("{{\"Width\":{},\"Height\":{}}}", size.width, size.height);
-                (Some(&mut self.output), RESIZE_CHANNEL, text.into())
-            }
-            Input::StdinClosed(_) => {
-                let Some(mut input) = self.input.take() else { return Ok(true) };
-                input.close().await.context("cannot close stdin")?;
+            Input::StdinClosed(_) if self.input.is_some() => {
+                self.close_input_session().await?;
                 return Ok(self.stdin_once);
             }
-            Input::Start(_) => return Ok(true),
-        };
-
-        if let Some(socket) = socket {
-            let message = [&[channel], data.as_ref()].concat();
-            socket.send(Message::Binary(Bytes::from(message))).await.context("input")?;
+            Input::Resize(size) => {
+                let text = format!("{{\"Width\":{},\"Height\":{}}}", size.width, size.height);
+                self.output.send(message(RESIZE_CHANNEL, text.as_bytes())).await?;
+            }
+            // The runtime ends the output once it has read everything.
+            Input::Detach(_) => {
+                let input_closed = self.close_input_session().await;
+                self.output.close().await?;
+                input_closed?;
+            }
+            Input::StdinClosed(_) | Input::Start(_) => {}
         }
+
         Ok(true)
+    }
+
+    /// Closes the input session, and waits until the runtime has read all of it.
+    ///
+    /// The runtime has sent a greeting. Dropping the socket with that unread would reset the
+    /// connection, and the kernel would discard the stdin that it has not sent yet.
+    async fn close_input_session(&mut self) -> anyhow::Result<()> {
+        let Some(mut input) = self.input.take() else { return Ok(()) };
+        input.close(None).await.context("cannot close stdin")?;
+        while let Some(Ok(_)) = input.next().await {}
+        Ok(())
     }
 }
 

@@ -1,5 +1,5 @@
 //! The idle timeout for exec, attach and port-forward sessions (`streamingConnectionIdleTimeout`).
-//! Without it, a vanished client would keep its process alive forever.
+//! Without it, a vanished client would keep its session open forever.
 
 use std::sync::Arc;
 use std::time::Duration;

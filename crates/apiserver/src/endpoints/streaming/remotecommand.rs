@@ -13,7 +13,8 @@ use bytes::Bytes;
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt as _, StreamExt as _};
 use http::request::Parts;
-use tokio::sync::mpsc;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
@@ -110,11 +111,7 @@ pub(crate) async fn serve_remote_command(
             UpgradeProtocol::WebSocket { protocol, .. } => {
                 serve_websocket(upgrade::accept_websocket(io).await, protocol, remote).await;
             }
-            UpgradeProtocol::Spdy { .. } => {
-                if let Err(error) = spdy::serve(io, |streams| serve_spdy(remote, streams)).await {
-                    tracing::debug!(%error, "remote command session failed");
-                }
-            }
+            UpgradeProtocol::Spdy { .. } => serve_spdy(io, remote).await,
         }
     });
 
@@ -194,6 +191,28 @@ async fn next_output(outputs: &mut Outputs) -> OutputChunk {
     }
 }
 
+/// Ends the session of a client that has left, once the node agent has delivered the client's
+/// stdin. Cancelling the call would discard the messages that are still on their way.
+async fn detach(input: mpsc::Sender<ExecInput>, outputs: &mut Outputs) {
+    let send = async {
+        let _ended = input.send(exec_input(Input::Detach(true))).await;
+
+        // An agent of the previous release ignores `Detach`, and closes stdin when the input ends.
+        drop(input);
+        std::future::pending::<()>().await;
+    };
+
+    tokio::select! {
+        () = send => {}
+        () = discard_output(outputs) => {}
+    }
+}
+
+/// Discards output until the session ends. A command that blocks on output reads no more input.
+async fn discard_output(outputs: &mut Outputs) {
+    while !next_output(outputs).await.is_last {}
+}
+
 /// Relays WebSocket messages until the command exits or the client disconnects.
 async fn serve_websocket(socket: Socket, protocol: &'static str, remote: RemoteCommand) {
     let (mut sink, mut source) = socket.split();
@@ -207,6 +226,8 @@ async fn relay_messages(
     protocol: &'static str,
     remote: RemoteCommand,
 ) {
+    let has_stdin = remote.start.stdin;
+
     // Clients expect the upgrade to succeed, and startup errors to arrive on the error channel.
     let (input, mut outputs) = match remote.run().await {
         Ok(started) => started,
@@ -237,29 +258,44 @@ async fn relay_messages(
     };
 
     let writing = async {
-        let mut bytes_since_pong = 0;
-        loop {
-            let OutputChunk { channel, data, is_last } = next_output(&mut outputs).await;
-
-            bytes_since_pong += data.len();
-            if bytes_since_pong >= PONG_INTERVAL_BYTES {
-                sink.send(Message::Pong(Bytes::new())).await?;
-                bytes_since_pong = 0;
-            }
-
-            if let Some(encoded) = encode_output(protocol, channel, &data) {
-                sink.send(encoded).await?;
-            }
-            if is_last {
-                return sink.send(normal_close()).await;
-            }
+        // After the client has closed the connection, its last input may still be unread.
+        if write_output(sink, protocol, &mut outputs).await.is_err() {
+            discard_output(&mut outputs).await;
         }
     };
 
     tokio::select! {
         () = reading => {}
-        // The client may have closed first.
-        _disconnected = writing => {}
+        () = writing => return,
+    }
+
+    if has_stdin {
+        detach(input, &mut outputs).await;
+    }
+}
+
+/// Sends a session's output and final status to a WebSocket client.
+async fn write_output(
+    sink: &mut SplitSink<Socket, Message>,
+    protocol: &str,
+    outputs: &mut Outputs,
+) -> Result<(), tokio_tungstenite::tungstenite::Error> {
+    let mut bytes_since_pong = 0;
+    loop {
+        let OutputChunk { channel, data, is_last } = next_output(outputs).await;
+
+        bytes_since_pong += data.len();
+        if bytes_since_pong >= PONG_INTERVAL_BYTES {
+            sink.send(Message::Pong(Bytes::new())).await?;
+            bytes_since_pong = 0;
+        }
+
+        if let Some(encoded) = encode_output(protocol, channel, &data) {
+            sink.send(encoded).await?;
+        }
+        if is_last {
+            return sink.send(normal_close()).await;
+        }
     }
 }
 
@@ -316,9 +352,32 @@ fn parse_resize(data: &[u8]) -> Option<Input> {
     Some(Input::Resize(Resize { width: dimension("Width")?, height: dimension("Height")? }))
 }
 
-/// Waits for the client's SPDY streams, then relays them until the command exits.
-async fn serve_spdy(remote: RemoteCommand, mut opened: mpsc::Receiver<Stream>) {
+/// Serves a SPDY connection. The session outlives it, to deliver the stdin that is still queued.
+async fn serve_spdy(io: impl AsyncRead + AsyncWrite, remote: RemoteCommand) {
+    let (streams_tx, streams_rx) = oneshot::channel();
+    let (session_alive, session_ended) = oneshot::channel::<()>();
+
+    let connection = spdy::serve(io, |streams| async move {
+        drop(streams_tx.send(streams));
+        let _sender_dropped = session_ended.await;
+    });
+    let session = async move {
+        if let Ok(streams) = streams_rx.await {
+            relay_streams(remote, streams).await;
+        }
+        drop(session_alive);
+    };
+
+    if let (Err(error), ()) = futures::future::join(connection, session).await {
+        tracing::debug!(%error, "remote command session failed");
+    }
+}
+
+/// Waits for the client's SPDY streams, then relays them until the command exits or the client
+/// disconnects.
+async fn relay_streams(remote: RemoteCommand, mut opened: mpsc::Receiver<Stream>) {
     let start = &remote.start;
+    let has_stdin = start.stdin;
     let required: Vec<&str> = [
         ("error", true),
         ("stdin", start.stdin),
@@ -359,8 +418,6 @@ async fn serve_spdy(remote: RemoteCommand, mut opened: mpsc::Receiver<Stream>) {
                     streams.into_iter().map(|stream| forward_input(stream, input.clone()));
                 let reading = futures::future::join_all(reading);
 
-                // Keep `input` open until the command exits, because closing it would end the
-                // session.
                 let writing = async {
                     loop {
                         let OutputChunk { channel, data, is_last } =
@@ -378,17 +435,19 @@ async fn serve_spdy(remote: RemoteCommand, mut opened: mpsc::Receiver<Stream>) {
                     }
                 };
 
-                let reading = async {
+                let disconnected = async {
                     reading.await;
-                    std::future::pending::<()>().await;
+                    frames.closed().await;
                 };
 
                 tokio::select! {
-                    () = writing => {}
-                    () = reading => {}
+                    () = writing => return,
+                    () = disconnected => {}
                 }
 
-                drop(input);
+                if has_stdin {
+                    detach(input, &mut outputs).await;
+                }
             }
         }
     };

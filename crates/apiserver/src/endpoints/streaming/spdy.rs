@@ -308,7 +308,7 @@ where
     let (mut read, mut write) = tokio::io::split(io);
     let (frames, mut outgoing) = mpsc::channel::<Vec<u8>>(MAX_QUEUED_FRAMES);
     let (opened, streams) = mpsc::channel(MAX_QUEUED_FRAMES);
-    let mut writing = std::pin::pin!(async {
+    let mut writing = std::pin::pin!(async move {
         while let Some(frame) = outgoing.recv().await {
             write.write_all(&frame).await?;
             if outgoing.is_empty() {
@@ -319,12 +319,17 @@ where
         write.shutdown().await
     });
     {
-        let reading = receive(&mut read, frames, opened);
-        let handling = handle(streams);
-        tokio::select! {
-            result = reading => return result,
-            result = &mut writing => return Ok(result?),
-            () = handling => {}
+        let mut reading = std::pin::pin!(receive(&mut read, frames, opened));
+        let write_result = tokio::select! {
+            result = &mut reading => return result,
+            result = &mut writing => Some(result),
+            () = handle(streams) => None,
+        };
+
+        // The client has closed the connection, but its last frames may still be unread.
+        if let Some(result) = write_result {
+            reading.await?;
+            return Ok(result?);
         }
     }
 

@@ -14,9 +14,7 @@ use containerd_client::services::v1::{
     GetContainerRequest, KillRequest, ListContainersRequest, ResizePtyRequest, StartRequest,
     UpdateContainerRequest, WaitRequest,
 };
-use nix::sys::signal::{Signal, killpg};
 use nix::sys::stat::Mode;
-use nix::unistd::Pid;
 use serde_json::Value;
 use tokio::net::unix::pipe;
 use tonic::transport::Channel;
@@ -40,14 +38,12 @@ pub struct ExecCommand {
     pub tty: bool,
 }
 
-/// A running exec process. Call `ExecProcess::finish` to kill it and clean up.
+/// A running exec process. End it with `ExecProcess::finish` or `ExecProcess::abandon`.
 #[derive(Debug)]
 pub struct ExecProcess {
     channel: Channel,
     container: String,
     exec_id: String,
-    /// The PID in containerd's PID namespace, or 0 until the process has started.
-    pid: u32,
     dir: PathBuf,
     /// The process's stdin. Use `ExecProcess::close_stdin` to close it.
     pub stdin: Option<pipe::Sender>,
@@ -92,7 +88,6 @@ impl ExecProcess {
             channel: channel.clone(),
             container: command.container.clone(),
             exec_id: id.to_owned(),
-            pid: 0,
             dir: dir.clone(),
             stdin: None,
             stdout: Some(reader(&stdout).context("cannot open output")?),
@@ -138,11 +133,9 @@ impl ExecProcess {
         let container_id = self.container.clone();
         let exec_id = self.exec_id.clone();
         let call = tasks.start(with_namespace(StartRequest { container_id, exec_id }, None));
-        let started = tokio::time::timeout(CALL_TIMEOUT, call)
+        tokio::time::timeout(CALL_TIMEOUT, call)
             .await
-            .context("containerd request timed out")?;
-
-        self.pid = started?.into_inner().pid;
+            .context("containerd request timed out")??;
         Ok(())
     }
 
@@ -202,18 +195,6 @@ impl ExecProcess {
         Ok(())
     }
 
-    /// Kills the process group. containerd would kill only the process itself.
-    pub fn kill_group(&self) {
-        // Check the cgroup first: the PID may have been reused, or may belong to another PID
-        // namespace.
-        let cgroups = std::fs::read_to_string(format!("/proc/{}/cgroup", self.pid));
-        if cgroups.is_ok_and(|cgroups| cgroups.contains(&self.container))
-            && let Err(error) = killpg(Pid::from_raw(self.pid.cast_signed()), Signal::SIGKILL)
-        {
-            tracing::debug!(%error, "failed to kill exec process group");
-        }
-    }
-
     /// Kills the process if it is still running, and removes its state and FIFOs.
     pub async fn finish(self) {
         let mut tasks = TasksClient::new(self.channel.clone());
@@ -244,6 +225,11 @@ impl ExecProcess {
             tracing::debug!(%status, "failed to delete exec process");
         }
 
+        self.abandon();
+    }
+
+    /// Removes the FIFOs and leaves the process running. containerd forgets it with its container.
+    pub fn abandon(self) {
         if let Err(error) = std::fs::remove_dir_all(&self.dir) {
             tracing::debug!(%error, dir = %self.dir.display(), "failed to remove exec FIFOs");
         }
