@@ -57,7 +57,7 @@ pub fn write(dir: &Path, files: &Payload, group: Option<u32>, timestamp: &str) -
 
     fs::create_dir_all(dir)?;
     let old_data_dir = fs::read_link(dir.join(DATA_LINK)).ok();
-    if old_data_dir.is_some() && is_up_to_date(&dir.join(DATA_LINK), files)? {
+    if old_data_dir.is_some() && is_up_to_date(&dir.join(DATA_LINK), files, group)? {
         return Ok(false);
     }
 
@@ -113,10 +113,12 @@ fn write_file(
     }
 
     fs::write(&file_path, &file.data)?;
+    set_owner_and_mode(&file_path, file.owner, group, file_mode(file, group))
+}
 
-    // The `fsGroup` must be able to read the file whatever its mode.
-    let mode = if group.is_some() { file.mode | 0o440 } else { file.mode };
-    set_owner_and_mode(&file_path, file.owner, group, mode)
+/// Returns the mode of a file on disk. The `fsGroup` must be able to read it whatever its mode.
+fn file_mode(file: &FileProjection, group: Option<u32>) -> u32 {
+    if group.is_some() { file.mode | 0o440 } else { file.mode }
 }
 
 fn set_owner_and_mode(
@@ -131,8 +133,8 @@ fn set_owner_and_mode(
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
-/// Returns whether the current files have the same paths and contents as `files`.
-fn is_up_to_date(data_dir: &Path, files: &Payload) -> io::Result<bool> {
+/// Returns whether the current files have the same paths, contents and modes as `files`.
+fn is_up_to_date(data_dir: &Path, files: &Payload, group: Option<u32>) -> io::Result<bool> {
     let mut present = BTreeSet::new();
     let data_dir = fs::canonicalize(data_dir)?;
     list_files(&data_dir, &data_dir, &mut present)?;
@@ -142,7 +144,9 @@ fn is_up_to_date(data_dir: &Path, files: &Payload) -> io::Result<bool> {
     }
 
     for (path, file) in files {
-        if fs::read(data_dir.join(path))? != *file.data {
+        let path = data_dir.join(path);
+        let mode = fs::metadata(&path)?.permissions().mode() & 0o777;
+        if mode != file_mode(file, group) || fs::read(path)? != *file.data {
             return Ok(false);
         }
     }
@@ -266,5 +270,16 @@ mod tests {
         for path in ["../x", "/x", "a/../../x", "", "..data"] {
             assert!(write(dir.path(), &files(&[(path, "")]), None, "1").is_err(), "{path}");
         }
+    }
+
+    #[test]
+    fn change_of_only_the_mode_is_applied() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut files = files(&[("a", "1")]);
+        write(dir.path(), &files, None, "1").unwrap();
+
+        files.get_mut("a").unwrap().mode = 0o400;
+        assert!(write(dir.path(), &files, None, "2").unwrap());
+        assert_eq!(fs::metadata(dir.path().join("a")).unwrap().permissions().mode() & 0o777, 0o400);
     }
 }
