@@ -82,9 +82,10 @@ pub(crate) async fn start_agent(
     node_info.image_dir = runtime.image_dir().await.unwrap_or(node_info.image_dir);
     node_info.runtime = runtime.health().await?.version.split("://").take(1).collect();
 
+    restrict_volume_dirs(config)?;
     let csi_drivers = Arc::new(registry::CsiDriverRegistry::new(&config.data_dir));
     let mut volumes = VolumeManager::new(
-        create_pods_dir(&config.data_dir)?,
+        config.data_dir.join("pods"),
         client.clone(),
         runtime.channel().clone(),
         csi_drivers.clone(),
@@ -149,18 +150,24 @@ fn start_monitoring(config: &Config, node: &str, ctx: &Context) {
     }
 }
 
-/// Creates the directory that holds the pods' volumes, and returns its path.
-fn create_pods_dir(data_dir: &Path) -> anyhow::Result<PathBuf> {
-    let pods_dir = data_dir.join("pods");
+/// Keeps the host's users out of the directories that hold volumes, whose files any user of a
+/// container may access. The data directory itself stays open, because a pod with a user namespace
+/// must reach its root file system.
+fn restrict_volume_dirs(config: &Config) -> anyhow::Result<()> {
+    // CSI volumes are staged in `plugins`, and containerd keeps the `VOLUME`s of images.
+    let mut dirs = vec![config.data_dir.join("pods"), config.data_dir.join("plugins")];
+    if config.containerd_address.is_empty() {
+        dirs.push(embedded_containerd(config).dir.join("root/io.containerd.grpc.v1.cri"));
+    }
 
-    // Secret files below this directory are readable by any container user, so keep other host
-    // users out.
-    let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o750);
-    std::fs::create_dir_all(&pods_dir)
-        .and_then(|()| std::fs::set_permissions(&pods_dir, permissions))
-        .with_context(|| format!("cannot create {}", pods_dir.display()))?;
+    for dir in dirs {
+        let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o750);
+        std::fs::create_dir_all(&dir)
+            .and_then(|()| std::fs::set_permissions(&dir, permissions))
+            .with_context(|| format!("cannot create {}", dir.display()))?;
+    }
 
-    Ok(pods_dir)
+    Ok(())
 }
 
 /// Creates the root cgroup of all pods with the runtime's cgroup driver, and limits it to node
@@ -376,8 +383,12 @@ impl Wiring<'_> {
             resolver.follow(DnsSettings::read_host, self.ctx.metrics.clone()),
         );
 
-        let reclaim =
-            volumes::reclaim::run(self.client.clone(), self.node.name.clone(), self.ctx.clone());
+        let reclaim = volumes::reclaim::run(
+            self.client.clone(),
+            self.node.name.clone(),
+            self.config.data_dir.clone(),
+            self.ctx.clone(),
+        );
         tasks.spawn_critical("volumes", reclaim);
 
         let logs = PathBuf::from(self.config.pod_logs_dir());

@@ -11,6 +11,7 @@ pub mod csi;
 mod error;
 mod expand;
 mod image;
+mod local_path;
 mod nfs;
 pub(crate) mod object_cache;
 pub(crate) mod plugin_name;
@@ -51,6 +52,7 @@ use crate::pod::{WaitingReason, is_projected, name, namespace, uid};
 use crate::runtime::containerd::snapshotter::Snapshotter;
 use csi::registry::CsiDriverRegistry;
 use error::VolumeError;
+use local_path::LocalPathVolume;
 use projected::{FetchedProjections, Medium, VolumeContent, fs_group};
 use quota::ProjectionQuota;
 pub use subpath::read_env_files;
@@ -86,6 +88,14 @@ struct MountedVolume {
     path: PathBuf,
     /// The last known size, if the volume can be expanded online.
     bytes: Option<i64>,
+    /// Set if the built-in provisioner owns the volume.
+    local_path: Option<LocalPathVolume>,
+}
+
+impl MountedVolume {
+    fn new(path: PathBuf, bytes: Option<i64>) -> Self {
+        Self { path, bytes, local_path: None }
+    }
 }
 
 /// Manages the volumes of all pods on this node. Clones share its state.
@@ -366,7 +376,7 @@ impl VolumeManager {
             previous.get(&volume.name).map(|previous| previous.path.clone()).ok_or(error)
         })?;
 
-        previous.insert(volume.name.clone(), MountedVolume { path: path.clone(), bytes: None });
+        previous.insert(volume.name.clone(), MountedVolume::new(path.clone(), None));
         Ok(path)
     }
 
@@ -378,7 +388,7 @@ impl VolumeManager {
             .find(|dir| atomic_writer::has_data(dir))
     }
 
-    /// Mounts an image that is on the node as a volume, and returns the path.
+    /// Mounts the image with the ID `image` as a volume, and returns the path.
     ///
     /// # Errors
     /// If the image cannot be unpacked or mounted.
@@ -423,8 +433,12 @@ impl VolumeManager {
             .get(uid(pod))
             .and_then(|pod_volumes| pod_volumes.get(&volume.name).cloned());
 
+        // The runtime would create a directory that has disappeared since the pod started.
+        let existing =
+            existing.filter(|known| known.local_path.iter().all(|local| local.verify().is_ok()));
+
         let current = match existing {
-            Some(MountedVolume { path, bytes: Some(bytes) }) => {
+            Some(MountedVolume { path, bytes: Some(bytes), .. }) => {
                 // A failed expansion does not take the volume away from the pod.
                 let new_size =
                     self.expand_if_needed(pod, volume, bytes).await.unwrap_or_else(|error| {
@@ -437,7 +451,7 @@ impl VolumeManager {
 
                         Some(bytes)
                     });
-                MountedVolume { path, bytes: new_size }
+                MountedVolume::new(path, new_size)
             }
             Some(current) => return Ok(current.path),
             None => self.mount_pvc(pod, volume, claim).await?,
@@ -465,11 +479,16 @@ impl VolumeManager {
             let options =
                 pv_spec.and_then(|spec| spec.mount_options.as_deref()).unwrap_or_default();
             let path = self.mount_nfs(pod, &volume.name, &source, options).await?;
-            return Ok(MountedVolume { path, bytes: None });
+            return Ok(MountedVolume::new(path, None));
         }
 
         // A PersistentVolume that is neither NFS nor CSI is a path on this node.
         let Some(source) = csi::CsiVolume::from_pv(&pv, pvc::is_read_only(volume)) else {
+            let local_path = LocalPathVolume::from_pv(&pv, self.data_dir());
+            if let Some(local_path) = &local_path {
+                self.set_up_local_path(pod, local_path).await?;
+            }
+
             let content = pvc::local_source(&pv)?;
             let is_local_volume = matches!(content, VolumeContent::Local { .. });
             let path = self.set_up_node_local_volume(pod, volume, content)?;
@@ -479,13 +498,34 @@ impl VolumeManager {
                 self.apply_fs_group(pod, &volume.name, &path, group).await?;
             }
 
-            return Ok(MountedVolume { path, bytes: None });
+            return Ok(MountedVolume { path, bytes: None, local_path });
         };
 
         // Finish any expansion that is pending on this node before the pod uses the volume.
         let path = self.publish(pod, &source).await?;
         let size = expand::pv_size(&pv);
-        Ok(MountedVolume { path, bytes: self.expand(pod, pvc, &pv, &source, size).await? })
+        Ok(MountedVolume::new(path, self.expand(pod, pvc, &pv, &source, size).await?))
+    }
+
+    /// Returns the agent's data directory.
+    fn data_dir(&self) -> &Path {
+        self.root.parent().unwrap_or(&self.root)
+    }
+
+    /// Creates the directory of a `local-path` volume at its first use, and otherwise checks that
+    /// it is still there.
+    async fn set_up_local_path(
+        &self,
+        pod: &Pod,
+        volume: &LocalPathVolume,
+    ) -> Result<(), VolumeError> {
+        volume.verify_or_create()?;
+        if let Err(error) = volume.restrict_parent() {
+            let pod = client::plan::object_reference(pod);
+            self.record_event(pod, "Warning", "VolumeNotPrivate", &error.to_string());
+        }
+
+        Ok(volume.remove_annotation(&self.client).await?)
     }
 
     fn has_fs_group_marker(&self, pod: &Pod, volume: &str) -> bool {
@@ -520,8 +560,8 @@ impl VolumeManager {
         Ok(fs::create_dir_all(marker)?)
     }
 
-    /// Sets up a volume that needs no driver, and returns its path: checks a hostPath, creates an
-    /// emptyDir or local directory, or writes projected files. Idempotent.
+    /// Sets up a volume that needs no driver, and returns its path: checks a hostPath or local
+    /// directory, creates an emptyDir, or writes projected files. Idempotent.
     fn set_up_node_local_volume(
         &self,
         pod: &Pod,
@@ -530,9 +570,7 @@ impl VolumeManager {
     ) -> io::Result<PathBuf> {
         let plugin = match &content {
             VolumeContent::HostPath { path, path_type } => return check_host_path(path, path_type),
-            VolumeContent::Local { path, is_provisioned } => {
-                return pvc::ensure_local_dir(path, *is_provisioned);
-            }
+            VolumeContent::Local { path } => return pvc::existing_local_dir(path),
             VolumeContent::EmptyDir { .. } => "empty-dir",
             VolumeContent::Files(_) if volume.config_map.is_some() => "configmap",
             VolumeContent::Files(_) if volume.secret.is_some() => "secret",

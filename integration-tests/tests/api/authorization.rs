@@ -302,6 +302,28 @@ async fn node_reads_only_its_own_volumes_and_service_accounts() {
         let own = node.send(frontend, &list("ironclad.io/node=n1")).await.ok();
         assert_eq!(own["items"].as_array().unwrap().len(), 1);
     }
+
+    // A node reports that it has created the directory of a new volume, and changes nothing else.
+    let annotations =
+        |value: Option<&str>| json!({"a": "b", "ironclad.io/create-directory": value});
+    let volume = json!({
+        "metadata": {"name": "new", "labels": {"ironclad.io/node": "n1"}, "finalizers": ["a.io/b"],
+            "annotations": annotations(Some("first-use"))},
+        "spec": {"capacity": {"storage": "1"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/a"}},
+    });
+    create(&admin, volumes, "", volume).await;
+
+    let annotate = |value| patch("new", json!({"metadata": {"annotations": annotations(value)}}));
+    wait_for_code(&node, &annotate(Some("first-use")), 200).await;
+    for (call, code) in [
+        (patch("new", release), 403),
+        (annotate(Some("accept-data-loss")), 403),
+        (annotate(None), 200),
+        (annotate(Some("first-use")), 403),
+    ] {
+        let reply = node.send(Frontend::Rest, &call).await;
+        assert_eq!(reply.code, code, "{call:?}: {}", reply.body);
+    }
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 //! containers, volumes and autoscaling.
 #![allow(clippy::disallowed_methods)] // Tests use the real clock.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -684,9 +685,23 @@ async fn provisions_local_volumes() -> anyhow::Result<()> {
     let bound = watcher.get::<PersistentVolumeClaim>("default", "data").context("no claim")?;
     ensure!(bound["status"]["capacity"]["storage"] == "10Mi", "{bound}");
 
-    // The data survives a cluster restart.
+    // The data survives a cluster restart, which closes what an earlier release left open.
+    let volume_dirs =
+        ["local-path", "node/pods", "node/plugins"].map(|dir| cluster.dir().join(dir));
     cluster.kill()?;
+    for dir in &volume_dirs {
+        ensure!(std::fs::metadata(dir)?.permissions().mode() & 0o007 == 0, "{}", dir.display());
+        std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o711))?;
+    }
     cluster.up()?;
+    testkit::wait::eventually("the host's users are kept out", async || {
+        for dir in &volume_dirs {
+            ensure!(std::fs::metadata(dir)?.permissions().mode() & 0o007 == 0, "{}", dir.display());
+        }
+        Ok(())
+    })
+    .await?;
+
     watcher = cluster.watcher().await?;
     watcher.create::<Pod>(one_shot("reads", &["cat", "/data/note"], claim_volume())).await?;
     let reader = watcher.wait_for_success("reads").await?;

@@ -25,6 +25,9 @@ const SECRET_REFERENCES: &[(&str, &str)] = &[
 /// The label that assigns a `local-path` PersistentVolume to a node.
 const VOLUME_NODE_LABEL: &str = "ironclad.io/node";
 
+/// The annotation that a node removes from a `local-path` volume once it has created its directory.
+pub(crate) const CREATE_DIRECTORY_ANNOTATION: &str = "ironclad.io/create-directory";
+
 /// Decides a node's request from its pods' references. `None` defers to the `system:node`
 /// ClusterRole. The NodeRestriction admission plugin checks what only the request body shows.
 pub(crate) fn authorize_node(
@@ -81,11 +84,11 @@ pub(crate) fn authorize_node(
         ("", "persistentvolumes") if is_get => {
             volumes_on_node(cache, node).iter().any(|v| apimachinery::meta::name(v) == name)
         }
-        // Unlike a kubelet, a node agent watches its own `local-path` volumes, and releases them
-        // when they are deleted.
+        // Unlike a kubelet, a node agent watches its own `local-path` volumes, reports that it has
+        // created them, and releases them when they are deleted.
         ("", "persistentvolumes") if is_list => selects_own_volumes(attributes.labels, node),
         ("", "persistentvolumes") => {
-            verb == "patch" && subresource.is_empty() && is_own_deleted_volume(cache, node, name)
+            verb == "patch" && subresource.is_empty() && volume_awaits_node(cache, node, name)
         }
         ("resource.k8s.io", "resourceclaims") => is_get && is_used_by_pod(),
         ("resource.k8s.io", "resourceslices") => match verb {
@@ -117,11 +120,13 @@ fn selects_own_volumes(labels: &str, node: &str) -> bool {
     LabelSelector::parse(labels).is_ok_and(|selector| selector.requirements.iter().any(is_own))
 }
 
-fn is_own_deleted_volume(cache: &WatchCache, node: &str, name: &str) -> bool {
+/// Returns whether `node` still has to create or delete the directory of a volume.
+fn volume_awaits_node(cache: &WatchCache, node: &str, name: &str) -> bool {
     cache.resource("persistentvolumes").get(name).is_some_and(|entry| {
         let volume = entry.parse();
         apimachinery::meta::label(&volume, VOLUME_NODE_LABEL) == Some(node)
-            && apimachinery::meta::deletion_timestamp(&volume).is_some()
+            && (apimachinery::meta::deletion_timestamp(&volume).is_some()
+                || apimachinery::meta::annotation(&volume, CREATE_DIRECTORY_ANNOTATION).is_some())
     })
 }
 

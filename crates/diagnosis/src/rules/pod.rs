@@ -72,6 +72,7 @@ fn not_ready(pod: &PodContext, node_name: &str) -> Vec<Finding> {
 
     let stages = [
         references::check,
+        missing_volume_data,
         container::tiny_memory_limit,
         container::check_all,
         container::lingering,
@@ -109,6 +110,31 @@ fn failure(pod: &PodContext) -> Vec<Finding> {
     };
 
     vec![finding.status(message)]
+}
+
+/// Reports a local-path volume whose directory has disappeared. It stops a new pod, and also the
+/// restart of a container.
+fn missing_volume_data(pod: &PodContext) -> Vec<Finding> {
+    /// The start of the node agent's error.
+    const PREFIX: &str = "the data of PersistentVolume ";
+
+    let events = pod.events().iter().take_while(|event| event.field_path.is_empty());
+    let messages = events.map(|event| event.message.as_str());
+    let mut messages = messages.chain(pod.containers().map(|c| c.waiting_message()));
+
+    let finding = messages.find_map(|message| {
+        let (problem, _remedy) = message.split_once(PREFIX)?.1.split_once(". ")?;
+        let finding = pod
+            .finding("VolumeDataMissing", format!("The data of PersistentVolume {problem}."))
+            .advice("Mount the disk or restore the directory on the node. The pod then starts")
+            .advice(
+                "Only if the data is lost for good, annotate the PersistentVolume with \
+                 ironclad.io/create-directory=accept-data-loss to start with an empty volume",
+            );
+        Some(finding)
+    });
+
+    Vec::from_iter(finding)
 }
 
 /// Reports a failure to prepare volumes, devices or the sandbox, which only Events describe.

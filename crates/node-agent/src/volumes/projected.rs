@@ -47,8 +47,6 @@ pub enum VolumeContent<'a> {
     Local {
         /// The directory on the host.
         path: String,
-        /// Whether the built-in provisioner owns it, in which case the agent creates it.
-        is_provisioned: bool,
     },
 }
 

@@ -1,7 +1,7 @@
 //! PersistentVolumeClaim volumes: resolves a claim to its PersistentVolume and a path on this node,
 //! and applies `fsGroup`.
 
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown, lchown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, lchown};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -12,10 +12,6 @@ use nix::fcntl::OFlag;
 use super::error::VolumeError;
 use super::projected::VolumeContent;
 use crate::pod::{containers, name, namespace, uid};
-
-/// The built-in provisioner, whose volumes are directories that the agent creates and deletes.
-pub(crate) const LOCAL_PATH_PROVISIONER: &str = "ironclad.io/local-path";
-const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 
 /// Returns the name of the PVC behind a `persistentVolumeClaim` or generic ephemeral volume.
 pub(super) fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
@@ -103,8 +99,6 @@ pub(super) async fn get_bound_volume(
 pub(super) fn local_source(
     volume: &PersistentVolume,
 ) -> Result<VolumeContent<'static>, VolumeError> {
-    let annotations = volume.metadata.annotations.as_ref();
-    let provisioner = annotations.and_then(|a| a.get(PROVISIONED_BY)).map(String::as_str);
     let spec = volume.spec.as_ref();
 
     if is_block(volume) {
@@ -118,10 +112,7 @@ pub(super) fn local_source(
     }
 
     if let Some(local) = spec.and_then(|s| s.local.as_ref()) {
-        return Ok(VolumeContent::Local {
-            path: local.path.clone(),
-            is_provisioned: provisioner == Some(LOCAL_PATH_PROVISIONER),
-        });
+        return Ok(VolumeContent::Local { path: local.path.clone() });
     }
 
     if let Some(host) = spec.and_then(|s| s.host_path.as_ref()) {
@@ -134,16 +125,9 @@ pub(super) fn local_source(
     Err(VolumeError::UnsupportedPersistentVolume)
 }
 
-/// Returns the directory of a local volume, creating it if it belongs to the built-in provisioner.
-pub(super) fn ensure_local_dir(path: &str, is_provisioned: bool) -> io::Result<PathBuf> {
+/// Returns the directory of a local volume, if it exists.
+pub(super) fn existing_local_dir(path: &str) -> io::Result<PathBuf> {
     let target = PathBuf::from(path);
-    if is_provisioned && !target.exists() {
-        // Keep host users from listing the parent directories.
-        fs::DirBuilder::new().recursive(true).mode(0o711).create(&target)?;
-        // Any user that the pod runs as must be able to write.
-        fs::set_permissions(&target, fs::Permissions::from_mode(0o777))?;
-    }
-
     fs::metadata(&target)
         .map_err(|error| io::Error::new(error.kind(), format!("path {path:?}: {error}")))?;
     Ok(target)
@@ -210,17 +194,11 @@ mod tests {
 
     #[test]
     fn local_and_host_path_volumes_resolve_to_paths() {
-        let volume = |spec| -> PersistentVolume {
-            let provisioner = json!({PROVISIONED_BY: LOCAL_PATH_PROVISIONER});
-            serde_json::from_value(json!({"metadata": {"annotations": provisioner}, "spec": spec}))
-                .unwrap()
-        };
+        let volume =
+            |spec| -> PersistentVolume { serde_json::from_value(json!({"spec": spec})).unwrap() };
 
         let local = local_source(&volume(json!({"local": {"path": "/x"}})));
-        assert_eq!(
-            local.unwrap(),
-            VolumeContent::Local { path: "/x".into(), is_provisioned: true }
-        );
+        assert_eq!(local.unwrap(), VolumeContent::Local { path: "/x".into() });
 
         let host = local_source(&volume(json!({"hostPath": {"path": "/y"}})));
         assert_eq!(
@@ -260,15 +238,6 @@ mod tests {
             mismatch,
             "volume disk has volumeMode Filesystem, but is specified in volumeDevices"
         );
-    }
-
-    #[test]
-    fn only_provisioned_directories_are_created() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("a/pvc-1").display().to_string();
-        assert!(ensure_local_dir(&path, false).is_err());
-        let created = ensure_local_dir(&path, true).unwrap();
-        assert_eq!(fs::metadata(created).unwrap().mode() & 0o777, 0o777);
     }
 
     #[test]

@@ -1,27 +1,33 @@
 //! Reclaims `local-path` PersistentVolumes: deletes the directory of a deleted volume, then removes
-//! its finalizer.
+//! its finalizer. It also protects the volumes that no pod has used since an upgrade.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use client::workqueue::Queue;
-use client::{Cache, Client, Error, InformerSpec, Key, Patch};
+use client::{Cache, Client, InformerSpec, Key, Patch};
 use daemon::Context;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::json;
 
-use super::pvc::LOCAL_PATH_PROVISIONER;
+use super::error::VolumeError;
+use super::local_path::{LocalPathVolume, PROVISIONER};
 
 /// The finalizer that this controller removes.
-const FINALIZER: &str = LOCAL_PATH_PROVISIONER;
+const FINALIZER: &str = PROVISIONER;
 /// The label that assigns a volume to a node.
 const NODE_LABEL: &str = "ironclad.io/node";
 
-/// Reclaims the deleted volumes of node `name` until shutdown.
+/// Reclaims the deleted volumes of node `name` until shutdown. `data_dir` is the agent's.
 ///
 /// # Errors
 /// Never. The `Result` is required by the task supervisor.
-pub async fn run(client: Client, name: String, ctx: Context) -> anyhow::Result<()> {
+pub async fn run(
+    client: Client,
+    name: String,
+    data_dir: PathBuf,
+    ctx: Context,
+) -> anyhow::Result<()> {
     let node_volumes =
         InformerSpec::<PersistentVolume>::all().labels(&format!("{NODE_LABEL}={name}"));
     let cache = Cache::builder(client.clone()).kind::<PersistentVolume>(node_volumes).start(&ctx);
@@ -41,18 +47,43 @@ pub async fn run(client: Client, name: String, ctx: Context) -> anyhow::Result<(
             key = queue.next() => key,
         };
 
-        match cache.get_by_key::<PersistentVolume>(&key) {
-            Some(volume) if needs_reclaim(&volume) => match reclaim(&client, &volume, &ctx).await {
-                Ok(()) => queue.forget(&key),
-                Err(error) => {
-                    tracing::info!(volume = key.name, %error, "failed to reclaim volume, retrying");
-                    queue.retry(&key);
-                }
-            },
-            _ => queue.forget(&key),
+        let result = match cache.get_by_key::<PersistentVolume>(&key) {
+            Some(volume) if needs_reclaim(&volume) => {
+                reclaim(&client, &volume, &data_dir, &ctx).await
+            }
+            Some(volume) => protect(&client, &volume, &data_dir).await,
+            None => Ok(()),
+        };
+
+        match result {
+            Ok(()) => queue.forget(&key),
+            Err(error) => {
+                tracing::info!(volume = key.name, %error, "failed to sync volume, retrying");
+                queue.retry(&key);
+            }
         }
 
         queue.done(&key);
+    }
+}
+
+/// Keeps the host's users out of an existing volume, and makes sure that its directory is never
+/// created again. Earlier releases did neither.
+async fn protect(
+    client: &Client,
+    volume: &PersistentVolume,
+    data_dir: &Path,
+) -> Result<(), VolumeError> {
+    let Some(volume) = LocalPathVolume::from_pv(volume, data_dir) else { return Ok(()) };
+    if let Err(error) = volume.restrict_parent() {
+        tracing::warn!(%error, "failed to restrict access to local-path volumes");
+    }
+
+    match volume.verify() {
+        Ok(()) => Ok(volume.remove_annotation(client).await?),
+        // A pod that needs the volume creates it or reports this.
+        Err(VolumeError::DataMissing { .. }) => Ok(()),
+        Err(error) => Err(error),
     }
 }
 
@@ -80,11 +111,18 @@ fn directory_to_delete(volume: &PersistentVolume) -> Option<PathBuf> {
     is_provisioned.then_some(path)
 }
 
-async fn reclaim(client: &Client, volume: &PersistentVolume, ctx: &Context) -> Result<(), Error> {
+async fn reclaim(
+    client: &Client,
+    volume: &PersistentVolume,
+    data_dir: &Path,
+    ctx: &Context,
+) -> Result<(), VolumeError> {
     if let Some(path) = directory_to_delete(volume) {
         let removed = ctx.tasks.spawn_blocking(move || remove_volume_dir(&path)).await;
-        let failed = |error: &dyn std::fmt::Display| Error::Transport(format!("remove: {error}"));
-        removed.map_err(|e| failed(&e))?.map_err(|e| failed(&e))?;
+        removed.map_err(io::Error::other).flatten()?;
+    }
+    if let Some(volume) = LocalPathVolume::from_pv(volume, data_dir) {
+        volume.remove_record()?;
     }
 
     let remaining: Vec<&String> =
@@ -95,7 +133,7 @@ async fn reclaim(client: &Client, volume: &PersistentVolume, ctx: &Context) -> R
     let name = volume.metadata.name.as_deref().unwrap_or_default();
 
     match client.patch::<PersistentVolume>("", name, "", Patch::Merge(patch)).await {
-        Err(error) if !error.is_not_found() => Err(error),
+        Err(error) if !error.is_not_found() => Err(error.into()),
         _ => Ok(()),
     }
 }

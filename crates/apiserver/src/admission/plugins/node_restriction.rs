@@ -11,6 +11,7 @@ use tonic::async_trait;
 use super::certificate_signer::{new_certificate_request, signer_name};
 use super::{MutatingPlugin, ValidatingPlugin};
 use crate::admission::AdmissionAttributes;
+use crate::authorization::node::CREATE_DIRECTORY_ANNOTATION;
 use crate::request::Request;
 
 const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
@@ -388,13 +389,23 @@ fn admit_claim_status(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     )))
 }
 
-/// A node may update a PersistentVolume only to remove finalizers, once it has deleted the data.
+/// A node may update a PersistentVolume only to report that it has created or deleted the directory.
 fn admit_volume(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     let Some(old) = attrs.old.filter(|_| !attrs.is_delete()) else { return Ok(()) };
+    let is_deleted = apimachinery::meta::deletion_timestamp(old).is_some();
+    let is_created =
+        apimachinery::meta::annotation(attrs.object, CREATE_DIRECTORY_ANNOTATION).is_none();
+
     let without_allowed_fields = |volume: &Value| {
         let mut volume = volume.clone();
-        for key in ["finalizers", "managedFields", "resourceVersion"] {
+        for key in ["managedFields", "resourceVersion"] {
             volume.remove_at(&["metadata", key]);
+        }
+        if is_deleted {
+            volume.remove_at(&["metadata", "finalizers"]);
+        }
+        if is_created {
+            volume.remove_at(&["metadata", "annotations", CREATE_DIRECTORY_ANNOTATION]);
         }
         volume
     };
@@ -402,7 +413,10 @@ fn admit_volume(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     if without_allowed_fields(old) == without_allowed_fields(attrs.object) {
         return Ok(());
     }
-    Err(Denial(format!("node {node:?} can only remove finalizers from a PersistentVolume")))
+    Err(Denial(format!(
+        "node {node:?} can only remove the annotation {CREATE_DIRECTORY_ANNOTATION} from a \
+         PersistentVolume, and the finalizers of a deleted one"
+    )))
 }
 
 fn admit_lease(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {

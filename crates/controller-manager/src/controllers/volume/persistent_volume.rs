@@ -2,8 +2,10 @@
 //! ones.
 //!
 //! The built-in `local-path` provisioner creates a PV for a directory on the node that the
-//! scheduler selected. The node agent creates the directory, and deletes it before removing
-//! `FINALIZER`. External provisioners are triggered through the standard annotations.
+//! scheduler selected. The node agent creates the directory and removes `CREATE_DIRECTORY`. It
+//! deletes the directory before removing `FINALIZER`.
+//!
+//! External provisioners are triggered through the standard annotations.
 //!
 //! Upstream: `pkg/controller/volume/persistentvolume`.
 
@@ -29,6 +31,10 @@ const FINALIZER: &str = "ironclad.io/local-path";
 
 /// Label by which a node agent selects its local-path volumes.
 const NODE_LABEL: &str = "ironclad.io/node";
+
+/// Annotation that lets the node agent create a PV's directory. Without it, a missing directory
+/// means that data was lost.
+const CREATE_DIRECTORY: &str = "ironclad.io/create-directory";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 pub(crate) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
@@ -214,6 +220,16 @@ impl Controller for PersistentVolumeBinder {
 
         if let Some(volume) = find_best_match(&state.volumes, claim, delays_binding) {
             return bind(claim, volume, ChosenBy::Controller);
+        }
+
+        // A volume populator may still bind a volume to the claim.
+        let is_local_path = state.class.iter().any(|class| class.provisioner == PROVISIONER);
+        if is_local_path && (spec.data_source.is_some() || spec.data_source_ref.is_some()) {
+            let message = format!(
+                "{PROVISIONER} cannot fill a volume from the claim's data source. Use a \
+                 StorageClass whose CSI driver can, or a claim without dataSource and dataSourceRef"
+            );
+            return pending(claim).push(event(claim, "Warning", "ProvisioningFailed", &message));
         }
 
         if delays_binding && selected_node.is_none() {
@@ -438,7 +454,7 @@ fn local_path_volume(
         "metadata": {
             "name": name,
             "labels": {NODE_LABEL: node},
-            "annotations": {PROVISIONED_BY: PROVISIONER},
+            "annotations": {PROVISIONED_BY: PROVISIONER, CREATE_DIRECTORY: "first-use"},
             "finalizers": [FINALIZER],
         },
         "spec": {

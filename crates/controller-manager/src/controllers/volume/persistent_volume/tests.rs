@@ -159,6 +159,19 @@ fn local_path_volume_is_provisioned_on_selected_node() {
 }
 
 #[test]
+fn local_path_claim_with_a_data_source_stays_pending() {
+    for field in ["dataSource", "dataSourceRef"] {
+        let clone = claim(&json!({
+            "metadata": {"annotations": {SELECTED_NODE: "n1"}},
+            "spec": {field: {"kind": "PersistentVolumeClaim", "name": "db"}},
+        }));
+
+        let state = claim_state(clone, vec![], class(PROVISIONER, "WaitForFirstConsumer"));
+        assert_eq!(action_lines(&reconcile_claim(&state)), ["event c ProvisioningFailed"]);
+    }
+}
+
+#[test]
 fn external_provisioner_is_signalled() {
     let plan =
         reconcile_claim(&claim_state(claim(&json!({})), vec![], class("csi.example", "Immediate")));
