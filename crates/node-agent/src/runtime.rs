@@ -705,6 +705,21 @@ impl Runtime {
     /// # Errors
     /// If the runtime fails.
     pub async fn image(&self, name: &str) -> Result<Option<Image>> {
+        let image = self.image_status(name).await?;
+        if image.is_some() || !self.is_containerd() {
+            return Ok(image);
+        }
+
+        // CRI knows the digests only of images that it has pulled.
+        for alias in containerd::names_with_digest(self.channel(), name).await? {
+            if let Some(image) = self.image_status(&alias).await? {
+                return Ok(Some(image));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn image_status(&self, name: &str) -> Result<Option<Image>> {
         let spec = cri::ImageSpec { image: name.to_owned(), ..Default::default() };
         let request = cri::ImageStatusRequest { image: Some(spec), verbose: false };
         let reply =

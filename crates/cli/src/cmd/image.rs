@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Read, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use client::Client;
 use client::client::Scope;
@@ -307,6 +307,7 @@ async fn pull(args: &PullArgs) -> anyhow::Result<()> {
     let password = password.trim_end_matches(['\r', '\n']);
     let credentials = read_credentials_file(args.authfile.as_deref())?;
     let nodes = args.nodes.open().await?;
+    let mut errors = Vec::new();
 
     for image in &args.images {
         let login = match &args.username {
@@ -316,9 +317,11 @@ async fn pull(args: &PullArgs) -> anyhow::Result<()> {
             }),
             None => credentials_from_auth_file(image, &credentials),
         };
-        pull_on_nodes(&nodes, image, login.unwrap_or_default()).await?;
+        let pulled = pull_on_nodes(&nodes, image, login.unwrap_or_default()).await;
+        errors.extend(pulled.err().map(|error| error.to_string()));
     }
 
+    ensure!(errors.is_empty(), "{}", errors.join("\n"));
     Ok(())
 }
 
@@ -387,47 +390,68 @@ async fn pull_on_nodes(
 
 async fn remove_images(args: &RemoveArgs) -> anyhow::Result<()> {
     let nodes = args.nodes.open().await?;
+    let mut errors = Vec::new();
+
     for image in &args.images {
-        let mut was_removed = false;
+        let mut may_exist = false;
         for node in &nodes.names {
             let node = node.clone();
             let force = args.force;
             let request = RemoveImageRequest { node: node.clone(), image: image.clone(), force };
-            let reply = nodes.images.clone().remove(request).await.map_err(client::Error::from);
-            let reply = reply.with_context(|| format!("cannot remove {image} from node {node}"))?;
-            let removed = reply.into_inner();
+            let removed = match nodes.images.clone().remove(request).await {
+                Ok(reply) => reply.into_inner(),
+                Err(status) => {
+                    let error = client::Error::from(status);
+                    errors.push(format!("cannot remove {image} from node {node}: {error}"));
+                    may_exist = true;
+                    continue;
+                }
+            };
 
-            was_removed |= !removed.id.is_empty();
+            may_exist |= !removed.id.is_empty();
             let names = if removed.names.is_empty() { vec![removed.id] } else { removed.names };
             for name in names.iter().filter(|name| !name.is_empty()) {
                 outln!("{name} removed from node {node}");
             }
         }
 
-        if !was_removed {
-            bail!("no such image: {image}. List the images with 'ironclad image ls'");
+        if !may_exist {
+            errors
+                .push(format!("no such image: {image}. List the images with 'ironclad image ls'"));
         }
     }
 
+    ensure!(errors.is_empty(), "{}", errors.join("\n"));
     Ok(())
 }
 
 async fn load(args: &LoadArgs) -> anyhow::Result<()> {
     let nodes = args.nodes.open().await?;
+    let mut errors = Vec::new();
+
     for path in &args.files {
         let file = open_archive(path)?;
         for node in &nodes.names {
             let file = file.try_clone().context("cannot read the archive")?;
-            let images = upload_archive(nodes.images.clone(), file, node)
-                .await
-                .with_context(|| format!("cannot load {} into node {node}", path.display()))?;
-
-            for image in images {
-                outln!("{image} loaded into node {node}");
+            match upload_archive(nodes.images.clone(), file, node).await {
+                Ok(images) => {
+                    images.iter().for_each(|image| outln!("{image} loaded into node {node}"));
+                }
+                Err(error) => {
+                    errors.push(format!(
+                        "cannot load {} into node {node}: {error:#}",
+                        path.display()
+                    ));
+                }
             }
         }
     }
 
+    ensure!(
+        errors.is_empty(),
+        "{}\nTo repeat this for one node, pass --node NAME.",
+        errors.join("\n")
+    );
     Ok(())
 }
 

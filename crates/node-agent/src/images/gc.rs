@@ -1,8 +1,8 @@
 //! Image garbage collection: removes unused images when the disk fills up or when they exceed the
 //! maximum age.
 //!
-//! Unlike upstream, images without a registry digest are kept, because they were imported manually
-//! and cannot be pulled again.
+//! Unlike upstream, images with a tag but no registry digest are kept, because they were imported
+//! manually and cannot be pulled again.
 //!
 //! Upstream: `ImageGCManager` in `pkg/kubelet/images`.
 
@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use crate::events::node_event_ref;
 use crate::host::machine_info::MachineInfo;
-use crate::images::import::normalize_reference;
+use crate::images::import::{is_valid_reference, normalize_reference};
 use crate::pod::runtime_config::NodeInfo;
 use crate::runtime::{Image, Result, Runtime};
 
@@ -89,7 +89,7 @@ impl ImageUsageTracker {
             if is_in_use(&image, used) {
                 record.last_used = now;
             } else if now.duration_since(record.first_seen) >= self.policy.min_age
-                && image.names.iter().any(|name| name.contains('@'))
+                && is_collectable(&image)
             {
                 unused.push((record.last_used, image));
             }
@@ -170,7 +170,16 @@ impl ImageGcManager {
     /// If the runtime cannot list its containers or images.
     pub(crate) async fn free_space(&self, bytes: i64) -> Result<i64> {
         let mut used = images_in_use(&self.runtime).await?;
-        used.extend(self.cache.list::<Pod>().iter().flat_map(|pod| pod_images(pod)));
+        let pods = self.cache.list::<Pod>();
+        let referenced: HashSet<String> = pods.iter().flat_map(|pod| pod_images(pod)).collect();
+
+        // A reference with a digest need not be among the names of its image.
+        for name in &referenced {
+            if name.contains('@') && is_valid_reference(name) {
+                used.extend(self.runtime.image(name).await?.map(|image| image.id));
+            }
+        }
+        used.extend(referenced);
 
         let present = self.runtime.images().await?;
         let mut freed = 0;
@@ -197,6 +206,11 @@ impl ImageGcManager {
 /// Returns whether the image's ID or one of its names is in `used`.
 pub(crate) fn is_in_use(image: &Image, used: &HashSet<String>) -> bool {
     used.contains(&image.id) || image.names.iter().any(|name| used.contains(name))
+}
+
+/// Returns whether the image was pulled, or was loaded and has lost its tags to newer images.
+fn is_collectable(image: &Image) -> bool {
+    image.names.is_empty() || image.names.iter().any(|name| name.contains('@'))
 }
 
 fn image_size(image: &Image) -> i64 {
@@ -310,5 +324,16 @@ mod tests {
         assert!(images.select_images_to_remove(present(), &none, 0, at(0)).is_empty());
         assert!(images.select_images_to_remove(present(), &none, 0, at(3600)).is_empty());
         assert_eq!(images.select_images_to_remove(present(), &none, 0, at(3601)).len(), 1);
+    }
+
+    #[test]
+    fn gc_removes_loaded_images_once_they_are_replaced_and_unused() {
+        let images =
+            ImageUsageTracker::new(ImageGcPolicy { min_age: SignedDuration::ZERO, ..POLICY });
+        let present = vec![image("new", &["r/a:1"]), image("old", &[]), image("running", &[])];
+
+        let removed =
+            images.select_images_to_remove(present, &["running".to_owned()].into(), 1000, at(0));
+        assert_eq!(removed.iter().map(|image| &image.id).collect::<Vec<_>>(), ["old"]);
     }
 }

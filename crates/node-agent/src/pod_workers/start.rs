@@ -560,9 +560,10 @@ impl ContainerStarter {
             };
 
             let reference = source.reference.clone().unwrap_or_default();
-            self.ensure_image(pod, container, &reference, source.pull_policy.as_deref()).await?;
+            let policy = source.pull_policy.as_deref();
+            let image = self.ensure_image(pod, container, &reference, policy).await?;
 
-            let path = self.deps.volumes.mount_image(pod, &volume.name, &reference).await;
+            let path = self.deps.volumes.mount_image(pod, &volume.name, &image.id).await;
             let path = path.map_err(StartFailure::config_error)?;
             volume_paths.insert(volume.name.clone(), path);
         }

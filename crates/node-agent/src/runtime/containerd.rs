@@ -6,7 +6,10 @@ pub mod process;
 pub mod registries;
 pub mod snapshotter;
 
-use tonic::Request;
+use containerd_client::services::v1::ListImagesRequest;
+use containerd_client::services::v1::images_client::ImagesClient;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 /// containerd's namespace for Kubernetes.
 pub const NAMESPACE: &str = "k8s.io";
@@ -25,4 +28,37 @@ pub(crate) fn with_namespace<T>(message: T, lease: Option<&str>) -> Request<T> {
     }
 
     request
+}
+
+/// Returns containerd's names for the image that a reference with a digest, such as
+/// `web:1@sha256:…`, means. Returns none for other references.
+pub(super) async fn names_with_digest(
+    channel: &Channel,
+    reference: &str,
+) -> Result<Vec<String>, Status> {
+    let Some((name, digest)) = reference.split_once('@') else { return Ok(Vec::new()) };
+    let filters = vec![format!("target.digest=={digest:?}")];
+    let mut request = with_namespace(ListImagesRequest { filters }, None);
+    request.set_timeout(super::CALL_TIMEOUT);
+
+    let images = ImagesClient::new(channel.clone()).list(request).await?.into_inner().images;
+    let names: Vec<String> = images.into_iter().map(|image| image.name).collect();
+
+    // An image whose tag has moved to a newer one is left with only its ID as a name.
+    let tagged: Vec<&String> = names.iter().filter(|name| !name.starts_with("sha256:")).collect();
+    let is_match =
+        tagged.is_empty() || tagged.iter().any(|other| repository(other) == repository(name));
+    Ok(if is_match { names } else { Vec::new() })
+}
+
+/// Returns the path of an image reference, without the tag, the digest and Docker Hub's prefixes.
+fn repository(reference: &str) -> &str {
+    let name = reference.split('@').next().unwrap_or(reference);
+    let name = match name.rsplit_once(':') {
+        Some((name, tag)) if !tag.contains('/') => name,
+        _ => name,
+    };
+
+    let name = name.strip_prefix("docker.io/").unwrap_or(name);
+    name.strip_prefix("library/").unwrap_or(name)
 }

@@ -19,7 +19,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::host::machine_info::{MachineInfo, has_selinux};
-use crate::images::import::{normalize_reference, with_lease, with_namespace_and_timeout};
+use crate::images::import::{with_lease, with_namespace_and_timeout};
 use crate::runtime::containerd::snapshotter::Snapshotter;
 
 /// The label that protects a snapshot from garbage collection.
@@ -135,7 +135,7 @@ async fn ensure_unpacked(
     lease: &str,
 ) -> anyhow::Result<String> {
     let mut images = pb::images_client::ImagesClient::new(channel.clone());
-    let request = pb::GetImageRequest { name: normalize_reference(name) };
+    let request = pb::GetImageRequest { name: name.to_owned() };
     let image = images.get(with_namespace_and_timeout(request, None)).await?.into_inner().image;
     let mut target = image.and_then(|image| image.target).context("the image has no content")?;
     let mut manifest = read_json_blob(channel, &target.digest).await?;
