@@ -7,6 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use node_agent::host::cni;
 use node_agent::host::machine_info::DnsSettings;
 use node_agent::host::mounts::unmount_below;
@@ -20,6 +22,7 @@ use node_agent::runtime::containerd::process::EmbeddedContainerd;
 use node_agent::runtime::{ExecOutput, Runtime, RuntimeEvent};
 use testkit::wait::eventually_within;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tonic::transport::Channel;
 
 use crate::{CNI_BIN, RUNTIME_TIMEOUT};
 
@@ -128,6 +131,8 @@ async fn run_pod_lifecycle(containerd: &EmbeddedContainerd, scratch: &Path) -> a
     })
     .await?;
 
+    check_image_by_digest(&runtime, &demo_image.id).await?;
+
     // Run a sandbox with one container, and subscribe to events before it starts.
     let spec = sandbox_spec(scratch);
     let sandbox = runtime.run_sandbox(&spec).await.context("run sandbox")?;
@@ -166,8 +171,8 @@ async fn run_pod_lifecycle(containerd: &EmbeddedContainerd, scratch: &Path) -> a
 
     check_exec(&runtime, scratch, &id).await.context("exec")?;
 
-    // `start` adopts the running containerd, and the pod is unchanged.
-    let adopted = Runtime::new(containerd.start().await?);
+    // `start` adopts the running containerd, even a slow one, and the pod is unchanged.
+    let adopted = Runtime::new(adopt_slow_containerd(containerd).await?);
     ensure!(adopted.pod("0f7c").await? == runtime_pod, "the pod changed when it was adopted");
 
     // Stopping the container produces an exit event, an exit code and a log.
@@ -199,6 +204,45 @@ async fn run_pod_lifecycle(containerd: &EmbeddedContainerd, scratch: &Path) -> a
     runtime.stop_sandbox(&sandbox).await?;
     runtime.remove_sandbox(&sandbox).await?;
     ensure!(runtime.pods().await?.is_empty(), "pods are left");
+    Ok(())
+}
+
+/// Calls `start` while containerd misses a probe and has no PID file.
+async fn adopt_slow_containerd(containerd: &EmbeddedContainerd) -> anyhow::Result<Channel> {
+    /// Longer than the timeout of one probe.
+    const PAUSE: Duration = Duration::from_secs(3);
+
+    let pid_file = containerd.dir.join("containerd.pid");
+    let recorded = std::fs::read_to_string(&pid_file)?;
+    let pid = Pid::from_raw(recorded.parse()?);
+    std::fs::remove_file(&pid_file)?;
+
+    kill(pid, Signal::SIGSTOP)?;
+    let resume = async {
+        tokio::time::sleep(PAUSE).await;
+        kill(pid, Signal::SIGCONT)
+    };
+    let (channel, resumed) = tokio::join!(containerd.start(), resume);
+    resumed?;
+
+    ensure!(std::fs::read_to_string(&pid_file)? == recorded, "a second containerd was started");
+    channel
+}
+
+/// Checks that a loaded image can be named by the digest of its manifest.
+async fn check_image_by_digest(runtime: &Runtime, id: &str) -> anyhow::Result<()> {
+    let archive = import::pack(import::DEMO_IMAGE, builtin::DEMO.binary, "demo")?;
+    let digest = &archive.roots[0].1.digest;
+
+    for (name, expected) in [
+        (format!("ironclad/demo@{digest}"), Some(id)),
+        (format!("ironclad/demo:other@{digest}"), Some(id)),
+        (format!("ironclad/other@{digest}"), None),
+        (format!("{}@sha256:{}", import::DEMO_IMAGE, "0".repeat(64)), None),
+    ] {
+        let found = runtime.image(&name).await?.map(|image| image.id);
+        ensure!(found.as_deref() == expected, "{name}: {found:?}");
+    }
     Ok(())
 }
 

@@ -31,6 +31,9 @@ const CONFIG_FILE: &str = "config.toml";
 /// The shim for all runtimes with a runc-compatible command line.
 const RUNC_SHIM: &str = "io.containerd.runc.v2";
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a containerd that is already running may take to respond before it is replaced.
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often the agent checks that containerd is running.
@@ -212,7 +215,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         }
 
         let channel = crate::runtime::unix_channel(&self.socket());
-        if crate::runtime::is_responding(&channel).await {
+        if self.adopt(&channel).await? {
             tracing::info!(socket = %self.socket().display(), "containerd adopted");
             return Ok(channel);
         }
@@ -287,6 +290,34 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         }
 
         Ok(channel)
+    }
+
+    /// Waits for a running containerd to respond, and returns whether it did. Otherwise none is
+    /// running afterwards: a second one would block on the first one's database.
+    async fn adopt(&self, channel: &Channel) -> anyhow::Result<bool> {
+        let responds = async {
+            while !crate::runtime::is_responding(channel).await {
+                if self.processes().is_empty() {
+                    return false;
+                }
+                tokio::time::sleep(POLL_INTERVAL * 10).await;
+            }
+            true
+        };
+
+        let Ok(is_responding) = tokio::time::timeout(ADOPT_TIMEOUT, responds).await else {
+            tracing::warn!("containerd does not respond, restarting it");
+            self.terminate().await?;
+            return Ok(false);
+        };
+
+        if let Some(pid) = self.processes().first()
+            && self.pid() != Some(*pid)
+        {
+            std::fs::write(self.pid_file(), pid.to_string())
+                .context("cannot write containerd.pid")?;
+        }
+        Ok(is_responding)
     }
 
     /// Returns the pod network namespaces and IP allocation files that are at least `age` old.
@@ -412,31 +443,53 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
 
     /// Stops our containerd with SIGTERM, and then with SIGKILL if it does not exit in time.
     async fn terminate(&self) -> anyhow::Result<()> {
-        let Some(pid) = self.pid().filter(|pid| self.is_our_process(*pid)) else { return Ok(()) };
-        for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-            if kill(Pid::from_raw(pid), signal).is_err() {
-                break;
+        for pid in self.processes() {
+            for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+                if !self.is_our_process(pid) || kill(Pid::from_raw(pid), signal).is_err() {
+                    break;
+                }
+
+                let mut waited = Duration::ZERO;
+                while self.is_our_process(pid) && waited < STOP_TIMEOUT {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    waited += POLL_INTERVAL;
+                    reap(pid);
+                }
             }
 
-            let mut waited = Duration::ZERO;
-            while self.is_our_process(pid) && waited < STOP_TIMEOUT {
-                reap(pid);
-                tokio::time::sleep(POLL_INTERVAL).await;
-                waited += POLL_INTERVAL;
-            }
-
-            if !self.is_our_process(pid) {
-                break;
+            if self.is_our_process(pid) {
+                bail!("containerd (process {pid}) does not exit. Check the host's disks");
             }
         }
 
-        std::fs::remove_file(self.pid_file()).context("cannot remove containerd.pid")
+        match std::fs::remove_file(self.pid_file()) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            removed => removed.context("cannot remove containerd.pid"),
+        }
     }
 
-    /// Returns whether `pid` is our containerd. The PID may have been reused.
+    /// Returns the PIDs of our containerd, the recorded one first. The PID file can be missing, and
+    /// an earlier release could start a second containerd that took it over.
+    fn processes(&self) -> Vec<i32> {
+        let recorded = self.pid();
+        let mut pids: Vec<i32> = all_pids().filter(|pid| self.is_our_process(*pid)).collect();
+        pids.retain(|pid| Some(*pid) == recorded || self.sees_our_dir(*pid));
+        pids.sort_by_key(|pid| Some(*pid) != recorded);
+        pids
+    }
+
+    /// Returns whether `pid` runs with our configuration file. The PID may have been reused.
     fn is_our_process(&self, pid: i32) -> bool {
         let config = self.dir.join(CONFIG_FILE).display().to_string();
-        command_line(pid).contains(&config)
+        command_line(pid).ends_with(&["--config".to_owned(), config])
+    }
+
+    /// Returns whether our directory's path means the same to `pid`. A node that runs in a container
+    /// on this host has other files at that path.
+    fn sees_our_dir(&self, pid: i32) -> bool {
+        let inode = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+        let dir = std::path::absolute(&self.dir).unwrap_or_default();
+        inode(Path::new(&format!("/proc/{pid}/root{}", dir.display()))) == inode(&dir)
     }
 
     /// Kills the `shims` and releases the `network_files` that containerd does not know about. They
@@ -459,16 +512,13 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
     /// Returns the PIDs of our containerd's shims, by sandbox or container ID.
     fn shims(&self) -> BTreeMap<String, i32> {
         let socket = self.socket().display().to_string();
-        let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-        let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-
         let shim = |pid: i32| {
             let args = command_line(pid);
             let id = args.iter().skip_while(|arg| *arg != "-id").nth(1)?.clone();
             let is_our_shim = args[0].contains("containerd-shim") && args.contains(&socket);
-            is_our_shim.then_some((id, pid))
+            (is_our_shim && self.sees_our_dir(pid)).then_some((id, pid))
         };
-        pids.filter_map(shim).collect()
+        all_pids().filter_map(shim).collect()
     }
 }
 
@@ -530,6 +580,11 @@ async fn kill_shims(shims: &BTreeMap<String, i32>) {
 fn reap(pid: i32) {
     // It does not matter if the process is still running or is not our child.
     let _ignored = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG));
+}
+
+fn all_pids() -> impl Iterator<Item = i32> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
 fn command_line(pid: i32) -> Vec<String> {
