@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -48,6 +49,9 @@ pub(crate) struct StaticPods {
     /// When the agent started.
     agent_started_at: Timestamp,
     pods: Mutex<BTreeMap<PathBuf, Arc<Pod>>>,
+    /// Whether the directory and all its files have been read at least once. Until then, a previous
+    /// agent may have started static pods that are not in `pods`.
+    is_complete: AtomicBool,
 }
 
 /// An API write that brings the mirror pods in line with the static pods.
@@ -70,8 +74,9 @@ impl StaticPods {
     pub(crate) fn new(dir: &str, node: &str, agent_started_at: Timestamp) -> Self {
         let dir = PathBuf::from(dir);
         let node = node.to_owned();
+        let is_complete = AtomicBool::new(dir.as_os_str().is_empty());
 
-        let static_pods = Self { dir, node, agent_started_at, pods: Mutex::default() };
+        let static_pods = Self { dir, node, agent_started_at, pods: Mutex::default(), is_complete };
         static_pods.reload();
 
         static_pods
@@ -82,8 +87,8 @@ impl StaticPods {
         !self.dir.as_os_str().is_empty()
     }
 
-    /// Rereads the directory and returns whether the pods changed. An invalid file keeps its last
-    /// valid pod, and an unreadable directory keeps all pods.
+    /// Rereads the directory and returns whether the pods changed. An invalid or unreadable file keeps
+    /// its last valid pod, and an unreadable directory keeps all pods.
     pub(crate) fn reload(&self) -> bool {
         if !self.is_enabled() {
             return false;
@@ -107,12 +112,19 @@ impl StaticPods {
             path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'))
         };
 
-        paths.retain(|path| path.is_file() && !is_hidden(path));
+        let may_be_file = |path: &PathBuf| match fs::metadata(path) {
+            Ok(metadata) => metadata.is_file(),
+            Err(error) => error.kind() != io::ErrorKind::NotFound,
+        };
+
+        paths.retain(|path| may_be_file(path) && !is_hidden(path));
         let mut loaded = BTreeMap::new();
+        let mut is_complete = true;
         for path in paths {
             match self.parse_manifest(&path) {
                 Ok(pod) => drop(loaded.insert(path, Arc::new(pod))),
                 Err(error) => {
+                    is_complete &= !error.is::<io::Error>();
                     loaded
                         .extend(self.pods.lock().get(&path).map(|old| (path.clone(), old.clone())));
                     let path = path.display();
@@ -124,6 +136,7 @@ impl StaticPods {
         let mut pods = self.pods.lock();
         let changed = !loaded.values().map(|pod| uid(pod)).eq(pods.values().map(|pod| uid(pod)));
         *pods = loaded;
+        self.is_complete.fetch_or(is_complete, Ordering::SeqCst);
         changed
     }
 
@@ -198,6 +211,13 @@ impl StaticPods {
         self.pods.lock().values().any(|pod| uid(pod) == pod_uid)
     }
 
+    /// Like `contains`, but also true if the UID may come from a manifest that could not be read.
+    pub(crate) fn may_contain(&self, pod_uid: &str) -> bool {
+        // The UIDs that the API server assigns have hyphens.
+        let is_hash = pod_uid.bytes().all(|byte| byte.is_ascii_hexdigit());
+        (is_hash && !self.is_complete.load(Ordering::SeqCst)) || self.contains(pod_uid)
+    }
+
     /// Creates missing mirror pods and deletes outdated ones.
     pub(crate) async fn sync_mirror_pods(
         &self,
@@ -211,6 +231,12 @@ impl StaticPods {
             let result = match action {
                 MirrorAction::Create(pod) => client.create::<Pod>(&pod).await.map(drop),
                 MirrorAction::Delete { namespace, name, uid } => {
+                    // The manifest may be one of those that could not be read.
+                    let is_known = desired.iter().any(|pod| crate::pod::name(pod) == name);
+                    if !is_known && !self.is_complete.load(Ordering::SeqCst) {
+                        continue;
+                    }
+
                     let options = DeleteOptions {
                         uid,
                         grace_period_seconds: Some(0),
@@ -319,6 +345,29 @@ mod tests {
         fs::remove_file(&dir).unwrap();
         assert!(static_pods.reload());
         assert!(static_pods.pods_with_mirrors(&[]).is_empty());
+    }
+
+    #[test]
+    fn static_pods_are_not_orphans_until_all_manifests_were_read() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("manifests");
+        let file = dir.join("web.yaml");
+        let running = "0123456789abcdef0123456789abcdef";
+
+        std::os::unix::fs::symlink(&dir, &dir).unwrap();
+        let static_pods = StaticPods::new(dir.to_str().unwrap(), "n1", Timestamp::MAX);
+        assert!(static_pods.may_contain(running));
+        assert!(!static_pods.may_contain("01234567-89ab-cdef-0123-456789abcdef"));
+
+        fs::remove_file(&dir).unwrap();
+        fs::create_dir(&dir).unwrap();
+        std::os::unix::fs::symlink(&file, &file).unwrap();
+        static_pods.reload();
+        assert!(static_pods.may_contain(running));
+
+        fs::remove_file(&file).unwrap();
+        static_pods.reload();
+        assert!(!static_pods.may_contain(running));
     }
 
     #[test]

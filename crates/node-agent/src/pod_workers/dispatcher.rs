@@ -275,7 +275,7 @@ impl PodDispatcher {
 
         for uid in &uids {
             let has_worker = self.deps.workers.get(uid).is_some();
-            let is_desired = self.deps.static_pods.contains(uid)
+            let is_desired = self.deps.static_pods.may_contain(uid)
                 || self.cache.list::<Pod>().iter().any(|p| crate::pod::uid(p) == uid);
 
             if !has_worker && !is_desired {
