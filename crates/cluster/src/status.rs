@@ -1,7 +1,7 @@
 //! Finds out whether each component of this host works, for `ironclad status` and for readiness.
 //!
 //! The daemons' own reports come from the process of `up` or `join`, or from systemd. Real requests
-//! then test the API server, the store, the node, cluster DNS and the proxy.
+//! then test the API server, the store, the node, cluster DNS, the proxy and the pod network.
 
 mod dns_query;
 
@@ -12,6 +12,7 @@ use anyhow::{Context as _, anyhow};
 use client::Client;
 use client::client::Scope;
 use daemon::Channel;
+use daemon::net::http_client::HttpEndpoint;
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use wire::apiserver::StatsRequest;
@@ -34,6 +35,12 @@ const NETWORK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for starting and removing a sandbox, which is slow on an overloaded host.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Maximum number of nodes to which the pod network is tested.
+const POD_NETWORK_PEERS_MAX: usize = 128;
+
+/// The label of simulated nodes, which have no network.
+const SIMULATED_NODE_LABEL: &str = "ironclad.io/fleet";
+
 /// The Node conditions that are a problem when true.
 const PRESSURE_CONDITIONS: [&str; 3] = ["DiskPressure", "MemoryPressure", "PIDPressure"];
 
@@ -54,11 +61,23 @@ impl HostStatus {
         status.send_requests(data_dir, report.node.as_ref()).await;
 
         status.check_store_members(data_dir).await;
+        if let Some(values) = undecodable_values(data_dir).await {
+            let advice = "Restore the key, or see 'Delete an unreadable object' in the \
+                          troubleshooting guide";
+            status.set("stored objects", State::Degraded, format!("{values}. {advice}"));
+        }
         for error in manifests::errors(data_dir) {
             status.components.push(ComponentStatus::new("manifests", State::Degraded, error));
         }
 
         let settings = Settings::load(data_dir, &Overrides::default());
+        if let (Ok(settings), Some(node)) = (&settings, &report.node)
+            && settings.proxy.pod_routes
+            && !node.has_external_cni
+        {
+            status.check_pod_network(data_dir, &node.name, settings.proxy.ping_nodes).await;
+        }
+
         if let Ok(settings) = &settings
             && store::has_data(&settings.store_dir(data_dir))
         {
@@ -193,6 +212,51 @@ impl HostStatus {
         }
     }
 
+    /// Tests pod traffic between the node `name` and the other Ready nodes, if there are any.
+    async fn check_pod_network(&mut self, data_dir: &DataDir, name: &str, may_ping: bool) {
+        const COMPONENT: &str = "pod network";
+
+        // Another row reports an API server that does not work.
+        let works = |row: &ComponentStatus| row.name == names::API_SERVER && row.state == State::Ok;
+        let (true, Ok(api)) = (self.components.iter().any(works), ApiAccess::open(data_dir)) else {
+            return;
+        };
+
+        let client = Client::new(api.endpoints_channel, "ironclad");
+        let scope = Scope { labels: format!("!{SIMULATED_NODE_LABEL}"), ..Scope::default() };
+        let nodes = match within(API_TIMEOUT, async { Ok(client.list::<Node>(&scope).await?) })
+            .await
+        {
+            Ok((nodes, _)) => nodes,
+            Err(error) => return self.record(COMPONENT, Err(error.context("cannot list nodes"))),
+        };
+
+        let is_local = |node: &&Node| node.metadata.name.as_deref() == Some(name);
+        let is_ready = |node: &&Node| crate::progress::NodeSummary::from(*node).ready;
+        let peers = nodes.iter().filter(|node| !is_local(node)).filter(is_ready);
+        let peers: Vec<&Node> = peers.take(POD_NETWORK_PEERS_MAX).collect();
+        let Some(local) = nodes.iter().find(is_local).filter(|_| !peers.is_empty()) else { return };
+        if !may_ping {
+            return self.set(COMPONENT, State::Disabled, "not tested: proxy.ping_nodes is false");
+        }
+
+        match proxy::pod_network::unreachable_nodes(local, &peers).await {
+            Ok(unreachable) if unreachable.is_empty() => {
+                let nodes = if peers.len() == 1 { "node" } else { "nodes" };
+                self.set(COMPONENT, State::Ok, format!("reaches {} other {nodes}", peers.len()));
+            }
+            Ok(unreachable) => {
+                let detail = format!(
+                    "pings from a pod address do not reach {}. Allow UDP 8472 and ICMP between the \
+                     nodes, and check proxy.pod_network_backend",
+                    Vec::from_iter(unreachable).join(", ")
+                );
+                self.set(COMPONENT, State::Degraded, detail);
+            }
+            Err(error) => self.set(COMPONENT, State::Disabled, format!("not tested: {error:#}")),
+        }
+    }
+
     /// Reports alarms and unreachable members of the built-in store.
     async fn check_store_members(&mut self, data_dir: &DataDir) {
         let members = within(API_TIMEOUT, store_membership::member_reports(data_dir)).await;
@@ -208,6 +272,18 @@ impl HostStatus {
             self.set(names::STORE, State::Degraded, problems.join("; "));
         }
     }
+}
+
+/// Describes the stored values that this host's API server cannot read, if it reports any.
+async fn undecodable_values(data_dir: &DataDir) -> Option<String> {
+    let admin = kubeconfig::read_admin(&data_dir.kubeconfig()).ok()?;
+    let url = format!("{}/readyz/stored-values", admin.server.trim_end_matches('/'));
+    let tls = Some(&admin.tls);
+    let endpoint = HttpEndpoint { url: &url, address: None, tls, insecure_skip_verify: false };
+
+    let response = endpoint.request(http::Method::GET, &[], Vec::new(), NETWORK_TIMEOUT).await;
+    let body = String::from_utf8_lossy(&response.ok()?.1).into_owned();
+    Some(body.strip_prefix("internal server error: ")?.trim_end().to_owned())
 }
 
 /// Connects to the `kubernetes` Service at `address`, which leads to `endpoints`.
@@ -272,7 +348,7 @@ fn evaluate_node(node: &NodeProbes, conditions: &[NodeCondition]) -> NodeVerdict
 struct ApiAccess {
     /// A channel that may read this host's Node.
     channel: Channel,
-    /// A channel that may list EndpointSlices.
+    /// A channel that may list EndpointSlices and Nodes.
     endpoints_channel: Channel,
     /// The URLs, for display.
     servers: String,

@@ -29,6 +29,19 @@ pub enum ProxyMode {
     Ipvs,
 }
 
+/// How pod traffic reaches the nodes on this node's link. Traffic to other nodes always uses VXLAN.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PodNetworkBackend {
+    /// Directly, unless the network drops such packets and VXLAN works.
+    #[default]
+    Auto,
+    /// Always through VXLAN, like flannel's `vxlan` backend.
+    Vxlan,
+    /// Always directly, like flannel's `host-gw` backend.
+    HostGw,
+}
+
 /// Settings of `ironclad-proxy`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -65,11 +78,15 @@ pub struct Config {
     pub load_balancer: bool,
     /// Program routes to the pods of other nodes. Disable if another network plugin does.
     pub pod_routes: bool,
+    /// How pod traffic reaches nodes of the same subnet: `host-gw` routes it directly, `vxlan`
+    /// tunnels it, and `auto` tunnels it only where the network drops it otherwise.
+    pub pod_network_backend: PodNetworkBackend,
     /// Forward `hostPort` traffic to pods. Disable if another network plugin does.
     pub host_ports: bool,
     /// Enforce NetworkPolicies. Disable if another network plugin does.
     pub network_policies: bool,
     /// Ping other nodes, and avoid endpoints on an unreachable node if a Service has others.
+    /// `ironclad status` tests the pod network only if this is set.
     pub ping_nodes: bool,
     /// Cluster DNS address to assign to this host. Empty if no DNS server runs on the node.
     pub dns_address: String,
@@ -105,6 +122,7 @@ impl Default for Config {
             services: true,
             load_balancer: true,
             pod_routes: true,
+            pod_network_backend: PodNetworkBackend::default(),
             host_ports: true,
             network_policies: true,
             ping_nodes: true,

@@ -5,16 +5,16 @@
 //! API server, therefore still counts as serving. A single-node cluster sends no pings.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use client::Cache;
 use daemon::Context;
 use k8s_openapi::api::core::v1::Node;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 use tokio::sync::watch;
 
 use crate::Config;
+use crate::linux::ping::Ping;
 use crate::predicates::{notify_on_change, same_node};
 
 /// Duration of a probe round, which is also the reply timeout.
@@ -29,14 +29,6 @@ const UNREACHABLE_ROUNDS_MAX: u8 = 225;
 
 /// Nodes probed per round. Larger clusters cost the same but detect failures more slowly.
 const ROUND_NODES_MAX: usize = 32;
-
-/// Maximum number of packets searched for a node's reply.
-const PACKETS_MAX: usize = 256;
-
-/// An ICMP echo request (RFC 792), with its checksum.
-const ECHO_REQUEST: [u8; 8] = [8, 0, 0xF7, 0xFF, 0, 0, 0, 0];
-/// An ICMPv6 echo request (RFC 4443). The kernel fills in the checksum.
-const ECHO_REQUEST_V6: [u8; 8] = [128, 0, 0, 0, 0, 0, 0, 0];
 
 /// Starts the detector and returns a receiver for the names of unreachable nodes.
 pub(crate) fn start(cache: &Cache, config: &Config, ctx: &Context) -> watch::Receiver<Vec<String>> {
@@ -84,13 +76,14 @@ async fn run(cache: Cache, local_name: String, sender: watch::Sender<Vec<String>
         let revision = cache.revision::<Node>();
         misses.age(std::mem::replace(&mut last_revision, revision) != revision);
 
+        let ping = |target| Ping { target, source: None, interface: None }.send(0);
         let probes: Vec<_> =
             misses.due(&nodes).into_iter().map(|node| (node, ping(node))).collect();
         tokio::time::sleep(PROBE_INTERVAL).await;
 
-        for (node, socket) in probes {
-            match socket {
-                Ok(socket) => misses.record(node, has_replied(node, &socket)),
+        for (node, sent) in probes {
+            match sent {
+                Ok(sent) => misses.record(node, sent.has_reply()),
                 // A local failure says nothing about the node.
                 Err(error) => tracing::debug!(%error, %node, "failed to ping node"),
             }
@@ -107,43 +100,6 @@ fn other_nodes(cache: &Cache, local_name: &str) -> BTreeMap<IpAddr, String> {
         Some((internal_ip.address.parse::<IpAddr>().ok()?, name))
     };
     cache.list::<Node>().iter().filter_map(|node| address_and_name(node)).collect()
-}
-
-/// Sends a ping from a socket connected to this node, so that other traffic cannot crowd out the
-/// reply.
-fn ping(node: IpAddr) -> std::io::Result<UdpSocket> {
-    let (family, protocol, echo) = match node {
-        IpAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP, ECHO_REQUEST),
-        IpAddr::V6(_) => (AddressFamily::INET6, ipproto::ICMPV6, ECHO_REQUEST_V6),
-    };
-
-    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-    let socket = UdpSocket::from(socket_with(family, SocketType::RAW, flags, Some(protocol))?);
-    socket.connect((node, 0))?;
-    socket.send(&echo)?;
-
-    Ok(socket)
-}
-
-/// Returns whether an echo reply is queued. The socket also receives the node's own echo requests,
-/// which do not count.
-fn has_replied(node: IpAddr, socket: &UdpSocket) -> bool {
-    let mut packet = [0; 64];
-    let read_packet =
-        |_| socket.recv(&mut packet).ok().map(|length| is_reply(node, &packet[..length]));
-    (0..PACKETS_MAX).map_while(read_packet).any(|reply| reply)
-}
-
-fn is_reply(node: IpAddr, packet: &[u8]) -> bool {
-    const ICMP_ECHOREPLY: u8 = 0;
-    const ICMP6_ECHO_REPLY: u8 = 129;
-
-    let Some(first) = packet.first() else { return false };
-    match node {
-        // IPv4 raw sockets include the IP header, whose length is in 32-bit words.
-        IpAddr::V4(_) => packet.get(usize::from(first & 0xF) * 4) == Some(&ICMP_ECHOREPLY),
-        IpAddr::V6(_) => *first == ICMP6_ECHO_REPLY,
-    }
 }
 
 /// Consecutive missed pings per node.
@@ -191,8 +147,6 @@ impl MissCounter {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv6Addr;
-
     use super::*;
 
     fn node(last: u8) -> IpAddr {
@@ -208,15 +162,6 @@ mod tests {
             responses.chars().for_each(|response| misses.record(node(1), response == 'X'));
             assert_eq!(misses.unreachable().count(), unreachable, "{responses}");
         }
-    }
-
-    #[test]
-    fn echo_request_is_not_a_reply() {
-        let four = |icmp: [u8; 8]| [&[0x45; 20][..], &icmp[..]].concat();
-        assert!(is_reply(node(1), &four([0; 8])));
-        assert!(!is_reply(node(1), &four(ECHO_REQUEST)));
-        assert!(is_reply(Ipv6Addr::LOCALHOST.into(), &[129, 0]));
-        assert!(!is_reply(Ipv6Addr::LOCALHOST.into(), &ECHO_REQUEST_V6));
     }
 
     #[test]

@@ -21,6 +21,7 @@ use client::informer::service_key_index;
 use client::plan::object_reference;
 use client::{Cache, Client, InformerSpec, Key, Recorder};
 use daemon::{Backoff, Channel, Context, DaemonFuture, ListenAddress};
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
@@ -52,7 +53,7 @@ use metrics::{IpFamily, SyncMetrics};
 use model::change_tracker::{FrontendMap, ModelChange};
 use model::{Address, DnsServer, HealthCheck, LocalNode, ServiceModel, host_ports, service_limits};
 
-pub use config::ProxyMode;
+pub use config::{PodNetworkBackend, ProxyMode};
 use parking_lot::Mutex;
 use port_protector::{Change, PortProtector};
 use proxier::nftables::firewall::{self, ClusterTraffic};
@@ -125,7 +126,8 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
     let events = Recorder::start(client.clone(), "kube-proxy", &config.node_name, &ctx);
     let mut protector = PortProtector::new(config, events.clone(), ctx.clock.clone()).await?;
     let repairs = Repairs::new(&ctx.metrics);
-    let table = set_up_node(config, &client, &events, &repairs, &ctx).await?.services;
+    let (blocked, mut blocked_cidrs) = watch::channel(BTreeSet::new());
+    let table = set_up_node(config, &client, &events, &repairs, blocked, &ctx).await?.services;
 
     let (proxier_v4, proxier_v6) = proxier::start(config, &ctx).await?;
     let host_settings = HostSettings::new(config)?.run(repairs.clone(), ctx.clone());
@@ -151,7 +153,8 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
     let (node_notifier, mut node_changes) = watch::channel(());
 
     predicates::notify_on_change(&cache, &node_notifier, predicates::same_node);
-    let mut nodes = NodeAddresses::new(&cache, config, &protector)?;
+    let mut last_blocked = BTreeSet::new();
+    let mut nodes = NodeAddresses::new(&cache, config, &protector, &last_blocked)?;
     let mut reachability = failure_detector::start(&cache, config, &ctx);
     let mut last_unreachable = Vec::<String>::new();
     let dns_server = config.dns_server()?;
@@ -201,9 +204,12 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
         let change = data_plane.update(admitted);
         health_checks.sync(&data_plane.health_checks());
 
-        let node_addresses_changed = nodes_changed || protection != Change::None;
+        let blocked = blocked_cidrs.borrow_and_update().clone();
+        let node_addresses_changed =
+            nodes_changed || protection != Change::None || blocked != last_blocked;
         if node_addresses_changed {
-            nodes = NodeAddresses::new(&cache, config, &protector)?;
+            last_blocked = blocked;
+            nodes = NodeAddresses::new(&cache, config, &protector, &last_blocked)?;
         }
 
         if config.load_balancer {
@@ -238,6 +244,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
             () = tokio::time::sleep(resync_delay.unwrap_or(Duration::MAX)) => {}
             () = tokio::time::sleep(protector.refresh_interval().unwrap_or(Duration::MAX)), if synced => {}
             Ok(()) = reachability.changed() => {}
+            Ok(()) = blocked_cidrs.changed() => {}
             () = table.damaged() => {}
             _ = repair_timer.tick() => data_plane.repair(&repairs).await,
             // The channel closes only when the cache stops during shutdown.
@@ -269,19 +276,25 @@ fn retry_after(
 struct NodeAddresses {
     ipv4: BTreeSet<Ipv4Addr>,
     ipv6: BTreeSet<Ipv6Addr>,
-    /// Nodes on the same link, to which pod traffic is not masqueraded. Empty if another network
+    /// Directly routed nodes, to which pod traffic is not masqueraded. Empty if another network
     /// plugin manages routes.
     on_link: Vec<IpAddr>,
 }
 
 impl NodeAddresses {
-    fn new(cache: &Cache, config: &Config, protector: &PortProtector) -> anyhow::Result<Self> {
+    fn new(
+        cache: &Cache,
+        config: &Config,
+        protector: &PortProtector,
+        blocked: &BTreeSet<IpNet>,
+    ) -> anyhow::Result<Self> {
         let node_ips = if config.pod_routes { config.node_ips()? } else { Vec::new() };
         let pod_routes = pod_network::PodRoutes::new(
             &cache.list(),
             &config.node_name,
             &pod_network::local_subnets(&node_ips)?,
-        );
+        )
+        .with_backend(config.pod_network_backend, blocked);
 
         Ok(Self {
             ipv4: node_addresses(cache).into_iter().chain(protector.remote_addresses()).collect(),
@@ -571,6 +584,7 @@ async fn set_up_node(
     client: &Client,
     events: &Recorder,
     repairs: &Repairs,
+    blocked: watch::Sender<BTreeSet<IpNet>>,
     ctx: &Context,
 ) -> anyhow::Result<NftablesMonitor> {
     routes::enable_ipv4_forwarding()?;
@@ -587,8 +601,15 @@ async fn set_up_node(
     if config.pod_routes {
         let name = config.node_name.clone();
         let node_ips = config.node_ips()?;
-        let controller =
-            pod_network::run(client.clone(), name, node_ips, repairs.clone(), ctx.clone());
+        let controller = pod_network::run(
+            client.clone(),
+            name,
+            node_ips,
+            config.pod_network_backend,
+            blocked,
+            repairs.clone(),
+            ctx.clone(),
+        );
         ctx.tasks.spawn_critical("pod routes", controller);
     }
 

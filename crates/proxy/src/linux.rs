@@ -3,4 +3,5 @@
 pub mod conntrack;
 pub mod netlink;
 pub(crate) mod network_state;
+pub(crate) mod ping;
 pub mod routes;

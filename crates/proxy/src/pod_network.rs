@@ -1,5 +1,6 @@
 //! The pod network between nodes. Each node's pod CIDR is routed directly if the node is on the
-//! same link, and otherwise through VXLAN, like flannel's `DirectRouting`.
+//! same link, and otherwise through VXLAN, like flannel's `DirectRouting`. Where the link drops
+//! packets with pod addresses, `path_selector` switches to VXLAN as well.
 //!
 //! Routes are reconciled against the kernel, so they survive restarts and return after a link flap.
 //! VXLAN endpoints are derived from each node's address and pod CIDR, and need no extra state.
@@ -16,14 +17,16 @@ use anyhow::Context as _;
 use client::{Cache, Client, InformerSpec};
 use daemon::{Backoff, Context};
 use futures::TryStreamExt as _;
-use ipnet::IpNet;
+use ipnet::{IpAdd as _, IpNet};
 use k8s_openapi::api::core::v1::Node;
 use nix::sys::socket::SockaddrStorage;
 use rtnetlink::packet_route::neighbour::NeighbourFlags;
 use rtnetlink::packet_route::route::RouteProtocol;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{Handle, LinkVxlan, RouteMessageBuilder, RuleAddRequest};
+use tokio::sync::watch;
 
+use crate::config::PodNetworkBackend;
 use crate::linux::network_state::{NetworkState, Route, list_interfaces, list_routes};
 use crate::linux::routes::{
     RESYNC_INTERVAL, add_host_address, connect_rtnetlink, host_prefix_len, link_index, parse_cidr,
@@ -32,9 +35,12 @@ use crate::linux::routes::{
 use crate::predicates::{notify_on_change, same_node};
 use crate::repairs::Repairs;
 
+mod connectivity;
 mod inventory;
+mod path_selector;
 mod pod_links;
 
+pub use connectivity::unreachable_nodes;
 use inventory::Inventory;
 use pod_links::PodLinks;
 
@@ -72,6 +78,15 @@ pub enum NextHop {
     Tunnel(IpAddr),
 }
 
+/// A node on a shared link, which both a direct route and a tunnel can reach.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct OnLinkNode {
+    /// Its address in the IP family of the pod CIDR.
+    address: IpAddr,
+    /// Its address in the IP family of the tunnel.
+    tunnel_endpoint: IpAddr,
+}
+
 /// The routes from one node to all other nodes' pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PodRoutes {
@@ -81,6 +96,8 @@ pub struct PodRoutes {
     pub remote_cidrs: BTreeMap<IpNet, NextHop>,
     /// The addresses of tunneled nodes, each with its VTEP's IP.
     pub tunneled: BTreeMap<IpAddr, IpAddr>,
+    /// The pod CIDRs on a shared link. The tunnel always reaches their VTEPs, so it can be tested.
+    on_link: BTreeMap<IpNet, OnLinkNode>,
 }
 
 impl PodRoutes {
@@ -112,6 +129,12 @@ impl PodRoutes {
                         && links.iter().any(|link| link.contains(*address))
                 });
 
+                if let (Some(&address), Some(NextHop::Tunnel(tunnel_endpoint))) =
+                    (on_link, tunneled)
+                {
+                    routing.on_link.insert(cidr, OnLinkNode { address, tunnel_endpoint });
+                }
+
                 let next_hop = on_link.map(|address| NextHop::Direct(*address)).or(tunneled);
                 if let Some(NextHop::Tunnel(_)) = next_hop {
                     let address =
@@ -126,7 +149,28 @@ impl PodRoutes {
         routing
     }
 
-    /// Returns the addresses of the nodes on a shared link.
+    /// Applies the backend to the nodes on a shared link. `blocked` has the pod CIDRs whose direct
+    /// route does not work.
+    pub(crate) fn with_backend(
+        mut self,
+        backend: PodNetworkBackend,
+        blocked: &BTreeSet<IpNet>,
+    ) -> Self {
+        if backend == PodNetworkBackend::HostGw {
+            self.on_link.clear();
+        }
+
+        for (cidr, node) in &self.on_link {
+            if backend == PodNetworkBackend::Vxlan || blocked.contains(cidr) {
+                self.remote_cidrs.insert(*cidr, NextHop::Tunnel(node.tunnel_endpoint));
+                self.tunneled.insert(node.address, cidr.addr());
+            }
+        }
+
+        self
+    }
+
+    /// Returns the addresses of the nodes that are routed directly.
     pub(crate) fn on_link_nodes(&self) -> Vec<IpAddr> {
         let on_link = self.remote_cidrs.values().filter_map(|next_hop| match next_hop {
             NextHop::Direct(node) => Some(*node),
@@ -148,7 +192,21 @@ impl PodRoutes {
             NextHop::Tunnel(node) => Some((cidr.addr(), *node)),
             NextHop::Direct(_) => None,
         });
-        tunnels.collect()
+        let on_link = self.on_link.iter().map(|(cidr, node)| (cidr.addr(), node.tunnel_endpoint));
+        tunnels.chain(on_link).collect()
+    }
+
+    /// Returns whether any pod traffic uses the tunnel.
+    fn needs_tunnel(&self) -> bool {
+        self.remote_cidrs.values().any(|next_hop| matches!(next_hop, NextHop::Tunnel(_)))
+    }
+}
+
+/// Returns the address that the pods of a CIDR have as their gateway.
+fn gateway_address(cidr: IpNet) -> IpAddr {
+    match cidr.addr() {
+        IpAddr::V4(base) => base.saturating_add(1_u32).into(),
+        IpAddr::V6(base) => base.saturating_add(1_u128).into(),
     }
 }
 
@@ -177,7 +235,8 @@ fn vtep_mac(node: IpAddr) -> [u8; 6] {
     [VTEP_MAC_PREFIX[0], VTEP_MAC_PREFIX[1], a, b, c, d]
 }
 
-/// Reconciles the pod routes of node `name` until shutdown.
+/// Reconciles the pod routes of node `name` until shutdown. Publishes the pod CIDRs whose direct
+/// route does not work in `blocked`.
 ///
 /// # Errors
 /// Fails if the kernel's routes cannot be listed.
@@ -185,16 +244,29 @@ pub(crate) async fn run(
     client: Client,
     name: String,
     node_ips: Vec<IpAddr>,
+    backend: PodNetworkBackend,
+    blocked: watch::Sender<BTreeSet<IpNet>>,
     repairs: Repairs,
     ctx: Context,
 ) -> anyhow::Result<()> {
     let fields = ["metadata.name", "spec.podCIDR", "spec.podCIDRs", "status.addresses"];
     let cache =
         Cache::builder(client).kind::<Node>(InformerSpec::all().project(&fields)).start(&ctx);
-    let (wake, mut changes) = tokio::sync::watch::channel(());
+    let (wake, mut changes) = watch::channel(());
     notify_on_change::<Node>(&cache, &wake, same_node);
 
     let handle = connect_rtnetlink(&ctx)?;
+    let (applied_routes, routes_to_test) = watch::channel(PodRoutes::default());
+    let mut blocked_cidrs = blocked.subscribe();
+    if backend == PodNetworkBackend::Auto {
+        // Keep the paths that the previous process chose.
+        let state = NetworkState::read(&handle).await?;
+        if let Some(tunnel) = state.interfaces.get(VXLAN_INTERFACE) {
+            blocked.send_replace(state.destinations_via(tunnel.index));
+        }
+        ctx.tasks.spawn_loop("pod path selector", path_selector::run(routes_to_test, blocked));
+    }
+
     tokio::select! {
         () = ctx.shutdown.cancelled() => return Ok(()),
         () = cache.wait_for_sync() => {}
@@ -209,7 +281,8 @@ pub(crate) async fn run(
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
         let links = local_subnets(&node_ips)?;
-        let routing = PodRoutes::new(&cache.list(), &name, &links);
+        let routing = PodRoutes::new(&cache.list(), &name, &links)
+            .with_backend(backend, &blocked_cidrs.borrow_and_update());
         let mut wait = None;
 
         // Without its node IP, the host can reach no other node. Its routes are restored when the
@@ -233,6 +306,7 @@ pub(crate) async fn run(
             match result {
                 Ok(()) => {
                     tracing::info!(nodes = routing.remote_cidrs.len(), "synced pod routes");
+                    applied_routes.send_replace(routing.clone());
                     applied = Some(routing);
                     applied_inventory =
                         Inventory::read(&NetworkState::read(&handle).await?, &handle).await?;
@@ -249,6 +323,7 @@ pub(crate) async fn run(
         tokio::select! {
             () = ctx.shutdown.cancelled() => {}
             () = tokio::time::sleep(wait.unwrap_or(RESYNC_INTERVAL)) => {}
+            Ok(()) = blocked_cidrs.changed() => {}
             changed = changes.changed() => {
                 changed.context("the node informer stopped")?;
                 tokio::time::sleep(BATCH_WINDOW).await;
@@ -289,24 +364,23 @@ async fn apply_routes(
     if let (false, false, Some(node_ip)) =
         (tunnels.is_empty(), routing.local_cidrs.is_empty(), node_ip)
     {
-        let index = ensure_vxlan(handle, &routing.local_cidrs, node_ip).await?;
-        let old_tunnels = previous.map(PodRoutes::tunnels).unwrap_or_default();
-        for (vtep_ip, node) in old_tunnels.difference(&tunnels) {
-            remove_vtep(handle, index, *vtep_ip, *node).await;
+        match sync_tunnel(handle, routing, previous, node_ip).await {
+            Ok(index) => interface = Some(index),
+            Err(error) if routing.needs_tunnel() => return Err(error),
+            // Direct routes also work on a kernel without VXLAN.
+            Err(error) => tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to set up VXLAN; pod traffic is only routed directly"
+            ),
         }
-
-        // Add after deleting, because deleting one CIDR of a remaining node also removes its FDB
-        // entry.
-        for (vtep_ip, node) in &tunnels {
-            add_vtep(handle, index, *vtep_ip, *node).await?;
-        }
-
-        interface = Some(index);
     }
 
     // Delete the routes to nodes that no longer exist, then add or replace the others.
+    let vteps: BTreeSet<IpNet> = routing.on_link.keys().map(|cidr| cidr.addr().into()).collect();
     let is_desired = |to: IpNet| {
-        routing.remote_cidrs.contains_key(&to) || routing.tunneled.contains_key(&to.addr())
+        routing.remote_cidrs.contains_key(&to)
+            || routing.tunneled.contains_key(&to.addr())
+            || vteps.contains(&to)
     };
     for route in list_routes(handle).await? {
         let is_owned = route.header.protocol == ROUTE_PROTOCOL;
@@ -350,6 +424,36 @@ async fn apply_routes(
     Ok(())
 }
 
+/// Sets up the VXLAN interface and the other nodes' VTEPs, and returns the interface's index.
+async fn sync_tunnel(
+    handle: &Handle,
+    routing: &PodRoutes,
+    previous: Option<&PodRoutes>,
+    node_ip: IpAddr,
+) -> anyhow::Result<u32> {
+    let index = ensure_vxlan(handle, &routing.local_cidrs, node_ip).await?;
+    let tunnels = routing.tunnels();
+    let old_tunnels = previous.map(PodRoutes::tunnels).unwrap_or_default();
+    for (vtep_ip, node) in old_tunnels.difference(&tunnels) {
+        remove_vtep(handle, index, *vtep_ip, *node).await;
+    }
+
+    // Add after deleting, because deleting one CIDR of a remaining node also removes its FDB entry.
+    for (vtep_ip, node) in &tunnels {
+        add_vtep(handle, index, *vtep_ip, *node).await?;
+    }
+
+    for vtep_ip in routing.on_link.keys().map(IpNet::addr) {
+        let route = RouteMessageBuilder::<IpAddr>::new()
+            .destination_prefix(vtep_ip, host_prefix_len(vtep_ip))?;
+        let route = route.protocol(ROUTE_PROTOCOL).output_interface(index);
+        let result = handle.route().add(route.build()).replace().execute().await;
+        result.with_context(|| format!("route {vtep_ip}"))?;
+    }
+
+    Ok(index)
+}
+
 /// Routes local pods' traffic to tunneled nodes through the VXLAN interface.
 async fn route_to_nodes(handle: &Handle, routing: &PodRoutes, index: u32) -> anyhow::Result<()> {
     const RP_FILTER_LOOSE: &str = "2";
@@ -390,7 +494,8 @@ fn pod_rule(handle: &Handle) -> RuleAddRequest {
 }
 
 /// Creates the VXLAN interface if needed and returns its index. It gets the network address of each
-/// local pod CIDR, which no pod uses, so that replies to this node are routable.
+/// local pod CIDR, which no pod uses, so that replies to this node are routable. It also gets the
+/// pods' gateway address, from which paths are tested even if the node has no pods.
 async fn ensure_vxlan(handle: &Handle, local_cidrs: &[IpNet], node: IpAddr) -> anyhow::Result<u32> {
     // An interface from before the node's address changed would send from the old address.
     let mut existing = list_interfaces()?.remove(VXLAN_INTERFACE);
@@ -425,6 +530,7 @@ async fn ensure_vxlan(handle: &Handle, local_cidrs: &[IpNet], node: IpAddr) -> a
 
     for cidr in local_cidrs {
         add_host_address(handle, index, cidr.addr()).await?;
+        add_host_address(handle, index, gateway_address(*cidr)).await?;
     }
 
     set_link_up(handle, index).await?;
@@ -558,6 +664,26 @@ mod tests {
         // Without a shared link, every node is tunneled.
         let tunneled = ["10.244.1.0/24 tunnel 192.0.2.9", "10.244.2.0/24 tunnel 198.51.100.1"];
         assert_eq!(describe_routes(&nodes, &["192.0.2.1/32"]), tunneled);
+    }
+
+    #[test]
+    fn backend_decides_the_path_to_on_link_nodes() {
+        let nodes = [node("b", &["10.244.1.0/24"], &["192.0.2.9"])];
+        let cidr = link("10.244.1.0/24");
+
+        for (backend, blocked, is_tunneled) in [
+            (PodNetworkBackend::Auto, None, false),
+            (PodNetworkBackend::Auto, Some(cidr), true),
+            (PodNetworkBackend::Vxlan, None, true),
+            (PodNetworkBackend::HostGw, Some(cidr), false),
+        ] {
+            let routing = PodRoutes::new(&nodes, "a", &[link("192.0.2.1/24")])
+                .with_backend(backend, &BTreeSet::from_iter(blocked));
+
+            assert_eq!(routing.needs_tunnel(), is_tunneled, "{backend:?} {blocked:?}");
+            assert_eq!(routing.on_link_nodes().is_empty(), is_tunneled);
+            assert_eq!(routing.tunnels().is_empty(), backend == PodNetworkBackend::HostGw);
+        }
     }
 
     #[test]

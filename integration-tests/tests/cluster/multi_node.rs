@@ -26,6 +26,7 @@ mod partition;
 mod pod_burst;
 mod prometheus;
 mod rejoin;
+mod source_check;
 
 /// Node name (also the veth name) and subnet of each joining host. The first host is .1 on every
 /// subnet and routes between them; the joining host is .2. The first host's node IP is on `NEAR`.
@@ -71,6 +72,9 @@ pub(crate) fn trials() -> Vec<Trial> {
         }),
         ("root_node_flags_configure_both_nodes", || {
             host::block_on(addresses::flags_configure_both_nodes())
+        }),
+        ("root_node_pods_talk_where_the_network_checks_source_addresses", || {
+            host::block_on(source_check::pods_fall_back_to_the_tunnel())
         }),
         ("root_node_dual_stack_cluster", || host::block_on(dual_stack::dual_stack_cluster())),
         ("root_node_ipv6_only_cluster", || host::block_on(dual_stack::ipv6_only_cluster())),

@@ -127,7 +127,8 @@ fn evaluate(node: &NodePlan, features: Features) -> Vec<Finding> {
     }
 
     if !features.vxlan && node.proxy_mode.is_some() && !node.has_external_cni {
-        let message = "the kernel has no VXLAN, so pods cannot reach nodes on other subnets";
+        let message =
+            "the kernel has no VXLAN, so pods cannot reach nodes on other subnets or in a cloud";
         findings.push(Finding::warning(CHECK, message, load("vxlan")));
     }
     if !features.ipv6 && node.pod_cidr.contains(':') {
