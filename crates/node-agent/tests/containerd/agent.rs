@@ -192,19 +192,21 @@ async fn scenario(config: &Config) -> anyhow::Result<()> {
     let runtime = node_agent::runtime::Runtime::new(node_agent::runtime::unix_channel(
         &node_agent::embedded_containerd(config).socket(),
     ));
-    eventually_within(Duration::from_secs(10), "the runtime has no pods", async || {
+
+    // The agent removes a pod's directories after its sandbox.
+    eventually_within(Duration::from_secs(10), "nothing of the pods is left", async || {
         let pods = runtime.pods().await?;
         ensure!(pods.is_empty(), "{pods:#?}");
+
+        for dir in ["pods", "logs"] {
+            let entries = std::fs::read_dir(config.data_dir.join(dir))?.flatten();
+            let leftovers: Vec<_> = entries.map(|entry| entry.path()).collect();
+            ensure!(leftovers.is_empty(), "left: {leftovers:?}");
+        }
         Ok(())
     })
     .await?;
-    agent.stop().await?;
-    for dir in ["pods", "logs"] {
-        let leftovers: Vec<_> =
-            std::fs::read_dir(config.data_dir.join(dir))?.flatten().map(|e| e.path()).collect();
-        ensure!(leftovers.is_empty(), "left: {leftovers:?}");
-    }
-    Ok(())
+    agent.stop().await
 }
 
 /// Kills the container of the pod `second`, and checks that it comes back with `restart_count`
