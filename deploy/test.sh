@@ -170,7 +170,7 @@ fi
 
 list_tests "$selected" >"$results/selected"
 [ -s "$results/selected" ] || [ -s "$results/skipped" ] || fail "no test of the full tier is in ${areas[*]}" 2
-earlier=$(grep -cxFf <(passed_tests) "$results/selected" || true)
+earlier=$(sort <(passed_tests) "$results/selected" | uniq -d | wc -l)
 
 # The name is short because of the limit on socket paths. Some tests switch to other users.
 scratch=$(mktemp -d --tmpdir icXXX)
