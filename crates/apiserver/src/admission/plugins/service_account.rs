@@ -4,6 +4,7 @@
 //! Upstream: `plugin/pkg/admission/serviceaccount`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
@@ -18,6 +19,10 @@ const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// The lifetime of the projected token. Upstream uses this odd value to recognize automatically
 /// mounted tokens.
 const TOKEN_EXPIRATION_SECONDS: i64 = 3607;
+
+/// How long a pod waits for the controller to create the `default` account of a new namespace.
+/// Upstream looks ten times, up to 200 ms apart.
+const DEFAULT_ACCOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct ServiceAccount;
@@ -110,7 +115,17 @@ async fn pod_service_account(attrs: &AdmissionAttributes<'_>) -> Result<Arc<Valu
 
     let storage = attrs.storage;
     let accounts = storage.resource("", "v1", "serviceaccounts");
-    let entry = match storage.resource_cache(&accounts).get(&format!("{namespace}/{name}")) {
+    let cache = storage.resource_cache(&accounts);
+    let key = format!("{namespace}/{name}");
+
+    if name == "default" && cache.get(&key).is_none() {
+        let mut changes = cache.subscribe();
+        let created =
+            async { while cache.get(&key).is_none() && changes.changed().await.is_ok() {} };
+        let _timed_out = tokio::time::timeout(DEFAULT_ACCOUNT_TIMEOUT, created).await;
+    }
+
+    let entry = match cache.get(&key) {
         Some(entry) => Some(entry),
         None => storage.get_from_store(&accounts, namespace, name).await?,
     };
