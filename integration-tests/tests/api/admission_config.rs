@@ -688,3 +688,35 @@ async fn validating_policies_annotate_the_audit_event() {
         }
     }
 }
+
+#[tokio::test]
+async fn quota_and_default_service_account_need_no_head_start() {
+    // No controller runs, so the quota has no status.
+    let servers = ApiServers::start(1).await.unwrap();
+    let admin = Caller::admin(&servers).await;
+    let create = async |resource: &str, object: Value| {
+        admin.send(Frontend::Rest, &Call::create(resource, "default", &object)).await
+    };
+    let create_pod = async || {
+        let spec = json!({"containers": [{"name": "c", "image": "i"}]});
+        create(PODS, json!({"metadata": {"generateName": "p"}, "spec": spec})).await
+    };
+    let count_admitted = async || {
+        let replies = futures::future::join_all((0..8).map(|_| create_pod())).await;
+        replies.iter().filter(|reply| reply.code == 200).count()
+    };
+
+    let late_account = async {
+        create(CONFIG_MAPS, json!({"metadata": {"name": "first"}})).await.ok();
+        create("v1/serviceaccounts", json!({"metadata": {"name": "default"}})).await.ok();
+    };
+    tokio::join!(create_pod(), late_account).0.ok();
+
+    let limit = |pods: &str| json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": pods}}});
+    create("v1/resourcequotas", limit("3")).await.ok();
+    assert_eq!(count_admitted().await, 2);
+
+    let raise = Call::merge_patch("v1/resourcequotas", "default", "q", &limit("4"));
+    admin.send(Frontend::Rest, &raise).await.ok();
+    assert_eq!(count_admitted().await, 1);
+}

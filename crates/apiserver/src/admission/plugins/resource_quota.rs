@@ -1,6 +1,9 @@
 //! The ResourceQuota admission plugin. The increase in `status.used` commits in the same
 //! transaction as the write itself. Only the resource quota controller lowers it again.
 //!
+//! Unlike upstream, the limits come from `spec.hard`, and usage that the controller has not reported
+//! yet is counted here. A quota therefore applies from the moment it is written.
+//!
 //! Upstream: `k8s.io/apiserver/pkg/admission/plugin/resourcequota`.
 
 use api::managedfields::FieldManager;
@@ -16,14 +19,17 @@ use crate::storage::etcd::{Precondition, Write};
 use crate::storage::txn::{TxnExtras, encode_for_storage_version};
 use crate::storage::{Storage, keys};
 
-/// Why a quota rejects a write. The resources are comma-separated, as `name=amount` if they have an
-/// amount.
+/// Counting the usage of more objects than this may stall other requests.
+const MAX_INLINE_OBJECTS: usize = 100;
+
+/// A write exceeds a quota. The amounts are comma-separated, as `name=amount`.
 #[derive(Debug, thiserror::Error)]
-enum QuotaError {
-    #[error("status unknown for quota: {quota}, resources: {resources}")]
-    StatusUnknown { quota: String, resources: String },
-    #[error("exceeded quota: {quota}, requested: {requested}, used: {used}, limited: {limited}")]
-    Exceeded { quota: String, requested: String, used: String, limited: String },
+#[error("exceeded quota: {quota}, requested: {requested}, used: {used}, limited: {limited}")]
+struct QuotaExceeded {
+    quota: String,
+    requested: String,
+    used: String,
+    limited: String,
 }
 
 /// Charges the write of `object` to each matching quota, adding the status updates to the
@@ -31,8 +37,7 @@ enum QuotaError {
 ///
 /// # Errors
 ///
-/// Returns 403 if a quota would be exceeded. As upstream, a quota is enforced only once its status
-/// is set.
+/// Returns 403 if a quota would be exceeded, and 500 if one cannot be decoded.
 pub(crate) fn charge_quota(
     storage: &Storage,
     now: Timestamp,
@@ -50,7 +55,10 @@ pub(crate) fn charge_quota(
     }
 
     let quotas = storage.resource("", "v1", "resourcequotas");
-    let prefix = format!("{}/", apimachinery::meta::namespace(object));
+    let namespace = apimachinery::meta::namespace(object);
+    storage.check_decodable(&quotas, namespace, None)?;
+
+    let prefix = format!("{namespace}/");
     let quota_entries = storage.resource_cache(&quotas).list(&prefix, "");
 
     if quota_entries.is_empty() {
@@ -67,7 +75,7 @@ pub(crate) fn charge_quota(
         let old_usage = old
             .filter(|old| matches_scopes(&quota, plural, old))
             .map(|old| object_usage(group, plural, old));
-        let delta = usage_increase(&new_usage, old_usage.as_ref(), &quota["status"]["hard"]);
+        let delta = usage_increase(&new_usage, old_usage.as_ref(), &quota["spec"]["hard"]);
 
         let forbidden = |message: String| ApiError::Forbidden {
             resource: resource.resource_name(),
@@ -79,7 +87,7 @@ pub(crate) fn charge_quota(
         let name = apimachinery::meta::name(&quota).to_owned();
         if plural == "pods"
             && old.is_none()
-            && let Some(missing) = missing_requirements(&quota["status"]["hard"], &object["spec"])
+            && let Some(missing) = missing_requirements(&quota["spec"]["hard"], &object["spec"])
         {
             return Err(forbidden(format!("failed quota: {name}: {missing}")));
         }
@@ -88,9 +96,13 @@ pub(crate) fn charge_quota(
             continue;
         }
 
-        let used = check_and_add(&quota, &delta).map_err(|error| forbidden(error.to_string()))?;
+        let used = current_usage(storage, resource, &quota, &delta)?;
+        let total = check_and_add(&quota, &used, &delta);
+        let total = total.map_err(|error| forbidden(error.to_string()))?;
+
         let old_quota = quota.clone();
-        for (key, amount) in used {
+        quota.set_at(&["status", "hard"], old_quota["spec"]["hard"].clone());
+        for (key, amount) in total {
             quota.set_at(&["status", "used", &key], amount.to_string());
         }
 
@@ -123,27 +135,51 @@ fn usage_increase(new_usage: &Usage, old_usage: Option<&Usage>, hard: &Value) ->
     increases
 }
 
-/// Returns the new usage totals if they are within the quota.
-fn check_and_add(quota: &Value, delta: &Usage) -> Result<Usage, QuotaError> {
-    let name = apimachinery::meta::name(quota);
-    let amount = |status_field: &str, key: &str| {
-        let text = quota.str_at(&["status", status_field, key])?;
-        Quantity::parse(text).ok()
+/// Returns what the objects of `resource` use of the quota, for the names in `delta`.
+fn current_usage(
+    storage: &Storage,
+    resource: &Resource,
+    quota: &Value,
+    delta: &Usage,
+) -> Result<Usage, ApiError> {
+    let reported = |key: &String| {
+        let amount = Quantity::parse(quota.str_at(&["status", "used", key.as_str()])?).ok()?;
+        Some((key.clone(), amount))
     };
-
-    if delta.keys().any(|key| amount("hard", key).is_none() || amount("used", key).is_none()) {
-        return Err(QuotaError::StatusUnknown {
-            quota: name.to_owned(),
-            resources: delta.keys().map(String::as_str).collect::<Vec<_>>().join(","),
-        });
+    if let Some(used) = delta.keys().map(reported).collect::<Option<Usage>>() {
+        return Ok(used);
     }
 
-    let used = |key: &str| amount("used", key).unwrap_or(Quantity::ZERO);
+    // A concurrent charge changes the quota, so that this write is retried with its result.
+    let namespace = apimachinery::meta::namespace(quota);
+    storage.check_decodable(resource, namespace, None)?;
+    let entries = storage.resource_cache(resource).list(&format!("{namespace}/"), "");
+
+    let mut used = Usage::new();
+    crate::blocking::run(entries.len() > MAX_INLINE_OBJECTS, || {
+        let objects = entries.iter().map(|(_, entry)| entry.parse());
+        for object in objects.filter(|object| matches_scopes(quota, &resource.plural, object)) {
+            for (key, amount) in object_usage(&resource.group, &resource.plural, &object) {
+                let sum = used.entry(key).or_insert(Quantity::ZERO);
+                *sum = sum.plus(amount);
+            }
+        }
+    });
+
+    Ok(used)
+}
+
+/// Returns the new usage totals if they are within the quota.
+fn check_and_add(quota: &Value, used: &Usage, delta: &Usage) -> Result<Usage, QuotaExceeded> {
+    let name = apimachinery::meta::name(quota);
+    let limit = |key: &str| Quantity::parse(quota.str_at(&["spec", "hard", key])?).ok();
+    let used = |key: &str| used.get(key).copied().unwrap_or(Quantity::ZERO);
+
     let total: Usage =
         delta.iter().map(|(k, increase)| (k.clone(), used(k).plus(*increase))).collect();
     let exceeded: Vec<&String> = total
         .iter()
-        .filter(|(key, sum)| amount("hard", key).is_some_and(|hard| **sum > hard))
+        .filter(|(key, sum)| limit(key).is_some_and(|hard| **sum > hard))
         .map(|(key, _)| key)
         .collect();
 
@@ -155,11 +191,11 @@ fn check_and_add(quota: &Value, delta: &Usage) -> Result<Usage, QuotaError> {
         exceeded.iter().map(|key| format!("{key}={}", value_of(key))).collect::<Vec<_>>().join(",")
     };
 
-    Err(QuotaError::Exceeded {
+    Err(QuotaExceeded {
         quota: name.to_owned(),
         requested: format_exceeded(&|key| delta[key].to_string()),
         used: format_exceeded(&|key| used(key).to_string()),
-        limited: format_exceeded(&|key| amount("hard", key).unwrap_or(Quantity::ZERO).to_string()),
+        limited: format_exceeded(&|key| limit(key).unwrap_or(Quantity::ZERO).to_string()),
     })
 }
 
@@ -175,17 +211,11 @@ mod tests {
         quota.set_at(&["metadata", "name"], "q");
 
         let delta = |n| Usage::from([("pods".to_owned(), Quantity::from_int(n))]);
-        assert_eq!(
-            check_and_add(&quota, &delta(1)).unwrap_err().to_string(),
-            "status unknown for quota: q, resources: pods"
-        );
-
-        quota.set_at(&["status", "hard", "pods"], "2");
-        quota.set_at(&["status", "used", "pods"], "1");
-        assert_eq!(check_and_add(&quota, &delta(1)).unwrap()["pods"].to_string(), "2");
+        quota.set_at(&["spec", "hard", "pods"], "2");
+        assert_eq!(check_and_add(&quota, &delta(1), &delta(1)).unwrap()["pods"].to_string(), "2");
 
         assert_eq!(
-            check_and_add(&quota, &delta(2)).unwrap_err().to_string(),
+            check_and_add(&quota, &delta(1), &delta(2)).unwrap_err().to_string(),
             "exceeded quota: q, requested: pods=2, used: pods=1, limited: pods=2"
         );
     }
