@@ -42,7 +42,7 @@ pub struct Config {
     pub quota_bytes: u64,
     /// Automatic history compaction.
     pub auto_compaction: AutoCompaction,
-    /// Defragment a quiet store whose files are much larger than its data.
+    /// Defragment a store whose files are much larger than its data.
     pub auto_defragment: bool,
     /// Minimum free disk space, in bytes. Writes are rejected below it, so that none is left
     /// incomplete.

@@ -11,7 +11,7 @@ use anyhow::{bail, ensure};
 use daemon::net::server::Transport as ListenerTransport;
 use daemon::{Context, DaemonFuture};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use wire::etcdserverpb::Member;
 
@@ -29,7 +29,7 @@ use crate::server::metrics::ServerMetrics;
 use crate::server::pipeline::{self, PIPELINE_QUEUE_CAPACITY};
 use crate::server::recovery::Recovery;
 use crate::server::startup::{self, LoadedMember};
-use crate::server::{RAFT_QUEUE_CAPACITY, Server, join};
+use crate::server::{PENDING_PROPOSAL_BYTES_MAX, RAFT_QUEUE_CAPACITY, Server, join};
 use crate::storage::wal::SyncTimer;
 use crate::watch::WatcherRegistry;
 
@@ -346,6 +346,7 @@ fn start_threads(
         snapshot_dir: Path::new(&config.data_dir).join("snapshots"),
         snapshot_lock: Mutex::new(()),
         raft_requests: raft_sender,
+        proposal_memory: Arc::new(Semaphore::new(PENDING_PROPOSAL_BYTES_MAX)),
         members: watch::Sender::new(initial_members),
         is_sole_member: AtomicBool::new(false),
         leases_term: AtomicU64::new(0),

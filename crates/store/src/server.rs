@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use daemon::{Clock, Disk as _, SystemDisk};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use wire::etcdserverpb::alarm_request::AlarmAction;
 use wire::etcdserverpb::{
     AlarmType, CompactionRequest, LeaseRevokeRequest, RangeRequest, RangeResponse, ResponseHeader,
@@ -38,7 +38,7 @@ use crate::mvcc::{
     Backend as _, Error, MvccStore, Op, RangeResult, Reply, Revision, RevisionEvents, validate,
 };
 use crate::proposal::Proposer;
-use crate::raft::request::RaftRequest;
+use crate::raft::request::{RaftRequest, ReplySender};
 use crate::storage::backend::DiskBackend;
 use crate::watch::WatcherRegistry;
 use metrics::ServerMetrics;
@@ -46,6 +46,13 @@ use watch_sink::WatchSink;
 
 /// Capacity of the Raft thread's queue of requests and messages.
 pub const RAFT_QUEUE_CAPACITY: usize = 16 << 10;
+
+/// Maximum total size of this member's proposals that are not applied yet.
+pub const PENDING_PROPOSAL_BYTES_MAX: usize = 128 << 20;
+
+/// Proposals up to this size are limited only by count, so that large writes cannot displace a Lease
+/// renewal.
+const UNCHARGED_PROPOSAL_BYTES: usize = 4 << 10;
 
 /// Interval between checks for expired leases.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -99,6 +106,8 @@ pub struct Server {
     pub snapshot_lock: Mutex<()>,
     /// The Raft thread's request queue.
     pub raft_requests: SyncSender<RaftRequest>,
+    /// One permit per byte of `PENDING_PROPOSAL_BYTES_MAX`.
+    pub proposal_memory: Arc<Semaphore>,
     /// Publishes membership changes.
     pub members: watch::Sender<Membership>,
     /// Whether this is the only member, in which case every acknowledged write is already applied
@@ -149,7 +158,7 @@ impl Server {
                 return Err(Error::RequestTooLarge.into());
             }
 
-            let (sender, reply) = oneshot::channel();
+            let (sender, reply) = ReplySender::channel(self.reserve_proposal_memory(data.len())?);
             proposals.push((data, sender));
             Ok((reply, self.metrics.track_pending()))
         };
@@ -179,12 +188,25 @@ impl Server {
         results
     }
 
+    fn reserve_proposal_memory(
+        &self,
+        bytes: usize,
+    ) -> Result<Option<OwnedSemaphorePermit>, RequestError> {
+        if bytes <= UNCHARGED_PROPOSAL_BYTES {
+            return Ok(None);
+        }
+
+        let bytes = u32::try_from(bytes).map_err(|_| Error::RequestTooLarge)?;
+        let memory = self.proposal_memory.clone().try_acquire_many_owned(bytes);
+        memory.map(Some).map_err(|_| RequestError::TooMany)
+    }
+
     /// Proposes a membership change. This member must be the leader.
     ///
     /// # Errors
     /// Fails if the change is invalid or cannot be replicated.
     pub async fn propose_conf_change(&self, change: MembershipChange) -> Result<(), RequestError> {
-        let (sender, reply) = oneshot::channel();
+        let (sender, reply) = ReplySender::channel(None);
         self.send_request(RaftRequest::ConfChange(change, sender))?;
         reply.await.unwrap_or(Err(RequestError::Stopped)).map(drop)
     }
@@ -494,7 +516,7 @@ impl Server {
 
             let expired = self.lessor.lock().expired(self.clock.monotonic());
             for id in expired {
-                let (sender, reply) = oneshot::channel();
+                let (sender, reply) = ReplySender::channel(None);
                 let op = Op::Revoke(LeaseRevokeRequest { id });
                 let sent = self.send_request(RaftRequest::ProposeAsLeader(
                     term,

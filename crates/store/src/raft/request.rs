@@ -6,10 +6,31 @@ use crate::membership::MembershipChange;
 use crate::mvcc::Reply;
 use crate::raft::replica::ReplicaInput;
 use crate::storage::backend::Rewrite;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 /// Delivers the result of a proposal.
-pub type ReplySender = oneshot::Sender<Result<Reply, RequestError>>;
+#[derive(Debug)]
+pub struct ReplySender {
+    sender: oneshot::Sender<Result<Reply, RequestError>>,
+    /// The proposal stays charged until it is applied or has failed, even if its caller gives up.
+    _memory: Option<OwnedSemaphorePermit>,
+}
+
+impl ReplySender {
+    /// Creates a sender that holds `memory`, and its receiver.
+    #[must_use]
+    pub fn channel(
+        memory: Option<OwnedSemaphorePermit>,
+    ) -> (Self, oneshot::Receiver<Result<Reply, RequestError>>) {
+        let (sender, receiver) = oneshot::channel();
+        (Self { sender, _memory: memory }, receiver)
+    }
+
+    /// Sends the result, unless the caller has given up.
+    pub fn send(self, result: Result<Reply, RequestError>) {
+        let _receiver_dropped = self.sender.send(result);
+    }
+}
 
 /// Signals that a linearizable read may proceed.
 pub type ReadIndexSender = oneshot::Sender<Result<(), RequestError>>;

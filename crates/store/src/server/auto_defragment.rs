@@ -15,11 +15,8 @@ use super::{Server, defragment};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A member that applies more entries between two checks is busy, and is left alone.
+/// A member that applies more entries between two checks is busy.
 const QUIET_ENTRIES_MAX: u64 = 3000;
-
-/// Writes wait while the backend is copied, so a larger store is defragmented only on request.
-const LIVE_BYTES_MAX: u64 = 256 << 20;
 
 /// The files may take this multiple of the data: two snapshots, the WAL after each, and the backend
 /// with its free space.
@@ -27,6 +24,12 @@ const EXPECTED_COPIES: u64 = 6;
 
 /// The smallest excess that is worth a defragmentation.
 const EXCESS_BYTES_MIN: u64 = 64 << 20;
+
+/// The same for a busy member, which would soon fill a smaller gap again.
+const BUSY_EXCESS_BYTES_MIN: u64 = 1 << 30;
+
+/// The free disk space that a defragmentation needs, as a multiple of the data.
+const SPARE_COPIES: u64 = 3;
 
 /// A member's sizes at one check.
 #[derive(Debug, Clone, Copy)]
@@ -54,18 +57,17 @@ impl Policy {
         let is_quiet =
             previous_index.is_some_and(|index| usage.applied_index <= index + QUIET_ENTRIES_MAX);
 
-        let expected_bytes = EXPECTED_COPIES * usage.live_bytes;
-        let is_oversized = usage.file_bytes > expected_bytes + EXCESS_BYTES_MIN;
-        let is_affordable =
-            usage.live_bytes <= LIVE_BYTES_MAX && usage.spare_bytes > expected_bytes;
+        let excess_bytes_min = if is_quiet { EXCESS_BYTES_MIN } else { BUSY_EXCESS_BYTES_MIN };
+        let is_oversized = usage.file_bytes > EXPECTED_COPIES * usage.live_bytes + excess_bytes_min;
+        let is_affordable = usage.spare_bytes > SPARE_COPIES * usage.live_bytes;
 
         // An attempt that did not help is not repeated until the sizes have changed.
         let has_changed = self.after_last_attempt.is_none_or(|last| {
-            usage.file_bytes > last.file_bytes + EXCESS_BYTES_MIN
+            usage.file_bytes > last.file_bytes + excess_bytes_min
                 || usage.live_bytes < last.live_bytes / 2
         });
 
-        is_quiet && is_oversized && is_affordable && has_changed
+        is_oversized && is_affordable && has_changed
     }
 }
 
@@ -131,14 +133,18 @@ mod tests {
     }
 
     #[test]
-    fn only_a_quiet_small_and_oversized_store_is_defragmented() {
+    fn oversized_store_of_any_size_is_defragmented() {
         assert!(is_due(OVERSIZED, None));
+        assert!(is_due(
+            Usage { live_bytes: 1000 * MIB, file_bytes: 9000 * MIB, ..OVERSIZED },
+            None
+        ));
+        assert!(is_due(Usage { applied_index: 9000, file_bytes: 2000 * MIB, ..OVERSIZED }, None));
 
         for usage in [
             Usage { file_bytes: 80 * MIB, ..OVERSIZED },
             Usage { applied_index: 9000, ..OVERSIZED },
             Usage { spare_bytes: 10 * MIB, ..OVERSIZED },
-            Usage { live_bytes: 300 * MIB, file_bytes: 9000 * MIB, ..OVERSIZED },
         ] {
             assert!(!is_due(usage, None), "{usage:?}");
         }

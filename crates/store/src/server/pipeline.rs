@@ -8,7 +8,7 @@
 //!
 //! In a single-member cluster, the Raft thread applies a lone write itself. See `ApplyState`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
@@ -47,6 +47,9 @@ const BACKEND_FLUSH_DELAY: Duration = Duration::from_millis(50);
 /// tens of kilobytes of disk writes, which would dwarf the Lease renewals of an idle cluster.
 const DEFERRED_COMMIT_DELAY: Duration = Duration::from_secs(60);
 const DEFERRED_BYTES_MAX: usize = 64 << 10;
+
+/// How much a rewrite of the backend copies between two commits.
+const REWRITE_STEP_BYTES: usize = 2 << 20;
 
 /// WAL growth in bytes that triggers a snapshot, provided that it also exceeds half the size of the
 /// data.
@@ -219,7 +222,7 @@ impl PendingRequests {
     /// Fails a pending request. The caller may already have given up.
     fn fail(&mut self, request_id: u64, error: RequestError) {
         match self.waiters.remove(&request_id) {
-            Some(Waiter::Proposal(responder)) => drop(responder.send(Err(error))),
+            Some(Waiter::Proposal(responder)) => responder.send(Err(error)),
             Some(Waiter::Read(reader)) => drop(reader.send(Err(error))),
             None => {}
         }
@@ -444,7 +447,7 @@ fn apply(
     publish(server, &batch.changes);
 
     for (responder, reply) in replies {
-        drop(responder.send(reply));
+        responder.send(reply);
     }
 
     Ok(batch)
@@ -563,10 +566,27 @@ pub fn backend_thread(
     snapshots: &SyncSender<SnapshotRequest>,
 ) -> anyhow::Result<()> {
     let mut next = None;
-    while let Some(job) = next.take().or_else(|| jobs.recv().ok()) {
+    let mut rewrites: VecDeque<oneshot::Sender<Rewrite>> = VecDeque::new();
+
+    loop {
+        // A rewrite alternates with the other jobs, so that writes do not wait for it.
+        if !rewrites.is_empty()
+            && let Some(outcome) = server.backend.continue_rewrite(REWRITE_STEP_BYTES)?
+            && let Some(done) = rewrites.pop_front()
+        {
+            let _receiver_dropped = done.send(outcome);
+        }
+
+        let patience = if rewrites.is_empty() { DEFERRED_COMMIT_DELAY } else { Duration::ZERO };
+        let job = match next.take().map_or_else(|| jobs.recv_timeout(patience), Ok) {
+            Ok(job) => job,
+            Err(RecvTimeoutError::Timeout) => continue,
+            Err(RecvTimeoutError::Disconnected) => break,
+        };
+
         let request = match job {
             BackendJob::Commit(mut batch) => {
-                next = extend_batch(server, &mut batch, jobs, snapshots);
+                next = extend_batch(server, &mut batch, patience, jobs, snapshots);
 
                 let started = server.clock.monotonic();
                 server.backend.write(&batch)?;
@@ -585,7 +605,7 @@ pub fn backend_thread(
                 continue;
             }
             BackendJob::Rewrite(done) => {
-                let _receiver_dropped = done.send(server.backend.rewrite()?);
+                rewrites.push_back(done);
                 continue;
             }
             BackendJob::Snapshot => SnapshotRequest::Now,
@@ -602,16 +622,17 @@ pub fn backend_thread(
 }
 
 /// Merges later batches into one backend commit: those that are queued and, while it is small, those
-/// that arrive within `DEFERRED_COMMIT_DELAY`. Returns the job of another kind that ended it, if any.
+/// that arrive within `patience`. Returns the job of another kind that ended it, if any.
 ///
 /// The changes are already durable in the WAL, and stay in memory until they are committed.
 fn extend_batch(
     server: &Server,
     batch: &mut ApplyBatch,
+    patience: Duration,
     jobs: &Receiver<BackendJob>,
     snapshots: &SyncSender<SnapshotRequest>,
 ) -> Option<BackendJob> {
-    let deadline = server.clock.monotonic() + DEFERRED_COMMIT_DELAY;
+    let deadline = server.clock.monotonic() + patience;
 
     while batch.bytes < BATCH_BYTES_MAX {
         let job = if batch.bytes < DEFERRED_BYTES_MAX && batch.removed.is_empty() {

@@ -33,6 +33,7 @@ use crate::mvcc::{self, Backend, LARGE_BYTES, MvccStore, Revision, RevisionEvent
 use crate::storage::block::{self, Block, BlockBuilder};
 use integrity::Integrity;
 pub use rewrite::Rewrite;
+use rewrite::RewriteState;
 
 /// Key prefix of event blocks, followed by the block's first revision.
 const EVENTS_PREFIX: u8 = b'b';
@@ -65,6 +66,7 @@ pub struct DiskBackend {
     dir: PathBuf,
     mark_file: PathBuf,
     deferred: Mutex<DeferredDeletes>,
+    rewrite: Mutex<RewriteState>,
     integrity: Integrity,
     /// Cancelled when a read finds data missing.
     damaged: CancellationToken,
@@ -130,6 +132,7 @@ impl DiskBackend {
             dir: state_dir,
             mark_file,
             deferred: Mutex::default(),
+            rewrite: Mutex::default(),
             integrity,
             damaged: CancellationToken::new(),
             _lock: lock,
@@ -160,6 +163,7 @@ impl DiskBackend {
     /// Fails on disk errors.
     pub fn recreate(&mut self) -> Result<(), BackendError> {
         *self.db.get_mut() = None;
+        *self.rewrite.get_mut() = RewriteState::default();
         self.integrity = Integrity::Unusable;
         if self.dir.is_dir() {
             std::fs::remove_dir_all(&self.dir)?;
@@ -294,6 +298,9 @@ impl DiskBackend {
     ) -> Result<(), BackendError> {
         let StateMachine { mvcc, members, auth, entry_id: applied_id } = applied;
 
+        // A rewrite in progress starts again.
+        self.rewrite.lock().discard_copy()?;
+
         // Remove the applied index first, so that a partial rebuild never looks complete.
         self.db()?.remove(APPLIED_KEY)?;
         self.db()?.clear()?;
@@ -375,8 +382,14 @@ impl DiskBackend {
         }
 
         batch.insert(APPLIED_KEY, encode_applied(applied_batch));
-        self.db()?.apply_batch(batch)?;
+        self.apply_batch(batch)?;
         self.delete_revisions(removed)
+    }
+
+    /// Writes to the database, and to the copy of a rewrite in progress.
+    fn apply_batch(&self, batch: sled::Batch) -> sled::Result<()> {
+        self.rewrite.lock().mirror(&batch);
+        self.db()?.apply_batch(batch)
     }
 
     /// Defers the deletion of compacted values until the guard is dropped.
@@ -445,11 +458,11 @@ impl DiskBackend {
 
             count += 1;
             if count % BATCH_BLOCKS == 0 {
-                self.db()?.apply_batch(std::mem::take(&mut batch))?;
+                self.apply_batch(std::mem::take(&mut batch))?;
             }
         }
 
-        self.db()?.apply_batch(batch)?;
+        self.apply_batch(batch)?;
         Ok(())
     }
 
@@ -573,6 +586,7 @@ impl DiskBackend {
         // Dropping the database stops its background thread, so the files no longer change.
         db.flush()?;
         drop(db);
+        self.rewrite.lock().move_into_place(&self.dir)?;
         sync_recursive(&self.dir)?;
         Ok(integrity::mark_closed(&self.dir, &self.mark_file, self.integrity)?)
     }
@@ -740,6 +754,37 @@ mod tests {
 
         let event = wire::mvccpb::Event { kv: Some(kv), ..Default::default() };
         RevisionEvents { main, events: Arc::from(vec![event]) }
+    }
+
+    #[test]
+    fn writes_during_a_rewrite_reach_the_new_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let backend = DiskBackend::open(dir.path()).unwrap();
+        let at = |main: i64| Revision { main, sub: 0 };
+        let write = |main: i64, removed| {
+            let changes = vec![put(main, b"value")];
+            backend.write(&ApplyBatch { changes, removed, ..ApplyBatch::default() }).unwrap();
+        };
+        (1..=20).for_each(|main| write(main, Vec::new()));
+
+        // Each round deletes an entry that has been copied, and one that has not.
+        for round in 1..=2 {
+            assert!((0..5).all(|_| backend.continue_rewrite(1).unwrap().is_none()));
+            write(20 + round, vec![at(round), at(15 + round)]);
+            assert!(backend.value(at(10), 0).is_some());
+            assert!(matches!(backend.continue_rewrite(usize::MAX), Ok(Some(Rewrite::Done))));
+        }
+
+        // An unfinished rewrite leaves nothing behind.
+        assert!(backend.continue_rewrite(1).unwrap().is_none());
+        backend.close().unwrap();
+        drop(backend);
+
+        let backend = DiskBackend::open(dir.path()).unwrap();
+        let stored = backend.changes(1, 22, usize::MAX).unwrap();
+        let expected = (3..=22).filter(|main| ![16, 17].contains(main));
+        assert_eq!(Vec::from_iter(stored.iter().map(|it| it.main)), Vec::from_iter(expected));
+        assert!(!backend.dir.join("rewrite-3").exists());
     }
 
     #[test]

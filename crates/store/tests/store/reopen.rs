@@ -254,3 +254,26 @@ async fn defragment_erases_compacted_values_from_all_files() {
         assert_eq!(entries_containing(dir.path(), MARKER), [""; 0]);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pending_proposals_are_bounded_by_bytes_but_small_ones_pass() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_store(dir.path()).await;
+    let server = store.server();
+    let value = vec![0; 1 << 20].into();
+    let large = Op::Put(PutRequest { key: "large".into(), value, ..Default::default() });
+
+    // Stand in for proposals that wait for a slow disk.
+    let pending = u32::try_from(store::server::PENDING_PROPOSAL_BYTES_MAX).unwrap() - (3 << 19);
+    let _pending = server.proposal_memory.try_acquire_many(pending).unwrap();
+    let results = server.propose_all(&Proposer::Store, vec![Ok(&large), Ok(&large)]).await;
+    assert!(results[0].is_ok());
+    assert_eq!(results[1].as_ref().unwrap_err().to_string(), "etcdserver: too many requests");
+
+    // The memory returns with the result.
+    let _rest = server.proposal_memory.acquire_many(3 << 19).await.unwrap();
+    put(server, 1).await;
+
+    drop((_pending, _rest));
+    store.stop().await;
+}

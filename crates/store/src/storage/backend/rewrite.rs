@@ -1,13 +1,15 @@
 //! Copies the backend into new files, because sled keeps deleted values until it reuses their space.
+//!
+//! The copy is made in steps, while the old files serve reads and every write goes to both. sled
+//! addresses its files by path, so the copy stays in a subdirectory until the backend is closed.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Seek as _, Write as _};
+use std::io;
+use std::path::{Path, PathBuf};
 
-use super::{BATCH_BYTES, BackendError, DiskBackend, open_database};
+use daemon::{Disk as _, SystemDisk};
 
-/// The file that holds the entries during a rewrite. It is unlinked before anything is written.
-const EXPORT_FILE: &str = "state.export";
+use super::{BackendError, DiskBackend, open_database};
 
 /// The outcome of a rewrite after which the backend is intact.
 #[derive(Debug)]
@@ -16,86 +18,137 @@ pub enum Rewrite {
     Done,
     /// Nothing changed, because a read guard keeps compacted values alive.
     Busy,
-    /// Nothing changed, because the entries could not be copied.
+    /// The entries could not be copied, or the old files could not be deleted.
     Failed(io::Error),
 }
 
-impl DiskBackend {
-    /// Replaces the files with new ones that hold the same entries. Reads wait while the new files
-    /// are filled. Only the thread that writes the backend may call this.
-    ///
-    /// # Errors
-    /// Fails on disk errors after the old files are gone. The next start then rebuilds the backend.
-    pub fn rewrite(&self) -> Result<Rewrite, BackendError> {
-        self.delete_revisions(BTreeSet::new())?;
-        if !self.deferred.lock().removed.is_empty() {
-            return Ok(Rewrite::Busy);
+/// The state of a backend's rewrites.
+#[derive(Debug, Default)]
+pub(super) struct RewriteState {
+    /// The number of rewrites that were started.
+    count: u64,
+    copy: Option<PartialCopy>,
+    /// The subdirectory with the files in use, once a rewrite has finished.
+    active_dir: Option<PathBuf>,
+}
+
+#[derive(Debug)]
+struct PartialCopy {
+    db: sled::Db,
+    dir: PathBuf,
+    /// The keys before this one have been copied.
+    next_key: Vec<u8>,
+    /// Set if a write did not reach the copy.
+    error: Option<sled::Error>,
+}
+
+impl PartialCopy {
+    /// Copies about `bytes_max` of entries. Returns whether the copy is complete.
+    fn extend(&mut self, source: &sled::Db, bytes_max: usize) -> sled::Result<bool> {
+        self.error.take().map_or(Ok(()), Err)?;
+        let mut batch = sled::Batch::default();
+        let mut bytes = 0;
+
+        for item in source.range(self.next_key.clone()..) {
+            let (key, value) = item?;
+            if bytes >= bytes_max {
+                self.next_key = key.to_vec();
+                return self.db.apply_batch(batch).map(|()| false);
+            }
+
+            bytes += key.len() + value.len();
+            batch.insert(key, value);
         }
 
-        // sled addresses its files by path, so two databases cannot be swapped while they are open.
-        let export = match self.export() {
-            Ok(export) => export,
-            Err(error) => return Ok(Rewrite::Failed(error)),
-        };
+        // A full disk must show while the old files still exist.
+        self.db.apply_batch(batch)?;
+        self.db.flush().map(|_| true)
+    }
+}
 
-        let mut db = self.db.write();
-        *db = None;
-        std::fs::remove_dir_all(&self.dir)?;
-
-        let rewritten = open_database(&self.dir)?;
-        import(export, &rewritten)?;
-        *db = Some(rewritten);
-
-        Ok(Rewrite::Done)
+impl RewriteState {
+    /// Repeats a write in the copy, if there is one.
+    pub(super) fn mirror(&mut self, batch: &sled::Batch) {
+        if let Some(copy) = self.copy.as_mut().filter(|copy| copy.error.is_none()) {
+            copy.error = copy.db.apply_batch(batch.clone()).err();
+        }
     }
 
-    /// Writes all keys and values to an unnamed file, each after its length.
-    fn export(&self) -> io::Result<File> {
-        let path = self.dir.with_file_name(EXPORT_FILE);
-        let mut options = File::options();
-        let file = options.read(true).write(true).create(true).truncate(true).open(&path)?;
-        std::fs::remove_file(&path)?;
+    /// Deletes an unfinished copy.
+    pub(super) fn discard_copy(&mut self) -> io::Result<()> {
+        let Some(PartialCopy { db, dir, .. }) = self.copy.take() else { return Ok(()) };
+        drop(db);
+        std::fs::remove_dir_all(dir)
+    }
 
-        let mut out = BufWriter::new(file);
-        for item in self.db()?.iter() {
-            let (key, value) = item?;
-            for field in [key, value] {
-                out.write_all(&field.len().to_le_bytes())?;
-                out.write_all(&field)?;
+    /// Moves the files of a closed database up to `state_dir`, where the next start opens them.
+    pub(super) fn move_into_place(&mut self, state_dir: &Path) -> io::Result<()> {
+        self.discard_copy()?;
+        let Some(dir) = self.active_dir.take() else { return Ok(()) };
+
+        delete_all_except(state_dir, &dir)?;
+        for path in SystemDisk.list(&dir)? {
+            std::fs::rename(&path, state_dir.join(path.file_name().unwrap_or_default()))?;
+        }
+        std::fs::remove_dir(dir)
+    }
+}
+
+impl DiskBackend {
+    /// Starts or continues replacing the files with new ones that hold the same entries. Copies about
+    /// `bytes_max`, and returns `None` if more remains. Only the thread that writes the backend may
+    /// call this.
+    ///
+    /// # Errors
+    /// Fails on disk errors in the files that are in use.
+    pub fn continue_rewrite(&self, bytes_max: usize) -> Result<Option<Rewrite>, BackendError> {
+        let is_starting = self.rewrite.lock().copy.is_none();
+        if is_starting {
+            self.delete_revisions(BTreeSet::new())?;
+            if !self.deferred.lock().removed.is_empty() {
+                return Ok(Some(Rewrite::Busy));
             }
         }
 
-        let mut file = out.into_inner()?;
-        file.rewind()?;
-        Ok(file)
+        let mut state = self.rewrite.lock();
+        Ok(match self.copy_more(&mut state, bytes_max) {
+            Ok(is_complete) => is_complete.then_some(Rewrite::Done),
+            Err(error) => Some(Rewrite::Failed(state.discard_copy().err().unwrap_or(error))),
+        })
+    }
+
+    /// Extends the copy, and switches to it once it is complete. Returns whether it did.
+    fn copy_more(&self, state: &mut RewriteState, bytes_max: usize) -> io::Result<bool> {
+        let copy = match &mut state.copy {
+            Some(copy) => copy,
+            none => {
+                state.count += 1;
+                let dir = self.dir.join(format!("rewrite-{}", state.count));
+                let db = open_database(&dir)?;
+                none.insert(PartialCopy { db, dir, next_key: Vec::new(), error: None })
+            }
+        };
+
+        let is_complete = copy.extend(&*self.db()?, bytes_max)?;
+        let Some(copy) = state.copy.take_if(|_| is_complete) else { return Ok(false) };
+
+        // Closing the old database flushes it, which readers need not wait for.
+        let old = self.db.write().replace(copy.db);
+        drop(old);
+
+        delete_all_except(&self.dir, state.active_dir.insert(copy.dir))?;
+        Ok(true)
     }
 }
 
-fn import(export: File, db: &sled::Db) -> Result<(), BackendError> {
-    let mut input = BufReader::new(export);
-    let mut batch = sled::Batch::default();
-    let mut batch_bytes = 0;
-
-    while !input.fill_buf()?.is_empty() {
-        let key = read_field(&mut input)?;
-        let value = read_field(&mut input)?;
-        batch_bytes += value.len();
-        batch.insert(key, value);
-
-        if batch_bytes >= BATCH_BYTES {
-            db.apply_batch(std::mem::take(&mut batch))?;
-            batch_bytes = 0;
+fn delete_all_except(dir: &Path, kept: &Path) -> io::Result<()> {
+    for path in SystemDisk.list(dir)?.into_iter().filter(|path| path != kept) {
+        if path.is_dir() {
+            std::fs::remove_dir_all(path)?;
+        } else {
+            std::fs::remove_file(path)?;
         }
     }
 
-    Ok(db.apply_batch(batch)?)
-}
-
-fn read_field(input: &mut impl Read) -> io::Result<Vec<u8>> {
-    let mut length = [0; size_of::<usize>()];
-    input.read_exact(&mut length)?;
-
-    let mut field = vec![0; usize::from_le_bytes(length)];
-    input.read_exact(&mut field)?;
-    Ok(field)
+    Ok(())
 }
