@@ -50,6 +50,37 @@ pub(crate) fn is_policy_input(resource: &Resource) -> bool {
     })
 }
 
+/// The storage keys of the objects that configure webhooks and policies.
+const ADMISSION_CONFIGURATION_PREFIXES: [&str; 6] = [
+    "/registry/mutatingadmissionpolicies/",
+    "/registry/mutatingadmissionpolicybindings/",
+    "/registry/mutatingwebhookconfigurations/",
+    "/registry/validatingadmissionpolicies/",
+    "/registry/validatingadmissionpolicybindings/",
+    "/registry/validatingwebhookconfigurations/",
+];
+
+/// Fails if an object that may restrict the write is undecodable.
+fn check_inputs_are_decodable(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    let undecodable = &attrs.storage.cache.undecodable;
+    if undecodable.is_empty() || matching::is_exempt(attrs) {
+        return Ok(());
+    }
+
+    for prefix in ADMISSION_CONFIGURATION_PREFIXES {
+        undecodable.check_prefix(prefix)?;
+    }
+
+    let namespace = &attrs.request.namespace;
+    if attrs.resource.namespaced {
+        undecodable.check_key(&format!("/registry/namespaces/{namespace}"))?;
+    }
+    if attrs.is_create_of("", "pods") || attrs.is_resource("", "persistentvolumeclaims") {
+        undecodable.check_prefix(&format!("/registry/limitranges/{namespace}/"))?;
+    }
+    Ok(())
+}
+
 /// The write that admission is evaluating. Upstream: `admission.Attributes`.
 pub(crate) struct AdmissionAttributes<'a> {
     pub(crate) plugins: &'a Plugins,
@@ -133,6 +164,7 @@ pub(crate) async fn mutate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), Ap
 ///
 /// Returns the first rejection.
 pub(crate) async fn admit_subresource(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    check_inputs_are_decodable(attrs)?;
     let mut chain = chain::MutationChain::default();
     if chain.run(attrs).await? {
         chain.reinvoke(attrs).await?;
@@ -170,6 +202,7 @@ async fn run_validating_plugins(
 ///
 /// Returns the first rejection.
 pub(crate) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    check_inputs_are_decodable(attrs)?;
     if attrs.is_delete() {
         run_validating_plugins(&attrs.plugins.validating_deletes, attrs).await?;
 

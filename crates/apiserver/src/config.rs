@@ -66,8 +66,9 @@ pub struct StoreConfig {
     /// How long Events are kept, in seconds, plus up to a minute, or 0 to keep them until they are
     /// deleted. A change does not affect existing Events. kube-apiserver: `--event-ttl`.
     pub event_ttl_s: u32,
-    /// Start even if stored values cannot be decoded. Their objects appear to be deleted, so the
-    /// garbage collector deletes their dependents.
+    /// Leave out the objects that cannot be decoded, instead of failing their reads, and start even
+    /// if the encryption key file is lost. They appear to be deleted, so the garbage collector
+    /// deletes their dependents.
     pub skip_undecodable: bool,
 }
 

@@ -83,6 +83,8 @@ pub(crate) struct WatchOptions {
     pub(crate) bookmarks: bool,
     pub(crate) initial_events: Option<bool>,
     pub(crate) timeout: Option<Duration>,
+    /// Leave undecodable objects out of the initial events, instead of failing.
+    pub(crate) skip_undecodable: bool,
 }
 
 /// The options of a delete.
@@ -97,6 +99,8 @@ pub(crate) struct DeleteOptions {
     pub(crate) dry_run: bool,
     /// The raw `dryRun` values, kept for validation.
     pub(crate) dry_run_given: Vec<String>,
+    /// `ignoreStoreReadErrorWithClusterBreakingPotential` (KEP-3926).
+    pub(crate) ignore_read_errors: bool,
 }
 
 /// An API verb with its body and options.

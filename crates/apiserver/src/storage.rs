@@ -116,6 +116,7 @@ impl Storage {
     pub(crate) async fn wait_until_fresh(&self) -> Result<i64, ApiError> {
         let latest_revision = self.progress_requester.revision().await.map_err(store_error)?;
         if self.cache.wait_for_revision(latest_revision).await {
+            self.cache.mark_current();
             return Ok(latest_revision);
         }
 
@@ -144,7 +145,32 @@ impl Storage {
         name: &str,
     ) -> Result<Option<Arc<Entry>>, ApiError> {
         self.wait_until_fresh().await?;
+        self.check_decodable(resource, namespace, Some(name))?;
         Ok(self.resource_cache(resource).get(&cache_key(resource, namespace, name)))
+    }
+
+    /// Fails if the watch cache lacks one of these objects because its value is undecodable. An empty
+    /// `namespace` means all of them.
+    pub(crate) fn check_decodable(
+        &self,
+        resource: &Resource,
+        namespace: &str,
+        name: Option<&str>,
+    ) -> Result<(), ApiError> {
+        let undecodable = &self.cache.undecodable;
+        if undecodable.is_empty() {
+            return Ok(());
+        }
+
+        let prefix = keys::prefix(resource, namespace);
+        match name {
+            None => undecodable.check_prefix(&prefix)?,
+            Some(name) if resource.namespaced && namespace.is_empty() => {
+                undecodable.check_name(&prefix, name)?;
+            }
+            Some(name) => undecodable.check_key(&format!("{prefix}{name}"))?,
+        }
+        Ok(())
     }
 
     /// Reads an object directly from the store.

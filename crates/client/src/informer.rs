@@ -95,6 +95,14 @@ impl<T: Object> InformerSpec<T> {
         self
     }
 
+    /// Treats objects that the server cannot decode as absent, instead of failing until they are
+    /// repaired. Use this only if an absent object makes nothing be deleted or allowed.
+    #[must_use]
+    pub fn skip_undecodable(mut self) -> Self {
+        self.scope.skip_undecodable = true;
+        self
+    }
+
     /// Asks the server to send only these dotted field paths of each object.
     #[must_use]
     pub fn project(mut self, paths: &[&str]) -> Self {

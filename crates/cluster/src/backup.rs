@@ -180,7 +180,8 @@ fn check_has_store(data_dir: &DataDir, settings: &Settings) -> anyhow::Result<()
     Ok(())
 }
 
-/// Fails if the API server could not decrypt the backup's values with the keys that it contains.
+/// Fails if the backup has encrypted values but no key file. A single lost key is only a warning,
+/// because the backup is then as readable as the cluster.
 fn check_has_encryption_keys(
     backup: &Backup,
     data_dir: &DataDir,
@@ -198,14 +199,21 @@ fn check_has_encryption_keys(
     let config = std::fs::read(&path).unwrap_or_default();
 
     match find_missing_key(&config, backup.state.values()) {
-        None => Ok(()),
-        Some(key) => bail!(
-            "the store has values that are encrypted with {key}, but {} is missing or lacks that \
-             key, so a backup could not be restored. Copy the file from another control-plane host \
-             or an earlier backup.",
+        None => {}
+        Some(key) if config.is_empty() => bail!(
+            "the store has values that are encrypted with {key}, but {} is missing, so a backup \
+             could not be restored. Copy the file from another control-plane host or an earlier \
+             backup.",
+            path.display()
+        ),
+        Some(key) => eprintln!(
+            "warning: {} lacks the key {key}, so the values that need it cannot be read from this \
+             backup. See 'ironclad secrets-encrypt status'.",
             path.display()
         ),
     }
+
+    Ok(())
 }
 
 /// Returns whether the local member's files have every acknowledged write. A follower may lag, but

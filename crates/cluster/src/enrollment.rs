@@ -16,7 +16,7 @@ use crate::data_dir::join_config::JoinConfig;
 use crate::doctor::{self, ClusterCidrs, Phase};
 use crate::host_address::{self, parse_server};
 use crate::preflight::Intent;
-use crate::settings::ClusterConfig;
+use crate::settings::Settings;
 use crate::{apiserver_endpoints, store_membership, supervisor};
 use anyhow::{Context as _, bail, ensure};
 use auth::pki::Subject;
@@ -111,9 +111,10 @@ impl Invitation {
 /// Verifies the cluster's CA and obtains this host's credentials with the join token.
 pub(crate) fn enroll(
     invitation: &Invitation,
-    cluster: &ClusterConfig,
+    settings: &Settings,
     data_dir: &DataDir,
 ) -> anyhow::Result<()> {
+    let cluster = &settings.cluster;
     let (Some(server), Some(ca_hash)) = (&invitation.server, &invitation.ca_hash) else {
         bail!(
             "{} has not joined a cluster. Run 'ironclad token create' on a control-plane \
@@ -187,6 +188,9 @@ pub(crate) fn enroll(
         }
         let keys = download_shared_keys(&client, token, key).await?;
         keys.write(data_dir, &ca)?;
+        let provider_config = &settings.apiserver.encryption.provider_config;
+        crate::secrets_encrypt::check_provider_config(data_dir, &url, provider_config).await?;
+
         let configured = cluster.node_ips().first().copied();
         let own_address = configured.map_or_else(|| source_address(&host, port), Ok)?;
 
@@ -329,7 +333,7 @@ fn source_address(host: &str, port: u16) -> anyhow::Result<IpAddr> {
 /// Enrolls a worker again if `invitation` names a server. Returns whether anything changed.
 pub(crate) fn rejoin(
     invitation: &Invitation,
-    cluster: &ClusterConfig,
+    settings: &Settings,
     data_dir: &DataDir,
 ) -> anyhow::Result<bool> {
     let (Some(joined), Some(server), Some(ca_hash)) =
@@ -359,7 +363,7 @@ pub(crate) fn rejoin(
         joined.config.node
     );
 
-    let Err(error) = enroll_again(invitation, cluster, data_dir) else { return Ok(true) };
+    let Err(error) = enroll_again(invitation, settings, data_dir) else { return Ok(true) };
     if !is_trusted || is_from_unknown_ca(&error) || joined.check_node_certificate().is_err() {
         return Err(error);
     }
@@ -397,10 +401,10 @@ fn check_restored_cluster(invitation: &Invitation, data_dir: &DataDir) -> anyhow
 /// the worker can have its name back only once its Node is NotReady, so this waits for that.
 fn enroll_again(
     invitation: &Invitation,
-    cluster: &ClusterConfig,
+    settings: &Settings,
     data_dir: &DataDir,
 ) -> anyhow::Result<()> {
-    let mut result = enroll(invitation, cluster, data_dir);
+    let mut result = enroll(invitation, settings, data_dir);
     if result.as_ref().is_err_and(is_from_unknown_ca) {
         outln!(
             "The cluster does not know this node's certificate. Waiting until its Node is NotReady."
@@ -415,7 +419,7 @@ fn enroll_again(
             tokio::time::sleep(NOT_READY_INTERVAL).await;
             Ok(())
         })?;
-        result = enroll(invitation, cluster, data_dir);
+        result = enroll(invitation, settings, data_dir);
     }
     result
 }

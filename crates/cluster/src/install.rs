@@ -327,7 +327,7 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
             );
 
             if !args.one_process && !target.dry_run {
-                enroll(args, &args.settings(Layout::SeparateServices)?.cluster, &data_dir)?;
+                enroll(args, &args.settings(Layout::SeparateServices)?, &data_dir)?;
             }
             !args.one_process
         }
@@ -375,11 +375,7 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
 }
 
 /// Joins a cluster and stores the credentials where the services expect them.
-fn enroll(
-    args: &InstallOptions,
-    cluster: &ClusterConfig,
-    data_dir: &DataDir,
-) -> anyhow::Result<()> {
+fn enroll(args: &InstallOptions, settings: &Settings, data_dir: &DataDir) -> anyhow::Result<()> {
     ensure!(
         !data_dir.kubeconfig().exists(),
         "{DATA_DIR} already contains a cluster. Delete it with 'ironclad down --purge' before \
@@ -392,7 +388,7 @@ fn enroll(
     }
 
     // Remove the empty directory on failure, or the host would look installed.
-    crate::enrollment::enroll(&args.invitation, cluster, data_dir)
+    crate::enrollment::enroll(&args.invitation, settings, data_dir)
         .inspect_err(|_| drop(std::fs::remove_dir(&pki)))
 }
 
@@ -631,12 +627,12 @@ fn install_single_service(
 /// Installs the single service of a joined host, joining first if needed.
 fn install_joined_service(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
     let target = &args.target;
-    let cluster = args.settings(Layout::SingleProcess)?.cluster;
+    let settings = args.settings(Layout::SingleProcess)?;
     if target.dry_run {
         // Joining would use up the token.
     } else if !data_dir.join_config_file().exists() {
-        crate::enrollment::enroll(&args.invitation, &cluster, data_dir)?;
-    } else if rejoin(&args.invitation, &cluster, data_dir)? && target.is_live() {
+        crate::enrollment::enroll(&args.invitation, &settings, data_dir)?;
+    } else if rejoin(&args.invitation, &settings, data_dir)? && target.is_live() {
         target.systemctl(&["try-restart", "ironclad"])?;
     }
 

@@ -9,6 +9,7 @@ mod servers;
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, bail, ensure};
+use apiserver::encryption::offline::OfflineEncryption;
 use apiserver::encryption::protocol::{Command, KeySource, ScanPage, ServerStatus};
 use apiserver::encryption::{Key, write_key_file};
 use daemon::outln;
@@ -304,6 +305,41 @@ async fn scan(
         }
         on_page(total.counts.values().sum());
     }
+}
+
+/// Checks that a joining control-plane host has the same `EncryptionConfiguration` as the API server
+/// at `url`, or that neither has one. Otherwise each would write values that the other cannot read.
+pub(crate) async fn check_provider_config(
+    data_dir: &DataDir,
+    url: &str,
+    provider_config: &str,
+) -> anyhow::Result<()> {
+    const SETTING: &str = "apiserver.encryption.provider_config";
+
+    let server = ApiServer::connect(data_dir, url)?;
+    let status = match server.send_with_retries::<ServerStatus>(&Command::Status {}).await {
+        Err(error) if error.is::<servers::OldRelease>() => None,
+        result => Some(result.context("cannot read the cluster's encryption settings")?),
+    };
+
+    match (status.filter(|status| status.source == KeySource::ProviderConfig), provider_config) {
+        (None, "") => {}
+        (None, _) => bail!(
+            "this host sets {SETTING}, but the API server at {url} does not, and could not read \
+             what this host writes. Join without the setting, and then set it on all hosts"
+        ),
+        (Some(_), "") => bail!(
+            "the cluster has its own EncryptionConfiguration, which is not copied. Copy the file \
+             from a control-plane host, and repeat this command with '--set {SETTING}=FILE'"
+        ),
+        (Some(status), path) => ensure!(
+            OfflineEncryption::load(path.as_ref()).await?.digest() == status.digest,
+            "{path} differs from the EncryptionConfiguration of the API server at {url}. Copy the \
+             file from that host, and repeat this command"
+        ),
+    }
+
+    Ok(())
 }
 
 /// Copies the managed keys from the API server at `url` to a joining control-plane host.

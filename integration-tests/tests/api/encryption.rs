@@ -173,7 +173,9 @@ async fn encryption_value_without_its_key_is_never_absent_or_overwritten() {
     }
     assert_eq!(fixture.stored("secrets/default/a").await, stored);
 
-    // The server recovers when it gets the key, and does not start without it.
+    assert_eq!(get(&behind, "/api/v1/namespaces/default").await.0, 200);
+
+    // The server recovers when it gets the key, and starts without it.
     fixture.configure(1, "secrets", &[&old, &new]);
     let readable = eventually("the Secret is readable", async || {
         ensure!(get(&behind, &path).await.0 == 200);
@@ -183,8 +185,7 @@ async fn encryption_value_without_its_key_is_never_absent_or_overwritten() {
 
     fixture.0.kill_server(1).unwrap();
     fixture.configure(1, "secrets", &[&old]);
-    fixture.spawn(1);
-    fixture.expect_logged(1, "Repair or delete these keys (1 in total)").await;
+    assert_eq!(get(&fixture.start(1).await, &path).await.0, 500);
 
     std::fs::remove_file(fixture.config_file(1)).unwrap();
     fixture.0.kill_server(1).unwrap();

@@ -1,51 +1,102 @@
-//! A stored value that cannot be decoded is an error that names its key.
+//! A stored value that cannot be decoded fails only the requests that need it, and can be deleted.
 
 use anyhow::ensure;
 use hyper::Method;
-use integration_tests::apiservers::ApiServers;
+use integration_tests::apiservers::{ApiServers, RestClient};
 use integration_tests::host::Trial;
 use integration_tests::{clients, host};
-use testkit::wait::eventually;
+use serde_json::json;
 
-const KEY: &str = "/registry/configmaps/default/broken";
-const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const BROKEN: &str = "/api/v1/namespaces/default/configmaps/broken";
+const BROKEN_KEY: &str = "/registry/configmaps/default/broken";
+const LOST: &str = "/api/v1/namespaces/default/secrets/lost";
+const LOST_KEY: &str = "/registry/secrets/default/lost";
+const ROLE_KEY: &str = "/registry/clusterroles/view";
+const WEBHOOK: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/a";
+const WEBHOOK_KEY: &str = "/registry/validatingwebhookconfigurations/a";
+const UNSAFE: &str = "?ignoreStoreReadErrorWithClusterBreakingPotential=true";
 
 pub(crate) fn trials() -> Vec<Trial> {
     vec![host::trial("api_server_names_the_key_of_an_undecodable_value", || {
-        host::block_on(key_is_named())
+        host::block_on(only_its_requests_fail())
     })]
 }
 
-async fn expect_logged(servers: &ApiServers, expected: &str) -> anyhow::Result<()> {
-    eventually("the server logs the key", async || {
-        let log = servers.log("server0")?;
-        ensure!(log.lines().any(|line| line.contains(KEY) && line.contains(expected)), "{log}");
-        Ok(())
-    })
-    .await
+/// Sends a request such as `GET /api`, and checks the status code and a part of the body.
+async fn expect(rest: &RestClient, request: &str, code: u16, text: &str) -> anyhow::Result<()> {
+    let (method, path) = request.split_once(' ').unwrap_or_default();
+    let body = match method {
+        "POST" => r#"{"metadata":{"generateName":"a"}}"#,
+        "PATCH" => r#"{"data":{"a":"b"}}"#,
+        _ => "",
+    };
+
+    let (actual, body) = rest.request(method.parse()?, path, body).await?;
+    ensure!(actual == code && body.to_string().contains(text), "{request}: {actual} {body}");
+    Ok(())
 }
 
-async fn key_is_named() -> anyhow::Result<()> {
-    let mut servers = ApiServers::start(1).await?;
-    let rest = servers.rest(0).await?;
-    let path = format!("{CONFIG_MAPS_PATH}/broken");
-    rest.request(Method::POST, CONFIG_MAPS_PATH, r#"{"metadata":{"name":"broken"}}"#).await?;
-
-    // A running server keeps the last readable version, and does not overwrite the value.
-    clients::put(&format!("http://{}", servers.store_address()), KEY, r#"{"metadata":{"#).await?;
-    expect_logged(&servers, "skipping").await?;
-    ensure!(rest.request(Method::GET, &path, "").await?.0 == 200);
-    let (code, status) = rest.request(Method::PATCH, &path, r#"{"data":{"a":"b"}}"#).await?;
-    ensure!(code == 500 && status.to_string().contains(KEY), "{code} {status}");
-
+async fn restart(servers: &mut ApiServers) -> anyhow::Result<RestClient> {
     servers.kill_server(0)?;
-    servers.start_server(0)?;
-    expect_logged(&servers, "store.skip_undecodable=true").await?;
-
-    servers.kill_server(0)?;
-    servers.settings.push("store.skip_undecodable=true".into());
     servers.start_server(0)?;
     servers.wait_until_ready(0).await?;
-    ensure!(servers.rest(0).await?.request(Method::GET, &path, "").await?.0 == 404);
-    Ok(())
+    servers.rest(0).await
+}
+
+async fn only_its_requests_fail() -> anyhow::Result<()> {
+    let mut servers = ApiServers::start(1).await?;
+    let store = format!("http://{}", servers.store_address());
+    let running = servers.rest(0).await?;
+    running.request(Method::POST, CONFIG_MAPS, r#"{"metadata":{"name":"broken"}}"#).await?;
+
+    clients::put(&store, BROKEN_KEY, r#"{"metadata":{"#).await?;
+    clients::put(&store, LOST_KEY, "k8s:enc:aesgcm:v1:gone:0123456789").await?;
+    clients::put(&store, ROLE_KEY, "a bootstrap object").await?;
+
+    let check = async |rest: &RestClient| {
+        for (request, code, text) in [
+            (format!("GET {BROKEN}"), 500, BROKEN_KEY),
+            (format!("PATCH {BROKEN}"), 500, BROKEN_KEY),
+            (format!("DELETE {BROKEN}"), 500, BROKEN_KEY),
+            (format!("GET {LOST}"), 500, "aesgcm:gone"),
+            ("GET /api/v1/secrets".into(), 500, LOST_KEY),
+            ("GET /api/v1/secrets?watch=1".into(), 500, "StorageReadError"),
+            ("GET /readyz/stored-values".into(), 500, ""),
+            ("GET /api/v1/secrets?fieldSelector=metadata.name=other".into(), 200, ""),
+            ("GET /api/v1/namespaces/kube-system/secrets".into(), 200, ""),
+            ("GET /api/v1/namespaces".into(), 200, ""),
+            (format!("POST {CONFIG_MAPS}"), 201, ""),
+        ] {
+            expect(rest, &request, code, text).await?;
+        }
+        anyhow::Ok(())
+    };
+    check(&running).await?;
+    let rest = restart(&mut servers).await?;
+    check(&rest).await?;
+
+    // Permission to delete is not enough.
+    let binding = json!({
+        "metadata": {"name": "alice"},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "system:aggregate-to-edit"},
+        "subjects": [{"kind": "User", "name": "alice"}],
+    });
+    let bindings = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
+    ensure!(rest.request(Method::POST, bindings, binding.to_string()).await?.0 == 201);
+    let alice = rest.with_header("impersonate-user", "alice");
+    expect(&alice, &format!("DELETE {LOST}{UNSAFE}"), 403, "unsafe-delete-ignore-read").await?;
+
+    expect(&rest, &format!("DELETE {LOST}{UNSAFE}"), 200, "Success").await?;
+    expect(&rest, "GET /api/v1/secrets", 200, "").await?;
+
+    // Admission fails closed.
+    clients::put(&store, WEBHOOK_KEY, "?").await?;
+    expect(&rest, &format!("GET {WEBHOOK}"), 500, WEBHOOK_KEY).await?;
+    expect(&rest, &format!("POST {CONFIG_MAPS}"), 500, WEBHOOK_KEY).await?;
+    expect(&rest, &format!("DELETE {WEBHOOK}{UNSAFE}"), 200, "Success").await?;
+    expect(&rest, &format!("POST {CONFIG_MAPS}"), 201, "").await?;
+
+    servers.settings.push("store.skip_undecodable=true".into());
+    expect(&restart(&mut servers).await?, &format!("GET {BROKEN}"), 404, "").await
 }

@@ -169,6 +169,12 @@ fn rotates_across_the_control_plane() -> anyhow::Result<()> {
     // A new cluster encrypts from the start, and a joining host gets the current key.
     create_secrets(on_first, "a", 20)?;
     ensure!(grep(&first.dir.path().join("store"), MARKER)?.is_empty());
+    let token = on_first("token create --control-plane")?;
+    let join = token.trim().trim_start_matches("ironclad ");
+    let own_file = second.dir.path().join("own.yaml");
+    let setting = format!("apiserver.encryption.provider_config={}", own_file.display());
+    expect_error(on_second(&format!("{join} --detach --set {setting}")), "could not read what")?;
+
     second.join_control_plane(first)?;
     on_second("secrets-encrypt rotate")?;
     third.join_control_plane(first)?;

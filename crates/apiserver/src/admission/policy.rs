@@ -390,6 +390,7 @@ async fn resolve_params(
         let selector = LabelSelector::from_object(&reference["selector"]);
         let selector = selector.map_err(PolicyError::Lookup)?;
         let prefix = if resource.namespaced { format!("{namespace}/") } else { String::new() };
+        attrs.storage.check_decodable(&resource, namespace, None).map_err(PolicyError::Lookup)?;
         let entries = attrs.storage.resource_cache(&resource).list(&prefix, "");
         params
             .extend(entries.iter().map(|(_, entry)| entry.parse()).filter(|o| selector.matches(o)));

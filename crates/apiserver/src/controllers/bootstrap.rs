@@ -19,6 +19,7 @@ use crate::registry::create::FieldTracking;
 use crate::registry::resources::service::repair_allocations;
 use crate::registry::update::UpdatedObject;
 use crate::request::{Action, MANAGER, Request, WriteOptions};
+use crate::storage::codec::is_storage_read_error;
 use crate::storage::etcd::StoreError;
 
 const MANIFESTS: [&str; 3] = [
@@ -68,6 +69,14 @@ pub(crate) async fn ensure_bootstrap_objects(
     retry_during_store_outage(registry, ctx, start_reconciler).await
 }
 
+/// Tolerates an undecodable object, which can be deleted only while the API server runs.
+fn unless_undecodable<T>(result: Result<T, ApiError>) -> Result<(), ApiError> {
+    match result {
+        Err(error) if !is_storage_read_error(&error) => Err(error),
+        _ => Ok(()),
+    }
+}
+
 /// Repeats an idempotent startup step for as long as it fails because the store is unavailable.
 ///
 /// # Errors
@@ -108,6 +117,7 @@ fn is_store_outage(error: &anyhow::Error) -> bool {
             Some(
                 ApiError::Unavailable(_)
                     | ApiError::Timeout { .. }
+                    | ApiError::TooManyRequests { .. }
                     | ApiError::VersionTooLarge { .. }
             )
         )
@@ -197,8 +207,9 @@ pub(crate) async fn ensure_exists(registry: &Arc<Registry>, object: Value) -> an
         FLOW_CONTROL_MANAGER.clone_into(&mut options.manager);
     }
 
-    match registry.insert(&request, object, &FieldTracking::Update(&options), false).await {
-        Ok(_) | Err(ApiError::AlreadyExists { .. }) => Ok(()),
+    let inserted = registry.insert(&request, object, &FieldTracking::Update(&options), false).await;
+    match unless_undecodable(inserted) {
+        Ok(()) | Err(ApiError::AlreadyExists { .. }) => Ok(()),
         Err(error) => {
             let kind = &request.resource.kind;
             Err(error).context(format!("{kind} {}/{}", request.namespace, request.name))
@@ -222,19 +233,18 @@ async fn reconcile_rbac(registry: &Arc<Registry>, desired: &Value) -> anyhow::Re
         return Ok(());
     }
 
+    let namespaces = registry.storage.resource("", "v1", "namespaces");
     let change = |old: Option<&Value>| {
+        // The create was skipped if the object's namespace is undecodable.
+        registry.storage.check_decodable(&namespaces, "", Some(&request.namespace))?;
         let old = old.ok_or_else(|| request.not_found())?;
         Ok(UpdatedObject::unconditional(reconciled_rbac_object(old, desired, &retired)))
     };
 
     let options = internal_write_options();
     let track = FieldTracking::Update(&options);
-    registry
-        .guaranteed_update(&request, change, &track, false)
-        .await
-        .with_context(|| format!("{} {}", request.resource.kind, request.name))?;
-
-    Ok(())
+    unless_undecodable(registry.guaranteed_update(&request, change, &track, false).await)
+        .with_context(|| format!("{} {}", request.resource.kind, request.name))
 }
 
 /// Returns the rules that earlier releases put into `role` and that it must no longer have.
@@ -358,12 +368,8 @@ pub(crate) async fn create_or_replace(
 
     let options = internal_write_options();
     let track = FieldTracking::Update(&options);
-    registry
-        .guaranteed_update(&request, change, &track, false)
-        .await
-        .with_context(|| request.name.to_string())?;
-
-    Ok(())
+    unless_undecodable(registry.guaranteed_update(&request, change, &track, false).await)
+        .with_context(|| request.name.to_string())
 }
 
 #[cfg(test)]

@@ -190,6 +190,7 @@ async fn finalize(registry: &Registry, crd: &Value) -> Result<(), ApiError> {
         loop {
             let remaining = cache.list("", "");
             if remaining.is_empty() {
+                registry.storage.check_decodable(&resource, "", None)?;
                 break;
             }
             for (_, entry) in &remaining {

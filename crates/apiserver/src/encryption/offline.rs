@@ -31,6 +31,12 @@ impl OfflineEncryption {
         Ok(Self(encryption))
     }
 
+    /// Returns the digest that an API server with this file reports.
+    #[must_use]
+    pub fn digest(&self) -> String {
+        self.0.current().digest()
+    }
+
     /// Replaces the record's value with its plaintext.
     ///
     /// # Errors

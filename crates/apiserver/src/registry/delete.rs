@@ -11,12 +11,18 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use super::commit::CommitResult;
 use super::{Registry, list};
 use crate::admission;
+use crate::authorization::rbac::Attributes;
 use crate::registry::{Outcome, resources};
 use crate::request::{Action, DeleteOptions, List, ListOptions, Request};
 use crate::storage::cacher::entry::Entry;
+use crate::storage::etcd::{Precondition, TxnResult, Write, store_error};
+use crate::storage::keys;
 
 const ORPHAN_FINALIZER: &str = "orphan";
 const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
+
+/// The verb that `ignoreStoreReadErrorWithClusterBreakingPotential` needs besides `delete`.
+const UNSAFE_DELETE_VERB: &str = "unsafe-delete-ignore-read-errors";
 
 /// Maximum number of attempts when concurrent writes conflict.
 const MAX_ATTEMPTS: usize = 64;
@@ -59,6 +65,12 @@ impl Registry {
         options: &DeleteOptions,
     ) -> Result<Outcome, ApiError> {
         validate_delete_options(options)?;
+        if options.ignore_read_errors && Box::pin(self.delete_undecodable(request, options)).await?
+        {
+            let status = deleted_status(&request.resource, &request.name, "");
+            return Ok(Outcome::Status { status, code: 200 });
+        }
+
         let Deletion { entry, removed } = self.delete_one(request, options).await?;
 
         warn_about_orphans(request, options);
@@ -70,6 +82,38 @@ impl Registry {
         }
 
         Ok(Outcome::object(self.response_bytes(resource, &entry).await?))
+    }
+
+    /// Removes a value that cannot be read, without admission or finalizers (KEP-3926). Returns
+    /// `false`, and leaves it to the normal rules, if it is readable or absent.
+    async fn delete_undecodable(
+        &self,
+        request: &Request,
+        options: &DeleteOptions,
+    ) -> Result<bool, ApiError> {
+        let unsafe_delete = Attributes { verb: UNSAFE_DELETE_VERB, ..request.attributes() };
+        self.authorizer.require(&request.user, &unsafe_delete).await?;
+
+        let etcd = &self.storage.etcd;
+        let key = keys::object_key(&request.resource, &request.namespace, &request.name);
+        let (Some(stored), _) = etcd.get(&key).await.map_err(store_error)? else {
+            return Ok(false);
+        };
+        let Err(error) = etcd.decode(&key, stored.value).await else { return Ok(false) };
+        if options.dry_run {
+            return Ok(true);
+        }
+
+        let is_unchanged = [Precondition { key: key.clone(), revision: stored.revision }];
+        let result = etcd.txn(&is_unchanged, vec![Write::Delete { key }]).await;
+        let TxnResult::Committed(revision) = result.map_err(store_error)? else {
+            return Err(ApiError::modified(request.resource.resource_name(), &request.name));
+        };
+        tracing::warn!(key = error.key, user = request.user.name, "deleted an undecodable object");
+
+        // Admission reads the cache. The delete has succeeded even if the wait times out.
+        self.storage.cache.wait_for_revision(revision).await;
+        Ok(true)
     }
 
     /// Deletes one object, or marks it as terminating.
@@ -192,6 +236,12 @@ impl Registry {
         }
 
         validate_delete_options(options)?;
+        if options.ignore_read_errors {
+            return Err(ApiError::bad_request(
+                "ignoreStoreReadErrorWithClusterBreakingPotential is not allowed for a collection",
+            ));
+        }
+
         warn_about_orphans(request, options);
         let page = self.list_page(request, selection).await?;
         let deletions = futures::stream::iter(page.entries).map(|(_, entry)| async move {
@@ -392,6 +442,18 @@ fn validate_delete_options(options: &DeleteOptions) -> Result<(), ApiError> {
             policy.as_str(),
             &["Foreground", "Background", "Orphan", "nil"],
         );
+    }
+
+    for (field, is_set) in [
+        ("gracePeriodSeconds", options.grace_period_seconds.is_some()),
+        ("orphanDependents", options.orphan.is_some()),
+        ("preconditions", options.uid.is_some() || options.version.is_some()),
+        ("propagationPolicy", options.propagation.is_some()),
+    ] {
+        if is_set && options.ignore_read_errors {
+            let detail = format!("cannot be set together with .{field}");
+            errors.invalid("ignoreStoreReadErrorWithClusterBreakingPotential", true, detail);
+        }
     }
 
     if options.dry_run_given.iter().any(|d| d != "All") {

@@ -286,12 +286,20 @@ pub(crate) fn list_option_errors(options: &ListOptions) -> FieldErrors {
 
 impl Registry {
     pub(crate) async fn get(&self, request: &Request, version: &str) -> Result<Outcome, ApiError> {
-        self.wait_for_resource_version(version).await?;
-        let entry = self
-            .storage
-            .resource_cache(&request.resource)
-            .get(&request.key())
-            .ok_or_else(|| request.not_found())?;
+        let Request { resource, namespace, name, .. } = request;
+
+        // Leader election reads its Lease before each renewal, and must not wait for a busy cache.
+        let is_system_lease = resource.storage_prefix == "leases"
+            && keys::is_system_lease(keys::prefix(resource, namespace).as_bytes());
+        let entry = if is_system_lease && version.is_empty() {
+            Box::pin(self.storage.get_from_store(resource, namespace, name)).await?
+        } else {
+            self.wait_for_resource_version(version).await?;
+            self.storage.check_decodable(resource, namespace, Some(name))?;
+            self.storage.resource_cache(resource).get(&request.key())
+        };
+
+        let entry = entry.ok_or_else(|| request.not_found())?;
         Ok(Outcome::object(self.response_bytes(&request.resource, &entry).await?))
     }
 
@@ -350,6 +358,8 @@ impl Registry {
                     .await?;
             }
         }
+
+        self.storage.check_decodable(resource, &request.namespace, filter.name())?;
 
         // With `resourceVersion=0` the limit is ignored, as informers expect.
         let limit = if options.version == "0" && !pinned { 0 } else { options.limit };

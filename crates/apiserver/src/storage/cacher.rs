@@ -8,11 +8,12 @@
 
 pub(crate) mod entry;
 pub(crate) mod reflector;
+pub(crate) mod undecodable;
 pub(crate) mod watcher_index;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::cacher::entry::{Entry, MIN_COMPRESSED_BYTES};
+use super::cacher::undecodable::UndecodableKeys;
 use super::cacher::watcher_index::{Wakeup, WatchScope, WatcherIndex, node_names};
 use super::keys;
 
@@ -462,6 +464,11 @@ pub(crate) struct WatchCache {
     history_id: AtomicU64,
     /// Notified when a reader waits for a revision that the cache has not reached.
     pub(crate) lagging: tokio::sync::Notify,
+    /// Notified when the reflector must list the store again.
+    needs_refill: tokio::sync::Notify,
+    is_stale: AtomicBool,
+    /// The resource caches keep the last readable version of these objects, if they saw one.
+    pub(crate) undecodable: UndecodableKeys,
 }
 
 impl WatchCache {
@@ -480,6 +487,9 @@ impl WatchCache {
             revision: watch::Sender::new(0),
             history_id: AtomicU64::new(rand::random()),
             lagging: tokio::sync::Notify::new(),
+            needs_refill: tokio::sync::Notify::new(),
+            is_stale: AtomicBool::new(false),
+            undecodable: UndecodableKeys::default(),
         }
     }
 
@@ -509,6 +519,29 @@ impl WatchCache {
     /// been restored, and may have assigned the revision again.
     pub(crate) fn history_id(&self) -> u64 {
         self.history_id.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether the cache has lost contact with the store or its quorum.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.is_stale.load(Ordering::SeqCst)
+    }
+
+    /// Ends all watches, so that their clients move to another server. Upstream:
+    /// `terminateAllWatchers`.
+    pub(crate) fn mark_stale(&self) {
+        if !self.is_stale.swap(true, Ordering::SeqCst) {
+            tracing::warn!("the watch cache cannot follow the store, ending all watches");
+        }
+        for resource_cache in self.resource_caches() {
+            *resource_cache.idle_watchers.lock() = WatcherIndex::default();
+        }
+    }
+
+    /// Records that the cache follows the store.
+    pub(crate) fn mark_current(&self) {
+        if self.is_stale() {
+            self.is_stale.store(false, Ordering::SeqCst);
+        }
     }
 
     /// Waits until the cache reaches `revision`. Returns `false` on timeout.
@@ -569,6 +602,8 @@ impl WatchCache {
             resource_cache.apply(group);
             touched.push((resource_cache, last.revision));
         }
+
+        self.undecodable.remove_superseded(changes);
 
         // Advance the revision only after waking watchers, because an idle watcher may send a
         // bookmark for it.

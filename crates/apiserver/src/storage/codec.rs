@@ -24,6 +24,9 @@ use crate::encryption::transformers::{describe_key, is_encrypted};
 /// The keys below this prefix hold Ironclad's own records, which are not API objects.
 const RECORDS_PREFIX: &str = "/registry/ironclad/";
 
+/// The `Status` reason for an undecodable value (KEP-3926).
+const STORAGE_READ_ERROR: &str = "StorageReadError";
+
 /// Beta versions that Kubernetes has used for storage and whose fields are those of `v1`, by the
 /// start of the kind.
 const VERSIONS_LIKE_V1: [(&str, &str); 10] = [
@@ -82,8 +85,19 @@ pub enum DecodeFailure {
 
 impl From<UndecodableValue> for ApiError {
     fn from(error: UndecodableValue) -> Self {
-        Self::Internal(error.to_string())
+        let message = format!(
+            "{error}. To give the object up, delete it with \
+             ?ignoreStoreReadErrorWithClusterBreakingPotential=true"
+        );
+        let mut status = Self::Unexpected(message).to_status();
+        status.set("reason", STORAGE_READ_ERROR);
+        Self::Status(Box::new(status))
     }
+}
+
+/// Returns whether a request failed because of an [`UndecodableValue`].
+pub(crate) fn is_storage_read_error(error: &ApiError) -> bool {
+    matches!(error, ApiError::Status(status) if status["reason"].text() == STORAGE_READ_ERROR)
 }
 
 fn damaged(error: impl ToString) -> DecodeFailure {

@@ -29,7 +29,10 @@ const SIGNATURE_PREFIX: &str = "jws-kubeconfig-";
 pub async fn run(client: Client, executor: Executor, ctx: Context, leading: CancellationToken) {
     let cache = Cache::builder(client)
         .kind::<Secret>(
-            InformerSpec::all().namespace(TOKEN_NAMESPACE).fields(&format!("type={SECRET_TYPE}")),
+            InformerSpec::all()
+                .namespace(TOKEN_NAMESPACE)
+                .fields(&format!("type={SECRET_TYPE}"))
+                .skip_undecodable(),
         )
         .kind::<ConfigMap>(
             InformerSpec::all()

@@ -17,6 +17,8 @@ use crate::request::{
 /// Maximum length of the name of a field manager.
 const MAX_FIELD_MANAGER_BYTES: usize = 128;
 
+const IGNORE_READ_ERRORS: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
+
 /// What a request lists objects for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ListPurpose {
@@ -72,6 +74,7 @@ pub(crate) fn watch_options(query: &Query) -> Result<WatchOptions, ApiError> {
         bookmarks: query.flag("allowWatchBookmarks"),
         initial_events,
         timeout: Some(Duration::from_secs(timeout.try_into().unwrap_or(0))),
+        skip_undecodable: false,
     })
 }
 
@@ -172,6 +175,7 @@ pub(crate) fn delete_options(
             grace_period_seconds: query.int("gracePeriodSeconds")?,
             propagation: text("propagationPolicy"),
             orphan: query.optional_flag("orphanDependents"),
+            ignore_read_errors: query.flag(IGNORE_READ_ERRORS),
             ..DeleteOptions::default()
         }
     } else {
@@ -184,6 +188,7 @@ pub(crate) fn delete_options(
             grace_period_seconds: value.int_at(&["gracePeriodSeconds"]),
             propagation: text(&["propagationPolicy"]),
             orphan: value.bool_at(&["orphanDependents"]),
+            ignore_read_errors: value.bool_at(&[IGNORE_READ_ERRORS]).unwrap_or(false),
             dry_run_given: value["dryRun"]
                 .items()
                 .iter()

@@ -133,6 +133,7 @@ impl Registry {
         options: &WriteOptions,
     ) -> Result<Option<PdbEffect>, ApiError> {
         let pdbs = self.storage.resource("policy", "v1", "poddisruptionbudgets");
+        self.storage.check_decodable(&pdbs, &request.namespace, None)?;
         let cache = self.storage.resource_cache(&pdbs);
         let mut covering = Vec::new();
 

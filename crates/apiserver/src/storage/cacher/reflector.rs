@@ -14,12 +14,14 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use wire::etcdserverpb::watch_request::RequestUnion;
 use wire::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
 use wire::mvccpb::event::EventType;
 use wire::mvccpb::{Event, KeyValue};
 
 use super::entry::Entry;
+use super::undecodable::UndecodableVersion;
 use super::{StoreEvent, WatchCache};
 use crate::encryption::DecryptError;
 use crate::storage::codec::{DecodeFailure, UndecodableValue};
@@ -40,15 +42,18 @@ const MAX_WAITING_READERS: usize = 4096;
 /// fresh as a linearizable read. etcd's may be older.
 const PROGRESS_HEADER: &str = "ironclad-progress";
 
-/// Maximum number of undecodable values that one error names.
-const MAX_REPORTED_VALUES: usize = 10;
+/// Request metadata that makes an etcd member end the watch when it loses its leader.
+const REQUIRE_LEADER_HEADER: &str = "hasleader";
 
-/// What a list does with values that cannot be decoded.
+/// How often values that could not be decrypted are tried again.
+const DECRYPT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// What the cache does with values that cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnUndecodable {
-    /// Fail. Controllers would otherwise act as if those objects had been deleted.
+    /// Fail the reads that cover them.
     Fail,
-    /// Log them and leave them out.
+    /// Leave them out.
     Skip,
 }
 
@@ -77,22 +82,10 @@ impl RevisionSource {
     }
 }
 
-/// The values that a list could not decode.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "{examples}. Repair or delete these keys ({count} in total). To start without their objects, \
-     set store.skip_undecodable=true for the API server"
-)]
-pub(crate) struct UndecodableStore {
-    examples: String,
-    count: usize,
-}
+/// Signals the end of the initial list.
+type Loaded = oneshot::Sender<()>;
 
-/// Receives the outcome of the initial list.
-type Loaded = oneshot::Sender<Result<(), UndecodableStore>>;
-
-/// Fills the cache and keeps it current until shutdown. Signals `loaded` after the initial list, and
-/// gives up if that has undecodable values.
+/// Fills the cache and keeps it current until shutdown. Signals `loaded` after the initial list.
 pub(crate) async fn run_reflector(
     etcd: Etcd,
     cache: Arc<WatchCache>,
@@ -120,20 +113,8 @@ pub(crate) async fn run_reflector(
             result = reflector.list_and_watch() => result,
         };
 
-        match result.map_err(anyhow::Error::downcast::<UndecodableStore>) {
-            Ok(()) => {}
-            Err(Ok(error)) => {
-                if let Some(loaded) = reflector.loaded.take() {
-                    // The receiver is gone only during shutdown.
-                    let _ = loaded.send(Err(error));
-                    ctx.shutdown.cancelled().await;
-                    return Ok(());
-                }
-                tracing::error!(%error, "failed to refill the watch cache, will retry");
-            }
-            Err(Err(error)) => {
-                tracing::info!(error = format!("{error:#}"), "store watch failed, reconnecting");
-            }
+        if let Err(error) = result {
+            tracing::info!(error = format!("{error:#}"), "store watch failed, reconnecting");
         }
 
         tokio::select! {
@@ -143,6 +124,26 @@ pub(crate) async fn run_reflector(
     }
 
     Ok(())
+}
+
+/// Has the cache refilled once an undecryptable value is readable, because its key was added or its
+/// KMS plugin has recovered. Never returns.
+pub(crate) async fn retry_decryption(etcd: Etcd, cache: Arc<WatchCache>) {
+    loop {
+        tokio::time::sleep(DECRYPT_RETRY_INTERVAL).await;
+        let history_id = cache.history_id();
+
+        for key in cache.undecodable.sample_encrypted() {
+            if let Ok((Some(stored), _)) = etcd.get(&key.into()).await
+                && etcd.decrypt(&stored.key, stored.value.clone()).await.is_ok()
+                && cache.history_id() == history_id
+            {
+                // A request during a refill is dropped, because that may repair the value.
+                cache.needs_refill.notify_waiters();
+                break;
+            }
+        }
+    }
 }
 
 struct Reflector {
@@ -174,7 +175,7 @@ impl Reflector {
 
         if let Some(loaded) = self.loaded.take() {
             // The receiver is gone only during shutdown.
-            let _ = loaded.send(Ok(()));
+            let _ = loaded.send(());
         }
 
         let (requests, stream) = mpsc::channel(4);
@@ -183,7 +184,10 @@ impl Reflector {
             .await
             .context("failed to open the watch")?;
 
-        let response = self.etcd.watch().watch(ReceiverStream::new(stream)).await;
+        let mut request = tonic::Request::new(ReceiverStream::new(stream));
+        request.metadata_mut().insert(REQUIRE_LEADER_HEADER, MetadataValue::from_static("true"));
+
+        let response = self.etcd.watch().watch(request).await;
         let response = response.context("failed to open the watch")?;
         let reliable_progress = response.metadata().contains_key(PROGRESS_HEADER);
         let uses_progress = self.revision_source == RevisionSource::ProgressNotifications;
@@ -210,9 +214,16 @@ impl Reflector {
         let mut waiting = Vec::new();
         let mut progress_deadline = None;
         let mut fragments = Fragments::default();
+        let cache = self.cache.clone();
+        let mut needs_refill = std::pin::pin!(cache.needs_refill.notified());
 
         loop {
             let message = tokio::select! {
+                () = &mut needs_refill => {
+                    tracing::info!("a stored value has become readable, refilling the watch cache");
+                    self.resume = None;
+                    return Ok(());
+                }
                 () = self.cache.lagging.notified(), if uses_progress && progress_deadline.is_none() => None,
                 _ = readers.recv_many(&mut waiting, MAX_WAITING_READERS), if progress_deadline.is_none() => None,
                 Some(()) = OptionFuture::from(progress_deadline.map(sleep_until)) => {
@@ -309,14 +320,14 @@ impl Reflector {
                 Ok(value) => {
                     changes.push(StoreEvent { revision: kv.mod_revision, key: kv.key, value })
                 }
-                // The object exists, and may be readable after a reload. Going on would hide it.
-                Err(error) if self.must_wait_for(&error) => {
-                    tracing::error!(%error, "stopping the watch cache until the value is readable");
-                    self.resume = None;
-                    return Err(error.into());
+                // Open watches continue with the last readable version.
+                Err(error) => {
+                    log_undecodable(&error);
+                    if self.on_undecodable == OnUndecodable::Fail {
+                        let revision = kv.mod_revision;
+                        self.cache.undecodable.insert(UndecodableVersion { revision, error });
+                    }
                 }
-                // Keep the last readable version. Writes to the object fail with the same error.
-                Err(error) => log_undecodable(&error),
             }
         }
 
@@ -324,12 +335,6 @@ impl Reflector {
         self.resume = Some(self.cache.revision());
 
         Ok(reached)
-    }
-
-    /// Returns whether the cache must not advance past an event with this error.
-    fn must_wait_for(&self, error: &UndecodableValue) -> bool {
-        let is_encrypted = matches!(error.cause, DecodeFailure::Encrypted(_));
-        is_kms_failure(error) || (is_encrypted && self.on_undecodable == OnUndecodable::Fail)
     }
 }
 
@@ -415,38 +420,36 @@ async fn list_all(
                     // Copy the key, so that it does not keep the whole response buffer alive.
                     items.push((item.key.to_vec(), entry));
                 }
-                Err(error) if is_kms_failure(&error) => {
+                Err(error) if is_kms_outage(etcd, &error) => {
                     tracing::warn!(%error, "waiting for the KMS plugin");
                     return Err(error.into());
                 }
-                Err(error) => undecodable.push(error),
+                Err(error) => {
+                    log_undecodable(&error);
+                    if on_undecodable == OnUndecodable::Fail {
+                        undecodable.push(UndecodableVersion { revision: item.revision, error });
+                    }
+                }
             }
         }
     }
 
-    if on_undecodable == OnUndecodable::Fail && !undecodable.is_empty() {
-        let count = undecodable.len();
-
-        // One example suffices for a missing key, whose values should not be deleted.
-        undecodable
-            .dedup_by(|a, b| matches!(a.cause, DecodeFailure::Encrypted(_)) && a.cause == b.cause);
-        let examples = undecodable.iter().take(MAX_REPORTED_VALUES).map(ToString::to_string);
-        let examples = examples.collect::<Vec<_>>().join("; ");
-        return Err(UndecodableStore { examples, count }.into());
-    }
-    undecodable.iter().for_each(log_undecodable);
-
+    // In between, no object may be both missing from the cache and not known to be undecodable.
+    undecodable.iter().for_each(|version| cache.undecodable.insert(version.clone()));
     cache.replace(pager.revision(), items);
+    cache.undecodable.replace(undecodable);
+
     Ok(pager.revision())
 }
 
-/// Returns whether the value may be readable as soon as a KMS plugin works.
-fn is_kms_failure(error: &UndecodableValue) -> bool {
+/// Returns whether a KMS plugin is down, as opposed to unable to decrypt this one value.
+fn is_kms_outage(etcd: &Etcd, error: &UndecodableValue) -> bool {
     matches!(error.cause, DecodeFailure::Encrypted(DecryptError::Kms(_)))
+        && etcd.encryption.current().transformers.kms_health().is_err()
 }
 
 fn log_undecodable(error: &UndecodableValue) {
-    tracing::error!(key = error.key, cause = %error.cause, "skipping an undecodable stored value");
+    tracing::error!(key = error.key, cause = %error.cause, "cannot decode a stored value");
 }
 
 type Reader = oneshot::Sender<i64>;

@@ -56,7 +56,9 @@ enum TokenAction {
 /// Runs the token controller until `leading` is cancelled.
 pub async fn run(client: Client, accounts: Cache, ctx: Context, leading: CancellationToken) {
     let secrets = Cache::builder(client.clone())
-        .kind::<Secret>(InformerSpec::all().fields(&format!("type={SECRET_TYPE}")))
+        .kind::<Secret>(
+            InformerSpec::all().fields(&format!("type={SECRET_TYPE}")).skip_undecodable(),
+        )
         .start(&ctx);
     let changed = Arc::new(tokio::sync::Notify::new());
     let by_secret = changed.clone();
