@@ -10,6 +10,7 @@ mod control_plane;
 mod cve_review;
 mod encryption;
 mod extensions;
+mod failover;
 mod filters;
 mod flow_control;
 mod frontends;

@@ -83,6 +83,11 @@ pub(crate) async fn run(
 
     let config = api_config(settings, data_dir, &addresses);
     let listener = daemon::net::server::bind(&config.listen, Transport::Tls).await?;
+    if cluster.api_vip().is_some()
+        && let Err(error) = proxy::virtual_ip::reset_connections_on_move(&listener)
+    {
+        tracing::warn!(%error, "idle connections will stay open when the virtual IP moves");
+    }
 
     let empty_store = if options.accept_data_loss {
         identity::check_data_loss_is_acceptable(data_dir)?;

@@ -80,7 +80,7 @@ pub(crate) fn node_subject(node: &str) -> Subject {
 
 impl NodeCredentials {
     fn new(data_dir: &DataDir, config: JoinConfig) -> Self {
-        let servers = ServerList::new(config.servers.clone());
+        let servers = ServerList::new(config.preferred_servers());
         Self {
             config,
             data_dir: data_dir.clone(),
@@ -179,6 +179,20 @@ impl NodeCredentials {
         let identity = Some(ClientIdentity { cert: pair.cert, key: pair.key });
         let tls = ClientTls { ca: self.ca()?, identity, server_name: None };
         daemon::net::channel::connect_any(&self.servers, Some(&tls))
+    }
+
+    /// Asks the cluster for the URLs of its API servers.
+    pub(crate) async fn list_api_servers(&self) -> anyhow::Result<Vec<String>> {
+        // The proxy may list EndpointSlices but not get them.
+        let scope = client::client::Scope {
+            namespace: "default".into(),
+            fields: "metadata.name=kubernetes".into(),
+            ..Default::default()
+        };
+
+        let client = Client::new(self.channel(PROXY.file)?, "ironclad");
+        let (slices, _) = client.list(&scope).await.context("cannot list the API servers")?;
+        Ok(slices.iter().flat_map(crate::apiserver_endpoints::urls_from_slice).collect())
     }
 
     /// Returns a client that authenticates as this node.

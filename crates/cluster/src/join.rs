@@ -82,9 +82,16 @@ pub fn start(args: &JoinOptions) -> anyhow::Result<()> {
 
     daemon::net::tls::install_provider();
     if data_dir.join_config_file().exists() {
-        enrollment::rejoin(&args.invitation, &settings.cluster, &data_dir)?;
+        enrollment::rejoin(&args.invitation, &settings, &data_dir)?;
     } else {
-        enrollment::enroll(&args.invitation, &settings.cluster, &data_dir)?;
+        enrollment::enroll(&args.invitation, &settings, &data_dir)?;
+
+        // Otherwise every worker would stay on the server in its join command.
+        if !args.invitation.control_plane
+            && let Err(error) = daemon::block_on(discover_other_servers(&data_dir))
+        {
+            eprintln!("warning: starting with only one API server: {error:#}");
+        }
     }
 
     // Load the settings again, now with those that came from the cluster.
@@ -122,9 +129,27 @@ pub fn start(args: &JoinOptions) -> anyhow::Result<()> {
         return Ok(());
     }
 
+    let mut servers = credentials.config.preferred_servers();
+    if credentials.config.initial_cluster.is_none() && servers.len() > 1 {
+        apiserver_endpoints::reachable_first(&mut servers);
+        credentials.servers.set(servers);
+    }
+
     supervisor::run(&data_dir, &settings, async |ctx| {
         run(args, &settings, &data_dir, &credentials, ctx).await
     })
+}
+
+/// Saves the list of API servers of a worker that has just joined, if there are several.
+async fn discover_other_servers(data_dir: &DataDir) -> anyhow::Result<()> {
+    let mut credentials = NodeCredentials::open(data_dir)?.context("member.json is missing")?;
+    let urls = credentials.list_api_servers().await?;
+    if urls.len() < 2 {
+        return Ok(());
+    }
+
+    credentials.config.set_servers(urls);
+    credentials.config.write(data_dir)
 }
 
 /// Runs the node until shutdown, restarting its components after each certificate renewal.
@@ -193,7 +218,7 @@ async fn track_api_servers(
             return Ok(());
         }
 
-        credentials.servers.set(config.servers.clone());
+        credentials.servers.set(config.preferred_servers());
         config.write(&data_dir)
     };
     apiserver_endpoints::watch_urls(credentials.channel(PROXY.file)?, ctx, save).await

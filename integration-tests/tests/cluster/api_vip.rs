@@ -1,11 +1,15 @@
 //! `--api-vip`: one kubeconfig works while control-plane hosts fail.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use integration_tests::apiservers::{Target, WatchStream};
 use integration_tests::host::Trial;
 use integration_tests::netns::{NetnsHost, addr_add_args};
 use integration_tests::{binary_path, expect_error, host};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use testkit::wait::eventually;
 
 pub(crate) fn trials() -> Vec<Trial> {
@@ -124,6 +128,19 @@ async fn moves_to_a_working_host() -> anyhow::Result<()> {
     for host in &hosts[1..] {
         host.ironclad(&format!("{join} --detach --set cluster.mode=no-node"))?;
     }
+    expect_write(kubeconfig.path()).await?;
+
+    // A client that sends nothing notices the move, even if the holder hangs.
+    let frozen = new_holder(&hosts, VIP, "").await?;
+    let pki = hosts[0].dir.path().join("pki");
+    let rest = Target::new(&format!("{VIP}:7443"), &pki, "admin", "h2")?.rest().await?;
+    let mut watch = WatchStream::watch(&rest, "/api/v1/podtemplates?watch=1").await?;
+
+    let pid = Pid::from_raw(host::read_pid(&frozen.dir.path().join("ironclad.pid"))?);
+    kill(pid, Signal::SIGSTOP)?;
+    let ended = tokio::time::timeout(Duration::from_secs(30), watch.next()).await;
+    kill(pid, Signal::SIGCONT)?;
+    ensure!(ended.context("the watch hangs")?.is_err());
     expect_write(kubeconfig.path()).await?;
 
     // A killed process cannot remove the address, so the kernel must.

@@ -26,6 +26,16 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the checks run without a request.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(5);
 
+/// How often they run after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Number of consecutive failures after which the watches end. It rides out a leader election.
+const STALE_THRESHOLD: u32 = 3;
+
+/// The check that fails while a stored value is undecodable. It runs only if it is requested by
+/// name, because all other objects are served.
+const STORED_VALUES_CHECK: (&str, Check) = ("stored-values", Check::StoredValues);
+
 /// How often the log is flushed. The `log` check fails after two intervals without a flush.
 const LOG_FLUSH_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -45,6 +55,8 @@ enum Check {
     Store,
     /// The watch cache keeps up with the store. It passes while the store is down, as upstream.
     WatchCache,
+    /// Every stored value can be decrypted and decoded.
+    StoredValues,
     /// A step of the startup has finished. The server listens only after all of them.
     StartupStep,
     /// The last status of every KMS plugin was healthy.
@@ -98,6 +110,8 @@ enum CheckError {
     Store(Arc<StoreError>),
     #[error("the watch cache is behind the store")]
     CacheBehind,
+    #[error("{0}")]
+    Undecodable(String),
     #[error(transparent)]
     Kms(#[from] KmsError),
     #[error("process is shutting down")]
@@ -201,6 +215,7 @@ impl HealthChecker {
 
         let requested_at = self.ctx.clock.monotonic();
         if let Some(name) = parts.next() {
+            checks.push(STORED_VALUES_CHECK);
             let (_, check) = checks.iter().find(|(known, _)| *known == name)?;
             return Some(match self.run(*check, requested_at).await {
                 Ok(()) => text_response(StatusCode::OK, "ok".to_owned()),
@@ -255,7 +270,8 @@ impl HealthChecker {
         })
     }
 
-    /// Keeps the process's readiness and the gRPC health service current. Never returns.
+    /// Keeps the process's readiness and the gRPC health service current, and ends the watches while
+    /// the store is lost. Never returns.
     pub(crate) async fn monitor(self: Arc<Self>, reporter: HealthReporter) {
         let health = &self.ctx.health;
         let report = async |status| {
@@ -266,10 +282,22 @@ impl HealthChecker {
 
         let follow_store = async {
             let mut was_working = true;
+            let mut failures = 0;
             loop {
-                tokio::time::sleep(MONITOR_INTERVAL).await;
+                let interval = if failures == 0 { MONITOR_INTERVAL } else { RETRY_INTERVAL };
+                tokio::time::sleep(interval).await;
 
-                let result = self.run(Check::Store, self.ctx.clock.monotonic()).await;
+                let started = self.ctx.clock.monotonic();
+                let result = self.run(Check::Store, started).await;
+                let is_current = result.is_ok() && self.is_cache_advancing(started).await;
+
+                failures = if is_current { 0 } else { STALE_THRESHOLD.min(failures + 1) };
+                match failures {
+                    0 => self.storage.cache.mark_current(),
+                    STALE_THRESHOLD => self.storage.cache.mark_stale(),
+                    _ => {}
+                }
+
                 if std::mem::replace(&mut was_working, result.is_ok()) == result.is_ok() {
                     continue;
                 }
@@ -296,6 +324,13 @@ impl HealthChecker {
 
         report(ServingStatus::NotServing).await;
         flush_log.await
+    }
+
+    /// Returns whether the watch cache is current, or is at least catching up.
+    async fn is_cache_advancing(&self, requested_at: Duration) -> bool {
+        let before = self.storage.cache.revision();
+        self.run(Check::WatchCache, requested_at).await.is_ok()
+            || self.storage.cache.revision() != before
     }
 
     /// A flush needs the lock of standard error, so it waits for as long as a write is blocked.
@@ -334,6 +369,10 @@ impl HealthChecker {
                 let Ok(revision) = self.store_revision(requested_at).await else { return Ok(()) };
                 let is_current = self.storage.cache.wait_for_revision(revision).await;
                 if is_current { Ok(()) } else { Err(CheckError::CacheBehind) }
+            }
+            Check::StoredValues => {
+                let summary = self.storage.cache.undecodable.summary();
+                summary.map_or(Ok(()), |summary| Err(CheckError::Undecodable(summary)))
             }
             Check::Kms => Ok(self.storage.etcd.encryption.current().transformers.kms_health()?),
             Check::Shutdown => {

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::resource::Resource;
 use apimachinery::error::ApiError;
@@ -17,10 +18,14 @@ use crate::storage::cacher::Snapshot;
 use crate::storage::cacher::entry::Entry;
 use crate::storage::cacher::watcher_index::{Wakeup, WatchScope};
 use crate::storage::cacher::{CacheEvent, HistoryRead, ResourceCache, WatchCache};
+use crate::storage::etcd::store_unavailable;
 use crate::storage::keys::cache_key;
 
 /// Maximum number of changes read from the history at once.
 const MAX_CHANGES_PER_BATCH: usize = 256;
+
+/// How long a new watch waits for a stale cache to recover.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The type of a watch event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +81,7 @@ pub(crate) struct Watcher {
     pub(crate) history_id: Option<u64>,
     pending: VecDeque<WatchEvent>,
     /// The timeout after which the watch ends.
-    pub(crate) timeout: Option<std::time::Duration>,
+    pub(crate) timeout: Option<Duration>,
     /// Whether the client allows bookmarks.
     pub(crate) bookmarks: bool,
 }
@@ -86,17 +91,23 @@ impl Watcher {
     ///
     /// # Errors
     ///
-    /// Returns 410 if the watcher has fallen behind the history or is not part of it, and 401 if the Node of its
-    /// certificate was deleted.
+    /// Returns 410 if the watcher has fallen behind the history or is not part of it, 401 if the
+    /// Node of its certificate was deleted, and 503 if the cache has lost the store.
     pub(crate) async fn next(&mut self) -> Result<WatchEvent, ApiError> {
         loop {
             if let Some(event) = self.pending.pop_front() {
                 return Ok(event);
             }
 
+            // `mark_stale` wakes the watchers that registered before this check.
+            if self.cache.is_stale() {
+                return Err(store_unavailable());
+            }
+
             if let Some(wakeup) = &mut self.wakeup {
                 let first_revision = wakeup.await;
                 self.wake(first_revision.ok());
+                continue;
             }
 
             if !self.fetch_changes().await? {
@@ -193,8 +204,8 @@ impl Watcher {
         // Read the revision before checking for pending changes, so that the bookmark cannot skip
         // one.
         let revision = self.cache.revision();
-        if !self.is_in_current_history() {
-            // Let the next read report the expiry.
+        if !self.is_in_current_history() || self.cache.is_stale() {
+            // Let the next read report the error.
             self.wakeup = None;
             return None;
         }
@@ -301,6 +312,11 @@ impl Registry {
         let list = &options.list;
         validate_watch_options(options)?;
 
+        if self.storage.cache.is_stale() {
+            let fresh = tokio::time::timeout(RECOVERY_TIMEOUT, self.storage.wait_until_fresh());
+            fresh.await.ok().and_then(Result::ok).ok_or_else(store_unavailable)?;
+        }
+
         let filter = SelectionPredicate::new(request, list)?;
         let resource_cache = self.storage.resource_cache(resource);
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
@@ -343,6 +359,9 @@ impl Registry {
         let from_now = matches!(list.version.as_str(), "" | "0");
         if options.initial_events.unwrap_or(from_now) {
             watcher.revision = self.wait_for_resource_version(&list.version).await?;
+            if !options.skip_undecodable {
+                self.storage.check_decodable(resource, namespace, watcher.filter.name())?;
+            }
             self.queue_initial_events(&mut watcher, options).await?;
         } else if from_now {
             watcher.revision = self.wait_for_resource_version(&list.version).await?;

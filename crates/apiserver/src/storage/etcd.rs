@@ -23,6 +23,7 @@ use wire::etcdserverpb::{
 
 use super::batch::TxnBatcher;
 use super::codec::{self, DecodeFailure, UndecodableValue};
+use super::keys::is_system_lease;
 use super::pager::PAGE_BYTES;
 use crate::encryption::Encryption;
 use crate::encryption::transformers::{Decrypted, EncryptError};
@@ -87,6 +88,9 @@ pub(crate) enum StoreError {
     /// The store's quota or disk space is exhausted.
     #[error("etcdserver: mvcc: database space exceeded")]
     Full,
+    /// The store has too many pending writes, and has not run this one.
+    #[error("etcdserver: too many requests")]
+    Overloaded,
     /// The store did not respond in time.
     #[error("store: request timed out")]
     Timeout,
@@ -110,6 +114,8 @@ impl From<Status> for StoreError {
             Self::TooLarge
         } else if message.contains("space exceeded") {
             Self::Full
+        } else if message.contains("too many requests") {
+            Self::Overloaded
         } else if status.code() == Code::DeadlineExceeded {
             Self::Timeout
         } else {
@@ -293,7 +299,10 @@ impl Etcd {
             // With nothing else in flight, bypass the batcher and save its task wake-ups.
             let is_alone = self.in_flight.is_empty();
             let _in_flight = self.in_flight.token();
-            match if is_alone { None } else { self.batcher.txn(request()).await } {
+
+            // A Lease renewal must not wait behind the queue of other writes.
+            let is_urgent = preconditions.first().is_some_and(|it| is_system_lease(&it.key));
+            match if is_alone || is_urgent { None } else { self.batcher.txn(request()).await } {
                 Some(result) => result.map(Response::new),
                 None => Box::pin(self.kv.clone().txn(request())).await,
             }
@@ -505,11 +514,54 @@ pub(crate) fn store_error(error: StoreError) -> ApiError {
                  quota is exhausted. Free up space to resume writes"
                 .into(),
         ),
+        StoreError::Overloaded => {
+            ApiError::TooManyRequests { message: error.to_string(), retry_after_s: 1 }
+        }
         StoreError::Encrypt(_) => ApiError::Internal(error.to_string()),
         StoreError::FutureRevision => ApiError::Internal("revision in the future".into()),
         StoreError::Timeout | StoreError::Unavailable(_) => {
             tracing::warn!(%error, "store request failed");
-            ApiError::Unavailable("the store is not available at the moment; try again".into())
+            store_unavailable()
+        }
+    }
+}
+
+/// Returns the error of a server that has lost its store or its quorum. Another may still have them.
+pub(crate) fn store_unavailable() -> ApiError {
+    ApiError::Unavailable("the store is not available at the moment; try again".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn lease_renewal_overtakes_queued_writes() {
+        let ctx = Context::new(CancellationToken::new());
+        let catalog = api::catalog::Catalog::builtin();
+        let settings = crate::config::EncryptionConfig::default();
+        let encryption = Encryption::load(&settings, &catalog, ctx.clock.clone()).await.unwrap();
+
+        // The store never finishes a batch, and rejects single transactions at once.
+        let store = tower::service_fn(|request: http::Request<tonic::body::Body>| async move {
+            if request.uri().path().ends_with("/Txns") {
+                std::future::pending::<()>().await;
+            }
+            Ok::<_, std::convert::Infallible>(Status::out_of_range("too large").into_http())
+        });
+        let etcd = Etcd::new(daemon::net::channel::in_memory(store, ()), encryption.into(), &ctx);
+        let _busy = etcd.in_flight.token();
+
+        let write = async |key: &'static str| {
+            etcd.txn(&[Precondition { key: key.into(), revision: 1 }], Vec::new()).await
+        };
+        tokio::select! {
+            _ = write("/registry/pods/default/a") => panic!("the write was not batched"),
+            result = write("/registry/leases/kube-system/a") => {
+                assert!(matches!(result, Err(StoreError::TooLarge)), "{result:?}");
+            }
         }
     }
 }

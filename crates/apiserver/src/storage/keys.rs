@@ -45,6 +45,12 @@ pub(crate) fn cache_key(resource: &Resource, namespace: &str, name: &str) -> Str
     if resource.namespaced { format!("{namespace}/{name}") } else { name.to_owned() }
 }
 
+/// Returns whether a key belongs to the Leases of node heartbeats or of leader election.
+pub(crate) fn is_system_lease(key: &[u8]) -> bool {
+    key.starts_with(b"/registry/leases/kube-node-lease/")
+        || key.starts_with(b"/registry/leases/kube-system/")
+}
+
 /// The storage prefix of CustomResourceDefinitions.
 pub(crate) const CRDS_PREFIX: &str = "apiextensions.k8s.io/customresourcedefinitions";
 

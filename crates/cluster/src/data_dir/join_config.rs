@@ -1,5 +1,7 @@
 //! The `member.json` file, in which a joined host records its cluster.
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
 use crate::data_dir::DataDir;
 use anyhow::Context as _;
 use auth::cert_dir::write_file;
@@ -55,8 +57,44 @@ impl JoinConfig {
         self.servers.extend(self.join_url.clone());
     }
 
+    /// Returns the API servers in the order in which this node tries them. The first depends on the
+    /// node's name, which spreads the nodes over the servers. The join URL stays last.
+    pub(crate) fn preferred_servers(&self) -> Vec<String> {
+        let mut hasher = DefaultHasher::new();
+        self.node.hash(&mut hasher);
+
+        let mut servers = self.servers.clone();
+        let ends_with_join_url = servers.last() == self.join_url.as_ref();
+        let advertised = servers.len().saturating_sub(ends_with_join_url.into());
+        let first = (hasher.finish() as usize).checked_rem(advertised).unwrap_or(0);
+        servers[..advertised].rotate_left(first);
+
+        servers
+    }
+
     /// Saves the configuration in the data directory.
     pub(crate) fn write(&self, data_dir: &DataDir) -> anyhow::Result<()> {
         Ok(write_file(&data_dir.join_config_file(), &serde_json::to_string_pretty(self)?)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn nodes_start_at_different_api_servers_and_try_the_join_url_last() {
+        let order = |index: u32| {
+            let config = serde_json::json!({
+                "servers": ["a", "b", "c", "vip"], "join_url": "vip", "node": format!("n{index}"),
+                "pod_cidr": "", "service_cidr": "",
+            });
+            serde_json::from_value::<JoinConfig>(config).unwrap().preferred_servers().join(" ")
+        };
+
+        let orders: BTreeSet<String> = (0..30).map(order).collect();
+        assert_eq!(Vec::from_iter(orders), ["a b c vip", "b c a vip", "c a b vip"]);
     }
 }

@@ -7,10 +7,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, ensure};
 use auth::cert_dir::read_pair;
-use client::Client;
-use client::client::Scope;
 use daemon::Context;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -63,12 +60,13 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
         WORKER_DAEMONS.join(", ")
     );
 
-    let cluster = args.settings(Layout::SeparateServices)?.cluster;
+    let settings = args.settings(Layout::SeparateServices)?;
+    let cluster = &settings.cluster;
     if target.dry_run || !selected.is_empty() {
         let names = if selected.is_empty() { WORKER_DAEMONS.to_vec() } else { selected };
         let changed = target.install_settings(&args.settings(Layout::SeparateServices)?)?;
         let mut chosen = DAEMONS.iter().filter(|daemon| names.contains(&daemon.name));
-        return chosen.try_for_each(|daemon| target.upgrade_daemon(daemon, &cluster, changed));
+        return chosen.try_for_each(|daemon| target.upgrade_daemon(daemon, cluster, changed));
     }
 
     let is_joining = is_joining(args);
@@ -81,13 +79,13 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
                  uninstall --purge'"
         );
 
-        enroll(args, &cluster, data_dir)?;
+        enroll(args, &settings, data_dir)?;
     }
     data_dir.prepare()?;
 
     // Serialize upgrades and timer runs.
     let _lock = target.lock()?;
-    let rejoined = !is_joining && rejoin(&args.invitation, &cluster, data_dir)?;
+    let rejoined = !is_joining && rejoin(&args.invitation, &settings, data_dir)?;
 
     // Load the settings again, now with those that came from the cluster.
     let settings = args.settings(Layout::SeparateServices)?;
@@ -179,18 +177,7 @@ async fn discover_api_servers(
     apiserver_endpoints::reachable_first(&mut known_urls);
     credentials.servers.set(known_urls.clone());
 
-    let client = Client::new(credentials.channel(crate::credentials::PROXY.file)?, "ironclad");
-
-    // The proxy may list EndpointSlices but not get them.
-    let scope = Scope {
-        namespace: "default".into(),
-        fields: "metadata.name=kubernetes".into(),
-        ..Scope::default()
-    };
-
-    let (slices, _) =
-        client.list::<EndpointSlice>(&scope).await.context("cannot list the API servers")?;
-    let urls: Vec<String> = slices.iter().flat_map(apiserver_endpoints::urls_from_slice).collect();
+    let urls = credentials.list_api_servers().await?;
     if urls.iter().all(|url| known_urls.contains(url)) {
         return Ok(());
     }
@@ -241,8 +228,10 @@ fn write_environment(
 ) -> anyhow::Result<bool> {
     let mut extra_variables = Vec::new();
     for daemon in ["PROXY", "DNS", "NODE_AGENT"] {
-        extra_variables
-            .push((format!("IRONCLAD_{daemon}__SERVER"), credentials.config.servers.join(",")));
+        extra_variables.push((
+            format!("IRONCLAD_{daemon}__SERVER"),
+            credentials.config.preferred_servers().join(","),
+        ));
     }
 
     let name = if read_pair(&target.data_dir().pki(), SERVING_CERT)?.is_some() {

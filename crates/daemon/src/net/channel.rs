@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
 use http::header::{AUTHORIZATION, HeaderValue};
-use http::{Request, Response, Uri};
+use http::{HeaderMap, Request, Response, Uri};
+use http_body::Frame;
 use http_body_util::BodyExt as _;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
@@ -16,6 +18,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;
+use tonic::Code;
 use tonic::body::Body;
 use tonic::transport::Endpoint;
 use tower::util::BoxCloneSyncService;
@@ -185,42 +188,91 @@ impl ServerList {
     }
 }
 
-/// Creates a channel to one of `servers` that fails over to the next after a transport error. The
-/// failed request is not retried; that is left to the caller.
+/// Metadata of an `Unavailable` status whose cause another server would share, such as an extension
+/// API server that is down. It prevents a failover.
+pub const SHARED_FAILURE_KEY: &str = "ironclad-shared-failure";
+
+/// Creates a channel to one of `servers`. It fails over to the next after a transport error, and
+/// when a call or a stream ends with `Unavailable`, as on a server without a quorum. The failed
+/// request is not retried; that is left to the caller.
 ///
 /// # Errors
 /// If the list is empty, or the first URL or the TLS settings are invalid.
 pub fn connect_any(servers: &ServerList, tls: Option<&ClientTls>) -> anyhow::Result<Channel> {
-    let first = servers.next_after("").context("no server URL is configured")?;
-    let channel = connect_with(&first, tls, FAILOVER_KEEP_ALIVE)?;
-    let current = Arc::new(RwLock::new((first, channel)));
-    let servers = servers.clone();
-    let tls = tls.cloned().map(Arc::new);
+    let url = servers.next_after("").context("no server URL is configured")?;
+    let channel = connect_with(&url, tls, FAILOVER_KEEP_ALIVE)?;
+    let failover = Arc::new(Failover {
+        servers: servers.clone(),
+        tls: tls.cloned(),
+        active: RwLock::new(ActiveServer { generation: 0, url, channel }),
+    });
 
     Ok(BoxCloneSyncService::new(tower::service_fn(move |request: Request<Body>| {
-        let (url, channel) = current.read().clone();
-        let servers = servers.clone();
-        let tls = tls.clone();
-        let current = current.clone();
-
-        async move {
-            let response = channel.oneshot(request).await;
-            if response.is_err()
-                && let Some(next) = servers.next_after(&url)
-                && let Ok(channel) = connect_with(&next, tls.as_deref(), FAILOVER_KEEP_ALIVE)
-            {
-                let mut current = current.write();
-
-                // A concurrent request may have failed over already.
-                if current.0 == url {
-                    tracing::info!(lost = url, next, "failing over to another server");
-                    *current = (next, channel);
-                }
-            }
-
-            response
-        }
+        failover.clone().send(request)
     })))
+}
+
+/// The state behind `connect_any`.
+struct Failover {
+    servers: ServerList,
+    tls: Option<ClientTls>,
+    active: RwLock<ActiveServer>,
+}
+
+/// The server that gets new calls.
+struct ActiveServer {
+    /// The number of failovers so far.
+    generation: u64,
+    url: String,
+    channel: Channel,
+}
+
+impl Failover {
+    async fn send(
+        self: Arc<Self>,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, TransportError> {
+        let generation;
+        let channel;
+        {
+            let active = self.active.read();
+            generation = active.generation;
+            channel = active.channel.clone();
+        }
+
+        let response = channel.oneshot(request).await.inspect_err(|_| self.advance(generation))?;
+        if is_unavailable(response.headers()) {
+            self.advance(generation);
+            return Ok(response);
+        }
+
+        // A stream has its status in the trailers.
+        let check_trailers = move |frame: Frame<Bytes>| {
+            if frame.trailers_ref().is_some_and(is_unavailable) {
+                self.advance(generation);
+            }
+            frame
+        };
+        Ok(response.map(|body| Body::new(body.map_frame(check_trailers))))
+    }
+
+    /// Switches to the next server, unless another call has done so since `generation`.
+    fn advance(&self, generation: u64) {
+        let mut active = self.active.write();
+        if active.generation == generation
+            && let Some(url) = self.servers.next_after(&active.url)
+            && let Ok(channel) = connect_with(&url, self.tls.as_ref(), FAILOVER_KEEP_ALIVE)
+        {
+            tracing::info!(lost = active.url, next = url, "failing over to another server");
+            *active = ActiveServer { generation: generation + 1, url, channel };
+        }
+    }
+}
+
+/// Returns whether response headers or trailers say that this server cannot serve.
+fn is_unavailable(headers: &HeaderMap) -> bool {
+    let code = headers.get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()));
+    code == Some(Code::Unavailable) && !headers.contains_key(SHARED_FAILURE_KEY)
 }
 
 /// Wraps `channel` to send a bearer token with every request.

@@ -22,8 +22,10 @@ use super::query::Query;
 use super::response::{self, IncludeObject};
 use super::{HttpBody, HttpResponse};
 use crate::endpoints::streaming::upgrade;
+use crate::flow_control::WatchMemory;
 use crate::registry::watch::{WatchEvent, Watcher};
 use crate::request::Format;
+use crate::storage::etcd::store_unavailable;
 
 const CHUNK_BYTES: usize = 48 << 10;
 
@@ -84,10 +86,15 @@ pub(crate) fn watch_response(
     let chunks = chunks.take_until(ctx.shutdown.clone().cancelled_owned());
 
     if is_websocket {
-        let to_message = move |event: Bytes| match accepted.format {
-            // WebSocket messages need no length prefix.
-            Format::Protobuf => Message::Binary(event.slice(size_of::<u32>()..)),
-            _ => Message::text(String::from_utf8_lossy(&event).into_owned()),
+        // The session outlives the response, so it must keep the watch's memory charged.
+        let memory = parts.extensions.remove::<Arc<WatchMemory>>();
+        let to_message = move |event: Bytes| {
+            let _memory = &memory;
+            match accepted.format {
+                // WebSocket messages need no length prefix.
+                Format::Protobuf => Message::Binary(event.slice(size_of::<u32>()..)),
+                _ => Message::text(String::from_utf8_lossy(&event).into_owned()),
+            }
         };
         return upgrade::stream_over_websocket(ctx, parts, |_| chunks.map(to_message));
     }
@@ -137,6 +144,8 @@ impl WatchStream {
             };
 
             let (chunk, is_last) = match event {
+                // As upstream, end without an error, so that the client resumes instead of relisting.
+                Err(error) if error == store_unavailable() => return None,
                 Err(error) => (self.encoder.encode_error(&error), true),
                 Ok(event) => self.encoder.encode_batch(&mut self.watcher, event),
             };
