@@ -15,6 +15,7 @@ mod metrics;
 mod priority_level;
 mod queue_set;
 mod retry_after;
+mod watch_budget;
 mod work;
 
 use std::hash::{BuildHasher as _, RandomState};
@@ -30,15 +31,18 @@ use http::{HeaderMap, HeaderName};
 use tokio::sync::Notify;
 
 use crate::authorization::rbac::Attributes;
+use crate::config::FlowControlConfig;
 use crate::storage::Storage;
 use body_budget::BodyReservation;
 use configuration::{ActiveSchema, Configuration, Objects};
 use metrics::MetricFamilies;
 use priority_level::{Attempt, Limiting, PriorityLevel, RequestDetails};
 use queue_set::Demand;
+use watch_budget::WatchBudget;
 use work::WorkEstimator;
 
 pub(crate) use priority_level::Seat;
+pub(crate) use watch_budget::WatchMemory;
 pub(crate) use work::{RequestShape, WatchRegistration};
 
 const FLOW_SCHEMAS: &str = "flowschemas";
@@ -59,22 +63,26 @@ const BORROWING_PERIOD: Duration = Duration::from_secs(1);
 pub(crate) struct FlowController {
     configuration: Arc<ArcSwap<Configuration>>,
     estimator: WorkEstimator,
+    watch_budget: WatchBudget,
     /// Seeded per process, so that a client cannot choose names that share another's queues.
     hasher: RandomState,
     clock: Clock,
 }
 
 impl FlowController {
-    /// Reads the configuration from the watch cache, and starts following its changes. The levels
-    /// share `server_seats`.
-    pub(crate) fn start(storage: Arc<Storage>, server_seats: u32, ctx: &Context) -> Self {
+    /// Reads the configuration from the watch cache, and starts following its changes.
+    pub(crate) fn start(
+        storage: Arc<Storage>,
+        settings: &FlowControlConfig,
+        ctx: &Context,
+    ) -> Self {
         let configuration: Arc<ArcSwap<Configuration>> = Arc::default();
         register_level_metrics(&configuration, &ctx.metrics);
 
         let updater = Updater {
             configuration: configuration.clone(),
             storage: storage.clone(),
-            server_seats,
+            server_seats: settings.seats.get(),
             families: MetricFamilies::register(&ctx.metrics),
             shortage: Arc::default(),
             clock: ctx.clock.clone(),
@@ -85,6 +93,7 @@ impl FlowController {
         Self {
             configuration,
             estimator: WorkEstimator::new(storage),
+            watch_budget: WatchBudget::new(settings.watch_mib_per_user.saturating_mul(1 << 20)),
             hasher: RandomState::new(),
             clock: ctx.clock.clone(),
         }
@@ -128,6 +137,20 @@ impl FlowController {
             is_large_read: estimate.is_large_read,
             watch: is_watch.then(|| self.estimator.register_watch(&request)).flatten(),
         })
+    }
+
+    /// Charges a new watch to its user. Returns `None` if the user has no limit.
+    ///
+    /// # Errors
+    ///
+    /// Returns 429 if the user has reached the limit.
+    pub(crate) fn admit_watch(
+        &self,
+        user: &User,
+        flow: &Flow,
+    ) -> Result<Option<WatchMemory>, ApiError> {
+        let is_exempt = flow.schema.level.state().limiting == Limiting::Exempt;
+        if is_exempt { Ok(None) } else { self.watch_budget.admit(user) }
     }
 
     /// Returns the debug page at a URL path, or `None` if there is none.

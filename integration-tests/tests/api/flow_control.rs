@@ -13,7 +13,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use integration_tests::apiservers::ApiServers;
 use serde_json::{Value, json};
 use testkit::wait::eventually;
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
@@ -331,6 +331,25 @@ async fn full_priority_level_rejects_with_retry_after() {
 }
 
 #[tokio::test]
+async fn connections_without_a_request_time_out() {
+    let mut servers = ApiServers::prepare(1).unwrap();
+    let health = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let listen = format!("health.listen={health}");
+    start_with(&mut servers, &[&listen, "connections.first_request_timeout_s=1"]).await;
+
+    // Plain HTTP has no handshake that could time out.
+    for sent in ["", "PRI * HT", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "GET / HTTP/1.1\r\n"] {
+        let mut stream = TcpStream::connect(health).await.unwrap();
+        stream.write_all(sent.as_bytes()).await.unwrap();
+
+        let mut received = Vec::new();
+        let closed =
+            tokio::time::timeout(Duration::from_secs(10), stream.read_to_end(&mut received));
+        assert!(closed.await.is_ok(), "still open after {sent:?}");
+    }
+}
+
+#[tokio::test]
 async fn unauthenticated_connections_displace_only_each_other() {
     let mut servers = ApiServers::prepare(1).unwrap();
     start_with(&mut servers, &["flow_control.max_unauthenticated_connections=10"]).await;
@@ -354,4 +373,51 @@ async fn unauthenticated_connections_displace_only_each_other() {
         earlier.send(frontend, &namespaces).await.ok();
         later.send(frontend, &namespaces).await.ok();
     }
+}
+
+#[tokio::test]
+async fn watches_are_limited_per_user() {
+    let mut servers = ApiServers::prepare(1).unwrap();
+    start_with(&mut servers, &["flow_control.watch_mib_per_user=1"]).await;
+    let admin = Caller::admin(&servers).await;
+    let rules = json!([{"apiGroups": [""], "resources": ["podtemplates"], "verbs": ["watch"]}]);
+    admin.grant(json!({"kind": "Group", "name": "system:serviceaccounts"}), rules).await;
+
+    let call = Call::watch("v1/podtemplates", "default");
+    let noisy = service_account(&admin, "noisy");
+    let quiet = service_account(&admin, "quiet");
+
+    let mut watches = Vec::new();
+    for _ in 0..64 {
+        watches.push(noisy.open(call.to_request(Frontend::Rest)).await);
+    }
+    assert!(watches.iter().all(|watch| watch.status() == 200));
+
+    for frontend in Frontend::ALL {
+        for (caller, is_rejected) in [(&noisy, true), (&quiet, false)] {
+            let response = caller.open(call.to_request(frontend)).await;
+            assert_eq!(response.headers().contains_key("retry-after"), is_rejected, "{frontend:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn grpc_streams_are_charged_for_their_messages() {
+    let (servers, admin) = start_with_tenants().await;
+    let stream = TokioIo::new(servers.target(0, "h2").unwrap().dial().await.unwrap());
+    let (mut sender, connection) =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await.unwrap();
+    tokio::spawn(connection);
+
+    // The start of a message of 1 MiB.
+    let start = Frame::data(Bytes::from_static(&[0, 0, 0x10, 0, 0]));
+    let frames = futures::stream::iter([Ok::<_, Infallible>(start)]);
+    let request =
+        Request::post(format!("https://{}/ironclad.api.v1.Node/Exec", servers.address(0)))
+            .header("content-type", "application/grpc")
+            .header("impersonate-user", "system:serviceaccount:noisy:default")
+            .body(StreamBody::new(frames.chain(futures::stream::pending())));
+
+    let _call = sender.send_request(request.unwrap());
+    wait_for_metric(&admin, "current_body_bytes", "workload-low").await;
 }

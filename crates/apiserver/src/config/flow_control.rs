@@ -19,10 +19,18 @@ pub struct FlowControlConfig {
     /// Maximum number of connections that have not authenticated, or 0 for no limit. A further one
     /// closes the oldest of the source that has the most.
     pub max_unauthenticated_connections: usize,
+    /// Maximum memory in MiB of one user's watches, or 0 for no limit. A watch counts as 16 KiB plus
+    /// its unread events. The cluster's own components and exempt users have no limit.
+    pub watch_mib_per_user: usize,
 }
 
 impl Default for FlowControlConfig {
     fn default() -> Self {
-        Self { enabled: true, seats: DEFAULT_SEATS, max_unauthenticated_connections: 1000 }
+        Self {
+            enabled: true,
+            seats: DEFAULT_SEATS,
+            max_unauthenticated_connections: 1000,
+            watch_mib_per_user: 256,
+        }
     }
 }

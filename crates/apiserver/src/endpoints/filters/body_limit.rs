@@ -1,7 +1,8 @@
 //! Reads the request body before a handler decodes it, within limits on size and time.
 //!
 //! Bodies are charged to the memory of their flow, and gRPC batches have a limit on their items.
-//! Bodies that are streamed to a node, a pod or an extension API server pass through unread.
+//! Bodies that are streamed to a node, a pod or an extension API server pass through unread. A gRPC
+//! stream is charged for its largest message, which the decoder buffers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,15 +10,16 @@ use std::time::Duration;
 use apimachinery::error::ApiError;
 use auth::identity::UNAUTHENTICATED;
 use bytes::{Buf as _, Bytes, BytesMut};
-use futures::FutureExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use http::{HeaderMap, header};
 use http_body::Body as _;
-use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
+use http_body_util::{BodyExt as _, BodyStream, Full, LengthLimitError, Limited, StreamBody};
 use prost::Message as _;
 
 use super::flow_control::{SharedTicket, Ticket};
 use super::{Filter, HttpBody, HttpRequest, HttpResponse, Next, reject, request_user};
 use crate::endpoints::aggregator::Aggregator;
+use crate::endpoints::grpc::to_grpc_status;
 use crate::endpoints::request_info::{
     GrpcMethodKind, RequestInfo, RequestTarget, RestRequestInfo, Verb,
 };
@@ -32,6 +34,9 @@ const MAX_GRPC_BODY_BYTES: usize = GRPC_HEADER_BYTES + (4 << 20);
 /// Maximum size of an anonymous user's gRPC request body, which is read before its resource is
 /// authorized.
 const MAX_ANONYMOUS_GRPC_BODY_BYTES: usize = 16 << 10;
+
+/// A gRPC stream is not charged for messages up to this size, such as those of exec.
+const FREE_MESSAGE_BYTES: usize = 64 << 10;
 
 /// Maximum number of items in a gRPC batch.
 const MAX_BATCH_ITEMS: usize = 10_000;
@@ -59,8 +64,12 @@ impl Filter for BodyLimit {
     async fn handle(&self, mut request: HttpRequest, next: &Next) -> HttpResponse {
         let grpc_method = match &*RequestInfo::for_request(&request) {
             RequestInfo::Rest(info) if self.is_local_write(info) => None,
-            RequestInfo::Rest(_)
-            | RequestInfo::Grpc(GrpcMethodKind::ClientStreaming | GrpcMethodKind::Reflection) => {
+            RequestInfo::Rest(_) => return next.run(request).await,
+            RequestInfo::Grpc(GrpcMethodKind::ClientStreaming | GrpcMethodKind::Reflection) => {
+                if let Some(ticket) = request.extensions().get::<SharedTicket>().cloned() {
+                    let memory = ticket.lock().await.body_memory();
+                    request = request.map(|body| charge_messages(body, memory));
+                }
                 return next.run(request).await;
             }
             RequestInfo::Grpc(method) => Some(*method),
@@ -122,6 +131,54 @@ async fn buffer_body(
     *request.body_mut() = HttpBody::new(Full::new(bytes.clone()));
     request.extensions_mut().insert(BufferedBody(bytes));
     Ok(memory)
+}
+
+/// Charges a stream of gRPC messages to `memory`, and fails it if the flow has none left.
+fn charge_messages(body: HttpBody, mut memory: BodyMemory) -> HttpBody {
+    let mut framing = MessageFraming::default();
+    let mut covered_bytes = FREE_MESSAGE_BYTES;
+
+    let frames = BodyStream::new(body).map(move |frame| {
+        let frame = frame?;
+        let largest = frame.data_ref().map_or(0, |data| framing.largest_announced(data));
+
+        // The decoder rejects a message that is too large without buffering it.
+        if largest > covered_bytes && largest <= MAX_GRPC_BODY_BYTES {
+            memory.grow(largest - covered_bytes).map_err(|error| to_grpc_status(&error))?;
+            covered_bytes = largest;
+        }
+        Ok::<_, tonic::Status>(frame)
+    });
+    HttpBody::new(StreamBody::new(frames))
+}
+
+/// Follows the message boundaries of a gRPC stream.
+#[derive(Default)]
+struct MessageFraming {
+    /// The part of the next message's header that has arrived.
+    header: Vec<u8>,
+    /// The bytes of the current message that are still to come.
+    remaining_bytes: usize,
+}
+
+impl MessageFraming {
+    /// Reads the next part of the stream, and returns the largest size that a header in it states.
+    fn largest_announced(&mut self, mut data: &[u8]) -> usize {
+        let mut largest = 0;
+        loop {
+            let skipped = self.remaining_bytes.min(data.len());
+            self.remaining_bytes -= skipped;
+            let Some((byte, rest)) = data[skipped..].split_first() else { return largest };
+            data = rest;
+
+            self.header.push(*byte);
+            if self.header.len() == GRPC_HEADER_BYTES {
+                self.remaining_bytes = (&self.header[1..]).get_u32() as usize;
+                self.header.clear();
+                largest = largest.max(self.remaining_bytes);
+            }
+        }
+    }
 }
 
 /// Completes `reading`. If the body has not arrived yet, the request leaves its seat to others.
@@ -243,6 +300,17 @@ mod tests {
         assert!(check_batch_size(&batch(MAX_BATCH_ITEMS)).is_ok());
         assert!(check_batch_size(&batch(MAX_BATCH_ITEMS + 1)).is_err());
         assert!(check_batch_size(&[batch(1), batch(MAX_BATCH_ITEMS + 1)].concat()).is_err());
+    }
+
+    #[test]
+    fn message_sizes_are_found_however_the_stream_is_split() {
+        let stream = [batch(3), batch(0), batch(500), batch(1)].concat();
+        for piece_bytes in [1, 4, 7, stream.len()] {
+            let mut framing = MessageFraming::default();
+            let sizes = stream.chunks(piece_bytes).map(|piece| framing.largest_announced(piece));
+            assert_eq!(sizes.max(), Some(1000));
+            assert_eq!((framing.header.len(), framing.remaining_bytes), (0, 0));
+        }
     }
 
     #[tokio::test]

@@ -13,16 +13,19 @@ use apimachinery::error::ApiError;
 use auth::User;
 use bytes::Bytes;
 use daemon::Tasks;
-use http_body::Body as _;
+use futures::StreamExt as _;
+use http_body::{Body as _, Frame};
+use http_body_util::{BodyStream, StreamBody};
 use tokio::sync::{Mutex, oneshot};
 
 use super::deadline::request_timeout;
 use super::grpc_outline::CallOutline;
 use super::guarded_body::{self, Release};
-use super::{Filter, HttpRequest, HttpResponse, Next, reject, request_user};
+use super::{Filter, HttpBody, HttpRequest, HttpResponse, Next, reject, request_user};
 use crate::authorization::rbac::Attributes;
+use crate::endpoints::grpc::to_grpc_status;
 use crate::endpoints::request_info::{GrpcMethodKind, RequestInfo, RestRequestInfo, Verb};
-use crate::flow_control::{BodyMemory, Flow, FlowController, RequestShape, Seat};
+use crate::flow_control::{BodyMemory, Flow, FlowController, RequestShape, Seat, WatchMemory};
 
 /// How long a request without a deadline waits in a queue. Others wait a quarter of their timeout.
 const DEFAULT_MAX_WAIT: Duration = Duration::from_secs(15);
@@ -47,6 +50,8 @@ pub(super) struct Ticket {
     /// `None` if the request needs no seat.
     max_wait: Option<Duration>,
     seat: Option<Seat>,
+    /// Set for a watch whose user has a memory limit.
+    watch_memory: Option<Arc<WatchMemory>>,
 }
 
 impl Filter for FlowControl {
@@ -65,13 +70,32 @@ impl Filter for FlowControl {
             return response;
         }
 
+        if let Some(memory) = &ticket.watch_memory {
+            request.extensions_mut().insert(memory.clone());
+        }
+
         let ticket: SharedTicket = Arc::new(Mutex::new(ticket));
         request.extensions_mut().insert(ticket.clone());
         let response = next.run(request).await;
 
         let mut ticket = ticket.lock().await;
-        self.finish(&mut ticket, &info, response)
+        let response = self.finish(&mut ticket, &info, response);
+        match ticket.watch_memory.take() {
+            Some(memory) if response.body().size_hint().exact().is_none() => {
+                response.map(|body| charge_events(body, memory))
+            }
+            _ => response,
+        }
     }
+}
+
+/// Charges the events of a watch until they are sent, and aborts it if its user has too many.
+fn charge_events(body: HttpBody, memory: Arc<WatchMemory>) -> HttpBody {
+    let frames = BodyStream::new(body).map(move |frame| match frame?.into_data() {
+        Ok(events) => memory.track(events).map(Frame::data).map_err(|error| to_grpc_status(&error)),
+        Err(trailers) => Ok(trailers),
+    });
+    HttpBody::new(StreamBody::new(frames))
 }
 
 impl FlowControl {
@@ -91,12 +115,15 @@ impl FlowControl {
         let needs_seat = self.is_enabled && (is_watch || !info.is_long_running());
         let max_wait = request_timeout(request)?.map_or(DEFAULT_MAX_WAIT, |timeout| timeout / 4);
 
+        let watch_memory = if is_watch { self.controller.admit_watch(&user, &flow)? } else { None };
+
         Ok(Ticket {
             controller: self.controller.clone(),
             user,
             flow,
             max_wait: needs_seat.then_some(max_wait),
             seat: None,
+            watch_memory: watch_memory.map(Arc::new),
         })
     }
 
