@@ -12,6 +12,7 @@ use integration_tests::{binary_path, host};
 /// The file with the settings common to all daemons, and the files with shared config structs.
 const COMMON: &str = "crates/daemon/src/config.rs";
 const STRUCTS: &[&str] = &[
+    "crates/daemon/src/net/connection_limit.rs",
     "crates/daemon/src/net/tls.rs",
     "crates/daemon/src/net/tls_policy.rs",
     "crates/daemon/src/telemetry.rs",
@@ -106,6 +107,11 @@ fn config_reference_is_up_to_date() {
             "tls_policy",
             "TlsPolicy",
             toml::Value::try_from(daemon::net::tls_policy::TlsPolicy::default()),
+        ),
+        (
+            "connections",
+            "ConnectionLimits",
+            toml::Value::try_from(daemon::net::connection_limit::ConnectionLimits::default()),
         ),
     ];
     for (section, struct_name, values) in sections {

@@ -25,6 +25,7 @@ use anyhow::{Context as _, bail};
 use daemon::PermanentError;
 use daemon::config::entry::{self, Entry, Source};
 use daemon::config::{ConfigError, HealthListen};
+use daemon::net::connection_limit::ConnectionLimits;
 use daemon::net::tls_policy::TlsPolicy;
 use daemon::telemetry::LogConfig;
 
@@ -57,7 +58,8 @@ const DAEMON_SECTIONS: [&str; 8] = [
 ];
 
 /// The sections that describe the host as a whole.
-const HOST_SECTIONS: [&str; 5] = ["cluster", "backup", "log", "health", "tls_policy"];
+const HOST_SECTIONS: [&str; 6] =
+    ["cluster", "backup", "log", "health", "tls_policy", "connections"];
 
 /// How the daemons of a host run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,6 +83,8 @@ pub struct Settings {
     pub health: HealthListen,
     /// The TLS versions and cipher suites of all listeners.
     pub tls_policy: TlsPolicy,
+    /// The limits on the connections to all listeners.
+    pub connections: ConnectionLimits,
     /// The store.
     pub store: store::Config,
     /// The API server.
@@ -226,10 +230,13 @@ impl Settings {
 
         let tls_policy: TlsPolicy = entry::build(Some("tls_policy"), &entries)?;
         tls_policy.validate().map_err(|error| blame("tls_policy", &entries, &error))?;
+        let connections: ConnectionLimits = entry::build(Some("connections"), &entries)?;
+        connections.validate().map_err(|error| blame("connections", &entries, &error))?;
 
         let mut settings = Self {
             backup,
             tls_policy,
+            connections,
             log: entry::build(Some("log"), &entries)?,
             health: entry::build(Some("health"), &entries)?,
             store: build_daemon("store", &entries)?,
@@ -408,6 +415,7 @@ fn known_keys() -> Vec<String> {
         entry::known_keys::<LogConfig>(Some("log")),
         entry::known_keys::<HealthListen>(Some("health")),
         entry::known_keys::<TlsPolicy>(Some("tls_policy")),
+        entry::known_keys::<ConnectionLimits>(Some("connections")),
         entry::known_keys::<store::Config>(Some("store")),
         entry::known_keys::<apiserver::Config>(Some("apiserver")),
         entry::known_keys::<scheduler::Config>(Some("scheduler")),
@@ -438,13 +446,16 @@ fn check_section(entry: &Entry) -> Result<(), ConfigError> {
 fn build_daemon<C: daemon::Config>(section: &str, entries: &[Entry]) -> anyhow::Result<C> {
     let mut own_entries = Vec::new();
 
-    // A separate service has its own `log`, `health` and `tls_policy`, outside its `Config`.
+    // A separate service has its own settings for the process, outside its `Config`.
     for entry in entries.iter().filter(|entry| entry.path[0] == section) {
         let alone = Vec::from_iter(entry.within(section));
         match entry.path.get(1).map(String::as_str) {
             Some("log") => drop(entry::build::<LogConfig>(Some("log"), &alone)?),
             Some("health") => drop(entry::build::<HealthListen>(Some("health"), &alone)?),
             Some("tls_policy") => drop(entry::build::<TlsPolicy>(Some("tls_policy"), &alone)?),
+            Some("connections") => {
+                entry::build::<ConnectionLimits>(Some("connections"), &alone)?;
+            }
             _ => own_entries.push(entry.clone()),
         }
     }

@@ -87,6 +87,7 @@ where
     daemon::telemetry::init(&log)?;
     daemon::net::tls::install_provider();
     settings.tls_policy.install();
+    settings.connections.install();
 
     let pid_file = PidFile::create(data_dir.pid_file())?;
 

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::net::connection_limit::ConnectionLimits;
 use crate::net::tls_policy::TlsPolicy;
 use crate::telemetry::LogConfig;
 use entry::{Entry, Source};
@@ -150,6 +151,8 @@ pub struct FullConfig<C> {
     pub health: HealthListen,
     /// The TLS versions and cipher suites of all listeners.
     pub tls_policy: TlsPolicy,
+    /// The limits on the connections to all listeners.
+    pub connections: ConnectionLimits,
     /// The daemon's own settings, at the top level of the file.
     #[serde(flatten)]
     pub daemon: C,
@@ -211,6 +214,10 @@ fn load_with<C: Config>(
         .tls_policy
         .validate()
         .map_err(|error| ConfigError::Value(error.context("tls_policy")))?;
+    config
+        .connections
+        .validate()
+        .map_err(|error| ConfigError::Value(error.context("connections")))?;
     config.daemon.validate().map_err(ConfigError::Value)?;
     Ok(config)
 }
@@ -220,7 +227,8 @@ fn build_full<C: Config>(entries: &[Entry]) -> Result<FullConfig<C>, ConfigError
     // Split the entries manually: with `serde(flatten)`, unknown keys would be accepted and numbers
     // would not be parsed from strings.
     let is_common = |entry: &&Entry| {
-        entry.path.first().is_some_and(|k| k == "log" || k == "health" || k == "tls_policy")
+        let section = entry.path.first().map(String::as_str);
+        matches!(section, Some("log" | "health" | "tls_policy" | "connections"))
     };
     let own_entries: Vec<Entry> = entries.iter().filter(|e| !is_common(e)).cloned().collect();
 
@@ -235,6 +243,7 @@ fn build_full<C: Config>(entries: &[Entry]) -> Result<FullConfig<C>, ConfigError
         log: entry::build(Some("log"), entries)?,
         health: entry::build(Some("health"), entries)?,
         tls_policy: entry::build(Some("tls_policy"), entries)?,
+        connections: entry::build(Some("connections"), entries)?,
         daemon: entry::build(None, &own_entries)?,
     })
 }

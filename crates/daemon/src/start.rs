@@ -52,6 +52,7 @@ where
             let config = load::<C>(name, args)?;
             telemetry::init(&config.log)?;
             config.tls_policy.install();
+            config.connections.install();
             return runtime()?.block_on(supervise(config, run));
         }
     }

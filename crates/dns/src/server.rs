@@ -9,16 +9,23 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use daemon::Context;
+use daemon::net::connection_limit::LimitedStream;
+use futures::StreamExt as _;
 use hickory_server::Server;
-use hickory_server::net::runtime::Time;
+use hickory_server::net::BufDnsStreamHandle;
+use hickory_server::net::runtime::{Time, TokioTime};
+use hickory_server::net::xfer::Protocol;
 use hickory_server::proto::op::{
-    Edns, Header, HeaderCounts, Metadata, OpCode, Query as Question, ResponseCode,
+    Edns, Header, HeaderCounts, MessageType, Metadata, OpCode, Query as Question, ResponseCode,
 };
 use hickory_server::proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_server::proto::rr::{DNSClass, Name, RData, Record as Packed, RecordType};
-use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
+use hickory_server::server::{
+    Request, RequestHandler, ResponseHandle, ResponseHandler, ResponseInfo,
+};
 use hickory_server::zone_handler::MessageResponseBuilder;
 use parking_lot::RwLock;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
 
 use crate::metrics::Metrics;
@@ -35,12 +42,9 @@ const TTL_S: u32 = 5;
 /// Maximum UDP response size, chosen to avoid IP fragmentation.
 const UDP_BYTES_MAX: u16 = 1232;
 
-/// Idle timeout of TCP connections.
+/// How long a TCP connection may take to send a query and to read the response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Maximum number of responses queued per TCP connection.
-const TCP_RESPONSES_MAX: usize = 32;
 
 /// A running DNS server.
 pub struct ServerHandle {
@@ -77,11 +81,12 @@ pub async fn start(
     let forwarder = Arc::new(Forwarder::new(ctx.clock.clone()));
     forwarder.set_resolvers(upstreams);
     let handler =
-        DnsHandler { zone, upstream: forwarder.clone(), rotation: AtomicUsize::new(0), metrics };
+        DnsHandler { zone, upstream: forwarder.clone(), rotation: Arc::default(), metrics };
+
+    ctx.tasks.spawn_loop("dns listener", serve_tcp(tcp, handler.clone(), ctx.clone()));
 
     let mut server = Server::new(handler);
     server.register_socket(udp);
-    server.register_listener(tcp, IDLE_TIMEOUT, TCP_RESPONSES_MAX);
 
     let shutdown = ctx.shutdown.clone();
     ctx.tasks.spawn_critical("dns server", async move {
@@ -90,7 +95,7 @@ pub async fn start(
             () = shutdown.cancelled() => {}
         }
 
-        // Connections still open after the timeout are closed.
+        // Queries that are unanswered after the timeout are dropped.
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, server.shutdown_gracefully()).await;
         Ok(())
     });
@@ -98,11 +103,60 @@ pub async fn start(
     Ok(ServerHandle { address, forwarder })
 }
 
+/// Serves DNS over TCP. hickory's own listener would bypass the process's connection limits.
+async fn serve_tcp(listener: TcpListener, handler: DnsHandler, ctx: Context) {
+    daemon::net::server::accept_loop(listener, &ctx, |stream, client| {
+        let mut stream = LimitedStream::admit(stream, client.ip(), None);
+        let connection = stream.connection();
+        let handler = handler.clone();
+        let shutdown = ctx.shutdown.clone();
+
+        let serving = async move {
+            loop {
+                let exchange = answer_tcp_query(&mut stream, client, &handler);
+                if !matches!(tokio::time::timeout(IDLE_TIMEOUT, exchange).await, Ok(Ok(()))) {
+                    return;
+                }
+            }
+        };
+        ctx.tasks.spawn(async move {
+            tokio::select! {
+                () = serving => {}
+                () = connection.closed() => {}
+                () = shutdown.cancelled() => {}
+            }
+        });
+    })
+    .await;
+}
+
+/// Reads one query and writes its response. Each is preceded by its length (RFC 1035, 4.2.2).
+async fn answer_tcp_query(
+    stream: &mut LimitedStream,
+    client: SocketAddr,
+    handler: &DnsHandler,
+) -> anyhow::Result<()> {
+    let mut query = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut query).await?;
+    let request = Request::from_bytes(query, client, Protocol::Tcp)?;
+    anyhow::ensure!(request.metadata.message_type == MessageType::Query, "not a query");
+    stream.connection().mark_request();
+
+    let (sender, mut responses) = BufDnsStreamHandle::new(client);
+    let sender = ResponseHandle::new(client, sender, Protocol::Tcp);
+    handler.handle_request::<_, TokioTime>(&request, sender).await;
+
+    let (response, _) = responses.next().await.context("no response")?.into_parts();
+    let length = u16::try_from(response.len())?.to_be_bytes();
+    Ok(stream.write_all(&[&length[..], &response].concat()).await?)
+}
+
+#[derive(Clone)]
 struct DnsHandler {
     zone: Arc<RwLock<Zone>>,
     upstream: Arc<Forwarder>,
     /// Counts queries, so that each response starts at another record (round-robin).
-    rotation: AtomicUsize,
+    rotation: Arc<AtomicUsize>,
     metrics: Metrics,
 }
 

@@ -45,7 +45,7 @@ const HOST_LINKS: [Link; 5] = [
 ];
 
 /// The keys that have no meaning for any daemon inside a single process.
-const PROCESS_KEYS: [&str; 5] = ["server", "tls", "log", "health", "tls_policy"];
+const PROCESS_KEYS: [&str; 6] = ["server", "tls", "log", "health", "tls_policy", "connections"];
 
 /// The further keys with which a single process connects its daemons.
 const WIRING_KEYS: [&str; 21] = [
@@ -127,7 +127,7 @@ pub(super) fn resolve(
         let is_given = !matches!(entry.source, Source::Recorded(_));
         let message = match layout {
             Layout::SingleProcess if is_wiring_key(&key) => match entry.path[1].as_str() {
-                name @ ("log" | "health" | "tls_policy") => {
+                name @ ("log" | "health" | "tls_policy" | "connections") => {
                     format!("{key} has no effect when the daemons share one process. Use [{name}]")
                 }
                 _ => format!("{key} has no effect, because Ironclad sets it for a single process"),
@@ -216,11 +216,14 @@ fn switches(component: Component) -> Vec<(&'static str, toml::Value)> {
     }
 }
 
-/// Copies `[log]` and `[tls_policy]` to each service that does not set the same key itself.
+/// Copies `[log]`, `[tls_policy]` and `[connections]` to each service that does not set the same
+/// key itself.
 fn service_process_entries(entries: &[Entry]) -> Vec<Entry> {
     let mut copies = Vec::new();
 
-    let is_copied = |entry: &&Entry| entry.within("log").or(entry.within("tls_policy")).is_some();
+    let is_copied = |entry: &&Entry| {
+        ["log", "tls_policy", "connections"].iter().any(|section| entry.within(section).is_some())
+    };
     for entry in entries.iter().filter(is_copied) {
         for section in DAEMON_SECTIONS {
             let source = Source::Derived(entry.key());

@@ -59,6 +59,7 @@ impl Settings {
             ("log", toml::Table::try_from(&self.log)?),
             ("health", toml::Table::try_from(&self.health)?),
             ("tls_policy", toml::Table::try_from(&self.tls_policy)?),
+            ("connections", toml::Table::try_from(&self.connections)?),
             ("store", toml::Table::try_from(&self.store)?),
             ("apiserver", toml::Table::try_from(&self.apiserver)?),
             ("scheduler", toml::Table::try_from(&self.scheduler)?),

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::TryFutureExt as _;
-use futures::future::{AbortHandle, Abortable};
 use http::{Method, Request, Response, Version};
 use http_body::Body;
 use http_body_util::{Either, Empty};
@@ -26,7 +25,7 @@ use tower::{Service, ServiceExt};
 use crate::context::Context;
 use crate::net::authority_fixup::AuthorityFixup;
 use crate::net::channel::BoxError;
-use crate::net::connection_limit::UnauthenticatedLimit;
+use crate::net::connection_limit::{LimitedStream, UnauthenticatedLimit};
 use crate::net::connection_pool::MAX_CONCURRENT_STREAMS;
 use crate::net::inline_executor::{self, InlineExecutor};
 use crate::net::tls::Peer;
@@ -207,8 +206,8 @@ pub async fn accept_loop(
     }
 }
 
-/// Serves one connection in a task on the current runtime. `make_service` receives the peer's
-/// identity after the TLS handshake.
+/// Serves one connection in a task on the current runtime, within the process's connection limits.
+/// `make_service` receives the peer's identity after the TLS handshake.
 pub fn serve_connection<S, B>(
     stream: TcpStream,
     peer: SocketAddr,
@@ -225,12 +224,13 @@ pub fn serve_connection<S, B>(
     let clock = ctx.clock.clone();
     let invalid_authority = options.invalid_authority;
 
-    let (close, closed) = AbortHandle::new_pair();
-    let slot = options.unauthenticated_limit.as_ref().map(|limit| limit.admit(peer.ip(), close));
+    let nodelay = stream.set_nodelay(true);
+    let stream = LimitedStream::admit(stream, peer.ip(), options.unauthenticated_limit.as_deref());
+    let tracked = stream.connection();
 
     inline_executor::spawn(&ctx.tasks, |executor| async move {
         let connection = async {
-            stream.set_nodelay(true)?;
+            nodelay?;
             let (io, identity): (Box<dyn ConnectionIo>, _) = match tls {
                 None => (Box::new(stream), Peer::new(Vec::new())),
                 Some(tls) => match tls_handshake(stream, peer, &tls.into()).await? {
@@ -239,7 +239,10 @@ pub fn serve_connection<S, B>(
                 },
             };
 
-            identity.set_origin(peer, slot.filter(|_| identity.certificate().is_none()));
+            identity.set_origin(peer, tracked.clone());
+            if identity.certificate().is_some() {
+                identity.mark_authenticated();
+            }
 
             let io = match invalid_authority {
                 InvalidAuthority::Reject => io,
@@ -248,14 +251,27 @@ pub fn serve_connection<S, B>(
 
             let expiry =
                 close_on_expiry(identity.certificate_not_after(), &clock, shutdown.clone());
+
+            let service = make_service(identity);
+            let tracked = tracked.clone();
+            let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+                tracked.mark_request();
+                service.call(request)
+            });
+
             tokio::select! {
                 biased;
-                result = serve_http(io, make_service(identity), executor, shutdown) => result,
+                result = serve_http(io, service, executor, shutdown) => result,
                 never = expiry => match never {},
             }
         };
 
-        if let Ok(Err(error)) = Abortable::new(connection, closed).await {
+        let result = tokio::select! {
+            biased;
+            result = connection => result,
+            () = tracked.closed() => Ok(()),
+        };
+        if let Err(error) = result {
             tracing::debug!(%peer, error = format!("{error:#}"), "connection ended");
         }
     });
@@ -281,10 +297,10 @@ async fn close_on_expiry(
 /// Performs the server side of the TLS handshake. Returns `None` if the client disconnects or the
 /// handshake fails.
 async fn tls_handshake(
-    stream: TcpStream,
+    stream: LimitedStream,
     peer: SocketAddr,
     acceptor: &TlsAcceptor,
-) -> anyhow::Result<Option<(TlsStream<TcpStream>, Peer)>> {
+) -> anyhow::Result<Option<(TlsStream<LimitedStream>, Peer)>> {
     let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream))
         .await
         .context("TLS handshake timed out")?;

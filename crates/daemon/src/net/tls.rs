@@ -6,14 +6,13 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, bail};
-use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use serde::{Deserialize, Serialize};
 
-use crate::net::connection_limit::UnauthenticatedSlot;
+use crate::net::connection_limit::TrackedConnection;
 
 /// Paths of the PEM files for one side of a TLS connection. An empty path is unused.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -82,8 +81,7 @@ struct PeerState {
     /// its type.
     extension: OnceLock<Box<dyn Any + Send + Sync>>,
     address: OnceLock<SocketAddr>,
-    /// Present until the client authenticates, if the listener limits such connections.
-    unauthenticated_slot: Mutex<Option<UnauthenticatedSlot>>,
+    connection: OnceLock<Arc<TrackedConnection>>,
 }
 
 impl Peer {
@@ -93,14 +91,14 @@ impl Peer {
             not_after: OnceLock::new(),
             extension: OnceLock::new(),
             address: OnceLock::new(),
-            unauthenticated_slot: Mutex::new(None),
+            connection: OnceLock::new(),
         }))
     }
 
     /// Records what the listener knew about the connection before the handshake.
-    pub(crate) fn set_origin(&self, address: SocketAddr, slot: Option<UnauthenticatedSlot>) {
+    pub(crate) fn set_origin(&self, address: SocketAddr, connection: Arc<TrackedConnection>) {
         self.0.address.get_or_init(|| address);
-        *self.0.unauthenticated_slot.lock() = slot;
+        self.0.connection.get_or_init(|| connection);
     }
 
     /// Returns the client's address.
@@ -109,9 +107,11 @@ impl Peer {
         self.0.address.get().copied()
     }
 
-    /// Exempts the connection from the listener's limit on unauthenticated connections.
+    /// Exempts the connection from the limits on unauthenticated connections.
     pub fn mark_authenticated(&self) {
-        self.0.unauthenticated_slot.lock().take();
+        if let Some(connection) = self.0.connection.get() {
+            connection.mark_authenticated();
+        }
     }
 
     /// Returns the client's verified leaf certificate, if it presented one.
