@@ -1,13 +1,18 @@
-//! The rules about pods that the API server shares with the scheduler, the controllers and the node
-//! agent. They are apart from `api`, so that a change there rebuilds only the API server.
+//! The rules about objects that the API server shares with the scheduler, the controllers and the
+//! node agent. They are apart from `api`, so that a change there rebuilds only the API server.
 //!
 //! - [`pod_resources`] computes a pod's effective requests and limits, and [`qos`] its QoS class.
 //! - [`quota`] computes ResourceQuota usage.
 //! - [`pod_defaults`] applies the defaults of pods, including static pods.
 //! - [`node_affinity`] validates node affinities and node selectors.
+//! - [`cron`] parses CronJob schedules.
+//! - [`ingress_annotations`] classifies the annotations of other Ingress controllers.
 //!
-//! This crate has no clock, randomness or I/O. Upstream: `k8s.io/component-helpers`.
+//! This crate has no clock or randomness, and reads only the time zone database.
+//! Upstream: `k8s.io/component-helpers`.
 
+pub mod cron;
+pub mod ingress_annotations;
 pub mod node_affinity;
 pub mod pod_defaults;
 pub mod pod_resources;

@@ -586,7 +586,7 @@ pub fn validate_cron_job(new: &Value, old: Option<&Value>, errs: &mut FieldError
     let schedule = spec["schedule"].text();
     if schedule.is_empty() {
         errs.required("spec.schedule", "");
-    } else if let Err(e) = cron::validate_schedule(schedule) {
+    } else if let Err(e) = component_helpers::cron::Schedule::parse(schedule) {
         errs.invalid("spec.schedule", schedule, e.to_string());
     }
 

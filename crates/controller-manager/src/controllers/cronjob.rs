@@ -10,7 +10,7 @@ use client::plan::{controller_ref, object_reference};
 use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job};
-use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::api::core::v1::{Namespace, ObjectReference};
 use serde_json::{Value, json};
 
 use super::job::is_finished;
@@ -21,11 +21,17 @@ mod schedule;
 
 const SCHEDULED_TIMESTAMP_ANNOTATION: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
+/// The annotation on the Namespace `kube-system` that names the zone of CronJobs without
+/// `timeZone`. A new cluster starts with `Local`. Older clusters lack it, and so keep UTC.
+const DEFAULT_ZONE_ANNOTATION: &str = "ironclad.io/cronjob-time-zone";
+const SYSTEM_NAMESPACE: &str = "kube-system";
+
 /// A CronJob and its Jobs.
 #[derive(Debug)]
 pub struct CronJobState {
     cron_job: Arc<CronJob>,
     jobs: Vec<Arc<Job>>,
+    default_zone: Option<String>,
 }
 
 /// Reconciles CronJobs.
@@ -35,13 +41,22 @@ pub struct CronJobController;
 impl Controller for CronJobController {
     const NAME: &'static str = "cronjob";
     type State = CronJobState;
-    const TRIGGERS: &'static [Trigger] = &[Trigger::own("CronJob"), Trigger::owner_of("Job")];
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("CronJob"),
+        Trigger::owner_of("Job"),
+        Trigger::keys("Namespace", |cache, changed| {
+            if changed.key.name == SYSTEM_NAMESPACE { cache.keys("CronJob") } else { Vec::new() }
+        }),
+    ];
 
     fn observe(cache: &Cache, key: &Key) -> Option<CronJobState> {
         let cron_job = cache.get_by_key::<CronJob>(key)?;
         let jobs =
             cache.by_index::<Job>("owner", cron_job.metadata.uid.as_deref().unwrap_or_default());
-        Some(CronJobState { cron_job, jobs })
+        let default_zone = cache.get::<Namespace>("", SYSTEM_NAMESPACE).and_then(|namespace| {
+            namespace.metadata.annotations.as_ref()?.get(DEFAULT_ZONE_ANNOTATION).cloned()
+        });
+        Some(CronJobState { cron_job, jobs, default_zone })
     }
 
     fn reconcile(state: &CronJobState, now: Timestamp) -> Plan {
@@ -57,7 +72,7 @@ impl Controller for CronJobController {
         plan = plan.push_each(events, |event| event);
 
         let mut last_schedule = status.last_schedule_time.as_ref().map(|t| t.0);
-        match decide_schedule(cron_job, spec, &state.jobs, last_schedule, now) {
+        match decide_schedule(state, last_schedule, now) {
             ScheduleDecision::Wait(wait) => {
                 if let Some(wait) = wait {
                     plan = plan.requeue_after(wait);
@@ -207,17 +222,17 @@ enum ScheduleDecision {
 
 /// Decides whether a run is due, and applies the starting deadline and the concurrency policy.
 fn decide_schedule(
-    cron_job: &CronJob,
-    spec: &CronJobSpec,
-    jobs: &[Arc<Job>],
+    state: &CronJobState,
     last_schedule: Option<Timestamp>,
     now: Timestamp,
 ) -> ScheduleDecision {
+    let CronJobState { cron_job, jobs, default_zone } = state;
+    let spec = &cron_job.spec;
     if spec.suspend == Some(true) {
         return ScheduleDecision::Wait(None);
     }
 
-    let schedule = match Schedule::parse(spec) {
+    let schedule = match Schedule::parse(spec, default_zone.as_deref()) {
         Ok(schedule) => schedule,
         Err((reason, message)) => return ScheduleDecision::Skip("Warning", reason, message, None),
     };
@@ -359,8 +374,11 @@ mod tests {
 
     impl Cluster {
         fn plan(&self) -> Plan {
-            let state =
-                CronJobState { cron_job: Arc::new(self.cron_job.clone()), jobs: self.jobs.clone() };
+            let state = CronJobState {
+                cron_job: Arc::new(self.cron_job.clone()),
+                jobs: self.jobs.clone(),
+                default_zone: None,
+            };
             CronJobController::reconcile(&state, self.now)
         }
 

@@ -1,26 +1,21 @@
-//! Parses CronJob schedules and computes start times in the CronJob's time zone.
+//! Computes the start times of a CronJob in its time zone.
 
-use croner::Cron;
-use croner::parser::{CronParser, Seconds, Year};
+use component_helpers::cron;
+use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp, Zoned};
 use k8s_openapi::api::batch::v1::CronJobSpec;
 
 /// Maximum number of missed start times to enumerate.
 pub(super) const MAX_MISSED_SCHEDULES: usize = 100;
 
+/// The name that stands for the time zone of the controller manager.
+const LOCAL_ZONE: &str = "Local";
+
 /// A parsed schedule with its time zone.
 #[derive(Debug)]
 pub(super) struct Schedule {
-    kind: ScheduleKind,
+    cron: cron::Schedule,
     pub(super) zone: TimeZone,
-}
-
-#[derive(Debug)]
-enum ScheduleKind {
-    Cron(Box<Cron>),
-    /// A fixed interval since the last run, such as `@every 5m`.
-    Every(SignedDuration),
 }
 
 /// The start times within an interval.
@@ -33,48 +28,29 @@ pub(super) struct DueTimes {
 }
 
 impl Schedule {
-    /// Parses the schedule and time zone. The error is an event reason and message.
-    pub(super) fn parse(spec: &CronJobSpec) -> Result<Self, (&'static str, String)> {
-        let zone = match spec.time_zone.as_deref() {
+    /// Parses the schedule and time zone. `default_zone` applies if the CronJob has none. The error
+    /// is an event reason and message.
+    pub(super) fn parse(
+        spec: &CronJobSpec,
+        default_zone: Option<&str>,
+    ) -> Result<Self, (&'static str, String)> {
+        let zone = match spec.time_zone.as_deref().or(default_zone) {
             None => TimeZone::UTC,
+            Some(LOCAL_ZONE) => TimeZone::try_system().unwrap_or(TimeZone::UTC),
             Some(name) => TimeZone::get(name)
                 .map_err(|e| ("UnknownTimeZone", format!("invalid timeZone: {name:?}: {e}")))?,
         };
 
-        let text = spec.schedule.trim();
-        let parse_error =
-            |e: String| ("UnparseableSchedule", format!("unparseable schedule: {text:?} : {e}"));
-
-        if let Some(every) = text.strip_prefix("@every ") {
-            let every: SignedDuration =
-                every.trim().parse().map_err(|e: jiff::Error| parse_error(e.to_string()))?;
-            let every = every.max(SignedDuration::from_secs(1));
-            return Ok(Self { kind: ScheduleKind::Every(every), zone });
-        }
-
-        let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
-
-        // The parser lacks `@midnight` and treats `*/1` as a restriction on the day.
-        let fields = text.split_whitespace().map(|field| match field {
-            "@midnight" => "@daily",
-            "*/1" => "*",
-            other => other,
-        });
-
-        let cron = parser.sloppy_ranges(true).build().parse(&fields.collect::<Vec<_>>().join(" "));
-        let cron = cron.map_err(|e| parse_error(e.to_string()))?;
-        Ok(Self { kind: ScheduleKind::Cron(Box::new(cron)), zone })
+        let text = &spec.schedule;
+        let cron = cron::Schedule::parse(text).map_err(|error| {
+            ("UnparseableSchedule", format!("unparseable schedule: {text:?} : {error}"))
+        })?;
+        Ok(Self { cron, zone })
     }
 
     /// Returns the first start time after `time`.
     pub(super) fn next(&self, time: Timestamp) -> Option<Timestamp> {
-        match &self.kind {
-            ScheduleKind::Every(every) => time.checked_add(*every).ok(),
-            ScheduleKind::Cron(cron) => {
-                let zoned: Zoned = time.to_zoned(self.zone.clone());
-                cron.find_next_occurrence(&zoned, false).ok().map(|next| next.timestamp())
-            }
-        }
+        self.cron.next(time, &self.zone)
     }
 
     /// Returns the start times after `from`, up to and including `to`.
@@ -99,16 +75,18 @@ impl Schedule {
 
     /// Returns the last start time at or before `to`. `earlier` is any earlier start time.
     fn most_recent(&self, earlier: Timestamp, to: Timestamp) -> Option<Timestamp> {
-        let to = to.as_second();
-        match &self.kind {
-            ScheduleKind::Every(every) => {
-                Timestamp::from_second(to - (to - earlier.as_second()) % every.as_secs()).ok()
-            }
-            ScheduleKind::Cron(cron) => {
-                let zoned = Timestamp::from_second(to).ok()?.to_zoned(self.zone.clone());
-                cron.find_previous_occurrence(&zoned, true).ok().map(|last| last.timestamp())
-            }
+        let period = to.as_second() - earlier.as_second();
+        let before_end = |seconds: i64| Timestamp::from_second(to.as_second() - seconds).ok();
+        if let Some(interval) = self.cron.interval_seconds() {
+            return before_end(period % interval);
         }
+
+        // Search a window before `to` that doubles until it contains a start time.
+        let next_due = |time: Timestamp| self.next(time).filter(|next| *next <= to);
+        let windows =
+            std::iter::successors(Some(60), |seconds| (*seconds < period).then(|| seconds * 2));
+        let first = windows.filter_map(before_end).find_map(next_due);
+        std::iter::successors(first, |time| next_due(*time)).last()
     }
 }
 
@@ -119,7 +97,8 @@ mod tests {
     fn schedule(text: &str, zone: Option<&str>) -> Schedule {
         let schedule = text.to_owned();
         let time_zone = zone.map(str::to_owned);
-        Schedule::parse(&CronJobSpec { schedule, time_zone, ..CronJobSpec::default() }).unwrap()
+        let spec = CronJobSpec { schedule, time_zone, ..CronJobSpec::default() };
+        Schedule::parse(&spec, None).unwrap()
     }
 
     fn cursor(text: &str) -> Timestamp {
@@ -133,6 +112,7 @@ mod tests {
             ("*/15 * * * *", None, "2026-03-28T12:15:00Z"),
             ("5/20 * * * *", None, "2026-03-28T12:05:00Z"),
             ("0 0 ? * *", None, "2026-03-29T00:00:00Z"),
+            ("? * * * *", None, "2026-03-28T12:01:00Z"),
             ("@hourly", None, "2026-03-28T13:00:00Z"),
             ("@every 90s", None, "2026-03-28T12:01:30Z"),
             ("30 8 * * MON-FRI", None, "2026-03-30T08:30:00Z"),
@@ -177,13 +157,27 @@ mod tests {
         };
 
         assert_eq!(
-            Schedule::parse(&spec("* * * * *", "Mars/Base")).unwrap_err().0,
+            Schedule::parse(&spec("* * * * *", "Mars/Base"), None).unwrap_err().0,
             "UnknownTimeZone"
         );
 
         assert_eq!(
-            Schedule::parse(&spec("61 * * * *", "UTC")).unwrap_err().0,
+            Schedule::parse(&spec("61 * * * *", "UTC"), None).unwrap_err().0,
             "UnparseableSchedule"
         );
+    }
+
+    #[test]
+    fn default_zone_applies_only_without_time_zone() {
+        let zone = |time_zone: Option<&str>, default_zone| {
+            let time_zone = time_zone.map(str::to_owned);
+            let spec = CronJobSpec { schedule: "@daily".into(), time_zone, ..Default::default() };
+            Schedule::parse(&spec, default_zone).unwrap().zone
+        };
+
+        assert_eq!(zone(None, None), TimeZone::UTC);
+        assert_eq!(zone(None, Some("Asia/Tokyo")).iana_name(), Some("Asia/Tokyo"));
+        assert_eq!(zone(Some("Europe/Oslo"), Some(LOCAL_ZONE)).iana_name(), Some("Europe/Oslo"));
+        assert_eq!(zone(None, Some(LOCAL_ZONE)), TimeZone::try_system().unwrap_or(TimeZone::UTC));
     }
 }
