@@ -20,7 +20,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("client", &["apimachinery", "wire", "daemon"]),
     ("secure-serving", &["auth", "client", "daemon"]),
     ("store", &["wire", "daemon"]),
-    ("diagnosis", &["apimachinery"]),
+    ("diagnosis", &["apimachinery", "component-helpers"]),
     ("operations", &["apimachinery", "client", "daemon", "wire"]),
     ("console", &["apimachinery", "client", "daemon", "operations", "wire"]),
     (
@@ -58,7 +58,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ),
     ("proxy", &["apimachinery", "client", "daemon"]),
     ("dns", &["client", "daemon"]),
-    ("ingress", &["client", "daemon"]),
+    ("ingress", &["client", "component-helpers", "daemon"]),
     ("csi-controller", &["apimachinery", "client", "daemon", "wire"]),
     ("simulator", &["apimachinery", "client", "daemon", "wire"]),
     (

@@ -169,9 +169,15 @@ impl ClientConnection {
         response
     }
 
-    /// Returns the proxy's own response if the request is not forwarded: an HTTPS redirect, a rate
-    /// limit or no endpoints.
+    /// Returns the proxy's own response if the request is not forwarded: a denial, an HTTPS
+    /// redirect, a rate limit or no endpoints.
     fn local_response(&self, head: &Head, backend: &Backend, host: &str) -> Option<ProxyResponse> {
+        if backend.is_denied {
+            let text =
+                "the Ingress asks for access control that this controller does not implement";
+            return Some(text_response(StatusCode::FORBIDDEN, text));
+        }
+
         let shared = &self.proxy.shared;
         if !self.secure && backend.redirect && shared.certificates.find(host).is_some() {
             let path = head.uri.path_and_query().map_or("/", |path| path.as_str());

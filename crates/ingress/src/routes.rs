@@ -8,9 +8,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use component_helpers::ingress_annotations::UnsupportedAnnotations;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressClass, ServiceBackendPort};
+use k8s_openapi::api::networking::v1::{
+    HTTPIngressPath, Ingress, IngressBackend, IngressClass, ServiceBackendPort,
+};
 
 use crate::path::{self, PathError};
 
@@ -33,7 +36,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 const INGRESS_ENDPOINTS_MAX: usize = 100_000;
 
 /// The endpoints of a path and the settings for proxying to them.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Backend {
     /// `namespace/name` of the Ingress.
     pub ingress: String,
@@ -49,6 +52,8 @@ pub struct Backend {
     pub rate: Option<u32>,
     /// Whether HTTP is redirected to HTTPS for hosts that have a certificate.
     pub redirect: bool,
+    /// Whether all requests are denied, because the Ingress asks for unsupported access control.
+    pub is_denied: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,6 +61,8 @@ struct PathRule {
     exact: bool,
     /// The rule's path as a [`path::match_key`].
     path: String,
+    /// If set, the rule matches every path that starts with this text, in any case.
+    loose_prefix: Option<String>,
     backend: Arc<Backend>,
 }
 
@@ -167,6 +174,7 @@ impl ClusterView<'_> {
                 .and_then(|text| text.parse().ok())
                 .filter(|rate| *rate > 0),
             redirect: annotation(REDIRECT_ANNOTATION).is_none_or(|text| text != "false"),
+            is_denied: false,
         })
     }
 
@@ -208,6 +216,8 @@ struct IngressBackends<'a> {
     cluster: &'a ClusterView<'a>,
     resolved: BTreeMap<BackendKey<'a>, Arc<Backend>>,
     endpoint_count: usize,
+    /// Replaces every backend of an Ingress that asks for unsupported access control.
+    denied: Option<Arc<Backend>>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -219,10 +229,20 @@ struct BackendKey<'a> {
 
 impl<'a> IngressBackends<'a> {
     fn new(ingress: &'a Ingress, cluster: &'a ClusterView<'a>) -> Self {
-        Self { ingress, cluster, resolved: BTreeMap::new(), endpoint_count: 0 }
+        let annotations = UnsupportedAnnotations::find(ingress.metadata.annotations.as_ref());
+        let denied = (!annotations.access_control.is_empty()).then(|| {
+            let ingress = client::Key::from_meta(&ingress.metadata).to_string();
+            Arc::new(Backend { ingress, is_denied: true, ..Backend::default() })
+        });
+
+        Self { ingress, cluster, resolved: BTreeMap::new(), endpoint_count: 0, denied }
     }
 
     fn resolve(&mut self, reference: &'a IngressBackend) -> Option<Arc<Backend>> {
+        if self.denied.is_some() {
+            return self.denied.clone();
+        }
+
         let service = reference.service.as_ref()?;
         let port = service.port.as_ref()?;
         let key = BackendKey {
@@ -270,6 +290,7 @@ impl RoutingTable {
                     paths.push(PathRule {
                         exact: path.path_type == "Exact",
                         path: path::match_key(path.path.as_deref().unwrap_or("/")).into_owned(),
+                        loose_prefix: backend.is_denied.then(|| loose_prefix(path)).flatten(),
                         backend,
                     });
                 }
@@ -278,6 +299,7 @@ impl RoutingTable {
                 paths.extend(default.clone().map(|backend| PathRule {
                     exact: false,
                     path: String::new(),
+                    loose_prefix: None,
                     backend,
                 }));
             }
@@ -326,9 +348,33 @@ impl RoutingTable {
     }
 }
 
+/// Returns the start of every path that another controller could match with `rule`, unless all
+/// controllers agree on its meaning. nginx and Traefik match `ImplementationSpecific` paths as text,
+/// and accept regular expressions.
+fn loose_prefix(rule: &HTTPIngressPath) -> Option<String> {
+    let path = rule.path.as_deref().unwrap_or("/");
+    let literal = match path.find(['(', '[', '\\', '$', '|', '*', '+', '?', '{']) {
+        None if rule.path_type != "ImplementationSpecific" => return None,
+        None => path,
+        Some(_) if path.split('(').next().is_some_and(|start| start.contains('|')) => "",
+        // A quantifier applies to the character before it.
+        Some(end) if path[end..].starts_with(['*', '+', '?', '{']) => {
+            path[..end].strip_suffix(|_: char| true).unwrap_or_default()
+        }
+        Some(end) => &path[..end],
+    };
+
+    Some(path::match_key(literal).into_owned())
+}
+
 impl PathRule {
     /// Prefixes match whole segments: `/a` matches `/a/b` but not `/ab`.
     fn matches(&self, path: &str) -> bool {
+        if let Some(prefix) = &self.loose_prefix {
+            return path
+                .get(..prefix.len())
+                .is_some_and(|start| start.eq_ignore_ascii_case(prefix));
+        }
         if self.exact {
             return path == self.path;
         }
@@ -342,7 +388,8 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    /// Builds routes in which each Service's endpoint port is the length of its name.
+    /// Builds routes in which each Service's endpoint port is the length of its name. A spec may
+    /// hold the `annotations` of its Ingress.
     fn routes(specs: &[Value]) -> RoutingTable {
         let names = ["a", "bb", "ccc"];
         let service = |name: &&str| {
@@ -364,7 +411,9 @@ mod tests {
         };
 
         let ingress = |spec: &Value| {
-            let ingress = json!({"metadata": {"namespace": "ns", "name": "i"}, "spec": spec});
+            let metadata =
+                json!({"namespace": "ns", "name": "i", "annotations": spec["annotations"]});
+            let ingress = json!({"metadata": metadata, "spec": spec});
             Arc::new(serde_json::from_value(ingress).unwrap())
         };
 
@@ -467,6 +516,34 @@ mod tests {
         let port = |host: &str, path: &str| backend(&routes, host, path).endpoints[0].port();
         assert_eq!((port("a.example", "/x"), port("a.example", "/y"), port("b", "/x")), (1, 3, 3));
         assert_eq!(backend(&routes, "b", "/").endpoints.len(), 1, "only ready pods serve");
+    }
+
+    #[test]
+    fn requests_for_a_protected_route_reach_no_other_backend() {
+        let open = json!({"defaultBackend": to("a"), "rules": [
+            rule("h", &[("Prefix", "/", "a"), ("Prefix", "/admin/public", "a")]),
+        ]});
+        let protected = json!({"annotations": {"haproxy.org/auth-type": "basic-auth"}, "rules": [
+            rule("h", &[
+                ("Prefix", "/admin", "bb"),
+                ("Exact", "/gone", "missing"),
+                ("ImplementationSpecific", "/metrics", "bb"),
+                ("Prefix", "/api(/|$)(.*)", "bb"),
+                ("ImplementationSpecific", "/users?/.*", "bb"),
+            ]),
+            rule("own", &[("Prefix", "/", "bb")]),
+        ]});
+        let routes = routes(&[open, protected]);
+
+        for path in ["/admin", "/admin/x", "/gone", "/metrics.json", "/API/x", "/user/1"] {
+            let backend = backend(&routes, "h", path);
+            assert!(backend.is_denied && backend.endpoints.is_empty(), "{path}");
+        }
+        assert!(backend(&routes, "own", "/").is_denied);
+
+        for path in ["/", "/administrator", "/admin/public", "/gone/x"] {
+            assert!(!backend(&routes, "h", path).is_denied, "{path}");
+        }
     }
 
     #[test]

@@ -419,6 +419,15 @@ fn upgrades_and_rate_limits_work() {
 }
 
 #[test]
+fn ingress_with_unsupported_access_control_is_not_served() {
+    let annotations = json!({"nginx.ingress.kubernetes.io/auth-type": "basic"});
+    with_controller(&fake_cluster(&[start_backend()], annotations), |http, _| {
+        let response = get(http, "/", "");
+        assert!(response.starts_with("HTTP/1.1 403"), "{response}");
+    });
+}
+
+#[test]
 fn cookies_are_joined_and_rule_bypasses_are_blocked() {
     with_controller(&fake_cluster(&[start_backend()], json!({})), |http, _| {
         let get = |path: &str| {
@@ -656,7 +665,9 @@ fn requests_are_logged_without_their_queries_and_counted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ingresses_that_cannot_be_served_get_events() {
-    let api = fake_cluster(&[start_backend()], json!({}));
+    let annotations =
+        json!({"haproxy.org/allow-list": "10.0.0.1", "haproxy.org/path-rewrite": "/"});
+    let api = fake_cluster(&[start_backend()], annotations);
     let put_ingress = |name: &str, spec: Value| {
         let ingress = json!({"metadata": {"namespace": "ns", "name": name}, "spec": spec});
         api.put("networking.k8s.io", "ingresses", ingress);
@@ -707,6 +718,8 @@ async fn ingresses_that_cannot_be_served_get_events() {
         "secrets PortUnavailable",
         "secrets SecretNotFound",
         "service ServiceNotFound",
+        "web AccessControlUnsupported",
+        "web AnnotationsIgnored",
         "web PortUnavailable",
         "web2 PathConflict",
     ];

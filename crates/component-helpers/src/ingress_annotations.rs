@@ -1,0 +1,152 @@
+//! Classifies the Ingress annotations of other controllers, which the built-in one does not
+//! implement. The controller and `ironclad why` both use this, and `docs/operations/ingress.md`
+//! documents the lists.
+
+use std::collections::BTreeMap;
+
+/// The domains of the annotations of nginx, Traefik, HAProxy, Kong and APISIX. Subdomains count too,
+/// as in `nginx.ingress.kubernetes.io` and `traefik.ingress.kubernetes.io`.
+const CONTROLLER_DOMAINS: &[&str] = &[
+    "ingress.kubernetes.io",
+    "nginx.org",
+    "nginx.com",
+    "haproxy.org",
+    "haproxy.com",
+    "haproxy-ingress.github.io",
+    "haproxy.router.openshift.io",
+    "konghq.com",
+    "k8s.apisix.apache.org",
+];
+
+/// An annotation whose name contains one of these restricts access to some source addresses.
+const ALLOW_LISTS: &[&str] = &["whitelist", "allowlist", "allow-list", "inbound-cidrs"];
+
+/// An annotation whose name contains one of these restricts access, or refers to configuration that
+/// can.
+const ACCESS_CONTROLS: &[&str] = &[
+    // Authentication.
+    "auth",
+    "jwt",
+    "oidc",
+    "client-ca",
+    "tls.options",
+    // Source addresses.
+    "blacklist",
+    "blocklist",
+    "denylist",
+    "deny-list",
+    // Web application firewalls.
+    "modsecurity",
+    "waf",
+    // Arbitrary configuration.
+    "snippet",
+    "config-",
+    "middlewares",
+    "plugin",
+    "policies",
+];
+
+/// The Traefik entry points that are public by convention. Others may be internal.
+const PUBLIC_ENTRY_POINTS: &[&str] = &["web", "websecure", "http", "https"];
+
+/// The keys of an Ingress's annotations that are meant for other controllers.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct UnsupportedAnnotations<'a> {
+    /// Those that restrict access. The Ingress must not be served without them.
+    pub access_control: Vec<&'a str>,
+    /// Those that the Ingress is served without.
+    pub ignored: Vec<&'a str>,
+}
+
+impl<'a> UnsupportedAnnotations<'a> {
+    /// Classifies the annotations of an Ingress.
+    #[must_use]
+    pub fn find(annotations: Option<&'a BTreeMap<String, String>>) -> Self {
+        let mut found = Self::default();
+        for (key, value) in annotations.into_iter().flatten() {
+            let Some((domain, name)) = key.split_once('/') else { continue };
+            let is_within = |parent: &&str| {
+                domain
+                    .strip_suffix(*parent)
+                    .is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+            };
+            if !CONTROLLER_DOMAINS.iter().any(is_within) {
+                continue;
+            }
+
+            match classify(&name.to_lowercase(), &value.trim().to_lowercase()) {
+                Effect::RestrictsAccess => found.access_control.push(key),
+                Effect::Other => found.ignored.push(key),
+                Effect::None => {}
+            }
+        }
+
+        found
+    }
+}
+
+/// How an annotation would change what the built-in controller does.
+enum Effect {
+    RestrictsAccess,
+    Other,
+    None,
+}
+
+fn classify(name: &str, value: &str) -> Effect {
+    let name_has = |words: &[&str]| words.iter().any(|word| name.contains(word));
+    let restricts_if = |restricts| if restricts { Effect::RestrictsAccess } else { Effect::None };
+    let mut items = value.split(',').map(str::trim);
+
+    match (name, value) {
+        (_, "") | ("ssl-redirect" | "router.tls", "true") | ("backend-protocol", "http") => {
+            Effect::None
+        }
+        ("router.entrypoints", _) => {
+            restricts_if(items.any(|it| !PUBLIC_ENTRY_POINTS.contains(&it)))
+        }
+        // These exempt clients from a rate limit.
+        _ if name.contains("limit-") => Effect::Other,
+        // cert-manager's solver Ingress allows every address.
+        _ if name_has(ALLOW_LISTS) => restricts_if(!items.any(|cidr| cidr == "0.0.0.0/0")),
+        _ if name_has(ACCESS_CONTROLS) => restricts_if(!matches!(value, "false" | "off")),
+        _ => Effect::Other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn annotations_are_classified_by_name_and_value() {
+        const ACCESS: (usize, usize) = (1, 0);
+        const IGNORED: (usize, usize) = (0, 1);
+        const HARMLESS: (usize, usize) = (0, 0);
+
+        for (key, value, expected) in [
+            ("nginx.ingress.kubernetes.io/auth-url", "http://sso", ACCESS),
+            ("nginx.ingress.kubernetes.io/auth-tls-secret", "ns/ca", ACCESS),
+            ("nginx.ingress.kubernetes.io/denylist-source-range", "0.0.0.0/0", ACCESS),
+            ("nginx.ingress.kubernetes.io/whitelist-source-range", "10.0.0.0/8", ACCESS),
+            ("nginx.ingress.kubernetes.io/server-snippet", "deny all;", ACCESS),
+            ("nginx.org/basic-auth-secret", "users", ACCESS),
+            ("ingress.kubernetes.io/auth-type", "basic", ACCESS),
+            ("traefik.ingress.kubernetes.io/router.middlewares", "a@kubernetescrd", ACCESS),
+            ("traefik.ingress.kubernetes.io/router.tls.options", "a@kubernetescrd", ACCESS),
+            ("traefik.ingress.kubernetes.io/router.entrypoints", "web,internal", ACCESS),
+            ("haproxy.org/allow-list", "10.0.0.0/8", ACCESS),
+            ("haproxy-ingress.github.io/config-backend", "http-request deny", ACCESS),
+            ("nginx.ingress.kubernetes.io/rewrite-target", "/", IGNORED),
+            ("nginx.ingress.kubernetes.io/limit-whitelist", "10.0.0.0/8", IGNORED),
+            ("nginx.ingress.kubernetes.io/ssl-redirect", "false", IGNORED),
+            ("nginx.ingress.kubernetes.io/whitelist-source-range", "0.0.0.0/0,::/0", HARMLESS),
+            ("nginx.ingress.kubernetes.io/enable-global-auth", "false", HARMLESS),
+            ("traefik.ingress.kubernetes.io/router.entrypoints", "web, websecure", HARMLESS),
+            ("example.com/author", "ann", HARMLESS),
+        ] {
+            let annotations = [(key.to_owned(), value.to_owned())].into();
+            let found = UnsupportedAnnotations::find(Some(&annotations));
+            assert_eq!((found.access_control.len(), found.ignored.len()), expected, "{key}");
+        }
+    }
+}
