@@ -7,6 +7,7 @@
 //! - `controller`: the `Controller` trait and the reconcile loop.
 //! - `plan`: `Action`, `Plan` and the `Executor` that applies them.
 //! - `scheduling_helpers`: node selector, node affinity, toleration and host port matching.
+//! - `ingress_ports`: the host ports that the built-in Ingress controller has claimed.
 //! - `leader_election`: Lease-based leader election.
 //! - `events`: the event recorder.
 //!
@@ -20,6 +21,7 @@ pub mod controller;
 mod error;
 pub mod events;
 pub mod informer;
+pub mod ingress_ports;
 pub mod leader_election;
 mod metrics;
 mod object;

@@ -326,3 +326,48 @@ fn trace_does_not_guess_what_it_cannot_read() {
     let by_name = from(json!({"kubernetes.io/metadata.name": "web"}));
     assert_eq!(trace(&by_name, &["Namespace"]), Health::Healthy);
 }
+
+#[test]
+fn protected_ingress_is_reported_and_never_moved_to_the_built_in_controller() {
+    let diagnose = |class: &str| {
+        let annotations =
+            json!({"nginx.ingress.kubernetes.io/auth-type": "basic", "nginx.org/rewrites": "x"});
+        let ingress =
+            json!({"metadata": {"annotations": annotations}, "spec": {"ingressClassName": class}});
+
+        let mut cluster = FakeCluster::default();
+        let ingress = cluster.add("Ingress.networking.k8s.io/shop/web", ingress);
+        diagnosis::diagnose(&cluster, &ingress, NOW).result.findings
+    };
+
+    let reasons = Vec::from_iter(diagnose("ironclad").into_iter().map(|finding| finding.reason));
+    assert_eq!(reasons, ["AccessControlUnsupported", "AnnotationsIgnored"]);
+
+    let findings = diagnose("nginx");
+    assert_eq!(findings.len(), 1, "{findings:?}");
+    assert!(!format!("{:?}", findings[0].fixes).contains("ingressClassName"), "{findings:?}");
+}
+
+#[test]
+fn conflict_over_an_ingress_port_is_reported_while_it_lasts() {
+    let event = |object: &str, reason: &str, message: &str| json!({"involvedObject": {"uid": object}, "type": "Warning", "reason": reason, "message": message});
+    let mut cluster = FakeCluster::default();
+    let ingress = cluster.add("Ingress.networking.k8s.io/shop/web", json!({}));
+    let spec = json!({"externalIPs": ["10.0.0.1"], "ports": [{"port": 80}]});
+    let service = cluster.add("Service/other/lb", json!({"spec": spec}));
+    cluster.add("Event/shop/1", event("web", "PortTaken", "Port 80 of the control-plane hosts"));
+    cluster
+        .add("Event/other/2", event("lb", "HostPortConflict", "Port 80/TCP: Ingress controller"));
+
+    let conflicts = |cluster: &FakeCluster| {
+        [(&ingress, "PortTaken"), (&service, "HostPortConflict")].map(|(object, reason)| {
+            let findings = diagnosis::diagnose(cluster, object, NOW).result.findings;
+            findings.iter().any(|finding| finding.reason == reason)
+        })
+    };
+    assert_eq!(conflicts(&cluster), [true, false]);
+
+    let claim = json!({"ports": [{"port": 80}]});
+    cluster.add("EndpointSlice.discovery.k8s.io/kube-system/ironclad-ingress", claim);
+    assert_eq!(conflicts(&cluster), [false, true]);
+}

@@ -3,9 +3,10 @@
 //! `path` normalizes a request's path, and `routes` maps it to a backend. `proxy` forwards the
 //! request, with rewritten `headers`, over connections from `pool`. `certificates` selects the TLS
 //! certificate by SNI. Routes and certificates are swapped atomically, without affecting requests
-//! in flight. `problems` records events on Ingresses that cannot be served.
+//! in flight. `problems` records events on Ingresses that cannot be served. `port_claim` keeps
+//! Services from taking the controller's ports.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use client::{Cache, Client, InformerSpec, Patch, Recorder};
 use daemon::{Backoff, Channel, Context, DaemonFuture};
 use http::Request;
 use hyper::body::Incoming;
-use k8s_openapi::api::core::v1::{Secret, Service};
+use k8s_openapi::api::core::v1::{Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use parking_lot::Mutex;
@@ -31,6 +32,7 @@ mod headers;
 mod metrics;
 pub mod path;
 mod pool;
+mod port_claim;
 mod predicates;
 mod problems;
 mod proxy;
@@ -41,6 +43,7 @@ mod workers;
 
 use certificates::CertificateStore;
 pub use config::Config;
+use port_claim::PortClaim;
 use problems::{Listener, ListenerProblems};
 use proxy::{ClientConnection, IngressProxy};
 use routes::{ClusterView, RoutingTable, is_owned_ingress};
@@ -92,9 +95,13 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
     report_unknown_classes(ingress_cache.clone(), events.clone(), &ctx);
 
     ctx.health.started();
+    let mut is_released = false;
     while owned_ingresses(&ingress_cache).is_empty() {
+        // The last Ingress may have been deleted while the controller was not running.
+        is_released = is_released || port_claim::release(&client).await.is_ok();
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
+            () = tokio::time::sleep(RETRY_MAX), if !is_released => {}
             changed = changes.changed() => changed?,
         }
     }
@@ -111,7 +118,8 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
         .kind::<IngressClass>(InformerSpec::all())
         .kind::<Service>(InformerSpec::all())
         .kind::<EndpointSlice>(InformerSpec::all())
-        .kind::<Secret>(InformerSpec::all().trim(certificates::strip_secret))
+        .kind::<Node>(InformerSpec::all().project(&["status.addresses"]))
+        .kind::<Secret>(InformerSpec::all().skip_undecodable().trim(certificates::strip_secret))
         .start(&ctx);
 
     let (wake, mut changes) = watch::channel(());
@@ -127,19 +135,23 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
 
     let listener_problems = report_owned_problems(config, &cache, &wake, events, &ctx);
     let workers = workers::start(&ctx)?;
+    let mut public_ports = BTreeMap::new();
     for (address, listener) in [(&config.http, Listener::Http), (&config.https, Listener::Https)] {
-        let address = address.parse()?;
+        let address: SocketAddr = address.parse()?;
+        if !address.ip().is_loopback() {
+            public_ports.insert(listener, address.port());
+        }
+
         let tls =
             (listener == Listener::Https).then(|| certificates.server_config()).transpose()?;
 
         let listener_problems = listener_problems.clone();
         let wake = wake.clone();
         let on_bind = move |error: Option<&std::io::Error>| {
+            let unbound = &mut listener_problems.lock().unbound;
             match error {
-                Some(error) => {
-                    listener_problems.lock().insert(listener, listener.bind_problem(address, error))
-                }
-                None => listener_problems.lock().remove(&listener),
+                Some(error) => unbound.insert(listener, listener.bind_problem(address, error)),
+                None => unbound.remove(&listener),
             };
             wake.send_replace(());
         };
@@ -148,6 +160,16 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
             listen(address, tls, proxy.for_worker(), workers.clone(), on_bind, ctx.clone());
         ctx.tasks.spawn_critical(listener.name(), listening);
     }
+
+    let claiming = claim_ports(
+        public_ports,
+        cache.clone(),
+        client.clone(),
+        listener_problems,
+        wake,
+        ctx.clock.clone(),
+    );
+    ctx.tasks.spawn_loop("port claim", claiming);
 
     let mut published = BTreeSet::new();
     while !ctx.shutdown.is_cancelled() {
@@ -166,6 +188,47 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
     }
 
     Ok(())
+}
+
+/// Claims the listeners' ports for as long as there is an Ingress, and reports those that are taken.
+async fn claim_ports(
+    ports: BTreeMap<Listener, u16>,
+    cache: Cache,
+    client: Client,
+    problems: Arc<Mutex<ListenerProblems>>,
+    wake: watch::Sender<()>,
+    clock: daemon::Clock,
+) {
+    let mut claim = PortClaim::new(ports.values().copied().collect(), client.clone(), clock);
+    let mut changes = wake.subscribe();
+
+    loop {
+        changes.mark_unchanged();
+        let result = match owned_ingresses(&cache).first() {
+            Some(first) => claim.sync(&cache, first.metadata.creation_timestamp.as_ref()).await,
+            None if client::ingress_ports::claimed_ports(&cache).is_empty() => Ok(BTreeSet::new()),
+            None => port_claim::release(&client).await.map(|()| BTreeSet::new()),
+        };
+        let taken = match result {
+            Ok(taken) => taken,
+            Err(error) => {
+                tracing::warn!(%error, "failed to claim the Ingress ports, will retry");
+                tokio::time::sleep(STATUS_RETRY_DELAY).await;
+                continue;
+            }
+        };
+
+        let taken = ports.iter().filter(|(_, port)| taken.contains(*port));
+        let taken: BTreeMap<_, _> =
+            taken.map(|(listener, port)| (*listener, listener.taken_problem(*port))).collect();
+        let previous = std::mem::replace(&mut problems.lock().taken, taken.clone());
+        if previous != taken {
+            wake.send_replace(());
+        }
+
+        let _changed = tokio::time::timeout(port_claim::RECHECK_INTERVAL, changes.changed()).await;
+        tokio::time::sleep(BATCH_WINDOW).await;
+    }
 }
 
 /// Starts recording events on Ingresses whose class does not exist.

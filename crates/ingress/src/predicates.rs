@@ -1,7 +1,7 @@
 //! Event predicates that ignore the Secrets and EndpointSlices that no Ingress references.
 
 use client::informer::service_key_index;
-use client::{Cache, InformerSpec, Key};
+use client::{Cache, InformerSpec, Key, ingress_ports};
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::Ingress;
@@ -38,6 +38,7 @@ pub(crate) fn notify_on_change(cache: &Cache, changed: &watch::Sender<()>) {
     let cache_handle = cache.clone();
     let wake = changed.clone();
     let api_servers = Key::new("default", "kubernetes");
+    let port_claim = Key::new(ingress_ports::NAMESPACE, ingress_ports::NAME);
 
     cache.on_change::<EndpointSlice>(move |change| {
         let old_and_new = [change.old_as::<EndpointSlice>(), change.new_as::<EndpointSlice>()];
@@ -45,7 +46,7 @@ pub(crate) fn notify_on_change(cache: &Cache, changed: &watch::Sender<()>) {
         let is_referenced = services
             .any(|service| cache_handle.count_by_index::<Ingress>(SERVICE_INDEX, &service) > 0);
 
-        if is_referenced || *change.key == api_servers {
+        if is_referenced || *change.key == api_servers || *change.key == port_claim {
             wake.send_replace(());
         }
     });

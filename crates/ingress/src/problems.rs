@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use client::plan::object_reference;
 use client::{Cache, Recorder};
+use component_helpers::ingress_annotations::UnsupportedAnnotations;
 use daemon::Clock;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressClass};
@@ -24,6 +25,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
 /// Further problems of an Ingress are reported once these are solved.
 const PROBLEMS_PER_INGRESS_MAX: usize = 10;
+
+/// Maximum number of annotations that an event names.
+const LISTED_ANNOTATIONS_MAX: usize = 10;
 
 /// A reason why an Ingress, or a part of it, is not served.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,10 +64,27 @@ impl Listener {
         );
         Problem { reason: "PortUnavailable", message }
     }
+
+    /// Describes that a Service or a pod gets the traffic of this listener's port. The message does
+    /// not name that object, which may be another tenant's.
+    pub(crate) fn taken_problem(self, port: u16) -> Problem {
+        let message = format!(
+            "Port {port} of the control-plane hosts belongs to a Service or a hostPort that had it \
+             first. Move that to another port, or change the setting ingress.{}.",
+            self.name()
+        );
+        Problem { reason: "PortTaken", message }
+    }
 }
 
-/// The problems of the listeners that are not bound.
-pub(crate) type ListenerProblems = BTreeMap<Listener, Problem>;
+/// The problems of the listeners that get no traffic.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ListenerProblems {
+    /// The listeners that are not bound.
+    pub(crate) unbound: BTreeMap<Listener, Problem>,
+    /// The listeners whose port belongs to a Service or a pod.
+    pub(crate) taken: BTreeMap<Listener, Problem>,
+}
 
 /// Finds the Ingresses whose class does not exist, unless another controller gave them an address.
 pub(crate) fn find_unknown_classes(cache: &Cache) -> Findings {
@@ -101,16 +122,34 @@ pub(crate) fn find_in_owned(
 
     for ingress in ingresses {
         let mut problems = backend_problems(ingress, cluster);
+        problems.extend(annotation_problems(ingress));
         problems.extend(secret_problems(ingress, cache));
         problems.extend(claim_paths(ingress, &mut path_owners));
 
         let has_tls = ingress.spec.iter().flat_map(|spec| &spec.tls).any(|tls| !tls.is_empty());
-        problems.extend(listeners.get(&Listener::Http).cloned());
-        problems.extend(listeners.get(&Listener::Https).filter(|_| has_tls).cloned());
+        for listeners in [&listeners.unbound, &listeners.taken] {
+            problems.extend(listeners.get(&Listener::Http).cloned());
+            problems.extend(listeners.get(&Listener::Https).filter(|_| has_tls).cloned());
+        }
         findings.push((ingress.clone(), problems));
     }
 
     findings
+}
+
+fn annotation_problems(ingress: &Ingress) -> impl Iterator<Item = Problem> {
+    let found = UnsupportedAnnotations::find(ingress.metadata.annotations.as_ref());
+    let problem = |reason, keys: &[&str], consequence: &str| {
+        let listed = keys[..keys.len().min(LISTED_ANNOTATIONS_MAX)].join(", ");
+        let message = format!("The built-in controller does not implement {listed}. {consequence}");
+        (!keys.is_empty()).then_some(Problem { reason, message })
+    };
+
+    let denied =
+        "It denies all requests for this Ingress. Use the class of a controller that does.";
+    let ignored = "It ignores these annotations.";
+    let denied = problem("AccessControlUnsupported", &found.access_control, denied);
+    denied.into_iter().chain(problem("AnnotationsIgnored", &found.ignored, ignored))
 }
 
 fn backend_problems(ingress: &Ingress, cluster: &ClusterView<'_>) -> BTreeSet<Problem> {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Cache, Key, Recorder};
+use client::{Cache, Key, Recorder, ingress_ports};
 use daemon::Clock;
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -32,6 +32,8 @@ pub(crate) struct PortProtector {
     port_numbers: BTreeSet<u16>,
     /// The EndpointSlice of the API servers that `current` was computed from.
     api_servers: Option<EndpointSlice>,
+    /// The Ingress controller's ports that `current` was computed from.
+    ingress_ports: BTreeSet<u16>,
     /// The addresses of this host's interfaces, and when they were read.
     interfaces: BTreeSet<IpAddr>,
     interfaces_read_at: Option<Duration>,
@@ -45,6 +47,7 @@ pub(crate) struct PortProtector {
 struct Report {
     object: ObjectReference,
     ports: BTreeSet<Port>,
+    has_ingress_port: bool,
     recorded_at: Duration,
 }
 
@@ -52,9 +55,14 @@ impl Report {
     fn record(&mut self, events: &Recorder, now: Duration) {
         let ports: Vec<String> = self.ports.iter().map(Port::to_string).collect();
         let ports = ports.join(", ");
+        let cause = if self.has_ingress_port {
+            "the Ingress controller had it first"
+        } else {
+            "the cluster needs it there (see protected_ports in the proxy's configuration)"
+        };
         let message = format!(
-            "Port {ports} is not forwarded on host addresses, because the cluster needs it there \
-             (see protected_ports in the proxy's configuration). Use another port or address."
+            "Port {ports} is not forwarded on host addresses, because {cause}. Use another port or \
+             address."
         );
 
         events.record(self.object.clone(), "Warning", "HostPortConflict", message);
@@ -78,6 +86,7 @@ impl PortProtector {
             local: config.node_ips()?.into_iter().collect(),
             listeners: resolve(&config.server).await,
             dns: config.dns_server()?,
+            ingress: BTreeSet::new(),
         };
 
         Ok(Self {
@@ -86,6 +95,7 @@ impl PortProtector {
             current: ProtectedPorts::default(),
             port_numbers: BTreeSet::new(),
             api_servers: None,
+            ingress_ports: BTreeSet::new(),
             interfaces: BTreeSet::new(),
             interfaces_read_at: None,
             watched: BTreeMap::new(),
@@ -114,13 +124,18 @@ impl PortProtector {
             self.interfaces_read_at = Some(now);
         }
 
+        let claimed = ingress_ports::claimed_ports(cache);
+        is_stale |= claimed != self.ingress_ports;
+        self.ingress_ports = claimed;
+
         let api_servers = cache.get::<EndpointSlice>("default", "kubernetes");
         if !is_stale && api_servers.as_deref() == self.api_servers.as_ref() {
             return Ok(Change::None);
         }
         self.api_servers = api_servers.as_deref().cloned();
 
-        let protected = self.compute(&cache.list::<Node>());
+        let mut protected = self.compute(&cache.list::<Node>());
+        protected.ingress = ingress_ports::claimed_sockets(cache);
         let port_numbers = protected.port_numbers();
         let change = if port_numbers != self.port_numbers {
             Change::Ports
@@ -163,11 +178,13 @@ impl PortProtector {
         let previous = self.watched.remove(key).flatten();
         let Some(object) = object.filter(|_| conflicts.depends_on_addresses) else { return };
 
-        let ports = conflicts.rejected;
+        let Conflicts { rejected: ports, has_ingress_port, .. } = conflicts;
         let mut report = previous.filter(|old| old.object.uid == object.uid && old.ports == ports);
         if report.is_none() && !ports.is_empty() {
             let now = self.clock.monotonic();
-            report.insert(Report { object, ports, recorded_at: now }).record(&self.events, now);
+            report
+                .insert(Report { object, ports, has_ingress_port, recorded_at: now })
+                .record(&self.events, now);
         }
         self.watched.insert(key.clone(), report);
     }

@@ -84,6 +84,8 @@ pub(crate) struct ProtectedPorts {
     pub(crate) listeners: BTreeSet<SocketAddr>,
     /// Where the node-local DNS server listens. Port 53 of that address is protected too.
     pub(crate) dns: Option<SocketAddr>,
+    /// The TCP ports that the Ingress controller has claimed, on the control-plane addresses.
+    pub(crate) ingress: BTreeSet<SocketAddr>,
 }
 
 /// What [`ProtectedPorts::filter`] found in a model.
@@ -91,6 +93,8 @@ pub(crate) struct ProtectedPorts {
 pub(crate) struct Conflicts {
     /// Ports that were removed from at least one address.
     pub(crate) rejected: BTreeSet<Port>,
+    /// Whether the Ingress controller has one of the `rejected` ports.
+    pub(crate) has_ingress_port: bool,
     /// Whether the model uses a protected port number, so that a new host address can matter.
     pub(crate) depends_on_addresses: bool,
 }
@@ -98,7 +102,8 @@ pub(crate) struct Conflicts {
 impl ProtectedPorts {
     /// Returns every port number that is protected on some address.
     pub(crate) fn port_numbers(&self) -> BTreeSet<u16> {
-        let listeners = self.listeners.iter().chain(&self.dns).map(SocketAddr::port);
+        let listeners =
+            self.listeners.iter().chain(&self.ingress).chain(&self.dns).map(SocketAddr::port);
         let redirected = self.dns.map(|_| DNS_PORT);
         self.ports.iter().map(|port| port.number).chain(listeners).chain(redirected).collect()
     }
@@ -126,8 +131,12 @@ impl ProtectedPorts {
                 }
                 Some(address) => self.protects(address, port),
             };
-            conflicts.rejected.extend(is_protected.then_some(port));
-            !is_protected
+            let is_ingress_port = self.is_ingress_port(address, port);
+            conflicts.has_ingress_port |= is_ingress_port;
+
+            let is_rejected = is_protected || is_ingress_port;
+            conflicts.rejected.extend(is_rejected.then_some(port));
+            !is_rejected
         };
 
         model.frontends.retain(|frontend, backend| match *frontend {
@@ -140,6 +149,17 @@ impl ProtectedPorts {
             }
         });
         model.health_checks.retain(|number, _| allows(None, Port::tcp(*number), false));
+    }
+
+    /// Returns whether the Ingress controller has `port` on `address`, or for `None` on this host.
+    fn is_ingress_port(&self, address: Option<IpAddr>, port: Port) -> bool {
+        let is_claimed = |ip: &IpAddr| self.ingress.contains(&SocketAddr::new(*ip, port.number));
+
+        port.protocol == Protocol::Tcp
+            && match address.filter(|address| !address.is_unspecified()) {
+                Some(address) => is_claimed(&address.to_canonical()),
+                None => self.local.iter().any(is_claimed),
+            }
     }
 
     /// Returns whether `port` is protected on `address`.
@@ -191,6 +211,7 @@ mod tests {
             local: parse_all(&["10.0.0.1", "fd00::1"]),
             listeners: parse_all(&["10.0.0.1:11250", "192.0.2.50:443"]),
             dns: "10.96.0.10:10053".parse().ok(),
+            ingress: parse_all(&["10.0.0.1:8088"]),
         }
     }
 
@@ -282,6 +303,28 @@ mod tests {
         assert_eq!("2222".parse::<Port>().unwrap().to_string(), "2222/TCP");
         for text in ["", "0", "ssh", "70000/tcp", "22/icmp"] {
             assert!(text.parse::<Port>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn ingress_port_is_protected_only_on_its_addresses() {
+        let address =
+            |last: u8, protocol| Frontend::Address(Ipv4Addr::new(10, 0, 0, last), protocol, 8088);
+
+        for (frontend, host_port, expected) in [
+            (address(1, Protocol::Tcp), false, 1),
+            (address(1, Protocol::Udp), false, 0),
+            (address(2, Protocol::Tcp), false, 0),
+            (Frontend::NodePort(Protocol::Tcp, 8088), true, 1),
+        ] {
+            let mut model = ServiceModel::<Ipv4Addr>::default();
+            let backend = crate::model::Backend {
+                host_port,
+                masquerade: crate::model::Masquerade::Always,
+                ..Default::default()
+            };
+            model.frontends.insert(frontend, backend);
+            assert_eq!(removed(model), expected, "{frontend:?}");
         }
     }
 }

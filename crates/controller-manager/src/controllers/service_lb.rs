@@ -2,15 +2,17 @@
 //!
 //! With address pools, it allocates an IP per family, which the proxies announce. Without pools, it
 //! publishes the node IPs, and each node forwards the Service's ports. Two Services then cannot
-//! share a port, so the later one waits. Services with another `loadBalancerClass` are ignored.
+//! share a port, so the later one waits, and the same holds for the ports of the Ingress
+//! controller. Services with another `loadBalancerClass` are ignored.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use client::{Action, Cache, Controller, Key, Plan, Trigger, ingress_ports};
 use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeAddress, Service};
@@ -25,6 +27,9 @@ const EXCLUDE_FROM_LB_LABEL: &str = "node.kubernetes.io/exclude-from-external-lo
 /// The `loadBalancerClass` that this controller implements.
 const LOAD_BALANCER_CLASS: &str = "ironclad.io/pool";
 
+/// How often a lasting problem is reported again. Events expire after an hour.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30 * 60);
+
 /// Maintains `status.loadBalancer` of LoadBalancer Services.
 #[derive(Debug)]
 pub struct ServiceLbController;
@@ -34,11 +39,11 @@ pub struct ServiceLbController;
 pub struct ServiceLbState {
     service: Arc<Service>,
     addresses: BTreeSet<String>,
-    /// The reason that no address could be allocated.
+    /// The reason that the Service lacks some or all addresses.
     allocation_error: Option<AllocationError>,
 }
 
-/// Why a Service gets no address from the pools. The message goes into an event.
+/// Why a Service does not get an address. The message goes into an event.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum AllocationError {
     #[error("{0} is in no pool")]
@@ -53,6 +58,13 @@ enum AllocationError {
     NoPoolForFamilies,
     #[error("there are no pools")]
     NoPools,
+    #[error("another Service had one of its ports on the node addresses first")]
+    PortInUse,
+    #[error(
+        "Port {0}/TCP is not forwarded on control-plane hosts, because the Ingress controller had \
+         it first. Use another port or an address pool (see docs/operations/load-balancers.md)."
+    )]
+    IngressPort(u16),
 }
 
 /// The address pools for LoadBalancer Services.
@@ -205,6 +217,28 @@ fn has_port_conflict(service: &Service, others: &[Arc<Service>]) -> bool {
     })
 }
 
+/// Removes the addresses on which one of the Service's ports is `claimed` by the Ingress controller.
+fn remove_claimed_addresses(
+    service: &Service,
+    addresses: &mut BTreeSet<String>,
+    claimed: &BTreeSet<SocketAddr>,
+) -> Option<AllocationError> {
+    let has_port = |number: u16| {
+        let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+        ports.any(|port| {
+            port.port == i32::from(number) && matches!(port.protocol.as_deref(), None | Some("TCP"))
+        })
+    };
+
+    let mut error = None;
+    for socket in claimed.iter().filter(|socket| has_port(socket.port())) {
+        if addresses.remove(&socket.ip().to_string()) {
+            error = Some(AllocationError::IngressPort(socket.port()));
+        }
+    }
+    error
+}
+
 /// Allocates one address for each of the Service's IP families that has a pool.
 fn allocate_from_pools(
     service: &Service,
@@ -313,6 +347,15 @@ impl Controller for ServiceLbController {
             if unchanged { Vec::new() } else { managed_services(cache) }
         }),
         Trigger::keys("EndpointSlice", |cache, changed| {
+            // These two slices determine where the Ingress controller has claimed ports.
+            let id = (changed.key.namespace.as_str(), changed.key.name.as_str());
+            if matches!(
+                id,
+                (ingress_ports::NAMESPACE, ingress_ports::NAME) | ("default", "kubernetes")
+            ) {
+                return managed_services(cache);
+            }
+
             let slice = changed.latest_as::<EndpointSlice>();
             let labels = slice.and_then(|slice| slice.metadata.labels.clone()).unwrap_or_default();
             let name = labels.get("kubernetes.io/service-name");
@@ -341,7 +384,9 @@ impl Controller for ServiceLbController {
                 Err(reason) => allocation_error = Some(reason),
             },
             None if class.is_some() => allocation_error = Some(AllocationError::NoPools),
-            None if has_port_conflict(&service, &cache.list()) => {}
+            None if has_port_conflict(&service, &cache.list()) => {
+                allocation_error = Some(AllocationError::PortInUse);
+            }
             None => {
                 let with_pods = is_traffic_policy_local(&service).then(|| {
                     let service = format!("{}/{}", key.namespace, key.name);
@@ -355,6 +400,9 @@ impl Controller for ServiceLbController {
 
                 let families = ip_families(&service);
                 addresses = self::node_ips(&cache.list(), with_pods.as_ref(), &families);
+
+                let claimed = ingress_ports::claimed_sockets(cache);
+                allocation_error = remove_claimed_addresses(&service, &mut addresses, &claimed);
             }
         }
 
@@ -363,9 +411,13 @@ impl Controller for ServiceLbController {
 
     fn reconcile(state: &ServiceLbState, _: Timestamp) -> Plan {
         let mut plan = Plan::new();
-        if let Some(reason) = &state.allocation_error {
-            let reason = format!("No address for a load balancer: {reason}");
-            plan = plan.push(Action::event(&*state.service, "Warning", "AllocationFailed", reason));
+        if let Some(error) = &state.allocation_error {
+            let (reason, message) = match error {
+                AllocationError::IngressPort(_) => ("HostPortConflict", error.to_string()),
+                _ => ("AllocationFailed", format!("No address for a load balancer: {error}")),
+            };
+            let event = Action::event(&*state.service, "Warning", reason, message);
+            plan = plan.push(event).requeue_after(REPORT_INTERVAL);
         }
 
         // A Service with another class belongs to another controller.
@@ -443,6 +495,35 @@ mod tests {
 
         let all = [a.clone(), Arc::new(previous)];
         assert_eq!([&all[0], &all[1]].map(|s| has_port_conflict(s, &all)), [true, false]);
+    }
+
+    #[test]
+    fn service_gets_no_address_on_which_the_ingress_controller_has_its_port() {
+        let slices = json!([
+            {"metadata": {"namespace": "default", "name": "kubernetes"}, "endpoints": [{"addresses": ["10.0.0.1"]}]},
+            {"metadata": {"namespace": "kube-system", "name": "ironclad-ingress"}, "ports": [{"port": 80}]},
+        ]);
+        let nodes = ["1", "2"].map(|name| Node::clone(&node(name, "True", json!({}))));
+        let services = [
+            service("web", json!({"ipFamilies": ["IPv4", "IPv6"]})),
+            service("udp", json!({"ports": [{"port": 80, "protocol": "UDP"}]})),
+        ];
+        let cache = Cache::fake()
+            .with_objects::<EndpointSlice>(
+                client::InformerSpec::all(),
+                serde_json::from_value(slices).unwrap(),
+            )
+            .with_objects::<Node>(client::InformerSpec::all(), nodes.into())
+            .with_objects::<Service>(
+                client::InformerSpec::all(),
+                services.map(Arc::unwrap_or_clone).into(),
+            );
+        let observe =
+            |name: &str| ServiceLbController::observe(&cache, &Key::new("ns", name)).unwrap();
+
+        assert_eq!(Vec::from_iter(observe("web").addresses), ["10.0.0.2", "2001:db8::2"]);
+        assert_eq!(observe("web").allocation_error, Some(AllocationError::IngressPort(80)));
+        assert_eq!(Vec::from_iter(observe("udp").addresses), ["10.0.0.1", "10.0.0.2"]);
     }
 
     #[test]

@@ -1,8 +1,9 @@
-//! Assesses Ingresses: their class, backends and TLS Secrets.
+//! Assesses Ingresses: their class, annotations, ports, backends and TLS Secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{Node, Secret, Service, ServiceSpec};
+use component_helpers::ingress_annotations::UnsupportedAnnotations;
+use k8s_openapi::api::core::v1::{Node, Secret, Service, ServiceSpec, ServiceStatus};
 use k8s_openapi::api::networking::v1::{
     IngressClass, IngressServiceBackend, IngressSpec, IngressStatus,
 };
@@ -13,12 +14,14 @@ use serde_json::json;
 use super::{missing, network_policy, service};
 use crate::cluster::{Cluster, Lookup};
 use crate::command;
-use crate::finding::{Assessment, Finding, Health};
+use crate::finding::{Assessment, EvidenceSource, Finding, Health};
 use crate::object::{GroupKind, Object, ObjectRef};
 use crate::text;
 
 /// The IngressClass of the built-in controller.
 const BUILT_IN_CLASS: &str = "ironclad";
+const BUILT_IN_CONTROLLER: &str = "ironclad.io/ingress";
+const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 /// How long an Ingress may lack an address before it needs attention.
 const ADDRESS_GRACE_SECONDS: i64 = 60;
@@ -55,7 +58,19 @@ pub(super) fn assess(cluster: &Cluster, ingress: &Object) -> Assessment {
 
     findings.extend(controller_warning(cluster, ingress, &spec));
 
-    if let Some(unserved) = check_controller(cluster, ingress, &spec) {
+    let annotations: BTreeMap<String, String> = ingress.field(&["metadata", "annotations"]);
+    let unsupported = UnsupportedAnnotations::find(Some(&annotations));
+    if is_built_in(cluster, ingress, &spec) {
+        findings.extend(ignored_annotations(&ingress.reference, &unsupported.ignored));
+
+        let denied = access_control(&ingress.reference, &unsupported.access_control);
+        if let Some(unserved) = denied.or_else(|| taken_port(cluster, ingress)) {
+            findings.push(unserved);
+            return Assessment::new("is not served", findings);
+        }
+    }
+
+    if let Some(unserved) = check_controller(cluster, ingress, &spec, &unsupported) {
         findings.push(unserved);
         return Assessment::new("has no address", findings);
     }
@@ -65,6 +80,83 @@ pub(super) fn assess(cluster: &Cluster, ingress: &Object) -> Assessment {
     let floor = if working < routes.len() { Health::Unknown } else { Health::Healthy };
     let ceiling = if working > 0 { Health::Degraded } else { Health::Failing };
     Assessment::new(summary, findings).at_least(floor).at_most(ceiling)
+}
+
+/// Returns the class that an Ingress asks for. The deprecated annotation wins over the field.
+fn requested_class(ingress: &Object, spec: &IngressSpec) -> Option<ObjectRef> {
+    let name = ingress.annotation(CLASS_ANNOTATION).or(spec.ingress_class_name.clone())?;
+    Some(ObjectRef::new::<IngressClass>("", &name))
+}
+
+/// Returns whether an Ingress belongs to the built-in controller.
+fn is_built_in(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -> bool {
+    let Some(class) = requested_class(ingress, spec) else { return true };
+    let classes = cluster.list_if_allowed(&class.kind, "");
+
+    match classes.iter().find(|other| other.reference == class) {
+        Some(class) => class.field::<String>(&["spec", "controller"]) == BUILT_IN_CONTROLLER,
+        None => class.name == BUILT_IN_CLASS,
+    }
+}
+
+/// Offers no command that removes the annotations, because that would publish the site.
+fn access_control(ingress: &ObjectRef, keys: &[&str]) -> Option<Finding> {
+    (!keys.is_empty()).then(|| {
+        let cause = format!(
+            "The built-in ingress controller denies all requests for {ingress}, because it does \
+             not implement the access control in {}.",
+            text::list(keys)
+        );
+        Finding::new("AccessControlUnsupported", ingress, cause)
+            .advice(
+                "Install a controller that implements it, and set ingressClassName to its class",
+            )
+            .advice(
+                "Make the application check access itself, and only then remove the annotations",
+            )
+    })
+}
+
+fn ignored_annotations(ingress: &ObjectRef, keys: &[&str]) -> Option<Finding> {
+    (!keys.is_empty()).then(|| {
+        let cause =
+            format!("The built-in ingress controller ignores {} on {ingress}.", text::list(keys));
+        Finding::new("AnnotationsIgnored", ingress, cause)
+            .degraded()
+            .advice("If the application needs them, use the class of a controller that has them")
+            .fix("Otherwise remove them", command::kubectl("edit", ingress))
+    })
+}
+
+/// Reports a port that a Service or a pod had first, unless the controller has claimed it since.
+fn taken_port(cluster: &Cluster, ingress: &Object) -> Option<Finding> {
+    let mut events = cluster.events(ingress).into_iter().filter(|it| it.reason == "PortTaken");
+    let (port, event) = events.find_map(|event| {
+        let port: i32 = text::between(&event.message, "Port ", " ")?.parse().ok()?;
+        let claimed = service::ingress_ports(cluster).unwrap_or_default();
+        (!claimed.contains(&port)).then_some((port, event))
+    })?;
+
+    let services = cluster.list_if_allowed(&GroupKind::of::<Service>(), "");
+    let holders = services.iter().filter(|service| {
+        let spec: ServiceSpec = service.spec();
+        let assigned = service.status::<ServiceStatus>().load_balancer.and_then(|lb| lb.ingress);
+        spec.ports.iter().flatten().any(|it| it.port == port)
+            && (assigned.is_some() || spec.external_ips.is_some())
+    });
+    let holders =
+        holders.map(|it| format!("{} in {} uses port {port}", it.reference, it.namespace()));
+
+    let cause = format!(
+        "A Service or a hostPort had port {port} before the built-in ingress controller, and gets \
+         its traffic."
+    );
+    let finding = Finding::new("PortTaken", &ingress.reference, cause)
+        .events([event])
+        .evidence(EvidenceSource::Spec, holders)
+        .advice("If that is another ingress controller, set ingressClassName to its class")
+        .advice("Give it another port or an address pool; see docs/operations/ingress.md");
+    Some(finding)
 }
 
 fn routes(spec: &IngressSpec) -> Vec<Route<'_>> {
@@ -210,7 +302,12 @@ fn check_secret(cluster: &Cluster, secret: &ObjectRef) -> Option<Finding> {
 }
 
 /// Explains an Ingress for which no controller has published an address.
-fn check_controller(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -> Option<Finding> {
+fn check_controller(
+    cluster: &Cluster,
+    ingress: &Object,
+    spec: &IngressSpec,
+    unsupported: &UnsupportedAnnotations,
+) -> Option<Finding> {
     let this = &ingress.reference;
     let addresses = ingress.status::<IngressStatus>().load_balancer.and_then(|lb| lb.ingress);
     if addresses.is_some_and(|addresses| !addresses.is_empty()) {
@@ -218,12 +315,10 @@ fn check_controller(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -> 
     }
 
     let use_builtin = json!({
-        "metadata": {"annotations": {"kubernetes.io/ingress.class": null}},
+        "metadata": {"annotations": {CLASS_ANNOTATION: null}},
         "spec": {"ingressClassName": BUILT_IN_CLASS},
     });
-    let name =
-        ingress.annotation("kubernetes.io/ingress.class").or(spec.ingress_class_name.clone());
-    let class = name.map(|name| ObjectRef::new::<IngressClass>("", &name));
+    let class = requested_class(ingress, spec);
 
     let finding = match &class {
         Some(class) if cluster.get(class).is_missing() => missing::not_found(cluster, class),
@@ -237,6 +332,18 @@ fn check_controller(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -> 
     };
 
     Some(match class {
+        Some(class)
+            if class.name != BUILT_IN_CLASS
+                && *unsupported != UnsupportedAnnotations::default() =>
+        {
+            let keys = unsupported.access_control.iter().chain(&unsupported.ignored);
+            finding
+                .spec(format!(
+                    "The built-in ingress controller does not implement {}",
+                    text::list(keys)
+                ))
+                .advice(format!("Install the controller for {class}"))
+        }
         Some(class) if class.name != BUILT_IN_CLASS => finding
             .fix("Use the built-in ingress controller", command::patch(this, &use_builtin))
             .advice(format!("Install the controller for {class}")),

@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
 use super::{missing, template};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Lookup};
 use crate::command;
 use crate::finding::{Assessment, Finding, Health};
 use crate::object::{GroupKind, Labels, Object, ObjectRef, has_labels};
@@ -60,7 +60,9 @@ pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
     let checked = 0..ports.len().min(MAX_COMPARED);
     let pods = pods.unwrap_or_default();
     findings.extend(checked.filter_map(|index| check_target_port(service, ports, index, &pods)));
-    if spec.type_.as_deref() == Some("LoadBalancer") {
+    if let Some(conflict) = ingress_port_conflict(cluster, service, &spec) {
+        findings.push(conflict);
+    } else if spec.type_.as_deref() == Some("LoadBalancer") {
         findings.extend(missing_address(cluster, service, &spec));
     }
 
@@ -404,6 +406,49 @@ pub(crate) fn unknown_port(service: &Object, wanted: &str) -> (Finding, Option<i
         target(port) == wanted || text::near_miss(wanted, port.name.as_deref()).is_some()
     };
     (finding, ports.iter().find(is_similar).or(ports.first()).map(|port| port.port))
+}
+
+/// Returns the ports that the built-in ingress controller has claimed, if they can be read.
+pub(super) fn ingress_ports(cluster: &Cluster) -> Option<Vec<i32>> {
+    match cluster.get(&ObjectRef::new::<EndpointSlice>("kube-system", "ironclad-ingress")) {
+        Lookup::Unreadable => None,
+        Lookup::Missing => Some(Vec::new()),
+        Lookup::Found(claim) => {
+            let ports = claim.field::<EndpointSlice>(&[]).ports;
+            Some(ports.into_iter().flatten().filter_map(|port| port.port).collect())
+        }
+    }
+}
+
+/// Reports a port that is not forwarded because the built-in ingress controller had it first.
+fn ingress_port_conflict(
+    cluster: &Cluster,
+    service: &Object,
+    spec: &ServiceSpec,
+) -> Option<Finding> {
+    if spec.type_.as_deref() != Some("LoadBalancer") && spec.external_ips.is_none() {
+        return None;
+    }
+
+    let event = cluster.last_event(service, &["HostPortConflict"]);
+    let event = event.filter(|event| event.message.contains("Ingress controller"))?;
+    let claimed = ingress_ports(cluster);
+    let port = spec.ports.iter().flatten().map(|port| port.port).find(|port| {
+        event.message.contains(&format!(" {port}/TCP"))
+            && claimed.as_ref().is_none_or(|claimed| claimed.contains(port))
+    })?;
+
+    let this = &service.reference;
+    let cause = format!(
+        "{this} does not get port {port} of the control-plane hosts, because the built-in ingress \
+         controller had it first."
+    );
+    let finding = Finding::new("HostPortConflict", this, cause)
+        .degraded()
+        .events([event])
+        .advice("Publish the Service through an Ingress")
+        .advice("Use another port, or add an address pool; see docs/operations/load-balancers.md");
+    Some(finding)
 }
 
 fn missing_address(cluster: &Cluster, service: &Object, spec: &ServiceSpec) -> Option<Finding> {
