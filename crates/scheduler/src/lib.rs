@@ -9,8 +9,8 @@
 //! `algorithm` runs them for one pod, and `dra` allocates devices.
 //!
 //! `schedule_one` is the I/O loop: it pops pods from the scheduling queue, binds them in batches,
-//! and reports scheduling failures. `explain` tells users why a pod is pending. Profiles are read
-//! from a `KubeSchedulerConfiguration` file.
+//! which `binding_queue` forms, and reports scheduling failures. `explain` tells users why a pod is
+//! pending. Profiles are read from a `KubeSchedulerConfiguration` file.
 
 use anyhow::Context as _;
 use client::Client;
@@ -21,6 +21,7 @@ use secure_serving::SecureServing;
 use tokio_util::sync::CancellationToken;
 
 pub mod algorithm;
+mod binding_queue;
 pub mod cache;
 pub mod config;
 pub mod dra;

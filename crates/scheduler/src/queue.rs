@@ -6,6 +6,7 @@
 //! Upstream: `pkg/scheduler/backend/queue`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::time::Duration;
 
 use client::Key;
@@ -74,6 +75,8 @@ struct QueuedPod {
     /// The number of failed attempts that the backoff is based on.
     attempts: u32,
     last_attempt: Attempt,
+    /// The number of events that the queue had seen when the pod was last popped.
+    events_before_pop: u64,
     state: QueueState,
     /// The namespace and name of the pod's group.
     group: Option<Key>,
@@ -110,9 +113,11 @@ pub struct SchedulingQueue {
     /// The unschedulable pods, keyed by the plugins that rejected them.
     unschedulable: BTreeMap<PluginSet, BTreeSet<Key>>,
     groups: BTreeMap<Key, BTreeSet<Key>>,
-    /// The plugins affected by events since the last pop. An in-flight pod that they reject may
-    /// have missed such an event.
-    in_flight_events: PluginSet,
+    /// The pods whose binding cycle has not ended. They are not popped, even after an update.
+    binding: BTreeSet<Key>,
+    event_count: u64,
+    /// The number of the last event that affected each set of plugins.
+    last_events: BTreeMap<PluginSet, u64>,
     backoff: Backoff,
 }
 
@@ -138,7 +143,14 @@ impl SchedulingQueue {
         self.active.insert(sort_key.clone());
         self.pods.insert(
             key.clone(),
-            QueuedPod { sort_key, attempts, last_attempt, state: QueueState::Active, group },
+            QueuedPod {
+                sort_key,
+                attempts,
+                last_attempt,
+                events_before_pop: self.event_count,
+                state: QueueState::Active,
+                group,
+            },
         );
     }
 
@@ -152,7 +164,11 @@ impl SchedulingQueue {
     /// Returns whether the pod is queued and not in flight.
     #[must_use]
     pub fn is_idle(&self, key: &Key) -> bool {
-        self.pods.get(key).is_some_and(|queued| queued.state != QueueState::InFlight)
+        self.pods.get(key).is_some_and(|queued| match queued.state {
+            QueueState::InFlight => false,
+            QueueState::Active => !self.binding.contains(key),
+            QueueState::Backoff(_) | QueueState::Unschedulable(..) => true,
+        })
     }
 
     /// Returns the attempt that began when the pod was last popped.
@@ -224,11 +240,13 @@ impl SchedulingQueue {
             self.set_state(&key, QueueState::Active);
         }
 
-        self.in_flight_events = PluginSet::default();
         let mut popped = Vec::new();
+        let mut cursor = None;
         while popped.len() < max_pods
-            && let Some(SortKey { key, .. }) = self.active.first().cloned()
+            && let Some(next) = self.next_ready(cursor.as_ref()).cloned()
         {
+            let key = next.key.clone();
+            cursor = Some(next);
             let group = self.pods.get(&key).and_then(|w| w.group.as_ref());
             let members = group.and_then(|group| self.groups.get(group)).cloned();
             for key in members.unwrap_or_else(|| BTreeSet::from([key])) {
@@ -241,8 +259,45 @@ impl SchedulingQueue {
         popped
     }
 
+    /// Returns the first active pod behind `after`, unless it or a member of its group is binding.
+    fn next_ready(&self, after: Option<&SortKey>) -> Option<&SortKey> {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.active.range::<SortKey, _>((start, Bound::Unbounded)).find(|candidate| {
+            let group = self.pods.get(&candidate.key).and_then(|queued| queued.group.as_ref());
+            let members = group.and_then(|group| self.groups.get(group));
+            !self.binding.contains(&candidate.key)
+                && members.is_none_or(|members| members.is_disjoint(&self.binding))
+        })
+    }
+
+    /// Keeps popped pods from being popped again until [`Self::finish_binding`].
+    pub fn start_binding<'a>(&mut self, keys: impl IntoIterator<Item = &'a Key>) {
+        self.binding.extend(keys.into_iter().cloned());
+    }
+
+    /// Records that the binding cycles of these pods have ended.
+    pub fn finish_binding(&mut self, keys: &[Key]) {
+        for key in keys {
+            self.binding.remove(key);
+        }
+    }
+
+    /// Returns whether a pod was updated, or an event affected `plugins`, since it was popped.
+    fn has_missed_event(&self, key: &Key, plugins: PluginSet) -> bool {
+        let Some(queued) = self.pods.get(key) else { return false };
+        let is_missed = |(affected, number): (&PluginSet, &u64)| {
+            *number > queued.events_before_pop && plugins.intersects(*affected)
+        };
+
+        (queued.state == QueueState::Active && self.binding.contains(key))
+            || self.last_events.iter().any(is_missed)
+    }
+
     fn start_attempt(&mut self, key: &Key, now: Duration) {
-        let Some(QueuedPod { last_attempt, .. }) = self.pods.get_mut(key) else { return };
+        let Some(QueuedPod { last_attempt, events_before_pop, .. }) = self.pods.get_mut(key) else {
+            return;
+        };
+        *events_before_pop = self.event_count;
         if last_attempt.number == 0 {
             last_attempt.first_started = now;
         }
@@ -253,7 +308,7 @@ impl SchedulingQueue {
 
     /// Marks a pod as unschedulable after `plugins` rejected it at `now`.
     pub fn add_unschedulable(&mut self, key: &Key, now: Duration, plugins: PluginSet) {
-        if plugins.intersects(self.in_flight_events) {
+        if self.has_missed_event(key, plugins) {
             return self.add_backoff(key, now);
         }
         if let Some(queued) = self.pods.get_mut(key) {
@@ -269,7 +324,7 @@ impl SchedulingQueue {
         let Some(queued) = self.pods.get_mut(key) else { return };
         queued.attempts = 0;
 
-        let event_arrived = plugins.intersects(self.in_flight_events);
+        let event_arrived = self.has_missed_event(key, plugins);
         self.set_state(
             key,
             if event_arrived {
@@ -291,7 +346,9 @@ impl SchedulingQueue {
     /// Moves the pods that any of the `affected` plugins rejected into backoff, measured from the
     /// time of rejection. Upstream: `MoveAllToActiveOrBackoffQueue`.
     pub fn move_on_event(&mut self, affected: PluginSet) {
-        self.in_flight_events = self.in_flight_events.union(affected);
+        self.event_count += 1;
+        self.last_events.insert(affected, self.event_count);
+
         let matching =
             self.unschedulable.iter().filter(|(plugins, _)| plugins.intersects(affected));
 
@@ -311,7 +368,7 @@ impl SchedulingQueue {
     /// waiting.
     #[must_use]
     pub fn next_due(&self) -> Option<Duration> {
-        if self.active.is_empty() {
+        if self.next_ready(None).is_none() {
             self.due.first().map(|(due_at, _)| *due_at)
         } else {
             Some(Duration::ZERO)
@@ -428,5 +485,34 @@ mod tests {
         queue.remove(&key("p"));
         assert!(queue.pop_batch(1000 * SECOND, 10).is_empty());
         assert_eq!(queue.next_due(), None);
+    }
+
+    #[test]
+    fn pod_and_its_group_are_not_popped_during_its_binding_cycle() {
+        let mut queue = SchedulingQueue::default();
+        queue.add(&key("a"), 0, 1, Some(key("g")));
+        queue.add(&key("p"), 0, 2, None);
+        let binding = queue.pop_batch(SECOND, 10);
+        queue.start_binding(&binding);
+
+        queue.add(&key("p"), 0, 2, None);
+        queue.add(&key("b"), 0, 3, Some(key("g")));
+        queue.add(&key("other"), 0, 4, None);
+        assert_eq!(queue.pop_batch(SECOND, 10), [key("other")]);
+        assert_eq!(queue.next_due(), None);
+
+        queue.finish_binding(&binding);
+        assert_eq!(queue.pop_batch(SECOND, 10), [key("p"), key("a"), key("b")]);
+    }
+
+    #[test]
+    fn event_during_binding_cycle_is_not_missed_after_another_pop() {
+        let mut queue = SchedulingQueue::default();
+        queue.add(&key("p"), 0, 1, None);
+        queue.pop_batch(SECOND, 10);
+        queue.move_on_event(FIT);
+        queue.pop_batch(SECOND, 10);
+        queue.wait_for_event(&key("p"), SECOND, FIT);
+        assert_eq!(queue.pop_batch(SECOND, 10), [key("p")]);
     }
 }

@@ -1,8 +1,8 @@
 //! The scheduling loop and binding cycle: all of the scheduler's writes to the API server.
 //!
-//! The loop pops a batch of pods, runs the scheduling cycle for each, and then concurrently binds
-//! the successes and reports the failures. This module holds the I/O of the DefaultBinder,
-//! VolumeBinding, DynamicResources and DefaultPreemption plugins.
+//! The loop pops a batch of pods, runs the scheduling cycle for each, and hands the results to the
+//! binding cycles, which bind the successes and report the failures meanwhile. This module holds
+//! the I/O of the DefaultBinder, VolumeBinding, DynamicResources and DefaultPreemption plugins.
 //!
 //! Upstream: `pkg/scheduler/schedule_one.go`.
 
@@ -14,17 +14,20 @@ use client::client::{DeleteOptions, Patch, status_patch};
 use client::plan::{controller_ref, object_reference};
 use client::{Cache, Client, Key, Kind, Recorder};
 use daemon::Context;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use wire::apiserver as pb;
 
 use crate::algorithm::{FitError, ScheduleResult};
+use crate::binding_queue::{Batch, BindingQueue, SLOW_BATCH};
 use crate::cache::{
     LeaderCache, ScheduledPod, SchedulerCache, is_group_member, scheduling_cycle_span,
     split_by_group,
@@ -45,7 +48,7 @@ use crate::plugins::dynamic_resources::{
 use crate::plugins::volume_binding::BindingAction;
 use crate::queue::{Attempt, SchedulingQueue};
 
-/// Maximum number of pods scheduled and bound per iteration.
+/// Maximum number of pods scheduled per iteration.
 const MAX_BATCH_SIZE: usize = 500;
 
 /// Maximum time the loop sleeps while the queue has nothing ready.
@@ -173,15 +176,30 @@ pub(crate) async fn run(
     leader_cache.publish(&shared.state);
     tracing::info!("scheduler started");
 
-    while !leading.is_cancelled() {
-        let now = ctx.clock.monotonic();
+    // The channel holds each pending pod at most once.
+    let (sender, receiver) = mpsc::unbounded_channel();
+    tokio::select! {
+        () = leading.cancelled() => {}
+        () = scheduling_loop(&client, &cache, &shared, sender) => {}
+        () = binding_loop(&client, &cache, &shared, receiver) => {}
+    }
+}
+
+/// Schedules the pods that are ready, and sends the results to the binding loop.
+async fn scheduling_loop(
+    client: &Client,
+    cache: &Cache,
+    shared: &SchedulerHandle,
+    binder: mpsc::UnboundedSender<Vec<ScheduledPod>>,
+) {
+    loop {
+        let now = shared.ctx.clock.monotonic();
         let keys = shared.state.lock().queue.pop_batch(now, MAX_BATCH_SIZE);
         if keys.is_empty() {
             let due = shared.state.lock().queue.next_due();
             let wait =
                 due.map_or(MAX_IDLE_SLEEP, |due_at| due_at.saturating_sub(now)).min(MAX_IDLE_SLEEP);
             tokio::select! {
-                () = leading.cancelled() => return,
                 () = shared.wakeup.notified() => {}
                 () = tokio::time::sleep(wait.max(Duration::from_millis(1))) => {}
             }
@@ -189,8 +207,47 @@ pub(crate) async fn run(
             continue;
         }
 
-        let results = schedule_batch(&client, &cache, &shared, &keys).await;
-        run_binding_cycles(&client, &cache, &shared, results).await;
+        let results = schedule_batch(client, cache, shared, &keys).await;
+        shared.state.lock().queue.start_binding(results.iter().map(|it| &it.pod_info.key));
+        if binder.send(results).is_err() {
+            return;
+        }
+
+        // The binding loop runs in the same task.
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Runs the binding cycles of the pods that the scheduling loop sends, concurrently.
+async fn binding_loop(
+    client: &Client,
+    cache: &Cache,
+    shared: &SchedulerHandle,
+    mut scheduled: mpsc::UnboundedReceiver<Vec<ScheduledPod>>,
+) {
+    let mut batches = BindingQueue::<ScheduledPod>::new();
+    let mut running = FuturesUnordered::new();
+
+    loop {
+        while let Some(Batch { namespace, pods }) = batches.pop(shared.ctx.clock.monotonic()) {
+            running.push(async move {
+                let keys: Vec<Key> = pods.iter().map(|it| it.pod_info.key.clone()).collect();
+                run_binding_cycles(client, cache, shared, pods).await;
+                shared.update_state(|state| state.queue.finish_binding(&keys));
+                (namespace, keys.len())
+            });
+        }
+
+        tokio::select! {
+            Some((namespace, pods)) = running.next() => batches.finish(&namespace, pods),
+            () = tokio::time::sleep(SLOW_BATCH), if batches.has_waiting() => {}
+            results = scheduled.recv() => {
+                let Some(results) = results else { return };
+                for result in results {
+                    batches.push(&result.pod_info.key.namespace.clone(), result);
+                }
+            }
+        }
     }
 }
 

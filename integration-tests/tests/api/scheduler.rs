@@ -13,6 +13,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use integration_tests::{Cluster, SimulatedNodes};
+use k8s_openapi::api::admissionregistration::v1::ValidatingWebhookConfiguration;
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use parking_lot::Mutex;
@@ -53,6 +54,24 @@ async fn node_of(client: &Client, pod: &str) -> String {
     .unwrap()
 }
 
+/// Schedules a pod while a webhook holds the binding of another for longer than `WAIT_TIMEOUT`.
+async fn slow_binding_delays_no_other_pod(client: &Client) {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let webhook = json!({"metadata": {"name": "slow"}, "webhooks": [{
+        "name": "slow.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None",
+        "timeoutSeconds": 30, "clientConfig": {"url": format!("https://{}/", listener.local_addr().unwrap())},
+        "matchConditions": [{"name": "delayed", "expression": "request.name == 'delayed'"}],
+        "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods/binding"]}],
+    }]});
+    let kind = client::client::Kind::of::<ValidatingWebhookConfiguration>();
+    client.create_raw(&kind, "", "", "", webhook.to_string().into()).await.unwrap();
+
+    create_pod(client, "delayed", "0", &json!({})).await;
+    let _call = tokio::time::timeout(WAIT_TIMEOUT, listener.accept()).await.unwrap().unwrap();
+    create_pod(client, "prompt", "0", &json!({})).await;
+    node_of(client, "prompt").await;
+}
+
 #[tokio::test]
 async fn profiles_control_placement_and_decisions_are_explained() {
     let files = tempfile::tempdir().unwrap();
@@ -77,6 +96,7 @@ async fn profiles_control_placement_and_decisions_are_explained() {
     assert_eq!(node_of(&client, "packed-1").await, first);
     create_pod(&client, "spread", "1", &json!({})).await;
     assert_ne!(node_of(&client, "spread").await, first);
+    slow_binding_delays_no_other_pod(&client).await;
     create_pod(&client, "nobody-s", "1", &json!({"schedulerName": "other"})).await;
 
     // The explanation covers both a scheduled pod and an unschedulable one.
