@@ -82,7 +82,9 @@ use registry::Registry;
 use registry::resources::service::ServiceNetwork;
 use storage::Storage;
 use storage::cacher::WatchCache;
-use storage::cacher::reflector::{OnUndecodable, ProgressRequester, run_reflector};
+use storage::cacher::reflector::{
+    OnUndecodable, ProgressRequester, retry_decryption, run_reflector,
+};
 use storage::etcd::Etcd;
 
 impl daemon::Config for Config {
@@ -206,8 +208,8 @@ async fn build_server(
     }
     ctx.health.set_ready("etcd");
 
-    let seats = config.flow_control.seats.get();
-    let flow_controller = Arc::new(FlowController::start(storage.clone(), seats, ctx));
+    let flow_controller =
+        Arc::new(FlowController::start(storage.clone(), &config.flow_control, ctx));
 
     // The REST front end.
     let signer = authenticator.signer.clone();
@@ -235,8 +237,13 @@ async fn build_server(
     let clock = ctx.clock.clone();
     let call_authorizer =
         CallAuthorizer::new(authorizer.clone(), storage.clone(), metrics.clone(), clock.clone());
-    let service =
-        GrpcService { registry, authorizer: Arc::new(call_authorizer), nodes, ctx: ctx.clone() };
+    let service = GrpcService {
+        registry,
+        aggregator: aggregator.clone(),
+        authorizer: Arc::new(call_authorizer),
+        nodes,
+        ctx: ctx.clone(),
+    };
     let grpc = grpc::routes(service, health);
 
     let filters = FilterChain {
@@ -294,8 +301,10 @@ async fn open_storage(config: &Config, store: Channel, ctx: &Context) -> anyhow:
         ctx.clone(),
     );
     ctx.tasks.spawn_critical("watch cache", reflector);
-    let loaded = loaded_rx.await.context("failed to initialize the watch cache")?;
-    loaded.map_err(|error| daemon::PermanentError(error.to_string()))?;
+    loaded_rx.await.context("failed to initialize the watch cache")?;
+    if etcd.encryption.source != encryption::protocol::KeySource::None {
+        ctx.tasks.spawn_loop("decryption retry", retry_decryption(etcd.clone(), cache.clone()));
+    }
 
     Ok(Storage::new(catalog, cache, etcd, progress_requester))
 }

@@ -190,6 +190,8 @@ pub struct Scope {
     pub projection: Vec<String>,
     /// Also return the object's table cells.
     pub cells: bool,
+    /// Start a watch without the objects that the server cannot decode, instead of failing.
+    pub skip_undecodable: bool,
 }
 
 impl Scope {
@@ -307,29 +309,55 @@ impl Client {
     /// # Errors
     /// Any API or transport error.
     pub async fn list_raw(&self, kind: &Kind, scope: &Scope) -> Result<(Vec<pb::Object>, i64)> {
+        self.list_pages(pb::ListRequest {
+            key: kind.key(&scope.namespace, ""),
+            label_selector: scope.labels.clone(),
+            field_selector: scope.fields.clone(),
+            limit: LIST_PAGE_SIZE,
+            projection: scope.projection(),
+            ..Default::default()
+        })
+        .await
+    }
+
+    /// Lists the items that an aggregated API serves at a path that may have a name and a
+    /// subresource, such as `pods/*/METRIC`. `parameters` are added to the query.
+    ///
+    /// # Errors
+    /// Any API or transport error.
+    pub async fn list_aggregated(
+        &self,
+        kind: &Kind,
+        key: &Key,
+        subresource: &str,
+        labels: &str,
+        parameters: &[(&str, &str)],
+    ) -> Result<Vec<pb::Object>> {
+        let request = pb::ListRequest {
+            key: kind.key(&key.namespace, &key.name),
+            subresource: subresource.to_owned(),
+            label_selector: labels.to_owned(),
+            parameters: parameters.iter().map(|&(key, value)| (key.into(), value.into())).collect(),
+            ..Default::default()
+        };
+        Ok(self.list_pages(request).await?.0)
+    }
+
+    /// Sends a list request and follows its continue tokens.
+    async fn list_pages(&self, mut request: pb::ListRequest) -> Result<(Vec<pb::Object>, i64)> {
         let mut objects = Vec::new();
         let mut revision = 0;
-        let mut token = String::new();
 
         loop {
-            let request = pb::ListRequest {
-                key: kind.key(&scope.namespace, ""),
-                label_selector: scope.labels.clone(),
-                field_selector: scope.fields.clone(),
-                limit: LIST_PAGE_SIZE,
-                continue_token: std::mem::take(&mut token),
-                projection: scope.projection(),
-                ..Default::default()
-            };
-
-            let mut stream = call!(self, list, request)?;
+            let mut stream = call!(self, list, request.clone())?;
+            request.continue_token.clear();
             while let Some(chunk) = stream.message().await? {
                 revision = chunk.revision;
                 objects.extend(chunk.items);
-                token = chunk.continue_token;
+                request.continue_token = chunk.continue_token;
             }
 
-            if token.is_empty() {
+            if request.continue_token.is_empty() {
                 return Ok((objects, revision));
             }
         }
@@ -362,6 +390,7 @@ impl Client {
             field_selector: scope.fields.clone(),
             revision,
             projection: scope.projection(),
+            skip_undecodable: scope.skip_undecodable,
         };
 
         // A request deadline would terminate the stream, so none is set.

@@ -15,10 +15,13 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response};
 use integration_tests::apiservers::{ApiServers, RestClient, WatchStream};
-use integration_tests::{binary_path, host};
+use integration_tests::{Cluster, SimulatedNodes, binary_path, host};
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use serde_json::{Value, json};
 use testkit::wait::eventually;
 use tokio_util::sync::CancellationToken;
+
+use crate::api::frontends::{Call, Caller, Frontend};
 
 const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
 const ADMISSION_API_PATH: &str = "/apis/admissionregistration.k8s.io/v1";
@@ -132,6 +135,7 @@ async fn handle_request(request: Request<Incoming>) -> Result<Response<Full<Byte
                 Response::builder().status(302).header("location", "https://example.com");
             return Ok(redirect.body(Full::default()).unwrap());
         }
+        path if path.contains(".metrics.k8s.io/") => return Ok(adapter_response(&head.uri)),
         path => {
             let user = head.headers.get("x-remote-user").map(|user| user.to_str().unwrap());
             let echo = json!({"path": path, "user": user, "proof": head.headers.contains_key("authorization")});
@@ -143,6 +147,21 @@ async fn handle_request(request: Request<Incoming>) -> Result<Response<Full<Byte
     let review_response =
         json!({"apiVersion": review["apiVersion"], "kind": review["kind"], "response": response});
     Ok(Response::new(review_response.to_string().into()))
+}
+
+/// Responds as a metrics adapter, to exactly the requests that Kubernetes' HPA controller sends.
+fn adapter_response(uri: &hyper::Uri) -> Response<Full<Bytes>> {
+    let target = uri.to_string();
+    let value = match target.split_once("/namespaces/default/").map(|(_, query)| query) {
+        None => return Response::new(json!({"resources": []}).to_string().into()),
+        Some("pods/*/requests?labelSelector=app%3Dweb&metricLabelSelector=verb%3DGET") => "1",
+        Some("statefulsets.apps/web/hits") => "2",
+        Some("queue?labelSelector=name%3Djobs") => "30",
+        Some(_) => return Response::builder().status(404).body(Full::default()).unwrap(),
+    };
+
+    let item = json!({"describedObject": {"name": "web-0"}, "timestamp": "2026-01-01T00:00:00Z", "value": value});
+    Response::new(json!({"metadata": {}, "items": [item]}).to_string().into())
 }
 
 /// Mutating webhook that counts its invocations in the object.
@@ -575,6 +594,20 @@ async fn aggregated_api_server_serves_its_group() {
     };
     eventually("the aggregated API server responds", is_proxied).await.unwrap();
 
+    // gRPC reaches it too, as the caller and with the caller's permissions.
+    let admin = Caller::admin(&fixture.servers).await;
+    let ann = admin.impersonate("ann", &[]);
+    let get = |name: &str| Call::get("wardle.example.com/v1alpha1/flunders", "default", name);
+    assert_eq!(ann.send(Frontend::Grpc, &get("a")).await.code, 403);
+
+    let rules =
+        json!([{"apiGroups": ["wardle.example.com"], "resources": ["flunders"], "verbs": ["get"]}]);
+    admin.grant(json!({"kind": "User", "name": "ann"}), rules).await;
+    let echo = ann.send(Frontend::Grpc, &get("a?b")).await.ok();
+    assert_eq!(echo, json!({"path": format!("{flunders}/a%3Fb"), "user": "ann", "proof": false}));
+    assert_eq!(ann.send(Frontend::Grpc, &get("")).await.code, 403);
+    assert_eq!(ann.send(Frontend::Grpc, &get("../secrets")).await.code, 400);
+
     // A redirect does not reach the client (CVE-2022-3172).
     assert_eq!(fixture.get("/apis/wardle.example.com/v1alpha1/redirects").await.0, 502);
 
@@ -598,4 +631,68 @@ async fn aggregated_api_server_serves_its_group() {
         Ok(())
     };
     eventually("both APIServices are available", are_available).await.unwrap();
+}
+
+#[tokio::test]
+async fn autoscaler_reads_custom_and_external_metrics_from_an_adapter() {
+    let port = Fixture::start().await.serve(None).await;
+    let period = ["--set", "controller-manager.horizontal_pod_autoscaler_sync_period_s=1"];
+    let cluster = Cluster::new().unwrap().with_args(&period);
+    cluster.up().unwrap();
+    let _nodes = SimulatedNodes::start(cluster.dir(), &["--count", "1"]).unwrap();
+
+    let client = cluster.client().unwrap();
+    let create = async |group: &str, version: &str, resource: &str, object: Value| {
+        let kind = client::Kind {
+            group: group.into(),
+            version: version.into(),
+            resource: resource.into(),
+        };
+        let namespace = if resource == "apiservices" { "" } else { "default" };
+        client.create_raw(&kind, namespace, "", "", object.to_string().into()).await.unwrap();
+    };
+    let named = |name: &str, spec: Value| json!({"metadata": {"name": name}, "spec": spec});
+
+    let service = json!({"type": "ExternalName", "externalName": "localhost"});
+    create("", "v1", "services", named("adapter", service)).await;
+    for (group, version) in
+        [("custom.metrics.k8s.io", "v1beta2"), ("external.metrics.k8s.io", "v1beta1")]
+    {
+        let spec = json!({"group": group, "version": version, "groupPriorityMinimum": 100, "versionPriority": 100,
+            "insecureSkipTLSVerify": true, "service": {"namespace": "default", "name": "adapter", "port": port}});
+        create(
+            "apiregistration.k8s.io",
+            "v1",
+            "apiservices",
+            named(&format!("{version}.{group}"), spec),
+        )
+        .await;
+    }
+
+    let labels = json!({"app": "web"});
+    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    let spec = json!({"selector": {"matchLabels": labels}, "template": template});
+    create("apps", "v1", "statefulsets", named("web", spec)).await;
+
+    let web = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web"});
+    let target = json!({"type": "AverageValue", "averageValue": "10"});
+    let metric =
+        |name: &str, labels: Value| json!({"name": name, "selector": {"matchLabels": labels}});
+    let spec = json!({"scaleTargetRef": web, "maxReplicas": 5, "metrics": [
+        {"type": "Pods", "pods": {"target": target, "metric": metric("requests", json!({"verb": "GET"}))}},
+        {"type": "Object", "object": {"target": target, "metric": {"name": "hits"}, "describedObject": web}},
+        {"type": "External", "external": {"target": target, "metric": metric("queue", json!({"name": "jobs"}))}},
+    ]});
+    create("autoscaling", "v2", "horizontalpodautoscalers", named("web", spec)).await;
+
+    let has_scaled = async || {
+        let status = json!(client.get::<HorizontalPodAutoscaler>("default", "web").await?.status);
+        let types = [0, 1, 2].map(|index| status["currentMetrics"][index]["type"].clone());
+        anyhow::ensure!(
+            status["desiredReplicas"] == 3 && types == ["Pods", "Object", "External"],
+            "{status}"
+        );
+        Ok(())
+    };
+    eventually("the HPA scales on all three metrics", has_scaled).await.unwrap();
 }

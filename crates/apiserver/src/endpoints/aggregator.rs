@@ -123,8 +123,7 @@ impl Aggregator {
         path: &str,
         target: &RequestTarget,
     ) -> Option<Arc<RemoteApiService>> {
-        let services = self.remote.load();
-        if services.is_empty() {
+        if self.remote.load().is_empty() {
             return None;
         }
 
@@ -134,7 +133,13 @@ impl Aggregator {
             RequestTarget::Resource(path) => (&path.group, &path.version),
             _ => return None,
         };
-        services.iter().find(|remote| remote.group == *group && remote.version == *version).cloned()
+        self.find(group, version)
+    }
+
+    /// Returns the remote APIService that serves a group and version, if any.
+    pub(crate) fn find(&self, group: &str, version: &str) -> Option<Arc<RemoteApiService>> {
+        let services = self.remote.load();
+        services.iter().find(|remote| remote.group == group && remote.version == version).cloned()
     }
 }
 

@@ -8,12 +8,14 @@ use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use auth::User;
 use bytes::Bytes;
+use daemon::net::channel::SHARED_FAILURE_KEY;
 use futures::{Stream, StreamExt as _};
 use tonic::service::Routes;
 use tonic::{Request as Call, Response as Reply, Status, Streaming};
 use wire::apiserver as pb;
 use wire::apiserver::objects_server::Objects;
 
+use super::aggregator::Aggregator;
 use super::audit_details;
 use super::filters::{BODY_TIMEOUT, body_timeout_error, request_user};
 use crate::audit;
@@ -25,7 +27,7 @@ use crate::request::{
     Action, Body, DeleteOptions, FieldValidation, Format, ListOptions, PatchType, Request,
     WatchOptions, WriteOptions,
 };
-use crate::storage::cacher::entry::Entry;
+use crate::storage::etcd::store_unavailable;
 use authorization::{CallAuthorizer, ObjectCall};
 
 /// An idle watch gets a bookmark after this long, so that it can resume from a recent revision.
@@ -34,6 +36,7 @@ const BOOKMARK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60
 /// Response metadata of a watch. A client must relist if the value differs from that of its last list.
 const HISTORY_ID_KEY: &str = "ironclad-history-id";
 
+mod aggregated;
 pub(crate) mod authorization;
 mod diagnose;
 pub(crate) mod explain;
@@ -56,6 +59,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 pub(crate) struct GrpcService {
     pub(crate) registry: Arc<Registry>,
     pub(crate) authorizer: Arc<CallAuthorizer>,
+    pub(crate) aggregator: Arc<Aggregator>,
     pub(crate) nodes: Arc<NodeConnections>,
     pub(crate) ctx: daemon::Context,
 }
@@ -119,6 +123,10 @@ pub(crate) fn to_grpc_status(error: &ApiError) -> Status {
     let value = tonic::metadata::MetadataValue::from_bytes(&body.to_bytes());
     status.metadata_mut().insert_bin("ironclad-status-bin", value);
 
+    if code == Code::Unavailable && *error != store_unavailable() {
+        status.metadata_mut().insert(SHARED_FAILURE_KEY, 1.into());
+    }
+
     status
 }
 
@@ -137,7 +145,7 @@ fn bounded_status(error: &ApiError) -> Value {
 
 /// Takes the objects of the next list chunk from `entries`.
 fn next_chunk(
-    entries: &mut impl Iterator<Item = Arc<Entry>>,
+    entries: &mut impl Iterator<Item = Bytes>,
     projection: &Projection,
 ) -> Result<Vec<pb::Object>, ApiError> {
     let mut chunk = Vec::new();
@@ -145,9 +153,9 @@ fn next_chunk(
 
     while chunk.len() < CHUNK_ITEMS
         && bytes < CHUNK_BYTES
-        && let Some(entry) = entries.next()
+        && let Some(json) = entries.next()
     {
-        let object = projection.apply(entry.json(), Vec::new())?;
+        let object = projection.apply(json, Vec::new())?;
         bytes += prost::Message::encoded_len(&object);
         chunk.push(object);
     }
@@ -298,6 +306,31 @@ impl GrpcService {
         run.await.map(Reply::new).map_err(|error| to_grpc_status(&error))
     }
 
+    /// Streams the JSON `items` of a list in chunks.
+    fn list_reply(
+        &self,
+        mut items: impl ExactSizeIterator<Item = Bytes> + Send + Unpin + 'static,
+        revision: i64,
+        continue_token: String,
+        projection: Projection,
+    ) -> Reply<ResponseStream<pb::ListChunk>> {
+        let mut token = Some(continue_token);
+        let chunks = std::iter::from_fn(move || {
+            let chunk = next_chunk(&mut items, &projection);
+
+            // The last chunk carries the token, and is sent even when it is empty.
+            let is_last_chunk = items.len() == 0;
+            let token = if is_last_chunk { Some(token.take()?) } else { None };
+            Some(chunk.map_err(|error| to_grpc_status(&error)).map(|items| pb::ListChunk {
+                revision,
+                items,
+                continue_token: token.unwrap_or_default(),
+            }))
+        });
+        let chunks = time_slice::run_stream(self.ctx.clock.clone(), futures::stream::iter(chunks));
+        Reply::new(Box::pin(chunks))
+    }
+
     /// Binds one pod to a node.
     async fn bind_pod(&self, user: Arc<User>, item: pb::Binding) -> Result<Outcome, ApiError> {
         let pods =
@@ -389,22 +422,38 @@ impl Objects for GrpcService {
 
     async fn get(&self, call: Call<pb::GetRequest>) -> Result<Reply<pb::Object>, Status> {
         let user = authenticated_user(&call)?;
-        let message = call.into_inner();
-        let action = Action::Get { version: message.resource_version };
-
-        let projection = match message.projection {
+        let mut message = call.into_inner();
+        let projection = match message.projection.take() {
             None => Projection::all_fields(),
             requested => self.build_projection(requested, message.key.as_ref())?,
         };
 
+        if let Some(remote) = self.find_remote(message.key.as_ref()) {
+            let json = Box::pin(self.get_remote(&remote, &user, message)).await;
+            let object = json.and_then(|json| projection.apply(json, Vec::new()));
+            return object.map(Reply::new).map_err(|error| aggregated::remote_status(&error));
+        }
+
+        let action = Action::Get { version: message.resource_version };
         let call = ObjectCall { user, key: message.key, subresource: message.subresource, action };
         self.run_single_projected(call, &projection).await
     }
 
     async fn list(&self, call: Call<pb::ListRequest>) -> Result<Reply<Self::ListStream>, Status> {
         let user = authenticated_user(&call)?;
-        let message = call.into_inner();
-        let projection = self.build_projection(message.projection, message.key.as_ref())?;
+        let mut message = call.into_inner();
+        let projection = self.build_projection(message.projection.take(), message.key.as_ref())?;
+
+        if let Some(remote) = self.find_remote(message.key.as_ref()) {
+            let list = Box::pin(self.list_remote(&remote, &user, message)).await;
+            let list = list.map_err(|error| aggregated::remote_status(&error))?;
+            let items = list.items.into_iter();
+            return Ok(self.list_reply(items, list.revision, list.continue_token, projection));
+        }
+        if !message.subresource.is_empty() || !message.parameters.is_empty() {
+            let message = "subresource and parameters are supported only for aggregated APIs";
+            return Err(to_grpc_status(&ApiError::bad_request(message)));
+        }
 
         let action = Action::List(ListOptions {
             labels: message.label_selector,
@@ -419,24 +468,8 @@ impl Objects for GrpcService {
             return Err(Status::internal("not a list"));
         };
 
-        let revision = list.revision;
-        let mut items = list.items.into_iter();
-        let mut token = Some(list.continue_token);
-
-        let chunks = std::iter::from_fn(move || {
-            let chunk = next_chunk(&mut items, &projection);
-
-            // The last chunk carries the token, and is sent even when it is empty.
-            let is_last_chunk = items.len() == 0;
-            let token = if is_last_chunk { Some(token.take()?) } else { None };
-            Some(chunk.map_err(|error| to_grpc_status(&error)).map(|items| pb::ListChunk {
-                revision,
-                items,
-                continue_token: token.unwrap_or_default(),
-            }))
-        });
-        let chunks = time_slice::run_stream(self.ctx.clock.clone(), futures::stream::iter(chunks));
-        Ok(Reply::new(Box::pin(chunks)))
+        let items = list.items.into_iter().map(|entry| entry.json());
+        Ok(self.list_reply(items, list.revision, list.continue_token, projection))
     }
 
     async fn watch(
@@ -465,6 +498,7 @@ impl Objects for GrpcService {
             bookmarks: true,
             initial_events: wants_initial_events.then_some(true),
             timeout: None,
+            skip_undecodable: message.skip_undecodable,
         });
 
         let Outcome::Watch(watcher) = self.run(user, message.key, action).await? else {

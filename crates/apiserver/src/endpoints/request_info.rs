@@ -98,7 +98,7 @@ pub(crate) struct RestRequestInfo {
 }
 
 impl RestRequestInfo {
-    fn new(method: &Method, uri: &Uri) -> Self {
+    pub(crate) fn new(method: &Method, uri: &Uri) -> Self {
         let target = parse(uri.path());
         let query = Query::new(uri.query().unwrap_or_default());
 

@@ -140,16 +140,19 @@ type HpaSelectors = Vec<(Key, LabelSelector)>;
 struct RestMapper(HashMap<(String, String), Kind>);
 
 impl RestMapper {
-    /// Runs API discovery if the kind of any scale target is unknown.
+    /// Runs API discovery if the kind of any scale target or described object is unknown.
     async fn discover_missing(
         &mut self,
         client: &Client,
         hpas: &[Arc<HorizontalPodAutoscaler>],
     ) -> Result<(), client::Error> {
         let is_mapped = |hpa: &Arc<HorizontalPodAutoscaler>| {
-            let target = &hpa.spec.scale_target_ref;
-            self.resource_for(target.api_version.as_deref().unwrap_or_default(), &target.kind)
-                .is_some()
+            let sources = hpa.spec.metrics.iter().flatten().flat_map(|metric| &metric.object);
+            let described = sources.map(|source| &source.described_object);
+            described.chain([&hpa.spec.scale_target_ref]).all(|object| {
+                let version = object.api_version.as_deref().unwrap_or_default();
+                self.resource_for(version, &object.kind).is_some()
+            })
         };
 
         if hpas.iter().all(is_mapped) {

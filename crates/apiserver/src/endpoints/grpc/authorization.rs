@@ -18,7 +18,7 @@ use crate::audit;
 use crate::authorization::Authorizer;
 use crate::authorization::rbac::Attributes;
 use crate::endpoints::audit_details;
-use crate::endpoints::request_info::{StreamingSubresource, Verb};
+use crate::endpoints::request_info::{RestRequestInfo, StreamingSubresource, Verb};
 use crate::metrics::Metrics;
 use crate::registry::Outcome;
 use crate::request::{Action, Request};
@@ -107,6 +107,22 @@ impl CallAuthorizer {
             self.authorizer.check_with_selector(&user, attributes).await?;
         }
         Err(denied)
+    }
+
+    /// Authorizes a get or list of an aggregated API exactly as the REST request for `uri`.
+    pub(super) async fn authorize_remote_read(
+        &self,
+        user: &User,
+        uri: &http::Uri,
+    ) -> Result<(), ApiError> {
+        let info = RestRequestInfo::new(&http::Method::GET, uri);
+        if !matches!(info.verb, Some(Verb::Get | Verb::List)) {
+            return Err(ApiError::MethodNotAllowed);
+        }
+
+        audit_details::record_grpc_operation(&info.attributes(), None)?;
+        self.authorizer.check_with_selector(user, info.attributes()).await?;
+        Ok(())
     }
 
     /// Awaits the `work` of an authorized request, and records it in the request metrics and the

@@ -1,16 +1,14 @@
 //! Fetches HPA metrics and computes the replica count that each one proposes.
 //!
 //! CPU and memory usage come from `metrics.k8s.io`. Other metrics come from the APIServices for
-//! `custom.metrics.k8s.io` and `external.metrics.k8s.io`. Those APIs are not organised by kind, so
-//! a resource name here may be a whole path.
+//! `custom.metrics.k8s.io` and `external.metrics.k8s.io`. The API server forwards the requests.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use apimachinery::quantity::{Quantity, canonicalize};
 use apimachinery::value::Value as Tree;
-use client::client::Scope;
-use client::{Cache, Client, Kind};
+use client::{Cache, Client, Key, Kind};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::{
     ContainerResourceMetricStatus, CrossVersionObjectReference, ExternalMetricSource,
@@ -100,6 +98,18 @@ enum EvaluationError {
     FetchExternal { metric: String, error: FetchError },
     #[error(transparent)]
     Calculation(#[from] CalculationError),
+}
+
+/// What to read from a metrics API, in the HPA's namespace.
+#[derive(Default)]
+struct MetricsQuery<'a> {
+    /// The name of the described object, or `*` for all that match `selector`.
+    name: &'a str,
+    /// The name of a custom metric.
+    subresource: &'a str,
+    selector: &'a str,
+    /// Selects among the series of a custom metric.
+    metric_selector: &'a str,
 }
 
 /// One entry of a list from a metrics API.
@@ -227,7 +237,8 @@ impl ScaleTarget<'_> {
             resource: "pods".into(),
         };
 
-        let items = self.list_metrics(&kind, self.selector, "resource").await;
+        let query = MetricsQuery { selector: self.selector, ..MetricsQuery::default() };
+        let items = self.list_metrics(&kind, query, "resource").await;
         let items = items.map_err(|error| {
             failed(EvaluationError::FetchResource { resource: resource.to_owned(), error })
         })?;
@@ -256,8 +267,13 @@ impl ScaleTarget<'_> {
         target: &MetricTarget,
     ) -> Result<MetricResult, EvaluationError> {
         let failed = |error| EvaluationError::FetchPods { metric: metric.name.clone(), error };
-        let path = format!("pods/*/{}", metric.name);
-        let items = self.list_custom_metrics(path, metric, self.selector).await.map_err(failed)?;
+        let query = MetricsQuery {
+            name: "*",
+            subresource: &metric.name,
+            selector: self.selector,
+            ..MetricsQuery::default()
+        };
+        let items = self.list_custom_metrics("pods", query, metric).await.map_err(failed)?;
 
         let samples = items.iter().filter_map(|MetricItem { body: value, .. }| {
             let name = value.str_at(&["describedObject", "name"])?.to_owned();
@@ -364,13 +380,13 @@ impl ScaleTarget<'_> {
         };
 
         // Always read the HPA's own namespace, so that the object name cannot reach another one.
-        let path = if resource == "namespaces" {
-            format!("metrics/{}", metric.name)
-        } else {
-            format!("{resource}/{}/{}", object.name, metric.name)
+        let (resource, name, subresource) = match resource.as_str() {
+            "namespaces" => ("metrics", &metric.name, ""),
+            resource => (resource, &object.name, metric.name.as_str()),
         };
 
-        let items = self.list_custom_metrics(path, metric, "").await?;
+        let query = MetricsQuery { name, subresource, ..MetricsQuery::default() };
+        let items = self.list_custom_metrics(resource, query, metric).await?;
         metric_value(&items[0].body).ok_or(FetchError::NoValue)
     }
 
@@ -383,9 +399,10 @@ impl ScaleTarget<'_> {
         let kind =
             Kind { group: EXTERNAL_METRICS_GROUP.into(), version, resource: metric.name.clone() };
         let labels = selector_query(metric.selector.as_ref());
-        let items = self.list_metrics(&kind, &labels, "external").await?;
+        let query = MetricsQuery { selector: &labels, ..MetricsQuery::default() };
+        let items = self.list_metrics(&kind, query, "external").await?;
 
-        Ok(items.iter().filter_map(|item| metric_value(&item.body)).sum())
+        Ok(items.iter().filter_map(|item| metric_value(&item.body)).fold(0, i64::saturating_add))
     }
 
     /// Compares the value of an Object or External metric, in milli-units, with its target.
@@ -434,41 +451,36 @@ impl ScaleTarget<'_> {
         group_specs.filter_map(|spec| spec.version.clone()).max()
     }
 
-    /// Lists a custom metric for the objects at `path` that match `object_selector`.
+    /// Lists a custom metric for objects of `resource`.
     async fn list_custom_metrics(
         &self,
-        mut path: String,
+        resource: &str,
+        query: MetricsQuery<'_>,
         metric: &MetricIdentifier,
-        object_selector: &str,
     ) -> Result<Vec<MetricItem>, FetchError> {
         let version =
             self.served_version(CUSTOM_METRICS_GROUP).ok_or(FetchError::NoCustomMetricsApi)?;
+        let kind = Kind { group: CUSTOM_METRICS_GROUP.into(), version, resource: resource.into() };
 
-        let labels = selector_query(metric.selector.as_ref());
-        if !labels.is_empty() {
-            path = format!("{path}?metricLabelSelector={labels}");
-        }
-
-        let kind = Kind { group: CUSTOM_METRICS_GROUP.into(), version, resource: path };
-        self.list_metrics(&kind, object_selector, "custom").await
+        let metric_selector = &selector_query(metric.selector.as_ref());
+        self.list_metrics(&kind, MetricsQuery { metric_selector, ..query }, "custom").await
     }
 
     /// Lists metrics from a metrics API. An empty result is an error.
     async fn list_metrics(
         &self,
         kind: &Kind,
-        labels: &str,
+        query: MetricsQuery<'_>,
         api: &'static str,
     ) -> Result<Vec<MetricItem>, FetchError> {
-        let scope = Scope {
-            namespace: self.namespace.to_owned(),
-            labels: labels.to_owned(),
-            ..Scope::default()
-        };
+        let MetricsQuery { name, subresource, selector, metric_selector } = query;
+        let key = Key::new(self.namespace, name);
+        let parameters = [("metricLabelSelector", metric_selector)];
+        let parameters = if metric_selector.is_empty() { &[] } else { &parameters[..] };
 
-        let (items, _) = self
+        let items = self
             .client
-            .list_raw(kind, &scope)
+            .list_aggregated(kind, &key, subresource, selector, parameters)
             .await
             .map_err(|error| FetchError::Request { api, error })?;
 

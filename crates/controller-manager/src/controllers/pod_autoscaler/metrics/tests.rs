@@ -98,9 +98,9 @@ async fn pods_object_and_external_metrics_propose_replicas() {
         json!({"metadata": {"name": name, "namespace": "ns", "labels": {"of": "work"}}, "describedObject": {"name": name},
             "timestamp": "1970-01-01T00:00:00Z", "value": value, "metricName": "m"})
     };
-    api.put("custom.metrics.k8s.io", "pods/*/requests", value("a", "30"));
-    api.put("custom.metrics.k8s.io", "pods/*/requests", value("b", "15500m"));
-    api.put("custom.metrics.k8s.io", "ingresses.networking.k8s.io/main/hits", value("main", "300"));
+    api.put("custom.metrics.k8s.io", "pods", value("a", "30"));
+    api.put("custom.metrics.k8s.io", "pods", value("b", "15500m"));
+    api.put("custom.metrics.k8s.io", "ingresses.networking.k8s.io", value("main", "300"));
     api.put("external.metrics.k8s.io", "queue", value("one", "40"));
     api.put("external.metrics.k8s.io", "queue", value("two", "50"));
 
