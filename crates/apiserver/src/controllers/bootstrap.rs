@@ -227,16 +227,14 @@ async fn reconcile_rbac(registry: &Arc<Registry>, desired: &Value) -> anyhow::Re
 
     let retired = retired_rules(desired)?;
     let cached = registry.storage.resource_cache(&request.resource).get(&request.key());
-    if let Some(current) = cached.map(|entry| entry.parse())
-        && reconciled_rbac_object(&current, desired, &retired) == current
-    {
+
+    // An object that is not cached has just been created, or is undecodable.
+    let Some(current) = cached.map(|entry| entry.parse()) else { return Ok(()) };
+    if reconciled_rbac_object(&current, desired, &retired) == current {
         return Ok(());
     }
 
-    let namespaces = registry.storage.resource("", "v1", "namespaces");
     let change = |old: Option<&Value>| {
-        // The create was skipped if the object's namespace is undecodable.
-        registry.storage.check_decodable(&namespaces, "", Some(&request.namespace))?;
         let old = old.ok_or_else(|| request.not_found())?;
         Ok(UpdatedObject::unconditional(reconciled_rbac_object(old, desired, &retired)))
     };
