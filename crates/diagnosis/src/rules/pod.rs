@@ -118,12 +118,13 @@ fn missing_volume_data(pod: &PodContext) -> Vec<Finding> {
     /// The start of the node agent's error.
     const PREFIX: &str = "the data of PersistentVolume ";
 
-    let events = pod.events().iter().take_while(|event| event.field_path.is_empty());
-    let messages = events.map(|event| event.message.as_str());
-    let mut messages = messages.chain(pod.containers().map(|c| c.waiting_message()));
+    // The status does not help: it shows a restart that fails as `CrashLoopBackOff`.
+    let sandbox_events = pod.events().iter().take_while(|event| event.field_path.is_empty());
+    let since_start = pod.events().iter().take_while(|event| event.reason != "Started");
+    let restart_failure = since_start.filter(|event| event.reason == "Failed").take(1);
 
-    let finding = messages.find_map(|message| {
-        let (problem, _remedy) = message.split_once(PREFIX)?.1.split_once(". ")?;
+    let finding = sandbox_events.chain(restart_failure).find_map(|event| {
+        let (problem, _remedy) = event.message.split_once(PREFIX)?.1.split_once(". ")?;
         let finding = pod
             .finding("VolumeDataMissing", format!("The data of PersistentVolume {problem}."))
             .advice("Mount the disk or restore the directory on the node. The pod then starts")
