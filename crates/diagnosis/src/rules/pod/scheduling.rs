@@ -281,8 +281,10 @@ fn hint_fix(pod: &PodContext, hint: &SchedulingHint) -> Fix {
         if command.contains("kubernetes.io/") && !command.contains("node-role.") {
             return pod.owner.edit(format!("To use {node}, change the nodeSelector"));
         }
-        // Without --overwrite, kubectl keeps a value that other pods may select.
-        Fix::new(format!("If {node} qualifies, label it"), command.to_owned())
+        Fix::new(
+            format!("If {node} qualifies, and no pod needs the label's current value, label it"),
+            format!("{command} --overwrite"),
+        )
     } else if let Some(resource) = text::between(change, "reduce the ", " request") {
         pod.owner.set(
             description,
