@@ -96,7 +96,7 @@ pub fn create(
 
     // Otherwise the backup could hold values whose key it lacks.
     ensure!(read_keys() == encryption_keys, "the encryption keys are being rotated. Try again.");
-    check_has_encryption_keys(&backup, data_dir, settings)?;
+    let missing_key = find_missing_encryption_key(&backup, data_dir, settings)?;
 
     let name = BackupName::new(&backup.manifest, options.trigger, &options.encryption);
     let path = match &options.output {
@@ -106,14 +106,19 @@ pub fn create(
 
     let manifest = write_file(backup, &path, options, settings.store.disk_reserve_bytes)
         .with_context(|| format!("cannot write {}", path.display()))?;
-    if options.output.is_none() {
+
+    // The older backups may have the last copies of a missing key.
+    if options.output.is_none() && missing_key.is_none() {
         for expired in name::expired(list_local(&settings.backup)?, &name, settings.backup.keep) {
             std::fs::remove_file(&expired.location)
                 .with_context(|| format!("cannot delete the old backup {}", expired.location))?;
         }
     }
 
-    History::update(data_dir, |history| history.last_success = Some(manifest.created_at));
+    History::update(data_dir, |history| {
+        history.last_success = Some(manifest.created_at);
+        history.missing_key = missing_key;
+    });
     Ok(CreatedBackup { path, manifest, is_up_to_date })
 }
 
@@ -133,7 +138,7 @@ pub fn create_after_rotation(data_dir: &DataDir) -> anyhow::Result<Option<Create
     let created = create(data_dir, &settings, &options)?;
 
     if !settings.backup.s3.url.is_empty() {
-        s3::upload(&created.path, &settings.backup)?;
+        s3::upload(&created.path, &settings.backup, data_dir)?;
     }
     Ok(Some(created))
 }
@@ -180,16 +185,16 @@ fn check_has_store(data_dir: &DataDir, settings: &Settings) -> anyhow::Result<()
     Ok(())
 }
 
-/// Fails if the backup has encrypted values but no key file. A single lost key is only a warning,
-/// because the backup is then as readable as the cluster.
-fn check_has_encryption_keys(
+/// Returns a key that some of the backup's values need and that it does not contain. Fails if it
+/// contains no keys at all.
+fn find_missing_encryption_key(
     backup: &Backup,
     data_dir: &DataDir,
     settings: &Settings,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Option<String>> {
     // The administrator has accepted that some values are lost.
     if settings.apiserver.store.skip_undecodable {
-        return Ok(());
+        return Ok(None);
     }
 
     let path = match settings.apiserver.encryption.provider_config.as_str() {
@@ -198,7 +203,8 @@ fn check_has_encryption_keys(
     };
     let config = std::fs::read(&path).unwrap_or_default();
 
-    match find_missing_key(&config, backup.state.values()) {
+    let missing_key = find_missing_key(&config, backup.state.values());
+    match &missing_key {
         None => {}
         Some(key) if config.is_empty() => bail!(
             "the store has values that are encrypted with {key}, but {} is missing, so a backup \
@@ -213,7 +219,7 @@ fn check_has_encryption_keys(
         ),
     }
 
-    Ok(())
+    Ok(missing_key)
 }
 
 /// Returns whether the local member's files have every acknowledged write. A follower may lag, but

@@ -140,7 +140,7 @@ fn create(args: CreateArgs) -> anyhow::Result<()> {
 
     if options.output.is_none() && !settings.backup.s3.url.is_empty() {
         outln!("Uploading to {}", settings.backup.s3.url);
-        outln!("Uploaded {}", s3::upload(&created.path, &settings.backup)?);
+        outln!("Uploaded {}", s3::upload(&created.path, &settings.backup, &data_dir)?);
     }
     Ok(())
 }

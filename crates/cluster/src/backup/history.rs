@@ -38,6 +38,8 @@ pub(crate) struct History {
     pub(super) pending_upload: Option<PathBuf>,
     /// Why the last scheduled backup or upload failed, if it did.
     pub(super) error: Option<String>,
+    /// An encryption key that the last backup needs and lacks. No backup expires meanwhile.
+    pub(super) missing_key: Option<String>,
 }
 
 impl History {
@@ -96,6 +98,12 @@ impl History {
             Some(error) => {
                 ComponentStatus::new(COMPONENT, State::Degraded, format!("{age}; {error}"))
             }
+            None if self.missing_key.is_some() => {
+                let detail = format!(
+                    "{age}, but lacks an encryption key, so older ones are kept. See 'ironclad secrets-encrypt status'"
+                );
+                ComponentStatus::new(COMPONENT, State::Degraded, detail)
+            }
             None if is_stale => {
                 let detail = format!(
                     "{age}; the schedule is not running. Take one with 'ironclad backup create'"
@@ -115,6 +123,10 @@ mod tests {
     fn status_is_degraded_after_a_failure_or_two_missed_backups() {
         let now = Timestamp::from_second(1_800_000_000).unwrap();
         let hours_ago = |hours: i64| Timestamp::from_second(now.as_second() - hours * 3600).ok();
+
+        let lacks_key = History { missing_key: Some("old".to_owned()), ..History::default() };
+        let status = lacks_key.status(&BackupConfig::default(), Duration::ZERO, now);
+        assert_eq!(status.state, State::Degraded);
 
         for (host_age_s, last_success, error, expected) in [
             (300, None, None, State::Ok),

@@ -15,7 +15,9 @@ use object_store::path::Path as ObjectPath;
 use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
 use tokio::io::AsyncWriteExt as _;
 
+use super::history::History;
 use super::name::{self, BackupName, StoredBackup};
+use crate::data_dir::DataDir;
 use crate::settings::{BackupConfig, S3Config};
 
 const SCHEME: &str = "s3://";
@@ -111,7 +113,7 @@ pub fn is_url(location: &str) -> bool {
 ///
 /// # Errors
 /// If the bucket cannot be reached or rejects a request.
-pub fn upload(file: &Path, config: &BackupConfig) -> anyhow::Result<String> {
+pub fn upload(file: &Path, config: &BackupConfig, data_dir: &DataDir) -> anyhow::Result<String> {
     let name = file.file_name().and_then(|name| BackupName::parse(name.to_str()?));
     let name = name.with_context(|| format!("{} is not a backup", file.display()))?;
 
@@ -119,8 +121,10 @@ pub fn upload(file: &Path, config: &BackupConfig) -> anyhow::Result<String> {
         let location = Location::connect(&config.s3.url, &config.s3)?;
         location.upload(file, location.object(&name)).await?;
 
-        for expired in name::expired(location.list().await?, &name, config.keep) {
-            location.client.delete(&location.object(&expired.name)).await?;
+        if History::read(data_dir).missing_key.is_none() {
+            for expired in name::expired(location.list().await?, &name, config.keep) {
+                location.client.delete(&location.object(&expired.name)).await?;
+            }
         }
         Ok(location.url(&location.object(&name)))
     })

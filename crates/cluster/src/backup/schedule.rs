@@ -106,7 +106,7 @@ pub fn run_once(data_dir: &DataDir, settings: &Settings) -> anyhow::Result<()> {
 
     let pending = History::read(data_dir).pending_upload.filter(|file| file.exists());
     if let Some(file) = pending.filter(|_| !config.s3.url.is_empty()) {
-        s3::upload(&file, config)?;
+        s3::upload(&file, config, data_dir)?;
     }
 
     History::update(data_dir, |history| history.pending_upload = None);
