@@ -35,6 +35,9 @@ const FILES_PER_CONNECTION: u64 = 4;
 /// The silent connections of one source may be one in so many of all connections.
 const CONNECTIONS_PER_SILENT_CONNECTION: usize = 4;
 
+/// Authenticated connections cannot displace unauthenticated ones below one in this many.
+const CONNECTIONS_PER_UNAUTHENTICATED_CONNECTION: usize = 4;
+
 static PROCESS_LIMITER: OnceLock<Limiter> = OnceLock::new();
 
 /// The limits on the connections that the listeners of a process accept.
@@ -113,7 +116,10 @@ impl Limiter {
         let max_silent =
             self.limits.max_silent_per_source.min(max / CONNECTIONS_PER_SILENT_CONNECTION);
         if !self.silent.evict_from_source(source, max_silent) && self.all.len() >= max {
-            if !self.unauthenticated.evict() {
+            // Every connection starts unauthenticated, so those must keep a share.
+            let has_share =
+                self.unauthenticated.len() >= max / CONNECTIONS_PER_UNAUTHENTICATED_CONNECTION;
+            if !(has_share && self.unauthenticated.evict()) {
                 self.all.evict();
             }
 
@@ -436,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn authenticated_connections_are_closed_last() {
+    fn authenticated_connections_yield_only_a_share_to_others() {
         let limiter = Limiter::default();
         let connect_as = |ip: &str, mark: fn(&TrackedConnection)| {
             let connection = connect(&limiter, ip);
@@ -451,7 +457,8 @@ mod tests {
             .map(|i| connect_as(&format!("192.0.2.{i}"), TrackedConnection::mark_request))
             .collect();
 
-        assert_eq!((count_closed(&tenant), count_closed(&flood)), (1, flood.len() - 1));
+        let share = MAX / CONNECTIONS_PER_UNAUTHENTICATED_CONNECTION;
+        assert_eq!((count_closed(&tenant), count_closed(&flood)), (share, flood.len() - share));
     }
 
     #[test]
