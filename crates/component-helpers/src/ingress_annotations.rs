@@ -46,6 +46,12 @@ const ACCESS_CONTROLS: &[&str] = &[
     "policies",
 ];
 
+/// An access control whose name contains one of these applies to all paths of the Ingress's hosts.
+const HOST_WIDE_CONTROLS: &[&str] = &["auth-tls", "client-ca", "tls.options", "server-snippet"];
+
+/// With the value `master`, all annotations of an Ingress apply to the other Ingresses of its host.
+const MERGEABLE_TYPE: &str = "nginx.org/mergeable-ingress-type";
+
 /// The Traefik entry points that are public by convention. Others may be internal.
 const PUBLIC_ENTRY_POINTS: &[&str] = &["web", "websecure", "http", "https"];
 
@@ -56,6 +62,8 @@ pub struct UnsupportedAnnotations<'a> {
     pub access_control: Vec<&'a str>,
     /// Those that the Ingress is served without.
     pub ignored: Vec<&'a str>,
+    /// Whether the access control also covers the other Ingresses of the same hosts.
+    pub is_host_wide: bool,
 }
 
 impl<'a> UnsupportedAnnotations<'a> {
@@ -81,6 +89,12 @@ impl<'a> UnsupportedAnnotations<'a> {
             }
         }
 
+        let is_master =
+            annotations.and_then(|all| all.get(MERGEABLE_TYPE)).is_some_and(|it| it == "master");
+        found.is_host_wide = found
+            .access_control
+            .iter()
+            .any(|key| is_master || HOST_WIDE_CONTROLS.iter().any(|word| key.contains(word)));
         found
     }
 }

@@ -118,7 +118,7 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
         .kind::<IngressClass>(InformerSpec::all())
         .kind::<Service>(InformerSpec::all())
         .kind::<EndpointSlice>(InformerSpec::all())
-        .kind::<Node>(InformerSpec::all().project(&["status.addresses"]))
+        .kind::<Node>(InformerSpec::all().project(&["metadata.labels", "status.addresses"]))
         .kind::<Secret>(InformerSpec::all().skip_undecodable().trim(certificates::strip_secret))
         .start(&ctx);
 

@@ -9,7 +9,7 @@ use client::client::{DeleteOptions, Scope};
 use client::ingress_ports::{NAME, NAMESPACE, claimed_ports, control_plane_addresses};
 use client::{Cache, Client, Patch};
 use daemon::Clock;
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde_json::json;
@@ -29,6 +29,8 @@ const POD_FIELDS: [&str; 5] = [
     "status.phase",
 ];
 
+const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
+
 /// How another object uses a port of the control-plane hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Usage {
@@ -36,6 +38,30 @@ enum Usage {
     Expected,
     /// It gets the port's traffic.
     Active,
+}
+
+/// The addresses of the cluster's hosts.
+struct Hosts {
+    /// Includes the hosts whose API server is restarting.
+    control_plane: BTreeSet<IpAddr>,
+    nodes: BTreeSet<IpAddr>,
+}
+
+impl Hosts {
+    fn read(cache: &Cache) -> Self {
+        let mut hosts =
+            Self { control_plane: control_plane_addresses(cache), nodes: BTreeSet::new() };
+
+        for node in cache.list::<Node>() {
+            let entries = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+            let addresses: Vec<IpAddr> = entries.filter_map(|it| it.address.parse().ok()).collect();
+            if node.metadata.labels.iter().any(|labels| labels.contains_key(CONTROL_PLANE_LABEL)) {
+                hosts.control_plane.extend(&addresses);
+            }
+            hosts.nodes.extend(addresses);
+        }
+        hosts
+    }
 }
 
 /// Maintains the claim of one controller.
@@ -96,7 +122,7 @@ impl PortClaim {
         cache: &Cache,
         first_ingress: Option<&Time>,
     ) -> Result<Option<Usage>, client::Error> {
-        let hosts = control_plane_addresses(cache);
+        let hosts = Hosts::read(cache);
         let now = self.clock.now().as_second();
         let race_start = first_ingress.filter(|time| now - time.0.as_second() < RACE_SECONDS);
         let came_first = |metadata: &ObjectMeta| {
@@ -143,7 +169,7 @@ fn is_host(address: &str, hosts: &BTreeSet<IpAddr>) -> bool {
     address.parse::<IpAddr>().is_ok_and(|address| hosts.contains(&address))
 }
 
-fn service_usage(service: &Service, port: u16, hosts: &BTreeSet<IpAddr>) -> Option<Usage> {
+fn service_usage(service: &Service, port: u16, hosts: &Hosts) -> Option<Usage> {
     let spec = service.spec.as_ref()?;
     let port = i32::from(port);
     let ports = || spec.ports.iter().flatten().filter(|it| is_tcp(it.protocol.as_deref()));
@@ -156,16 +182,19 @@ fn service_usage(service: &Service, port: u16, hosts: &BTreeSet<IpAddr>) -> Opti
     let assigned = status.and_then(|status| status.ingress.as_deref()).unwrap_or_default();
     let mut addresses =
         assigned.iter().flat_map(|it| &it.ip).chain(spec.external_ips.iter().flatten());
-    if addresses.any(|address| is_host(address, hosts)) {
+    if addresses.any(|address| is_host(address, &hosts.control_plane)) {
         return Some(Usage::Active);
     }
 
     let is_load_balancer =
         spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none();
-    (is_load_balancer && assigned.is_empty()).then_some(Usage::Expected)
+
+    // It gets the address of a control-plane host back when that node is ready again.
+    let is_on_nodes = assigned.iter().flat_map(|it| &it.ip).any(|ip| is_host(ip, &hosts.nodes));
+    (is_load_balancer && (assigned.is_empty() || is_on_nodes)).then_some(Usage::Expected)
 }
 
-fn pod_usage(pod: &Pod, port: u16, hosts: &BTreeSet<IpAddr>) -> Option<Usage> {
+fn pod_usage(pod: &Pod, port: u16, hosts: &Hosts) -> Option<Usage> {
     let mut ports = pod.spec.as_ref()?.containers.iter().flat_map(|it| it.ports.iter().flatten());
     ports.find(|it| it.host_port == Some(port.into()) && is_tcp(it.protocol.as_deref()))?;
 
@@ -173,14 +202,13 @@ fn pod_usage(pod: &Pod, port: u16, hosts: &BTreeSet<IpAddr>) -> Option<Usage> {
     match (status.phase.as_deref(), &status.host_ip) {
         (Some("Succeeded" | "Failed"), _) => None,
         (_, None) => Some(Usage::Expected),
-        (_, Some(address)) => is_host(address, hosts).then_some(Usage::Active),
+        (_, Some(address)) => is_host(address, &hosts.control_plane).then_some(Usage::Active),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use client::InformerSpec;
-    use k8s_openapi::api::core::v1::Node;
     use serde_json::Value;
     use testkit::fake_api::FakeApi;
 
@@ -205,10 +233,16 @@ mod tests {
         pods.iter().for_each(|pod| api.put("", "pods", pod.clone()));
         let slices = serde_json::from_value(json!([claim, api_servers])).unwrap();
         let services = serde_json::from_value(json!(services)).unwrap();
+        let nodes = serde_json::from_value(json!([
+            {"metadata": {"name": "restarting", "labels": {CONTROL_PLANE_LABEL: ""}},
+             "status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.2"}]}},
+            {"metadata": {"name": "worker"},
+             "status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.3"}]}},
+        ]));
         let cache = Cache::fake()
             .with_objects::<EndpointSlice>(InformerSpec::all(), slices)
             .with_objects::<Service>(InformerSpec::all(), services)
-            .with_objects::<Node>(InformerSpec::all(), Vec::new());
+            .with_objects::<Node>(InformerSpec::all(), nodes.unwrap());
 
         let client = Client::new(api.channel(), "test");
         let mut claim =
@@ -247,6 +281,11 @@ mod tests {
             sync(&[], &balancer(&before, json!([{"ip": "10.0.0.9"}])), &[], &soon).await,
             both
         );
+
+        // A restart of a control-plane host does not free the port.
+        let on = |ip: &str| balancer(&before, json!([{"ip": ip}]));
+        assert_eq!(sync(&[], &on("10.0.0.2"), &[], &later).await, http_taken);
+        assert_eq!(sync(&[], &on("10.0.0.3"), &[], &later).await, (json!([443]), vec![]));
 
         // An older Service cannot get a claimed port by changing its spec.
         assert_eq!(sync(&[80], &balancer(&before, on_host()), &[], &soon).await, both);

@@ -309,6 +309,12 @@ impl RoutingTable {
             }
         }
 
+        for ingress in ingresses {
+            if UnsupportedAnnotations::find(ingress.metadata.annotations.as_ref()).is_host_wide {
+                routes.deny_hosts(ingress);
+            }
+        }
+
         for paths in routes.hosts.values_mut() {
             // The sort is stable, so the earlier Ingress wins a tie.
             paths.sort_by_key(|PathRule { exact, path, .. }| {
@@ -317,6 +323,27 @@ impl RoutingTable {
         }
 
         routes
+    }
+
+    /// Denies all requests for the hosts of `ingress`, except for the paths of other namespaces,
+    /// which a tenant must not be able to take down.
+    fn deny_hosts(&mut self, ingress: &Ingress) {
+        let key = client::Key::from_meta(&ingress.metadata);
+        let namespace = format!("{}/", key.namespace);
+        let denied =
+            Arc::new(Backend { ingress: key.to_string(), is_denied: true, ..Backend::default() });
+
+        for rule in ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten()) {
+            let host = rule.host.clone().unwrap_or_default().to_lowercase();
+            let paths = self.hosts.entry(host).or_default();
+            for path in paths.iter_mut().filter(|path| path.backend.ingress.starts_with(&namespace))
+            {
+                path.backend = denied.clone();
+            }
+
+            let backend = denied.clone();
+            paths.push(PathRule { exact: false, path: String::new(), loose_prefix: None, backend });
+        }
     }
 
     /// Returns the backend for a host and a [normalized](path::normalize) path.
@@ -543,6 +570,26 @@ mod tests {
 
         for path in ["/", "/administrator", "/admin/public", "/gone/x"] {
             assert!(!backend(&routes, "h", path).is_denied, "{path}");
+        }
+    }
+
+    #[test]
+    fn host_wide_access_control_denies_the_other_ingresses_of_the_host() {
+        for annotations in [
+            json!({"nginx.org/mergeable-ingress-type": "master", "nginx.org/basic-auth-secret": "s"}),
+            json!({"nginx.ingress.kubernetes.io/auth-tls-secret": "ns/ca"}),
+        ] {
+            let open = json!({"defaultBackend": to("a"), "rules": [
+                rule("h", &[("Prefix", "/app", "a")]),
+                rule("other", &[("Prefix", "/", "a")]),
+            ]});
+            let routes =
+                routes(&[open, json!({"annotations": annotations, "rules": [{"host": "h"}]})]);
+
+            assert!(
+                backend(&routes, "h", "/app").is_denied && backend(&routes, "h", "/").is_denied
+            );
+            assert!(!backend(&routes, "other", "/").is_denied);
         }
     }
 
