@@ -60,7 +60,9 @@ pub fn shared_informers(client: &Client) -> CacheBuilder {
         .kind::<Endpoints>(InformerSpec::compact())
         .kind::<Namespace>(InformerSpec::all())
         .kind::<ServiceAccount>(InformerSpec::all())
-        .kind::<ConfigMap>(InformerSpec::all().fields("metadata.name=kube-root-ca.crt"))
+        .kind::<ConfigMap>(
+            InformerSpec::all().fields("metadata.name=kube-root-ca.crt").skip_undecodable(),
+        )
         .kind::<Node>(
             InformerSpec::compact()
                 .project(&transform::NODE_FIELDS)

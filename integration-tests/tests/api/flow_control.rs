@@ -387,8 +387,9 @@ async fn watches_are_limited_per_user() {
     let noisy = service_account(&admin, "noisy");
     let quiet = service_account(&admin, "quiet");
 
+    // Each costs 16 KiB, and a quarter of the limit is left for events.
     let mut watches = Vec::new();
-    for _ in 0..64 {
+    for _ in 0..48 {
         watches.push(noisy.open(call.to_request(Frontend::Rest)).await);
     }
     assert!(watches.iter().all(|watch| watch.status() == 200));

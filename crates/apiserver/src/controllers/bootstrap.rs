@@ -111,16 +111,18 @@ where
 }
 
 fn is_store_outage(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(StoreError::Unavailable(_) | StoreError::Timeout))
-        || matches!(
-            error.downcast_ref(),
-            Some(
-                ApiError::Unavailable(_)
-                    | ApiError::Timeout { .. }
-                    | ApiError::TooManyRequests { .. }
-                    | ApiError::VersionTooLarge { .. }
-            )
+    matches!(
+        error.downcast_ref(),
+        Some(StoreError::Unavailable(_) | StoreError::Timeout | StoreError::Overloaded)
+    ) || matches!(
+        error.downcast_ref(),
+        Some(
+            ApiError::Unavailable(_)
+                | ApiError::Timeout { .. }
+                | ApiError::TooManyRequests { .. }
+                | ApiError::VersionTooLarge { .. }
         )
+    )
 }
 
 async fn create_missing_objects(

@@ -61,7 +61,8 @@ impl WatchBudget {
             usage
         });
 
-        WatchMemory::charge(usage, WATCH_BYTES).map(Some)
+        // New watches leave a quarter of the limit for the events of the open ones.
+        WatchMemory::charge(usage, WATCH_BYTES, self.limit_bytes / 4 * 3).map(Some)
     }
 }
 
@@ -73,10 +74,10 @@ pub(crate) struct WatchMemory {
 }
 
 impl WatchMemory {
-    fn charge(usage: Arc<OwnerUsage>, bytes: usize) -> Result<Self, ApiError> {
+    fn charge(usage: Arc<OwnerUsage>, bytes: usize, limit_bytes: usize) -> Result<Self, ApiError> {
         let used_bytes = usage.used_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let memory = Self { usage, bytes };
-        if used_bytes <= memory.usage.limit_bytes {
+        if used_bytes <= limit_bytes {
             return Ok(memory);
         }
 
@@ -94,7 +95,7 @@ impl WatchMemory {
     ///
     /// Returns 429 if the user has reached the limit.
     pub(crate) fn track(&self, events: Bytes) -> Result<Bytes, ApiError> {
-        let _memory = Self::charge(self.usage.clone(), events.len())?;
+        let _memory = Self::charge(self.usage.clone(), events.len(), self.usage.limit_bytes)?;
         Ok(Bytes::from_owner(UnsentEvents { events, _memory }))
     }
 }

@@ -15,6 +15,7 @@ use crate::authorization::rbac::Attributes;
 use crate::registry::{Outcome, resources};
 use crate::request::{Action, DeleteOptions, List, ListOptions, Request};
 use crate::storage::cacher::entry::Entry;
+use crate::storage::cacher::reflector::is_kms_outage;
 use crate::storage::etcd::{Precondition, TxnResult, Write, store_error};
 use crate::storage::keys;
 
@@ -100,6 +101,10 @@ impl Registry {
             return Ok(false);
         };
         let Err(error) = etcd.decode(&key, stored.value).await else { return Ok(false) };
+        if is_kms_outage(etcd, &error) {
+            let message = format!("{error}. It may be intact, so repair the KMS plugin first");
+            return Err(ApiError::Unavailable(message));
+        }
         if options.dry_run {
             return Ok(true);
         }

@@ -85,10 +85,14 @@ pub enum DecodeFailure {
 
 impl From<UndecodableValue> for ApiError {
     fn from(error: UndecodableValue) -> Self {
-        let message = format!(
-            "{error}. To give the object up, delete it with \
-             ?ignoreStoreReadErrorWithClusterBreakingPotential=true"
-        );
+        let message = match error.cause {
+            // The value may be readable again once the plugin works.
+            DecodeFailure::Encrypted(DecryptError::Kms(_)) => error.to_string(),
+            _ => format!(
+                "{error}. To give the object up, delete it with \
+                 ?ignoreStoreReadErrorWithClusterBreakingPotential=true"
+            ),
+        };
         let mut status = Self::Unexpected(message).to_status();
         status.set("reason", STORAGE_READ_ERROR);
         Self::Status(Box::new(status))

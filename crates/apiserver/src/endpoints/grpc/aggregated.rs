@@ -30,13 +30,13 @@ pub(super) struct RemoteList {
 }
 
 impl GrpcService {
-    /// Returns the extension API server that serves `key`. It never replaces a stored resource,
-    /// whose watches and writes are local.
+    /// Returns the extension API server that serves `key`. It never replaces a built-in resource,
+    /// so autoscaling on CPU and memory does not depend on metrics-server.
     pub(super) fn find_remote(&self, key: Option<&pb::Key>) -> Option<Arc<RemoteApiService>> {
         let pb::Resource { group, version, resource } = key?.resource.as_ref()?;
         let remote = self.aggregator.find(group, version)?;
         let local = self.registry.storage.find_resource(group, version, resource);
-        local.is_none_or(|local| !local.stored).then_some(remote)
+        local.is_none().then_some(remote)
     }
 
     /// Gets one object as JSON.

@@ -443,7 +443,7 @@ async fn list_all(
 }
 
 /// Returns whether a KMS plugin is down, as opposed to unable to decrypt this one value.
-fn is_kms_outage(etcd: &Etcd, error: &UndecodableValue) -> bool {
+pub(crate) fn is_kms_outage(etcd: &Etcd, error: &UndecodableValue) -> bool {
     matches!(error.cause, DecodeFailure::Encrypted(DecryptError::Kms(_)))
         && etcd.encryption.current().transformers.kms_health().is_err()
 }
