@@ -11,7 +11,7 @@ cd "$(dirname "$0")/.."
 source deploy/packages.sh
 
 # The CPU time of a first unoptimized build on a cloud VM. The estimate assumes that a quarter is serial.
-quick_cpu_minutes=14
+quick_cpu_minutes=16
 
 install=1 data_dir=/var/lib/ironclad bin_dir=/usr/local/bin profile=quick
 while [ $# -gt 0 ]; do
@@ -40,7 +40,7 @@ elif [ $profile = quick ]; then
   cores=$(nproc)
   echo "The first build takes about $quick_cpu_minutes CPU-minutes: roughly $(( (quick_cpu_minutes * (cores + 3) + 4 * cores - 1) / (4 * cores) )) minutes on this host's $cores core(s), and longer on slow ones."
 else
-  echo "The first optimized build takes more than 25 CPU-minutes."
+  echo "The first optimized build takes about an hour of CPU time."
 fi
 cargo build --profile $profile --locked --bin ironclad
 ironclad="$bin_dir/ironclad"
