@@ -286,6 +286,8 @@ pub fn etcdctl(endpoints: &str, args: &[&str]) -> anyhow::Result<Vec<Vec<String>
     let output = Command::new("etcdctl")
         .env("ETCDCTL_API", "3")
         .arg(format!("--endpoints={endpoints}"))
+        // Dialing includes the login, whose password hash is slow on purpose. The default is 2s.
+        .arg("--dial-timeout=20s")
         .args(args)
         .output()
         .context("etcdctl")?;
