@@ -56,6 +56,7 @@ use model::{Address, DnsServer, HealthCheck, LocalNode, ServiceModel, host_ports
 pub use config::{PodNetworkBackend, ProxyMode};
 use parking_lot::Mutex;
 use port_protector::{Change, PortProtector};
+use proxier::nftables::NodeSets;
 use proxier::nftables::firewall::{self, ClusterTraffic};
 use proxier::nftables::monitor::NftablesMonitor;
 use proxy_health::ProxyHealth;
@@ -274,11 +275,8 @@ fn retry_after(
 
 /// The addresses of the cluster's nodes and of its other hosts.
 struct NodeAddresses {
-    ipv4: BTreeSet<Ipv4Addr>,
-    ipv6: BTreeSet<Ipv6Addr>,
-    /// Directly routed nodes, to which pod traffic is not masqueraded. Empty if another network
-    /// plugin manages routes.
-    on_link: Vec<IpAddr>,
+    ipv4: NodeSets<Ipv4Addr>,
+    ipv6: NodeSets<Ipv6Addr>,
 }
 
 impl NodeAddresses {
@@ -296,11 +294,22 @@ impl NodeAddresses {
         )
         .with_backend(config.pod_network_backend, blocked);
 
+        let on_link = pod_routes.on_link_nodes();
         Ok(Self {
-            ipv4: node_addresses(cache).into_iter().chain(protector.remote_addresses()).collect(),
-            ipv6: node_addresses(cache).into_iter().chain(protector.remote_addresses()).collect(),
-            on_link: pod_routes.on_link_nodes(),
+            ipv4: node_sets(cache, protector, &on_link),
+            ipv6: node_sets(cache, protector, &on_link),
         })
+    }
+}
+
+fn node_sets<A: Address>(
+    cache: &Cache,
+    protector: &PortProtector,
+    on_link: &[IpAddr],
+) -> NodeSets<A> {
+    NodeSets {
+        all: node_addresses(cache).into_iter().chain(protector.remote_addresses()).collect(),
+        on_link: on_link.iter().copied().filter_map(A::from_ip).collect(),
     }
 }
 
@@ -432,10 +441,7 @@ impl DualStackDataPlane {
         let ipv4 = self.ipv4.proxier.sync(change_v4, &self.ipv4.frontends, &nodes.ipv4);
         metrics.observe_sync(IpFamily::V4, ipv4).await?;
         let ipv6 = self.ipv6.proxier.sync(change_v6, &self.ipv6.frontends, &nodes.ipv6);
-        metrics.observe_sync(IpFamily::V6, ipv6).await?;
-
-        self.ipv4.proxier.sync_neighbors(&nodes.on_link).await?;
-        self.ipv6.proxier.sync_neighbors(&nodes.on_link).await
+        metrics.observe_sync(IpFamily::V6, ipv6).await
     }
 }
 

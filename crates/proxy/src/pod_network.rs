@@ -51,8 +51,8 @@ const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(0x1C);
 /// The VXLAN interface. Its VNI and UDP port are the same as flannel's.
 pub(crate) const VXLAN_INTERFACE: &str = "ironclad.vxlan";
 const VXLAN_RP_FILTER: &str = "net/ipv4/conf/ironclad.vxlan/rp_filter";
-const VXLAN_VNI: u32 = 1;
-const VXLAN_PORT: u16 = 8472;
+pub(crate) const VXLAN_VNI: u32 = 1;
+pub(crate) const VXLAN_PORT: u16 = 8472;
 
 /// A locally administered MAC prefix for VTEPs. The node's address follows it.
 const VTEP_MAC_PREFIX: [u8; 2] = [0x0E, 0x1C];
@@ -277,6 +277,7 @@ pub(crate) async fn run(
     let mut applied_inventory = Inventory::default();
     let mut pod_links = PodLinks::default();
     let mut needs_retry = false;
+    let mut last_tunnel_error = None;
 
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
@@ -302,10 +303,22 @@ pub(crate) async fn run(
         if !missing_node_ip && needs_sync() {
             let result =
                 apply_routes(&handle, &routing, applied.as_ref(), node_ips.first().copied()).await;
-            needs_retry = result.is_err();
+            needs_retry = !matches!(result, Ok(AppliedRoutes { tunnel_error: None }));
             match result {
-                Ok(()) => {
-                    tracing::info!(nodes = routing.remote_cidrs.len(), "synced pod routes");
+                Ok(AppliedRoutes { tunnel_error }) => {
+                    // A kernel without VXLAN fails in the same way at every resync.
+                    match &tunnel_error {
+                        None => {
+                            tracing::info!(nodes = routing.remote_cidrs.len(), "synced pod routes")
+                        }
+                        Some(error) if tunnel_error != last_tunnel_error => tracing::warn!(
+                            error,
+                            "failed to set up VXLAN, will retry; pod traffic is only routed directly"
+                        ),
+                        Some(_) => {}
+                    }
+                    last_tunnel_error = tunnel_error;
+
                     applied_routes.send_replace(routing.clone());
                     applied = Some(routing);
                     applied_inventory =
@@ -351,6 +364,12 @@ pub(crate) fn local_subnets(node_ips: &[IpAddr]) -> anyhow::Result<Vec<IpNet>> {
     Ok(node_ips.iter().filter_map(link).collect())
 }
 
+/// The result of a sync after which all pod traffic has a route.
+struct AppliedRoutes {
+    /// Why there is no tunnel to fall back to.
+    tunnel_error: Option<String>,
+}
+
 /// Programs `routing` into the kernel. `previous` is the last programmed state, and `node_ip` is
 /// the source address of tunnels.
 async fn apply_routes(
@@ -358,9 +377,10 @@ async fn apply_routes(
     routing: &PodRoutes,
     previous: Option<&PodRoutes>,
     node_ip: Option<IpAddr>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<AppliedRoutes> {
     let tunnels = routing.tunnels();
     let mut interface = None;
+    let mut tunnel_error = None;
     if let (false, false, Some(node_ip)) =
         (tunnels.is_empty(), routing.local_cidrs.is_empty(), node_ip)
     {
@@ -368,10 +388,7 @@ async fn apply_routes(
             Ok(index) => interface = Some(index),
             Err(error) if routing.needs_tunnel() => return Err(error),
             // Direct routes also work on a kernel without VXLAN.
-            Err(error) => tracing::warn!(
-                error = format!("{error:#}"),
-                "failed to set up VXLAN; pod traffic is only routed directly"
-            ),
+            Err(error) => tunnel_error = Some(format!("{error:#}")),
         }
     }
 
@@ -421,7 +438,7 @@ async fn apply_routes(
         );
     }
 
-    Ok(())
+    Ok(AppliedRoutes { tunnel_error })
 }
 
 /// Sets up the VXLAN interface and the other nodes' VTEPs, and returns the interface's index.
@@ -605,7 +622,7 @@ async fn remove_tunnel(handle: &Handle) -> anyhow::Result<()> {
 /// Fails if the kernel rejects an update.
 pub async fn remove(ctx: &Context) -> anyhow::Result<()> {
     let handle = connect_rtnetlink(ctx)?;
-    apply_routes(&handle, &PodRoutes::default(), None, None).await
+    apply_routes(&handle, &PodRoutes::default(), None, None).await.map(drop)
 }
 
 #[cfg(test)]

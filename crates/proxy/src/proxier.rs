@@ -19,7 +19,7 @@ use crate::model::{Cidr, DnsServer, Frontend, Protocol, ServiceModel, parse_fami
 use crate::repairs::Repairs;
 use ipvs::IpvsProxier;
 use localhost::LocalhostNodePorts;
-use nftables::{ClusterCidrs, IpFamily};
+use nftables::{ClusterCidrs, IpFamily, NodeSets};
 use userspace::UserspaceProxy;
 
 /// Programs Services for one IP family.
@@ -27,8 +27,8 @@ pub struct Proxier<A = Ipv4Addr> {
     data_plane: DataPlane<A>,
     /// `None` if the cluster does not use this IP family.
     networks: Option<ClusterCidrs<A>>,
-    /// The node addresses last programmed by `sync_neighbors`.
-    neighbors: BTreeSet<A>,
+    /// The node addresses that the table has.
+    nodes: NodeSets<A>,
     /// `None` if they are disabled, or if the userspace mode serves them on all addresses anyway.
     localhost_node_ports: Option<LocalhostNodePorts<A>>,
     /// The `route_localnet` sysctls of the pods with host ports.
@@ -71,7 +71,7 @@ impl<A: IpFamily> Proxier<A> {
         let unused = Self {
             data_plane: DataPlane::Nftables,
             networks: None,
-            neighbors: BTreeSet::new(),
+            nodes: NodeSets::default(),
             localhost_node_ports: None,
             localnet_sysctls: BTreeSet::new(),
             has_nftables: true,
@@ -116,12 +116,13 @@ impl<A: IpFamily> Proxier<A> {
             services,
             proxies_services: config.services,
             dns,
+            routes_pods: config.pod_routes,
         });
         Ok(Self { data_plane, networks, localhost_node_ports, ..unused })
     }
 
     /// Syncs the data plane. `change` is the difference to apply, or `None` for a full sync after
-    /// startup or a failure. `nodes` holds the node addresses.
+    /// startup or a failure.
     ///
     /// # Errors
     /// Fails if the kernel rejects an update.
@@ -129,20 +130,20 @@ impl<A: IpFamily> Proxier<A> {
         &mut self,
         change: Option<ModelChange<A>>,
         frontends: &FrontendMap<A>,
-        nodes: &BTreeSet<A>,
+        nodes: &NodeSets<A>,
     ) -> anyhow::Result<()> {
         let Some(networks) = self.networks else { return Ok(()) };
         let (old, new) = match change {
             Some(ModelChange { old, new }) => (Some(old), new),
-            None => {
-                self.neighbors.clear();
-                (None, frontends.to_model())
-            }
+            None => (None, frontends.to_model()),
         };
 
         let ctx = self.ctx.clone();
+        let old_nodes = std::mem::replace(&mut self.nodes, nodes.clone());
         let write_nftables =
             async |old: Option<ServiceModel<A>>, new: ServiceModel<A>, balancer: Balancer| {
+                let old = old.map(|services| TableContents { services, nodes: old_nodes });
+                let new = TableContents { services: new, nodes: nodes.clone() };
                 ctx.tasks
                     .spawn_blocking(move || sync_nftables(old.as_ref(), &new, networks, balancer))
                     .await?
@@ -163,7 +164,7 @@ impl<A: IpFamily> Proxier<A> {
             DataPlane::Ipvs(ipvs) => {
                 ipvs.sync(
                     &frontends.to_model().without_host_ports(),
-                    nodes,
+                    &nodes.all,
                     write_nftables(old, new, Balancer::External),
                 )
                 .await?;
@@ -205,11 +206,11 @@ impl<A: IpFamily> Proxier<A> {
                     .values_mut()
                     .filter(|b| b.internal_only && b.source_ranges.is_empty())
                 {
-                    let nodes = nodes.iter().map(|base| Cidr { base: *base, prefix });
+                    let nodes = nodes.all.iter().map(|base| Cidr { base: *base, prefix });
                     backend.source_ranges = nodes.chain([networks.pods]).collect();
                 }
 
-                proxy.sync(served, nodes).await?;
+                proxy.sync(served, &nodes.all).await?;
             }
         }
 
@@ -255,25 +256,6 @@ impl<A: IpFamily> Proxier<A> {
         self.has_nftables
     }
 
-    /// Exempts pod traffic to these nodes from masquerading. Call it after each `sync`, which may
-    /// reset the set.
-    ///
-    /// # Errors
-    /// Fails if the kernel rejects the update.
-    pub async fn sync_neighbors(&mut self, nodes: &[IpAddr]) -> anyhow::Result<()> {
-        let new: BTreeSet<A> = nodes.iter().copied().filter_map(A::from_ip).collect();
-        if self.networks.is_none() || new == self.neighbors {
-            return Ok(());
-        }
-
-        let old = std::mem::replace(&mut self.neighbors, new.clone());
-        let result =
-            self.ctx.tasks.spawn_blocking(move || nftables::update_neighbors(&old, &new)).await?;
-
-        // Userspace mode works without nftables, and `sync` has already logged the failure.
-        if matches!(self.data_plane, DataPlane::Userspace(_)) { Ok(()) } else { result }
-    }
-
     /// Returns whether `sync` must be repeated periodically, because endpoints are draining or a
     /// port could not be bound.
     #[must_use]
@@ -302,21 +284,27 @@ pub async fn cleanup(ctx: &Context) -> anyhow::Result<()> {
     nftables::cleanup()
 }
 
+/// What the nftables table is built from.
+struct TableContents<A> {
+    services: ServiceModel<A>,
+    nodes: NodeSets<A>,
+}
+
 /// Applies the difference between `old` and `new` to nftables, or rebuilds the table if `old` is
 /// unknown.
 fn sync_nftables<A: IpFamily>(
-    old: Option<&ServiceModel<A>>,
-    new: &ServiceModel<A>,
+    old: Option<&TableContents<A>>,
+    new: &TableContents<A>,
     networks: ClusterCidrs<A>,
     balancer: Balancer,
 ) -> anyhow::Result<()> {
-    let rules = ruleset::build_ruleset(new, balancer);
-    match old {
-        None => nftables::rebuild(&rules, networks),
-        Some(old) => {
-            nftables::apply(&ruleset::diff(&ruleset::build_ruleset(old, balancer), &rules))
-        }
+    let rules = ruleset::build_ruleset(&new.services, balancer);
+    let Some(old) = old else { return nftables::rebuild(&rules, networks, &new.nodes) };
+
+    if old.nodes != new.nodes {
+        nftables::update_node_sets(&old.nodes, &new.nodes)?;
     }
+    nftables::apply(&ruleset::diff(&ruleset::build_ruleset(&old.services, balancer), &rules))
 }
 
 /// Deletes the conntrack entries of `frontends` that `model` has made stale.

@@ -22,6 +22,7 @@ use proxy::model::change_tracker::FrontendMap;
 use proxy::model::{Backend, Cidr, Frontend, Masquerade, Protocol, ServiceEndpoint, ServiceModel};
 use proxy::network_policy::CompiledPolicies;
 use proxy::proxier::Proxier;
+use proxy::proxier::nftables::NodeSets;
 use serde_json::json;
 use testkit::fake_api::FakeApi;
 use testkit::wait::eventually_blocking;
@@ -64,7 +65,7 @@ const TAKEOVER_MAX: Duration = Duration::from_secs(2);
 type Case = (&'static str, fn(ProxyMode));
 
 /// Cases that run in every mode.
-const CASES: [Case; 17] = [
+const CASES: [Case; 18] = [
     ("a node's first Service is applied atomically", races::first_service),
     ("Services reach their pods and reject without endpoints", services_reach_endpoints),
     (
@@ -73,6 +74,7 @@ const CASES: [Case; 17] = [
     ),
     ("a balancer serves its source ranges only", traffic_policy::source_ranges),
     ("pod traffic to on-link nodes is not SNATed", no_snat_to_on_link_nodes),
+    ("only nodes can send VXLAN packets", only_nodes_send_vxlan),
     ("session affinity keeps a client on its pod", session_affinity),
     ("a UDP client follows its Service", udp_follows_endpoints),
     ("connections survive endpoint changes", connections_survive_endpoint_changes),
@@ -231,6 +233,7 @@ fn virtual_servers() -> String {
 struct TestProxy {
     dataplane: Proxier,
     frontends: FrontendMap,
+    nodes: NodeSets,
     synced: bool,
     runtime: Runtime,
 }
@@ -247,7 +250,8 @@ impl TestProxy {
         let ctx = daemon::Context::new(CancellationToken::new());
         let (dataplane, _) = runtime.block_on(proxy::proxier::start(config, &ctx)).unwrap();
 
-        Self { dataplane, frontends: FrontendMap::default(), synced: false, runtime }
+        let nodes = NodeSets { all: [NODE].into(), ..NodeSets::default() };
+        Self { dataplane, frontends: FrontendMap::default(), nodes, synced: false, runtime }
     }
 
     /// Replaces the test Service's model and syncs it. The first call is a full sync; later ones
@@ -255,8 +259,7 @@ impl TestProxy {
     fn set(&mut self, model: ServiceModel) {
         let change = self.frontends.update([(Key::new("ns", "web"), model)]);
         let change = self.synced.then_some(change);
-        let nodes = [NODE].into();
-        self.runtime.block_on(self.dataplane.sync(change, &self.frontends, &nodes)).unwrap();
+        self.runtime.block_on(self.dataplane.sync(change, &self.frontends, &self.nodes)).unwrap();
         self.synced = true;
     }
 }
@@ -305,12 +308,49 @@ fn no_snat_to_on_link_nodes(mode: ProxyMode) {
     neighbor.serve();
 
     let mut test_proxy = TestProxy::new(mode);
-    test_proxy.set(ServiceModel::default());
-
-    for (nodes, source_kept) in [(vec![IpAddr::V4(CLIENT)], true), (Vec::new(), false)] {
-        test_proxy.runtime.block_on(test_proxy.dataplane.sync_neighbors(&nodes)).unwrap();
+    for (nodes, source_kept) in [([CLIENT].into(), true), ([].into(), false)] {
+        test_proxy.nodes.on_link = nodes;
+        test_proxy.set(ServiceModel::default());
         let (_, source) = pod.run(|| probe(CLIENT, 8080)).unwrap();
         assert_eq!(source == pod.address, source_kept, "{}", rules());
+    }
+}
+
+fn only_nodes_send_vxlan(mode: ProxyMode) {
+    let pod = Netns::new([10, 244, 0, 5].into());
+    let peer = Netns::new(CLIENT);
+    let listen = || {
+        let socket = UdpSocket::bind("0.0.0.0:8472").unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        socket
+    };
+    let local_vtep = listen();
+    let peer_vtep = peer.run(listen);
+
+    // The pod network's VNI is 1. A packet of another VNI follows, and always arrives.
+    let is_delivered = |from: &Netns, to: Ipv4Addr, vtep: &UdpSocket| {
+        from.run(move || {
+            let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+            for vni in [1, 2] {
+                socket.send_to(&[8, 0, 0, 0, 0, 0, vni, 0], (to, 8472)).unwrap();
+            }
+        });
+        let next_vni = || {
+            let mut header = [0; 8];
+            vtep.recv(&mut header).unwrap();
+            header[6]
+        };
+        next_vni() == 1 && next_vni() == 2
+    };
+
+    let mut test_proxy = TestProxy::new(mode);
+    for is_node in [true, false, true] {
+        test_proxy.nodes.all = [NODE].into_iter().chain(is_node.then_some(CLIENT)).collect();
+        test_proxy.set(ServiceModel::default());
+
+        assert_eq!(is_delivered(&peer, NODE, &local_vtep), is_node, "{}", rules());
+        assert!(!is_delivered(&pod, NODE, &local_vtep), "{}", rules());
+        assert!(!is_delivered(&pod, CLIENT, &peer_vtep), "{}", rules());
     }
 }
 

@@ -293,6 +293,10 @@ impl Set {
         Self::named::<A>(c"neighbours", 15, A::TYPE, None)
     }
 
+    fn all_nodes<A: IpFamily>() -> Self {
+        Self::named::<A>(c"nodes", 14, A::TYPE, None)
+    }
+
     fn affinity_clients<A: IpFamily>(name: &str, timeout_s: u32, id: u32) -> anyhow::Result<Self> {
         let name = CString::new(name).context("name of a set")?;
         let flags = NFT_SET_TIMEOUT | NFT_SET_EVAL;
@@ -540,12 +544,29 @@ pub struct ClusterCidrs<A = Ipv4Addr> {
     pub proxies_services: bool,
     /// Where the node's DNS server listens. Port 53 of that address is redirected to it.
     pub dns: Option<DnsServer<A>>,
+    /// Whether this proxy runs the pod network. If not, the VXLAN port may be another plugin's.
+    pub routes_pods: bool,
+}
+
+/// The addresses of the cluster's hosts in one IP family.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeSets<A = Ipv4Addr> {
+    /// All hosts. Only these may send VXLAN packets.
+    pub all: BTreeSet<A>,
+    /// The directly routed nodes, to which pod traffic is not masqueraded.
+    pub on_link: BTreeSet<A>,
+}
+
+impl<A> Default for NodeSets<A> {
+    fn default() -> Self {
+        Self { all: BTreeSet::new(), on_link: BTreeSet::new() }
+    }
 }
 
 impl<A> ClusterCidrs<A> {
     /// Returns the networks of a proxy that serves Services.
     pub fn new(pods: Cidr<A>, services: Cidr<A>) -> Self {
-        Self { pods, services, proxies_services: true, dns: None }
+        Self { pods, services, proxies_services: true, dns: None, routes_pods: true }
     }
 }
 
@@ -553,9 +574,15 @@ impl<A> ClusterCidrs<A> {
 ///
 /// # Errors
 /// Fails with the errno if the kernel rejects the transaction.
-pub fn rebuild<A: IpFamily>(rules: &Ruleset<A>, networks: ClusterCidrs<A>) -> anyhow::Result<()> {
+pub fn rebuild<A: IpFamily>(
+    rules: &Ruleset<A>,
+    networks: ClusterCidrs<A>,
+    nodes: &NodeSets<A>,
+) -> anyhow::Result<()> {
     base_chains::replace_table::<A>(TABLE, |batch, table| {
-        fill(Transaction::new(batch, table), rules, networks)
+        fill(Transaction::new(batch, table), rules, networks)?;
+        write_node_sets(batch, &NodeSets::default(), nodes);
+        Ok(())
     })
 }
 
@@ -583,7 +610,7 @@ fn fill<A: IpFamily>(
     let endpoint_maps = (1..=STATIC_RULE_ENDPOINTS_MAX)
         .map(EndpointMap::ByCount)
         .chain((0..ENDPOINT_MAP_SHARDS).map(EndpointMap::Shard));
-    let others = [Set::hairpin_bytes::<A>(), Set::neighbor_nodes::<A>()];
+    let others = [Set::hairpin_bytes::<A>(), Set::neighbor_nodes::<A>(), Set::all_nodes::<A>()];
 
     for set in verdict_maps
         .chain(frontend_sets)
@@ -614,20 +641,28 @@ pub fn apply<A: IpFamily>(ops: &[RulesetOp<A>]) -> anyhow::Result<()> {
     commit_batch(&batch.finalize())
 }
 
-/// Updates the set of node addresses to which pod traffic is not masqueraded. `rebuild` empties it.
-pub(crate) fn update_neighbors<A: IpFamily>(
-    old: &BTreeSet<A>,
-    new: &BTreeSet<A>,
+/// Applies the difference between two sets of nodes in one transaction.
+pub(crate) fn update_node_sets<A: IpFamily>(
+    old: &NodeSets<A>,
+    new: &NodeSets<A>,
 ) -> anyhow::Result<()> {
     let mut batch = Batch::new();
-    for (op, nodes) in
-        [(ElementOp::Delete, old.difference(new)), (ElementOp::Add, new.difference(old))]
-    {
-        let elements: Vec<Element> = nodes.map(|node| (node.bytes(), Value::None)).collect();
-        update_elements(&mut batch, &Set::neighbor_nodes::<A>(), op, &elements);
-    }
-
+    write_node_sets(&mut batch, old, new);
     commit_batch(&batch.finalize())
+}
+
+fn write_node_sets<A: IpFamily>(batch: &mut Batch, old: &NodeSets<A>, new: &NodeSets<A>) {
+    let mut write = |set: Set, old: &BTreeSet<A>, new: &BTreeSet<A>| {
+        for (op, nodes) in
+            [(ElementOp::Delete, old.difference(new)), (ElementOp::Add, new.difference(old))]
+        {
+            let elements: Vec<Element> = nodes.map(|node| (node.bytes(), Value::None)).collect();
+            update_elements(batch, &set, op, &elements);
+        }
+    };
+
+    write(Set::all_nodes::<A>(), &old.all, &new.all);
+    write(Set::neighbor_nodes::<A>(), &old.on_link, &new.on_link);
 }
 
 impl<'a> Transaction<'a> {

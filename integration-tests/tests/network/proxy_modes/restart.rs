@@ -7,7 +7,7 @@ use std::sync::mpsc::{TrySendError, sync_channel};
 use proxy::ProxyMode;
 use proxy::model::ruleset::{Balancer, build_ruleset};
 use proxy::model::{Cidr, Masquerade};
-use proxy::proxier::nftables::ClusterCidrs;
+use proxy::proxier::nftables::{self, ClusterCidrs, NodeSets};
 
 use super::netns::{Netns, TIMEOUT, probe};
 use super::{CLUSTER_IP, TestProxy, allow_six_to_five, model, rules};
@@ -25,7 +25,7 @@ pub(super) fn no_connection_is_lost() {
     let rules = build_ruleset(&model, Balancer::Nftables);
     let services = Cidr { base: CLUSTER_IP, prefix: 16 };
     send_while_replacing(
-        || proxy::proxier::nftables::rebuild(&rules, ClusterCidrs::new(PODS, services)),
+        || nftables::rebuild(&rules, ClusterCidrs::new(PODS, services), &NodeSets::default()),
         || {
             let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
             socket.set_read_timeout(Some(TIMEOUT)).unwrap();

@@ -1,10 +1,11 @@
 //! The static nftables rules, which are independent of Services and work by set and map lookups.
 
 use super::expr::{
-    Cmp, NFT_PAYLOAD_NETWORK_HEADER, NFTA_FIB_F_DADDR, NFTA_FIB_F_SADDR, RejectWith, add_mark,
-    compare, destination, destination_port, expr, immediate, is_local_address,
-    is_original_direction, is_remote_address, jump, load_mark, lookup, lookup_inverted, mask,
-    match_oifname, not_from_loopback, payload, protocol, reject, source, store_mark,
+    Cmp, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, NFTA_FIB_F_DADDR,
+    NFTA_FIB_F_SADDR, RejectWith, add_mark, compare, destination, destination_port, expr,
+    immediate, is_local_address, is_original_direction, is_remote_address, jump, load_mark, lookup,
+    lookup_inverted, mask, match_oifname, not_from_loopback, payload, protocol, reject, source,
+    store_mark,
 };
 use super::{
     Batch, Chain, ChainType, ClusterCidrs, ElementOp, EndpointMap, Expr, FrontendKind, Hook,
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::model::ruleset::{FrontendSet, STATIC_RULE_ENDPOINTS_MAX};
 use crate::model::{Cidr, DNS_PORT, DnsServer, Protocol, ServiceEndpoint};
-use crate::pod_network::{FROM_POD_MARK, VXLAN_INTERFACE};
+use crate::pod_network::{FROM_POD_MARK, VXLAN_INTERFACE, VXLAN_PORT, VXLAN_VNI};
 use crate::proxier::nftables::network_policy;
 
 /// The packet mark that requests masquerading, as in kube-proxy.
@@ -36,7 +37,7 @@ pub(super) fn add_static_rules<A: IpFamily>(
     }
     add_routing_mark(batch, table, pods);
     add_masquerade(batch, table, pods);
-    add_reject_rules(batch, table, networks);
+    add_filter_rules(batch, table, networks);
 }
 
 /// Adds the DNAT chain for one kind of frontend.
@@ -216,6 +217,29 @@ fn add_dns_address_guard<A: IpFamily>(
     add_rule(batch, input, match_cidr(source::<A>, pods, Cmp::Eq).into_iter().chain(other_port));
 }
 
+/// Drops VXLAN packets of the pod network that do not come from a node. VXLAN has no
+/// authentication, so their sender could claim any pod's address.
+///
+/// Forwarded packets need this too, because masquerading would give them this node's address.
+fn add_vxlan_guard<A: IpFamily>(batch: &mut Batch, chain: &Chain<'_>) {
+    /// The VNI follows the UDP header and four bytes of flags. See RFC 7348, section 5.
+    const VNI_OFFSET: u32 = 12;
+    const VNI_BYTES: u32 = 3;
+
+    let rule = [
+        protocol(R0),
+        compare(R0, &[Protocol::Udp.number()], Cmp::Eq),
+        destination_port(R0),
+        compare(R0, &VXLAN_PORT.to_be_bytes(), Cmp::Eq),
+        payload(NFT_PAYLOAD_TRANSPORT_HEADER, VNI_OFFSET, VNI_BYTES, R0),
+        compare(R0, &VXLAN_VNI.to_be_bytes()[1..], Cmp::Eq),
+        source::<A>(R0),
+        lookup_inverted(&Set::all_nodes::<A>(), R0),
+        network_policy::verdict(network_policy::NF_DROP),
+    ];
+    add_rule(batch, chain, rule);
+}
+
 /// Looks up the packet's destination in the verdict map that `Set::verdict_map` selects, for
 /// example `ip daddr . meta l4proto . th dport vmap @services`.
 fn verdict_lookup<A: IpFamily>(kind: FrontendKind, serving: Serving) -> Vec<Expr> {
@@ -323,8 +347,9 @@ fn is_pod_egress<A: IpFamily>(pods: Cidr<A>) -> impl Iterator<Item = Expr> {
     ))
 }
 
-/// Rejects connections to Services without endpoints, and installs the SYN retry rule.
-fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, networks: ClusterCidrs<A>) {
+/// Adds the filter chains, which reject connections to Services without endpoints, retry SYNs and
+/// guard the node's own ports.
+fn add_filter_rules<A: IpFamily>(batch: &mut Batch, table: &Table, networks: ClusterCidrs<A>) {
     let reject_chain = Chain::new(REJECT_CHAIN, table);
     batch.add(&reject_chain, MsgType::Add);
 
@@ -341,6 +366,9 @@ fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, networks: Clu
     for hook in [Hook::Forward, Hook::Out, Hook::In] {
         let chain =
             base_chains::add_base_chain(batch, table, ChainType::Filter, hook, FILTER_PRIORITY);
+        if networks.routes_pods && !matches!(hook, Hook::Out) {
+            add_vxlan_guard::<A>(batch, &chain);
+        }
         add_rule(batch, &chain, retry_rule());
 
         add_rule(
