@@ -15,6 +15,8 @@ const LOST_KEY: &str = "/registry/secrets/default/lost";
 const ROLE_KEY: &str = "/registry/clusterroles/view";
 const WEBHOOK: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/a";
 const WEBHOOK_KEY: &str = "/registry/validatingwebhookconfigurations/a";
+const SERVICES: &str = "/api/v1/namespaces/default/services";
+const SERVICE_KEY: &str = "/registry/services/specs/default/web";
 const UNSAFE: &str = "?ignoreStoreReadErrorWithClusterBreakingPotential=true";
 
 pub(crate) fn trials() -> Vec<Trial> {
@@ -89,6 +91,18 @@ async fn only_its_requests_fail() -> anyhow::Result<()> {
 
     expect(&rest, &format!("DELETE {LOST}{UNSAFE}"), 200, "Success").await?;
     expect(&rest, "GET /api/v1/secrets", 200, "").await?;
+
+    // A Service gives back its IP and node port.
+    let ports = json!([{"port": 80, "nodePort": 30080}]);
+    let spec = json!({"type": "NodePort", "clusterIP": "10.96.0.80", "ports": ports});
+    let service = json!({"metadata": {"name": "web"}, "spec": spec}).to_string();
+    for _ in 0..2 {
+        let (code, body) = rest.request(Method::POST, SERVICES, service.clone()).await?;
+        ensure!(code == 201, "{body}");
+        clients::put(&store, SERVICE_KEY, "?").await?;
+        expect(&rest, &format!("GET {SERVICES}/web"), 500, SERVICE_KEY).await?;
+        expect(&rest, &format!("DELETE {SERVICES}/web{UNSAFE}"), 200, "Success").await?;
+    }
 
     // Admission fails closed.
     clients::put(&store, WEBHOOK_KEY, "?").await?;

@@ -110,7 +110,9 @@ impl Registry {
         }
 
         let is_unchanged = [Precondition { key: key.clone(), revision: stored.revision }];
-        let result = etcd.txn(&is_unchanged, vec![Write::Delete { key }]).await;
+        let mut writes = resources::release_allocations_by_owner(self, request);
+        writes.push(Write::Delete { key });
+        let result = etcd.txn(&is_unchanged, writes).await;
         let TxnResult::Committed(revision) = result.map_err(store_error)? else {
             return Err(ApiError::modified(request.resource.resource_name(), &request.name));
         };

@@ -10,6 +10,7 @@ use apimachinery::value::Value;
 
 use crate::registry::Registry;
 use crate::request::Request;
+use crate::storage::etcd::Write;
 use crate::storage::txn::TxnExtras;
 
 pub(crate) mod component_status;
@@ -264,6 +265,14 @@ pub(crate) fn release_allocations(
     match (resource.group.as_ref(), resource.plural.as_ref()) {
         ("", "services") => service::release(registry, object),
         _ => TxnExtras::default(),
+    }
+}
+
+/// Like `release_allocations`, for a deleted object that cannot be read.
+pub(crate) fn release_allocations_by_owner(registry: &Registry, request: &Request) -> Vec<Write> {
+    match (request.resource.group.as_ref(), request.resource.plural.as_ref()) {
+        ("", "services") => service::release_by_owner(registry, &request.namespace, &request.name),
+        _ => Vec::new(),
     }
 }
 

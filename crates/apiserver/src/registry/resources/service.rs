@@ -619,6 +619,28 @@ pub(crate) fn release(_: &Registry, service: &Value) -> TxnExtras {
     extras
 }
 
+/// Like `release`, for a Service that cannot be read. Finds its allocations by their owner.
+pub(crate) fn release_by_owner(registry: &Registry, namespace: &str, name: &str) -> Vec<Write> {
+    let mut keys = Vec::new();
+    for (ip, entry) in registry.storage.cache.resource("ipaddresses").list("", "") {
+        let address = entry.parse();
+        let parent = &address["spec"]["parentRef"];
+        let fields = ["group", "resource", "namespace", "name"].map(|field| parent[field].text());
+        if fields == ["", "services", namespace, name] {
+            keys.push(ip_key(&ip));
+        }
+    }
+
+    let owner = format!("{namespace}/{name}");
+    for (key, entry) in registry.storage.cache.resource(NODE_PORTS_PREFIX).list("nodeports/", "") {
+        if entry.json() == owner {
+            keys.push(port_key(key.trim_start_matches("nodeports/")));
+        }
+    }
+
+    keys.into_iter().map(|key| Write::Delete { key }).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
