@@ -5,7 +5,8 @@
 //! one. The loop stops when leadership is lost or the process shuts down.
 //!
 //! A key is not reconciled again until the cache has observed the writes of its last plan, so a
-//! stale cache never causes an action to be repeated.
+//! stale cache never causes an action to be repeated. A controller waits for the initial list of
+//! only those kinds that it watches or reads.
 //!
 //! Each reconcile, with its writes, runs in a `reconcile` span that has the fields `controller`,
 //! `key` and `reconcile_id`.
@@ -189,6 +190,10 @@ impl DynController {
         cache.keys(primary_kind(self.triggers))
     }
 
+    fn watched_kinds(&self) -> Vec<&'static str> {
+        self.triggers.iter().map(|trigger| trigger.kind).collect()
+    }
+
     /// Calls `enqueue` for the objects that are already cached, and then for each change.
     ///
     /// Call it before the initial list arrives. The triggers then skip the objects that do not
@@ -239,9 +244,10 @@ pub async fn run(
     let handler_queue = queue.clone();
     controller.subscribe(&cache, move |lane, key| handler_queue.add_to(lane, key));
 
+    let watched_kinds = controller.watched_kinds();
     tokio::select! {
         () = leading.cancelled() => return queue.stop_metrics(),
-        () = cache.wait_for_sync() => {}
+        () = cache.wait_for_kinds(&watched_kinds) => {}
     }
 
     tracing::info!(controller = controller.name, "controller started");
@@ -319,15 +325,16 @@ async fn process_key(
     clock: &Clock,
     key: Key,
 ) {
-    let reconcile = || (controller.reconcile)(cache, &key, None, clock.now());
-    let Some(plan) = reconcile() else {
+    let reconcile = |cache: &Cache| (controller.reconcile)(cache, &key, None, clock.now());
+    let Some(plan) = cache.read_synced(reconcile).await else {
         queue.forget(&key);
         queue.done(&key);
         return;
     };
 
     if plan.needs_fresh_cache
-        && !(catch_up(controller, cache, executor).await && reconcile().as_ref() == Some(&plan))
+        && !(catch_up(controller, cache, executor).await
+            && cache.read_synced(reconcile).await.as_ref() == Some(&plan))
     {
         queue.retry(&key);
         queue.done(&key);
@@ -346,7 +353,9 @@ async fn process_key(
                 tracing::debug!( %error, "reconcile conflicted, requeuing");
             } else {
                 tracing::info!( %error, "reconcile failed, requeuing");
-                let plan = (controller.reconcile)(cache, &key, Some(&error), clock.now());
+                let on_error =
+                    |cache: &Cache| (controller.reconcile)(cache, &key, Some(&error), clock.now());
+                let plan = cache.read_synced(on_error).await;
                 if let Some(plan) = plan.filter(|plan| !plan.is_empty()) {
                     wait_for_writes(cache, &executor.run(plan).await).await;
                 }
@@ -365,7 +374,7 @@ async fn process_key(
 
 /// Waits for the watched kinds to catch up with the server. Returns `false` on timeout or error.
 async fn catch_up(controller: &DynController, cache: &Cache, executor: &Executor) -> bool {
-    let kinds: Vec<&str> = controller.triggers.iter().map(|trigger| trigger.kind).collect();
+    let kinds = controller.watched_kinds();
     let result =
         tokio::time::timeout(EXPECTATIONS_TIMEOUT, cache.catch_up(&executor.client, &kinds)).await;
     let is_current = matches!(result, Ok(Ok(())));
@@ -413,7 +422,7 @@ mod tests {
     use std::pin::pin;
     use std::task::Poll;
 
-    use k8s_openapi::api::core::v1::Pod;
+    use k8s_openapi::api::core::v1::{Node, Pod};
     use wire::apiserver as pb;
     use wire::apiserver::watch_event::Type;
 
@@ -458,6 +467,25 @@ mod tests {
         assert!(is_observed(10, Type::Deleted).await);
         assert!(!is_observed(10, Type::Bookmark).await, "bookmarks are not a backlog");
         assert!(!is_observed(100, Type::Deleted).await, "the wait must be bounded");
+    }
+
+    #[tokio::test]
+    async fn read_waits_only_for_the_kinds_that_it_uses() {
+        let unreachable_server = daemon::net::channel::connect("http://127.0.0.1:1", None).unwrap();
+        let cache = Cache::builder(crate::Client::new(unreachable_server, "test"))
+            .kind::<Pod>(InformerSpec::all())
+            .build_without_watches()
+            .with_objects(InformerSpec::all(), vec![Node::default()]);
+
+        assert_eq!(cache.read_synced(Cache::count::<Node>).await, 1);
+        let mut pods = pin!(cache.read_synced(Cache::count::<Pod>));
+        assert!(futures::poll!(&mut pods).is_pending());
+
+        let json = br#"{"metadata": {"name": "web"}}"#[..].into();
+        let object = Some(pb::Object { json, ..pb::Object::default() });
+        let event = pb::WatchEvent { r#type: Type::Added.into(), object, initial_done: true };
+        cache.apply_event("Pod", event);
+        assert_eq!(pods.await, 1);
     }
 
     #[test]

@@ -30,8 +30,8 @@ pub(crate) mod store;
 
 use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use daemon::{Backoff, Context};
@@ -291,6 +291,8 @@ pub struct Cache {
     notifiers: Arc<Notifiers>,
     /// At most one value per type. See `Cache::insert_extension`.
     extensions: Arc<RwLock<BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>>>,
+    /// Within `Cache::read_synced`, the first kind that was read before its initial list.
+    unsynced_read: Option<Arc<OnceLock<&'static str>>>,
 }
 
 impl std::fmt::Debug for Cache {
@@ -346,7 +348,12 @@ impl Cache {
     /// `Cache::with_objects`.
     #[must_use]
     pub fn fake() -> Self {
-        Self { informers: Arc::default(), notifiers: Arc::default(), extensions: Arc::default() }
+        Self {
+            informers: Arc::default(),
+            notifiers: Arc::default(),
+            extensions: Arc::default(),
+            unsynced_read: None,
+        }
     }
 
     /// Adds a kind and its objects to a `Cache::fake`.
@@ -491,6 +498,23 @@ impl Cache {
         wait_until(&self.notifiers.listed, || self.is_synced()).await;
     }
 
+    /// Waits until the informers for `kinds` have completed their initial list.
+    pub async fn wait_for_kinds(&self, kinds: &[&str]) {
+        let has_synced = |kind: &&str| self.informer(kind).store.read().has_synced();
+        wait_until(&self.notifiers.listed, || kinds.iter().all(has_synced)).await;
+    }
+
+    /// Returns the result of `read` once every kind that it reads has completed its initial list.
+    /// Earlier results are discarded. A kind that cannot be listed thus delays only its readers.
+    pub async fn read_synced<T>(&self, read: impl Fn(&Self) -> T) -> T {
+        loop {
+            let unsynced_read = Arc::new(OnceLock::new());
+            let result = read(&Self { unsynced_read: Some(unsynced_read.clone()), ..self.clone() });
+            let Some(&kind) = unsynced_read.get() else { return result };
+            self.wait_for_kinds(&[kind]).await;
+        }
+    }
+
     /// Waits until the cache has observed all `expected` writes. Kinds without an informer are
     /// skipped.
     pub async fn wait_for_expectations(&self, expected: &[Expectation]) {
@@ -522,6 +546,7 @@ impl Cache {
     /// # Errors
     /// If the server's latest revisions cannot be fetched.
     pub async fn catch_up(&self, client: &Client, kinds: &[&str]) -> Result<(), Error> {
+        self.wait_for_kinds(kinds).await;
         let last_changes = client.last_changes().await?;
         for informer in kinds.iter().map(|kind| self.informer(kind)) {
             let resource = informer.kind.key("", "").and_then(|key| key.resource);
@@ -565,7 +590,15 @@ impl Cache {
     }
 
     fn informer(&self, kind: &str) -> &Arc<Informer> {
-        self.informers.get(kind).unwrap_or_else(|| panic!("kind {kind} is not in this cache"))
+        let informer = self.informers.get(kind);
+        let informer = informer.unwrap_or_else(|| panic!("kind {kind} is not in this cache"));
+
+        if let Some(unsynced_read) = &self.unsynced_read
+            && !informer.store.read().has_synced()
+        {
+            unsynced_read.get_or_init(|| informer.name);
+        }
+        informer
     }
 }
 

@@ -46,7 +46,7 @@ pub async fn run(client: Client, cache: Cache, executor: Executor, leading: Canc
     cache.on_change::<ValidatingAdmissionPolicy>(move |_| notifier.notify_one());
 
     let work = async {
-        cache.wait_for_sync().await;
+        cache.wait_for_kinds(&["ValidatingAdmissionPolicy"]).await;
         loop {
             let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
             while let Err(error) = sync_all(&client, &cache, &executor).await {

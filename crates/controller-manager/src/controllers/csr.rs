@@ -219,7 +219,7 @@ pub async fn run_approver(client: Client, cache: Cache, ctx: Context, leading: C
     let queue = Queue::<Key>::new(ctx.clock.clone());
     let sender = queue.clone();
     cache.on_change::<CertificateSigningRequest>(move |patch| sender.add(patch.key.clone()));
-    cache.wait_for_sync().await;
+    cache.wait_for_kinds(&["CertificateSigningRequest"]).await;
     cache.keys("CertificateSigningRequest").into_iter().for_each(|key| queue.add(key));
 
     loop {

@@ -52,12 +52,8 @@ pub async fn run(
             () = tokio::time::sleep(jitter(GC_CHECK_PERIOD)) => {}
         }
 
-        if !cache.is_synced() {
-            continue;
-        }
-
+        let GcCandidates { pods, nodes } = cache.read_synced(gc_candidates).await;
         let now = ctx.clock.now();
-        let GcCandidates { pods, nodes } = gc_candidates(&cache);
         let mut deleted_nodes = BTreeSet::new();
 
         for name in expired_quarantines(&mut missing, &pods, &nodes, now) {

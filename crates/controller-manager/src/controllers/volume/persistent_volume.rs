@@ -76,7 +76,7 @@ pub async fn ensure_local_path_class(client: Client, cache: Cache) {
         return;
     }
 
-    cache.wait_for_sync().await;
+    cache.wait_for_kinds(&["StorageClass"]).await;
     let mut backoff = daemon::Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     while let Some(class) = missing_class(&cache.list::<StorageClass>()) {
         match client.create(&class).await {
