@@ -121,10 +121,13 @@ fn rotate(args: &RotateArgs, kind: KeyKind) -> anyhow::Result<()> {
         RotateOptions { kind, finish: args.finish, force: args.force, timeout: args.timeout };
 
     let data_dir = args.host.data_dir();
-    block_on(async {
+    let outcome = block_on(async {
         let ctx = Context::new(CancellationToken::new());
         coordinator::rotate(&data_dir, options, &ctx).await
     })?;
+    if outcome == coordinator::RotateOutcome::Unchanged {
+        return Ok(());
+    }
 
     let backup = cluster::backup::create_after_rotation(&data_dir).context(
         "the rotation succeeded, but the backup with the new key failed. Take one with 'ironclad backup create'",

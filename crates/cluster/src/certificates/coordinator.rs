@@ -92,6 +92,15 @@ enum Progress {
     Blocked(String),
 }
 
+/// What a successful call of [`rotate`] has done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RotateOutcome {
+    /// It started, continued or finished a rotation.
+    Rotated,
+    /// There was no rotation to finish.
+    Unchanged,
+}
+
 /// Starts or continues a rotation, and prints its progress.
 ///
 /// # Errors
@@ -100,7 +109,7 @@ pub async fn rotate(
     data_dir: &DataDir,
     options: RotateOptions,
     ctx: &Context,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<RotateOutcome> {
     connection::kubeconfig_path(data_dir)?;
     let mut coordinator = Coordinator { data_dir, options, ctx, was_in_progress: false };
 
@@ -126,7 +135,12 @@ pub async fn rotate(
             (Ok(Progress::Blocked(message)), _) => bail!(message),
             (Ok(Progress::Done(message)), _) => {
                 outln!("{message}");
-                return Ok(());
+                let has_rotated = coordinator.was_in_progress;
+                return Ok(if has_rotated {
+                    RotateOutcome::Rotated
+                } else {
+                    RotateOutcome::Unchanged
+                });
             }
 
             // Hosts restart during a rotation, so only a failure from the very start is final.
