@@ -183,15 +183,13 @@ fn cluster_on_source_etcd(source: &Source) -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-/// Without its key, an encrypted Secret stops both the migration and an API server on the same etcd.
+/// Without its key, an encrypted Secret stops the migration.
 fn encrypted_value_is_reported(source: &Source, target: &Cluster) -> anyhow::Result<()> {
     let key = "/registry/secrets/default/encrypted";
     let report = migrate(source, target, "", false)?;
     expect_all(&report, &["secrets are encrypted at rest", "--encryption-provider-config", key])?;
     ensure!(target.dir().read_dir()?.next().is_none(), "a failed migration wrote files");
-
-    let error = format!("{key}: it is encrypted at rest");
-    expect_error(cluster_on_source_etcd(source).map(drop), &error)
+    Ok(())
 }
 
 /// With the source's configuration, the Secret is copied and gets a new key.
@@ -271,7 +269,12 @@ async fn copies_a_kubeadm_cluster() -> anyhow::Result<()> {
     let _direct = cluster_on_source_etcd(&source).context("on the source's etcd")?;
     expect_same_objects(&source, &expected).context("on the source's etcd")?;
     expect_allocations(&source)?;
-    source.kubectl("admin", "scale -n shop deploy/web --replicas 3").map(drop)
+    source.kubectl("admin", "scale -n shop deploy/web --replicas 3")?;
+
+    let key = "/registry/secrets/default/encrypted";
+    source.etcdctl(&format!("put {key} k8s:enc:aescbc:v1:unknown:0123456789abcdef"))?;
+    let read = source.kubectl("super-admin", "get secret encrypted");
+    expect_error(read.map(drop), "it is encrypted at rest")
 }
 
 /// Checks that the controllers reconcile each workload without replacing a pod or adding a revision.
