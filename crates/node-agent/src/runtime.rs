@@ -886,8 +886,7 @@ impl Runtime {
 
         for pod in pods.values().filter(belongs_to_agent) {
             for container in &pod.containers {
-                self.stop_container(&container.id, Duration::ZERO).await?;
-                self.remove_container(&container.id).await?;
+                self.kill_and_remove_container(&container.id).await?;
             }
 
             for sandbox in &pod.sandboxes {
@@ -897,5 +896,23 @@ impl Runtime {
         }
 
         Ok(())
+    }
+
+    /// Waits for a start that a stopped agent left in progress, because containerd rejects the
+    /// removal of a container until then.
+    async fn kill_and_remove_container(&self, id: &str) -> Result<()> {
+        const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+        let deadline = tokio::time::Instant::now() + CALL_TIMEOUT;
+        loop {
+            self.stop_container(id, Duration::ZERO).await?;
+            match self.remove_container(id).await {
+                Err(error)
+                    if error.to_string().contains("in starting state")
+                        && tokio::time::Instant::now() < deadline => {}
+                result => return result,
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 }

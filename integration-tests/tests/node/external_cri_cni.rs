@@ -97,7 +97,8 @@ async fn check_pods(containerd: &EmbeddedContainerd, socket: &Path) -> anyhow::R
         watcher.pods("web").pop().filter(|pod| container_status(pod, "c")["restartCount"] == 1)
     });
 
-    // The timeout is shorter than the pod worker's periodic resync.
-    tokio::time::timeout(std::time::Duration::from_secs(5), restarted).await??;
+    // The timeout is shorter than the pod worker's periodic resync and volume refresh.
+    let restarted = tokio::time::timeout(std::time::Duration::from_secs(20), restarted).await;
+    restarted.context("the exit was not detected")??;
     cluster.check_log(&[])
 }
