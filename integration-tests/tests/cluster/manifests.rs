@@ -158,12 +158,17 @@ async fn foreign_objects_are_kept() -> anyhow::Result<()> {
     std::fs::write(&file, format!("{SHOP}---{DATA}{config_maps}"))?;
     wait_for(&cluster, "configmap shared -o name", "configmap/shared").await?;
 
-    // An operator makes its resource the owner of a claim.
+    // An operator's resource owns a claim through another object.
     let client = cluster.client()?;
-    let uid = client.get::<ConfigMap>("default", "owner").await?.metadata.uid;
-    let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": uid});
-    let patch = Patch::Merge(json!({"metadata": {"ownerReferences": [owner]}}));
-    client.patch::<PersistentVolumeClaim>("default", "data", "", patch).await?;
+    let owned_by = async |name: &str| {
+        let uid = client.get::<ConfigMap>("default", name).await?.metadata.uid;
+        let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": name, "uid": uid});
+        anyhow::Ok(Patch::Merge(json!({"metadata": {"ownerReferences": [owner]}})))
+    };
+    let middle = json!({"metadata": {"name": "middle", "namespace": "default"}});
+    client.create::<ConfigMap>(&serde_json::from_value(middle)?).await?;
+    client.patch::<ConfigMap>("default", "middle", "", owned_by("owner").await?).await?;
+    client.patch::<PersistentVolumeClaim>("default", "data", "", owned_by("middle").await?).await?;
 
     std::fs::remove_file(&file)?;
     wait_for(&cluster, "coupon spring -n shop", "NotFound").await?;

@@ -11,7 +11,6 @@ use apimachinery::meta;
 use apimachinery::value::Value;
 use client::client::{DeleteOptions, Scope};
 use client::{Client, Key, Kind, Patch, Recorder};
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use wire::apiserver::ResourceKind;
 
 use super::directory::{Contents, Manifest};
@@ -25,6 +24,16 @@ const PRUNE_ANNOTATION: &str = "ironclad.io/prune";
 
 const NAMESPACE_KIND: &str = "Namespace";
 const CRD_KIND: &str = "CustomResourceDefinition";
+
+/// The groups and kinds whose objects hold data that their manifests would not bring back.
+const DATA_KINDS: [(&str, &str); 6] = [
+    ("", "PersistentVolumeClaim"),
+    ("", "PersistentVolume"),
+    ("", NAMESPACE_KIND),
+    ("apiextensions.k8s.io", CRD_KIND),
+    ("snapshot.storage.k8s.io", "VolumeSnapshot"),
+    ("snapshot.storage.k8s.io", "VolumeSnapshotContent"),
+];
 
 /// How often, and how many times, discovery is read while waiting for a new CRD to be served.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(200);
@@ -198,12 +207,15 @@ impl Syncer {
         removed.sort_by_key(|id| contains_objects(&id.kind));
 
         let discovery = self.client.resources().await?;
+        let data_owners =
+            if removed.is_empty() { BTreeSet::new() } else { self.data_owners(&discovery).await? };
+
         let mut errors = Vec::new();
         for id in removed {
             // A namespace or CRD may contain the object that could not be deleted.
             if contains_objects(&id.kind) && !errors.is_empty() {
                 listed.insert(id);
-            } else if let Err(error) = self.prune_object(&discovery, &id).await {
+            } else if let Err(error) = self.prune_object(&discovery, &data_owners, &id).await {
                 errors.push(format!("cannot prune {id}: {error:#}"));
                 listed.insert(id);
             }
@@ -213,7 +225,12 @@ impl Syncer {
         Ok(errors)
     }
 
-    async fn prune_object(&self, discovery: &[ResourceKind], id: &ObjectId) -> anyhow::Result<()> {
+    async fn prune_object(
+        &self,
+        discovery: &[ResourceKind],
+        data_owners: &BTreeSet<String>,
+        id: &ObjectId,
+    ) -> anyhow::Result<()> {
         // If the kind is not served, the object was deleted with its CRD.
         let Some(resource) = find_kind(discovery, &id.group, &id.kind) else { return Ok(()) };
         let Some(object) = self.get(&resource, id).await? else { return Ok(()) };
@@ -221,7 +238,9 @@ impl Syncer {
         let has_opted_in = meta::annotation(&object, PRUNE_ANNOTATION) == Some("true");
         let reason_to_keep = if !was_created_from_manifest(&object) {
             Some("the manifests directory did not create it".to_owned())
-        } else if !has_opted_in && (holds_data(id, &object) || self.owns_claim(&object).await?) {
+        } else if !has_opted_in
+            && (holds_data(id, &object) || data_owners.contains(meta::uid(&object)))
+        {
             Some(format!(
                 "it may hold data, and lacks the annotation {PRUNE_ANNOTATION}=true. If it is no \
                  longer needed, delete it yourself"
@@ -252,19 +271,59 @@ impl Syncer {
         Ok(())
     }
 
-    /// Returns whether the garbage collector would delete a PersistentVolumeClaim with `object`, as
-    /// it does for the custom resources of many database operators.
-    async fn owns_claim(&self, object: &Value) -> anyhow::Result<bool> {
-        let scope = Scope {
-            namespace: meta::namespace(object).to_owned(),
-            projection: vec!["metadata.ownerReferences".to_owned()],
-            ..Scope::default()
-        };
+    /// Returns the UIDs of the objects whose deletion would make the garbage collector delete one of
+    /// the `DATA_KINDS`. The resource of a database operator often owns its claims through a
+    /// StatefulSet.
+    async fn data_owners(&self, discovery: &[ResourceKind]) -> anyhow::Result<BTreeSet<String>> {
+        let projection = ["metadata.namespace", "metadata.ownerReferences"].map(str::to_owned);
+        let scope = Scope { projection: projection.into(), ..Scope::default() };
 
-        let (claims, _) = self.client.list::<PersistentVolumeClaim>(&scope).await?;
-        let mut owners =
-            claims.iter().flat_map(|claim| claim.metadata.owner_references.iter().flatten());
-        Ok(owners.any(|owner| owner.uid == meta::uid(object)))
+        let mut dependents = Vec::new();
+        for (group, kind) in DATA_KINDS {
+            let Some(resource) = find_kind(discovery, group, kind) else { continue };
+            for item in self.client.list_raw(&resource, &scope).await?.0 {
+                dependents.push(parse_json(&item.json)?);
+            }
+        }
+
+        let mut owners = BTreeSet::new();
+        while let Some(dependent) = dependents.pop() {
+            for owner in dependent["metadata"]["ownerReferences"].items() {
+                if owners.insert(owner["uid"].text().to_owned()) {
+                    dependents.extend(self.get_owner(discovery, &dependent, owner).await?);
+                }
+            }
+        }
+        Ok(owners)
+    }
+
+    /// Reads the object that an owner reference of `dependent` names.
+    async fn get_owner(
+        &self,
+        discovery: &[ResourceKind],
+        dependent: &Value,
+        owner: &Value,
+    ) -> anyhow::Result<Option<Value>> {
+        let (api_version, kind) = meta::type_meta(owner);
+        let (group, _version) = meta::split_api_version(api_version);
+        let served = discovery
+            .iter()
+            .find(|served| served.kind == kind && resource_of(served).group == group);
+        let Some(served) = served else { return Ok(None) };
+
+        let namespace = if served.namespaced { meta::namespace(dependent) } else { "" };
+        if served.namespaced && namespace.is_empty() {
+            // The garbage collector ignores such a reference.
+            return Ok(None);
+        }
+
+        let id = ObjectId {
+            group: group.to_owned(),
+            kind: kind.to_owned(),
+            namespace: namespace.to_owned(),
+            name: owner["name"].text().to_owned(),
+        };
+        self.get(&resource_of(served), &id).await.with_context(|| format!("cannot read {id}"))
     }
 
     /// If `object` is a namespace or CRD, describes an object that would be lost with it.
@@ -320,13 +379,10 @@ fn contains_objects(kind: &str) -> bool {
 /// Returns whether deleting `object` can destroy data that its manifest would not bring back.
 fn holds_data(id: &ObjectId, object: &Value) -> bool {
     match (id.group.as_str(), id.kind.as_str()) {
-        ("", "PersistentVolumeClaim" | "PersistentVolume" | NAMESPACE_KIND)
-        | ("apiextensions.k8s.io", CRD_KIND)
-        | ("snapshot.storage.k8s.io", "VolumeSnapshot" | "VolumeSnapshotContent") => true,
         ("apps", "StatefulSet") => {
             object["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"].text() == "Delete"
         }
-        _ => false,
+        group_kind => DATA_KINDS.contains(&group_kind),
     }
 }
 
