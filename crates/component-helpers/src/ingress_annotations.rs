@@ -35,8 +35,12 @@ const ACCESS_CONTROLS: &[&str] = &[
     "blocklist",
     "denylist",
     "deny-list",
+    "security-groups",
     // Web application firewalls.
     "modsecurity",
+    "owasp",
+    "http-allow-methods",
+    "http-block-methods",
     "waf",
     // Arbitrary configuration.
     "snippet",
@@ -118,6 +122,7 @@ fn classify(name: &str, value: &str) -> Effect {
         ("router.entrypoints", _) => {
             restricts_if(items.any(|it| !PUBLIC_ENTRY_POINTS.contains(&it)))
         }
+        ("scheme", _) => restricts_if(value == "internal"),
         // These exempt clients from a rate limit.
         _ if name.contains("limit-") => Effect::Other,
         // cert-manager's solver Ingress allows every address.
@@ -150,6 +155,9 @@ mod tests {
             ("traefik.ingress.kubernetes.io/router.entrypoints", "web,internal", ACCESS),
             ("haproxy.org/allow-list", "10.0.0.0/8", ACCESS),
             ("haproxy-ingress.github.io/config-backend", "http-request deny", ACCESS),
+            ("alb.ingress.kubernetes.io/scheme", "internal", ACCESS),
+            ("nginx.ingress.kubernetes.io/enable-owasp-core-rules", "true", ACCESS),
+            ("nginx.ingress.kubernetes.io/cors-allow-methods", "GET", IGNORED),
             ("nginx.ingress.kubernetes.io/rewrite-target", "/", IGNORED),
             ("nginx.ingress.kubernetes.io/limit-whitelist", "10.0.0.0/8", IGNORED),
             ("nginx.ingress.kubernetes.io/ssl-redirect", "false", IGNORED),
