@@ -112,6 +112,16 @@ fn failure(pod: &PodContext) -> Vec<Finding> {
     vec![finding.status(message)]
 }
 
+/// Reports that `pod` waits for the data of the PersistentVolume `volume`.
+pub(super) fn waits_for_volume_data(
+    cluster: &Cluster,
+    pod: &Object,
+    volume: &str,
+) -> Option<Finding> {
+    let finding = missing_volume_data(&PodContext::new(cluster, pod, pod.status())).pop();
+    finding.filter(|finding| finding.cause.contains(&format!("{volume:?}")))
+}
+
 /// Reports a local-path volume whose directory has disappeared. It stops a new pod, and also the
 /// restart of a container.
 fn missing_volume_data(pod: &PodContext) -> Vec<Finding> {

@@ -11,11 +11,11 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
 
-use super::{missing, template};
+use super::{missing, pod, template};
 use crate::cluster::{Cluster, Lookup};
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Health};
-use crate::object::{Object, ObjectRef, selector_matches};
+use crate::object::{GroupKind, Object, ObjectRef, selector_matches};
 use crate::text;
 
 /// How long an external provisioner may take before the claim needs attention.
@@ -33,11 +33,13 @@ pub(super) fn claim_of(pod: &Object, volume: &Volume) -> Option<ObjectRef> {
 /// Returns the pods that use a claim.
 pub(super) fn consumers(cluster: &Cluster, claim: &Object) -> Vec<Rc<Object>> {
     let mut pods = cluster.list::<Pod>(claim.namespace()).unwrap_or_default();
-    pods.retain(|pod| {
-        let volumes: Vec<Volume> = pod.field(&["spec", "volumes"]);
-        volumes.iter().any(|volume| claim_of(pod, volume).as_ref() == Some(&claim.reference))
-    });
+    pods.retain(|pod| uses_claim(pod, claim));
     pods
+}
+
+fn uses_claim(pod: &Object, claim: &Object) -> bool {
+    let volumes: Vec<Volume> = pod.field(&["spec", "volumes"]);
+    volumes.iter().any(|volume| claim_of(pod, volume).as_ref() == Some(&claim.reference))
 }
 
 pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
@@ -45,7 +47,10 @@ pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
     let volume = ObjectRef::new::<PersistentVolume>("", spec.volume_name.as_deref().unwrap_or(""));
 
     match claim.phase().as_str() {
-        "Bound" => return Assessment::healthy(format!("bound to {volume}")),
+        "Bound" => {
+            let finding = missing_data(cluster, claim, &volume.name);
+            return Assessment::new(format!("bound to {volume}"), finding);
+        }
         "Lost" => {
             let cause = format!("{} has lost its {volume}.", claim.reference);
             let finding = Finding::new("VolumeLost", &claim.reference, cause)
@@ -72,6 +77,16 @@ pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
         (finding, event) => Assessment::new("not bound", finding.map(|f| f.events(event)))
             .at_least(Health::Progressing),
     }
+}
+
+/// Reports a bound volume whose data has disappeared, which only the Events of its pods show.
+fn missing_data(cluster: &Cluster, claim: &Object, volume: &str) -> Option<Finding> {
+    let pods = cluster.list_if_allowed(&GroupKind::of::<Pod>(), claim.namespace());
+    let is_waiting =
+        |pod: &Object| !pod.is_ready() && matches!(&*pod.phase(), "Pending" | "Running");
+
+    let mut waiting = pods.iter().filter(|pod| is_waiting(pod) && uses_claim(pod, claim));
+    waiting.find_map(|consumer| pod::waits_for_volume_data(cluster, consumer, volume))
 }
 
 fn unprovisioned(
@@ -189,7 +204,7 @@ fn mismatch(claim: &Object, wanted: &PersistentVolumeClaimSpec, volume: &Object)
     })
 }
 
-pub(super) fn assess_volume(_cluster: &Cluster, volume: &Object) -> Assessment {
+pub(super) fn assess_volume(cluster: &Cluster, volume: &Object) -> Assessment {
     let this = &volume.reference;
     let status: PersistentVolumeStatus = volume.status();
 
@@ -207,6 +222,18 @@ pub(super) fn assess_volume(_cluster: &Cluster, volume: &Object) -> Assessment {
                 command::ironclad("delete", this),
             );
             Assessment::new("failed", [finding])
+        }
+        "Bound" => {
+            let claim_field = |field| volume.field::<String>(&["spec", "claimRef", field]);
+            let claim = ObjectRef::new::<PersistentVolumeClaim>(
+                &claim_field("namespace"),
+                &claim_field("name"),
+            );
+            let claim = cluster.get(&claim).found();
+            Assessment::new(
+                "bound",
+                claim.and_then(|claim| missing_data(cluster, &claim, volume.name())),
+            )
         }
         "Released" => Assessment::healthy("released; no claim can bind it while it has a claimRef"),
         phase => Assessment::healthy(phase.to_lowercase()),
