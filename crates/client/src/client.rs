@@ -246,6 +246,12 @@ impl Client {
         Self { metrics: Some(Arc::new(RequestMetrics::new(ctx))), ..self }
     }
 
+    /// Returns a client that writes as another field manager.
+    #[must_use]
+    pub fn with_field_manager(&self, field_manager: &str) -> Self {
+        Self { field_manager: field_manager.to_owned(), ..self.clone() }
+    }
+
     /// Returns the field manager used for writes.
     #[must_use]
     pub fn field_manager(&self) -> &str {

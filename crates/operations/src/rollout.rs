@@ -13,6 +13,9 @@ use k8s_openapi::api::apps::v1::{
 };
 use serde_json::json;
 
+/// The field manager of rollbacks. `ironclad apply` takes over its fields.
+pub const UNDO_FIELD_MANAGER: &str = "ironclad-rollout-undo";
+
 const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
 const CHANGE_CAUSE_ANNOTATION: &str = "kubernetes.io/change-cause";
 const RESTARTED_AT_ANNOTATION: &str = "kubectl.kubernetes.io/restartedAt";
@@ -165,7 +168,7 @@ impl Workload {
             return Ok(UndoOutcome::AlreadyCurrent(target.revision));
         }
 
-        self.patch(client, target.patch.clone()).await?;
+        self.patch(&client.with_field_manager(UNDO_FIELD_MANAGER), target.patch.clone()).await?;
         Ok(UndoOutcome::RolledBack(target.revision))
     }
 

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, ensure};
 use integration_tests::host::Trial;
 use integration_tests::{Cluster, SimulatedNodes, binary_path, host};
+use serde_json::json;
 use testkit::wait::eventually;
 
 const MANIFEST: &str = "
@@ -39,6 +40,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         vec![
             ("root_node_every_subcommand_runs", every_subcommand_runs),
             ("root_cli_apply_removes_fields_that_kubectl_applied", apply_takes_over_from_kubectl),
+            ("root_cli_apply_removes_fields_that_a_rollback_restored", apply_takes_over_from_undo),
             ("root_cli_uses_a_kubeconfig_that_kubectl_edited", edited_kubeconfig_is_used),
         ],
     )
@@ -261,5 +263,36 @@ fn apply_takes_over_from_kubectl() -> anyhow::Result<()> {
         let data = cluster.run_cli(&["get", "cm/m", "-o", "jsonpath={.data}"])?;
         ensure!(data.trim() == r#"{"kept":"a","other":"c"}"#, "{mode}: {data}");
     }
+    Ok(())
+}
+
+fn apply_takes_over_from_undo() -> anyhow::Result<()> {
+    let cluster = Cluster::new()?;
+    cluster.up()?;
+    let file = cluster.dir().join("web.yaml").display().to_string();
+    let get =
+        |path: &str| cluster.run_cli(&["get", "deploy/web", "-o", &format!("jsonpath={path}")]);
+    let apply = |env: &str| {
+        let labels = json!({"app": "web"});
+        let container = json!({"name": "c", "image": "web", "env": [{"name": env}]});
+        let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [container]}});
+        let deployment = json!({
+            "apiVersion": "apps/v1",
+            "kind": "Deployment",
+            "metadata": {"name": "web"},
+            "spec": {"replicas": 0, "selector": {"matchLabels": labels}, "template": template},
+        });
+        std::fs::write(&file, deployment.to_string())?;
+        cluster.run_cli(&["apply", "-f", &file])?;
+        cluster.run_cli(&["rollout", "status", "deploy/web"])
+    };
+
+    apply("OLD")?;
+    apply("NEW")?;
+    cluster.run_cli(&["rollout", "undo", "deploy/web"])?;
+    apply("NEW")?;
+
+    let env = get("{.spec.template.spec.containers[0].env[*].name}")?;
+    ensure!(env.trim() == "NEW", "{env}");
     Ok(())
 }

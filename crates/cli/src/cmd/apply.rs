@@ -10,6 +10,7 @@ use api::managedfields::fieldpath::FieldSet;
 use apimachinery::value::Value;
 use client::client::DeleteOptions as How;
 use client::{Client, Key, Kind, Patch};
+use operations::rollout::UNDO_FIELD_MANAGER;
 use serde_json::json;
 use wire::apiserver::ResourceKind;
 
@@ -250,7 +251,7 @@ async fn apply_one(session: &Session, object: &Value, force: bool) -> anyhow::Re
     };
     let old_revision = existing.as_ref().map(|existing| existing.revision);
     if let Some(existing) = existing.filter(|_| force) {
-        take_over_from_kubectl(&session.client, &kind, &key, existing).await?;
+        take_over_manifest_fields(&session.client, &kind, &key, existing).await?;
     }
 
     let mut object = object.clone();
@@ -274,9 +275,11 @@ async fn apply_one(session: &Session, object: &Value, force: bool) -> anyhow::Re
     Ok(())
 }
 
-/// Makes this client the owner of the fields that `kubectl apply` set, so that the next apply removes
-/// those that have left the manifest. Upstream: `k8s.io/client-go/util/csaupgrade`.
-async fn take_over_from_kubectl(
+/// Makes this client the owner of the fields that `kubectl apply` or a rollback set, so that the next
+/// apply removes those that are not in the manifest.
+///
+/// Upstream: `k8s.io/client-go/util/csaupgrade`.
+async fn take_over_manifest_fields(
     client: &Client,
     kind: &Kind,
     key: &Key,
@@ -284,7 +287,7 @@ async fn take_over_from_kubectl(
 ) -> anyhow::Result<()> {
     for _ in 0..CONFLICT_ATTEMPTS {
         let object: serde_json::Value = serde_json::from_slice(&live.json)?;
-        let Some(entries) = merge_kubectl_entries(&object["metadata"]["managedFields"]) else {
+        let Some(entries) = merge_manifest_entries(&object["metadata"]["managedFields"]) else {
             return Ok(());
         };
 
@@ -300,24 +303,26 @@ async fn take_over_from_kubectl(
     bail!("{key} keeps changing. Try again")
 }
 
-/// Returns `managed_fields` with the entries of `kubectl apply` merged into that of this client, or
-/// `None` if it has no such entries.
-fn merge_kubectl_entries(managed_fields: &serde_json::Value) -> Option<Vec<serde_json::Value>> {
+/// Returns `managed_fields` with the entries of `kubectl apply` and of rollbacks merged into that of
+/// this client, or `None` if it has no such entries.
+fn merge_manifest_entries(managed_fields: &serde_json::Value) -> Option<Vec<serde_json::Value>> {
     let is_by = |entry: &serde_json::Value, manager: &str, operation: &str| {
         entry["manager"] == manager
             && entry["operation"] == operation
             && entry["subresource"].is_null()
     };
-    let is_kubectl = |entry: &serde_json::Value| {
-        is_by(entry, "kubectl-client-side-apply", "Update") || is_by(entry, "kubectl", "Apply")
+    let is_from_manifest = |entry: &serde_json::Value| {
+        is_by(entry, "kubectl-client-side-apply", "Update")
+            || is_by(entry, "kubectl", "Apply")
+            || is_by(entry, UNDO_FIELD_MANAGER, "Update")
     };
 
     let entries = managed_fields.as_array()?;
-    let mut merged = entries.iter().find(|entry| is_kubectl(entry))?.clone();
+    let mut merged = entries.iter().find(|entry| is_from_manifest(entry))?.clone();
     let (taken, mut others): (Vec<_>, Vec<_>) = entries
         .iter()
         .cloned()
-        .partition(|entry| is_kubectl(entry) || is_by(entry, FIELD_MANAGER, "Apply"));
+        .partition(|entry| is_from_manifest(entry) || is_by(entry, FIELD_MANAGER, "Apply"));
 
     let mut fields = FieldSet::default();
     for entry in &taken {
