@@ -40,8 +40,9 @@ pub(crate) fn trials() -> Vec<Trial> {
 
     let missing = [systemd::missing_prerequisites(), vm::missing_vm_prerequisites()].concat();
     trials.push(host::trial_unless_missing(&missing, "root_qemu_boots_an_installed_image", || {
-        // Key rotation is slow on an emulated CPU, and does not depend on the kernel.
-        run_in_vm("serve_page check_users upgrade uninstall")
+        // Upgrades and key rotations run in namespaces. After an API server's restart, unoptimized
+        // daemons on an emulated CPU take too long to relist, and lose their leader leases.
+        run_in_vm("serve_page check_users uninstall")
     }));
     trials
 }
