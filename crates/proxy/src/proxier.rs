@@ -151,8 +151,7 @@ impl<A: IpFamily> Proxier<A> {
 
         let mut stale_frontends = conntrack::stale_udp_frontends(old.as_ref(), &new);
         let current = new.clone();
-        let removed =
-            old.as_ref().map(|old| conntrack::removed_tcp_endpoints(old, &new)).unwrap_or_default();
+        let stale_destinations = conntrack::stale_tcp_destinations(old.as_ref(), &new);
         let host_ports = new.clone().only_host_ports();
 
         if let Some(localhost) = &mut self.localhost_node_ports {
@@ -216,7 +215,7 @@ impl<A: IpFamily> Proxier<A> {
 
         // Clear conntrack entries only now, so that the next packet meets the new rules.
         ctx.tasks.spawn_blocking(move || clear_conntrack(&stale_frontends, &current)).await?;
-        self.tcp_cleaner.schedule(removed);
+        self.tcp_cleaner.schedule(stale_destinations);
 
         for pod in host_ports.frontends.values().flat_map(|backend| &backend.endpoints) {
             // IPv6 has no `route_localnet` equivalent.

@@ -113,6 +113,7 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_modes_nftables", || {
                 run_cases(ProxyMode::Nftables);
                 in_new_netns(many_services);
+                in_new_netns(races::before_first_sync);
                 in_new_netns(races::retry_limits);
                 in_new_netns(races::silent_pod);
                 Ok(())

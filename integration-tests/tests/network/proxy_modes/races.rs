@@ -51,6 +51,24 @@ pub(super) fn new_service(mode: ProxyMode) {
     assert_all_succeed(pending);
 }
 
+/// A connection that was opened before the proxy had any rules succeeds once it has.
+pub(super) fn before_first_sync() {
+    let five = Netns::new([10, 244, 0, 5].into());
+    let target = five.serve();
+    let mut test_proxy = TestProxy::new(ProxyMode::Nftables);
+
+    // Any stateful rule turns conntrack on, as the table of NetworkPolicies does on a node.
+    let tracking = "add table ip host; add chain ip host out { type filter hook output priority 0; }; \
+                    add rule ip host out ct state new counter";
+    assert!(std::process::Command::new("nft").arg(tracking).status().unwrap().success());
+
+    let request = || TcpStream::connect_timeout(&(CLUSTER_IP, 80).into(), 5 * TIMEOUT).map(drop);
+    let pending = std::thread::spawn(request);
+    std::thread::sleep(SETTLE_TIME);
+    test_proxy.set(model(&[&target], None, Masquerade::Always));
+    assert_all_succeed([pending]);
+}
+
 /// While the first Service is programmed, established connections stay up and source ranges are
 /// never bypassed.
 pub(super) fn first_service(mode: ProxyMode) {
