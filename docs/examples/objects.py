@@ -2,7 +2,7 @@
 
     python3 objects.py 127.0.0.1:6443 pki/ca.crt pki/admin.crt pki/admin.key
 
-docs/grpc.md explains how to generate objects_pb2 and objects_pb2_grpc. crates/client/examples/objects.rs does the same in Rust.
+docs/grpc.md explains how to generate objects_pb2 and objects_pb2_grpc. crates/lib/client/examples/objects.rs does the same in Rust.
 """
 
 import json

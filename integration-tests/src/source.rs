@@ -26,7 +26,7 @@ impl Source {
         !excluded.iter().any(|part| self.path.contains(part))
     }
 
-    /// Returns the crate directory, such as `crates/api`.
+    /// Returns the crate directory, such as `crates/lib/api`.
     #[must_use]
     pub fn folder(&self) -> &str {
         self.path.split("/src/").next().unwrap_or_default()

@@ -10,12 +10,12 @@ use integration_tests::source::{check_golden_file, files, sources};
 use integration_tests::{binary_path, host};
 
 /// The file with the settings common to all daemons, and the files with shared config structs.
-const COMMON: &str = "crates/daemon/src/config.rs";
+const COMMON: &str = "crates/lib/daemon/src/config.rs";
 const STRUCTS: &[&str] = &[
-    "crates/daemon/src/net/connection_limit.rs",
-    "crates/daemon/src/net/tls.rs",
-    "crates/daemon/src/net/tls_policy.rs",
-    "crates/daemon/src/telemetry.rs",
+    "crates/lib/daemon/src/net/connection_limit.rs",
+    "crates/lib/daemon/src/net/tls.rs",
+    "crates/lib/daemon/src/net/tls_policy.rs",
+    "crates/lib/daemon/src/telemetry.rs",
     COMMON,
 ];
 const GENERATED_NOTICE: &str = "Written by a test from the code (`just bless`).";
@@ -87,19 +87,19 @@ fn config_reference_is_up_to_date() {
          with `--config`, from `IRONCLAD_<DAEMON>__<KEY>` with `__` between levels, and from `--set key=value`.\n"
     );
 
-    let mut structs = parse_structs("crates/cluster/src/settings/cluster_config.rs");
-    structs.extend(parse_structs("crates/cluster/src/settings/backup_config.rs"));
+    let mut structs = parse_structs("crates/host/host/src/settings/cluster_config.rs");
+    structs.extend(parse_structs("crates/host/host/src/settings/backup_config.rs"));
     structs.extend(STRUCTS.iter().flat_map(|path| parse_structs(path)));
     let sections = [
         (
             "cluster",
             "ClusterConfig",
-            toml::Value::try_from(cluster::settings::ClusterConfig::default()),
+            toml::Value::try_from(::host::settings::ClusterConfig::default()),
         ),
         (
             "backup",
             "BackupConfig",
-            toml::Value::try_from(cluster::settings::BackupConfig::default()),
+            toml::Value::try_from(::host::settings::BackupConfig::default()),
         ),
         ("log", "LogConfig", toml::Value::try_from(daemon::telemetry::LogConfig::default())),
         ("health", "HealthListen", toml::Value::try_from(daemon::config::HealthListen::default())),
@@ -147,7 +147,7 @@ fn config_reference_is_up_to_date() {
 fn metrics_reference_is_up_to_date() {
     let mut rows = Vec::new();
     for source in
-        sources().iter().filter(|s| s.is_production() && s.path != "crates/daemon/src/metrics.rs")
+        sources().iter().filter(|s| s.is_production() && s.path != "crates/lib/daemon/src/metrics.rs")
     {
         let code: Vec<&str> = source.lines().collect();
         let code = code.join("\n");

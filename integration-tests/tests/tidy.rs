@@ -130,7 +130,7 @@ const CONFINED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "crates/dns/src/server.rs",
             "crates/dns/src/server/forward.rs",
             // This file names only its log target.
-            "crates/daemon/src/telemetry.rs",
+            "crates/lib/daemon/src/telemetry.rs",
         ],
     ),
     (
@@ -144,9 +144,9 @@ const GENERIC_NAMES: &[&str] = &["common", "core", "util", "utils", "helpers", "
 
 /// Files where such a name is a Kubernetes term.
 const GENERIC_NAME_EXCEPTIONS: &[&str] = &[
-    "crates/api/src/catalog/core",
-    "crates/api/src/printers/core",
-    "crates/api/src/validation/core",
+    "crates/lib/api/src/catalog/core",
+    "crates/lib/api/src/printers/core",
+    "crates/lib/api/src/validation/core",
 ];
 
 fn assert_no_violations(description: &str, violations: &[String]) {
@@ -158,7 +158,7 @@ fn crate_dependencies_are_allowed() {
     let known = |name: &str| CRATES.iter().find(|(known, _)| *known == name);
     let mut violations = Vec::new();
     for manifest in files("crates", "Cargo.toml") {
-        let name = manifest.split('/').nth(1).unwrap();
+        let name = manifest.rsplit('/').nth(1).unwrap();
         let Some((_, allowed)) = known(name) else {
             violations.push(format!("{name} is a new crate: give it a row here"));
             continue;

@@ -1,0 +1,78 @@
+//! The virtual IP of the API (`--api-vip`), which one control-plane host holds at a time.
+//!
+//! A host is a candidate only while its own API server can read from the store, so a host that is
+//! cut off from the quorum gives the address up.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::ensure;
+use client::Client;
+use daemon::{Channel, Context};
+use k8s_openapi::api::core::v1::Namespace;
+use tokio::sync::watch;
+
+use host::address;
+use launcher::progress::Progress;
+use host::settings::ClusterConfig;
+use launcher::supervisor::supervise;
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Number of consecutive failed probes after which a host gives the address up. It rides out a
+/// leader election in the store.
+const FAILURE_THRESHOLD: u32 = 3;
+
+/// Checks that the virtual IP is not this host's own address, and warns if it cannot hold it.
+pub(crate) fn check(cluster: &ClusterConfig) -> anyhow::Result<()> {
+    let Some(address) = cluster.api_vip() else { return Ok(()) };
+    ensure!(
+        !address::interface_addresses().contains(&address),
+        "the virtual IP {address} is an address of this host. Pass an unused address of the \
+         hosts' subnet as --api-vip"
+    );
+
+    if !proxy::virtual_ip::is_on_link(address) {
+        eprintln!(
+            "warning: the virtual IP {address} is on none of this host's subnets, so this host \
+             cannot hold it."
+        );
+    }
+    Ok(())
+}
+
+/// Makes this host a candidate for `address` whenever the API server behind `channel` works.
+pub(crate) fn start(address: IpAddr, channel: Channel, progress: &Progress, ctx: &Context) {
+    supervise("api-vip", progress, ctx, move |daemon_ctx| {
+        let client = Client::new(channel.clone(), "ironclad");
+
+        async move {
+            let (is_serving, eligible) = watch::channel(false);
+            daemon_ctx.tasks.spawn_loop("API probe", probe(client, is_serving));
+            daemon_ctx.health.started();
+
+            // A task of its own is awaited at shutdown, and so can still remove the address.
+            let ctx = daemon_ctx.clone();
+            let election = async move { proxy::virtual_ip::run(address, eligible, &ctx).await };
+            daemon_ctx.tasks.spawn_critical("virtual IP", election);
+            daemon_ctx.shutdown.cancelled().await;
+            Ok(())
+        }
+    });
+}
+
+/// Reports whether the API server completes consistent reads.
+async fn probe(client: Client, is_serving: watch::Sender<bool>) {
+    let mut failures = FAILURE_THRESHOLD;
+    loop {
+        let read = tokio::time::timeout(PROBE_TIMEOUT, client.get::<Namespace>("", "kube-system"));
+        failures = if matches!(read.await, Ok(Ok(_))) { 0 } else { failures.saturating_add(1) };
+
+        let serves = failures < FAILURE_THRESHOLD;
+        if is_serving.send_if_modified(|served| std::mem::replace(served, serves) != serves) {
+            tracing::info!(eligible = serves, "this host's candidacy for the virtual IP changed");
+        }
+        tokio::time::sleep(PROBE_INTERVAL).await;
+    }
+}

@@ -1,0 +1,2 @@
+//! x
+compile_error!("the lead is writing this crate");

@@ -1,0 +1,148 @@
+//! The outcome of this host's recent backups, for the schedule, the metrics and `ironclad status`.
+
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use apimachinery::time::human_duration;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use host::component_status::{ComponentStatus, State};
+use host::data_dir::DataDir;
+use host::settings::BackupConfig;
+
+const COMPONENT: &str = "backups";
+
+/// How long a new host runs before its first backup, which would otherwise be empty.
+const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(600);
+
+/// How long a host may exist without any backup before `status` reports it.
+const FIRST_BACKUP_DEADLINE: Duration = Duration::from_secs(1800);
+
+/// Returns how long this host has belonged to its cluster, or zero if it has not started yet.
+pub(crate) fn host_age(data_dir: &DataDir, now: Timestamp) -> Duration {
+    let joined_at = data_dir.cluster_id_file().metadata().and_then(|file| file.modified());
+    let age = joined_at.ok().and_then(|time| SystemTime::from(now).duration_since(time).ok());
+    age.unwrap_or_default()
+}
+
+/// The contents of `backup-status.json`. Losing the file only causes an early backup.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct History {
+    /// When the last good backup of any kind was taken.
+    pub(super) last_success: Option<Timestamp>,
+    /// When the last good scheduled backup was taken.
+    pub(super) last_scheduled: Option<Timestamp>,
+    /// That backup, until it has been uploaded.
+    pub(super) pending_upload: Option<PathBuf>,
+    /// Why the last scheduled backup or upload failed, if it did.
+    pub(super) error: Option<String>,
+    /// An encryption key that the last backup needs and lacks. No backup expires meanwhile.
+    pub(super) missing_key: Option<String>,
+}
+
+impl History {
+    pub(crate) fn read(data_dir: &DataDir) -> Self {
+        let json = std::fs::read(data_dir.backup_status_file()).unwrap_or_default();
+        serde_json::from_slice(&json).unwrap_or_default()
+    }
+
+    /// Changes the file. A failure is only logged, because no backup depends on it.
+    pub(super) fn update(data_dir: &DataDir, change: impl FnOnce(&mut Self)) {
+        let mut history = Self::read(data_dir);
+        change(&mut history);
+
+        let written =
+            serde_json::to_string_pretty(&history).map_err(anyhow::Error::from).and_then(|json| {
+                host::data_dir::write_if_changed(&data_dir.backup_status_file(), &json)
+            });
+        if let Err(error) = written {
+            tracing::warn!(error = format!("{error:#}"), "failed to record the backup status");
+        }
+    }
+
+    /// Returns whether a scheduled backup is due. One from the future means that the clock was set.
+    pub(super) fn is_due(&self, interval_s: u64, now: Timestamp) -> bool {
+        let age_s = self.last_scheduled.map(|last| now.as_second() - last.as_second());
+        age_s.is_none_or(|age_s| age_s.unsigned_abs() >= interval_s)
+    }
+
+    /// Returns how much longer the first scheduled backup waits. A restart does not prolong that.
+    pub(super) fn initial_delay(&self, host_age: Duration) -> Duration {
+        match self.last_scheduled {
+            Some(_) => Duration::ZERO,
+            None => FIRST_BACKUP_DELAY.saturating_sub(host_age),
+        }
+    }
+
+    /// Returns the row of `ironclad status`.
+    pub(crate) fn status(
+        &self,
+        config: &BackupConfig,
+        host_age: Duration,
+        now: Timestamp,
+    ) -> ComponentStatus {
+        let age_s = self.last_success.map(|last| (now.as_second() - last.as_second()).max(0));
+        let age = match age_s {
+            Some(age_s) => format!("the last good backup is {} old", human_duration(age_s)),
+            None => "no backup yet".to_owned(),
+        };
+        let is_stale = match age_s {
+            Some(age_s) => age_s.unsigned_abs() / 2 > config.interval_s,
+            None => host_age > FIRST_BACKUP_DEADLINE,
+        };
+
+        match &self.error {
+            _ if config.interval_s == 0 => ComponentStatus::new(COMPONENT, State::Disabled, age),
+            Some(error) => {
+                ComponentStatus::new(COMPONENT, State::Degraded, format!("{age}; {error}"))
+            }
+            None if self.missing_key.is_some() => {
+                let detail = format!(
+                    "{age}, but lacks an encryption key, so older ones are kept. See 'ironclad secrets-encrypt status'"
+                );
+                ComponentStatus::new(COMPONENT, State::Degraded, detail)
+            }
+            None if is_stale => {
+                let detail = format!(
+                    "{age}; the schedule is not running. Take one with 'ironclad backup create'"
+                );
+                ComponentStatus::new(COMPONENT, State::Degraded, detail)
+            }
+            None => ComponentStatus::new(COMPONENT, State::Ok, age),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_is_degraded_after_a_failure_or_two_missed_backups() {
+        let now = Timestamp::from_second(1_800_000_000).unwrap();
+        let hours_ago = |hours: i64| Timestamp::from_second(now.as_second() - hours * 3600).ok();
+
+        let lacks_key = History { missing_key: Some("old".to_owned()), ..History::default() };
+        let status = lacks_key.status(&BackupConfig::default(), Duration::ZERO, now);
+        assert_eq!(status.state, State::Degraded);
+
+        for (host_age_s, last_success, error, expected) in [
+            (300, None, None, State::Ok),
+            (3600, None, None, State::Degraded),
+            (100_000, hours_ago(13), None, State::Ok),
+            (100_000, hours_ago(25), None, State::Degraded),
+            (100_000, hours_ago(1), Some("the disk is full".to_owned()), State::Degraded),
+        ] {
+            let history = History { last_success, error, ..History::default() };
+            assert_eq!(
+                history
+                    .status(&BackupConfig::default(), Duration::from_secs(host_age_s), now)
+                    .state,
+                expected,
+                "{history:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! `ironclad restore`: replaces this host's store and PKI with those of a backup.
+//!
+//! A host that already belongs to the cluster keeps its settings. A new host also gets the settings,
+//! the manifests directory and the node name of the host that was backed up.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{Context as _, bail, ensure};
+use daemon::config::entry::{self, Entry, Leaf, Source};
+
+use super::survivors::OtherMembers;
+use super::transaction::Transaction;
+use super::{Recovered, StoppedHost, check_stopped, stage_sole_member};
+use crate::archive::{Backup, Manifest};
+use crate::contents::{MANIFESTS_DIR, PKI_DIR, SETTINGS_FILE, named_file_entry};
+use host::data_dir::join_config::JoinConfig;
+use host::data_dir::ownership::Marker;
+use host::data_dir::{DataDir, ENCRYPTION_KEY_FILE, MANIFESTS_ID_FILE, RECOVERY_STAGING_DIR};
+use pki::key_rotation::SERIAL_FILE;
+
+/// The directory in the PKI for files that settings name and that a new host does not have.
+const RESTORED_FILES_DIR: &str = "restored";
+
+/// The files of a backup, by their paths in the archive.
+type Files = BTreeMap<String, Vec<u8>>;
+
+/// The flags of `restore`.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RestoreOptions {
+    /// Continue although other control-plane hosts are running.
+    pub force: bool,
+}
+
+/// Checks what can be checked before the backup is downloaded and read.
+///
+/// # Errors
+/// If Ironclad is running on this host.
+pub fn check_host(data_dir: &DataDir) -> anyhow::Result<()> {
+    check_stopped(data_dir)
+}
+
+/// Returns a warning for each key that this host has rotated since `backup` was taken.
+#[must_use]
+pub fn rotation_warnings(data_dir: &DataDir, backup: &Backup) -> Vec<&'static str> {
+    let warnings = [
+        (
+            "ca.key",
+            "the backup has another CA than this host had, so a retired CA may be trusted again. \
+             Export kubeconfigs again, and run the command from 'ironclad token create' on each \
+             worker, which keeps its pods. Then repeat 'ironclad certificate rotate-ca'.",
+        ),
+        (
+            "sa.key",
+            "the backup has another service account key than this host had. Restart the pods that \
+             call the API, and repeat 'ironclad certificate rotate-service-account-key'.",
+        ),
+    ];
+
+    let differs = |file: &str| {
+        let local = std::fs::read(data_dir.pki().join(file)).ok();
+        local.is_some_and(|key| backup.files.get(&format!("{PKI_DIR}/{file}")) != Some(&key))
+    };
+    warnings.into_iter().filter(|(file, _)| differs(file)).map(|(_, warning)| warning).collect()
+}
+
+/// Restores a verified backup. The host becomes the only control-plane member.
+///
+/// # Errors
+/// If the host is running or belongs to another cluster, or without `force` if other members run.
+pub fn run(
+    data_dir: &DataDir,
+    backup: Backup,
+    options: RestoreOptions,
+) -> anyhow::Result<Recovered> {
+    let Backup { manifest, files, state } = backup;
+    check_same_cluster(data_dir, &manifest, &files)?;
+
+    let host = StoppedHost::lock(data_dir)?;
+    let others = OtherMembers::probe(data_dir)?;
+    ensure!(
+        options.force || others.running().is_empty(),
+        "the store is still running on {}. Stop Ironclad on all control-plane hosts first, because \
+         they would go on as a second cluster. To restore anyway, pass --force.",
+        others.running().join(", ")
+    );
+
+    let joined = JoinConfig::read(data_dir)?;
+    let is_worker = joined.as_ref().is_some_and(|config| config.initial_cluster.is_none());
+    ensure!(
+        !is_worker || data_dir.installed_services().is_empty(),
+        "this host is installed as a worker. Run 'ironclad uninstall' first, without --purge."
+    );
+
+    // The store is staged first: its staging directory shows that a restore has begun.
+    let keys = state.key_count();
+    let mut transaction = Transaction::new(data_dir, &host.store_dir, "restore");
+    stage_sole_member(&mut transaction, data_dir, &host.store_dir, state)?;
+
+    // Separate services look for the PKI in `/etc`, even if it was lost.
+    let has_separate_services =
+        data_dir.installed_services().iter().any(|name| name == "ironclad-store");
+    let pki = match data_dir.config_dir().filter(|_| has_separate_services) {
+        Some(config_dir) => config_dir.join("pki"),
+        None => data_dir.pki(),
+    };
+    stage_tree(&mut transaction, &files, PKI_DIR, &pki)?;
+
+    // Keys that were created after the backup would reject its plaintext Secrets.
+    if !files.contains_key(&format!("{PKI_DIR}/{ENCRYPTION_KEY_FILE}")) {
+        transaction.remove(&pki.join(ENCRYPTION_KEY_FILE));
+    }
+
+    // The backup may be from the start of a rotation that this host has since completed.
+    if !files.contains_key(&format!("{PKI_DIR}/{SERIAL_FILE}")) {
+        transaction.remove(&pki.join(SERIAL_FILE));
+    }
+
+    let is_configured = has_separate_services
+        || data_dir.has_separate_services()
+        || (data_dir.cidrs_file().exists() && data_dir.has_cluster())
+        || (joined.is_some() && !is_worker);
+    if !is_configured {
+        let node = joined.as_ref().map_or(&manifest.node, |worker| &worker.node);
+        transaction.remove(&data_dir.join_config_file());
+        transaction.write(&data_dir.node_name_file(), node.as_bytes())?;
+        stage_settings(&mut transaction, data_dir, &files)?;
+    }
+
+    // The host keeps its own EncryptionConfiguration, which may have dropped the backup's keys.
+    let setting = ["apiserver", "encryption", "provider_config"].map(String::from);
+    let mut encryption_config = None;
+    if let Some(contents) = files.get(&named_file_entry(&setting)) {
+        let path = pki.join(RESTORED_FILES_DIR).join("encryption-config.yaml");
+        transaction.write(&path, contents)?;
+        encryption_config = Some(path);
+    }
+
+    let old_data = transaction.commit()?;
+    Ok(Recovered { keys, old_data, former_members: others.addresses(), encryption_config })
+}
+
+/// Rejects a directory with another cluster, whose containers and addresses would remain.
+fn check_same_cluster(
+    data_dir: &DataDir,
+    manifest: &Manifest,
+    files: &Files,
+) -> anyhow::Result<()> {
+    let dir = data_dir.dir().display();
+    if Marker::find(data_dir.dir())?.is_none() {
+        for path in [data_dir.pki(), data_dir.store_dir(), data_dir.servers_file()] {
+            ensure!(
+                !(path.is_file() || has_entries(&path)) || data_dir.installed_pki().is_some(),
+                "{} was not created by Ironclad. Use another --data-dir.",
+                path.display()
+            );
+        }
+    }
+
+    let read = |path: &Path| std::fs::read_to_string(path).ok();
+    let fingerprint = |pem: &str| auth::pubkey_pin::fingerprint(pem).ok();
+    let local_id = read(&data_dir.cluster_id_file()).filter(|_| !manifest.cluster_id.is_empty());
+    let local_ca = read(&data_dir.pki().join("ca.crt")).and_then(|pem| fingerprint(&pem));
+    let backup_ca = files.get("pki/ca.crt").context("the backup has no CA")?;
+
+    let is_same = match (local_id, local_ca) {
+        (Some(id), _) if id.trim() == manifest.cluster_id => true,
+        (_, Some(ca)) => Some(ca) == fingerprint(&String::from_utf8_lossy(backup_ca)),
+        (local_id, None) => local_id.is_none(),
+    };
+    if !is_same {
+        bail!(
+            "{dir} belongs to another cluster than the backup. Delete that cluster with 'ironclad \
+             down --purge{}', or use another --data-dir.",
+            data_dir.flag()
+        );
+    }
+    Ok(())
+}
+
+/// Returns whether `dir` has entries besides those that an interrupted restore staged.
+fn has_entries(dir: &Path) -> bool {
+    let mut entries = dir.read_dir().into_iter().flatten().flatten();
+    entries.any(|entry| entry.file_name() != RECOVERY_STAGING_DIR)
+}
+
+/// Stages the files below the archive's directory `name` for `destination`.
+fn stage_tree(
+    transaction: &mut Transaction,
+    files: &Files,
+    name: &str,
+    destination: &Path,
+) -> anyhow::Result<()> {
+    // The files named by settings are staged separately.
+    for (path, contents) in files {
+        if let Ok(relative) = Path::new(path).strip_prefix(name)
+            && !(name == PKI_DIR && relative.starts_with(RESTORED_FILES_DIR))
+        {
+            transaction.write(&destination.join(relative), contents)?;
+        }
+    }
+
+    Ok(())
+}
+
+/// Stages the settings for a new host, with the files and the manifests directory that they name.
+/// Nothing is written outside the data directory.
+fn stage_settings(
+    transaction: &mut Transaction,
+    data_dir: &DataDir,
+    files: &Files,
+) -> anyhow::Result<()> {
+    let text = files.get(SETTINGS_FILE).context("the backup has no settings")?;
+    let settings: toml::Table = String::from_utf8_lossy(text).parse()?;
+    let mut manifests_dir = Some(data_dir.dir().join(MANIFESTS_DIR));
+    let mut entries = Vec::new();
+
+    for Leaf { path: key, mut value } in entry::leaves(&settings) {
+        let exists = value.as_str().is_some_and(|path| Path::new(path).exists());
+
+        if key == ["cluster", "manifests_dir"] {
+            if !exists {
+                continue;
+            }
+            manifests_dir = None;
+        }
+
+        let archive_path = named_file_entry(&key);
+        if let Some(contents) = files.get(&archive_path).filter(|_| !exists) {
+            let file_name = Path::new(&archive_path).file_name().unwrap_or_default();
+            let path = data_dir.pki().join(RESTORED_FILES_DIR).join(file_name);
+            transaction.write(&path, contents)?;
+            value = path.display().to_string().into();
+        }
+
+        entries.push(Entry { path: key, value, source: Source::Derived(String::new()) });
+    }
+
+    // With the old host's ID but other files, this host would prune the old host's objects.
+    if let Some(dir) = manifests_dir.filter(|dir| !has_entries(dir)) {
+        stage_tree(transaction, files, MANIFESTS_DIR, &dir)?;
+        if let Some(id) = files.get(MANIFESTS_ID_FILE) {
+            transaction.write(&data_dir.dir().join(MANIFESTS_ID_FILE), id)?;
+        }
+    }
+
+    let text = format!(
+        "# The settings from the restored backup. ironclad.toml and flags override them.\n\n{}",
+        toml::to_string(&entry::merge(&entries))?
+    );
+    transaction.write(&data_dir.restored_settings_file(), text.as_bytes())
+}

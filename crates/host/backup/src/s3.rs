@@ -1,0 +1,170 @@
+//! Copies backups to and from an S3-compatible bucket. This is the only module that uses the
+//! `object_store` crate.
+
+use std::fs::File;
+use std::io::{Seek as _, Write as _};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use futures::TryStreamExt as _;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::buffered::BufWriter;
+use object_store::path::Path as ObjectPath;
+use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
+use tokio::io::AsyncWriteExt as _;
+
+use super::history::History;
+use super::name::{self, BackupName, StoredBackup};
+use host::data_dir::DataDir;
+use host::settings::{BackupConfig, S3Config};
+
+const SCHEME: &str = "s3://";
+
+/// Time limit of one request, which may transfer a part of 10 MiB or a whole backup.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1800);
+const MAX_RETRIES: usize = 3;
+
+/// How many parts of an upload are in memory at once.
+const UPLOAD_CONCURRENCY: usize = 2;
+
+/// A bucket, and a prefix or object in it.
+struct Location {
+    bucket: String,
+    client: Arc<dyn ObjectStore>,
+    path: ObjectPath,
+}
+
+impl Location {
+    fn connect(url: &str, config: &S3Config) -> anyhow::Result<Self> {
+        daemon::net::tls::install_provider();
+        let rest = url.strip_prefix(SCHEME).context("it is not an s3:// URL")?;
+        let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
+
+        let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
+        for (key, value) in [
+            (AmazonS3ConfigKey::Endpoint, &config.endpoint),
+            (AmazonS3ConfigKey::Region, &config.region),
+            (AmazonS3ConfigKey::AccessKeyId, &config.access_key_id),
+            (AmazonS3ConfigKey::SecretAccessKey, &config.secret_access_key),
+        ] {
+            if !value.is_empty() {
+                builder = builder.with_config(key, value);
+            }
+        }
+
+        // The endpoint's scheme decides whether TLS is used.
+        let mut options = ClientOptions::new().with_allow_http(true).with_timeout(REQUEST_TIMEOUT);
+        if !config.ca_file.is_empty() {
+            let pem = std::fs::read(&config.ca_file)
+                .with_context(|| format!("cannot read {}", config.ca_file))?;
+            for certificate in Certificate::from_pem_bundle(&pem)? {
+                options = options.with_root_certificate(certificate);
+            }
+        }
+
+        // Not every S3-compatible server implements `DeleteObjects`.
+        let retry = RetryConfig { max_retries: MAX_RETRIES, ..RetryConfig::default() };
+        let builder = builder.with_client_options(options).with_retry(retry);
+        let client = builder.with_disable_bulk_delete(true).build()?;
+
+        Ok(Self { bucket: bucket.to_owned(), client: Arc::new(client), path: path.into() })
+    }
+
+    fn object(&self, name: &BackupName) -> ObjectPath {
+        format!("{}/{name}", self.path).into()
+    }
+
+    fn url(&self, object: &ObjectPath) -> String {
+        format!("{SCHEME}{}/{object}", self.bucket)
+    }
+
+    async fn list(&self) -> anyhow::Result<Vec<StoredBackup>> {
+        let listing = self.client.list_with_delimiter(Some(&self.path)).await?;
+        let backups = listing.objects.into_iter().filter_map(|object| {
+            let name = BackupName::parse(object.location.filename()?)?;
+            Some(StoredBackup { name, location: self.url(&object.location), bytes: object.size })
+        });
+
+        Ok(backups.collect())
+    }
+
+    async fn upload(&self, file: &Path, object: ObjectPath) -> anyhow::Result<()> {
+        let mut input = tokio::fs::File::open(file).await?;
+        let mut output =
+            BufWriter::new(self.client.clone(), object).with_max_concurrency(UPLOAD_CONCURRENCY);
+
+        if let Err(error) = tokio::io::copy(&mut input, &mut output).await {
+            let _best_effort = output.abort().await;
+            return Err(error.into());
+        }
+        Ok(output.shutdown().await?)
+    }
+}
+
+/// Returns whether `location` is an `s3://` URL and not a path.
+#[must_use]
+pub fn is_url(location: &str) -> bool {
+    location.starts_with(SCHEME)
+}
+
+/// Uploads a file from the backup directory, applies retention to the bucket, and returns the URL.
+///
+/// # Errors
+/// If the bucket cannot be reached or rejects a request.
+pub fn upload(file: &Path, config: &BackupConfig, data_dir: &DataDir) -> anyhow::Result<String> {
+    let name = file.file_name().and_then(|name| BackupName::parse(name.to_str()?));
+    let name = name.with_context(|| format!("{} is not a backup", file.display()))?;
+
+    run(&format!("upload the backup to {}", config.s3.url), async {
+        let location = Location::connect(&config.s3.url, &config.s3)?;
+        location.upload(file, location.object(&name)).await?;
+
+        if History::read(data_dir).missing_key.is_none() {
+            for expired in name::expired(location.list().await?, &name, config.keep) {
+                location.client.delete(&location.object(&expired.name)).await?;
+            }
+        }
+        Ok(location.url(&location.object(&name)))
+    })
+}
+
+/// Lists the backups in the configured bucket.
+///
+/// # Errors
+/// If the bucket cannot be reached or rejects the request.
+pub fn list(config: &S3Config) -> anyhow::Result<Vec<StoredBackup>> {
+    run(&format!("list {}", config.url), async {
+        Location::connect(&config.url, config)?.list().await
+    })
+}
+
+/// Downloads the object at `url` into a file that has no name.
+///
+/// # Errors
+/// If the object does not exist, or the bucket cannot be reached or rejects the request.
+pub fn download(url: &str, config: &S3Config) -> anyhow::Result<File> {
+    run(&format!("download {url}"), async {
+        let location = Location::connect(url, config)?;
+        let mut chunks = location.client.get(&location.path).await?.into_stream();
+
+        let mut file = tempfile::tempfile()?;
+        while let Some(chunk) = chunks.try_next().await? {
+            file.write_all(&chunk)?;
+        }
+
+        file.rewind()?;
+        Ok(file)
+    })
+}
+
+/// Runs requests, and describes a failure of `action` in one line.
+fn run<T>(action: &str, requests: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    daemon::block_on(requests).map_err(|error| {
+        // Each of `object_store`'s errors repeats its causes.
+        let cause = error.root_cause().to_string();
+        let cause = cause.split_whitespace().collect::<Vec<_>>().join(" ");
+        anyhow!("cannot {action}: {cause}. Check the settings in [backup.s3]")
+    })
+}

@@ -1,0 +1,175 @@
+//! Takes backups at the configured interval, and exports their metrics.
+//!
+//! Each backup runs in a child process. It holds a copy of the store in memory, and must not be
+//! able to take the control plane down with it.
+
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use daemon::{Backoff, Context};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use serde::{Deserialize, Serialize};
+
+use super::encryption::Encryption;
+use super::history::{self, History};
+use super::name::Trigger;
+use super::{CreateOptions, s3};
+use host::data_dir::DataDir;
+use host::settings::{Overrides, Settings};
+use launcher::supervisor;
+
+/// How often the schedule is checked, and the metric updated for manual backups.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(60);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
+
+/// Time limit of one backup with its upload.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// Settings of `ironclad-backup-scheduler`, the service of a host with one service per daemon. The
+/// schedule itself is in the `[backup]` section.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct ServiceConfig {
+    /// The cluster's data directory, if it is not the default one.
+    data_dir: Option<PathBuf>,
+}
+
+impl daemon::Config for ServiceConfig {}
+
+/// Runs `ironclad-backup-scheduler`.
+pub(crate) async fn run_service(config: ServiceConfig, ctx: Context) -> anyhow::Result<()> {
+    let data_dir = DataDir::new(config.data_dir.as_deref());
+    let settings = Settings::load(&data_dir, &Overrides::default())?;
+    start(&data_dir, &settings, &ctx);
+    daemon::net::health_endpoints::serve_metrics(
+        "backup.metrics_listen",
+        settings.backup.metrics_listen,
+        &ctx,
+    );
+
+    ctx.health.started();
+    ctx.shutdown.cancelled().await;
+    ctx.tasks.join().await
+}
+
+/// Starts the schedule, unless it is turned off or the cluster uses an external etcd.
+pub(crate) fn start(data_dir: &DataDir, settings: &Settings, ctx: &Context) {
+    let interval_s = settings.backup.interval_s;
+    if interval_s == 0 || !settings.cluster.store_endpoints.is_empty() {
+        return;
+    }
+
+    let scheduler = Scheduler {
+        data_dir: data_dir.clone(),
+        interval_s,
+        last_success: Gauge::default(),
+        failures: Counter::default(),
+    };
+
+    ctx.metrics.register(
+        "ironclad_backup_last_success_timestamp_seconds",
+        "Unix time of this host's last good backup, or 0",
+        scheduler.last_success.clone(),
+    );
+    ctx.metrics.register(
+        "ironclad_backup_failures",
+        "Scheduled backups or uploads that failed",
+        scheduler.failures.clone(),
+    );
+    ctx.tasks.spawn_loop("backups", scheduler.run(ctx.clock.clone()));
+}
+
+/// Takes the scheduled backup if it is due, and uploads it if that is outstanding. This is the
+/// child process, `ironclad backup create --scheduled`.
+///
+/// # Errors
+/// If the backup or the upload fails. A failed upload is retried without taking another backup,
+/// which would displace an older one.
+pub fn run_once(data_dir: &DataDir, settings: &Settings) -> anyhow::Result<()> {
+    let config = &settings.backup;
+
+    if History::read(data_dir).is_due(config.interval_s, daemon::Clock::system().now()) {
+        let encryption = Encryption::from_config(config);
+        let options = CreateOptions { trigger: Trigger::Scheduled, output: None, encryption };
+        let backup = super::create(data_dir, settings, &options)?;
+
+        History::update(data_dir, |history| {
+            history.last_scheduled = Some(backup.manifest.created_at);
+            history.pending_upload = Some(backup.path);
+        });
+    }
+
+    let pending = History::read(data_dir).pending_upload.filter(|file| file.exists());
+    if let Some(file) = pending.filter(|_| !config.s3.url.is_empty()) {
+        s3::upload(&file, config, data_dir)?;
+    }
+
+    History::update(data_dir, |history| history.pending_upload = None);
+    Ok(())
+}
+
+struct Scheduler {
+    data_dir: DataDir,
+    interval_s: u64,
+    last_success: Gauge,
+    failures: Counter,
+}
+
+impl Scheduler {
+    async fn run(self, clock: daemon::Clock) {
+        let interval = Duration::from_secs(self.interval_s);
+        let mut backoff =
+            Backoff::new(MIN_RETRY_DELAY.min(interval), MAX_RETRY_DELAY.min(interval));
+
+        let host_age = history::host_age(&self.data_dir, clock.now());
+        let delay = History::read(&self.data_dir).initial_delay(host_age);
+        let mut earliest_attempt = clock.monotonic() + delay.min(interval);
+
+        loop {
+            let history = History::read(&self.data_dir);
+            self.last_success.set(history.last_success.map_or(0, |time| time.as_second()));
+
+            let has_work =
+                history.is_due(self.interval_s, clock.now()) || history.pending_upload.is_some();
+            if !has_work || clock.monotonic() < earliest_attempt {
+                tokio::time::sleep(CHECK_INTERVAL.min(interval / 2)).await;
+                continue;
+            }
+
+            let error = self.run_child().await.err().map(|error| format!("{error:#}"));
+            if let Some(error) = &error {
+                tracing::warn!(error, "scheduled backup failed, will retry");
+                self.failures.inc();
+            } else {
+                tracing::info!("took a scheduled backup");
+                backoff.reset();
+            }
+
+            // Wait after a success too: it may not have been recorded, on a full disk.
+            earliest_attempt = clock.monotonic() + backoff.delay();
+            History::update(&self.data_dir, |history| history.error = error);
+        }
+    }
+
+    async fn run_child(&self) -> anyhow::Result<()> {
+        let mut command = tokio::process::Command::from(supervisor::self_command());
+        command.arg0("ironclad").args(["backup", "create", "--scheduled", "--data-dir"]);
+        command.arg(self.data_dir.dir()).env_remove("NOTIFY_SOCKET");
+        command.stdin(Stdio::null()).kill_on_drop(true);
+
+        let output = tokio::time::timeout(BACKUP_TIMEOUT, command.output()).await.ok();
+        let output = output.context("the backup timed out")?.context("cannot start the backup")?;
+
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        match stderr.lines().rev().find_map(|line| line.strip_prefix("error: ")) {
+            Some(message) => ensure!(output.status.success(), "{message}"),
+            None => ensure!(output.status.success(), "the backup ended with {}", output.status),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,449 @@
+//! Progress output of `ironclad up`: one line per component during startup, then a one-line cluster
+//! summary.
+
+use std::io::{IsTerminal as _, Write as _};
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::{Cache, Client, InformerSpec};
+use daemon::{Clock, Context};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use tokio::sync::watch;
+
+use host::component_status::{ComponentStatus, DaemonReport, NodeProbes, State};
+use host::connection::local_admin_channel;
+use host::data_dir::DataDir;
+
+/// Redraw interval during startup.
+const STARTUP_REDRAW_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Redraw interval once the cluster is ready.
+const READY_REDRAW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of restarted pods named in the summary.
+const MAX_NAMED_PODS: usize = 3;
+
+/// A component that runs in this process.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Component {
+    name: &'static str,
+    state: ComponentState,
+    restarts: u32,
+    /// Why it last exited.
+    last_error: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum ComponentState {
+    /// Starting since this monotonic time.
+    Starting(Duration),
+    /// Running. Holds the startup duration.
+    Running(Duration),
+    /// Exited with this error, and will be restarted.
+    Exited(String),
+    /// Running, but its check fails with this error.
+    Failing(String),
+}
+
+/// The state of all components. Clones share it.
+#[derive(Debug, Clone)]
+pub(crate) struct Progress {
+    components: Arc<watch::Sender<Vec<Component>>>,
+    node: Arc<watch::Sender<Option<NodeProbes>>>,
+    clock: Clock,
+}
+
+impl Progress {
+    pub(crate) fn new(clock: &Clock) -> Self {
+        Self { components: Arc::default(), node: Arc::default(), clock: clock.clone() }
+    }
+
+    fn update(&self, name: &'static str, change: impl FnOnce(&mut Component)) {
+        let starting = ComponentState::Starting(self.clock.monotonic());
+        self.components.send_modify(|components| {
+            let index = components.iter().position(|p| p.name == name).unwrap_or_else(|| {
+                components.push(Component {
+                    name,
+                    state: starting,
+                    restarts: 0,
+                    last_error: String::new(),
+                });
+                components.len() - 1
+            });
+            change(&mut components[index]);
+        });
+    }
+
+    pub(crate) fn starting(&self, name: &'static str) {
+        let now = self.clock.monotonic();
+        self.update(name, |component| component.state = ComponentState::Starting(now));
+    }
+
+    pub(crate) fn running(&self, name: &'static str) {
+        let now = self.clock.monotonic();
+        self.update(name, |component| {
+            let elapsed = match component.state {
+                ComponentState::Starting(since) => now.saturating_sub(since),
+                _ => Duration::ZERO,
+            };
+            component.state = ComponentState::Running(elapsed);
+        });
+    }
+
+    pub(crate) fn exited(&self, name: &'static str, error: &str) {
+        let error = error.to_owned();
+        self.update(name, |component| {
+            component.last_error.clone_from(&error);
+            component.state = ComponentState::Exited(error);
+            component.restarts += 1;
+        });
+    }
+
+    /// Records that a component's check fails, although it has not exited.
+    pub(crate) fn failing(&self, name: &'static str, error: String) {
+        self.update(name, |component| component.state = ComponentState::Failing(error));
+    }
+
+    /// Records how to test this host's node.
+    pub(crate) fn set_node(&self, node: NodeProbes) {
+        self.node.send_replace(Some(node));
+    }
+
+    /// Returns the state of all components. `is_complete` says that all have been launched.
+    pub(crate) fn report(&self, is_complete: bool) -> DaemonReport {
+        let status = |component: &Component| {
+            let Component { name, state, restarts, last_error } = component;
+            let (state, detail) = match state {
+                ComponentState::Starting(_) if last_error.is_empty() => {
+                    (State::Starting, String::new())
+                }
+                ComponentState::Starting(_) => (State::Failed, format!("restarting: {last_error}")),
+                ComponentState::Running(_) if *restarts == 0 => (State::Ok, String::new()),
+                ComponentState::Running(_) => (State::Ok, format!("restarted ×{restarts}")),
+                ComponentState::Exited(error) => (State::Failed, format!("exited: {error}")),
+                ComponentState::Failing(error) => (State::Failed, error.clone()),
+            };
+            ComponentStatus::new(name, state, detail)
+        };
+
+        let components = self.components.borrow().iter().map(status).collect();
+        DaemonReport { is_complete, components, node: self.node.borrow().clone() }
+    }
+
+    /// Prints progress until shutdown: redrawn in place on a terminal, and line by line otherwise.
+    /// `pending` names what the host is waiting for, and becomes `None` when it is ready.
+    ///
+    /// Only a terminal gets the live summary, because watching all pods adds about 10% to the cost
+    /// of pod writes.
+    pub(crate) async fn show(
+        self,
+        data_dir: DataDir,
+        pending: watch::Receiver<Option<String>>,
+        ctx: Context,
+    ) {
+        let is_terminal = std::io::stdout().is_terminal();
+        let mut screen = Screen::default();
+        let mut log = PlainOutput::default();
+        let mut components = self.components.subscribe();
+        let mut cache = None;
+        let mut was_ready = false;
+
+        while !ctx.shutdown.is_cancelled() {
+            let snapshot = components.borrow_and_update().clone();
+            let pending = pending.borrow().clone();
+            let is_up = pending.is_none();
+            if cache.is_none() && is_up && is_terminal {
+                cache = watch_cluster(&data_dir, &ctx);
+            }
+
+            let now = self.clock.monotonic();
+
+            if is_terminal {
+                if !was_ready {
+                    let mut lines = component_lines(&snapshot, now);
+                    lines.push(pending.unwrap_or_default());
+                    screen.draw(&lines);
+                }
+                if is_up && !was_ready {
+                    screen.commit(&[ready_message(now, &data_dir)]);
+                }
+                if let Some(cache) = &cache {
+                    let (nodes, pods) = cluster_summary(cache);
+                    screen.draw(&[status_line(&nodes, &pods, &snapshot)]);
+                }
+            } else {
+                log.print_changes(&snapshot);
+                if is_up && !was_ready {
+                    print(&format!("{}\n", ready_message(now, &data_dir)));
+                }
+            }
+
+            was_ready |= is_up;
+            let pause = if was_ready { READY_REDRAW_INTERVAL } else { STARTUP_REDRAW_INTERVAL };
+            tokio::select! {
+                () = ctx.shutdown.cancelled() => {}
+                changed = components.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(pause), if is_terminal || !was_ready => {}
+            }
+        }
+    }
+}
+
+fn ready_message(elapsed: Duration, data_dir: &DataDir) -> String {
+    let seconds = elapsed.as_secs_f64();
+    if !data_dir.kubeconfig().exists() {
+        return format!("The node is ready after {seconds:.1}s.");
+    }
+
+    format!(
+        "The cluster is ready after {seconds:.1}s. In another terminal:\n  \
+         export KUBECONFIG={}",
+        data_dir.kubeconfig().display()
+    )
+}
+
+/// Renders one status line per component.
+fn component_lines(components: &[Component], now: Duration) -> Vec<String> {
+    let width = components.iter().map(|p| p.name.len()).max().unwrap_or(0);
+    let line = |component: &Component| {
+        let (mark, text) = match &component.state {
+            ComponentState::Starting(since) => {
+                ("…", format!("{:.1}s", now.saturating_sub(*since).as_secs_f64()))
+            }
+            ComponentState::Running(elapsed) => ("✓", format!("{:.1}s", elapsed.as_secs_f64())),
+            ComponentState::Exited(error) | ComponentState::Failing(error) => ("✗", error.clone()),
+        };
+        format!("{mark} {:<width$}  {text}", component.name)
+    };
+    components.iter().map(line).collect()
+}
+
+/// The summary of a node.
+#[derive(Debug, Default)]
+pub struct NodeSummary {
+    pub(crate) name: String,
+    /// Whether its Ready condition is true.
+    pub ready: bool,
+}
+
+/// The summary of a pod.
+#[derive(Debug, Default)]
+pub struct PodSummary {
+    name: String,
+    phase: String,
+    restarts: i32,
+}
+
+impl From<&Node> for NodeSummary {
+    fn from(node: &Node) -> Self {
+        let conditions = node.status.iter().flat_map(|s| s.conditions.iter().flatten());
+        let ready = conditions.into_iter().any(|c| c.type_ == "Ready" && c.status == "True");
+        Self { name: node.metadata.name.clone().unwrap_or_default(), ready }
+    }
+}
+
+impl From<&Pod> for PodSummary {
+    fn from(pod: &Pod) -> Self {
+        let status = pod.status.clone().unwrap_or_default();
+        let containers = status.container_statuses.unwrap_or_default();
+        Self {
+            name: pod.metadata.name.clone().unwrap_or_default(),
+            phase: status.phase.unwrap_or_default(),
+            restarts: containers.iter().map(|c| c.restart_count).sum(),
+        }
+    }
+}
+
+/// Watches nodes and pods. Returns `None` on a worker, which may not.
+fn watch_cluster(data_dir: &DataDir, ctx: &Context) -> Option<Cache> {
+    let client = Client::new(local_admin_channel(data_dir).ok()?, "ironclad");
+    let pods = InformerSpec::<Pod>::all().project(&["status.phase", "status.containerStatuses"]);
+    let nodes = InformerSpec::<Node>::all().project(&["status.conditions"]);
+
+    Some(Cache::builder(client).kind(nodes).kind(pods).start(ctx))
+}
+
+fn cluster_summary(cache: &Cache) -> (Vec<NodeSummary>, Vec<PodSummary>) {
+    let nodes = cache.list::<Node>().iter().map(|n| NodeSummary::from(n.as_ref())).collect();
+    let pods = cache.list::<Pod>();
+    (nodes, pods.iter().map(|p| PodSummary::from(p.as_ref())).collect())
+}
+
+/// Renders the one-line cluster summary.
+fn status_line(nodes: &[NodeSummary], pods: &[PodSummary], components: &[Component]) -> String {
+    let mut segments = vec![nodes_line(nodes), pods_line(pods)];
+    segments.extend(restarts_line(pods));
+
+    for component in components {
+        match (&component.state, component.restarts) {
+            (ComponentState::Exited(error), _) => {
+                segments.push(format!("{} exited: {error}", component.name))
+            }
+            (_, 0) => {}
+            (_, restarts) => segments.push(format!("{} restarted ×{restarts}", component.name)),
+        }
+    }
+
+    segments.join(" · ")
+}
+
+/// Formats how many nodes are Ready.
+pub fn nodes_line(nodes: &[NodeSummary]) -> String {
+    match nodes {
+        [] => "no nodes".to_owned(),
+        [only] => format!("node {} {}", only.name, if only.ready { "Ready" } else { "NotReady" }),
+        all_nodes => {
+            let ready = all_nodes.iter().filter(|n| n.ready).count();
+            format!("{ready} of {} nodes Ready", all_nodes.len())
+        }
+    }
+}
+
+/// Formats the number of pods in each state.
+pub fn pods_line(pods: &[PodSummary]) -> String {
+    let mut counts = Vec::new();
+    for phase in ["Running", "Pending", "Failed", "Unknown", "Succeeded"] {
+        let count = pods.iter().filter(|p| p.phase == phase).count();
+        if count > 0 || phase == "Running" {
+            counts.push(format!("{count} {}", phase.to_lowercase()));
+        }
+    }
+
+    format!("pods {}", counts.join(", "))
+}
+
+/// Names the pods with the most container restarts.
+pub fn restarts_line(pods: &[PodSummary]) -> Option<String> {
+    let mut restarted: Vec<&PodSummary> = pods.iter().filter(|p| p.restarts > 0).collect();
+    restarted.sort_by_key(|p| (std::cmp::Reverse(p.restarts), &p.name));
+
+    let named: Vec<String> = restarted
+        .iter()
+        .take(MAX_NAMED_PODS)
+        .map(|p| format!("{} ×{}", p.name, p.restarts))
+        .collect();
+
+    let more = restarted.len().saturating_sub(MAX_NAMED_PODS);
+    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    (!named.is_empty()).then(|| format!("restarted {}{more}", named.join(", ")))
+}
+
+/// Writes to standard output, ignoring errors: a closed terminal or full disk must not stop the
+/// cluster.
+fn print(text: &str) {
+    let mut out = std::io::stdout().lock();
+    let _ignored = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+}
+
+/// Terminal lines that are redrawn in place.
+#[derive(Debug, Default)]
+struct Screen {
+    /// The number of lines that the next redraw moves up and overwrites.
+    drawn_lines: usize,
+    last_lines: Vec<String>,
+}
+
+impl Screen {
+    fn draw(&mut self, lines: &[String]) {
+        if self.drawn_lines > 0 && self.last_lines == lines {
+            return;
+        }
+
+        self.last_lines = lines.to_vec();
+        let mut text = String::new();
+        if self.drawn_lines > 0 {
+            text = format!("\x1b[{}A", self.drawn_lines);
+        }
+
+        for line in lines {
+            // Disable wrapping and clear the line, so that the next redraw covers it.
+            text.push_str("\x1b[?7l\x1b[2K");
+            text.push_str(line);
+            text.push_str("\x1b[?7h\n");
+        }
+
+        self.drawn_lines = lines.len().max(self.drawn_lines);
+        print(&text);
+    }
+
+    /// Appends `lines` and makes everything drawn so far permanent.
+    fn commit(&mut self, lines: &[String]) {
+        self.drawn_lines = 0;
+        self.draw(lines);
+        self.drawn_lines = 0;
+    }
+}
+
+/// Prints state changes line by line when the output is not a terminal.
+#[derive(Debug, Default)]
+struct PlainOutput {
+    components: Vec<Component>,
+}
+
+impl PlainOutput {
+    fn print_changes(&mut self, components: &[Component]) {
+        for component in components.iter().filter(|p| !self.components.contains(p)) {
+            match &component.state {
+                ComponentState::Starting(_) => {}
+                ComponentState::Failing(error) => {
+                    print(&format!("{} is not ready: {error}\n", component.name))
+                }
+                ComponentState::Running(elapsed) => {
+                    print(&format!(
+                        "{} started in {:.1}s\n",
+                        component.name,
+                        elapsed.as_secs_f64()
+                    ));
+                }
+                ComponentState::Exited(error) => {
+                    print(&format!("{} exited: {error}\n", component.name))
+                }
+            }
+        }
+
+        self.components = components.to_vec();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pod(name: &str, phase: &str, restarts: i32) -> PodSummary {
+        PodSummary { name: name.into(), phase: phase.into(), restarts }
+    }
+
+    #[test]
+    fn components_show_startup_times() {
+        let clock = Clock::manual(jiff::Timestamp::UNIX_EPOCH);
+        let progress = Progress::new(&clock);
+        progress.starting("store");
+        clock.advance(Duration::from_millis(400));
+        progress.running("store");
+        progress.starting("API server");
+        clock.advance(Duration::from_millis(200));
+
+        let components = progress.components.borrow().clone();
+        let lines = component_lines(&components, clock.monotonic());
+        assert_eq!(lines, ["✓ store       0.4s", "… API server  0.2s"]);
+    }
+
+    #[test]
+    fn status_line_summarises_cluster() {
+        let progress = Progress::new(&Clock::manual(jiff::Timestamp::UNIX_EPOCH));
+        let line = |nodes: &[NodeSummary], pods: &[PodSummary]| {
+            status_line(nodes, pods, &progress.components.borrow().clone())
+        };
+        assert_eq!(line(&[], &[]), "no nodes · pods 0 running");
+
+        let node = NodeSummary { name: "n".into(), ready: true };
+        let pods = [pod("a", "Running", 0), pod("b", "Pending", 2)];
+        let want = "node n Ready · pods 1 running, 1 pending · restarted b ×2";
+        assert_eq!(line(std::slice::from_ref(&node), &pods), want);
+        progress.running("proxy");
+        progress.exited("proxy", "no nft");
+        assert!(line(&[], &[]).ends_with("proxy exited: no nft"));
+        progress.running("proxy");
+        assert!(line(&[], &[]).ends_with("proxy restarted ×1"));
+    }
+}

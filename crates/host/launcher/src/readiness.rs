@@ -1,0 +1,125 @@
+//! Waits until every enabled component of this host works.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use daemon::{Context, outln};
+use nix::unistd::Pid;
+use tokio::sync::watch;
+
+use host::component_status::{self, ComponentStatus, State};
+use host::data_dir::DataDir;
+use crate::progress::Progress;
+use crate::status::HostStatus;
+
+/// How long `--detach` waits for readiness.
+pub(crate) const DETACH_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long `install` waits. It is longer, because systemd may restart a service in between.
+pub(crate) const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The components are polled quickly at first, and slowly once the start is taking long.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Failures are common while components wait for each other, so they are shown only after this.
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
+
+/// Creates the progress of this process's components, shows it, and reports it to `ironclad status`.
+pub(crate) fn track_progress(data_dir: &DataDir, ctx: &Context) -> Progress {
+    let progress = Progress::new(&ctx.clock);
+    let (pending_sender, pending) = watch::channel(Some(String::new()));
+    ctx.tasks.spawn(progress.clone().show(data_dir.clone(), pending, ctx.child()));
+
+    let reported = progress.clone();
+    let health = ctx.health.clone();
+    ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(async move {
+        if let Err(error) = component_status::serve(|| reported.report(health.has_started())).await
+        {
+            tracing::warn!(%error, "failed to serve the status socket");
+        }
+    }));
+
+    let data_dir = data_dir.clone();
+    ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(async move {
+        let publish = |component: &ComponentStatus, _elapsed| {
+            pending_sender.send_replace(Some(format!("waiting for {}", describe(component))));
+        };
+        poll_until_ready(&data_dir, publish).await;
+        pending_sender.send_replace(None);
+    }));
+
+    progress
+}
+
+fn describe(component: &ComponentStatus) -> String {
+    match component.detail.as_str() {
+        "" => component.name.clone(),
+        detail => format!("{} ({detail})", component.name),
+    }
+}
+
+/// Waits without a time limit or output. Calls `on_pending` after each poll with the component that
+/// is not ready, and the time that has passed.
+async fn poll_until_ready(
+    data_dir: &DataDir,
+    mut on_pending: impl FnMut(&ComponentStatus, Duration),
+) -> HostStatus {
+    let start = tokio::time::Instant::now();
+
+    loop {
+        let status = HostStatus::collect_for_readiness(data_dir).await;
+        let Some(pending) = status.first_pending() else { return status };
+        on_pending(pending, start.elapsed());
+
+        let is_slow = start.elapsed() > QUIET_PERIOD;
+        tokio::time::sleep(if is_slow { SLOW_POLL_INTERVAL } else { FAST_POLL_INTERVAL }).await;
+    }
+}
+
+/// Like [`wait_until_ready`], but only if the process `pid` is still starting.
+pub(crate) async fn wait_until_started(data_dir: &DataDir, pid: Pid) -> anyhow::Result<()> {
+    let has_started = component_status::query(pid).await.is_ok_and(|report| {
+        report.is_complete && report.components.iter().all(|c| c.state != State::Starting)
+    });
+
+    if has_started { Ok(()) } else { wait_until_ready(data_dir, DETACH_TIMEOUT).await }
+}
+
+/// Waits until the host is ready, and prints what it is waiting for.
+///
+/// # Errors
+/// Fails after `timeout` with the component that does not work.
+pub(crate) async fn wait_until_ready(data_dir: &DataDir, timeout: Duration) -> anyhow::Result<()> {
+    let mut printed = Vec::new();
+    let mut last_problem = String::new();
+
+    let ready = poll_until_ready(data_dir, |pending, elapsed| {
+        last_problem = describe(pending);
+
+        let shows_detail = pending.state == State::Failed && elapsed > QUIET_PERIOD;
+        let key = (pending.name.clone(), shows_detail);
+        if !printed.contains(&key) {
+            outln!("waiting for {} …", if shows_detail { &last_problem } else { &pending.name });
+            printed.push(key);
+        }
+    });
+
+    let Ok(status) = tokio::time::timeout(timeout, ready).await else {
+        bail!(
+            "not ready after {}s: still waiting for {last_problem}. Ironclad keeps trying: see 'ironclad status{flag}' \
+             and 'ironclad doctor{flag}'.",
+            timeout.as_secs(),
+            flag = data_dir.flag()
+        );
+    };
+
+    let degraded = status.components.iter().filter(|component| component.state == State::Degraded);
+    for component in degraded.filter(|_| !status.awaits_cni) {
+        eprintln!("warning: {}", component.detail);
+    }
+    if status.awaits_cni {
+        outln!("The node stays NotReady until you install a CNI plugin.");
+    }
+    Ok(())
+}

@@ -1,0 +1,516 @@
+//! Finds out whether each component of this host works, for `ironclad status` and for readiness.
+//!
+//! The daemons' own reports come from the process of `up` or `join`, or from systemd. Real requests
+//! then test the API server, the store, the node, cluster DNS, the proxy and the pod network.
+
+mod dns_query;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use client::Client;
+use client::client::Scope;
+use daemon::Channel;
+use daemon::net::http_client::HttpEndpoint;
+use k8s_openapi::api::core::v1::{Node, NodeCondition};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use wire::apiserver::StatsRequest;
+use wire::apiserver::node_client::NodeClient;
+
+use backup::history::{self, History};
+use host::component_status::{self, ComponentStatus, DaemonReport, NodeProbes, State, names};
+use host::connection::{connection_failure, local_admin_channel};
+use pki::credentials::{NODE_CERT, NodeCredentials, PROXY};
+use host::data_dir::DataDir;
+use host::settings::{Overrides, Settings};
+use host::commands;
+use host::kubeconfig;
+use crate::node_components;
+use membership::members;
+
+/// Time limit of a request to the API server. It allows for a failover to another one.
+const API_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Time limit of a DNS query or a connection to a Service.
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time limit for starting and removing a sandbox, which is slow on an overloaded host.
+const SANDBOX_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Maximum number of nodes to which the pod network is tested.
+const POD_NETWORK_PEERS_MAX: usize = 128;
+
+/// The label of simulated nodes, which have no network.
+const SIMULATED_NODE_LABEL: &str = "ironclad.io/fleet";
+
+/// The Node conditions that are a problem when true.
+const PRESSURE_CONDITIONS: [&str; 3] = ["DiskPressure", "MemoryPressure", "PIDPressure"];
+
+/// The state of all components of a host.
+#[derive(Debug, Default)]
+pub struct HostStatus {
+    /// The components, in the order in which they start.
+    pub components: Vec<ComponentStatus>,
+    /// Whether the Node is NotReady only because no third-party CNI is installed yet.
+    pub(crate) awaits_cni: bool,
+}
+
+impl HostStatus {
+    /// Tests every component. A problem is part of the result, never an error.
+    pub async fn collect(data_dir: &DataDir) -> Self {
+        let report = daemon_report(data_dir).await;
+        let mut status = Self { components: report.components, awaits_cni: false };
+        status.send_requests(data_dir, report.node.as_ref()).await;
+
+        status.check_store_members(data_dir).await;
+        if let Some(values) = undecodable_values(data_dir).await {
+            let advice = "Restore the key, or see 'Delete an unreadable object' in the \
+                          troubleshooting guide";
+            status.set("stored objects", State::Degraded, format!("{values}. {advice}"));
+        }
+        for error in manifests::errors(data_dir) {
+            status.components.push(ComponentStatus::new("manifests", State::Degraded, error));
+        }
+
+        let settings = Settings::load(data_dir, &Overrides::default());
+        if let (Ok(settings), Some(node)) = (&settings, &report.node)
+            && settings.proxy.pod_routes
+            && !node.has_external_cni
+        {
+            status.check_pod_network(data_dir, &node.name, settings.proxy.ping_nodes).await;
+        }
+
+        if let Ok(settings) = &settings
+            && store::has_data(&settings.store_dir(data_dir))
+        {
+            let now = daemon::Clock::system().now();
+            let host_age = history::host_age(data_dir, now);
+            status.components.push(History::read(data_dir).status(&settings.backup, host_age, now));
+        }
+
+        match settings.map(|settings| settings.cluster.disable) {
+            Ok(disabled) => status.components.extend(disabled.into_iter().map(|component| {
+                // The proxy daemon still runs without Service proxying, for pod routes.
+                let name = component.name().replace(names::PROXY, "Service proxying");
+                ComponentStatus::new(&name, State::Disabled, "")
+            })),
+            Err(_) => {
+                status.set("configuration", State::Degraded, "invalid; see 'ironclad config show'")
+            }
+        }
+        status
+    }
+
+    /// Like [`Self::collect`], but skips whatever cannot delay a start, and sends no requests
+    /// while a daemon is still starting.
+    pub(crate) async fn collect_for_readiness(data_dir: &DataDir) -> Self {
+        let report = daemon_report(data_dir).await;
+        let mut status = Self { components: report.components, awaits_cni: false };
+
+        if !report.is_complete && status.first_pending().is_none() {
+            status.set("Ironclad", State::Starting, "");
+        }
+        if status.first_pending().is_none() {
+            status.send_requests(data_dir, report.node.as_ref()).await;
+        }
+        status
+    }
+
+    /// Returns the component that keeps the host from being ready, preferably one that has failed.
+    pub(crate) fn first_pending(&self) -> Option<&ComponentStatus> {
+        let first = |state| self.components.iter().find(|component| component.state == state);
+        first(State::Failed).or_else(|| first(State::Starting))
+    }
+
+    /// Adds or updates a component. A problem that is already known is kept, as it is the cause.
+    fn set(&mut self, name: &str, state: State, detail: impl Into<String>) {
+        let new = ComponentStatus::new(name, state, detail);
+        match self.components.iter_mut().find(|component| component.name == name) {
+            Some(known) if known.state == State::Ok => *known = new,
+            Some(_) => {}
+            None => self.components.push(new),
+        }
+    }
+
+    fn record(&mut self, name: &str, result: anyhow::Result<String>) {
+        match result {
+            Ok(detail) => self.set(name, State::Ok, detail),
+            Err(error) => self.set(name, State::Failed, format!("{error:#}")),
+        }
+    }
+
+    /// Tests the components from outside.
+    async fn send_requests(&mut self, data_dir: &DataDir, node: Option<&NodeProbes>) {
+        let api = match ApiAccess::open(data_dir) {
+            Ok(api) => api,
+            Err(error) => return self.record(names::API_SERVER, Err(error)),
+        };
+
+        // This is a consistent read, so it also needs the store's quorum.
+        let endpoints = api.api_endpoints().await;
+        let is_api_working = endpoints.is_ok();
+        let known_endpoints = endpoints.as_ref().cloned().unwrap_or_default();
+        self.record(names::API_SERVER, endpoints.map(|_| api.servers.clone()));
+
+        let Some(node) = node else { return };
+        if is_api_working {
+            self.check_node(&api, node).await;
+        }
+
+        let name = format!("kubernetes.default.svc.{}", node.cluster_domain);
+        let dns = async {
+            let address = node.dns_address?;
+            let result = within(NETWORK_TIMEOUT, dns_query::resolve(address, &name)).await;
+            let result = result.with_context(|| format!("{address} does not resolve {name}"));
+            Some(result.map(|()| format!("{address} resolves {name}")))
+        };
+
+        // An API server that listens only on loopback is not an endpoint of the Service.
+        let proxy = async {
+            let address = node.api_service.filter(|_| !known_endpoints.is_empty())?;
+            Some(check_proxy(address, &known_endpoints).await)
+        };
+
+        let (dns, proxy) = tokio::join!(dns, proxy);
+        if let Some(result) = dns {
+            self.record(names::DNS, result);
+        }
+        if let Some(proxy) = proxy {
+            self.set(names::PROXY, proxy.state, proxy.detail);
+        }
+    }
+
+    /// Checks the conditions of this host's Node, and that its agent responds to the API server.
+    async fn check_node(&mut self, api: &ApiAccess, probes: &NodeProbes) {
+        let name = &probes.name;
+        let client = Client::new(api.channel.clone(), "ironclad");
+        let node = match within(API_TIMEOUT, async { Ok(client.get::<Node>("", name).await) }).await
+        {
+            Ok(Ok(node)) => node,
+            Ok(Err(error)) if error.is_not_found() => {
+                return self.set(names::NODE, State::Starting, format!("{name} is not registered"));
+            }
+            Ok(Err(error)) => return self.record(names::NODE, Err(error.into())),
+            Err(error) => return self.record(names::NODE, Err(error)),
+        };
+
+        let conditions = node.status.and_then(|status| status.conditions).unwrap_or_default();
+        let verdict = evaluate_node(probes, &conditions);
+        self.awaits_cni = verdict.awaits_cni;
+        self.set(names::NODE, verdict.state, verdict.detail);
+
+        // The Ready condition may be left over from before a restart.
+        if api.is_admin {
+            let page = "metrics/resource".to_owned();
+            let request = StatsRequest { page, node: name.clone(), only_cpu_and_memory: true };
+            let stats = async {
+                let response = NodeClient::new(api.channel.clone()).stats(request).await;
+                response.map_err(|status| anyhow!("{}", status.message()))
+            };
+
+            if let Err(error) = within(API_TIMEOUT, stats).await {
+                self.record(names::NODE_AGENT, Err(error.context("it does not respond")));
+            }
+        }
+    }
+
+    /// Tests pod traffic between the node `name` and the other Ready nodes, if there are any.
+    async fn check_pod_network(&mut self, data_dir: &DataDir, name: &str, may_ping: bool) {
+        const COMPONENT: &str = "pod network";
+
+        // Another row reports an API server that does not work.
+        let works = |row: &ComponentStatus| row.name == names::API_SERVER && row.state == State::Ok;
+        let (true, Ok(api)) = (self.components.iter().any(works), ApiAccess::open(data_dir)) else {
+            return;
+        };
+
+        let client = Client::new(api.endpoints_channel, "ironclad");
+        let scope = Scope { labels: format!("!{SIMULATED_NODE_LABEL}"), ..Scope::default() };
+        let nodes = match within(API_TIMEOUT, async { Ok(client.list::<Node>(&scope).await?) })
+            .await
+        {
+            Ok((nodes, _)) => nodes,
+            Err(error) => return self.record(COMPONENT, Err(error.context("cannot list nodes"))),
+        };
+
+        let is_local = |node: &&Node| node.metadata.name.as_deref() == Some(name);
+        let is_ready = |node: &&Node| crate::progress::NodeSummary::from(*node).ready;
+        let peers = nodes.iter().filter(|node| !is_local(node)).filter(is_ready);
+        let peers: Vec<&Node> = peers.take(POD_NETWORK_PEERS_MAX).collect();
+        let Some(local) = nodes.iter().find(is_local).filter(|_| !peers.is_empty()) else { return };
+        if !may_ping {
+            return self.set(COMPONENT, State::Disabled, "not tested: proxy.ping_nodes is false");
+        }
+
+        match proxy::pod_network::unreachable_nodes(local, &peers).await {
+            Ok(unreachable) if unreachable.is_empty() => {
+                let nodes = if peers.len() == 1 { "node" } else { "nodes" };
+                self.set(COMPONENT, State::Ok, format!("reaches {} other {nodes}", peers.len()));
+            }
+            Ok(unreachable) => {
+                let detail = format!(
+                    "pings from a pod address do not reach {}. Allow UDP 8472 and ICMP between the \
+                     nodes, and check proxy.pod_network_backend",
+                    Vec::from_iter(unreachable).join(", ")
+                );
+                self.set(COMPONENT, State::Degraded, detail);
+            }
+            Err(error) => self.set(COMPONENT, State::Disabled, format!("not tested: {error:#}")),
+        }
+    }
+
+    /// Reports alarms and unreachable members of the built-in store.
+    async fn check_store_members(&mut self, data_dir: &DataDir) {
+        let members = within(API_TIMEOUT, members::member_reports(data_dir)).await;
+        let problem = |member: &members::MemberReport| match &member.state {
+            Ok(state) if state.errors.is_empty() => None,
+            Ok(state) => Some(format!("{}: {}", member.address, state.errors.join(", "))),
+            Err(error) => Some(format!("{}: {error}", member.address)),
+        };
+
+        // A store that does not serve other hosts has no member list.
+        let problems: Vec<String> = members.iter().flatten().filter_map(problem).collect();
+        if !problems.is_empty() {
+            self.set(names::STORE, State::Degraded, problems.join("; "));
+        }
+    }
+}
+
+/// Describes the stored values that this host's API server cannot read, if it reports any.
+async fn undecodable_values(data_dir: &DataDir) -> Option<String> {
+    let admin = kubeconfig::read_admin(&data_dir.kubeconfig()).ok()?;
+    let url = format!("{}/readyz/stored-values", admin.server.trim_end_matches('/'));
+    let tls = Some(&admin.tls);
+    let endpoint = HttpEndpoint { url: &url, address: None, tls, insecure_skip_verify: false };
+
+    let response = endpoint.request(http::Method::GET, &[], Vec::new(), NETWORK_TIMEOUT).await;
+    let body = String::from_utf8_lossy(&response.ok()?.1).into_owned();
+    Some(body.strip_prefix("internal server error: ")?.trim_end().to_owned())
+}
+
+/// Connects to the `kubernetes` Service at `address`, which leads to `endpoints`.
+async fn check_proxy(address: SocketAddr, endpoints: &[SocketAddr]) -> ComponentStatus {
+    let status = |state, detail: String| ComponentStatus::new(names::PROXY, state, detail);
+    let connect = |address: SocketAddr| {
+        within(NETWORK_TIMEOUT, async move { Ok(tokio::net::TcpStream::connect(address).await?) })
+    };
+
+    let Err(error) = connect(address).await else {
+        return status(State::Ok, format!("{address} leads to the API server"));
+    };
+
+    // The proxy is not to blame if the endpoints cannot be reached without it either.
+    let direct = futures::future::join_all(endpoints.iter().copied().map(connect)).await;
+    if direct.iter().all(Result::is_err) {
+        let endpoints: Vec<String> = endpoints.iter().map(ToString::to_string).collect();
+        let detail = format!(
+            "this host cannot reach the API server's advertised address {}",
+            endpoints.join(", ")
+        );
+        return status(State::Degraded, detail);
+    }
+
+    status(State::Failed, format!("cannot connect to {address}: {}", connection_failure(&error)))
+}
+
+/// What a Node's conditions mean.
+struct NodeVerdict {
+    state: State,
+    detail: String,
+    awaits_cni: bool,
+}
+
+fn evaluate_node(node: &NodeProbes, conditions: &[NodeCondition]) -> NodeVerdict {
+    let name = &node.name;
+    let verdict = |state, detail| NodeVerdict { state, detail, awaits_cni: false };
+    let ready = conditions.iter().find(|condition| condition.type_ == "Ready");
+
+    if ready.is_none_or(|ready| ready.status != "True") {
+        let reason = ready.and_then(|ready| ready.message.as_deref()).unwrap_or_default();
+        if node.has_external_cni
+            && reason.contains("NetworkReady")
+            && !reason.contains("RuntimeReady")
+        {
+            let detail = format!("{name} is NotReady until a CNI plugin is installed");
+            return NodeVerdict { awaits_cni: true, ..verdict(State::Degraded, detail) };
+        }
+        return verdict(State::Failed, format!("{name} is NotReady: {reason}"));
+    }
+
+    let pressures = conditions.iter().filter(|condition| {
+        PRESSURE_CONDITIONS.contains(&condition.type_.as_str()) && condition.status == "True"
+    });
+    match pressures.map(|condition| condition.type_.as_str()).collect::<Vec<_>>().join(", ") {
+        none if none.is_empty() => verdict(State::Ok, format!("{name} is Ready")),
+        pressures => verdict(State::Degraded, format!("{name} has {pressures}")),
+    }
+}
+
+/// This host's connections to the API server: as the administrator, or as a worker's components.
+struct ApiAccess {
+    /// A channel that may read this host's Node.
+    channel: Channel,
+    /// A channel that may list EndpointSlices and Nodes.
+    endpoints_channel: Channel,
+    /// The URLs, for display.
+    servers: String,
+    is_admin: bool,
+}
+
+impl ApiAccess {
+    fn open(data_dir: &DataDir) -> anyhow::Result<Self> {
+        daemon::net::tls::install_provider();
+        let joined = NodeCredentials::open(data_dir)?;
+
+        let Some(worker) = joined.filter(|joined| joined.config.initial_cluster.is_none()) else {
+            let channel = local_admin_channel(data_dir)?;
+            let servers = kubeconfig::read_admin(&data_dir.kubeconfig())?.server;
+            return Ok(Self {
+                endpoints_channel: channel.clone(),
+                channel,
+                servers,
+                is_admin: true,
+            });
+        };
+
+        worker.check_node_certificate()?;
+        let mut urls = worker.config.servers.clone();
+        host::apiserver_endpoints::reachable_first(&mut urls);
+        worker.servers.set(urls.clone());
+
+        Ok(Self {
+            channel: worker.channel(NODE_CERT)?,
+            endpoints_channel: worker.channel(PROXY.file)?,
+            servers: urls.join(", "),
+            is_admin: false,
+        })
+    }
+
+    /// Returns the endpoints of the `kubernetes` Service.
+    async fn api_endpoints(&self) -> anyhow::Result<Vec<SocketAddr>> {
+        let scope = Scope {
+            namespace: "default".into(),
+            fields: "metadata.name=kubernetes".into(),
+            ..Scope::default()
+        };
+
+        let client = Client::new(self.endpoints_channel.clone(), "ironclad");
+        let list = async {
+            client.list::<EndpointSlice>(&scope).await.map_err(|error| match error {
+                client::Error::Transport(_) => anyhow!("the connection failed"),
+                error => error.into(),
+            })
+        };
+
+        let listed = within(API_TIMEOUT, list).await;
+        let (slices, _) = listed.with_context(|| format!("cannot read from {}", self.servers))?;
+        let urls = slices.iter().flat_map(host::apiserver_endpoints::urls_from_slice);
+        Ok(urls.filter_map(|url| url.trim_start_matches("https://").parse().ok()).collect())
+    }
+}
+
+async fn within<T>(
+    timeout: Duration,
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    tokio::time::timeout(timeout, work).await.ok().context("timed out")?
+}
+
+/// Asks the process of `up` or `join` about its daemons, or systemd about the services.
+async fn daemon_report(data_dir: &DataDir) -> DaemonReport {
+    let only = |state, detail: String| DaemonReport {
+        components: vec![ComponentStatus::new("Ironclad", state, detail)],
+        ..DaemonReport::default()
+    };
+
+    if let Some(pid) = data_dir.running_pid() {
+        return component_status::query(pid).await.unwrap_or_else(|error| {
+            let cause = connection_failure(&error);
+            only(State::Starting, format!("process {pid} has not reported its components: {cause}"))
+        });
+    }
+
+    if !data_dir.has_separate_services() {
+        return only(State::Starting, String::new());
+    }
+
+    match service_report(data_dir).await {
+        Ok(report) => report,
+        Err(error) => only(State::Failed, format!("{error:#}")),
+    }
+}
+
+/// Builds the report of a host with one systemd service per daemon. A service becomes active only
+/// when its daemon reports that it is ready.
+async fn service_report(data_dir: &DataDir) -> anyhow::Result<DaemonReport> {
+    // The error may quote a secret from the file, and this report goes into support bundles.
+    let settings = Settings::load(data_dir, &Overrides::default()).ok();
+    let settings = settings.context("the configuration is invalid. See 'ironclad config show'")?;
+    let mut report = DaemonReport { is_complete: true, ..DaemonReport::default() };
+
+    for service in data_dir.installed_services() {
+        let Some(daemon) = service.strip_prefix("ironclad-") else { continue };
+        if ["dns", "ingress"].contains(&daemon)
+            && settings.cluster.disable.iter().any(|component| component.name() == daemon)
+        {
+            continue;
+        }
+
+        let name = match daemon {
+            "apiserver" => names::API_SERVER,
+            "node-agent" => names::NODE_AGENT,
+            "dns" => names::DNS,
+            other => other,
+        };
+
+        let state = commands::service_state(&service).context("cannot run systemctl")?;
+        let problem = format!("the service is {state}. See 'journalctl -u {service}'");
+        report.components.push(match state.as_str() {
+            "active" => ComponentStatus::new(name, State::Ok, ""),
+            "activating" => ComponentStatus::new(name, State::Starting, problem),
+            _ => ComponentStatus::new(name, State::Failed, problem),
+        });
+    }
+
+    let agent = &settings.node_agent;
+    report.node = Some(node_components::node_probes(&settings, &agent.name())?);
+    report.components.push(match within(SANDBOX_TIMEOUT, node_agent::check_sandbox(agent)).await {
+        Ok(()) => ComponentStatus::new(names::SANDBOX, State::Ok, ""),
+        Err(error) => ComponentStatus::new(names::SANDBOX, State::Failed, format!("{error:#}")),
+    });
+    Ok(report)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_without_its_external_cni_does_not_delay_a_start() {
+        let no_network = "container runtime network not ready: NetworkReady: NetworkPluginNotReady";
+
+        for (has_external_cni, ready, message, pressure, expected) in [
+            (false, "True", "", "False", State::Ok),
+            (false, "True", "", "True", State::Degraded),
+            (false, "False", no_network, "False", State::Failed),
+            (true, "False", no_network, "False", State::Degraded),
+            (true, "False", "RuntimeReady: down", "False", State::Failed),
+        ] {
+            let node = NodeProbes {
+                name: "n1".into(),
+                dns_address: None,
+                cluster_domain: String::new(),
+                api_service: None,
+                has_external_cni,
+            };
+            let conditions: Vec<NodeCondition> = serde_json::from_value(serde_json::json!([
+                {"type": "Ready", "status": ready, "message": message},
+                {"type": "DiskPressure", "status": pressure},
+            ]))
+            .unwrap();
+
+            assert_eq!(evaluate_node(&node, &conditions).state, expected, "{ready} {message}");
+        }
+    }
+}

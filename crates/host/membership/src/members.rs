@@ -1,0 +1,466 @@
+//! Manages this host's membership in the store's Raft cluster.
+//!
+//! Members authenticate with a dedicated CA. The same certificates give etcd tools access to the
+//! store.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use auth::cert_dir::{CertDir, write_file};
+use auth::pki::Subject;
+use daemon::net::tls::{ClientIdentity, ClientTls, TlsFiles};
+use daemon::{Backoff, Channel, Context};
+use tonic::Code;
+use wire::etcdserverpb::cluster_client::ClusterClient;
+use wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use wire::etcdserverpb::{
+    MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
+    MemberUpdateRequest, StatusRequest,
+};
+
+use host::data_dir::DataDir;
+use host::recorded_members::{host, member_host, recorded_members};
+use host::apiserver_endpoints;
+use host::address;
+
+pub(crate) const CLIENT_PORT: u16 = 2379;
+pub(crate) const PEER_PORT: u16 = 2380;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+
+/// How long a learner may take to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// How long to wait for other joining hosts, since only one learner is allowed at a time.
+const ADD_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Timeout of a member's status request.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// File name of the member's certificate.
+const CERTIFICATE: &str = "member";
+
+/// File that records the member's address for CLI commands.
+const ADDRESS_FILE: &str = "address";
+
+fn client_url(address: &str) -> String {
+    format!("https://{}:{CLIENT_PORT}", address::url_host(address))
+}
+
+fn peer_url(address: IpAddr) -> String {
+    format!("https://{}", SocketAddr::new(address, PEER_PORT))
+}
+
+/// Opens the store's PKI directory, creating its CA on first use.
+fn open_store_pki(data_dir: &DataDir, ctx: &Context) -> anyhow::Result<CertDir> {
+    crate::identity::open_pki(&data_dir.store_pki(), ctx)
+}
+
+/// Issues the member certificate and returns the store configuration for this host.
+/// `initial_cluster` lists the members of a cluster that it joins.
+pub(crate) fn store_config(
+    data_dir: &DataDir,
+    own_ip: IpAddr,
+    initial_cluster: Option<&str>,
+    ctx: &Context,
+) -> anyhow::Result<store::Config> {
+    let hosts = [own_ip.to_string(), "127.0.0.1".to_owned(), "localhost".to_owned()];
+    let subject = Subject::client("ironclad-store", None).serving(hosts);
+    open_store_pki(data_dir, ctx)?.reissue_certificate(CERTIFICATE, &subject)?;
+    write_file(&data_dir.store_pki().join(ADDRESS_FILE), &own_ip.to_string())?;
+
+    let file = |name: &str| data_dir.store_pki().join(name).display().to_string();
+    let files = TlsFiles {
+        ca: file("ca.crt"),
+        cert: file(&format!("{CERTIFICATE}.crt")),
+        key: file(&format!("{CERTIFICATE}.key")),
+    };
+
+    // The list is empty once a reset or restore has made this host the only member.
+    let initial_cluster = initial_cluster.filter(|members| !members.is_empty());
+
+    let tls = || "files".to_owned();
+    let defaults = store::Config::default();
+    Ok(store::Config {
+        name: own_ip.to_string(),
+        data_dir: data_dir.store_dir().display().to_string(),
+        initial_cluster: initial_cluster.unwrap_or_default().to_owned(),
+        initial_cluster_state: if initial_cluster.is_some() { "existing" } else { "new" }
+            .to_owned(),
+        client: store::config::Client {
+            listen: SocketAddr::new(own_ip, CLIENT_PORT).to_string(),
+            tls: tls(),
+            files: files.clone(),
+            ..defaults.client
+        },
+        peer: store::config::Peer {
+            listen: SocketAddr::new(own_ip, PEER_PORT).to_string(),
+            tls: tls(),
+            files,
+            ..defaults.peer
+        },
+        ..defaults
+    })
+}
+
+/// Returns a membership client for the store at `address`.
+fn cluster_client(data_dir: &DataDir, address: &str) -> anyhow::Result<ClusterClient<Channel>> {
+    Ok(ClusterClient::new(channel(data_dir, address)?))
+}
+
+/// Connects to the store at `address` with the member certificate.
+pub(crate) fn channel(data_dir: &DataDir, address: &str) -> anyhow::Result<Channel> {
+    connect(data_dir, &client_url(address))
+}
+
+fn connect(data_dir: &DataDir, url: &str) -> anyhow::Result<Channel> {
+    let read = |name: &str| {
+        let path = data_dir.store_pki().join(name);
+        std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
+    };
+
+    let identity = ClientIdentity {
+        cert: read(&format!("{CERTIFICATE}.crt"))?,
+        key: read(&format!("{CERTIFICATE}.key"))?,
+    };
+    let tls = ClientTls { ca: read("ca.crt")?, identity: Some(identity), server_name: None };
+    daemon::net::channel::connect(url, Some(&tls))
+}
+
+/// Registers this host as a learner through the member at `existing_member`. Returns all members in
+/// `initial_cluster` format.
+pub(crate) async fn register_learner(
+    data_dir: &DataDir,
+    own_ip: IpAddr,
+    existing_member: &str,
+    ctx: &Context,
+) -> anyhow::Result<String> {
+    store_config(data_dir, own_ip, None, ctx)?;
+    let mut client = cluster_client(data_dir, existing_member)?;
+    let url = peer_url(own_ip);
+    let list = MemberListRequest { linearizable: true };
+    let mut all_members = client
+        .member_list(list)
+        .await
+        .context("cannot list the store members")?
+        .into_inner()
+        .members;
+
+    // A member that has run at this address had data that this host no longer has. Taking over its
+    // ID with an empty log would break Raft's guarantees, so it is replaced.
+    let is_former = |member: &wire::etcdserverpb::Member| {
+        member.peer_ur_ls.contains(&url) && !member.name.is_empty()
+    };
+    if let Some(position) = all_members.iter().position(is_former) {
+        let mut former = MaintenanceClient::new(channel(data_dir, &own_ip.to_string())?);
+        let status = tokio::time::timeout(STATUS_TIMEOUT, former.status(StatusRequest {})).await;
+        if matches!(status, Ok(Ok(_))) {
+            bail!("a member of the control plane is already running at {own_ip}");
+        }
+
+        let request = MemberRemoveRequest { id: all_members.remove(position).id };
+        client.member_remove(request).await.context("cannot remove this host's former member")?;
+    }
+
+    if !all_members.iter().any(|member| member.peer_ur_ls.contains(&url)) {
+        all_members = add_learner(&mut client, &url, ctx)
+            .await
+            .context("cannot add this host to the store")?;
+    }
+    let entries = all_members.iter().map(|member| {
+        let is_own = member.peer_ur_ls.contains(&url);
+        let name = if is_own { own_ip.to_string() } else { format!("{:x}", member.id) };
+        let urls = member.peer_ur_ls.iter();
+        urls.map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
+    });
+    Ok(entries.collect::<Vec<_>>().join(","))
+}
+
+/// Adds a learner, retrying while another learner is still catching up.
+async fn add_learner(
+    client: &mut ClusterClient<Channel>,
+    url: &str,
+    ctx: &Context,
+) -> anyhow::Result<Vec<wire::etcdserverpb::Member>> {
+    let started = ctx.clock.monotonic();
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+    loop {
+        let add = MemberAddRequest { peer_ur_ls: vec![url.to_owned()], is_learner: true };
+        match client.member_add(add).await {
+            Ok(added) => return Ok(added.into_inner().members),
+            Err(error) if !matches!(error.code(), Code::FailedPrecondition | Code::Unavailable) => {
+                return Err(error.into());
+            }
+            Err(error) if ctx.clock.monotonic().saturating_sub(started) > ADD_TIMEOUT => {
+                return Err(anyhow::Error::from(error).context(
+                    "another host may have joined without starting. Check 'ironclad cluster status'",
+                ));
+            }
+            Err(_) => tokio::time::sleep(backoff.delay()).await,
+        }
+    }
+}
+
+/// Waits until the local member has been promoted from learner to voter.
+pub(crate) async fn wait_until_promoted(
+    store: Channel,
+    data_dir: &DataDir,
+    own_ip: IpAddr,
+    ctx: &Context,
+) -> anyhow::Result<()> {
+    let mut local = ClusterClient::new(store);
+    let started = ctx.clock.monotonic();
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+    let url = peer_url(own_ip);
+
+    // A learner rejects this request.
+    while local.member_list(MemberListRequest { linearizable: false }).await.is_err() {
+        if let Err(error) = try_promote(data_dir, &url).await {
+            let error = format!("{error:#}");
+            if ctx.clock.monotonic().saturating_sub(started) > CATCH_UP_TIMEOUT {
+                bail!("the store did not promote this host to a voting member: {error}");
+            }
+            tracing::debug!(error, "not a voting member yet");
+        }
+
+        tokio::select! {
+            () = ctx.shutdown.cancelled() => bail!("stopped before the store had caught up"),
+            () = tokio::time::sleep(backoff.delay()) => {}
+        }
+    }
+
+    Ok(())
+}
+
+/// Asks the other members in turn to promote the learner with peer URL `url`.
+async fn try_promote(data_dir: &DataDir, url: &str) -> anyhow::Result<()> {
+    let peer = std::fs::read_to_string(data_dir.join_config_file())
+        .context("cannot read the join configuration")?;
+    let join_config: host::data_dir::join_config::JoinConfig = serde_json::from_str(&peer)?;
+    let initial_cluster = join_config.initial_cluster.unwrap_or_default();
+    let mut last_error = anyhow::anyhow!("no other member is known");
+
+    for other_url in
+        initial_cluster.split(',').filter_map(|entry| entry.split_once('=')).map(|(_, url)| url)
+    {
+        if other_url == url {
+            continue;
+        }
+
+        let attempt = async {
+            let mut client = cluster_client(data_dir, host(other_url))?;
+            let request = MemberListRequest { linearizable: true };
+            let all_members = client.member_list(request).await?.into_inner().members;
+            let own_member =
+                all_members.iter().find(|member| member.peer_ur_ls.iter().any(|peer| peer == url));
+            let own_member =
+                own_member.context("this host was removed from the store's membership")?;
+
+            if own_member.is_learner {
+                client.member_promote(MemberPromoteRequest { id: own_member.id }).await?;
+            }
+
+            anyhow::Ok(())
+        };
+
+        match attempt.await {
+            Ok(()) => return Ok(()),
+            Err(error) => last_error = error,
+        }
+    }
+
+    Err(last_error)
+}
+
+/// The address and status of a store member.
+#[derive(Debug)]
+pub struct MemberReport {
+    /// The address of the member's host.
+    pub address: String,
+    /// The member's status, or why it could not be read.
+    pub state: Result<MemberStatus, MemberStatusError>,
+}
+
+/// Why the status of a member could not be read.
+#[derive(Debug, thiserror::Error)]
+pub enum MemberStatusError {
+    /// The connection or the request failed. Displays only the root cause, to fit a table cell.
+    #[error("{}", .0.root_cause())]
+    Request(anyhow::Error),
+    /// The member did not respond in time.
+    #[error("not responding")]
+    Timeout,
+    /// The member has started, but serves no clients until it has seen a leader.
+    #[error("starting, waiting for a quorum")]
+    WaitingForQuorum,
+}
+
+/// The status that a member reports.
+#[derive(Debug)]
+pub struct MemberStatus {
+    /// `leader`, `follower` or `learner`.
+    pub role: &'static str,
+    /// The Ironclad release that the member runs.
+    pub version: String,
+    /// The ID of its Raft cluster, which a reset or restore changes.
+    pub cluster_id: u64,
+    /// The index of the last Raft entry that it knows to be committed.
+    pub raft_index: u64,
+    /// Whether it has a leader, and therefore a quorum.
+    pub has_leader: bool,
+    /// Active alarms, and an error if there is no leader.
+    pub errors: Vec<String>,
+}
+
+/// Returns the status of all members, or an empty list if the store accepts no peers.
+pub async fn member_reports(data_dir: &DataDir) -> anyhow::Result<Vec<MemberReport>> {
+    if !data_dir.store_pki().join(format!("{CERTIFICATE}.crt")).exists() {
+        return Ok(Vec::new());
+    }
+
+    let listed = async {
+        let mut client = cluster_client(data_dir, &reachable_member(data_dir)?)?;
+        let request = client.member_list(MemberListRequest { linearizable: false });
+        anyhow::Ok(tokio::time::timeout(STATUS_TIMEOUT, request).await??.into_inner().members)
+    };
+
+    // If no member serves clients, use the members that this host knew last.
+    let addresses: BTreeSet<String> = match listed.await {
+        Ok(members) => members.iter().map(|member| member_host(member).to_owned()).collect(),
+        Err(_) => recorded_members(data_dir).into_iter().chain(own_address(data_dir)).collect(),
+    };
+
+    let probes = addresses.into_iter().map(|address| probe(data_dir, address));
+    Ok(futures::future::join_all(probes).await)
+}
+
+/// Asks the member at `address` for its status.
+pub(crate) async fn probe(data_dir: &DataDir, address: String) -> MemberReport {
+    let state = match tokio::time::timeout(STATUS_TIMEOUT, read_status(data_dir, &address)).await {
+        Ok(Ok(status)) => Ok(status),
+        Ok(Err(_)) if serves_peers(data_dir, &address).await => {
+            Err(MemberStatusError::WaitingForQuorum)
+        }
+        Ok(Err(error)) => Err(MemberStatusError::Request(error)),
+        Err(_) => Err(MemberStatusError::Timeout),
+    };
+
+    MemberReport { address, state }
+}
+
+async fn read_status(data_dir: &DataDir, address: &str) -> anyhow::Result<MemberStatus> {
+    let mut member = MaintenanceClient::new(channel(data_dir, address)?);
+    let (headers, status, _) = member.status(StatusRequest {}).await?.into_parts();
+
+    let header = status.header.unwrap_or_default();
+    let is_leader = header.member_id == status.leader;
+    let role = match (status.is_learner, is_leader) {
+        (true, _) => "learner",
+        (_, true) => "leader",
+        _ => "follower",
+    };
+
+    let release = headers.get(store::RELEASE_HEADER).and_then(|text| text.to_str().ok());
+    Ok(MemberStatus {
+        role,
+        version: release.unwrap_or("?").to_owned(),
+        cluster_id: header.cluster_id,
+        raft_index: status.raft_index,
+        has_leader: status.leader != 0,
+        errors: status.errors,
+    })
+}
+
+/// Returns whether a member responds on the peer port at `address`.
+async fn serves_peers(data_dir: &DataDir, address: &str) -> bool {
+    let Ok(channel) = address
+        .parse()
+        .map_err(anyhow::Error::from)
+        .and_then(|ip| connect(data_dir, &peer_url(ip)))
+    else {
+        return false;
+    };
+
+    let mut client = ClusterClient::new(channel);
+    let request = client.member_list(MemberListRequest { linearizable: false });
+    matches!(tokio::time::timeout(STATUS_TIMEOUT, request).await, Ok(Ok(_)))
+}
+
+/// Returns the address of this host's member, or `None` if its store was never open to others.
+pub fn own_address(data_dir: &DataDir) -> Option<String> {
+    std::fs::read_to_string(data_dir.store_pki().join(ADDRESS_FILE)).ok()
+}
+
+/// Returns the address of the local member, or of another if it is unreachable.
+fn reachable_member(data_dir: &DataDir) -> anyhow::Result<String> {
+    let path = data_dir.store_pki().join(ADDRESS_FILE);
+    let own_ip = std::fs::read_to_string(&path)
+        .with_context(|| format!("cannot read {}", path.display()))?;
+    let mut urls = vec![client_url(&own_ip)];
+    urls.extend(apiserver_endpoints::saved_urls(data_dir).iter().map(|url| client_url(host(url))));
+    apiserver_endpoints::reachable_first(&mut urls);
+
+    Ok(host(&urls[0]).to_owned())
+}
+
+/// Removes the member at `address`. Returns `false` if there is none.
+pub async fn remove(data_dir: &DataDir, address: IpAddr) -> anyhow::Result<bool> {
+    if !data_dir.store_pki().join("ca.crt").exists() {
+        return Ok(false);
+    }
+
+    let mut client = cluster_client(data_dir, &reachable_member(data_dir)?)?;
+    let request = MemberListRequest { linearizable: true };
+    let all_members = client
+        .member_list(request)
+        .await
+        .context("cannot list the store members")?
+        .into_inner()
+        .members;
+    let url = peer_url(address);
+    let Some(departing) = all_members.iter().find(|member| member.peer_ur_ls.contains(&url)) else {
+        return Ok(false);
+    };
+
+    client
+        .member_remove(MemberRemoveRequest { id: departing.id })
+        .await
+        .context("cannot remove the member")?;
+
+    Ok(true)
+}
+
+/// Updates the local member's peer URL if it changed. A store that ran alone has none.
+pub(crate) async fn sync_peer_url(store: Channel, own_ip: IpAddr, ctx: Context) {
+    let mut client = ClusterClient::new(store);
+    let url = peer_url(own_ip);
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+
+    while !ctx.shutdown.is_cancelled() {
+        let attempt = async {
+            let request = MemberListRequest { linearizable: false };
+            let response = client.member_list(request).await?.into_inner();
+            let id = response.header.unwrap_or_default().member_id;
+            let local = response.members.iter().find(|member| member.id == id);
+
+            if local.is_some_and(|member| member.peer_ur_ls != [url.clone()]) {
+                let update = MemberUpdateRequest { id, peer_ur_ls: vec![url.clone()] };
+                client.member_update(update).await?;
+                tracing::info!(url, "updated this member's peer URL");
+            }
+
+            Ok::<(), tonic::Status>(())
+        };
+
+        match attempt.await {
+            Ok(()) => return,
+            Err(error) => {
+                tracing::info!(%error, "the store does not know this member's peer URL yet, will retry")
+            }
+        }
+
+        tokio::time::sleep(backoff.delay()).await;
+    }
+}

@@ -1,0 +1,160 @@
+//! `ironclad certificate`: lists and renews this host's certificates, and rotates the cluster's keys.
+//!
+//! Upstream: `kubeadm certs check-expiration` and `kubeadm certs renew`.
+
+pub mod coordinator;
+mod dependents;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use auth::User;
+use auth::ca_bundle;
+use auth::cert_dir::write_file;
+use daemon::outln;
+use jiff::Timestamp;
+
+use crate::credentials::trust::bundle_id;
+use host::data_dir::DataDir;
+use crate::key_rotation::read_pki_file;
+use crate::admin_credentials;
+use host::commands;
+use launcher::readiness;
+
+/// How long a running host may take to renew its certificates and restart.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// One certificate on this host.
+#[derive(Debug)]
+pub struct CertificateInfo {
+    /// Its file, relative to the PKI directory, or the name of a kubeconfig.
+    pub file: String,
+    /// The common name.
+    pub subject: String,
+    /// The organizations, which are the user's groups.
+    pub groups: Vec<String>,
+    /// The end of its validity.
+    pub expires: Timestamp,
+    /// The start of the fingerprint of the CA that signed it. `None` if this host does not trust one.
+    pub issuer: Option<String>,
+}
+
+/// Lists the certificates in the PKI and in the administrator's kubeconfigs.
+///
+/// # Errors
+/// If the host has no PKI, or a certificate cannot be read or parsed.
+pub fn list(data_dir: &DataDir) -> anyhow::Result<Vec<CertificateInfo>> {
+    check_has_cluster(data_dir)?;
+    let mut found = Vec::new();
+
+    for (prefix, dir) in [("", data_dir.pki()), ("store/", data_dir.store_pki())] {
+        if !prefix.is_empty() && !dir.exists() {
+            continue;
+        }
+
+        let bundle = read_pki_file(&dir, "ca.crt")?;
+        for ca in ca_bundle::certificates(&bundle) {
+            found.push(describe(format!("{prefix}ca.crt"), &ca, &bundle)?);
+        }
+
+        let names = std::fs::read_dir(&dir)?.flatten().flat_map(|e| e.file_name().into_string());
+        let mut names = Vec::from_iter(names.filter(|n| n.ends_with(".crt") && n != "ca.crt"));
+        names.sort();
+        for name in names {
+            found.push(describe(format!("{prefix}{name}"), &read_pki_file(&dir, &name)?, &bundle)?);
+        }
+    }
+
+    let bundle = read_pki_file(&data_dir.pki(), "ca.crt")?;
+    for path in [data_dir.kubeconfig(), data_dir.super_admin_kubeconfig()] {
+        if let Some(pair) = admin_credentials::read_certificate(&path) {
+            let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            found.push(describe(name, &pair.cert, &bundle)?);
+        }
+    }
+
+    Ok(found)
+}
+
+fn describe(file: String, pem: &str, bundle: &str) -> anyhow::Result<CertificateInfo> {
+    let validity =
+        auth::pki::validity_period(pem).with_context(|| format!("cannot parse {file}"))?;
+    let mut user = User::from_certificate(&auth::pki::der(pem)?).unwrap_or_default();
+    user.groups.retain(|group| group != auth::identity::AUTHENTICATED);
+
+    let cas = ca_bundle::certificates(bundle);
+    let issuer = cas.iter().find(|ca| ca_bundle::is_issued_by(pem, ca)).map(|ca| bundle_id(ca));
+
+    Ok(CertificateInfo {
+        file,
+        subject: user.name,
+        groups: user.groups,
+        expires: Timestamp::from_second(validity.not_after)?,
+        issuer,
+    })
+}
+
+/// Returns the IDs of this host's service account keys, starting with the one that signs. A worker
+/// has none.
+///
+/// # Errors
+/// If `sa.key` cannot be read or parsed.
+pub fn service_account_key_ids(data_dir: &DataDir) -> anyhow::Result<Vec<String>> {
+    if !data_dir.pki().join("sa.key").exists() {
+        return Ok(Vec::new());
+    }
+
+    let keys = read_pki_file(&data_dir.pki(), "sa.key")?;
+    Ok(auth::token::TokenSigner::load(&keys, "").context("cannot parse sa.key")?.key_ids())
+}
+
+/// Gives all certificates of this host new keys now, and restarts its daemons. Pods keep running.
+///
+/// # Errors
+/// If the host has no cluster, or does not become ready again.
+pub fn renew(data_dir: &DataDir) -> anyhow::Result<()> {
+    check_has_cluster(data_dir)?;
+    let request = data_dir.renewal_request_file();
+    write_file(&request, "")?;
+
+    if data_dir.has_separate_services() {
+        outln!("Renewing the certificates and restarting the services …");
+        let command = ["/usr/bin/ironclad", "install", "--certificates"];
+        commands::output(&command, RENEWAL_TIMEOUT)?;
+    } else if data_dir.running_pid().is_none() {
+        outln!("Ironclad is not running. It will renew the certificates when it starts.");
+        return Ok(());
+    }
+
+    daemon::block_on(async {
+        let renewed = async {
+            while request.exists() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(RENEWAL_TIMEOUT, renewed).await.ok().with_context(|| {
+            format!(
+                "the certificates have not been renewed yet. Ironclad keeps trying: see 'ironclad \
+                 status{}'",
+                data_dir.flag()
+            )
+        })?;
+
+        readiness::wait_until_ready(data_dir, RENEWAL_TIMEOUT).await
+    })?;
+
+    outln!("Renewed this host's certificates. The old ones stay valid until they expire.");
+    Ok(())
+}
+
+fn check_has_cluster(data_dir: &DataDir) -> anyhow::Result<()> {
+    data_dir.check_visible()?;
+    ensure!(
+        data_dir.has_cluster(),
+        "no cluster found in {}. Run this command on one of the cluster's hosts, and pass \
+         --data-dir if it does not use the default.",
+        data_dir.dir().display()
+    );
+    Ok(())
+}

@@ -1,0 +1,109 @@
+//! The CA and ServiceAccount keys that all control-plane hosts share.
+//!
+//! A joining host downloads them from a Secret, encrypted with a key that is part of its join
+//! token. kubeadm does the same with `--upload-certs`.
+
+use host::data_dir::DataDir;
+use anyhow::Context as _;
+use auth::bootstrap::{seal, unseal};
+use auth::cert_dir::{CROSS_SIGNED_CA_FILE, write_file};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use serde_json::{Value, json};
+
+/// The parts of a printed join token.
+pub(crate) struct JoinToken<'a> {
+    /// The bearer token, `ID.SECRET`.
+    pub(crate) token: &'a str,
+    /// The decryption key of a control-plane token. It is never sent to the cluster.
+    pub(crate) key: Option<&'a str>,
+}
+
+/// Splits a printed token into its parts.
+pub(crate) fn split_token(join_token: &str) -> JoinToken<'_> {
+    match join_token.rsplit_once('.') {
+        Some((token, key)) if token.contains('.') => JoinToken { token, key: Some(key) },
+        _ => JoinToken { token: join_token, key: None },
+    }
+}
+
+/// Name prefix of the Secret with the encrypted control-plane keys. The token ID follows it.
+pub const KEYS_PREFIX: &str = "ironclad-keys-";
+
+pub(crate) const KEYS_NAMESPACE: &str = "kube-system";
+
+/// The keys that control-plane hosts share, by path relative to the PKI directory.
+#[derive(Debug)]
+pub struct ControlPlaneKeys(Vec<(&'static str, String)>);
+
+/// The cluster CA key, the service account signing key and the store's CA, in the order they are
+/// written.
+const SHARED_KEY_FILES: [&str; 4] = ["ca.key", "sa.key", "store/ca.crt", "store/ca.key"];
+
+/// Returns the shared files. A cluster whose CA was rotated also has a cross-signed certificate.
+fn shared_files(has_cross_signed: bool) -> impl Iterator<Item = &'static str> {
+    SHARED_KEY_FILES.into_iter().chain(has_cross_signed.then_some(CROSS_SIGNED_CA_FILE))
+}
+
+impl ControlPlaneKeys {
+    /// Reads the keys from the PKI of a control-plane host.
+    pub fn open(data_dir: &DataDir) -> anyhow::Result<Self> {
+        let read = |file: &'static str| {
+            let text = std::fs::read_to_string(data_dir.pki().join(file));
+            Ok((
+                file,
+                text.with_context(|| {
+                    format!(
+                        "cannot read {file}. Control-plane hosts can join only a cluster that is \
+                 reachable from other hosts"
+                    )
+                })?,
+            ))
+        };
+
+        let has_cross_signed = data_dir.pki().join(CROSS_SIGNED_CA_FILE).exists();
+        shared_files(has_cross_signed).map(read).collect::<anyhow::Result<_>>().map(Self)
+    }
+
+    /// Encrypts the keys as Secret data, because components that read all Secrets, such as Ingress
+    /// controllers, must not get them.
+    pub fn seal(&self, key: &str) -> anyhow::Result<Value> {
+        let mut data = json!({});
+        for (file, text) in &self.0 {
+            data[file.replace('/', "-")] = json!(ByteString(seal(text, key)?));
+        }
+        Ok(data)
+    }
+
+    /// Decrypts the keys from the Secret that `seal` produced.
+    pub(crate) fn unseal(secret: &Secret, key: &str) -> anyhow::Result<Self> {
+        let data = secret.data.clone().unwrap_or_default();
+        let read = |file: &'static str| {
+            let bytes = data
+                .get(&file.replace('/', "-"))
+                .with_context(|| format!("the Secret has no {file}"))?;
+
+            Ok((
+                file,
+                unseal(&bytes.0, key)
+                    .context("cannot decrypt the control-plane keys with the token")?,
+            ))
+        };
+        let has_cross_signed = data.contains_key(CROSS_SIGNED_CA_FILE);
+        shared_files(has_cross_signed).map(read).collect::<anyhow::Result<_>>().map(Self)
+    }
+
+    /// Writes the keys and the CA certificate to the PKI directory.
+    pub(crate) fn write(&self, data_dir: &DataDir, ca: &str) -> anyhow::Result<()> {
+        for dir in [data_dir.pki(), data_dir.store_pki()] {
+            daemon::private_files::create_dir(&dir)
+                .with_context(|| format!("cannot create {}", dir.display()))?;
+        }
+
+        let ca = ("ca.crt", ca.to_owned());
+        for (file, text) in std::iter::once(&ca).chain(&self.0) {
+            write_file(&data_dir.pki().join(file), text)?;
+        }
+        Ok(())
+    }
+}

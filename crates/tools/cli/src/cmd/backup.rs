@@ -1,0 +1,276 @@
+//! `ironclad backup` and `ironclad restore`.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use apimachinery::time::human_duration;
+use backup::archive::{self, Backup, Manifest};
+use backup::encryption::{Decryption, Encryption};
+use backup::name::{StoredBackup, Trigger};
+use backup::{self, CreateOptions, s3, schedule};
+use host::data_dir::DataDir;
+use backup::recovery::Recovered;
+use backup::recovery::restore::{self, RestoreOptions};
+use host::settings::{Overrides, Settings};
+use daemon::outln;
+
+use crate::printers::Table;
+
+/// The `backup` commands.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum BackupCommand {
+    /// Back up the cluster's objects, keys and settings, but not the contents of volumes
+    Create(CreateArgs),
+    /// List the backups in the backup directory and the S3 bucket
+    List(HostArgs),
+    /// Check that a backup is complete and intact
+    Verify(SourceArgs),
+}
+
+/// Selects the host's data directory.
+#[derive(Debug, clap::Args)]
+pub(crate) struct HostArgs {
+    /// Data directory of the cluster [default: /var/lib/ironclad for root]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+}
+
+/// Arguments of `backup create`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "A backup works while the cluster runs, is stopped, or has no quorum.\n\
+    It contains the cluster's CA key and all Secrets.")]
+pub(crate) struct CreateArgs {
+    #[command(flatten)]
+    host: HostArgs,
+    /// Write this new file, and upload nothing [default: a file in the backup directory]
+    #[arg(long, short, value_name = "FILE")]
+    output: Option<PathBuf>,
+    /// Encrypt with the passphrase in this file
+    #[arg(long, value_name = "FILE")]
+    passphrase_file: Option<PathBuf>,
+    /// Encrypt to this age public key (repeatable)
+    #[arg(long, value_name = "KEY", conflicts_with = "passphrase_file")]
+    recipient: Vec<String>,
+    /// Take the scheduled backup, if it is due. The control plane runs this.
+    #[arg(long, hide = true, conflicts_with_all = ["output", "passphrase_file", "recipient"])]
+    scheduled: bool,
+}
+
+/// Selects and opens a backup.
+#[derive(Debug, clap::Args)]
+pub(crate) struct SourceArgs {
+    /// A file, a name from 'ironclad backup list', or an s3:// URL
+    #[arg(value_name = "FILE")]
+    source: String,
+    #[command(flatten)]
+    host: HostArgs,
+    /// Decrypt with the passphrase in this file [default: backup.passphrase_file]
+    #[arg(long, value_name = "FILE")]
+    passphrase_file: Option<PathBuf>,
+    /// Decrypt with the age private key in this file
+    #[arg(long, value_name = "FILE")]
+    identity: Option<PathBuf>,
+}
+
+/// Arguments of `restore`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Stop Ironclad on all control-plane hosts first. The old data is kept \
+    aside.\nThe contents of volumes are not part of a backup.")]
+pub(crate) struct RestoreArgs {
+    #[command(flatten)]
+    source: SourceArgs,
+    /// Restore even if other control-plane hosts are running
+    #[arg(long)]
+    force: bool,
+}
+
+impl HostArgs {
+    fn data_dir(&self) -> DataDir {
+        DataDir::new(self.data_dir.as_deref())
+    }
+
+    fn settings(&self) -> anyhow::Result<Settings> {
+        Settings::load(&self.data_dir(), &Overrides::default())
+    }
+}
+
+/// Runs a `backup` command.
+pub(crate) fn main(command: BackupCommand) -> anyhow::Result<()> {
+    match command {
+        BackupCommand::Create(args) => create(args),
+        BackupCommand::List(host) => list(&host),
+        BackupCommand::Verify(args) => {
+            let backup = read(&args)?;
+            outln!("{} is intact.", args.source);
+            print_manifest(&backup.manifest);
+            Ok(())
+        }
+    }
+}
+
+fn create(args: CreateArgs) -> anyhow::Result<()> {
+    let data_dir = args.host.data_dir();
+    data_dir.check_visible()?;
+    let settings = args.host.settings()?;
+    if args.scheduled {
+        return schedule::run_once(&data_dir, &settings);
+    }
+
+    let encryption = match args.passphrase_file {
+        Some(file) => Encryption::PassphraseFile(file),
+        None if args.recipient.is_empty() => Encryption::from_config(&settings.backup),
+        None => Encryption::Recipients(args.recipient),
+    };
+    let options = CreateOptions { trigger: Trigger::Manual, output: args.output, encryption };
+    let created = backup::create(&data_dir, &settings, &options)?;
+
+    outln!("Wrote {}", created.path.display());
+    print_manifest(&created.manifest);
+    outln!("The contents of volumes are not included.");
+    if !options.encryption.is_enabled() {
+        outln!("The file is not encrypted, and contains the cluster's CA key and all Secrets.");
+    }
+    if !created.is_up_to_date {
+        eprintln!(
+            "warning: this host cannot reach a quorum, so other control-plane hosts may have \
+             later writes."
+        );
+    }
+
+    if options.output.is_none() && !settings.backup.s3.url.is_empty() {
+        outln!("Uploading to {}", settings.backup.s3.url);
+        outln!("Uploaded {}", s3::upload(&created.path, &settings.backup, &data_dir)?);
+    }
+    Ok(())
+}
+
+fn list(host: &HostArgs) -> anyhow::Result<()> {
+    host.data_dir().check_visible()?;
+    let config = host.settings()?.backup;
+    let mut backups = backup::list_local(&config)?;
+
+    // The local backups are shown even if the bucket fails.
+    let mut outcome = Ok(());
+    if !config.s3.url.is_empty() {
+        outcome = s3::list(&config.s3).map(|uploaded| backups.extend(uploaded));
+    }
+
+    if backups.is_empty() {
+        outln!("No backups found in {}. Take one with 'ironclad backup create'.", config.dir);
+        return outcome;
+    }
+
+    backups.sort_by_key(|backup| backup.name.created_at);
+    let heading = ["AGE", "NODE", "TRIGGER", "SIZE", "LOCATION"].map(str::to_owned).to_vec();
+    let rows: Vec<Vec<String>> = std::iter::once(heading).chain(backups.iter().map(row)).collect();
+    daemon::print_stdout(&Table::default().format_rows(&rows));
+    outcome
+}
+
+fn row(backup: &StoredBackup) -> Vec<String> {
+    vec![
+        age(backup.name.created_at),
+        backup.name.node.clone(),
+        backup.name.trigger.as_str().to_owned(),
+        format!("{}Ki", backup.bytes.div_ceil(1024)),
+        backup.location.clone(),
+    ]
+}
+
+fn age(time: jiff::Timestamp) -> String {
+    human_duration((daemon::Clock::system().now().as_second() - time.as_second()).max(0))
+}
+
+/// Reads and verifies a backup.
+fn read(args: &SourceArgs) -> anyhow::Result<Backup> {
+    // A file can be verified by a user who may not read the host's settings.
+    let source = &args.source;
+    let config = match args.host.settings() {
+        Ok(settings) => settings.backup,
+        Err(error) if s3::is_url(source) => return Err(error),
+        Err(_) => host::settings::BackupConfig::default(),
+    };
+
+    let file = if s3::is_url(source) {
+        outln!("Downloading {source}");
+        s3::download(source, &config.s3)?
+    } else {
+        let opened = File::open(source);
+        let in_backup_dir = |error| File::open(Path::new(&config.dir).join(source)).or(Err(error));
+        opened.or_else(in_backup_dir).with_context(|| format!("cannot open {source}"))?
+    };
+
+    let configured = Some(config.passphrase_file).filter(|path| !path.is_empty());
+    let decryption = Decryption {
+        passphrase_file: args.passphrase_file.clone().or(configured.map(PathBuf::from)),
+        identity_file: args.identity.clone(),
+    };
+    archive::read(file, &decryption).with_context(|| format!("cannot use {source}"))
+}
+
+fn print_manifest(manifest: &Manifest) {
+    let created_at = manifest.created_at;
+    let address = manifest.address.as_ref().map(|address| format!(" ({address})"));
+
+    outln!("  taken     {} ({} ago)", created_at.strftime("%F %T UTC"), age(created_at));
+    outln!("  cluster   {}", manifest.cluster_id);
+    outln!("  node      {}{}", manifest.node, address.unwrap_or_default());
+    outln!("  release   {}", manifest.release);
+    outln!("  contents  {} keys at revision {}", manifest.keys, manifest.revision);
+}
+
+/// Runs `restore`.
+pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
+    let data_dir = args.source.host.data_dir();
+    restore::check_host(&data_dir)?;
+
+    let backup = read(&args.source)?;
+    let manifest = backup.manifest.clone();
+    let is_new_host = !data_dir.has_cluster();
+    outln!("Restoring {}", args.source.source);
+    print_manifest(&manifest);
+
+    let warnings = restore::rotation_warnings(&data_dir, &backup);
+    let recovered = restore::run(&data_dir, backup, RestoreOptions { force: args.force })?;
+    outln!("Restored {} keys. The contents of volumes were not restored.", recovered.keys);
+    if !is_new_host {
+        outln!("This host keeps its own settings and manifests directory.");
+    }
+    if let Some(path) = &recovered.encryption_config {
+        outln!(
+            "The backup's EncryptionConfiguration is in {}. If you have removed keys since, add them \
+             to your own file again.",
+            path.display()
+        );
+    }
+    for warning in warnings {
+        outln!("Warning: {warning}");
+    }
+    print_next_steps(&data_dir, &recovered);
+
+    if let Some(address) = manifest.address.filter(|_| is_new_host) {
+        outln!(
+            "Workers reconnect by themselves if this host has the address {address}, or the DNS name \
+             or virtual IP that they joined.\nOtherwise, or if the CA was rotated after this backup, \
+             run the command from 'ironclad token create' on each worker. Their pods keep running."
+        );
+    }
+    Ok(())
+}
+
+/// Says how to go on after a restore or reset.
+pub(crate) fn print_next_steps(data_dir: &DataDir, recovered: &Recovered) {
+    for dir in &recovered.old_data {
+        outln!("The old data is in {}. Delete it once the cluster works.", dir.display());
+    }
+
+    outln!("\nStart the cluster with '{}'.", data_dir.start_command());
+    if !recovered.former_members.is_empty() {
+        outln!(
+            "Do not start the former members ({}) as they are. To add one again, run the command \
+             from 'ironclad token create --control-plane' on it.",
+            recovered.former_members.join(", ")
+        );
+    }
+}

@@ -1,0 +1,61 @@
+//! `ironclad config`: shows this host's effective settings.
+
+use std::path::PathBuf;
+
+use host::data_dir::DataDir;
+use host::settings::{SettingRow, Settings};
+use daemon::outln;
+
+use crate::printers::Table;
+use crate::settings_flags::ConfigFlags;
+
+/// The subcommands of `config`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum ConfigCommand {
+    /// Check the configuration, and print each effective value and its source
+    Show(ShowArgs),
+}
+
+/// Arguments of `config show`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Shows what the next start would use. Flags given here are not saved.")]
+pub(crate) struct ShowArgs {
+    /// Show only this section or key, such as apiserver or cluster.node_ip
+    #[arg(value_name = "KEY")]
+    prefix: Option<String>,
+    /// Omit settings that have their default value
+    #[arg(long)]
+    changed: bool,
+    /// Data directory of the cluster [default: /var/lib/ironclad for root]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    config: ConfigFlags,
+}
+
+/// Runs the command.
+pub(crate) fn main(command: ConfigCommand) -> anyhow::Result<()> {
+    let ConfigCommand::Show(args) = command;
+    let settings = Settings::load(&DataDir::new(args.data_dir.as_deref()), &args.config.into())?;
+    settings.print_warnings();
+
+    let prefix = args.prefix.unwrap_or_default();
+    let mut rows = settings.rows()?;
+    rows.retain(|row| row.key.starts_with(&prefix));
+    anyhow::ensure!(
+        !rows.is_empty(),
+        "no setting starts with {prefix:?}. 'ironclad config show' lists all of them"
+    );
+    rows.retain(|row| !args.changed || row.source.is_some());
+
+    // The value comes last, because a few values are long.
+    let cells = |row: SettingRow| {
+        let source = row.source.map_or_else(|| "default".to_owned(), |source| source.to_string());
+        vec![row.key, source, row.value]
+    };
+    let header = ["KEY", "SOURCE", "VALUE"].map(str::to_owned).to_vec();
+    let lines: Vec<_> = [header].into_iter().chain(rows.into_iter().map(cells)).collect();
+
+    outln!("{}", Table::default().format_rows(&lines).trim_end());
+    Ok(())
+}

@@ -1,0 +1,129 @@
+//! `ironclad status`: shows whether each component on this host works.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use client::Client;
+use client::client::Scope;
+use host::connection::local_admin_channel;
+use host::data_dir::DataDir;
+use launcher::progress::{NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
+use launcher::status::HostStatus;
+use k8s_openapi::api::core::v1::{Node, Pod};
+
+use crate::printers::Table;
+
+/// How long listing the cluster's nodes and pods may take.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Arguments of `status`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "The exit code is 0 only if every enabled component works and, on a \
+         control-plane host, all nodes are Ready.")]
+pub(crate) struct Args {
+    /// Data directory of the cluster [default: /var/lib/ironclad for root]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+}
+
+/// The status of a running host.
+pub(crate) struct Report {
+    pub(crate) text: String,
+    /// The names of whatever does not work.
+    problems: Vec<String>,
+}
+
+/// Runs the command.
+pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
+    let data_dir = DataDir::new(args.data_dir.as_deref());
+    let Report { text, problems } = report(&data_dir)?;
+    daemon::print_stdout(&text);
+
+    let flag = data_dir.flag();
+    let next_step = if problems.iter().any(|name| name == "store") {
+        format!("Run 'ironclad cluster status{flag}' to check the control plane")
+    } else {
+        format!("Run 'ironclad doctor{flag}' to check the host")
+    };
+    ensure!(problems.is_empty(), "not healthy: {}. {next_step}.", problems.join(", "));
+    Ok(())
+}
+
+/// Tests the components of this host. Fails if the cluster is not running.
+pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
+    data_dir.check_visible()?;
+    let dir = data_dir.dir().display();
+    if let Some(watchdog) = data_dir.restarting_pid() {
+        bail!(
+            "the cluster process in {dir} is not running, and its watchdog (process {watchdog}) is \
+             about to restart it. See {}. To keep it stopped, run 'ironclad down{}'.",
+            log_location(data_dir),
+            data_dir.flag()
+        );
+    }
+
+    let mut text = match data_dir.running_pid() {
+        Some(pid) => format!("process     {pid}\nlog         {}\n", log_location(data_dir)),
+        None if launcher::install::is_installed(data_dir) => {
+            format!(
+                "process     one systemd service per daemon\nlog         {}\n",
+                log_location(data_dir)
+            )
+        }
+        None if data_dir.has_cluster() => {
+            bail!("the cluster in {dir} is stopped. Start it with '{}'.", data_dir.start_command())
+        }
+        None => {
+            bail!("no cluster found in {dir}. Start one with 'ironclad up', or pass --data-dir.")
+        }
+    };
+    text += &format!("data        {dir}\n\n");
+
+    daemon::block_on(async {
+        let components = HostStatus::collect(data_dir).await.components;
+        let heading = ["COMPONENT", "STATUS", "DETAIL"].map(str::to_owned).to_vec();
+        let rows =
+            components.iter().map(|c| vec![c.name.clone(), c.state.to_string(), c.detail.clone()]);
+        text += &Table::default()
+            .format_rows(&std::iter::once(heading).chain(rows).collect::<Vec<_>>());
+
+        let unhealthy = components.into_iter().filter(|component| !component.is_healthy());
+        let mut report =
+            Report { text, problems: unhealthy.map(|component| component.name).collect() };
+
+        report.problems.dedup();
+
+        // A worker may not list nodes or pods, and the table already shows a failed API server.
+        let _best_effort =
+            tokio::time::timeout(SUMMARY_TIMEOUT, add_summary(data_dir, &mut report)).await;
+        Ok(report)
+    })
+}
+
+fn log_location(data_dir: &DataDir) -> String {
+    if launcher::install::is_managed_by_systemd(data_dir) {
+        return "journalctl -u 'ironclad*'".to_owned();
+    }
+    data_dir.log_file().display().to_string()
+}
+
+/// Adds the numbers of nodes and pods in the whole cluster.
+async fn add_summary(data_dir: &DataDir, report: &mut Report) -> anyhow::Result<()> {
+    let client = Client::new(local_admin_channel(data_dir)?, "ironclad");
+    let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
+    let nodes: Vec<NodeSummary> = nodes.iter().map(NodeSummary::from).collect();
+    report.text += &format!("\n{}\n", nodes_line(&nodes));
+
+    let not_ready = nodes.iter().filter(|node| !node.ready).count();
+    if not_ready > 0 {
+        report.problems.push(format!("{not_ready} of {} nodes", nodes.len()));
+    }
+
+    let (pods, _) = client.list::<Pod>(&Scope::default()).await?;
+    let pods: Vec<PodSummary> = pods.iter().map(PodSummary::from).collect();
+    for line in std::iter::once(pods_line(&pods)).chain(restarts_line(&pods)) {
+        report.text += &format!("{line}\n");
+    }
+    Ok(())
+}
