@@ -199,7 +199,7 @@ impl Bench {
         let kind = Kind::of::<EndpointSlice>();
         let key = Key::new("default", format!("s{index}"));
         let patch = Patch::Merge(json!({"endpoints": endpoints(pods)}));
-        let patched = self.client.patch_raw(&kind, &key, "", patch);
+        let patched = self.client.patch_raw(&kind, &key, patch);
         self.runtime.block_on(patched).unwrap();
     }
 
@@ -347,7 +347,7 @@ fn measure_network_policies(bench: &mut Bench) {
     let create = |kind: Kind, object: Value| {
         bench
             .runtime
-            .block_on(bench.client.create_raw(&kind, "default", "", "", object.to_string().into()))
+            .block_on(bench.client.create_raw(&kind, "default", object.to_string().into()))
             .unwrap();
     };
     create(Kind::of::<ServiceAccount>(), json!({"metadata": {"name": "default"}}));
@@ -363,7 +363,7 @@ fn measure_network_policies(bench: &mut Bench) {
         let status = json!({"status": {"phase": "Running", "podIP": format!("10.244.{n}.2")}});
         bench
             .runtime
-            .block_on(bench.client.patch::<Pod>("default", &name, "status", Patch::Merge(status)))
+            .block_on(bench.client.patch_status::<Pod>("default", &name, Patch::Merge(status)))
             .unwrap();
     }
 

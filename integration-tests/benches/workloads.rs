@@ -448,7 +448,7 @@ async fn measure_rollouts(bench: &Bench) {
             json!({"spec": {"template": {"metadata": {"annotations": {"rolled": "yes"}}}}});
         let name = format!("d{nth}");
         let client = &bench.clients[nth % 4];
-        client.patch::<Deployment>("default", &name, "", Patch::Merge(change)).await.unwrap();
+        client.patch::<Deployment>("default", &name, Patch::Merge(change)).await.unwrap();
     });
     patches.buffer_unordered(CREATORS).for_each(|()| async {}).await;
 
@@ -508,7 +508,7 @@ async fn time_scale(bench: &Bench, replicas: usize) -> Duration {
     let scope = Scope { namespace: "default".into(), labels: "app=d0".into(), ..Scope::default() };
     let started_at = Instant::now();
     let change = Patch::Merge(json!({"spec": {"replicas": replicas}}));
-    bench.clients[3].patch::<Deployment>("default", "d0", "", change).await.unwrap();
+    bench.clients[3].patch::<Deployment>("default", "d0", change).await.unwrap();
 
     while bench.clients[3].list_raw(&Kind::of::<Pod>(), &scope).await.unwrap().0.len() < replicas {
         tokio::time::sleep(Duration::from_millis(1)).await;

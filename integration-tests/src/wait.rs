@@ -223,7 +223,7 @@ impl ClusterWatcher {
     ///
     /// Fails if the API server rejects it.
     pub async fn merge_patch<T: Object>(&self, name: &str, patch: Value) -> anyhow::Result<()> {
-        self.client.patch::<T>("default", name, "", Patch::Merge(patch)).await?;
+        self.client.patch::<T>("default", name, Patch::Merge(patch)).await?;
         Ok(())
     }
 

@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use client::Action;
 use client::client::Object;
 use client::plan::Op;
+use client::{Action, EventType};
 use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 use serde_json::Value;
@@ -127,7 +127,7 @@ impl PendingPodLimit {
                 "The limit of {} pending pods is reached. More pods are created when these start.",
                 self.limit
             );
-            Action::event(owner, "Warning", "TooManyPendingPods", message)
+            Action::event(owner, EventType::Warning, "TooManyPendingPods", message)
         })
     }
 }

@@ -49,7 +49,7 @@ pub fn mark_disruption_target(
         status["phase"] = json!(phase);
     }
 
-    Action::patch(pod, "status", Patch::Strategic(json!({ "status": status })))
+    Action::patch_status(pod, Patch::Strategic(json!({ "status": status })))
 }
 
 /// Returns whether the pod's Ready condition is true.

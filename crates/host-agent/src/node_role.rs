@@ -36,5 +36,5 @@ async fn add_label(client: &Client, name: &str) -> Result<(), client::Error> {
     }
 
     let patch = Patch::Merge(json!({"metadata": {"labels": {CONTROL_PLANE_LABEL: ""}}}));
-    client.patch::<Node>("", name, "", patch).await.map(drop)
+    client.patch::<Node>("", name, patch).await.map(drop)
 }

@@ -50,7 +50,7 @@ fn plan(classes: &[Arc<IngressClass>]) -> Option<ClassWrite> {
 async fn write(client: &Client, write: ClassWrite) -> Result<IngressClass, client::Error> {
     let ClassWrite::Create { is_default } = write else {
         let patch = json!({"metadata": {"annotations": {DEFAULT_ANNOTATION: null}}});
-        return client.patch::<IngressClass>("", CLASS, "", Patch::Merge(patch)).await;
+        return client.patch::<IngressClass>("", CLASS, Patch::Merge(patch)).await;
     };
 
     let metadata = ObjectMeta {

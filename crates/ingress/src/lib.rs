@@ -446,7 +446,7 @@ async fn update_status(
         let name = meta.name.as_deref();
         let namespace = namespace.unwrap_or_default();
         let name = name.unwrap_or_default();
-        let result = client.patch::<Ingress>(namespace, name, "status", Patch::Merge(patch)).await;
+        let result = client.patch_status::<Ingress>(namespace, name, Patch::Merge(patch)).await;
 
         if let Err(error) = result {
             published.insert(uid);

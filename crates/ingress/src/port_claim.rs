@@ -108,7 +108,7 @@ impl PortClaim {
                 "addressType": "IPv4", "endpoints": [], "ports": Vec::from_iter(ports),
             });
             let patch = Patch::Apply { body, force: true };
-            self.client.patch::<EndpointSlice>(NAMESPACE, NAME, "", patch).await?;
+            self.client.patch::<EndpointSlice>(NAMESPACE, NAME, patch).await?;
         }
 
         self.has_synced = true;

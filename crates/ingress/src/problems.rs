@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::plan::object_reference;
-use client::{Cache, Recorder};
+use client::{Cache, EventType, Recorder};
 use component_helpers::ingress_annotations::UnsupportedAnnotations;
 use daemon::Clock;
 use k8s_openapi::api::core::v1::Secret;
@@ -278,7 +278,7 @@ pub(crate) async fn report<T>(
                 let mut due = previous.get(&key).copied().unwrap_or(now + GRACE_PERIOD);
                 if due <= now {
                     let Problem { reason, message } = &key.1;
-                    events.record(object_reference(&*ingress), "Warning", reason, message);
+                    events.record(object_reference(&*ingress), EventType::Warning, reason, message);
                     due = now + REPORT_INTERVAL;
                 }
                 schedule.insert(key, due);

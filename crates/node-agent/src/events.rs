@@ -2,7 +2,7 @@
 //! lifecycle.
 
 use client::plan::object_reference;
-use client::{Cache, Recorder};
+use client::{Cache, EventType, Recorder};
 use k8s_openapi::api::core::v1::{Node, NodeCondition, ObjectReference, Pod};
 
 use crate::pod::{ContainerType, find_container};
@@ -35,7 +35,7 @@ pub(crate) fn node_event_ref(name: &str) -> ObjectReference {
 
 /// Records events for agent startup, node reboots and node condition changes.
 pub(crate) fn record_node_events(events: Recorder, cache: &Cache, name: String) {
-    events.record(node_event_ref(&name), "Normal", "Starting", "Starting kubelet.");
+    events.record(node_event_ref(&name), EventType::Normal, "Starting", "Starting kubelet.");
 
     let boot_id = |node: Option<&Node>| -> Option<String> {
         Some(node?.status.as_ref()?.node_info.as_ref()?.boot_id.clone()).filter(|id| !id.is_empty())
@@ -46,12 +46,12 @@ pub(crate) fn record_node_events(events: Recorder, cache: &Cache, name: String) 
             && old != new
         {
             let message = format!("Node {name} has been rebooted, boot id: {new}");
-            events.record(node_event_ref(&name), "Warning", "Rebooted", message);
+            events.record(node_event_ref(&name), EventType::Warning, "Rebooted", message);
         }
 
         for reason in condition_event_reasons(change.old_as(), change.new_as()) {
             let message = format!("Node {name} status is now: {reason}");
-            events.record(node_event_ref(&name), "Normal", &reason, message);
+            events.record(node_event_ref(&name), EventType::Normal, &reason, message);
         }
     });
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Cache, Recorder};
+use client::{Cache, EventType, Recorder};
 use daemon::Context;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
@@ -103,7 +103,7 @@ impl EvictionManager {
             let message = format!("Attempting to reclaim {}", met.signal.resource());
             self.events.record(
                 node_event_ref(&self.node.name),
-                "Warning",
+                EventType::Warning,
                 "EvictionThresholdMet",
                 message,
             );

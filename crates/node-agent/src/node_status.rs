@@ -652,7 +652,7 @@ impl NodeStatusUpdater {
         let Some(patch) = status_patch(&old, &desired, now) else { return Ok(()) };
         let name = &self.settings.name;
         let patch = Patch::Merge(patch);
-        self.client.patch::<Node>("", name, "status", patch).await.map(drop)
+        self.client.patch_status::<Node>("", name, patch).await.map(drop)
     }
 
     /// Restores the well-known and configured labels. Other labels are left alone.
@@ -668,7 +668,7 @@ impl NodeStatusUpdater {
         }
 
         let patch = Patch::Merge(json!({"metadata": {"labels": missing}}));
-        self.client.patch::<Node>("", &self.settings.name, "", patch).await.map(drop)
+        self.client.patch::<Node>("", &self.settings.name, patch).await.map(drop)
     }
 
     /// Tells the API server that this node was upgraded and needs no legacy certificates.
@@ -679,7 +679,7 @@ impl NodeStatusUpdater {
         }
 
         let patch = json!({"metadata": {"annotations": {BOUND_CREDENTIALS_ANNOTATION: "true"}}});
-        self.client.patch::<Node>("", &self.settings.name, "", Patch::Merge(patch)).await.map(drop)
+        self.client.patch::<Node>("", &self.settings.name, Patch::Merge(patch)).await.map(drop)
     }
 
     async fn run_lease_loop(&self) {
@@ -710,8 +710,7 @@ impl NodeStatusUpdater {
             "renewTime": MicroTime(now),
         }});
 
-        let patched =
-            self.client.patch::<Lease>(LEASE_NAMESPACE, name, "", Patch::Merge(patch)).await;
+        let patched = self.client.patch::<Lease>(LEASE_NAMESPACE, name, Patch::Merge(patch)).await;
         let node = match (patched, self.cache.get::<Node>("", name)) {
             (Err(error), Some(node)) if error.is_not_found() => node,
             (result, _) => return result.map(drop),

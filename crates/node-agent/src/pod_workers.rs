@@ -22,6 +22,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::EventType;
 use client::client::{Client, DeleteOptions};
 use client::events::Recorder;
 use daemon::{Backoff, Context};
@@ -323,7 +324,7 @@ impl PodWorker {
         if has_expired && !is_done(pod, runtime_pod) && self.state.evicted.is_none() {
             self.state.evicted =
                 Some(PodFailure { reason: REASON.to_owned(), message: MESSAGE.to_owned() });
-            self.record_event(pod, None, "Normal", REASON, MESSAGE);
+            self.record_event(pod, None, EventType::Normal, REASON, MESSAGE);
         }
     }
 
@@ -369,7 +370,7 @@ impl PodWorker {
             self.record_event(
                 pod,
                 None,
-                "Warning",
+                EventType::Warning,
                 "FailedKillPod",
                 format!("error killing pod: {message}"),
             );
@@ -511,8 +512,14 @@ impl PodWorker {
         }
 
         for (name, message) in backoff_events {
-            self.record_event(pod, Some(&name), "Normal", "BackOff", message);
-            self.record_event(pod, Some(&name), "Warning", "Failed", "Error: ImagePullBackOff");
+            self.record_event(pod, Some(&name), EventType::Normal, "BackOff", message);
+            self.record_event(
+                pod,
+                Some(&name),
+                EventType::Warning,
+                "Failed",
+                "Error: ImagePullBackOff",
+            );
         }
     }
 
@@ -540,7 +547,7 @@ impl PodWorker {
                 "Back-off restarting failed container {name} in pod {pod_name}_{namespace}({})",
                 self.uid
             );
-            self.record_event(pod, Some(&name), "Warning", "BackOff", message);
+            self.record_event(pod, Some(&name), EventType::Warning, "BackOff", message);
             self.reported_crashes.insert(name, id);
         }
     }
@@ -577,7 +584,7 @@ impl PodWorker {
         }
 
         if let Some((reason, message)) = resize_event(pod, last_status, &desired) {
-            self.record_event(pod, None, "Normal", reason, message);
+            self.record_event(pod, None, EventType::Normal, reason, message);
         }
 
         // The control plane may overwrite `Ready` after our write, if it has not yet seen the node
@@ -670,7 +677,7 @@ impl PodWorker {
     async fn create_sandbox(&mut self, pod: &Arc<Pod>, attempt: u32) -> Result<(), Error> {
         if attempt > 0 {
             let text = "Pod sandbox changed, it will be killed and re-created.";
-            self.record_event(pod, None, "Normal", "SandboxChanged", text);
+            self.record_event(pod, None, EventType::Normal, "SandboxChanged", text);
         }
 
         if let Err(error) = self
@@ -696,7 +703,7 @@ impl PodWorker {
                 }
 
                 self.state.sandbox_error = Some(message.clone());
-                self.record_event(pod, None, "Warning", reason, message.clone());
+                self.record_event(pod, None, EventType::Warning, reason, message.clone());
                 Err(Error::other(message))
             }
         }
@@ -734,7 +741,7 @@ impl PodWorker {
                     self.state.retry_at.insert(name.to_owned(), retry_at);
                 }
                 if let Some(message) = failure.event_message() {
-                    self.record_event(pod, Some(name), "Warning", "Failed", message);
+                    self.record_event(pod, Some(name), EventType::Warning, "Failed", message);
                 }
 
                 self.state.waiting.insert(name.to_owned(), failure.waiting);
@@ -748,7 +755,7 @@ impl PodWorker {
         // mounted by its replacement on another node.
         if let Err(error) = self.deps.volumes.tear_down(&self.uid).await {
             let message = format!("failed to tear down the pod's volumes: {error}");
-            self.record_event(pod, None, "Warning", "FailedUnmount", message.clone());
+            self.record_event(pod, None, EventType::Warning, "FailedUnmount", message.clone());
             return Err(Error::other(message));
         }
         if let Err(error) = self.deps.volumes.remove_pod_files(&self.uid).await {
@@ -777,7 +784,7 @@ impl PodWorker {
         &self,
         pod: &Pod,
         container: Option<&str>,
-        event_type: &'static str,
+        event_type: EventType,
         reason: &str,
         message: impl Into<String>,
     ) {

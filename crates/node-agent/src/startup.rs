@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use client::{Cache, Client, InformerSpec, Recorder};
+use client::{Cache, Client, EventType, InformerSpec, Recorder};
 use daemon::metrics::{track_certificates, track_filesystem};
 use daemon::net::health_endpoints::{health_response, not_found};
 use daemon::net::optional_listener::OptionalListener;
@@ -194,7 +194,7 @@ async fn enforce_node_allocatable(
         let message = "Updated Node Allocatable limit across pods";
         events.record(
             events::node_event_ref(&settings.name),
-            "Normal",
+            EventType::Normal,
             "NodeAllocatableEnforced",
             message,
         );

@@ -29,7 +29,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use client::{Client, Key, Recorder};
+use client::{Client, EventType, Key, Recorder, Subresource};
 use daemon::{Clock, Context, Tasks};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
@@ -219,7 +219,7 @@ impl VolumeManager {
     fn record_event(
         &self,
         object_ref: ObjectReference,
-        event_type: &'static str,
+        event_type: EventType,
         reason: &str,
         message: &str,
     ) {
@@ -351,7 +351,7 @@ impl VolumeManager {
                     let message = format!("The volume is not updated: {error}");
                     self.record_event(
                         client::plan::object_reference(pod),
-                        "Warning",
+                        EventType::Warning,
                         "FailedMount",
                         &message,
                     );
@@ -522,7 +522,7 @@ impl VolumeManager {
         volume.verify_or_create()?;
         if let Err(error) = volume.restrict_parent() {
             let pod = client::plan::object_reference(pod);
-            self.record_event(pod, "Warning", "VolumeNotPrivate", &error.to_string());
+            self.record_event(pod, EventType::Warning, "VolumeNotPrivate", &error.to_string());
         }
 
         Ok(volume.remove_annotation(&self.client).await?)
@@ -805,7 +805,8 @@ impl VolumeManager {
 
         let key = Key::new(namespace(pod), service_account);
         let _permit = self.token_requests.acquire().await;
-        let reply = self.client.post::<ServiceAccount, _, TokenRequest>(&key, "token", &request);
+        let reply =
+            self.client.post::<ServiceAccount, _, TokenRequest>(&key, Subresource::Token, &request);
         let reply = reply.await.map_err(VolumeError::TokenRequest)?;
         let status = reply.status.unwrap_or_default();
         let (Some(text), Some(expires)) = (status.token, status.expiration_timestamp) else {

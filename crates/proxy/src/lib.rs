@@ -19,7 +19,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use client::informer::service_key_index;
 use client::plan::object_reference;
-use client::{Cache, Client, InformerSpec, Key, Recorder};
+use client::{Cache, Client, EventType, InformerSpec, Key, Recorder};
 use daemon::{Backoff, Channel, Context, DaemonFuture, ListenAddress};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service};
@@ -513,7 +513,7 @@ impl RequestedFrontends {
         {
             events.record(
                 object.clone(),
-                "Warning",
+                EventType::Warning,
                 "ServiceTooLarge",
                 service_limits::EXCEEDED_MESSAGE,
             );

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Cache, Client, InformerSpec, Recorder};
+use client::{Cache, Client, EventType, InformerSpec, Recorder};
 use daemon::{Backoff, Context};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -191,7 +191,12 @@ async fn sync_family<A: IpFamily>(
 
     for (key, policy) in &policies.truncated {
         if applied.as_ref().is_none_or(|old| !old.policies.truncated.contains_key(key)) {
-            events.record(policy.clone(), "Warning", "NetworkPolicyTooLarge", TRUNCATED_MESSAGE);
+            events.record(
+                policy.clone(),
+                EventType::Warning,
+                "NetworkPolicyTooLarge",
+                TRUNCATED_MESSAGE,
+            );
         }
     }
 

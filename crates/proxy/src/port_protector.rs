@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Cache, Key, Recorder, ingress_ports};
+use client::{Cache, EventType, Key, Recorder, ingress_ports};
 use daemon::Clock;
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -65,7 +65,7 @@ impl Report {
              address."
         );
 
-        events.record(self.object.clone(), "Warning", "HostPortConflict", message);
+        events.record(self.object.clone(), EventType::Warning, "HostPortConflict", message);
         self.recorded_at = now;
     }
 }

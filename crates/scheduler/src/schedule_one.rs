@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use client::client::{DeleteOptions, Patch, status_patch};
 use client::plan::{controller_ref, object_reference};
-use client::{Cache, Client, Key, Kind, Recorder};
+use client::{Cache, Client, EventType, Key, Kind, Recorder};
 use daemon::Context;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -114,7 +114,7 @@ impl SchedulerHandle {
         &self,
         pod_info: &PodInfo,
         regarding: &Pod,
-        event_type: &'static str,
+        event_type: EventType,
         reason: &str,
         message: String,
     ) {
@@ -385,7 +385,7 @@ async fn create_extended_resource_claim(
             "status": {"extendedResourceClaimStatus": {"resourceClaimName": claim_name, "requestMappings": mappings}},
         });
 
-        let patched = client.patch::<Pod>(namespace, name, "status", Patch::Merge(body)).await;
+        let patched = client.patch_status::<Pod>(namespace, name, Patch::Merge(body)).await;
         if patched.as_ref().is_err_and(client::Error::is_conflict) {
             // The next attempt creates a new claim, and this one would count against quota for the
             // lifetime of the pod.
@@ -397,7 +397,13 @@ async fn create_extended_resource_claim(
     };
 
     if let Err(error) = result.await {
-        shared.record_event(pod_info, pod, "Warning", "FailedScheduling", error.to_string());
+        shared.record_event(
+            pod_info,
+            pod,
+            EventType::Warning,
+            "FailedScheduling",
+            error.to_string(),
+        );
     }
 
     true
@@ -443,10 +449,7 @@ async fn bind_volumes(
                     let namespace = &claim.namespace;
                     let name = &claim.name;
 
-                    client
-                        .patch::<PersistentVolumeClaim>(namespace, name, "", patch)
-                        .await
-                        .map(drop)
+                    client.patch::<PersistentVolumeClaim>(namespace, name, patch).await.map(drop)
                 }
                 BindingAction::PreBindVolume { volume, version, claim, uid } => {
                     let body = json!({
@@ -458,10 +461,7 @@ async fn bind_volumes(
                             "namespace": claim.namespace, "name": claim.name, "uid": uid}},
                     });
 
-                    client
-                        .patch::<PersistentVolume>("", volume, "", Patch::Merge(body))
-                        .await
-                        .map(drop)
+                    client.patch::<PersistentVolume>("", volume, Patch::Merge(body)).await.map(drop)
                 }
             };
 
@@ -503,7 +503,7 @@ async fn schedule_with_extenders(
                     shared.record_event(
                         &pod_info,
                         pod,
-                        "Warning",
+                        EventType::Warning,
                         "FailedScheduling",
                         error.to_string(),
                     );
@@ -672,7 +672,7 @@ async fn reserve_claim(
             "uid": reservation.uid, "resourceVersion": version, "finalizers": [FINALIZER],
         }});
         let patch = Patch::Strategic(patch);
-        let claim = client.patch::<ResourceClaim>(namespace, name, "", patch).await?;
+        let claim = client.patch::<ResourceClaim>(namespace, name, patch).await?;
         version = claim.metadata.resource_version.unwrap_or_default();
     }
 
@@ -693,7 +693,7 @@ async fn reserve_claim(
         patch["metadata"]["resourceVersion"] = json!(version);
     }
 
-    client.patch::<ResourceClaim>(namespace, name, "status", Patch::Strategic(patch)).await?;
+    client.patch_status::<ResourceClaim>(namespace, name, Patch::Strategic(patch)).await?;
     Ok(())
 }
 
@@ -701,8 +701,7 @@ async fn reserve_claim(
 async fn deallocate_claim(client: &Client, claim: &Key) {
     let patch = json!({"status": {"allocation": null, "reservedFor": null, "devices": null}});
     let patch = Patch::Merge(patch);
-    let result =
-        client.patch::<ResourceClaim>(&claim.namespace, &claim.name, "status", patch).await;
+    let result = client.patch_status::<ResourceClaim>(&claim.namespace, &claim.name, patch).await;
 
     if let Err(error) = result {
         tracing::info!(%claim, %error, "failed to deallocate ResourceClaim");
@@ -769,7 +768,7 @@ fn finish_binding<T>(
     let Err(error) = result else {
         shared.record_attempt(AttemptResult::Scheduled, pod_info, *attempt);
         let message = format!("Successfully assigned {key} to {node}");
-        shared.record_event(pod_info, pod, "Normal", "Scheduled", message);
+        shared.record_event(pod_info, pod, EventType::Normal, "Scheduled", message);
         return;
     };
 
@@ -807,7 +806,7 @@ async fn handle_scheduling_failures(
         shared.record_event(
             pod_info,
             pod,
-            "Warning",
+            EventType::Warning,
             "FailedScheduling",
             fit_error.message.clone(),
         );
@@ -880,7 +879,7 @@ async fn preempt_victims(
 
         // A strategic merge preserves the other conditions, which the informer cache does not keep.
         let patch = Patch::Strategic(json!({"status": {"conditions": [condition]}}));
-        let result = client.patch::<Pod>(&key.namespace, &key.name, "status", patch).await;
+        let result = client.patch_status::<Pod>(&key.namespace, &key.name, patch).await;
         if let Err(error) = result {
             tracing::info!(%key, %error, "failed to set DisruptionTarget condition on preemption victim");
         }
@@ -894,7 +893,7 @@ async fn preempt_victims(
                 if let Some(pod) = victims.iter().find(|p| Key::from_meta(&p.metadata) == *key) {
                     let message =
                         format!("Preempted by pod {} on node {}", pod_info.uid, preemption.node);
-                    shared.record_event(pod_info, pod, "Normal", "Preempted", message);
+                    shared.record_event(pod_info, pod, EventType::Normal, "Preempted", message);
                 }
             }
             Err(error) if error.is_not_found() => {}

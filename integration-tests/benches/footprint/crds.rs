@@ -46,7 +46,7 @@ pub(crate) async fn run() -> anyhow::Result<()> {
     for number in 0..CRD_COUNT {
         let json = crd(number).to_string();
         json_bytes += json.len();
-        client.create_raw(&crds, "", "", "", json.into()).await?;
+        client.create_raw(&crds, "", json.into()).await?;
     }
 
     for number in (0..CRD_COUNT).step_by(USED_CRD_STEP) {
@@ -58,9 +58,8 @@ pub(crate) async fn run() -> anyhow::Result<()> {
             "spec": {"section0": {"field0": "value"}},
         });
 
-        let create = async || {
-            Ok(client.create_raw(&kind, NAMESPACE, "", "", object.to_string().into()).await?)
-        };
+        let create =
+            async || Ok(client.create_raw(&kind, NAMESPACE, object.to_string().into()).await?);
         eventually("the CRD is served", create).await?;
     }
 

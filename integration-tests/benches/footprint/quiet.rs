@@ -78,7 +78,7 @@ async fn measure_burst<T: Object>(
     let mut ticks = tokio::time::interval(interval);
     for number in 0..count {
         ticks.tick().await;
-        client.patch::<T>(NAMESPACE, NAME, "", Patch::Merge(patch(number))).await?;
+        client.patch::<T>(NAMESPACE, NAME, Patch::Merge(patch(number))).await?;
     }
 
     client.delete::<T>(NAMESPACE, NAME, DeleteOptions::default()).await?;

@@ -96,7 +96,7 @@ async fn deployment_and_acknowledged_writes_survive_sigkill() {
 
     // The controllers still work: scale down, then garbage-collect.
     let patch = client::Patch::Merge(json!({"spec": {"replicas": 1}}));
-    client.patch::<Deployment>("default", "web", "", patch).await.unwrap();
+    client.patch::<Deployment>("default", "web", patch).await.unwrap();
     eventually_within(WAIT_TIMEOUT, "one pod", async || expect_pods(&client, 1).await)
         .await
         .unwrap();
@@ -134,7 +134,7 @@ async fn bootstrap_tokens_sign_until_they_expire() {
 
     eventually_within(WAIT_TIMEOUT, "cluster-info exists", async || {
         let change = Patch::Merge(info.clone());
-        Ok(client.patch::<ConfigMap>("kube-public", "cluster-info", "", change).await?)
+        Ok(client.patch::<ConfigMap>("kube-public", "cluster-info", change).await?)
     })
     .await
     .unwrap();

@@ -649,7 +649,7 @@ async fn autoscaler_reads_custom_and_external_metrics_from_an_adapter() {
             resource: resource.into(),
         };
         let namespace = if resource == "apiservices" { "" } else { "default" };
-        client.create_raw(&kind, namespace, "", "", object.to_string().into()).await.unwrap();
+        client.create_raw(&kind, namespace, object.to_string().into()).await.unwrap();
     };
     let named = |name: &str, spec: Value| json!({"metadata": {"name": name}, "spec": spec});
 

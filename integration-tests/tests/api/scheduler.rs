@@ -64,7 +64,7 @@ async fn slow_binding_delays_no_other_pod(client: &Client) {
         "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods/binding"]}],
     }]});
     let kind = client::client::Kind::of::<ValidatingWebhookConfiguration>();
-    client.create_raw(&kind, "", "", "", webhook.to_string().into()).await.unwrap();
+    client.create_raw(&kind, "", webhook.to_string().into()).await.unwrap();
 
     create_pod(client, "delayed", "0", &json!({})).await;
     let _call = tokio::time::timeout(WAIT_TIMEOUT, listener.accept()).await.unwrap().unwrap();

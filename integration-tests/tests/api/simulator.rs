@@ -25,7 +25,7 @@ async fn simulated_node_recovers_after_it_was_marked_unreachable() -> anyhow::Re
 
     let unknown = json!({"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown"});
     let patch = Patch::Strategic(json!({"status": {"conditions": [unknown]}}));
-    client.patch::<Node>("", "n0", "status", patch).await?;
+    client.patch_status::<Node>("", "n0", patch).await?;
 
     eventually("the node is Ready again", is_ready).await
 }

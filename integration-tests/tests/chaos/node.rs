@@ -141,7 +141,7 @@ async fn replace_pods(client: &client::Client, n: u64) -> anyhow::Result<()> {
     let round = json!([{
         "op": "replace", "path": "/spec/template/spec/containers/0/env/0/value", "value": n.to_string(),
     }]);
-    client.patch::<Deployment>("default", "web", "", Patch::Json(round)).await?;
+    client.patch::<Deployment>("default", "web", Patch::Json(round)).await?;
     Ok(())
 }
 

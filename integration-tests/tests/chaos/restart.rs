@@ -84,7 +84,7 @@ async fn resumes_rollout() -> anyhow::Result<()> {
     watcher.wait_for_ready_pods("web", 4).await?;
     // Start a rollout and kill the cluster process partway through it.
     let env = json!([{"op": "replace", "path": "/spec/template/spec/containers/0/env/0/value", "value": "two"}]);
-    watcher.client.patch::<Deployment>("default", "web", "", client::Patch::Json(env)).await?;
+    watcher.client.patch::<Deployment>("default", "web", client::Patch::Json(env)).await?;
     watcher
         .wait_for("the first new pod is ready, and not all are", |watcher| {
             let updated =

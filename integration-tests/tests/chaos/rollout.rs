@@ -78,7 +78,7 @@ async fn roll(client: &Client) -> anyhow::Result<()> {
         async move {
             let name = format!("d{nth}");
             let patch = || Patch::Json(image.clone());
-            retry(|| client.patch::<Deployment>("default", &name, "", patch())).await
+            retry(|| client.patch::<Deployment>("default", &name, patch())).await
         }
     });
 

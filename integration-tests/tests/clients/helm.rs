@@ -296,10 +296,10 @@ async fn edit_manually(client: &Client) -> anyhow::Result<()> {
             "template": {"spec": {"containers": [{"name": "web", "env": env}]}},
         },
     });
-    client.patch::<Deployment>(NAMESPACE, "shop", "", Patch::Strategic(patch)).await?;
+    client.patch::<Deployment>(NAMESPACE, "shop", Patch::Strategic(patch)).await?;
 
     let patch = json!({"data": {"greeting": "hi", "mine": "yes"}});
-    client.patch::<ConfigMap>(NAMESPACE, "shop", "", Patch::Merge(patch)).await?;
+    client.patch::<ConfigMap>(NAMESPACE, "shop", Patch::Merge(patch)).await?;
     Ok(())
 }
 

@@ -152,7 +152,7 @@ async fn foreign_objects_are_kept() -> anyhow::Result<()> {
     let listed =
         json!([{"group": "", "kind": "ConfigMap", "namespace": "default", "name": "shared"}]);
     let patch = Patch::Merge(json!({"data": {"other-host": listed.to_string()}}));
-    cluster.client()?.patch::<ConfigMap>("kube-system", "ironclad-manifests", "", patch).await?;
+    cluster.client()?.patch::<ConfigMap>("kube-system", "ironclad-manifests", patch).await?;
 
     let config_maps = config_map("existing", "a: b") + &config_map("shared", "");
     std::fs::write(&file, format!("{SHOP}---{DATA}{config_maps}"))?;
@@ -167,8 +167,8 @@ async fn foreign_objects_are_kept() -> anyhow::Result<()> {
     };
     let middle = json!({"metadata": {"name": "middle", "namespace": "default"}});
     client.create::<ConfigMap>(&serde_json::from_value(middle)?).await?;
-    client.patch::<ConfigMap>("default", "middle", "", owned_by("owner").await?).await?;
-    client.patch::<PersistentVolumeClaim>("default", "data", "", owned_by("middle").await?).await?;
+    client.patch::<ConfigMap>("default", "middle", owned_by("owner").await?).await?;
+    client.patch::<PersistentVolumeClaim>("default", "data", owned_by("middle").await?).await?;
 
     std::fs::remove_file(&file)?;
     wait_for(&cluster, "coupon spring -n shop", "NotFound").await?;

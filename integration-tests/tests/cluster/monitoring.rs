@@ -4,6 +4,7 @@
 use std::net::TcpListener;
 
 use anyhow::{Context as _, ensure};
+use client::Subresource;
 use integration_tests::host::Trial;
 use integration_tests::processes::repo_path;
 use integration_tests::{Cluster, host};
@@ -102,8 +103,9 @@ async fn metrics_ports_delegate_authorization() -> anyhow::Result<()> {
     .await?;
     let other_token = eventually("the default account exists", async || {
         let account = client::Key::new("default", "default");
-        let request: TokenRequest =
-            client.post::<ServiceAccount, _, _>(&account, "token", &json!({"spec": {}})).await?;
+        let request: TokenRequest = client
+            .post::<ServiceAccount, _, _>(&account, Subresource::Token, &json!({"spec": {}}))
+            .await?;
         request.status.and_then(|status| status.token).context("no token")
     })
     .await?;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use client::client::Kind;
+use client::{Key, Subresource};
 use integration_tests::host::Trial;
 use integration_tests::load::{LoadGenerator, expose};
 use integration_tests::netns::{NetnsHost, run_in_netns};
@@ -387,8 +388,9 @@ async fn check_node_metrics_auth(watcher: &ClusterWatcher, host: &NetnsHost) -> 
     let body =
         json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
     let kind = Kind::of::<ServiceAccount>();
+    let account = Key::new("default", "default");
     let reply =
-        watcher.client.create_raw(&kind, "default", "default", "token", body.to_string().into());
+        watcher.client.post_raw(&kind, &account, Subresource::Token, body.to_string().into());
     let reply: Value = serde_json::from_slice(&reply.await?.json)?;
     let token = reply["status"]["token"].as_str().context("no token")?;
     let args = ["-H", &format!("Authorization: Bearer {token}")];

@@ -144,10 +144,7 @@ fn node_subject(name: &str) -> Subject {
 
 async fn create<T: Resource>(client: &Client, object: Value) -> Result<(), client::Error> {
     let namespace = object["metadata"]["namespace"].as_str().unwrap_or_default();
-    client
-        .create_raw(&Kind::of::<T>(), namespace, "", "", object.to_string().into())
-        .await
-        .map(drop)
+    client.create_raw(&Kind::of::<T>(), namespace, object.to_string().into()).await.map(drop)
 }
 
 fn is_forbidden<T>(result: Result<T, client::Error>) -> bool {
@@ -210,7 +207,7 @@ async fn serving_certificate_is_denied_for_reserved_hosts(fixture: Fixture) -> a
     eventually("the API server records its names", async || {
         let patch = Patch::Merge(stopped_server.clone());
         let name = auth::serving_names::CONFIG_MAP_NAME;
-        Ok(fixture.admin.patch::<ConfigMap>("kube-system", name, "", patch).await?)
+        Ok(fixture.admin.patch::<ConfigMap>("kube-system", name, patch).await?)
     })
     .await?;
 
@@ -245,7 +242,7 @@ async fn join_token_cannot_take_over_a_ready_node(fixture: Fixture) -> anyhow::R
 
     // Once the node is not Ready, the token alone is enough.
     let not_ready = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
-    victim.patch::<Node>("", "victim", "status", Patch::Merge(not_ready)).await?;
+    victim.patch_status::<Node>("", "victim", Patch::Merge(not_ready)).await?;
     ensure!(is_issued("victim", None).await?, "denied although the node is NotReady");
     Ok(())
 }
@@ -275,7 +272,7 @@ async fn do_not_reveal_pod_specs(fixture: Fixture) -> anyhow::Result<()> {
 
     // The error for a malformed patch quotes the patched object.
     let malformed = Patch::Merge(json!({"status": {"phase": 1}}));
-    ensure!(is_forbidden(node.patch::<Pod>("default", "db", "status", malformed).await));
+    ensure!(is_forbidden(node.patch_status::<Pod>("default", "db", malformed).await));
     Ok(())
 }
 
@@ -299,8 +296,7 @@ async fn dns_cannot_redirect_services(fixture: Fixture) -> anyhow::Result<()> {
             json!({"spec": {"selector": {"app": "attacker"}}}),
             json!({"metadata": {"labels": {"service.kubernetes.io/service-proxy-name": "none"}}}),
         ] {
-            let patched =
-                dns.patch::<Service>("kube-system", name, "", Patch::Merge(change.clone()));
+            let patched = dns.patch::<Service>("kube-system", name, Patch::Merge(change.clone()));
             ensure!(is_forbidden(patched.await), "{name} accepted {change}");
         }
 
@@ -311,7 +307,7 @@ async fn dns_cannot_redirect_services(fixture: Fixture) -> anyhow::Result<()> {
             "endpoints": [{"addresses": ["198.51.100.7"], "conditions": {"ready": true}}],
         });
         let apply = Patch::Apply { body, force: true };
-        ensure!(is_forbidden(dns.patch::<EndpointSlice>("kube-system", name, "", apply).await));
+        ensure!(is_forbidden(dns.patch::<EndpointSlice>("kube-system", name, apply).await));
     }
     Ok(())
 }
@@ -326,7 +322,7 @@ async fn stop_working_when_the_node_is_deleted(fixture: Fixture) -> anyhow::Resu
 
     // A finalizer must not keep the credentials alive.
     let finalizer = Patch::Merge(json!({"metadata": {"finalizers": ["example.com/stay"]}}));
-    node.patch::<Node>("", "n1", "", finalizer).await?;
+    node.patch::<Node>("", "n1", finalizer).await?;
     fixture.admin.delete::<Node>("", "n1", DeleteOptions::default()).await?;
     fixture.create_pod("later").await?;
 
@@ -359,8 +355,8 @@ async fn of_an_earlier_release_are_restricted_on_upgrade(fixture: Fixture) -> an
     };
     let reads = rule(&["services", "pods", "namespaces", "endpoints"], &["list", "watch"]);
     let writes = rule(&["services"], &["create", "patch"]);
-    fixture.admin.patch::<ClusterRole>("", "ironclad:dns", "", reads).await?;
-    fixture.admin.patch::<Role>("kube-system", "ironclad:dns", "", writes).await?;
+    fixture.admin.patch::<ClusterRole>("", "ironclad:dns", reads).await?;
+    fixture.admin.patch::<Role>("kube-system", "ironclad:dns", writes).await?;
     fixture.register("old", &[]).await?;
 
     // A restart tightens the roles but still accepts the old certificate.
@@ -376,7 +372,7 @@ async fn of_an_earlier_release_are_restricted_on_upgrade(fixture: Fixture) -> an
 
     // Once every node reports bound credentials, the old certificate is rejected.
     let upgraded = json!({"metadata": {"annotations": {BOUND_CREDENTIALS_ANNOTATION: "true"}}});
-    admin.patch::<Node>("", "old", "", Patch::Merge(upgraded)).await?;
+    admin.patch::<Node>("", "old", Patch::Merge(upgraded)).await?;
     eventually("the legacy certificate stops working", async || {
         ensure!(is_forbidden(dns.list::<Service>(&Scope::default()).await));
         Ok(())
@@ -394,6 +390,6 @@ async fn node_cannot_choose_its_pod_cidr(fixture: Fixture) -> anyhow::Result<()>
 
     fixture.register("n1", &[]).await?;
     let change = Patch::Merge(json!({"spec": {"podCIDR": "0.0.0.0/1", "podCIDRs": ["0.0.0.0/1"]}}));
-    ensure!(is_forbidden(node.patch::<Node>("", "n1", "", change).await));
+    ensure!(is_forbidden(node.patch::<Node>("", "n1", change).await));
     Ok(())
 }

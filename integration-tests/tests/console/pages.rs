@@ -1,7 +1,7 @@
 //! Uses the console in a browser, against a real cluster.
 
 use anyhow::ensure;
-use client::Key;
+use client::{Key, Subresource};
 use integration_tests::host::Trial;
 use integration_tests::{Cluster, host};
 use k8s_openapi::api::core::v1::ServiceAccount;
@@ -405,8 +405,10 @@ async fn namespace_user_has_only_their_own_access(session: &Session) -> anyhow::
     let request =
         json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
     let viewer = Key::new("team", "viewer");
-    let reply: Value =
-        cluster.client()?.post::<ServiceAccount, _, _>(&viewer, "token", &request).await?;
+    let reply: Value = cluster
+        .client()?
+        .post::<ServiceAccount, _, _>(&viewer, Subresource::Token, &request)
+        .await?;
 
     let kubeconfig = tempfile::NamedTempFile::new()?;
     let content = json!({

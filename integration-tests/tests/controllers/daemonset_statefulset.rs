@@ -102,8 +102,8 @@ async fn runs_daemon_and_stateful_sets() -> anyhow::Result<()> {
     ensure!(pods.iter().all(|p| p["spec"]["hostname"] == p["metadata"]["name"]));
 
     // A template change recreates every pod and adds a ControllerRevision to each set.
-    watcher.client.patch::<DaemonSet>("default", "agent", "", set_greeting("two")).await?;
-    watcher.client.patch::<StatefulSet>("default", "db", "", set_greeting("two")).await?;
+    watcher.client.patch::<DaemonSet>("default", "agent", set_greeting("two")).await?;
+    watcher.client.patch::<StatefulSet>("default", "db", set_greeting("two")).await?;
     wait_for_replacements(&watcher, "agent", 1, &agents).await?;
     let pods = wait_for_replacements(&watcher, "db", 3, &pods).await?;
     let everything = client::client::Scope::default();
@@ -112,7 +112,7 @@ async fn runs_daemon_and_stateful_sets() -> anyhow::Result<()> {
 
     // A broken template stalls at the first pod, and reverting it recovers without manual steps.
     let broken = json!([{"op": "replace", "path": "/spec/template/spec/containers/0/image", "value": "none/such:1"}]);
-    watcher.client.patch::<StatefulSet>("default", "db", "", Patch::Json(broken)).await?;
+    watcher.client.patch::<StatefulSet>("default", "db", Patch::Json(broken)).await?;
     watcher
         .wait_for("a broken pod", |watcher| {
             let pods = watcher.pods("db");
@@ -124,7 +124,7 @@ async fn runs_daemon_and_stateful_sets() -> anyhow::Result<()> {
     let ready_count = watcher.pods("db").iter().filter(|p| is_ready(p)).count();
     ensure!(ready_count == 2, "{ready_count} of 3 are left");
     let fixed = json!([{"op": "replace", "path": "/spec/template/spec/containers/0/image", "value": IMAGE}]);
-    watcher.client.patch::<StatefulSet>("default", "db", "", Patch::Json(fixed)).await?;
+    watcher.client.patch::<StatefulSet>("default", "db", Patch::Json(fixed)).await?;
     let after = watcher.wait_for_ready_pods("db", 3).await?;
     let kept = after.iter().filter(|p| pods.iter().any(|o| uid(o) == uid(p))).count();
     ensure!(kept == 2, "{kept} pods were never touched");

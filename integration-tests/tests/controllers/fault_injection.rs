@@ -167,10 +167,10 @@ async fn check_workloads(watcher: &ClusterWatcher) -> anyhow::Result<()> {
 
     // Update every template. Each pod is replaced, with one new ReplicaSet per Deployment.
     let client = &watcher.client;
-    client.patch::<Deployment>("default", "rolled", "", set_greeting("two")).await?;
-    client.patch::<Deployment>("default", "recreated", "", set_greeting("two")).await?;
-    client.patch::<StatefulSet>("default", "stateful", "", set_greeting("two")).await?;
-    client.patch::<DaemonSet>("default", "daemon", "", set_greeting("two")).await?;
+    client.patch::<Deployment>("default", "rolled", set_greeting("two")).await?;
+    client.patch::<Deployment>("default", "recreated", set_greeting("two")).await?;
+    client.patch::<StatefulSet>("default", "stateful", set_greeting("two")).await?;
+    client.patch::<DaemonSet>("default", "daemon", set_greeting("two")).await?;
     for app in APPS {
         wait_for_replacements(watcher, app, COUNT, &old).await?;
     }
@@ -248,7 +248,7 @@ async fn check_cron_job(watcher: &ClusterWatcher) -> anyhow::Result<()> {
     watcher.create::<CronJob>(object("yearly", &spec)).await?;
 
     let long_ago = Patch::Merge(json!({"status": {"lastScheduleTime": "2020-01-01T00:00:00Z"}}));
-    watcher.client.patch::<CronJob>("default", "yearly", "status", long_ago).await?;
+    watcher.client.patch_status::<CronJob>("default", "yearly", long_ago).await?;
     watcher
         .wait_for("the CronJob has had one Job, and knows of its end", |watcher| {
             let cron = watcher.get::<CronJob>("default", "yearly")?;

@@ -153,21 +153,21 @@ async fn rolls_out_without_failures() -> anyhow::Result<()> {
     // Change the environment, then the image name. Each creates a new revision.
     let old = watcher.get::<Deployment>("default", "web").context("no Deployment")?;
     let env = json!([{"op": "replace", "path": "/spec/template/spec/containers/0/env/0/value", "value": "two"}]);
-    watcher.client.patch::<Deployment>("default", "web", "", Patch::Json(env)).await?;
+    watcher.client.patch::<Deployment>("default", "web", Patch::Json(env)).await?;
     watcher.wait_for_rollout("web").await?;
     wait_for_page(&address, "two").await?;
     let image = json!([{
         "op": "replace", "path": "/spec/template/spec/containers/0/image",
         "value": format!("docker.io/{IMAGE}"),
     }]);
-    watcher.client.patch::<Deployment>("default", "web", "", Patch::Json(image)).await?;
+    watcher.client.patch::<Deployment>("default", "web", Patch::Json(image)).await?;
     let deployment = watcher.wait_for_rollout("web").await?;
     ensure!(deployment["metadata"]["annotations"]["deployment.kubernetes.io/revision"] == "3");
 
     // Restore the old template, as `kubectl rollout undo --to-revision=1` does.
     let template = &old["spec"]["template"];
     let undo = json!([{"op": "replace", "path": "/spec/template", "value": template}]);
-    watcher.client.patch::<Deployment>("default", "web", "", Patch::Json(undo)).await?;
+    watcher.client.patch::<Deployment>("default", "web", Patch::Json(undo)).await?;
     let deployment = watcher.wait_for_rollout("web").await?;
     wait_for_page(&address, "one").await?;
     ensure!(deployment["metadata"]["annotations"]["deployment.kubernetes.io/revision"] == "4");
@@ -630,7 +630,7 @@ async fn autoscales_by_metrics() -> anyhow::Result<()> {
     let raise_target = json!([{"op": "replace", "path": "/spec/metrics/0/resource/target/averageValue", "value": "10Gi"}]);
     watcher
         .client
-        .patch::<HorizontalPodAutoscaler>("default", "web", "", Patch::Json(raise_target))
+        .patch::<HorizontalPodAutoscaler>("default", "web", Patch::Json(raise_target))
         .await?;
     wait_for_replicas(1).await?;
     watcher.wait_for_ready_pods("web", 1).await?;

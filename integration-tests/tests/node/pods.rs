@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use client::Patch;
 use client::client::{DeleteOptions, Scope};
+use client::{Patch, Subresource};
 use futures::StreamExt as _;
 use integration_tests::host::Trial;
 use integration_tests::{Cluster, ClusterWatcher, container_status, host, is_ready, uid};
@@ -60,7 +60,10 @@ fn condition<'a>(pod: &'a Value, kind: &str) -> Option<&'a Value> {
 /// Requests a resize, as `kubectl patch --subresource resize` does.
 async fn resize(watcher: &ClusterWatcher, container: &str, resources: Value) -> anyhow::Result<()> {
     let patch = json!({"spec": {"containers": [{"name": container, "resources": resources}]}});
-    watcher.client.patch::<Pod>("default", "sized", "resize", Patch::Strategic(patch)).await?;
+    watcher
+        .client
+        .patch_subresource::<Pod>("default", "sized", Subresource::Resize, Patch::Strategic(patch))
+        .await?;
     Ok(())
 }
 

@@ -235,7 +235,7 @@ async fn attach(watcher: &ClusterWatcher, volume: &str) -> anyhow::Result<()> {
     let attached = json!({"status": {"attached": true, "attachmentMetadata": {"slot": "7"}}});
     watcher
         .client
-        .patch::<VolumeAttachment>("", &name, "status", Patch::Merge(attached))
+        .patch_status::<VolumeAttachment>("", &name, Patch::Merge(attached))
         .await
         .map(drop)?;
 
@@ -299,7 +299,7 @@ async fn check_node_expansion(
 ) -> anyhow::Result<()> {
     let size = json!({"storage": "2Gi"});
     let larger = Patch::Merge(json!({"spec": {"capacity": size}}));
-    watcher.client.patch::<PersistentVolume>("", "disk-1", "", larger).await?;
+    watcher.client.patch::<PersistentVolume>("", "disk-1", larger).await?;
 
     let conditions = json!([{"type": "FileSystemResizePending", "status": "True"}]);
     let states = json!({"storage": "NodeResizePending"});
@@ -307,7 +307,7 @@ async fn check_node_expansion(
         json!({"status": {"conditions": conditions, "allocatedResourceStatuses": states}});
     let pending = Patch::Merge(pending);
 
-    watcher.client.patch::<PersistentVolumeClaim>("default", "disk-1", "status", pending).await?;
+    watcher.client.patch_status::<PersistentVolumeClaim>("default", "disk-1", pending).await?;
     eventually_within(WAIT_TIMEOUT, "the claim is larger", async || {
         let claim = watcher.client.get::<PersistentVolumeClaim>("default", "disk-1").await?;
         let status = json!(claim.status);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use client::client::DeleteOptions;
 use client::plan::{controller_ref, object_reference};
-use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job};
 use k8s_openapi::api::core::v1::{Namespace, ObjectReference};
@@ -78,8 +78,8 @@ impl Controller for CronJobController {
                     plan = plan.requeue_after(wait);
                 }
             }
-            ScheduleDecision::Skip(severity, reason, message, wait) => {
-                plan = plan.push(Action::event(cron_job, severity, reason, message));
+            ScheduleDecision::Skip(event_type, reason, message, wait) => {
+                plan = plan.push(Action::event(cron_job, event_type, reason, message));
                 if let Some(wait) = wait {
                     plan = plan.requeue_after(wait);
                 }
@@ -91,8 +91,12 @@ impl Controller for CronJobController {
                 if missed > MAX_MISSED_SCHEDULES {
                     let text = "too many missed start times. Set or decrease \
                                 .spec.startingDeadlineSeconds or check clock skew";
-                    plan =
-                        plan.push(Action::event(cron_job, "Warning", "TooManyMissedTimes", text));
+                    plan = plan.push(Action::event(
+                        cron_job,
+                        EventType::Warning,
+                        "TooManyMissedTimes",
+                        text,
+                    ));
                 }
 
                 active.retain(|reference| {
@@ -178,12 +182,12 @@ fn sync_active_list(cron_job: &CronJob, jobs: &[Arc<Job>]) -> ActiveJobs {
                     conditions.filter(|c| c.status == "True").find(|c| is_terminal(&c.type_));
                 let outcome = outcome.map_or("", |c| c.type_.as_str());
                 let message = format!("Saw completed job: {}, condition: {outcome}", job_name(job));
-                events.push(Action::event(cron_job, "Normal", "SawCompletedJob", message));
+                events.push(Action::event(cron_job, EventType::Normal, "SawCompletedJob", message));
             }
             None => {
                 let name = reference.name.as_deref().unwrap_or_default();
                 let message = format!("Active job went missing: {name}");
-                events.push(Action::event(cron_job, "Normal", "MissingJob", message));
+                events.push(Action::event(cron_job, EventType::Normal, "MissingJob", message));
             }
         }
     }
@@ -200,7 +204,7 @@ fn sync_active_list(cron_job: &CronJob, jobs: &[Arc<Job>]) -> ActiveJobs {
                 "Saw a job that the controller did not create or forgot: {}",
                 job_name(job)
             );
-            events.push(Action::event(cron_job, "Warning", "UnexpectedJob", message));
+            events.push(Action::event(cron_job, EventType::Warning, "UnexpectedJob", message));
         }
     }
 
@@ -212,7 +216,7 @@ enum ScheduleDecision {
     /// Nothing is due. Holds the time until the next run.
     Wait(Option<Duration>),
     /// Skip the run and record an event: type, reason, message and requeue delay.
-    Skip(&'static str, &'static str, String, Option<Duration>),
+    Skip(EventType, &'static str, String, Option<Duration>),
     /// The Job for this scheduled time already exists.
     AlreadyStarted(Timestamp),
     /// Create a Job: scheduled time, the Job, the Jobs it replaces, and the number of start times
@@ -234,7 +238,9 @@ fn decide_schedule(
 
     let schedule = match Schedule::parse(spec, default_zone.as_deref()) {
         Ok(schedule) => schedule,
-        Err((reason, message)) => return ScheduleDecision::Skip("Warning", reason, message, None),
+        Err((reason, message)) => {
+            return ScheduleDecision::Skip(EventType::Warning, reason, message, None);
+        }
     };
 
     let created = cron_job.metadata.creation_timestamp.as_ref().map_or(now, |t| t.0);
@@ -269,7 +275,12 @@ fn decide_schedule(
     match spec.concurrency_policy.as_deref() {
         Some("Forbid") if !running.is_empty() => {
             let text = "Not starting job because prior execution is running and concurrency policy is Forbid";
-            ScheduleDecision::Skip("Normal", "JobAlreadyActive", text.to_owned(), until_next)
+            ScheduleDecision::Skip(
+                EventType::Normal,
+                "JobAlreadyActive",
+                text.to_owned(),
+                until_next,
+            )
         }
         Some("Replace") => {
             ScheduleDecision::Start(scheduled_time, Box::new(job), running, due.count)

@@ -11,7 +11,9 @@ use auth::csr::CertificateRequest;
 use auth::node_component::{is_node_component, node_group};
 use auth::pki::CertificateAuthority;
 use client::workqueue::Queue;
-use client::{Action, Cache, Client, Controller, Error, Key, Kind, Patch, Plan, Trigger};
+use client::{
+    Action, Cache, Client, Controller, Error, Key, Kind, Patch, Plan, Subresource, Trigger,
+};
 use daemon::Context;
 use jiff::Timestamp;
 use k8s_openapi::ByteString;
@@ -358,7 +360,14 @@ async fn approve_one(
     };
 
     let name = request.metadata.name.as_deref().unwrap_or_default();
-    client.patch::<CertificateSigningRequest>("", name, "approval", Patch::Merge(patch)).await?;
+    client
+        .patch_subresource::<CertificateSigningRequest>(
+            "",
+            name,
+            Subresource::Approval,
+            Patch::Merge(patch),
+        )
+        .await?;
     Ok(true)
 }
 
@@ -386,7 +395,7 @@ async fn is_authorized(
     let review = json!(SubjectAccessReview { spec, ..SubjectAccessReview::default() });
 
     let kind = Kind::of::<SubjectAccessReview>();
-    let response = client.create_raw(&kind, "", "", "", review.to_string().into()).await?;
+    let response = client.create_raw(&kind, "", review.to_string().into()).await?;
     let response: SubjectAccessReview =
         serde_json::from_slice(&response.json).map_err(|error| Error::Codec(error.to_string()))?;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use client::plan::controller_ref;
 use client::scheduling_helpers::{matches_node_selector_and_affinity, tolerates};
-use client::{Action, Cache, Controller, Error, Key, Plan, Trigger};
+use client::{Action, Cache, Controller, Error, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
 use k8s_openapi::api::core::v1::{
@@ -267,8 +267,8 @@ impl Controller for DaemonSetController {
 /// Returns the event that announces the deletion of a failed or succeeded daemon pod.
 fn terminal_pod_event(set: &DaemonSet, pod: &Pod) -> Option<Action> {
     let (event_type, reason, outcome, verb) = match phase(pod) {
-        "Failed" => ("Warning", "FailedDaemonPod", "failed", "kill"),
-        "Succeeded" => ("Normal", "SucceededDaemonPod", "succeeded", "delete"),
+        "Failed" => (EventType::Warning, "FailedDaemonPod", "failed", "kill"),
+        "Succeeded" => (EventType::Normal, "SucceededDaemonPod", "succeeded", "delete"),
         _ => return None,
     };
 

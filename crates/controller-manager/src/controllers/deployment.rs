@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::plan::controller_ref;
-use client::{Action, Cache, Controller, Error, Key, Patch, Plan, Trigger};
+use client::{Action, Cache, Controller, Error, EventType, Key, Patch, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, ReplicaSet};
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
@@ -326,7 +326,7 @@ fn scale_actions(state: &DeploymentState, set: &ReplicaSet, count: i32) -> Optio
     let direction = if count >= current { "up" } else { "down" };
     let name = set.metadata.name.as_deref().unwrap_or_default();
     let message = format!("Scaled {direction} replica set {name} from {current} to {count}");
-    let event = Action::event(&*state.deployment, "Normal", "ScalingReplicaSet", message);
+    let event = Action::event(&*state.deployment, EventType::Normal, "ScalingReplicaSet", message);
 
     Some([Action::merge_if_unchanged(set, patch), event])
 }
@@ -567,7 +567,7 @@ fn create_replica_set(
     let message = format!("Scaled up replica set {name} from 0 to {count}");
     let plan = plan.push(Action::create(&set));
     let plan = if count > 0 {
-        plan.push(Action::event(deployment, "Normal", "ScalingReplicaSet", message))
+        plan.push(Action::event(deployment, EventType::Normal, "ScalingReplicaSet", message))
     } else {
         plan
     };
@@ -589,7 +589,7 @@ fn set_deployment_revision(plan: Plan, deployment: &Deployment, revision_number:
     }
 
     let patch = json!({"metadata": {"annotations": {REVISION_ANNOTATION: revision_number}}});
-    plan.push(Action::patch(deployment, "status", Patch::Merge(patch)))
+    plan.push(Action::patch_status(deployment, Patch::Merge(patch)))
 }
 
 /// Gives the new ReplicaSet the highest revision, also after a rollback, and syncs its annotations

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::informer::Delta;
-use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
@@ -138,7 +138,12 @@ impl Controller for DeviceTaintEvictionController {
                 let event_message = "Marking for deletion";
 
                 Plan::new()
-                    .push(Action::event(pod, "Normal", "DeviceTaintManagerEviction", event_message))
+                    .push(Action::event(
+                        pod,
+                        EventType::Normal,
+                        "DeviceTaintManagerEviction",
+                        event_message,
+                    ))
                     .push(mark_disruption_target(pod, reason, message, None, now))
                     .push(Action::delete(pod))
             }

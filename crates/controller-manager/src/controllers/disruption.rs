@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::informer::Delta;
-use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Pod, ReplicationController};
@@ -188,7 +188,7 @@ impl Controller for DisruptionController {
             let name = pdb.metadata.name.as_deref().unwrap_or_default();
             let message =
                 format!("Pod was expected by PDB {namespace}/{name} to be deleted but it wasn't");
-            Action::event(pod, "Warning", "NotDeleted", message)
+            Action::event(pod, EventType::Warning, "NotDeleted", message)
         });
 
         for wait in [recheck, state.poll_after].into_iter().flatten() {
@@ -213,7 +213,12 @@ impl Controller for DisruptionController {
 /// Returns an event if the PDB selects no pods, or unmanaged pods that it cannot count.
 fn selection_event(state: &DisruptionState) -> Option<Action> {
     if state.pods.is_empty() {
-        return Some(Action::event(&*state.pdb, "Normal", "NoPods", "No matching pods found"));
+        return Some(Action::event(
+            &*state.pdb,
+            EventType::Normal,
+            "NoPods",
+            "No matching pods found",
+        ));
     }
 
     let spec = state.pdb.spec.as_ref()?;
@@ -233,7 +238,7 @@ fn selection_event(state: &DisruptionState) -> Option<Action> {
          please set \".spec.minAvailable\" field of the PDB to an integer value.",
         selector_query(spec.selector.as_ref())
     );
-    Some(Action::event(&*state.pdb, "Warning", "UnmanagedPods", message))
+    Some(Action::event(&*state.pdb, EventType::Warning, "UnmanagedPods", message))
 }
 
 /// Returns whether the owner's kind has an informer. The group is checked because custom resources

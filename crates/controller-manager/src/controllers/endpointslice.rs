@@ -12,7 +12,7 @@ use std::sync::Arc;
 use client::client::Object;
 use client::informer::Delta;
 use client::plan::{Op, controller_ref};
-use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
@@ -285,7 +285,7 @@ fn truncate_to_slice_limits(desired: &mut Vec<EndpointGroup>, template: &Endpoin
 fn truncation_warning<T: Object>(owner: &T) -> Action {
     let message = "Some endpoints are not published, because the EndpointSlices would be too \
                    large. Use fewer ports, labels or endpoints.";
-    Action::event(owner, "Warning", "TooManyEndpoints", message)
+    Action::event(owner, EventType::Warning, "TooManyEndpoints", message)
 }
 
 /// Name, protocol, number and application protocol of a port, in a form that can be sorted.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::client::{DeleteOptions, Scope};
-use client::{Client, Key, Kind, Patch, Recorder};
+use client::{Client, EventType, Key, Kind, Patch, Recorder};
 use daemon::{Backoff, Context};
 use futures::StreamExt as _;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -664,7 +664,12 @@ async fn execute_action(gc: &GarbageCollector, action: &GcAction) -> Result<(), 
                     "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}] \
                  does not exist in namespace {namespace:?}"
                 );
-                gc.recorder.record(reference, "Warning", "OwnerRefInvalidNamespace", message);
+                gc.recorder.record(
+                    reference,
+                    EventType::Warning,
+                    "OwnerRefInvalidNamespace",
+                    message,
+                );
             }
 
             if gc.kinds.owner_exists(&gc.client, owner, &key.namespace).await? {
@@ -762,7 +767,7 @@ async fn patch_metadata(
     let mut metadata = change(current);
     metadata["uid"] = json!(uid);
     metadata["resourceVersion"] = json!(version);
-    client.patch_raw(kind, key, "", Patch::Merge(json!({ "metadata": metadata }))).await.map(drop)
+    client.patch_raw(kind, key, Patch::Merge(json!({ "metadata": metadata }))).await.map(drop)
 }
 
 /// Watches one resource and feeds the graph.

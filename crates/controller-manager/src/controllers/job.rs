@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use client::client::DeleteOptions;
 use client::plan::controller_ref;
-use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, Namespace, ObjectFieldSelector, Pod};
@@ -736,12 +736,17 @@ impl<'a> JobSync<'a> {
 
         if self.is_suspended() && outcome.is_none() {
             if set("Suspended", "True", "JobSuspended", "Job suspended") {
-                events.push(Action::event(self.job, "Normal", "Suspended", "Job suspended"));
+                events.push(Action::event(
+                    self.job,
+                    EventType::Normal,
+                    "Suspended",
+                    "Job suspended",
+                ));
             }
         } else if status_has_condition(self.status, "Suspended")
             && set("Suspended", "False", "JobResumed", "Job resumed")
         {
-            events.push(Action::event(self.job, "Normal", "Resumed", "Job resumed"));
+            events.push(Action::event(self.job, EventType::Normal, "Resumed", "Job resumed"));
         }
 
         if let Some(FinishedCondition { result, reason, message }) = outcome {
@@ -755,16 +760,21 @@ impl<'a> JobSync<'a> {
                         let text = "Too many succeeded pods running after completion count reached";
                         events.push(Action::event(
                             self.job,
-                            "Warning",
+                            EventType::Warning,
                             "TooManySucceededPods",
                             text,
                         ));
                     }
 
                     completion_time = Some(Time(self.now));
-                    events.push(Action::event(self.job, "Normal", "Completed", "Job completed"));
+                    events.push(Action::event(
+                        self.job,
+                        EventType::Normal,
+                        "Completed",
+                        "Job completed",
+                    ));
                 } else {
-                    events.push(Action::event(self.job, "Warning", reason, message));
+                    events.push(Action::event(self.job, EventType::Warning, reason, message));
                 }
             }
         }

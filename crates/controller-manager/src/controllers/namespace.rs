@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use client::client::Scope;
-use client::{Cache, Client, Key, Kind, Patch};
+use client::{Cache, Client, Key, Kind, Patch, Subresource};
 use daemon::{Backoff, Clock, Context};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition};
@@ -123,7 +123,7 @@ async fn sync_namespace(client: &Client, clock: &Clock, name: &str) -> Result<bo
     if conditions != existing {
         let uid = &namespace.metadata.uid;
         let patch = json!({"metadata": {"uid": uid}, "status": {"conditions": conditions}});
-        namespace = client.patch("", name, "status", Patch::Merge(patch)).await?;
+        namespace = client.patch_status("", name, Patch::Merge(patch)).await?;
     }
 
     if !remaining.is_empty() {
@@ -132,7 +132,7 @@ async fn sync_namespace(client: &Client, clock: &Clock, name: &str) -> Result<bo
 
     let finalizers = namespace.spec.get_or_insert_default().finalizers.get_or_insert_default();
     finalizers.retain(|f| f != FINALIZER);
-    client.update(&namespace, "finalize").await?;
+    client.update_subresource(&namespace, Subresource::Finalize).await?;
     Ok(true)
 }
 

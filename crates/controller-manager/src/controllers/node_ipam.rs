@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
@@ -152,7 +152,7 @@ impl Controller for NodeIpamController {
             let Some(cidrs) = cidrs else {
                 let message = "No pod CIDR is available for this node";
                 return plan
-                    .push(Action::event(&**node, "Warning", "CIDRNotAvailable", message))
+                    .push(Action::event(&**node, EventType::Warning, "CIDRNotAvailable", message))
                     .requeue_after(EXHAUSTED_RETRY_INTERVAL);
             };
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::client::Scope;
-use client::{Action, Cache, Client, Controller, Key, Kind, Plan, Trigger};
+use client::{Action, Cache, Client, Controller, EventType, Key, Kind, Plan, Trigger};
 use daemon::Clock;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -405,7 +405,7 @@ impl Controller for NodeLifecycleController {
             plan = plan.push(Action::status(node, unknown_conditions(node, now)));
             plan = plan.push(Action::event(
                 node,
-                "Normal",
+                EventType::Normal,
                 "NodeNotReady",
                 format!("Node {} status is now: NodeNotReady", Key::from_meta(&node.metadata).name),
             ));

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use apimachinery::quantity::Quantity;
 use apimachinery::selector::{LabelSelector, Op};
-use client::{Action, Cache, Client, Executor, Key, Kind, Plan};
+use client::{Action, Cache, Client, EventType, Executor, Key, Kind, Plan};
 use daemon::{Context, jitter};
 use futures::StreamExt as _;
 use jiff::Timestamp;
@@ -339,7 +339,7 @@ impl HorizontalController<'_> {
         let event_message = format!("New size: {desired}; reason: {reason}");
         status_builder.events.push(Action::event(
             hpa,
-            "Normal",
+            EventType::Normal,
             "SuccessfulRescale",
             event_message,
         ));
@@ -549,7 +549,7 @@ impl<'a> StatusBuilder<'a> {
     }
 
     fn warn(&mut self, reason: &'static str, message: String) {
-        self.events.push(Action::event(self.hpa, "Warning", reason, message));
+        self.events.push(Action::event(self.hpa, EventType::Warning, reason, message));
     }
 
     fn set_condition(&mut self, kind: &str, status: ConditionStatus, reason: &str, message: &str) {

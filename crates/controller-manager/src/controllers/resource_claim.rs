@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use client::informer::Delta;
 use client::plan::controller_ref;
-use client::{Action, Cache, Controller, Key, Patch, Plan, Trigger};
+use client::{Action, Cache, Controller, EventType, Key, Patch, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{
@@ -137,7 +137,8 @@ impl Controller for ResourceClaimController {
             let message = format!(
                 "The pod's ResourceClaims would exceed the limit of {POD_CLAIMS_BYTES_MAX} bytes"
             );
-            let event = Action::event(pod, "Warning", "FailedResourceClaimCreation", message);
+            let event =
+                Action::event(pod, EventType::Warning, "FailedResourceClaimCreation", message);
             return Plan::new().push(event);
         }
 
@@ -167,7 +168,7 @@ impl Controller for ResourceClaimController {
                          resourceclaimtemplate.resource.k8s.io {template:?} not found",
                         pod_claim.name
                     );
-                    Action::event(pod, "Warning", "FailedResourceClaimCreation", text)
+                    Action::event(pod, EventType::Warning, "FailedResourceClaimCreation", text)
                 }
             };
 
@@ -185,7 +186,7 @@ impl Controller for ResourceClaimController {
                 .iter()
                 .map(|(name, claim)| json!({"name": name, "resourceClaimName": claim}));
             let patch = json!({"status": {"resourceClaimStatuses": list.collect::<Vec<Value>>()}});
-            plan = plan.push(Action::patch(pod, "status", Patch::Strategic(patch)));
+            plan = plan.push(Action::patch_status(pod, Patch::Strategic(patch)));
         }
         if pod.spec.as_ref().is_none_or(|s| s.node_name.is_none()) {
             // The scheduler reserves the claims of the pods it binds.

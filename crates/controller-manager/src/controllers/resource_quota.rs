@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use apimachinery::value::Value;
 use client::client::Scope;
-use client::{Cache, Client, Kind};
+use client::{Cache, Client, Kind, Subresource};
 use component_helpers::quota::{Usage, matches_scopes, object_usage, tracked_resource};
 use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service,
@@ -156,7 +156,7 @@ async fn sync_quota(client: &Client, quota: &ResourceQuota) -> Result<(), client
 
     let Some(status) = calculate_status(&latest, &listed) else { return Ok(()) };
     latest.status = Some(status);
-    client.update(&latest, "status").await?;
+    client.update_subresource(&latest, Subresource::Status).await?;
     Ok(())
 }
 

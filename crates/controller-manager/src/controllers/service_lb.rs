@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use client::{Action, Cache, Controller, Key, Plan, Trigger, ingress_ports};
+use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger, ingress_ports};
 use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeAddress, Service};
@@ -416,7 +416,7 @@ impl Controller for ServiceLbController {
                 AllocationError::IngressPort(_) => ("HostPortConflict", error.to_string()),
                 _ => ("AllocationFailed", format!("No address for a load balancer: {error}")),
             };
-            let event = Action::event(&*state.service, "Warning", reason, message);
+            let event = Action::event(&*state.service, EventType::Warning, reason, message);
             plan = plan.push(event).requeue_after(REPORT_INTERVAL);
         }
 

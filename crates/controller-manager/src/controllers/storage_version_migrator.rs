@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use client::client::Scope;
 use client::plan::Op;
-use client::{Action, Client, Error, Executor, Key, Kind, Patch, Plan};
+use client::{Action, Client, Error, Executor, Key, Kind, Patch, Plan, Subresource};
 use daemon::{Backoff, Context};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
@@ -170,7 +170,7 @@ async fn rewrite_objects(client: &Client, target: &GroupResource) -> Result<Prog
     let names_only = Scope { projection: vec!["metadata.name".into()], ..Scope::default() };
     for object in client.list_raw(&kind, &names_only).await?.0 {
         let key = Key::new(object.namespace, object.name);
-        match client.patch_raw(&kind, &key, "", Patch::Merge(json!({}))).await {
+        match client.patch_raw(&kind, &key, Patch::Merge(json!({}))).await {
             Err(error) if error.is_invalid() || error.code() == 403 => {
                 return Ok(Progress::Failed(format!("{key}: {error}")));
             }
@@ -230,7 +230,7 @@ fn patch_status(kind: Kind, meta: &ObjectMeta, patch: Value) -> Action {
     Action::from(Op::Patch {
         kind,
         key: Key::from_meta(meta),
-        subresource: "status".into(),
+        subresource: Some(Subresource::Status),
         patch: Patch::Merge(patch),
     })
 }

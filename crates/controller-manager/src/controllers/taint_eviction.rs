@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::scheduling_helpers::tolerates;
-use client::{Action, Cache, Controller, Key, Patch, Plan, Trigger};
+use client::{Action, Cache, Controller, EventType, Key, Patch, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use serde_json::json;
@@ -81,7 +81,7 @@ impl Controller for TaintEvictionController {
             let patch = json!({"status": {"conditions": [
                 {"type": "Ready", "status": "False", "lastTransitionTime": transition_time}
             ]}});
-            plan = plan.push(Action::patch(pod, "status", Patch::Strategic(patch)));
+            plan = plan.push(Action::patch_status(pod, Patch::Strategic(patch)));
         }
 
         if pod.metadata.deletion_timestamp.is_some() {
@@ -97,9 +97,14 @@ impl Controller for TaintEvictionController {
                 let message = "Taint manager: deleting due to NoExecute taint";
                 let event_message =
                     format!("Marking for deletion Pod {}", Key::from_meta(&pod.metadata));
-                plan.push(Action::event(pod, "Normal", "TaintManagerEviction", event_message))
-                    .push(mark_disruption_target(pod, "DeletionByTaintManager", message, None, now))
-                    .push(Action::delete(pod))
+                plan.push(Action::event(
+                    pod,
+                    EventType::Normal,
+                    "TaintManagerEviction",
+                    event_message,
+                ))
+                .push(mark_disruption_target(pod, "DeletionByTaintManager", message, None, now))
+                .push(Action::delete(pod))
             }
         }
     }

@@ -11,7 +11,7 @@ use api::{strategy, validation};
 use apimachinery::patch;
 use apimachinery::value::Value as Tree;
 use client::plan::Op;
-use client::{Cache, Client, Key, Patch, Plan};
+use client::{Cache, Client, Key, Patch, Plan, Subresource};
 use controller_manager::controllers::node_lifecycle::NodeHealthTracker;
 use controller_manager::{CONTROLLERS, ControllerDescriptor, ControllerSettings};
 use daemon::Clock;
@@ -280,7 +280,7 @@ impl SimulatedCluster {
                 (kind, key, true, Patch::Merge(patch))
             }
             Op::Patch { kind, key, subresource, patch } => {
-                (kind, key, subresource == "status", patch)
+                (kind, key, subresource == Some(Subresource::Status), patch)
             }
         };
 

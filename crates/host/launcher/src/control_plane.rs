@@ -16,24 +16,24 @@ use daemon::{Backoff, Channel, Context};
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::json;
 
+use crate::node_components::{self, ApiServerHandle, InProcessApiServer, NodeConfig};
+use crate::progress::Progress;
+use crate::supervisor::{Reload, supervise};
+use host::address;
+use host::apiserver_endpoints;
 use host::component_status::names;
 use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
-use membership::identity::{self, EmptyStore};
+use host::kubeconfig;
 pub use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
 use host::node_address::{AddressDetector, NodeAddresses};
-use crate::node_components::{self, ApiServerHandle, InProcessApiServer, NodeConfig};
-use crate::progress::Progress;
 use host::settings::{ClusterConfig, Component, Mode, Settings};
-use crate::supervisor::{Reload, supervise};
+use host_agent::node_role;
+use membership::identity::{self, EmptyStore};
+use membership::members;
 use pki::admin_credentials;
 use pki::api_certificate;
-use host::apiserver_endpoints;
-use host::address;
 use pki::key_rotation;
-use host::kubeconfig;
-use host_agent::node_role;
-use membership::members;
 
 /// The interval between checks for a requested renewal and of the wall clock, which may be set or may
 /// jump after a suspend.
@@ -148,10 +148,8 @@ pub(crate) async fn run(
 
     let dir = cluster.manifests_dir.clone().into();
     let admin = server.channel(admin_user());
-    ctx.tasks.spawn_critical(
-        "manifests",
-        manifests::run(dir, data_dir.clone(), admin, ctx.clone()),
-    );
+    ctx.tasks
+        .spawn_critical("manifests", manifests::run(dir, data_dir.clone(), admin, ctx.clone()));
 
     backup::schedule::start(data_dir, settings, &ctx);
 
@@ -325,7 +323,7 @@ pub(crate) async fn publish_cluster_info(info: ConfigMap, channel: Channel, ctx:
 
     while !ctx.shutdown.is_cancelled() {
         let patch = Patch::Apply { body: body.clone(), force: true };
-        match client.patch::<ConfigMap>(CLUSTER_INFO_NAMESPACE, CLUSTER_INFO, "", patch).await {
+        match client.patch::<ConfigMap>(CLUSTER_INFO_NAMESPACE, CLUSTER_INFO, patch).await {
             Ok(_) => return,
             Err(error) => tracing::info!(%error, "failed to publish cluster-info, will retry"),
         }
@@ -443,14 +441,17 @@ async fn open_store(
     let store = ::store::open(&config, ctx).await.context("cannot open the store")?;
     let channel = daemon::net::channel::in_memory(store.routes(), ());
     if let Some(own_address) = member_address {
-        ctx.tasks.spawn(membership::leave::record_members(store.clone(), data_dir.clone(), ctx.clone()));
+        ctx.tasks.spawn(membership::leave::record_members(
+            store.clone(),
+            data_dir.clone(),
+            ctx.clone(),
+        ));
         ::store::serve(&store, &config.client, ctx)
             .await
             .context("cannot serve the store to other hosts")?;
 
         if initial_cluster.is_some() {
-            members::wait_until_promoted(channel.clone(), data_dir, own_address, ctx)
-                .await?;
+            members::wait_until_promoted(channel.clone(), data_dir, own_address, ctx).await?;
         }
 
         ctx.tasks.spawn(members::sync_peer_url(channel.clone(), own_address, ctx.clone()));

@@ -94,7 +94,7 @@ impl Inventory {
         }
 
         let saved = match config_map.metadata.resource_version {
-            Some(_) => client.update(&config_map, "").await,
+            Some(_) => client.update(&config_map).await,
             None => client.create(&config_map).await,
         };
         self.config_map = saved.context("cannot update the inventory")?;

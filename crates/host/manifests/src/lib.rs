@@ -14,12 +14,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use client::{Client, Recorder};
+use client::{Client, EventType, Recorder};
 use daemon::{Backoff, Channel, Context};
 
+use directory::Listing;
 use host::data_dir::DataDir;
 use host::data_dir::MANIFESTS_ID_FILE;
-use directory::Listing;
 use sync::Syncer;
 
 /// Name of the default manifests directory, inside the data directory.
@@ -146,7 +146,12 @@ impl ManifestsController {
     fn report(&mut self, errors: Vec<String>) {
         for error in errors.iter().filter(|error| !self.reported_errors.contains(error)) {
             tracing::warn!(error, "failed to apply the manifests directory");
-            self.events.record(inventory::event_subject(), "Warning", "ManifestFailed", error);
+            self.events.record(
+                inventory::event_subject(),
+                EventType::Warning,
+                "ManifestFailed",
+                error,
+            );
         }
 
         if let Err(error) = save_errors(&self.data_dir, &errors) {

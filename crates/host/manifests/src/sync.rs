@@ -10,7 +10,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use apimachinery::meta;
 use apimachinery::value::Value;
 use client::client::{DeleteOptions, Scope};
-use client::{Client, Key, Kind, Patch, Recorder};
+use client::{Client, EventType, Key, Kind, Patch, Recorder};
 use wire::apiserver::ResourceKind;
 
 use super::directory::{Contents, Manifest};
@@ -184,7 +184,7 @@ impl Syncer {
 
         let patch = Patch::Apply { body: serde_json::Value::from(&object), force: true };
         let key = Key::new(&id.namespace, &id.name);
-        let applied = self.client.patch_raw(resource, &key, "", patch).await;
+        let applied = self.client.patch_raw(resource, &key, patch).await;
         applied.map_err(|error| hide_secret_values(&id.kind, error))?;
 
         if existing.is_none() {
@@ -253,7 +253,12 @@ impl Syncer {
         if let Some(reason) = reason_to_keep {
             tracing::info!(object = %id, reason, "kept object that left the manifests directory");
             let message = format!("Kept {id}: {reason}");
-            self.events.record(inventory::event_subject(), "Normal", "PruneSkipped", message);
+            self.events.record(
+                inventory::event_subject(),
+                EventType::Normal,
+                "PruneSkipped",
+                message,
+            );
             return Ok(());
         }
 

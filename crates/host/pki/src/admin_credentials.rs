@@ -21,8 +21,8 @@ use k8s_openapi::api::rbac::v1::{self as rbac, ClusterRoleBinding};
 use serde_json::json;
 
 use host::data_dir::DataDir;
-use membership::identity;
 use host::kubeconfig;
+use membership::identity;
 
 /// The ClusterRoleBinding that gives `admin.kubeconfig` the role `cluster-admin`.
 pub const BINDING: &str = "ironclad:cluster-admins";
@@ -116,9 +116,9 @@ async fn ensure_flow_schema(client: &Client, group: &str) -> anyhow::Result<()> 
     // A patch that changes nothing is not written.
     let kind = Kind::of::<FlowSchema>();
     let patch = Patch::Merge(json!({"spec": {"rules": rules}}));
-    let mut result = client.patch_raw(&kind, &Key::new("", FLOW_SCHEMA), "", patch).await;
+    let mut result = client.patch_raw(&kind, &Key::new("", FLOW_SCHEMA), patch).await;
     if result.as_ref().is_err_and(client::Error::is_not_found) {
-        result = client.create_raw(&kind, "", "", "", schema.to_string().into()).await;
+        result = client.create_raw(&kind, "", schema.to_string().into()).await;
     }
 
     match result {
@@ -170,7 +170,7 @@ pub async fn revoke(data_dir: &DataDir, ctx: &Context) -> anyhow::Result<()> {
     let subjects = binding.subjects.get_or_insert_default();
     subjects.retain(|subject| !is_admin_group(subject));
     subjects.push(new_admin_group());
-    client.update(&binding, "").await.context("cannot update the ClusterRoleBinding")?;
+    client.update(&binding).await.context("cannot update the ClusterRoleBinding")?;
 
     let server = kubeconfig::read_admin(&data_dir.kubeconfig())?.server;
     sync(data_dir, &server, &client, ctx).await

@@ -203,7 +203,7 @@ impl Record {
         let now = daemon::Clock::system().now().as_second();
         let value = format!("{} {now}", self.rotation.serial);
         let patch = json!({"data": {acknowledgement_key(&host_name(data_dir)): value}});
-        client.patch::<ConfigMap>(NAMESPACE, RECORD, "", Patch::Merge(patch)).await?;
+        client.patch::<ConfigMap>(NAMESPACE, RECORD, Patch::Merge(patch)).await?;
         Ok(())
     }
 }

@@ -7,7 +7,8 @@
 //! - [`patch`] implements JSON patch, merge patch and strategic merge patch.
 //! - [`selector`], [`quantity`], [`intstr`], [`time`], [`names`], [`strfmt`], [`url`] and
 //!   [`jsonpath`] parse the small formats that appear in objects.
-//! - [`error`] has the API's `Status` errors and field errors.
+//! - [`error`] has the API's `Status` errors and field errors, and [`Subresource`] names its
+//!   subresources.
 //!
 //! This crate has no clock, no randomness and no I/O. Upstream: `k8s.io/apimachinery`.
 
@@ -26,9 +27,11 @@ pub mod raw_json;
 pub mod schema;
 pub mod selector;
 pub mod strfmt;
+mod subresource;
 pub mod time;
 pub mod url;
 pub mod value;
 
 pub use error::{ApiError, FieldErrors};
+pub use subresource::Subresource;
 pub use value::{Map, Value};

@@ -17,7 +17,7 @@
 //! let pod: Pod = client.get("default", "web").await?;
 //!
 //! let labels = json!({"metadata": {"labels": {"tier": "frontend"}}});
-//! client.patch::<Pod>("default", "web", "", Patch::Merge(labels)).await?;
+//! client.patch::<Pod>("default", "web", Patch::Merge(labels)).await?;
 //! # Ok(())
 //! # }
 //! ```
@@ -25,6 +25,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use apimachinery::Subresource;
 use bytes::Bytes;
 use daemon::{Channel, Context};
 use futures::FutureExt;
@@ -58,8 +59,7 @@ const HISTORY_ID_KEY: &str = "ironclad-history-id";
 /// A watch that the server has accepted.
 pub(crate) struct OpenWatch {
     pub(crate) events: tonic::Streaming<pb::WatchEvent>,
-    /// Revisions are comparable only between watches with the same ID. Servers of earlier releases
-    /// send none.
+    /// Revisions are comparable only between watches with the same ID.
     pub(crate) history_id: Option<String>,
 }
 
@@ -282,7 +282,8 @@ impl Client {
     /// `NotFound`, or any other API or transport error.
     pub async fn get_scale(&self, kind: &Kind, key: &Key) -> Result<pb::Object> {
         let key = kind.key(&key.namespace, &key.name);
-        let request = pb::GetRequest { key, subresource: "scale".into(), ..Default::default() };
+        let subresource = Subresource::Scale.to_string();
+        let request = pb::GetRequest { key, subresource, ..Default::default() };
         call!(self, get, request)
     }
 
@@ -417,10 +418,10 @@ impl Client {
     /// `AlreadyExists`, `Invalid`, or any other API or transport error.
     pub async fn create<T: Object>(&self, object: &T) -> Result<T> {
         let key = Key::from_meta(object.metadata());
-        parse(&self.create_raw(&Kind::of::<T>(), &key.namespace, "", "", to_json(object)?).await?)
+        parse(&self.create_raw(&Kind::of::<T>(), &key.namespace, to_json(object)?).await?)
     }
 
-    /// Creates an object of any kind, or posts `body` to a subresource of the object `name`.
+    /// Creates an object of any kind. `body` is the object as JSON.
     ///
     /// # Errors
     /// `AlreadyExists`, `Invalid`, or any other API or transport error.
@@ -428,13 +429,9 @@ impl Client {
         &self,
         kind: &Kind,
         namespace: &str,
-        name: &str,
-        subresource: &str,
         body: Bytes,
     ) -> Result<pb::Object> {
-        let mut request = self.create_request(kind, namespace, body);
-        request.key = kind.key(namespace, name);
-        subresource.clone_into(&mut request.subresource);
+        let request = self.create_request(kind, namespace, body);
         call!(self, create, request)
     }
 
@@ -463,7 +460,7 @@ impl Client {
     ///
     /// # Errors
     /// Any API, transport or decoding error.
-    pub async fn post<T, B, R>(&self, key: &Key, subresource: &str, body: &B) -> Result<R>
+    pub async fn post<T, B, R>(&self, key: &Key, subresource: Subresource, body: &B) -> Result<R>
     where
         T: Object,
         B: Serialize,
@@ -471,8 +468,28 @@ impl Client {
     {
         let kind = Kind::of::<T>();
         let body = to_json(body)?;
-        let reply = self.create_raw(&kind, &key.namespace, &key.name, subresource, body).await?;
+        let reply = self.post_raw(&kind, key, subresource, body).await?;
         serde_json::from_slice(&reply.json).map_err(|e| Error::Codec(e.to_string()))
+    }
+
+    /// Like `post`, for any kind and without decoding. `body` is JSON.
+    ///
+    /// # Errors
+    /// Any API or transport error.
+    pub async fn post_raw(
+        &self,
+        kind: &Kind,
+        key: &Key,
+        subresource: Subresource,
+        body: Bytes,
+    ) -> Result<pb::Object> {
+        let request = pb::CreateRequest {
+            key: kind.key(&key.namespace, &key.name),
+            subresource: subresource.to_string(),
+            json: body,
+            options: self.write_options(),
+        };
+        call!(self, create, request)
     }
 
     /// Replaces an object. Prefer a patch, because an update drops the fields that the Rust type
@@ -480,41 +497,95 @@ impl Client {
     ///
     /// # Errors
     /// `Conflict` if the object changed since it was read, or any other API or transport error.
-    pub async fn update<T: Object>(&self, object: &T, subresource: &str) -> Result<T> {
+    pub async fn update<T: Object>(&self, object: &T) -> Result<T> {
+        self.send_update(object, None).await
+    }
+
+    /// Replaces the part of an object that `subresource` may change, such as its status.
+    ///
+    /// # Errors
+    /// `Conflict` if the object changed since it was read, or any other API or transport error.
+    pub async fn update_subresource<T: Object>(
+        &self,
+        object: &T,
+        subresource: Subresource,
+    ) -> Result<T> {
+        self.send_update(object, Some(subresource)).await
+    }
+
+    async fn send_update<T: Object>(
+        &self,
+        object: &T,
+        subresource: Option<Subresource>,
+    ) -> Result<T> {
         let key = Key::from_meta(object.metadata());
         let request = pb::UpdateRequest {
             key: Kind::of::<T>().key(&key.namespace, &key.name),
-            subresource: subresource.to_owned(),
+            subresource: Subresource::name_or_empty(subresource).to_owned(),
             json: to_json(object)?,
             options: self.write_options(),
         };
         parse(&call!(self, update, request)?)
     }
 
-    /// Patches an object or one of its subresources.
+    /// Patches an object.
     ///
     /// # Errors
     /// `NotFound`, `Conflict`, or any other API or transport error.
-    pub async fn patch<T: Object>(
+    pub async fn patch<T: Object>(&self, namespace: &str, name: &str, patch: Patch) -> Result<T> {
+        let key = Key::new(namespace, name);
+        parse(&self.patch_raw(&Kind::of::<T>(), &key, patch).await?)
+    }
+
+    /// Patches the status of an object.
+    ///
+    /// # Errors
+    /// `NotFound`, `Conflict`, or any other API or transport error.
+    pub async fn patch_status<T: Object>(
         &self,
         namespace: &str,
         name: &str,
-        subresource: &str,
+        patch: Patch,
+    ) -> Result<T> {
+        self.patch_subresource(namespace, name, Subresource::Status, patch).await
+    }
+
+    /// Patches a subresource that has the kind of its object, such as the `resize` of a pod.
+    ///
+    /// # Errors
+    /// `NotFound`, `Conflict`, or any other API or transport error.
+    pub async fn patch_subresource<T: Object>(
+        &self,
+        namespace: &str,
+        name: &str,
+        subresource: Subresource,
         patch: Patch,
     ) -> Result<T> {
         let key = Key::new(namespace, name);
-        parse(&self.patch_raw(&Kind::of::<T>(), &key, subresource, patch).await?)
+        parse(&self.send_patch(&Kind::of::<T>(), &key, Some(subresource), patch).await?)
     }
 
     /// Patches an object of any kind.
     ///
     /// # Errors
     /// `NotFound`, `Conflict`, or any other API or transport error.
-    pub async fn patch_raw(
+    pub async fn patch_raw(&self, kind: &Kind, key: &Key, patch: Patch) -> Result<pb::Object> {
+        self.send_patch(kind, key, None, patch).await
+    }
+
+    /// Patches the `scale` subresource of an object, and returns the `Scale`.
+    ///
+    /// # Errors
+    /// `NotFound`, `Conflict`, or any other API or transport error.
+    pub async fn patch_scale(&self, kind: &Kind, key: &Key, patch: Patch) -> Result<pb::Object> {
+        self.send_patch(kind, key, Some(Subresource::Scale), patch).await
+    }
+
+    pub(crate) async fn send_patch(
         &self,
         kind: &Kind,
         key: &Key,
-        subresource: &str,
+        subresource: Option<Subresource>,
         patch: Patch,
     ) -> Result<pb::Object> {
         use pb::patch_request::Type;
@@ -527,7 +598,7 @@ impl Client {
 
         let request = pb::PatchRequest {
             key: kind.key(&key.namespace, &key.name),
-            subresource: subresource.to_owned(),
+            subresource: Subresource::name_or_empty(subresource).to_owned(),
             r#type: patch_type.into(),
             body: to_json(&body)?,
             force,

@@ -8,13 +8,14 @@
 //! Upstream: `k8s.io/client-go/tools/record`.
 //!
 //! ```no_run
-//! use client::Recorder;
 //! use client::plan::object_reference;
+//! use client::{EventType, Recorder};
 //! # use k8s_openapi::api::core::v1::Pod;
 //!
 //! # fn example(client: client::Client, ctx: daemon::Context, pod: Pod) {
 //! let recorder = Recorder::start(client, "default-scheduler", "", &ctx);
-//! recorder.record(object_reference(&pod), "Warning", "FailedScheduling", "no nodes available");
+//! let pod = object_reference(&pod);
+//! recorder.record(pod, EventType::Warning, "FailedScheduling", "no nodes available");
 //! # }
 //! ```
 
@@ -47,6 +48,24 @@ const REFILL_INTERVAL: Duration = Duration::from_secs(300);
 /// The longest message that the API accepts, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
+/// The `type` of an Event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum EventType {
+    /// Something happened as expected.
+    Normal,
+    /// Something failed or needs attention.
+    Warning,
+}
+
+impl EventType {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Normal => "Normal",
+            Self::Warning => "Warning",
+        }
+    }
+}
+
 /// Records Kubernetes events. Clones share the same queue.
 #[derive(Clone, Debug)]
 pub struct Recorder {
@@ -59,7 +78,7 @@ pub struct Recorder {
 struct PendingEvent {
     component: Arc<str>,
     involved_object: ObjectReference,
-    event_type: &'static str,
+    event_type: EventType,
     reason: String,
     message: String,
     timestamp: Timestamp,
@@ -114,11 +133,11 @@ impl Recorder {
         Self { component: component.into(), ..self.clone() }
     }
 
-    /// Records an event. `event_type` is `Normal` or `Warning`.
+    /// Records an event. `reason` is machine-readable, such as `FailedScheduling`.
     pub fn record(
         &self,
         involved_object: ObjectReference,
-        event_type: &'static str,
+        event_type: EventType,
         reason: &str,
         message: impl Into<String>,
     ) {
@@ -167,7 +186,7 @@ async fn create_events(client: &Client, writes: Vec<EventWrite>) {
 
 async fn patch_event_count(client: &Client, correlator: &mut EventCorrelator, write: EventWrite) {
     let EventWrite::UpdateCount { namespace, name, patch } = &write else { return };
-    match client.patch::<Event>(namespace, name, "", Patch::Merge(patch.clone())).await {
+    match client.patch::<Event>(namespace, name, Patch::Merge(patch.clone())).await {
         Ok(_) => {}
         // The Event has expired, so the next occurrence creates a new one.
         Err(Error::Api { .. }) => correlator.forget(&write),
@@ -315,7 +334,7 @@ impl EventCorrelator {
             first_timestamp: Some(Time(pending.timestamp)),
             last_timestamp: Some(Time(pending.timestamp)),
             count: Some(1),
-            type_: Some(pending.event_type.to_owned()),
+            type_: Some(pending.event_type.as_str().to_owned()),
             reporting_component: Some(pending.component.to_string()),
             reporting_instance: Some(self.host.clone()),
             ..Default::default()
@@ -377,7 +396,7 @@ mod tests {
         PendingEvent {
             component,
             involved_object,
-            event_type: "Normal",
+            event_type: EventType::Normal,
             reason,
             message: message.to_owned(),
             timestamp,

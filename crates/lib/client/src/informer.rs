@@ -663,10 +663,7 @@ impl Informer {
                     self.store.write().begin_relist();
                     continue;
                 }
-                // A server of an earlier release responds with 504 to a revision in its future.
-                Err(WatchError::Request(error))
-                    if from_revision != 0 && (error.is_expired() || error.code() == 504) =>
-                {
+                Err(WatchError::Request(error)) if from_revision != 0 && error.is_expired() => {
                     tracing::info!(kind = self.name, from_revision, "watch expired, relisting");
                     self.store.write().begin_relist();
                     continue;

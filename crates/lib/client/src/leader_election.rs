@@ -438,7 +438,7 @@ async fn update_lease(client: &Client, lease: Lease, change: &Value) -> Result<(
 
     let lease: Lease =
         serde_json::from_value(object).map_err(|error| Error::Codec(error.to_string()))?;
-    client.update(&lease, "").await.map(drop)
+    client.update(&lease).await.map(drop)
 }
 
 async fn release(client: &Client, election: &LeaderElectionConfig) {

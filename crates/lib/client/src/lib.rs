@@ -29,8 +29,9 @@ pub mod plan;
 pub mod scheduling_helpers;
 pub mod workqueue;
 
+pub use apimachinery::Subresource;
 pub use client::{Client, Error, Key, Kind, Patch};
 pub use controller::{Controller, Trigger};
-pub use events::Recorder;
+pub use events::{EventType, Recorder};
 pub use informer::{Cache, InformerSpec};
 pub use plan::{Action, Executor, Plan};

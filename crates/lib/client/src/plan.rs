@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use apimachinery::Subresource;
 use bytes::Bytes;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::ObjectReference;
@@ -39,7 +40,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde_json::{Value, json};
 
 use crate::client::{Client, DeleteOptions, Error, Key, Kind, Object, Patch, status_patch};
-use crate::events::Recorder;
+use crate::events::{EventType, Recorder};
 use crate::informer::Expectation;
 
 /// Maximum number of concurrent requests for one plan.
@@ -93,8 +94,8 @@ pub enum Op {
         kind: Kind,
         /// The namespace and name of the object.
         key: Key,
-        /// The subresource, or empty for the object itself.
-        subresource: String,
+        /// The subresource, or `None` for the object itself.
+        subresource: Option<Subresource>,
         /// The patch. Merge patches include the UID as a precondition.
         patch: Patch,
     },
@@ -124,8 +125,8 @@ pub enum Op {
     Event {
         /// The object that the event is about.
         involved_object: ObjectReference,
-        /// `Normal` or `Warning`.
-        event_type: &'static str,
+        /// Whether the event is a warning.
+        event_type: EventType,
         /// The machine-readable reason.
         reason: String,
         /// The human-readable message.
@@ -181,19 +182,25 @@ impl Action {
     /// Applies a JSON merge patch to `object`, with a UID precondition.
     #[must_use]
     pub fn merge<T: Object>(object: &T, patch_body: Value) -> Self {
-        Self::patch(object, "", Patch::Merge(patch_body))
+        Self::patch(object, None, Patch::Merge(patch_body))
     }
 
     /// Applies a strategic merge patch to `object`, with a UID precondition.
     #[must_use]
     pub fn strategic<T: Object>(object: &T, patch_body: Value) -> Self {
-        Self::patch(object, "", Patch::Strategic(patch_body))
+        Self::patch(object, None, Patch::Strategic(patch_body))
+    }
+
+    /// Patches the `status` subresource of `object`. Unlike [`Self::status`], it has no
+    /// `resourceVersion` precondition.
+    #[must_use]
+    pub fn patch_status<T: Object>(object: &T, patch: Patch) -> Self {
+        Self::patch(object, Some(Subresource::Status), patch)
     }
 
     /// Patches `object` or one of its subresources. Merge patches get a UID precondition; JSON
     /// patches must contain their own `test` operations.
-    #[must_use]
-    pub fn patch<T: Object>(object: &T, subresource: &str, mut patch: Patch) -> Self {
+    fn patch<T: Object>(object: &T, subresource: Option<Subresource>, mut patch: Patch) -> Self {
         let meta = object.metadata();
         let precondition = json!({"metadata": {"uid": meta.uid}});
         match &mut patch {
@@ -203,7 +210,7 @@ impl Action {
 
         let kind = Kind::of::<T>();
         let key = Key::from_meta(meta);
-        Self::from(Op::Patch { kind, key, subresource: subresource.to_owned(), patch })
+        Self::from(Op::Patch { kind, key, subresource, patch })
     }
 
     /// Applies a JSON merge patch with a `resourceVersion` precondition.
@@ -221,7 +228,7 @@ impl Action {
         let key = Key::from_meta(object.metadata());
         let body = object.body();
         let patch = Patch::Apply { body, force: true };
-        Self::from(Op::Patch { kind: Kind::of::<T>(), key, subresource: String::new(), patch })
+        Self::from(Op::Patch { kind: Kind::of::<T>(), key, subresource: None, patch })
     }
 
     /// Merge-patches the status of `object`, with UID and `resourceVersion` preconditions.
@@ -241,14 +248,14 @@ impl Action {
     #[must_use]
     pub fn scale(kind: Kind, key: Key, replicas: i64) -> Self {
         let patch = Patch::Merge(json!({"spec": {"replicas": replicas}}));
-        Self::from(Op::Patch { kind, key, subresource: "scale".to_owned(), patch })
+        Self::from(Op::Patch { kind, key, subresource: Some(Subresource::Scale), patch })
     }
 
-    /// Records an event. `event_type` is `Normal` or `Warning`.
+    /// Records an event about `involved_object`.
     #[must_use]
     pub fn event<T: Object>(
         involved_object: &T,
-        event_type: &'static str,
+        event_type: EventType,
         reason: &str,
         message: impl Into<String>,
     ) -> Self {
@@ -318,10 +325,10 @@ impl std::fmt::Display for Action {
             Op::Create { kind, namespace, name, .. } => {
                 write!(f, "create {kind} {}", Key::new(namespace, name))
             }
-            Op::Patch { kind, key, subresource, .. } if subresource.is_empty() => {
+            Op::Patch { kind, key, subresource: None, .. } => {
                 write!(f, "patch {kind} {key}")
             }
-            Op::Patch { kind, key, subresource, .. } => {
+            Op::Patch { kind, key, subresource: Some(subresource), .. } => {
                 write!(f, "patch {kind}/{subresource} {key}")
             }
             Op::Status { kind, key, .. } => write!(f, "status {kind} {key}"),
@@ -670,7 +677,7 @@ impl Executor {
         let expectation = match op {
             Op::Create { kind, namespace, body, .. } => {
                 let body = Bytes::from(body.to_string());
-                let created = client.create_raw(&kind, &namespace, "", "", body).await?;
+                let created = client.create_raw(&kind, &namespace, body).await?;
                 let key = Key::new(created.namespace, created.name);
 
                 Expectation {
@@ -682,7 +689,7 @@ impl Executor {
                 }
             }
             Op::Patch { kind, key, subresource, patch } => {
-                let patched = client.patch_raw(&kind, &key, &subresource, patch).await?;
+                let patched = client.send_patch(&kind, &key, subresource, patch).await?;
                 Expectation {
                     kind,
                     key,
@@ -731,7 +738,7 @@ impl Executor {
                 let EventTemplate { reason, message } = outcome_events.on_success;
                 self.events.record(
                     outcome_events.involved_object,
-                    "Normal",
+                    EventType::Normal,
                     reason,
                     message.replace("{}", name),
                 );
@@ -742,7 +749,12 @@ impl Executor {
                     return;
                 };
                 let message = message.replace("{}", &error.to_string());
-                self.events.record(outcome_events.involved_object, "Warning", reason, message);
+                self.events.record(
+                    outcome_events.involved_object,
+                    EventType::Warning,
+                    reason,
+                    message,
+                );
             }
         }
     }

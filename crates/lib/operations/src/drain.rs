@@ -6,7 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 use client::client::Scope;
-use client::{Client, Key, Kind, Patch};
+use client::{Client, Key, Kind, Patch, Subresource};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde_json::json;
@@ -143,7 +143,7 @@ async fn set_unschedulable(
     }
 
     let patch = json!({"spec": {"unschedulable": unschedulable.then_some(true)}});
-    client.patch::<Node>("", name, "", Patch::Merge(patch)).await?;
+    client.patch::<Node>("", name, Patch::Merge(patch)).await?;
     Ok(true)
 }
 
@@ -222,11 +222,11 @@ async fn evict_all(
 
 /// Sends one Eviction. The UID precondition protects a replacement that has the same name.
 async fn evict(client: &Client, pod: &Pod, options: &DrainOptions) -> Result<(), client::Error> {
-    let Key { namespace, name } = Key::from_meta(&pod.metadata);
+    let key = Key::from_meta(&pod.metadata);
     let body = json!({
         "apiVersion": "policy/v1",
         "kind": "Eviction",
-        "metadata": {"namespace": namespace, "name": name},
+        "metadata": {"namespace": key.namespace, "name": key.name},
         "deleteOptions": {
             "gracePeriodSeconds": options.grace_period_seconds,
             "preconditions": {"uid": pod.metadata.uid},
@@ -234,7 +234,7 @@ async fn evict(client: &Client, pod: &Pod, options: &DrainOptions) -> Result<(),
     });
 
     let kind = Kind::of::<Pod>();
-    client.create_raw(&kind, &namespace, &name, "eviction", body.to_string().into()).await.map(drop)
+    client.post_raw(&kind, &key, Subresource::Eviction, body.to_string().into()).await.map(drop)
 }
 
 /// Returns whether the pod is known to be deleted. A temporary API failure counts as "not yet".

@@ -179,7 +179,7 @@ impl Workload {
             return Err(RolloutError::Paused(name.clone()));
         }
 
-        client.patch_raw(&self.resource, &self.key, "", Patch::Strategic(patch)).await?;
+        client.patch_raw(&self.resource, &self.key, Patch::Strategic(patch)).await?;
         Ok(())
     }
 }

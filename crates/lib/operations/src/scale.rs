@@ -15,5 +15,5 @@ pub async fn scale(
     replicas: u32,
 ) -> Result<(), client::Error> {
     let patch = Patch::Merge(json!({"spec": {"replicas": replicas}}));
-    client.patch_raw(kind, key, "scale", patch).await.map(drop)
+    client.patch_scale(kind, key, patch).await.map(drop)
 }

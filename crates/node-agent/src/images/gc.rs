@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Cache, Recorder};
+use client::{Cache, EventType, Recorder};
 use daemon::Context;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
@@ -152,7 +152,7 @@ impl ImageGcManager {
                     );
 
                     let node = node_event_ref(&self.node.name);
-                    self.events.record(node, "Warning", "FreeDiskSpaceFailed", message);
+                    self.events.record(node, EventType::Warning, "FreeDiskSpaceFailed", message);
                 }
                 Ok(_) => {}
                 Err(error) => tracing::warn!(%error, "image garbage collection failed"),

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::task::Poll;
 
+use client::EventType;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::PodWorker;
@@ -26,7 +27,7 @@ impl PodWorker {
 
         if self.state.evicted.is_none() {
             let Eviction { reason, message, disrupted, .. } = eviction;
-            self.record_event(pod, None, "Warning", reason, message.clone());
+            self.record_event(pod, None, EventType::Warning, reason, message.clone());
             self.state.evicted = Some(PodFailure { reason: reason.to_owned(), message });
             self.state.disrupted = disrupted;
         }
@@ -54,7 +55,7 @@ impl PodWorker {
                 Poll::Pending
             }
             Admission::Rejected(AdmitError { reason, message }) if self.state.evicted.is_none() => {
-                self.record_event(pod, None, "Warning", &reason, message.clone());
+                self.record_event(pod, None, EventType::Warning, &reason, message.clone());
                 let message = format!("Pod was rejected: {message}");
                 self.state.evicted = Some(PodFailure { reason, message });
                 self.state.rejected = true;
@@ -77,7 +78,13 @@ impl PodWorker {
                 if previous_rejection.as_ref() != Some(&rejection) {
                     let AdmitError { reason, message } = &rejection;
                     let text = resize_event_message(&pod, reason, Some(message));
-                    self.record_event(&pod, None, "Warning", &format!("Resize{reason}"), text);
+                    self.record_event(
+                        &pod,
+                        None,
+                        EventType::Warning,
+                        &format!("Resize{reason}"),
+                        text,
+                    );
                 }
 
                 self.state.resize_rejection = Some(rejection);
@@ -115,7 +122,7 @@ impl PodWorker {
             Err(error) => {
                 self.state.resize_error = Some(error.message.clone());
                 let text = resize_event_message(pod, "error", Some(&error.message));
-                self.record_event(pod, None, "Warning", "ResizeError", text);
+                self.record_event(pod, None, EventType::Warning, "ResizeError", text);
                 Err(error)
             }
         }
@@ -147,7 +154,13 @@ impl PodWorker {
                 Ok(()) => self.applied_pod_limits = desired,
                 Err(error) => {
                     self.resync_soon = true;
-                    self.record_event(pod, None, "Warning", "ResizeError", error.to_string());
+                    self.record_event(
+                        pod,
+                        None,
+                        EventType::Warning,
+                        "ResizeError",
+                        error.to_string(),
+                    );
                 }
             }
         }

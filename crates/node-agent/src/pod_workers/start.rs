@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Cache, Client, Recorder};
+use client::{Cache, Client, EventType, Recorder};
 use daemon::Clock;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{
@@ -503,13 +503,13 @@ impl ContainerStarter {
         }
 
         let event_ref = object_ref(pod, Some(name));
-        deps.events.record(event_ref.clone(), "Normal", "Created", "Container created");
+        deps.events.record(event_ref.clone(), EventType::Normal, "Created", "Container created");
         deps.runtime
             .start_container(id)
             .await
             .map_err(|error| StartFailure::new("RunContainerError", error.description()))?;
 
-        deps.events.record(event_ref, "Normal", "Started", "Container started");
+        deps.events.record(event_ref, EventType::Normal, "Started", "Container started");
         Ok(())
     }
 
@@ -590,8 +590,13 @@ impl ContainerStarter {
         tracing::info!(container = id, %error, "postStart hook failed");
         let event_ref = object_ref(pod, Some(&container.name));
         let events = &self.deps.events;
-        events.record(event_ref.clone(), "Warning", "FailedPostStartHook", "PostStartHook failed");
-        events.record(event_ref, "Normal", "Killing", "FailedPostStartHook");
+        events.record(
+            event_ref.clone(),
+            EventType::Warning,
+            "FailedPostStartHook",
+            "PostStartHook failed",
+        );
+        events.record(event_ref, EventType::Normal, "Killing", "FailedPostStartHook");
 
         let grace = pod.spec.as_ref().map_or(0, runtime_config::termination_grace_seconds);
         let grace = Duration::from_secs(u64::try_from(grace).unwrap_or(0));
@@ -735,7 +740,7 @@ impl ContainerStarter {
 
                     let event_ref = object_ref(pod, None);
                     let reason = "FailedToRetrieveImagePullSecret";
-                    self.deps.events.record(event_ref, "Warning", reason, message);
+                    self.deps.events.record(event_ref, EventType::Warning, reason, message);
                 }
             }
         }
@@ -762,7 +767,7 @@ impl ContainerStarter {
                  invalid reference format{}",
                 crate::images::import::uppercase_error_suffix(name)
             );
-            events.record(event_ref, "Warning", "InspectFailed", message.clone());
+            events.record(event_ref, EventType::Warning, "InspectFailed", message.clone());
             return Err(StartFailure::new("InvalidImageName", message));
         }
 
@@ -790,14 +795,14 @@ impl ContainerStarter {
                     "Container image {name:?} already present on machine and can be accessed by \
                      the pod"
                 );
-                events.record(event_ref, "Normal", "Pulled", message);
+                events.record(event_ref, EventType::Normal, "Pulled", message);
                 self.authorized_images.insert(image.id.clone());
                 return Ok(image);
             }
             (None, "Never") => {
                 let message =
                     format!("Container image {name:?} is not present with pull policy of Never");
-                events.record(event_ref, "Warning", "ErrImageNeverPull", message.clone());
+                events.record(event_ref, EventType::Warning, "ErrImageNeverPull", message.clone());
                 return Err(StartFailure::new("ErrImageNeverPull", message));
             }
             _ => {}
@@ -815,12 +820,17 @@ impl ContainerStarter {
     ) -> Result<Image, StartFailure> {
         let StarterDependencies { runtime, puller, events, .. } = &*self.deps;
 
-        events.record(event_ref.clone(), "Normal", "Pulling", format!("Pulling image {name:?}"));
+        events.record(
+            event_ref.clone(),
+            EventType::Normal,
+            "Pulling",
+            format!("Pulling image {name:?}"),
+        );
         let started = self.deps.clock.monotonic();
         if let Err(error) = puller.pull(runtime, name, credentials).await {
             let error = error.to_string();
             let message = format!("Failed to pull image {name:?}: {error}");
-            events.record(event_ref, "Warning", "Failed", message);
+            events.record(event_ref, EventType::Warning, "Failed", message);
 
             let failures = self.pull_failures.entry(name.to_owned()).or_default();
             let retry_after = INITIAL_PULL_BACKOFF_SECONDS.saturating_mul(1 << (*failures).min(8));
@@ -853,7 +863,7 @@ impl ContainerStarter {
              Image size: {} bytes.",
             image.bytes
         );
-        events.record(event_ref, "Normal", "Pulled", message);
+        events.record(event_ref, EventType::Normal, "Pulled", message);
 
         Ok(image)
     }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::Recorder;
+use client::{EventType, Recorder};
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, ObjectReference, Pod};
 use tokio_util::sync::CancellationToken;
@@ -63,7 +63,7 @@ impl PodWorker {
         self.state.stop_reasons.insert(id.clone(), reason);
         let already_stopping = self.state.stopping.contains_key(&id);
         if !already_stopping {
-            self.record_event(pod, Some(name), "Normal", "Killing", message);
+            self.record_event(pod, Some(name), EventType::Normal, "Killing", message);
         }
 
         let grace = Duration::from_secs(u64::try_from(grace_seconds).unwrap_or(0));
@@ -208,5 +208,5 @@ async fn run_pre_stop_hook(
 
     // Keep the hook's output out of events, because it may contain secrets.
     tracing::info!(container = id, error = message, "preStop hook failed");
-    events.record(event_ref, "Warning", "FailedPreStopHook", "PreStopHook failed");
+    events.record(event_ref, EventType::Warning, "FailedPreStopHook", "PreStopHook failed");
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::Recorder;
+use client::{EventType, Recorder};
 use daemon::Context;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, Probe};
 use parking_lot::Mutex;
@@ -254,7 +254,7 @@ impl ProbeWorker {
                         "{probe_type} probe errored and resulted in unknown state: {error}"
                     );
                     let event_ref = object_ref(&self.pod, Some(name));
-                    self.prober.events.record(event_ref, "Warning", "Unhealthy", message);
+                    self.prober.events.record(event_ref, EventType::Warning, "Unhealthy", message);
                     tokio::time::sleep(period).await;
                     continue;
                 }
@@ -272,7 +272,7 @@ impl ProbeWorker {
             if let Some((reason, message)) = event {
                 self.prober.events.record(
                     object_ref(&self.pod, Some(name)),
-                    "Warning",
+                    EventType::Warning,
                     reason,
                     message,
                 );

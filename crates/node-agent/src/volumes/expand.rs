@@ -7,7 +7,7 @@
 
 use apimachinery::quantity::Quantity;
 use client::plan::object_reference;
-use client::{Client, Patch};
+use client::{Client, EventType, Patch};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition, Pod, Volume,
@@ -100,7 +100,7 @@ async fn patch_pvc_status(
     let patch = json!({"metadata": {"resourceVersion": meta.resource_version}, "status": status});
     let namespace = namespace.unwrap_or_default();
     let name = name.unwrap_or_default();
-    Ok(client.patch(namespace, name, "status", Patch::Merge(patch)).await?)
+    Ok(client.patch_status(namespace, name, Patch::Merge(patch)).await?)
 }
 
 impl VolumeManager {
@@ -160,7 +160,12 @@ impl VolumeManager {
                     format!("MountVolume.NodeExpandVolume succeeded for volume {name:?} {node}");
 
                 for object_ref in [object_reference(pod), object_reference(&pvc)] {
-                    self.record_event(object_ref, "Normal", "FileSystemResizeSuccessful", &message);
+                    self.record_event(
+                        object_ref,
+                        EventType::Normal,
+                        "FileSystemResizeSuccessful",
+                        &message,
+                    );
                 }
 
                 if action == ExpansionAction::ExpandAndUpdatePvc {
@@ -190,7 +195,12 @@ impl VolumeManager {
         let error = VolumeError::Expand(status.clone());
         let message =
             format!("NodeExpandVolume.NodeExpandVolume failed for volume {name:?} : {error}");
-        self.record_event(object_reference(pod), "Warning", "VolumeResizeFailed", &message);
+        self.record_event(
+            object_reference(pod),
+            EventType::Warning,
+            "VolumeResizeFailed",
+            &message,
+        );
 
         let is_transient = matches!(
             status.code(),

@@ -137,7 +137,7 @@ impl LocalPathVolume {
         }
 
         let patch = Patch::Merge(json!({"metadata": {"annotations": {CREATE_ANNOTATION: null}}}));
-        match client.patch::<PersistentVolume>("", &self.name, "", patch).await {
+        match client.patch::<PersistentVolume>("", &self.name, patch).await {
             // The annotation is gone already, or the API server has not been upgraded yet.
             Err(error) if error.is_forbidden() => Ok(()),
             result => result.map(drop),

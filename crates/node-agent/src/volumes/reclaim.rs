@@ -132,7 +132,7 @@ async fn reclaim(
     }});
     let name = volume.metadata.name.as_deref().unwrap_or_default();
 
-    match client.patch::<PersistentVolume>("", name, "", Patch::Merge(patch)).await {
+    match client.patch::<PersistentVolume>("", name, Patch::Merge(patch)).await {
         Err(error) if !error.is_not_found() => Err(error.into()),
         _ => Ok(()),
     }

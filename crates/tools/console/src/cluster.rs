@@ -113,7 +113,7 @@ async fn review(client: &Client, group: &str, kind: &str, mut body: Value) -> Va
 
     let resource =
         Kind { group: group.into(), version: "v1".into(), resource: kind.to_lowercase() + "s" };
-    let reply = client.create_raw(&resource, "", "", "", body.to_string().into()).await.ok();
+    let reply = client.create_raw(&resource, "", body.to_string().into()).await.ok();
     let reply: Option<Value> = reply.and_then(|reply| serde_json::from_slice(&reply.json).ok());
     reply.unwrap_or_default()["status"].clone()
 }

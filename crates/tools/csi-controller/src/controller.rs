@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use anyhow::{Context as _, ensure};
 use client::client::{DeleteOptions, Object};
 use client::plan::object_reference;
-use client::{Key, Patch};
+use client::{EventType, Key, Patch};
 use k8s_openapi::api::core::v1::{
     Node, PersistentVolume, PersistentVolumeClaim, Secret, SecretReference,
 };
@@ -93,7 +93,7 @@ impl CsiController {
                 if let Err(error) = &result {
                     let text: String = format!("{error:#}").chars().take(ERROR_CHARS_MAX).collect();
                     let patch_body = json!({"status": {field: {"message": text}}});
-                    self.patch(&attachment, "status", patch_body).await?;
+                    self.patch_status(&attachment, patch_body).await?;
                 }
 
                 result
@@ -119,7 +119,7 @@ impl CsiController {
             if code == Some(Code::ResourceExhausted) {
                 // Let the scheduler select another node.
                 let patch_body = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
-                self.patch(claim, "", patch_body).await?;
+                self.patch(claim, patch_body).await?;
             }
 
             if needs_volume || may_have_succeeded(&error) {
@@ -167,7 +167,12 @@ impl CsiController {
         self.client.create(&volume).await?;
 
         let text = format!("Successfully provisioned volume {}", convert::volume_name(claim));
-        self.events.record(object_reference(claim), "Normal", "ProvisioningSucceeded", text);
+        self.events.record(
+            object_reference(claim),
+            EventType::Normal,
+            "ProvisioningSucceeded",
+            text,
+        );
         Ok(())
     }
 
@@ -229,7 +234,7 @@ impl CsiController {
 
         let size =
             json!({"capacity": {"storage": convert::format_bytes(expanded.capacity_bytes)?}});
-        self.patch(&volume, "", json!({"spec": size})).await?;
+        self.patch(&volume, json!({"spec": size})).await?;
 
         if expanded.node_expansion_required {
             let state = ResizeState {
@@ -243,7 +248,12 @@ impl CsiController {
 
         self.patch_resize_status(claim, size, None).await?;
         let text = "Resize volume succeeded".to_owned();
-        self.events.record(object_reference(claim), "Normal", "VolumeResizeSuccessful", text);
+        self.events.record(
+            object_reference(claim),
+            EventType::Normal,
+            "VolumeResizeSuccessful",
+            text,
+        );
         Ok(())
     }
 
@@ -272,7 +282,7 @@ impl CsiController {
         status["conditions"] = json!(RESIZE_CONDITIONS.map(condition));
         status["allocatedResourceStatuses"] =
             json!({"storage": state.map(|state| state.resource_status)});
-        self.patch(claim, "status", json!({"status": status})).await
+        self.patch_status(claim, json!({"status": status})).await
     }
 
     /// Deletes the backing volume of a released PersistentVolume with the `Delete` policy, and
@@ -336,13 +346,13 @@ impl CsiController {
             self.add_finalizer(&volume, &finalizer).await?;
 
             let metadata = json!({"finalizers": [finalizer], "annotations": {NODE_ID_ANNOTATION: request.node_id}});
-            self.patch(attachment, "", json!({"metadata": metadata})).await?;
+            self.patch(attachment, json!({"metadata": metadata})).await?;
 
             let reply = self.controller().controller_publish_volume(with_timeout(request)).await?;
             status["attachmentMetadata"] = json!(reply.into_inner().publish_context);
         }
 
-        self.patch(attachment, "status", json!({"status": status})).await
+        self.patch_status(attachment, json!({"status": status})).await
     }
 
     /// Calls `ControllerUnpublishVolume`, if the volume was published, and removes the attachment's
@@ -410,7 +420,7 @@ impl CsiController {
         if has_finalizer(object, finalizer) {
             return Ok(());
         }
-        self.patch(object, "", json!({"metadata": {"finalizers": [finalizer]}})).await
+        self.patch(object, json!({"metadata": {"finalizers": [finalizer]}})).await
     }
 
     /// Removes a finalizer if `object` had it when it was read. Adding a finalizer triggers another
@@ -420,26 +430,39 @@ impl CsiController {
             return Ok(());
         }
         let patch_body = json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [finalizer]}});
-        self.patch(object, "", patch_body).await
+        self.patch(object, patch_body).await
     }
 
     /// Patches the object with a UID precondition.
-    async fn patch<T: Object>(
-        &self,
-        object: &T,
-        subresource: &str,
-        mut patch_body: Value,
-    ) -> anyhow::Result<()> {
-        patch_body["metadata"]["uid"] = json!(object.metadata().uid);
+    async fn patch<T: Object>(&self, object: &T, patch_body: Value) -> anyhow::Result<()> {
         let key = Key::from_meta(object.metadata());
-        let patch = Patch::Strategic(patch_body);
-        self.client.patch::<T>(&key.namespace, &key.name, subresource, patch).await?;
+        let patch = with_uid_precondition(object, patch_body);
+        self.client.patch::<T>(&key.namespace, &key.name, patch).await?;
+        Ok(())
+    }
+
+    /// Patches the object's status with a UID precondition.
+    async fn patch_status<T: Object>(&self, object: &T, patch_body: Value) -> anyhow::Result<()> {
+        let key = Key::from_meta(object.metadata());
+        let patch = with_uid_precondition(object, patch_body);
+        self.client.patch_status::<T>(&key.namespace, &key.name, patch).await?;
         Ok(())
     }
 
     fn warn<T: Object>(&self, object: &T, reason: &str, error: &anyhow::Error) {
-        self.events.record(object_reference(object), "Warning", reason, format!("{error:#}"));
+        self.events.record(
+            object_reference(object),
+            EventType::Warning,
+            reason,
+            format!("{error:#}"),
+        );
     }
+}
+
+/// Builds a strategic merge patch that fails if `object` has been recreated.
+fn with_uid_precondition<T: Object>(object: &T, mut patch_body: Value) -> Patch {
+    patch_body["metadata"]["uid"] = json!(object.metadata().uid);
+    Patch::Strategic(patch_body)
 }
 
 /// Returns the name of the claim's volume, or an empty string.

@@ -119,7 +119,7 @@ async fn apply_object(
     };
 
     let patch = Patch::Apply { body: object.into(), force: true };
-    let applied = client.patch_raw(&resource, &Key::new(namespace, name), "", patch).await?;
+    let applied = client.patch_raw(&resource, &Key::new(namespace, name), patch).await?;
     for warning in applied.warnings {
         eprintln!("Warning: {warning}");
     }

@@ -323,7 +323,7 @@ impl NodeSimulator {
             let now = MicroTime(self.ctx.clock.now());
             let patch = Patch::Merge(json!({"spec": {"renewTime": now}}));
             let name = self.name(index);
-            let result = self.client(index).patch::<Lease>(LEASE_NAMESPACE, &name, "", patch).await;
+            let result = self.client(index).patch::<Lease>(LEASE_NAMESPACE, &name, patch).await;
             self.record_result(&self.counters.renewed, 1, result.map(drop));
         });
 
@@ -355,7 +355,7 @@ impl NodeSimulator {
         let status = self.node(index, self.ctx.clock.now()).status.unwrap_or_default();
         let patch = Patch::Strategic(json!({"status": {"conditions": status.conditions}}));
 
-        let result = self.client(index).patch::<Node>("", &self.name(index), "status", patch).await;
+        let result = self.client(index).patch_status::<Node>("", &self.name(index), patch).await;
         self.record_result(&self.counters.statuses_written, 1, result.map(drop));
     }
 

@@ -27,8 +27,7 @@ pub(crate) async fn run(client: &Client, is_simulated: impl Fn(&str) -> bool, ct
 
         if volume.is_some_and(|volume| awaited_node(&volume).is_some_and(&is_simulated)) {
             let patch = json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [FINALIZER]}});
-            match client.patch::<PersistentVolume>("", &key.name, "", Patch::Strategic(patch)).await
-            {
+            match client.patch::<PersistentVolume>("", &key.name, Patch::Strategic(patch)).await {
                 Err(error) if !error.is_not_found() => queue.retry(&key),
                 _ => queue.forget(&key),
             }

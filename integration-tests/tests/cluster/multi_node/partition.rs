@@ -24,7 +24,6 @@ pub(super) async fn worker_recovers_from_partition() -> anyhow::Result<()> {
         watcher.client.patch::<Node>(
             "",
             "n1",
-            "",
             Patch::Merge(json!({"spec": {"unschedulable": unschedulable}})),
         )
     };

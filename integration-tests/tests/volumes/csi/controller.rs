@@ -7,7 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use client::client::{DeleteOptions, Scope};
-use client::{Key, Patch};
+use client::{Key, Patch, Subresource};
 use integration_tests::processes::repo_path;
 use integration_tests::{Cluster, ClusterWatcher, binary_path};
 use k8s_openapi::api::core::v1::{
@@ -161,7 +161,8 @@ async fn sidecar(
 
     let req = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
     let account = Key::new("csi", "csi-controller");
-    let reply = watcher.client.post::<ServiceAccount, _, Value>(&account, "token", &req).await?;
+    let reply =
+        watcher.client.post::<ServiceAccount, _, Value>(&account, Subresource::Token, &req).await?;
     fs::write(dir.join("token"), reply["status"]["token"].as_str().context("no token")?)?;
     fs::write(dir.join("namespace"), "csi")?;
     fs::copy(cluster.dir().join("pki/ca.crt"), dir.join("ca.crt"))?;
@@ -209,7 +210,7 @@ async fn check_expansion(
         ("3Gi", "capacity", "3Gi"),
     ] {
         let resize = Patch::Merge(json!({"spec": {"resources": {"requests": {"storage": size}}}}));
-        watcher.client.patch::<PersistentVolumeClaim>("default", "made", "", resize).await?;
+        watcher.client.patch::<PersistentVolumeClaim>("default", "made", resize).await?;
         eventually_within(WAIT_TIMEOUT, expected, async || {
             let claim = watcher.client.get::<PersistentVolumeClaim>("default", "made").await?;
             let status = json!(claim.status);
@@ -242,7 +243,7 @@ pub(super) async fn check_provisioning(
     })
     .await?;
     let opt_in = json!({"metadata": {"annotations": {"ironclad.io/csi-controller": "true"}}});
-    watcher.client.patch::<CSIDriver>("", DRIVER, "", Patch::Merge(opt_in)).await?;
+    watcher.client.patch::<CSIDriver>("", DRIVER, Patch::Merge(opt_in)).await?;
     let _running = command.stderr(std::process::Stdio::inherit()).spawn()?;
     let login = json!({"name": "login", "namespace": "csi"});
     watcher.create::<Secret>(json!({"metadata": login, "stringData": {"key": "a secret"}})).await?;

@@ -1,7 +1,7 @@
 //! Legacy Deployment rollback through the `deprecated.deployment.rollback.to` annotation. Revision
 //! 0 means the previous revision.
 
-use client::{Action, Plan};
+use client::{Action, EventType, Plan};
 use k8s_openapi::api::apps::v1::Deployment;
 use serde_json::json;
 
@@ -36,11 +36,11 @@ pub(super) fn plan(state: &DeploymentState) -> Option<Plan> {
     let (event_type, reason, message) = match (target_revision, set) {
         (None, _) => {
             let message = "Unable to find last revision.".to_owned();
-            ("Warning", "DeploymentRollbackRevisionNotFound", message)
+            (EventType::Warning, "DeploymentRollbackRevisionNotFound", message)
         }
         (_, None) => {
             let message = "Unable to find the revision to rollback to.".to_owned();
-            ("Warning", "DeploymentRollbackRevisionNotFound", message)
+            (EventType::Warning, "DeploymentRollbackRevisionNotFound", message)
         }
         (Some(target_revision), Some(set)) => {
             let template = without_hash_label(set.spec.as_ref().and_then(|s| s.template.as_ref()));
@@ -48,13 +48,13 @@ pub(super) fn plan(state: &DeploymentState) -> Option<Plan> {
                 let message = format!(
                     "The rollback revision contains the same template as current deployment {name:?}"
                 );
-                ("Warning", "DeploymentRollbackTemplateUnchanged", message)
+                (EventType::Warning, "DeploymentRollbackTemplateUnchanged", message)
             } else {
                 patch["spec"]["template"] = json!(template);
                 patch["spec"]["template"]["$patch"] = json!("replace");
                 let message =
                     format!("Rolled back deployment {name:?} to revision {target_revision}");
-                ("Normal", "DeploymentRollback", message)
+                (EventType::Normal, "DeploymentRollback", message)
             }
         }
     };

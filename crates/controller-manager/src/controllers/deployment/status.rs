@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use client::plan::Op;
-use client::{Action, Error, Plan};
+use client::{Action, Error, EventType, Plan};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, ReplicaSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -54,8 +54,12 @@ pub(super) fn report_create_failure(
     let mut conditions = Conditions::new(deployment, now);
     conditions.set(PROGRESSING, "False", REPLICA_SET_CREATE_ERROR, message.clone());
 
-    let plan =
-        Plan::new().push(Action::event(deployment, "Warning", REPLICA_SET_CREATE_ERROR, message));
+    let plan = Plan::new().push(Action::event(
+        deployment,
+        EventType::Warning,
+        REPLICA_SET_CREATE_ERROR,
+        message,
+    ));
     ReplicaCounts::new(state).write(plan, state, conditions)
 }
 

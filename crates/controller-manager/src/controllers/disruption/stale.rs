@@ -58,7 +58,7 @@ impl Controller for StalePodDisruptionController {
             "lastTransitionTime": transition_time,
             "observedGeneration": pod.metadata.generation,
         }]}});
-        Plan::new().push(Action::patch(&**pod, "status", Patch::Strategic(patch)))
+        Plan::new().push(Action::patch_status(&**pod, Patch::Strategic(patch)))
     }
 }
 

@@ -63,7 +63,7 @@ impl JobSync<'_> {
 
         let text = (!failures.is_empty()).then(|| json!(failures).to_string());
         let patch = json!({"metadata": {"annotations": {RECENT_FAILURES_ANNOTATION: text}}});
-        Some(Action::patch(self.job, "status", Patch::Merge(patch)))
+        Some(Action::patch_status(self.job, Patch::Merge(patch)))
     }
 
     fn recorded_failures(&self) -> RecentFailures {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use auth::token::{INVALID_SINCE, LAST_USED};
 use client::client::{DeleteOptions, Scope};
-use client::{Cache, Client, InformerSpec, Key, Patch};
+use client::{Cache, Client, InformerSpec, Key, Patch, Subresource};
 use daemon::Context;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
@@ -182,10 +182,7 @@ async fn sync_secret(
         }
         (TokenAction::Invalidate, _) => {
             let patch = invalidate_patch(secret, now);
-            client
-                .patch::<Secret>(&key.namespace, &key.name, "", Patch::Merge(patch))
-                .await
-                .map(drop)
+            client.patch::<Secret>(&key.namespace, &key.name, Patch::Merge(patch)).await.map(drop)
         }
         (TokenAction::Purge, _) => delete(client, secret, &key).await,
         (TokenAction::Populate, Some(account)) => {
@@ -230,11 +227,11 @@ async fn populate(
 
     let account_key = Key::from_meta(&account.metadata);
     let response: TokenRequest =
-        client.post::<ServiceAccount, _, _>(&account_key, "token", &request).await?;
+        client.post::<ServiceAccount, _, _>(&account_key, Subresource::Token, &request).await?;
     let token = response.status.and_then(|status| status.token).unwrap_or_default();
     let patch = populate_patch(secret, account, root_ca, &token);
 
-    client.patch::<Secret>(&key.namespace, &key.name, "", Patch::Merge(patch)).await.map(drop)
+    client.patch::<Secret>(&key.namespace, &key.name, Patch::Merge(patch)).await.map(drop)
 }
 
 /// Returns the patch for `TokenAction::Populate`.

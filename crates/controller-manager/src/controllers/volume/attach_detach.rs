@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::informer::Delta;
-use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     AttachedVolume, CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod,
@@ -206,7 +206,7 @@ impl Controller for AttachDetachController {
                         .map(|to_attach| {
                             (
                                 to_attach,
-                                "Normal",
+                                EventType::Normal,
                                 "SuccessfulAttachVolume",
                                 "Attach succeeded",
                                 String::new(),
@@ -218,7 +218,7 @@ impl Controller for AttachDetachController {
             } else if let Some(error) = status.and_then(|s| s.attach_error.as_ref()) {
                 let detail = format!(": {}", error.message.as_deref().unwrap_or_default());
                 events.extend(to_attach.map(|to_attach| {
-                    (to_attach, "Warning", "FailedAttachVolume", "Attach failed", detail)
+                    (to_attach, EventType::Warning, "FailedAttachVolume", "Attach failed", detail)
                 }));
             }
         }
@@ -262,7 +262,7 @@ impl AttachDetachState {
                 );
 
                 plan = plan.push_each(&to_attach.pods, |pod| {
-                    Action::event(&**pod, "Warning", "FailedAttachVolume", message.clone())
+                    Action::event(&**pod, EventType::Warning, "FailedAttachVolume", message.clone())
                 });
                 continue;
             }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use client::plan::controller_ref;
-use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
@@ -68,7 +68,7 @@ impl Controller for EphemeralVolumeController {
                     );
 
                     let reason = "EphemeralVolumeCreationFailed";
-                    plan = plan.push(Action::event(pod, "Warning", reason, message));
+                    plan = plan.push(Action::event(pod, EventType::Warning, reason, message));
                 }
                 Some(_) => {}
                 None => {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use apimachinery::quantity::Quantity;
-use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use serde_json::json;
@@ -56,7 +56,12 @@ impl Controller for ExpandController {
             .is_none_or(|provisioner| provisioner != PROVISIONER)
         {
             let text = "waiting for an external controller to expand this PVC";
-            return Plan::new().push(Action::event(&**claim, "Normal", "ExternalExpanding", text));
+            return Plan::new().push(Action::event(
+                &**claim,
+                EventType::Normal,
+                "ExternalExpanding",
+                text,
+            ));
         }
 
         let volume_capacity =

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Action, Cache, Client, Controller, Key, Plan, Trigger};
+use client::{Action, Cache, Client, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -229,12 +229,22 @@ impl Controller for PersistentVolumeBinder {
                 "{PROVISIONER} cannot fill a volume from the claim's data source. Use a \
                  StorageClass whose CSI driver can, or a claim without dataSource and dataSourceRef"
             );
-            return pending(claim).push(event(claim, "Warning", "ProvisioningFailed", &message));
+            return pending(claim).push(event(
+                claim,
+                EventType::Warning,
+                "ProvisioningFailed",
+                &message,
+            ));
         }
 
         if delays_binding && selected_node.is_none() {
             let message = "waiting for first consumer to be created before binding";
-            return pending(claim).push(event(claim, "Normal", "WaitForFirstConsumer", message));
+            return pending(claim).push(event(
+                claim,
+                EventType::Normal,
+                "WaitForFirstConsumer",
+                message,
+            ));
         }
 
         provision(state, selected_node)
@@ -249,7 +259,7 @@ fn unbound_claims(cache: &Cache) -> Vec<Key> {
 
 fn event(
     claim: &PersistentVolumeClaim,
-    event_type: &'static str,
+    event_type: EventType,
     reason: &str,
     message: &str,
 ) -> Action {
@@ -271,7 +281,7 @@ fn sync_bound_claim(state: &ClaimBindingState) -> Plan {
     let claim = &*state.claim;
     let lost = |reason: &str, message: &str| {
         let lost = set_claim_phase(claim, "Lost");
-        let claim_event = lost.as_ref().map(|_| event(claim, "Warning", reason, message));
+        let claim_event = lost.as_ref().map(|_| event(claim, EventType::Warning, reason, message));
         Plan::new().push_optional(lost).push_optional(claim_event).require_fresh_cache()
     };
 
@@ -302,14 +312,14 @@ fn bind_named(claim: &PersistentVolumeClaim, volume: &Arc<PersistentVolume>) -> 
                 "volume {:?} already bound to a different claim.",
                 claim_spec.volume_name.clone().unwrap_or_default()
             );
-            pending(claim).push(event(claim, "Warning", "FailedBinding", &message))
+            pending(claim).push(event(claim, EventType::Warning, "FailedBinding", &message))
         }
         Some(_) => bind(claim, volume, ChosenBy::Claim),
         None => match mismatch_reason(volume_spec, claim_spec) {
             Some(cause) => {
                 let name = claim_spec.volume_name.clone().unwrap_or_default();
                 let message = format!("Cannot bind to requested volume {name:?}: {cause}");
-                pending(claim).push(event(claim, "Warning", "VolumeMismatch", &message))
+                pending(claim).push(event(claim, EventType::Warning, "VolumeMismatch", &message))
             }
             None => bind(claim, volume, ChosenBy::Claim),
         },
@@ -395,18 +405,23 @@ fn provision(state: &ClaimBindingState, selected_node: Option<&str>) -> Plan {
     let spec = claim.spec.clone().unwrap_or_default();
     let Some(name) = spec.storage_class_name.clone().filter(|name| !name.is_empty()) else {
         let message = "no persistent volumes available for this claim and no storage class is set";
-        return pending(claim).push(event(claim, "Normal", "FailedBinding", message));
+        return pending(claim).push(event(claim, EventType::Normal, "FailedBinding", message));
     };
 
     let Some(class) = &state.class else {
         let message = format!("storageclass.storage.k8s.io {name:?} not found");
-        return pending(claim).push(event(claim, "Warning", "ProvisioningFailed", &message));
+        return pending(claim).push(event(
+            claim,
+            EventType::Warning,
+            "ProvisioningFailed",
+            &message,
+        ));
     };
 
     match (class.provisioner.as_str(), selected_node) {
         (NO_PROVISIONER, _) => {
             let message = "no persistent volumes available for this claim, and its storage class provisions none";
-            pending(claim).push(event(claim, "Normal", "FailedBinding", message))
+            pending(claim).push(event(claim, EventType::Normal, "FailedBinding", message))
         }
         (PROVISIONER, Some(node)) => {
             pending(claim).push(Action::create(&local_path_volume(state, class, node)))
@@ -416,7 +431,7 @@ fn provision(state: &ClaimBindingState, selected_node: Option<&str>) -> Plan {
                 "storage class {name:?}: volumes of {PROVISIONER} are on a node, so that \
                  volumeBindingMode must be WaitForFirstConsumer"
             );
-            pending(claim).push(event(claim, "Warning", "ProvisioningFailed", &message))
+            pending(claim).push(event(claim, EventType::Warning, "ProvisioningFailed", &message))
         }
         (external, _) => {
             let current = claim.metadata.annotations.clone().unwrap_or_default();
@@ -426,7 +441,7 @@ fn provision(state: &ClaimBindingState, selected_node: Option<&str>) -> Plan {
                  and correctly registered."
             );
 
-            let claim_event = event(claim, "Normal", "ExternalProvisioning", &message);
+            let claim_event = event(claim, EventType::Normal, "ExternalProvisioning", &message);
             let plan = pending(claim);
             if annotation(&current, STORAGE_PROVISIONER) == Some(external) {
                 return plan.push(claim_event);
@@ -593,7 +608,8 @@ fn reclaim_volume(volume: &PersistentVolume) -> Plan {
             let message = format!(
                 "error getting {plugin} volume plugin for volume {name:?}: no volume plugin matched"
             );
-            let warning = Action::event(volume, "Warning", "VolumeFailedDelete", message.clone());
+            let warning =
+                Action::event(volume, EventType::Warning, "VolumeFailedDelete", message.clone());
 
             set_phase(volume, "Failed", &message).push(warning)
         }

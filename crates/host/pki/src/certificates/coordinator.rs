@@ -19,14 +19,14 @@ use serde_json::json;
 
 use super::dependents;
 use crate::control_plane_keys::{KEYS_NAMESPACE, KEYS_PREFIX};
-use host::data_dir::DataDir;
 use crate::key_rotation::{
     Keys, NAMESPACE, RECORD, Record, Rotation, Step, applied_serial, host_name, read_pki_file,
 };
-use host::settings::{Overrides, Settings};
 use host::apiserver_endpoints;
-use host::connection;
 use host::commands;
+use host::connection;
+use host::data_dir::DataDir;
+use host::settings::{Overrides, Settings};
 use membership::identity;
 use membership::members;
 
@@ -397,7 +397,7 @@ impl Coordinator<'_> {
         let sealed = record.rotation.seal(&read_pki_file(&self.data_dir.pki(), "ca.key")?)?;
         record.config_map.data.get_or_insert_default().extend(sealed);
 
-        client.update(&record.config_map, "").await?;
+        client.update(&record.config_map).await?;
         Ok(Progress::Advanced)
     }
 

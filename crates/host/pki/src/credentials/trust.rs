@@ -15,9 +15,9 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use serde_json::json;
 
 use super::NodeCredentials;
+use host::address::parse_server;
 use host::data_dir::join_config::JoinConfig;
 use host::data_dir::{DataDir, write_if_changed};
-use host::address::parse_server;
 use host::kubeconfig::{self, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
 
 /// The Node annotation that identifies the CA bundle that the node runs with. It is set only when
@@ -49,7 +49,7 @@ pub(crate) async fn report_bundle(
     bundle: &str,
 ) -> Result<(), client::Error> {
     let patch = json!({"metadata": {"annotations": {BUNDLE_ANNOTATION: bundle_id(bundle)}}});
-    client.patch::<Node>("", node, "", Patch::Merge(patch)).await.map(drop)
+    client.patch::<Node>("", node, Patch::Merge(patch)).await.map(drop)
 }
 
 /// Returns the bundle in `cluster-info` if it differs from `trusted`, and one of the API servers at

@@ -168,7 +168,7 @@ impl CsiDriverRegistry {
 
         if !labels.is_empty() {
             let patch = json!({"metadata": {"labels": labels}});
-            client.patch::<Node>("", node, "", Patch::Merge(patch)).await?;
+            client.patch::<Node>("", node, Patch::Merge(patch)).await?;
         }
 
         let drivers: Vec<Value> =
@@ -176,7 +176,7 @@ impl CsiDriverRegistry {
         let spec = json!({"drivers": drivers});
         let patch = Patch::Merge(json!({"spec": spec}));
 
-        match client.patch::<CSINode>("", node, "", patch).await {
+        match client.patch::<CSINode>("", node, patch).await {
             Err(error) if error.is_not_found() => {}
             other => return other.map(drop),
         }

@@ -260,7 +260,7 @@ async fn apply_one(session: &Session, object: &Value, force: bool) -> anyhow::Re
     }
 
     let body = serde_json::Value::from(&object);
-    let applied = session.client.patch_raw(&kind, &key, "", Patch::Apply { body, force }).await?;
+    let applied = session.client.patch_raw(&kind, &key, Patch::Apply { body, force }).await?;
     for warning in &applied.warnings {
         eprintln!("Warning: {warning}");
     }
@@ -293,7 +293,7 @@ async fn take_over_manifest_fields(
 
         let metadata =
             json!({"managedFields": entries, "resourceVersion": live.revision.to_string()});
-        match client.patch_raw(kind, key, "", Patch::Merge(json!({"metadata": metadata}))).await {
+        match client.patch_raw(kind, key, Patch::Merge(json!({"metadata": metadata}))).await {
             Err(error) if error.is_conflict() => {
                 live = client.get_raw(kind, &key.namespace, &key.name).await?
             }
