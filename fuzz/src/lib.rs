@@ -206,7 +206,7 @@ pub fn apply(data: &[u8]) {
     // The API server prunes and type-checks objects before it applies them.
     let known = |value| Some(apimachinery::codec::normalize(value, &resource.schema).ok()?.value);
     let Some((mut live, config)) = known(live).zip(known(config)) else { return };
-    let writer = api::managedfields::FieldManager { manager: "fuzz", subresource: "", now: NOW };
+    let writer = api::managedfields::FieldManager { manager: "fuzz", subresource: None, now: NOW };
     let applied = |live: &Value, force| {
         api::managedfields::apply(Some(live), &config, resource, writer, force)
     };

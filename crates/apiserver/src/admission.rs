@@ -101,7 +101,7 @@ impl AdmissionAttributes<'_> {
 
     /// Returns whether the request targets the given resource, not a subresource.
     fn is_resource(&self, group: &str, plural: &str) -> bool {
-        self.request.subresource.is_empty()
+        self.request.subresource.is_none()
             && self.resource.group == group
             && self.resource.plural == plural
     }

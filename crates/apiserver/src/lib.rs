@@ -2,15 +2,15 @@
 //!
 //! Every request passes through `endpoints::filters`, which apply `authentication` and
 //! `authorization`. The REST and gRPC front ends in `endpoints` then produce a `Request`, and the
-//! `registry` executes its verb generically for every resource, with a few per-resource strategies
-//! in `registry::resources`. `admission` may mutate or reject writes. `storage` talks to the store
+//! `registry` executes its verb generically for every resource, calling the hooks of the
+//! resource's strategy. `admission` may mutate or reject writes. `storage` talks to the store
 //! through the etcd v3 API and keeps the watch cache. `egress` calls node agents and webhooks.
 //! `controllers` create and maintain the objects that every cluster needs.
 //!
 //! `run` serves on a socket. `open` builds the server without one, for a single-process cluster.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,9 +49,10 @@ mod storage;
 
 pub use admission::plugins::node_restriction::node_may_set_label;
 pub use config::{
-    AdmissionConfig, AuditConfig, AuditLogConfig, AuditLogMode, AuditWebhookConfig,
-    AuthenticationConfig, AuthorizationConfig, Config, EncryptionConfig, FlowControlConfig,
-    RequestHeaderConfig, StoreConfig, TokenConfig, TokenWebhookConfig,
+    AdmissionConfig, AdvertiseAddress, AuditConfig, AuditLogConfig, AuditLogMode,
+    AuditWebhookConfig, AuthenticationConfig, AuthorizationConfig, Config, EncryptionConfig,
+    FlowControlConfig, PortRange, RequestHeaderConfig, StoreConfig, TokenConfig,
+    TokenReviewVersion, TokenWebhookConfig,
 };
 pub use egress::node_client::LocalAgents;
 pub use storage::codec::{DecodeFailure, StoredObject, UndecodableValue, decode_stored_object};
@@ -89,16 +90,25 @@ use storage::etcd::Etcd;
 
 impl daemon::Config for Config {
     fn validate(&mut self) -> anyhow::Result<()> {
-        ServiceNetwork::parse(&self.service_cidr, &self.node_ports)?;
+        ServiceNetwork::new(&self.service_cidr, self.node_ports)?;
+        Ok(self.admission.validate()?)
+    }
 
-        anyhow::ensure!(
-            self.listen.parse::<SocketAddr>().is_ok(),
-            "listen: {:?} is not an address and port such as 0.0.0.0:6443",
-            self.listen
-        );
-        self.admission.validate()?;
+    fn check_files(&self) -> anyhow::Result<()> {
+        self.tls.check("tls")?;
+        self.node.check("node")?;
+        self.store.tls.check("store.tls")?;
 
-        Ok(())
+        if let Some(key) = &self.tokens.key {
+            load_signer(key, &self.tokens.issuer)?;
+        }
+        load_static_tokens(&self.tokens)?;
+        ExternalAuthenticators::check_files(self, &read_client_ca(self)?)?;
+        Authorizer::check_files(&self.authorization)?;
+
+        Plugins::load(&self.admission, &daemon::Clock::system())?;
+        Encryption::check_files(&self.encryption)?;
+        Auditor::check_files(&self.audit)
     }
 }
 
@@ -125,8 +135,8 @@ impl std::fmt::Debug for Server {
 /// Fails if the configuration is invalid or the store rejects the bootstrap objects.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let tls = config.store.tls.client()?;
-    let store = daemon::net::channel::connect(&config.store.endpoints, tls.as_ref())?;
-    let listener = daemon::net::server::bind(&config.listen, Transport::Tls).await?;
+    let store = config.store.endpoints.connect(tls.as_ref()).context("store.endpoints")?;
+    let listener = daemon::net::server::bind(config.listen, Transport::Tls).await?;
     ctx.tasks.spawn_blocking(daemon::net::tls::seed_rng);
 
     let server = open(&config, store, &LocalAgents::default(), &ctx).await?;
@@ -172,7 +182,7 @@ async fn build_server(
     let aggregator = Arc::new(Aggregator::new(cache.clone(), ctx.clock.clone()));
     let metrics = Metrics::new(&ctx.metrics);
     for files in [&config.tls, &config.node, &config.store.tls] {
-        daemon::metrics::track_certificates(&ctx.metrics, [&files.ca, &files.cert]);
+        daemon::metrics::track_certificates(&ctx.metrics, files.certificates());
     }
 
     let registry = Arc::new(Registry::new(
@@ -182,13 +192,13 @@ async fn build_server(
         admission_plugins,
         nodes.clone(),
         registry::RegistryOptions {
-            service_network: ServiceNetwork::parse(&config.service_cidr, &config.node_ports)?,
+            service_network: ServiceNetwork::new(&config.service_cidr, config.node_ports)?,
             event_ttl: Duration::from_secs(config.store.event_ttl_s.into()),
         },
         ctx.clock.clone(),
     ));
 
-    let advertised = advertise_address(config)?;
+    let advertised = config.advertised_address();
     bootstrap::ensure_bootstrap_objects(&registry, advertised, ctx)
         .await
         .context("failed to create the bootstrap objects")?;
@@ -315,16 +325,13 @@ fn load_authenticator(
     cache: Arc<WatchCache>,
     ctx: &Context,
 ) -> anyhow::Result<Authenticator> {
-    let TokenConfig { key, issuer, file } = &config.tokens;
-    let pem = std::fs::read_to_string(key).with_context(|| format!("tokens.key: read {key:?}"))?;
-    let signer = Arc::new(TokenSigner::load(&pem, issuer)?);
-
-    let mut static_tokens = BTreeMap::new();
-    if !file.is_empty() {
-        let text =
-            std::fs::read_to_string(file).with_context(|| format!("tokens.file: read {file:?}"))?;
-        static_tokens = parse_static_tokens(&text)?;
-    }
+    let issuer = &config.tokens.issuer;
+    let key =
+        config.tokens.key.as_deref().context(
+            "tokens.key is required: set it to the key that signs service account tokens",
+        )?;
+    let signer = Arc::new(load_signer(key, issuer)?);
+    let static_tokens = load_static_tokens(&config.tokens)?;
 
     let external = ExternalAuthenticators::load(config, &read_client_ca(config)?, ctx)
         .map_err(|error| daemon::PermanentError(format!("{error:#}")))?;
@@ -340,26 +347,24 @@ fn load_authenticator(
     })
 }
 
-/// Reads the client CA bundle as PEM. Returns an empty string if none is configured.
-fn read_client_ca(config: &Config) -> anyhow::Result<String> {
-    match config.tls.ca.as_str() {
-        "" => Ok(String::new()),
-        file => std::fs::read_to_string(file).with_context(|| format!("tls.ca: read {file:?}")),
-    }
+fn load_signer(key: &Path, issuer: &str) -> anyhow::Result<TokenSigner> {
+    let pem = read_file("tokens.key", key)?;
+    TokenSigner::load(&pem, issuer).with_context(|| format!("tokens.key: {}", key.display()))
 }
 
-/// Returns the address that is published for the `kubernetes` Service.
-fn advertise_address(config: &Config) -> anyhow::Result<SocketAddr> {
-    let listen: SocketAddr = config.listen.parse().context("listen")?;
-    if config.advertise.is_empty() {
-        return Ok(listen);
-    }
-    if let Ok(address) = config.advertise.parse::<SocketAddr>() {
-        return Ok(address);
-    }
+fn load_static_tokens(config: &TokenConfig) -> anyhow::Result<BTreeMap<String, auth::User>> {
+    let Some(file) = &config.file else { return Ok(BTreeMap::new()) };
+    let text = read_file("tokens.file", file)?;
+    parse_static_tokens(&text).with_context(|| format!("tokens.file: {}", file.display()))
+}
 
-    let ip = config.advertise.parse().context("advertise: not a valid IP address")?;
-    Ok(SocketAddr::new(ip, listen.port()))
+/// Reads the client CA bundle as PEM. Returns an empty string if none is configured.
+fn read_client_ca(config: &Config) -> anyhow::Result<String> {
+    config.tls.ca.as_deref().map_or(Ok(String::new()), |file| read_file("tls.ca", file))
+}
+
+fn read_file(setting: &str, path: &Path) -> anyhow::Result<String> {
+    std::fs::read_to_string(path).with_context(|| format!("{setting}: read {}", path.display()))
 }
 
 /// Creates the limit on unauthenticated connections, and registers its metrics.
@@ -417,5 +422,48 @@ impl Server {
     #[must_use]
     pub fn channel(&self, user: auth::User) -> Channel {
         daemon::net::channel::in_memory(self.handler.clone(), Arc::new(user))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use daemon::Config as _;
+    use daemon::config::{Args, load};
+
+    use super::*;
+
+    #[test]
+    fn check_rejects_each_invalid_file_and_skips_unset_paths() {
+        let dir = tempfile::tempdir().unwrap();
+        let invalid = dir.path().join("invalid");
+        std::fs::write(&invalid, "kind: Nonsense").unwrap();
+
+        let check = |key: &str, path: &Path| {
+            let set = vec![(key.to_owned(), path.display().to_string())];
+            let mut config = load::<Config>("test", &Args { set, ..Args::default() }).unwrap();
+            config.daemon.audit.enabled = true;
+            config.daemon.check_files()
+        };
+
+        // The API server creates this one.
+        check("encryption.key_file", &dir.path().join("keys.yaml")).unwrap();
+
+        for key in [
+            "admission.config_file",
+            "audit.policy_file",
+            "audit.webhook.config_file",
+            "authentication.config_file",
+            "authentication.request_header.client_ca_file",
+            "authentication.token_webhook.config_file",
+            "authorization.config_file",
+            "encryption.key_file",
+            "encryption.provider_config",
+            "store.tls.ca",
+            "tokens.file",
+            "tokens.key",
+        ] {
+            let error = format!("{:#}", check(key, &invalid).unwrap_err());
+            assert!(error.contains(key), "{key}: {error}");
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use api::resource::Resource;
+use apimachinery::Subresource;
 use apimachinery::schema::Str;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -192,10 +193,10 @@ impl RequestLabels {
             version: resource.version.clone(),
             resource: resource.plural.clone(),
             // Only subresources in the catalog become label values.
-            subresource: resource
-                .subresource(request.subresource)
-                .map(|s| s.name.clone())
-                .unwrap_or_default(),
+            subresource: Subresource::parse(request.subresource)
+                .filter(|subresource| resource.subresource(*subresource).is_some())
+                .map_or("", Subresource::as_str)
+                .into(),
             scope,
             component: "apiserver",
         }

@@ -2,13 +2,13 @@
 //! `k8s.io/apiserver/pkg/registry/generic/registry`.
 //!
 //! `Registry::run` runs the verb of a request that a front end has authorized. A verb reads from the
-//! watch cache, computes the result with the pure functions of the `api` crate, and commits one
-//! conditional transaction.
+//! watch cache, computes the result with the pure functions of the `api` crate and the resource's
+//! `Strategy`, and commits one conditional transaction.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::resource::Resource;
+use api::resource::{Backend, Resource};
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use bytes::Bytes;
@@ -25,7 +25,7 @@ use crate::registry::watch::Watcher;
 use crate::request::{Action, List, Object, Request};
 use crate::storage::Storage;
 use crate::storage::txn::TxnExtras;
-use resources::resource_metrics::{self, ResourceMetrics};
+use resources::resource_metrics::ResourceMetrics;
 use resources::service::ServiceNetwork;
 
 pub(crate) mod commit;
@@ -140,22 +140,26 @@ impl Registry {
         request: &'a Request,
     ) -> BoxFuture<'a, Result<Outcome, ApiError>> {
         let resource = &request.resource;
-        let supports = |verb| resource.has_verb(verb) || resource.custom;
+        if let Some(subresource) = request.subresource {
+            return Box::pin(self.run_subresource(request, subresource));
+        }
+        if !resource.custom && !resource.has_verb(request.action.verb()) {
+            return Box::pin(async { Err(ApiError::MethodNotAllowed) });
+        }
+
+        match resource.backend {
+            Backend::Store => self.run_stored(request),
+            Backend::Binding => Box::pin(self.create_binding(request)),
+            Backend::ComponentStatus => Box::pin(resources::component_status::serve(self, request)),
+            Backend::Metrics => Box::pin(self.resource_metrics.serve(request)),
+            Backend::Review(review) => {
+                Box::pin(resources::reviews::create_review(self, request, review))
+            }
+        }
+    }
+
+    fn run_stored<'a>(&'a self, request: &'a Request) -> BoxFuture<'a, Result<Outcome, ApiError>> {
         match &request.action {
-            _ if !request.subresource.is_empty() => Box::pin(self.run_subresource(request)),
-            action if !supports(action.verb()) => {
-                Box::pin(async { Err(ApiError::MethodNotAllowed) })
-            }
-            _ if !resource.stored && resource.group == resource_metrics::METRICS_GROUP => {
-                Box::pin(self.resource_metrics.serve(request))
-            }
-            _ if resource.plural == "componentstatuses" && resource.group.is_empty() => {
-                Box::pin(resources::component_status::serve(self, request))
-            }
-            _ if !resource.stored && resource.plural == "bindings" => {
-                Box::pin(self.create_binding(request))
-            }
-            _ if !resource.stored => Box::pin(resources::reviews::create_review(self, request)),
             Action::Get { version } => Box::pin(self.get(request, version)),
             Action::List(options) => Box::pin(self.list(request, options).map_ok(Outcome::List)),
             Action::Watch(options) => Box::pin(self.watch(request, options)),

@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use api::resource::Resource;
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use auth::User;
 use bytes::Bytes;
@@ -155,8 +156,8 @@ impl Action {
 pub(crate) struct Request {
     pub(crate) user: Arc<User>,
     pub(crate) resource: Arc<Resource>,
-    /// Empty for the object itself.
-    pub(crate) subresource: String,
+    /// `None` for the object itself.
+    pub(crate) subresource: Option<Subresource>,
     pub(crate) namespace: String,
     pub(crate) name: String,
     pub(crate) action: Action,
@@ -171,7 +172,7 @@ impl Request {
             group: &self.resource.group,
             version: &self.resource.version,
             resource: &self.resource.plural,
-            subresource: &self.subresource,
+            subresource: Subresource::name_or_empty(self.subresource),
             namespace: &self.namespace,
             name: &self.name,
             fields: self.action.field_selector(),
@@ -184,7 +185,7 @@ impl Request {
     pub(crate) fn new_get(
         user: Arc<User>,
         resource: Arc<Resource>,
-        subresource: &str,
+        subresource: Option<Subresource>,
         namespace: &str,
         name: &str,
     ) -> Self {
@@ -199,7 +200,7 @@ impl Request {
         Self {
             user,
             resource,
-            subresource: subresource.to_owned(),
+            subresource,
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             action: Action::Get { version: String::new() },
@@ -207,10 +208,24 @@ impl Request {
         }
     }
 
+    /// Directs the request to the subresource that a client named. An empty name changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns 404 if no resource has such a subresource.
+    pub(crate) fn with_subresource_name(self, name: &str) -> Result<Self, ApiError> {
+        if name.is_empty() {
+            return Ok(self);
+        }
+
+        let subresource = Subresource::parse(name).ok_or_else(|| self.no_such_subresource())?;
+        Ok(Self { subresource: Some(subresource), ..self })
+    }
+
     /// Builds a request made by the API server itself.
     pub(crate) fn internal(
         resource: Arc<Resource>,
-        subresource: &str,
+        subresource: Option<Subresource>,
         namespace: &str,
         name: &str,
         action: Action,
@@ -237,6 +252,11 @@ impl Request {
     /// Builds the 404 error for the requested object.
     pub(crate) fn not_found(&self) -> ApiError {
         ApiError::NotFound { resource: self.resource.resource_name(), name: self.name.clone() }
+    }
+
+    /// Builds the 404 error for a subresource that the resource does not have.
+    pub(crate) fn no_such_subresource(&self) -> ApiError {
+        if self.resource.custom { self.not_found() } else { ApiError::NoSuchPath }
     }
 }
 

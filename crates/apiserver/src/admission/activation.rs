@@ -5,6 +5,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 
+use apimachinery::Subresource;
 use apimachinery::value::Value;
 use cel::admission::Role;
 use cel::{AuthzCheck, BudgetExceeded, CompileError, CostBudget, EvalError, Program, Val};
@@ -55,7 +56,7 @@ impl<'a> Activation<'a> {
         let check = AuthzCheck {
             group: request.resource.group.to_string(),
             resource: request.resource.plural.to_string(),
-            subresource: request.subresource.clone(),
+            subresource: Subresource::name_or_empty(request.subresource).to_owned(),
             namespace: request.namespace.clone(),
             name: object_name(attrs).to_owned(),
             ..AuthzCheck::default()

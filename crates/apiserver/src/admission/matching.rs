@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use api::resource::Resource;
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::json;
 use apimachinery::selector::LabelSelector;
@@ -27,7 +28,7 @@ pub(super) fn is_exempt(attrs: &AdmissionAttributes<'_>) -> bool {
     let request = attrs.request;
     let already_admitted = match &request.action {
         Action::Get { .. } => attrs.old.is_some(),
-        Action::Delete(_) => request.subresource == "eviction",
+        Action::Delete(_) => request.subresource == Some(Subresource::Eviction),
         _ => false,
     };
     request.resource.group == EXEMPT_GROUP || request.is_internal() || already_admitted
@@ -56,9 +57,11 @@ pub(super) fn request_namespace(attrs: &AdmissionAttributes<'_>) -> Option<Arc<V
 
 /// Returns the admission operation: `CREATE`, `UPDATE`, `DELETE` or `CONNECT`.
 pub(super) fn operation(attrs: &AdmissionAttributes<'_>) -> &'static str {
-    let subresource = attrs.request.subresource.as_str();
+    use Subresource::{Attach, Exec, PortForward, Proxy};
+
+    let is_connect = matches!(attrs.request.subresource, Some(Attach | Exec | PortForward | Proxy));
     match (attrs.is_delete(), attrs.old.is_none()) {
-        _ if ["attach", "exec", "portforward", "proxy"].contains(&subresource) => "CONNECT",
+        _ if is_connect => "CONNECT",
         (true, _) => "DELETE",
         (_, true) => "CREATE",
         _ => "UPDATE",
@@ -131,7 +134,7 @@ fn rule_matches(attrs: &AdmissionAttributes<'_>, resource: &Resource, rule: &Val
         items.iter().any(|v| v.text() == "*" || v.text() == wanted)
     };
 
-    let subresource = attrs.request.subresource.as_str();
+    let subresource = Subresource::name_or_empty(attrs.request.subresource);
     let pattern = rule["resources"].items().iter().any(|pattern| {
         let (name, rule_subresource) =
             pattern.text().split_once('/').unwrap_or((pattern.text(), ""));
@@ -245,11 +248,12 @@ pub(super) fn admission_request(
     // A Namespace counts as being in itself.
     let is_namespace = request.resource.group.is_empty() && request.resource.plural == "namespaces";
     let namespace = if is_namespace { object_name(attrs) } else { &request.namespace };
+    let subresource = Subresource::name_or_empty(request.subresource);
 
     without_empty_fields(json!({
         "kind": to_gvk(&versioned.resource, subject), "requestKind": to_gvk(attrs.resource, attrs.object),
         "resource": to_gvr(&versioned.resource), "requestResource": to_gvr(&request.resource),
-        "subResource": request.subresource.as_str(), "requestSubResource": request.subresource.as_str(),
+        "subResource": subresource, "requestSubResource": subresource,
         "name": object_name(attrs), "namespace": namespace,
         "operation": operation(attrs), "dryRun": dry_run, "options": options,
         "userInfo": user_info,

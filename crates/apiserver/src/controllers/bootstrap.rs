@@ -189,7 +189,7 @@ pub(crate) fn internal_request(registry: &Registry, object: &Value) -> anyhow::R
 
     let namespace = apimachinery::meta::namespace(object);
     let name = apimachinery::meta::name(object);
-    Ok(Request::internal(resource, "", namespace, name, Action::Get { version: String::new() }))
+    Ok(Request::internal(resource, None, namespace, name, Action::Get { version: String::new() }))
 }
 
 /// Returns the options of the API server's own writes.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use api::apiextensions::naming;
 use api::resource::Resource;
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use daemon::Context;
@@ -133,7 +134,14 @@ async fn accept_names(registry: &Registry, crds: &[CachedCrd]) -> bool {
         let mut full_crd = crd.entry.parse();
         full_crd.set("status", new["status"].clone());
 
-        match update_object(registry, &registry.storage.crd_resource(), &full_crd, "status").await {
+        match update_object(
+            registry,
+            &registry.storage.crd_resource(),
+            &full_crd,
+            Some(Subresource::Status),
+        )
+        .await
+        {
             Ok(()) => summaries[i] = new,
             Err(ApiError::Conflict { .. } | ApiError::NotFound { .. }) => {}
             Err(error) => {
@@ -176,7 +184,7 @@ async fn finalize(registry: &Registry, crd: &Value) -> Result<(), ApiError> {
         reason: "InstanceDeletionInProgress",
         message: "CustomResource deletion is in progress",
     };
-    update_crd(registry, &key, "status", |new| {
+    update_crd(registry, &key, Some(Subresource::Status), |new| {
         naming::set_terminating(new, in_progress, registry.clock.now())
     })
     .await?;
@@ -209,12 +217,12 @@ async fn finalize(registry: &Registry, crd: &Value) -> Result<(), ApiError> {
         reason: "InstanceDeletionCompleted",
         message: "removed all instances",
     };
-    update_crd(registry, &key, "status", |new| {
+    update_crd(registry, &key, Some(Subresource::Status), |new| {
         naming::set_terminating(new, completed, registry.clock.now())
     })
     .await?;
 
-    update_crd(registry, &key, "", |new| {
+    update_crd(registry, &key, None, |new| {
         let remaining = apimachinery::meta::finalizers(new)
             .filter(|f| *f != naming::CLEANUP_FINALIZER)
             .map(Value::from);
@@ -238,7 +246,7 @@ pub(crate) async fn delete_object(
     let namespace = apimachinery::meta::namespace(object);
     let name = apimachinery::meta::name(object);
 
-    match registry.run(&Request::internal(resource.clone(), "", namespace, name, action)).await {
+    match registry.run(&Request::internal(resource.clone(), None, namespace, name, action)).await {
         Ok(_) | Err(ApiError::NotFound { .. }) => Ok(()),
         Err(error) => Err(error),
     }
@@ -248,7 +256,7 @@ pub(crate) async fn delete_object(
 async fn update_crd(
     registry: &Registry,
     name: &str,
-    subresource: &str,
+    subresource: Option<Subresource>,
     mutate: impl Fn(&mut Value),
 ) -> Result<(), ApiError> {
     let resource = registry.storage.crd_resource();
@@ -272,7 +280,7 @@ pub(crate) async fn update_object(
     registry: &Registry,
     resource: &Arc<Resource>,
     object: &Value,
-    subresource: &str,
+    subresource: Option<Subresource>,
 ) -> Result<(), ApiError> {
     let options = WriteOptions {
         manager: MANAGER.into(),

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use daemon::Context;
@@ -114,7 +115,10 @@ async fn apply_condition(
     let body = Body { bytes: body.to_bytes().into(), format: Format::Json };
     let action = Action::Patch { kind: PatchType::Apply, body, force: true, options };
     let schemas = registry.storage.resource(GROUP, "v1", FLOW_SCHEMAS);
-    registry.run(&Request::internal(schemas, "status", "", name, action)).await.map(drop)
+    registry
+        .run(&Request::internal(schemas, Some(Subresource::Status), "", name, action))
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]

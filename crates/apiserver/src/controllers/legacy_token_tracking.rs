@@ -34,7 +34,7 @@ async fn update_last_used(registry: &Registry, namespace: &str, name: &str) {
     let action = Action::Patch { kind: PatchType::Merge, body, force: false, options };
     let request = Request::internal(
         registry.storage.resource("", "v1", "secrets"),
-        "",
+        None,
         namespace,
         name,
         action,

@@ -12,6 +12,7 @@ use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
 use auth::token::TokenSigner;
 use base64::Engine as _;
+use daemon::version::{GIT_VERSION, KUBERNETES_MINOR};
 use http::StatusCode;
 use sha2::{Digest as _, Sha256};
 
@@ -22,7 +23,6 @@ use super::rest::{HttpResponse, full_response, response};
 use crate::endpoints::aggregator::{Aggregator, RemoteApiService};
 use crate::endpoints::health::HealthChecker;
 use crate::metrics::Metrics;
-use crate::registry::resources::returns_deleted;
 use crate::request::Format;
 use crate::storage::Storage;
 
@@ -30,9 +30,6 @@ use crate::storage::Storage;
 const OPENAPI_V2: &str = "com.github.proto-openapi.spec.v2";
 /// The media type of the OpenAPI v2 protobuf response.
 const OPENAPI_V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
-
-/// The Kubernetes minor version whose API this server implements.
-pub(crate) const KUBERNETES_MINOR: &str = "36";
 
 /// Serves discovery and the non-resource paths.
 #[derive(Debug)]
@@ -200,7 +197,7 @@ impl Discovery {
         path: &str,
         accept: Option<&str>,
     ) -> Option<HttpResponse> {
-        let generator = OpenApiGenerator { catalog, returns_deleted };
+        let generator = OpenApiGenerator { catalog };
         let document = match path {
             // Go clients accept only protobuf, under either of two media types.
             "/openapi/v2" if accept.is_some_and(|accept| accept.contains(OPENAPI_V2)) => {
@@ -513,9 +510,8 @@ fn to_aggregated_resources(api_resources: &[Value], group: &str, version: &str) 
 }
 
 fn version_info() -> Value {
-    let version = format!("v1.{KUBERNETES_MINOR}.0+ironclad-{}", env!("CARGO_PKG_VERSION"));
     apimachinery::json!({
-        "major": "1", "minor": KUBERNETES_MINOR, "gitVersion": version,
+        "major": "1", "minor": KUBERNETES_MINOR, "gitVersion": GIT_VERSION,
         "emulationMajor": "1", "emulationMinor": KUBERNETES_MINOR,
         "minCompatibilityMajor": "1", "minCompatibilityMinor": "35",
         "gitCommit": "", "gitTreeState": "", "buildDate": "", "goVersion": "",

@@ -4,6 +4,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use auth::User;
@@ -339,7 +340,12 @@ impl GrpcService {
         let options = WriteOptions { manager: "scheduler".into(), ..WriteOptions::default() };
         let action = Action::Create { body: json_body(Bytes::new()), options: options.clone() };
 
-        let call = ObjectCall { user, key: Some(key), subresource: "binding".into(), action };
+        let call = ObjectCall {
+            user,
+            key: Some(key),
+            subresource: Subresource::Binding.to_string(),
+            action,
+        };
         let request = self.authorizer.authorize_objects(call).await?;
 
         // Build the Binding that a REST client would send.
@@ -375,7 +381,12 @@ impl GrpcService {
         };
 
         // Parse the patch only after authorization.
-        let call = ObjectCall { user, key: item.key.take(), subresource: "status".into(), action };
+        let call = ObjectCall {
+            user,
+            key: item.key.take(),
+            subresource: Subresource::Status.to_string(),
+            action,
+        };
         let mut request = self.authorizer.authorize_objects(call).await?;
         if let Action::Patch { body, .. } = &mut request.action {
             body.bytes = status_patch(&item)?;

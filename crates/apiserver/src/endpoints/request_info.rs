@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use apimachinery::Subresource;
 use http::{HeaderMap, Method, Uri, header};
 
 use super::rest::query::Query;
@@ -223,17 +224,16 @@ pub(crate) enum StreamingSubresource {
 impl StreamingSubresource {
     fn parse(name: &str) -> Option<Self> {
         let all = [Self::Log, Self::Exec, Self::Attach, Self::PortForward, Self::Proxy];
-        all.into_iter().find(|subresource| subresource.as_str() == name)
+        all.into_iter().find(|streaming| streaming.subresource().as_str() == name)
     }
 
-    /// Returns the name in paths and RBAC rules.
-    pub(crate) fn as_str(self) -> &'static str {
+    pub(crate) fn subresource(self) -> Subresource {
         match self {
-            Self::Log => "log",
-            Self::Exec => "exec",
-            Self::Attach => "attach",
-            Self::PortForward => "portforward",
-            Self::Proxy => "proxy",
+            Self::Log => Subresource::Log,
+            Self::Exec => Subresource::Exec,
+            Self::Attach => Subresource::Attach,
+            Self::PortForward => Subresource::PortForward,
+            Self::Proxy => Subresource::Proxy,
         }
     }
 

@@ -155,8 +155,7 @@ impl RestHandler {
         };
 
         let resource = self.find_resource(path).await.ok_or(ApiError::NoSuchPath)?;
-        let request =
-            Request::new_get(user, resource, &path.subresource, &path.namespace, &path.name);
+        let request = Request::new_get(user, resource, None, &path.namespace, &path.name);
 
         // The request was authorized in the path's namespace. That grants nothing on a
         // cluster-scoped resource.
@@ -168,6 +167,7 @@ impl RestHandler {
             return Err(ApiError::NoSuchPath);
         }
 
+        let request = request.with_subresource_name(&path.subresource)?;
         if let Some(subresource) = path.streaming_subresource() {
             let body = std::mem::take(body);
             let serving = self.streaming.serve(parts, body, &request, subresource, info);

@@ -76,7 +76,7 @@ impl Registry {
     ) -> Result<CommitResult, ApiError> {
         let key = object.key.clone();
         let value = object.value.clone();
-        let expires = resource.storage_prefix == "events" && !self.event_ttl.is_zero();
+        let expires = resource.strategy.expires && !self.event_ttl.is_zero();
         let lease = if expires { self.event_lease().await? } else { 0 };
         let write = Write::Put { key: key.clone(), value, lease };
 

@@ -134,13 +134,13 @@ impl Registry {
         let resource = &request.resource;
 
         // Keep the object as it was before allocation and conversion, for retries.
-        let pristine = (resources::allocates(resource) || resource.conversion.is_some())
-            .then(|| object.clone());
+        let allocates = resource.strategy.allocates_service_addresses;
+        let pristine = (allocates || resource.conversion.is_some()).then(|| object.clone());
         let mut guard = None;
 
         for attempt in 0..MAX_CREATE_ATTEMPTS {
             // Validating admission runs again only if the allocations may have changed.
-            let mut extras = match attempt == 0 || resources::allocates(resource) {
+            let mut extras = match attempt == 0 || allocates {
                 true => self.admit_new(request, &mut object).await?,
                 false => TxnExtras::default(),
             };
@@ -224,15 +224,17 @@ impl Registry {
 
         drop_disabled_fields(attrs.object, None, resource, &self.storage.catalog.load());
         if !has_own_labels {
-            strategy::reset_defaulted_job_labels(attrs.object, resource);
+            (resource.strategy.reset_defaulted_labels)(attrs.object);
         }
 
         let uid = uuid::Builder::from_random_bytes(rand::random()).as_uuid().to_string();
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
         let create_context = CreateContext { uid: &uid, now, namespace, random: rand::random() };
         request.warnings.add(strategy::prepare_for_create(attrs.object, resource, create_context));
-        resources::prepare(self, resource, attrs.object, None);
-        resources::set_requesting_user(request, attrs.object);
+        (resource.strategy.prepare_for_write)(attrs.object, None, self.clock.now());
+        if let Some(set_requester) = resource.strategy.set_requester {
+            set_requester(attrs.object, &resources::reviews::user_info(&request.user));
+        }
 
         let errors = crate::blocking::run(resource.custom, || {
             api::validation::validate_create(resource, attrs.object)
@@ -272,7 +274,7 @@ impl FieldTracking<'_> {
         now: jiff::Timestamp,
     ) {
         if let Self::Update(options) = self {
-            let subresource = request.subresource.as_str();
+            let subresource = request.subresource;
             let writer = FieldManager { manager: &options.manager, subresource, now };
             api::managedfields::track_update(old, new, &request.resource, writer);
         }

@@ -102,7 +102,7 @@ fn check_kind(value: &Value, resource: &Resource) -> Result<(), ApiError> {
     let expected = resource.api_version();
 
     // Some node drain tools still send `policy/v1beta1` Evictions.
-    let is_old_eviction = (kind, version) == ("Eviction", "policy/v1beta1");
+    let is_old_eviction = !resource.custom && (kind, version) == ("Eviction", "policy/v1beta1");
     if kind == resource.kind && (version == expected || is_old_eviction) {
         return Ok(());
     }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use api::resource::Resource;
+use api::resource::{GarbageCollectionPolicy, Resource};
 use apimachinery::error::{ApiError, FieldErrors, ResourceName};
 use apimachinery::value::{Map, Value};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -37,7 +37,7 @@ pub(crate) fn is_ready_for_removal(resource: &Resource, object: &Value) -> bool 
     apimachinery::meta::deletion_timestamp(object).is_some()
         && apimachinery::meta::finalizers(object).next().is_none()
         && object.int_at(&["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0) == 0
-        && !resources::blocks_deletion(resource, object)
+        && !(resource.strategy.blocks_deletion)(object)
 }
 
 /// What a delete request does to an object.
@@ -76,7 +76,7 @@ impl Registry {
 
         warn_about_orphans(request, options);
         let resource = &request.resource;
-        if removed && !resources::returns_deleted(resource) {
+        if removed && !resource.strategy.returns_deleted {
             let uid = apimachinery::meta::uid(&entry.parse()).to_owned();
             let status = deleted_status(resource, &request.name, &uid);
             return Ok(Outcome::Status { status, code: 200 });
@@ -164,7 +164,7 @@ impl Registry {
                     (CommitResult::Done(encoded.entry(entry.revision)), false)
                 }
                 DeleteAction::Remove(object) => {
-                    let extras = resources::release_allocations(self, resource, &old);
+                    let extras = resources::release_allocations(resource, &old);
                     drop(old);
                     let last = self.encode_for_storage(resource, *object).await?;
                     (self.remove(resource, last, &entry, extras).await?, true)
@@ -286,15 +286,15 @@ fn decide_deletion(
     options: &DeleteOptions,
     now: jiff::Timestamp,
 ) -> DeleteAction {
-    resources::before_delete(resource, &mut object, now);
+    let strategy = &resource.strategy;
+    (strategy.before_delete)(&mut object, now);
     apply_propagation_policy(resource, &mut object, options);
 
-    let grace_period =
-        resources::grace_period_seconds(resource, &object, options.grace_period_seconds);
+    let grace_period = (strategy.grace_period_seconds)(&object, options.grace_period_seconds);
     let grace_seconds = grace_period.unwrap_or(0);
     let is_terminating = apimachinery::meta::deletion_timestamp(&object).is_some();
     let is_blocked = apimachinery::meta::finalizers(&object).next().is_some()
-        || resources::blocks_deletion(resource, &object);
+        || (strategy.blocks_deletion)(&object);
 
     // A repeated delete can only shorten the grace period.
     if is_terminating {
@@ -320,7 +320,7 @@ fn decide_deletion(
         }
     }
 
-    resources::on_terminating(resource, &mut object);
+    (strategy.on_terminating)(&mut object);
     let current_grace_seconds =
         object.int_at(&["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0);
     let changed = object != *original;
@@ -356,10 +356,12 @@ fn set_deletion_timestamp(
 /// Sets the `orphan` or `foregroundDeletion` finalizer for the garbage collector, according to the
 /// propagation policy.
 fn apply_propagation_policy(resource: &Resource, object: &mut Value, options: &DeleteOptions) {
-    // The garbage collector ignores Events, so it would never remove the finalizer.
-    if !resource.custom && resource.plural == "events" {
-        return;
-    }
+    let default_policy = match resource.strategy.garbage_collection {
+        GarbageCollectionPolicy::DeleteDependents => "Background",
+        GarbageCollectionPolicy::OrphanDependents => "Orphan",
+        // The garbage collector would never remove the finalizer.
+        GarbageCollectionPolicy::Unsupported => return,
+    };
 
     let requested = options.propagation.as_deref();
     let legacy = options.orphan.map(|orphan| if orphan { "Orphan" } else { "Background" });
@@ -370,8 +372,7 @@ fn apply_propagation_policy(resource: &Resource, object: &mut Value, options: &D
         {
             return;
         }
-        None if resources::orphans_by_default(resource) => "Orphan",
-        None => "Background",
+        None => default_policy,
     };
 
     let finalizer = match policy {
@@ -500,6 +501,6 @@ fn deleted_status(resource: &Resource, name: &str, uid: &str) -> Value {
 /// Warns a client that sets no propagation policy if the resource orphans its dependents by default.
 fn warn_about_orphans(request: &Request, options: &DeleteOptions) {
     if options.propagation.is_none() && options.orphan.is_none() {
-        request.warnings.add(resources::orphan_warning(&request.resource).map(str::to_owned));
+        request.warnings.add(request.resource.strategy.orphan_warning.map(str::to_owned));
     }
 }

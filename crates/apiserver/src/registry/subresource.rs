@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use api::managedfields::{self, FieldManager};
 use api::resource::Resource;
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
 
@@ -32,27 +33,37 @@ pub(crate) fn resource_for_kind(
 }
 
 impl Registry {
-    pub(crate) async fn run_subresource(&self, request: &Request) -> Result<Outcome, ApiError> {
-        let resource = &request.resource;
-        let name = request.subresource.as_str();
+    /// Serves a subresource. The catalog says which resources have it.
+    pub(crate) async fn run_subresource(
+        &self,
+        request: &Request,
+        subresource: Subresource,
+    ) -> Result<Outcome, ApiError> {
         let verb = request.action.verb();
-        let Some(subresource) = resource.subresource(name) else {
-            return Err(if resource.custom { request.not_found() } else { ApiError::NoSuchPath });
+        let Some(served) = request.resource.subresource(subresource) else {
+            return Err(request.no_such_subresource());
         };
-        if !subresource.verbs.iter().any(|v| v == verb) {
+        if !served.verbs.iter().any(|v| v == verb) {
             return Err(ApiError::MethodNotAllowed);
         }
 
-        match (resource.plural.as_ref(), name) {
-            ("pods", "binding") => self.create_binding(request).await,
-            ("pods", "eviction") => self.evict(request).await,
-            ("serviceaccounts", "token") => resources::token_request::create(self, request).await,
-            (_, "scale") => self.scale(request).await,
-            (_, "status" | "finalize" | "approval" | "ephemeralcontainers" | "resize") => {
-                self.run_restricted(request).await
-            }
+        match subresource {
+            Subresource::Binding => self.create_binding(request).await,
+            Subresource::Eviction => self.evict(request).await,
+            Subresource::Token => resources::token_request::create(self, request).await,
+            Subresource::Scale => self.scale(request).await,
+            Subresource::Approval
+            | Subresource::EphemeralContainers
+            | Subresource::Finalize
+            | Subresource::Resize
+            | Subresource::Status => self.run_restricted(request).await,
             // Permission for a streaming subresource, such as `log`, must not reveal the object.
-            _ => Err(ApiError::MethodNotAllowed),
+            Subresource::Attach
+            | Subresource::Exec
+            | Subresource::Log
+            | Subresource::PortForward
+            | Subresource::Proxy
+            | Subresource::Why => Err(ApiError::MethodNotAllowed),
         }
     }
 
@@ -135,8 +146,11 @@ impl Registry {
     ) -> Result<Outcome, ApiError> {
         let pods = self.storage.resource("", "v1", "pods");
         let now = apimachinery::time::format(self.clock.now());
-        let pod_request =
-            Request { resource: pods, subresource: "binding".into(), ..request.derived() };
+        let pod_request = Request {
+            resource: pods,
+            subresource: Some(Subresource::Binding),
+            ..request.derived()
+        };
 
         let conflict = |message: String| ApiError::Conflict {
             resource: apimachinery::error::ResourceName::new("", "pods/binding"),
@@ -276,14 +290,17 @@ impl Registry {
         // Run admission on the requested Scale before touching the parent object.
         let patch = self.admit_scale(request, patch, &paths, &body_resource).await?;
 
-        let writer =
-            FieldManager { manager: &options.manager, subresource: "scale", now: self.clock.now() };
+        let writer = FieldManager {
+            manager: &options.manager,
+            subresource: Some(Subresource::Scale),
+            now: self.clock.now(),
+        };
         let change = |old: Option<&Value>| {
             let old = old.ok_or_else(|| request.not_found())?;
             patch.apply_to(old, &paths, request, &body_resource, writer)
         };
 
-        let parent_request = Request { subresource: String::new(), ..request.derived() };
+        let parent_request = Request { subresource: None, ..request.derived() };
         let tracking = FieldTracking::Apply;
 
         match self.guaranteed_update(&parent_request, change, &tracking, options.dry_run).await? {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use api::disabled_fields::drop_disabled_fields;
 use api::resource::Resource;
 use api::strategy;
+use apimachinery::Subresource;
 use apimachinery::codec::Decoded;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
@@ -90,7 +91,7 @@ impl Registry {
         };
 
         let change = |old: Option<&Value>| match old {
-            None if resource.create_on_update && request.subresource.is_empty() => {
+            None if resource.create_on_update && request.subresource.is_none() => {
                 if !uid.is_empty() {
                     return Err(uid_conflict(request, &uid, ""));
                 }
@@ -192,7 +193,7 @@ impl Registry {
 
         let change = |old: Option<&Value>| {
             if old.is_none()
-                && (!request.subresource.is_empty() || !apimachinery::meta::uid(&patch).is_empty())
+                && (request.subresource.is_some() || !apimachinery::meta::uid(&patch).is_empty())
             {
                 return Err(match apimachinery::meta::uid(&patch) {
                     "" => request.not_found(),
@@ -202,7 +203,7 @@ impl Registry {
 
             let writer = api::managedfields::FieldManager {
                 manager: &options.manager,
-                subresource: &request.subresource,
+                subresource: request.subresource,
                 now,
             };
 
@@ -382,7 +383,7 @@ impl Registry {
     ) -> Result<CommitResult, ApiError> {
         object.remove_at(&["metadata", "resourceVersion"]);
         if super::delete::is_ready_for_removal(resource, &object) {
-            let extras = resources::release_allocations(self, resource, &old);
+            let extras = resources::release_allocations(resource, &old);
             // The response shows the object as this write left it.
             return self
                 .remove(resource, self.encode_for_storage(resource, object).await?, entry, extras)
@@ -467,28 +468,23 @@ impl Registry {
 
         let normalized_old = strategy::align_quantity_notation(attrs.object, old, resource);
         let comparable_old = normalized_old.as_ref().unwrap_or(old);
-        match request.subresource.as_str() {
-            "" => strategy::prepare_for_update(attrs.object, comparable_old, resource),
-            "status" => resources::prepare_status(resource, attrs.object, old),
-            _ => {
-                resources::prepare_subresource(request, attrs.object, old)?;
-                api::defaults::apply_defaults(attrs.object, resource);
+        match request.subresource {
+            None => strategy::prepare_for_update(attrs.object, comparable_old, resource),
+            Some(subresource) => {
+                strategy::prepare_for_subresource_update(attrs.object, old, resource, subresource)?;
             }
         }
 
-        resources::prepare(self, resource, attrs.object, Some(old));
+        (resource.strategy.prepare_for_write)(attrs.object, Some(old), self.clock.now());
 
         // Only now is the effective change known, since an empty list may be stored as absent.
         api::managedfields::restore_if_unchanged(old, attrs.object);
-        let errors = crate::blocking::run(resource.custom, || match request.subresource.as_str() {
-            "" => api::validation::validate_update(resource, attrs.object, comparable_old),
+        let errors = crate::blocking::run(resource.custom, || match request.subresource {
+            None => api::validation::validate_update(resource, attrs.object, comparable_old),
             // The server restricts what a binding writes, so it needs no validation.
-            "binding" => apimachinery::error::FieldErrors::new(),
-            _ => {
-                let mut errors =
-                    api::validation::validate_status_update(resource, attrs.object, old);
-                resources::validate_subresource(request, attrs.object, old, &mut errors);
-                errors
+            Some(Subresource::Binding) => apimachinery::error::FieldErrors::new(),
+            Some(subresource) => {
+                strategy::validate_subresource_update(attrs.object, old, resource, subresource)
             }
         });
 
@@ -498,10 +494,10 @@ impl Registry {
             return Err(ApiError::invalid(group, &resource.kind, &request.name, errors));
         }
 
-        request.warnings.add(match request.subresource.as_str() {
-            "" => api::validation::collect_warnings(resource, attrs.object, Some(old)),
-            "status" => api::warnings::status_warnings(resource, attrs.object),
-            _ => Vec::new(),
+        request.warnings.add(match request.subresource {
+            None => api::validation::collect_warnings(resource, attrs.object, Some(old)),
+            Some(Subresource::Status) => api::warnings::status_warnings(resource, attrs.object),
+            Some(_) => Vec::new(),
         });
         let extras = match super::delete::is_ready_for_removal(resource, attrs.object) {
             true => TxnExtras::default(),
@@ -755,7 +751,7 @@ fn conform_applied(merged: Value, patch: &Value, request: &Request) -> Result<Va
         let errors = api::validation::custom_resource::validate_applied_nulls(
             resource,
             &merged,
-            &request.subresource,
+            request.subresource,
         );
         if errors.is_empty() {
             return Ok(merged);

@@ -13,9 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use crate::resource::{
-    Column, CustomConversion, DeclaredSchema, Generation, NameRule, Resource, ScalePaths,
-    SelectableField, Subresource,
+    Backend, Column, CustomConversion, DeclaredSchema, Generation, NameRule, Resource, ScalePaths,
+    SelectableField, ServedSubresource, Strategy,
 };
+use apimachinery::Subresource;
 use apimachinery::jsonpath::JsonPath;
 use apimachinery::names::compare_versions;
 use apimachinery::schema::{Field, Fields, ListType, Ref, Shape, Str, Type, find_type};
@@ -169,8 +170,8 @@ fn build_resource(spec: &Value, names: &Value, version: &Value, storage_version:
         generation: Generation::Spec,
         has_status_subresource: has_status,
         resets_status_on_create: true,
-        on_create: None,
-        on_update: None,
+        backend: Backend::Store,
+        strategy: Strategy::KEEP_METADATA_FOR_STATUS,
         create_on_update: false,
         update_requires_resource_version: true,
         defaults: None,
@@ -210,14 +211,14 @@ fn deprecation_warning(spec: &Value, version: &Value, kind: &str) -> Str {
     }
 }
 
-fn build_subresources(has_status: bool, has_scale: bool, kind: &str) -> Vec<Subresource> {
+fn build_subresources(has_status: bool, has_scale: bool, kind: &str) -> Vec<ServedSubresource> {
     let verbs = || ["get", "patch", "update"].map(Str::Borrowed).to_vec();
     let mut out = Vec::new();
     if has_status {
         let group = "".into();
         let version = "".into();
-        out.push(Subresource {
-            name: "status".into(),
+        out.push(ServedSubresource {
+            name: Subresource::Status,
             group,
             version,
             kind: owned(kind),
@@ -226,8 +227,8 @@ fn build_subresources(has_status: bool, has_scale: bool, kind: &str) -> Vec<Subr
     }
 
     if has_scale {
-        out.push(Subresource {
-            name: "scale".into(),
+        out.push(ServedSubresource {
+            name: Subresource::Scale,
             group: "autoscaling".into(),
             version: "v1".into(),
             kind: "Scale".into(),

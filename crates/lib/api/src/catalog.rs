@@ -1,4 +1,4 @@
-//! The catalog of served API resources: their names, verbs, subresources and per-kind hooks.
+//! The catalog of served API resources: their names, verbs, subresources and strategies.
 //!
 //! Each built-in kind is a `ResourceDef` in `catalog/<group>.rs`. A custom resource is the same
 //! `Resource` type, built at run time from its CRD. The catalog knows nothing about requests, and
@@ -11,9 +11,10 @@ use std::sync::{Arc, OnceLock};
 
 use crate::printers;
 use crate::resource::{
-    ALL_VERBS, CellsFn, ConvertFn, DefaultFn, Generation, NameRule, PrepareForUpdateFn, Resource,
-    ScalePaths, SelectableField, Subresource, ValidateFn, WarningsFn,
+    ALL_VERBS, Backend, CellsFn, ConvertFn, DefaultFn, Generation, NameRule, Resource, ScalePaths,
+    SelectableField, ServedSubresource, Strategy, ValidateFn, WarningsFn,
 };
+use apimachinery::Subresource;
 use apimachinery::schema::{self, Ref, Str};
 
 mod admissionregistration;
@@ -227,7 +228,7 @@ pub(crate) struct ResourceDef {
     short_names: &'static [&'static str],
     categories: &'static [&'static str],
     verbs: &'static [&'static str],
-    subresources: &'static [(&'static str, &'static str, &'static [&'static str])],
+    subresources: &'static [(Subresource, &'static str, &'static [&'static str])],
     scale: Option<(&'static str, &'static str, &'static str)>,
     storage_prefix: &'static str,
     selectable: &'static [(&'static str, &'static str)],
@@ -239,8 +240,8 @@ pub(crate) struct ResourceDef {
     create_on_update: bool,
     update_requires_resource_version: bool,
     resets_status_on_create: bool,
-    on_create: Option<DefaultFn>,
-    on_update: Option<PrepareForUpdateFn>,
+    backend: Backend,
+    strategy: Strategy,
     storage: (&'static str, &'static str),
     convert: Option<(ConvertFn, ConvertFn)>,
     defaults: Option<DefaultFn>,
@@ -281,8 +282,8 @@ impl ResourceDef {
             create_on_update: false,
             update_requires_resource_version: false,
             resets_status_on_create: true,
-            on_create: None,
-            on_update: None,
+            backend: Backend::Store,
+            strategy: Strategy::DEFAULT,
             storage: gv,
             convert: None,
             defaults: None,
@@ -328,7 +329,7 @@ impl ResourceDef {
     /// Sets the subresources, each as (name, `group/version/Kind` or `Kind`, verbs).
     pub(crate) const fn subresources(
         mut self,
-        list: &'static [(&'static str, &'static str, &'static [&'static str])],
+        list: &'static [(Subresource, &'static str, &'static [&'static str])],
     ) -> Self {
         self.subresources = list;
         self
@@ -385,7 +386,8 @@ impl ResourceDef {
     }
 
     /// Marks a create-only resource that is never stored, such as a review.
-    pub(crate) const fn create_only(mut self) -> Self {
+    pub(crate) const fn create_only(mut self, backend: Backend) -> Self {
+        self.backend = backend;
         self.stored = false;
         self.verbs = &["create"];
         self
@@ -393,6 +395,7 @@ impl ResourceDef {
 
     /// Marks a read-only resource that is served from live metrics and never stored.
     pub(crate) const fn metrics_only(mut self) -> Self {
+        self.backend = Backend::Metrics;
         self.stored = false;
         self.verbs = &["get", "list"];
         self
@@ -414,13 +417,13 @@ impl ResourceDef {
         self
     }
 
-    pub(crate) const fn on_create(mut self, f: DefaultFn) -> Self {
-        self.on_create = Some(f);
+    pub(crate) const fn backend(mut self, backend: Backend) -> Self {
+        self.backend = backend;
         self
     }
 
-    pub(crate) const fn on_update(mut self, f: PrepareForUpdateFn) -> Self {
-        self.on_update = Some(f);
+    pub(crate) const fn strategy(mut self, strategy: Strategy) -> Self {
+        self.strategy = strategy;
         self
     }
 
@@ -503,8 +506,8 @@ impl ResourceDef {
             create_on_update: self.create_on_update,
             update_requires_resource_version: self.update_requires_resource_version,
             resets_status_on_create: self.resets_status_on_create,
-            on_create: self.on_create,
-            on_update: self.on_update,
+            backend: self.backend,
+            strategy: self.strategy,
             defaults: self.defaults,
             validator: self.validator,
             status_validator: self.status_validator,
@@ -540,16 +543,16 @@ fn to_static_strs(list: &[&'static str]) -> Vec<Str> {
 }
 
 fn build_subresource(
-    definition: &(&'static str, &'static str, &'static [&'static str]),
-) -> Subresource {
+    definition: &(Subresource, &'static str, &'static [&'static str]),
+) -> ServedSubresource {
     let parts: Vec<&'static str> = definition.1.split('/').collect();
     let (group, version, kind) = match parts.as_slice() {
         [group, version, kind] => (*group, *version, *kind),
         _ => ("", "", definition.1),
     };
 
-    Subresource {
-        name: definition.0.into(),
+    ServedSubresource {
+        name: definition.0,
         group: group.into(),
         version: version.into(),
         kind: kind.into(),

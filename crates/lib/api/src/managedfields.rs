@@ -19,6 +19,7 @@ use fieldpath::{FieldSet, covers, disjoint};
 use typed::{Comparison, MergeKind};
 
 use crate::resource::Resource;
+use apimachinery::Subresource;
 use apimachinery::error::{ApiError, ApplyConflict, Result};
 use apimachinery::time::{self, Timestamp};
 use apimachinery::value::Value;
@@ -35,8 +36,8 @@ const MAX_UPDATE_MANAGERS: usize = 10;
 pub struct FieldManager<'a> {
     /// The `fieldManager` name.
     pub manager: &'a str,
-    /// The subresource that is written, or empty.
-    pub subresource: &'a str,
+    /// The subresource that is written, or `None` for the object itself.
+    pub subresource: Option<Subresource>,
     /// The time of the write.
     pub now: Timestamp,
 }
@@ -66,7 +67,7 @@ impl ManagedFieldsEntry {
             manager: writer.manager.to_owned(),
             operation,
             api_version: resource.api_version(),
-            subresource: writer.subresource.to_owned(),
+            subresource: Subresource::name_or_empty(writer.subresource).to_owned(),
             time: time::format(writer.now),
             set: FieldSet::default(),
         }
@@ -199,31 +200,23 @@ fn strip_unowned(set: &mut FieldSet) {
 
 /// Removes the fields that a write to `subresource` cannot change and so does not own
 /// (`GetResetFields` upstream).
-fn strip_reset_fields(set: &mut FieldSet, resource: &Resource, subresource: &str) {
+fn strip_reset_fields(set: &mut FieldSet, resource: &Resource, subresource: Option<Subresource>) {
     match subresource {
-        "" if resource.has_status_subresource => {
+        None if resource.has_status_subresource => {
             set.remove_subtree(&["f:status"]);
-            // The server fills in a CSR's requester, and the spec is immutable.
-            if !resource.custom && resource.plural == "certificatesigningrequests" {
+            if resource.strategy.has_unowned_spec {
                 set.remove_subtree(&["f:spec"]);
             }
         }
-        "finalize" => set.remove_subtree(&["f:status"]),
-        "approval" => {
+        Some(Subresource::Finalize) => set.remove_subtree(&["f:status"]),
+        Some(Subresource::Approval) => {
             set.remove_subtree(&["f:spec"]);
             set.remove_subtree(&["f:status", "f:certificate"]);
         }
-        "status" => {
+        Some(Subresource::Status) => {
             set.remove_subtree(&["f:spec"]);
-            match resource.plural.as_ref() {
-                _ if resource.status_resets_metadata() => set.remove_subtree(&["f:metadata"]),
-                "certificatesigningrequests" => set.remove_subtree(&["f:status", "f:conditions"]),
-                "pods" => {
-                    set.remove_subtree(&["f:metadata", "f:deletionTimestamp"]);
-                    set.remove_subtree(&["f:metadata", "f:ownerReferences"]);
-                }
-                "deployments" => set.remove_subtree(&["f:metadata", "f:labels"]),
-                _ => {}
+            for path in resource.strategy.status_reset_fields {
+                set.remove_subtree(path);
             }
         }
         _ => {}
@@ -265,7 +258,7 @@ fn changed_fields(
     old: &Value,
     new: &Value,
     resource: &Resource,
-    subresource: &str,
+    subresource: Option<Subresource>,
 ) -> FieldChanges {
     let mut comparison = Comparison::default();
     typed::compare(MergeKind::Struct(&resource.schema), Some(old), Some(new), &mut comparison);
@@ -287,12 +280,17 @@ struct TrackedWrite<'a> {
     old: &'a Value,
     new: &'a Value,
     resource: &'a Resource,
-    subresource: &'a str,
+    subresource: Option<Subresource>,
     changes: FieldChanges,
 }
 
 impl<'a> TrackedWrite<'a> {
-    fn new(old: &'a Value, new: &'a Value, resource: &'a Resource, subresource: &'a str) -> Self {
+    fn new(
+        old: &'a Value,
+        new: &'a Value,
+        resource: &'a Resource,
+        subresource: Option<Subresource>,
+    ) -> Self {
         Self {
             old,
             new,
@@ -370,7 +368,7 @@ fn try_fast_update(write: &TrackedWrite<'_>, writer: FieldManager<'_>) -> Option
     let is_own_entry = |e: &Value| {
         e["operation"].text() == "Update"
             && e["manager"].text() == writer.manager
-            && e["subresource"].text() == writer.subresource
+            && e["subresource"].text() == Subresource::name_or_empty(writer.subresource)
             && e["apiVersion"].text() == version
     };
 
@@ -503,7 +501,7 @@ pub fn track_update(
     writer: FieldManager<'_>,
 ) {
     if old.is_none()
-        && writer.subresource.is_empty()
+        && writer.subresource.is_none()
         && new["metadata"]["managedFields"].items().is_empty()
         && let Some(fields) = on_create::fields_for_create(resource, empty_object(resource), new)
     {
@@ -529,15 +527,15 @@ pub fn track_update(
     // A list with one empty entry is how a client clears `managedFields`.
     let clears_entries = submitted.len() == 1 && submitted[0].members().next().is_none();
     let mut owners = match old {
-        Some(_) if clears_entries && writer.subresource.is_empty() => Vec::new(),
+        Some(_) if clears_entries && writer.subresource.is_none() => Vec::new(),
         Some(old)
             if submitted.is_empty()
-                || !writer.subresource.is_empty()
+                || writer.subresource.is_some()
                 || !managed_fields_valid(new) =>
         {
             decode_managed_fields(old)
         }
-        None if !writer.subresource.is_empty() || !managed_fields_valid(new) => Vec::new(),
+        None if writer.subresource.is_some() || !managed_fields_valid(new) => Vec::new(),
         _ => decode_managed_fields(new),
     };
 
@@ -760,7 +758,7 @@ mod tests {
         let catalog = crate::catalog::Catalog::builtin();
         let resource = catalog.find("", "v1", "configmaps").unwrap();
         let now = Timestamp::from_second(second).unwrap();
-        let writer = FieldManager { manager, subresource: "", now };
+        let writer = FieldManager { manager, subresource: None, now };
         let mut slow = new.clone();
 
         track_update(old, &mut new, resource, writer);
@@ -817,7 +815,7 @@ mod tests {
             };
             let new = sample(&Shape::Object(resource.schema.clone()), &mut choices, 7);
             let mut owners = Vec::new();
-            let writer = FieldManager { manager: "m", subresource: "", now: Timestamp::UNIX_EPOCH };
+            let writer = FieldManager { manager: "m", subresource: None, now: Timestamp::UNIX_EPOCH };
             record_update(&mut owners, empty_object(resource), &new, resource, writer);
             let expected = owners.first().map_or_else(|| "{}".to_owned(), |o| o.set.to_value().to_string());
             if let Some(fields) = on_create::fields_for_create(resource, empty_object(resource), &new) {
@@ -857,7 +855,7 @@ mod tests {
         };
 
         let live = live.map(|live| resource_of(live).convert(live, resource_of(config)));
-        let writer = FieldManager { manager, subresource: "", now: Timestamp::UNIX_EPOCH };
+        let writer = FieldManager { manager, subresource: None, now: Timestamp::UNIX_EPOCH };
         apply(live.as_ref(), config, resource_of(config), writer, false)
     }
 

@@ -30,8 +30,6 @@ const SERVER_DOCUMENTS: [&str; 5] =
 pub struct OpenApiGenerator<'a> {
     /// The served resources.
     pub catalog: &'a Catalog,
-    /// Returns whether a delete responds with the object instead of a `Status`.
-    pub returns_deleted: fn(&Resource) -> bool,
 }
 
 impl<'a> OpenApiGenerator<'a> {
@@ -106,8 +104,7 @@ impl<'a> OpenApiGenerator<'a> {
             if resource.custom {
                 add_custom_schemas(resource, definitions);
             }
-            let returns_deleted = (self.returns_deleted)(resource);
-            routes.extend(ResourceRoutes { resource, returns_deleted }.all());
+            routes.extend(ResourceRoutes { resource }.all());
         }
 
         let mut routes_by_path = BTreeMap::<String, Vec<Route>>::new();
@@ -201,7 +198,7 @@ mod tests {
     use super::*;
 
     pub(super) fn generator(catalog: &Catalog) -> OpenApiGenerator<'_> {
-        OpenApiGenerator { catalog, returns_deleted: |resource| resource.kind == "Pod" }
+        OpenApiGenerator { catalog }
     }
 
     fn assert_references_resolve(document: &Value) {

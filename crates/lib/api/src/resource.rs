@@ -3,10 +3,13 @@
 //! Routes, discovery, OpenAPI, validation and printers all derive from a [`Resource`]. Built-in
 //! resources come from `catalog`, and custom resources from `apiextensions`.
 
+mod strategy;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use crate::expressions::validation_rules::RuleTree;
+use apimachinery::Subresource;
 use apimachinery::compressed_json::CompressedJson;
 use apimachinery::error::{FieldErrors, ResourceName};
 use apimachinery::jsonpath::JsonPath;
@@ -14,15 +17,14 @@ use apimachinery::schema::{Ref, Str, Type};
 use apimachinery::time::Timestamp;
 use apimachinery::value::Value;
 
+pub use strategy::{GarbageCollectionPolicy, Strategy};
+pub(crate) use strategy::{StatusMetadata, SubresourceStrategy};
+
 /// Validates a defaulted object. `old` is `None` on create and the stored object on update.
 pub type ValidateFn = fn(new: &Value, old: Option<&Value>, errs: &mut FieldErrors);
 
 /// Applies the defaults that the schema cannot express.
 pub type DefaultFn = fn(&mut Value);
-
-/// Copies the fields that an update may not change from the old object (`PrepareForUpdate`
-/// upstream).
-pub type PrepareForUpdateFn = fn(new: &mut Value, old: &Value);
 
 /// Converts an object in place, to or from its storage version.
 pub type ConvertFn = fn(&mut Value);
@@ -77,11 +79,41 @@ pub struct ScalePaths {
     pub selector: Str,
 }
 
+/// What answers the requests for a resource.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Backend {
+    /// The generic registry, from the store.
+    Store,
+    /// The binding of the pod that the body names.
+    Binding,
+    /// Probes of the control plane components.
+    ComponentStatus,
+    /// Usage samples from the node agents.
+    Metrics,
+    /// The authenticator or the authorizer.
+    Review(Review),
+}
+
+/// A resource that is evaluated on create and never stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Review {
+    /// TokenReview.
+    Token,
+    /// SelfSubjectReview.
+    SelfSubject,
+    /// SelfSubjectAccessReview.
+    SelfSubjectAccess,
+    /// SelfSubjectRulesReview.
+    SelfSubjectRules,
+    /// SubjectAccessReview and LocalSubjectAccessReview.
+    SubjectAccess,
+}
+
 /// A subresource as discovery lists it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Subresource {
+pub struct ServedSubresource {
     /// The last URL path segment, such as `status`.
-    pub name: Str,
+    pub name: Subresource,
     /// API group of the subresource's objects. An empty group and version mean the parent's.
     pub group: Str,
     /// API version of the subresource's objects.
@@ -126,7 +158,7 @@ pub struct Resource {
     /// The supported verbs.
     pub verbs: Vec<Str>,
     /// Subresources in discovery order.
-    pub subresources: Vec<Subresource>,
+    pub subresources: Vec<ServedSubresource>,
     /// Field paths of the `scale` subresource, if there is one.
     pub scale: Option<ScalePaths>,
     /// Whether objects are stored (reviews and bindings are not).
@@ -161,11 +193,10 @@ pub struct Resource {
     pub has_status_subresource: bool,
     /// Whether create discards the submitted status. Nodes keep it.
     pub resets_status_on_create: bool,
-    /// Kind-specific `PrepareForCreate` hook. It runs after system metadata is set and status is
-    /// reset.
-    pub on_create: Option<DefaultFn>,
-    /// Kind-specific `PrepareForUpdate` hook.
-    pub on_update: Option<PrepareForUpdateFn>,
+    /// What answers the requests.
+    pub backend: Backend,
+    /// How writes and deletes differ from the generic ones.
+    pub strategy: Strategy,
     /// Whether a PUT to a missing object creates it (`AllowCreateOnUpdate`).
     pub create_on_update: bool,
     /// Whether an update must specify a `resourceVersion`.
@@ -272,20 +303,6 @@ impl Resource {
         }
     }
 
-    /// Returns whether status updates ignore all metadata changes (`ResetObjectMetaForStatus`).
-    pub(crate) fn status_resets_metadata(&self) -> bool {
-        const RESOURCES: [&str; 7] = [
-            "apiservices",
-            "flowschemas",
-            "prioritylevelconfigurations",
-            "resourceclaims",
-            "servicecidrs",
-            "validatingadmissionpolicies",
-            "volumeattachments",
-        ];
-        self.custom || RESOURCES.contains(&self.plural.as_ref())
-    }
-
     /// Returns the path of the PodSpec in a pod or a built-in kind with a pod template.
     pub(crate) fn pod_spec_path(&self) -> Option<&'static [&'static str]> {
         match self.kind.as_ref() {
@@ -303,8 +320,8 @@ impl Resource {
         }
     }
 
-    /// Looks up a subresource by name.
-    pub fn subresource(&self, name: &str) -> Option<&Subresource> {
+    /// Looks up a subresource. Returns `None` if this resource does not have it.
+    pub fn subresource(&self, name: Subresource) -> Option<&ServedSubresource> {
         self.subresources.iter().find(|s| s.name == name)
     }
 
@@ -346,8 +363,9 @@ pub struct Column {
 
 /// Returns whether a built-in workload controls the object.
 ///
-/// Earlier releases stored templates with disabled features. Objects created from those keep them,
-/// because a Deployment would otherwise never recognize its new ReplicaSet.
+/// A cluster that was migrated from Kubernetes may have templates with features that are off here.
+/// Objects created from those keep them, because a Deployment would otherwise never recognize its
+/// new ReplicaSet.
 pub(crate) fn is_created_from_template(object: &Value) -> bool {
     apimachinery::meta::controller(object).is_some_and(|owner| {
         matches!(owner["apiVersion"].text(), "apps/v1" | "batch/v1")

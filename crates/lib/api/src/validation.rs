@@ -427,7 +427,7 @@ mod tests {
 
             let writer = crate::managedfields::FieldManager {
                 manager: "m",
-                subresource: "",
+                subresource: None,
                 now: jiff::Timestamp::UNIX_EPOCH,
             };
             crate::managedfields::track_update(Some(old), &mut new, resource, writer);

@@ -3,6 +3,7 @@
 //!
 //! Upstream: `plugin/pkg/admission/certificates/approval`.
 
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use tonic::async_trait;
 
@@ -16,7 +17,7 @@ pub(super) struct CertificateApproval;
 #[async_trait]
 impl ValidatingPlugin for CertificateApproval {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-        if !is_csr_subresource(attrs, "approval") {
+        if !is_csr_subresource(attrs, Subresource::Approval) {
             return Ok(());
         }
 

@@ -3,6 +3,7 @@
 //! See
 //! <https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/#authorization>.
 
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use auth::csr::CertificateRequest;
@@ -21,10 +22,13 @@ pub(super) fn signer_name(object: &Value) -> &str {
 }
 
 /// Returns whether the request writes the given subresource of a CSR.
-pub(super) fn is_csr_subresource(attrs: &AdmissionAttributes<'_>, subresource: &str) -> bool {
+pub(super) fn is_csr_subresource(
+    attrs: &AdmissionAttributes<'_>,
+    subresource: Subresource,
+) -> bool {
     attrs.resource.group == GROUP
         && attrs.resource.plural == CSRS
-        && attrs.request.subresource == subresource
+        && attrs.request.subresource == Some(subresource)
 }
 
 /// Parses the PKCS#10 request of a CSR that is being created. Returns `None` for other writes, and

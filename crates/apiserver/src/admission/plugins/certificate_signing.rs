@@ -3,6 +3,7 @@
 //!
 //! Upstream: `plugin/pkg/admission/certificates/signing`.
 
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use tonic::async_trait;
 
@@ -16,7 +17,7 @@ pub(super) struct CertificateSigning;
 #[async_trait]
 impl ValidatingPlugin for CertificateSigning {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-        match attrs.old.filter(|_| is_csr_subresource(attrs, "status")) {
+        match attrs.old.filter(|_| is_csr_subresource(attrs, Subresource::Status)) {
             Some(old) if old["status"] != attrs.object["status"] => {
                 authorize_signer(attrs, "sign", signer_name(old), "sign requests with").await
             }

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use apimachinery::Subresource;
 use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::value::Value;
 use tonic::async_trait;
@@ -39,11 +40,11 @@ impl ValidatingPlugin for DynamicResourceAllocation {
         let spec = &attrs.object["spec"];
         let requests = "spec.devices.requests";
 
-        match (attrs.resource.plural.as_ref(), attrs.request.subresource.as_str()) {
-            ("resourceclaims", "") if attrs.old.is_none() => {
+        match (attrs.resource.plural.as_ref(), attrs.request.subresource) {
+            ("resourceclaims", None) if attrs.old.is_none() => {
                 validate_admin_access(attrs, requests, &spec["devices"]["requests"], &mut errors);
             }
-            ("resourceclaimtemplates", "") if attrs.old.is_none() => {
+            ("resourceclaimtemplates", None) if attrs.old.is_none() => {
                 validate_admin_access(
                     attrs,
                     requests,
@@ -51,7 +52,9 @@ impl ValidatingPlugin for DynamicResourceAllocation {
                     &mut errors,
                 );
             }
-            ("resourceclaims", "status") => authorize_status_update(attrs, &mut errors).await,
+            ("resourceclaims", Some(Subresource::Status)) => {
+                authorize_status_update(attrs, &mut errors).await
+            }
             _ => {}
         }
 

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::{Map, Value};
@@ -87,7 +88,8 @@ impl MutatingPlugin for LimitRanger {
 impl ValidatingPlugin for LimitRanger {
     /// Rejects a pod or PersistentVolumeClaim that is out of bounds.
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-        let is_pod = attrs.is_create_of("", "pods") || attrs.request.subresource == "resize";
+        let is_pod = attrs.is_create_of("", "pods")
+            || attrs.request.subresource == Some(Subresource::Resize);
 
         // Skip terminating claims, so that one that predates the LimitRange can still have its
         // finalizers removed.

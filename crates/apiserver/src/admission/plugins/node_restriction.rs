@@ -4,6 +4,7 @@
 //! Upstream: `plugin/pkg/admission/noderestriction`. See
 //! <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/#noderestriction>.
 
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use tonic::async_trait;
@@ -77,18 +78,20 @@ fn admit(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
     let decision = match (
         attrs.resource.group.as_ref(),
         attrs.resource.plural.as_ref(),
-        attrs.request.subresource.as_str(),
+        attrs.request.subresource,
     ) {
-        ("", "pods", "" | "eviction") => admit_pod(attrs, node),
-        ("", "pods", "status") => admit_pod_status(attrs, node),
-        ("", "nodes", "" | "status") => admit_node(attrs, node),
-        ("", "persistentvolumeclaims", "status") => admit_claim_status(attrs, node),
-        ("", "persistentvolumes", "") => admit_volume(attrs, node),
-        ("coordination.k8s.io", "leases", "") => admit_lease(attrs, node),
-        ("storage.k8s.io", "csinodes", "") if target_name(attrs) != node => Err(Denial(
+        ("", "pods", None | Some(Subresource::Eviction)) => admit_pod(attrs, node),
+        ("", "pods", Some(Subresource::Status)) => admit_pod_status(attrs, node),
+        ("", "nodes", None | Some(Subresource::Status)) => admit_node(attrs, node),
+        ("", "persistentvolumeclaims", Some(Subresource::Status)) => {
+            admit_claim_status(attrs, node)
+        }
+        ("", "persistentvolumes", None) => admit_volume(attrs, node),
+        ("coordination.k8s.io", "leases", None) => admit_lease(attrs, node),
+        ("storage.k8s.io", "csinodes", None) if target_name(attrs) != node => Err(Denial(
             "can only access CSINode with the same name as the requesting node".to_owned(),
         )),
-        ("resource.k8s.io", "resourceslices", "") => admit_resource_slice(attrs, node),
+        ("resource.k8s.io", "resourceslices", None) => admit_resource_slice(attrs, node),
         _ => Ok(()),
     };
 
@@ -227,7 +230,10 @@ fn references_any(value: &Value, keys: &[&str]) -> bool {
 pub(crate) fn check_before_update(request: &Request, old: &Value) -> Result<(), ApiError> {
     let Some(node) = request.user.node() else { return Ok(()) };
     let resource = &request.resource;
-    if !resource.group.is_empty() || resource.plural != "pods" || request.subresource != "status" {
+    if !resource.group.is_empty()
+        || resource.plural != "pods"
+        || request.subresource != Some(Subresource::Status)
+    {
         return Ok(());
     }
 

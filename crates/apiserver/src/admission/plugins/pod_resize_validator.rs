@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
@@ -59,7 +60,8 @@ impl<'a> PodResize<'a> {
     pub(super) fn from_attributes(
         attrs: &AdmissionAttributes<'a>,
     ) -> Result<Option<Self>, ApiError> {
-        let is_resize = attrs.resource.plural == "pods" && attrs.request.subresource == "resize";
+        let is_resize = attrs.resource.plural == "pods"
+            && attrs.request.subresource == Some(Subresource::Resize);
         let Some(old) = attrs.old.filter(|_| is_resize) else { return Ok(None) };
 
         let name = attrs.object.str_at(&["spec", "nodeName"]).unwrap_or("");

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use api::pod_security::{self, Level, Violation, check_pod};
+use apimachinery::Subresource;
 use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::meta::label;
 use apimachinery::names::{validate_dns_label, validate_dns_subdomain};
@@ -263,9 +264,11 @@ impl ValidatingPlugin for PodSecurity {
         }
 
         let is_pod = attrs.resource.group.is_empty() && attrs.resource.plural == "pods";
-        match (attrs.request.subresource.as_str(), pod_template(attrs)) {
-            ("" | "ephemeralcontainers", _) if is_pod => return self.validate_pod(attrs),
-            ("", Some(template)) => self.validate_template(attrs, template),
+        match (attrs.request.subresource, pod_template(attrs)) {
+            (None | Some(Subresource::EphemeralContainers), _) if is_pod => {
+                return self.validate_pod(attrs);
+            }
+            (None, Some(template)) => self.validate_template(attrs, template),
             _ => {}
         }
 

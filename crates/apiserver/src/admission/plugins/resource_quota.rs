@@ -8,6 +8,7 @@
 
 use api::managedfields::FieldManager;
 use api::resource::Resource;
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::quantity::Quantity;
 use apimachinery::time::Timestamp;
@@ -106,7 +107,7 @@ pub(crate) fn charge_quota(
             quota.set_at(&["status", "used", &key], amount.to_string());
         }
 
-        let writer = FieldManager { manager: MANAGER, subresource: "status", now };
+        let writer = FieldManager { manager: MANAGER, subresource: Some(Subresource::Status), now };
         api::managedfields::track_update(Some(&old_quota), &mut quota, &quotas, writer);
 
         let key = keys::object_key(&quotas, apimachinery::meta::namespace(&quota), &name);

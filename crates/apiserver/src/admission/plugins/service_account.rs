@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use tonic::async_trait;
@@ -73,7 +74,9 @@ impl ValidatingPlugin for ServiceAccount {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
         let is_create = attrs.is_create_of("", "pods");
         let is_pod = attrs.resource.group.is_empty() && attrs.resource.plural == "pods";
-        if !(is_create || (is_pod && attrs.request.subresource == "ephemeralcontainers")) {
+        if !(is_create
+            || (is_pod && attrs.request.subresource == Some(Subresource::EphemeralContainers)))
+        {
             return Ok(());
         }
         if is_create && is_mirror_pod(attrs.object) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use api::catalog::Catalog;
 use api::resource::{Resource, api_version};
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::json;
 use apimachinery::value::Value;
@@ -422,7 +423,7 @@ async fn set_available_condition(
     );
 
     let resource = registry.storage.resource(GROUP, "v1", "apiservices");
-    match crd::update_object(registry, &resource, &service, "status").await {
+    match crd::update_object(registry, &resource, &service, Some(Subresource::Status)).await {
         // The concurrent change triggers another reconciliation.
         Err(ApiError::Conflict { .. } | ApiError::NotFound { .. }) => Ok(()),
         result => result,

@@ -1,6 +1,7 @@
 //! Reads from the message of a gRPC call what a REST request has in its URL, so that both are
 //! classified alike.
 
+use apimachinery::Subresource;
 use bytes::Bytes;
 use prost::Message;
 use wire::apiserver as pb;
@@ -135,6 +136,6 @@ impl Target {
     fn binding(namespace: String) -> Self {
         let resource =
             pb::Resource { group: String::new(), version: "v1".into(), resource: "pods".into() };
-        Self { resource, subresource: "binding".into(), namespace }
+        Self { resource, subresource: Subresource::Binding.to_string(), namespace }
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::resource::Resource;
+use apimachinery::Subresource;
 use apimachinery::error::{ApiError, ResourceName};
 use apimachinery::value::Value;
 use auth::User;
@@ -28,7 +29,7 @@ use crate::storage::Storage;
 pub(super) struct ObjectCall {
     pub(super) user: Arc<User>,
     pub(super) key: Option<pb::Key>,
-    /// Empty for the object itself.
+    /// The name that the client sent, which may be unknown. Empty for the object itself.
     pub(super) subresource: String,
     pub(super) action: Action,
 }
@@ -58,7 +59,7 @@ impl CallAuthorizer {
     /// # Errors
     ///
     /// Returns 400 without a key, 403 if the user lacks permission, and only then 404 if the
-    /// resource does not exist.
+    /// resource does not exist or the subresource is unknown.
     pub(super) async fn authorize_objects(&self, call: ObjectCall) -> Result<Request, ApiError> {
         let ObjectCall { user, key, subresource, action } = call;
         let key = key.ok_or_else(|| ApiError::bad_request("key is required"))?;
@@ -90,20 +91,19 @@ impl CallAuthorizer {
             });
         };
 
-        let request =
-            Request::new_get(user.clone(), resource, &subresource, &key.namespace, &key.name);
+        let request = Request::new_get(user.clone(), resource, None, &key.namespace, &key.name);
         let request = Request { action, ..request };
-        audit_details::record_grpc_operation(&request.attributes(), None)?;
+        let attributes = Attributes { subresource: &subresource, ..request.attributes() };
+        audit_details::record_grpc_operation(&attributes, None)?;
 
-        let Err(denied) = self.authorizer.check_with_selector(&user, request.attributes()).await
-        else {
-            return Ok(request);
+        let Err(denied) = self.authorizer.check_with_selector(&user, attributes).await else {
+            return request.with_subresource_name(&subresource);
         };
-        self.metrics.observe_request(&request.resource, &request.attributes(), 403, Duration::ZERO);
+        self.metrics.observe_request(&request.resource, &attributes, 403, Duration::ZERO);
 
         // A cluster-scoped resource drops the namespace. Saying so would reveal that it exists.
         if !key.namespace.is_empty() && !request.resource.namespaced {
-            let attributes = Attributes { namespace: &key.namespace, ..request.attributes() };
+            let attributes = Attributes { namespace: &key.namespace, ..attributes };
             self.authorizer.check_with_selector(&user, attributes).await?;
         }
         Err(denied)
@@ -174,7 +174,7 @@ impl CallAuthorizer {
         options: Option<&Value>,
     ) -> Result<Request, ApiError> {
         let verb = if subresource.is_interactive() { Verb::Create } else { Verb::Get };
-        self.authorize_pod(user, verb, subresource.as_str(), namespace, name, options).await
+        self.authorize_pod(user, verb, subresource.subresource(), namespace, name, options).await
     }
 
     /// Authorizes asking for a pod's scheduling explanation, and returns the request for the pod.
@@ -184,12 +184,14 @@ impl CallAuthorizer {
         namespace: &str,
         name: &str,
     ) -> Result<Request, ApiError> {
-        self.authorize_pod(user, Verb::Get, "why", namespace, name, None).await
+        self.authorize_pod(user, Verb::Get, Subresource::Why, namespace, name, None).await
     }
 
     /// Authorizes answering scheduling explanations, which only a user that may bind pods can do.
     pub(super) async fn authorize_scheduler(&self, user: &Arc<User>) -> Result<(), ApiError> {
-        self.authorize_pod(user.clone(), Verb::Create, "binding", "", "", None).await.map(drop)
+        self.authorize_pod(user.clone(), Verb::Create, Subresource::Binding, "", "", None)
+            .await
+            .map(drop)
     }
 
     /// Authorizes reading a page of the kubelet API, such as `stats/summary` or `pods`. Each needs
@@ -228,13 +230,13 @@ impl CallAuthorizer {
         &self,
         user: Arc<User>,
         verb: Verb,
-        subresource: &str,
+        subresource: Subresource,
         namespace: &str,
         name: &str,
         options: Option<&Value>,
     ) -> Result<Request, ApiError> {
         let pods = self.storage.resource("", "v1", "pods");
-        let request = Request::new_get(user, pods, subresource, namespace, name);
+        let request = Request::new_get(user, pods, Some(subresource), namespace, name);
 
         let attributes = Attributes { verb: verb.as_str(), ..request.attributes() };
         audit_details::record_grpc_operation(&attributes, options)?;

@@ -2,6 +2,7 @@
 
 use api::printers;
 use api::resource::Resource;
+use apimachinery::Subresource;
 use apimachinery::codec::{json, protobuf, yaml};
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
@@ -101,7 +102,7 @@ pub(crate) async fn render_outcome(
     Ok(match outcome {
         Outcome::Object { object, created } => {
             let code = if created { StatusCode::CREATED } else { StatusCode::OK };
-            if request.subresource == "scale"
+            if request.subresource == Some(Subresource::Scale)
                 && let Some(scale) =
                     api::catalog::subresource_body_resource("autoscaling", "v1", "Scale")
             {

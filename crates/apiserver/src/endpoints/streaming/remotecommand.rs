@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
 use base64::Engine as _;
@@ -96,7 +97,7 @@ pub(crate) async fn serve_remote_command(
         tty: query.flag("tty"),
     };
 
-    let is_exec = request.subresource == "exec";
+    let is_exec = request.subresource == Some(Subresource::Exec);
     if is_exec && start.command.is_empty() {
         return Err(ApiError::BadRequest("you must specify at least 1 command".into()));
     }

@@ -3,6 +3,7 @@
 //!
 //! Upstream: `pkg/registry/core/pod/storage/eviction.go`.
 
+use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
@@ -93,7 +94,8 @@ impl Registry {
         options: &WriteOptions,
     ) -> Result<(), ApiError> {
         let now = apimachinery::time::format(self.clock.now());
-        let status_request = Request { subresource: "status".into(), ..request.derived() };
+        let status_request =
+            Request { subresource: Some(Subresource::Status), ..request.derived() };
         let change = |old: Option<&Value>| {
             let old = old.ok_or_else(|| status_request.not_found())?;
             delete::check_preconditions(&request.resource, old, delete)?;
@@ -161,7 +163,7 @@ impl Registry {
         let now = apimachinery::time::format(self.clock.now());
         let status_request = Request {
             resource: pdbs,
-            subresource: "status".into(),
+            subresource: Some(Subresource::Status),
             name: apimachinery::meta::name(&pdb).to_owned(),
             ..request.derived()
         };

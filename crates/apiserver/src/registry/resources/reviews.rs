@@ -2,6 +2,7 @@
 //! TokenReview and SelfSubjectReview. They are evaluated on create and never stored.
 
 use api::field_selector::FieldSelector;
+use api::resource::Review;
 use apimachinery::error::ApiError;
 use apimachinery::selector::LabelSelector;
 use apimachinery::value::{Map, Value};
@@ -17,6 +18,7 @@ use crate::request::{Action, Request};
 pub(crate) async fn create_review(
     registry: &Registry,
     request: &Request,
+    review: Review,
 ) -> Result<Outcome, ApiError> {
     let Action::Create { body, options } = &request.action else {
         return Err(ApiError::MethodNotAllowed);
@@ -45,14 +47,14 @@ pub(crate) async fn create_review(
     }
 
     registry.storage.wait_until_fresh().await?;
-    let status = match resource.kind.as_ref() {
-        "TokenReview" if object.str_at(&["spec", "token"]).unwrap_or("").is_empty() => {
+    let status = match review {
+        Review::Token if object.str_at(&["spec", "token"]).unwrap_or("").is_empty() => {
             return Err(ApiError::bad_request(
                 "token is required for TokenReview in authentication",
             ));
         }
-        "TokenReview" => review_token(registry, &object).await,
-        "SelfSubjectReview" => {
+        Review::Token => review_token(registry, &object).await,
+        Review::SelfSubject => {
             let mut status = Value::Object(Map::default());
             status.set("userInfo", user_info(&request.user));
             apimachinery::meta::set_field(
@@ -63,17 +65,14 @@ pub(crate) async fn create_review(
 
             status
         }
-        "SelfSubjectAccessReview" => review_access(registry, &request.user, &object).await,
-        "SubjectAccessReview" | "LocalSubjectAccessReview" => {
-            review_access(registry, &review_subject(&object), &object).await
-        }
-        "SelfSubjectRulesReview"
+        Review::SelfSubjectAccess => review_access(registry, &request.user, &object).await,
+        Review::SubjectAccess => review_access(registry, &review_subject(&object), &object).await,
+        Review::SelfSubjectRules
             if object.str_at(&["spec", "namespace"]).unwrap_or("").is_empty() =>
         {
             return Err(ApiError::bad_request("no namespace on request"));
         }
-        "SelfSubjectRulesReview" => review_rules(registry, &request.user, &object),
-        _ => return Err(ApiError::MethodNotAllowed),
+        Review::SelfSubjectRules => review_rules(registry, &request.user, &object),
     };
 
     object.set("status", status);

@@ -11,8 +11,10 @@ use std::ops::RangeInclusive;
 use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::value::{Map, Value};
 use bytes::Bytes;
+use daemon::config::value::Cidrs;
 use ipnet::IpNet;
 
+use crate::config::PortRange;
 use crate::registry::Registry;
 use crate::storage::etcd::{Precondition, Write};
 use crate::storage::txn::TxnExtras;
@@ -42,8 +44,11 @@ impl ServiceCidr {
     fn parse(cidr: &str) -> Option<Self> {
         // `IpNet::from_str` would also accept octets with leading zeros.
         let (address, prefix) = cidr.trim().split_once('/')?;
-        let network = IpNet::new(address.parse().ok()?, prefix.parse().ok()?).ok()?;
+        Self::new(IpNet::new(address.parse().ok()?, prefix.parse().ok()?).ok()?)
+    }
 
+    /// Returns `None` if the prefix length is unsupported.
+    fn new(network: IpNet) -> Option<Self> {
         let supported = match network {
             IpNet::V4(_) => 8..=30,
             IpNet::V6(_) => 64..=126,
@@ -109,34 +114,26 @@ pub(crate) struct ServiceNetwork {
 }
 
 impl ServiceNetwork {
-    /// Parses one CIDR, or one per IP family separated by a comma, and a `from-to` port range.
+    /// Accepts one CIDR, or one per IP family.
     ///
     /// # Errors
     ///
     /// Fails with a description of the expected format.
-    pub(crate) fn parse(cidrs: &str, ports: &str) -> anyhow::Result<Self> {
+    pub(crate) fn new(cidrs: &Cidrs, node_ports: PortRange) -> anyhow::Result<Self> {
         let expected_format = "is not a valid Service CIDR: expected a prefix of /8 to /30 such as 10.96.0.0/16, \
              a prefix of /64 to /126 such as fd00:96::/112, or one of each separated by a comma";
-        let ranges: Option<Vec<ServiceCidr>> = cidrs.split(',').map(ServiceCidr::parse).collect();
+        let ranges: Option<Vec<ServiceCidr>> =
+            cidrs.iter().copied().map(ServiceCidr::new).collect();
 
         let (range, secondary) = match ranges.as_deref() {
             Some([range]) => (*range, None),
             Some([range, secondary]) if range.family() != secondary.family() => {
                 (*range, Some(*secondary))
             }
-            _ => anyhow::bail!("{cidrs:?} {expected_format}"),
+            _ => anyhow::bail!("service_cidr: \"{cidrs}\" {expected_format}"),
         };
 
-        let invalid_range = || anyhow::anyhow!("{ports:?} is not a port range such as 30000-32767");
-        let (from, to) = ports.split_once('-').ok_or_else(invalid_range)?;
-        let node_ports: RangeInclusive<u16> =
-            from.parse().map_err(|_| invalid_range())?..=to.parse().map_err(|_| invalid_range())?;
-        anyhow::ensure!(
-            !node_ports.is_empty(),
-            "{ports:?} is not a port range: the first port is above the last"
-        );
-
-        Ok(Self { primary: range, secondary, node_ports })
+        Ok(Self { primary: range, secondary, node_ports: node_ports.ports() })
     }
 
     /// Returns the cluster IP of the `kubernetes` Service: the first address of the primary CIDR.
@@ -426,8 +423,11 @@ fn ip_object(registry: &Registry, address: &str, service: &Value) -> Bytes {
 
     let resource = registry.storage.resource("networking.k8s.io", "v1", "ipaddresses");
     let now = registry.clock.now();
-    let writer =
-        api::managedfields::FieldManager { manager: crate::request::MANAGER, subresource: "", now };
+    let writer = api::managedfields::FieldManager {
+        manager: crate::request::MANAGER,
+        subresource: None,
+        now,
+    };
     api::managedfields::track_update(None, &mut object, &resource, writer);
 
     object.to_bytes().into()
@@ -609,7 +609,7 @@ pub(crate) async fn repair_allocations(registry: &Registry) -> anyhow::Result<()
 }
 
 /// Releases the IPs and node ports of a deleted Service.
-pub(crate) fn release(_: &Registry, service: &Value) -> TxnExtras {
+pub(crate) fn release(service: &Value) -> TxnExtras {
     let mut extras = TxnExtras::default();
     let addresses = cluster_ips(service).into_iter();
     extras.writes.extend(addresses.map(|ip| Write::Delete { key: ip_key(&ip) }));
@@ -724,7 +724,8 @@ mod tests {
 
     #[test]
     fn service_cidrs_are_parsed_and_contain_their_addresses() {
-        let network = ServiceNetwork::parse("10.96.7.0/16", "30000-32767").unwrap();
+        let parse = |text: &str| ServiceNetwork::new(&text.parse::<Cidrs>().unwrap(), PortRange::NODE_PORTS);
+        let network = parse("10.96.7.0/16").unwrap();
         let is_in_range = |range: ServiceCidr, text: &str| range.contains(text.parse().unwrap());
         assert_eq!(network.kubernetes_service_ip().to_string(), "10.96.0.1");
         assert!(is_in_range(network.primary, "10.96.255.254") && network.secondary.is_none());
@@ -733,31 +734,22 @@ mod tests {
                 && !is_in_range(network.primary, "10.97.0.1")
         );
 
-        let both = ServiceNetwork::parse("10.96.0.0/16,fd00:96::/112", "30000-32767").unwrap();
+        let both = parse("10.96.0.0/16,fd00:96::/112").unwrap();
         let six = both.secondary.unwrap();
         assert_eq!((six.address_at(9).to_string().as_str(), six.family()), ("fd00:96::9", "IPv6"));
         assert!(is_in_range(six, "fd00:96::fffe") && !is_in_range(six, "fd00:96::1:1"));
         assert!(!is_in_range(six, "10.96.0.9") && !is_in_range(network.primary, "fd00:96::9"));
 
-        let ipv6_primary =
-            ServiceNetwork::parse("fd00:96::/112,10.96.0.0/16", "30000-32767").unwrap();
+        let ipv6_primary = parse("fd00:96::/112,10.96.0.0/16").unwrap();
         assert_eq!(
             (ipv6_primary.kubernetes_service_ip().to_string().as_str(), ipv6_primary.secondary),
             ("fd00:96::1", Some(network.primary))
         );
 
         for invalid_range in
-            ["10.96.0.0", "fd00:96::/48", "10.96.0.0/16,10.97.0.0/16", "10.96.0.0/16,", "fd00::/8"]
+            ["10.96.0.0", "fd00:96::/48", "10.96.0.0/16,10.97.0.0/16", "", "fd00::/8"]
         {
-            assert!(ServiceNetwork::parse(invalid_range, "1-2").is_err(), "{invalid_range}");
+            assert!(parse(invalid_range).is_err(), "{invalid_range}");
         }
-
-        assert!(ServiceNetwork::parse("10.96.0.0/16", "x").is_err());
-    }
-
-    #[test]
-    fn reversed_node_port_range_is_rejected() {
-        assert!(ServiceNetwork::parse("10.96.0.0/16", "32767-30000").is_err());
-        assert!(ServiceNetwork::parse("10.96.0.0/16", "30000-30000").is_ok());
     }
 }

@@ -1,6 +1,7 @@
 //! The `serviceaccounts/token` subresource (TokenRequest), which issues bound service account
 //! tokens.
 
+use apimachinery::Subresource;
 use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::value::Value;
 use auth::token::{BoundObjectRef, BoundObjects, Claims};
@@ -48,8 +49,11 @@ pub(crate) async fn create(registry: &Registry, request: &Request) -> Result<Out
         .await?;
 
     let now = registry.clock.now();
-    let writer =
-        api::managedfields::FieldManager { manager: &options.manager, subresource: "token", now };
+    let writer = api::managedfields::FieldManager {
+        manager: &options.manager,
+        subresource: Some(Subresource::Token),
+        now,
+    };
 
     api::managedfields::track_update(
         None,

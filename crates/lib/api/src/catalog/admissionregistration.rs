@@ -1,9 +1,11 @@
 //! Resource definitions for `admissionregistration.k8s.io`.
 
+use apimachinery::Subresource;
+
 use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
 use crate::printers;
-use crate::resource::Generation;
+use crate::resource::{Generation, Strategy};
 
 pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::cluster(
@@ -56,8 +58,9 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         "ValidatingAdmissionPolicy",
         "validatingadmissionpolicies",
     )
+    .strategy(Strategy::RESET_METADATA_FOR_STATUS)
     .categories(&["api-extensions"])
-    .subresources(&[("status", "ValidatingAdmissionPolicy", READ_WRITE_VERBS)])
+    .subresources(&[(Subresource::Status, "ValidatingAdmissionPolicy", READ_WRITE_VERBS)])
     .with_status()
     .update_requires_resource_version()
     .generation(Generation::Spec)

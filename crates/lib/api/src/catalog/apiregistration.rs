@@ -1,14 +1,17 @@
 //! Resource definitions for the `apiregistration.k8s.io` group.
 
+use apimachinery::Subresource;
+
 use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
 use crate::resource::NameRule;
-use crate::{printers, validation};
+use crate::{printers, strategy, validation};
 
 pub(super) const RESOURCES: &[ResourceDef] =
     &[ResourceDef::cluster(("apiregistration.k8s.io", "v1"), "APIService", "apiservices")
+        .strategy(strategy::api_service::STRATEGY)
         .categories(&["api-extensions"])
-        .subresources(&[("status", "APIService", READ_WRITE_VERBS)])
+        .subresources(&[(Subresource::Status, "APIService", READ_WRITE_VERBS)])
         .with_status()
         .storage_prefix("apiregistration.k8s.io/apiservices")
         .columns("Name, Service, Available, Age", printers::apiregistration::print_api_service)
@@ -16,5 +19,4 @@ pub(super) const RESOURCES: &[ResourceDef] =
         .name_rule(NameRule::PathSegment)
         .validator(validation::admissionregistration::webhook::validate_api_service)
         .status_validator(validation::admissionregistration::webhook::validate_api_service_status)
-        .on_create(crate::strategy::kinds::prepare_api_service_create)
         .defaults(kinds::default_api_service)];

@@ -1,19 +1,21 @@
 //! Resource definitions for the `apps` group.
 
+use apimachinery::Subresource;
+
 use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
 use crate::resource::{Generation, NameRule};
-use crate::strategy::kinds as strategy;
-use crate::{printers, validation};
+use crate::{printers, strategy, validation};
 
 pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::namespaced(("apps", "v1"), "ControllerRevision", "controllerrevisions")
         .columns("Name, Controller, Revision, Age", printers::workloads::print_controller_revision)
         .validator(validation::apps::validate_controller_revision),
     ResourceDef::namespaced(("apps", "v1"), "DaemonSet", "daemonsets")
+        .strategy(strategy::daemon_set::STRATEGY)
         .short_names(&["ds"])
         .categories(&["all"])
-        .subresources(&[("status", "DaemonSet", READ_WRITE_VERBS)])
+        .subresources(&[(Subresource::Status, "DaemonSet", READ_WRITE_VERBS)])
         .with_status()
         .generation(Generation::Spec)
         .columns(
@@ -24,15 +26,14 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .validator(validation::apps::validate_daemon_set)
         .status_validator(validation::apps::validate_daemon_set_status)
         .warnings(crate::warnings::daemon_set_warnings)
-        .on_create(strategy::prepare_daemon_set_create)
-        .on_update(strategy::prepare_daemon_set_update)
         .defaults(kinds::default_daemon_set),
     ResourceDef::namespaced(("apps", "v1"), "Deployment", "deployments")
+        .strategy(strategy::deployment::STRATEGY)
         .short_names(&["deploy"])
         .categories(&["all"])
         .subresources(&[
-            ("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS),
-            ("status", "Deployment", READ_WRITE_VERBS),
+            (Subresource::Scale, "autoscaling/v1/Scale", READ_WRITE_VERBS),
+            (Subresource::Status, "Deployment", READ_WRITE_VERBS),
         ])
         .with_status()
         .scale(".spec.replicas", ".status.replicas", ".spec.selector")
@@ -49,8 +50,8 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .short_names(&["rs"])
         .categories(&["all"])
         .subresources(&[
-            ("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS),
-            ("status", "ReplicaSet", READ_WRITE_VERBS),
+            (Subresource::Scale, "autoscaling/v1/Scale", READ_WRITE_VERBS),
+            (Subresource::Status, "ReplicaSet", READ_WRITE_VERBS),
         ])
         .with_status()
         .scale(".spec.replicas", ".status.replicas", ".spec.selector")
@@ -69,8 +70,8 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .name_rule(NameRule::Label)
         .categories(&["all"])
         .subresources(&[
-            ("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS),
-            ("status", "StatefulSet", READ_WRITE_VERBS),
+            (Subresource::Scale, "autoscaling/v1/Scale", READ_WRITE_VERBS),
+            (Subresource::Status, "StatefulSet", READ_WRITE_VERBS),
         ])
         .with_status()
         .scale(".spec.replicas", ".status.replicas", ".spec.selector")

@@ -1,5 +1,7 @@
 //! Resource definitions for the `autoscaling` group.
 
+use apimachinery::Subresource;
+
 use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::conversion::autoscaling;
 use crate::defaults::kinds;
@@ -16,7 +18,7 @@ const fn hpa_definition(version: &'static str) -> ResourceDef {
     )
     .short_names(&["hpa"])
     .categories(&["all"])
-    .subresources(&[("status", "HorizontalPodAutoscaler", READ_WRITE_VERBS)])
+    .subresources(&[(Subresource::Status, "HorizontalPodAutoscaler", READ_WRITE_VERBS)])
     .with_status()
     .validator(validation::autoscaling::validate_hpa)
     .status_validator(validation::autoscaling::validate_hpa_status)

@@ -1,16 +1,17 @@
 //! Resource definitions for the `batch` group.
 
+use apimachinery::Subresource;
+
 use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
 use crate::resource::Generation;
-use crate::strategy::kinds as strategy;
-use crate::{printers, validation};
+use crate::{printers, strategy, validation};
 
 pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::namespaced(("batch", "v1"), "CronJob", "cronjobs")
         .short_names(&["cj"])
         .categories(&["all"])
-        .subresources(&[("status", "CronJob", READ_WRITE_VERBS)])
+        .subresources(&[(Subresource::Status, "CronJob", READ_WRITE_VERBS)])
         .with_status()
         .generation(Generation::Spec)
         .columns(
@@ -22,8 +23,9 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .warnings(crate::warnings::cron_job_warnings)
         .defaults(kinds::default_cron_job),
     ResourceDef::namespaced(("batch", "v1"), "Job", "jobs")
+        .strategy(strategy::job::STRATEGY)
         .categories(&["all"])
-        .subresources(&[("status", "Job", READ_WRITE_VERBS)])
+        .subresources(&[(Subresource::Status, "Job", READ_WRITE_VERBS)])
         .with_status()
         .selectable(&[("status.successful", "status.succeeded")])
         .generation(Generation::Spec)
@@ -34,6 +36,5 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .validator(validation::batch::validate_job)
         .status_validator(validation::batch::job_status::validate_job_status)
         .warnings(crate::warnings::job_warnings)
-        .on_create(strategy::prepare_job_create)
         .defaults(kinds::default_job),
 ];

@@ -1,20 +1,22 @@
 //! Resource definitions for the `certificates.k8s.io` group.
 
+use apimachinery::Subresource;
+
 use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::resource::NameRule;
-use crate::strategy::kinds as strategy;
-use crate::{printers, validation};
+use crate::{printers, strategy, validation};
 
 pub(super) const RESOURCES: &[ResourceDef] = &[ResourceDef::cluster(
     ("certificates.k8s.io", "v1"),
     "CertificateSigningRequest",
     "certificatesigningrequests",
 )
+.strategy(strategy::certificate_signing_request::STRATEGY)
 .short_names(&["csr"])
 .name_rule(NameRule::PathSegment)
 .subresources(&[
-    ("approval", "CertificateSigningRequest", READ_WRITE_VERBS),
-    ("status", "CertificateSigningRequest", READ_WRITE_VERBS),
+    (Subresource::Approval, "CertificateSigningRequest", READ_WRITE_VERBS),
+    (Subresource::Status, "CertificateSigningRequest", READ_WRITE_VERBS),
 ])
 .with_status()
 .selectable(&[("spec.signerName", "")])
@@ -23,5 +25,4 @@ pub(super) const RESOURCES: &[ResourceDef] = &[ResourceDef::cluster(
     printers::certificates::print_csr,
 )
 .validator(validation::certificates::validate_csr)
-.status_validator(validation::certificates::validate_csr_status)
-.on_update(strategy::prepare_csr_update)];
+.status_validator(validation::certificates::validate_csr_status)];

@@ -1,14 +1,16 @@
 //! Resource definitions for the core (`v1`) group.
 
+use apimachinery::Subresource;
+
 use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
-use crate::resource::{Generation, NameRule};
-use crate::strategy::{kinds as strategy, service};
-use crate::{printers, validation};
+use crate::resource::{Backend, Generation, NameRule, Strategy};
+use crate::{printers, strategy, validation};
 
 pub(super) const RESOURCES: &[ResourceDef] = &[
-    ResourceDef::namespaced(("", "v1"), "Binding", "bindings").create_only(),
+    ResourceDef::namespaced(("", "v1"), "Binding", "bindings").create_only(Backend::Binding),
     ResourceDef::cluster(("", "v1"), "ComponentStatus", "componentstatuses")
+        .backend(Backend::ComponentStatus)
         .short_names(&["cs"])
         .verbs(&["get", "list"])
         .columns("Name, Status, Message, Error", printers::core::print_component_status)
@@ -27,6 +29,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .deprecated("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice")
         .defaults(kinds::default_endpoints),
     ResourceDef::namespaced(("", "v1"), "Event", "events")
+        .strategy(strategy::event::STRATEGY)
         .short_names(&["ev"])
         .name_rule(NameRule::PathSegment)
         .selectable(&[
@@ -50,17 +53,18 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .validator(validation::events::validate_core_event)
         .create_on_update(),
     ResourceDef::namespaced(("", "v1"), "LimitRange", "limitranges")
+        .strategy(strategy::limit_range::STRATEGY)
         .short_names(&["limits"])
         .validator(validation::core::limit_range::validate_limit_range)
-        .on_create(strategy::prepare_limit_range_create)
         .create_on_update()
         .defaults(kinds::default_limit_range),
     ResourceDef::cluster(("", "v1"), "Namespace", "namespaces")
+        .strategy(strategy::namespace::STRATEGY)
         .short_names(&["ns"])
         .verbs(&["create", "delete", "get", "list", "patch", "update", "watch"])
         .subresources(&[
-            ("finalize", "Namespace", &["update"]),
-            ("status", "Namespace", READ_WRITE_VERBS),
+            (Subresource::Finalize, "Namespace", &["update"]),
+            (Subresource::Status, "Namespace", READ_WRITE_VERBS),
         ])
         .with_status()
         .selectable(&[("status.phase", "")])
@@ -68,14 +72,16 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .columns("Name, Status, Age", printers::core::print_namespace)
         .validator(validation::core::validate_namespace)
         .status_validator(validation::core::validate_namespace_status)
-        .on_create(strategy::prepare_namespace_create)
-        .on_update(strategy::prepare_namespace_update)
         .defaults(kinds::default_namespace),
     ResourceDef::cluster(("", "v1"), "Node", "nodes")
         .short_names(&["no"])
         .subresources(&[
-            ("proxy", "NodeProxyOptions", &["create", "delete", "get", "patch", "update"]),
-            ("status", "Node", READ_WRITE_VERBS),
+            (
+                Subresource::Proxy,
+                "NodeProxyOptions",
+                &["create", "delete", "get", "patch", "update"],
+            ),
+            (Subresource::Status, "Node", READ_WRITE_VERBS),
         ])
         .with_status()
         .storage_prefix("minions")
@@ -91,8 +97,9 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .keeps_status()
         .defaults(kinds::default_node),
     ResourceDef::namespaced(("", "v1"), "PersistentVolumeClaim", "persistentvolumeclaims")
+        .strategy(strategy::persistent_volume_claim::STRATEGY)
         .short_names(&["pvc"])
-        .subresources(&[("status", "PersistentVolumeClaim", READ_WRITE_VERBS)])
+        .subresources(&[(Subresource::Status, "PersistentVolumeClaim", READ_WRITE_VERBS)])
         .with_status()
         .columns(
             "Name, Status, Volume, Capacity, Access Modes, StorageClass, VolumeAttributesClass, \
@@ -102,12 +109,11 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .validator(validation::core::validate_pvc)
         .status_validator(validation::core::validate_pvc_status)
         .warnings(crate::warnings::pvc_warnings)
-        .on_create(strategy::prepare_pvc_create)
-        .on_update(strategy::prepare_pvc_update)
         .defaults(kinds::default_persistent_volume_claim),
     ResourceDef::cluster(("", "v1"), "PersistentVolume", "persistentvolumes")
+        .strategy(strategy::persistent_volume::STRATEGY)
         .short_names(&["pv"])
-        .subresources(&[("status", "PersistentVolume", READ_WRITE_VERBS)])
+        .subresources(&[(Subresource::Status, "PersistentVolume", READ_WRITE_VERBS)])
         .with_status()
         .columns(
             "Name, Capacity, Access Modes, Reclaim Policy, Status, Claim, StorageClass, \
@@ -116,22 +122,26 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         )
         .validator(validation::core::validate_pv)
         .warnings(crate::warnings::pv_warnings)
-        .on_create(strategy::set_phase_pending)
         .defaults(kinds::default_persistent_volume),
     ResourceDef::namespaced(("", "v1"), "Pod", "pods")
+        .strategy(strategy::pod::STRATEGY)
         .short_names(&["po"])
         .categories(&["all"])
         .subresources(&[
-            ("attach", "PodAttachOptions", &["create", "get"]),
-            ("binding", "Binding", &["create"]),
-            ("ephemeralcontainers", "Pod", READ_WRITE_VERBS),
-            ("eviction", "policy/v1/Eviction", &["create"]),
-            ("exec", "PodExecOptions", &["create", "get"]),
-            ("log", "Pod", &["get"]),
-            ("portforward", "PodPortForwardOptions", &["create", "get"]),
-            ("proxy", "PodProxyOptions", &["create", "delete", "get", "patch", "update"]),
-            ("resize", "Pod", READ_WRITE_VERBS),
-            ("status", "Pod", READ_WRITE_VERBS),
+            (Subresource::Attach, "PodAttachOptions", &["create", "get"]),
+            (Subresource::Binding, "Binding", &["create"]),
+            (Subresource::EphemeralContainers, "Pod", READ_WRITE_VERBS),
+            (Subresource::Eviction, "policy/v1/Eviction", &["create"]),
+            (Subresource::Exec, "PodExecOptions", &["create", "get"]),
+            (Subresource::Log, "Pod", &["get"]),
+            (Subresource::PortForward, "PodPortForwardOptions", &["create", "get"]),
+            (
+                Subresource::Proxy,
+                "PodProxyOptions",
+                &["create", "delete", "get", "patch", "update"],
+            ),
+            (Subresource::Resize, "Pod", READ_WRITE_VERBS),
+            (Subresource::Status, "Pod", READ_WRITE_VERBS),
         ])
         .with_status()
         .selectable(&[
@@ -154,20 +164,21 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .validator(validation::core::pod::validate_pod)
         .status_validator(validation::core::pod_status::validate_pod_status)
         .warnings(crate::warnings::pod_warnings)
-        .on_create(strategy::prepare_pod_create)
         .defaults(component_helpers::pod_defaults::default_pod),
     ResourceDef::namespaced(("", "v1"), "PodTemplate", "podtemplates")
+        .strategy(Strategy::RETURN_DELETED)
         .generation(Generation::Spec)
         .columns("Name, Containers, Images, Pod Labels", printers::workloads::print_pod_template)
         .validator(validation::core::validate_pod_template)
         .warnings(crate::warnings::pod_template_warnings)
         .defaults(kinds::default_pod_template),
     ResourceDef::namespaced(("", "v1"), "ReplicationController", "replicationcontrollers")
+        .strategy(strategy::replication_controller::STRATEGY)
         .short_names(&["rc"])
         .categories(&["all"])
         .subresources(&[
-            ("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS),
-            ("status", "ReplicationController", READ_WRITE_VERBS),
+            (Subresource::Scale, "autoscaling/v1/Scale", READ_WRITE_VERBS),
+            (Subresource::Status, "ReplicationController", READ_WRITE_VERBS),
         ])
         .with_status()
         .scale(".spec.replicas", ".status.replicas", ".spec.selector")
@@ -184,8 +195,9 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .status_validator(validation::apps::validate_replica_status)
         .defaults(kinds::default_replication_controller),
     ResourceDef::namespaced(("", "v1"), "ResourceQuota", "resourcequotas")
+        .strategy(Strategy::RETURN_DELETED)
         .short_names(&["quota"])
-        .subresources(&[("status", "ResourceQuota", READ_WRITE_VERBS)])
+        .subresources(&[(Subresource::Status, "ResourceQuota", READ_WRITE_VERBS)])
         .with_status()
         .columns("Name, Request, Limit, Age", printers::core::print_resource_quota)
         .validator(validation::core::limit_range::validate_resource_quota)
@@ -199,20 +211,24 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .warnings(crate::warnings::secret_warnings)
         .defaults(kinds::default_secret),
     ResourceDef::namespaced(("", "v1"), "ServiceAccount", "serviceaccounts")
+        .strategy(strategy::service_account::STRATEGY)
         .short_names(&["sa"])
-        .subresources(&[("token", "authentication.k8s.io/v1/TokenRequest", &["create"])])
+        .subresources(&[(Subresource::Token, "authentication.k8s.io/v1/TokenRequest", &["create"])])
         .columns("Name, Age", printers::core::print_name_and_age)
         .validator(validation::core::validate_service_account)
-        .warnings(crate::warnings::service_account_warnings)
-        .on_create(strategy::prepare_service_account_create)
-        .on_update(strategy::prepare_service_account_update),
+        .warnings(crate::warnings::service_account_warnings),
     ResourceDef::namespaced(("", "v1"), "Service", "services")
+        .strategy(strategy::service::STRATEGY)
         .short_names(&["svc"])
         .name_rule(NameRule::Label)
         .categories(&["all"])
         .subresources(&[
-            ("proxy", "ServiceProxyOptions", &["create", "delete", "get", "patch", "update"]),
-            ("status", "Service", READ_WRITE_VERBS),
+            (
+                Subresource::Proxy,
+                "ServiceProxyOptions",
+                &["create", "delete", "get", "patch", "update"],
+            ),
+            (Subresource::Status, "Service", READ_WRITE_VERBS),
         ])
         .with_status()
         .storage_prefix("services/specs")
@@ -225,7 +241,5 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .status_validator(validation::core::service::validate_service_status)
         .warnings(crate::warnings::service_warnings)
         .create_on_update()
-        .on_create(service::prepare_service_create)
-        .on_update(service::prepare_service_update)
         .defaults(kinds::default_service),
 ];

@@ -2,13 +2,14 @@
 
 use super::ResourceDef;
 use crate::conversion::events;
-use crate::{printers, validation};
+use crate::{printers, strategy, validation};
 
 pub(super) const RESOURCES: &[ResourceDef] = &[ResourceDef::namespaced(
     ("events.k8s.io", "v1"),
     "Event",
     "events",
 )
+.strategy(strategy::event::STRATEGY)
 .short_names(&["ev"])
 // Field selectors run against the stored object, which is a core Event.
 .selectable(&[

@@ -1,13 +1,16 @@
 //! Resource definitions for the `flowcontrol.apiserver.k8s.io` group.
 
+use apimachinery::Subresource;
+
 use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
-use crate::resource::Generation;
+use crate::resource::{Generation, Strategy};
 use crate::{printers, validation};
 
 pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::cluster(("flowcontrol.apiserver.k8s.io", "v1"), "FlowSchema", "flowschemas")
-        .subresources(&[("status", "FlowSchema", READ_WRITE_VERBS)])
+        .strategy(Strategy::KEEP_METADATA_FOR_STATUS)
+        .subresources(&[(Subresource::Status, "FlowSchema", READ_WRITE_VERBS)])
         .with_status()
         .generation(Generation::Spec)
         .columns(
@@ -22,7 +25,8 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         "PriorityLevelConfiguration",
         "prioritylevelconfigurations",
     )
-    .subresources(&[("status", "PriorityLevelConfiguration", READ_WRITE_VERBS)])
+    .strategy(Strategy::KEEP_METADATA_FOR_STATUS)
+    .subresources(&[(Subresource::Status, "PriorityLevelConfiguration", READ_WRITE_VERBS)])
     .with_status()
     .generation(Generation::Spec)
     .columns(

@@ -1,8 +1,10 @@
 //! Resource definitions for the `networking.k8s.io` group.
 
+use apimachinery::Subresource;
+
 use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
-use crate::resource::{Generation, NameRule};
+use crate::resource::{Generation, NameRule, Strategy};
 use crate::{printers, validation};
 
 pub(super) const RESOURCES: &[ResourceDef] = &[
@@ -13,7 +15,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .defaults(kinds::default_ingress_class),
     ResourceDef::namespaced(("networking.k8s.io", "v1"), "Ingress", "ingresses")
         .short_names(&["ing"])
-        .subresources(&[("status", "Ingress", READ_WRITE_VERBS)])
+        .subresources(&[(Subresource::Status, "Ingress", READ_WRITE_VERBS)])
         .with_status()
         .storage_prefix("ingress")
         .generation(Generation::Spec)
@@ -34,7 +36,8 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .warnings(crate::warnings::network_policy_warnings)
         .defaults(kinds::default_network_policy),
     ResourceDef::cluster(("networking.k8s.io", "v1"), "ServiceCIDR", "servicecidrs")
-        .subresources(&[("status", "ServiceCIDR", READ_WRITE_VERBS)])
+        .strategy(Strategy::RESET_METADATA_FOR_STATUS)
+        .subresources(&[(Subresource::Status, "ServiceCIDR", READ_WRITE_VERBS)])
         .with_status()
         .columns("Name, CIDRs, Age", printers::networking::print_service_cidr)
         .validator(validation::networking::service_cidr::validate_service_cidr),

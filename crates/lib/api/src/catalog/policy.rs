@@ -1,5 +1,7 @@
 //! Resource definitions for the `policy` group.
 
+use apimachinery::Subresource;
+
 use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::resource::{Generation, NameRule};
 use crate::{printers, validation};
@@ -8,7 +10,7 @@ pub(super) const RESOURCES: &[ResourceDef] =
     &[ResourceDef::namespaced(("policy", "v1"), "PodDisruptionBudget", "poddisruptionbudgets")
         .short_names(&["pdb"])
         .name_rule(NameRule::PathSegment)
-        .subresources(&[("status", "PodDisruptionBudget", READ_WRITE_VERBS)])
+        .subresources(&[(Subresource::Status, "PodDisruptionBudget", READ_WRITE_VERBS)])
         .with_status()
         .generation(Generation::Spec)
         .columns(

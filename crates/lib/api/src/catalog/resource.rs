@@ -1,17 +1,21 @@
 //! Resource definitions for Dynamic Resource Allocation (`resource.k8s.io`).
 
+use apimachinery::Subresource;
+
 use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
-use crate::resource::Generation;
-use crate::{printers, validation};
+use crate::resource::{Generation, Strategy};
+use crate::{printers, strategy, validation};
 
 pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::cluster(("resource.k8s.io", "v1"), "DeviceClass", "deviceclasses")
+        .strategy(Strategy::RETURN_DELETED)
         .generation(Generation::Spec)
         .validator(validation::resource::claim::validate_device_class)
         .columns("Name, Age", printers::core::print_name_and_age),
     ResourceDef::namespaced(("resource.k8s.io", "v1"), "ResourceClaim", "resourceclaims")
-        .subresources(&[("status", "ResourceClaim", READ_WRITE_VERBS)])
+        .strategy(strategy::resource_claim::STRATEGY)
+        .subresources(&[(Subresource::Status, "ResourceClaim", READ_WRITE_VERBS)])
         .with_status()
         .columns("Name, State, Age", printers::resource::print_resource_claim)
         .validator(validation::resource::claim::validate_resource_claim)
@@ -22,10 +26,12 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         "ResourceClaimTemplate",
         "resourceclaimtemplates",
     )
+    .strategy(Strategy::RETURN_DELETED)
     .validator(validation::resource::claim::validate_resource_claim_template)
     .columns("Name, Age", printers::core::print_name_and_age)
     .defaults(kinds::default_resource_claim_template),
     ResourceDef::cluster(("resource.k8s.io", "v1"), "ResourceSlice", "resourceslices")
+        .strategy(strategy::resource_slice::STRATEGY)
         .selectable(&[("spec.driver", ""), ("spec.nodeName", "")])
         .generation(Generation::Spec)
         .validator(validation::resource::slice::validate_resource_slice)

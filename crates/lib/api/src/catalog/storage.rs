@@ -1,12 +1,15 @@
 //! Resource definitions for `storage.k8s.io`.
 
+use apimachinery::Subresource;
+
 use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
-use crate::resource::Generation;
-use crate::{printers, validation};
+use crate::resource::{Generation, Strategy};
+use crate::{printers, strategy, validation};
 
 pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::cluster(("storage.k8s.io", "v1"), "CSIDriver", "csidrivers")
+        .strategy(Strategy::RETURN_DELETED)
         .update_requires_resource_version()
         .columns(
             "Name, AttachRequired:boolean, PodInfoOnMount:boolean, StorageCapacity:boolean, \
@@ -18,6 +21,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .warnings(crate::warnings::csi_driver_warnings)
         .defaults(kinds::default_csi_driver),
     ResourceDef::cluster(("storage.k8s.io", "v1"), "CSINode", "csinodes")
+        .strategy(Strategy::RETURN_DELETED)
         .update_requires_resource_version()
         .columns("Name, Drivers:integer, Age", printers::storage::print_csi_node)
         .validator(validation::storage::validate_csi_node),
@@ -26,6 +30,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .validator(validation::storage::validate_csi_storage_capacity)
         .warnings(crate::warnings::csi_storage_capacity_warnings),
     ResourceDef::cluster(("storage.k8s.io", "v1"), "StorageClass", "storageclasses")
+        .strategy(Strategy::RETURN_DELETED)
         .short_names(&["sc"])
         .columns(
             "Name, Provisioner, ReclaimPolicy, VolumeBindingMode, AllowVolumeExpansion, Age",
@@ -35,8 +40,9 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .warnings(crate::warnings::storage_class_warnings)
         .defaults(kinds::default_storage_class),
     ResourceDef::cluster(("storage.k8s.io", "v1"), "VolumeAttachment", "volumeattachments")
+        .strategy(strategy::volume_attachment::STRATEGY)
         .update_requires_resource_version()
-        .subresources(&[("status", "VolumeAttachment", READ_WRITE_VERBS)])
+        .subresources(&[(Subresource::Status, "VolumeAttachment", READ_WRITE_VERBS)])
         .with_status()
         .columns(
             "Name, Attacher!, PV, Node, Attached:boolean, Age",
@@ -49,6 +55,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         "VolumeAttributesClass",
         "volumeattributesclasses",
     )
+    .strategy(Strategy::RETURN_DELETED)
     .short_names(&["vac"])
     .columns("Name, DriverName, Age", printers::storage::print_volume_attributes_class)
     .validator(validation::storage::validate_volume_attributes_class),

@@ -45,10 +45,7 @@ impl Level<'_> {
             Self::Root(resource) => match name {
                 "apiVersion" | "kind" => true,
                 "status" => resource.has_status_subresource,
-                "spec" => {
-                    resource.has_status_subresource
-                        && resource.plural == "certificatesigningrequests"
-                }
+                "spec" => resource.strategy.has_unowned_spec,
                 _ => false,
             },
             Self::Metadata => UNOWNED_METADATA.iter().any(|element| element[2..] == *name),

@@ -2,6 +2,8 @@
 //!
 //! Upstream derives them from `ListOptions`, `PodLogOptions` and the other option types.
 
+use apimachinery::Subresource;
+
 use crate::resource::Resource;
 
 const LIST: &[&str] = &[
@@ -100,13 +102,13 @@ pub(super) fn for_verb(resource: &Resource, verb: &str) -> Vec<Parameter> {
 }
 
 /// Returns the query parameters of a subresource that streams from a node.
-pub(super) fn for_subresource(name: &str) -> Vec<Parameter> {
-    in_query(match name {
-        "attach" => &[ATTACH],
-        "exec" => &[ATTACH, &["command"]],
-        "log" => &[LOG],
-        "portforward" => &[&["ports"]],
-        "proxy" => &[&["path"]],
+pub(super) fn for_subresource(subresource: Subresource) -> Vec<Parameter> {
+    in_query(match subresource {
+        Subresource::Attach => &[ATTACH],
+        Subresource::Exec => &[ATTACH, &["command"]],
+        Subresource::Log => &[LOG],
+        Subresource::PortForward => &[&["ports"]],
+        Subresource::Proxy => &[&["path"]],
         _ => &[],
     })
 }

@@ -5,7 +5,8 @@
 
 use super::parameters::{self, Parameter};
 use super::{META, capitalize, custom, group_version_path, gvk};
-use crate::resource::{Resource, Subresource};
+use crate::resource::{Resource, ServedSubresource};
+use apimachinery::Subresource;
 use apimachinery::schema::type_for_kind;
 use apimachinery::value::Value;
 
@@ -101,8 +102,6 @@ pub(super) fn discovery_route(path: &str) -> Route {
 /// Builds the routes of one resource.
 pub(super) struct ResourceRoutes<'a> {
     pub resource: &'a Resource,
-    /// Whether a delete responds with the object instead of a `Status`.
-    pub returns_deleted: bool,
 }
 
 /// What an operation applies to.
@@ -111,7 +110,7 @@ enum Target<'a> {
     AllNamespaces,
     Collection,
     Object,
-    Subresource(&'a Subresource),
+    Subresource(&'a ServedSubresource),
 }
 
 impl ResourceRoutes<'_> {
@@ -164,7 +163,8 @@ impl ResourceRoutes<'_> {
             }
             "delete" => {
                 route.request = Some(format!("{META}.DeleteOptions"));
-                route.response = route.response.filter(|_| self.returns_deleted).or(status);
+                route.response =
+                    route.response.filter(|_| self.resource.strategy.returns_deleted).or(status);
                 route.other_statuses = &[202];
             }
             "deletecollection" => {
@@ -182,8 +182,8 @@ impl ResourceRoutes<'_> {
                 route.response = Some(format!("{META}.WatchEvent"));
                 route.produces = WATCH_MEDIA_TYPES;
             }
-            _ if matches!(target, Target::Subresource(s) if s.name == "log") => {
-                route.query.extend(parameters::for_subresource("log"));
+            _ if matches!(target, Target::Subresource(s) if s.name == Subresource::Log) => {
+                route.query.extend(parameters::for_subresource(Subresource::Log));
                 route.response = None;
                 route.produces = LOG_MEDIA_TYPES;
             }
@@ -238,9 +238,9 @@ impl ResourceRoutes<'_> {
     }
 
     /// Returns the routes of `exec`, `attach`, `portforward` or `proxy`.
-    fn connect_routes(&self, subresource: &Subresource) -> Vec<Route> {
+    fn connect_routes(&self, subresource: &ServedSubresource) -> Vec<Route> {
         let target = Target::Subresource(subresource);
-        let name = &subresource.name;
+        let name = subresource.name;
         let route = |method: &'static str| Route {
             method,
             operation_id: self.operation_id("connect", method, target),
@@ -299,7 +299,7 @@ impl ResourceRoutes<'_> {
         };
         let target_name = match target {
             Target::AllNamespaces => "ForAllNamespaces".to_owned(),
-            Target::Subresource(subresource) => capitalize(&subresource.name),
+            Target::Subresource(subresource) => capitalize(subresource.name.as_str()),
             Target::Collection | Target::Object => String::new(),
         };
 

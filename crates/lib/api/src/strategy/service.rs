@@ -1,16 +1,24 @@
-//! The Service update strategy: keeps server-allocated values that an update omits, and drops
-//! fields that the new type does not use.
+//! The Service strategy: keeps server-allocated values that an update omits, and drops fields
+//! that the new type does not use.
 //!
 //! Upstream: `patchAllocatedValues` and `dropTypeDependentFields` in `pkg/registry/core/service`.
 
+use crate::resource::Strategy;
 use crate::service_type::{
     is_externally_accessible, needs_cluster_ip, needs_health_check_node_port, needs_node_port,
     service_type,
 };
 use apimachinery::value::Value;
 
+pub(crate) const STRATEGY: Strategy = Strategy {
+    prepare_for_create,
+    prepare_for_update,
+    allocates_service_addresses: true,
+    ..Strategy::RETURN_DELETED
+};
+
 /// Carries over allocated values from the old Service if the new type still needs them.
-pub(crate) fn prepare_service_update(new: &mut Value, old: &Value) {
+fn prepare_for_update(new: &mut Value, old: &Value) {
     let (Some(new_spec), old_spec) = (new.get_mut("spec"), &old["spec"]) else { return };
     patch_allocated_values(new_spec, old_spec);
     normalize_cluster_ips(new_spec, old_spec);
@@ -23,7 +31,7 @@ pub(crate) fn prepare_service_update(new: &mut Value, old: &Value) {
 }
 
 /// Fills in `clusterIPs` from `clusterIP` for a new Service.
-pub(crate) fn prepare_service_create(service: &mut Value) {
+fn prepare_for_create(service: &mut Value) {
     service.get_mut("spec").into_iter().for_each(drop_unused_traffic_policy);
 
     let cluster_ip = service["spec"]["clusterIP"].clone();
@@ -162,7 +170,7 @@ mod tests {
         let mut old_spec = Value::object();
         new_spec.set("spec", parse(new));
         old_spec.set("spec", parse(old));
-        prepare_service_update(&mut new_spec, &old_spec);
+        prepare_for_update(&mut new_spec, &old_spec);
 
         new_spec["spec"].to_string()
     }
@@ -250,7 +258,7 @@ mod tests {
 
         for (old, new, expected) in cases {
             let mut got = service(new);
-            prepare_service_update(&mut got, &service(old));
+            prepare_for_update(&mut got, &service(old));
             assert_eq!(got, service(expected), "{new}");
         }
     }

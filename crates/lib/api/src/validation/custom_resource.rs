@@ -14,6 +14,7 @@ use self::openapi::child_path;
 use crate::expressions::validation_rules::{RuleTree, TypedSchema};
 use crate::resource::Resource;
 use ::cel::Env;
+use apimachinery::Subresource;
 use apimachinery::error::{FieldErrors, FieldReason};
 use apimachinery::value::Value;
 
@@ -98,12 +99,12 @@ fn blocks_rules(reason: &FieldReason) -> bool {
 pub fn validate_applied_nulls(
     resource: &Resource,
     object: &Value,
-    subresource: &str,
+    subresource: Option<Subresource>,
 ) -> FieldErrors {
     let mut errs = FieldErrors::new();
     for (name, v) in object.members() {
-        let is_written =
-            !resource.has_status_subresource || (name == "status") == (subresource == "status");
+        let is_written = !resource.has_status_subresource
+            || (name == "status") == (subresource == Some(Subresource::Status));
         if is_written && name != "metadata" {
             validate_nulls(name, &resource.schema.openapi["properties"][name], v, &mut errs);
         }
