@@ -1,33 +1,35 @@
 //! The pod workers: one task per pod that observes the runtime, asks `pod::sync` for the next
 //! actions, performs them and reports the status.
 //!
-//! A worker is woken by pod updates, container exits, probe results and its own timers. Its state
-//! is in memory only (`PodState`); after a restart it starts from what the runtime reports.
+//! A worker is woken by pod updates, container exits, probe results and its own timers. Its state,
+//! including its `PodLifecycle`, is in memory only; after a restart it starts from what the runtime
+//! reports.
 //!
 //! `dispatcher` starts the workers and sends them updates through `registry`. Each sync runs in a
 //! `sync_pod` span that names the pod and has a random `sync_id`.
 //!
 //! Upstream: `pkg/kubelet/pod_workers.go`.
 
+mod actions;
 mod allocation;
 pub(crate) mod dispatcher;
+mod lifecycle;
 pub(crate) mod registry;
 mod runtime_status;
 pub mod start;
 pub(crate) mod start_limiter;
+mod status;
 mod stop;
 mod volume_refresh;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::EventType;
-use client::client::{Client, DeleteOptions};
-use client::events::Recorder;
+use client::{Client, EventType, Recorder};
 use daemon::{Backoff, Context};
-use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
@@ -38,10 +40,8 @@ use crate::cm::pod_cgroups::PodCgroupManager;
 use crate::events::object_ref;
 use crate::metrics::KubeletMetrics;
 use crate::pod::eviction::EVICTED_REASON;
-use crate::pod::limits::{POD_TOO_LARGE, SetupError};
 use crate::pod::restart::should_restart;
 use crate::pod::runtime_config::NodeInfo;
-use crate::pod::status::{generate_pod_status, resize_event, status_merge_patch};
 use crate::pod::sync::{
     KillReason, PodAction, PodActions, active_deadline_remaining, compute_orphan_actions,
     compute_pod_actions, is_done,
@@ -50,11 +50,15 @@ use crate::pod::{PodFailure, PodState, RuntimePod, RuntimeState, containers, fin
 use crate::prober::manager::{ProbeManager, Prober};
 use crate::runtime::{Error, Runtime};
 use crate::static_pods::StaticPods;
-use crate::status_manager::{RejectionFlag, StatusManager};
+use crate::status_manager::StatusManager;
 use crate::volumes::VolumeManager;
 use crate::volumes::watch_manager::{StaleFlag, WatchManager};
+use allocation::PodAllocation;
+use lifecycle::PodLifecycle;
 use registry::{PodUpdates, WorkerRegistry};
-use start::{ContainerPlacement, ContainerStarter, SandboxFailure, StarterDependencies};
+use start::{ContainerStarter, StarterDependencies};
+use status::ReportedStatus;
+use volume_refresh::VolumeRefresh;
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(20);
@@ -110,41 +114,42 @@ struct PodWorker {
     deps: Arc<WorkerDependencies>,
     uid: String,
     updates: Arc<PodUpdates>,
+    lifecycle: PodLifecycle,
+    /// The input of `pod::sync` and `pod::status` that neither the pod nor the runtime has.
     state: PodState,
-    /// The status that was last queued. `None` if the next patch must not rely on it.
-    last_status: Option<PodStatus>,
-    status_rejected: RejectionFlag,
-    /// The UID of the mirror pod that `last_status` was queued for.
-    last_mirror_uid: Option<String>,
-    /// The pod and its runtime state after the last sync that had nothing to do.
-    last_idle: Option<(Arc<Pod>, RuntimePod)>,
     probes: ProbeManager,
+    starter: ContainerStarter,
+    last_sync: LastSync,
+    status: ReportedStatus,
+    containers: ContainerRecords,
+    volumes: VolumeRefresh,
+    resources: PodAllocation,
+}
+
+/// What one sync leaves for the next.
+#[derive(Default)]
+struct LastSync {
+    /// The pod that was synced. `None` before the first sync.
+    pod: Option<Arc<Pod>>,
+    /// The pod and its runtime state, if the sync had nothing to do.
+    idle: Option<(Arc<Pod>, RuntimePod)>,
+    /// Whether to resync early, because an operation was attempted whose failure would not wake the
+    /// worker.
+    resync_soon: bool,
+}
+
+/// What the worker has done or learned about the pod's container instances.
+#[derive(Default)]
+struct ContainerRecords {
+    /// The termination messages that have been read, by container ID.
     termination_messages: HashMap<String, String>,
     /// The last instance for which a `BackOff` event was recorded, by container name.
     reported_crashes: HashMap<String, String>,
-    /// The pod from the previous sync.
-    previous_pod: Option<Arc<Pod>>,
-    /// The limits applied to the pod cgroup after the last spec change.
-    applied_pod_limits: Option<String>,
     /// The started `preStop` hooks, by container ID. Each token is cancelled when its hook
     /// finishes.
     pre_stop_hooks: HashMap<String, CancellationToken>,
     /// The IDs of the containers whose background stop has finished.
-    stopped_containers: Arc<Mutex<Vec<String>>>,
-    starter: ContainerStarter,
-    /// When the worker started. `None` once the pod's start latency has been recorded.
-    first_seen: Option<Duration>,
-    deletion_finished: bool,
-    /// Whether the pod's volumes have been torn down.
-    volumes_released: bool,
-    volumes_stale: StaleFlag,
-    /// The UIDs of the pods that are being preempted for this one.
-    preemption_victims: HashSet<String>,
-    /// When the volumes were last refreshed. `None` for a newly adopted pod.
-    volumes_refreshed_at: Option<Duration>,
-    /// Whether to resync early, because an operation was attempted whose failure would not wake the
-    /// worker.
-    resync_soon: bool,
+    stopped: Arc<Mutex<Vec<String>>>,
 }
 
 impl PodWorker {
@@ -155,29 +160,18 @@ impl PodWorker {
         let state = PodState { start_time: Some(deps.ctx.clock.now()), ..PodState::default() };
 
         Self {
-            first_seen: Some(deps.ctx.clock.monotonic()),
+            status: ReportedStatus::new(deps.ctx.clock.monotonic()),
             deps,
             uid,
             updates,
+            lifecycle: PodLifecycle::SyncPod,
             state,
-            last_status: None,
-            status_rejected: RejectionFlag::default(),
-            last_mirror_uid: None,
-            last_idle: None,
             probes,
-            termination_messages: HashMap::new(),
-            reported_crashes: HashMap::new(),
-            previous_pod: None,
-            applied_pod_limits: None,
-            pre_stop_hooks: HashMap::new(),
-            stopped_containers: Arc::default(),
             starter,
-            deletion_finished: false,
-            volumes_released: false,
-            preemption_victims: HashSet::new(),
-            volumes_stale,
-            volumes_refreshed_at: None,
-            resync_soon: false,
+            last_sync: LastSync::default(),
+            containers: ContainerRecords::default(),
+            volumes: VolumeRefresh { stale: volumes_stale, refreshed_at: None },
+            resources: PodAllocation::default(),
         }
     }
 
@@ -189,7 +183,7 @@ impl PodWorker {
 
         loop {
             let span = self.new_sync_span();
-            let operation = if self.previous_pod.is_none() { "create" } else { "sync" };
+            let operation = if self.last_sync.pod.is_none() { "create" } else { "sync" };
             let started = self.deps.ctx.clock.monotonic();
             let result = tokio::select! {
                 () = shutdown.cancelled() => return,
@@ -206,7 +200,7 @@ impl PodWorker {
                 Ok(PodSyncResult::Again) => MAX_BACKOFF,
                 Ok(PodSyncResult::Wait(wait)) => {
                     backoff.reset();
-                    let max_wait = if std::mem::take(&mut self.resync_soon) {
+                    let max_wait = if std::mem::take(&mut self.last_sync.resync_soon) {
                         volume_refresh::VOLUME_POLL_INTERVAL
                     } else {
                         RESYNC_PERIOD
@@ -271,6 +265,7 @@ impl PodWorker {
         self.record_backoff_events(&pod, &runtime_pod, now);
 
         let actions = compute_pod_actions(&pod, &runtime_pod, &self.state, now);
+        self.lifecycle = self.lifecycle.advance(&pod, &self.state, &actions);
         if actions.is_terminated {
             // Release the devices before reporting termination, because other pods may then be
             // given them.
@@ -287,11 +282,12 @@ impl PodWorker {
         // Do this after reporting, so that `ErrImagePull` is visible once. That status update
         // triggers the next sync.
         self.mark_image_pull_backoff(&pod, now);
-        let is_active = pod.metadata.deletion_timestamp.is_none() && self.state.evicted.is_none();
+        let is_active = self.lifecycle == PodLifecycle::SyncPod;
         self.probes.sync_probes(&pod, &runtime_pod, is_active);
 
         if actions.steps.is_empty()
-            || (self.deletion_finished && actions.steps == [PodAction::FinishDeletion])
+            || (self.lifecycle == PodLifecycle::Deleted
+                && actions.steps == [PodAction::FinishDeletion])
         {
             if is_active && runtime_pod.has_running_containers() {
                 self.refresh_volumes(&pod, &runtime_pod).await;
@@ -301,13 +297,13 @@ impl PodWorker {
             }
 
             let wait = self.next_sync_delay(&actions, &pod, now);
-            self.last_idle = Some((pod, runtime_pod));
+            self.last_sync.idle = Some((pod, runtime_pod));
             return Ok(PodSyncResult::Wait(wait));
         }
 
         if actions.steps.iter().any(|step| matches!(step, PodAction::CreateSandbox { .. })) {
             // Creating the sandbox also sets up the volumes from fresh data.
-            self.volumes_refreshed_at = Some(self.deps.ctx.clock.monotonic());
+            self.volumes.refreshed_at = Some(self.deps.ctx.clock.monotonic());
         }
 
         self.execute_actions(&pod, &runtime_pod, actions, now).await?;
@@ -328,21 +324,6 @@ impl PodWorker {
         }
     }
 
-    /// Records how long the pod took to start, when its status first leaves `Pending`.
-    fn record_start_latency(&mut self, pod: &Pod, desired: &PodStatus) {
-        let stored_phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-        let has_started = matches!(desired.phase.as_deref(), Some("Running" | "Succeeded"));
-
-        if stored_phase == Some("Pending")
-            && has_started
-            && let Some(first_seen) = self.first_seen.take()
-        {
-            self.deps
-                .metrics
-                .record_pod_start(self.deps.ctx.clock.monotonic().saturating_sub(first_seen));
-        }
-    }
-
     /// Tears down the volumes of a terminated pod, because other pods may be waiting for them.
     async fn release_volumes(&mut self, pod: &Pod) -> Result<(), Error> {
         self.deps.watch_manager.unregister_pod(&self.uid);
@@ -351,12 +332,12 @@ impl PodWorker {
         // the pod. Evictions do not wait: a full disk may also block the store.
         let may_release_early =
             self.state.evicted.as_ref().is_none_or(|failure| failure.reason == EVICTED_REASON);
-        if !self.volumes_released
+        if self.lifecycle == PodLifecycle::Terminated
             && (may_release_early || crate::pod::sync::has_terminal_phase(pod))
         {
             let released = self.deps.volumes.tear_down(&self.uid).await;
             released.map_err(Error::other)?;
-            self.volumes_released = true;
+            self.lifecycle = PodLifecycle::Finished;
         }
 
         Ok(())
@@ -471,8 +452,8 @@ impl PodWorker {
 
     /// Reacts to changes in the pod since the previous sync.
     fn handle_pod_update(&mut self, pod: &Arc<Pod>) {
-        let Some(previous_pod) = self.previous_pod.replace(pod.clone()) else {
-            return self.deps.watch_manager.register_pod(pod, &self.volumes_stale);
+        let Some(previous_pod) = self.last_sync.pod.replace(pod.clone()) else {
+            return self.deps.watch_manager.register_pod(pod, &self.volumes.stale);
         };
 
         let old = &previous_pod.metadata;
@@ -482,7 +463,7 @@ impl PodWorker {
             || previous_pod.spec != pod.spec
         {
             // Downward API volumes may show these fields.
-            self.volumes_stale.set();
+            self.volumes.stale.set();
         }
 
         // A new image or new resources reset the container's backoff.
@@ -534,7 +515,7 @@ impl PodWorker {
             let spec =
                 pod.spec.as_ref().filter(|_| instance.stop_reason != Some(KillReason::Ending))?;
             let (container_type, container) = find_container(pod, name)?;
-            let is_unreported = self.reported_crashes.get(name) != Some(&instance.id);
+            let is_unreported = self.containers.reported_crashes.get(name) != Some(&instance.id);
 
             (is_unreported && should_restart(spec, container_type, &container, instance))
                 .then(|| (name.clone(), instance.id.clone()))
@@ -548,235 +529,7 @@ impl PodWorker {
                 self.uid
             );
             self.record_event(pod, Some(&name), EventType::Warning, "BackOff", message);
-            self.reported_crashes.insert(name, id);
-        }
-    }
-
-    /// Computes the pod's status and queues a patch if it has changed.
-    fn report_status(&mut self, pod: &Pod, runtime_pod: &RuntimePod, now: Timestamp) {
-        // Start afresh after a rejected or lost patch, and for a new mirror pod, which has no status
-        // yet.
-        let mirror = self.updates.mirror_pod();
-        let mirror_uid = mirror.as_deref().map(crate::pod::uid);
-        let is_in_doubt = self.updates.take_status_in_doubt();
-        if self.status_rejected.take()
-            || is_in_doubt
-            || mirror_uid != self.last_mirror_uid.as_deref()
-        {
-            self.last_status = None;
-            self.last_mirror_uid = mirror_uid.map(str::to_owned);
-        }
-
-        let api_pod = mirror.as_deref().unwrap_or(pod);
-        if mirror.is_none() && self.deps.static_pods.contains(&self.uid) {
-            return; // The static pod has no mirror pod to update yet.
-        }
-
-        let mut desired = generate_pod_status(pod, runtime_pod, &self.state, &self.deps.node, now);
-        self.record_start_latency(pod, &desired);
-        let last_status = self.last_status.as_ref().or(pod.status.as_ref());
-
-        // A terminated pod keeps its IPs, even if it finished before the cache showed them.
-        let is_terminal = matches!(desired.phase.as_deref(), Some("Succeeded" | "Failed"));
-        if let Some(last_status) = last_status.filter(|_| is_terminal && desired.pod_ip.is_none()) {
-            desired.pod_ip.clone_from(&last_status.pod_ip);
-            desired.pod_ips.clone_from(&last_status.pod_ips);
-        }
-
-        if let Some((reason, message)) = resize_event(pod, last_status, &desired) {
-            self.record_event(pod, None, EventType::Normal, reason, message);
-        }
-
-        // The control plane may overwrite `Ready` after our write, if it has not yet seen the node
-        // as ready.
-        let is_ready = |status: &PodStatus| {
-            status.conditions.iter().flatten().any(|c| c.type_ == "Ready" && c.status == "True")
-        };
-        self.resync_soon |= is_ready(&desired) && !pod.status.as_ref().is_some_and(is_ready);
-
-        if let Some(patch) = status_merge_patch(last_status, &desired) {
-            self.deps.metrics.record_terminations(last_status, &desired);
-            self.deps.status_manager.enqueue(api_pod, patch, self.status_rejected.clone());
-            self.last_status = Some(desired);
-            self.resync_soon = true;
-        }
-    }
-
-    /// Performs the computed actions in order.
-    async fn execute_actions(
-        &mut self,
-        pod: &Arc<Pod>,
-        runtime_pod: &RuntimePod,
-        actions: PodActions,
-        now: Timestamp,
-    ) -> Result<(), Error> {
-        for step in actions.steps {
-            tracing::debug!(?step, "executing pod action");
-            match step {
-                PodAction::CreateSandbox { attempt } => self.create_sandbox(pod, attempt).await?,
-                PodAction::StopSandbox { id } => self.deps.runtime.stop_sandbox(&id).await?,
-                PodAction::RemoveSandbox { id } => self.deps.runtime.remove_sandbox(&id).await?,
-                PodAction::RemoveContainer { id } => {
-                    if let Some(instance) =
-                        runtime_pod.containers.iter().find(|instance| instance.id == id)
-                        && let Err(error) = crate::logs::symlinks::remove_container_logs(
-                            &self.deps.node.log_dir,
-                            instance,
-                        )
-                    {
-                        tracing::warn!(%error, container = id, "failed to remove container log");
-                    }
-
-                    self.deps.runtime.remove_container(&id).await?;
-                }
-                PodAction::Start { name, attempt, last_exit, sandbox } => {
-                    if let Some(last_exit) = last_exit {
-                        let backoff = self.state.backoff.entry(name.clone()).or_default();
-                        backoff.record_restart(last_exit, now);
-                    }
-
-                    // The new instance may need a larger pod cgroup. The kernel may reject that
-                    // until other containers have shrunk.
-                    let _best_effort =
-                        (attempt > 0).then(|| self.deps.cgroups.ensure_pod_cgroup(pod));
-                    let updates = self.updates.clone();
-                    let remaining = active_deadline_remaining(pod, &self.state, now)
-                        .map_or(Duration::MAX, SignedDuration::unsigned_abs);
-
-                    let cancellation_point = self.starter.cancellation_point();
-                    let mut is_interrupted = false;
-                    let cancelled = async {
-                        let _expired = tokio::time::timeout(remaining, updates.interrupted()).await;
-                        is_interrupted = true;
-                        cancellation_point.await;
-                    };
-
-                    tokio::select! {
-                        biased;
-                        () = cancelled => {}
-                        () = self.start_container(pod, runtime_pod, &name, attempt, &sandbox) => {}
-                    }
-                    if is_interrupted {
-                        return Ok(());
-                    }
-                }
-                PodAction::Stop { id, name, grace_seconds, reason } => {
-                    self.kill_container(pod, runtime_pod, id, &name, grace_seconds, reason);
-                }
-                PodAction::Resize { id, name } => self.resize_container(pod, &id, &name).await?,
-                PodAction::FinishDeletion => self.finish_deletion(pod).await?,
-                PodAction::ForgetOrphan => {}
-            }
-        }
-
-        Ok(())
-    }
-
-    /// Creates the pod's directory, cgroup and sandbox. A failure is recorded in the pod's state
-    /// and as an event.
-    async fn create_sandbox(&mut self, pod: &Arc<Pod>, attempt: u32) -> Result<(), Error> {
-        if attempt > 0 {
-            let text = "Pod sandbox changed, it will be killed and re-created.";
-            self.record_event(pod, None, EventType::Normal, "SandboxChanged", text);
-        }
-
-        if let Err(error) = self
-            .deps
-            .volumes
-            .create_pod_dir(&self.uid)
-            .and_then(|()| self.deps.cgroups.ensure_pod_cgroup(pod))
-        {
-            tracing::warn!(%error, "failed to create pod cgroup");
-        }
-
-        self.state.exceeded_limit = None;
-        match self.starter.create_sandbox(pod, attempt).await {
-            Ok(_) => {
-                self.state.sandbox_error = None;
-                Ok(())
-            }
-            Err(SandboxFailure { mut reason, error }) => {
-                let message = error.to_string();
-                if let SetupError::TooLarge(limit) = error {
-                    reason = POD_TOO_LARGE;
-                    self.state.exceeded_limit = Some(limit);
-                }
-
-                self.state.sandbox_error = Some(message.clone());
-                self.record_event(pod, None, EventType::Warning, reason, message.clone());
-                Err(Error::other(message))
-            }
-        }
-    }
-
-    /// Starts one container. A failure becomes its waiting reason and delays the next attempt.
-    async fn start_container(
-        &mut self,
-        pod: &Arc<Pod>,
-        runtime_pod: &RuntimePod,
-        name: &str,
-        attempt: u32,
-        sandbox: &str,
-    ) {
-        let Some((container_type, container)) = find_container(pod, name) else { return };
-        let ips = runtime_pod.sandboxes.first().map(|s| s.ips.clone()).unwrap_or_default();
-        let placement = ContainerPlacement {
-            sandbox,
-            target_id: ephemeral_target_id(pod, name, runtime_pod),
-            ips,
-        };
-
-        match self
-            .starter
-            .start_container(pod, container_type, &container, attempt, placement)
-            .await
-        {
-            Ok(()) => {
-                self.state.waiting.remove(name);
-                self.state.retry_at.remove(name);
-            }
-            Err(failure) => {
-                let retry_at = self.deps.ctx.clock.now().checked_add(failure.retry_after);
-                if let Ok(retry_at) = retry_at {
-                    self.state.retry_at.insert(name.to_owned(), retry_at);
-                }
-                if let Some(message) = failure.event_message() {
-                    self.record_event(pod, Some(name), EventType::Warning, "Failed", message);
-                }
-
-                self.state.waiting.insert(name.to_owned(), failure.waiting);
-            }
-        }
-    }
-
-    /// Completes the deletion of a terminated pod in the API server.
-    async fn finish_deletion(&mut self, pod: &Pod) -> Result<(), Error> {
-        // The pod stays until its volumes are unmounted. Once it is gone, they may be detached, or
-        // mounted by its replacement on another node.
-        if let Err(error) = self.deps.volumes.tear_down(&self.uid).await {
-            let message = format!("failed to tear down the pod's volumes: {error}");
-            self.record_event(pod, None, EventType::Warning, "FailedUnmount", message.clone());
-            return Err(Error::other(message));
-        }
-        if let Err(error) = self.deps.volumes.remove_pod_files(&self.uid).await {
-            tracing::warn!(%error, "failed to remove pod files");
-        }
-
-        self.deps.status_manager.flush(&self.uid).await;
-        let options = DeleteOptions {
-            uid: self.uid.clone(),
-            grace_period_seconds: Some(0),
-            ..DeleteOptions::default()
-        };
-
-        let namespace = crate::pod::namespace(pod);
-        let name = crate::pod::name(pod);
-        match self.deps.client.delete::<Pod>(namespace, name, options).await {
-            Err(error) if !error.is_not_found() && !error.is_conflict() => Err(Error::other(error)),
-            _ => {
-                self.deletion_finished = true;
-                Ok(())
-            }
+            self.containers.reported_crashes.insert(name, id);
         }
     }
 
@@ -790,16 +543,6 @@ impl PodWorker {
     ) {
         self.deps.events.record(object_ref(pod, container), event_type, reason, message);
     }
-}
-
-/// Returns the ID of the running container that an ephemeral container targets, if any.
-fn ephemeral_target_id(pod: &Pod, name: &str, runtime_pod: &RuntimePod) -> Option<String> {
-    let mut ephemeral = pod.spec.as_ref()?.ephemeral_containers.iter().flatten();
-    let target = ephemeral.find(|c| c.name == name)?.target_container_name.as_deref()?;
-    runtime_pod
-        .latest(target)
-        .filter(|instance| instance.state == RuntimeState::Running)
-        .map(|instance| instance.id.clone())
 }
 
 /// Records `namespace/name` in the current `sync_pod` span.

@@ -1,6 +1,7 @@
 //! A pod worker's side of admission, eviction and in-place resize. `crate::allocation` makes the
 //! admission decisions.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -15,6 +16,15 @@ use crate::pod::eviction::Eviction;
 use crate::pod::status::resize_event_message;
 use crate::pod::{PodFailure, RuntimePod, find_container, preemption, resources, uid};
 use crate::runtime::Error;
+
+/// The progress of a pod's admission and resizes.
+#[derive(Default)]
+pub(super) struct PodAllocation {
+    /// The UIDs of the pods that are being preempted for this one.
+    preemption_victims: HashSet<String>,
+    /// The limits applied to the pod cgroup after the last spec change.
+    applied_pod_limits: Option<String>,
+}
 
 impl PodWorker {
     /// Marks the pod as failed if an eviction was requested.
@@ -42,13 +52,14 @@ impl PodWorker {
             has_sandbox: !runtime_pod.sandboxes.is_empty(),
             is_new: age.is_some_and(|age| age.as_secs() == 0),
             has_failed: self.state.evicted.is_some(),
-            preemption_victims: &self.preemption_victims,
+            preemption_victims: &self.resources.preemption_victims,
         };
 
         match self.deps.allocation.admit(&request) {
             Admission::Pending => Poll::Pending,
             Admission::Preempt(victims) => {
-                self.preemption_victims = victims.iter().map(|pod| uid(pod).to_owned()).collect();
+                self.resources.preemption_victims =
+                    victims.iter().map(|pod| uid(pod).to_owned()).collect();
                 for victim in &victims {
                     self.deps.workers.evict(preemption_eviction(victim));
                 }
@@ -149,11 +160,11 @@ impl PodWorker {
     pub(super) fn resize_pod_cgroup(&mut self, pod: &Pod) {
         let changed = pod.spec.as_ref().filter(|_| pod.metadata.generation > Some(1));
         let desired = changed.map(|spec| resources::pod_limits(spec).resize_key());
-        if desired != self.applied_pod_limits {
+        if desired != self.resources.applied_pod_limits {
             match self.deps.cgroups.ensure_pod_cgroup(pod) {
-                Ok(()) => self.applied_pod_limits = desired,
+                Ok(()) => self.resources.applied_pod_limits = desired,
                 Err(error) => {
-                    self.resync_soon = true;
+                    self.last_sync.resync_soon = true;
                     self.record_event(
                         pod,
                         None,

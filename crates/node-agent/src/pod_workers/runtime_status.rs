@@ -15,7 +15,7 @@ impl PodWorker {
     /// Returns the pod's runtime state, waiting briefly for it to reflect the exits that events
     /// have reported.
     pub(super) async fn runtime_status(&mut self) -> Result<RuntimePod, Error> {
-        for id in self.stopped_containers.lock().drain(..) {
+        for id in self.containers.stopped.lock().drain(..) {
             self.state.stopping.remove(&id);
         }
 
@@ -30,7 +30,7 @@ impl PodWorker {
                 || runtime_pod.sandboxes.iter().any(|s| s.ready && exits.contains_key(&s.id));
 
             if !is_lagging || waited >= EXIT_WAIT_TIMEOUT {
-                self.resync_soon |= is_lagging;
+                self.last_sync.resync_soon |= is_lagging;
 
                 // The exits may already be in the pod's status, so never show these containers as
                 // running again.
@@ -77,7 +77,7 @@ impl PodWorker {
             .filter(|container| container.state == RuntimeState::Exited)
         {
             self.mark_oom_killed(container);
-            let message = self.termination_messages.entry(container.id.clone());
+            let message = self.containers.termination_messages.entry(container.id.clone());
             let message = message.or_insert_with(|| {
                 crate::logs::termination_message::read_termination_message(container)
             });
@@ -87,9 +87,11 @@ impl PodWorker {
             }
         }
 
-        self.pre_stop_hooks
+        self.containers
+            .pre_stop_hooks
             .retain(|id, _| runtime_pod.containers.iter().any(|container| container.id == *id));
-        self.termination_messages
+        self.containers
+            .termination_messages
             .retain(|id, _| runtime_pod.containers.iter().any(|container| container.id == *id));
 
         Ok(runtime_pod)
@@ -101,7 +103,7 @@ impl PodWorker {
     /// The termination of the whole pod is not reported early, because a terminal status cannot be
     /// amended.
     pub(super) fn report_early_exits(&mut self) {
-        let Some((pod, mut runtime_pod)) = self.last_idle.take() else { return };
+        let Some((pod, mut runtime_pod)) = self.last_sync.idle.take() else { return };
         let exits = self.updates.exits();
         let mut any_exited = false;
 

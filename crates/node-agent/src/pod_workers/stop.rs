@@ -76,13 +76,13 @@ impl PodWorker {
         {
             if instance.state == RuntimeState::Running
                 && grace_seconds > 0
-                && !self.pre_stop_hooks.contains_key(&instance.id)
+                && !self.containers.pre_stop_hooks.contains_key(&instance.id)
             {
                 self.start_pre_stop_hook(pod, runtime_pod, instance, grace);
             }
         }
 
-        let hook = self.pre_stop_hooks.get(&id).filter(|_| !already_stopping).cloned();
+        let hook = self.containers.pre_stop_hooks.get(&id).filter(|_| !already_stopping).cloned();
         self.spawn_stop(runtime_pod, id, grace, hook);
     }
 
@@ -104,7 +104,7 @@ impl PodWorker {
         let event_ref = object_ref(pod, Some(&instance.name));
         let hook_done = CancellationToken::new();
 
-        self.pre_stop_hooks.insert(id.clone(), hook_done.clone());
+        self.containers.pre_stop_hooks.insert(id.clone(), hook_done.clone());
         self.deps.ctx.tasks.spawn(
             async move {
                 let hook = run_pre_stop_hook(
@@ -141,7 +141,7 @@ impl PodWorker {
             SignedDuration::try_from(grace).ok().and_then(|grace| now.checked_add(grace).ok());
 
         self.state.stopping.insert(id.clone(), deadline.unwrap_or(now));
-        let stopped_containers = self.stopped_containers.clone();
+        let stopped_containers = self.containers.stopped.clone();
         let wake = self.updates.wake.clone();
         let tasks = deps.ctx.tasks.clone();
         let is_changed = self.state.stop_reasons.get(&id) == Some(&KillReason::Changed);
