@@ -136,7 +136,7 @@ impl Authenticator {
         let identify = || {
             let front_proxy = self.external.request_header.as_ref();
             match front_proxy.map_or(CertificateRole::Client, |p| p.certificate_role(peer, now)) {
-                CertificateRole::Client => certificate_user(leaf)
+                CertificateRole::Client => User::from_certificate(leaf)
                     .map_or(CertificateIdentity::Invalid, |u| CertificateIdentity::User(u.into())),
                 CertificateRole::FrontProxy => CertificateIdentity::FrontProxy,
                 CertificateRole::Nothing => CertificateIdentity::Invalid,
@@ -314,14 +314,4 @@ fn add_authenticated_group(mut user: User) -> User {
     }
 
     user
-}
-
-/// Returns the user of a verified client certificate.
-fn certificate_user(der: &[u8]) -> Option<User> {
-    let mut user = User::from_certificate(der)?;
-    if auth::node_component::is_legacy_certificate(der) {
-        user.groups.push(auth::node_component::LEGACY_GROUP.to_owned());
-    }
-
-    Some(user)
 }

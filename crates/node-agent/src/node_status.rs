@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use apimachinery::quantity::Quantity;
-use auth::node_component::BOUND_CREDENTIALS_ANNOTATION;
 use client::client::Patch;
 use client::{Cache, Client, Error};
 use daemon::{Backoff, Context, jitter};
@@ -189,11 +188,7 @@ pub fn initial_node(
         metadata: ObjectMeta {
             name: Some(settings.name.clone()),
             labels: Some(node_labels(settings)),
-            annotations: Some(
-                [ATTACHED_BY_CONTROLLER, BOUND_CREDENTIALS_ANNOTATION]
-                    .map(|key| (key.to_owned(), "true".to_owned()))
-                    .into(),
-            ),
+            annotations: Some([(ATTACHED_BY_CONTROLLER.to_owned(), "true".to_owned())].into()),
             ..Default::default()
         },
         spec: Some(NodeSpec { taints, ..Default::default() }),
@@ -640,7 +635,6 @@ impl NodeStatusUpdater {
         };
 
         self.reconcile_labels(stored).await?;
-        self.annotate_bound_credentials(stored).await?;
 
         let old = stored.status.clone().unwrap_or_default();
         let mut desired = build_status(Some(&old), &self.settings, &machine, observed, now);
@@ -669,17 +663,6 @@ impl NodeStatusUpdater {
 
         let patch = Patch::Merge(json!({"metadata": {"labels": missing}}));
         self.client.patch::<Node>("", &self.settings.name, patch).await.map(drop)
-    }
-
-    /// Tells the API server that this node was upgraded and needs no legacy certificates.
-    async fn annotate_bound_credentials(&self, stored: &Node) -> Result<(), Error> {
-        let annotations = stored.metadata.annotations.as_ref();
-        if annotations.is_some_and(|all| all.contains_key(BOUND_CREDENTIALS_ANNOTATION)) {
-            return Ok(());
-        }
-
-        let patch = json!({"metadata": {"annotations": {BOUND_CREDENTIALS_ANNOTATION: "true"}}});
-        self.client.patch::<Node>("", &self.settings.name, Patch::Merge(patch)).await.map(drop)
     }
 
     async fn run_lease_loop(&self) {

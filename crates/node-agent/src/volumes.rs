@@ -582,8 +582,8 @@ impl VolumeManager {
         let dir = volumes.join(format!("kubernetes.io~{plugin}")).join(&volume.name);
         match content {
             VolumeContent::Files(files) => {
-                // Use tmpfs so that secrets never reach the disk. Volumes that an older version put
-                // on disk stay there, because running containers would not see a new mount on top.
+                // Use tmpfs so that secrets never reach the disk. A volume that has files is
+                // left alone, because running containers would not see a new mount on top.
                 let is_new = fs::read_link(dir.join(atomic_writer::DATA_LINK)).is_err()
                     && !is_mounted(&dir)?;
                 if volume.config_map.is_none() && is_new {

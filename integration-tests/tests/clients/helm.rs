@@ -245,24 +245,13 @@ async fn release_lifecycle(server_side: bool) -> anyhow::Result<()> {
     wait_for_no_pods(&rest).await
 }
 
-/// A chart can register `metrics.k8s.io`, also in a cluster from a release that registered it
-/// itself. The built-in API returns when the chart is uninstalled.
+/// A chart can register `metrics.k8s.io`. The built-in API returns when the chart is uninstalled.
 async fn replace_metrics_api() -> anyhow::Result<()> {
     let cluster = Cluster::new()?;
     let target = || Target::new(&cluster.address(), &cluster.dir().join("pki"), "admin", "h2");
     cluster.up()?;
 
     let api_services = "/apis/apiregistration.k8s.io/v1/apiservices";
-    let labels = json!({"kube-aggregator.kubernetes.io/automanaged": "onstart"});
-    let legacy = json!({
-        "apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService",
-        "metadata": {"name": "v1beta1.metrics.k8s.io", "labels": labels},
-        "spec": {"group": "metrics.k8s.io", "version": "v1beta1", "groupPriorityMinimum": 100, "versionPriority": 100},
-    });
-    target()?.rest().await?.request(Method::POST, api_services, legacy.to_string()).await?;
-    cluster.kill()?;
-    cluster.up()?;
-
     let rest = target()?.rest().await?;
     let wait_for_status = async |path: &str, expected: u16| {
         eventually(path, async || {

@@ -156,14 +156,14 @@ fn secrets_are_private() -> anyhow::Result<()> {
     cluster.run_cli(&["down"])?;
     check().context("a new cluster")?;
 
-    // These are the modes that older releases left behind.
+    // A start repairs modes that are too open, as after a careless copy.
     for path in secret_paths()? {
         let mode = if path.is_dir() { 0o755 } else { 0o644 };
         fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
     }
     cluster.up()?;
     cluster.run_cli(&["down"])?;
-    check().context("an upgraded cluster")
+    check().context("a copied cluster")
 }
 
 fn missing_state_stops_startup() -> anyhow::Result<()> {

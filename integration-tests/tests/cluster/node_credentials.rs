@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use auth::cert_dir::{read_pair, write_pair};
-use auth::csr::CertificateRequest;
-use auth::node_component::{BOUND_CREDENTIALS_ANNOTATION, DNS_USER, PROXY_USER};
-use auth::pki::{CertKeyPair, CertificateAuthority, LEAF_VALIDITY, Subject};
+use auth::node_component::{DNS_USER, PROXY_USER};
+use auth::pki::{CertKeyPair, Subject};
 use client::client::{DeleteOptions, Kind, Scope};
 use client::{Client, Patch};
 use daemon::net::tls::{ClientIdentity, ClientTls};
@@ -15,7 +14,6 @@ use integration_tests::{Cluster, host};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Node, Pod, Service, ServiceAccount};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::api::rbac::v1::{ClusterRole, Role};
 use k8s_openapi::{ByteString, Resource};
 use serde_json::{Value, json};
 use testkit::wait::eventually;
@@ -44,7 +42,6 @@ pub(crate) fn trials() -> Vec<Trial> {
         do_not_reveal_pod_specs,
         dns_cannot_redirect_services,
         stop_working_when_the_node_is_deleted,
-        of_an_earlier_release_are_restricted_on_upgrade,
         node_cannot_choose_its_pod_cidr,
     ]
 }
@@ -332,52 +329,6 @@ async fn stop_working_when_the_node_is_deleted(fixture: Fixture) -> anyhow::Resu
         ensure!(is_forbidden(client.list::<Service>(&Scope::default()).await));
     }
     Ok(())
-}
-
-async fn of_an_earlier_release_are_restricted_on_upgrade(fixture: Fixture) -> anyhow::Result<()> {
-    // Recreate the state of an earlier release: a certificate bound to no node, and broader roles.
-    let auth::csr::GeneratedCsr { key, request: pem } =
-        auth::csr::generate_csr(&Subject::client(DNS_USER, None))?;
-    let request = CertificateRequest::parse(pem.as_bytes())?;
-    let now = jiff::Timestamp::now().as_second();
-    let cert = CertificateAuthority::load(&fixture.ca()?)?.sign(
-        &request,
-        &["client auth".into()],
-        now,
-        LEAF_VALIDITY,
-    )?;
-    let legacy = CertKeyPair { cert, key };
-
-    let rule = |resources: &[&str], verbs: &[&str]| {
-        Patch::Merge(
-            json!({"rules": [{"apiGroups": [""], "resources": resources, "verbs": verbs}]}),
-        )
-    };
-    let reads = rule(&["services", "pods", "namespaces", "endpoints"], &["list", "watch"]);
-    let writes = rule(&["services"], &["create", "patch"]);
-    fixture.admin.patch::<ClusterRole>("", "ironclad:dns", reads).await?;
-    fixture.admin.patch::<Role>("kube-system", "ironclad:dns", writes).await?;
-    fixture.register("old", &[]).await?;
-
-    // A restart tightens the roles but still accepts the old certificate.
-    fixture.cluster.run_cli(&["down"])?;
-    fixture.cluster.up()?;
-    let admin = fixture.cluster.client()?;
-    let dns = fixture.client(&legacy)?;
-
-    dns.list::<Service>(&Scope::default()).await.context("the old worker is locked out")?;
-    ensure!(is_forbidden(dns.list::<Pod>(&Scope::default()).await), "the old rule was kept");
-    let role = admin.get::<Role>("kube-system", "ironclad:dns").await?;
-    ensure!(role.rules.iter().flatten().all(|rule| rule.resource_names.is_some()), "{role:?}");
-
-    // Once every node reports bound credentials, the old certificate is rejected.
-    let upgraded = json!({"metadata": {"annotations": {BOUND_CREDENTIALS_ANNOTATION: "true"}}});
-    admin.patch::<Node>("", "old", Patch::Merge(upgraded)).await?;
-    eventually("the legacy certificate stops working", async || {
-        ensure!(is_forbidden(dns.list::<Service>(&Scope::default()).await));
-        Ok(())
-    })
-    .await
 }
 
 async fn node_cannot_choose_its_pod_cidr(fixture: Fixture) -> anyhow::Result<()> {

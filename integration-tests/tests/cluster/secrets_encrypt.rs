@@ -15,7 +15,7 @@ use super::membership::Host;
 const MARKER: &str = "Zq8Xw3Vn5Tb1Ry7Pm";
 const KEY_FILE: &str = "pki/encryption/keys.yaml";
 
-/// Makes a new cluster store Secrets as earlier releases did.
+/// Makes a new cluster store Secrets as plaintext.
 const NO_ENCRYPTION: &str = "{apiVersion: apiserver.config.k8s.io/v1, kind: EncryptionConfiguration, \
     resources: [{resources: [secrets], providers: [identity: {}]}]}";
 

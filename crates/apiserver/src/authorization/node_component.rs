@@ -9,9 +9,7 @@ use api::resource::Resource;
 use apimachinery::raw_json::FieldFilter;
 use apimachinery::value::Value;
 use auth::User;
-use auth::node_component::{
-    BOUND_CREDENTIALS_ANNOTATION, LEGACY_GROUP, bound_node, is_node_component,
-};
+use auth::node_component::{bound_node, is_node_component};
 
 use super::rbac::Attributes;
 use crate::storage::cacher::entry::Entry;
@@ -46,7 +44,7 @@ static POD_NETWORK_FIELDS: LazyLock<FieldFilter> = LazyLock::new(|| {
 });
 
 static NODE_BINDING_FIELDS: LazyLock<FieldFilter> =
-    LazyLock::new(|| field_filter(&["metadata.annotations", "metadata.deletionTimestamp"]));
+    LazyLock::new(|| field_filter(&["metadata.deletionTimestamp"]));
 
 fn field_filter(paths: &[&str]) -> FieldFilter {
     let mut filter = FieldFilter::default();
@@ -81,22 +79,10 @@ impl Redaction {
 #[derive(Debug)]
 pub(crate) struct NodeBinding {
     nodes: Arc<ResourceCache>,
-    owner: Owner,
-    /// The Node that satisfied the last check. A watch checks before every batch of events.
-    last_match: Option<NodeVersion>,
-}
-
-#[derive(Debug)]
-enum Owner {
-    Node(String),
-    /// A legacy certificate names no node. It may belong to any that has not been upgraded.
-    AnyLegacyNode,
-}
-
-#[derive(Debug)]
-struct NodeVersion {
-    name: String,
-    revision: i64,
+    node_name: String,
+    /// The revision of the Node at the last successful check. A watch checks before every batch of
+    /// events.
+    valid_revision: Option<i64>,
 }
 
 impl NodeBinding {
@@ -110,47 +96,27 @@ impl NodeBinding {
             return None;
         }
 
-        let owner = match bound_node(user) {
-            Some(node) => Owner::Node(node.to_owned()),
-            None if user.in_group(LEGACY_GROUP) => Owner::AnyLegacyNode,
-            None => return None,
-        };
-        Some(Self { nodes: cache.resource("minions"), owner, last_match: None })
+        let node_name = bound_node(user)?.to_owned();
+        Some(Self { nodes: cache.resource("minions"), node_name, valid_revision: None })
     }
 
     /// Returns whether the Node that the certificate belongs to exists now.
     pub(crate) fn is_valid(&mut self) -> bool {
-        let unchanged = |last: &NodeVersion| {
-            self.nodes.get(&last.name).is_some_and(|node| node.revision == last.revision)
-        };
-        if !self.last_match.as_ref().is_some_and(unchanged) {
-            self.last_match = self.find_owner();
+        let Some(node) = self.nodes.get(&self.node_name) else { return false };
+        if self.valid_revision != Some(node.revision) {
+            self.valid_revision = is_live(&node).then_some(node.revision);
         }
 
-        self.last_match.is_some()
+        self.valid_revision.is_some()
     }
+}
 
-    fn find_owner(&self) -> Option<NodeVersion> {
-        let candidates = match &self.owner {
-            Owner::Node(name) => return self.matching(name, &*self.nodes.get(name)?),
-            Owner::AnyLegacyNode => self.nodes.list_scope("").entries,
-        };
-
-        candidates.iter().find_map(|(name, node)| self.matching(name, node))
-    }
-
-    fn matching(&self, name: &str, entry: &Entry) -> Option<NodeVersion> {
-        let node: Value =
-            apimachinery::codec::json::parse(&NODE_BINDING_FIELDS.project(&entry.json())).ok()?;
-
-        // A node can put a finalizer on its own Node, so deletion counts from its start.
-        let deleted = apimachinery::meta::deletion_timestamp(&node).is_some();
-        let upgraded =
-            apimachinery::meta::annotation(&node, BOUND_CREDENTIALS_ANNOTATION).is_some();
-        let matches = !deleted && (matches!(self.owner, Owner::Node(_)) || !upgraded);
-
-        matches.then(|| NodeVersion { name: name.to_owned(), revision: entry.revision })
-    }
+/// Returns whether a Node is not being deleted. A node can put a finalizer on its own Node, so
+/// deletion counts from its start.
+fn is_live(node: &Entry) -> bool {
+    let fields = NODE_BINDING_FIELDS.project(&node.json());
+    let node: Option<Value> = apimachinery::codec::json::parse(&fields).ok();
+    node.is_some_and(|node| apimachinery::meta::deletion_timestamp(&node).is_none())
 }
 
 /// A worker looks up the API servers' addresses before its Node is registered.

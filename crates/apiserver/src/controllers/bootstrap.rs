@@ -28,9 +28,6 @@ const MANIFESTS: [&str; 3] = [
     include_str!("../../../../deploy/manifests/components.jsonl"),
 ];
 
-/// Rules that earlier releases granted and that an upgrade removes. One role per line.
-const RETIRED_RULES: &str = include_str!("../../../../deploy/manifests/retired-rules.jsonl");
-
 /// The field manager that upstream uses for the default API Priority and Fairness objects.
 const FLOW_CONTROL_MANAGER: &str = "api-priority-and-fairness-config-producer-v1";
 const FLOW_CONTROL_GROUP: &str = "flowcontrol.apiserver.k8s.io";
@@ -227,18 +224,17 @@ async fn reconcile_rbac(registry: &Arc<Registry>, desired: &Value) -> anyhow::Re
         return Ok(());
     }
 
-    let retired = retired_rules(desired)?;
     let cached = registry.storage.resource_cache(&request.resource).get(&request.key());
 
     // An object that is not cached has just been created, or is undecodable.
     let Some(current) = cached.map(|entry| entry.parse()) else { return Ok(()) };
-    if reconciled_rbac_object(&current, desired, &retired) == current {
+    if reconciled_rbac_object(&current, desired) == current {
         return Ok(());
     }
 
     let change = |old: Option<&Value>| {
         let old = old.ok_or_else(|| request.not_found())?;
-        Ok(UpdatedObject::unconditional(reconciled_rbac_object(old, desired, &retired)))
+        Ok(UpdatedObject::unconditional(reconciled_rbac_object(old, desired)))
     };
 
     let options = internal_write_options();
@@ -247,23 +243,8 @@ async fn reconcile_rbac(registry: &Arc<Registry>, desired: &Value) -> anyhow::Re
         .with_context(|| format!("{} {}", request.resource.kind, request.name))
 }
 
-/// Returns the rules that earlier releases put into `role` and that it must no longer have.
-fn retired_rules(role: &Value) -> anyhow::Result<Vec<Value>> {
-    for line in RETIRED_RULES.lines() {
-        let retired = parse_manifest(line)?;
-        if retired["kind"] == role["kind"]
-            && apimachinery::meta::namespace(&retired) == apimachinery::meta::namespace(role)
-            && apimachinery::meta::name(&retired) == apimachinery::meta::name(role)
-        {
-            return Ok(retired["rules"].items().to_vec());
-        }
-    }
-
-    Ok(Vec::new())
-}
-
-/// Returns `old` with everything in `desired` added and the `retired` rules removed.
-fn reconciled_rbac_object(old: &Value, desired: &Value, retired: &[Value]) -> Value {
+/// Returns `old` with everything in `desired` added.
+fn reconciled_rbac_object(old: &Value, desired: &Value) -> Value {
     let mut object = old.clone();
     if apimachinery::meta::annotation(old, "rbac.authorization.kubernetes.io/autoupdate")
         == Some("false")
@@ -275,10 +256,6 @@ fn reconciled_rbac_object(old: &Value, desired: &Value, retired: &[Value]) -> Va
         for (key, value) in desired["metadata"][field].members() {
             object.set_at(&["metadata", field, key], value.clone());
         }
-    }
-
-    if let Some(rules) = object.get_mut("rules").and_then(Value::as_array_mut) {
-        rules.retain(|rule| !retired.contains(rule));
     }
 
     // The rules of an aggregated role belong to the controller.
@@ -398,7 +375,7 @@ mod tests {
         ];
 
         for (old, label, rules) in cases {
-            let restored = reconciled_rbac_object(&object(old), &desired, &[]);
+            let restored = reconciled_rbac_object(&object(old), &desired);
             assert_eq!(restored["metadata"]["labels"]["a"].text(), label, "{old}");
             assert_eq!(restored["rules"].items().len(), rules, "{old}");
         }

@@ -143,35 +143,10 @@ pub(crate) fn decode(key: &[u8], value: Bytes) -> Result<Bytes, UndecodableValue
     }
 
     if is_canonical(&value) {
-        let defaulted = may_lack_defaults(key, &value).then(|| decode_stored_object(key, &value));
-        return Ok(match defaulted {
-            Some(Ok(Some(object))) => object.json,
-            _ => value,
-        });
+        return Ok(value);
     }
 
     Ok(decode_stored_object(key, &value)?.map_or(value, |object| object.json))
-}
-
-/// Returns whether a pod or workload mentions a field that earlier releases defaulted differently.
-/// Unless it is defaulted on read, its next update would seem to change an immutable spec.
-fn may_lack_defaults(key: &[u8], value: &[u8]) -> bool {
-    const PREFIXES: [&str; 9] = [
-        "controllers/",
-        "cronjobs/",
-        "daemonsets/",
-        "deployments/",
-        "jobs/",
-        "pods/",
-        "podtemplates/",
-        "replicasets/",
-        "statefulsets/",
-    ];
-    const FIELDS: [&str; 3] = ["\"fileKeyRef\"", "\"hugepages-", ".kubernetes.io/init-container"];
-
-    let path = key.strip_prefix(keys::ROOT.as_bytes()).unwrap_or_default();
-    PREFIXES.iter().any(|prefix| path.starts_with(prefix.as_bytes()))
-        && FIELDS.iter().any(|field| memchr::memmem::find(value, field.as_bytes()).is_some())
 }
 
 /// Returns whether `value` is a JSON object as Ironclad writes it. Kubernetes ends its JSON with a
@@ -358,16 +333,5 @@ mod tests {
             let error = decode(key.as_bytes(), value).unwrap_err().to_string();
             assert!(error.contains(&key) && error.contains(expected), "{error}");
         }
-    }
-
-    #[test]
-    fn pod_of_an_earlier_release_gets_new_defaults() {
-        let env = apimachinery::json!([{"name": "A", "valueFrom": {"fileKeyRef": {"key": "A"}}}]);
-        let pod = apimachinery::json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"},
-            "spec": {"containers": [{"name": "c", "env": env}]}});
-
-        let decoded = decode(b"/registry/pods/default/p", pod.to_bytes().into()).unwrap();
-
-        assert!(String::from_utf8_lossy(&decoded).contains(r#""optional":false"#));
     }
 }

@@ -171,7 +171,7 @@ fn sign(
     })?;
     validate_for_signer(&spec.signer_name, &csr, &usages)?;
 
-    // The signer adds the binding, so that it also applies to workers of an earlier release.
+    // The signer adds the binding, so that a node can neither omit it nor name another node.
     if let Some(node) = spec.username.as_ref().and_then(|user| user.strip_prefix(NODE_USER_PREFIX))
         && is_node_component(&csr.name)
     {

@@ -1,7 +1,7 @@
 //! Validation of the CEL expressions in API objects, and the environment of CRD validation rules.
 //!
 //! Validation compiles new expressions strictly. Stored expressions are compiled with
-//! [`cel::Env::compile_stored`], so that what an earlier release accepted keeps working.
+//! [`cel::Env::compile_stored`], so that those migrated from Kubernetes keep working.
 
 pub(crate) mod admission;
 pub(crate) mod device_selector;

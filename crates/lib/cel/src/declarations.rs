@@ -11,8 +11,6 @@ pub(crate) struct Declarations {
     pub(crate) has_patch_types: bool,
     /// Whether the `cel.bind` macro exists.
     pub(crate) has_bind_macro: bool,
-    /// Whether `existsOne` accepts one variable, as it did in earlier releases.
-    pub(crate) has_legacy_exists_one: bool,
 }
 
 impl Declarations {

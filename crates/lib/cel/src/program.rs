@@ -60,19 +60,17 @@ impl Env {
 
     /// Compiles an expression of a stored object.
     ///
-    /// Earlier releases accepted expressions without full type checking, and with every optional
-    /// feature. They must keep working, so here a type error only fails the evaluations that it
+    /// An object that was migrated from Kubernetes may have an expression that this type checker
+    /// rejects. It must keep working, so here a type error only fails the evaluations that it
     /// affects. For a valid expression, the result is that of [`Self::compile`].
     ///
     /// # Errors
     ///
     /// Fails on a syntax error.
     pub fn compile_stored(&self, source: &str) -> Result<Program, CompileError> {
-        let mut env = self.clone().with_bind_macro().with_patch_types();
-        env.0.has_legacy_exists_one = true;
-        let mut expr = env.parse(source)?;
+        let mut expr = self.parse(source)?;
 
-        let _type_errors = checker::check(&mut expr, &env.0);
+        let _type_errors = checker::check(&mut expr, &self.0);
         let _invalid_constant = optimizer::optimize(&mut expr);
         Ok(Program(expr))
     }

@@ -105,9 +105,7 @@ fn type_errors_are_found_before_evaluation() {
 
 #[test]
 fn stored_expressions_run_despite_type_errors() {
-    for expression in
-        ["1 == 1.0", "[1, 'a'].size() == 2", "cel.bind(a, 1, a > 0)", "quantity('1').sign() == 1"]
-    {
+    for expression in ["1 == 1.0", "[1, 'a'].size() == 2", "quantity('1').sign() == 1"] {
         assert!(Env::default().compile(expression).is_err(), "{expression}");
         let program = Env::default().compile_stored(expression).unwrap();
         assert_eq!(program.evaluate(&[]).result, Ok(Val::Bool(true)), "{expression}");

@@ -11,7 +11,7 @@ use wire::etcdserverpb::cluster_client::ClusterClient;
 use wire::etcdserverpb::{Member, MemberListRequest};
 
 use crate::apply::StateMachine;
-use crate::config::Config;
+use crate::config::{Config, InitialClusterState};
 use crate::entry::EntryId;
 use crate::membership::bootstrap::{cluster_id, member_id};
 use crate::membership::{Identity, Membership};
@@ -42,8 +42,6 @@ pub enum Stage {
     New,
     /// It has.
     Started,
-    /// An older version wrote the member file and did not record this.
-    Unrecorded,
 }
 
 /// The contents of the member file.
@@ -109,7 +107,7 @@ pub async fn resolve_identity(
     config: &Config,
     peers: &mut impl PeerClient,
 ) -> anyhow::Result<Bootstrap> {
-    let dir = Path::new(&config.data_dir);
+    let dir = config.data_dir.as_path();
     ensure!(
         !exists(disk, &dir.join(INCOMPLETE_MARKER)),
         "{}: a restore or import into this directory did not finish; run it again, or \
@@ -124,7 +122,7 @@ pub async fn resolve_identity(
 
     // Until its first snapshot arrives, a joining member has no peer addresses on disk and must ask
     // again.
-    let joining = config.initial_cluster_state == "existing"
+    let joining = config.initial_cluster_state == InitialClusterState::Existing
         && snapshot::list(disk, &dir.join("snapshots"))?.is_empty();
     let bootstrap_info = if joining {
         Bootstrap { stage, ..join(config, peers).await? }
@@ -172,13 +170,10 @@ fn determine_stage(
     let has_run = wal::has_segments(disk, &dir.wal)?
         || exists(disk, &WalEnd::path(&dir.wal))
         || DiskBackend::exists(disk, &dir.root);
-    let has_only_initial_snapshot = matches!(snapshots[..], [(EntryId { index: 1, .. }, _)]);
 
     Ok(match recorded.map(|recorded| recorded.stage) {
         None if has_run || !snapshots.is_empty() => None,
         None => Some(Stage::New),
-        // An older version restored or imported this directory, and it was never started.
-        Some(Stage::Unrecorded) if !has_run && has_only_initial_snapshot => Some(Stage::New),
         stage => stage,
     })
 }
@@ -206,7 +201,7 @@ fn new_cluster(
         Some(recorded_identity) => recorded_identity,
         // Only members that bootstrap together must derive the same IDs. Random IDs ensure that a
         // cluster recreated at the same address is not mistaken for the old one by its members.
-        None if config.peer.listen.is_empty() || config.initial_cluster.is_empty() => {
+        None if config.peer.listen.is_none() || config.initial_cluster.is_none() => {
             Identity { cluster: rand::random::<u64>() | 1, member: rand::random::<u64>() | 1 }
         }
         None => derived,
@@ -233,7 +228,7 @@ pub fn init_restored_member(
     let source_hash =
         source_id.index ^ source_id.term.rotate_left(32) ^ revision.cast_unsigned().rotate_left(16);
     let cluster = cluster_id([identity.cluster, source_hash]);
-    let dir = Path::new(&config.data_dir);
+    let dir = config.data_dir.as_path();
     SystemDisk.create_dir(dir)?;
     write_member_file(
         &SystemDisk,
@@ -288,7 +283,8 @@ async fn join(config: &Config, peers: &mut impl PeerClient) -> anyhow::Result<Bo
         peers.wait_before_retry().await?;
     }
 
-    bail!("cannot fetch the member list from any of {}", config.initial_cluster)
+    let members = config.initial_cluster.as_deref().unwrap_or_default();
+    bail!("cannot fetch the member list from any of {members}")
 }
 
 /// Rejects bootstrapping a member that already ran. It has lost its votes along with its data and
@@ -363,18 +359,14 @@ fn read_member_file(disk: &impl Disk, path: &Path) -> anyhow::Result<Option<Memb
     // The file holds the format version, the cluster ID and the member ID in hex, and then the
     // stage.
     if let (Some(1), Some(cluster), Some(member)) = (next_hex(), next_hex(), next_hex()) {
-        let stage = match fields.next() {
-            Some("new") => Stage::New,
-            Some(_) => Stage::Started,
-            None => Stage::Unrecorded,
-        };
+        let stage = if fields.next() == Some("new") { Stage::New } else { Stage::Started };
         return Ok(Some(MemberFile { identity: Identity { cluster, member }, stage }));
     }
 
     bail!("{}: not a member file of format 1", path.display());
 }
 
-/// Writes the member file. Older versions ignore the stage.
+/// Writes the member file.
 pub(crate) fn write_member_file(
     disk: &impl Disk,
     path: &Path,

@@ -105,7 +105,7 @@ pub(crate) struct LoadedMember {
 /// # Errors
 /// Fails if data is missing or damaged and the loss is not accepted, or on disk errors.
 pub(crate) fn load(config: &Config, bootstrap: &join::Bootstrap) -> anyhow::Result<LoadedMember> {
-    let dir = DataDir::new(Path::new(&config.data_dir));
+    let dir = DataDir::new(&config.data_dir);
     SystemDisk
         .create_dir(&dir.snapshots)
         .with_context(|| format!("cannot create {}", dir.snapshots.display()))?;
@@ -186,15 +186,15 @@ pub fn recover_intact<D: Disk, B: StateBackend>(
                 snapshot::save(disk, &dir.snapshots, &bootstrap.initial_state, backend)?;
             }
         }
-        Some(_) if !has_wal => return Err(RecoveryError::WalMissing(dir.wal.clone())),
-        // The marker is durable before this stage is recorded. Older releases record neither.
+        Some(Stage::Started) if !has_wal => return Err(RecoveryError::WalMissing(dir.wal.clone())),
+        // The marker is durable before this stage is recorded.
         Some(Stage::Started) if WalEnd::read(disk, &dir.wal)?.is_none() => {
             return Err(RecoveryError::EndMarkerMissing(WalEnd::path(&dir.wal)));
         }
-        Some(_) => {}
+        Some(Stage::Started) => {}
     }
 
-    // An unverified state is rebuilt, but it still shows how far the WAL must reach.
+    // A state that cannot be loaded is rebuilt, but it still shows how far the WAL must reach.
     let applied_index = backend.last_applied_index()?;
     let cached = backend.load_verified()?;
     let cached_entry_id = cached.as_ref().map(|cached| cached.entry_id);

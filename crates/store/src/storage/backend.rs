@@ -122,9 +122,6 @@ impl DiskBackend {
         let mark_file = dir.join(MARK_FILE);
         let lock = integrity::lock(dir)?;
 
-        // Older versions hold only sled's own lock.
-        integrity::lock(&state_dir.join("db"))?;
-
         let integrity = integrity::check(&state_dir, &mark_file);
         integrity::mark_open(&mark_file)?;
         let mut backend = Self {

@@ -1,8 +1,7 @@
 //! Snapshot files: the complete state at one log entry, stored as checksummed blocks and synced
 //! before being renamed into place.
 //!
-//! A large snapshot is compressed on disk. Peers and backups always get the plain format, which
-//! earlier releases can read.
+//! A large snapshot is compressed on disk. Peers and backups always get the plain format.
 
 mod encoding;
 mod values;

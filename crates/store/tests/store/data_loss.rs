@@ -101,14 +101,6 @@ fn truncate_wal(dir: &Path) {
     edit_file(&dir.join(SEGMENT), |bytes, used| bytes.truncate(used / 2));
 }
 
-/// Makes a cleanly stopped directory look as if the previous version had written it.
-fn downgrade(dir: &Path) {
-    remove(dir, &["log.end"]);
-    fs::write(dir.join("state.mark"), "clean").unwrap();
-    let member = fs::read_to_string(dir.join("member")).unwrap();
-    fs::write(dir.join("member"), member.replace(" started", "")).unwrap();
-}
-
 /// Tries to start the store. Returns the error, or a description of the unexpected success.
 async fn start_error(dir: &Path) -> String {
     match RunningStore::start(dir).await {
@@ -158,7 +150,7 @@ async fn missing_wal_data_is_rejected_and_the_file_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removed_last_segment_is_rejected_with_and_without_the_end_marker() {
+async fn removed_last_segment_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let running = RunningStore::start(dir.path()).await.unwrap();
     let put = PutRequest { key: "k".into(), value: vec![1; 1 << 20].into(), ..Default::default() };
@@ -168,14 +160,9 @@ async fn removed_last_segment_is_rejected_with_and_without_the_end_marker() {
     running.put(0, 10).await;
     running.stop().await;
 
-    let lose_segment: fn(&Path) = |dir| remove(dir, &["log/00000002.wal"]);
-    for fault in [lose_segment, downgrade] {
-        fault(dir.path());
-        remove(dir.path(), &["state"]);
-
-        let error = start_error(dir.path()).await;
-        assert!(error.contains("00000002.wal: WAL segment is missing"), "{error}");
-    }
+    remove(dir.path(), &["log/00000002.wal", "state"]);
+    let error = start_error(dir.path()).await;
+    assert!(error.contains("00000002.wal: WAL segment is missing"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -265,17 +252,12 @@ async fn damaged_state_files_are_rebuilt() {
     let fixture = fixture(60_000).await;
 
     for (name, fault) in faults {
-        for is_old_version in [false, true] {
-            let dir = copy_of(fixture.stopped.path());
-            if is_old_version {
-                downgrade(dir.path());
-            }
-            fault(dir.path());
+        let dir = copy_of(fixture.stopped.path());
+        fault(dir.path());
 
-            let running = RunningStore::start(dir.path()).await.expect(name);
-            assert_eq!(running.key_count(), KEYS, "{name}");
-            running.stop().await;
-        }
+        let running = RunningStore::start(dir.path()).await.expect(name);
+        assert_eq!(running.key_count(), KEYS, "{name}");
+        running.stop().await;
     }
 }
 
@@ -289,18 +271,6 @@ async fn missing_snapshots_are_replaced_from_the_state() {
         assert_eq!(running.key_count(), KEYS);
         running.stop().await;
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn truncated_wal_of_the_previous_version_is_detected_by_its_state() {
-    let dir = fixture(100).await.stopped;
-    downgrade(dir.path());
-    truncate_wal(dir.path());
-    assert!(start_error(dir.path()).await.contains(SEGMENT));
-
-    let running = RunningStore::start_accepting_loss(dir.path()).await.unwrap();
-    assert_eq!(running.key_count(), KEYS);
-    running.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -157,7 +157,8 @@ async fn recovers_from_wal_and_snapshots_alone() {
 }
 
 /// The fixture is a killed member with format 2 WAL and snapshots. It holds 60 puts of seven keys,
-/// a leased key, a delete, a compaction, a user and a final put.
+/// a leased key, a delete, a compaction, a user and a final put. It has no end marker, so its member
+/// file has the stage `new`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn format_2_files_are_readable_and_writable() {
     let dir = tempfile::tempdir().unwrap();

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use client::{Key, Kind};
-use tonic::{Code, Status};
+use tonic::Status;
 use wire::apiserver::{self as pb, Health, ResourceKind};
 
 use crate::context::{Session, kind_of};
@@ -37,11 +37,6 @@ pub(crate) async fn diagnose(session: &Session, key: pb::Key) -> Result<pb::Diag
 
 /// Converts the failure of a `Diagnosis` call for the user.
 pub(crate) fn call_error(status: Status) -> anyhow::Error {
-    if status.code() == Code::Unimplemented {
-        return anyhow::anyhow!(
-            "the API server is too old to diagnose objects. Upgrade it, or use 'ironclad why POD --scheduling'."
-        );
-    }
     client::Error::from(status).into()
 }
 

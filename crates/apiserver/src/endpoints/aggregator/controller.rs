@@ -135,8 +135,7 @@ async fn reconcile(
     };
 
     *is_initialized = *is_initialized
-        || (record(publish_authentication_config(registry, aggregator, client_ca).await)
-            && record(delete_local_metrics_api_service(registry).await));
+        || record(publish_authentication_config(registry, aggregator, client_ca).await);
     record(sync_local_api_services(registry).await);
     has_registered.send_replace(true);
 
@@ -232,24 +231,6 @@ async fn sync_local_api_services(registry: &Arc<Registry>) -> anyhow::Result<()>
 
         if apimachinery::meta::label(&service, AUTOMANAGED_LABEL) == Some("true")
             && !catalog.has_version(group, version)
-        {
-            crd::delete_object(registry, &resource, &service).await?;
-        }
-    }
-
-    Ok(())
-}
-
-/// Deletes the APIService that earlier releases registered for the built-in metrics API.
-///
-/// This runs once per start, because API servers that are not upgraded yet would recreate it.
-async fn delete_local_metrics_api_service(registry: &Registry) -> anyhow::Result<()> {
-    let resource = registry.storage.resource(GROUP, "v1", "apiservices");
-    for (_, entry) in registry.storage.cache.resource(API_SERVICES_PREFIX).list("", "") {
-        let service = entry.parsed();
-        if service["spec"]["group"].text() == METRICS_GROUP
-            && service["spec"]["service"].is_null()
-            && apimachinery::meta::label(&service, AUTOMANAGED_LABEL) == Some("onstart")
         {
             crd::delete_object(registry, &resource, &service).await?;
         }

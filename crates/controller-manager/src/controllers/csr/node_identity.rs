@@ -86,7 +86,7 @@ async fn api_server_hosts(client: &Client) -> Result<Vec<String>, Error> {
     let recorded = recorded.values().flat_map(|hosts| hosts.split(','));
     let mut hosts: Vec<String> = recorded.map(|host| host.trim().to_owned()).collect();
 
-    // API servers of an earlier release appear only here.
+    // An API server that has just started may not have recorded itself yet.
     let endpoints = optional(client.get::<Endpoints>("default", "kubernetes").await)?;
     let subsets = endpoints.and_then(|endpoints| endpoints.subsets).unwrap_or_default();
     let addresses = subsets.into_iter().flat_map(|subset| subset.addresses.unwrap_or_default());

@@ -45,7 +45,7 @@ pub fn validate_hpa(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let target = &spec["scaleTargetRef"];
     validate_object_reference(format_args!("spec.scaleTargetRef"), target, errs);
 
-    // Objects stored before this check existed may keep their reference.
+    // As upstream, a stored object may keep its reference.
     let unchanged = |old: &Value| {
         ["apiVersion", "kind"].iter().all(|key| old["spec"]["scaleTargetRef"][*key] == target[*key])
     };

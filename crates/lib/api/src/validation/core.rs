@@ -113,10 +113,8 @@ pub fn validate_secret(new: &Value, old: Option<&Value>, errs: &mut FieldErrors)
         {
             errs.required("metadata.annotations[kubernetes.io/service-account.name]", "");
         }
-        "kubernetes.io/dockercfg" => validate_docker_config(data, old, ".dockercfg", errs),
-        "kubernetes.io/dockerconfigjson" => {
-            validate_docker_config(data, old, ".dockerconfigjson", errs)
-        }
+        "kubernetes.io/dockercfg" => validate_docker_config(data, ".dockercfg", errs),
+        "kubernetes.io/dockerconfigjson" => validate_docker_config(data, ".dockerconfigjson", errs),
         "kubernetes.io/basic-auth"
             if data.get("username").is_none() && data.get("password").is_none() =>
         {
@@ -134,7 +132,7 @@ pub fn validate_secret(new: &Value, old: Option<&Value>, errs: &mut FieldErrors)
     }
 }
 
-fn validate_docker_config(data: &Value, old: Option<&Value>, key: &str, errs: &mut FieldErrors) {
+fn validate_docker_config(data: &Value, key: &str, errs: &mut FieldErrors) {
     use base64::Engine as _;
     let field_path = format_args!("data[{key}]");
     let Some(text) = data.get(key).and_then(Value::as_str) else {
@@ -145,8 +143,6 @@ fn validate_docker_config(data: &Value, old: Option<&Value>, key: &str, errs: &m
     let decoded = base64::engine::general_purpose::STANDARD.decode(text).unwrap_or_default();
     let detail = match apimachinery::codec::json::parse(&decoded) {
         Ok(config) if config.is_null() || config.as_object().is_some() => return,
-        // Earlier releases accepted any JSON value.
-        Ok(_) if old.is_some_and(|old| old["data"][key] == data[key]) => return,
         Ok(other) => {
             apimachinery::codec::unmarshal_error_message(&other, "map[string]interface {}")
         }

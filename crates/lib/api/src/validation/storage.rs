@@ -32,10 +32,7 @@ pub fn validate_storage_class(new: &Value, old: Option<&Value>, errs: &mut Field
     let modes = ["Immediate", "WaitForFirstConsumer"];
     validate_enum(format_args!("volumeBindingMode"), &new["volumeBindingMode"], &modes, errs);
 
-    // Earlier releases did not check the topologies of an update, so unchanged ones stay valid.
-    if old.is_none_or(|old| old["allowedTopologies"] != new["allowedTopologies"]) {
-        validate_allowed_topologies(new["allowedTopologies"].items(), errs);
-    }
+    validate_allowed_topologies(new["allowedTopologies"].items(), errs);
 
     let immutable = ["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"];
     validate_immutable(new, old, &immutable, errs);

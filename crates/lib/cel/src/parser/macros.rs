@@ -28,9 +28,6 @@ pub(super) fn expand(call: Call, offset: usize, declarations: &Declarations) -> 
         ("exists_one", true, 2 | 3) | ("existsOne", true, 3) => {
             site.comprehension(ExistsOne, arity - 1)
         }
-        ("existsOne", true, 2) if declarations.has_legacy_exists_one => {
-            site.comprehension(ExistsOne, 1)
-        }
         ("map", true, 2 | 3) | ("filter", true, 2) => site.comprehension(TransformList, 1),
         ("transformList", true, 3 | 4) => site.comprehension(TransformList, 2),
         ("transformMap", true, 3 | 4) => site.comprehension(TransformMap, 2),

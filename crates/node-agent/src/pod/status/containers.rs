@@ -207,7 +207,7 @@ impl StatusBuilder<'_> {
         let status = self.pod.status.as_ref()?;
         let lists = [&status.container_statuses, &status.init_container_statuses];
 
-        // Match only the ID, because an older agent may have used another runtime name.
+        // The stored ID starts with the name of the runtime.
         let id_suffix = format!("://{}", instance.id);
         lists
             .into_iter()

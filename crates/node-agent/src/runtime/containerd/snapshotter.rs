@@ -42,7 +42,7 @@ impl fmt::Display for Snapshotter {
     }
 }
 
-/// Returns the snapshotter of the containerd in `dir`. Earlier releases always used overlayfs.
+/// Returns the snapshotter of the containerd in `dir`. Without a record, it is overlayfs.
 pub(crate) fn in_use(dir: &Path) -> Snapshotter {
     match fs::read_to_string(dir.join(RECORD_FILE)) {
         Ok(name) if name.trim() == "native" => Snapshotter::Native,

@@ -16,7 +16,7 @@ use daemon::{Disk as _, SystemDisk};
 
 use super::BackendError;
 
-/// The mark after a clean shutdown, followed by the checksum. Older versions wrote no checksum.
+/// The mark after a clean shutdown, followed by the checksum.
 const CLEAN: &str = "clean";
 
 /// The mark while the state is in use.
@@ -32,8 +32,6 @@ const STALLED_CHECKS: u32 = 15;
 pub(super) enum Integrity {
     /// They are unchanged since a clean shutdown, or were created by this process.
     Verified,
-    /// An older version closed them cleanly, but recorded no checksum.
-    Unverified,
     /// They are damaged or were not closed cleanly.
     Unusable,
 }
@@ -43,7 +41,6 @@ pub(super) fn check(state_dir: &Path, mark_file: &Path) -> Integrity {
     let mark = std::fs::read_to_string(mark_file).unwrap_or_default();
 
     match mark.trim().split_once(' ') {
-        None if mark.trim() == CLEAN => Integrity::Unverified,
         Some((CLEAN, recorded)) if checksum(state_dir).is_ok_and(|actual| actual == recorded) => {
             Integrity::Verified
         }
@@ -72,11 +69,11 @@ pub(super) fn mark_closed(
     mark_file: &Path,
     integrity: Integrity,
 ) -> io::Result<()> {
-    let mark = match integrity {
-        Integrity::Verified => format!("{CLEAN} {}", checksum(state_dir)?),
-        Integrity::Unverified => CLEAN.to_owned(),
-        Integrity::Unusable => return Ok(()),
-    };
+    if integrity == Integrity::Unusable {
+        return Ok(());
+    }
+
+    let mark = format!("{CLEAN} {}", checksum(state_dir)?);
     SystemDisk.replace(mark_file, mark.as_bytes())
 }
 

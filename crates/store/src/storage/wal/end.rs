@@ -38,7 +38,7 @@ impl WalEnd {
         wal_dir.with_extension("end")
     }
 
-    /// Reads the marker. Returns `None` if it is damaged or missing, as in older data directories.
+    /// Reads the marker. Returns `None` if it is damaged or missing.
     ///
     /// # Errors
     /// When the disk fails.

@@ -21,8 +21,8 @@ const MUTATING_OPERATIONS: [&str; 4] = ["*", "CONNECT", "CREATE", "UPDATE"];
 const MAX_AUDIT_ANNOTATIONS: usize = 20;
 const MAX_VALUE_EXPRESSION_BYTES: usize = 5 << 10;
 
-/// Returns whether an update keeps the spec. It is not validated again, so that a policy which an
-/// earlier release accepted can still be labeled and deleted.
+/// Returns whether an update keeps the spec. It is not validated again, so that a policy that was
+/// migrated from Kubernetes can still be labeled and deleted.
 fn has_stored_spec(new: &Value, old: Option<&Value>) -> bool {
     old.is_some_and(|old| old["spec"] == new["spec"])
 }

@@ -32,8 +32,6 @@ pub(super) fn validate_string(path: &str, schema: &Value, text: &str, errs: &mut
         match cel::re2::compile(pattern) {
             Ok(compiled) if compiled.is_match(text) => {}
             Ok(_) => errs.invalid(path, text, message()),
-            // Earlier releases accepted CRDs with the syntax of the `regex` crate, such as `(?x)`.
-            Err(_) if regex::Regex::new(pattern).is_ok_and(|legacy| legacy.is_match(text)) => {}
             Err(error) => {
                 errs.invalid(path, text, format!("{}, but pattern is invalid: {error}", message()))
             }
