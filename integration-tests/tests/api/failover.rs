@@ -1,13 +1,17 @@
-//! Clients leave an API server that has lost its store.
+//! Clients leave an API server that has lost its store, and an API server leaves a stopped member.
 
 use std::time::Duration;
 
 use client::client::Scope;
 use client::{Client, Kind};
 use daemon::net::tls::TlsFiles;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use hyper::Method;
 use integration_tests::apiservers::{ApiServers, WatchStream};
 use k8s_openapi::api::core::v1::{Namespace, PodTemplate};
+use testkit::wait::eventually;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 /// Well above the time that a server needs to notice, and below the interval of bookmarks.
@@ -23,8 +27,7 @@ async fn server_without_its_store_ends_watches_and_clients_fail_over() {
     }
     super::auth_backend::start_with(&mut healthy, &[]).await;
 
-    let file = |name: &str| sick.pki().join(name).display().to_string();
-    let tls = TlsFiles { ca: file("ca.crt"), cert: file("admin.crt"), key: file("admin.key") };
+    let tls = TlsFiles::in_dir(&sick.pki(), "admin");
     let urls = format!("https://{},https://{}", sick.address(0), healthy.address(0));
     let connect = || {
         let channel = daemon::net::channel::connect(&urls, tls.client().unwrap().as_ref());
@@ -58,4 +61,54 @@ async fn server_without_its_store_ends_watches_and_clients_fail_over() {
     sick.start_store().unwrap();
     sick.wait_until_ready(0).await.unwrap();
     WatchStream::watch(&rest, path).await.unwrap();
+}
+
+/// Forwards connections to `target`, until the future is dropped.
+async fn relay(listener: TcpListener, target: String) {
+    let forward = async |mut client: TcpStream| {
+        let mut server = TcpStream::connect(&target).await?;
+        tokio::io::copy_bidirectional(&mut client, &mut server).await
+    };
+
+    let mut connections = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => connections.push(forward(accepted.unwrap().0)),
+            Some(_closed) = connections.next() => {}
+        }
+    }
+}
+
+#[tokio::test]
+async fn api_server_continues_on_a_store_member_that_was_listed_after_its_start() {
+    let mut servers = ApiServers::prepare(1).unwrap();
+    let members_file = servers.pki().join("store-urls");
+
+    // A relay stands in for the host's own member.
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let own_member = listener.local_addr().unwrap();
+    let endpoints = format!("store.endpoints=http://{own_member},file:{}", members_file.display());
+    servers.settings.push(endpoints);
+    servers.start_store().unwrap();
+    servers.start_server(0).unwrap();
+
+    tokio::select! {
+        () = relay(listener, servers.store_address()) => unreachable!(),
+        ready = servers.wait_until_ready(0) => ready.unwrap(),
+    }
+    std::fs::write(&members_file, format!("http://{}\n", servers.store_address())).unwrap();
+
+    // A consistent list needs both the store and a current watch cache.
+    let rest = servers.rest(0).await.unwrap();
+    let path = "/api/v1/namespaces/default/configmaps";
+    let object = r#"{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "later"}}"#;
+    eventually("a write is listed", async || {
+        rest.request(Method::POST, path, object).await?;
+        let (code, list) = rest.request(Method::GET, path, "").await?;
+        anyhow::ensure!(code == 200 && list.to_string().contains("later"), "{code}");
+        Ok(())
+    })
+    .await
+    .unwrap();
+    servers.wait_until_ready(0).await.unwrap();
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use apimachinery::error::ApiError;
 use bytes::Bytes;
+use daemon::net::channel::FirstServerOnly;
 use daemon::{Channel, Context};
 use tokio_util::task::TaskTracker;
 use tonic::{Code, IntoRequest, Request, Response, Status};
@@ -382,18 +383,29 @@ impl Etcd {
         }
     }
 
-    /// Defragments the member that this client is connected to, and returns its ID.
+    /// Defragments a member, and returns its ID.
+    ///
+    /// That is the first member of `store.endpoints` if it responds, even after a failover. Each API
+    /// server lists its own host's member first, so that together they reach all members.
     pub(crate) async fn defragment(&self) -> Result<u64, StoreError> {
         let mut maintenance = MaintenanceClient::new(self.channel.clone());
-        let call = maintenance.defragment(DefragmentRequest {});
-        let response = tokio::time::timeout(DEFRAGMENT_TIMEOUT, call).await;
+        let mut status = Request::new(StatusRequest {});
+        status.extensions_mut().insert(FirstServerOnly);
+
+        let mut request = Request::new(DefragmentRequest {});
+        let member = match with_timeout(maintenance.status(status)).await {
+            Ok(first_member) => {
+                request.extensions_mut().insert(FirstServerOnly);
+                first_member
+            }
+            Err(_) => with_timeout(maintenance.status(StatusRequest {})).await?,
+        };
+
+        let response = tokio::time::timeout(DEFRAGMENT_TIMEOUT, maintenance.defragment(request));
+        let response = response.await.map_err(|_| StoreError::Timeout)??.into_inner();
 
         // etcd leaves this header out.
-        let header = match response.map_err(|_| StoreError::Timeout)??.into_inner().header {
-            None => with_timeout(maintenance.status(StatusRequest {})).await?.header,
-            header => header,
-        };
-        Ok(header.unwrap_or_default().member_id)
+        Ok(response.header.or(member.header).unwrap_or_default().member_id)
     }
 
     /// Returns the version of the member that the channel is connected to, such as `3.5.13`.
