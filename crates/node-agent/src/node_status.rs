@@ -58,7 +58,6 @@ const MAX_IMAGES: usize = 50;
 
 /// Maximum number of names per image in the status.
 const MAX_NAMES_PER_IMAGE: usize = 5;
-const KUBELET_VERSION: &str = "v1.36.0";
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
@@ -253,7 +252,7 @@ pub fn build_status(
             container_runtime_version: observed.health.version.clone(),
             kernel_version: machine.kernel.clone(),
             kube_proxy_version: String::new(),
-            kubelet_version: KUBELET_VERSION.to_owned(),
+            kubelet_version: daemon::version::GIT_VERSION.to_owned(),
             machine_id: machine.machine_id.clone(),
             operating_system: "linux".to_owned(),
             os_image: machine.os.clone(),

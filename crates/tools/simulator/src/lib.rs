@@ -284,7 +284,8 @@ impl NodeSimulator {
                 "declaredFeatures": apimachinery::node_features::DECLARED_FEATURES,
                 "nodeInfo": {"architecture": "amd64", "operatingSystem": "linux", "bootID": "", "machineID": "",
                     "systemUUID": "", "kernelVersion": "simulated", "osImage": "simulated",
-                    "containerRuntimeVersion": "simulated://1", "kubeletVersion": "v1.36.0", "kubeProxyVersion": ""},
+                    "containerRuntimeVersion": "simulated://1",
+                    "kubeletVersion": daemon::version::GIT_VERSION, "kubeProxyVersion": ""},
                 "conditions": [
                     condition("MemoryPressure", false, "KubeletHasSufficientMemory"),
                     condition("DiskPressure", false, "KubeletHasNoDiskPressure"),

@@ -6,12 +6,10 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
 use super::{Metrics, Sample, SampledGauge};
+use crate::version::{GIT_VERSION, KUBERNETES_MINOR};
 
 /// `USER_HZ`, the unit of times in `/proc`. It is fixed at 100 on Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
-
-/// The minor version of Kubernetes that Ironclad implements.
-const KUBERNETES_MINOR: &str = "36";
 
 /// The fields of `/proc/self/stat` that are exported.
 #[derive(Debug, PartialEq)]
@@ -89,11 +87,9 @@ pub(super) fn sample() -> Metrics {
 }
 
 fn build_info() -> Sample {
-    let version = format!("v1.{KUBERNETES_MINOR}.0+ironclad-{}", env!("CARGO_PKG_VERSION"));
-
     Sample::new(1.0)
         .label("compiler", "rustc")
-        .label("git_version", &version)
+        .label("git_version", GIT_VERSION)
         .label("major", "1")
         .label("minor", KUBERNETES_MINOR)
 }
