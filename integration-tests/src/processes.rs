@@ -1,4 +1,4 @@
-//! Runs each daemon as a separate process, using the command line of its systemd unit.
+//! Runs each daemon as a separate process, with the example configuration.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,7 +23,11 @@ pub const DAEMONS: [&str; 8] = [
     "ingress",
 ];
 
-/// The host's address and default gateway in the test's network namespace.
+/// The example for daemons that are run by hand.
+pub const EXAMPLE_CONFIG: &str = "deploy/config/ironclad.toml";
+
+/// The host's address and default gateway in the test's network namespace. The address and the node
+/// name are those of the example.
 const ADDRESS: &str = "192.0.2.2";
 const GATEWAY: &str = "192.0.2.1";
 const NODE: &str = "n1";
@@ -43,7 +47,7 @@ pub fn repo_path(path: &str) -> PathBuf {
 }
 
 impl DaemonProcesses {
-    /// Generates certificates and configuration files as described in docs/operations/install.md.
+    /// Generates certificates and the configuration file as described in docs/operations/install.md.
     ///
     /// # Errors
     ///
@@ -56,16 +60,9 @@ impl DaemonProcesses {
         let node = format!("{NODE}={ADDRESS}");
 
         host::output(&pki_program, &[&pki, ADDRESS, "10.96.0.1", "--node", &node])?;
-        for kind in ["crt", "key"] {
-            let from = daemons.etc().join(format!("pki/node-{NODE}.{kind}"));
-            std::fs::copy(from, daemons.etc().join(format!("pki/node.{kind}")))?;
-        }
 
-        for daemon in DAEMONS {
-            let file = format!("{daemon}.toml");
-            let text = std::fs::read_to_string(repo_path("deploy/config").join(&file))?;
-            std::fs::write(daemons.etc().join(&file), daemons.relocate_paths(&text))?;
-        }
+        let example = std::fs::read_to_string(repo_path(EXAMPLE_CONFIG))?;
+        std::fs::write(daemons.config_file(), daemons.relocate_paths(&example))?;
 
         Ok(daemons)
     }
@@ -80,13 +77,17 @@ impl DaemonProcesses {
         self.dir.path().join("etc")
     }
 
+    fn config_file(&self) -> PathBuf {
+        self.etc().join("ironclad.toml")
+    }
+
     /// Rewrites installed paths in `text` to the test and build directories.
     fn relocate_paths(&self, text: &str) -> String {
         text.replace("/etc/ironclad", &self.etc().display().to_string())
             .replace("/var/lib/ironclad", &self.dir.path().join("var").display().to_string())
     }
 
-    /// Starts a daemon with its unit's command line.
+    /// Starts a daemon.
     ///
     /// # Errors
     ///
@@ -106,25 +107,16 @@ impl DaemonProcesses {
         daemon: &str,
         settings: &[&str],
     ) -> anyhow::Result<u32> {
-        let unit = repo_path("deploy/systemd").join(format!("ironclad-{daemon}.service"));
-        let unit = self.relocate_paths(&std::fs::read_to_string(&unit)?);
-        let line = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/bin/"));
-        let mut words = line.context("no ExecStart")?.split(' ');
-
         let log = std::fs::OpenOptions::new()
             .create(true)
             .append(true)
             .open(self.dir.path().join(format!("{name}.log")))?;
 
-        let child = Command::new(binary_path(words.next().context("no program")?)?)
-            .args(words)
+        let child = Command::new(binary_path(&format!("ironclad-{daemon}"))?)
+            .arg("--config")
+            .arg(self.config_file())
             .args(settings.iter().flat_map(|setting| ["--set", setting]))
-            .env("IRONCLAD_APISERVER__ADVERTISE", ADDRESS)
-            .env("IRONCLAD_NODE_AGENT__NODE_NAME", NODE)
-            .env("IRONCLAD_NODE_AGENT__NODE_IP", ADDRESS)
             .env("IRONCLAD_NODE_AGENT__CGROUP_ROOT", self.cgroup_root())
-            .env("IRONCLAD_PROXY__NODE_NAME", NODE)
-            .env("IRONCLAD_PROXY__NODE_IP", ADDRESS)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)

@@ -1,12 +1,12 @@
-//! Checks that the generated reference pages match the code and that the packaged configuration
-//! files are valid. `just bless` regenerates the pages.
+//! Checks that the generated reference pages match the code and that the example configuration
+//! is valid. `just bless` regenerates the pages.
 #![allow(clippy::unwrap_used)] // Test code.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use integration_tests::processes::{DAEMONS, repo_path};
-use integration_tests::source::{check_golden_file, files, sources};
+use integration_tests::processes::{DAEMONS, EXAMPLE_CONFIG, repo_path};
+use integration_tests::source::{check_golden_file, sources};
 use integration_tests::{binary_path, host};
 
 /// The file with the settings common to all daemons, and the files with shared config structs.
@@ -83,7 +83,7 @@ fn write_setting_rows(
 fn config_reference_is_up_to_date() {
     let mut text = format!(
         "# Configuration reference\n\n{GENERATED_NOTICE} Each heading is a section of `ironclad.toml`; see\n\
-         [Configure a cluster](operations/configuration.md). A daemon that runs alone reads the same keys from the file given\n\
+         [Configure a cluster](operations/configuration.md). A daemon that runs alone reads its section from the file given\n\
          with `--config`, from `IRONCLAD_<DAEMON>__<KEY>` with `__` between levels, and from `--set key=value`.\n"
     );
 
@@ -137,7 +137,7 @@ fn config_reference_is_up_to_date() {
         }
 
         write!(text, "\n## [{daemon}]\n\n{TABLE_HEADER}").unwrap();
-        write_setting_rows(&structs, "Config", "", &values, &mut text);
+        write_setting_rows(&structs, "Config", "", &values[daemon], &mut text);
     }
 
     check_golden_file("docs/config.md", &text).unwrap();
@@ -146,8 +146,9 @@ fn config_reference_is_up_to_date() {
 #[test]
 fn metrics_reference_is_up_to_date() {
     let mut rows = Vec::new();
-    for source in
-        sources().iter().filter(|s| s.is_production() && s.path != "crates/lib/daemon/src/metrics.rs")
+    for source in sources()
+        .iter()
+        .filter(|s| s.is_production() && s.path != "crates/lib/daemon/src/metrics.rs")
     {
         let code: Vec<&str> = source.lines().collect();
         let code = code.join("\n");
@@ -217,31 +218,20 @@ fn resource_reference_is_up_to_date() {
 }
 
 #[test]
-fn packaged_configs_and_units_are_valid() {
-    let names: Vec<String> = DAEMONS.iter().map(|d| format!("deploy/config/{d}.toml")).collect();
-    let mut extra_files = files("deploy/config", ".toml");
-    extra_files.retain(|path| !names.contains(path));
-    assert!(extra_files.is_empty(), "config files that belong to no daemon: {extra_files:?}");
+fn example_config_is_valid_for_every_daemon() {
+    let example = repo_path(EXAMPLE_CONFIG).display().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let plan = dir.path().join("plan.toml").display().to_string();
 
-    for (daemon, config) in DAEMONS.iter().zip(names) {
+    for daemon in DAEMONS {
         let program = binary_path(&format!("ironclad-{daemon}")).unwrap().display().to_string();
-        let path = repo_path(&config).display().to_string();
-        host::output(&program, &["--config", &path, "--check"]).unwrap();
-
-        let unit = repo_path(&format!("deploy/systemd/ironclad-{daemon}.service"));
-        let unit = std::fs::read_to_string(unit).unwrap();
-
-        // A daemon with its own user cannot read the shared files, and gets a copy of its settings.
-        let shared = match unit.contains("\nUser=") {
-            true => format!("/run/ironclad-services/{daemon}.toml"),
-            false => {
-                "/etc/ironclad/ironclad.toml --shared-config /etc/ironclad/generated.toml".into()
-            }
+        let print = |flag: &str, file: &str| {
+            host::output(&program, &[flag, file, "--print-config"]).unwrap()
         };
-        let start = format!(
-            "ExecStart=/usr/bin/ironclad-{daemon} --config /etc/ironclad/{daemon}.toml \
-             --shared-config {shared}\n"
-        );
-        assert!(unit.contains(&start), "ironclad-{daemon}.service does not start it");
+
+        // Every setting survives being written to a plan.
+        let printed = print("--config", &example);
+        std::fs::write(&plan, &printed).unwrap();
+        assert_eq!(print("--plan", &plan), printed, "{daemon}");
     }
 }

@@ -1,29 +1,62 @@
-//! Loads a daemon's configuration. In increasing precedence, the sources are the defaults, the
-//! daemon's TOML file, its section in shared files, environment variables and `--set` flags.
+//! Loads a daemon's configuration. In increasing precedence, the sources are the defaults, a file in
+//! the format of `ironclad.toml`, environment variables and `--set` flags.
 
 pub mod entry;
-pub mod value;
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::PermanentError;
 use crate::net::connection_limit::ConnectionLimits;
+use crate::net::host_port::HostPort;
 use crate::net::tls_policy::TlsPolicy;
 use crate::telemetry::LogConfig;
+pub use crate::value;
 use entry::{Entry, Source};
+use value::optional;
+
+/// The sections of `ironclad.toml` that each belong to one daemon.
+pub const DAEMON_SECTIONS: [&str; 8] = [
+    "store",
+    "apiserver",
+    "scheduler",
+    "controller-manager",
+    "proxy",
+    "dns",
+    "node-agent",
+    "ingress",
+];
+
+/// The sections that apply to every process.
+const PROCESS_SECTIONS: [&str; 4] = ["log", "health", "tls_policy", "connections"];
+
+/// The sections that only the `ironclad` command can apply.
+const HOST_SECTIONS: [&str; 2] = ["cluster", "backup"];
 
 /// A daemon's settings. Use `serde(default, deny_unknown_fields)`, so that a misspelled key is
 /// reported by name.
 pub trait Config: Serialize + DeserializeOwned + Default + Send + 'static {
+    /// Whether the daemon opens its sockets through `Context::sockets`, as `--handover` requires.
+    const SUPPORTS_HANDOVER: bool = false;
+
     /// Validates and normalizes the settings after loading.
     ///
     /// # Errors
     /// If a value is invalid. The message must name the key and its allowed values.
     fn validate(&mut self) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    /// Reads the files that the settings name, as the daemon does when it starts. It skips unset
+    /// paths and files that may appear later, uses no network, and changes nothing.
+    ///
+    /// # Errors
+    /// If a file is unreadable or invalid. The message must name the setting.
+    fn check_files(&self) -> anyhow::Result<()> {
         Ok(())
     }
 }
@@ -41,15 +74,23 @@ where
     Ok(())
 }
 
+/// The flag of [`Action::Background`].
+pub(crate) const BACKGROUND_FLAG: &str = "--background";
+
+/// The flag of [`Action::Detach`].
+pub(crate) const DETACH_FLAG: &str = "--internal-detach";
+
 /// The command-line arguments common to all daemons.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Args {
     /// The path given with `--config`.
     pub file: Option<PathBuf>,
-    /// The paths given with `--shared-config`: optional files with one section per daemon.
-    pub shared_files: Vec<PathBuf>,
+    /// The path given with `--plan`: the final settings, which the environment does not change.
+    pub plan: Option<PathBuf>,
     /// The `--set key=value` overrides, in order.
     pub set: Vec<(String, String)>,
+    /// The abstract Unix socket given with `--handover`.
+    pub handover: Option<String>,
     /// Whether to run the daemon or only print something.
     pub action: Action,
 }
@@ -60,6 +101,10 @@ pub enum Action {
     /// Run the daemon.
     #[default]
     Run,
+    /// Start a copy of this process, and exit once it has taken over from the running instance.
+    Background,
+    /// Start a copy of this process and print its PID. This is one step of `Background`.
+    Detach,
     /// Print the effective configuration and exit.
     Print,
     /// Validate the configuration and exit.
@@ -83,6 +128,14 @@ pub enum ConfigError {
         path: PathBuf,
         /// The I/O error.
         error: std::io::Error,
+    },
+    /// The file of `--plan` does not exist.
+    #[error("{path} is missing")]
+    MissingPlan {
+        /// The path of the file.
+        path: PathBuf,
+        /// The cause, which keeps the supervisor from restarting the daemon.
+        source: PermanentError,
     },
     /// One setting is malformed, unknown or has a value of the wrong type.
     #[error("{origin}: {message}")]
@@ -124,7 +177,7 @@ pub fn parse_args(args: impl IntoIterator<Item = String>) -> Result<Args, Config
 
         match flag.as_str() {
             "--config" => parsed.file = Some(value()?.into()),
-            "--shared-config" => parsed.shared_files.push(value()?.into()),
+            "--plan" => parsed.plan = Some(value()?.into()),
             "--set" => {
                 let text = value()?;
                 let Some((key, value)) = text.split_once('=') else {
@@ -132,6 +185,9 @@ pub fn parse_args(args: impl IntoIterator<Item = String>) -> Result<Args, Config
                 };
                 parsed.set.push((key.to_owned(), value.to_owned()));
             }
+            "--handover" => parsed.handover = Some(value()?),
+            BACKGROUND_FLAG => parsed.action = Action::Background,
+            DETACH_FLAG => parsed.action = Action::Detach,
             "--print-config" => parsed.action = Action::Print,
             "--check" => parsed.action = Action::Check,
             "--version" | "-V" => parsed.action = Action::Version,
@@ -144,7 +200,7 @@ pub fn parse_args(args: impl IntoIterator<Item = String>) -> Result<Args, Config
 }
 
 /// A daemon's own settings together with those common to all daemons.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Clone, Default)]
 pub struct FullConfig<C> {
     /// Logging settings.
     pub log: LogConfig,
@@ -154,9 +210,26 @@ pub struct FullConfig<C> {
     pub tls_policy: TlsPolicy,
     /// The limits on the connections to all listeners.
     pub connections: ConnectionLimits,
-    /// The daemon's own settings, at the top level of the file.
-    #[serde(flatten)]
+    /// The daemon's own settings.
     pub daemon: C,
+}
+
+impl<C: Serialize> FullConfig<C> {
+    /// Writes the settings in the format of `ironclad.toml`, with the daemon's own in the section
+    /// `name`. `--config` and `--plan` read it.
+    ///
+    /// # Errors
+    /// If TOML cannot represent a value, such as a path that is not UTF-8.
+    pub fn to_toml(&self, name: &str) -> Result<String, toml::ser::Error> {
+        let mut sections = toml::Table::new();
+        sections.insert(name.into(), toml::Value::try_from(&self.daemon)?);
+        sections.insert("log".into(), toml::Value::try_from(&self.log)?);
+        sections.insert("health".into(), toml::Value::try_from(&self.health)?);
+        sections.insert("tls_policy".into(), toml::Value::try_from(&self.tls_policy)?);
+        sections.insert("connections".into(), toml::Value::try_from(&self.connections)?);
+
+        toml::to_string_pretty(&sections)
+    }
 }
 
 /// Settings for the health and metrics endpoints.
@@ -165,7 +238,8 @@ pub struct FullConfig<C> {
 pub struct HealthListen {
     /// Loopback address on which to serve `/healthz`, `/readyz` and `/metrics` for the whole
     /// process. Empty disables them.
-    pub listen: String,
+    #[serde(with = "optional")]
+    pub listen: Option<HostPort>,
     /// Seconds, at most 60, for which the process keeps serving after SIGTERM while `/readyz` fails,
     /// so that load balancers can drain it. kube-apiserver: `--shutdown-delay-duration`.
     pub shutdown_delay_s: u32,
@@ -197,15 +271,18 @@ fn load_with<C: Config>(
     args: &Args,
     variables: &[(String, String)],
 ) -> Result<FullConfig<C>, ConfigError> {
-    let mut entries = Vec::new();
-    if let Some(file) = &args.file {
-        entries.extend(entry::read_file(file)?);
-    }
-    for file in args.shared_files.iter().filter(|file| file.exists()) {
-        entries.extend(entry::read_file(file)?.iter().filter_map(|entry| entry.within(name)));
-    }
+    let mut entries = match (&args.plan, &args.file) {
+        (Some(_), Some(_)) => {
+            return Err(ConfigError::Usage("give either --config or --plan".to_owned()));
+        }
+        (Some(plan), None) => read_plan::<C>(name, plan)?,
+        (None, Some(file)) => select_entries::<C>(name, entry::read_file(file)?)?,
+        (None, None) => Vec::new(),
+    };
 
-    entries.extend(entry::from_environment(name, variables));
+    if args.plan.is_none() {
+        entries.extend(entry::from_environment(name, variables));
+    }
     for (key, value) in &args.set {
         entries.push(Entry::new(key, value.as_str(), Source::Flag("--set".to_owned())));
     }
@@ -223,13 +300,57 @@ fn load_with<C: Config>(
     Ok(config)
 }
 
+/// Reads the file that the service's preparation step writes.
+fn read_plan<C: Config>(name: &str, path: &Path) -> Result<Vec<Entry>, ConfigError> {
+    if matches!(path.try_exists(), Ok(false)) {
+        let cause = "the preparation step that writes it failed. See the log above for the reason";
+        let source = PermanentError(cause.to_owned());
+        return Err(ConfigError::MissingPlan { path: path.to_owned(), source });
+    }
+
+    select_entries::<C>(name, entry::read_file(path)?)
+}
+
+/// Returns the entries of a file that apply to the daemon `name`, without the level of its section.
+///
+/// A file without that section may instead have the daemon's keys at its top level.
+fn select_entries<C: Config>(name: &str, entries: Vec<Entry>) -> Result<Vec<Entry>, ConfigError> {
+    // The key counts as well as the section, because the API server has a `store` table of its own.
+    let own_keys = entry::known_keys::<C>(None);
+    let is_top_level = |entry: &Entry| {
+        let is_in_section = entry.is_in_any(&[name])
+            || entry.is_in_any(&DAEMON_SECTIONS)
+            || entry.is_in_any(&PROCESS_SECTIONS);
+        !is_in_section || own_keys.contains(&entry.key())
+    };
+
+    if let Some(entry) = entries.iter().find(|entry| entry.is_in_any(&HOST_SECTIONS)) {
+        let message = format!(
+            "a daemon that runs alone cannot apply {}. Set the matching keys in [{name}] instead, \
+             or run the host with 'ironclad up' or 'ironclad install'.",
+            entry.key()
+        );
+        return Err(ConfigError::Entry { origin: entry.source.clone(), message });
+    }
+
+    if let Some(stray) = entries.iter().find(|entry| is_top_level(entry)) {
+        if entries.iter().any(|entry| entry.is_in_any(&[name])) {
+            return Err(entry::unknown_key(stray, &entry::known_keys::<C>(Some(name))));
+        }
+        return Ok(entries);
+    }
+
+    // The daemon's section comes last, so that `[dns.log]` overrides `[log]`.
+    let common = entries.iter().filter(|entry| entry.is_in_any(&PROCESS_SECTIONS)).cloned();
+    Ok(common.chain(entries.iter().filter_map(|entry| entry.within(name))).collect())
+}
+
 /// Builds a daemon's settings from entries, without validating them.
 fn build_full<C: Config>(entries: &[Entry]) -> Result<FullConfig<C>, ConfigError> {
     // Split the entries manually: with `serde(flatten)`, unknown keys would be accepted and numbers
     // would not be parsed from strings.
     let is_common = |entry: &&Entry| {
-        let section = entry.path.first().map(String::as_str);
-        matches!(section, Some("log" | "health" | "tls_policy" | "connections"))
+        entry.path.first().is_some_and(|section| PROCESS_SECTIONS.contains(&section.as_str()))
     };
     let own_entries: Vec<Entry> = entries.iter().filter(|e| !is_common(e)).cloned().collect();
 
@@ -258,6 +379,7 @@ mod tests {
     struct Sample {
         data_dir: String,
         client: Client,
+        store: Client,
     }
 
     #[derive(Debug, Serialize, serde::Deserialize)]
@@ -271,7 +393,11 @@ mod tests {
 
     impl Default for Sample {
         fn default() -> Self {
-            Self { data_dir: "/var/lib/x".into(), client: Client::default() }
+            Self {
+                data_dir: "/var/lib/x".into(),
+                client: Client::default(),
+                store: Client::default(),
+            }
         }
     }
     impl Default for Client {
@@ -335,6 +461,62 @@ mod tests {
         let error =
             load::<Sample>("sample", &args(&["--set=client.streams_max=many"])).unwrap_err();
         assert!(error.to_string().contains("streams_max"), "{error}");
+    }
+
+    /// Loads `text` as the file of `flag`, in an environment that sets `client.streams_max` to 8.
+    fn load_text(flag: &str, text: &str) -> Result<FullConfig<Sample>, ConfigError> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), text).unwrap();
+
+        let variables = [("IRONCLAD_DNS__CLIENT__STREAMS_MAX".to_owned(), "8".to_owned())];
+        load_with("dns", &args(&[flag, file.path().to_str().unwrap()]), &variables)
+    }
+
+    #[test]
+    fn daemon_reads_its_own_section_and_those_of_the_process() {
+        let text = "dns.data_dir = '/dns'\ndns.log.filter = 'warn'\nstore.data_dir = '/store'\n\
+                    log = { filter = 'debug', format = 'json' }";
+        let config = load_text("--config", text).unwrap();
+
+        assert_eq!(config.daemon.data_dir, "/dns");
+        assert_eq!(config.daemon.client.streams_max, 8);
+        assert_eq!(config.log.filter, "warn");
+        assert_eq!(config.log.format, crate::telemetry::Format::Json);
+    }
+
+    #[test]
+    fn flat_file_is_read_even_if_its_only_table_has_the_name_of_a_daemon() {
+        assert_eq!(load_text("--config", "data_dir = '/y'").unwrap().daemon.data_dir, "/y");
+        assert_eq!(load_text("--config", "store.listen = 'a'").unwrap().daemon.store.listen, "a");
+    }
+
+    #[test]
+    fn settings_that_the_daemon_would_ignore_are_rejected() {
+        for (text, expected) in [
+            ("cluster.pod_cidr = 'x'", "cannot apply cluster.pod_cidr"),
+            ("data_dir = '/y'\n[dns]", "unknown key data_dir. Did you mean dns.data_dir?"),
+            ("data_dir = '/y'\nstore.listne = 'a'", "unknown key store.listne"),
+            ("log.format = 'xml'", "unknown variant `xml`, expected `text` or `json`"),
+        ] {
+            let error = load_text("--config", text).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn plan_is_read_as_written_without_the_environment() {
+        let mut plan = FullConfig::<Sample>::default();
+        plan.health.listen = "localhost:1".parse().ok();
+        plan.daemon.client.labels.insert("example.com/rack".into(), "7".into());
+
+        let text = plan.to_toml("dns").unwrap();
+        assert_eq!(load_text("--plan", &text).unwrap().to_toml("dns").unwrap(), text);
+    }
+
+    #[test]
+    fn missing_plan_is_a_permanent_error() {
+        let error = load::<Sample>("dns", &args(&["--plan", "/no/such/plan"])).unwrap_err();
+        assert!(PermanentError::is_cause_of(&error.into()));
     }
 
     #[test]

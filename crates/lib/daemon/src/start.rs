@@ -3,15 +3,21 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Action, Args, Config, FullConfig, load, parse_args};
 use crate::context::Context;
+use crate::handover::{self, background};
 use crate::telemetry;
 
+/// How long tasks may take to exit after shutdown, besides the drain period of a handover.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How much longer an instance that has been replaced keeps draining after a signal.
+const INTERRUPTED_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Upper bound for the open file limit. Containers inherit the limit, and some programs iterate
 /// over every possible descriptor.
@@ -31,7 +37,7 @@ where
     match parsed.map_err(anyhow::Error::from).and_then(|args| run_action(name, &args, run)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("ironclad-{name}: {error:#}");
+            telemetry::print_fatal_error(&format!("ironclad-{name}: {error:#}"));
             crate::exit_code(&error)
         }
     }
@@ -43,17 +49,32 @@ where
     F: FnOnce(C, Context) -> R,
     R: Future<Output = anyhow::Result<()>>,
 {
+    anyhow::ensure!(
+        args.handover.is_none() || C::SUPPORTS_HANDOVER,
+        "this daemon does not support --handover; see --help"
+    );
+
     match args.action {
-        Action::Version => println!("ironclad-{name} {}", env!("CARGO_PKG_VERSION")),
-        Action::Help => print_help(name),
-        Action::Check => drop(load::<C>(name, args)?),
-        Action::Print => print!("{}", toml::to_string_pretty(&load::<C>(name, args)?)?),
+        Action::Version => println!("ironclad-{name} {}", crate::version::RELEASE),
+        Action::Help => print_help::<C>(name),
+        Action::Background => {
+            let socket = args.handover.as_deref().context("--background needs --handover NAME")?;
+            block_on(background::replace_instance(socket))?;
+        }
+        Action::Detach => background::spawn_detached()?,
+        Action::Check => {
+            let config = load::<C>(name, args)?;
+            telemetry::check_filter(&config.log.filter)?;
+            config.daemon.check_files()?;
+        }
+        Action::Print => print!("{}", load::<C>(name, args)?.to_toml(name)?),
         Action::Run => {
             let config = load::<C>(name, args)?;
             telemetry::init(&config.log)?;
+            telemetry::log_release(&format!("ironclad-{name}"));
             config.tls_policy.install();
             config.connections.install();
-            return runtime()?.block_on(supervise(config, run));
+            return runtime()?.block_on(supervise(config, args.handover.as_deref(), run));
         }
     }
 
@@ -81,7 +102,11 @@ pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 }
 
 /// Runs the daemon with health endpoints and signal handling, then waits for its tasks.
-async fn supervise<C, F, R>(config: FullConfig<C>, run: F) -> anyhow::Result<()>
+async fn supervise<C, F, R>(
+    config: FullConfig<C>,
+    handover_socket: Option<&str>,
+    run: F,
+) -> anyhow::Result<()>
 where
     C: Config,
     F: FnOnce(C, Context) -> R,
@@ -89,9 +114,13 @@ where
 {
     let ctx = Context::new(CancellationToken::new());
     ctx.health.starting();
-    ctx.tasks.spawn(crate::systemd::run_notifier(ctx.clone()));
-    if !config.health.listen.is_empty() {
-        crate::net::health_endpoints::start(&config.health.listen, &ctx).await?;
+    match handover_socket {
+        Some(name) => handover::start(name, &ctx).await,
+        None => drop(ctx.tasks.spawn(crate::systemd::run_notifier(ctx.clone()))),
+    }
+
+    if let Some(address) = &config.health.listen {
+        crate::net::health_endpoints::start(address, &ctx).await?;
     }
     let stop = ctx.shutdown.clone();
     let health = ctx.health.clone();
@@ -110,12 +139,27 @@ where
         ctx.shutdown.cancelled().await;
     }
     ctx.shutdown.cancel();
-    let joined = tokio::time::timeout(JOIN_TIMEOUT, ctx.tasks.join()).await;
+    let joined = tokio::select! {
+        joined = ctx.tasks.join() => joined,
+        () = wait_for_join_deadline(&ctx) => Ok(()),
+    };
 
     // A task's permanent failure is the cause of whatever `run` reported as it was interrupted.
-    match joined.unwrap_or(Ok(())) {
+    match joined {
         Err(error) if crate::PermanentError::is_cause_of(&error) => Err(error),
         joined => run_result.and(joined),
+    }
+}
+
+/// Waits until the process must exit although some of its tasks still run.
+async fn wait_for_join_deadline(ctx: &Context) {
+    if !ctx.sockets.is_handed_over() {
+        return tokio::time::sleep(JOIN_TIMEOUT).await;
+    }
+
+    tokio::select! {
+        () = tokio::time::sleep(ctx.sockets.drain_limits().timeout + JOIN_TIMEOUT) => {}
+        () = wait_for_shutdown_signal() => tokio::time::sleep(INTERRUPTED_DRAIN_TIMEOUT).await,
     }
 }
 
@@ -131,16 +175,21 @@ pub async fn wait_for_shutdown_signal() {
     }
 }
 
-fn print_help(name: &str) {
+/// The help for the flags of a daemon that supports hot restarts.
+const HANDOVER_HELP: &str = "--handover NAME    Take over the sockets of the instance that serves this abstract socket\n  \
+    --background       With --handover: start a new instance, and exit once it has taken over\n  ";
+
+fn print_help<C: Config>(name: &str) {
+    let handover_help = if C::SUPPORTS_HANDOVER { HANDOVER_HELP } else { "" };
     let env = name.to_uppercase().replace('-', "_");
     println!(
         "ironclad-{name}, an Ironclad daemon\n\nUsage: ironclad-{name} [--config FILE] \
-             [--set KEY=VALUE]...\n\n  --config FILE      Read settings from a TOML file\n  \
-             --shared-config FILE\n                     Also read the [{name}] section of this \
-             file, if it exists (repeatable)\n  \
+             [--set KEY=VALUE]...\n\n  --config FILE      Read the [{name}] section of a TOML file\n  \
+             --plan FILE        Like --config, but ignore the environment. The systemd units use \
+             it\n  \
              --set KEY=VALUE    Override one setting, such as log.filter=debug (repeatable)\n  \
-             --print-config     Print the effective settings as TOML and exit\n  \
-             --check            Validate the settings and exit\n  --version, --help\n\nIn \
+             {handover_help}--print-config     Print the effective settings as TOML and exit\n  \
+             --check            Validate the settings and the files that they name\n  --version, --help\n\nIn \
              increasing precedence, settings come from the defaults, the file, the \
              environment\n(IRONCLAD_{env}__KEY, with __ between levels) and --set. Unknown keys \
              are errors."

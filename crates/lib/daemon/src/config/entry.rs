@@ -77,6 +77,12 @@ impl Entry {
         (first == section && !rest.is_empty()).then(|| Self { path: rest.to_vec(), ..self.clone() })
     }
 
+    /// Returns whether the entry is inside one of `sections`, or is such a section without keys.
+    pub(super) fn is_in_any(&self, sections: &[&str]) -> bool {
+        let is_named = self.path.first().is_some_and(|first| sections.contains(&first.as_str()));
+        is_named && (self.path.len() > 1 || self.value.is_table())
+    }
+
     /// Returns the entry with `section` as a new first level.
     #[must_use]
     pub fn in_section(mut self, section: &str) -> Self {
@@ -329,13 +335,13 @@ fn to_config_value(value: &toml::Value) -> config::Value {
 }
 
 /// Turns the failure of a single entry into a message for the user.
-fn explain<T: Serialize + Default>(
+fn explain<T: Serialize + DeserializeOwned + Default>(
     section: Option<&str>,
     entry: Entry,
     error: &config::ConfigError,
 ) -> ConfigError {
+    let reason = precise_reason::<T>(&entry, error.to_string());
     let entry = section.into_iter().fold(entry, Entry::in_section);
-    let reason = error.to_string();
     if reason.contains("unknown field") {
         return unknown_key(&entry, &known_keys::<T>(section));
     }
@@ -352,6 +358,25 @@ fn explain<T: Serialize + Default>(
     };
     let message = format!("invalid value for {}: {reason}", entry.key());
     ConfigError::Entry { origin: entry.source, message }
+}
+
+/// Replaces those messages of the `config` crate that do not help to correct the value.
+fn precise_reason<T: DeserializeOwned>(entry: &Entry, reason: String) -> String {
+    // Unlike `config`, the `toml` crate lists the valid words.
+    if reason.starts_with("enum ") || reason.starts_with("value of enum ") {
+        let word = entry.value.as_str().map_or_else(|| entry.value.to_string(), str::to_owned);
+        let alone = merge(&[Entry { value: word.into(), ..entry.clone() }]);
+        return alone.try_into::<T>().err().map_or(reason, |error| error.message().to_owned());
+    }
+
+    // The text of a flag may stand for a list, so the fault is in one of its items.
+    if reason.contains("expected a sequence") {
+        let list = entry.interpretations().into_iter().find(|list| list.value.is_array());
+        let error = list.and_then(|list| check_alone::<T>(&list).err());
+        return error.map_or(reason, |error| error.to_string());
+    }
+
+    reason
 }
 
 /// Returns the dotted keys of `T`, each below `section` if one is given.
