@@ -115,30 +115,28 @@ impl Auditor {
         config.default_log_to(Path::new("."));
 
         let policy = load_policy(config).map_err(ConfigFileError::into_permanent)?;
-        let log = match config.log.path.as_str() {
-            "" => None,
-            "-" => Some(LogOutput::Stdout),
-            path => Some(LogOutput::File(LogFile::open(&config.log, ctx.clock.now()).map_err(
-                |error| {
+        let log = match config.log.path.as_deref() {
+            None => None,
+            Some(path) if path == Path::new("-") => Some(LogOutput::Stdout),
+            Some(path) => {
+                let file = LogFile::open(path, &config.log, ctx.clock.now()).map_err(|error| {
                     PermanentError(format!(
-                        "cannot open the audit log {path}: {error}. Set apiserver.audit.log.path \
-                         to a file that the API server may write."
+                        "cannot open the audit log {}: {error}. Set apiserver.audit.log.path to a \
+                         file that the API server may write.",
+                        path.display()
                     ))
-                },
-            )?)),
+                })?;
+                Some(LogOutput::File(file))
+            }
         };
 
         let errors = CounterVec::<1>::default();
         let errors_of =
             |plugin: &'static str| errors.get_or_create_owned(&[("plugin", plugin.into())]);
-        let webhook = match config.webhook.config_file.as_str() {
-            "" => None,
-            path => {
-                let client = KubeconfigWebhook::load("audit.webhook.config_file", path)
-                    .map_err(ConfigFileError::into_permanent)?;
-                Some(WebhookBackend::start(client, &config.webhook, errors_of("webhook"), ctx))
-            }
-        };
+        let client = load_webhook(config).map_err(ConfigFileError::into_permanent)?;
+        let webhook = client.map(|client| {
+            WebhookBackend::start(client, &config.webhook, errors_of("webhook"), ctx)
+        });
 
         let auditor = Self {
             policy,
@@ -166,6 +164,16 @@ impl Auditor {
         );
 
         Ok(Some(auditor))
+    }
+
+    /// Checks what [`Self::start`] reads, without opening the log.
+    pub(crate) fn check_files(config: &AuditConfig) -> anyhow::Result<()> {
+        config.validate()?;
+        if config.is_enabled() {
+            load_policy(config)?;
+            load_webhook(config)?;
+        }
+        Ok(())
     }
 
     /// Starts the context of a request.
@@ -210,10 +218,15 @@ impl Auditor {
 }
 
 fn load_policy(config: &AuditConfig) -> Result<Policy, ConfigFileError> {
-    Policy::parse(&match config.policy_file.as_str() {
-        "" => ConfigFile::from_text("audit.enabled", "the default audit policy", DEFAULT_POLICY),
-        path => ConfigFile::read("audit.policy_file", path)?,
+    Policy::parse(&match &config.policy_file {
+        None => ConfigFile::from_text("audit.enabled", "the default audit policy", DEFAULT_POLICY),
+        Some(path) => ConfigFile::read("audit.policy_file", path)?,
     })
+}
+
+fn load_webhook(config: &AuditConfig) -> Result<Option<KubeconfigWebhook>, ConfigFileError> {
+    let path = config.webhook.config_file.as_deref();
+    path.map(|path| KubeconfigWebhook::load("audit.webhook.config_file", path)).transpose()
 }
 
 /// Collects the event of one request, or of one item of a gRPC batch.

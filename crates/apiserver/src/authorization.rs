@@ -19,7 +19,7 @@ use auth::User;
 use daemon::{Clock, Context};
 
 use crate::config::AuthorizationConfig;
-use crate::config_file::ConfigFileError;
+use crate::config_file::{ConfigFile, ConfigFileError};
 use crate::config_reload::load_and_watch;
 use crate::storage::cacher::WatchCache;
 use configuration::Mode;
@@ -28,6 +28,7 @@ use node_component::NodeBinding;
 use rbac::{Attributes, PolicyRule, RbacObjects, RbacPolicy};
 use webhook::{WebhookAuthorizer, WebhookSettings};
 
+const SETTING: &str = "authorization.config_file";
 const RBAC_RESOURCES: [&str; 4] = ["clusterroles", "roles", "clusterrolebindings", "rolebindings"];
 
 /// Authorizes requests. The Node authorizer and RBAC read from the watch cache.
@@ -66,18 +67,22 @@ impl Authorizer {
     ) -> Result<Self, ConfigFileError> {
         let chain = Arc::new(ArcSwap::from_pointee(vec![Mode::Node, Mode::Rbac]));
 
-        if !config.config_file.is_empty() {
+        if let Some(path) = &config.config_file {
             let chain = chain.clone();
             let clock = ctx.clock.clone();
-            load_and_watch("authorization.config_file", &config.config_file, ctx, move |file| {
-                let modes = configuration::parse(file)?.into_iter();
-                let modes = modes.map(|mode| connect(mode, &clock)).collect::<Result<_, _>>()?;
-                chain.store(Arc::new(modes));
+            load_and_watch(SETTING, path, ctx, move |file| {
+                chain.store(Arc::new(load_chain(file, &clock)?));
                 Ok(())
             })?;
         }
 
         Ok(Self { cache, policy: ArcSwap::default(), chain })
+    }
+
+    /// Checks what [`Self::load`] reads.
+    pub(crate) fn check_files(config: &AuthorizationConfig) -> Result<(), ConfigFileError> {
+        let Some(path) = &config.config_file else { return Ok(()) };
+        load_chain(&ConfigFile::read(SETTING, path)?, &Clock::system()).map(drop)
     }
 
     /// Calls `inspect` with the current RBAC policy, rebuilding it if any RBAC object changed.
@@ -265,6 +270,14 @@ fn connect(
         Mode::AlwaysDeny => Mode::AlwaysDeny,
         Mode::Webhook(settings) => Mode::Webhook(WebhookAuthorizer::load(settings, clock.clone())?),
     })
+}
+
+/// Builds the chain that an AuthorizationConfiguration describes.
+fn load_chain(
+    file: &ConfigFile,
+    clock: &Clock,
+) -> Result<Vec<Mode<WebhookAuthorizer>>, ConfigFileError> {
+    configuration::parse(file)?.into_iter().map(|mode| connect(mode, clock)).collect()
 }
 
 /// Converts a decision that does not allow the request to its error.

@@ -1,26 +1,37 @@
 //! API server settings.
 
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+
+use daemon::ServerUrls;
+use daemon::config::value::{Cidrs, optional};
 use daemon::net::tls::TlsFiles;
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 mod admission;
 mod audit;
 mod flow_control;
+mod network;
 
 pub use admission::AdmissionConfig;
 pub(crate) use admission::PluginSelectionError;
 pub use audit::{AuditConfig, AuditLogConfig, AuditLogMode, AuditWebhookConfig};
 pub use flow_control::FlowControlConfig;
+pub use network::{AdvertiseAddress, PortRange};
+
+const DEFAULT_SERVICE_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 16);
 
 /// Settings of `ironclad-apiserver`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// The address and port to serve on. kube-apiserver: `--bind-address` and `--secure-port`.
-    pub listen: String,
+    pub listen: SocketAddr,
     /// The address published as the endpoint of the `kubernetes` Service. Empty uses `listen`.
     /// kube-apiserver: `--advertise-address`.
-    pub advertise: String,
+    #[serde(with = "optional")]
+    pub advertise: Option<AdvertiseAddress>,
     /// The serving certificate and key, and the CA that verifies client certificates.
     pub tls: TlsFiles,
     /// The connection to the store.
@@ -29,9 +40,9 @@ pub struct Config {
     pub encryption: EncryptionConfig,
     /// The CIDR for Service cluster IPs: IPv4, IPv6, or one of each separated by a comma. The first
     /// is the default IP family. kube-apiserver: `--service-cluster-ip-range`.
-    pub service_cidr: String,
+    pub service_cidr: Cidrs,
     /// The port range for NodePort Services. kube-apiserver: `--service-node-port-range`.
-    pub node_ports: String,
+    pub node_ports: PortRange,
     /// Service account and static token settings.
     pub tokens: TokenConfig,
     /// Single sign-on, anonymous access, the token webhook and the front proxy.
@@ -56,8 +67,9 @@ pub struct Config {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StoreConfig {
-    /// Comma-separated URLs of an etcd v3 compatible store. kube-apiserver: `--etcd-servers`.
-    pub endpoints: String,
+    /// Comma-separated URLs of an etcd v3 compatible store. `file:/PATH` adds those in a file, one
+    /// per line. kube-apiserver: `--etcd-servers`.
+    pub endpoints: ServerUrls,
     /// The client certificate and CA for `https` endpoints.
     pub tls: TlsFiles,
     /// The compaction interval in seconds, or 0 to disable compaction. Watches and continue tokens
@@ -75,7 +87,7 @@ pub struct StoreConfig {
 impl Default for StoreConfig {
     fn default() -> Self {
         Self {
-            endpoints: "http://127.0.0.1:2379".into(),
+            endpoints: ServerUrls::new(vec!["http://127.0.0.1:2379".into()]),
             tls: TlsFiles::default(),
             compaction_interval_s: 200,
             event_ttl_s: 3600,
@@ -90,7 +102,8 @@ impl Default for StoreConfig {
 pub struct AuthenticationConfig {
     /// Path to an AuthenticationConfiguration with OIDC issuers, or empty for none. Changes apply
     /// without a restart. kube-apiserver: `--authentication-config`.
-    pub config_file: String,
+    #[serde(with = "optional")]
+    pub config_file: Option<PathBuf>,
     /// Run requests without credentials as `system:anonymous`, instead of rejecting them with 401.
     /// kube-apiserver: `--anonymous-auth`.
     pub anonymous: bool,
@@ -103,7 +116,7 @@ pub struct AuthenticationConfig {
 impl Default for AuthenticationConfig {
     fn default() -> Self {
         Self {
-            config_file: String::new(),
+            config_file: None,
             anonymous: true,
             token_webhook: TokenWebhookConfig::default(),
             request_header: RequestHeaderConfig::default(),
@@ -117,10 +130,11 @@ impl Default for AuthenticationConfig {
 pub struct TokenWebhookConfig {
     /// Path to the kubeconfig of a webhook that reviews bearer tokens, or empty for none.
     /// kube-apiserver: `--authentication-token-webhook-config-file`.
-    pub config_file: String,
+    #[serde(with = "optional")]
+    pub config_file: Option<PathBuf>,
     /// The TokenReview version to send: `v1` or `v1beta1`. kube-apiserver:
     /// `--authentication-token-webhook-version`.
-    pub version: String,
+    pub version: TokenReviewVersion,
     /// Seconds for which a response is reused, or 0 for no caching. kube-apiserver:
     /// `--authentication-token-webhook-cache-ttl`.
     pub cache_ttl_s: u64,
@@ -128,8 +142,18 @@ pub struct TokenWebhookConfig {
 
 impl Default for TokenWebhookConfig {
     fn default() -> Self {
-        Self { config_file: String::new(), version: "v1beta1".into(), cache_ttl_s: 120 }
+        Self { config_file: None, version: TokenReviewVersion::V1beta1, cache_ttl_s: 120 }
     }
+}
+
+/// A version of the TokenReview API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TokenReviewVersion {
+    /// `authentication.k8s.io/v1`.
+    V1,
+    /// `authentication.k8s.io/v1beta1`.
+    V1beta1,
 }
 
 /// Settings for an authenticating proxy.
@@ -138,7 +162,8 @@ impl Default for TokenWebhookConfig {
 pub struct RequestHeaderConfig {
     /// Path to the CA bundle that verifies an authenticating proxy, or empty for none. It must not
     /// be the cluster CA. kube-apiserver: `--requestheader-client-ca-file`.
-    pub client_ca_file: String,
+    #[serde(with = "optional")]
+    pub client_ca_file: Option<PathBuf>,
     /// The common names that the proxy's certificate may have. Empty allows any. kube-apiserver:
     /// `--requestheader-allowed-names`.
     pub allowed_names: Vec<String>,
@@ -157,7 +182,7 @@ pub struct RequestHeaderConfig {
 impl Default for RequestHeaderConfig {
     fn default() -> Self {
         Self {
-            client_ca_file: String::new(),
+            client_ca_file: None,
             allowed_names: Vec::new(),
             username_headers: vec!["X-Remote-User".into()],
             // A proxy that does not know a header passes on its client's value, so, as upstream,
@@ -175,7 +200,8 @@ impl Default for RequestHeaderConfig {
 pub struct AuthorizationConfig {
     /// Path to an AuthorizationConfiguration, or empty for Node and then RBAC. Changes apply
     /// without a restart. kube-apiserver: `--authorization-config`.
-    pub config_file: String,
+    #[serde(with = "optional")]
+    pub config_file: Option<PathBuf>,
 }
 
 /// Settings for encryption at rest.
@@ -184,10 +210,12 @@ pub struct AuthorizationConfig {
 pub struct EncryptionConfig {
     /// Path to an `EncryptionConfiguration`, which replaces the keys that Ironclad manages. It is
     /// reloaded when it changes. kube-apiserver: `--encryption-provider-config`.
-    pub provider_config: String,
+    #[serde(with = "optional")]
+    pub provider_config: Option<PathBuf>,
     /// Path to the keys that `ironclad secrets-encrypt` manages. The API server creates the file
     /// for a new cluster, and needs write access to its directory.
-    pub key_file: String,
+    #[serde(with = "optional")]
+    pub key_file: Option<PathBuf>,
 }
 
 /// Settings for service account tokens and static tokens.
@@ -196,24 +224,26 @@ pub struct EncryptionConfig {
 pub struct TokenConfig {
     /// Path to the RSA key (PEM) that signs service account tokens. kube-apiserver:
     /// `--service-account-signing-key-file`.
-    pub key: String,
+    #[serde(with = "optional")]
+    pub key: Option<PathBuf>,
     /// The issuer of service account tokens. kube-apiserver: `--service-account-issuer`.
     pub issuer: String,
     /// Path to a static token file with lines of `token,user,uid[,"group,…"]`, or empty for none.
     /// kube-apiserver: `--token-auth-file`.
-    pub file: String,
+    #[serde(with = "optional")]
+    pub file: Option<PathBuf>,
 }
 
 impl Default for Config {
     fn default() -> Self {
         Self {
-            listen: "127.0.0.1:6443".into(),
-            advertise: String::new(),
+            listen: (Ipv4Addr::LOCALHOST, 6443).into(),
+            advertise: None,
             tls: TlsFiles::default(),
             store: StoreConfig::default(),
             encryption: EncryptionConfig::default(),
-            service_cidr: "10.96.0.0/16".into(),
-            node_ports: "30000-32767".into(),
+            service_cidr: Cidrs::from_iter([DEFAULT_SERVICE_CIDR.into()]),
+            node_ports: PortRange::NODE_PORTS,
             tokens: TokenConfig::default(),
             authentication: AuthenticationConfig::default(),
             authorization: AuthorizationConfig::default(),
@@ -226,12 +256,20 @@ impl Default for Config {
     }
 }
 
+impl Config {
+    /// Returns the address that is published for the `kubernetes` Service.
+    pub(crate) fn advertised_address(&self) -> SocketAddr {
+        let Some(AdvertiseAddress { ip, port }) = self.advertise else { return self.listen };
+        SocketAddr::new(ip, port.unwrap_or(self.listen.port()))
+    }
+}
+
 impl Default for TokenConfig {
     fn default() -> Self {
         Self {
-            key: String::new(),
+            key: None,
             issuer: "https://kubernetes.default.svc.cluster.local".into(),
-            file: String::new(),
+            file: None,
         }
     }
 }

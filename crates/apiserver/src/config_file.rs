@@ -2,6 +2,7 @@
 //! the file, the line and the reason.
 
 use std::fmt::Display;
+use std::path::{Path, PathBuf};
 
 use granit_parser::{Event, Parser};
 use serde::de::DeserializeOwned;
@@ -11,7 +12,7 @@ use serde_saphyr::{MessageFormatter as _, UserMessageFormatter};
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConfigFileError {
     #[error("cannot read {path}: {error}. Check the setting apiserver.{setting}.")]
-    Unreadable { setting: &'static str, path: String, error: std::io::Error },
+    Unreadable { setting: &'static str, path: PathBuf, error: std::io::Error },
     #[error("{path}:{line}: {reason}. Correct the file, which apiserver.{setting} names.")]
     Invalid { setting: &'static str, path: String, line: usize, reason: String },
 }
@@ -45,9 +46,9 @@ impl ConfigFile {
     /// # Errors
     ///
     /// Fails if the file cannot be read.
-    pub(crate) fn read(setting: &'static str, path: &str) -> Result<Self, ConfigFileError> {
+    pub(crate) fn read(setting: &'static str, path: &Path) -> Result<Self, ConfigFileError> {
         match std::fs::read_to_string(path) {
-            Ok(text) => Ok(Self::from_text(setting, path, text)),
+            Ok(text) => Ok(Self::from_text(setting, &path.to_string_lossy(), text)),
             Err(error) => Err(ConfigFileError::Unreadable { setting, path: path.into(), error }),
         }
     }
@@ -59,8 +60,8 @@ impl ConfigFile {
 
     /// Returns the path of a file that this file refers to. A relative path starts at this file's
     /// directory.
-    pub(crate) fn resolve(&self, path: &str) -> std::path::PathBuf {
-        std::path::Path::new(&self.path).with_file_name(path)
+    pub(crate) fn resolve(&self, path: &str) -> PathBuf {
+        Path::new(&self.path).with_file_name(path)
     }
 
     /// Deserializes the file.

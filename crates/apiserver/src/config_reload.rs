@@ -3,6 +3,7 @@
 //! Upstream: `WatchUntil` in `pkg/util/filesystem`, as kube-apiserver uses it for
 //! `--authentication-config` and `--authorization-config`.
 
+use std::path::Path;
 use std::time::Duration;
 
 use daemon::Context;
@@ -20,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns the error of the first call.
 pub(crate) fn load_and_watch(
     setting: &'static str,
-    path: &str,
+    path: &Path,
     ctx: &Context,
     apply: impl Fn(&ConfigFile) -> Result<(), ConfigFileError> + Send + 'static,
 ) -> Result<(), ConfigFileError> {
@@ -39,7 +40,9 @@ pub(crate) fn load_and_watch(
             // Half of a file can be valid too, so wait until the writer has finished.
             if contents != handled && contents == previous {
                 match file.and_then(|file| apply(&file)) {
-                    Ok(()) => tracing::info!(setting, path, "reloaded the configuration file"),
+                    Ok(()) => {
+                        tracing::info!(setting, path = %path.display(), "reloaded the configuration file");
+                    }
                     Err(error) => {
                         tracing::error!(%error, "failed to reload, keeping the previous configuration");
                     }

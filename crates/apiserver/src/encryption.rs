@@ -32,7 +32,7 @@ pub use kms::KmsError;
 pub use transformers::{DecryptError, PLAINTEXT};
 
 use crate::config::EncryptionConfig;
-use crate::config_file::ConfigFile;
+use crate::config_file::{ConfigFile, ConfigFileError};
 use config::EncryptionConfiguration;
 use keyring::Keyring;
 use protocol::KeySource;
@@ -88,15 +88,10 @@ impl Encryption {
         catalog: &Catalog,
         clock: Clock,
     ) -> anyhow::Result<Self> {
-        let (source, path) = match (settings.provider_config.as_str(), settings.key_file.as_str()) {
-            ("", "") => (KeySource::None, ""),
-            ("", key_file) => (KeySource::Managed, key_file),
-            (provider_config, _) => (KeySource::ProviderConfig, provider_config),
-        };
-
+        let (source, path) = key_source(settings);
         let encryption = Self {
             source,
-            path: path.into(),
+            path,
             current: ArcSwap::default(),
             update_lock: Mutex::default(),
             writes: RwLock::default(),
@@ -110,6 +105,15 @@ impl Encryption {
             encryption.current.store(Arc::new(loaded));
         }
         Ok(encryption)
+    }
+
+    /// Checks what [`Self::load`] reads, without contacting a KMS plugin.
+    pub(crate) fn check_files(settings: &EncryptionConfig) -> Result<(), ConfigFileError> {
+        let (source, path) = key_source(settings);
+        let Some(file) = read_file(source, &path, AbsentKeys::Allowed)? else { return Ok(()) };
+
+        let config: EncryptionConfiguration = file.parse()?;
+        config.validate().map_err(|invalid| file.invalid(&invalid.field, invalid.reason))
     }
 
     pub(crate) fn current(&self) -> Arc<LoadedConfig> {
@@ -134,16 +138,9 @@ impl Encryption {
 
     /// Returns the contents of the file, unless they are those in effect.
     fn read_if_changed(&self) -> anyhow::Result<Option<LoadedConfig>> {
-        let setting = match self.source {
-            KeySource::None => return Ok(None),
-            KeySource::Managed if !self.is_configured() && is_absent(&self.path) => {
-                return Ok(None);
-            }
-            KeySource::Managed => "encryption.key_file",
-            KeySource::ProviderConfig => "encryption.provider_config",
-        };
+        let absent = if self.is_configured() { AbsentKeys::Lost } else { AbsentKeys::Allowed };
+        let Some(file) = read_file(self.source, &self.path, absent)? else { return Ok(None) };
 
-        let file = ConfigFile::read(setting, &self.path.to_string_lossy())?;
         let config: EncryptionConfiguration = file.parse()?;
         if self.current.load().config.as_ref() == Some(&config) {
             return Ok(None);
@@ -252,6 +249,38 @@ impl Encryption {
             }
         });
     }
+}
+
+/// Returns where the keys come from, and the path of their file.
+fn key_source(settings: &EncryptionConfig) -> (KeySource, PathBuf) {
+    match (&settings.provider_config, &settings.key_file) {
+        (Some(provider_config), _) => (KeySource::ProviderConfig, provider_config.clone()),
+        (None, Some(key_file)) => (KeySource::Managed, key_file.clone()),
+        (None, None) => (KeySource::None, PathBuf::new()),
+    }
+}
+
+/// What it means if the managed key file does not exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AbsentKeys {
+    /// It may not have been created yet.
+    Allowed,
+    Lost,
+}
+
+/// Reads the file of `source`. Returns `None` if there is none.
+fn read_file(
+    source: KeySource,
+    path: &Path,
+    absent: AbsentKeys,
+) -> Result<Option<ConfigFile>, ConfigFileError> {
+    let setting = match source {
+        KeySource::None => return Ok(None),
+        KeySource::Managed if absent == AbsentKeys::Allowed && is_absent(path) => return Ok(None),
+        KeySource::Managed => "encryption.key_file",
+        KeySource::ProviderConfig => "encryption.provider_config",
+    };
+    ConfigFile::read(setting, path).map(Some)
 }
 
 /// Returns whether `path` is known not to exist, as opposed to being inaccessible.

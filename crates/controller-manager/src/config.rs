@@ -1,18 +1,25 @@
 //! Settings of the controller manager.
 
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+
 use anyhow::Context as _;
 use auth::pki::{CertKeyPair, CertificateAuthority};
 use client::leader_election::{self, Candidates};
+use daemon::config::value::{Cidrs, optional};
 use daemon::net::tls::TlsFiles;
-use daemon::{ListenAddress, ensure_in_range};
+use daemon::{ListenAddress, ServerUrls, ensure_in_range};
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
+
+const DEFAULT_POD_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16);
 
 /// Settings of `ironclad-controller-manager`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// URL of the API server.
-    pub server: String,
+    /// URLs of the API servers, separated by commas. `file:/PATH` adds those in a file, one per line.
+    pub server: ServerUrls,
     /// Client certificate and key, and the API server's CA certificate.
     pub tls: TlsFiles,
     /// Address on which to serve health checks and authenticated metrics over HTTPS. Empty disables
@@ -23,7 +30,7 @@ pub struct Config {
     pub metrics_tls: TlsFiles,
     /// Cluster CIDR from which node pod CIDRs are allocated: IPv4, IPv6, or both separated by a
     /// comma. Upstream: `--cluster-cidr`.
-    pub pod_cidr: String,
+    pub pod_cidr: Cidrs,
     /// Assign addresses to LoadBalancer Services. Disable if another load balancer, such as MetalLB,
     /// does.
     pub load_balancer: bool,
@@ -43,7 +50,8 @@ pub struct Config {
     pub candidates: Candidates,
     /// Leader election identity. If empty, each process generates its own. A process that restarts
     /// with the same identity takes over its lease immediately.
-    pub identity: String,
+    #[serde(with = "optional")]
+    pub identity: Option<String>,
     /// Seconds without a heartbeat after which a node is marked unreachable, from 10 to 3600. Keep
     /// it above every node's `node_lease_duration_s`, or healthy nodes may be marked too. Upstream:
     /// `--node-monitor-grace-period`.
@@ -53,7 +61,8 @@ pub struct Config {
     pub horizontal_pod_autoscaler_sync_period_s: u32,
     /// Node directory for volumes of the built-in `local-path` StorageClass. If empty, the class is
     /// not created.
-    pub local_path: String,
+    #[serde(with = "optional")]
+    pub local_path: Option<PathBuf>,
     /// CA that signs CertificateSigningRequests.
     pub signing: SigningConfig,
 }
@@ -63,9 +72,11 @@ pub struct Config {
 #[serde(default, deny_unknown_fields)]
 pub struct SigningConfig {
     /// Path of the CA certificate. Upstream: `--cluster-signing-cert-file`.
-    pub cert: String,
+    #[serde(with = "optional")]
+    pub cert: Option<PathBuf>,
     /// Path of the CA private key. Upstream: `--cluster-signing-key-file`.
-    pub key: String,
+    #[serde(with = "optional")]
+    pub key: Option<PathBuf>,
 }
 
 impl SigningConfig {
@@ -75,15 +86,19 @@ impl SigningConfig {
     ///
     /// Fails if the files cannot be read or parsed.
     pub fn load_ca(&self) -> anyhow::Result<Option<CertificateAuthority>> {
-        if self.cert.is_empty() && self.key.is_empty() {
+        if self.cert.is_none() && self.key.is_none() {
             return Ok(None);
         }
 
-        let read = |setting: &str, path: &str| {
+        let read = |setting: &str, path: Option<&Path>| {
+            let path = path.with_context(|| format!("signing.{setting} is not set"))?;
             std::fs::read_to_string(path)
-                .with_context(|| format!("signing.{setting}: read {path:?}"))
+                .with_context(|| format!("signing.{setting}: read {}", path.display()))
         };
-        let pair = CertKeyPair { cert: read("cert", &self.cert)?, key: read("key", &self.key)? };
+        let pair = CertKeyPair {
+            cert: read("cert", self.cert.as_deref())?,
+            key: read("key", self.key.as_deref())?,
+        };
 
         Ok(Some(CertificateAuthority::load(&pair).context("signing: cannot load the CA")?))
     }
@@ -92,20 +107,20 @@ impl SigningConfig {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            server: "https://127.0.0.1:6443".into(),
+            server: ServerUrls::local_api_server(),
             tls: TlsFiles::default(),
             metrics_listen: ListenAddress::wildcard(10257),
             metrics_tls: TlsFiles::default(),
-            pod_cidr: "10.244.0.0/16".into(),
+            pod_cidr: Cidrs::from_iter([DEFAULT_POD_CIDR.into()]),
             load_balancer: true,
             load_balancer_pools: Vec::new(),
             leader_elect: true,
             leader_elect_lease_duration_s: leader_election::DEFAULT_LEASE_SECONDS,
             candidates: Candidates::default(),
-            identity: String::new(),
+            identity: None,
             node_monitor_grace_period_s: 50,
             horizontal_pod_autoscaler_sync_period_s: 15,
-            local_path: "/var/lib/ironclad/local-path".into(),
+            local_path: Some("/var/lib/ironclad/local-path".into()),
             signing: SigningConfig::default(),
         }
     }
@@ -128,6 +143,18 @@ impl daemon::Config for Config {
         ensure_in_range("horizontal_pod_autoscaler_sync_period_s", sync_period, 1..=3600)?;
 
         crate::controllers::service_lb::AddressPools::parse(&self.load_balancer_pools)?;
-        crate::controllers::node_ipam::parse(&self.pod_cidr).map(drop)
+        crate::controllers::node_ipam::ClusterCidrs::new(&self.pod_cidr)
+            .context("pod_cidr")
+            .map(drop)
+    }
+
+    fn check_files(&self) -> anyhow::Result<()> {
+        self.tls.check("tls")?;
+        self.metrics_tls.check("metrics_tls")?;
+
+        if self.signing.cert.is_some() && self.signing.key.is_some() {
+            self.signing.load_ca()?;
+        }
+        Ok(())
     }
 }

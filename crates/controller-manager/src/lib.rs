@@ -118,7 +118,7 @@ pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
         .client()?
         .context("tls.ca is required: set it to the API server's CA certificate")?;
 
-    let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
+    let channel = config.server.connect(Some(&tls)).context("server")?;
     let ca = tls.ca.clone();
     start(&config, channel, &ca, ctx).await
 }
@@ -146,12 +146,12 @@ async fn run_with_leader_election(
     let settings = ControllerSettings::load(config, ca)?;
     let client = Client::new(channel, COMPONENT).with_metrics(&ctx);
 
-    track_certificates(&ctx.metrics, [&config.tls.ca, &config.tls.cert]);
+    track_certificates(&ctx.metrics, config.tls.certificates());
     let serving = SecureServing {
         setting: "controller-manager.metrics_listen",
         address: config.metrics_listen,
         files: &config.metrics_tls,
-        cluster_ca: &config.tls.ca,
+        cluster_ca: config.tls.ca.as_deref(),
     };
     serving.start(&client, &ctx)?;
     ctx.health.started();
@@ -161,9 +161,10 @@ async fn run_with_leader_election(
         return Ok(());
     }
 
+    let identity = config.identity.as_deref().unwrap_or_default();
     let election = LeaderElectionConfig {
         candidates: config.candidates.clone(),
-        ..LeaderElectionConfig::new("kube-system", "kube-controller-manager", &config.identity)
+        ..LeaderElectionConfig::new("kube-system", "kube-controller-manager", identity)
     }
     .with_lease_seconds(config.leader_elect_lease_duration_s);
     let leader_ctx = ctx.clone();

@@ -7,7 +7,7 @@ use auth::pki::CertificateAuthority;
 use client::{Cache, Controller as _};
 
 use crate::config::Config;
-use crate::controllers::node_ipam::{self, ClusterCidrs};
+use crate::controllers::node_ipam::ClusterCidrs;
 use crate::controllers::node_lifecycle::NodeMonitorGracePeriod;
 use crate::controllers::pod_autoscaler::HpaSyncPeriod;
 use crate::controllers::service_lb::{AddressPools, ServiceLbController};
@@ -39,11 +39,13 @@ impl ControllerSettings {
     /// Parses `config` and loads the signing CA. `root_ca` is a PEM certificate.
     pub(crate) fn load(config: &Config, root_ca: &str) -> anyhow::Result<Self> {
         let seconds = |value: u32| Duration::from_secs(value.into());
+        let local_path = config.local_path.as_ref().map(|path| path.display().to_string());
+
         Ok(Self {
-            cluster_cidrs: ClusterCidrs(node_ipam::parse(&config.pod_cidr)?),
+            cluster_cidrs: ClusterCidrs::new(&config.pod_cidr)?,
             load_balancer_pools: AddressPools::parse(&config.load_balancer_pools)?,
             root_ca: RootCa(root_ca.to_owned()),
-            local_path_root: LocalPathRoot(config.local_path.clone()),
+            local_path_root: LocalPathRoot(local_path.unwrap_or_default()),
             signing_ca: config.signing.load_ca()?.map(Arc::new),
             node_monitor_grace_period: NodeMonitorGracePeriod(seconds(
                 config.node_monitor_grace_period_s,

@@ -1,10 +1,12 @@
 //! Configuration of the cluster DNS server.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use anyhow::Context as _;
-use daemon::ListenAddress;
+use daemon::config::value::optional;
 use daemon::net::tls::TlsFiles;
+use daemon::{ListenAddress, ServerUrls};
 use serde::{Deserialize, Serialize};
 
 /// The port to which clients send queries.
@@ -14,16 +16,16 @@ pub(crate) const DNS_PORT: u16 = 53;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// URL of the API server.
-    pub server: String,
+    /// URLs of the API servers, separated by commas. `file:/PATH` adds those in a file, one per line.
+    pub server: ServerUrls,
     /// Client certificate and the API server's CA.
     pub tls: TlsFiles,
     /// Address on which to serve metrics and health checks, without TLS or authentication. Empty
     /// disables it. CoreDNS: the `prometheus` plugin.
     pub metrics_listen: ListenAddress,
-    /// Address and port to serve on, over UDP and TCP. The address must be local. `ironclad-proxy`
-    /// adds it to the host, and redirects its port 53 to the proxy's `dns_port`.
-    pub listen: String,
+    /// Address and port to serve on, over UDP and TCP. The host need not have the address yet.
+    /// `ironclad-proxy` adds it, and redirects its port 53 to the proxy's `dns_port`.
+    pub listen: SocketAddr,
     /// Maintain the `kube-dns` Service in `kube-system`, at port 53 of the `listen` address.
     pub publish: bool,
     /// The cluster domain. Kubelet: `clusterDomain`.
@@ -35,40 +37,32 @@ pub struct Config {
     pub stubs: Vec<String>,
     /// Path of the `resolv.conf` that lists the default upstream resolvers. Changes apply within
     /// seconds. Empty for none.
-    pub resolv_conf: String,
+    #[serde(with = "optional")]
+    pub resolv_conf: Option<PathBuf>,
     /// File in which the cluster's records are saved. After a restart, the server answers from it
     /// until it reaches the API server. Empty for none.
-    pub zone_file: String,
+    #[serde(with = "optional")]
+    pub zone_file: Option<PathBuf>,
 }
 
 impl Default for Config {
     fn default() -> Self {
         Self {
-            server: "https://127.0.0.1:6443".into(),
+            server: ServerUrls::local_api_server(),
             tls: TlsFiles::default(),
             metrics_listen: ListenAddress::loopback(9153),
-            listen: "10.96.0.10:53".into(),
+            listen: SocketAddr::from(([10, 96, 0, 10], DNS_PORT)),
             publish: true,
             domain: "cluster.local".into(),
             upstream: Vec::new(),
             stubs: Vec::new(),
-            resolv_conf: "/etc/resolv.conf".into(),
-            zone_file: String::new(),
+            resolv_conf: Some("/etc/resolv.conf".into()),
+            zone_file: None,
         }
     }
 }
 
 impl Config {
-    /// Parses the `listen` setting.
-    ///
-    /// # Errors
-    /// Fails if it is not an address and port.
-    pub fn address(&self) -> anyhow::Result<SocketAddr> {
-        self.listen.parse().with_context(|| {
-            format!("listen: {:?} must be an address and port such as 10.96.0.10:53", self.listen)
-        })
-    }
-
     /// Returns the resolvers for each domain.
     ///
     /// # Errors
@@ -96,7 +90,7 @@ impl Config {
     /// # Errors
     /// Fails if `upstream` has an invalid entry or `resolv_conf` is unreadable.
     pub fn upstreams(&self) -> anyhow::Result<Vec<SocketAddr>> {
-        let listen = self.address()?;
+        let listen = self.listen;
         let mut resolvers = Vec::new();
         for text in &self.upstream {
             resolvers.push(
@@ -105,12 +99,14 @@ impl Config {
             );
         }
 
-        if self.upstream.is_empty() && !self.resolv_conf.is_empty() {
-            resolvers = match std::fs::read_to_string(&self.resolv_conf) {
+        if self.upstream.is_empty()
+            && let Some(path) = &self.resolv_conf
+        {
+            resolvers = match std::fs::read_to_string(path) {
                 Ok(text) => parse_resolv_conf(&text),
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
                 Err(error) => {
-                    return Err(error).with_context(|| format!("cannot read {}", self.resolv_conf));
+                    return Err(error).with_context(|| format!("cannot read {}", path.display()));
                 }
             };
         }
@@ -143,8 +139,10 @@ fn parse_resolv_conf(text: &str) -> Vec<SocketAddr> {
 }
 
 impl daemon::Config for Config {
+    const SUPPORTS_HANDOVER: bool = true;
+
     fn validate(&mut self) -> anyhow::Result<()> {
-        let ip = self.address()?.ip();
+        let ip = self.listen.ip();
         let is_unreachable_from_pods = ip.is_unspecified() || ip.is_loopback();
         anyhow::ensure!(
             !(self.publish && is_unreachable_from_pods),
@@ -155,6 +153,10 @@ impl daemon::Config for Config {
         self.resolvers_by_domain()?;
         anyhow::ensure!(!self.domain.trim_matches('.').is_empty(), "domain: must not be empty");
         Ok(())
+    }
+
+    fn check_files(&self) -> anyhow::Result<()> {
+        self.tls.check("tls")
     }
 }
 
@@ -173,7 +175,7 @@ mod tests {
     #[test]
     fn own_address_is_excluded_from_upstreams() {
         let config = Config {
-            listen: "0.0.0.0:53".into(),
+            listen: "0.0.0.0:53".parse().unwrap(),
             upstream: vec!["127.0.0.1".into(), "192.0.2.1:5353".into()],
             ..Config::default()
         };
@@ -181,7 +183,7 @@ mod tests {
 
         // The proxy redirects port 53 of the cluster DNS address to this server.
         let config = Config {
-            listen: "10.96.0.10:10053".into(),
+            listen: "10.96.0.10:10053".parse().unwrap(),
             upstream: vec!["10.96.0.10".into(), "127.0.0.1".into()],
             ..Config::default()
         };
@@ -190,10 +192,8 @@ mod tests {
 
     #[test]
     fn validation_error_names_the_setting() {
-        for (listen, key) in [("here", "listen:"), ("127.0.0.1:53", "publish:")] {
-            let mut config = Config { listen: listen.into(), ..Config::default() };
-            let error = daemon::Config::validate(&mut config).unwrap_err();
-            assert!(error.to_string().starts_with(key), "{error}");
-        }
+        let mut config = Config { listen: "127.0.0.1:53".parse().unwrap(), ..Config::default() };
+        let error = daemon::Config::validate(&mut config).unwrap_err();
+        assert!(error.to_string().starts_with("publish:"), "{error}");
     }
 }

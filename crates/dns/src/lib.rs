@@ -37,6 +37,10 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 /// How often `resolv.conf` is read. Polling also follows a symbolic link that is replaced.
 const RESOLV_CONF_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How long a server that replaces a running one tries to reach the API server, before it serves the
+/// saved zone.
+const API_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Connects to the API server and runs the DNS server.
 ///
 /// # Errors
@@ -44,7 +48,7 @@ const RESOLV_CONF_INTERVAL: Duration = Duration::from_secs(2);
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let tls =
         config.tls.client()?.context("tls.ca: the API server's CA certificate is required")?;
-    let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
+    let channel = config.server.connect(Some(&tls)).context("server")?;
     start(&config, channel, ctx).await
 }
 
@@ -56,18 +60,6 @@ pub fn start(config: &Config, channel: Channel, ctx: Context) -> DaemonFuture<'_
     Box::pin(run_server(config, channel, ctx))
 }
 
-/// Answers from the saved zone until `ctx` shuts down, for a host that has no connection to an API
-/// server yet. Does nothing if there is no saved zone.
-///
-/// # Errors
-/// Fails if the listen address cannot be bound.
-pub async fn serve_saved_zone(config: &Config, ctx: &Context) -> anyhow::Result<()> {
-    if let Some(zone) = saved_zone::load(config) {
-        serve_zone(config, Arc::new(RwLock::new(zone)), ctx).await?;
-    }
-    Ok(())
-}
-
 /// Starts the tasks that serve `zone`, and returns the bound address.
 async fn serve_zone(
     config: &Config,
@@ -75,7 +67,7 @@ async fn serve_zone(
     ctx: &Context,
 ) -> anyhow::Result<SocketAddr> {
     let metrics = Metrics::new(&ctx.metrics);
-    let listen = config.address()?;
+    let listen = config.listen;
     let resolvers = config.resolvers_by_domain()?;
     let server = server::start(listen, zone, resolvers.clone(), metrics.clone(), ctx).await?;
 
@@ -89,20 +81,23 @@ async fn run_server(config: &Config, channel: Channel, ctx: Context) -> anyhow::
     // Without a saved zone, do not listen yet: an empty zone would deny that any name exists.
     let zone = Arc::new(RwLock::new(Zone::new(&config.domain)));
     daemon::net::health_endpoints::serve_metrics("dns.metrics_listen", config.metrics_listen, &ctx);
-    daemon::metrics::track_certificates(&ctx.metrics, [&config.tls.ca, &config.tls.cert]);
-
-    let mut early_address = None;
-    if let Some(saved) = saved_zone::load(config) {
-        *zone.write() = saved;
-        early_address = Some(serve_zone(config, zone.clone(), &ctx).await?);
-    }
+    daemon::metrics::track_certificates(&ctx.metrics, config.tls.certificates());
 
     let client = Client::new(channel, "kube-dns").with_metrics(&ctx);
+    let mut early_address = None;
+    if !can_wait_for_sync(&client, &ctx).await
+        && let Some(saved) = saved_zone::load(config)
+    {
+        *zone.write() = saved;
+        early_address = Some(serve_zone(config, zone.clone(), &ctx).await?);
+        ctx.health.started();
+    }
+
     let cache = Cache::builder(client.clone())
         .kind::<Namespace>(InformerSpec::all().project(&["metadata.name"]))
         .kind::<Service>(InformerSpec::all())
         .kind::<EndpointSlice>(InformerSpec::all().index(SERVICE_INDEX, service_key_index))
-        .start(&ctx);
+        .start_with_fast_reconnect(&ctx);
 
     let mut changes = cache.changes();
     let dirty = track_changes(&cache);
@@ -117,8 +112,7 @@ async fn run_server(config: &Config, channel: Channel, ctx: Context) -> anyhow::
     update_zone(&cache, &dirty, &current);
     *zone.write() = current.into_inner();
 
-    if !config.zone_file.is_empty() {
-        let file = config.zone_file.clone().into();
+    if let Some(file) = config.zone_file.clone() {
         ctx.tasks.spawn(saved_zone::keep_saving(file, zone.clone(), ctx.clone()));
     }
 
@@ -153,6 +147,13 @@ async fn run_server(config: &Config, channel: Channel, ctx: Context) -> anyhow::
             }
         }
     }
+}
+
+/// Returns whether a previous instance answers queries, and current records are about to arrive. The
+/// saved zone can be a few seconds behind that instance.
+async fn can_wait_for_sync(client: &Client, ctx: &Context) -> bool {
+    ctx.sockets.has_predecessor()
+        && matches!(tokio::time::timeout(API_PROBE_TIMEOUT, client.resources()).await, Ok(Ok(_)))
 }
 
 /// Gives the server new upstream resolvers whenever `resolv.conf` names other ones than `current`.

@@ -17,12 +17,13 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reads the saved zone. Returns `None` if there is none, or if it is unusable.
 pub(crate) fn load(config: &Config) -> Option<Zone> {
-    let json = std::fs::read(&config.zone_file).ok()?;
+    let file = config.zone_file.as_ref()?;
+    let json = std::fs::read(file).ok()?;
 
     match serde_json::from_slice(&json) {
         Ok(snapshot) => Zone::from_snapshot(&config.domain, snapshot),
         Err(error) => {
-            tracing::info!(%error, file = config.zone_file, "ignoring a damaged DNS zone file");
+            tracing::info!(%error, file = %file.display(), "ignoring a damaged DNS zone file");
             None
         }
     }
@@ -33,7 +34,8 @@ pub(crate) async fn keep_saving(file: PathBuf, zone: Arc<RwLock<Zone>>, ctx: Con
     let mut saved_serial = None;
     let mut is_failing = false;
 
-    loop {
+    // After a handover, the file belongs to the new instance.
+    while !ctx.sockets.is_handed_over() {
         let is_last_round = ctx.shutdown.is_cancelled();
         let serial = zone.read().serial();
 
@@ -83,7 +85,7 @@ mod tests {
     fn saved_zone_is_loaded_unless_it_is_damaged_or_of_another_domain() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("zone.json");
-        let config = Config { zone_file: file.display().to_string(), ..Config::default() };
+        let config = Config { zone_file: Some(file.clone()), ..Config::default() };
         assert!(load(&config).is_none());
 
         let mut zone = Zone::new(&config.domain);

@@ -165,7 +165,7 @@ struct Running {
 /// Starts a server that forwards to `upstream`, and waits until it accepts connections.
 async fn start_server(upstream: Option<SocketAddr>) -> Running {
     let upstream = upstream.iter().map(ToString::to_string).collect();
-    start_with(Config { upstream, resolv_conf: String::new(), ..Config::default() }).await
+    start_with(Config { upstream, resolv_conf: None, ..Config::default() }).await
 }
 
 async fn start_with(config: Config) -> Running {
@@ -175,7 +175,7 @@ async fn start_with(config: Config) -> Running {
 
     let server = free_address();
     let config = Config {
-        listen: server.to_string(),
+        listen: server,
         publish: false,
         stubs: vec![format!("Corp.example.={}", start_upstream())],
         ..config
@@ -272,7 +272,7 @@ async fn stub_resolver_serves_only_its_domain() {
 async fn upstreams_follow_resolv_conf() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("resolv.conf");
-    let resolv_conf = path.display().to_string();
+    let resolv_conf = Some(path.clone());
     let Running { api: _api, server, ctx } =
         start_with(Config { resolv_conf, ..Config::default() }).await;
     assert_eq!(query_until(server, "example.org", |_| true).await.rcode, 5, "refused");

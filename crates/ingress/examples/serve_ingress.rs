@@ -50,9 +50,9 @@ async fn serve() {
     }));
 
     let config = ingress::Config {
-        http: http.clone(),
-        https: https.clone(),
-        addresses: vec!["192.0.2.1".into()],
+        http: http.parse().unwrap(),
+        https: https.parse().unwrap(),
+        addresses: vec!["192.0.2.1".parse().unwrap()],
         ..ingress::Config::default()
     };
 

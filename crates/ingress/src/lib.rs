@@ -21,7 +21,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -64,7 +64,7 @@ const BATCH_WINDOW: Duration = Duration::from_millis(10);
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let tls =
         config.tls.client()?.context("tls.ca: the API server's CA certificate is required")?;
-    let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
+    let channel = config.server.connect(Some(&tls)).context("server")?;
     start(&config, channel, ctx).await
 }
 
@@ -74,33 +74,39 @@ pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
 /// # Errors
 /// Fails if an informer stops.
 pub fn start(config: &Config, channel: Channel, ctx: Context) -> DaemonFuture<'_> {
-    Box::pin(run_controller(config, channel, ctx))
+    Box::pin(async move {
+        // Stop at once, even during a write, because another instance may have taken over.
+        tokio::select! {
+            biased;
+            () = ctx.shutdown.cancelled() => Ok(()),
+            result = run_controller(config, channel, ctx.clone()) => result,
+        }
+    })
 }
 
+/// Runs until it fails or is dropped.
 async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
+    ctx.sockets.set_drain_period(Duration::from_secs(config.drain_period_s.into()));
     let client = Client::new(channel, "ironclad-ingress").with_metrics(&ctx);
     let ingress_cache = Cache::builder(client.clone())
         .kind::<Ingress>(InformerSpec::all())
         .kind::<IngressClass>(InformerSpec::all())
-        .start(&ctx);
+        .start_with_fast_reconnect(&ctx);
 
     let mut changes = ingress_cache.changes();
-    tokio::select! {
-        () = ctx.shutdown.cancelled() => return Ok(()),
-        () = ingress_cache.wait_for_sync() => {}
-    }
+    ingress_cache.wait_for_sync().await;
 
     ctx.tasks.spawn_loop("IngressClass", default_class::run(ingress_cache.clone(), client.clone()));
     let events = Recorder::start(client.clone(), "ironclad-ingress", "", &ctx);
     report_unknown_classes(ingress_cache.clone(), events.clone(), &ctx);
 
-    ctx.health.started();
     let mut is_released = false;
     while owned_ingresses(&ingress_cache).is_empty() {
+        ctx.health.started();
+
         // The last Ingress may have been deleted while the controller was not running.
         is_released = is_released || port_claim::release(&client).await.is_ok();
         tokio::select! {
-            () = ctx.shutdown.cancelled() => return Ok(()),
             () = tokio::time::sleep(RETRY_MAX), if !is_released => {}
             changed = changes.changed() => changed?,
         }
@@ -120,14 +126,11 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
         .kind::<EndpointSlice>(InformerSpec::all())
         .kind::<Node>(InformerSpec::all().project(&["metadata.labels", "status.addresses"]))
         .kind::<Secret>(InformerSpec::all().skip_undecodable().trim(certificates::strip_secret))
-        .start(&ctx);
+        .start_with_fast_reconnect(&ctx);
 
     let (wake, mut changes) = watch::channel(());
     predicates::notify_on_change(&cache, &wake);
-    tokio::select! {
-        () = ctx.shutdown.cancelled() => return Ok(()),
-        () = cache.wait_for_sync() => {}
-    }
+    cache.wait_for_sync().await;
 
     let certificates = CertificateStore::default();
     let proxy = IngressProxy::new(certificates.clone(), config.access_log, &ctx);
@@ -136,8 +139,7 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
     let listener_problems = report_owned_problems(config, &cache, &wake, events, &ctx);
     let workers = workers::start(&ctx)?;
     let mut public_ports = BTreeMap::new();
-    for (address, listener) in [(&config.http, Listener::Http), (&config.https, Listener::Https)] {
-        let address: SocketAddr = address.parse()?;
+    for (address, listener) in [(config.http, Listener::Http), (config.https, Listener::Https)] {
         if !address.ip().is_loopback() {
             public_ports.insert(listener, address.port());
         }
@@ -156,10 +158,13 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
             wake.send_replace(());
         };
 
+        // The socket of a previous instance must be opened before this one is ready.
+        let bound = workers::bind(&workers, address, &ctx);
         let listening =
-            listen(address, tls, proxy.for_worker(), workers.clone(), on_bind, ctx.clone());
+            listen(address, bound, tls, proxy.for_worker(), workers.clone(), on_bind, ctx.clone());
         ctx.tasks.spawn_critical(listener.name(), listening);
     }
+    ctx.health.started();
 
     let claiming = claim_ports(
         public_ports,
@@ -172,22 +177,22 @@ async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyh
     ctx.tasks.spawn_loop("port claim", claiming);
 
     let mut published = BTreeSet::new();
-    while !ctx.shutdown.is_cancelled() {
+    loop {
         changes.mark_unchanged();
         update_routes(config, &cache, &proxy, &certificates);
 
         let failed = !update_status(config, &cache, &client, &mut published).await;
         tokio::select! {
             () = tokio::time::sleep(STATUS_RETRY_DELAY), if failed => {}
-            () = ctx.shutdown.cancelled() => {}
             changed = changes.changed() => {
-                changed?;
+                // The channel closes only during shutdown.
+                if changed.is_err() {
+                    return Ok(());
+                }
                 tokio::time::sleep(BATCH_WINDOW).await;
             }
         }
     }
-
-    Ok(())
 }
 
 /// Claims the listeners' ports for as long as there is an Ingress, and reports those that are taken.
@@ -212,7 +217,11 @@ async fn claim_ports(
         let taken = match result {
             Ok(taken) => taken,
             Err(error) => {
-                tracing::warn!(%error, "failed to claim the Ingress ports, will retry");
+                if error.is_unavailable() {
+                    tracing::info!(%error, "failed to claim the Ingress ports, will retry");
+                } else {
+                    tracing::warn!(%error, "failed to claim the Ingress ports, will retry");
+                }
                 tokio::time::sleep(STATUS_RETRY_DELAY).await;
                 continue;
             }
@@ -297,10 +306,11 @@ fn update_routes(
     proxy.set_routes(RoutingTable::new(&ingresses, &cluster));
 }
 
-/// Serves one port on all workers. Retries while another process holds the port, and passes the
-/// error of each attempt to `on_bind`.
+/// Serves one port on all workers. `bound` is the first attempt to bind it. Retries while another
+/// process holds the port, and passes the error of each attempt to `on_bind`.
 async fn listen(
     address: SocketAddr,
+    mut bound: std::io::Result<Vec<TcpListener>>,
     tls: Option<Arc<rustls::ServerConfig>>,
     proxy: IngressProxy,
     workers: Vec<Handle>,
@@ -309,10 +319,8 @@ async fn listen(
 ) -> anyhow::Result<()> {
     let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
     let listeners = loop {
-        // Plain HTTP on a public address is intended here.
-        let result = workers::bind(&workers, address);
-        on_bind(result.as_ref().err());
-        match result {
+        on_bind(bound.as_ref().err());
+        match bound {
             Ok(listeners) => break listeners,
             Err(error) => {
                 tracing::warn!(%address, %error, "failed to bind ingress port, will retry")
@@ -323,6 +331,7 @@ async fn listen(
             () = ctx.shutdown.cancelled() => return Ok(()),
             () = tokio::time::sleep(backoff.delay()) => {}
         }
+        bound = workers::bind(&workers, address, &ctx);
     };
 
     tracing::info!(%address, secure = tls.is_some(), "serving Ingresses");
@@ -408,7 +417,8 @@ async fn update_status(
     let mut all_succeeded = true;
     // Without configured addresses, report those of the API servers, whose hosts run this
     // controller.
-    let mut desired_ips: BTreeSet<String> = config.addresses.iter().cloned().collect();
+    let mut desired_ips: BTreeSet<String> =
+        config.addresses.iter().map(ToString::to_string).collect();
     if desired_ips.is_empty()
         && let Some(servers) = cache.get::<EndpointSlice>("default", "kubernetes")
     {

@@ -123,9 +123,9 @@ fn with_controller(
     let http = free_address();
     let https = free_address();
     let config = ingress::Config {
-        http: http.to_string(),
-        https: https.to_string(),
-        addresses: vec!["192.0.2.1".into()],
+        http,
+        https,
+        addresses: vec!["192.0.2.1".parse().unwrap()],
         access_log: true,
         ..ingress::Config::default()
     };
@@ -626,7 +626,8 @@ fn requests_are_logged_without_their_queries_and_counted() {
     let file = format!("{}/access-{}.log", env!("CARGO_TARGET_TMPDIR"), std::process::id());
     std::fs::create_dir_all(env!("CARGO_TARGET_TMPDIR")).unwrap();
 
-    let log = LogConfig { format: Format::Json, file: file.clone(), ..LogConfig::default() };
+    let log =
+        LogConfig { format: Format::Json, file: Some(file.clone().into()), ..LogConfig::default() };
     daemon::telemetry::init(&log).unwrap();
 
     // Columns: host, matching Ingress, expected status.
@@ -700,8 +701,8 @@ async fn ingresses_that_cannot_be_served_get_events() {
     // Another program has the HTTPS port, which matters only to Ingresses with TLS.
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let config = ingress::Config {
-        http: free_address().to_string(),
-        https: taken.local_addr().unwrap().to_string(),
+        http: free_address(),
+        https: taken.local_addr().unwrap(),
         ..ingress::Config::default()
     };
     let ctx = daemon::Context::new(CancellationToken::new());

@@ -1,19 +1,21 @@
 //! The node agent's configuration. It corresponds to `KubeletConfiguration`.
 
+mod policies;
+
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use daemon::config::value::{IpAddresses, optional};
 use daemon::net::tls::TlsFiles;
-use daemon::{ListenAddress, ensure_in_range};
+use daemon::{HostPort, ListenAddress, ServerUrls, ensure_in_range};
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Taint;
 use serde::{Deserialize, Serialize};
 
 use crate::cm::allocatable::{AllocatableSettings, NodeAllocatableConfig};
-use crate::cm::cpu_manager::{self, CpuSet};
 use crate::cm::topology_manager::{ResourceTopology, TopologyPolicy};
 use crate::images::gc::ImageGcPolicy;
 use crate::node_shutdown::ShutdownGracePeriods;
@@ -21,6 +23,7 @@ use crate::node_status::NodeSettings;
 use crate::pod::resources::MemoryQos;
 use crate::runtime::containerd::registries::{self, HttpProxy, Registry};
 use crate::runtime::containerd::snapshotter::Snapshotter;
+pub use policies::{CpuList, ManagerPolicy, MemoryReservationPolicy, SwapBehavior, TopologyScope};
 
 /// A bind address and an unreachable documentation address for each family. The route to the latter
 /// reveals the host's default source address.
@@ -31,8 +34,8 @@ const ROUTE_PROBE_ADDRESSES: [(&str, &str); 2] =
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// URL of the API server.
-    pub server: String,
+    /// URLs of the API servers, separated by commas. `file:/PATH` adds those in a file, one per line.
+    pub server: ServerUrls,
     /// Client certificate for the API server, and the CA that verifies the server.
     pub tls: TlsFiles,
     /// Address on which to serve `/healthz`, without TLS or authentication. Empty disables it.
@@ -40,14 +43,15 @@ pub struct Config {
     pub healthz_listen: ListenAddress,
     /// Address on which to serve logs, exec and the other kubelet endpoints. Kubelet: `address` and
     /// `port`.
-    pub listen: String,
+    pub listen: HostPort,
     /// Serving certificate, and the CA that verifies client certificates such as the API server's.
     pub serving: TlsFiles,
     /// Name of the node. Defaults to the hostname. Kubelet: `--hostname-override`.
-    pub node_name: String,
+    #[serde(with = "optional")]
+    pub node_name: Option<String>,
     /// IP address of the node, or one per family, separated by a comma. Defaults to the source
     /// address of the default route. Kubelet: `--node-ip`.
-    pub node_ip: String,
+    pub node_ip: IpAddresses,
     /// Labels to register the node with. Kubelet: `--node-labels`.
     pub labels: BTreeMap<String, String>,
     /// Taints to register the node with, as `key=value:Effect`. Kubelet: `registerWithTaints`.
@@ -63,29 +67,31 @@ pub struct Config {
     /// Serve the files in `/var/log` at `/logs/`. Kubelet: `enableSystemLogHandler`.
     pub enable_system_log_handler: bool,
     /// IP address of the cluster DNS server. Empty disables cluster DNS. Kubelet: `clusterDNS`.
-    pub cluster_dns: String,
+    #[serde(with = "optional")]
+    pub cluster_dns: Option<IpAddr>,
     /// DNS domain of the cluster. Kubelet: `clusterDomain`.
     pub cluster_domain: String,
     /// Directory of static pod manifests, one pod per file. Empty disables static pods. Kubelet:
     /// `staticPodPath`.
-    pub static_pods_dir: String,
+    #[serde(with = "optional")]
+    pub static_pods_dir: Option<PathBuf>,
     /// CPU manager policy: `none`, or `static` to give containers exclusive CPUs. Kubelet:
     /// `cpuManagerPolicy`.
-    pub cpu_manager_policy: String,
+    pub cpu_manager_policy: ManagerPolicy,
     /// Memory manager policy: `none`, or `static` to reserve memory on specific NUMA nodes for
     /// Guaranteed pods. Kubelet: `memoryManagerPolicy`.
-    pub memory_manager_policy: String,
+    pub memory_manager_policy: ManagerPolicy,
     /// NUMA alignment policy for CPUs, memory and devices: `none`, `best-effort`, `restricted` or
     /// `single-numa-node`. Kubelet: `topologyManagerPolicy`.
-    pub topology_manager_policy: String,
+    pub topology_manager_policy: TopologyPolicy,
     /// Scope of NUMA alignment: `container` or `pod`. Kubelet: `topologyManagerScope`.
-    pub topology_manager_scope: String,
+    pub topology_manager_scope: TopologyScope,
     /// Swap behavior: `NoSwap`, or `LimitedSwap` to allow swap in proportion to memory requests.
     /// Requires cgroup v2. Kubelet: `memorySwap.swapBehavior`.
-    pub swap_behavior: String,
+    pub swap_behavior: SwapBehavior,
     /// CPUs reserved for the system, such as `0-1,4`. They are not allocatable and never assigned
     /// exclusively. Required by the `static` CPU manager policy. Kubelet: `reservedSystemCPUs`.
-    pub reserved_cpus: String,
+    pub reserved_cpus: CpuList,
     /// Resources reserved for system daemons: `cpu`, `memory`, `ephemeral-storage` and `pid`.
     /// Kubelet: `systemReserved`.
     pub system_reserved: BTreeMap<String, String>,
@@ -116,7 +122,7 @@ pub struct Config {
     /// Protection of memory requests from reclaim: `None`, or `TieredReservation` for hard
     /// protection of Guaranteed pods and best-effort protection of Burstable pods. Requires cgroup
     /// v2. Kubelet: `memoryReservationPolicy`.
-    pub memory_reservation_policy: String,
+    pub memory_reservation_policy: MemoryReservationPolicy,
     /// Seconds by which to delay a host shutdown so that pods can terminate. 0 disables graceful
     /// node shutdown. Requires systemd. Kubelet: `shutdownGracePeriod`.
     pub shutdown_grace_period_s: u32,
@@ -124,7 +130,8 @@ pub struct Config {
     /// Kubelet: `shutdownGracePeriodCriticalPods`.
     pub shutdown_grace_period_critical_pods_s: u32,
     /// Directory in which device plugins register. Defaults to `device-plugins` in `data_dir`.
-    pub device_plugins_dir: String,
+    #[serde(with = "optional")]
+    pub device_plugins_dir: Option<PathBuf>,
     /// Disk usage percentage at which unused images are garbage collected. Kubelet:
     /// `imageGCHighThresholdPercent`.
     pub image_gc_high_threshold_percent: u8,
@@ -173,13 +180,15 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Directory for pod logs. Defaults to `/var/log/pods` with the default `data_dir` and the
     /// embedded containerd, and otherwise to `logs` in `data_dir`. Kubelet: `podLogsDir`.
-    pub log_dir: String,
+    #[serde(with = "optional")]
+    pub log_dir: Option<PathBuf>,
     /// Parent cgroup of all pods. Under `up` and `join` it cannot be set, and follows the data
     /// directory.
     pub cgroup_root: String,
     /// Socket of an external containerd. Empty starts the embedded one. Kubelet:
     /// `containerRuntimeEndpoint`.
-    pub containerd_address: String,
+    #[serde(with = "optional")]
+    pub containerd_address: Option<PathBuf>,
     /// Name or path of the binary for the embedded containerd.
     pub containerd_program: String,
     /// Pod network provider: `ironclad`, or `external` for a third-party CNI configured in
@@ -188,36 +197,38 @@ pub struct Config {
     /// Directory of the CNI plugin binaries.
     pub cni_bin_dir: PathBuf,
     /// Directory of the CNI configuration. Empty uses the runtime's default.
-    pub cni_conf_dir: String,
+    #[serde(with = "optional")]
+    pub cni_conf_dir: Option<PathBuf>,
     /// Ignored, because the pause and demo images are built in. Files from earlier releases set it.
-    pub images_dir: String,
+    #[serde(with = "optional")]
+    pub images_dir: Option<PathBuf>,
 }
 
 impl Default for Config {
     fn default() -> Self {
         Self {
-            server: "https://127.0.0.1:6443".into(),
+            server: ServerUrls::local_api_server(),
             tls: TlsFiles::default(),
             healthz_listen: ListenAddress::loopback(10248),
-            listen: "0.0.0.0:10250".into(),
+            listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 10250)).into(),
             serving: TlsFiles::default(),
-            node_name: String::new(),
-            node_ip: String::new(),
+            node_name: None,
+            node_ip: IpAddresses::default(),
             labels: BTreeMap::new(),
             taints: Vec::new(),
             pods_max: 110,
             allowed_unsafe_sysctls: Vec::new(),
             seccomp_default: false,
             enable_system_log_handler: true,
-            cluster_dns: String::new(),
+            cluster_dns: None,
             cluster_domain: "cluster.local".into(),
-            static_pods_dir: String::new(),
-            cpu_manager_policy: "none".into(),
-            memory_manager_policy: "none".into(),
-            topology_manager_policy: "none".into(),
-            topology_manager_scope: "container".into(),
-            swap_behavior: "NoSwap".into(),
-            reserved_cpus: String::new(),
+            static_pods_dir: None,
+            cpu_manager_policy: ManagerPolicy::None,
+            memory_manager_policy: ManagerPolicy::None,
+            topology_manager_policy: TopologyPolicy::NoAlignment,
+            topology_manager_scope: TopologyScope::Container,
+            swap_behavior: SwapBehavior::NoSwap,
+            reserved_cpus: CpuList::default(),
             system_reserved: BTreeMap::new(),
             kube_reserved: BTreeMap::new(),
             eviction_hard: BTreeMap::new(),
@@ -227,10 +238,10 @@ impl Default for Config {
             eviction_pressure_transition_period_s: 300,
             pod_pids_limit: 0,
             memory_throttling_factor: 0.0,
-            memory_reservation_policy: "None".into(),
+            memory_reservation_policy: MemoryReservationPolicy::None,
             shutdown_grace_period_s: 0,
             shutdown_grace_period_critical_pods_s: 0,
-            device_plugins_dir: String::new(),
+            device_plugins_dir: None,
             image_gc_high_threshold_percent: 85,
             image_gc_low_threshold_percent: 80,
             image_minimum_gc_age_s: 120,
@@ -247,14 +258,14 @@ impl Default for Config {
             streaming_connection_idle_timeout_s: 4 * 3600,
             node_lease_duration_s: 40,
             data_dir: "/var/lib/ironclad/node".into(),
-            log_dir: String::new(),
+            log_dir: None,
             cgroup_root: "kubepods".into(),
-            containerd_address: String::new(),
+            containerd_address: None,
             containerd_program: "containerd".into(),
             cni: crate::host::cni::CniProvider::default(),
             cni_bin_dir: "/usr/lib/cni".into(),
-            cni_conf_dir: String::new(),
-            images_dir: String::new(),
+            cni_conf_dir: None,
+            images_dir: None,
         }
     }
 }
@@ -300,14 +311,10 @@ impl daemon::Config for Config {
         );
 
         self.resource_manager_config()?;
-        if !["NoSwap", "LimitedSwap"].contains(&self.swap_behavior.as_str()) {
-            bail!("swap_behavior: {:?} is neither NoSwap nor LimitedSwap", self.swap_behavior);
-        }
-
         registries::validate(&self.registries)?;
         self.http_proxy.validate()?;
         ensure!(
-            self.containerd_address.is_empty()
+            self.containerd_address.is_none()
                 || (self.registries.is_empty() && self.http_proxy.url.is_empty()),
             "registries and http_proxy apply only to the embedded containerd. Configure the \
              runtime at containerd_address instead"
@@ -321,7 +328,17 @@ impl daemon::Config for Config {
             parse_taint(text)?;
         }
 
-        self.port().map(drop)
+        Ok(())
+    }
+
+    fn check_files(&self) -> anyhow::Result<()> {
+        self.tls.check("tls")?;
+
+        // The agent waits for a serving certificate that is missing or being replaced.
+        let client_ca = TlsFiles { ca: self.serving.ca.clone(), ..TlsFiles::default() };
+        client_ca.check("serving")?;
+
+        registries::check_files(&self.registries)
     }
 }
 
@@ -348,28 +365,20 @@ impl Config {
             return Ok(vec![default_source_address()]);
         }
 
-        let parsed = self.node_ip.split(',').map(|text| text.trim().parse());
-        let parsed: Result<Vec<IpAddr>, _> = parsed.collect();
-        let ips = parsed.with_context(|| format!("node_ip {:?}", self.node_ip))?;
+        let ips = self.node_ip.to_vec();
         let same_family = matches!(ips[..], [a, b] if a.is_ipv4() == b.is_ipv4());
-
         if ips.len() > 2 || same_family {
-            bail!("node_ip {:?}: at most one address of each family", self.node_ip);
+            bail!("node_ip \"{}\": at most one address of each family", self.node_ip);
         }
 
         Ok(ips)
     }
 
-    fn port(&self) -> anyhow::Result<u16> {
-        let port = self.listen.rsplit(':').next().and_then(|port| port.parse().ok());
-        port.with_context(|| format!("cannot listen {:?}: no port", self.listen))
-    }
-
     /// Returns the node name: `node_name`, or the lowercased hostname.
     #[must_use]
     pub fn name(&self) -> String {
-        if !self.node_name.is_empty() {
-            return self.node_name.clone();
+        if let Some(name) = &self.node_name {
+            return name.clone();
         }
         let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         hostname.trim().to_lowercase()
@@ -378,34 +387,20 @@ impl Config {
     /// Returns the CPU, memory and topology manager settings. The hardware topology is filled in
     /// later.
     pub(crate) fn resource_manager_config(&self) -> anyhow::Result<ResourceTopology> {
-        let parse_choice = |key: &str, value: &str, [off, on]: [&str; 2]| {
-            ensure!([off, on].contains(&value), "{key}: {value:?} is neither {off} nor {on}");
-            Ok(value == on)
-        };
-
-        let policies = ["none", "static"];
-        let static_cpu_policy =
-            parse_choice("cpu_manager_policy", &self.cpu_manager_policy, policies)?;
-        let reserved = self.reserved_cpu_set()?;
+        let static_cpu_policy = self.cpu_manager_policy == ManagerPolicy::Static;
+        let reserved = self.reserved_cpus.0.clone();
 
         ensure!(
             !static_cpu_policy || !reserved.is_empty(),
             "reserved_cpus: at least one CPU must be reserved when cpu_manager_policy is \"static\""
         );
 
-        let policy = &self.topology_manager_policy;
-        let scope = &self.topology_manager_scope;
         Ok(ResourceTopology {
             reserved,
             static_cpu_policy,
-            static_memory_policy: parse_choice(
-                "memory_manager_policy",
-                &self.memory_manager_policy,
-                policies,
-            )?,
-            policy: TopologyPolicy::from_name(policy)
-                .with_context(|| format!("topology_manager_policy: unknown policy {policy:?}"))?,
-            pod_scope: parse_choice("topology_manager_scope", scope, ["container", "pod"])?,
+            static_memory_policy: self.memory_manager_policy == ManagerPolicy::Static,
+            policy: self.topology_manager_policy,
+            pod_scope: self.topology_manager_scope == TopologyScope::Pod,
             ..ResourceTopology::default()
         })
     }
@@ -413,20 +408,15 @@ impl Config {
     /// Returns the memory QoS settings.
     fn memory_qos(&self) -> anyhow::Result<MemoryQos> {
         let throttling = self.memory_throttling_factor;
-        let policy = self.memory_reservation_policy.as_str();
         ensure!(
             (0.0..=1.0).contains(&throttling),
             "memory_throttling_factor: {throttling} is not between 0 and 1"
         );
 
-        ensure!(
-            ["None", "TieredReservation"].contains(&policy),
-            "memory_reservation_policy: {policy:?} is neither None nor TieredReservation"
-        );
-
         Ok(MemoryQos {
             throttling_factor: throttling,
-            protect_requests: policy == "TieredReservation",
+            protect_requests: self.memory_reservation_policy
+                == MemoryReservationPolicy::TieredReservation,
         })
     }
 
@@ -442,7 +432,7 @@ impl Config {
         NodeAllocatableConfig::parse(AllocatableSettings {
             system_reserved: &self.system_reserved,
             kube_reserved: &self.kube_reserved,
-            reserved_cpus: &self.reserved_cpu_set()?,
+            reserved_cpus: &self.reserved_cpus.0,
             eviction_hard: &self.eviction_hard,
             eviction_soft: &self.eviction_soft,
             eviction_soft_grace_period_s: &self.eviction_soft_grace_period_s,
@@ -451,35 +441,26 @@ impl Config {
         })
     }
 
-    /// Returns the CPUs reserved for the system.
-    pub(crate) fn reserved_cpu_set(&self) -> anyhow::Result<CpuSet> {
-        cpu_manager::parse_cpuset(&self.reserved_cpus).context("reserved_cpus")
-    }
-
     /// Returns the directory of pod logs.
     #[must_use]
     pub fn pod_logs_dir(&self) -> String {
         let is_default_layout =
-            self.data_dir == Self::default().data_dir && self.containerd_address.is_empty();
-        match self.log_dir.as_str() {
+            self.data_dir == Self::default().data_dir && self.containerd_address.is_none();
+        match &self.log_dir {
             // Keep using `logs` if it exists: containers started by an older version still write
             // there.
-            "" if is_default_layout && !self.data_dir.join("logs").exists() => {
+            None if is_default_layout && !self.data_dir.join("logs").exists() => {
                 "/var/log/pods".to_owned()
             }
-            "" => self.data_dir.join("logs").display().to_string(),
-            configured => configured.to_owned(),
+            None => self.data_dir.join("logs").display().to_string(),
+            Some(configured) => configured.display().to_string(),
         }
     }
 
     /// Returns the directory in which device plugins register.
     #[must_use]
     pub fn device_plugins_path(&self) -> PathBuf {
-        if self.device_plugins_dir.is_empty() {
-            self.data_dir.join("device-plugins")
-        } else {
-            PathBuf::from(&self.device_plugins_dir)
-        }
+        self.device_plugins_dir.clone().unwrap_or_else(|| self.data_dir.join("device-plugins"))
     }
 
     /// Returns the image garbage collection policy.
@@ -502,16 +483,16 @@ impl Config {
             ips: self.node_ips()?.iter().map(ToString::to_string).collect(),
             labels: self.labels.clone(),
             taints: self.taints.iter().map(|text| parse_taint(text)).collect::<Result<_, _>>()?,
-            port: self.port()?,
+            port: self.listen.port(),
             lease_duration: Duration::from_secs(self.node_lease_duration_s.into()),
             max_pods: i64::from(self.pods_max),
-            swap_allowed: self.swap_behavior == "LimitedSwap",
+            swap_allowed: self.swap_behavior == SwapBehavior::LimitedSwap,
             allocatable_config: self.allocatable_config()?,
             memory_qos: self.memory_qos()?,
             pod_pids_limit: Some(i64::from(self.pod_pids_limit)).filter(|limit| *limit > 0),
             unsafe_sysctls: self.allowed_unsafe_sysctls.clone(),
             seccomp_default: self.seccomp_default,
-            cluster_dns: self.cluster_dns.clone(),
+            cluster_dns: self.cluster_dns.map(|ip| ip.to_string()).unwrap_or_default(),
             cluster_domain: self.cluster_domain.clone(),
             cgroup_root: self.cgroup_root.clone(),
             log_dir: self.pod_logs_dir(),
@@ -548,27 +529,47 @@ mod tests {
     #[test]
     fn node_ip_allows_one_address_per_family() {
         let ips = |text: &str| {
-            let mut config = Config { node_ip: text.into(), ..Config::default() };
+            let mut config = Config { node_ip: text.parse().unwrap(), ..Config::default() };
             config.validate().and_then(|()| config.settings()).map(|settings| settings.ips)
         };
         assert_eq!(ips("2001:db8::1, 192.0.2.1").unwrap(), ["2001:db8::1", "192.0.2.1"]);
 
-        for bad in ["192.0.2.1,", "192.0.2.1,192.0.2.2", "n1"] {
+        for bad in ["192.0.2.1,192.0.2.2", "192.0.2.1,::1,::2"] {
             assert!(ips(bad).unwrap_err().to_string().starts_with("node_ip"), "{bad}");
         }
     }
 
     #[test]
     fn static_cpu_policy_requires_reserved_cpus() {
-        let mut config = Config { cpu_manager_policy: "static".into(), ..Config::default() };
+        let mut config = Config { cpu_manager_policy: ManagerPolicy::Static, ..Config::default() };
         assert!(config.validate().unwrap_err().to_string().starts_with("reserved_cpus: "));
-        config.reserved_cpus = "0,2".into();
+        config.reserved_cpus = CpuList([0, 2].into());
         config.validate().unwrap();
 
         let host = crate::host::machine_info::MachineInfo { cpus: 8, ..Default::default() };
         assert_eq!(config.settings().unwrap().allocatable_config.allocatable(&host)[0], 6000);
-        config.reserved_cpus = "two".into();
-        assert!(config.validate().is_err());
+    }
+
+    #[test]
+    fn settings_keep_their_written_form() {
+        let text = r#"
+            listen = "localhost:10250"
+            node_ip = "192.0.2.1,2001:db8::1"
+            cluster_dns = ""
+            cpu_manager_policy = "static"
+            topology_manager_policy = "single-numa-node"
+            topology_manager_scope = "pod"
+            swap_behavior = "LimitedSwap"
+            reserved_cpus = "0-1,4"
+            memory_reservation_policy = "TieredReservation"
+        "#;
+        let config: Config = toml::from_str(text).unwrap();
+        let written = toml::Table::try_from(&config).unwrap();
+
+        for (key, value) in toml::from_str::<toml::Table>(text).unwrap() {
+            assert_eq!(written[key.as_str()], value, "{key}");
+        }
+        toml::from_str::<Config>(&toml::to_string(&written).unwrap()).unwrap();
     }
 
     #[test]

@@ -47,11 +47,12 @@ mod status_manager;
 pub mod volumes;
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use daemon::net::server::Transport;
-use daemon::net::tls::{Peer, ServerTls};
-use daemon::{Channel, Context, DaemonFuture};
+use daemon::net::tls::{Peer, ServerTls, TlsFiles};
+use daemon::{Channel, Context, DaemonFuture, HostPort};
 use tonic::{Request, Status};
 use tower::Service as _;
 use wire::apiserver::images_server::ImagesServer;
@@ -60,13 +61,18 @@ use wire::apiserver::system_logs_server::SystemLogsServer;
 
 use crate::runtime::Runtime;
 use crate::startup::start_agent;
-pub use config::Config;
+pub use config::{
+    Config, CpuList, ManagerPolicy, MemoryReservationPolicy, SwapBehavior, TopologyScope,
+};
 use host::cni::CniProvider;
 use host::{cgroup, cni};
 use logs::symlinks;
 use runtime::containerd::process::EmbeddedContainerd;
 use server::{NodeService, http_endpoints};
 use volumes::csi::registry;
+
+/// How often the agent looks for a serving certificate while it has none.
+const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs the agent as a standalone daemon that talks to the API server over the network.
 ///
@@ -78,15 +84,62 @@ pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
         .client()?
         .context("tls.ca is required: set it to the API server's CA certificate")?;
 
-    let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
-    let serving = config
-        .serving
-        .server()?
-        .context("serving.cert is required: set it to the node's serving certificate")?;
+    let channel = config.server.connect(Some(&tls)).context("server")?;
+    require_serving_paths(&config.serving)?;
 
     let service = start(&config, channel, &ctx).await?;
     ctx.health.started();
+    serve_when_issued(&config, service, ctx).await
+}
+
+fn require_serving_paths(serving: &TlsFiles) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        serving.ca.is_some() && serving.cert.is_some() && serving.key.is_some(),
+        "serving.ca, serving.cert and serving.key are required: set them to the CA that signs \
+         client certificates, and to the node's serving certificate and its key"
+    );
+    Ok(())
+}
+
+/// Waits until the `serving` certificate and its key exist, and then serves on `listen` until
+/// shutdown. A worker gets them only after its Node is registered, and runs pods meanwhile.
+///
+/// # Errors
+/// If a `serving` path is not set, or the address is in use.
+pub async fn serve_when_issued(
+    config: &Config,
+    service: NodeService,
+    ctx: Context,
+) -> anyhow::Result<()> {
+    require_serving_paths(&config.serving)?;
+    let issued = ctx.shutdown.run_until_cancelled(wait_for_certificate(&config.serving)).await;
+    let Some(serving) = issued else { return Ok(()) };
+
+    daemon::metrics::track_certificates(&ctx.metrics, &config.serving.cert);
     serve(&config.listen, &serving, service, ctx).await
+}
+
+/// Waits until `files` hold a certificate with its key. The two are not written at the same instant.
+async fn wait_for_certificate(files: &TlsFiles) -> ServerTls {
+    let load = || -> anyhow::Result<ServerTls> {
+        let serving = files.server()?.context("serving.cert is not set")?;
+        serving.config()?;
+        Ok(serving)
+    };
+
+    let mut logged_reason = String::new();
+    loop {
+        let reason = match load() {
+            Ok(serving) => return serving,
+            Err(error) => format!("{error:#}"),
+        };
+
+        if reason != logged_reason {
+            tracing::info!(reason, "waiting for the serving certificate, which logs and exec need");
+            logged_reason = reason;
+        }
+        tokio::time::sleep(CERTIFICATE_POLL_INTERVAL).await;
+    }
 }
 
 /// Serves the gRPC API and the kubelet's HTTP endpoints on `address` until shutdown.
@@ -94,7 +147,7 @@ pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
 /// # Errors
 /// If the address is in use or the certificate is invalid.
 pub fn serve<'a>(
-    address: &'a str,
+    address: &'a HostPort,
     serving: &'a ServerTls,
     service: NodeService,
     ctx: Context,
@@ -103,7 +156,7 @@ pub fn serve<'a>(
 }
 
 async fn serve_node_api(
-    address: &str,
+    address: &HostPort,
     serving: &ServerTls,
     service: NodeService,
     ctx: Context,
@@ -182,16 +235,21 @@ pub fn embedded_containerd(config: &Config) -> EmbeddedContainerd {
     containerd.registries = config.registries.clone();
     containerd.environment = config.http_proxy.environment(|name| std::env::var(name).ok());
 
-    match (config.cni_conf_dir.as_str(), config.cni) {
-        ("", CniProvider::Ironclad) => {}
-        ("", CniProvider::External) => {
+    match (&config.cni_conf_dir, config.cni) {
+        (None, CniProvider::Ironclad) => {}
+        (None, CniProvider::External) => {
             (containerd.cni_dir, containerd.cni_bin_dir) =
                 (cni::DEFAULT_CONF_DIR.into(), cni::DEFAULT_BIN_DIR.into())
         }
-        (configured, _) => containerd.cni_dir = configured.into(),
+        (Some(configured), _) => containerd.cni_dir.clone_from(configured),
     }
 
     containerd
+}
+
+/// Returns the socket of the external runtime, or else that of the embedded containerd.
+fn runtime_socket(config: &Config) -> PathBuf {
+    config.containerd_address.clone().unwrap_or_else(|| embedded_containerd(config).socket())
 }
 
 /// Connects to the agent's runtime and returns an image service, for local CLI commands.
@@ -202,11 +260,7 @@ pub async fn local_image_service(
     config: &Config,
     ctx: &Context,
 ) -> anyhow::Result<server::ImageService> {
-    let socket = match config.containerd_address.as_str() {
-        "" => embedded_containerd(config).socket(),
-        configured => PathBuf::from(configured),
-    };
-
+    let socket = runtime_socket(config);
     let channel = runtime::unix_channel(&socket);
     anyhow::ensure!(
         runtime::is_responding(&channel).await,
@@ -226,10 +280,10 @@ pub async fn local_image_service(
 /// Fails if a container cannot be stopped or a volume cannot be unmounted.
 pub fn stop_containers(config: &Config) -> DaemonFuture<'_> {
     Box::pin(async move {
-        if config.containerd_address.is_empty() {
+        if config.containerd_address.is_none() {
             embedded_containerd(config).stop_pods_and_exit().await?;
         } else {
-            let channel = runtime::unix_channel(Path::new(&config.containerd_address));
+            let channel = runtime::unix_channel(&runtime_socket(config));
             let runtime = Runtime::connect(channel).await?;
             runtime.stop_all_pods(Path::new(&config.pod_logs_dir())).await?;
         }
@@ -248,10 +302,7 @@ pub fn stop_containers(config: &Config) -> DaemonFuture<'_> {
 /// Fails with the runtime's reason if it is not ready or cannot start the sandbox.
 pub fn check_sandbox(config: &Config) -> DaemonFuture<'_> {
     Box::pin(async move {
-        let socket = match config.containerd_address.as_str() {
-            "" => embedded_containerd(config).socket(),
-            configured => PathBuf::from(configured),
-        };
+        let socket = runtime_socket(config);
         let runtime = Runtime::connect(runtime::unix_channel(&socket)).await?;
 
         let mut cgroup_root = config.cgroup_root.clone();
@@ -276,7 +327,7 @@ pub fn release_host(config: &Config) -> DaemonFuture<'_> {
 }
 
 async fn remove_pods_and_mounts(config: &Config) -> anyhow::Result<()> {
-    if config.containerd_address.is_empty() {
+    if config.containerd_address.is_none() {
         embedded_containerd(config).remove_pods_and_stop().await?;
     } else {
         clean_up_external_containerd(config)
@@ -297,10 +348,10 @@ async fn remove_pods_and_mounts(config: &Config) -> anyhow::Result<()> {
 
 /// Removes our pods and CNI configuration from an external containerd.
 async fn clean_up_external_containerd(config: &Config) -> anyhow::Result<()> {
-    let channel = runtime::unix_channel(Path::new(&config.containerd_address));
+    let channel = runtime::unix_channel(&runtime_socket(config));
     if !runtime::is_responding(&channel).await {
         tracing::warn!(
-            socket = config.containerd_address,
+            socket = %runtime_socket(config).display(),
             "containerd is unreachable, skipping pod removal"
         );
         return Ok(());
@@ -314,8 +365,8 @@ async fn clean_up_external_containerd(config: &Config) -> anyhow::Result<()> {
 /// Returns the CNI configuration directory: `cni_conf_dir` if set, otherwise the one that
 /// containerd reads.
 async fn cni_dir(config: &Config, runtime: &Runtime) -> anyhow::Result<PathBuf> {
-    if !config.cni_conf_dir.is_empty() {
-        return Ok(PathBuf::from(&config.cni_conf_dir));
+    if let Some(dir) = &config.cni_conf_dir {
+        return Ok(dir.clone());
     }
     let dir = runtime.cri_config().await?.cni_conf_dir;
     Ok(PathBuf::from(if dir.is_empty() { cni::DEFAULT_CONF_DIR } else { &dir }))
@@ -355,4 +406,32 @@ pub fn start<'a>(
     ctx: &'a Context,
 ) -> DaemonFuture<'a, NodeService> {
     Box::pin(start_agent(config, channel, ctx))
+}
+
+#[cfg(test)]
+mod tests {
+    use auth::pki::CertificateAuthority;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn serving_waits_for_a_certificate_and_its_own_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, pem: &str| std::fs::write(dir.path().join(name), pem).unwrap();
+        let files = TlsFiles::in_dir(dir.path(), "node");
+        let is_issued = || futures::FutureExt::now_or_never(wait_for_certificate(&files)).is_some();
+
+        let mut waiting = std::pin::pin!(wait_for_certificate(&files));
+        assert!(futures::FutureExt::now_or_never(waiting.as_mut()).is_none());
+
+        let own = CertificateAuthority::generate("own", 0).unwrap();
+        let other = CertificateAuthority::generate("other", 0).unwrap();
+        write("ca.crt", &own.pair().cert);
+        write("node.crt", &own.pair().cert);
+        write("node.key", &other.pair().key);
+        assert!(!is_issued());
+
+        write("node.key", &own.pair().key);
+        assert_eq!(waiting.await.key, own.pair().key);
+    }
 }

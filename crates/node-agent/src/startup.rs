@@ -2,7 +2,7 @@
 //!
 //! Upstream: `NewMainKubelet` and `Kubelet.Run`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -61,7 +61,7 @@ pub(crate) async fn start_agent(
 
     let ReadyRuntime { runtime, cni_conf_dir } = init_runtime(config).await?;
     let runtime = runtime.instrumented(ctx);
-    if config.containerd_address.is_empty() {
+    if config.containerd_address.is_none() {
         ctx.tasks.spawn_critical("containerd", embedded_containerd(config).supervise(ctx.clone()));
         daemon::log_rotation::start(embedded_containerd(config).log_file(), ctx);
     }
@@ -93,7 +93,7 @@ pub(crate) async fn start_agent(
         ctx,
     );
     volumes.events = Some(events.clone());
-    if config.containerd_address.is_empty() {
+    if config.containerd_address.is_none() {
         volumes.snapshotter = snapshotter::in_use(&embedded_containerd(config).dir);
     }
 
@@ -142,10 +142,10 @@ fn start_monitoring(config: &Config, node: &str, ctx: &Context) {
 
     metrics::register_node_name(&ctx.metrics, node);
     track_filesystem(&ctx.metrics, &config.data_dir);
-    track_certificates(&ctx.metrics, [&config.tls.ca, &config.tls.cert, &config.serving.cert]);
+    track_certificates(&ctx.metrics, config.tls.certificates());
 
     // An agent in the API server's process has no client certificate.
-    if let Ok(pem) = std::fs::read_to_string(&config.tls.cert) {
+    if let Some(Ok(pem)) = config.tls.cert.as_ref().map(std::fs::read_to_string) {
         metrics::track_client_certificate(&ctx.metrics, &pem, &ctx.clock);
     }
 }
@@ -156,7 +156,7 @@ fn start_monitoring(config: &Config, node: &str, ctx: &Context) {
 fn restrict_volume_dirs(config: &Config) -> anyhow::Result<()> {
     // CSI volumes are staged in `plugins`, and containerd keeps the `VOLUME`s of images.
     let mut dirs = vec![config.data_dir.join("pods"), config.data_dir.join("plugins")];
-    if config.containerd_address.is_empty() {
+    if config.containerd_address.is_none() {
         dirs.push(embedded_containerd(config).dir.join("root/io.containerd.grpc.v1.cri"));
     }
 
@@ -227,7 +227,7 @@ impl Wiring<'_> {
     fn start_pod_workers(&self) {
         let Self { config, ctx, node, .. } = self;
         let static_pods = Arc::new(static_pods::StaticPods::new(
-            &config.static_pods_dir,
+            config.static_pods_dir.clone(),
             &node.name,
             ctx.clock.now(),
         ));
@@ -438,8 +438,9 @@ async fn init_runtime(config: &Config) -> anyhow::Result<ReadyRuntime> {
     }
 
     let containerd = embedded_containerd(config);
-    let configured = Path::new(&config.containerd_address);
-    let channel = if config.containerd_address.is_empty() {
+    let channel = if let Some(socket) = &config.containerd_address {
+        runtime::unix_channel(socket)
+    } else {
         cni::install_missing_plugins(&containerd.cni_bin_dir, &config.cni_bin_dir)
             .context("cannot copy the CNI plugins")?;
         snapshotter::select(&containerd.dir, config.snapshotter)?;
@@ -448,8 +449,6 @@ async fn init_runtime(config: &Config) -> anyhow::Result<ReadyRuntime> {
             .await
             .context("cannot delete stale containerd leases")?;
         channel
-    } else {
-        runtime::unix_channel(configured)
     };
 
     let runtime = Runtime::connect(channel.clone()).await?;
@@ -462,7 +461,7 @@ async fn init_runtime(config: &Config) -> anyhow::Result<ReadyRuntime> {
         image.import(&channel).await?;
     }
 
-    if config.containerd_address.is_empty() {
+    if config.containerd_address.is_none() {
         return Ok(ReadyRuntime { runtime, cni_conf_dir: containerd.cni_dir });
     }
 

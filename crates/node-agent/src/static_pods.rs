@@ -44,7 +44,7 @@ pub(crate) fn static_pod_uid(pod: &Pod) -> Option<&str> {
 
 /// The static pods from one manifest directory.
 pub(crate) struct StaticPods {
-    dir: PathBuf,
+    dir: Option<PathBuf>,
     node: String,
     /// When the agent started.
     agent_started_at: Timestamp,
@@ -70,11 +70,10 @@ pub(crate) struct MirroredPod {
 }
 
 impl StaticPods {
-    /// Loads the static pods in `dir`. An empty `dir` disables static pods.
-    pub(crate) fn new(dir: &str, node: &str, agent_started_at: Timestamp) -> Self {
-        let dir = PathBuf::from(dir);
+    /// Loads the static pods in `dir`. `None` disables static pods.
+    pub(crate) fn new(dir: Option<PathBuf>, node: &str, agent_started_at: Timestamp) -> Self {
         let node = node.to_owned();
-        let is_complete = AtomicBool::new(dir.as_os_str().is_empty());
+        let is_complete = AtomicBool::new(dir.is_none());
 
         let static_pods = Self { dir, node, agent_started_at, pods: Mutex::default(), is_complete };
         static_pods.reload();
@@ -84,25 +83,23 @@ impl StaticPods {
 
     /// Returns whether a manifest directory is configured.
     pub(crate) fn is_enabled(&self) -> bool {
-        !self.dir.as_os_str().is_empty()
+        self.dir.is_some()
     }
 
     /// Rereads the directory and returns whether the pods changed. An invalid or unreadable file keeps
     /// its last valid pod, and an unreadable directory keeps all pods.
     pub(crate) fn reload(&self) -> bool {
-        if !self.is_enabled() {
-            return false;
-        }
+        let Some(dir) = &self.dir else { return false };
 
-        let listed: io::Result<Vec<PathBuf>> = fs::read_dir(&self.dir)
-            .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+        let listed: io::Result<Vec<PathBuf>> =
+            fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
 
         let mut paths = match listed {
             Ok(paths) => paths,
             // As in the kubelet, a missing directory has no pods.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => {
-                let dir = self.dir.display();
+                let dir = dir.display();
                 tracing::warn!(%dir, %error, "failed to read the static pod directory");
                 return false;
             }
@@ -334,7 +331,7 @@ mod tests {
         let dir = root.path().join("manifests");
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join("web.yaml"), MANIFEST).unwrap();
-        let static_pods = StaticPods::new(dir.to_str().unwrap(), "n1", Timestamp::MAX);
+        let static_pods = StaticPods::new(Some(dir.to_path_buf()), "n1", Timestamp::MAX);
 
         // Unlike missing permissions, a symlink loop also stops root.
         fs::remove_dir_all(&dir).unwrap();
@@ -355,7 +352,7 @@ mod tests {
         let running = "0123456789abcdef0123456789abcdef";
 
         std::os::unix::fs::symlink(&dir, &dir).unwrap();
-        let static_pods = StaticPods::new(dir.to_str().unwrap(), "n1", Timestamp::MAX);
+        let static_pods = StaticPods::new(Some(dir.to_path_buf()), "n1", Timestamp::MAX);
         assert!(static_pods.may_contain(running));
         assert!(!static_pods.may_contain("01234567-89ab-cdef-0123-456789abcdef"));
 
@@ -376,7 +373,7 @@ mod tests {
         fs::write(dir.path().join("web.yaml"), MANIFEST).unwrap();
         fs::write(dir.path().join(".hidden"), MANIFEST).unwrap();
         fs::write(dir.path().join("odd.yaml"), "{").unwrap();
-        let static_pods = StaticPods::new(dir.path().to_str().unwrap(), "n1", Timestamp::MAX);
+        let static_pods = StaticPods::new(Some(dir.path().to_owned()), "n1", Timestamp::MAX);
         let MirroredPod { pod, mirror } = static_pods.pods_with_mirrors(&[]).remove(0);
         assert_eq!((name(&pod), namespace(&pod), mirror), ("web-n1", "default", None));
         assert!(crate::pod::eviction::is_static(&pod));

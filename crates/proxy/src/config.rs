@@ -1,20 +1,48 @@
 //! Settings of the service proxy.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::{Context as _, ensure};
-use daemon::ListenAddress;
+use daemon::config::value::{Cidrs, IpAddresses, optional};
 use daemon::net::tls::TlsFiles;
-use serde::{Deserialize, Serialize};
+use daemon::{ListenAddress, ServerUrls};
+use ipnet::{IpNet, Ipv4Net};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::linux::routes::parse_cidr;
 use crate::model::{Address, Cidr, DNS_PORT};
 use crate::protected_ports::{DEFAULT_PORTS, Port};
+
+const DEFAULT_POD_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16);
+const DEFAULT_SERVICE_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 16);
 
 /// The IPVS schedulers that Linux provides.
 const IPVS_SCHEDULERS: [&str; 14] =
     ["rr", "wrr", "lc", "wlc", "fo", "ovf", "lblc", "lblcr", "dh", "sh", "mh", "sed", "nq", "twos"];
+
+/// One of the IPVS schedulers that Linux provides, by the kernel's name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct IpvsScheduler(&'static str);
+
+impl IpvsScheduler {
+    /// Returns the scheduler called `name`, such as `rr`.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        IPVS_SCHEDULERS.into_iter().find(|known| *known == name).map(Self)
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        self.0
+    }
+}
+
+impl<'de> Deserialize<'de> for IpvsScheduler {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let name = String::deserialize(deserializer)?;
+        Self::from_name(&name)
+            .ok_or_else(|| serde::de::Error::unknown_variant(&name, &IPVS_SCHEDULERS))
+    }
+}
 
 /// The proxy mode.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,8 +74,8 @@ pub enum PodNetworkBackend {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// URL of the API server.
-    pub server: String,
+    /// URLs of the API servers, separated by commas. `file:/PATH` adds those in a file, one per line.
+    pub server: ServerUrls,
     /// Client certificate and the API server's CA.
     pub tls: TlsFiles,
     /// Address on which to serve metrics and health checks, without TLS or authentication. Empty
@@ -60,17 +88,17 @@ pub struct Config {
     pub node_name: String,
     /// Pod CIDR of the cluster, or one per IP family, comma-separated. Pod traffic leaving it is
     /// masqueraded. kube-proxy: `--cluster-cidr`.
-    pub pod_cidr: String,
+    pub pod_cidr: Cidrs,
     /// Service CIDR, with the same IP families as `pod_cidr`.
-    pub service_cidr: String,
+    pub service_cidr: Cidrs,
     /// Source address for traffic to Services and other nodes, or one per IP family. Empty lets the
     /// kernel choose.
-    pub node_ip: String,
+    pub node_ip: IpAddresses,
     /// Proxy mode: `nftables`, `ipvs` or `userspace`. kube-proxy: `--proxy-mode`.
     pub mode: ProxyMode,
     /// IPVS scheduler: `rr`, `wrr`, `lc`, `wlc`, `fo`, `ovf`, `lblc`, `lblcr`, `dh`, `sh`, `mh`,
     /// `sed`, `nq` or `twos`. kube-proxy: `--ipvs-scheduler`.
-    pub ipvs_scheduler: String,
+    pub ipvs_scheduler: IpvsScheduler,
     /// Proxy Services. Disable if kube-proxy or a network plugin does.
     pub services: bool,
     /// Announce LoadBalancer addresses with ARP and NDP. Disable if another load balancer, such as
@@ -89,7 +117,8 @@ pub struct Config {
     /// `ironclad status` tests the pod network only if this is set.
     pub ping_nodes: bool,
     /// Cluster DNS address to assign to this host. Empty if no DNS server runs on the node.
-    pub dns_address: String,
+    #[serde(serialize_with = "optional::serialize", deserialize_with = "first_address")]
+    pub dns_address: Option<IpAddr>,
     /// Port on which the node's DNS server listens. Queries to port 53 of `dns_address` are
     /// redirected to it, which leaves port 53 free for a DNS server of the host.
     pub dns_port: u16,
@@ -103,22 +132,27 @@ pub struct Config {
     pub protected_ports: Vec<String>,
     /// Further hosts on which `protected_ports` apply, such as those of an external store. Nodes and
     /// API servers need not be listed.
-    pub protected_addresses: Vec<String>,
+    pub protected_addresses: Vec<IpAddr>,
+}
+
+/// Reads an address, or the first of one per IP family.
+fn first_address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<IpAddr>, D::Error> {
+    Ok(IpAddresses::deserialize(deserializer)?.first().copied())
 }
 
 impl Default for Config {
     fn default() -> Self {
         Self {
-            server: "https://127.0.0.1:6443".into(),
+            server: ServerUrls::local_api_server(),
             tls: TlsFiles::default(),
             metrics_listen: ListenAddress::loopback(10249),
             healthz_listen: ListenAddress::wildcard(10256),
             node_name: String::new(),
-            pod_cidr: "10.244.0.0/16".into(),
-            service_cidr: "10.96.0.0/16".into(),
-            node_ip: String::new(),
+            pod_cidr: Cidrs::from_iter([DEFAULT_POD_CIDR.into()]),
+            service_cidr: Cidrs::from_iter([DEFAULT_SERVICE_CIDR.into()]),
+            node_ip: IpAddresses::default(),
             mode: ProxyMode::default(),
-            ipvs_scheduler: "rr".into(),
+            ipvs_scheduler: IpvsScheduler("rr"),
             services: true,
             load_balancer: true,
             pod_routes: true,
@@ -126,7 +160,7 @@ impl Default for Config {
             host_ports: true,
             network_policies: true,
             ping_nodes: true,
-            dns_address: String::new(),
+            dns_address: None,
             dns_port: DNS_PORT,
             localhost_node_ports: true,
             firewall_rules: true,
@@ -137,33 +171,14 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The addresses in `node_ip`.
-    pub(crate) fn node_ips(&self) -> anyhow::Result<Vec<IpAddr>> {
-        parse_addresses("node_ip", &self.node_ip)
-    }
-
     /// Parses the `protected_ports` setting.
     pub(crate) fn protected_ports(&self) -> anyhow::Result<BTreeSet<Port>> {
         self.protected_ports.iter().map(|port| port.parse().context("protected_ports")).collect()
     }
 
-    /// Parses the `protected_addresses` setting.
-    pub(crate) fn protected_addresses(&self) -> anyhow::Result<BTreeSet<IpAddr>> {
-        let parse = |text: &String| {
-            text.parse()
-                .with_context(|| format!("protected_addresses: {text:?} is not an IP address"))
-        };
-        self.protected_addresses.iter().map(parse).collect()
-    }
-
-    /// Parses the `dns_address` setting.
-    pub(crate) fn dns_address(&self) -> anyhow::Result<Option<IpAddr>> {
-        Ok(parse_addresses("dns_address", &self.dns_address)?.first().copied())
-    }
-
     /// Returns where the node's DNS server listens, if it has one.
-    pub(crate) fn dns_server(&self) -> anyhow::Result<Option<SocketAddr>> {
-        Ok(self.dns_address()?.map(|address| SocketAddr::new(address, self.dns_port)))
+    pub(crate) fn dns_server(&self) -> Option<SocketAddr> {
+        self.dns_address.map(|address| SocketAddr::new(address, self.dns_port))
     }
 }
 
@@ -175,17 +190,20 @@ pub(crate) struct DualStackCidrs {
 }
 
 impl DualStackCidrs {
-    /// Parses one CIDR, or one per IP family separated by a comma.
-    pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
+    /// Accepts one CIDR, or one per IP family, and clears their host bits.
+    pub(crate) fn new(list: &[IpNet]) -> anyhow::Result<Self> {
+        ensure!(!list.is_empty(), "expected a CIDR like 10.96.0.0/16 or fd00:96::/112");
+
         let mut cidrs = Self::default();
-        for cidr in text.split(',') {
-            let cidr = parse_cidr(cidr)?;
+        for cidr in list {
             let prefix = cidr.prefix_len();
-            let duplicate = match cidr.addr() {
+            ensure!(prefix > 0, "{cidr}: the prefix must be /1 to /{}", cidr.max_prefix_len());
+
+            let duplicate = match cidr.network() {
                 IpAddr::V4(base) => cidrs.ipv4.replace(Cidr { base, prefix }).is_some(),
                 IpAddr::V6(base) => cidrs.ipv6.replace(Cidr { base, prefix }).is_some(),
             };
-            ensure!(!duplicate, "{text:?}: at most one CIDR per IP family is allowed");
+            ensure!(!duplicate, "{cidr}: at most one CIDR per IP family is allowed");
         }
 
         Ok(cidrs)
@@ -202,74 +220,58 @@ pub(crate) fn first_of_family<A: Address>(addresses: &[IpAddr]) -> Option<A> {
     addresses.iter().find_map(|address| A::from_ip(*address))
 }
 
-/// Parses comma-separated IP addresses. `setting` names the config key in errors.
-fn parse_addresses(setting: &str, text: &str) -> anyhow::Result<Vec<IpAddr>> {
-    let items = text.split(',').filter(|_| !text.is_empty());
-    let parsed = items.map(|text| text.trim().parse().with_context(|| format!("{text:?}")));
-    let parsed: anyhow::Result<Vec<IpAddr>> = parsed.collect();
-    parsed
-        .with_context(|| format!("{setting}: {text:?} must be an IP address, or one per IP family"))
-}
-
 impl daemon::Config for Config {
     fn validate(&mut self) -> anyhow::Result<()> {
-        let pods = DualStackCidrs::parse(&self.pod_cidr).context("pod_cidr")?;
-        let services = DualStackCidrs::parse(&self.service_cidr).context("service_cidr")?;
+        let pods = DualStackCidrs::new(&self.pod_cidr).context("pod_cidr")?;
+        let services = DualStackCidrs::new(&self.service_cidr).context("service_cidr")?;
         let same_families = pods.has_same_families(&services);
         ensure!(same_families, "pod_cidr and service_cidr must have CIDRs of the same families");
-        self.node_ips()?;
-        self.dns_address()?;
         ensure!(self.dns_port != 0, "dns_port: must be between 1 and 65535");
-        self.protected_ports()?;
-        self.protected_addresses()?;
+        self.protected_ports().map(drop)
+    }
 
-        let scheduler = self.ipvs_scheduler.as_str();
-        let supported = IPVS_SCHEDULERS;
-        ensure!(
-            supported.contains(&scheduler),
-            "ipvs_scheduler: {scheduler:?} must be one of {supported:?}"
-        );
-        Ok(())
+    fn check_files(&self) -> anyhow::Result<()> {
+        self.tls.check("tls")
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use daemon::config::{Args, load};
+
     use super::*;
-    use daemon::Config as _;
+
+    fn load_settings(settings: &[(&str, &str)]) -> Result<Config, String> {
+        let set = settings.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
+        let loaded = load::<Config>("test", &Args { set, ..Args::default() });
+        loaded.map(|config| config.daemon).map_err(|error| error.to_string())
+    }
 
     #[test]
     fn config_validation_rejects_unsupported_settings() {
-        assert!(Config::default().validate().is_ok());
-        let mut config = Config { ipvs_scheduler: "fastest".into(), ..Config::default() };
-        assert!(config.validate().unwrap_err().to_string().contains("wlc"));
+        for (key, value, expected) in [
+            ("ipvs_scheduler", "fastest", "wlc"),
+            ("mode", "iptables", "nftables"),
+            ("service_cidr", "10.96.0.0/16,fd00:96::/112", "same families"),
+            ("pod_cidr", "", "expected a CIDR"),
+            ("node_ip", "192.0.2.1,n1", "invalid value for node_ip"),
+            ("protected_addresses", "192.0.2.1,n1", "invalid IP address"),
+        ] {
+            let error = load_settings(&[(key, value)]).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
 
-        let service_cidr = "10.96.0.0/16,fd00:96::/112".to_owned();
-        let mut config = Config { service_cidr: service_cidr.clone(), ..Config::default() };
-        assert!(config.validate().unwrap_err().to_string().contains("same families"));
+    #[test]
+    fn config_accepts_both_ip_families() {
+        load_settings(&[("pod_cidr", "fd00:244::/56"), ("service_cidr", "fd00:96::/112")]).unwrap();
 
-        let pod_cidr = "10.244.0.0/16,fd00:244::/56".to_owned();
-        assert!(Config { pod_cidr, service_cidr, ..Config::default() }.validate().is_ok());
-
-        let pod_cidr = "fd00:244::/56".to_owned();
-        let service_cidr = "fd00:96::/112".to_owned();
-        let mut config = Config { pod_cidr, service_cidr, ..Config::default() };
-        assert!(config.validate().is_ok());
-        config.mode = ProxyMode::Ipvs;
-        assert!(config.validate().is_ok());
-
-        let mut config = Config { node_ip: "192.0.2.1,2001:db8::1".into(), ..Config::default() };
-        assert!(config.validate().is_ok());
-        assert_eq!(
-            first_of_family::<Ipv6Addr>(&config.node_ips().unwrap()),
-            "2001:db8::1".parse().ok()
-        );
-
-        config.node_ip = "192.0.2.1,".into();
-        assert!(config.validate().is_err());
-
-        let mode = |mode: &str| serde_json::from_value::<Config>(serde_json::json!({"mode": mode}));
-        assert_eq!(mode("userspace").unwrap().mode, ProxyMode::Userspace);
-        assert!(mode("iptables").unwrap_err().to_string().contains("nftables"));
+        let config = load_settings(&[
+            ("pod_cidr", "10.244.0.0/16,fd00:244::/56"),
+            ("service_cidr", "10.96.0.0/16,fd00:96::/112"),
+            ("node_ip", "192.0.2.1,2001:db8::1"),
+        ]);
+        let ipv6 = first_of_family::<Ipv6Addr>(&config.unwrap().node_ip);
+        assert_eq!(ipv6, "2001:db8::1".parse().ok());
     }
 }

@@ -27,24 +27,20 @@ pub(crate) struct HostSettings {
 }
 
 impl HostSettings {
-    /// # Errors
-    /// Fails if the configuration is invalid.
-    pub(crate) fn new(config: &Config) -> anyhow::Result<Self> {
-        let parse = |cidrs: &str| -> anyhow::Result<Vec<IpNet>> {
-            cidrs.split(',').map(routes::parse_cidr).collect()
-        };
-        let node_ips = config.node_ips()?;
-        let pod_cidrs = parse(&config.pod_cidr)?;
+    pub(crate) fn new(config: &Config) -> Self {
+        let networks = |cidrs: &[IpNet]| Vec::from_iter(cidrs.iter().map(IpNet::trunc));
+        let node_ips = config.node_ip.to_vec();
+        let pod_cidrs = networks(&config.pod_cidr);
 
         // A host without a network gets its node IP from the pod CIDR, on the loopback interface.
         let is_fallback = |ip: &IpAddr| pod_cidrs.iter().any(|cidr| cidr.contains(ip));
         let fallback_ips = node_ips.iter().copied().filter(is_fallback);
-        let loopback_addresses = fallback_ips.chain(config.dns_address()?).collect();
+        let loopback_addresses = fallback_ips.chain(config.dns_address).collect();
 
         let has_routes = config.services && config.mode != ProxyMode::Userspace;
-        let service_routes = if has_routes { parse(&config.service_cidr)? } else { Vec::new() };
+        let service_routes = if has_routes { networks(&config.service_cidr) } else { Vec::new() };
 
-        Ok(Self { node_ips, pod_cidrs, loopback_addresses, service_routes })
+        Self { node_ips, pod_cidrs, loopback_addresses, service_routes }
     }
 
     /// Checks and restores the settings periodically until shutdown.

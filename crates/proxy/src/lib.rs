@@ -44,8 +44,8 @@ mod proxy_health;
 mod repairs;
 pub mod virtual_ip;
 
-pub use config::Config;
 use config::DualStackCidrs;
+pub use config::{Config, IpvsScheduler};
 use host_settings::HostSettings;
 use linux::routes;
 use load_balancer::l2;
@@ -104,7 +104,7 @@ const BATCH_WINDOW: Duration = Duration::from_millis(5);
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let tls =
         config.tls.client()?.context("tls.ca: the API server's CA certificate is required")?;
-    let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
+    let channel = config.server.connect(Some(&tls)).context("server")?;
     start(&config, channel, ctx).await
 }
 
@@ -121,7 +121,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
     // With Service proxying turned off, kube-proxy's ports belong to its replacement.
     let if_proxying = |address| if config.services { address } else { ListenAddress::NONE };
     proxy_health::serve_metrics(if_proxying(config.metrics_listen), config.mode, &ctx);
-    daemon::metrics::track_certificates(&ctx.metrics, [&config.tls.ca, &config.tls.cert]);
+    daemon::metrics::track_certificates(&ctx.metrics, config.tls.certificates());
 
     let client = Client::new(channel, "kube-proxy").with_metrics(&ctx);
     let events = Recorder::start(client.clone(), "kube-proxy", &config.node_name, &ctx);
@@ -131,7 +131,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
     let table = set_up_node(config, &client, &events, &repairs, blocked, &ctx).await?.services;
 
     let (proxier_v4, proxier_v6) = proxier::start(config, &ctx).await?;
-    let host_settings = HostSettings::new(config)?.run(repairs.clone(), ctx.clone());
+    let host_settings = HostSettings::new(config).run(repairs.clone(), ctx.clone());
     ctx.tasks.spawn_critical("host settings", host_settings);
 
     let cache = start_informers(config, client, &ctx);
@@ -158,7 +158,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
     let mut nodes = NodeAddresses::new(&cache, config, &protector, &last_blocked)?;
     let mut reachability = failure_detector::start(&cache, config, &ctx);
     let mut last_unreachable = Vec::<String>::new();
-    let dns_server = config.dns_server()?;
+    let dns_server = config.dns_server();
     let mut repair_timer = tokio::time::interval(routes::RESYNC_INTERVAL);
     repair_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
@@ -286,7 +286,7 @@ impl NodeAddresses {
         protector: &PortProtector,
         blocked: &BTreeSet<IpNet>,
     ) -> anyhow::Result<Self> {
-        let node_ips = if config.pod_routes { config.node_ips()? } else { Vec::new() };
+        let node_ips = if config.pod_routes { config.node_ip.to_vec() } else { Vec::new() };
         let pod_routes = pod_network::PodRoutes::new(
             &cache.list(),
             &config.node_name,
@@ -594,11 +594,11 @@ async fn set_up_node(
     ctx: &Context,
 ) -> anyhow::Result<NftablesMonitor> {
     routes::enable_ipv4_forwarding()?;
-    if let Some(address) = config.dns_address()? {
+    if let Some(address) = config.dns_address {
         routes::add_loopback_address(address, ctx).await?;
     }
 
-    let pod_cidrs = DualStackCidrs::parse(&config.pod_cidr)?;
+    let pod_cidrs = DualStackCidrs::new(&config.pod_cidr)?;
     let monitor = NftablesMonitor::start(pod_cidrs, repairs.clone(), ctx);
     let traffic = ClusterTraffic::new(config)?;
     let firewall = firewall::run(traffic, monitor.firewall.clone(), repairs.clone(), ctx.clone());
@@ -606,7 +606,7 @@ async fn set_up_node(
 
     if config.pod_routes {
         let name = config.node_name.clone();
-        let node_ips = config.node_ips()?;
+        let node_ips = config.node_ip.to_vec();
         let controller = pod_network::run(
             client.clone(),
             name,

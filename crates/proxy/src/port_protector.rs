@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Cache, EventType, Key, Recorder, ingress_ports};
-use daemon::Clock;
+use daemon::{Clock, ServerUrls};
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
@@ -82,10 +82,10 @@ impl PortProtector {
     ) -> anyhow::Result<Self> {
         let configured = ProtectedPorts {
             ports: config.protected_ports()?,
-            hosts: config.protected_addresses()?,
-            local: config.node_ips()?.into_iter().collect(),
-            listeners: resolve(&config.server).await,
-            dns: config.dns_server()?,
+            hosts: config.protected_addresses.iter().copied().collect(),
+            local: config.node_ip.iter().copied().collect(),
+            listeners: resolve_all(&config.server).await,
+            dns: config.dns_server(),
             ingress: BTreeSet::new(),
         };
 
@@ -243,6 +243,16 @@ fn interface_addresses() -> anyhow::Result<BTreeSet<IpAddr>> {
     let ipv4 = local_addresses::<Ipv4Addr>()?.into_iter().map(IpAddr::from);
     let ipv6 = local_addresses::<Ipv6Addr>()?.into_iter().map(IpAddr::from);
     Ok(ipv4.chain(ipv6).collect())
+}
+
+/// Returns the socket addresses of all `servers`. API servers that join later are protected through
+/// their EndpointSlice.
+async fn resolve_all(servers: &ServerUrls) -> BTreeSet<SocketAddr> {
+    let mut addresses = BTreeSet::new();
+    for url in servers.urls() {
+        addresses.extend(resolve(&url).await);
+    }
+    addresses
 }
 
 /// Returns the socket addresses of the API server at `url`, which may be a load balancer's.

@@ -15,7 +15,7 @@ use crate::config::{Config, ProxyMode, first_of_family};
 use crate::linux::{conntrack, routes};
 use crate::model::change_tracker::{FrontendMap, ModelChange};
 use crate::model::ruleset::Balancer;
-use crate::model::{Cidr, DnsServer, Frontend, Protocol, ServiceModel, parse_family_cidr, ruleset};
+use crate::model::{Cidr, DnsServer, Frontend, Protocol, ServiceModel, ruleset, to_family_cidr};
 use crate::repairs::Repairs;
 use ipvs::IpvsProxier;
 use localhost::LocalhostNodePorts;
@@ -67,7 +67,7 @@ pub async fn start(config: &Config, ctx: &Context) -> anyhow::Result<(Proxier, P
 impl<A: IpFamily> Proxier<A> {
     async fn new(config: &Config, handle: Handle, ctx: &Context) -> anyhow::Result<Self> {
         let [pods, services] = [&config.pod_cidr, &config.service_cidr]
-            .map(|cidrs| cidrs.split(',').find_map(parse_family_cidr::<A>));
+            .map(|cidrs| cidrs.iter().copied().find_map(to_family_cidr::<A>));
         let unused = Self {
             data_plane: DataPlane::Nftables,
             networks: None,
@@ -81,7 +81,7 @@ impl<A: IpFamily> Proxier<A> {
         };
         let Some(services) = services else { return Ok(unused) };
 
-        let source = first_of_family::<A>(&config.node_ips()?);
+        let source = first_of_family::<A>(&config.node_ip);
         if services.base.into().is_ipv6() {
             routes::enable_ipv6_forwarding()?;
         }
@@ -99,7 +99,7 @@ impl<A: IpFamily> Proxier<A> {
         let data_plane = match mode {
             ProxyMode::Nftables => DataPlane::Nftables,
             ProxyMode::Ipvs => {
-                DataPlane::Ipvs(IpvsProxier::new(&config.ipvs_scheduler, ctx).await?)
+                DataPlane::Ipvs(IpvsProxier::new(config.ipvs_scheduler.name(), ctx).await?)
             }
             ProxyMode::Userspace => {
                 DataPlane::Userspace(UserspaceProxy::new(services, source, ctx).await?)
@@ -110,7 +110,7 @@ impl<A: IpFamily> Proxier<A> {
         let localhost_node_ports =
             needs_listeners.then(|| LocalhostNodePorts::new(ctx)).transpose()?;
 
-        let dns = config.dns_server()?.and_then(DnsServer::from_socket);
+        let dns = config.dns_server().and_then(DnsServer::from_socket);
         let networks = pods.map(|pods| ClusterCidrs {
             pods,
             services,

@@ -3,10 +3,13 @@
 pub mod kube_scheduler;
 pub(crate) mod plugin_args;
 
+use std::path::PathBuf;
+
 use anyhow::Context as _;
 use client::leader_election::{self, Candidates};
+use daemon::config::value::optional;
 use daemon::net::tls::TlsFiles;
-use daemon::{ListenAddress, ensure_in_range};
+use daemon::{ListenAddress, ServerUrls, ensure_in_range};
 use serde::{Deserialize, Serialize};
 
 use crate::framework::profile::Profiles;
@@ -16,8 +19,8 @@ use kube_scheduler::SchedulerConfiguration;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// URL of the API server.
-    pub server: String,
+    /// URLs of the API servers, separated by commas. `file:/PATH` adds those in a file, one per line.
+    pub server: ServerUrls,
     /// The client certificate and the API server's CA certificate.
     pub tls: TlsFiles,
     /// Address on which to serve health checks and authenticated metrics over HTTPS. Empty disables
@@ -30,7 +33,8 @@ pub struct Config {
     pub scheduler_name: String,
     /// Path to a `KubeSchedulerConfiguration` file that defines profiles with their plugins,
     /// weights and arguments. Empty uses the upstream defaults. kube-scheduler: `--config`.
-    pub profiles: String,
+    #[serde(with = "optional")]
+    pub profiles: Option<PathBuf>,
     /// Acquire the leader lease before scheduling. Disable only if a single instance runs.
     /// kube-scheduler: `--leader-elect`.
     pub leader_elect: bool,
@@ -43,22 +47,23 @@ pub struct Config {
     pub candidates: Candidates,
     /// Holder identity for leader election. Empty generates one per process. An instance that
     /// restarts with the same identity resumes its lease immediately.
-    pub identity: String,
+    #[serde(with = "optional")]
+    pub identity: Option<String>,
 }
 
 impl Default for Config {
     fn default() -> Self {
         Self {
-            server: "https://127.0.0.1:6443".into(),
+            server: ServerUrls::local_api_server(),
             tls: TlsFiles::default(),
             metrics_listen: ListenAddress::wildcard(10259),
             metrics_tls: TlsFiles::default(),
             scheduler_name: "default-scheduler".into(),
-            profiles: String::new(),
+            profiles: None,
             leader_elect: true,
             leader_elect_lease_duration_s: leader_election::DEFAULT_LEASE_SECONDS,
             candidates: Candidates::default(),
-            identity: String::new(),
+            identity: None,
         }
     }
 }
@@ -70,13 +75,13 @@ impl Config {
     ///
     /// Fails if the file is unreadable or invalid.
     pub fn load_configuration(&self) -> anyhow::Result<SchedulerConfiguration> {
-        if self.profiles.is_empty() {
+        let Some(path) = &self.profiles else {
             let profiles = Profiles::named(&self.scheduler_name);
             return Ok(SchedulerConfiguration { profiles, ..SchedulerConfiguration::default() });
-        }
+        };
 
-        let context = || format!("profiles: {}", self.profiles);
-        let text = std::fs::read(&self.profiles).with_context(context)?;
+        let context = || format!("profiles: {}", path.display());
+        let text = std::fs::read(path).with_context(context)?;
         SchedulerConfiguration::parse(&text).with_context(context)
     }
 }
@@ -88,7 +93,12 @@ impl daemon::Config for Config {
             "leader_elect_lease_duration_s",
             lease_seconds,
             leader_election::LEASE_SECONDS,
-        )?;
+        )
+    }
+
+    fn check_files(&self) -> anyhow::Result<()> {
+        self.tls.check("tls")?;
+        self.metrics_tls.check("metrics_tls")?;
         self.load_configuration().map(drop)
     }
 }

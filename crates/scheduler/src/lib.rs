@@ -50,7 +50,7 @@ pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
         .client()?
         .context("tls.ca is not set: the API server's CA certificate is required")?;
 
-    let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
+    let channel = config.server.connect(Some(&tls)).context("server")?;
     start(&config, channel, ctx).await
 }
 
@@ -74,12 +74,12 @@ async fn run_with_leader_election(
     let configuration = config.load_configuration()?;
     let leader_cache = LeaderCache::default();
 
-    track_certificates(&ctx.metrics, [&config.tls.ca, &config.tls.cert]);
+    track_certificates(&ctx.metrics, config.tls.certificates());
     let serving = SecureServing {
         setting: "scheduler.metrics_listen",
         address: config.metrics_listen,
         files: &config.metrics_tls,
-        cluster_ca: &config.tls.ca,
+        cluster_ca: config.tls.ca.as_deref(),
     };
     serving.start(&client, &ctx)?;
 
@@ -98,9 +98,10 @@ async fn run_with_leader_election(
         return Ok(());
     }
 
+    let identity = config.identity.as_deref().unwrap_or_default();
     let election = LeaderElectionConfig {
         candidates: config.candidates.clone(),
-        ..LeaderElectionConfig::new("kube-system", "kube-scheduler", &config.identity)
+        ..LeaderElectionConfig::new("kube-system", "kube-scheduler", identity)
     }
     .with_lease_seconds(config.leader_elect_lease_duration_s);
     let leader_client = client.clone();

@@ -1,10 +1,13 @@
 //! Store configuration and its validation.
 
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use daemon::ListenAddress;
+use daemon::config::value::{CommaList, optional};
 use daemon::net::tls::TlsFiles;
+use daemon::{HostPort, ListenAddress};
 use serde::{Deserialize, Serialize};
 
 use crate::compactor::Retention;
@@ -17,15 +20,17 @@ pub struct Config {
     /// Member name, as used in `initial_cluster` and member lists. etcd: `--name`.
     pub name: String,
     /// Directory for the WAL, snapshots and backend. etcd: `--data-dir`.
-    pub data_dir: String,
+    pub data_dir: PathBuf,
     /// If this file exists, the host has been a member before, and the store does not start with an empty `data_dir`.
-    pub cluster_id_file: String,
+    #[serde(with = "optional")]
+    pub cluster_id_file: Option<PathBuf>,
     /// Members of the new cluster or of the cluster to join, as `a=https://host:2380,b=…`. Empty
     /// for a single member. etcd: `--initial-cluster`.
-    pub initial_cluster: String,
+    #[serde(with = "optional")]
+    pub initial_cluster: Option<String>,
     /// `new`, or `existing` for a member added to a running cluster. Ignored once `data_dir` has
     /// data. etcd: `--initial-cluster-state`.
-    pub initial_cluster_state: String,
+    pub initial_cluster_state: InitialClusterState,
     /// Token from which IDs are derived, to distinguish clusters that reuse addresses. etcd:
     /// `--initial-cluster-token`.
     pub initial_cluster_token: String,
@@ -58,17 +63,59 @@ pub struct Config {
     pub accept_data_loss: bool,
 }
 
+/// Whether a member founds its cluster or joins it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum InitialClusterState {
+    /// The members of `initial_cluster` bootstrap together.
+    New,
+    /// The member has been added to a running cluster.
+    Existing,
+}
+
+/// Whether a listener uses TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TlsMode {
+    /// Plain text, which is allowed only on loopback.
+    None,
+    /// TLS with the listener's `files`.
+    Files,
+}
+
+impl TlsMode {
+    fn scheme(self) -> &'static str {
+        match self {
+            Self::None => "http",
+            Self::Files => "https",
+        }
+    }
+}
+
+/// What automatic compaction retains.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CompactionMode {
+    /// All history.
+    Off,
+    /// The history of a number of seconds.
+    Periodic,
+    /// A number of revisions.
+    Revision,
+}
+
 /// Client listener settings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Client {
     /// Address and port to listen on. Empty disables the listener, for an embedded store.
-    pub listen: String,
+    #[serde(with = "optional")]
+    pub listen: Option<HostPort>,
     /// Comma-separated client URLs to advertise. Defaults to `listen`. etcd:
     /// `--advertise-client-urls`.
-    pub advertise: String,
+    pub advertise: CommaList<String>,
     /// `none` (on loopback only) or `files`.
-    pub tls: String,
+    pub tls: TlsMode,
     /// Server certificate, key, and the CA that must have signed client certificates.
     pub files: TlsFiles,
 }
@@ -78,7 +125,7 @@ pub struct Client {
 #[serde(default, deny_unknown_fields)]
 pub struct AutoCompaction {
     /// `off`, `periodic` or `revision`.
-    pub mode: String,
+    pub mode: CompactionMode,
     /// History to retain: seconds in `periodic` mode, revisions in `revision` mode.
     pub retention: u64,
 }
@@ -88,12 +135,13 @@ pub struct AutoCompaction {
 #[serde(default, deny_unknown_fields)]
 pub struct Peer {
     /// Address and port to listen on. Empty for a single-member cluster.
-    pub listen: String,
+    #[serde(with = "optional")]
+    pub listen: Option<HostPort>,
     /// Comma-separated peer URLs to advertise. Defaults to `listen`. etcd:
     /// `--initial-advertise-peer-urls`.
-    pub advertise: String,
+    pub advertise: CommaList<String>,
     /// `none` (on loopback only) or `files`.
-    pub tls: String,
+    pub tls: TlsMode,
     /// Peer certificate, key, and the CA that must have signed other members' certificates.
     pub files: TlsFiles,
 }
@@ -103,9 +151,9 @@ impl Default for Config {
         Self {
             name: "default".into(),
             data_dir: "/var/lib/ironclad/store".into(),
-            cluster_id_file: String::new(),
-            initial_cluster: String::new(),
-            initial_cluster_state: "new".into(),
+            cluster_id_file: None,
+            initial_cluster: None,
+            initial_cluster_state: InitialClusterState::New,
             initial_cluster_token: "etcd-cluster".into(),
             client: Client::default(),
             peer: Peer::default(),
@@ -124,7 +172,7 @@ impl Default for Config {
 
 impl Default for AutoCompaction {
     fn default() -> Self {
-        Self { mode: "off".into(), retention: 3600 }
+        Self { mode: CompactionMode::Off, retention: 3600 }
     }
 }
 
@@ -132,18 +180,14 @@ impl AutoCompaction {
     /// Returns the retention policy.
     ///
     /// # Errors
-    /// Fails if the mode is unknown or the retention is zero.
+    /// Fails if the retention is zero.
     pub fn retention_policy(&self) -> anyhow::Result<Retention> {
-        match self.mode.as_str() {
-            "off" => return Ok(Retention::All),
-            "periodic" | "revision" => {}
-            other => {
-                bail!("auto_compaction.mode is {other:?}, but may be off, periodic or revision")
-            }
+        if self.mode == CompactionMode::Off {
+            return Ok(Retention::All);
         }
 
         ensure!(self.retention > 0, "auto_compaction.retention must be greater than 0");
-        if self.mode == "periodic" {
+        if self.mode == CompactionMode::Periodic {
             return Ok(Retention::Time(Duration::from_secs(self.retention)));
         }
 
@@ -156,9 +200,9 @@ impl AutoCompaction {
 impl Default for Client {
     fn default() -> Self {
         Self {
-            listen: "127.0.0.1:2379".into(),
-            advertise: String::new(),
-            tls: "none".into(),
+            listen: Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 2379)).into()),
+            advertise: CommaList::default(),
+            tls: TlsMode::None,
             files: TlsFiles::default(),
         }
     }
@@ -167,9 +211,9 @@ impl Default for Client {
 impl Default for Peer {
     fn default() -> Self {
         Self {
-            listen: String::new(),
-            advertise: String::new(),
-            tls: "none".into(),
+            listen: None,
+            advertise: CommaList::default(),
+            tls: TlsMode::None,
             files: TlsFiles::default(),
         }
     }
@@ -181,20 +225,20 @@ impl Client {
     /// # Errors
     /// Fails if a URL is invalid.
     pub fn urls(&self) -> anyhow::Result<Vec<String>> {
-        advertised_urls(&self.advertise, &self.tls, &self.listen).context("client.advertise")
+        advertised_urls(&self.advertise, self.tls, self.listen.as_ref()).context("client.advertise")
     }
 
     /// Returns the client URL for tools on the same host.
     #[must_use]
     pub fn local_url(&self) -> String {
-        let scheme = if self.tls == "files" { "https" } else { "http" };
-        match self.listen.parse::<std::net::SocketAddr>() {
-            // Certificates are never issued for the unspecified address.
-            Ok(address) if address.ip().is_unspecified() => {
-                format!("{scheme}://127.0.0.1:{}", address.port())
-            }
-            _ => format!("{scheme}://{}", self.listen),
+        let scheme = self.tls.scheme();
+        let Some(listen) = &self.listen else { return format!("{scheme}://") };
+
+        // Certificates are never issued for the unspecified address.
+        if listen.socket_addr().is_some_and(|address| address.ip().is_unspecified()) {
+            return format!("{scheme}://127.0.0.1:{}", listen.port());
         }
+        format!("{scheme}://{listen}")
     }
 }
 
@@ -204,7 +248,7 @@ impl Peer {
     /// # Errors
     /// Fails if a URL is invalid.
     pub fn urls(&self) -> anyhow::Result<Vec<String>> {
-        advertised_urls(&self.advertise, &self.tls, &self.listen).context("peer.advertise")
+        advertised_urls(&self.advertise, self.tls, self.listen.as_ref()).context("peer.advertise")
     }
 }
 
@@ -215,11 +259,9 @@ impl Config {
     /// Fails if `initial_cluster` is malformed or disagrees with this member's name or peer URLs.
     pub fn initial_members(&self) -> anyhow::Result<Vec<InitialMember>> {
         let local = InitialMember { name: self.name.clone(), urls: self.peer.urls()? };
-        if self.initial_cluster.is_empty() {
-            return Ok(vec![local]);
-        }
+        let Some(initial_cluster) = &self.initial_cluster else { return Ok(vec![local]) };
 
-        let members = bootstrap::parse(&self.initial_cluster).context("initial_cluster")?;
+        let members = bootstrap::parse(initial_cluster).context("initial_cluster")?;
         let Some(listed) = members.iter().find(|listed| listed.name == self.name) else {
             bail!("initial_cluster does not name this member, {:?}", self.name);
         };
@@ -238,53 +280,61 @@ impl Config {
 
 impl daemon::Config for Config {
     fn validate(&mut self) -> anyhow::Result<()> {
-        ensure!(!self.data_dir.is_empty(), "data_dir is empty");
+        ensure!(!self.data_dir.as_os_str().is_empty(), "data_dir is empty");
         self.auto_compaction.retention_policy()?;
-        check_tls("client", &self.client.tls, &self.client.files)?;
-        check_tls("peer", &self.peer.tls, &self.peer.files)?;
+        check_tls("client", self.client.tls, &self.client.files)?;
+        check_tls("peer", self.peer.tls, &self.peer.files)?;
 
-        if self.peer.tls == "files" {
+        if self.peer.tls == TlsMode::Files {
             ensure!(
-                !self.peer.files.ca.is_empty(),
+                self.peer.files.ca.is_some(),
                 "peer.tls is files, so peer.files.ca is required to authenticate members"
             );
         }
 
-        match self.initial_cluster_state.as_str() {
-            "new" => {}
-            "existing" if !self.initial_cluster.is_empty() => {}
-            "existing" => bail!("initial_cluster_state is existing, so initial_cluster is needed"),
-            other => bail!("initial_cluster_state is {other:?}, but may be new or existing"),
-        }
+        ensure!(
+            self.initial_cluster_state == InitialClusterState::New
+                || self.initial_cluster.is_some(),
+            "initial_cluster_state is existing, so initial_cluster is needed"
+        );
 
         self.client.urls()?;
-        if self.peer.listen.is_empty() {
-            ensure!(self.initial_cluster.is_empty(), "initial_cluster is set, but not peer.listen");
+        if self.peer.listen.is_none() {
+            ensure!(self.initial_cluster.is_none(), "initial_cluster is set, but not peer.listen");
             return Ok(());
         }
 
         self.initial_members().map(drop)
     }
+
+    fn check_files(&self) -> anyhow::Result<()> {
+        if self.client.tls == TlsMode::Files {
+            self.client.files.check("client.files")?;
+        }
+        if self.peer.tls == TlsMode::Files {
+            self.peer.files.check("peer.files")?;
+        }
+        Ok(())
+    }
 }
 
-fn advertised_urls(advertise: &str, tls: &str, listen: &str) -> anyhow::Result<Vec<String>> {
+fn advertised_urls(
+    advertise: &CommaList<String>,
+    tls: TlsMode,
+    listen: Option<&HostPort>,
+) -> anyhow::Result<Vec<String>> {
     if advertise.is_empty() {
-        let scheme = if tls == "files" { "https" } else { "http" };
-        let local = (!listen.is_empty()).then(|| format!("{scheme}://{listen}"));
-        return Ok(local.into_iter().collect());
+        return Ok(Vec::from_iter(listen.map(|listen| format!("{}://{listen}", tls.scheme()))));
     }
 
-    Ok(bootstrap::parse_urls(advertise)?)
+    Ok(bootstrap::parse_urls(&advertise.to_string())?)
 }
 
-fn check_tls(section: &str, tls: &str, files: &TlsFiles) -> anyhow::Result<()> {
-    match tls {
-        "none" => {}
-        "files" if !files.cert.is_empty() && !files.key.is_empty() => {}
-        "files" => bail!("{section}.tls is files, so {section}.files needs cert and key"),
-        other => bail!("{section}.tls is {other:?}, but may be none or files"),
-    }
-
+fn check_tls(section: &str, tls: TlsMode, files: &TlsFiles) -> anyhow::Result<()> {
+    ensure!(
+        tls == TlsMode::None || (files.cert.is_some() && files.key.is_some()),
+        "{section}.tls is files, so {section}.files needs cert and key"
+    );
     Ok(())
 }
 
@@ -304,16 +354,16 @@ mod tests {
     fn validation_names_conflicting_settings() {
         assert_eq!(validation_error(|_| {}), "none");
         assert_eq!(
-            validation_error(|c| c.initial_cluster = "default=http://127.0.0.1:2380".into()),
+            validation_error(|c| c.initial_cluster = Some("default=http://127.0.0.1:2380".into())),
             "initial_cluster is set, but not peer.listen"
         );
 
-        let listening = |c: &mut Config| c.peer.listen = "127.0.0.1:2380".into();
+        let listening = |c: &mut Config| c.peer.listen = "127.0.0.1:2380".parse().ok();
         assert_eq!(validation_error(listening), "none");
         assert_eq!(
             validation_error(|c| {
                 listening(c);
-                c.initial_cluster = "a=http://127.0.0.1:1".into();
+                c.initial_cluster = Some("a=http://127.0.0.1:1".into());
             }),
             "initial_cluster does not name this member, \"default\""
         );
@@ -321,27 +371,27 @@ mod tests {
         assert_eq!(
             validation_error(|c| {
                 listening(c);
-                c.initial_cluster = "default=http://127.0.0.1:1".into();
+                c.initial_cluster = Some("default=http://127.0.0.1:1".into());
             }),
             "initial_cluster has default at http://127.0.0.1:1, but peer.advertise is \
              http://127.0.0.1:2380"
         );
 
         assert_eq!(
-            validation_error(|c| c.initial_cluster_state = "old".into()),
-            "initial_cluster_state is \"old\", but may be new or existing"
+            validation_error(|c| c.initial_cluster_state = InitialClusterState::Existing),
+            "initial_cluster_state is existing, so initial_cluster is needed"
         );
 
         assert_eq!(
             validation_error(|c| {
-                c.peer.tls = "files".into();
-                (c.peer.files.cert, c.peer.files.key) = ("c".into(), "k".into());
+                c.peer.tls = TlsMode::Files;
+                (c.peer.files.cert, c.peer.files.key) = (Some("c".into()), Some("k".into()));
             }),
             "peer.tls is files, so peer.files.ca is required to authenticate members"
         );
 
         assert_eq!(
-            validation_error(|c| c.client.advertise = "host".into()),
+            validation_error(|c| c.client.advertise = "host".parse().unwrap()),
             "client.advertise: \"host\" is not a URL of the form https://host:port"
         );
     }

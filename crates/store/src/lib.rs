@@ -24,6 +24,7 @@ pub mod server;
 pub mod storage;
 pub mod watch;
 
+use anyhow::Context as _;
 use daemon::net::server::Transport;
 use daemon::net::server::{InvalidAuthority, ListenerOptions};
 
@@ -68,13 +69,14 @@ async fn listen(
     client: &config::Client,
     ctx: &daemon::Context,
 ) -> anyhow::Result<()> {
-    let tls = match client.tls.as_str() {
-        "files" => client.files.server()?.map(|tls| tls.config()).transpose()?,
-        _ => None,
+    let tls = match client.tls {
+        config::TlsMode::Files => client.files.server()?.map(|tls| tls.config()).transpose()?,
+        config::TlsMode::None => None,
     };
 
     let transport = if tls.is_some() { Transport::Tls } else { Transport::PlainText };
-    let listener = daemon::net::server::bind(&client.listen, transport).await?;
+    let address = client.listen.as_ref().context("client.listen is empty. Set it to an address")?;
+    let listener = daemon::net::server::bind(address, transport).await?;
     tracing::info!(address = %listener.local_addr()?, "serving clients");
 
     let server = store.server().clone();

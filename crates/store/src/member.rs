@@ -17,7 +17,7 @@ use wire::etcdserverpb::Member;
 
 use crate::api::{Routes, Services, peer_routes, routes};
 use crate::auth::tokens::TokenStore;
-use crate::config::Config;
+use crate::config::{Config, TlsMode};
 use crate::error::RequestError;
 use crate::lessor::Lessor;
 use crate::membership::{MemberOp, Membership, MembershipChange};
@@ -30,6 +30,7 @@ use crate::server::pipeline::{self, PIPELINE_QUEUE_CAPACITY};
 use crate::server::recovery::Recovery;
 use crate::server::startup::{self, LoadedMember};
 use crate::server::{PENDING_PROPOSAL_BYTES_MAX, RAFT_QUEUE_CAPACITY, Server, join};
+use crate::storage::fence;
 use crate::storage::wal::SyncTimer;
 use crate::watch::WatcherRegistry;
 
@@ -76,19 +77,19 @@ pub fn open<'a>(config: &'a Config, ctx: &'a Context) -> DaemonFuture<'a, Store>
 async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     crate::storage::data_dir::prepare(config)?;
 
-    let tls = if config.peer.tls == "files" { config.peer.files.client()? } else { None };
+    let tls = if config.peer.tls == TlsMode::Files { config.peer.files.client()? } else { None };
     let mut peer_client = join::GrpcPeerClient::new(tls.as_ref(), ctx);
     let bootstrap = join::resolve_identity(&daemon::SystemDisk, config, &mut peer_client).await?;
 
     // Bind first, so that a start that fails on a busy port does not touch the WAL or the state.
-    let peer_transport = if config.peer.tls == "files" {
+    let peer_transport = if config.peer.tls == TlsMode::Files {
         ListenerTransport::Tls
     } else {
         ListenerTransport::PlainText
     };
-    let peer_listener = match config.peer.listen.as_str() {
-        "" => None,
-        address => Some(daemon::net::server::bind(address, peer_transport).await?),
+    let peer_listener = match &config.peer.listen {
+        None => None,
+        Some(address) => Some(daemon::net::server::bind(address, peer_transport).await?),
     };
     let existing_members = bootstrap.existing_members.clone();
     let load_config = config.clone();
@@ -100,7 +101,7 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     let peer_shutdown = CancellationToken::new();
     let peer_ctx = Context { shutdown: peer_shutdown.clone(), ..ctx.clone() };
     let (raft_sender, raft_receiver) = sync_channel(RAFT_QUEUE_CAPACITY);
-    let snapshots = Path::new(&config.data_dir).join("snapshots");
+    let snapshots = config.data_dir.join("snapshots");
     let peers = Transport::new(identity, tls, raft_sender.clone(), snapshots, peer_ctx.clone());
     let members = if existing_members.members.is_empty() {
         loaded.recovered.applied.members.clone()
@@ -110,6 +111,7 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     if members.removed.contains(&identity.member) {
         bail!(removed_error());
     }
+    peers.update_former_members(&members);
 
     // Start the threads and the tasks that stop them.
     let server =
@@ -127,9 +129,9 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
 
     // Serve peer traffic, unless this is a single-member cluster.
     if let Some(listener) = peer_listener {
-        let tls = match config.peer.tls.as_str() {
-            "files" => config.peer.files.server()?.map(|tls| tls.config()).transpose()?,
-            _ => None,
+        let tls = match config.peer.tls {
+            TlsMode::Files => config.peer.files.server()?.map(|tls| tls.config()).transpose()?,
+            TlsMode::None => None,
         };
         tracing::info!(address = %listener.local_addr()?, "serving members");
 
@@ -137,12 +139,19 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
         ctx.tasks
             .spawn_critical("peer", daemon::net::server::serve(listener, tls, routes, peer_ctx));
 
+        // The member sends no Raft message before `sync_peers`, so it cannot be part of a quorum
+        // yet. It already serves, because its peers may be starting and probing too.
+        let members = server.members.borrow().clone();
+        peers.probe_members(&members).await;
+        stop_if_replaced(server, &peers, &config.data_dir).await?;
+
         let peer_server = server.clone();
+        let data_dir = config.data_dir.clone();
         let shutdown = ctx.shutdown.clone();
         ctx.tasks.spawn_critical("members", async move {
             tokio::select! {
                 () = shutdown.cancelled() => Ok(()),
-                result = sync_peers(&peer_server, &peers) => result,
+                result = sync_peers(&peer_server, &peers, &data_dir) => result,
             }
         });
     } else {
@@ -176,7 +185,7 @@ fn start_background_work(
 
     if config.auto_defragment {
         let server = server.clone();
-        let dir = startup::DataDir::new(std::path::Path::new(&config.data_dir));
+        let dir = startup::DataDir::new(&config.data_dir);
         let task_ctx = ctx.clone();
 
         ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(async move {
@@ -229,16 +238,33 @@ async fn fail_on_damage(server: Arc<Server>, shutdown: CancellationToken) -> any
     }
 }
 
-/// Keeps the transport's peer list current. Fails when a peer reports that this member was removed.
-async fn sync_peers(server: &Server, peers: &Transport) -> anyhow::Result<()> {
+/// Keeps the transport's peer list current. Fails when a peer reports that this member was removed,
+/// or that its cluster was replaced.
+async fn sync_peers(server: &Server, peers: &Transport, data_dir: &Path) -> anyhow::Result<()> {
     let mut members = server.members.subscribe();
     loop {
         peers.update_peers(&members.borrow_and_update())?;
         tokio::select! {
             changed = members.changed() => changed?,
             () = peers.removed() => bail!(removed_error()),
+            () = peers.replaced() => stop_if_replaced(server, peers, data_dir).await?,
         }
     }
+}
+
+/// Fences this member if a reset or restore has replaced its cluster, and tells the other members,
+/// which may be unable to reach the recovered host.
+async fn stop_if_replaced(
+    server: &Server,
+    peers: &Transport,
+    data_dir: &Path,
+) -> anyhow::Result<()> {
+    let Some(address) = peers.replaced_by() else { return Ok(()) };
+    let error = fence::mark_replaced(data_dir, &address);
+
+    let members = server.members.borrow().clone();
+    peers.probe_members(&members).await;
+    Err(error.into())
 }
 
 /// Publishes this member's name and client URLs, retrying until the membership has them.
@@ -343,7 +369,7 @@ fn start_threads(
         quota_bytes: config.quota_bytes,
         disk_reserve_bytes: config.disk_reserve_bytes,
         snapshot_entries: config.snapshot_entries.max(1),
-        snapshot_dir: Path::new(&config.data_dir).join("snapshots"),
+        snapshot_dir: config.data_dir.join("snapshots"),
         snapshot_lock: Mutex::new(()),
         raft_requests: raft_sender,
         proposal_memory: Arc::new(Semaphore::new(PENDING_PROPOSAL_BYTES_MAX)),

@@ -4,6 +4,7 @@
 //! member runs, while it is stopped, and when the cluster has no quorum. etcd's counterparts are
 //! `etcdutl snapshot restore` and `--force-new-cluster`.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
@@ -13,15 +14,17 @@ use daemon::SystemDisk;
 use crate::apply::StateMachine;
 use crate::cmd::snapshot::{create_store, prepare_data_dir};
 use crate::config::Config;
-use crate::membership::Identity;
+use crate::membership::{Identity, Membership};
 use crate::raft::replica::ReplicaError;
 use crate::server::startup::DataDir;
 use crate::server::{join, salvage};
 use crate::storage::wal::{self, Scan, WalEnd, WalError};
 use crate::storage::{backup, data_dir, snapshot};
 
+pub use crate::storage::fence::check_not_replaced;
+
 /// The entries of a data directory that make up a member.
-pub const MEMBER_ENTRIES: [&str; 6] = data_dir::ENTRIES;
+pub const MEMBER_ENTRIES: [&str; 7] = data_dir::ENTRIES;
 
 /// No member starts in a data directory that contains a file with this name.
 pub const INCOMPLETE_MARKER: &str = join::INCOMPLETE_MARKER;
@@ -134,18 +137,42 @@ impl StoreState {
         self.0.mvcc.bytes() as u64
     }
 
+    /// Makes [`Self::create_sole_member`] also replace the cluster of the member in `dir`, if there
+    /// is one. Its members may be newer than the backup that this state is from.
+    #[must_use]
+    pub fn replacing_member(mut self, dir: &Path) -> Self {
+        self.0.members.replaced.extend(member_identity(dir).map(|identity| identity.member));
+
+        // A restore must work however damaged the old store is.
+        let snapshots = snapshot::list(&SystemDisk, &DataDir::new(dir).snapshots);
+        if let Some((_, newest)) = snapshots.unwrap_or_default().first()
+            && let Ok((_, members)) = snapshot::read_membership(&SystemDisk, newest)
+        {
+            self.0.members.replaced.extend(current_and_replaced_ids(&members));
+        }
+        self
+    }
+
     /// Creates the only member of a new Raft cluster in the new directory `dir`, and returns its
-    /// raised revision. `now_s` is the Unix time.
+    /// raised revision. `now_s` is the Unix time. The state's members stop when they reach it.
     ///
     /// # Errors
     /// If `dir` is not empty, or on disk errors.
-    pub fn create_sole_member(self, dir: &Path, now_s: i64) -> anyhow::Result<i64> {
-        let config = Config { data_dir: dir.display().to_string(), ..Config::default() };
+    pub fn create_sole_member(mut self, dir: &Path, now_s: i64) -> anyhow::Result<i64> {
+        let config = Config { data_dir: dir.to_owned(), ..Config::default() };
         let bump = restored_revision(self.revision(), now_s) - self.revision();
+
+        self.0.members.replaced = current_and_replaced_ids(&self.0.members);
 
         prepare_data_dir(dir)?;
         create_store(&config, self.0.entry_id, self.0, bump)
     }
+}
+
+fn current_and_replaced_ids(members: &Membership) -> Vec<u64> {
+    let current = members.members.iter().map(|member| member.id);
+    let ids: BTreeSet<u64> = current.chain(members.replaced.iter().copied()).collect();
+    ids.into_iter().collect()
 }
 
 /// Returns the Raft cluster and member IDs of the member in `dir`, if it has any.

@@ -129,8 +129,9 @@ async fn in_process_channel_passes_through_the_filters() {
     let store = format!("http://{}", servers.store_address());
     let store = daemon::net::channel::connect(&store, None).unwrap();
 
-    let mut config = apiserver::Config { listen: servers.address(0), ..Default::default() };
-    config.tokens.key = servers.pki().join("sa.key").display().to_string();
+    let mut config =
+        apiserver::Config { listen: servers.address(0).parse().unwrap(), ..Default::default() };
+    config.tokens.key = Some(servers.pki().join("sa.key"));
     let ctx = daemon::Context::new(CancellationToken::new());
     let server = apiserver::open(&config, store, &Default::default(), &ctx).await.unwrap();
 

@@ -35,8 +35,9 @@ async fn api_server_startup_survives_store_outages() {
     let store = lose_first_responses(daemon::net::channel::connect(&store, None).unwrap());
 
     // With an address to advertise, the server also takes a lease and publishes its endpoint.
-    let mut config = apiserver::Config { advertise: "192.0.2.2".into(), ..Default::default() };
-    config.tokens.key = servers.pki().join("sa.key").display().to_string();
+    let mut config =
+        apiserver::Config { advertise: "192.0.2.2".parse().ok(), ..Default::default() };
+    config.tokens.key = Some(servers.pki().join("sa.key"));
     let ctx = daemon::Context::new(CancellationToken::new());
     let server = apiserver::open(&config, store, &Default::default(), &ctx).await.unwrap();
 

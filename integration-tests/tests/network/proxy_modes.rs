@@ -221,7 +221,7 @@ fn in_new_netns(case: impl FnOnce() + Send + 'static) {
 
 fn config(mode: ProxyMode) -> proxy::Config {
     let node_name = "n1".into();
-    let node_ip = NODE.to_string();
+    let node_ip = [std::net::IpAddr::V4(NODE)].into_iter().collect();
     proxy::Config { node_name, node_ip, mode, ..proxy::Config::default() }
 }
 
@@ -510,7 +510,7 @@ fn ipvs_schedulers() {
     for scheduler in
         ["wrr", "lc", "wlc", "fo", "ovf", "lblc", "lblcr", "dh", "sh", "mh", "sed", "nq"]
     {
-        let ipvs_scheduler = scheduler.into();
+        let ipvs_scheduler = proxy::IpvsScheduler::from_name(scheduler).unwrap();
         let mut test_proxy =
             TestProxy::with_config(&proxy::Config { ipvs_scheduler, ..config(ProxyMode::Ipvs) });
         test_proxy.set(model(&[&target], None, Masquerade::Always));
@@ -794,12 +794,12 @@ fn load_balancer_fails_over(network: &str, cluster_ip: &str, family: &str) {
         node.run(move || {
             std::thread::spawn(move || {
                 let node_name = format!("n{}", address.octets()[3]);
-                let node_ip = address.to_string();
+                let node_ip = [std::net::IpAddr::V4(address)].into_iter().collect();
                 let config = proxy::Config {
                     node_name,
                     node_ip,
-                    pod_cidr: "10.244.0.0/16,fd00:244::/56".into(),
-                    service_cidr: "10.96.0.0/16,fd00:96::/112".into(),
+                    pod_cidr: "10.244.0.0/16,fd00:244::/56".parse().unwrap(),
+                    service_cidr: "10.96.0.0/16,fd00:96::/112".parse().unwrap(),
                     ..proxy::Config::default()
                 };
 

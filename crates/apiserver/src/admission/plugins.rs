@@ -224,12 +224,10 @@ impl Plugins {
 
 /// Reads the `AdmissionConfiguration`, if there is one.
 fn read_configurations(config: &AdmissionConfig) -> Result<PluginConfigurations, ConfigFileError> {
-    if config.config_file.is_empty() {
-        return Ok(PluginConfigurations::default());
-    }
+    let Some(path) = &config.config_file else { return Ok(PluginConfigurations::default()) };
 
-    let read = |path: &str| ConfigFile::read(SETTING, path);
-    let configurations = PluginConfigurations::parse(&read(&config.config_file)?, read)?;
+    let read = |path: &str| ConfigFile::read(SETTING, path.as_ref());
+    let configurations = PluginConfigurations::parse(&ConfigFile::read(SETTING, path)?, read)?;
 
     for (plugin, is_configured) in [
         ("EventRateLimit", configurations.event_rate_limits.is_some()),

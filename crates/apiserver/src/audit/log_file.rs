@@ -40,10 +40,9 @@ struct OpenFile {
 
 impl LogFile {
     /// Opens the file, creating it and its directory if necessary.
-    pub(super) fn open(config: &AuditLogConfig, now: Timestamp) -> io::Result<Self> {
-        let path = PathBuf::from(&config.path);
-        let open = Some(OpenFile::open(&path, now)?);
-        let log = Self { path, config: config.clone(), open };
+    pub(super) fn open(path: &Path, config: &AuditLogConfig, now: Timestamp) -> io::Result<Self> {
+        let open = Some(OpenFile::open(path, now)?);
+        let log = Self { path: path.to_owned(), config: config.clone(), open };
 
         log.prune(now);
         Ok(log)
@@ -163,9 +162,8 @@ impl OpenFile {
 mod tests {
     use super::*;
 
-    fn config(dir: &Path) -> AuditLogConfig {
-        let path = dir.join("audit.log").display().to_string();
-        AuditLogConfig { path, max_size_mb: 1, max_backups: 2, ..AuditLogConfig::default() }
+    fn config() -> AuditLogConfig {
+        AuditLogConfig { max_size_mb: 1, max_backups: 2, ..AuditLogConfig::default() }
     }
 
     fn names(dir: &Path) -> Vec<String> {
@@ -183,7 +181,7 @@ mod tests {
         }
 
         let now = "2026-01-31T12:00:00Z".parse().unwrap();
-        let mut log = LogFile::open(&config(dir.path()), now).unwrap();
+        let mut log = LogFile::open(&dir.path().join("audit.log"), &config(), now).unwrap();
         assert_eq!(names(dir.path()), ["audit-notes.log", "audit.log", "audit.log.1"]);
 
         for byte in *b"abcd" {
@@ -202,15 +200,15 @@ mod tests {
     #[test]
     fn torn_line_is_ended_and_moved_file_is_recreated() {
         let dir = tempfile::tempdir().unwrap();
-        let config = config(dir.path());
-        fs::write(&config.path, "{\"torn").unwrap();
+        let path = dir.path().join("audit.log");
+        fs::write(&path, "{\"torn").unwrap();
 
-        let mut log = LogFile::open(&config, Timestamp::UNIX_EPOCH).unwrap();
+        let mut log = LogFile::open(&path, &config(), Timestamp::UNIX_EPOCH).unwrap();
         log.append(b"{}\n", Timestamp::UNIX_EPOCH).unwrap();
-        assert_eq!(fs::read_to_string(&config.path).unwrap(), "{\"torn\n{}\n");
+        assert_eq!(fs::read_to_string(&path).unwrap(), "{\"torn\n{}\n");
 
-        fs::rename(&config.path, dir.path().join("moved")).unwrap();
+        fs::rename(&path, dir.path().join("moved")).unwrap();
         log.append(b"[]\n", Timestamp::UNIX_EPOCH + RECHECK_INTERVAL).unwrap();
-        assert_eq!(fs::read_to_string(&config.path).unwrap(), "[]\n");
+        assert_eq!(fs::read_to_string(&path).unwrap(), "[]\n");
     }
 }

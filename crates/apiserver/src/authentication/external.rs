@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use auth::User;
-use daemon::Context;
+use daemon::{Clock, Context};
 
 use super::configuration::{AnonymousAccess, CompiledConfiguration, ServerSettings};
 use super::jwt::key_set::RemoteKeySet;
@@ -13,7 +13,10 @@ use super::jwt::{self, JwtAuthenticator, JwtError, JwtIssuer};
 use super::request_header::RequestHeaderAuthenticator;
 use super::token_webhook::TokenWebhook;
 use crate::config::Config;
+use crate::config_file::ConfigFile;
 use crate::config_reload::load_and_watch;
+
+const SETTING: &str = "authentication.config_file";
 
 /// The configured authenticators. By default there are none.
 #[derive(Debug)]
@@ -38,9 +41,8 @@ impl ExternalAuthenticators {
     ///
     /// Fails if a file or setting is invalid, but not if an issuer or webhook is unreachable.
     pub(crate) fn load(config: &Config, client_ca: &str, ctx: &Context) -> anyhow::Result<Self> {
-        let own_issuer = config.tokens.issuer.clone();
+        let settings = server_settings(config);
         let config = &config.authentication;
-        let settings = ServerSettings { own_issuer, anonymous: config.anonymous };
 
         let token_webhook = TokenWebhook::load(&config.token_webhook, ctx.clock.clone())?;
         let request_header = RequestHeaderAuthenticator::load(&config.request_header, client_ca)?;
@@ -49,10 +51,10 @@ impl ExternalAuthenticators {
         let initial = ActiveConfiguration::default().replaced_by(initial, ctx);
         let active = Arc::new(ArcSwap::from_pointee(initial));
 
-        if !config.config_file.is_empty() {
+        if let Some(path) = &config.config_file {
             let active = active.clone();
             let task_ctx = ctx.clone();
-            load_and_watch("authentication.config_file", &config.config_file, ctx, move |file| {
+            load_and_watch(SETTING, path, ctx, move |file| {
                 let compiled = CompiledConfiguration::parse(file, &settings)?;
                 active.store(Arc::new(active.load().replaced_by(compiled, &task_ctx)));
                 Ok(())
@@ -60,6 +62,19 @@ impl ExternalAuthenticators {
         }
 
         Ok(Self { active, token_webhook, request_header })
+    }
+
+    /// Checks what [`Self::load`] reads, without contacting the issuers.
+    pub(crate) fn check_files(config: &Config, client_ca: &str) -> anyhow::Result<()> {
+        let settings = server_settings(config);
+        let config = &config.authentication;
+
+        TokenWebhook::load(&config.token_webhook, Clock::system())?;
+        RequestHeaderAuthenticator::load(&config.request_header, client_ca)?;
+        if let Some(path) = &config.config_file {
+            CompiledConfiguration::parse(&ConfigFile::read(SETTING, path)?, &settings)?;
+        }
+        Ok(())
     }
 
     /// Returns the CA bundle of the front proxy as PEM, if one is configured.
@@ -84,6 +99,11 @@ impl ExternalAuthenticators {
 
         Some(authenticator.authenticate(token, now).await)
     }
+}
+
+fn server_settings(config: &Config) -> ServerSettings {
+    let own_issuer = config.tokens.issuer.clone();
+    ServerSettings { own_issuer, anonymous: config.authentication.anonymous }
 }
 
 impl ActiveConfiguration {

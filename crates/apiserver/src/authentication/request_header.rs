@@ -53,12 +53,9 @@ impl RequestHeaderAuthenticator {
         config: &RequestHeaderConfig,
         client_ca: &str,
     ) -> anyhow::Result<Option<Self>> {
-        let path = &config.client_ca_file;
-        if path.is_empty() {
-            return Ok(None);
-        }
+        let Some(path) = &config.client_ca_file else { return Ok(None) };
 
-        let origin = format!("{SETTING}.client_ca_file: {path}");
+        let origin = format!("{SETTING}.client_ca_file: {}", path.display());
         let ca = std::fs::read_to_string(path).context(origin.clone())?;
         let roots = parse_ca_bundle(&ca).context(origin.clone())?;
 

@@ -5,13 +5,12 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
 use auth::User;
 use daemon::Clock;
 use k8s_openapi::api::authentication::v1::TokenReviewStatus;
 use serde_json::json;
 
-use crate::config::TokenWebhookConfig;
+use crate::config::{TokenReviewVersion, TokenWebhookConfig};
 use crate::egress::kubeconfig_webhook::KubeconfigWebhook;
 use crate::egress::review_client::{ReviewClient, ReviewError};
 
@@ -49,17 +48,15 @@ impl TokenWebhook {
     ///
     /// # Errors
     ///
-    /// Fails if the file or the version is invalid.
+    /// Fails if the file is invalid.
     pub(crate) fn load(config: &TokenWebhookConfig, clock: Clock) -> anyhow::Result<Option<Self>> {
         let TokenWebhookConfig { config_file, version, cache_ttl_s } = config;
-        if config_file.is_empty() {
-            return Ok(None);
-        }
+        let Some(config_file) = config_file else { return Ok(None) };
 
-        ensure!(
-            ["v1", "v1beta1"].contains(&version.as_str()),
-            "authentication.token_webhook.version must be v1 or v1beta1, not {version:?}"
-        );
+        let version = match version {
+            TokenReviewVersion::V1 => "v1",
+            TokenReviewVersion::V1beta1 => "v1beta1",
+        };
         let setting = "authentication.token_webhook.config_file";
         let webhook = KubeconfigWebhook::load(setting, config_file)?;
 

@@ -70,7 +70,8 @@ pub(super) struct WebhookAuthorizer {
 impl WebhookAuthorizer {
     /// Reads the webhook's kubeconfig.
     pub(super) fn load(settings: WebhookSettings, clock: Clock) -> Result<Self, ConfigFileError> {
-        let webhook = KubeconfigWebhook::load("authorization.config_file", &settings.kubeconfig)?;
+        let webhook =
+            KubeconfigWebhook::load("authorization.config_file", settings.kubeconfig.as_ref())?;
         Ok(Self { client: ReviewClient::new(webhook, settings.timeout, clock), settings })
     }
 

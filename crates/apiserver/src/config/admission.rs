@@ -1,5 +1,8 @@
 //! Settings for admission control, and the names of the admission plugins.
 
+use std::path::PathBuf;
+
+use daemon::config::value::optional;
 use serde::{Deserialize, Serialize};
 
 /// Plugins that cannot be disabled.
@@ -70,7 +73,8 @@ pub struct AdmissionConfig {
     pub disable_plugins: Vec<String>,
     /// Path to an AdmissionConfiguration, or empty for none. It is read at startup. kube-apiserver:
     /// `--admission-control-config-file`.
-    pub config_file: String,
+    #[serde(with = "optional")]
+    pub config_file: Option<PathBuf>,
 }
 
 /// Why the lists of plugins cannot be used.

@@ -1,8 +1,9 @@
 //! Settings for the audit log.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use daemon::PermanentError;
+use daemon::config::value::optional;
 use serde::{Deserialize, Serialize};
 
 const DEFAULT_LOG_PATH: &str = "audit/audit.log";
@@ -15,7 +16,8 @@ pub struct AuditConfig {
     pub enabled: bool,
     /// Path to an audit `Policy`. Setting it also enables auditing. kube-apiserver:
     /// `--audit-policy-file`.
-    pub policy_file: String,
+    #[serde(with = "optional")]
+    pub policy_file: Option<PathBuf>,
     /// The log backend.
     pub log: AuditLogConfig,
     /// The webhook backend.
@@ -26,18 +28,18 @@ impl AuditConfig {
     /// Returns whether requests are recorded.
     #[must_use]
     pub fn is_enabled(&self) -> bool {
-        self.enabled || !self.policy_file.is_empty()
+        self.enabled || self.policy_file.is_some()
     }
 
     /// Selects `audit/audit.log` below `directory` if auditing is on and no backend is configured.
     pub fn default_log_to(&mut self, directory: &Path) {
         if self.is_enabled() && !self.has_backend() {
-            self.log.path = directory.join(DEFAULT_LOG_PATH).display().to_string();
+            self.log.path = Some(directory.join(DEFAULT_LOG_PATH));
         }
     }
 
     fn has_backend(&self) -> bool {
-        !self.log.path.is_empty() || !self.webhook.config_file.is_empty()
+        self.log.path.is_some() || self.webhook.config_file.is_some()
     }
 
     /// Rejects settings that would silently record nothing.
@@ -61,7 +63,8 @@ impl AuditConfig {
 pub struct AuditLogConfig {
     /// The file to write, or `-` for standard output. Without any backend, a cluster writes
     /// `audit/audit.log` in its data directory. kube-apiserver: `--audit-log-path`.
-    pub path: String,
+    #[serde(with = "optional")]
+    pub path: Option<PathBuf>,
     /// The size in MiB at which the file is rotated, or 0 for never. kube-apiserver:
     /// `--audit-log-maxsize`.
     pub max_size_mb: u64,
@@ -77,7 +80,7 @@ pub struct AuditLogConfig {
 impl Default for AuditLogConfig {
     fn default() -> Self {
         Self {
-            path: String::new(),
+            path: None,
             max_size_mb: 100,
             max_backups: 10,
             max_age_days: 30,
@@ -102,7 +105,8 @@ pub enum AuditLogMode {
 pub struct AuditWebhookConfig {
     /// Path to a kubeconfig file with the webhook's URL and credentials. kube-apiserver:
     /// `--audit-webhook-config-file`.
-    pub config_file: String,
+    #[serde(with = "optional")]
+    pub config_file: Option<PathBuf>,
     /// Maximum number of events in one request. kube-apiserver: `--audit-webhook-batch-max-size`.
     pub batch_max_size: usize,
     /// The seconds to wait for a batch to fill. kube-apiserver: `--audit-webhook-batch-max-wait`.
@@ -114,11 +118,6 @@ pub struct AuditWebhookConfig {
 
 impl Default for AuditWebhookConfig {
     fn default() -> Self {
-        Self {
-            config_file: String::new(),
-            batch_max_size: 400,
-            batch_max_wait_s: 5,
-            buffer_size: 10_000,
-        }
+        Self { config_file: None, batch_max_size: 400, batch_max_wait_s: 5, buffer_size: 10_000 }
     }
 }

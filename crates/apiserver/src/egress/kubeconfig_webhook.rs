@@ -3,6 +3,7 @@
 //!
 //! Upstream: `GenericWebhook` in `k8s.io/apiserver/pkg/util/webhook`.
 
+use std::path::Path;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -111,7 +112,7 @@ impl KubeconfigWebhook {
     /// # Errors
     ///
     /// Fails if the file, or one that it refers to, is unreadable or invalid.
-    pub(crate) fn load(setting: &'static str, path: &str) -> Result<Self, ConfigFileError> {
+    pub(crate) fn load(setting: &'static str, path: &Path) -> Result<Self, ConfigFileError> {
         Self::from_file(&ConfigFile::read(setting, path)?)
     }
 

@@ -23,7 +23,7 @@ impl OfflineEncryption {
     /// # Errors
     /// Fails if the file is invalid or a KMS plugin is unhealthy.
     pub async fn load(path: &Path) -> anyhow::Result<Self> {
-        let provider_config = path.display().to_string();
+        let provider_config = Some(path.to_owned());
         let settings = EncryptionConfig { provider_config, ..EncryptionConfig::default() };
         let encryption = Encryption::load(&settings, &Catalog::builtin(), Clock::system()).await?;
 

@@ -3,7 +3,6 @@
 //! Upstream: `pkg/controller/nodeipam`.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,48 +27,37 @@ pub struct ClusterCidr {
 pub struct ClusterCidrs(pub Vec<ClusterCidr>);
 
 impl ClusterCidrs {
+    /// Accepts one CIDR, or one per IP family. The first is the primary family.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no CIDR, a prefix length is unsupported, or a family is repeated.
+    pub fn new(cidrs: &[IpNet]) -> anyhow::Result<Self> {
+        let is_dual_stack = matches!(cidrs, [a, b] if a.addr().is_ipv4() != b.addr().is_ipv4());
+        anyhow::ensure!(
+            cidrs.len() == 1 || is_dual_stack,
+            "expected one CIDR per IP family, such as 10.244.0.0/16 or 10.244.0.0/16,fd00:244::/56"
+        );
+
+        cidrs.iter().copied().map(ClusterCidr::new).collect::<Result<_, _>>().map(Self)
+    }
+
     /// Returns each CIDR in the form `10.244.0.0/16`.
     pub(crate) fn to_strings(&self) -> Vec<String> {
         self.0.iter().map(|cluster| cluster.cidr.to_string()).collect()
     }
 }
 
-/// Parses `10.244.0.0/16`, `fd00:244::/56`, or one CIDR per family separated by a comma. The first
-/// is the primary family.
-///
-/// # Errors
-///
-/// Fails if a CIDR is malformed, its prefix length is unsupported, or a family is repeated.
-pub fn parse(cidrs: &str) -> anyhow::Result<Vec<ClusterCidr>> {
-    let cluster: Vec<ClusterCidr> =
-        cidrs.split(',').map(ClusterCidr::parse).collect::<Result<_, _>>()?;
-    let same_family =
-        matches!(cluster[..], [a, b] if a.cidr.addr().is_ipv4() == b.cidr.addr().is_ipv4());
-
-    anyhow::ensure!(
-        cluster.len() <= 2 && !same_family,
-        "{cidrs:?}: at most one CIDR per IP family is allowed"
-    );
-
-    Ok(cluster)
-}
-
 impl ClusterCidr {
-    /// Parses one CIDR. Nodes get a /24 (IPv4) or /64 (IPv6), or one sixteenth of a smaller CIDR.
-    fn parse(cidr: &str) -> anyhow::Result<Self> {
-        let invalid =
-            || anyhow::anyhow!("{cidr:?} is not a CIDR such as 10.244.0.0/16 or fd00:244::/56");
-
-        // `IpNet::from_str` would accept octets with leading zeros, which are ambiguous.
-        let (base, prefix) = cidr.trim().split_once('/').ok_or_else(invalid)?;
-        let base: IpAddr = base.parse().map_err(|_| invalid())?;
-        let prefix: u8 = prefix.parse().map_err(|_| invalid())?;
-        let default_prefix = if base.is_ipv4() { 24 } else { 64 };
+    /// Nodes get a /24 (IPv4) or /64 (IPv6), or one sixteenth of a smaller CIDR.
+    fn new(cidr: IpNet) -> anyhow::Result<Self> {
+        let prefix = cidr.prefix_len();
+        let default_prefix = if cidr.addr().is_ipv4() { 24 } else { 64 };
         let min_prefix = default_prefix - 16; // Upstream also allows at most 2^16 node CIDRs.
         let fits = (min_prefix..=default_prefix).contains(&prefix);
 
-        anyhow::ensure!(fits, "{cidr:?}: the prefix must be /{min_prefix} to /{default_prefix}");
-        Ok(Self { cidr: IpNet::new(base, prefix)?, node_prefix: default_prefix.max(prefix + 4) })
+        anyhow::ensure!(fits, "{cidr}: the prefix must be /{min_prefix} to /{default_prefix}");
+        Ok(Self { cidr, node_prefix: u8::max(default_prefix, prefix + 4) })
     }
 
     fn node_cidr_count(self) -> usize {
@@ -168,6 +156,10 @@ impl Controller for NodeIpamController {
 mod tests {
     use super::*;
 
+    fn parse(text: &str) -> anyhow::Result<Vec<ClusterCidr>> {
+        Ok(ClusterCidrs::new(&text.parse::<daemon::config::value::Cidrs>()?)?.0)
+    }
+
     fn plan(cluster: &str, nodes: usize, in_use: &str) -> Vec<String> {
         let mut node = Node::default();
         node.metadata.name = Some("n".into());
@@ -222,7 +214,7 @@ mod tests {
             ("10.244.0.0/30", "/8 to /24"),
             ("fd00::/40", "/48 to /64"),
             ("10.244.0.0/16,10.245.0.0/16", "one CIDR per IP family"),
-            ("10.244.0.0/16,", "is not a CIDR"),
+            ("", "one CIDR per IP family"),
             ("fd00::/48,10.0.0.0/8,fd01::/48", "one CIDR per IP family"),
         ] {
             assert!(parse(text).unwrap_err().to_string().contains(wanted), "{text}");

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use auth::pki::CertificateAuthority;
 use controller_manager::ControllerSettings;
-use controller_manager::controllers::node_ipam::{self, ClusterCidrs};
+use controller_manager::controllers::node_ipam::ClusterCidrs;
 use controller_manager::controllers::service_lb::AddressPools;
 use controller_manager::controllers::serviceaccount::RootCa;
 use controller_manager::controllers::volume::persistent_volume::LocalPathRoot;
@@ -82,7 +82,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 fn settings() -> ControllerSettings {
     ControllerSettings {
-        cluster_cidrs: ClusterCidrs(node_ipam::parse("10.244.0.0/16").unwrap()),
+        cluster_cidrs: ClusterCidrs::new(&["10.244.0.0/16".parse().unwrap()]).unwrap(),
         load_balancer_pools: AddressPools::parse(&["192.0.2.8-192.0.2.9".into()]).unwrap(),
         root_ca: RootCa("root-ca".to_owned()),
         local_path_root: LocalPathRoot("/volumes".to_owned()),

@@ -6,13 +6,15 @@
 //! shutdown token, clock and metrics registry.
 //!
 //! `fs` abstracts crash-safe file operations. `net::channel` and `net::server` are the client and
-//! server ends of a connection, either over TLS or in memory.
+//! server ends of a connection, either over TLS or in memory. `handover` restarts a daemon without
+//! closing the `sockets` on which it listens.
 
 mod certificate;
 pub mod clock;
 pub mod config;
 pub mod context;
 pub mod fs;
+pub mod handover;
 pub mod health;
 pub mod log_rotation;
 pub mod metrics;
@@ -20,18 +22,22 @@ pub mod mounts;
 pub mod net;
 mod permanent;
 pub mod private_files;
+pub mod sockets;
 mod start;
 mod stdout;
 pub mod systemd;
 pub mod tasks;
 pub mod telemetry;
+pub mod value;
+pub mod version;
 
 pub use clock::{Backoff, Clock, jitter};
 pub use config::{Config, ensure_in_range};
 pub use context::{Context, DaemonFuture};
 pub use fs::{Disk, DiskFile, SystemDisk};
 pub use metrics::Metrics;
-pub use net::channel::Channel;
+pub use net::channel::{Channel, ServerUrls};
+pub use net::host_port::HostPort;
 pub use net::optional_listener::ListenAddress;
 pub use net::reflection::reflection_service;
 pub use permanent::{PermanentError, exit_code};

@@ -9,13 +9,15 @@
 pub mod delegated;
 mod recent_grants;
 
+use std::path::Path;
+
 use anyhow::Context as _;
 use auth::User;
 use auth::pki::{CertKeyPair, CertificateAuthority, LEAF_VALIDITY, Subject};
 use client::Client;
 use daemon::net::health_endpoints::{health_response, metrics_response, not_found, response};
 use daemon::net::optional_listener::{FullResponse, OptionalListener};
-use daemon::net::tls::{ServerTls, TlsFiles};
+use daemon::net::tls::{ClientIdentity, ServerTls, TlsFiles};
 use daemon::{Context, ListenAddress};
 use http::StatusCode;
 use http::request::Parts;
@@ -36,7 +38,7 @@ pub struct SecureServing<'a> {
     /// self-signed one is generated in memory, as upstream does.
     pub files: &'a TlsFiles,
     /// The path of the cluster's CA certificate, which is used if `files` has no CA.
-    pub cluster_ca: &'a str,
+    pub cluster_ca: Option<&'a Path>,
 }
 
 impl SecureServing<'_> {
@@ -52,7 +54,7 @@ impl SecureServing<'_> {
 
         let tls = self.server_tls(ctx).and_then(|tls| tls.config());
         let tls = tls.with_context(|| format!("cannot set up TLS for {setting}"))?;
-        daemon::metrics::track_certificates(&ctx.metrics, [&self.files.cert]);
+        daemon::metrics::track_certificates(&ctx.metrics, &self.files.cert);
 
         let client = client.clone();
         let grants = RecentGrants::default();
@@ -64,18 +66,15 @@ impl SecureServing<'_> {
     }
 
     fn server_tls(&self, ctx: &Context) -> anyhow::Result<ServerTls> {
-        let read = |path: &str| {
-            std::fs::read_to_string(path).with_context(|| format!("cannot read {path:?}"))
+        let CertKeyPair { cert, key } = match self.files.identity()? {
+            Some(ClientIdentity { cert, key }) => CertKeyPair { cert, key },
+            None => self_signed_certificate(ctx.clock.now().as_second())?,
         };
 
-        let CertKeyPair { cert, key } = if self.files.cert.is_empty() {
-            self_signed_certificate(ctx.clock.now().as_second())?
-        } else {
-            CertKeyPair { cert: read(&self.files.cert)?, key: read(&self.files.key)? }
+        let read = |path: &Path| {
+            std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
         };
-
-        let ca_file = [self.files.ca.as_str(), self.cluster_ca].into_iter().find(|f| !f.is_empty());
-        let client_ca = ca_file.map(read).transpose()?;
+        let client_ca = self.files.ca.as_deref().or(self.cluster_ca).map(read).transpose()?;
 
         // A client may authenticate with a token instead.
         Ok(ServerTls { cert, key, client_ca, client_required: false })

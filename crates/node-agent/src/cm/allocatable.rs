@@ -393,7 +393,7 @@ mod tests {
 
         let limits = allocatable_config.cgroup_limits(&machine()).unwrap();
         assert_eq!((limits.memory_bytes, limits.pids), (Some(6 << 30), Some(900)));
-        config.reserved_cpus = "0".to_owned();
+        config.reserved_cpus.0.insert(0);
 
         assert_eq!(config.allocatable_config().unwrap().allocatable(&machine())[0], 3000);
 

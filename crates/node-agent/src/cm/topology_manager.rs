@@ -60,10 +60,12 @@ pub struct PluginDevice {
 }
 
 /// The topology manager policy.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum TopologyPolicy {
     /// No alignment (`none`).
     #[default]
+    #[serde(rename = "none")]
     NoAlignment,
     /// Use as few NUMA nodes as currently possible (`best-effort`).
     BestEffort,
@@ -71,20 +73,6 @@ pub enum TopologyPolicy {
     Restricted,
     /// Reject the pod unless it fits on one NUMA node (`single-numa-node`).
     SingleNumaNode,
-}
-
-impl TopologyPolicy {
-    /// Parses an upstream policy name.
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
-        let policies = [
-            ("none", Self::NoAlignment),
-            ("best-effort", Self::BestEffort),
-            ("restricted", Self::Restricted),
-            ("single-numa-node", Self::SingleNumaNode),
-        ];
-        policies.into_iter().find(|(policy_name, _)| *policy_name == name).map(|(_, policy)| policy)
-    }
 }
 
 /// The host's CPU and memory topology, and the policies for assigning them.
@@ -499,7 +487,7 @@ mod tests {
             memory: [(0, memory.clone()), (1, memory)].into(),
             static_cpu_policy: true,
             static_memory_policy: true,
-            policy: TopologyPolicy::from_name(policy).unwrap(),
+            policy: serde_json::from_value(policy.into()).unwrap(),
             ..ResourceTopology::default()
         }
     }
@@ -606,8 +594,6 @@ mod tests {
             });
             assert_eq!(found, wants, "{count} beside {used}");
         }
-
-        assert_eq!(TopologyPolicy::from_name("near"), None);
     }
 
     #[test]

@@ -26,12 +26,12 @@ const POD_NAMES: [&str; 10] =
 
 fn config(scratch: &Path) -> Config {
     Config {
-        node_name: "n1".into(),
-        node_ip: "192.0.2.1".into(),
+        node_name: Some("n1".into()),
+        node_ip: [std::net::IpAddr::from([192, 0, 2, 1])].into_iter().collect(),
         data_dir: scratch.to_owned(),
         cgroup_root: CGROUP_ROOT.into(),
-        cpu_manager_policy: "static".into(),
-        reserved_cpus: "0".into(),
+        cpu_manager_policy: node_agent::ManagerPolicy::Static,
+        reserved_cpus: node_agent::CpuList([0].into()),
         ..Config::default()
     }
 }

@@ -4,7 +4,6 @@
 //! they are read after the keys. Each key's lease is then either known or known to have expired.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
@@ -79,19 +78,12 @@ type SourceChannel = InterceptedService<Channel, TokenInterceptor>;
 #[derive(Debug, Default, PartialEq)]
 struct ImportArgs {
     source_urls: Vec<String>,
-    tls_files: TlsPaths,
+    tls_files: TlsFiles,
     user: String,
     password_file: String,
     without_passwords: bool,
     revision_bump: Option<i64>,
     settings: Vec<String>,
-}
-
-#[derive(Debug, Default, PartialEq)]
-struct TlsPaths {
-    ca: String,
-    cert: String,
-    key: String,
 }
 
 /// Runs the `import` subcommand.
@@ -108,7 +100,7 @@ pub fn run(args: &[String]) -> anyhow::Result<()> {
         "initial_cluster names several members: import into one, then add the others to it"
     );
 
-    let dir = Path::new(&config.data_dir);
+    let dir = config.data_dir.as_path();
     snapshot::prepare_data_dir(dir)?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
@@ -137,9 +129,9 @@ fn parse(args: &[String]) -> anyhow::Result<ImportArgs> {
 
         match flag {
             "--from" => parsed.source_urls = bootstrap::parse_urls(&value()?).context("--from")?,
-            "--cacert" => parsed.tls_files.ca = value()?,
-            "--cert" => parsed.tls_files.cert = value()?,
-            "--key" => parsed.tls_files.key = value()?,
+            "--cacert" => parsed.tls_files.ca = Some(value()?.into()),
+            "--cert" => parsed.tls_files.cert = Some(value()?.into()),
+            "--key" => parsed.tls_files.key = Some(value()?.into()),
             "--user" => parsed.user = value()?,
             "--password-file" => parsed.password_file = value()?,
             "--without-passwords" => parsed.without_passwords = true,
@@ -149,7 +141,7 @@ fn parse(args: &[String]) -> anyhow::Result<ImportArgs> {
                 parsed.revision_bump =
                     Some(bump.context("--raise must be an integer of at least 1")?);
             }
-            "--config" | "--set" => parsed.settings.extend([flag.to_owned(), value()?]),
+            "--config" | "--plan" | "--set" => parsed.settings.extend([flag.to_owned(), value()?]),
             _ => bail!("{HELP}"),
         }
     }
@@ -161,18 +153,13 @@ fn parse(args: &[String]) -> anyhow::Result<ImportArgs> {
     );
 
     let uses_tls = parsed.source_urls.iter().any(|url| url.starts_with("https://"));
-    ensure!(
-        !uses_tls || !parsed.tls_files.ca.is_empty(),
-        "--from has https, so --cacert is needed"
-    );
+    ensure!(!uses_tls || parsed.tls_files.ca.is_some(), "--from has https, so --cacert is needed");
     Ok(parsed)
 }
 
 /// Reads all keys, leases, users and roles from the source.
 async fn read_source(args: &ImportArgs) -> anyhow::Result<(EntryId, StateMachine)> {
-    let TlsPaths { ca, cert, key } = &args.tls_files;
-    let tls_files = TlsFiles { ca: ca.clone(), cert: cert.clone(), key: key.clone() };
-    let channel = connect_any(&args.source_urls, tls_files.client()?.as_ref()).await?;
+    let channel = connect_any(&args.source_urls, args.tls_files.client()?.as_ref()).await?;
 
     let password = match args.password_file.as_str() {
         "" => String::new(),
@@ -307,7 +294,7 @@ impl KeySnapshot {
         lease_ttl_seconds: i64,
         revision_bump: i64,
     ) -> anyhow::Result<()> {
-        snapshot::prepare_data_dir(Path::new(&config.data_dir))?;
+        snapshot::prepare_data_dir(&config.data_dir)?;
 
         let source_id = self.source_id;
         let leases = self.leases.iter().map(|id| (*id, lease_ttl_seconds)).collect();

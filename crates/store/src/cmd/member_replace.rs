@@ -16,7 +16,7 @@ use wire::store::change_step::Step;
 use wire::store::members_client::MembersClient;
 use wire::store::{ChangeRequest, ChangeStep, NewMember};
 
-use crate::config::Config;
+use crate::config::{Config, TlsMode};
 use crate::membership::MemberError;
 use crate::membership::bootstrap::check_url;
 
@@ -149,7 +149,7 @@ struct ClusterEndpoints {
 
 impl ClusterEndpoints {
     fn new(config: &Config, mut endpoints: Vec<String>) -> anyhow::Result<Self> {
-        let is_tls = config.client.tls == "files";
+        let is_tls = config.client.tls == TlsMode::Files;
         if endpoints.is_empty() {
             endpoints.push(config.client.local_url());
         }

@@ -13,7 +13,7 @@ use wire::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use crate::api::VERSION;
 use crate::apply::StateMachine;
-use crate::config::Config;
+use crate::config::{Config, TlsMode};
 use crate::entry::EntryId;
 use crate::server::join;
 use crate::server::join::RESTORE_REVISION_BUMP;
@@ -66,7 +66,8 @@ pub(crate) fn load_config(raw_args: &[String]) -> anyhow::Result<Config> {
 
 async fn save(file: &Path, config: &Config) -> anyhow::Result<()> {
     let url = config.client.local_url();
-    let tls = if config.client.tls == "files" { config.client.files.client()? } else { None };
+    let tls =
+        if config.client.tls == TlsMode::Files { config.client.files.client()? } else { None };
     let channel = daemon::net::channel::connect(&url, tls.as_ref())?;
     let mut client = MaintenanceClient::new(channel);
     let response = client.snapshot(SnapshotRequest {}).await;
@@ -145,9 +146,12 @@ fn status(file: &Path, args: &[String]) -> anyhow::Result<()> {
 }
 
 fn restore(file: &Path, config: &Config, bump: i64) -> anyhow::Result<()> {
-    let dir = Path::new(&config.data_dir);
-    let backup_state = backup::read(file).with_context(|| file.display().to_string())?;
+    let dir = config.data_dir.as_path();
+    let mut backup_state = backup::read(file).with_context(|| file.display().to_string())?;
     prepare_data_dir(dir)?;
+
+    // Member IDs derive from the settings here, so they may be those of an earlier cluster.
+    backup_state.members.replaced.clear();
 
     let revision = create_store(config, backup_state.entry_id, backup_state, bump)?;
     println!("restored {} at revision {revision}", dir.display());
@@ -185,8 +189,10 @@ pub(crate) fn create_store(
     state: StateMachine,
     bump: i64,
 ) -> anyhow::Result<i64> {
-    let dir = Path::new(&config.data_dir);
-    let members = join::init_restored_member(config, source, state.mvcc.revision())?;
+    let dir = config.data_dir.as_path();
+    let mut members = join::init_restored_member(config, source, state.mvcc.revision())?;
+    members.replaced.clone_from(&state.members.replaced);
+
     let mut new_state = StateMachine { members, entry_id: EntryId { index: 1, term: 1 }, ..state };
     new_state.mvcc.bump_revision(bump);
     snapshot::save(&SystemDisk, &dir.join("snapshots"), &new_state, &())?;

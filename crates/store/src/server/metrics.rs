@@ -90,9 +90,9 @@ impl EncodeMetric for ScrapeGauge {
 
 /// Registers a member's metrics.
 pub fn register(registry: &Metrics, server: &Arc<Server>, config: &Config) {
-    track_filesystem(registry, config.data_dir.as_ref());
+    track_filesystem(registry, &config.data_dir);
     for files in [&config.client.files, &config.peer.files] {
-        track_certificates(registry, [&files.ca, &files.cert]);
+        track_certificates(registry, files.certificates());
     }
 
     let gauge =

@@ -6,11 +6,12 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use daemon::{Disk, PermanentError, SystemDisk, private_files};
 
+use super::fence;
 use crate::config::Config;
 
 /// The entries that the store creates in a data directory. It leaves all others unchanged.
-pub(crate) const ENTRIES: [&str; 6] =
-    ["log", "log.end", "member", "snapshots", "state", "state.mark"];
+pub(crate) const ENTRIES: [&str; 7] =
+    ["log", "log.end", "member", fence::MARKER, "snapshots", "state", "state.mark"];
 
 /// Returns whether `dir` holds a member's identity, WAL or snapshots.
 #[must_use]
@@ -42,15 +43,18 @@ pub(crate) fn exists(disk: &impl Disk, path: &Path) -> bool {
 /// host was a member before. A member that has forgotten its log and votes must not bootstrap a
 /// second cluster, nor rejoin under its old ID.
 pub fn reject_lost_directory(disk: &impl Disk, config: &Config) -> anyhow::Result<()> {
-    let dir = Path::new(&config.data_dir);
+    let dir = config.data_dir.as_path();
 
-    if !has_data_on(disk, dir) && exists(disk, Path::new(&config.cluster_id_file)) {
+    if let Some(cluster_id_file) = &config.cluster_id_file
+        && !has_data_on(disk, dir)
+        && exists(disk, cluster_id_file)
+    {
         bail!(PermanentError(format!(
             "{} is missing or empty, but {} shows that this host already belongs to a cluster. \
              Restore the store from a backup, or run 'ironclad uninstall --purge' and join the \
              cluster again.",
             dir.display(),
-            config.cluster_id_file
+            cluster_id_file.display()
         )));
     }
 
@@ -60,10 +64,11 @@ pub fn reject_lost_directory(disk: &impl Disk, config: &Config) -> anyhow::Resul
 /// Creates the data directory if needed, and makes it and its contents private to their owner.
 ///
 /// # Errors
-/// Fails like [`reject_lost_directory`], or on disk errors.
+/// Fails like [`reject_lost_directory`], if the member is fenced, or on disk errors.
 pub(crate) fn prepare(config: &Config) -> anyhow::Result<()> {
-    let dir = Path::new(&config.data_dir);
+    let dir = config.data_dir.as_path();
     reject_lost_directory(&SystemDisk, config)?;
+    fence::check_not_replaced(dir)?;
 
     // The store holds every Secret.
     let restrict = || {

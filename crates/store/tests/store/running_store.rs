@@ -21,7 +21,7 @@ impl RunningStore {
 
     /// Opens the store in `dir`, which overrides `config.data_dir`.
     pub(crate) async fn start_with(dir: &Path, config: Config) -> anyhow::Result<Self> {
-        let config = Config { data_dir: dir.display().to_string(), ..config };
+        let config = Config { data_dir: dir.to_owned(), ..config };
         let ctx = daemon::Context::new(CancellationToken::new());
         Ok(Self { store: store::open(&config, &ctx).await?, ctx })
     }

@@ -58,13 +58,13 @@ pub(crate) async fn start(
     credentials.write_kubeconfig(&url)?;
 
     let mut config = apiserver::Config {
-        listen: address.to_string(),
+        listen: address,
         tls: credentials.tls_files("apiserver"),
         metrics_api: false,
         ..apiserver::Config::default()
     };
     config.authentication.anonymous = false;
-    config.tokens.key = credentials.write("sa.key", &signing_key.await??)?.display().to_string();
+    config.tokens.key = Some(credentials.write("sa.key", &signing_key.await??)?);
 
     tracing::info!(url, "starting the API server");
     let server = apiserver::open(&config, store, &LocalAgents::default(), ctx).await?;
@@ -73,7 +73,7 @@ pub(crate) async fn start(
     ctx.health.started();
 
     let admin = server.channel(User::authenticated("ironclad:sandbox", &[auth::identity::MASTERS]));
-    start_controller_manager(&server, credentials, ctx);
+    start_controller_manager(&server, credentials, ctx)?;
     start_scheduler(&server, ctx);
     if nodes > 0 {
         let simulation = simulator::start(simulator_config(nodes), admin.clone(), ctx.clone());
@@ -90,7 +90,7 @@ fn daemon_context(name: &'static str, ctx: &Context) -> Context {
 }
 
 async fn open_store(dir: &Path, ctx: &Context) -> anyhow::Result<Channel> {
-    let data_dir = dir.join("store").to_str().context("TMPDIR is not valid UTF-8")?.to_owned();
+    let data_dir = dir.join("store");
     let config =
         store::Config { data_dir, quota_bytes: STORE_QUOTA_BYTES, ..store::Config::default() };
 
@@ -113,12 +113,16 @@ fn start_scheduler(server: &Server, ctx: &Context) {
     });
 }
 
-fn start_controller_manager(server: &Server, credentials: &Credentials, ctx: &Context) {
+fn start_controller_manager(
+    server: &Server,
+    credentials: &Credentials,
+    ctx: &Context,
+) -> anyhow::Result<()> {
     let signer = credentials.tls_files("ca");
     let config = controller_manager::Config {
         leader_elect: false,
         metrics_listen: ListenAddress::NONE,
-        pod_cidr: POD_CIDR.to_owned(),
+        pod_cidr: POD_CIDR.parse()?,
         // The status of LoadBalancer Services is left to the test.
         load_balancer: false,
         signing: controller_manager::SigningConfig { cert: signer.cert, key: signer.key },
@@ -131,6 +135,7 @@ fn start_controller_manager(server: &Server, credentials: &Credentials, ctx: &Co
     ctx.tasks.spawn_critical("controller manager", async move {
         controller_manager::start(&config, channel, &ca, daemon_ctx).await
     });
+    Ok(())
 }
 
 fn simulator_config(count: usize) -> simulator::Config {

@@ -66,12 +66,7 @@ impl Credentials {
 
     /// Returns the paths of the CA certificate and of the key pair called `name`.
     pub(crate) fn tls_files(&self, name: &str) -> TlsFiles {
-        let path = |file: &str| self.dir.join(file).display().to_string();
-        TlsFiles {
-            ca: path("ca.crt"),
-            cert: path(&format!("{name}.crt")),
-            key: path(&format!("{name}.key")),
-        }
+        TlsFiles::in_dir(&self.dir, name)
     }
 
     /// Writes the administrator's kubeconfig for the API server at `url`.

@@ -20,8 +20,8 @@ fn own_rule_count() -> usize {
 /// Starts a dual-stack node whose host serves DNS, the API and SSH.
 fn start_node() -> TestNode {
     let node = TestNode::start(proxy::Config {
-        pod_cidr: "10.244.0.0/16,fd00:244::/56".into(),
-        service_cidr: "10.96.0.0/16,fd00:96::/112".into(),
+        pod_cidr: "10.244.0.0/16,fd00:244::/56".parse().unwrap(),
+        service_cidr: "10.96.0.0/16,fd00:96::/112".parse().unwrap(),
         ..config(ProxyMode::Nftables)
     });
 

@@ -78,8 +78,8 @@ pub(super) fn services_reach_endpoints(mode: ProxyMode) {
     put("None", &addresses);
 
     let config = proxy::Config {
-        pod_cidr: "10.244.0.0/16,fd00:244::/64".into(),
-        service_cidr: "10.96.0.0/16,fd00:96::/112".into(),
+        pod_cidr: "10.244.0.0/16,fd00:244::/64".parse().unwrap(),
+        service_cidr: "10.96.0.0/16,fd00:96::/112".parse().unwrap(),
         ..config(mode)
     };
 

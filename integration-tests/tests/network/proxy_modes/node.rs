@@ -70,7 +70,7 @@ impl TestNode {
         put_objects(&api, &web);
 
         let config = proxy::Config {
-            dns_address: DNS.to_string(),
+            dns_address: Some(DNS.into()),
             dns_port: DNS_PORT,
             ping_nodes: false,
             ..config

@@ -24,8 +24,7 @@ impl MetricSet for CertificateExpiry {
     }
 }
 
-/// Exports when the certificates in these PEM files expire. Empty paths and unreadable files are
-/// skipped.
+/// Exports when the certificates in these PEM files expire. Unreadable files are skipped.
 ///
 /// The files are read now and not on each scrape, because the daemon keeps using what it has
 /// loaded.

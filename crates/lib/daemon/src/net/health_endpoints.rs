@@ -3,22 +3,29 @@
 use std::convert::Infallible;
 use std::future::ready;
 
+use anyhow::Context as _;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
 
 use crate::context::Context;
 use crate::health::Health;
+use crate::net::host_port::HostPort;
 use crate::net::optional_listener::{FullResponse, ListenAddress, OptionalListener};
-use crate::net::server::Transport;
+use crate::net::server::{self, Transport};
 
 /// Serves the health of the process, and the metrics of all its daemons, on `address` in a
 /// supervised task.
 ///
 /// # Errors
 /// If the address is in use or is not a loopback address.
-pub async fn start(address: &str, ctx: &Context) -> anyhow::Result<()> {
-    let listener = crate::net::server::bind(address, Transport::PlainText).await?;
+pub async fn start(address: &HostPort, ctx: &Context) -> anyhow::Result<()> {
+    let resolved = tokio::net::lookup_host(address.to_string()).await;
+    let listener = resolved
+        .and_then(|addresses| ctx.sockets.tcp_on_any(&Vec::from_iter(addresses)))
+        .with_context(|| format!("cannot listen on {address}"))?;
+    server::check_transport(&listener, Transport::PlainText)?;
+
     let context = ctx.clone();
     let service = tower::service_fn(move |request: Request<Incoming>| {
         ready(Ok::<_, Infallible>(match request.uri().path() {
@@ -27,8 +34,11 @@ pub async fn start(address: &str, ctx: &Context) -> anyhow::Result<()> {
         }))
     });
 
-    ctx.tasks
-        .spawn_critical("health", crate::net::server::serve(listener, None, service, ctx.clone()));
+    let task_ctx = ctx.clone();
+    ctx.tasks.spawn_critical("health", async move {
+        task_ctx.shutdown.run_until_cancelled(task_ctx.sockets.wait_for_takeover()).await;
+        server::serve(listener, None, service, task_ctx).await
+    });
     Ok(())
 }
 

@@ -30,13 +30,13 @@ use crate::net::connection_pool::MAX_CONCURRENT_STREAMS;
 use crate::net::inline_executor::{self, InlineExecutor};
 use crate::net::tls::Peer;
 use crate::net::write_coalescing::CoalescingWriter;
+use crate::sockets::ListenSockets;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a connection may be idle or take to send request headers. It matches upstream's idle
 /// timeout, which clients that reuse connections rely on.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(90);
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of streams that a client may reset before they are accepted. A client that shuts
 /// down resets all its watches at once.
@@ -94,16 +94,23 @@ pub enum Transport {
 ///
 /// # Errors
 /// If the address is in use, or if `transport` is plain text and it is not a loopback address.
-pub async fn bind(address: &str, transport: Transport) -> anyhow::Result<TcpListener> {
-    let listener =
-        TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
-    let local = listener.local_addr()?;
+pub async fn bind(address: impl ToString, transport: Transport) -> anyhow::Result<TcpListener> {
+    let address = address.to_string();
+    let listener = TcpListener::bind(address.as_str())
+        .await
+        .with_context(|| format!("cannot listen on {address}"))?;
+    check_transport(&listener, transport)?;
+    Ok(listener)
+}
 
+/// Rejects plain text on any but a loopback address.
+pub(crate) fn check_transport(listener: &TcpListener, transport: Transport) -> anyhow::Result<()> {
+    let local = listener.local_addr()?;
     if transport == Transport::PlainText && !local.ip().is_loopback() {
         anyhow::bail!("listen on {local}: plain text is for loopback only; configure TLS");
     }
 
-    Ok(listener)
+    Ok(())
 }
 
 /// Serves `service` on `listener` until shutdown, then drains open requests for a few seconds. Each
@@ -222,6 +229,7 @@ pub fn serve_connection<S, B>(
     // Use a child token, because it is locked on every poll of the connection.
     let shutdown = ctx.shutdown.child_token();
     let clock = ctx.clock.clone();
+    let sockets = ctx.sockets.clone();
     let invalid_authority = options.invalid_authority;
 
     let nodelay = stream.set_nodelay(true);
@@ -261,7 +269,7 @@ pub fn serve_connection<S, B>(
 
             tokio::select! {
                 biased;
-                result = serve_http(io, service, executor, shutdown) => result,
+                result = serve_http(io, service, executor, shutdown, sockets) => result,
                 never = expiry => match never {},
             }
         };
@@ -330,6 +338,7 @@ async fn serve_http<S, B>(
     service: S,
     executor: InlineExecutor,
     shutdown: CancellationToken,
+    sockets: ListenSockets,
 ) -> anyhow::Result<()>
 where
     S: ConnectionService<B>,
@@ -358,15 +367,26 @@ where
 
     tokio::select! {
         biased;
-        result = connection.as_mut() => result.map_err(|error| anyhow::anyhow!(error)),
-        () = shutdown.cancelled() => {
-            connection.as_mut().graceful_shutdown();
-            match tokio::time::timeout(DRAIN_TIMEOUT, connection).await {
-                Ok(result) => result.map_err(|error| anyhow::anyhow!(error)),
-                Err(_) => Ok(()), // Long-running streams such as watches never finish.
-            }
-        }
+        result = connection.as_mut() => return result.map_err(|error| anyhow::anyhow!(error)),
+        () = shutdown.cancelled() => {}
     }
+
+    let limits = sockets.drain_limits();
+    let drain = async {
+        // A graceful shutdown closes a connection whose next request has not been read yet.
+        if !limits.idle_grace.is_zero()
+            && let Ok(result) = tokio::time::timeout(limits.idle_grace, connection.as_mut()).await
+        {
+            return result;
+        }
+
+        connection.as_mut().graceful_shutdown();
+        connection.as_mut().await
+    };
+
+    // Long-running streams such as watches never finish.
+    let result = tokio::time::timeout(limits.timeout, drain).await.unwrap_or(Ok(()));
+    result.map_err(|error| anyhow::anyhow!(error))
 }
 
 #[cfg(test)]
@@ -401,6 +421,7 @@ mod tests {
             hyper_util::service::TowerToHyperService::new(service),
             executor,
             ctx.shutdown.clone(),
+            ctx.sockets.clone(),
         );
 
         let client_task = async {

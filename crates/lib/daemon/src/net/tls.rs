@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, bail};
@@ -13,17 +13,21 @@ use rustls::{RootCertStore, ServerConfig};
 use serde::{Deserialize, Serialize};
 
 use crate::net::connection_limit::TrackedConnection;
+use crate::value::optional;
 
 /// Paths of the PEM files for one side of a TLS connection. An empty path is unused.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TlsFiles {
     /// CA bundle used to verify the peer's certificate.
-    pub ca: String,
+    #[serde(with = "optional")]
+    pub ca: Option<PathBuf>,
     /// Certificate chain to present.
-    pub cert: String,
+    #[serde(with = "optional")]
+    pub cert: Option<PathBuf>,
     /// Private key for `cert`.
-    pub key: String,
+    #[serde(with = "optional")]
+    pub key: Option<PathBuf>,
 }
 
 /// The certificate that a client presents, with its private key, as PEM text.
@@ -152,26 +156,57 @@ impl Peer {
     }
 }
 
-fn read_pem(path: &str) -> anyhow::Result<String> {
-    std::fs::read_to_string(Path::new(path)).with_context(|| format!("cannot read {path}"))
+fn read_pem(path: &Path) -> anyhow::Result<String> {
+    std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// Parses a CA bundle.
+fn parse_roots(pem: &str) -> anyhow::Result<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    for cert in CertificateDer::pem_slice_iter(pem.as_bytes()) {
+        roots.add(cert?)?;
+    }
+
+    anyhow::ensure!(!roots.is_empty(), "no CERTIFICATE block");
+    Ok(roots)
 }
 
 impl TlsFiles {
+    /// Returns the paths of `ca.crt`, `NAME.crt` and `NAME.key` in `dir`.
+    #[must_use]
+    pub fn in_dir(dir: &Path, name: &str) -> Self {
+        Self {
+            ca: Some(dir.join("ca.crt")),
+            cert: Some(dir.join(format!("{name}.crt"))),
+            key: Some(dir.join(format!("{name}.key"))),
+        }
+    }
+
+    /// Returns the paths of `ca` and `cert`, if they are set.
+    pub fn certificates(&self) -> impl Iterator<Item = &PathBuf> {
+        self.ca.iter().chain(&self.cert)
+    }
+
+    /// Reads `cert` and `key`. Returns `None` if no certificate is configured.
+    ///
+    /// # Errors
+    /// If a file cannot be read, or the certificate has no key.
+    pub fn identity(&self) -> anyhow::Result<Option<ClientIdentity>> {
+        let Some(cert) = &self.cert else { return Ok(None) };
+        let Some(key) = &self.key else {
+            bail!("the certificate {} has no key. Set `key` beside `cert`", cert.display());
+        };
+
+        Ok(Some(ClientIdentity { cert: read_pem(cert)?, key: read_pem(key)? }))
+    }
+
     /// Reads the client settings. Returns `None` if no CA is configured.
     ///
     /// # Errors
     /// If a file cannot be read.
     pub fn client(&self) -> anyhow::Result<Option<ClientTls>> {
-        if self.ca.is_empty() {
-            return Ok(None);
-        }
-
-        let identity = if self.cert.is_empty() {
-            None
-        } else {
-            Some(ClientIdentity { cert: read_pem(&self.cert)?, key: read_pem(&self.key)? })
-        };
-        Ok(Some(ClientTls { ca: read_pem(&self.ca)?, identity, server_name: None }))
+        let Some(ca) = &self.ca else { return Ok(None) };
+        Ok(Some(ClientTls { ca: read_pem(ca)?, identity: self.identity()?, server_name: None }))
     }
 
     /// Reads the server settings. Returns `None` if no certificate is configured.
@@ -179,16 +214,35 @@ impl TlsFiles {
     /// # Errors
     /// If a file cannot be read.
     pub fn server(&self) -> anyhow::Result<Option<ServerTls>> {
-        if self.cert.is_empty() {
-            return Ok(None);
+        let Some(ClientIdentity { cert, key }) = self.identity()? else { return Ok(None) };
+        let client_ca = self.ca.as_deref().map(read_pem).transpose()?;
+
+        Ok(Some(ServerTls { cert, key, client_required: client_ca.is_some(), client_ca }))
+    }
+
+    /// Checks the files that are set. `setting` is the key of this section, such as `store.tls`.
+    ///
+    /// # Errors
+    /// If a file is unreadable or invalid, or the key does not belong to the certificate.
+    pub fn check(&self, setting: &str) -> anyhow::Result<()> {
+        if let Some(ca) = &self.ca {
+            let pem = read_pem(ca).with_context(|| format!("{setting}.ca"))?;
+            parse_roots(&pem).with_context(|| format!("{setting}.ca: {}", ca.display()))?;
         }
 
-        let client_ca = if self.ca.is_empty() { None } else { Some(read_pem(&self.ca)?) };
-        let client_required = client_ca.is_some();
-        let cert = read_pem(&self.cert)?;
-        let key = read_pem(&self.key)?;
+        let read = |name: &str, path: Option<&Path>| {
+            path.map(read_pem).transpose().with_context(|| format!("{setting}.{name}"))
+        };
+        let cert = read("cert", self.cert.as_deref())?;
+        let key = read("key", self.key.as_deref())?;
 
-        Ok(Some(ServerTls { cert, key, client_ca, client_required }))
+        if let (Some(cert), Some(key)) = (cert, key) {
+            let pair = ServerTls { cert, key, client_ca: None, client_required: false };
+            pair.config().with_context(|| {
+                format!("{setting}.cert and {setting}.key are not a certificate and its key")
+            })?;
+        }
+        Ok(())
     }
 }
 
@@ -235,11 +289,7 @@ impl ServerTls {
         let builder = match &self.client_ca {
             None => builder.with_no_client_auth(),
             Some(ca) => {
-                let mut roots = RootCertStore::empty();
-                for cert in CertificateDer::pem_slice_iter(ca.as_bytes()) {
-                    roots.add(cert.context("invalid client CA")?).context("invalid client CA")?;
-                }
-
+                let roots = parse_roots(ca).context("invalid client CA")?;
                 let verifier = WebPkiClientVerifier::builder(Arc::new(roots));
                 let verifier =
                     if self.client_required { verifier } else { verifier.allow_unauthenticated() };
@@ -251,5 +301,31 @@ impl ServerTls {
         config.ignore_client_order = true;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         Ok(Arc::new(config))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tls_check_rejects_missing_files_and_a_foreign_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, pem: String| std::fs::write(dir.path().join(name), pem).unwrap();
+        let generate = || rcgen::generate_simple_self_signed(["a".to_owned()]).unwrap();
+        let files = TlsFiles::in_dir(dir.path(), "a");
+        let error = || files.check("tls").unwrap_err().to_string();
+
+        TlsFiles::default().check("tls").unwrap();
+        assert_eq!(error(), "tls.ca");
+
+        let pair = generate();
+        write("ca.crt", pair.cert.pem());
+        write("a.crt", pair.cert.pem());
+        write("a.key", generate().signing_key.serialize_pem());
+        assert!(error().contains("not a certificate and its key"));
+
+        write("a.key", pair.signing_key.serialize_pem());
+        files.check("tls").unwrap();
     }
 }

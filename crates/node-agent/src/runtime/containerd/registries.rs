@@ -5,10 +5,11 @@
 //! `config.toml`, and the proxy goes into its environment.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use anyhow::{Context as _, ensure};
+use daemon::config::value::optional;
 use http::Uri;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
@@ -42,11 +43,14 @@ pub struct Registry {
     /// Password or access token of `username`.
     pub password: String,
     /// PEM file of CAs to trust in addition to the host's.
-    pub ca_file: String,
+    #[serde(with = "optional")]
+    pub ca_file: Option<PathBuf>,
     /// PEM file of a client certificate.
-    pub cert_file: String,
+    #[serde(with = "optional")]
+    pub cert_file: Option<PathBuf>,
     /// PEM file of that certificate's key.
-    pub key_file: String,
+    #[serde(with = "optional")]
+    pub key_file: Option<PathBuf>,
     /// Accept any server certificate.
     pub insecure_skip_verify: bool,
     /// Use HTTP instead of HTTPS.
@@ -78,6 +82,12 @@ impl fmt::Debug for Registry {
 impl fmt::Debug for HttpProxy {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("HttpProxy").field("url", &self.url).finish_non_exhaustive()
+    }
+}
+
+impl Registry {
+    fn files(&self) -> impl Iterator<Item = &PathBuf> {
+        self.ca_file.iter().chain(&self.cert_file).chain(&self.key_file)
     }
 }
 
@@ -149,16 +159,29 @@ pub(crate) fn validate(registries: &BTreeMap<String, Registry>) -> anyhow::Resul
             "registries.{host:?}: set both username and password"
         );
         ensure!(
-            registry.cert_file.is_empty() == registry.key_file.is_empty(),
+            registry.cert_file.is_some() == registry.key_file.is_some(),
             "registries.{host:?}: set both cert_file and key_file"
         );
 
         // containerd would look for a relative path beside the generated file.
-        for file in [&registry.ca_file, &registry.cert_file, &registry.key_file] {
+        for file in registry.files() {
             ensure!(
-                file.is_empty() || file.starts_with('/'),
-                "registries.{host:?}: {file:?} must be an absolute path"
+                file.is_absolute(),
+                "registries.{host:?}: {} must be an absolute path",
+                file.display()
             );
+        }
+    }
+
+    Ok(())
+}
+
+/// Checks that the certificates and keys of the registries can be read. containerd parses them.
+pub(crate) fn check_files(registries: &BTreeMap<String, Registry>) -> anyhow::Result<()> {
+    for (host, registry) in registries {
+        for file in registry.files() {
+            fs::read(file)
+                .with_context(|| format!("registries.{host:?}: cannot read {}", file.display()))?;
         }
     }
 
@@ -220,11 +243,12 @@ fn render_hosts_file(host: &str, registries: &BTreeMap<String, Registry>) -> Str
 
 fn render_tls(registry: &Registry) -> String {
     let mut text = String::new();
-    if !registry.ca_file.is_empty() {
-        text.push_str(&format!("ca = {}\n", Value::from(registry.ca_file.as_str())));
+    let to_value = |path: &Path| Value::from(path.display().to_string());
+    if let Some(ca) = &registry.ca_file {
+        text.push_str(&format!("ca = {}\n", to_value(ca)));
     }
-    if !registry.cert_file.is_empty() {
-        let pair = vec![registry.cert_file.as_str(), registry.key_file.as_str()];
+    if let (Some(cert), Some(key)) = (&registry.cert_file, &registry.key_file) {
+        let pair = vec![to_value(cert), to_value(key)];
         text.push_str(&format!("client = {}\n", Value::from(vec![pair])));
     }
     if registry.insecure_skip_verify {

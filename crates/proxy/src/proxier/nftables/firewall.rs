@@ -59,8 +59,8 @@ impl ClusterTraffic {
         }
 
         Ok(Self {
-            pods: DualStackCidrs::parse(&config.pod_cidr)?,
-            services: DualStackCidrs::parse(&config.service_cidr)?,
+            pods: DualStackCidrs::new(&config.pod_cidr)?,
+            services: DualStackCidrs::new(&config.service_cidr)?,
             has_userspace_proxy: config.services && config.mode == ProxyMode::Userspace,
         })
     }

@@ -12,6 +12,7 @@ use daemon::Disk as _;
 use futures::FutureExt as _;
 use store::Config;
 use store::apply::StateMachine;
+use store::config::InitialClusterState;
 use store::membership::Identity;
 use store::mvcc::{Backend, Error, Revision, RevisionEvents};
 use store::server::join::{self, MemberList, PeerClient};
@@ -34,20 +35,20 @@ const STATE_MARK: &str = "/member/state.mark";
 const CLUSTER_ID_FILE: &str = "/pki/cluster-id";
 
 /// Returns the settings of the member `name`. `members` are the names in `initial_cluster`.
-pub fn member_config(name: &str, members: &[String], state: &str) -> Config {
+pub fn member_config(name: &str, members: &[String], state: InitialClusterState) -> Config {
     let members: Vec<String> =
         members.iter().map(|name| format!("{name}=http://{name}:2380")).collect();
     let mut config = Config {
         name: name.to_owned(),
-        data_dir: DATA_DIR.to_owned(),
-        cluster_id_file: CLUSTER_ID_FILE.to_owned(),
-        initial_cluster: members.join(","),
-        initial_cluster_state: state.to_owned(),
+        data_dir: DATA_DIR.into(),
+        cluster_id_file: Some(CLUSTER_ID_FILE.into()),
+        initial_cluster: Some(members.join(",")),
+        initial_cluster_state: state,
         ..Config::default()
     };
 
-    config.peer.listen = "0.0.0.0:2380".to_owned();
-    config.peer.advertise = format!("http://{name}:2380");
+    config.peer.listen = "0.0.0.0:2380".parse().ok();
+    config.peer.advertise.0 = vec![format!("http://{name}:2380")];
     config
 }
 

@@ -6,6 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use store::Config;
+use store::config::InitialClusterState;
 use store::membership::MemberOp;
 use store::membership::bootstrap::member_id;
 use store::server::join::MemberList;
@@ -56,8 +57,8 @@ pub fn founders(rng: &mut Rng) -> BTreeMap<u64, HostLifecycle> {
     let names: Vec<String> = (1..=count).map(|number| format!("founder{number}")).collect();
 
     let founder = |name: &String| {
-        let config = member_config(name, &names, "new");
-        let urls = [config.peer.advertise.clone()];
+        let config = member_config(name, &names, InitialClusterState::New);
+        let urls = [config.peer.advertise.to_string()];
         (member_id(&urls, &config.initial_cluster_token, None), HostLifecycle::new(config))
     };
     names.iter().map(founder).collect()
@@ -122,7 +123,7 @@ impl SimulatedCluster {
         let response = |(peer, member): (u64, &SimMember)| {
             let cluster = self.cluster_id.unwrap_or_default();
             let list = MemberList { cluster, members: member.applied.members.clone() };
-            (self.lifecycles[&peer].config.peer.advertise.clone(), list)
+            (self.lifecycles[&peer].config.peer.advertise.to_string(), list)
         };
 
         ReachablePeers(self.members().filter(is_reachable).map(response).collect())
@@ -249,7 +250,10 @@ impl SimulatedCluster {
             self.lifecycles.values().map(|other| other.config.name.clone()).collect();
         names.push(name.clone());
 
-        self.lifecycles.insert(id, HostLifecycle::new(member_config(&name, &names, "existing")));
+        self.lifecycles.insert(
+            id,
+            HostLifecycle::new(member_config(&name, &names, InitialClusterState::Existing)),
+        );
         self.hosts.insert(id, SimHost::new(&mut self.rng));
         self.event_queue.schedule_after(Duration::ZERO, Event::Restart(id));
         self.event_queue.schedule_after(TICK, Event::Tick(id));
