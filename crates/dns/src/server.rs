@@ -10,13 +10,13 @@ use std::time::Duration;
 use anyhow::Context as _;
 use daemon::Context;
 use daemon::net::connection_limit::LimitedStream;
+use daemon::sockets::BindMode;
 use futures::StreamExt as _;
-use hickory_server::Server;
 use hickory_server::net::BufDnsStreamHandle;
 use hickory_server::net::runtime::{Time, TokioTime};
 use hickory_server::net::xfer::Protocol;
 use hickory_server::proto::op::{
-    Edns, Header, HeaderCounts, MessageType, Metadata, OpCode, Query as Question, ResponseCode,
+    Edns, Header, HeaderCounts, Metadata, OpCode, Query as Question, ResponseCode,
 };
 use hickory_server::proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_server::proto::rr::{DNSClass, Name, RData, Record as Packed, RecordType};
@@ -27,6 +27,7 @@ use hickory_server::zone_handler::MessageResponseBuilder;
 use parking_lot::RwLock;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
+use tokio::task::JoinSet;
 
 use crate::metrics::Metrics;
 use crate::zone::{LookupResult, Query, QueryType, Record, RecordValue, Zone, lookup};
@@ -44,7 +45,23 @@ const UDP_BYTES_MAX: u16 = 1232;
 
 /// How long a TCP connection may take to send a query and to read the response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long queries in flight may take after an ordinary shutdown.
+const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long they may take after a handover. This is enough to try every upstream resolver.
+const HANDOVER_DRAIN_PERIOD: Duration = Duration::from_secs(8);
+
+/// Maximum size of a query over UDP (RFC 6891, 6.2.5).
+const UDP_QUERY_BYTES_MAX: usize = 4096;
+
+/// The size of a message's header, and parts of its third byte (RFC 1035, 4.1.1).
+const HEADER_BYTES: usize = 12;
+const RESPONSE_FLAG: u8 = 0x80;
+const OPCODE_MASK: u8 = 0x78;
+
+/// The log target of queries, which the `log.filter` setting names.
+const QUERY_LOG_TARGET: &str = "hickory_server";
 
 /// A running DNS server.
 pub struct ServerHandle {
@@ -71,12 +88,13 @@ pub async fn start(
     metrics: Metrics,
     ctx: &Context,
 ) -> anyhow::Result<ServerHandle> {
-    let udp =
-        UdpSocket::bind(listen).await.with_context(|| format!("cannot listen on udp {listen}"))?;
+    // The proxy adds the address to the host, and may start later.
+    let udp = ctx.sockets.udp(listen, BindMode::FreeBind).and_then(UdpSocket::from_std);
+    let udp = udp.with_context(|| format!("cannot listen on udp {listen}"))?;
     let address = udp.local_addr().context("address of the socket")?;
-    let tcp = TcpListener::bind(address)
-        .await
-        .with_context(|| format!("cannot listen on tcp {address}"))?;
+    let tcp = ctx.sockets.tcp(address, BindMode::FreeBind).and_then(TcpListener::from_std);
+    let tcp = tcp.with_context(|| format!("cannot listen on tcp {address}"))?;
+    ctx.sockets.set_drain_period(HANDOVER_DRAIN_PERIOD);
 
     let forwarder = Arc::new(Forwarder::new(ctx.clock.clone()));
     forwarder.set_resolvers(upstreams);
@@ -85,22 +103,70 @@ pub async fn start(
 
     ctx.tasks.spawn_loop("dns listener", serve_tcp(tcp, handler.clone(), ctx.clone()));
 
-    let mut server = Server::new(handler);
-    server.register_socket(udp);
-
-    let shutdown = ctx.shutdown.clone();
+    let task_ctx = ctx.clone();
     ctx.tasks.spawn_critical("dns server", async move {
-        tokio::select! {
-            result = server.block_until_done() => return result.context("serve"),
-            () = shutdown.cancelled() => {}
-        }
-
-        // Queries that are unanswered after the timeout are dropped.
-        let _ = tokio::time::timeout(DRAIN_TIMEOUT, server.shutdown_gracefully()).await;
+        serve_udp(Arc::new(udp), handler, &task_ctx).await;
         Ok(())
     });
 
     Ok(ServerHandle { address, forwarder })
+}
+
+/// Completes when the queries that are still in flight after shutdown must be dropped.
+async fn wait_for_drain_deadline(ctx: &Context) {
+    ctx.shutdown.cancelled().await;
+
+    let is_handed_over = ctx.sockets.is_handed_over();
+    let timeout = if is_handed_over { HANDOVER_DRAIN_PERIOD } else { SHUTDOWN_DRAIN_TIMEOUT };
+    tokio::time::sleep(timeout).await;
+}
+
+/// Serves DNS over UDP. hickory's own server would drop the queries in flight on shutdown.
+async fn serve_udp(socket: Arc<UdpSocket>, handler: DnsHandler, ctx: &Context) {
+    let mut in_flight = JoinSet::new();
+    let mut buffer = vec![0; UDP_QUERY_BYTES_MAX];
+
+    let receiving = async {
+        loop {
+            match socket.recv_from(&mut buffer).await {
+                Ok((length, client)) => {
+                    let query = buffer[..length].to_vec();
+                    in_flight.spawn(answer_udp_query(
+                        socket.clone(),
+                        query,
+                        client,
+                        handler.clone(),
+                    ));
+                }
+                Err(error) => tracing::debug!(%error, "failed to receive a query"),
+            }
+            while in_flight.try_join_next().is_some() {}
+        }
+    };
+    tokio::select! {
+        biased;
+        () = ctx.shutdown.cancelled() => {}
+        () = receiving => {}
+    }
+
+    let answered = async { while in_flight.join_next().await.is_some() {} };
+    tokio::select! {
+        () = answered => {}
+        () = wait_for_drain_deadline(ctx) => {}
+    }
+}
+
+async fn answer_udp_query(
+    socket: Arc<UdpSocket>,
+    query: Vec<u8>,
+    client: SocketAddr,
+    handler: DnsHandler,
+) {
+    if let Some(response) = handler.respond(query, client, Protocol::Udp).await
+        && let Err(error) = socket.send_to(&response, client).await
+    {
+        tracing::debug!(%error, %client, "failed to send response");
+    }
 }
 
 /// Serves DNS over TCP. hickory's own listener would bypass the process's connection limits.
@@ -109,21 +175,22 @@ async fn serve_tcp(listener: TcpListener, handler: DnsHandler, ctx: Context) {
         let mut stream = LimitedStream::admit(stream, client.ip(), None);
         let connection = stream.connection();
         let handler = handler.clone();
-        let shutdown = ctx.shutdown.clone();
+        let task_ctx = ctx.clone();
 
-        let serving = async move {
-            loop {
-                let exchange = answer_tcp_query(&mut stream, client, &handler);
-                if !matches!(tokio::time::timeout(IDLE_TIMEOUT, exchange).await, Ok(Ok(()))) {
-                    return;
-                }
-            }
-        };
         ctx.tasks.spawn(async move {
+            let serving = async {
+                loop {
+                    let exchange = answer_tcp_query(&mut stream, client, &handler, &task_ctx);
+                    if !matches!(tokio::time::timeout(IDLE_TIMEOUT, exchange).await, Ok(Ok(()))) {
+                        return;
+                    }
+                }
+            };
+
             tokio::select! {
                 () = serving => {}
                 () = connection.closed() => {}
-                () = shutdown.cancelled() => {}
+                () = wait_for_drain_deadline(&task_ctx) => {}
             }
         });
     })
@@ -135,20 +202,33 @@ async fn answer_tcp_query(
     stream: &mut LimitedStream,
     client: SocketAddr,
     handler: &DnsHandler,
+    ctx: &Context,
 ) -> anyhow::Result<()> {
-    let mut query = vec![0; stream.read_u16().await?.into()];
+    let idle_after_shutdown = async {
+        ctx.shutdown.cancelled().await;
+        tokio::time::sleep(ctx.sockets.drain_limits().idle_grace).await;
+    };
+    let length = tokio::select! {
+        biased;
+        length = stream.read_u16() => length?,
+        () = idle_after_shutdown => anyhow::bail!("shutting down"),
+    };
+
+    let mut query = vec![0; length.into()];
     stream.read_exact(&mut query).await?;
-    let request = Request::from_bytes(query, client, Protocol::Tcp)?;
-    anyhow::ensure!(request.metadata.message_type == MessageType::Query, "not a query");
     stream.connection().mark_request();
 
-    let (sender, mut responses) = BufDnsStreamHandle::new(client);
-    let sender = ResponseHandle::new(client, sender, Protocol::Tcp);
-    handler.handle_request::<_, TokioTime>(&request, sender).await;
-
-    let (response, _) = responses.next().await.context("no response")?.into_parts();
+    let response = handler.respond(query, client, Protocol::Tcp).await.context("not a query")?;
     let length = u16::try_from(response.len())?.to_be_bytes();
     Ok(stream.write_all(&[&length[..], &response].concat()).await?)
+}
+
+/// Returns the FORMERR response to a query with this header.
+fn format_error(header: [u8; HEADER_BYTES]) -> Vec<u8> {
+    let flags = RESPONSE_FLAG | (header[2] & OPCODE_MASK);
+    let mut response = vec![header[0], header[1], flags, ResponseCode::FormErr.low()];
+    response.resize(HEADER_BYTES, 0);
+    response
 }
 
 #[derive(Clone)]
@@ -216,6 +296,41 @@ impl RequestHandler for DnsHandler {
 }
 
 impl DnsHandler {
+    /// Returns the encoded response to an encoded message, or `None` if that is not a query.
+    async fn respond(
+        &self,
+        message: Vec<u8>,
+        client: SocketAddr,
+        protocol: Protocol,
+    ) -> Option<Vec<u8>> {
+        // Responding to a response could start an endless exchange with another server.
+        let header = *message.first_chunk::<HEADER_BYTES>()?;
+        if header[2] & RESPONSE_FLAG != 0 {
+            return None;
+        }
+        let Ok(request) = Request::from_bytes(message, client, protocol) else {
+            return Some(format_error(header));
+        };
+
+        let (sender, mut responses) = BufDnsStreamHandle::new(client);
+        let sender = ResponseHandle::new(client, sender, protocol);
+        let sent = self.handle_request::<_, TokioTime>(&request, sender).await;
+
+        for query in request.queries.queries() {
+            tracing::info!(
+                target: QUERY_LOG_TARGET,
+                client = %client,
+                name = %query.name(),
+                record_type = %query.query_type(),
+                code = rcode_label(sent.response_code),
+                "query"
+            );
+        }
+
+        let (response, _) = responses.next().await?.into_parts();
+        Some(response)
+    }
+
     /// Resolves a query from the zone, or upstream if the name is outside it.
     async fn resolve(&self, request: &Request) -> ResponseSections {
         if request.metadata.op_code != OpCode::Query {

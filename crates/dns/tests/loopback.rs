@@ -3,6 +3,10 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::os::unix::net::UnixDatagram;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -297,4 +301,129 @@ async fn upstreams_follow_resolv_conf() {
 
     ctx.shutdown.cancel();
     ctx.tasks.join().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn malformed_query_gets_a_format_error() {
+    let Running { api: _api, server, ctx } = start_server(None).await;
+    let query = encode_query("example.org", TYPE_A);
+    let client = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    client.send_to(&query[..14], server).await.unwrap();
+
+    let mut buffer = [0; 512];
+    let length = tokio::time::timeout(TIMEOUT, client.recv(&mut buffer)).await.unwrap().unwrap();
+    assert_eq!(parse_response(&buffer[..length], &query).rcode, 1, "FORMERR");
+    ctx.shutdown.cancel();
+}
+
+/// Kills a process when the test ends.
+struct KillOnDrop(String);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let mut command = Command::new("sh");
+        command.args(["-c", &format!("kill -KILL {}", self.0)]).stderr(Stdio::null());
+        let _may_have_exited = command.status();
+    }
+}
+
+/// Receives `sd_notify` messages in a thread, because a sender blocks after a few unread ones.
+fn receive_notifications(path: &Path) -> mpsc::Receiver<String> {
+    let socket = UnixDatagram::bind(path).unwrap();
+    let (sender, receiver) = mpsc::channel();
+
+    std::thread::spawn(move || {
+        let mut buffer = [0; 64];
+        while let Ok(length) = socket.recv(&mut buffer) {
+            let _test_has_ended =
+                sender.send(String::from_utf8_lossy(&buffer[..length]).into_owned());
+        }
+    });
+    receiver
+}
+
+/// Plays the part of systemd for real processes, which have a saved zone and no API server.
+#[test]
+fn reload_replaces_the_process_and_finishes_its_forwarded_query() {
+    let dir = tempfile::tempdir().unwrap();
+    let zone_file = dir.path().join("zone.json");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(async {
+        let config = Config { zone_file: Some(zone_file.clone()), ..Config::default() };
+        let Running { ctx, .. } = start_with(config).await;
+        ctx.shutdown.cancel();
+        ctx.tasks.join().await.unwrap();
+    });
+
+    let notify_socket = dir.path().join("notify");
+    let notifications = receive_notifications(&notify_socket);
+    let wait_for_notification = |prefix: &str| loop {
+        let message = notifications.recv_timeout(4 * TIMEOUT).unwrap();
+        assert!(!message.starts_with("STOPPING"), "systemd would stop the unit");
+
+        if let Some(value) = message.strip_prefix(prefix) {
+            return value.trim().to_owned();
+        }
+    };
+
+    let server = free_address();
+    let upstream = UdpSocket::bind("127.0.0.1:0").unwrap();
+    upstream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let name = format!("ironclad-dns-test-{}", server.port());
+    let settings = [
+        "server=https://127.0.0.1:1".to_owned(),
+        concat!("tls.ca=", env!("CARGO_MANIFEST_DIR"), "/../ingress/tests/shop.crt").to_owned(),
+        "publish=false".to_owned(),
+        format!("listen={server}"),
+        format!("health.listen={}", free_address()),
+        format!("metrics_listen={}", free_address()),
+        format!("upstream={}", upstream.local_addr().unwrap()),
+        format!("zone_file={}", zone_file.display()),
+    ];
+    let dns_command = || {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_ironclad-dns"));
+        command.args(["--handover", name.as_str()]).env("NOTIFY_SOCKET", &notify_socket);
+        command.args(settings.iter().map(|setting| format!("--set={setting}")));
+        command
+    };
+
+    let mut old = dns_command().env("WATCHDOG_USEC", "200000").spawn().unwrap();
+    let old_pid = KillOnDrop(old.id().to_string());
+    wait_for_notification("READY=1");
+
+    // A copy that cannot start leaves the old process alone.
+    let reload = |arguments: &[&str]| {
+        dns_command()
+            .arg("--background")
+            .args(arguments)
+            .env("MAINPID", &old_pid.0)
+            .status()
+            .unwrap()
+    };
+    assert!(!reload(&["--set=tls.ca=/no/such/file"]).success());
+
+    let client = UdpSocket::bind("127.0.0.1:0").unwrap();
+    client.set_read_timeout(Some(4 * TIMEOUT)).unwrap();
+    client.send_to(&encode_query("example.org", TYPE_A), server).unwrap();
+    let mut forwarded = [0; 512];
+    let (length, forwarder) = upstream.recv_from(&mut forwarded).unwrap();
+
+    assert!(reload(&[]).success());
+    let new_pid = KillOnDrop(wait_for_notification("MAINPID="));
+    let current = runtime.block_on(daemon::handover::current_instance(&name));
+    assert_eq!(current.unwrap().to_string(), new_pid.0);
+
+    // On a slow host the old process has given up on the upstream resolver, but it still responds.
+    forwarded[2] |= 0x80;
+    upstream.send_to(&forwarded[..length], forwarder).unwrap();
+    client.recv(&mut [0; 512]).unwrap();
+
+    assert!(old.wait().unwrap().success());
+    assert!(notifications.try_iter().all(|message| !message.starts_with("STOPPING")));
+
+    // Only the first process was given the watchdog's timeout.
+    for _ in 0..3 {
+        wait_for_notification("WATCHDOG=1");
+    }
+    assert_eq!(query_udp(server, "web.ns.svc.cluster.local", TYPE_A).addresses, [[10, 96, 0, 9]]);
 }

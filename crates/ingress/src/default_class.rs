@@ -77,7 +77,11 @@ pub(crate) async fn run(cache: Cache, client: Client) {
             && let Err(error) = write(&client, needed).await
             && !error.is_already_exists()
         {
-            tracing::warn!(%error, "failed to write the IngressClass, will retry");
+            if error.is_unavailable() {
+                tracing::info!(%error, "failed to write the IngressClass, will retry");
+            } else {
+                tracing::warn!(%error, "failed to write the IngressClass, will retry");
+            }
             tokio::time::sleep(backoff.delay()).await;
             continue;
         }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use daemon::Context;
 use http::header::{self, HeaderValue};
 use http::request::Parts as Head;
-use http::{Response, StatusCode, Uri};
+use http::{Response, StatusCode, Uri, Version};
 use http_body_util::{Either, Full};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -132,7 +132,7 @@ impl ClientConnection {
             .and_then(|()| Ok(shared.routes.load().find(host, head.uri.path())?.cloned()));
         let path = head.uri.path();
 
-        let response = match &route {
+        let mut response = match &route {
             Err(error) => text_response(StatusCode::BAD_REQUEST, &error.to_string()),
             Ok(None) => {
                 text_response(StatusCode::NOT_FOUND, "no Ingress rule matches this request")
@@ -155,6 +155,14 @@ impl ClientConnection {
                 }
             },
         };
+
+        // Send the client's next request to the instance that has taken over. HTTP/2 gets a GOAWAY.
+        if shared.ctx.sockets.is_handed_over()
+            && head.version <= Version::HTTP_11
+            && response.status() != StatusCode::SWITCHING_PROTOCOLS
+        {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
 
         let status = response.status().as_u16();
         let backend = route.ok().flatten();

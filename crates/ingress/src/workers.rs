@@ -7,11 +7,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use daemon::Context;
+use daemon::sockets::BindMode;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Handle};
-
-/// How long workers keep running after shutdown. Exceeds the grace period of open requests.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Period of a timer that always fires before any request timeout. Registering a new earliest
 /// deadline costs a system call, and this avoids it.
@@ -21,7 +19,8 @@ const TIMER_TICK: Duration = Duration::from_secs(5);
 /// one.
 const IMBALANCE_MAX: usize = 1;
 
-/// Starts one worker per CPU. They exit a few seconds after shutdown.
+/// Starts one worker per CPU. They exit when the drain period after shutdown ends, which closes
+/// the remaining connections.
 ///
 /// # Errors
 /// Fails if a thread or runtime cannot be created.
@@ -31,10 +30,11 @@ pub(crate) fn start(ctx: &Context) -> anyhow::Result<Vec<Handle>> {
         let runtime = Builder::new_current_thread().enable_all().build().context("runtime")?;
         let worker = runtime.handle().clone();
         let shutdown = ctx.shutdown.clone();
+        let sockets = ctx.sockets.clone();
 
         let work = async move {
             while tokio::time::timeout(TIMER_TICK, shutdown.cancelled()).await.is_err() {}
-            tokio::time::sleep(DRAIN_TIMEOUT).await;
+            tokio::time::sleep(sockets.drain_limits().timeout).await;
         };
 
         let thread = std::thread::Builder::new().name("ingress".to_owned());
@@ -50,9 +50,12 @@ pub(crate) fn start(ctx: &Context) -> anyhow::Result<Vec<Handle>> {
 ///
 /// # Errors
 /// Fails if the address is in use or not local.
-pub(crate) fn bind(workers: &[Handle], address: SocketAddr) -> io::Result<Vec<TcpListener>> {
-    let listener = std::net::TcpListener::bind(address)?;
-    listener.set_nonblocking(true)?;
+pub(crate) fn bind(
+    workers: &[Handle],
+    address: SocketAddr,
+    ctx: &Context,
+) -> io::Result<Vec<TcpListener>> {
+    let listener = ctx.sockets.tcp(address, BindMode::Local)?;
 
     let register = |worker: &Handle| {
         let _runtime_guard = worker.enter();
@@ -103,7 +106,7 @@ mod tests {
         other.bind(([127, 0, 0, 1], 0).into()).unwrap();
 
         let other = other.listen(1).unwrap();
-        assert!(bind(&workers, other.local_addr().unwrap()).is_err());
+        assert!(bind(&workers, other.local_addr().unwrap(), &ctx).is_err());
         ctx.shutdown.cancel();
     }
 }

@@ -419,6 +419,75 @@ fn upgrades_and_rate_limits_work() {
 }
 
 #[test]
+fn restart_serves_open_connections_and_drains_long_lived_ones() {
+    const REQUEST: &str = "GET / HTTP/1.1\nhost: plain.example\n\n";
+    const UPGRADE: &str =
+        "GET / HTTP/1.1\nhost: plain.example\nconnection: upgrade\nupgrade: echo\n\n";
+
+    let api = fake_cluster(&[start_backend()], json!({}));
+    let name = format!("ironclad-ingress-test-{:x}", rand::random::<u64>());
+    let config = ingress::Config {
+        http: free_address(),
+        https: free_address(),
+        metrics_listen: daemon::ListenAddress::NONE,
+        drain_period_s: 4,
+        ..ingress::Config::default()
+    };
+
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let start_instance = || {
+        let ctx = daemon::Context::new(CancellationToken::new());
+        ctx.health.starting();
+        runtime.block_on(daemon::handover::start(&name, &ctx));
+
+        let config = config.clone();
+        let channel = api.channel();
+        let task_ctx = ctx.clone();
+        runtime.spawn(async move { ingress::start(&config, channel, task_ctx).await });
+        ctx
+    };
+    let connect = || {
+        let stream = TcpStream::connect(config.http).unwrap();
+        stream.set_read_timeout(Some(DEFAULT_TIMEOUT)).unwrap();
+        stream
+    };
+
+    let old = start_instance();
+    eventually_blocking(DEFAULT_TIMEOUT, "the first instance is ready", || {
+        let current = runtime.block_on(daemon::handover::current_instance(&name));
+        current.ok_or_else(|| anyhow::anyhow!("no instance"))
+    })
+    .unwrap();
+
+    // Connections are accepted in order, so the old instance has the silent one too.
+    let silent = connect();
+    let kept_alive = connect();
+    let tunnel = connect();
+    exchange(&kept_alive, REQUEST, "HTTP/1.1 200");
+    exchange(&tunnel, UPGRADE, "\r\n\r\n");
+
+    let new = start_instance();
+    let replaced = async { tokio::time::timeout(DEFAULT_TIMEOUT, old.shutdown.cancelled()).await };
+    runtime.block_on(replaced).unwrap();
+
+    for stream in [&silent, &kept_alive] {
+        let response = exchange(stream, REQUEST, "");
+        assert!(response.contains("HTTP/1.1 200"), "{response}");
+        assert!(response.contains("connection: close"), "{response}");
+    }
+    assert_eq!(exchange(&tunnel, "hello", "hello"), "hello");
+
+    // The end of the drain period closes the tunnel.
+    let exited = async { tokio::time::timeout(DEFAULT_TIMEOUT, old.tasks.join()).await };
+    runtime.block_on(exited).unwrap().unwrap();
+    assert_eq!(exchange(&tunnel, "", ""), "");
+
+    let response = exchange(connect(), REQUEST, "\r\n\r\n");
+    assert!(response.starts_with("HTTP/1.1 200") && !response.contains("close"), "{response}");
+    new.shutdown.cancel();
+}
+
+#[test]
 fn ingress_with_unsupported_access_control_is_not_served() {
     let annotations = json!({"nginx.ingress.kubernetes.io/auth-type": "basic"});
     with_controller(&fake_cluster(&[start_backend()], annotations), |http, _| {

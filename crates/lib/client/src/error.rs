@@ -73,6 +73,12 @@ impl Error {
         self.code() == 410
     }
 
+    /// Returns whether the API server cannot be reached or cannot serve, as during its restart.
+    #[must_use]
+    pub fn is_unavailable(&self) -> bool {
+        matches!(self, Self::Transport(_) | Self::Api { code: 503, .. })
+    }
+
     /// Returns whether the request was forbidden.
     #[must_use]
     pub fn is_forbidden(&self) -> bool {

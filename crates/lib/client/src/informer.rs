@@ -38,7 +38,7 @@ use daemon::{Backoff, Context};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::RwLock;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use wire::apiserver as pb;
 use wire::apiserver::watch_event::Type;
 
@@ -47,6 +47,9 @@ use store::{CachedObject, IndexFn, Store, StoreChange, Version};
 
 const INITIAL_WATCH_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_WATCH_BACKOFF: Duration = Duration::from_secs(10);
+
+/// The growth of the backoff in `Retry::Probe`. The delay is then a twentieth of the outage so far.
+const PROBE_BACKOFF_FACTOR: f64 = 1.05;
 
 /// In an `InformerSpec::compact` informer, an unused object stays parsed for between one and two of
 /// these intervals.
@@ -282,6 +285,17 @@ struct Notifiers {
     changes: watch::Sender<u64>,
     /// Incremented on every watch event, including bookmarks.
     progress: watch::Sender<u64>,
+    /// Notified when the informer with `Retry::Probe` has opened a watch.
+    server_reached: Notify,
+}
+
+/// How an informer retries after its watch has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Retry {
+    /// With exponential backoff, or as soon as the informer with `Probe` reaches the server.
+    Backoff,
+    /// Often, on behalf of the whole cache.
+    Probe,
 }
 
 /// A set of informers, one per kind. Clones share the same state.
@@ -321,10 +335,22 @@ impl CacheBuilder {
     /// registering it, as `crate::controller` does.
     #[must_use]
     pub fn start(self, ctx: &Context) -> Cache {
+        self.start_with(Retry::Backoff, ctx)
+    }
+
+    /// Like [`Self::start`], for a daemon that runs while the API server starts or restarts. One
+    /// informer retries often, and the others follow as soon as it succeeds.
+    #[must_use]
+    pub fn start_with_fast_reconnect(self, ctx: &Context) -> Cache {
+        self.start_with(Retry::Probe, ctx)
+    }
+
+    fn start_with(self, first_retry: Retry, ctx: &Context) -> Cache {
         let client = self.client.clone();
         let cache = self.build_without_watches();
-        for informer in cache.informers.values() {
-            informer.clone().start(client.clone(), cache.notifiers.clone(), ctx);
+        for (index, informer) in cache.informers.values().enumerate() {
+            let retry = if index == 0 { first_retry } else { Retry::Backoff };
+            informer.clone().start(client.clone(), cache.notifiers.clone(), retry, ctx);
         }
 
         cache
@@ -623,12 +649,18 @@ impl Informer {
             })
     }
 
-    fn start(self: Arc<Self>, client: Client, notifiers: Arc<Notifiers>, ctx: &Context) {
+    fn start(
+        self: Arc<Self>,
+        client: Client,
+        notifiers: Arc<Notifiers>,
+        retry: Retry,
+        ctx: &Context,
+    ) {
         let shutdown = ctx.shutdown.clone();
         ctx.tasks.spawn_critical(self.name, async move {
             tokio::select! {
                 () = shutdown.cancelled() => {}
-                () = self.run_reflector(&client, &notifiers) => {}
+                () = self.run_reflector(&client, &notifiers, retry) => {}
                 () = self.evict_parsed_loop(), if self.compact => {}
             }
 
@@ -648,14 +680,21 @@ impl Informer {
     }
 
     /// Watches forever. Resumes from the last revision if it can, and relists otherwise.
-    async fn run_reflector(&self, client: &Client, notifiers: &Notifiers) {
+    async fn run_reflector(&self, client: &Client, notifiers: &Notifiers, retry: Retry) {
         let mut backoff = Backoff::new(INITIAL_WATCH_BACKOFF, MAX_WATCH_BACKOFF);
+        if retry == Retry::Probe {
+            backoff = backoff.with_factor(PROBE_BACKOFF_FACTOR);
+        }
         let mut listed_from = None;
+        let mut logged_failure = None;
 
         loop {
+            // Subscribe first, because the server may come back while this attempt fails.
+            let server_reached = notifiers.server_reached.notified();
             let from_revision = self.store.read().resume_revision();
-            let result =
-                self.watch(client, notifiers, from_revision, &mut listed_from, &mut backoff).await;
+            let result = self
+                .watch(client, notifiers, retry, from_revision, &mut listed_from, &mut backoff)
+                .await;
 
             match result {
                 Err(WatchError::HistoryChanged) => {
@@ -669,12 +708,20 @@ impl Informer {
                     continue;
                 }
                 Err(error) => {
-                    tracing::info!(kind = self.name, from_revision, %error, "watch failed");
+                    let failure = Some((from_revision, error.to_string()));
+                    if retry == Retry::Backoff || failure != logged_failure {
+                        tracing::info!(kind = self.name, from_revision, %error, "watch failed");
+                    }
+                    logged_failure = failure;
                 }
                 Ok(()) => tracing::debug!(kind = self.name, from_revision, "watch ended"),
             }
 
-            tokio::time::sleep(backoff.delay()).await;
+            let delay = backoff.delay();
+            tokio::select! {
+                () = tokio::time::sleep(delay) => {}
+                () = server_reached, if retry == Retry::Backoff => backoff.reset(),
+            }
         }
     }
 
@@ -684,11 +731,16 @@ impl Informer {
         &self,
         client: &Client,
         notifiers: &Notifiers,
+        retry: Retry,
         from_revision: i64,
         listed_from: &mut Option<String>,
         backoff: &mut Backoff,
     ) -> Result<(), WatchError> {
         let mut watch = client.open_watch(&self.kind, &self.scope, from_revision).await?;
+        if retry == Retry::Probe {
+            notifiers.server_reached.notify_waiters();
+        }
+
         if from_revision == 0 {
             *listed_from = watch.history_id;
             self.store.write().begin_relist();

@@ -78,19 +78,26 @@ pub struct Backoff {
     initial: Duration,
     max: Duration,
     next: Duration,
+    factor: f64,
 }
 
 impl Backoff {
     /// Creates a backoff that doubles from `initial` up to `max`, before jitter.
     #[must_use]
     pub fn new(initial: Duration, max: Duration) -> Self {
-        Self { initial, max, next: initial }
+        Self { initial, max, next: initial, factor: 2.0 }
     }
 
-    /// Returns the delay before the next attempt and doubles the following one.
+    /// Multiplies the delay by `factor` after each attempt, instead of doubling it.
+    #[must_use]
+    pub fn with_factor(self, factor: f64) -> Self {
+        Self { factor, ..self }
+    }
+
+    /// Returns the delay before the next attempt and increases the following one.
     pub fn delay(&mut self) -> Duration {
         let current = self.next;
-        self.next = (self.next * 2).min(self.max);
+        self.next = self.next.mul_f64(self.factor).min(self.max);
         jitter(current)
     }
 

@@ -7,6 +7,7 @@ use tokio_util::sync::CancellationToken;
 use crate::clock::Clock;
 use crate::health::Health;
 use crate::metrics::Metrics;
+use crate::sockets::ListenSockets;
 use crate::tasks::Tasks;
 
 /// The future of a running daemon. It is boxed in the crate that defines it, because an unboxed
@@ -26,6 +27,8 @@ pub struct Context {
     pub metrics: Metrics,
     /// The readiness state.
     pub health: Health,
+    /// Opens the sockets that a hot restart passes to the next process.
+    pub sockets: ListenSockets,
 }
 
 impl Context {
@@ -38,6 +41,7 @@ impl Context {
             clock: Clock::system(),
             metrics: Metrics::default(),
             health: Health::default(),
+            sockets: ListenSockets::default(),
         }
     }
 
@@ -66,6 +70,7 @@ impl Context {
             clock: self.clock.clone(),
             metrics: self.metrics.clone(),
             health: Health::default(),
+            sockets: self.sockets.clone(),
         }
     }
 }

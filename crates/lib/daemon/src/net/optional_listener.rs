@@ -21,6 +21,7 @@ use tokio::net::TcpListener;
 
 use crate::clock::Backoff;
 use crate::context::Context;
+use crate::sockets::ListenSockets;
 
 const RETRY_INITIAL: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(10);
@@ -115,31 +116,48 @@ impl OptionalListener {
             async move { Ok::<_, Infallible>(response.await) }
         });
 
+        // The socket of a previous instance must be opened before the daemon is ready.
+        let first_attempt = bind(address, &ctx.sockets).ok();
+
         let task_ctx = ctx.clone();
         ctx.tasks.spawn_critical(setting, async move {
-            match task_ctx.shutdown.run_until_cancelled(bind_with_retry(setting, address)).await {
-                Some(listener) => super::server::serve(listener, tls, service, task_ctx).await,
-                None => Ok(()),
-            }
+            let listening = async {
+                task_ctx.sockets.wait_for_takeover().await;
+                match first_attempt {
+                    Some(listener) => listener,
+                    None => bind_with_retry(setting, address, &task_ctx.sockets).await,
+                }
+            };
+            let Some(listener) = task_ctx.shutdown.run_until_cancelled(listening).await else {
+                return Ok(());
+            };
+
+            tracing::info!(setting, %address, "listening for monitoring requests");
+            super::server::serve(listener, tls, service, task_ctx).await
         });
     }
 }
 
-async fn bind_with_retry(setting: &'static str, address: SocketAddr) -> TcpListener {
+fn bind(address: SocketAddr, sockets: &ListenSockets) -> std::io::Result<TcpListener> {
     // As in Go, the IPv4 wildcard covers IPv6 too if the host has it.
     let mut candidates = vec![address];
     if address.ip() == Ipv4Addr::UNSPECIFIED {
         candidates.insert(0, (Ipv6Addr::UNSPECIFIED, address.port()).into());
     }
 
+    sockets.tcp_on_any(&candidates)
+}
+
+async fn bind_with_retry(
+    setting: &'static str,
+    address: SocketAddr,
+    sockets: &ListenSockets,
+) -> TcpListener {
     let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
     let mut has_failed = false;
     loop {
-        match TcpListener::bind(candidates.as_slice()).await {
-            Ok(listener) => {
-                tracing::info!(setting, %address, "listening for monitoring requests");
-                return listener;
-            }
+        match bind(address, sockets) {
+            Ok(listener) => return listener,
             Err(error) if !has_failed => {
                 tracing::warn!(setting, %address, %error, "cannot listen for monitoring requests, will retry");
             }
