@@ -37,6 +37,9 @@ pub struct Membership {
     /// again.
     #[prost(uint64, repeated, tag = "4")]
     pub leaving: Vec<u64>,
+    /// The members of the earlier clusters that this one replaced through a reset or restore.
+    #[prost(uint64, repeated, tag = "5")]
+    pub replaced: Vec<u64>,
 }
 
 /// A membership change, whose steps are applied atomically.

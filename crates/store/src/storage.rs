@@ -7,5 +7,6 @@ pub mod backend;
 pub mod backup;
 pub mod block;
 pub mod data_dir;
+pub(crate) mod fence;
 pub mod snapshot;
 pub mod wal;

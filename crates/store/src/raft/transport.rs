@@ -22,7 +22,7 @@ use daemon::net::channel::KeepAlive;
 use daemon::net::tls::ClientTls;
 use daemon::{Backoff, Channel, Context};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
@@ -57,6 +57,9 @@ const CHUNKS_MAX: usize = 4;
 /// Timeout for a peer's first response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long `Transport::probe_members` waits. An unreachable peer delays a start by this much.
+const MEMBER_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Interval between round-trip time probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 const KEEPALIVE: KeepAlive =
@@ -72,6 +75,12 @@ const QUEUE_RETRY_DELAY: Duration = Duration::from_millis(1);
 const CLUSTER_HEADER: &str = "ironclad-cluster";
 const FROM_HEADER: &str = "ironclad-from";
 const TO_HEADER: &str = "ironclad-to";
+
+/// In a probe: the address of the host whose cluster has replaced that of the sender and recipient.
+const REPLACED_BY_HEADER: &str = "ironclad-replaced-by";
+
+/// The error returned to a member of a cluster that the responder's has replaced.
+const REPLACED_MESSAGE: &str = "the cluster has been replaced by a reset or restore";
 
 /// The error returned to a member that was removed while it was offline.
 pub(crate) const REMOVED_MESSAGE: &str = "the member has been permanently removed from the cluster";
@@ -100,12 +109,15 @@ struct TransportInner {
     metrics: PeerMetrics,
     /// Cancelled when a peer reports that this member was removed.
     removed: CancellationToken,
+    /// The address of a host whose cluster has replaced this member's.
+    replaced_by: watch::Sender<Option<String>>,
 }
 
 #[derive(Default)]
 struct PeerTable {
     peers: BTreeMap<u64, Peer>,
     removed: Vec<u64>,
+    replaced: Vec<u64>,
 }
 
 struct Peer {
@@ -140,8 +152,16 @@ impl Transport {
             peer_table,
             metrics,
             removed,
+            replaced_by: watch::Sender::new(None),
         };
         Self { shared: Arc::new(shared) }
+    }
+
+    /// Sets the removed and replaced members, whose calls are rejected.
+    pub fn update_former_members(&self, members: &Membership) {
+        let mut peer_table = self.shared.peer_table.write();
+        peer_table.removed.clone_from(&members.removed);
+        peer_table.replaced.clone_from(&members.replaced);
     }
 
     /// Updates the peer list: starts senders for new members and stops those of removed or
@@ -150,9 +170,10 @@ impl Transport {
     /// # Errors
     /// Fails if a peer URL or the TLS configuration is invalid.
     pub fn update_peers(&self, members: &Membership) -> anyhow::Result<()> {
+        self.update_former_members(members);
+
         let shared = &self.shared;
         let mut peer_table = shared.peer_table.write();
-        peer_table.removed.clone_from(&members.removed);
 
         let unchanged = |id: &u64, peer: &Peer| {
             members.get(*id).is_some_and(|member| member.peer_ur_ls == peer.urls)
@@ -187,6 +208,7 @@ impl Transport {
             let queue = peer.queue.clone();
             let stop = peer.stop.clone();
             let active_channel = peer.channel.clone();
+            let urls = peer.urls.clone();
             let sender = shared.clone();
             let id = member.id;
 
@@ -194,7 +216,7 @@ impl Transport {
             shared.ctx.tasks.spawn(async move {
                 tokio::select! {
                     () = stop.cancelled() => {}
-                    () = sender.run_sender(id, &channels, &queue, &active_channel) => {}
+                    () = sender.run_sender(id, &urls, &channels, &queue, &active_channel) => {}
                 }
             });
         }
@@ -260,9 +282,64 @@ impl Transport {
     pub async fn removed(&self) {
         self.shared.removed.cancelled().await;
     }
+
+    /// Calls every other member once. This finds out whether the cluster has been replaced, and tells
+    /// them if that is already known.
+    pub async fn probe_members(&self, members: &Membership) {
+        let shared = &self.shared;
+        let others = members.members.iter().filter(|member| member.id != shared.identity.member);
+
+        let mut probes = Vec::new();
+        for member in others {
+            for url in &member.peer_ur_ls {
+                probes.push(shared.probe_member(member.id, url));
+            }
+        }
+
+        let all = futures::future::join_all(probes);
+        let _some_unreachable = tokio::time::timeout(MEMBER_PROBE_TIMEOUT, all).await;
+    }
+
+    /// Returns the address of the host whose cluster has replaced this member's, if a peer has
+    /// reported one.
+    #[must_use]
+    pub fn replaced_by(&self) -> Option<String> {
+        self.shared.replaced_by.borrow().clone()
+    }
+
+    /// Completes when [`Self::replaced_by`] has an address.
+    pub async fn replaced(&self) {
+        let mut replaced_by = self.shared.replaced_by.subscribe();
+        // We hold the sender, so the channel stays open.
+        let _replaced = replaced_by.wait_for(Option::is_some).await;
+    }
 }
 
 impl TransportInner {
+    async fn probe_member(&self, id: u64, url: &str) {
+        // `update_peers` reports an invalid URL.
+        let Ok(channel) = self.connect(url) else { return };
+
+        let mut request = self.peer_request(id, Nothing {});
+        let replaced_by = self.replaced_by.borrow().clone();
+        if let Some(address) = replaced_by.and_then(|address| address.parse().ok()) {
+            request.metadata_mut().insert(REPLACED_BY_HEADER, address);
+        }
+
+        if let Err(status) = self.client(channel).probe(request).await
+            && is_replaced_status(&status)
+        {
+            self.record_replacement(url);
+        }
+    }
+
+    /// Records that the store at `url` has replaced this member's cluster.
+    fn record_replacement(&self, url: &str) {
+        let authority = url.split_once("://").map_or(url, |(_scheme, authority)| authority);
+        let host = authority.rsplit_once(':').map_or(authority, |(host, _port)| host);
+        self.replaced_by.send_replace(Some(host.to_owned()));
+    }
+
     fn connect(&self, url: &str) -> anyhow::Result<Channel> {
         daemon::net::channel::connect_with(url, self.tls.as_ref(), KEEPALIVE)
     }
@@ -281,13 +358,14 @@ impl TransportInner {
     async fn run_sender(
         &self,
         id: u64,
+        urls: &[String],
         channels: &[Channel],
         queue: &Arc<PeerQueue>,
         active_channel: &Mutex<Channel>,
     ) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut logged = false;
-        for channel in channels.iter().cycle() {
+        for (url, channel) in urls.iter().zip(channels).cycle() {
             let (reached, end_status) =
                 self.stream_messages(id, channel, queue, active_channel).await;
             if reached {
@@ -304,6 +382,8 @@ impl TransportInner {
 
             if rejected && error == REMOVED_MESSAGE {
                 self.removed.cancel();
+            } else if is_replaced_status(&end_status) {
+                self.record_replacement(url);
             } else if rejected && !logged {
                 tracing::warn!(to, error, "peer rejected the connection");
             } else if !logged {
@@ -491,6 +571,10 @@ impl QueueState {
         self.bytes -= batch.iter().map(Bytes::len).sum::<usize>();
         batch
     }
+}
+
+fn is_replaced_status(status: &Status) -> bool {
+    status.code() == tonic::Code::FailedPrecondition && status.message() == REPLACED_MESSAGE
 }
 
 fn total_bytes(messages: &[Bytes]) -> u64 {

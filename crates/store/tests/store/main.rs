@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)] // Clippy does not recognize test helpers as test code.
 
 mod data_loss;
+mod fence;
 mod model;
 mod power_loss;
 mod reopen;

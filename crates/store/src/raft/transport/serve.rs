@@ -12,8 +12,9 @@ use wire::store::peer_server::{Peer, PeerServer};
 use wire::store::{Batch, Chunk, Ended, Head, Nothing, Received};
 
 use super::{
-    CHUNKS_MAX, CLUSTER_HEADER, FROM_HEADER, MESSAGE_BYTES_MAX, REMOVED_MESSAGE, TO_HEADER,
-    Transport, TransportInner, hex, parse_id_header, total_bytes,
+    CHUNKS_MAX, CLUSTER_HEADER, FROM_HEADER, MESSAGE_BYTES_MAX, REMOVED_MESSAGE,
+    REPLACED_BY_HEADER, REPLACED_MESSAGE, TO_HEADER, Transport, TransportInner, hex,
+    parse_id_header, total_bytes,
 };
 use crate::entry::EntryId;
 use crate::raft::replica::ReplicaInput;
@@ -74,6 +75,12 @@ impl PeerService {
                     local,
                     "rejected request from a member of another cluster"
                 );
+            }
+
+            // The caller may have joined after the backup was taken, but still call a member in it.
+            let peer_table = self.shared.peer_table.read();
+            if peer_table.replaced.contains(&from) || peer_table.replaced.contains(&to) {
+                return Err(Status::failed_precondition(REPLACED_MESSAGE));
             }
 
             let message = format!("cluster ID mismatch: this is {local}, not {remote}");
@@ -190,6 +197,11 @@ impl Peer for PeerService {
 
     async fn probe(&self, request: Request<Nothing>) -> Result<Response<Nothing>, Status> {
         self.verify_sender(request.metadata())?;
+
+        let replaced_by = request.metadata().get(REPLACED_BY_HEADER);
+        if let Some(address) = replaced_by.and_then(|address| address.to_str().ok()) {
+            self.shared.replaced_by.send_replace(Some(address.to_owned()));
+        }
         Ok(Response::new(Nothing {}))
     }
 }

@@ -188,6 +188,26 @@ async fn removed_member_learns_of_removal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn replaced_member_tells_peers_that_cannot_reach_the_recovered_host() {
+    let a = TestPeer::new(7, 1).await;
+    let b = TestPeer::new(7, 2).await;
+    let recovered = TestPeer::new(8, 9).await;
+    let members = Membership::new(vec![b.member(), Member { id: 3, ..recovered.member() }]);
+
+    a.transport.probe_members(&members).await;
+    assert_eq!(a.transport.replaced_by(), None);
+
+    // The backup is from before a and b joined.
+    let replacing = Membership { replaced: vec![3], ..Membership::default() };
+    recovered.transport.update_former_members(&replacing);
+    a.transport.probe_members(&members).await;
+    a.transport.probe_members(&members).await;
+
+    assert_eq!(b.transport.replaced_by().as_deref(), Some("127.0.0.1"));
+    assert_eq!(recovered.transport.replaced_by(), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn offline_peer_is_reported_and_full_queue_drops() {
     let a = TestPeer::new(7, 1).await;
     let offline =
