@@ -191,6 +191,10 @@ pub struct Config {
     pub containerd_address: Option<PathBuf>,
     /// Name or path of the binary for the embedded containerd.
     pub containerd_program: String,
+    /// The systemd unit that runs the embedded containerd, with the files in `data_dir`. Empty runs
+    /// it as a child process. `ironclad install` sets `ironclad-containerd.service`.
+    #[serde(with = "optional")]
+    pub containerd_unit: Option<String>,
     /// Pod network provider: `ironclad`, or `external` for a third-party CNI configured in
     /// `/etc/cni/net.d`.
     pub cni: crate::host::cni::CniProvider,
@@ -262,6 +266,7 @@ impl Default for Config {
             cgroup_root: "kubepods".into(),
             containerd_address: None,
             containerd_program: "containerd".into(),
+            containerd_unit: None,
             cni: crate::host::cni::CniProvider::default(),
             cni_bin_dir: "/usr/lib/cni".into(),
             cni_conf_dir: None,

@@ -230,6 +230,7 @@ pub fn embedded_containerd(config: &Config) -> EmbeddedContainerd {
     let dir = config.data_dir.join("containerd");
     let mut containerd =
         EmbeddedContainerd::new(&dir, &config.containerd_program, &config.cni_bin_dir);
+    containerd.unit.clone_from(&config.containerd_unit);
     containerd.handlers.extend(config.runtime_handlers.clone());
     containerd.registries_dir = Some(config.registries_dir.clone()).filter(|dir| dir.is_dir());
     containerd.registries = config.registries.clone();
@@ -264,7 +265,7 @@ pub async fn local_image_service(
     let channel = runtime::unix_channel(&socket);
     anyhow::ensure!(
         runtime::is_responding(&channel).await,
-        "cannot reach containerd at {}",
+        "cannot reach containerd at {}. Start Ironclad on this host first",
         socket.display()
     );
 
@@ -273,11 +274,11 @@ pub async fn local_image_service(
 }
 
 /// Stops a stopped agent's containers within their grace periods, and then its containerd, and
-/// unmounts their volumes. Images, logs and exit codes are kept, so the next start resembles one
-/// after a reboot.
+/// removes their mounts, network namespaces and cgroups. Images, logs and exit codes are kept, so
+/// the next start resembles one after a reboot.
 ///
 /// # Errors
-/// Fails if a container cannot be stopped or a volume cannot be unmounted.
+/// Fails if a container cannot be stopped, or a mount or cgroup cannot be removed.
 pub fn stop_containers(config: &Config) -> DaemonFuture<'_> {
     Box::pin(async move {
         if config.containerd_address.is_none() {
@@ -288,11 +289,7 @@ pub fn stop_containers(config: &Config) -> DaemonFuture<'_> {
             runtime.stop_all_pods(Path::new(&config.pod_logs_dir())).await?;
         }
 
-        for dir in ["pods", "plugins"] {
-            host::mounts::unmount_inside(&config.data_dir.join(dir))?;
-        }
-        registry::remove_shared_mount(&config.data_dir)
-            .context("cannot unmount the node's directory")
+        remove_cgroups_and_mounts(config).await
     })
 }
 
@@ -334,7 +331,16 @@ async fn remove_pods_and_mounts(config: &Config) -> anyhow::Result<()> {
             .await
             .context("cannot remove pods from the external containerd")?;
     }
-    remove_pod_logs_and_cgroups(config).await.context("cannot remove cgroups")?;
+
+    for uid in pod_uids(config)? {
+        symlinks::remove_pod_logs(&config.pod_logs_dir(), &uid).context("cannot remove logs")?;
+    }
+    remove_cgroups_and_mounts(config).await
+}
+
+/// Removes what the agent itself has set up on the host for its pods, outside of their files.
+async fn remove_cgroups_and_mounts(config: &Config) -> anyhow::Result<()> {
+    remove_pod_cgroups(config).await.context("cannot remove cgroups")?;
 
     for dir in ["pods", "plugins"] {
         host::mounts::unmount_inside(&config.data_dir.join(dir))?;
@@ -372,21 +378,23 @@ async fn cni_dir(config: &Config, runtime: &Runtime) -> anyhow::Result<PathBuf> 
     Ok(PathBuf::from(if dir.is_empty() { cni::DEFAULT_CONF_DIR } else { &dir }))
 }
 
-/// Removes the logs and cgroups of our pods and kills their remaining processes. Other clusters on
-/// this host may share the cgroup root, so it is only pruned.
-async fn remove_pod_logs_and_cgroups(config: &Config) -> anyhow::Result<()> {
-    let pod_uids: Vec<String> = match std::fs::read_dir(config.data_dir.join("pods")) {
-        Ok(pod_uids) => {
-            pod_uids.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect()
+/// Returns the UIDs of the pods that have a directory.
+fn pod_uids(config: &Config) -> anyhow::Result<Vec<String>> {
+    match std::fs::read_dir(config.data_dir.join("pods")) {
+        Ok(entries) => {
+            Ok(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect())
         }
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
-        Err(error) => return Err(error).context("cannot list pods"),
-    };
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(error).context("cannot list pods"),
+    }
+}
 
+/// Removes the cgroups of our pods and kills their remaining processes. Other clusters on this host
+/// may share the cgroup root, so it is only pruned.
+async fn remove_pod_cgroups(config: &Config) -> anyhow::Result<()> {
     // The runtime that determined the cgroup driver may be gone, so try both layouts.
     let roots = [config.cgroup_root.clone(), cgroup::systemd::slice_name(&config.cgroup_root)];
-    for uid in pod_uids {
-        symlinks::remove_pod_logs(&config.pod_logs_dir(), &uid).context("cannot remove logs")?;
+    for uid in pod_uids(config)? {
         for path in roots.iter().flat_map(|root| cgroup::pod_cgroup_paths(root, &uid)) {
             cgroup::kill_and_remove(&path).await.with_context(|| path.clone())?;
         }

@@ -235,10 +235,14 @@ fn down_stops_containers() -> anyhow::Result<()> {
     let id = ["get", "pod", "web", "-o", "jsonpath={.status.containerStatuses[0].containerID}"];
     let id = cluster.run_cli(&id)?;
     host::container_processes(&id)?;
+    let uid = cluster.run_cli(&["get", "pod", "web", "-o", "jsonpath={.metadata.uid}"])?;
+    let pod_cgroups = || host::cgroups(&[uid.trim().to_owned()]);
+    ensure!(!pod_cgroups().is_empty(), "the pod has no cgroup");
 
     cluster.run_cli(&["down", "--stop-containers"])?;
 
     ensure!(host::container_processes(&id).is_err(), "the container is still running");
+    ensure!(pod_cgroups().is_empty(), "{:?}", pod_cgroups());
     let mut leftovers = host::host_footprint(cluster.dir())?;
     leftovers.retain(|entry| entry.starts_with("mount") || entry.contains("containerd"));
     ensure!(leftovers.is_empty() && network()? == network_before, "{leftovers:#?}\n{}", network()?);

@@ -5,6 +5,7 @@ pub mod exec;
 pub mod process;
 pub mod registries;
 pub mod snapshotter;
+mod unit;
 
 use containerd_client::services::v1::ListImagesRequest;
 use containerd_client::services::v1::images_client::ImagesClient;

@@ -1,8 +1,8 @@
-//! The embedded containerd: a child process that outlives the agent.
+//! The embedded containerd: a child process or a systemd unit that outlives the agent.
 //!
-//! It runs in its own process group, logs to a file and is rediscovered through its socket.
-//! Containers therefore keep running if the agent is killed, and are adopted when it restarts. Only
-//! `EmbeddedContainerd::stop` terminates it.
+//! As a child, it runs in its own process group and logs to a file. Either way it is rediscovered
+//! through its socket. Containers therefore keep running if the agent is killed, and are adopted when
+//! it restarts.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -21,7 +21,7 @@ use sha2::{Digest as _, Sha256};
 use tonic::transport::Channel;
 
 use super::registries::{self, Registry};
-use super::snapshotter;
+use super::{snapshotter, unit};
 use crate::host::cni;
 use crate::host::mounts::{unmount_below, unmount_inside};
 use crate::host::priority;
@@ -59,6 +59,8 @@ pub struct EmbeddedContainerd {
     pub cni_dir: PathBuf,
     /// The name or path of the `containerd` binary.
     pub binary: String,
+    /// The systemd unit that runs it. `None` runs it as a child process.
+    pub unit: Option<String>,
     /// The OCI runtime binary or shim for each RuntimeClass handler.
     pub handlers: BTreeMap<String, String>,
     /// The directory of registry mirror and certificate settings.
@@ -82,6 +84,7 @@ impl EmbeddedContainerd {
             dir,
             cni_bin_dir,
             binary: binary.to_owned(),
+            unit: None,
             handlers,
             registries_dir: None,
             registries: BTreeMap::new(),
@@ -190,6 +193,9 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
             let digest = Sha256::digest(format!("{:?}", self.environment));
             let _infallible = writeln!(text, "# Digest of the environment: {digest:x}");
         }
+        if let Some(name) = &self.unit {
+            text.push_str(&unit::render_comments(name, &self.binary));
+        }
 
         text
     }
@@ -198,7 +204,6 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
     ///
     /// # Errors
     /// If containerd cannot be started or does not respond in time.
-    #[allow(clippy::zombie_processes)] // The process outlives the agent. `stop` reaps it.
     pub async fn start(&self) -> anyhow::Result<Channel> {
         // containerd reads these files at every pull.
         if let Some(dir) = self.generated_registries_dir() {
@@ -230,10 +235,51 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
 
         cni::remove_corrupt_results(Path::new(cni::RESULTS_CACHE_DIR));
         let network_files = self.list_network_files(Duration::ZERO);
-        let config = self.dir.join(CONFIG_FILE);
         // The file may contain registry passwords.
-        auth::cert_dir::write_file(&config, &self.render_config())
+        auth::cert_dir::write_file(&self.dir.join(CONFIG_FILE), &self.render_config())
             .context("cannot write containerd's configuration")?;
+
+        match &self.unit {
+            Some(name) => self.start_unit(name, &channel).await?,
+            None => self.spawn(&channel).await?,
+        }
+
+        if !network_files.is_empty()
+            && let Err(error) = self.clean_up_leaks(&BTreeMap::new(), &network_files).await
+        {
+            tracing::warn!(error = format!("{error:#}"), "failed to clean up leaked pod networks");
+        }
+
+        Ok(channel)
+    }
+
+    /// Has systemd start containerd, and waits until it responds.
+    async fn start_unit(&self, name: &str, channel: &Channel) -> anyhow::Result<()> {
+        // With the agent's PATH, containerd finds the same binaries as a child process would.
+        let mut variables = self.environment.clone();
+        variables.extend(std::env::var("PATH").ok().map(|path| ("PATH", path)));
+
+        let environment = unit::render_environment(&self.binary, &variables);
+        auth::cert_dir::write_file(&self.dir.join(unit::ENVIRONMENT_FILE), &environment)
+            .context("cannot write containerd's environment")?;
+
+        unit::start(name).await.context("cannot start containerd")?;
+        if !self.adopt(channel).await? {
+            bail!(
+                "{name} runs no containerd with the configuration in {}. See 'journalctl -u {name}'",
+                self.dir.display()
+            );
+        }
+
+        tracing::info!(unit = name, "containerd started");
+        Ok(())
+    }
+
+    /// Starts containerd as a child process, and waits until it responds.
+    #[allow(clippy::zombie_processes)] // The process outlives the agent. `terminate` reaps it.
+    async fn spawn(&self, channel: &Channel) -> anyhow::Result<()> {
+        // This keeps a unit from starting a second containerd.
+        let _usually_missing = std::fs::remove_file(self.dir.join(unit::ENVIRONMENT_FILE));
 
         let log = daemon::private_files::append(&self.log_file())
             .context("cannot open containerd's log")?;
@@ -246,7 +292,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         command
             .envs(&self.environment)
             .arg("--config")
-            .arg(&config)
+            .arg(self.dir.join(CONFIG_FILE))
             .stdin(std::process::Stdio::null())
             .stdout(log.try_clone().context("cannot open containerd's log")?)
             .stderr(log)
@@ -266,7 +312,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         }
 
         let mut waited = Duration::ZERO;
-        while !crate::runtime::is_responding(&channel).await {
+        while !crate::runtime::is_responding(channel).await {
             if let Some(status) = child.try_wait().context("cannot wait for containerd")? {
                 bail!("containerd exited ({status}); see {}/containerd.log", self.dir.display());
             }
@@ -283,13 +329,18 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         }
 
         tracing::info!(pid = child.id(), "containerd started");
-        if !network_files.is_empty()
-            && let Err(error) = self.clean_up_leaks(&BTreeMap::new(), &network_files).await
-        {
-            tracing::warn!(error = format!("{error:#}"), "failed to clean up leaked pod networks");
+        Ok(())
+    }
+
+    /// Connects to containerd for a command that stops it afterwards. One that is not running starts
+    /// as a child process, because its unit may have been removed.
+    async fn connect_for_cleanup(&self) -> anyhow::Result<crate::runtime::Runtime> {
+        let mut channel = crate::runtime::unix_channel(&self.socket());
+        if !crate::runtime::is_responding(&channel).await {
+            channel = Self { unit: None, ..self.clone() }.start().await?;
         }
 
-        Ok(channel)
+        Ok(crate::runtime::Runtime::new(channel))
     }
 
     /// Waits for a running containerd to respond, and returns whether it did. Otherwise none is
@@ -406,9 +457,8 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
     pub(crate) async fn remove_pods_and_stop(&self) -> anyhow::Result<()> {
         // Restart containerd if it was killed, because only it knows all the resources of its pods.
         if self.dir.join(CONFIG_FILE).exists() {
-            let removed = match self.start().await {
-                Ok(channel) => {
-                    let runtime = crate::runtime::Runtime::new(channel);
+            let removed = match self.connect_for_cleanup().await {
+                Ok(runtime) => {
                     runtime.remove_all_pods(Path::new("")).await.map_err(anyhow::Error::from)
                 }
                 Err(error) => Err(error),
@@ -421,6 +471,27 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         }
 
         self.terminate().await?;
+        self.remove_shims_and_mounts().await
+    }
+
+    /// Stops every pod and then containerd. The records of the containers are kept.
+    pub(crate) async fn stop_pods_and_exit(&self) -> anyhow::Result<()> {
+        let stop_pods = async {
+            // Containers outlive a containerd that was killed, and only it can stop them gracefully.
+            if !self.shims().is_empty() {
+                self.connect_for_cleanup().await?.stop_all_pods(Path::new("")).await?;
+            }
+            anyhow::Ok(())
+        };
+        let stopped = stop_pods.await;
+
+        self.terminate().await?;
+        stopped?;
+        self.remove_shims_and_mounts().await
+    }
+
+    /// Removes what a stopped containerd has left. A network namespace takes its veth pair with it.
+    async fn remove_shims_and_mounts(&self) -> anyhow::Result<()> {
         kill_shims(&self.shims()).await;
 
         unmount_inside(&self.dir.join("state"))?;
@@ -428,21 +499,16 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         unmount_inside(&self.dir.join("root/tmpmounts"))
     }
 
-    /// Stops every pod and then containerd. The records of the containers are kept.
-    pub(crate) async fn stop_pods_and_exit(&self) -> anyhow::Result<()> {
-        // Containers outlive a containerd that was killed, and only it can stop them gracefully.
-        if !self.shims().is_empty() {
-            let runtime = crate::runtime::Runtime::new(self.start().await?);
-            runtime.stop_all_pods(Path::new("")).await?;
-        }
-
-        self.terminate().await?;
-        kill_shims(&self.shims()).await;
-        unmount_inside(&self.dir.join("state"))
-    }
-
     /// Stops our containerd with SIGTERM, and then with SIGKILL if it does not exit in time.
     async fn terminate(&self) -> anyhow::Result<()> {
+        // systemd would restart a killed process. Signals still work if the unit has been removed.
+        let config = std::fs::read_to_string(self.dir.join(CONFIG_FILE)).unwrap_or_default();
+        if let Some(name) = unit::recorded_unit(&config)
+            && let Err(error) = unit::stop(name).await
+        {
+            tracing::debug!(error = format!("{error:#}"), "failed to stop containerd's unit");
+        }
+
         for pid in self.processes() {
             for signal in [Signal::SIGTERM, Signal::SIGKILL] {
                 if !self.is_our_process(pid) || kill(Pid::from_raw(pid), signal).is_err() {
