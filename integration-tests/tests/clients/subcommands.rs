@@ -3,6 +3,7 @@
 //! The list of subcommands comes from `--help`, so a new one fails this test until it has a step.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
@@ -42,6 +43,8 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_cli_apply_removes_fields_that_kubectl_applied", apply_takes_over_from_kubectl),
             ("root_cli_apply_removes_fields_that_a_rollback_restored", apply_takes_over_from_undo),
             ("root_cli_uses_a_kubeconfig_that_kubectl_edited", edited_kubeconfig_is_used),
+            ("root_cli_forwards_what_it_lacks_to_kubectl", missing_commands_are_forwarded),
+            ("root_cli_host_commands_follow_kubeconfig", host_commands_follow_kubeconfig),
         ],
     )
 }
@@ -51,12 +54,16 @@ fn subcommands(parent: &str) -> anyhow::Result<BTreeSet<String>> {
     let arguments: Vec<&str> = parent.split_whitespace().chain(["--help"]).collect();
     let help = host::output(&binary_path("ironclad")?.to_string_lossy(), &arguments)?;
 
-    let Some((_, section)) = help.split_once("\nCommands:\n") else {
+    // The top-level help has several lists, each with its own title.
+    let sections = help.split("\n\n").filter_map(|section| section.split_once('\n'));
+    let lists = sections.filter(|(title, _)| title.to_lowercase().ends_with("commands:"));
+    let lines: Vec<&str> = lists.flat_map(|(_, list)| list.lines()).collect();
+    if lines.is_empty() {
         return Ok([parent.trim().to_owned()].into());
-    };
+    }
 
     let mut leaves = BTreeSet::new();
-    for line in section.lines().take_while(|line| !line.is_empty()) {
+    for line in lines {
         // Wrapped descriptions are indented further than names.
         let name = line.strip_prefix("  ").and_then(|rest| rest.split(' ').next());
         if let Some(name) = name.filter(|name| !name.is_empty() && *name != "help") {
@@ -115,6 +122,8 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
     tour.succeeds("up @ --detach --node-name n1", "The cluster is ready")?;
     tour.succeeds("status @", "node n1 Ready")?;
     tour.succeeds("cluster status @", "")?;
+    tour.succeeds("kubectl @ get nodes", "n1")?;
+    tour.succeeds("restart @", "")?;
 
     tour.succeeds("doctor @", "containerd")?;
     tour.succeeds("config show @ cluster.node_name", "n1")?;
@@ -132,6 +141,7 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
     // Other tests cover these with the hosts, systemd and CSI driver that they need.
     tour.fails("join --data-dir elsewhere", "has not joined a cluster")?;
     tour.succeeds("install --dry-run --root . --address 192.0.2.1", "would write")?;
+    tour.fails("upgrade --dry-run --root .", "is not installed")?;
     tour.succeeds("uninstall --dry-run --root .", "--purge")?;
     tour.fails("migrate --from-etcd http://127.0.0.1:1 --pki . --data-dir new", "ca.crt")?;
     tour.fails("csi-controller", "error")?;
@@ -154,7 +164,7 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
 
     tour.succeeds("down @", "Stopped the cluster")?;
     tour.succeeds("certificate rotate @", "when it starts")?;
-    tour.succeeds("restore @ saved.tar.gz", "Restored")?;
+    tour.succeeds("backup restore @ saved.tar.gz", "Restored")?;
     tour.succeeds("cluster reset @", "the only control-plane member")?;
     ensure!(tour.remaining.is_empty(), "these subcommands have no step: {:?}", tour.remaining);
     Ok(())
@@ -174,8 +184,8 @@ fn image_commands(tour: &mut Tour) -> anyhow::Result<()> {
     node_agent::images::import::pack("mine:1", binary, "mine")?.write(archive)?;
 
     tour.succeeds("image load @ mine.tar", "mine:1")?;
-    tour.succeeds("image ls @", "mine")?;
-    tour.succeeds("image rm @ mine:1", "mine:1")?;
+    tour.succeeds("image list @", "mine")?;
+    tour.succeeds("image delete @ mine:1", "mine:1")?;
     tour.fails("image pull @ localhost:1/absent:1", "absent").map(drop)
 }
 
@@ -206,7 +216,7 @@ fn node_commands(tour: &mut Tour) -> anyhow::Result<()> {
     tour.succeeds("node cordon @ n1", "cordoned")?;
     tour.succeeds("node uncordon @ n1", "uncordoned")?;
     tour.succeeds("node drain @ n1 --force", "drained")?;
-    tour.succeeds("node remove @ n1 --force", "removed").map(drop)
+    tour.succeeds("node delete @ n1 --force", "removed").map(drop)
 }
 
 /// `simulate nodes` runs until it is interrupted.
@@ -217,6 +227,51 @@ fn simulate_nodes(tour: &mut Tour) -> anyhow::Result<()> {
     host::block_on(eventually("the simulated node registers", async || {
         tour.succeeds("get @ nodes", "sim-").map(drop)
     }))
+}
+
+/// Runs `ironclad` with one more environment variable, and returns all of its output.
+fn output_with(variable: &str, value: &Path, line: &str) -> anyhow::Result<String> {
+    let mut command = Command::new(binary_path("ironclad")?);
+    let output = command.env(variable, value).args(line.split_whitespace()).output()?;
+    Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
+}
+
+fn missing_commands_are_forwarded() -> anyhow::Result<()> {
+    let cluster = Cluster::new()?;
+    cluster.up()?;
+    let flags = format!("--data-dir {} -n kube-public", cluster.dir().display());
+
+    // `--data-dir` wins over the variable, as it does for the built-in client.
+    let run = |line: &str| {
+        output_with("KUBECONFIG", Path::new("/nonexistent"), &format!("{flags} {line}"))
+    };
+    let created = run("create configmap m --from-literal color=green")?;
+    ensure!(created.contains("configmap/m created"), "{created}");
+    let columns = run("get configmap m -o custom-columns=COLOR:.data.color")?;
+    ensure!(columns.contains("COLOR\ngreen"), "{columns}");
+
+    for line in ["kubectl get pods", "top pods", "get pods --sort-by .metadata.name"] {
+        let text = output_with("PATH", Path::new("/nonexistent"), line)?;
+        ensure!(text.contains("not in PATH. Install it"), "{line}: {text}");
+    }
+    Ok(())
+}
+
+fn host_commands_follow_kubeconfig() -> anyhow::Result<()> {
+    let cluster = Cluster::new()?;
+    cluster.up()?;
+    let kubeconfig = cluster.dir().join("admin.kubeconfig");
+
+    for (line, expected) in [
+        ("certificate list", "super-admin.kubeconfig"),
+        ("cluster status", "certificates are valid until"),
+        // If the check were missing, the absent file would keep this host's data safe.
+        ("backup restore absent.tar.gz", "Nothing was changed. Pass '--data-dir"),
+    ] {
+        let text = output_with("KUBECONFIG", &kubeconfig, line)?;
+        ensure!(text.contains(expected), "{line}: {text}");
+    }
+    Ok(())
 }
 
 fn edited_kubeconfig_is_used() -> anyhow::Result<()> {

@@ -1,7 +1,8 @@
 //! Selects a cluster's credentials, connects to its API server, and explains why that failed.
 
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -13,6 +14,7 @@ use wire::apiserver::ResourceKind;
 
 use crate::apiserver_endpoints;
 use pki::credentials::NodeCredentials;
+use crate::data_dir::ownership::MARKER_FILE;
 use crate::data_dir::{DataDir, ROOT_DATA_DIR};
 use crate::kubeconfig::{self, Connection};
 
@@ -45,6 +47,51 @@ pub struct SelectedCluster {
     pub local: Option<DataDir>,
 }
 
+/// Where the cluster is that the `KUBECONFIG` variable selects.
+#[derive(Debug)]
+pub enum KubeconfigTarget {
+    /// In the default data directory, or the variable is not set.
+    Default,
+    /// In another data directory on this host.
+    Local(DataDir),
+    /// In no known data directory on this host.
+    Elsewhere,
+}
+
+impl KubeconfigTarget {
+    /// Finds the cluster as a client command without flags does.
+    #[must_use]
+    pub fn detect() -> Self {
+        let files = kubeconfig_variable();
+        if files.is_empty() {
+            return Self::Default;
+        }
+
+        let is_in_default_dir = |file: &PathBuf| {
+            let dir = DataDir::new(Some(file.parent().unwrap_or(file)));
+            dir.is_default() || dir.dir() == Path::new(ROOT_DATA_DIR)
+        };
+
+        match ClusterSelection::default().resolve().map(|cluster| cluster.local) {
+            Ok(Some(data_dir)) if data_dir.is_default() => Self::Default,
+            Ok(Some(data_dir)) => Self::Local(data_dir),
+            // The variable is often set before the cluster exists.
+            Err(_) if files.iter().all(is_in_default_dir) => Self::Default,
+            Ok(None) | Err(_) => Self::Elsewhere,
+        }
+    }
+}
+
+/// Returns the data directory that contains the kubeconfig `file`, if it is the current user's.
+/// Another user's directory must not choose the processes and files that root acts on.
+fn containing_data_dir(file: &Path) -> Option<DataDir> {
+    let file = file.canonicalize().ok()?;
+    let dir = file.parent()?;
+    let owner = dir.join(MARKER_FILE).symlink_metadata().ok()?.uid();
+
+    (owner == nix::unistd::geteuid().as_raw()).then(|| DataDir::new(Some(dir)))
+}
+
 impl ClusterSelection {
     /// Returns whether a flag, the environment or a default file names a cluster.
     #[must_use]
@@ -67,17 +114,30 @@ impl ClusterSelection {
     /// # Errors
     /// Fails if no kubeconfig is found, or if it lacks the context.
     pub fn resolve(&self) -> anyhow::Result<SelectedCluster> {
-        let connection = kubeconfig::read_context(&self.files()?, self.context.as_deref())?;
+        let files = self.files()?;
+        let connection = kubeconfig::read_context(&files, self.context.as_deref())?;
+
+        // Without `--data-dir`, a kubeconfig inside a data directory leads to that directory.
+        let mut candidates = Vec::new();
+        if self.data_dir.is_none() {
+            candidates.extend(files.iter().filter_map(|file| containing_data_dir(file)));
+        }
+        candidates.push(DataDir::new(self.data_dir.as_deref()));
 
         // Names and addresses repeat between clusters, but the CA's key does not.
-        let data_dir = DataDir::new(self.data_dir.as_deref());
-        let is_local = kubeconfig::read_admin(&data_dir.kubeconfig())
-            .is_ok_and(|admin| auth::ca_bundle::share_a_ca(&admin.tls.ca, &connection.tls.ca));
+        let local = candidates.into_iter().find(|data_dir| {
+            kubeconfig::read_admin(&data_dir.kubeconfig())
+                .is_ok_and(|admin| auth::ca_bundle::share_a_ca(&admin.tls.ca, &connection.tls.ca))
+        });
 
-        Ok(SelectedCluster { connection, local: is_local.then_some(data_dir) })
+        Ok(SelectedCluster { connection, local })
     }
 
-    fn files(&self) -> anyhow::Result<Vec<PathBuf>> {
+    /// Returns the kubeconfig files of the selected cluster.
+    ///
+    /// # Errors
+    /// Fails with the next step if no kubeconfig is found.
+    pub fn files(&self) -> anyhow::Result<Vec<PathBuf>> {
         let explicit = self.explicit_files();
         if !explicit.is_empty() {
             return Ok(explicit);

@@ -1,15 +1,11 @@
 //! The `ironclad` command: runs a cluster in one process, and is a kubectl-like client for it.
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::{CommandFactory as _, Parser, Subcommand};
-use launcher::supervisor;
-use cmd::{
-    apply, backup, completion, config, csi_controller, describe, doctor, down, exec, get, image,
-    install, join, kubeconfig, logs, node, rollout, simulate, status, token, up, version, why,
-};
+use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 /// The same allocator as the standalone API server, which is the busiest component.
 #[global_allocator]
@@ -18,6 +14,9 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 mod cmd;
 mod context;
 mod findings;
+mod forwarding;
+mod help;
+mod host_selection;
 mod leading_flags;
 mod printers;
 mod settings_flags;
@@ -25,102 +24,139 @@ mod settings_flags;
 /// Run and manage an Ironclad Kubernetes cluster
 #[derive(Debug, Parser)]
 #[command(name = "ironclad", version, about, max_term_width = 100)]
-#[command(
-    after_help = "Getting started:\n  ironclad up --detach\n  ironclad apply -f docs/examples/hello.yaml\n  \
-     ironclad rollout status -n hello deploy/hello\n  ironclad get pods -A -o wide\n  ironclad \
-     logs -n hello deploy/hello -f\n  ironclad down --purge\n\nAdding nodes:\n  ironclad token \
-     create          Print the join command for other hosts\n\nUsing kubectl, or this client without \
-     sudo:\n  sudo ironclad kubeconfig --merge"
-)]
+#[command(after_help = "Getting started:
+  ironclad up --detach
+  ironclad apply -f docs/examples/hello.yaml
+  ironclad rollout status -n hello deploy/hello
+  ironclad get pods -A -o wide
+  ironclad logs -n hello deploy/hello -f
+  ironclad down --purge
+
+Adding nodes:
+  ironclad token create          Print the join command for other hosts
+
+Using kubectl, or this client without sudo:
+  sudo ironclad kubeconfig --merge
+
+kubectl's other commands and flags, such as 'create' or 'port-forward', are passed on to kubectl.")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
 }
 
+// `help::GROUPS` sets the order in the help. Former names stay as hidden aliases.
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Start a cluster on this host
-    Up(up::Args),
+    #[command(alias = "start")]
+    Up(cmd::up::Args),
     /// Join this host to an existing cluster
-    Join(join::Args),
-    /// Copy a Kubernetes cluster from its etcd into a new data directory
-    Migrate(cmd::migrate::Args),
-    /// Install or upgrade Ironclad as systemd services
-    Install(install::Args),
+    Join(cmd::join::Args),
+    /// Stop the cluster on this host; --purge also deletes its data
+    #[command(alias = "stop")]
+    Down(cmd::down::Args),
+    /// Restart this host's daemons to apply changed settings; applications keep serving
+    Restart(cmd::restart::Args),
+    /// Install Ironclad as systemd services
+    Install(cmd::install::Args),
+    /// Upgrade this host's systemd services to the release of this binary
+    #[command(after_help = "Run it from the new binary, on one host at a time, control-plane \
+        hosts first. Pods keep running.\nIt takes the flags of 'ironclad install', but fails on a \
+        host that is not installed.")]
+    Upgrade(cmd::install::Args),
     /// Remove Ironclad's systemd services
-    Uninstall(install::UninstallArgs),
+    Uninstall(cmd::install::UninstallArgs),
     /// Show the settings of this host
     #[command(subcommand)]
-    Config(config::ConfigCommand),
-    /// Show control plane status, or recover from a lost quorum
+    Config(cmd::config::ConfigCommand),
+
+    /// Show the control plane's members and quorum, or recover from a lost quorum
     #[command(subcommand)]
     Cluster(cmd::cluster::ClusterCommand),
-    /// Create, list or verify backups
+    /// Cordon, drain, uncordon or delete nodes
     #[command(subcommand)]
-    Backup(backup::BackupCommand),
-    /// Restore the cluster from a backup, on this or a new host
-    Restore(backup::RestoreArgs),
-    /// Show, enable or rotate the encryption of Secrets at rest
-    #[command(subcommand)]
-    SecretsEncrypt(cmd::secrets_encrypt::SecretsEncryptCommand),
-    /// Cordon, drain, uncordon or remove nodes
-    #[command(subcommand)]
-    Node(node::NodeCommand),
+    Node(cmd::node::NodeCommand),
     /// Create, list or delete join tokens
     #[command(subcommand)]
-    Token(token::TokenCommand),
+    Token(cmd::token::TokenCommand),
+    /// Create, list, verify or restore backups
+    #[command(subcommand)]
+    Backup(cmd::backup::BackupCommand),
+    /// Restore the cluster from a backup; the same as 'backup restore'
+    #[command(hide = true)]
+    Restore(cmd::backup::RestoreArgs),
     /// List, renew, rotate or revoke certificates and keys
     #[command(subcommand)]
     Certificate(cmd::certificate::CertificateCommand),
-    /// Stop the cluster on this host; --purge also deletes its data
-    Down(down::Args),
-    /// Show whether each component on this host works
-    Status(status::Args),
-    /// Check this host, or write a support bundle
-    Doctor(doctor::Args),
+    /// Show, enable or rotate the encryption of Secrets at rest
+    #[command(subcommand)]
+    SecretsEncrypt(cmd::secrets_encrypt::SecretsEncryptCommand),
     /// Print the administrator's kubeconfig, or merge it into yours
-    Kubeconfig(kubeconfig::Args),
+    Kubeconfig(cmd::kubeconfig::Args),
+
     /// Apply manifests from files
-    Apply(apply::ApplyArgs),
+    Apply(cmd::apply::ApplyArgs),
     /// List or print resources
-    Get(get::Args),
-    /// Show details and events of resources
-    Describe(describe::Args),
+    Get(cmd::get::Args),
     /// Delete resources by name, label or file
-    Delete(apply::DeleteArgs),
-    /// Explain what is wrong with an object, a connection or the cluster
-    Why(why::Args),
-    /// Open the web console
-    Ui(cmd::ui::Args),
-    /// Print container logs
-    Logs(logs::Args),
-    /// Run a command in a container
-    Exec(exec::ExecArgs),
-    /// Attach to a running container
-    Attach(exec::AttachArgs),
+    Delete(cmd::apply::DeleteArgs),
     /// Set the number of replicas of a workload
-    Scale(rollout::ScaleArgs),
+    Scale(cmd::rollout::ScaleArgs),
     /// Watch, undo or restart a rollout
     #[command(subcommand)]
-    Rollout(rollout::RolloutCommand),
+    Rollout(cmd::rollout::RolloutCommand),
     /// Wait for a condition on resources
-    Wait(rollout::WaitArgs),
-    /// List, load, pull or remove images on nodes
+    Wait(cmd::rollout::WaitArgs),
+    /// List, load, pull or delete images on nodes
     #[command(subcommand)]
-    Image(image::ImageCommand),
-    /// Run the provisioner, attacher and resizer for a CSI driver
-    CsiController(csi_controller::Args),
-    /// Run a single daemon, such as the scheduler
-    Daemon(cmd::daemon::Args),
+    Image(cmd::image::ImageCommand),
+    /// Run kubectl with the cluster's credentials
+    Kubectl(cmd::kubectl::Args),
+
+    /// Show whether this host and its cluster work, and what to run next (start here)
+    Status(cmd::status::Args),
+    /// Find out why a workload, a node or a connection does not work
+    Why(cmd::why::Args),
+    /// Check that this host meets the requirements, or write a support bundle
+    Doctor(cmd::doctor::Args),
+    /// Show details and events of resources
+    Describe(cmd::describe::Args),
+    /// Print container logs
+    Logs(cmd::logs::Args),
+    /// Run a command in a container
+    Exec(cmd::exec::ExecArgs),
+    /// Attach to a running container
+    Attach(cmd::exec::AttachArgs),
+    /// Open the web console
+    Ui(cmd::ui::Args),
+
     /// Run a command against a temporary cluster with simulated nodes
     Sandbox(cmd::sandbox::Args),
+    /// Copy a Kubernetes cluster from its etcd into a new data directory
+    Migrate(cmd::migrate::Args),
+    /// Print the client and server versions
+    Version(cmd::version::Args),
+    /// Print a shell completion script
+    Completion(cmd::completion::Args),
+
+    /// Run a single daemon, such as the scheduler
+    Daemon(cmd::daemon::Args),
+    /// Run the provisioner, attacher and resizer for a CSI driver
+    CsiController(cmd::csi_controller::Args),
     /// Add simulated nodes for load testing
     #[command(subcommand)]
-    Simulate(simulate::SimulateCommand),
-    /// Print the client and server versions
-    Version(version::Args),
-    /// Print a shell completion script
-    Completion(completion::Args),
+    Simulate(cmd::simulate::SimulateCommand),
+}
+
+/// Returns the definition of the command line.
+fn command_line() -> clap::Command {
+    help::with_groups(Cli::command())
+}
+
+/// Parses `arguments`, which excludes the binary's name.
+fn parse(arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    let binary = OsString::from("ironclad");
+    command_line().try_get_matches_from(std::iter::once(&binary).chain(arguments))
 }
 
 /// Parses a Go-style duration such as `90s`, `1m30s` or `2h`. A bare number means seconds.
@@ -185,77 +221,143 @@ fn print_error(error: &anyhow::Error) {
     }
 }
 
+/// Prints what the host libraries report.
+fn print_report(message: host::report::Message<'_>) {
+    match message {
+        host::report::Message::Progress(text) => daemon::outln!("{text}"),
+        host::report::Message::Warning(text) => eprintln!("warning: {text}"),
+    }
+}
+
 fn main() -> ExitCode {
     daemon::private_files::tighten_umask();
     if let Some(exit_code) = sandbox::cleanup::run_if_requested() {
         return exit_code;
     }
 
-    supervisor::restore_name();
-    if let Some(exit_code) = launcher::watchdog::run_if_requested() {
+    host::process::restore_name();
+    if let Some(exit_code) = launcher::multicall::run_if_requested() {
         return exit_code;
     }
-    if let Some(exit_code) = launcher::multicall::run_by_process_name() {
-        return exit_code;
-    }
+    host::report::set_printer(print_report);
 
-    let mut arguments = std::env::args_os();
-    let binary = arguments.next().unwrap_or_default();
-    let arguments = leading_flags::subcommands_first(&Cli::command(), arguments.collect());
-    let cli = Cli::parse_from(std::iter::once(binary).chain(arguments));
-
-    let exit_success = |result: anyhow::Result<()>| result.map(|()| ExitCode::SUCCESS);
-    let result = match cli.command {
-        Command::Up(args) => exit_success(up::main(args)),
-        Command::Join(args) => exit_success(join::main(args)),
-        Command::Migrate(args) => exit_success(cmd::migrate::main(args)),
-        Command::Install(args) => exit_success(install::install(args)),
-        Command::Uninstall(args) => exit_success(install::uninstall(args)),
-        Command::Config(command) => exit_success(config::main(command)),
-        Command::SecretsEncrypt(command) => exit_success(cmd::secrets_encrypt::main(&command)),
-        Command::Cluster(command) => exit_success(cmd::cluster::main(&command)),
-        Command::Backup(command) => exit_success(backup::main(command)),
-        Command::Restore(args) => exit_success(backup::restore(&args)),
-        Command::Node(command) => exit_success(node::main(&command)),
-        Command::Token(command) => exit_success(token::main(&command)),
-        Command::Certificate(command) => exit_success(cmd::certificate::main(&command)),
-        Command::Down(args) => exit_success(down::main(&args)),
-        Command::Status(args) => exit_success(status::main(&args)),
-        Command::Doctor(args) => exit_success(doctor::main(args)),
-        Command::Kubeconfig(args) => exit_success(kubeconfig::main(&args)),
-        Command::Version(args) => exit_success(version::main(&args)),
-        Command::Completion(args) => exit_success(completion::main(&args, Cli::command())),
-        Command::Apply(args) => exit_success(apply::apply(&args)),
-        Command::Get(args) => exit_success(get::main(&args)),
-        Command::Describe(args) => exit_success(describe::main(&args)),
-        Command::Why(args) => exit_success(why::main(&args)),
-        Command::Delete(args) => exit_success(apply::delete(&args)),
-        Command::Ui(args) => exit_success(cmd::ui::main(&args)),
-        Command::Logs(args) => exit_success(logs::main(&args)),
-        Command::Exec(args) => exec::exec(&args),
-        Command::Attach(args) => exec::attach(&args),
-        Command::Scale(args) => exit_success(rollout::scale(&args)),
-        Command::Rollout(command) => exit_success(rollout::rollout(&command)),
-        Command::Wait(args) => exit_success(rollout::wait(&args)),
-        Command::Image(command) => exit_success(image::main(&command)),
-        Command::CsiController(args) => exit_success(csi_controller::main(args)),
-        Command::Daemon(args) => exit_success(cmd::daemon::main(&args)),
-        Command::Sandbox(args) => Ok(cmd::sandbox::main(args)),
-        Command::Simulate(command) => exit_success(simulate::main(command)),
-    };
-    result.unwrap_or_else(|error| {
+    run(std::env::args_os().skip(1).collect()).unwrap_or_else(|error| {
         print_error(&error);
         daemon::exit_code(&error)
     })
+}
+
+/// Parses and runs a command line, which excludes the binary's name.
+fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    let definition = command_line();
+    let mut arguments = leading_flags::subcommands_first(&definition, arguments);
+
+    match parse(&arguments) {
+        Ok(matches) => host_selection::add_data_dir(&definition, &matches, &mut arguments)?,
+        Err(error) => {
+            return forwarding::forward_or_exit(arguments, &error).map(|()| ExitCode::FAILURE);
+        }
+    }
+
+    let cli = parse(&arguments).and_then(|matches| Cli::from_arg_matches(&matches));
+    run_command(cli.unwrap_or_else(|error| error.exit()).command)
+}
+
+fn run_command(command: Command) -> anyhow::Result<ExitCode> {
+    let exit_success = |result: anyhow::Result<()>| result.map(|()| ExitCode::SUCCESS);
+    match command {
+        Command::Up(args) => exit_success(cmd::up::main(args)),
+        Command::Join(args) => exit_success(cmd::join::main(args)),
+        Command::Migrate(args) => exit_success(cmd::migrate::main(args)),
+        Command::Install(args) => exit_success(cmd::install::install(args)),
+        Command::Upgrade(args) => exit_success(cmd::upgrade::main(args)),
+        Command::Restart(args) => exit_success(cmd::restart::main(args)),
+        Command::Uninstall(args) => exit_success(cmd::install::uninstall(args)),
+        Command::Config(command) => exit_success(cmd::config::main(command)),
+        Command::SecretsEncrypt(command) => exit_success(cmd::secrets_encrypt::main(&command)),
+        Command::Cluster(command) => exit_success(cmd::cluster::main(&command)),
+        Command::Backup(command) => exit_success(cmd::backup::main(command)),
+        Command::Restore(args) => exit_success(cmd::backup::restore(&args)),
+        Command::Node(command) => exit_success(cmd::node::main(&command)),
+        Command::Token(command) => exit_success(cmd::token::main(&command)),
+        Command::Certificate(command) => exit_success(cmd::certificate::main(&command)),
+        Command::Down(args) => exit_success(cmd::down::main(&args)),
+        Command::Status(args) => exit_success(cmd::status::main(&args)),
+        Command::Doctor(args) => exit_success(cmd::doctor::main(args)),
+        Command::Kubeconfig(args) => exit_success(cmd::kubeconfig::main(&args)),
+        Command::Version(args) => exit_success(cmd::version::main(&args)),
+        Command::Completion(args) => exit_success(cmd::completion::main(&args, command_line())),
+        Command::Apply(args) => exit_success(cmd::apply::apply(&args)),
+        Command::Get(args) => exit_success(cmd::get::main(&args)),
+        Command::Describe(args) => exit_success(cmd::describe::main(&args)),
+        Command::Why(args) => exit_success(cmd::why::main(&args)),
+        Command::Delete(args) => exit_success(cmd::apply::delete(&args)),
+        Command::Kubectl(args) => exit_success(cmd::kubectl::exec(&args.arguments)),
+        Command::Ui(args) => exit_success(cmd::ui::main(&args)),
+        Command::Logs(args) => exit_success(cmd::logs::main(&args)),
+        Command::Exec(args) => cmd::exec::exec(&args),
+        Command::Attach(args) => cmd::exec::attach(&args),
+        Command::Scale(args) => exit_success(cmd::rollout::scale(&args)),
+        Command::Rollout(command) => exit_success(cmd::rollout::rollout(&command)),
+        Command::Wait(args) => exit_success(cmd::rollout::wait(&args)),
+        Command::Image(command) => exit_success(cmd::image::main(&command)),
+        Command::CsiController(args) => exit_success(cmd::csi_controller::main(args)),
+        Command::Daemon(args) => exit_success(cmd::daemon::main(&args)),
+        Command::Sandbox(args) => Ok(cmd::sandbox::main(args)),
+        Command::Simulate(command) => exit_success(cmd::simulate::main(command)),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Splits a command line into words, and moves leading flags as `run` does.
+    pub(crate) fn arguments(line: &str) -> Vec<OsString> {
+        let words = line.split(' ').map(OsString::from).collect();
+        leading_flags::subcommands_first(&command_line(), words)
+    }
+
+    fn command(line: &str) -> Command {
+        Cli::from_arg_matches(&parse(&arguments(line)).unwrap()).unwrap().command
+    }
+
     #[test]
     fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
+        command_line().debug_assert();
+    }
+
+    #[test]
+    fn former_names_are_aliases() {
+        for (former, current) in [
+            ("start --detach", "up --detach"),
+            ("--data-dir /a stop", "down --data-dir /a"),
+            ("node remove n1", "node delete n1"),
+            ("image ls", "image list"),
+            ("image rm a", "image delete a"),
+            ("image remove a", "image delete a"),
+            ("token rm a", "token delete a"),
+        ] {
+            assert_eq!(format!("{:?}", command(former)), format!("{:?}", command(current)));
+        }
+
+        assert!(matches!(command("restore a"), Command::Restore(_)));
+    }
+
+    #[test]
+    fn mistyped_command_gets_a_suggestion() {
+        let error = parse(&arguments("statsu")).unwrap_err().to_string();
+        assert!(error.contains("'status'"), "{error}");
+    }
+
+    #[test]
+    fn kubectl_gets_its_arguments_unchanged() {
+        for line in ["-n shop exec web -- ls -l", "get --help", "--data-dir /a get pods"] {
+            let Command::Kubectl(args) = command(&format!("kubectl {line}")) else {
+                panic!("{line} is not a kubectl command");
+            };
+            assert_eq!(args.arguments, Vec::from_iter(line.split(' ').map(OsString::from)));
+        }
     }
 
     #[test]

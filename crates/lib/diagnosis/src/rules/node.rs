@@ -81,6 +81,6 @@ fn not_ready(cluster: &Cluster, node: &Object) -> Finding {
         .fix("Check the node's components, on its host", "sudo ironclad status".to_owned())
         .fix(
             "If the host and the local volumes on it are lost for good, remove the node",
-            format!("sudo ironclad node remove {}", command::quote(node.name())),
+            format!("sudo ironclad node delete {}", command::quote(node.name())),
         )
 }

@@ -1,4 +1,4 @@
-//! `ironclad backup` and `ironclad restore`.
+//! `ironclad backup`: creates, lists, verifies and restores backups.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -26,6 +26,8 @@ pub(crate) enum BackupCommand {
     List(HostArgs),
     /// Check that a backup is complete and intact
     Verify(SourceArgs),
+    /// Restore the cluster from a backup, on this or a new host
+    Restore(RestoreArgs),
 }
 
 /// Selects the host's data directory.
@@ -73,7 +75,7 @@ pub(crate) struct SourceArgs {
     identity: Option<PathBuf>,
 }
 
-/// Arguments of `restore`.
+/// Arguments of `backup restore`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Stop Ironclad on all control-plane hosts first. The old data is kept \
     aside.\nThe contents of volumes are not part of a backup.")]
@@ -100,6 +102,7 @@ pub(crate) fn main(command: BackupCommand) -> anyhow::Result<()> {
     match command {
         BackupCommand::Create(args) => create(args),
         BackupCommand::List(host) => list(&host),
+        BackupCommand::Restore(args) => restore(&args),
         BackupCommand::Verify(args) => {
             let backup = read(&args)?;
             outln!("{} is intact.", args.source);
@@ -220,7 +223,7 @@ fn print_manifest(manifest: &Manifest) {
     outln!("  contents  {} keys at revision {}", manifest.keys, manifest.revision);
 }
 
-/// Runs `restore`.
+/// Runs `backup restore`.
 pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
     let data_dir = args.source.host.data_dir();
     restore::check_host(&data_dir)?;

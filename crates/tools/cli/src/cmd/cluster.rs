@@ -11,7 +11,7 @@ use super::{backup, cluster_status};
 /// The `cluster` commands.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show control-plane hosts, leaders and certificate expiry
+    /// Show all control-plane hosts: quorum, leaders and certificate expiry
     Status(cluster_status::StatusArgs),
     /// Make this host the only control-plane member, after the quorum is lost for good
     Reset(ResetArgs),

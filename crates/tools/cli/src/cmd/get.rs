@@ -30,8 +30,8 @@ pub(crate) struct Args {
     #[arg(long, short = 'A')]
     all_namespaces: bool,
     /// Output format: wide, yaml, json, name or jsonpath=TEMPLATE
-    #[arg(long, short)]
-    output: Option<String>,
+    #[arg(long, short, value_name = "FORMAT", value_parser = parse_output_format)]
+    output: Option<OutputFormat>,
     /// Filter by label selector, such as app=web,tier!=db
     #[arg(long, short = 'l', value_name = "SELECTOR", default_value = "")]
     selector: String,
@@ -53,7 +53,7 @@ pub(crate) struct Args {
 }
 
 /// The output format.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 enum OutputFormat {
     Table { wide: bool },
     Json,
@@ -62,14 +62,14 @@ enum OutputFormat {
     Template(String),
 }
 
-fn parse_output_format(text: Option<&str>) -> anyhow::Result<OutputFormat> {
+/// Parses `--output` with the command line, so that other formats can be forwarded to kubectl.
+fn parse_output_format(text: &str) -> anyhow::Result<OutputFormat> {
     Ok(match text {
-        None => OutputFormat::Table { wide: false },
-        Some("wide") => OutputFormat::Table { wide: true },
-        Some("json") => OutputFormat::Json,
-        Some("yaml") => OutputFormat::Yaml,
-        Some("name") => OutputFormat::Name,
-        Some(other) => match other.strip_prefix("jsonpath=") {
+        "wide" => OutputFormat::Table { wide: true },
+        "json" => OutputFormat::Json,
+        "yaml" => OutputFormat::Yaml,
+        "name" => OutputFormat::Name,
+        other => match other.strip_prefix("jsonpath=") {
             Some(template) => OutputFormat::Template(template.to_owned()),
             None => bail!(
                 "unable to match a printer suitable for the output format {other:?}, allowed \
@@ -81,7 +81,7 @@ fn parse_output_format(text: Option<&str>) -> anyhow::Result<OutputFormat> {
 
 /// Runs `get`.
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
-    let output = parse_output_format(args.output.as_deref())?;
+    let output = args.output.clone().unwrap_or(OutputFormat::Table { wide: false });
     block_on(async {
         let session = Session::open(&args.target).await?;
         let targets = session.resolve_args(&args.objects).await?;

@@ -1,4 +1,4 @@
-//! `ironclad image`: lists, loads, pulls and removes container images on nodes.
+//! `ironclad image`: lists, loads, pulls and deletes container images on nodes.
 //!
 //! On a worker, it manages only the local node, because a node has no access to other nodes'
 //! images.
@@ -27,9 +27,9 @@ use wire::apiserver::{ListImagesRequest, LoadImageInput, PullImageRequest, Remov
 
 use crate::context::ConnectionFlags;
 use crate::printers::Table;
-use pki::credentials::NodeCredentials;
-use host::data_dir::DataDir;
 use daemon::block_on;
+use host::data_dir::DataDir;
+use pki::credentials::NodeCredentials;
 
 const CHUNK_BYTES: usize = 1 << 20;
 const UPLOAD_QUEUE_SIZE: usize = 4;
@@ -45,15 +45,15 @@ const NODES_NAMED_MAX: usize = 3;
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum ImageCommand {
     /// List the images on nodes
-    #[command(visible_alias = "list")]
-    Ls(ListArgs),
+    #[command(alias = "ls")]
+    List(ListArgs),
     /// Load images from an archive
     Load(LoadArgs),
     /// Pull images from a registry
     Pull(PullArgs),
-    /// Remove images from nodes
-    #[command(visible_alias = "remove")]
-    Rm(RemoveArgs),
+    /// Delete images from nodes
+    #[command(aliases = ["rm", "remove"])]
+    Delete(DeleteArgs),
 }
 
 /// Selects the nodes that an image command applies to.
@@ -66,7 +66,7 @@ struct NodeSelection {
     node: Vec<String>,
 }
 
-/// Arguments of `image ls`.
+/// Arguments of `image list`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
     #[command(flatten)]
@@ -115,15 +115,15 @@ pub(crate) struct PullArgs {
     authfile: Option<PathBuf>,
 }
 
-/// Arguments of `image rm`.
+/// Arguments of `image delete`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct RemoveArgs {
+pub(crate) struct DeleteArgs {
     #[command(flatten)]
     nodes: NodeSelection,
-    /// Images to remove, by name or ID prefix
+    /// Images to delete, by name or ID prefix
     #[arg(required = true, value_name = "IMAGE")]
     images: Vec<String>,
-    /// Remove images even if containers use them
+    /// Delete images even if containers use them
     #[arg(long, short)]
     force: bool,
 }
@@ -132,10 +132,10 @@ pub(crate) struct RemoveArgs {
 pub(crate) fn main(command: &ImageCommand) -> anyhow::Result<()> {
     block_on(async {
         match command {
-            ImageCommand::Ls(args) => list_images(args).await,
+            ImageCommand::List(args) => list_images(args).await,
             ImageCommand::Load(args) => load(args).await,
             ImageCommand::Pull(args) => pull(args).await,
-            ImageCommand::Rm(args) => remove_images(args).await,
+            ImageCommand::Delete(args) => remove_images(args).await,
         }
     })
 }
@@ -388,7 +388,7 @@ async fn pull_on_nodes(
     Ok(())
 }
 
-async fn remove_images(args: &RemoveArgs) -> anyhow::Result<()> {
+async fn remove_images(args: &DeleteArgs) -> anyhow::Result<()> {
     let nodes = args.nodes.open().await?;
     let mut errors = Vec::new();
 
@@ -416,8 +416,9 @@ async fn remove_images(args: &RemoveArgs) -> anyhow::Result<()> {
         }
 
         if !may_exist {
-            errors
-                .push(format!("no such image: {image}. List the images with 'ironclad image ls'"));
+            errors.push(format!(
+                "no such image: {image}. List the images with 'ironclad image list'"
+            ));
         }
     }
 

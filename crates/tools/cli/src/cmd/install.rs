@@ -14,7 +14,7 @@ use crate::settings_flags::{ClusterFlags, HostFlags};
 #[command(
     after_help = "Without --server, creates a new cluster with one systemd service per daemon. With the \
          flags that `ironclad token create` prints, joins this host to an existing \
-         cluster.\n\nTo upgrade, run the command again from a newer build. Pods keep running."
+         cluster.\n\nTo upgrade, run `ironclad upgrade` from a newer build. Pods keep running."
 )]
 pub(crate) struct Args {
     /// Install only these daemons, such as `scheduler`
@@ -43,6 +43,14 @@ pub(crate) struct Args {
     host: HostFlags,
     #[command(flatten)]
     cluster: ClusterFlags,
+}
+
+impl Args {
+    /// Returns the data directory of the host or disk image to install to.
+    pub(super) fn data_dir(&self) -> host::data_dir::DataDir {
+        let root = self.target.root.clone().unwrap_or_else(|| "/".into());
+        host::data_dir::DataDir::new(Some(root.join("var/lib/ironclad").as_path()))
+    }
 }
 
 impl From<Args> for InstallOptions {

@@ -1,4 +1,4 @@
-//! `ironclad node`: cordons, uncordons, drains and removes nodes.
+//! `ironclad node`: cordons, uncordons, drains and deletes nodes.
 
 use daemon::outln;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use operations::drain_plan::{Outcome, plan_drain};
 
 use crate::context::{ClusterFlags, Session};
 use crate::printers::Table;
+use daemon::block_on;
 use host::data_dir::DataDir;
 use membership::members;
-use daemon::block_on;
 
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
@@ -34,7 +34,8 @@ pub(crate) enum NodeCommand {
         dry_run: bool,
     },
     /// Drain and delete nodes; run `ironclad down --purge` on each host afterwards
-    Remove(DrainArgs),
+    #[command(aliases = ["remove", "rm"])]
+    Delete(DrainArgs),
 }
 
 /// Arguments of `node cordon` and `node uncordon`.
@@ -47,7 +48,7 @@ pub(crate) struct NodeArgs {
     nodes: Vec<String>,
 }
 
-/// Arguments of `node drain` and `node remove`.
+/// Arguments of `node drain` and `node delete`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DrainArgs {
     #[command(flatten)]
@@ -81,7 +82,7 @@ impl DrainArgs {
 pub(crate) fn main(command: &NodeCommand) -> anyhow::Result<()> {
     let NodeArgs { target, nodes } = match command {
         NodeCommand::Cordon(named) | NodeCommand::Uncordon(named) => named,
-        NodeCommand::Drain { args, .. } | NodeCommand::Remove(args) => &args.named,
+        NodeCommand::Drain { args, .. } | NodeCommand::Delete(args) => &args.named,
     };
 
     block_on(async {
@@ -103,7 +104,7 @@ pub(crate) fn main(command: &NodeCommand) -> anyhow::Result<()> {
                     drain_node(client, node, args).await?;
                 }
             }
-            NodeCommand::Remove(args) => {
+            NodeCommand::Delete(args) => {
                 check_removable(&session, nodes).await?;
                 cordon_all(client, nodes).await?;
                 for node in nodes {

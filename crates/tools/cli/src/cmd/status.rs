@@ -20,7 +20,12 @@ const SUMMARY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Arguments of `status`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "The exit code is 0 only if every enabled component works and, on a \
-         control-plane host, all nodes are Ready.")]
+         control-plane host, all nodes are Ready.
+
+To look closer:
+  ironclad why             Workloads, nodes and connections
+  ironclad cluster status  The control plane's members and quorum
+  ironclad doctor          This host's requirements, also while the cluster is stopped")]
 pub(crate) struct Args {
     /// Data directory of the cluster [default: /var/lib/ironclad for root]
     #[arg(long, value_name = "DIR")]

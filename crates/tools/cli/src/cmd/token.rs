@@ -13,13 +13,13 @@ use serde_json::{Value, json};
 
 use crate::context::{ClusterFlags, Session};
 use crate::printers::Table;
-use launcher::control_plane::{API_VIP_KEY, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
-use pki::control_plane_keys::{ControlPlaneKeys, KEYS_PREFIX};
-use host::data_dir::DataDir;
-use host::apiserver_endpoints;
-use host::kubeconfig;
-use membership::members;
 use daemon::block_on;
+use host::apiserver_endpoints;
+use host::data_dir::DataDir;
+use host::kubeconfig;
+use launcher::control_plane::{API_VIP_KEY, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
+use membership::members;
+use pki::control_plane_keys::{ControlPlaneKeys, KEYS_PREFIX};
 
 const NAMESPACE: &str = "kube-system";
 const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
@@ -34,7 +34,8 @@ pub(crate) enum TokenCommand {
     Create(CreateArgs),
     /// List join tokens
     List(ListArgs),
-    /// Revoke join tokens
+    /// Delete join tokens, so that no host can join with them
+    #[command(aliases = ["remove", "rm"])]
     Delete(DeleteArgs),
 }
 
@@ -168,8 +169,7 @@ fn running_server(data_dir: &DataDir) -> Option<String> {
     let own_address = members::own_address(data_dir)?;
     let mut urls = apiserver_endpoints::saved_urls(data_dir);
 
-    let own_index =
-        urls.iter().position(|url| host::recorded_members::host(url) == own_address)?;
+    let own_index = urls.iter().position(|url| host::recorded_members::host(url) == own_address)?;
     urls.rotate_left(own_index);
     apiserver_endpoints::reachable_first(&mut urls);
     urls.into_iter().next()
