@@ -66,7 +66,7 @@ install_tarball() {
     mv -f "$staged" "$prefix/bin/ironclad"
 
     echo "Installed $version as $prefix/bin/ironclad."
-    echo "Run 'ironclad doctor' to check this host, then 'ironclad install' to start or upgrade a cluster."
+    echo "Run 'ironclad doctor' to check this host, then 'ironclad install' to start a cluster, or 'ironclad upgrade' to upgrade one."
 }
 
 source='' expected='' prefix=/usr/local staged=''

@@ -366,6 +366,19 @@ impl Drop for SimulatedNodes {
     }
 }
 
+impl Cluster {
+    /// Replaces the cluster's `ironclad.toml` with the `settings` of one section.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the data directory does not exist.
+    pub fn configure(&self, section: &str, settings: &str) -> anyhow::Result<()> {
+        let table =
+            toml::Table::from_iter([(section.to_owned(), settings.parse::<toml::Table>()?.into())]);
+        Ok(std::fs::write(self.dir.join("ironclad.toml"), toml::to_string(&table)?)?)
+    }
+}
+
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() || std::env::var_os("IRONCLAD_TEST_LOG").is_some() {

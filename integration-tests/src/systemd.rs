@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use testkit::wait::eventually_blocking;
 
 use crate::host;
-use crate::netns::command_with_pdeathsig;
+use crate::netns::{NetnsHost, command_with_pdeathsig};
 use crate::processes::repo_path;
 
 /// The Debian root filesystem in the cache directory.
@@ -50,16 +50,19 @@ pub struct SystemdHost {
 }
 
 impl SystemdHost {
-    /// Boots `root` and waits until all of its units have started.
+    /// Boots `root` in `network`, or else in the caller's network namespace, and waits until all of
+    /// its units have started.
     ///
     /// # Errors
     ///
     /// Fails on timeout, or if a unit fails.
-    pub fn boot(root: TempDir) -> anyhow::Result<Self> {
+    pub fn boot(root: TempDir, network: Option<&NetnsHost>) -> anyhow::Result<Self> {
         let name = root.path().file_name().context("no directory name")?.to_string_lossy();
         let cgroups = create_cgroups(&format!("ironclad-systemd{name}"))?;
 
-        let unshare = command_with_pdeathsig("unshare")
+        let unshare = command_with_pdeathsig("nsenter")
+            .arg(network.map_or("--net=/proc/thread-self/ns/net".to_owned(), NetnsHost::namespace))
+            .arg("unshare")
             .args(["--pid", "--mount", "--uts", "--ipc", "--fork", "--kill-child", "bash"])
             .arg(repo_path("integration-tests/src/systemd/boot.sh"))
             .arg(root.path())

@@ -52,7 +52,7 @@ pub(crate) fn trials() -> Vec<Trial> {
 async fn run_scenario(file: &Path, with_node: bool) -> anyhow::Result<()> {
     let cluster = if with_node { Cluster::with_node()? } else { Cluster::new()? };
     std::fs::create_dir_all(cluster.dir())?;
-    std::fs::write(cluster.dir().join("ingress.toml"), "external_names = true")?;
+    cluster.configure("ingress", "external_names = true")?;
     cluster.up()?;
 
     let mut runner = ScriptRunner::new(&cluster).await?;

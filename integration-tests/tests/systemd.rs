@@ -11,6 +11,10 @@ use integration_tests::processes::repo_path;
 use integration_tests::systemd::{self, SystemdHost};
 use integration_tests::{binary_path, host, vm};
 
+use crate::cluster::rolling_upgrade::OLD_BINARY_VARIABLE;
+
+mod several_hosts;
+
 const ADDRESS: &str = "192.0.2.2";
 const GATEWAY: &str = "192.0.2.1";
 
@@ -20,23 +24,49 @@ const VM_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Indexes the kernel modules, which are copied in just before the VM boots, and starts systemd.
 const VM_INIT: &str = "#!/bin/sh\nmount -t proc proc /proc; /sbin/depmod; exec /sbin/init\n";
 
+/// The scenarios that every layout must pass, after the step that installs it.
+const UPGRADE: &str = "serve_page start_probes upgrade restart stop_probes uninstall";
+const CHANGES: &str = "serve_page start_probes reject_bad_file revert_failed_change survive_crash \
+                       stop_probes apply_edit follow_address userspace_proxy stop_and_start";
+const RECOVERY: &str = "serve_page convert convert restore";
+const KEYS: &str = "serve_page encrypt_and_audit start_probes rotate_keys stop_probes fetch_page";
+
 pub(crate) fn trials() -> Vec<Trial> {
     let mut trials = host::trials_unless_missing(
         &systemd::missing_prerequisites(),
         vec![
             ("root_services_run_pods_through_an_upgrade", || {
-                run_in_namespaces("install serve_page check_users upgrade check_users uninstall")
-            }),
-            ("root_services_rotate_keys_and_encrypt_secrets", || {
-                run_in_namespaces(
-                    "install serve_page encrypt_and_audit rotate_keys check_users fetch_page",
-                )
+                run_in_namespaces(&format!("install check_users check_journal {UPGRADE}"))
             }),
             ("root_one_process_runs_pods_through_an_upgrade", || {
-                run_in_namespaces("install_one_process serve_page upgrade uninstall")
+                run_in_namespaces(&format!("install_one_process {UPGRADE}"))
             }),
+            ("root_services_apply_and_revert_changes", || {
+                run_in_namespaces(&format!("install {CHANGES}"))
+            }),
+            ("root_one_process_applies_and_reverts_changes", || {
+                run_in_namespaces(&format!("install_one_process {CHANGES}"))
+            }),
+            ("root_services_convert_and_restore", || {
+                run_in_namespaces(&format!("install {RECOVERY} check_users"))
+            }),
+            ("root_cluster_from_up_converts_and_restores", || {
+                run_in_namespaces(&format!("up {RECOVERY}"))
+            }),
+            ("root_services_rotate_keys_and_encrypt_secrets", || {
+                run_in_namespaces(&format!("install {KEYS} check_users"))
+            }),
+            ("root_one_process_rotates_keys_and_encrypts_secrets", || {
+                run_in_namespaces(&format!("install_one_process {KEYS}"))
+            }),
+            ("root_services_on_several_hosts_fail_over", several_hosts::fail_over),
         ],
     );
+
+    let mut missing = systemd::missing_prerequisites();
+    missing.extend(std::env::var_os(OLD_BINARY_VARIABLE).is_none().then_some(OLD_BINARY_VARIABLE));
+    let name = "root_services_on_several_hosts_upgrade_from_an_older_build";
+    trials.push(host::trial_unless_missing(&missing, name, several_hosts::upgrade));
 
     let missing = [systemd::missing_prerequisites(), vm::missing_vm_prerequisites()].concat();
     trials.push(host::trial_unless_missing(&missing, "root_qemu_boots_an_installed_image", || {
@@ -53,9 +83,13 @@ fn run_in_namespaces(steps: &str) -> anyhow::Result<()> {
     let root = systemd::debian_root()?;
     add_test_files(root.path())?;
 
-    let host = SystemdHost::boot(root)?;
+    run_steps(&SystemdHost::boot(root, None)?, steps)
+}
+
+/// Runs functions of `check.sh`, separated by spaces.
+fn run_steps(host: &SystemdHost, steps: &str) -> anyhow::Result<()> {
     let status = host.command("/check.sh")?.args(steps.split_whitespace()).status()?;
-    ensure!(status.success(), "check.sh failed: {status}");
+    ensure!(status.success(), "check.sh {steps} failed: {status}");
     Ok(())
 }
 
@@ -70,7 +104,7 @@ fn run_in_vm(steps: &str) -> anyhow::Result<()> {
 
     let network_unit = format!(
         "[Unit]
-Before=network-online.target ironclad-store.service
+Before=network-online.target ironclad-store.service ironclad-host-agent.service
 [Service]
 Type=oneshot
 ExecStart=/bin/sh -c 'ip link add uplink type dummy; ip addr add {ADDRESS}/24 dev uplink; \
@@ -81,7 +115,7 @@ WantedBy=multi-user.target
     );
     let check_unit = format!(
         "[Unit]
-After=ironclad-ingress.service
+After=ironclad.target
 [Service]
 Type=oneshot
 TimeoutStartSec=infinity

@@ -32,6 +32,9 @@ pub struct Config {
     /// kube-apiserver: `--advertise-address`.
     #[serde(with = "optional")]
     pub advertise: Option<AdvertiseAddress>,
+    /// Clients connect through an address that moves between hosts, so reset their idle connections
+    /// when it does. This needs `CAP_NET_RAW`.
+    pub serves_virtual_ip: bool,
     /// The serving certificate and key, and the CA that verifies client certificates.
     pub tls: TlsFiles,
     /// The connection to the store.
@@ -239,6 +242,7 @@ impl Default for Config {
         Self {
             listen: (Ipv4Addr::LOCALHOST, 6443).into(),
             advertise: None,
+            serves_virtual_ip: false,
             tls: TlsFiles::default(),
             store: StoreConfig::default(),
             encryption: EncryptionConfig::default(),

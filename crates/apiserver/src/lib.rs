@@ -46,6 +46,7 @@ mod metrics;
 mod registry;
 mod request;
 mod storage;
+mod virtual_ip;
 
 pub use admission::plugins::node_restriction::node_may_set_label;
 pub use config::{
@@ -136,12 +137,27 @@ impl std::fmt::Debug for Server {
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let tls = config.store.tls.client()?;
     let store = config.store.endpoints.connect(tls.as_ref()).context("store.endpoints")?;
-    let listener = daemon::net::server::bind(config.listen, Transport::Tls).await?;
+    let listener = bind(&config).await?;
     ctx.tasks.spawn_blocking(daemon::net::tls::seed_rng);
 
     let server = open(&config, store, &LocalAgents::default(), &ctx).await?;
     ctx.health.started();
     server.serve(&config, listener).await
+}
+
+/// Binds the address on which the API server listens.
+///
+/// # Errors
+/// If the address is in use, or is not one of this host.
+pub async fn bind(config: &Config) -> anyhow::Result<tokio::net::TcpListener> {
+    let listener = daemon::net::server::bind(config.listen, Transport::Tls).await?;
+
+    if config.serves_virtual_ip
+        && let Err(error) = virtual_ip::reset_connections_on_move(&listener)
+    {
+        tracing::warn!(%error, "idle connections will stay open when the virtual IP moves");
+    }
+    Ok(listener)
 }
 
 /// Connects to the store, fills the watch cache and creates the bootstrap objects. `local` holds

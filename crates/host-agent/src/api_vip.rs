@@ -13,9 +13,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use tokio::sync::watch;
 
 use host::address;
-use launcher::progress::Progress;
 use host::settings::ClusterConfig;
-use launcher::supervisor::supervise;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,8 +23,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const FAILURE_THRESHOLD: u32 = 3;
 
 /// Checks that the virtual IP is not this host's own address, and warns if it cannot hold it.
-pub(crate) fn check(cluster: &ClusterConfig) -> anyhow::Result<()> {
-    let Some(address) = cluster.api_vip() else { return Ok(()) };
+///
+/// # Errors
+/// If it is.
+pub fn check(cluster: &ClusterConfig) -> anyhow::Result<()> {
+    let Some(address) = cluster.api_vip else { return Ok(()) };
     ensure!(
         !address::interface_addresses().contains(&address),
         "the virtual IP {address} is an address of this host. Pass an unused address of the \
@@ -34,32 +35,24 @@ pub(crate) fn check(cluster: &ClusterConfig) -> anyhow::Result<()> {
     );
 
     if !proxy::virtual_ip::is_on_link(address) {
-        eprintln!(
-            "warning: the virtual IP {address} is on none of this host's subnets, so this host \
+        host::warning!(
+            "the virtual IP {address} is on none of this host's subnets, so this host \
              cannot hold it."
         );
     }
     Ok(())
 }
 
-/// Makes this host a candidate for `address` whenever the API server behind `channel` works.
-pub(crate) fn start(address: IpAddr, channel: Channel, progress: &Progress, ctx: &Context) {
-    supervise("api-vip", progress, ctx, move |daemon_ctx| {
-        let client = Client::new(channel.clone(), "ironclad");
+/// Makes this host a candidate for `address` whenever its own API server, behind `channel`, works.
+/// A failure of the election stops `ctx`.
+pub fn start(address: IpAddr, channel: Channel, ctx: &Context) {
+    let (is_serving, eligible) = watch::channel(false);
+    ctx.tasks.spawn_loop("API probe", probe(Client::new(channel, "ironclad"), is_serving));
 
-        async move {
-            let (is_serving, eligible) = watch::channel(false);
-            daemon_ctx.tasks.spawn_loop("API probe", probe(client, is_serving));
-            daemon_ctx.health.started();
-
-            // A task of its own is awaited at shutdown, and so can still remove the address.
-            let ctx = daemon_ctx.clone();
-            let election = async move { proxy::virtual_ip::run(address, eligible, &ctx).await };
-            daemon_ctx.tasks.spawn_critical("virtual IP", election);
-            daemon_ctx.shutdown.cancelled().await;
-            Ok(())
-        }
-    });
+    // A task of its own is awaited at shutdown, and so can still remove the address.
+    let election_ctx = ctx.clone();
+    let election = async move { proxy::virtual_ip::run(address, eligible, &election_ctx).await };
+    ctx.tasks.spawn_critical("virtual IP", election);
 }
 
 /// Reports whether the API server completes consistent reads.

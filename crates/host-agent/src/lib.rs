@@ -1,2 +1,110 @@
-//! x
-compile_error!("the lead is writing this crate");
+//! The daemon for a host's own upkeep. It does the same however the host's daemons are run.
+//!
+//! On every host, it follows the list of API servers, and notices when the daemons must restart:
+//! for renewed certificates, a step of a key rotation, or a changed address. It does not restart
+//! them itself, but returns a [`Reload`] to the launcher.
+//!
+//! On a control-plane host, it also holds the [virtual IP](api_vip), takes the scheduled backups,
+//! applies the manifests directory, and keeps the administrator's kubeconfigs valid.
+
+pub mod api_vip;
+mod config;
+mod control_plane;
+mod node_role;
+mod reload;
+mod worker;
+
+use std::sync::Arc;
+
+use daemon::{Channel, Context};
+use host::data_dir::DataDir;
+use host::facts::Role;
+use host::node_address::AddressDetector;
+use pki::credentials::NodeCredentials;
+
+pub use config::Config;
+pub use control_plane::Connections;
+use control_plane::ControlPlaneAgent;
+pub use reload::Reload;
+use worker::WorkerAgent;
+
+/// A started host agent.
+pub struct HostAgent {
+    config: Config,
+    role: RoleAgent,
+}
+
+enum RoleAgent {
+    ControlPlane(Box<ControlPlaneAgent>),
+    Worker(WorkerAgent),
+}
+
+impl HostAgent {
+    /// Starts the agent's tasks, with connections over the network.
+    ///
+    /// # Errors
+    /// If the host's credentials cannot be read.
+    pub fn start(config: &Config, ctx: &Context) -> anyhow::Result<Self> {
+        match config.host.role {
+            Role::ControlPlane => Self::start_with(config, Connections::open(config, ctx)?, ctx),
+            Role::Worker => {
+                let role = RoleAgent::Worker(WorkerAgent::start(config, ctx)?);
+                Ok(Self { config: config.clone(), role })
+            }
+        }
+    }
+
+    /// Starts the tasks of a control-plane host's agent, with the given connections.
+    ///
+    /// # Errors
+    /// If the host's PKI cannot be read.
+    pub fn start_with(
+        config: &Config,
+        connections: Connections,
+        ctx: &Context,
+    ) -> anyhow::Result<Self> {
+        let agent = ControlPlaneAgent::start(config, connections, ctx)?;
+        Ok(Self { config: config.clone(), role: RoleAgent::ControlPlane(Box::new(agent)) })
+    }
+
+    /// Returns the channel for [`api_vip::start`], or `None` on a worker.
+    #[must_use]
+    pub fn own_api_server(&self) -> Option<Channel> {
+        match &self.role {
+            RoleAgent::ControlPlane(agent) => Some(agent.own_api_server()),
+            RoleAgent::Worker(_) => None,
+        }
+    }
+
+    /// Returns a worker's credentials, or `None` on a control-plane host.
+    #[must_use]
+    pub fn worker_credentials(&self) -> Option<Arc<NodeCredentials>> {
+        match &self.role {
+            RoleAgent::ControlPlane(_) => None,
+            RoleAgent::Worker(agent) => Some(agent.credentials()),
+        }
+    }
+
+    /// Returns when the host's daemons must restart.
+    ///
+    /// Call this only once they run with the certificates and keys that are on disk, because it
+    /// tells the cluster so.
+    pub async fn wait_for_reload(&self, ctx: &Context) -> Reload {
+        let Config { host, cluster, .. } = &self.config;
+        let credentials_changed = async {
+            match &self.role {
+                RoleAgent::ControlPlane(agent) => agent.wait_for_credentials(ctx).await,
+                RoleAgent::Worker(agent) => agent.wait_for_credentials(ctx).await,
+            }
+        };
+
+        // Without a node or other hosts, nothing depends on the host's address.
+        let uses_address = host.has_node || host.member_address.is_some();
+        let detector = AddressDetector::new(cluster, &DataDir::new(Some(&self.config.data_dir)));
+
+        tokio::select! {
+            reason = credentials_changed => reason,
+            () = detector.wait_for_change(&host.detected), if uses_address => Reload::AddressChanged,
+        }
+    }
+}

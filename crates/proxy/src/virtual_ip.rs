@@ -10,8 +10,6 @@ use std::time::Duration;
 
 use daemon::Context;
 use rtnetlink::Handle;
-use socket2::{SockRef, TcpKeepalive};
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::linux::routes;
@@ -20,26 +18,6 @@ use crate::load_balancer::l2::{self, NeighborProtocol};
 /// How long the kernel keeps the address without a renewal, in seconds.
 const ADDRESS_LIFETIME_SECONDS: u32 = 3;
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How often an idle connection is probed, and how many probes may go unanswered.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-const KEEPALIVE_PROBES: u32 = 24;
-
-/// Makes the clients of `listener` notice when the virtual IP moves, even if they only wait for data.
-///
-/// The former holder may still send from the address, and probes its idle connections. The client's
-/// acknowledgement reaches the new holder, which resets the connection.
-///
-/// # Errors
-/// Fails without `CAP_NET_ADMIN`.
-pub fn reset_connections_on_move(listener: &TcpListener) -> std::io::Result<()> {
-    // Accepted connections inherit both options. The first also applies to IPv6 sockets.
-    let socket = SockRef::from(listener);
-    socket.set_ip_transparent_v4(true)?;
-
-    let probes = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_retries(KEEPALIVE_PROBES);
-    socket.set_tcp_keepalive(&probes.with_interval(KEEPALIVE_INTERVAL))
-}
 
 /// Returns whether `address` is on the subnet of one of this host's interfaces. Otherwise this host
 /// cannot hold it.

@@ -135,10 +135,7 @@ pub(crate) async fn write_until(
 async fn recovers_from_full_disk(disk: &Path) -> anyhow::Result<()> {
     let cluster = Cluster::from_dir(disk.join("cluster"));
     std::fs::create_dir(cluster.dir())?;
-    std::fs::write(
-        cluster.dir().join("node-agent.toml"),
-        "eviction_pressure_transition_period_s = 5",
-    )?;
+    cluster.configure("node-agent", "eviction_pressure_transition_period_s = 5")?;
     cluster.up()?;
     let watcher = cluster.watcher().await?;
     let container = json!({

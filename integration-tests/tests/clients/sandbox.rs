@@ -152,7 +152,7 @@ fn is_private_and_unprivileged() -> anyhow::Result<()> {
     let metadata = sandbox.dir.metadata()?;
     ensure!(metadata.mode() & 0o777 == 0o700 && metadata.uid() != 0, "{metadata:?}");
 
-    let server = cluster::kubeconfig::read_context(&[sandbox.dir.join("kubeconfig")], None)?.server;
+    let server = ::host::kubeconfig::read_context(&[sandbox.dir.join("kubeconfig")], None)?.server;
     let anonymous = host::output("curl", &["-sk", "--noproxy", "*", &format!("{server}/version")])?;
     ensure!(server.starts_with("https://127.0.0.1:") && anonymous.contains("Unauthorized"));
     Ok(())

@@ -11,14 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use integration_tests::host::Trial;
-use integration_tests::netns::command_with_pdeathsig;
 use integration_tests::processes::DAEMONS;
-use integration_tests::{Cluster, ClusterWatcher, binary_path, host};
-use k8s_openapi::api::core::v1::Node;
-use serde_json::json;
-use testkit::wait::eventually;
-
-use crate::chaos::disk_full;
+use integration_tests::{binary_path, host};
 
 const ADDRESS: &str = "192.0.2.2";
 
@@ -94,24 +88,20 @@ fn install_creates_valid_units() -> anyhow::Result<()> {
     let root = tempfile::tempdir()?;
     let root_dir = root.path().display().to_string();
     let root_flag = ["--root", root_dir.as_str()];
-    // `--address` is required with `--root`, and a dry run writes nothing.
-    let rejected =
-        ironclad(&[&["install"], &root_flag[..]].concat()).map_err(|error| error.to_string());
-    ensure!(rejected.as_ref().is_err_and(|error| error.contains("--address")), "{rejected:?}");
     let install =
         [&["install", "--address", ADDRESS, "--node-name", "vm"], &root_flag[..]].concat();
-    let dry_run_output = ironclad(&[&install[..], &["--dry-run"]].concat())?;
-    ensure!(
-        dry_run_output.contains("would run systemctl enable --quiet ironclad-store"),
-        "{dry_run_output}"
-    );
-    ensure!(files(root.path())?.is_empty(), "a dry run has written something");
 
-    ironclad(&install)?;
+    // Neither a dry run nor a partial installation writes anything.
+    let dry_run = ironclad(&[&install[..], &["--dry-run"]].concat())?;
+    ensure!(dry_run.contains("would run systemctl enable --quiet ironclad.target"), "{dry_run}");
+    ensure!(ironclad(&[&install[..], &["store", "apiserver"]].concat()).is_err());
+    ensure!(files(root.path())?.is_empty(), "something was written");
+
+    ironclad(&[&install[..], &["--proxy-mode", "userspace", "--api-vip", "192.0.2.100"]].concat())?;
 
     // Every daemon is a hard link to the one binary, and acts according to its name.
     let bin = root.path().join("usr/bin");
-    let daemons = [&DAEMONS[..], &["manifests", "backup-scheduler"]].concat();
+    let daemons = [&DAEMONS[..], &["host-agent"]].concat();
     for daemon in &daemons {
         let path = bin.join(format!("ironclad-{daemon}"));
         let version = host::output(&path.display().to_string(), &["--version"])?;
@@ -124,41 +114,18 @@ fn install_creates_valid_units() -> anyhow::Result<()> {
     std::fs::create_dir_all(&system)?;
     host::output("cp", &["-r", "/lib/systemd/system", &system.display().to_string()])?;
     let units: Vec<_> = daemons.iter().map(|daemon| format!("ironclad-{daemon}.service")).collect();
-    let args = [
-        "verify",
-        "--man=no",
-        "--root",
-        &root_dir,
-        "renew-ironclad.timer",
-        "discover-ironclad.timer",
-    ];
+    let args = ["verify", "--man=no", "--root", &root_dir, "ironclad.target"];
     let output = Command::new("systemd-analyze").args(args).args(&units).output()?;
     let text = String::from_utf8(output.stderr)?;
     ensure!(output.status.success() && text.is_empty(), "systemd-analyze verify failed: {text}");
-    for unit in &units {
-        let wanted = root.path().join("etc/systemd/system/multi-user.target.wants").join(unit);
-        ensure!(wanted.is_symlink(), "{unit} is not enabled");
-    }
+    std::fs::remove_dir_all(&system)?;
 
-    check_joinable(&root_dir)?;
-
-    // The renewal timer's command recreates a missing certificate.
-    let certificate = root.path().join("etc/ironclad/pki/apiserver.crt");
-    std::fs::remove_file(&certificate)?;
-    ironclad(&[&["install", "--certificates"], &root_flag[..]].concat())?;
-    ensure!(certificate.exists(), "the timer's command makes no certificate");
-
-    check_shared_settings(&root_dir)?;
-
-    // User-edited settings are preserved, and invalid ones abort an upgrade.
-    let settings = root.path().join("etc/ironclad/scheduler.toml");
-    std::fs::write(&settings, "leader_elects = true\n")?;
-    let rejected = ironclad(&[&install[..], &["scheduler"]].concat());
-    let rejected = rejected.err().context("invalid settings were accepted")?.to_string();
-    ensure!(rejected.contains("leader_elects"), "{rejected}");
+    let unit_dir = root.path().join("etc/systemd/system");
+    ensure!(unit_dir.join("multi-user.target.wants/ironclad.target").is_symlink());
+    ensure!(wanted_services(root.path())?.len() == units.len());
+    check_changed_settings(root.path())?;
 
     // Uninstalling leaves no files behind.
-    std::fs::remove_dir_all(&system)?;
     let uninstall = [&["uninstall", "--purge"], &root_flag[..]].concat();
     ironclad(&uninstall)?;
     let left = files(root.path())?;
@@ -175,7 +142,7 @@ fn install_creates_valid_units() -> anyhow::Result<()> {
         ironclad(&[args, &root_flag[..]].concat())?;
         let unit = root.path().join("etc/systemd/system/ironclad.service");
         let unit = std::fs::read_to_string(unit)?;
-        ensure!(unit.contains("ExecStart=/usr/bin/ironclad up\n"), "{unit}");
+        ensure!(unit.contains("ExecStart=/usr/bin/ironclad-host up\n"), "{unit}");
 
         let data_dir = format!("{root_dir}/var/lib/ironclad");
         let shown = ironclad(&["config", "show", "cluster.service_cidr", "--data-dir", &data_dir])?;
@@ -194,133 +161,48 @@ fn install_creates_valid_units() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that `ironclad.toml` and flags reach the daemons with the arguments of their units.
-fn check_shared_settings(root: &str) -> anyhow::Result<()> {
-    let file = format!("{root}/etc/ironclad/ironclad.toml");
-    std::fs::write(&file, "[cluster]\ncluster_domain = \"a.example\"\n[node-agent]\npods_max = 7")?;
-    ironclad(&[
-        "install",
-        "--root",
-        root,
-        "--node-label",
-        "a.example/b=c",
-        "--disable",
-        "ingress",
-    ])?;
+/// Returns the services that `ironclad.target` starts.
+fn wanted_services(root: &Path) -> anyhow::Result<Vec<String>> {
+    let target = std::fs::read_to_string(root.join("etc/systemd/system/ironclad.target"))?;
+    let wants = target.lines().find_map(|line| line.strip_prefix("Wants=")).context("no Wants=")?;
+    Ok(wants.split(' ').map(str::to_owned).collect())
+}
 
-    let units = format!("{root}/etc/systemd/system");
-    let unit = std::fs::read_to_string(format!("{units}/ironclad-node-agent.service"))?;
-    let command =
-        unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).context("command")?;
-    let command: Vec<String> =
-        command.split(' ').map(|w| w.replacen('/', &format!("{root}/"), 1)).collect();
-    let arguments: Vec<&str> =
-        command[1..].iter().map(String::as_str).chain(["--print-config"]).collect();
+/// Checks that installing again follows `ironclad.toml` and the flags, and rejects invalid ones.
+fn check_changed_settings(root: &Path) -> anyhow::Result<()> {
+    let file = root.join("etc/ironclad/ironclad.toml");
+    let units = root.join("etc/systemd/system");
+    let drop_in = units.join("ironclad-proxy.service.d/settings.conf");
+    let root_dir = root.display().to_string();
+    let install = ["install", "--root", &root_dir, "--disable", "ingress", "--unset", "proxy.mode"];
+    ensure!(std::fs::read_to_string(&drop_in)?.contains("CAP_SYS_ADMIN"));
 
-    let printed = host::output(&command[0], &arguments)?;
-    for line in ["cluster_domain = \"a.example\"", "pods_max = 7", "\"a.example/b\" = \"c\""] {
-        ensure!(printed.contains(line), "{printed}");
-    }
+    std::fs::write(&file, "[scheduler]\nleader_elects = true")?;
+    let rejected = ironclad(&install).err().context("invalid settings were accepted")?;
+    ensure!(rejected.to_string().contains("leader_elects"), "{rejected}");
 
-    let ingress = format!("{units}/multi-user.target.wants/ironclad-ingress.service");
-    ensure!(!Path::new(&ingress).is_symlink(), "the disabled Ingress controller is still enabled");
-    let certificate = std::fs::read_to_string(format!("{root}/etc/ironclad/pki/apiserver.crt"))?;
-    ensure!(
-        auth::pki::has_host(&certificate, "kubernetes.default.svc.a.example"),
-        "old certificate"
-    );
+    std::fs::write(&file, "[cluster]\ncluster_domain = \"a.example\"")?;
+    ironclad(&install)?;
+    ensure!(!drop_in.exists() && !units.join("ironclad-ingress.service").exists());
+    let certificate = std::fs::read_to_string(root.join("etc/ironclad/pki/apiserver.crt"))?;
+    ensure!(auth::pki::has_host(&certificate, "kubernetes.default.svc.a.example"));
 
     Ok(std::fs::remove_file(file)?)
 }
 
-/// Checks that the store and API server, with the image's configuration, form a control plane that
-/// other hosts can join.
-fn check_joinable(root: &str) -> anyhow::Result<()> {
-    let etc = format!("{root}/etc/ironclad");
-    let data = format!("{root}/var/lib/ironclad");
-    let read_relocated = |file: &str| {
-        let text = std::fs::read_to_string(format!("{etc}/{file}"))?;
-        anyhow::Ok(text.replace("/etc/ironclad", &etc).replace("/var/lib/ironclad", &data))
-    };
-
-    let scratch = tempfile::tempdir()?;
-    let environment = read_relocated("environment")?;
-    let mut running = Vec::new();
-
-    for daemon in ["store", "apiserver"] {
-        let settings = format!("{}/{daemon}.toml", scratch.path().display());
-        std::fs::write(&settings, read_relocated(&format!("{daemon}.toml"))?)?;
-
-        let mut command = command_with_pdeathsig(
-            &binary_path(&format!("ironclad-{daemon}"))?.display().to_string(),
-        );
-        command.envs(environment.lines().filter_map(|line| line.split_once('=')));
-        running.push(command.args(["--config", &settings]).spawn()?);
-    }
-
-    // `admin.kubeconfig` gets its rights from `ironclad-manifests`, which does not run here.
-    let kubeconfig = format!("--kubeconfig={data}/super-admin.kubeconfig");
-    let create_token = ["token", "create", "--quiet", "--data-dir", &data, &kubeconfig];
-
-    let served = host::block_on(eventually(
-        "the API server serves before the host has its address",
-        async || ironclad(&create_token).map(drop),
-    ));
-    host::add_uplink(ADDRESS, "192.0.2.1")?;
-
-    let shared_keys = host::block_on(eventually("its keys can be shared", async || {
-        let status = ironclad(&["cluster", "status", "--data-dir", &data, &kubeconfig])?;
-        ensure!(status.contains(ADDRESS) && status.contains("leader"), "{status}");
-        ironclad(&[&create_token[..], &["--control-plane"]].concat()).map(drop)
-    }));
-
-    for mut daemon in running {
-        daemon.kill()?;
-        daemon.wait()?;
-    }
-
-    served.and(shared_keys)
-}
-
-/// Installs a worker image with the join `command` and checks its units and its certificate
-/// renewal.
-pub(crate) async fn check_installed_worker(
-    cluster: &Cluster,
-    watcher: &ClusterWatcher,
-    command: &str,
-) -> anyhow::Result<()> {
+/// Installs a worker image with the join `command`, and checks its services and credentials.
+pub(crate) fn check_installed_worker(command: &str) -> anyhow::Result<()> {
     let root = tempfile::tempdir()?;
     let root_dir = root.path().display().to_string();
-    let etc = root.path().join("etc");
-    let install =
-        |args: &[&str]| ironclad(&[&["install", "--root", root_dir.as_str()][..], args].concat());
-    let mut args: Vec<&str> = command.split_whitespace().skip(2).collect();
-    args.extend(["--address", ADDRESS, "--node-name", "vm"]);
-    install(&args)?;
-    let enabled = files(&etc.join("systemd/system/multi-user.target.wants"))?;
-    ensure!(enabled.len() == 3, "{enabled:?}");
-    install(&["dns"])?;
-    ensure!(install(&["store"]).is_err(), "a worker gets a store");
+    let mut args = vec!["install", "--root", &root_dir, "--node-name", "vm"];
+    args.extend(command.split_whitespace().skip(2));
+    ironclad(&args)?;
 
-    // Register the Node as its agent would.
-    let status = json!({"addresses": [{"type": "InternalIP", "address": ADDRESS}]});
-    watcher.create::<Node>(json!({"metadata": {"name": "vm"}, "status": status})).await?;
-    let subject = auth::pki::Subject::client("system:kube-proxy", None);
-    let pki = etc.join("ironclad/pki");
-    let old = disk_full::backdated_certificate(&cluster.dir().join("pki"), &subject, 364)?;
-    auth::cert_dir::write_pair(&pki, "proxy", &old)?;
-    install(&["--certificates"])?;
-    disk_full::wait_for_renewal(&pki.join("proxy.crt")).await?;
+    let expected = ["host-agent", "node-agent", "proxy", "dns"];
+    let wanted = wanted_services(root.path())?;
+    ensure!(wanted == expected.map(|daemon| format!("ironclad-{daemon}.service")), "{wanted:?}");
 
-    let environment = std::fs::read_to_string(etc.join("ironclad/environment"))?;
-    for daemon in ["proxy", "dns", "node-agent"] {
-        let mut print = Command::new(root.path().join(format!("usr/bin/ironclad-{daemon}")));
-        print.envs(environment.lines().filter_map(|line| line.split_once('=')));
-        print.arg("--config").arg(etc.join(format!("ironclad/{daemon}.toml")));
-
-        let settings = String::from_utf8(print.arg("--print-config").output()?.stdout)?;
-        ensure!(settings.contains(args[1]), "{daemon} does not know the server: {settings}");
-        ensure!(settings.contains("node-serving.crt") == (daemon == "node-agent"), "{settings}");
-    }
+    let pki = root.path().join("etc/ironclad/pki");
+    ensure!(pki.join("node.crt").exists() && !pki.join("ca.key").exists());
     Ok(())
 }

@@ -526,9 +526,7 @@ async fn hosts_join() -> anyhow::Result<()> {
     ensure!(rejected.is_err_and(|e| format!("{e:#}").contains("does not match --ca-hash")));
     cluster.check_log(&[])?;
     check_node_removal(&watcher, &cluster).await?;
-    crate::cluster::install::check_installed_worker(&cluster, &watcher, &command)
-        .await
-        .context("an installed worker")?;
+    crate::cluster::install::check_installed_worker(&command).context("an installed worker")?;
     drop((near, far));
     Ok(())
 }

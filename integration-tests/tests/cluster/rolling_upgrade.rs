@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::multi_node::config_map;
 use crate::controllers::daemonset_statefulset::workload;
 
-const OLD_BINARY_VARIABLE: &str = "IRONCLAD_OLD_BINARY";
+pub(crate) const OLD_BINARY_VARIABLE: &str = "IRONCLAD_OLD_BINARY";
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 

@@ -49,8 +49,7 @@ fn read_cgroup_value(cluster: &Cluster, name: &str, files: [&str; 2]) -> anyhow:
 
 async fn enforces_allocatable() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
-    let settings = cluster.dir().join("node-agent.toml");
-    std::fs::write(&settings, SETTINGS)?;
+    cluster.configure("node-agent", SETTINGS)?;
     cluster.up()?;
     let watcher = cluster.watcher().await?;
     // Allocatable is capacity minus the reservation and, for memory, the 100 MiB eviction
@@ -105,7 +104,7 @@ async fn enforces_allocatable() -> anyhow::Result<()> {
     // Restart under memory pressure. A running pod is evicted and a new one is rejected.
     drop(watcher);
     cluster.kill()?;
-    std::fs::write(&settings, MEMORY_PRESSURE_SETTINGS)?;
+    cluster.configure("node-agent", MEMORY_PRESSURE_SETTINGS)?;
     cluster.up()?;
     let watcher = cluster.watcher().await?;
     let wait_for_eviction = async |name: &str, message: &str| {

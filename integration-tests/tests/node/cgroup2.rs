@@ -126,7 +126,7 @@ async fn run_in_guest() -> anyhow::Result<()> {
     let cluster = Cluster::from_dir(DIR.into());
     if !rebooted {
         std::fs::create_dir(DIR)?;
-        std::fs::write(cluster.dir().join("node-agent.toml"), SETTINGS)?;
+        cluster.configure("node-agent", SETTINGS)?;
     }
 
     cluster.up()?;

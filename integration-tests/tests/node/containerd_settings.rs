@@ -23,7 +23,7 @@ pub(crate) fn trials() -> Vec<Trial> {
 
 fn restart_with(cluster: &Cluster, settings: &str) -> anyhow::Result<()> {
     cluster.run_cli(&["down"])?;
-    std::fs::write(cluster.dir().join("node-agent.toml"), settings)?;
+    cluster.configure("node-agent", settings)?;
     cluster.up()
 }
 

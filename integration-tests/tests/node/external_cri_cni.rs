@@ -65,7 +65,7 @@ async fn check_pods(containerd: &EmbeddedContainerd, socket: &Path) -> anyhow::R
     std::fs::write(containerd.cni_dir.join("99-other.conflist"), network.to_string())?;
     let cluster =
         Cluster::with_node()?.with_args(&["--containerd-address", &socket.to_string_lossy()]);
-    std::fs::write(cluster.dir().join("node-agent.toml"), "cni = \"external\"")?;
+    cluster.configure("node-agent", "cni = \"external\"")?;
     cluster.up()?;
 
     let watcher = cluster.watcher().await?;

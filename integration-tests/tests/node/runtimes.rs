@@ -64,9 +64,11 @@ async fn pulls_from_mirrors() -> anyhow::Result<()> {
         format!("server = \"http://{mirror}\"\n[host.\"http://{mirror}\"]"),
     )?;
 
-    std::fs::write(
-        cluster.dir().join("node-agent.toml"),
-        format!("registries_dir = {dir:?}\nimage_minimum_gc_age_s = 0\nimage_maximum_gc_age_s = 1"),
+    cluster.configure(
+        "node-agent",
+        &format!(
+            "registries_dir = {dir:?}\nimage_minimum_gc_age_s = 0\nimage_maximum_gc_age_s = 1"
+        ),
     )?;
 
     cluster.up()?;
@@ -124,10 +126,8 @@ async fn runs_handlers_and_restarts() -> anyhow::Result<()> {
         format!("#!/bin/sh\ntouch {}\nexec runc \"$@\"\n", marker_file.display()),
     )?;
     std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-    std::fs::write(
-        cluster.dir().join("node-agent.toml"),
-        format!("runtime_handlers.own = \"{}\"", program.display()),
-    )?;
+    cluster
+        .configure("node-agent", &format!("runtime_handlers.own = \"{}\"", program.display()))?;
     cluster.up()?;
     let watcher = cluster.watcher().await?;
     for handler in ["own", "runc"] {

@@ -28,6 +28,24 @@ install_one_process() {
     run /release/ironclad install --one-process
 }
 
+up() {
+    cp /release/ironclad /usr/bin/ironclad
+    run ironclad up --detach
+}
+
+has_services() {
+    [ -e /etc/systemd/system/ironclad-store.service ]
+}
+
+# Prints the unit that runs a daemon.
+unit_of() {
+    if has_services; then echo "ironclad-$1"; else echo ironclad; fi
+}
+
+main_pid() {
+    systemctl show -P MainPID "$(unit_of "$1")"
+}
+
 serve_page() {
     eventually ironclad wait --for=condition=Ready node/vm
     run systemctl --no-pager --plain --no-legend --full list-units 'ironclad*'
@@ -50,20 +68,149 @@ containers() {
     pgrep -x demo | sort -n
 }
 
-# Every service restarts with the new binary, and no container does.
+request_site() {
+    curl --silent --show-error --fail --max-time 10 --header 'Host: hello.example' http://127.0.0.1/
+}
+
+# Sends one query for kubernetes.default.svc.cluster.local, and expects a response.
+query_dns() {
+    local name='\x0akubernetes\x07default\x03svc\x07cluster\x05local\x00'
+    printf '%b' "\x00\x07\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00$name\x00\x01\x00\x01" >query
+    (exec 3<>/dev/udp/10.96.0.10/53 && cat query >&3 && [ "$(timeout 5 head -c 1 <&3 | wc -c)" = 1 ])
+}
+
+# Until stop_probes, no request to an Ingress and no DNS query may fail.
+start_probes() {
+    local backend='{service: {name: hello, port: {number: 80}}}'
+    echo "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: hello, namespace: hello},
+      spec: {rules: [{host: hello.example, http: {paths: [{path: /, pathType: Prefix, backend: $backend}]}}]}}" |
+        ironclad apply -f -
+    eventually request_site
+
+    rm -f probes.stop
+    : >probes.failed
+    for probe in request_site query_dns; do
+        until [ -e probes.stop ]; do
+            $probe >/dev/null 2>>probes.failed || echo "$(date +%T.%N) $probe" >>probes.failed
+            sleep 0.1
+        done &
+    done
+}
+
+stop_probes() {
+    touch probes.stop
+    wait
+    diff probes.failed /dev/null
+    containers | diff containers.before -
+}
+
+# Every daemon restarts with the new binary, and no container does.
 upgrade() {
     # An appended byte stands in for a new build.
     echo >>/release/ironclad
-    run /release/ironclad install
+    run /release/ironclad upgrade
     cmp /release/ironclad /usr/bin/ironclad
 
-    local unit
-    for unit in $(systemctl --plain --no-legend --type=service list-units 'ironclad*' | cut -d ' ' -f 1); do
-        [ "/proc/$(systemctl show -P MainPID "$unit")/exe" -ef /usr/bin/ironclad ]
+    local daemon
+    for daemon in store apiserver host-agent scheduler controller-manager node-agent proxy dns ingress; do
+        [ "/proc/$(main_pid $daemon)/exe" -ef /usr/bin/ironclad ]
     done
+    systemctl is-active ironclad.target ironclad-containerd
+    fetch_page
 
+    # Without a change, nothing restarts.
+    if ironclad install | grep 'is ready$'; then return 1; fi
+}
+
+restart() {
+    local before
+    before=$(main_pid ingress)
+    run ironclad restart
+    [ "$(main_pid ingress)" != "$before" ]
+}
+
+# A file that the API server would reject stops nothing.
+reject_bad_file() {
+    local before
+    before=$(main_pid apiserver)
+    echo '{apiVersion: apiserver.config.k8s.io/v1, kind: AuthenticationConfiguration, jwt: [{issuer: {url: "http://a"}}]}' \
+        >/etc/ironclad/authentication.yaml
+    if ironclad install --set apiserver.authentication.config_file=/etc/ironclad/authentication.yaml; then return 1; fi
+    [ "$(main_pid apiserver)" = "$before" ]
+}
+
+# A setting that is valid, but with which a daemon cannot start, is taken back.
+revert_failed_change() {
+    printf '[health]\nlisten = "127.0.0.1:6443"\n' >/etc/ironclad/ironclad.toml
+    if ironclad restart --set node-agent.pods_max=7; then return 1; fi
+
+    [ ! -e /etc/ironclad/ironclad.toml ] && [ -e /etc/ironclad/ironclad.toml.rejected ]
+    if ironclad config show --changed | grep pods_max; then return 1; fi
+    eventually ironclad status
+}
+
+survive_crash() {
+    kill -9 "$(main_pid apiserver)"
+    eventually ironclad status
+}
+
+apply_edit() {
+    printf '[node-agent]\npods_max = 50\n' >/etc/ironclad/ironclad.toml
+    run ironclad install
+    eventually node_has '{.status.capacity.pods}' 50
+}
+
+node_has() {
+    ironclad get node vm -o "jsonpath=$1" | grep -w "$2"
+}
+
+follow_address() {
+    ip address del 192.0.2.2/24 dev uplink
+    ip address add 192.0.2.3/24 dev uplink
+    ip route replace default via 192.0.2.1
+    eventually node_has '{.status.addresses}' 192.0.2.3
+    eventually ironclad status
+    eventually ironclad logs -n hello deployment/hello
+}
+
+userspace_proxy() {
+    run ironclad install --proxy-mode userspace
+    fetch_page
+    run ironclad install --unset proxy.mode
+    fetch_page
+}
+
+stop_and_start() {
+    run ironclad down
+    if pgrep -a ironclad || request_site; then return 1; fi
+    run systemctl start ironclad.target
+    eventually ironclad status
+    containers | diff containers.before -
+}
+
+# Changes to the other layout.
+convert() {
+    if has_services; then run ironclad install --layout one-process; else run ironclad install --layout services; fi
+    eventually ironclad status
     fetch_page
     containers | diff containers.before -
+}
+
+# A backup brings the cluster back on a host that has lost everything, with one service per daemon.
+restore() {
+    run ironclad backup create --output /backup.tar.gz
+    run ironclad uninstall --purge
+    run /release/ironclad backup restore /backup.tar.gz
+    run /release/ironclad install
+    has_services
+    fetch_page
+}
+
+# Each line has the journal's priority and only its timestamp, and the first names the release.
+check_journal() {
+    journalctl --output=cat --priority=info..info _SYSTEMD_UNIT=ironclad-scheduler.service >scheduler.log
+    head -n 1 scheduler.log | grep 'release='
+    if grep -E '^[0-9]{4}-' scheduler.log; then return 1; fi
 }
 
 uninstall() {
@@ -73,8 +220,8 @@ uninstall() {
     # A purge keeps backups and audit logs.
     rm -rf /var/lib/ironclad/{backups,audit,.ironclad-data-dir}
     [ ! -e /var/lib/ironclad ] || rmdir /var/lib/ironclad
-    for path in /etc/ironclad /usr/bin/ironclad /run/ironclad-services; do
-        [ ! -e $path ]
+    for path in /etc/ironclad /usr/bin/ironclad* /usr/lib/ironclad /etc/systemd/system/{,*/}ironclad*; do
+        [ ! -e "$path" ]
     done
 }
 
@@ -94,7 +241,7 @@ expect_keys() {
     [ "$(stat -c %U "/proc/$(systemctl show -P MainPID "$user")")" = "$user" ]
 
     readable=$(
-        cd /etc/ironclad/pki
+        cd /etc/ironclad/pki 2>/dev/null || cd /var/lib/ironclad/pki
         for file in $(find -- * /var/lib/ironclad/*.kubeconfig -name '*.key' -o -name keys.yaml -o -name '*.kubeconfig' | LC_ALL=C sort); do
             if runuser -u "$user" -- test -r "$(realpath "$file")"; then echo "$file"; fi
         done | xargs
@@ -132,8 +279,9 @@ rotate_keys() {
 }
 
 report_failure() {
+    touch probes.stop
     ironclad why || true
-    journalctl --no-pager --lines=150 --unit='ironclad*'
+    journalctl --no-pager --output=short-precise --lines=150 --unit='ironclad*'
 }
 
 trap '[ $? = 0 ] || report_failure' EXIT

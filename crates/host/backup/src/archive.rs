@@ -42,7 +42,7 @@ pub struct Manifest {
     pub created_at: Timestamp,
     /// The Ironclad release that wrote the backup.
     pub release: String,
-    /// The cluster's ID. Empty for a cluster that has only run under a release without IDs.
+    /// The cluster's ID. Empty if the cluster has never started, as after a migration.
     pub cluster_id: String,
     /// The name of the node that was backed up.
     pub node: String,
@@ -63,7 +63,8 @@ pub struct Backup {
     pub manifest: Manifest,
     /// The files, by their relative paths in the archive.
     pub(crate) files: BTreeMap<String, Vec<u8>>,
-    pub(crate) state: StoreState,
+    /// The objects in the store.
+    pub state: StoreState,
 }
 
 impl Backup {

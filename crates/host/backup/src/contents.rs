@@ -8,10 +8,10 @@ use daemon::config::entry;
 use store::offline::StoreState;
 
 use super::archive::{Backup, FORMAT, MAX_FILES_BYTES, Manifest};
-use host::data_dir::{DataDir, MANIFESTS_ID_FILE};
-use host::settings::Settings;
 use host::address;
-use membership::members;
+use host::data_dir::{DataDir, MANIFESTS_ID_FILE};
+use host::recorded_members;
+use host::settings::Settings;
 
 /// The directory of the archive with the CAs, the ServiceAccount key and the cluster ID.
 pub(crate) const PKI_DIR: &str = "pki";
@@ -57,7 +57,7 @@ pub(super) fn collect(
         );
     }
 
-    let manifests_dir = Path::new(&settings.cluster.manifests_dir);
+    let manifests_dir = &settings.cluster.manifests_dir;
     let manifests_id = data_dir.dir().join(MANIFESTS_ID_FILE);
     if manifests_dir.is_dir() {
         files.add_tree(MANIFESTS_DIR, manifests_dir, 0)?;
@@ -66,12 +66,10 @@ pub(super) fn collect(
         files.add_file(MANIFESTS_ID_FILE, &manifests_id)?;
     }
 
-    let portable = settings.portable()?;
+    let portable = settings.portable();
     files.add_named_files(&portable)?;
     files.0.insert(SETTINGS_FILE.to_owned(), toml::to_string(&portable)?.into_bytes());
 
-    let names = [&settings.cluster.node_name, &settings.node_agent.node_name];
-    let node = names.into_iter().find(|name| !name.is_empty()).map_or("", String::as_str);
     let cluster_id = std::fs::read_to_string(data_dir.cluster_id_file()).unwrap_or_default();
 
     let manifest = Manifest {
@@ -79,8 +77,8 @@ pub(super) fn collect(
         created_at: daemon::Clock::system().now(),
         release: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: cluster_id.trim().to_owned(),
-        node: address::node_name_or_hostname(node),
-        address: members::own_address(data_dir),
+        node: settings.cluster.node_name.clone().unwrap_or_else(address::default_node_name),
+        address: recorded_members::own_address(data_dir),
         revision: state.revision(),
         keys: state.key_count(),
         digests: BTreeMap::new(),

@@ -42,8 +42,8 @@ impl Encryption {
     /// Returns the encryption that the `[backup]` section asks for.
     #[must_use]
     pub fn from_config(config: &BackupConfig) -> Self {
-        if !config.passphrase_file.is_empty() {
-            Self::PassphraseFile(config.passphrase_file.clone().into())
+        if let Some(file) = &config.passphrase_file {
+            Self::PassphraseFile(file.clone())
         } else if !config.recipients.is_empty() {
             Self::Recipients(config.recipients.clone())
         } else {

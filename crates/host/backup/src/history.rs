@@ -20,7 +20,7 @@ const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(600);
 const FIRST_BACKUP_DEADLINE: Duration = Duration::from_secs(1800);
 
 /// Returns how long this host has belonged to its cluster, or zero if it has not started yet.
-pub(crate) fn host_age(data_dir: &DataDir, now: Timestamp) -> Duration {
+pub fn host_age(data_dir: &DataDir, now: Timestamp) -> Duration {
     let joined_at = data_dir.cluster_id_file().metadata().and_then(|file| file.modified());
     let age = joined_at.ok().and_then(|time| SystemTime::from(now).duration_since(time).ok());
     age.unwrap_or_default()
@@ -29,7 +29,7 @@ pub(crate) fn host_age(data_dir: &DataDir, now: Timestamp) -> Duration {
 /// The contents of `backup-status.json`. Losing the file only causes an early backup.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(crate) struct History {
+pub struct History {
     /// When the last good backup of any kind was taken.
     pub(super) last_success: Option<Timestamp>,
     /// When the last good scheduled backup was taken.
@@ -43,7 +43,9 @@ pub(crate) struct History {
 }
 
 impl History {
-    pub(crate) fn read(data_dir: &DataDir) -> Self {
+    /// Reads the history of the host. A missing or damaged file counts as an empty history.
+    #[must_use]
+    pub fn read(data_dir: &DataDir) -> Self {
         let json = std::fs::read(data_dir.backup_status_file()).unwrap_or_default();
         serde_json::from_slice(&json).unwrap_or_default()
     }
@@ -77,7 +79,7 @@ impl History {
     }
 
     /// Returns the row of `ironclad status`.
-    pub(crate) fn status(
+    pub fn status(
         &self,
         config: &BackupConfig,
         host_age: Duration,

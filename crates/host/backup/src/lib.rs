@@ -3,16 +3,17 @@
 //! A backup is one file that suffices to rebuild the cluster on another host: the store's state,
 //! the PKI, the settings and the manifests directory. It does not contain volume data or images.
 //! The state is read from the store's files, so a backup needs neither a running cluster nor a
-//! quorum. [`crate::recovery`] restores it.
+//! quorum. [`recovery`] restores it.
 
 pub mod archive;
-pub(crate) mod contents;
+pub mod contents;
 pub mod encryption;
-pub(crate) mod history;
+pub mod history;
 pub mod name;
+pub mod recovery;
 pub mod s3;
 pub mod schedule;
-pub(crate) mod upgrade;
+pub mod upgrade;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -24,14 +25,13 @@ use store::offline::StoreState;
 use wire::etcdserverpb::MemberListRequest;
 use wire::etcdserverpb::cluster_client::ClusterClient;
 
-use host::data_dir::DataDir;
-use host::data_dir::join_config::JoinConfig;
-use host::recorded_members::recorded_members;
-use host::settings::{BackupConfig, Overrides, Settings};
-use membership::members;
 use archive::{Backup, Manifest};
 use encryption::Encryption;
 use history::History;
+use host::data_dir::DataDir;
+use host::recorded_members::recorded_members;
+use host::settings::{BackupConfig, Settings};
+use membership::members;
 use name::{BackupName, StoredBackup, Trigger};
 
 /// How long the local member may take to confirm that it has every acknowledged write.
@@ -69,12 +69,9 @@ pub struct CreatedBackup {
 ///
 /// # Errors
 /// If this host has no store, the store is damaged, the disk is too full, or `output` exists.
-pub fn create(
-    data_dir: &DataDir,
-    settings: &Settings,
-    options: &CreateOptions,
-) -> anyhow::Result<CreatedBackup> {
-    check_has_store(data_dir, settings)?;
+pub fn create(settings: &Settings, options: &CreateOptions) -> anyhow::Result<CreatedBackup> {
+    let data_dir = &settings.data_dir;
+    let store_dir = find_store(settings)?;
     if let Some(output) = options.output.as_ref().filter(|path| path.symlink_metadata().is_ok()) {
         bail!("{} already exists. Choose another name, or delete it.", output.display());
     }
@@ -83,11 +80,10 @@ pub fn create(
     ensure!(
         !data_dir.recovery_file().exists(),
         "a restore or reset was interrupted. Finish it with '{}', then try again.",
-        data_dir.start_command()
+        host::layout::start_command(data_dir)
     );
 
     let is_up_to_date = confirm_up_to_date(data_dir);
-    let store_dir = settings.store_dir(data_dir);
     let read_keys = || std::fs::read(data_dir.encryption_key_file()).ok();
     let encryption_keys = read_keys();
     let state = StoreState::read_member(&store_dir)
@@ -104,7 +100,8 @@ pub fn create(
         None => prepare_directory(&settings.backup)?.join(name.to_string()),
     };
 
-    let manifest = write_file(backup, &path, options, settings.store.disk_reserve_bytes)
+    let reserve_bytes = settings.daemon::<store::Config>("store")?.disk_reserve_bytes;
+    let manifest = write_file(backup, &path, options, reserve_bytes)
         .with_context(|| format!("cannot write {}", path.display()))?;
 
     // The older backups may have the last copies of a missing key.
@@ -128,14 +125,14 @@ pub fn create(
 /// # Errors
 /// If the backup or the upload fails.
 pub fn create_after_rotation(data_dir: &DataDir) -> anyhow::Result<Option<CreatedBackup>> {
-    let settings = Settings::load(data_dir, &Overrides::default())?;
+    let settings = Settings::load(data_dir)?;
     if settings.backup.interval_s == 0 || !settings.cluster.store_endpoints.is_empty() {
         return Ok(None);
     }
 
     let encryption = Encryption::from_config(&settings.backup);
     let options = CreateOptions { trigger: Trigger::Rotation, output: None, encryption };
-    let created = create(data_dir, &settings, &options)?;
+    let created = create(&settings, &options)?;
 
     if !settings.backup.s3.url.is_empty() {
         s3::upload(&created.path, &settings.backup, data_dir)?;
@@ -150,7 +147,7 @@ pub fn create_after_rotation(data_dir: &DataDir) -> anyhow::Result<Option<Create
 pub fn list_local(config: &BackupConfig) -> anyhow::Result<Vec<StoredBackup>> {
     let entries = match std::fs::read_dir(&config.dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        result => result.with_context(|| format!("cannot list {}", config.dir))?,
+        result => result.with_context(|| format!("cannot list {}", config.dir.display()))?,
     };
 
     let describe = |entry: std::fs::DirEntry| {
@@ -166,23 +163,27 @@ pub fn list_local(config: &BackupConfig) -> anyhow::Result<Vec<StoredBackup>> {
     Ok(backups)
 }
 
-/// Fails with the reason if this host has no built-in store to back up.
-fn check_has_store(data_dir: &DataDir, settings: &Settings) -> anyhow::Result<()> {
+/// Returns the directory of the built-in store, or fails with the reason why there is none.
+fn find_store(settings: &Settings) -> anyhow::Result<PathBuf> {
+    let data_dir = &settings.data_dir;
     data_dir.check_visible()?;
-    ensure!(
-        settings.cluster.store_endpoints.is_empty(),
-        "this cluster uses an external etcd. Back it up with 'etcdctl snapshot save', and copy {}.",
-        data_dir.pki().display()
-    );
+    let store_dir = settings.store_dir().with_context(|| {
+        format!(
+            "this cluster uses an external etcd. Back it up with 'etcdctl snapshot save', and copy {}.",
+            data_dir.pki().display()
+        )
+    })?;
 
-    let is_worker = JoinConfig::read(data_dir)?.is_some_and(|host| host.initial_cluster.is_none());
-    ensure!(!is_worker, "this host is a worker. Run this command on a control-plane host.");
     ensure!(
-        store::has_data(&settings.store_dir(data_dir)),
+        !host::facts::is_worker(data_dir)?,
+        "this host is a worker. Run this command on a control-plane host."
+    );
+    ensure!(
+        store::has_data(&store_dir),
         "no cluster data found in {}. Check --data-dir.",
         data_dir.dir().display()
     );
-    Ok(())
+    Ok(store_dir)
 }
 
 /// Returns a key that some of the backup's values need and that it does not contain. Fails if it
@@ -193,14 +194,13 @@ fn find_missing_encryption_key(
     settings: &Settings,
 ) -> anyhow::Result<Option<String>> {
     // The administrator has accepted that some values are lost.
-    if settings.apiserver.store.skip_undecodable {
+    let apiserver: apiserver::Config = settings.daemon("apiserver")?;
+    if apiserver.store.skip_undecodable {
         return Ok(None);
     }
 
-    let path = match settings.apiserver.encryption.provider_config.as_str() {
-        "" => data_dir.encryption_key_file(),
-        path => path.into(),
-    };
+    let path = apiserver.encryption.provider_config;
+    let path = path.unwrap_or_else(|| data_dir.encryption_key_file());
     let config = std::fs::read(&path).unwrap_or_default();
 
     let missing_key = find_missing_key(&config, backup.state.values());
@@ -212,8 +212,8 @@ fn find_missing_encryption_key(
              backup.",
             path.display()
         ),
-        Some(key) => eprintln!(
-            "warning: {} lacks the key {key}, so the values that need it cannot be read from this \
+        Some(key) => host::warning!(
+            "{} lacks the key {key}, so the values that need it cannot be read from this \
              backup. See 'ironclad secrets-encrypt status'.",
             path.display()
         ),
@@ -231,7 +231,7 @@ fn confirm_up_to_date(data_dir: &DataDir) -> bool {
 
     daemon::net::tls::install_provider();
     let confirmed = daemon::block_on(async {
-        let address = members::own_address(data_dir).context("no member address")?;
+        let address = host::recorded_members::own_address(data_dir).context("no member address")?;
         let mut client = ClusterClient::new(members::channel(data_dir, &address)?);
         let request = client.member_list(MemberListRequest { linearizable: true });
         Ok(tokio::time::timeout(QUORUM_TIMEOUT, request).await??)
@@ -241,7 +241,7 @@ fn confirm_up_to_date(data_dir: &DataDir) -> bool {
 
 /// Creates the backup directory if it is missing, and deletes what an interrupted backup left.
 fn prepare_directory(config: &BackupConfig) -> anyhow::Result<PathBuf> {
-    let dir = PathBuf::from(&config.dir);
+    let dir = config.dir.clone();
     if !dir.exists() {
         daemon::private_files::create_dir(&dir)
             .with_context(|| format!("cannot create {}", dir.display()))?;

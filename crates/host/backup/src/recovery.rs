@@ -7,7 +7,7 @@
 //! Each keeps the old data aside, and changes the data directory through a `Transaction`, so that
 //! it takes effect completely or not at all.
 
-pub(crate) mod rejoin;
+pub mod rejoin;
 pub mod reset;
 pub mod restore;
 mod survivors;
@@ -17,12 +17,12 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
-use daemon::{PermanentError, outln};
+use daemon::PermanentError;
 use store::offline::{MEMBER_ENTRIES, StoreState};
 
 use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
-use host::settings::{Overrides, Settings};
+use host::settings::Settings;
 use survivors::OtherMembers;
 use transaction::Transaction;
 
@@ -45,18 +45,18 @@ pub struct Recovered {
 /// # Errors
 /// If the files cannot be moved, or if a restore onto a new host never reached that point. Starting
 /// would then create an empty cluster.
-pub(crate) fn finish_interrupted(data_dir: &DataDir) -> anyhow::Result<()> {
+pub fn finish_interrupted(data_dir: &DataDir) -> anyhow::Result<()> {
     if data_dir.recovery_file().exists() {
         let _lock = data_dir.lock_for_maintenance()?;
         if transaction::finish(data_dir)? {
-            outln!("Finished an interrupted restore or reset.");
+            host::progress!("Finished an interrupted restore or reset.");
         }
     }
 
     let store_dir = data_dir.store_dir();
     if transaction::has_staged_files(&store_dir) && !store::has_data(&store_dir) {
         bail!(PermanentError(format!(
-            "a restore into {} did not finish. Run 'ironclad restore' again, or discard it with \
+            "a restore into {} did not finish. Run 'ironclad backup restore' again, or discard it with \
              'ironclad down --purge'.",
             data_dir.dir().display()
         )));
@@ -73,8 +73,11 @@ pub(crate) fn finish_interrupted(data_dir: &DataDir) -> anyhow::Result<()> {
 /// Returns a [`PermanentError`] that says how to join again.
 pub fn check_not_left_behind(data_dir: &DataDir) -> anyhow::Result<()> {
     // An invalid configuration is reported elsewhere.
-    let settings = Settings::load(data_dir, &Overrides::default());
-    let store_dir = settings.map_or_else(|_| data_dir.store_dir(), |s| s.store_dir(data_dir));
+    let settings = Settings::load(data_dir);
+    let store_dir = settings.ok().and_then(|settings| settings.store_dir());
+    let store_dir = store_dir.unwrap_or_else(|| data_dir.store_dir());
+    store::offline::check_not_replaced(&store_dir)?;
+
     let Some(identity) = store::offline::member_identity(&store_dir) else { return Ok(()) };
 
     if let Some(address) = OtherMembers::probe(data_dir)?.in_another_cluster(identity.cluster) {
@@ -103,13 +106,10 @@ impl StoppedHost {
         let maintenance_lock = data_dir.lock_for_maintenance()?;
         transaction::finish(data_dir)?;
 
-        let settings = Settings::load(data_dir, &Overrides::default())?;
-        ensure!(
-            settings.cluster.store_endpoints.is_empty(),
-            "this cluster uses an external etcd. Recover it with etcd's own tools."
-        );
+        let store_dir = Settings::load(data_dir)?.store_dir();
+        let store_dir = store_dir
+            .context("this cluster uses an external etcd. Recover it with etcd's own tools.")?;
 
-        let store_dir = settings.store_dir(data_dir);
         let context = || format!("cannot open {}", store_dir.display());
         daemon::private_files::create_dir(&store_dir).with_context(context)?;
 
@@ -128,16 +128,11 @@ impl StoppedHost {
 fn check_stopped(data_dir: &DataDir) -> anyhow::Result<()> {
     data_dir.check_visible()?;
 
-    let mut services = data_dir.installed_services();
-    services.retain(|service| host::commands::is_service_active(service));
-    let command = if !services.is_empty() {
-        format!("systemctl stop {}", services.join(" "))
-    } else if data_dir.running_pid().is_some() {
-        format!("ironclad down{}", data_dir.flag())
-    } else {
+    if data_dir.running_pid().is_none() && host::layout::active_services(data_dir).is_empty() {
         return Ok(());
-    };
+    }
 
+    let command = format!("ironclad down{}", data_dir.flag());
     bail!("Ironclad is running on this host. Stop it first with '{command}'. Pods keep running.")
 }
 
@@ -150,7 +145,9 @@ fn stage_sole_member(
     state: StoreState,
 ) -> anyhow::Result<()> {
     let staging_dir = transaction.staging_dir(store_dir)?;
-    let created = state.create_sole_member(&staging_dir, daemon::Clock::system().now().as_second());
+    let created = state
+        .replacing_member(store_dir)
+        .create_sole_member(&staging_dir, daemon::Clock::system().now().as_second());
     created.with_context(|| {
         format!(
             "the cluster's data is unchanged, because {} cannot be written",

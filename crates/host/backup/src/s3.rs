@@ -56,9 +56,9 @@ impl Location {
 
         // The endpoint's scheme decides whether TLS is used.
         let mut options = ClientOptions::new().with_allow_http(true).with_timeout(REQUEST_TIMEOUT);
-        if !config.ca_file.is_empty() {
-            let pem = std::fs::read(&config.ca_file)
-                .with_context(|| format!("cannot read {}", config.ca_file))?;
+        if let Some(file) = &config.ca_file {
+            let pem =
+                std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
             for certificate in Certificate::from_pem_bundle(&pem)? {
                 options = options.with_root_certificate(certificate);
             }

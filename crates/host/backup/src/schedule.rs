@@ -3,7 +3,6 @@
 //! Each backup runs in a child process. It holds a copy of the store in memory, and must not be
 //! able to take the control plane down with it.
 
-use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -11,15 +10,13 @@ use anyhow::{Context as _, ensure};
 use daemon::{Backoff, Context};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use serde::{Deserialize, Serialize};
 
 use super::encryption::Encryption;
 use super::history::{self, History};
 use super::name::Trigger;
 use super::{CreateOptions, s3};
 use host::data_dir::DataDir;
-use host::settings::{Overrides, Settings};
-use launcher::supervisor;
+use host::settings::{BackupConfig, Settings};
 
 /// How often the schedule is checked, and the metric updated for manual backups.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -30,37 +27,10 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 /// Time limit of one backup with its upload.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Settings of `ironclad-backup-scheduler`, the service of a host with one service per daemon. The
-/// schedule itself is in the `[backup]` section.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(crate) struct ServiceConfig {
-    /// The cluster's data directory, if it is not the default one.
-    data_dir: Option<PathBuf>,
-}
-
-impl daemon::Config for ServiceConfig {}
-
-/// Runs `ironclad-backup-scheduler`.
-pub(crate) async fn run_service(config: ServiceConfig, ctx: Context) -> anyhow::Result<()> {
-    let data_dir = DataDir::new(config.data_dir.as_deref());
-    let settings = Settings::load(&data_dir, &Overrides::default())?;
-    start(&data_dir, &settings, &ctx);
-    daemon::net::health_endpoints::serve_metrics(
-        "backup.metrics_listen",
-        settings.backup.metrics_listen,
-        &ctx,
-    );
-
-    ctx.health.started();
-    ctx.shutdown.cancelled().await;
-    ctx.tasks.join().await
-}
-
-/// Starts the schedule, unless it is turned off or the cluster uses an external etcd.
-pub(crate) fn start(data_dir: &DataDir, settings: &Settings, ctx: &Context) {
-    let interval_s = settings.backup.interval_s;
-    if interval_s == 0 || !settings.cluster.store_endpoints.is_empty() {
+/// Starts the schedule, unless it is turned off.
+pub fn start(data_dir: &DataDir, config: &BackupConfig, ctx: &Context) {
+    let interval_s = config.interval_s;
+    if interval_s == 0 {
         return;
     }
 
@@ -96,7 +66,7 @@ pub fn run_once(data_dir: &DataDir, settings: &Settings) -> anyhow::Result<()> {
     if History::read(data_dir).is_due(config.interval_s, daemon::Clock::system().now()) {
         let encryption = Encryption::from_config(config);
         let options = CreateOptions { trigger: Trigger::Scheduled, output: None, encryption };
-        let backup = super::create(data_dir, settings, &options)?;
+        let backup = super::create(settings, &options)?;
 
         History::update(data_dir, |history| {
             history.last_scheduled = Some(backup.manifest.created_at);
@@ -157,9 +127,9 @@ impl Scheduler {
     }
 
     async fn run_child(&self) -> anyhow::Result<()> {
-        let mut command = tokio::process::Command::from(supervisor::self_command());
-        command.arg0("ironclad").args(["backup", "create", "--scheduled", "--data-dir"]);
-        command.arg(self.data_dir.dir()).env_remove("NOTIFY_SOCKET");
+        let mut command = tokio::process::Command::from(host::process::program_command("ironclad"));
+        command.args(["backup", "create", "--scheduled", "--data-dir"]);
+        command.arg(self.data_dir.dir());
         command.stdin(Stdio::null()).kill_on_drop(true);
 
         let output = tokio::time::timeout(BACKUP_TIMEOUT, command.output()).await.ok();

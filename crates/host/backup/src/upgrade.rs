@@ -1,38 +1,40 @@
 //! Takes a backup before another release first opens the store, which it may change irreversibly.
 
 use anyhow::Context as _;
-use daemon::{PermanentError, outln};
+use daemon::PermanentError;
 use store::offline::ReadError;
 
 use super::CreateOptions;
 use super::encryption::Encryption;
 use super::name::Trigger;
-use host::data_dir::{DataDir, write_if_changed};
+use host::data_dir::write_if_changed;
 use host::settings::Settings;
 
 /// Takes a backup if the store was last run by another build than this one, and records this build.
 ///
 /// # Errors
 /// Returns a [`PermanentError`] if the backup cannot be written.
-pub(crate) fn back_up_if_upgrading(data_dir: &DataDir, settings: &Settings) -> anyhow::Result<()> {
+pub fn back_up_if_upgrading(settings: &Settings) -> anyhow::Result<()> {
+    let data_dir = &settings.data_dir;
     let build = build_id()?;
     if std::fs::read_to_string(data_dir.release_file()).is_ok_and(|last| last == build) {
         return Ok(());
     }
 
-    let has_store = settings.cluster.store_endpoints.is_empty()
-        && store::has_data(&settings.store_dir(data_dir))
+    let has_store = settings.store_dir().is_some_and(|dir| store::has_data(&dir))
         && data_dir.kubeconfig().exists();
 
     if has_store && settings.backup.before_upgrade {
         let encryption = Encryption::from_config(&settings.backup);
         let options = CreateOptions { trigger: Trigger::Upgrade, output: None, encryption };
 
-        match super::create(data_dir, settings, &options) {
-            Ok(backup) => outln!("Took a backup before the upgrade: {}", backup.path.display()),
+        match super::create(settings, &options) {
+            Ok(backup) => {
+                host::progress!("Took a backup before the upgrade: {}", backup.path.display())
+            }
             // The store explains the damage better, and offers the remedies.
             Err(error) if error.is::<ReadError>() => {
-                eprintln!("warning: no backup was taken before the upgrade: {error:#}");
+                host::warning!("no backup was taken before the upgrade: {error:#}");
             }
             Err(error) => anyhow::bail!(PermanentError(format!(
                 "cannot take a backup before the upgrade: {error:#}. To upgrade without one, pass \
@@ -48,6 +50,7 @@ pub(crate) fn back_up_if_upgrading(data_dir: &DataDir, settings: &Settings) -> a
 
 /// Identifies this build. The binary's size tells apart builds between two releases.
 fn build_id() -> anyhow::Result<String> {
-    let binary = std::fs::metadata("/proc/self/exe").context("cannot inspect this binary")?;
+    let binary =
+        std::fs::metadata(host::process::THIS_EXECUTABLE).context("cannot inspect this binary")?;
     Ok(format!("{} {}\n", env!("CARGO_PKG_VERSION"), binary.len()))
 }

@@ -1,7 +1,8 @@
 //! Detects this host's IP addresses and node name.
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
+use ipnet::IpNet;
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::{SockaddrIn, SockaddrIn6, SockaddrStorage};
 
@@ -14,7 +15,7 @@ pub(crate) fn default_route_addresses() -> Vec<IpAddr> {
 }
 
 /// Returns the source address of the route to `peer`. Connecting a UDP socket sends no packets.
-pub(crate) fn source_address_for(peer: impl ToSocketAddrs) -> Option<IpAddr> {
+pub fn source_address_for(peer: impl ToSocketAddrs) -> Option<IpAddr> {
     let source_for = |peer: SocketAddr| {
         let bind_address = if peer.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(bind_address).ok()?;
@@ -25,14 +26,32 @@ pub(crate) fn source_address_for(peer: impl ToSocketAddrs) -> Option<IpAddr> {
     peer.to_socket_addrs().ok()?.find_map(source_for)
 }
 
-/// Returns whether `address` is currently assigned to this host.
+/// Returns whether this host can bind `address`.
 pub(crate) fn is_local_address(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
 }
 
+/// Returns whether an interface of this host, including the loopback interface, has `address`.
+pub(crate) fn is_assigned(address: IpAddr) -> bool {
+    let has_address = |own: SockaddrStorage| match address {
+        IpAddr::V4(address) => own.as_sockaddr_in().map(SockaddrIn::ip) == Some(address),
+        IpAddr::V6(address) => own.as_sockaddr_in6().map(SockaddrIn6::ip) == Some(address),
+    };
+    nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|e| e.address).any(has_address)
+}
+
+/// Returns the address at `offset` in `cidr`.
+#[must_use]
+pub fn nth(cidr: IpNet, offset: u8) -> IpAddr {
+    match cidr.network() {
+        IpAddr::V4(base) => Ipv4Addr::from(base.to_bits().saturating_add(offset.into())).into(),
+        IpAddr::V6(base) => Ipv6Addr::from(base.to_bits().saturating_add(offset.into())).into(),
+    }
+}
+
 /// Returns this host's addresses, except link-local ones and those of the loopback interface, to
 /// which Ironclad adds addresses itself.
-pub(crate) fn interface_addresses() -> Vec<IpAddr> {
+pub fn interface_addresses() -> Vec<IpAddr> {
     let entries = nix::ifaddrs::getifaddrs().into_iter().flatten();
     let entries = entries.filter(|entry| !entry.flags.contains(InterfaceFlags::IFF_LOOPBACK));
 
@@ -54,7 +73,7 @@ pub(crate) fn interface_addresses() -> Vec<IpAddr> {
 }
 
 /// Parses a server given as `host`, `host:port` or a URL.
-pub(crate) fn parse_server(text: &str) -> anyhow::Result<(String, u16)> {
+pub fn parse_server(text: &str) -> anyhow::Result<(String, u16)> {
     let authority = text.strip_prefix("https://").unwrap_or(text).trim_end_matches('/');
     let (host, port) = match authority.rsplit_once(':') {
         Some((host, port)) if !authority.ends_with(']') && authority.parse::<IpAddr>().is_err() => {
@@ -71,17 +90,12 @@ pub(crate) fn parse_server(text: &str) -> anyhow::Result<(String, u16)> {
 }
 
 /// Formats a host for a URL, with brackets around an IPv6 address.
-pub(crate) fn url_host(host: &str) -> String {
+pub fn url_host(host: &str) -> String {
     if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
 }
 
-/// Returns the `configured` node name, or the default if that is empty.
-pub(crate) fn node_name_or_hostname(configured: &str) -> String {
-    if configured.is_empty() { default_node_name() } else { configured.to_owned() }
-}
-
 /// Returns the hostname, sanitized to a valid node name.
-pub(crate) fn default_node_name() -> String {
+pub fn default_node_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let sanitized: String = name
         .trim()
@@ -100,4 +114,27 @@ pub(crate) const API_PORT: u16 = 6443;
 /// Formats addresses as a comma-separated list.
 pub(crate) fn join_addresses(addresses: &[IpAddr]) -> String {
     addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_server;
+
+    #[test]
+    fn server_flag_accepts_host_port_and_url() {
+        for text in ["https://a.example:6443", "a.example", "a.example:6443", "https://a.example/"]
+        {
+            assert_eq!(parse_server(text).unwrap(), ("a.example".to_owned(), 6443), "{text}");
+        }
+
+        for (text, port) in
+            [("[2001:db8::1]:6444", 6444), ("2001:db8::1", 6443), ("https://[2001:db8::1]", 6443)]
+        {
+            assert_eq!(parse_server(text).unwrap(), ("2001:db8::1".to_owned(), port), "{text}");
+        }
+
+        for text in ["", ":1", "a:b", "http://a", "https://a/b"] {
+            assert!(parse_server(text).is_err(), "{text}");
+        }
+    }
 }

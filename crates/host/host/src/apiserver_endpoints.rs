@@ -1,21 +1,23 @@
 //! Tracks the URLs of the cluster's API servers, so that this host can fail over between them.
 
 use std::net::{SocketAddr, TcpStream};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use client::{Cache, Client, InformerSpec};
 use daemon::{Channel, Context};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use crate::data_dir::DataDir;
 use crate::address;
 use crate::address::API_PORT;
+use crate::data_dir::join_config::JoinConfig;
+use crate::data_dir::{DataDir, publish, write_if_changed};
 
 /// Connect timeout for each API server that a command probes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Calls `on_change` with the API server URLs whenever they change, until shutdown.
-pub(crate) async fn watch_urls(
+pub async fn watch_urls(
     channel: Channel,
     ctx: Context,
     mut on_change: impl FnMut(Vec<String>) -> anyhow::Result<()>,
@@ -42,19 +44,41 @@ pub(crate) async fn watch_urls(
 }
 
 /// Returns the URLs in the EndpointSlice of the `kubernetes` Service.
-pub(crate) fn urls_from_slice(slice: &EndpointSlice) -> Vec<String> {
+pub fn urls_from_slice(slice: &EndpointSlice) -> Vec<String> {
     let port = slice.ports.iter().flatten().find_map(|port| port.port);
     let port = port.unwrap_or(i32::from(API_PORT));
     let addresses = slice.endpoints.iter().flatten().flat_map(|e| e.addresses.iter());
     addresses.map(|ip| format!("https://{}:{port}", address::url_host(ip))).collect()
 }
 
-/// Saves the URLs for CLI commands. A failure is only logged, because the cluster does not depend
-/// on the file.
-pub(crate) fn save_urls(data_dir: &DataDir, urls: &[String]) {
-    if let Err(error) = auth::cert_dir::write_file(&data_dir.servers_file(), &urls.join("\n")) {
+/// Saves the URLs of a control-plane host's cluster. A failure is only logged, because the cluster
+/// does not depend on the file.
+pub fn save_urls(data_dir: &DataDir, urls: &[String]) {
+    if let Err(error) = write_if_changed(&data_dir.servers_file(), &urls.join("\n")) {
         tracing::info!(%error, "failed to save the list of API servers");
     }
+}
+
+/// Returns the file from which this host's daemons learn about the API servers on other hosts.
+#[must_use]
+pub fn failover_file(data_dir: &DataDir) -> PathBuf {
+    data_dir.plan_dir().join("apiserver-urls")
+}
+
+/// Writes the [`failover_file`]. A control-plane host leaves out `own_url`, which it advertises.
+///
+/// # Errors
+/// If `member.json` is damaged.
+pub fn publish_failover_urls(data_dir: &DataDir, own_url: &str) -> anyhow::Result<()> {
+    let mut urls = saved_urls(data_dir);
+    match JoinConfig::read(data_dir)?.filter(JoinConfig::is_worker) {
+        Some(worker) => urls = worker.preferred_servers(),
+        None if urls.len() == 1 => urls.clear(),
+        None => urls.retain(|url| url != own_url),
+    }
+
+    publish(&failover_file(data_dir), &urls.join("\n"));
+    Ok(())
 }
 
 /// Returns the saved URLs. The list is empty before the first start.

@@ -23,19 +23,20 @@ pub(crate) fn find_executable(name: &str) -> Option<PathBuf> {
 }
 
 /// Returns whether `path` is a file with an execute permission.
-pub(crate) fn is_executable(path: &Path) -> bool {
+pub fn is_executable(path: &Path) -> bool {
     path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }
 
-/// Returns the `ActiveState` of a systemd service, such as `active` or `failed`.
-pub(crate) fn service_state(name: &str) -> anyhow::Result<String> {
-    let command = ["systemctl", "show", "--property=ActiveState", "--value", name];
+/// Returns a property of a systemd service, such as its `ActiveState`.
+pub fn service_property(name: &str, property: &str) -> anyhow::Result<String> {
+    let command = ["systemctl", "show", "--property", property, "--value", name];
     Ok(output(&command, SYSTEMCTL_TIMEOUT)?.trim().to_owned())
 }
 
 /// Returns whether a systemd service is running, starting or about to restart.
 pub(crate) fn is_service_active(name: &str) -> bool {
-    service_state(name).is_ok_and(|state| !["inactive", "failed"].contains(&state.as_str()))
+    let state = service_property(name, "ActiveState");
+    state.is_ok_and(|state| !["inactive", "failed"].contains(&state.as_str()))
 }
 
 /// A command was killed because it exceeded its time limit.
@@ -47,7 +48,7 @@ pub(crate) struct TimedOut;
 ///
 /// # Errors
 /// Fails if the command cannot be run or exits with an error, and with [`TimedOut`].
-pub(crate) fn output(command_line: &[&str], timeout: Duration) -> anyhow::Result<String> {
+pub fn output(command_line: &[&str], timeout: Duration) -> anyhow::Result<String> {
     let (binary, arguments) = command_line.split_first().context("empty command")?;
 
     // Unlike a pipe, an in-memory file never blocks the command, and works on a full disk.

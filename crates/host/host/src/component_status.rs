@@ -20,14 +20,21 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The names of the components that more than one module reports on.
-pub(crate) mod names {
-    pub(crate) const STORE: &str = "store";
-    pub(crate) const API_SERVER: &str = "API server";
-    pub(crate) const PROXY: &str = "proxy";
-    pub(crate) const DNS: &str = "DNS";
-    pub(crate) const NODE_AGENT: &str = "node agent";
-    pub(crate) const SANDBOX: &str = "pod sandbox";
-    pub(crate) const NODE: &str = "node";
+pub mod names {
+    /// The built-in store.
+    pub const STORE: &str = "store";
+    /// The API server.
+    pub const API_SERVER: &str = "API server";
+    /// The Service proxy.
+    pub const PROXY: &str = "proxy";
+    /// The cluster DNS server.
+    pub const DNS: &str = "DNS";
+    /// The node agent.
+    pub const NODE_AGENT: &str = "node agent";
+    /// The container runtime's ability to start a pod.
+    pub const SANDBOX: &str = "pod sandbox";
+    /// This host's Node object.
+    pub const NODE: &str = "node";
 }
 
 /// Whether a component works.
@@ -69,7 +76,8 @@ pub struct ComponentStatus {
 }
 
 impl ComponentStatus {
-    pub(crate) fn new(name: &str, state: State, detail: impl Into<String>) -> Self {
+    /// Creates the status of the component `name`.
+    pub fn new(name: &str, state: State, detail: impl Into<String>) -> Self {
         Self { name: name.to_owned(), state, detail: detail.into() }
     }
 
@@ -82,27 +90,31 @@ impl ComponentStatus {
 
 /// How to test this host's node from outside its daemons.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct NodeProbes {
+pub struct NodeProbes {
     /// The name of the Node.
-    pub(crate) name: String,
+    pub name: String,
     /// The cluster DNS address, unless DNS is disabled.
-    pub(crate) dns_address: Option<IpAddr>,
-    pub(crate) cluster_domain: String,
+    pub dns_address: Option<IpAddr>,
+    /// The DNS domain of Services.
+    pub cluster_domain: String,
     /// The address of the `kubernetes` Service, unless the proxy is disabled.
-    pub(crate) api_service: Option<SocketAddr>,
+    pub api_service: Option<SocketAddr>,
     /// Whether the Node stays NotReady until a third-party CNI is installed.
-    pub(crate) has_external_cni: bool,
+    pub has_external_cni: bool,
 }
 
 /// What the daemons of this host say about themselves.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct DaemonReport {
+pub struct DaemonReport {
     /// Whether every enabled component has been launched, and is therefore listed.
-    pub(crate) is_complete: bool,
-    pub(crate) components: Vec<ComponentStatus>,
+    pub is_complete: bool,
+    /// The components that have been launched.
+    pub components: Vec<ComponentStatus>,
+    /// A random number that changes when the process restarts, even if it keeps its PID.
+    pub instance: u64,
     /// The node, if this host has one.
-    pub(crate) node: Option<NodeProbes>,
+    pub node: Option<NodeProbes>,
 }
 
 fn socket_name(pid: Pid) -> String {
@@ -113,7 +125,7 @@ fn socket_name(pid: Pid) -> String {
 ///
 /// # Errors
 /// Fails if the socket's name is taken.
-pub(crate) async fn serve(report: impl Fn() -> DaemonReport) -> anyhow::Result<()> {
+pub async fn serve(report: impl Fn() -> DaemonReport) -> anyhow::Result<()> {
     let listener = UnixListener::bind(socket_name(nix::unistd::getpid()))?;
     let allowed_users = [0, nix::unistd::geteuid().as_raw()];
 
@@ -135,7 +147,7 @@ pub(crate) async fn serve(report: impl Fn() -> DaemonReport) -> anyhow::Result<(
 ///
 /// # Errors
 /// Fails if the process does not serve one or does not respond.
-pub(crate) async fn query(pid: Pid) -> anyhow::Result<DaemonReport> {
+pub async fn query(pid: Pid) -> anyhow::Result<DaemonReport> {
     let exchange = async {
         let mut stream = UnixStream::connect(socket_name(pid)).await?;
 

@@ -13,7 +13,7 @@ use daemon::net::tls::ClientIdentity;
 use wire::apiserver::ResourceKind;
 
 use crate::apiserver_endpoints;
-use pki::credentials::NodeCredentials;
+use crate::data_dir::join_config::JoinConfig;
 use crate::data_dir::ownership::MARKER_FILE;
 use crate::data_dir::{DataDir, ROOT_DATA_DIR};
 use crate::kubeconfig::{self, Connection};
@@ -249,7 +249,9 @@ impl SelectedCluster {
             Some(data_dir) if data_dir.running_pid().is_some() => {
                 format!("It may still be starting. See {}.", data_dir.log_file().display())
             }
-            Some(data_dir) => format!("Start the cluster with '{}'.", data_dir.start_command()),
+            Some(data_dir) => {
+                format!("Start the cluster with '{}'.", crate::layout::start_command(data_dir))
+            }
             None => "Check that the cluster is running, with 'ironclad status' on its host, and \
                      that no firewall blocks the port."
                 .to_owned(),
@@ -260,7 +262,7 @@ impl SelectedCluster {
 }
 
 /// Describes the root cause of a failed connection in a few words, such as `connection refused`.
-pub(crate) fn connection_failure(error: &anyhow::Error) -> String {
+pub fn connection_failure(error: &anyhow::Error) -> String {
     let text = error.root_cause().to_string();
     if text.contains("deadline exceeded") {
         return "timed out".to_owned();
@@ -337,11 +339,11 @@ pub fn kubeconfig_path(data_dir: &DataDir) -> anyhow::Result<PathBuf> {
     }
 
     let dir = data_dir.dir().display();
-    bail!(match NodeCredentials::open(data_dir)? {
-        Some(credentials) => format!(
+    bail!(match JoinConfig::read(data_dir)? {
+        Some(joined) => format!(
             "{dir} belongs to worker node {}, which has no admin credentials. Run this command on \
              a control-plane host, or pass --kubeconfig.",
-            credentials.config.node
+            joined.node
         ),
         None => format!(
             "no cluster found in {dir}. Start one with 'ironclad up', or select another with \

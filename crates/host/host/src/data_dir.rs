@@ -1,54 +1,40 @@
 //! The layout of a cluster's data directory.
 
-pub(crate) mod join_config;
+pub mod join_config;
 pub mod ownership;
 mod pid_file;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use nix::unistd::{Pid, getppid};
 
-use crate::address;
 use ownership::Marker;
-pub(crate) use pid_file::PidFile;
+pub use pid_file::PidFile;
 
 /// The directory, inside the data directory, that holds local-path volumes.
-pub(crate) const LOCAL_PATH_DIRECTORY: &str = "local-path";
+pub const LOCAL_PATH_DIRECTORY: &str = "local-path";
 
 /// The default directory for backups, inside the data directory.
-pub(crate) const BACKUP_DIRECTORY: &str = "backups";
+pub const BACKUP_DIRECTORY: &str = "backups";
 
 /// Prefix of the directories, inside the data directory, with what a restore or reset replaced.
-pub(crate) const OLD_DATA_PREFIX: &str = "before-";
+pub const OLD_DATA_PREFIX: &str = "before-";
 
 /// The directory, beside their targets, in which a restore or reset prepares new files.
-pub(crate) const RECOVERY_STAGING_DIR: &str = ".ironclad-staging";
+pub const RECOVERY_STAGING_DIR: &str = ".ironclad-staging";
 
 /// The file in the data directory that holds this host's key in the inventory of manifests.
-pub(crate) const MANIFESTS_ID_FILE: &str = "manifests-id";
+pub const MANIFESTS_ID_FILE: &str = "manifests-id";
 
 /// The managed encryption keys, relative to the PKI directory. They have their own directory,
 /// because the API server replaces the file.
-pub(crate) const ENCRYPTION_KEY_FILE: &str = "encryption/keys.yaml";
+pub const ENCRYPTION_KEY_FILE: &str = "encryption/keys.yaml";
 
 /// The default data directory of root.
-pub(crate) const ROOT_DATA_DIR: &str = "/var/lib/ironclad";
+pub const ROOT_DATA_DIR: &str = "/var/lib/ironclad";
 
-/// The systemd services that `ironclad install` may set up.
-const SERVICES: [&str; 11] = [
-    "ironclad",
-    "ironclad-store",
-    "ironclad-apiserver",
-    "ironclad-scheduler",
-    "ironclad-controller-manager",
-    "ironclad-proxy",
-    "ironclad-dns",
-    "ironclad-node-agent",
-    "ironclad-ingress",
-    "ironclad-manifests",
-    "ironclad-backup-scheduler",
-];
+/// The directory, inside the data directory, with what the daemons were last started with.
+const PLAN_DIRECTORY: &str = "plan";
 
 /// A cluster's data directory.
 #[derive(Debug, Clone)]
@@ -75,7 +61,7 @@ impl DataDir {
     }
 
     /// Creates and marks the data directory, and makes existing credentials and logs private.
-    pub(crate) fn prepare(&self) -> anyhow::Result<()> {
+    pub fn prepare(&self) -> anyhow::Result<()> {
         ownership::claim(&self.0)?;
 
         let kubeconfigs = [self.kubeconfig(), self.super_admin_kubeconfig()];
@@ -101,28 +87,23 @@ impl DataDir {
     }
 
     /// Returns whether this is the data directory of an offline disk image.
-    pub(crate) fn is_in_image(&self) -> bool {
+    pub fn is_in_image(&self) -> bool {
         self.config_dir().is_some() && self.0 != Path::new(ROOT_DATA_DIR)
     }
 
-    /// Returns the names of the installed systemd services that run this directory, in the order
-    /// in which they start.
-    pub(crate) fn installed_services(&self) -> Vec<String> {
-        let is_installed = |name: &&str| {
-            self.0 == Path::new(ROOT_DATA_DIR)
-                && Path::new(&format!("/etc/systemd/system/{name}.service")).exists()
-        };
-        SERVICES.into_iter().filter(is_installed).map(str::to_owned).collect()
-    }
-
     /// Returns whether this is the current user's default data directory.
-    pub(crate) fn is_default(&self) -> bool {
+    pub fn is_default(&self) -> bool {
         self.0 == Self::new(None).0
     }
 
     /// Returns ` --data-dir DIR` for a suggested command, or nothing for a default directory.
     pub fn flag(&self) -> String {
-        if self.is_default() || self.0 == Path::new(ROOT_DATA_DIR) {
+        // Without the flag, a host command follows `KUBECONFIG` into another data directory.
+        let selected = std::env::var_os("KUBECONFIG").map(PathBuf::from);
+        let selects_another = selected
+            .is_some_and(|file| file.ends_with("admin.kubeconfig") && file != self.kubeconfig());
+
+        if !selects_another && (self.is_default() || self.0 == Path::new(ROOT_DATA_DIR)) {
             return String::new();
         }
         format!(" --data-dir {}", self.0.display())
@@ -143,24 +124,14 @@ impl DataDir {
         Ok(())
     }
 
-    /// Returns the command that starts this host's stopped cluster or node.
-    pub fn start_command(&self) -> String {
-        if !self.installed_services().is_empty() {
-            return "ironclad install".to_owned();
-        }
-
-        let verb = if self.join_config_file().exists() { "join" } else { "up" };
-        format!("ironclad {verb} --detach{}", self.flag())
-    }
-
     /// Returns the directory of certificates and keys.
     pub fn pki(&self) -> PathBuf {
         self.installed_pki().unwrap_or_else(|| self.0.join("pki"))
     }
 
-    /// Returns `/etc/ironclad/pki` of this host or image, if the daemons are installed as separate
-    /// services.
-    pub(crate) fn installed_pki(&self) -> Option<PathBuf> {
+    /// Returns `/etc/ironclad/pki` of this host or image, if the PKI is there. It stays where it
+    /// was created, even if the host changes its layout.
+    pub fn installed_pki(&self) -> Option<PathBuf> {
         let pki = self.config_dir()?.join("pki");
         Some(pki).filter(|dir| dir.exists() && !self.0.join("pki").exists())
     }
@@ -172,61 +143,45 @@ impl DataDir {
         Some(root.join("etc/ironclad"))
     }
 
-    /// Returns whether the daemons are set up as one systemd service each.
-    pub(crate) fn has_separate_services(&self) -> bool {
-        let single_unit =
-            self.config_dir().map(|dir| dir.join("../systemd/system/ironclad.service"));
-        self.installed_pki().is_some() && !single_unit.is_some_and(|unit| unit.exists())
-    }
-
-    /// Returns the variables in the environment file of separate services.
-    pub(crate) fn service_environment(&self) -> Vec<(String, String)> {
-        let file = self.config_dir().map(|dir| dir.join("environment"));
-        let text = file.and_then(|file| std::fs::read_to_string(file).ok()).unwrap_or_default();
-
-        let variables = text.lines().filter_map(|line| line.split_once('='));
-        variables.map(|(key, value)| (key.to_owned(), value.trim_matches('"').to_owned())).collect()
-    }
-
     /// Returns the file that holds the flags of earlier commands.
-    pub(crate) fn flags_file(&self) -> PathBuf {
+    pub fn flags_file(&self) -> PathBuf {
         self.0.join("flags.json")
     }
 
     /// Returns the file with the settings that a restore brought to this host.
-    pub(crate) fn restored_settings_file(&self) -> PathBuf {
+    pub fn restored_settings_file(&self) -> PathBuf {
         self.0.join("restored.toml")
     }
 
     /// Returns the journal that exists while a restore or reset moves files.
-    pub(crate) fn recovery_file(&self) -> PathBuf {
+    pub fn recovery_file(&self) -> PathBuf {
         self.0.join("recovery.json")
     }
 
     /// Returns the file that records the outcome of recent backups.
-    pub(crate) fn backup_status_file(&self) -> PathBuf {
+    pub fn backup_status_file(&self) -> PathBuf {
         self.0.join("backup-status.json")
     }
 
     /// Returns the file that names the build that last ran here.
-    pub(crate) fn release_file(&self) -> PathBuf {
+    pub fn release_file(&self) -> PathBuf {
         self.0.join("ironclad.release")
     }
 
     /// Waits until no other backup, restore or reset runs. The lock lasts until the file is dropped.
-    pub(crate) fn lock_for_maintenance(&self) -> anyhow::Result<std::fs::File> {
+    pub fn lock_for_maintenance(&self) -> anyhow::Result<std::fs::File> {
         let context = || format!("cannot lock {}", self.0.display());
         let dir = std::fs::File::open(&self.0).with_context(context)?;
 
         if dir.try_lock().is_err() {
-            eprintln!("Waiting for another backup, restore or reset to finish.");
+            crate::progress!("Waiting for another backup, restore or reset to finish.");
             dir.lock().with_context(context)?;
         }
         Ok(dir)
     }
 
     /// Returns the directory of the store's WAL and data.
-    pub(crate) fn store_dir(&self) -> PathBuf {
+    pub fn store_dir(&self) -> PathBuf {
         self.0.join("store")
     }
 
@@ -236,7 +191,7 @@ impl DataDir {
     }
 
     /// The file beside the PKI that holds the cluster's ID.
-    pub(crate) fn cluster_id_file(&self) -> PathBuf {
+    pub fn cluster_id_file(&self) -> PathBuf {
         self.pki().join("cluster-id")
     }
 
@@ -247,29 +202,23 @@ impl DataDir {
     }
 
     /// The file that exists while `ironclad migrate` fills this directory.
-    pub(crate) fn migration_marker(&self) -> PathBuf {
+    pub fn migration_marker(&self) -> PathBuf {
         self.pki().join("migrating")
     }
 
     /// The addresses of the store's members, one per line. Empty if this host is the only member.
-    pub(crate) fn store_members_file(&self) -> PathBuf {
+    pub fn store_members_file(&self) -> PathBuf {
         self.0.join("store-members")
     }
 
     /// Returns the directory of the node agent and its containerd.
-    pub(crate) fn node_dir(&self) -> PathBuf {
+    pub fn node_dir(&self) -> PathBuf {
         self.0.join("node")
-    }
-
-    /// Loads a daemon's configuration, including the optional `NAME.toml` in the data directory.
-    pub(crate) fn settings<C: daemon::Config>(&self, name: &str) -> anyhow::Result<C> {
-        let file = Some(self.0.join(format!("{name}.toml"))).filter(|file| file.exists());
-        Ok(daemon::config::load(name, &daemon::config::Args { file, ..Default::default() })?.daemon)
     }
 
     /// Returns the pod cgroup root: `kubepods` for the default directory, and a per-directory name
     /// otherwise, so that several clusters can share a host.
-    pub(crate) fn cgroup_root(&self) -> String {
+    pub fn cgroup_root(&self) -> String {
         let name = self.0.display().to_string();
         if name == ROOT_DATA_DIR {
             return "kubepods".to_owned();
@@ -289,12 +238,12 @@ impl DataDir {
     }
 
     /// Returns the file that exists from `certificate rotate` until the certificates are renewed.
-    pub(crate) fn renewal_request_file(&self) -> PathBuf {
+    pub fn renewal_request_file(&self) -> PathBuf {
         self.0.join("renew-certificates")
     }
 
     /// Records that a requested renewal is done, if there was one.
-    pub(crate) fn finish_renewal(&self) -> anyhow::Result<()> {
+    pub fn finish_renewal(&self) -> anyhow::Result<()> {
         let file = self.renewal_request_file();
         if !file.exists() {
             return Ok(());
@@ -304,35 +253,39 @@ impl DataDir {
     }
 
     /// Returns the file that lists API server URLs, one per line.
-    pub(crate) fn servers_file(&self) -> PathBuf {
+    pub fn servers_file(&self) -> PathBuf {
         self.0.join("servers")
     }
 
     /// Returns the file that records the CIDRs of the last start.
-    pub(crate) fn cidrs_file(&self) -> PathBuf {
+    pub fn cidrs_file(&self) -> PathBuf {
         self.0.join("ranges.json")
     }
 
     /// Returns the file that describes the cluster that this host has joined.
-    pub(crate) fn join_config_file(&self) -> PathBuf {
+    pub fn join_config_file(&self) -> PathBuf {
         self.0.join("member.json")
     }
 
     /// Returns the file that records the node name of the last start.
-    pub(crate) fn node_name_file(&self) -> PathBuf {
+    pub fn node_name_file(&self) -> PathBuf {
         self.0.join("node-name")
     }
 
-    /// Returns and records the node name: the `configured` one, or the hostname if that is empty.
-    pub(crate) fn record_node_name(&self, configured: &str) -> anyhow::Result<String> {
-        let name = address::node_name_or_hostname(configured);
-        write_if_changed(&self.node_name_file(), &name)?;
-        Ok(name)
+    /// Returns the file that records the node's addresses, unless they are configured.
+    pub fn addresses_file(&self) -> PathBuf {
+        self.0.join("addresses")
     }
 
-    /// Returns the path of the PID file.
-    pub(crate) fn pid_file(&self) -> PathBuf {
-        self.0.join("ironclad.pid")
+    /// Returns the directory of the files that the daemons are started with. Each start writes them.
+    pub fn plan_dir(&self) -> PathBuf {
+        self.0.join(PLAN_DIRECTORY)
+    }
+
+    /// Resolves a configured directory against the data directory. An empty one means `default`.
+    pub(crate) fn resolve(&self, configured: &Path, default: &str) -> PathBuf {
+        let is_empty = configured.as_os_str().is_empty();
+        self.0.join(if is_empty { Path::new(default) } else { configured })
     }
 
     /// Returns the log file of a process started with `--detach`.
@@ -340,41 +293,15 @@ impl DataDir {
         self.0.join("ironclad.log")
     }
 
-    /// Returns the PID file of the watchdog that restarts a detached cluster process.
-    pub(crate) fn watchdog_pid_file(&self) -> PathBuf {
-        self.0.join("watchdog.pid")
-    }
-
-    /// Returns the PID of the running cluster process, or of the watchdog that is about to restart
-    /// it. The directory is in use in both cases.
-    pub fn running_pid(&self) -> Option<Pid> {
-        self.process_pid().or_else(|| self.watchdog_pid())
-    }
-
-    /// Returns the PID of the watchdog if the cluster process has crashed and will be restarted.
-    pub fn restarting_pid(&self) -> Option<Pid> {
-        self.watchdog_pid().filter(|_| self.process_pid().is_none())
-    }
-
-    /// Returns the PID of the running cluster process.
-    pub(crate) fn process_pid(&self) -> Option<Pid> {
-        pid_file::read_live_pid(&self.pid_file())
-    }
-
-    /// Returns the PID of the running watchdog, unless it has started this very process.
-    pub(crate) fn watchdog_pid(&self) -> Option<Pid> {
-        pid_file::read_live_pid(&self.watchdog_pid_file()).filter(|pid| *pid != getppid())
-    }
-
     /// Returns the file in which the DNS server saves the cluster's records.
-    pub(crate) fn dns_zone_file(&self) -> PathBuf {
+    pub fn dns_zone_file(&self) -> PathBuf {
         self.node_dir().join("dns-zone.json")
     }
 }
 
 /// Replaces a private file atomically, and returns whether it changed. An unchanged file is not
 /// written, because a cluster must be able to start on a full disk.
-pub(crate) fn write_if_changed(file: &Path, text: &str) -> anyhow::Result<bool> {
+pub fn write_if_changed(file: &Path, text: &str) -> anyhow::Result<bool> {
     if std::fs::read_to_string(file).is_ok_and(|existing| existing == text) {
         return Ok(false);
     }
@@ -383,19 +310,21 @@ pub(crate) fn write_if_changed(file: &Path, text: &str) -> anyhow::Result<bool> 
     Ok(true)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Like [`write_if_changed`], for a file that daemons with their own users read, and that is not
+/// secret. A failure is only logged.
+pub(crate) fn publish(file: &Path, text: &str) {
+    use std::os::unix::fs::PermissionsExt as _;
 
-    #[test]
-    fn stale_pid_file_without_lock_is_not_running() {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::new(Some(dir.path()));
-        std::fs::write(data_dir.pid_file(), std::process::id().to_string()).unwrap();
-        assert_eq!(data_dir.running_pid(), None);
+    let write = || {
+        let temporary = file.with_extension(format!("new-{}", std::process::id()));
+        std::fs::write(&temporary, text)?;
+        std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(0o644))?;
+        std::fs::rename(temporary, file)
+    };
 
-        let file = std::fs::File::open(data_dir.pid_file()).unwrap();
-        file.lock().unwrap();
-        assert_eq!(data_dir.running_pid(), Some(nix::unistd::getpid()));
+    if std::fs::read_to_string(file).unwrap_or_default() != text
+        && let Err(error) = write()
+    {
+        tracing::warn!(%error, file = %file.display(), "failed to update a list of servers");
     }
 }

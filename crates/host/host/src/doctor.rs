@@ -1,7 +1,7 @@
 //! Checks whether this host can run Ironclad, for `ironclad doctor` and before `up`, `join` and
 //! `install` create anything.
 //!
-//! A [`HostPlan`] says what will run. Each check reads the host and returns [`Finding`]s. Checks
+//! [`Requirements`] say what will run. Each check reads the host and returns [`Finding`]s. Checks
 //! leave nothing behind, and all of them together take less than two seconds.
 //!
 //! Upstream: kubeadm's preflight checks.
@@ -28,7 +28,7 @@ const NODE_CAPABILITIES: [(&str, u32); 2] = [("CAP_NET_ADMIN", 12), ("CAP_SYS_AD
 
 /// What will run on this host.
 #[derive(Debug, Clone)]
-pub struct HostPlan {
+pub struct Requirements {
     /// The cluster's data directory, which may not exist yet.
     pub data_dir: DataDir,
     /// Whether the cluster exists and runs.
@@ -36,7 +36,7 @@ pub struct HostPlan {
     /// The TCP addresses on which enabled components listen.
     pub listeners: Vec<Listener>,
     /// The node, or `None` if the host runs only the control plane.
-    pub node: Option<NodePlan>,
+    pub node: Option<NodeRequirements>,
 }
 
 /// The state of the cluster on this host.
@@ -65,13 +65,13 @@ pub struct Listener {
 
 /// The node that will run on this host.
 #[derive(Debug, Clone)]
-pub struct NodePlan {
+pub struct NodeRequirements {
     /// The container runtime.
-    pub runtime: RuntimePlan,
+    pub runtime: Runtime,
     /// Whether a third-party CNI provides the pod network.
     pub has_external_cni: bool,
     /// The proxy mode, or `None` if the proxy is disabled.
-    pub proxy_mode: Option<proxy::ProxyMode>,
+    pub proxy_mode: Option<ServiceProxy>,
     /// Whether the cluster DNS server runs.
     pub has_dns: bool,
     /// The pod CIDRs, separated by a comma. Empty if they are not known yet, as before a join.
@@ -80,9 +80,18 @@ pub struct NodePlan {
     pub service_cidr: String,
 }
 
+/// The kernel feature on which the Service proxy relies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServiceProxy {
+    /// Only nftables, which every proxy mode uses.
+    Nftables,
+    /// IPVS too.
+    Ipvs,
+}
+
 /// The container runtime of a node.
 #[derive(Debug, Clone)]
-pub enum RuntimePlan {
+pub enum Runtime {
     /// The node agent starts its own containerd.
     Embedded {
         /// The name or path of the containerd binary.
@@ -165,8 +174,8 @@ impl fmt::Display for Finding {
 
 /// Runs all checks that apply to `plan`.
 #[must_use]
-pub fn check_host(plan: &HostPlan) -> Vec<Finding> {
-    let checks: [fn(&HostPlan) -> Vec<Finding>; 9] = [
+pub fn check_host(plan: &Requirements) -> Vec<Finding> {
+    let checks: [fn(&Requirements) -> Vec<Finding>; 9] = [
         check_privileges,
         runtime::check,
         cgroups::check,
@@ -192,7 +201,7 @@ pub fn check_host(plan: &HostPlan) -> Vec<Finding> {
 ///
 /// # Errors
 /// Fails with every failure and its fix, except those of the `ignored` checks.
-pub(crate) fn enforce(findings: &[Finding], ignored: &[String]) -> anyhow::Result<()> {
+pub fn enforce(findings: &[Finding], ignored: &[String]) -> anyhow::Result<()> {
     let is_blocking = |finding: &&Finding| {
         finding.severity == Severity::Failure && !ignored.iter().any(|name| name == finding.check)
     };
@@ -205,14 +214,12 @@ pub(crate) fn enforce(findings: &[Finding], ignored: &[String]) -> anyhow::Resul
     }
 
     for Finding { message, fix, .. } in warnings {
-        // The log may be on a full disk, where `eprintln!` would panic.
-        let text = format!("warning: {message}. {}\n", fix.as_deref().unwrap_or_default());
-        let _ignored = std::io::Write::write_all(&mut std::io::stderr(), text.as_bytes());
+        crate::warning!("{message}. {}", fix.as_deref().unwrap_or_default());
     }
     Ok(())
 }
 
-fn check_privileges(plan: &HostPlan) -> Vec<Finding> {
+fn check_privileges(plan: &Requirements) -> Vec<Finding> {
     const CHECK: &str = "privileges";
     if plan.node.is_none() {
         return vec![Finding::ok(CHECK, "a control plane without a node needs no root")];
@@ -244,7 +251,7 @@ fn check_privileges(plan: &HostPlan) -> Vec<Finding> {
     )]
 }
 
-fn check_planned_cidrs(plan: &HostPlan) -> Vec<Finding> {
+fn check_planned_cidrs(plan: &Requirements) -> Vec<Finding> {
     let Some(node) = plan.node.as_ref().filter(|node| !node.pod_cidr.is_empty()) else {
         return Vec::new();
     };
@@ -257,13 +264,15 @@ fn check_planned_cidrs(plan: &HostPlan) -> Vec<Finding> {
 
 /// The CIDRs of a cluster. Each field has one per IP family, separated by a comma.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ClusterCidrs<'a> {
-    pub(crate) pod: &'a str,
-    pub(crate) service: &'a str,
+pub struct ClusterCidrs<'a> {
+    /// The pod CIDRs.
+    pub pod: &'a str,
+    /// The Service CIDRs.
+    pub service: &'a str,
 }
 
 /// Checks that the pod and Service CIDRs do not hide a network that this host uses.
-pub(crate) fn check_cidrs(cidrs: ClusterCidrs<'_>, phase: Phase) -> Vec<Finding> {
+pub fn check_cidrs(cidrs: ClusterCidrs<'_>, phase: Phase) -> Vec<Finding> {
     match networks::list() {
         Ok(networks) => evaluate_cidrs(cidrs, phase, &networks),
         Err(error) => vec![Finding::warning(

@@ -45,7 +45,8 @@ const PATH_FIELDS: [(&str, &str); 4] = [
 pub struct Connection {
     /// URL of the API server.
     pub server: String,
-    pub(crate) tls: ClientTls,
+    /// The CA, and the client certificate if the user entry has one.
+    pub tls: ClientTls,
     /// Bearer token, if the user entry has one.
     pub(crate) token: Option<String>,
     /// The context's default namespace, if it sets one.
@@ -55,12 +56,7 @@ pub struct Connection {
 /// Writes the cluster and administrator entries into the kubeconfig at `path`, with mode 0600.
 ///
 /// Other entries, contexts and the current context are preserved.
-pub(crate) fn write(
-    path: &Path,
-    server: &str,
-    ca: &str,
-    admin: &CertKeyPair,
-) -> anyhow::Result<()> {
+pub fn write(path: &Path, server: &str, ca: &str, admin: &CertKeyPair) -> anyhow::Result<()> {
     let existing = std::fs::read(path).ok().and_then(|contents| Kubeconfig::parse(&contents).ok());
     let existing = existing.map(|kubeconfig| kubeconfig.document);
     let mut config =

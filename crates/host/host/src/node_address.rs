@@ -3,48 +3,87 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
+use daemon::config::value::IpAddresses;
+use serde::{Deserialize, Serialize};
 
 use crate::address::{self, join_addresses};
-use crate::settings::ClusterConfig;
+use crate::data_dir::join_config::JoinConfig;
+use crate::data_dir::{DataDir, write_if_changed};
+use crate::settings::{ClusterConfig, daemon_files};
 
 /// The interval between checks of the host's addresses. A change must be seen by two checks in a
 /// row, because a DHCP client or network manager may replace addresses in several steps.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The addresses of a node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct NodeAddresses {
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct NodeAddresses {
     /// At most one address per IP family, in the order of the Service CIDRs.
-    pub(crate) addresses: Vec<IpAddr>,
+    pub addresses: IpAddresses,
     /// Whether they were configured or chosen by a route, not for lack of anything better.
-    is_deliberate: bool,
+    pub is_deliberate: bool,
+}
+
+impl NodeAddresses {
+    /// Records addresses that a route chose, so that the node keeps them for as long as the host has
+    /// them. Daemons that start at different times must agree, even if the routes have changed.
+    pub(crate) fn record(&self, cluster: &ClusterConfig, data_dir: &DataDir) {
+        // A host must start on a full disk.
+        let file = data_dir.addresses_file();
+        if !cluster.node_ip.is_empty() {
+            let _usually_missing = std::fs::remove_file(file);
+        } else if self.is_deliberate {
+            let _best_effort = write_if_changed(&file, &self.addresses.to_string());
+        }
+    }
 }
 
 /// Chooses a node's addresses from its configuration and the host's routes.
 #[derive(Debug, Clone)]
-pub(crate) struct AddressDetector {
+pub struct AddressDetector {
     cluster: ClusterConfig,
+    /// The addresses that the node had when it last ran.
+    recorded: IpAddresses,
     /// The `host:port` of the API servers on other hosts. Empty on a cluster's first host.
     servers: Vec<String>,
+    is_in_image: bool,
 }
 
 impl AddressDetector {
-    /// Creates a detector for a host that has joined the API servers at `server_urls`, if any.
-    pub(crate) fn new(cluster: &ClusterConfig, server_urls: &[String]) -> Self {
-        let authority = |url: &String| url.trim_start_matches("https://").to_owned();
-        Self { cluster: cluster.clone(), servers: server_urls.iter().map(authority).collect() }
+    /// Creates a detector for the host that uses `data_dir`.
+    #[must_use]
+    pub fn new(cluster: &ClusterConfig, data_dir: &DataDir) -> Self {
+        let recorded = std::fs::read_to_string(data_dir.addresses_file()).ok();
+        let recorded = recorded.or_else(|| daemon_files::installed_addresses(data_dir));
+        let joined = JoinConfig::read(data_dir).ok().flatten();
+        let urls = joined.iter().flat_map(|joined| &joined.servers);
+
+        Self {
+            cluster: cluster.clone(),
+            recorded: recorded.and_then(|text| text.parse().ok()).unwrap_or_default(),
+            servers: urls.map(|url| url.trim_start_matches("https://").to_owned()).collect(),
+            is_in_image: data_dir.is_in_image(),
+        }
     }
 
     /// Returns the addresses to start with, which may be none.
     ///
     /// # Errors
     /// If a configured address is not assigned to this host.
-    pub(crate) fn initial(&self) -> anyhow::Result<NodeAddresses> {
+    pub fn initial(&self) -> anyhow::Result<NodeAddresses> {
+        // An image will boot on a host with other addresses than this one.
+        if self.is_in_image {
+            let mut given = [&self.cluster.node_ip, &self.recorded].into_iter();
+            let addresses = given.find(|given| !given.is_empty()).cloned().unwrap_or_default();
+            return Ok(NodeAddresses { is_deliberate: !addresses.is_empty(), addresses });
+        }
+
         let assigned = address::interface_addresses();
-        for address in self.cluster.node_ips() {
+        for address in self.cluster.node_ip.iter() {
             ensure!(
-                assigned.contains(&address) || address::is_local_address(address),
+                assigned.contains(address) || address::is_local_address(*address),
                 "the node IP {address} is not assigned to this host, which has {}. Pass one of them \
                  as --node-ip, or pass --unset cluster.node_ip to detect it. For a public address \
                  behind NAT, use --tls-san or --advertise-address",
@@ -55,45 +94,39 @@ impl AddressDetector {
         Ok(self.detect())
     }
 
-    /// Like [`Self::initial`], but fails if the host has no address.
-    pub(crate) fn initial_for_worker(&self) -> anyhow::Result<NodeAddresses> {
-        let detected = Some(self.initial()?).filter(|detected| !detected.addresses.is_empty());
-        detected.with_context(|| format!("this host has no route to {}", self.servers.join(", ")))
-    }
-
     fn detect(&self) -> NodeAddresses {
         let assigned = address::interface_addresses();
         let is_assigned = |address: &IpAddr| assigned.contains(address);
 
         // The candidates, best first.
-        let mut deliberate = self.cluster.node_ips();
+        let mut deliberate = self.cluster.node_ip.to_vec();
         deliberate.extend(Some(self.cluster.api_listen.ip()).filter(is_assigned));
-        deliberate.extend(self.cluster.advertise_ip().filter(is_assigned));
+        deliberate.extend(self.cluster.advertise_address.filter(is_assigned));
+        deliberate.extend(self.recorded.iter().filter(|ip| address::is_assigned(**ip)));
         deliberate.extend(self.servers.iter().find_map(address::source_address_for));
         deliberate.extend(address::default_route_addresses());
 
         // The holder of the virtual IP reaches that address from the address itself.
-        deliberate.retain(|address| Some(*address) != self.cluster.api_vip());
+        deliberate.retain(|address| Some(*address) != self.cluster.api_vip);
 
         // Pod interfaces, and the proxy in IPVS mode, give the host addresses of the cluster.
-        let cidrs = self.cluster.pod_cidr.split(',').chain(self.cluster.service_cidr.split(','));
-        let cidrs: Vec<_> = cidrs.flat_map(proxy::linux::routes::parse_cidr).collect();
+        let cidrs = [&self.cluster.pod_cidr[..], &self.cluster.service_cidr[..]].concat();
         let others = assigned.iter().filter(|ip| !cidrs.iter().any(|cidr| cidr.contains(*ip)));
 
-        let of_family = |cidr: &str| {
+        let of_family = |cidr: &ipnet::IpNet| {
             let mut candidates = deliberate.iter().chain(others.clone());
-            candidates.find(|address| address.is_ipv6() == cidr.contains(':')).copied()
+            candidates.find(|address| address.is_ipv6() == cidr.addr().is_ipv6()).copied()
         };
-        let addresses: Vec<_> =
-            self.cluster.service_cidr.split(',').filter_map(of_family).collect();
+        let addresses: IpAddresses =
+            self.cluster.service_cidr.iter().filter_map(of_family).collect();
 
         let is_deliberate = addresses.first().is_some_and(|first| deliberate.contains(first));
         NodeAddresses { addresses, is_deliberate }
     }
 
     /// Returns once the node should move from its `current` addresses to others.
-    pub(crate) async fn wait_for_change(&self, current: &NodeAddresses) {
-        let family_count = self.cluster.service_cidr.split(',').count();
+    pub async fn wait_for_change(&self, current: &NodeAddresses) {
+        let family_count = self.cluster.service_cidr.len();
         let mut previous = None;
 
         loop {
@@ -149,11 +182,11 @@ mod tests {
     }
 
     fn routed(addresses: &str) -> NodeAddresses {
-        NodeAddresses { addresses: parse(addresses), is_deliberate: true }
+        NodeAddresses { addresses: parse(addresses).into_iter().collect(), is_deliberate: true }
     }
 
     fn unrouted(addresses: &str) -> NodeAddresses {
-        NodeAddresses { addresses: parse(addresses), is_deliberate: false }
+        NodeAddresses { addresses: parse(addresses).into_iter().collect(), is_deliberate: false }
     }
 
     #[test]

@@ -29,9 +29,8 @@ const PROGRAMS: &[Program] = &[
     daemon!("dns", dns::run),
     daemon!("node-agent", node_agent::run),
     daemon!("ingress", ingress::run),
-    daemon!("manifests", manifests::service::run),
-    daemon!("backup-scheduler", backup::schedule::run_service),
-    Program { name: "prepare", main: crate::service_users::main },
+    daemon!("host-agent", crate::systemd::host_agent::run),
+    Program { name: "prepare", main: crate::systemd::prepare::main },
     Program { name: "pki", main: auth::pki_command::main },
 ];
 
@@ -40,10 +39,14 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     PROGRAMS.iter().map(|program| program.name)
 }
 
-/// Runs the program that this process is named after. Returns `None` for any other name, such as
-/// `ironclad` or `ironclad-0.1.0`.
+/// Runs the watchdog if this process was started as one, or the program that it is named after.
+/// Returns `None` for any other name, such as `ironclad` or `ironclad-0.1.0`.
 #[must_use]
-pub fn run_by_process_name() -> Option<ExitCode> {
+pub fn run_if_requested() -> Option<ExitCode> {
+    crate::process::watchdog::run_if_requested().or_else(run_by_process_name)
+}
+
+fn run_by_process_name() -> Option<ExitCode> {
     let path = std::env::args_os().next()?;
     let name = Path::new(&path).file_name()?.to_str()?.strip_prefix("ironclad-")?;
     let program = PROGRAMS.iter().find(|program| program.name == name)?;
@@ -56,7 +59,7 @@ pub fn run_by_process_name() -> Option<ExitCode> {
 ///
 /// Returns only if this binary cannot be executed.
 pub fn exec(name: &str, arguments: &[OsString]) -> anyhow::Result<()> {
-    let mut command = crate::supervisor::self_command();
+    let mut command = host::process::self_command();
     let error = command.arg0(format!("ironclad-{name}")).args(arguments).exec();
     Err(error).with_context(|| format!("cannot run ironclad-{name}"))
 }

@@ -2,16 +2,18 @@
 
 use std::net::SocketAddr;
 
-use node_agent::host::cni::CniProvider;
-
 use host::data_dir::DataDir;
-use host::data_dir::join_config::JoinConfig;
-use host::doctor::{self, HostPlan, Listener, NodePlan, Phase, RuntimePlan};
+use host::doctor::{self, Listener, NodeRequirements, Phase, Requirements, Runtime, ServiceProxy};
+use host::facts::{HostFacts, Role};
+use host::layout::{self, Layout};
 use host::node_address::AddressDetector;
-use host::settings::{Component, Settings};
-use membership::members::{CLIENT_PORT, PEER_PORT};
-use host::commands;
-use crate::supervisor;
+use host::recorded_members::{CLIENT_PORT, PEER_PORT};
+use host::settings::Component;
+use node_agent::host::cni::CniProvider;
+use pki::enrollment::Invitation;
+
+use crate::config::HostConfig;
+use crate::plan::{Daemon, HostPlan};
 
 /// Why a host is being checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,122 +26,142 @@ pub enum Intent {
     JoinAsControlPlane,
 }
 
-/// Checks the host, and prints any warnings.
+impl Intent {
+    /// Returns what a host that was given `invitation` is about to do.
+    pub(crate) fn of(invitation: &Invitation) -> Self {
+        match &invitation.server {
+            None => Self::Start,
+            Some(_) if invitation.control_plane => Self::JoinAsControlPlane,
+            Some(_) => Self::JoinAsWorker,
+        }
+    }
+}
+
+/// Checks the host, and reports any warnings.
 ///
 /// # Errors
 /// Fails with each failed check and its fix.
-pub(crate) fn run(settings: &Settings, data_dir: &DataDir, intent: Intent) -> anyhow::Result<()> {
-    if supervisor::is_continuation() {
+pub(crate) fn run(config: &HostConfig, intent: Intent) -> anyhow::Result<()> {
+    if host::process::is_continuation() {
         return Ok(());
     }
 
-    let findings = doctor::check_host(&plan(settings, data_dir, intent));
-    doctor::enforce(&findings, &settings.cluster.ignore_checks)
+    let findings = doctor::check_host(&requirements(config, intent));
+    doctor::enforce(&findings, &config.settings.cluster.ignore_checks)
 }
 
-/// Describes what runs on this host with `settings`.
+/// Describes what the daemons of this host need from it.
 #[must_use]
-pub fn plan(settings: &Settings, data_dir: &DataDir, intent: Intent) -> HostPlan {
-    let joined = JoinConfig::read(data_dir).ok().flatten();
-    let is_worker = match &joined {
-        Some(joined) => joined.initial_cluster.is_none(),
-        None => intent == Intent::JoinAsWorker,
+pub fn requirements(config: &HostConfig, intent: Intent) -> Requirements {
+    let data_dir = &config.settings.data_dir;
+    let cluster = &config.settings.cluster;
+    let has_joined = data_dir.join_config_file().exists();
+    let is_worker = match has_joined {
+        true => host::facts::is_worker(data_dir).unwrap_or(false),
+        false => intent == Intent::JoinAsWorker,
     };
 
-    let mut node = (is_worker || settings.cluster.has_node()).then(|| node_plan(settings));
-    if let Some(node) = node.as_mut().filter(|_| joined.is_none() && intent != Intent::Start) {
+    // Another check reports an address that the host does not have.
+    let detected = AddressDetector::new(cluster, data_dir).initial().unwrap_or_default();
+    let role = if is_worker { Role::Worker } else { Role::ControlPlane };
+    let plan = HostPlan::new(config, HostFacts::new(cluster, role, detected), Layout::of(data_dir));
+
+    let mut node = node_requirements(&plan);
+    if let Some(node) = node.as_mut().filter(|_| !has_joined && intent != Intent::Start) {
         // The cluster has its own CIDRs, which are checked when the host enrolls.
         node.pod_cidr.clear();
         node.service_cidr.clear();
     }
 
-    let mut listeners = if is_worker { Vec::new() } else { control_plane_listeners(settings) };
-
-    // An API server on loopback reaches the node agent in memory.
-    if node.is_some() && (is_worker || !settings.cluster.api_listen.ip().is_loopback()) {
-        listeners.extend(settings.node_agent.listen.parse().ok().map(|address| Listener {
-            component: "node agent",
-            address,
-            is_required: true,
-            alternative: Some("set node-agent.listen"),
-        }));
+    Requirements {
+        data_dir: data_dir.clone(),
+        phase: phase(data_dir),
+        listeners: listeners(&plan),
+        node,
     }
-
-    HostPlan { data_dir: data_dir.clone(), phase: phase(data_dir), listeners, node }
 }
 
 fn phase(data_dir: &DataDir) -> Phase {
-    let has_active_service =
-        || data_dir.installed_services().iter().any(|name| commands::is_service_active(name));
+    // The single service is already active when it runs these checks itself.
+    let has_active_daemons = || {
+        Layout::of(data_dir) == Layout::UnitPerDaemon
+            && !layout::active_services(data_dir).is_empty()
+    };
 
-    // A service that runs `up` for the first time is already active, but has no cluster yet.
-    if data_dir.running_pid().is_some() {
+    if data_dir.running_pid().is_some() || has_active_daemons() {
         Phase::Running
-    } else if !data_dir.has_cluster() {
-        Phase::FirstStart
-    } else if has_active_service() {
-        Phase::Running
-    } else {
+    } else if data_dir.has_cluster() {
         Phase::Restart
+    } else {
+        Phase::FirstStart
     }
 }
 
-fn node_plan(settings: &Settings) -> NodePlan {
-    let Settings { cluster, node_agent: agent, .. } = settings;
-    let runtime = match agent.containerd_address.as_str() {
-        "" => RuntimePlan::Embedded {
+fn node_requirements(plan: &HostPlan) -> Option<NodeRequirements> {
+    let cluster = &plan.settings.cluster;
+    let agent = plan.node_agent.as_ref()?;
+
+    let runtime = match &agent.containerd_address {
+        Some(socket) => Runtime::External(socket.clone()),
+        None => Runtime::Embedded {
             containerd: agent.containerd_program.clone(),
             cni_bin_dir: agent.cni_bin_dir.clone(),
         },
-        socket => RuntimePlan::External(socket.into()),
+    };
+    let proxy_mode = match plan.proxy.as_ref()?.mode {
+        proxy::ProxyMode::Ipvs => ServiceProxy::Ipvs,
+        _ => ServiceProxy::Nftables,
     };
 
-    NodePlan {
+    Some(NodeRequirements {
         runtime,
         has_external_cni: agent.cni == CniProvider::External,
-        proxy_mode: cluster.is_enabled(Component::Proxy).then_some(settings.proxy.mode),
-        has_dns: cluster.is_enabled(Component::Dns),
-        pod_cidr: cluster.pod_cidr.clone(),
-        service_cidr: cluster.service_cidr.clone(),
-    }
+        proxy_mode: cluster.is_enabled(Component::Proxy).then_some(proxy_mode),
+        has_dns: plan.dns.is_some(),
+        pod_cidr: cluster.pod_cidr.to_string(),
+        service_cidr: cluster.service_cidr.to_string(),
+    })
 }
 
-fn control_plane_listeners(settings: &Settings) -> Vec<Listener> {
-    let cluster = &settings.cluster;
-    let mut listeners = vec![Listener {
-        component: "API server",
-        address: cluster.api_listen,
+fn listeners(plan: &HostPlan) -> Vec<Listener> {
+    let required = |component, address, alternative| Listener {
+        component,
+        address,
         is_required: true,
-        alternative: Some("pass --api-listen"),
-    }];
+        alternative,
+    };
+    let mut listeners = Vec::new();
+
+    if plan.apiserver.is_some() {
+        let address = plan.settings.cluster.api_listen;
+        listeners.push(required("API server", address, Some("pass --api-listen")));
+    }
 
     // The built-in store opens its ports only if other hosts could join.
-    let detected = AddressDetector::new(cluster, &[]).initial().ok();
-    if let Some(address) = detected.and_then(|detected| detected.addresses.first().copied())
-        && cluster.store_endpoints.is_empty()
-        && !cluster.api_listen.ip().is_loopback()
-    {
-        listeners.extend([CLIENT_PORT, PEER_PORT].map(|port| Listener {
-            component: "store",
-            address: SocketAddr::new(address, port),
-            is_required: true,
-            alternative: None,
+    if let Some(address) = plan.host.member_address.filter(|_| plan.store.is_some()) {
+        let addresses = [CLIENT_PORT, PEER_PORT].map(|port| SocketAddr::new(address, port));
+        listeners.extend(addresses.map(|address| required("store", address, None)));
+    }
+
+    // An Ingress controller that has outlived its parent hands its ports over.
+    let name = Daemon::Ingress.handover_name(plan.data_dir());
+    let predecessor =
+        daemon::block_on(async { Ok(daemon::handover::current_instance(&name).await) });
+    if let Some(ingress) = plan.ingress.as_ref().filter(|_| !matches!(predecessor, Ok(Some(_)))) {
+        listeners.extend([ingress.http, ingress.https].map(|address| Listener {
+            component: "Ingress controller",
+            address,
+            is_required: false,
+            alternative: Some("set ingress.http and ingress.https, or pass '--disable ingress'"),
         }));
     }
 
-    if cluster.has_node() && cluster.is_enabled(Component::Ingress) {
-        let addresses = [&settings.ingress.http, &settings.ingress.https];
-        listeners.extend(addresses.iter().filter_map(|text| text.parse().ok()).map(|address| {
-            Listener {
-                component: "Ingress controller",
-                address,
-                is_required: false,
-                alternative: Some(
-                    "set ingress.http and ingress.https, or pass '--disable ingress'",
-                ),
-            }
-        }));
+    // An API server on loopback reaches the node agent in memory.
+    let is_reachable =
+        plan.apiserver.is_none() || !plan.settings.cluster.api_listen.ip().is_loopback();
+    let agent = plan.node_agent.as_ref().filter(|_| is_reachable);
+    if let Some(address) = agent.and_then(|agent| agent.listen.socket_addr()) {
+        listeners.push(required("node agent", address, Some("set node-agent.listen")));
     }
-
     listeners
 }

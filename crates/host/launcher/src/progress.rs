@@ -10,7 +10,7 @@ use daemon::{Clock, Context};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use tokio::sync::watch;
 
-use host::component_status::{ComponentStatus, DaemonReport, NodeProbes, State};
+use host::component_status::{ComponentStatus, DaemonReport, NodeProbes, State, names};
 use host::connection::local_admin_channel;
 use host::data_dir::DataDir;
 
@@ -22,6 +22,20 @@ const READY_REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of restarted pods named in the summary.
 const MAX_NAMED_PODS: usize = 3;
+
+/// The order in which components are listed, whichever starts first.
+const REPORT_ORDER: [&str; 10] = [
+    names::STORE,
+    names::API_SERVER,
+    "api-vip",
+    "scheduler",
+    "controller-manager",
+    "ingress",
+    names::PROXY,
+    names::DNS,
+    names::NODE_AGENT,
+    names::SANDBOX,
+];
 
 /// A component that runs in this process.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,11 +65,18 @@ pub(crate) struct Progress {
     components: Arc<watch::Sender<Vec<Component>>>,
     node: Arc<watch::Sender<Option<NodeProbes>>>,
     clock: Clock,
+    /// See [`DaemonReport::instance`].
+    instance: u64,
 }
 
 impl Progress {
     pub(crate) fn new(clock: &Clock) -> Self {
-        Self { components: Arc::default(), node: Arc::default(), clock: clock.clone() }
+        Self {
+            components: Arc::default(),
+            node: Arc::default(),
+            clock: clock.clone(),
+            instance: rand::random(),
+        }
     }
 
     fn update(&self, name: &'static str, change: impl FnOnce(&mut Component)) {
@@ -105,8 +126,18 @@ impl Progress {
     }
 
     /// Records how to test this host's node.
-    pub(crate) fn set_node(&self, node: NodeProbes) {
-        self.node.send_replace(Some(node));
+    pub(crate) fn set_node(&self, node: Option<NodeProbes>) {
+        self.node.send_replace(node);
+    }
+
+    /// Waits until every component that has been launched is running.
+    pub(crate) async fn wait_until_all_running(&self) {
+        let is_running =
+            |component: &Component| matches!(component.state, ComponentState::Running(_));
+
+        // We hold the sender, so the channel stays open.
+        let mut components = self.components.subscribe();
+        let _running = components.wait_for(|all| all.iter().all(is_running)).await;
     }
 
     /// Returns the state of all components. `is_complete` says that all have been launched.
@@ -126,8 +157,14 @@ impl Progress {
             ComponentStatus::new(name, state, detail)
         };
 
-        let components = self.components.borrow().iter().map(status).collect();
-        DaemonReport { is_complete, components, node: self.node.borrow().clone() }
+        let mut components: Vec<_> = self.components.borrow().iter().map(status).collect();
+        components.sort_by_key(|component| REPORT_ORDER.iter().position(|n| *n == component.name));
+        DaemonReport {
+            is_complete,
+            components,
+            instance: self.instance,
+            node: self.node.borrow().clone(),
+        }
     }
 
     /// Prints progress until shutdown: redrawn in place on a terminal, and line by line otherwise.

@@ -3,7 +3,6 @@
 //! Only entries that Ironclad created are deleted (see the `ownership` module). Symlinks and mount
 //! points inside the data directory are never followed, and whatever remains is listed.
 
-use daemon::outln;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::{fmt, fs};
@@ -59,14 +58,14 @@ struct KeptPath {
     path: PathBuf,
 }
 
-/// Removes the containers, network configuration and files of a stopped cluster, and prints what
+/// Removes the containers, network configuration and files of a stopped cluster, and reports what
 /// was kept. It is safe to repeat after an interruption.
-pub fn run(data_dir: &DataDir, marker: &Marker, options: PurgeOptions) -> anyhow::Result<()> {
-    // The files that identify an unmarked cluster are about to be deleted, so an interrupted purge
-    // needs the marker. A full disk must not prevent the purge.
-    let _best_effort = marker.write(data_dir.dir());
-
-    crate::node_components::release_host(data_dir)?;
+pub(crate) fn run(
+    data_dir: &DataDir,
+    marker: &Marker,
+    options: PurgeOptions,
+) -> anyhow::Result<()> {
+    crate::node_state::release_host(data_dir)?;
     delete_files(data_dir, marker, options)
 }
 
@@ -81,34 +80,34 @@ pub(crate) fn delete_files(
         .with_context(|| format!("cannot delete the cluster's files in {dir}"))?;
 
     if kept.is_empty() {
-        outln!("Deleted the cluster's data in {dir}.");
+        host::progress!("Deleted the cluster's data in {dir}.");
         return Ok(());
     }
 
-    outln!("Deleted the cluster's data in {dir}, but kept:");
+    host::progress!("Deleted the cluster's data in {dir}, but kept:");
     for KeptPath { reason, path } in &kept {
-        outln!("  {} ({reason})", path.display());
+        host::progress!("  {} ({reason})", path.display());
     }
     if store::has_data(&data_dir.store_dir()) {
-        outln!(
+        host::progress!(
             "Empty {} yourself before you start a new cluster here.",
             data_dir.store_dir().display()
         );
     }
     if data_dir.dir().join("pki").exists() {
-        outln!(
+        host::progress!(
             "Move your keys and certificates out of {dir}/pki before you start a new cluster here."
         );
     }
     if kept.iter().any(|kept| kept.reason == Reason::Volume) {
-        outln!(
+        host::progress!(
             "To delete the volumes too: ironclad down --purge --delete-volumes --data-dir {dir}"
         );
     }
     Ok(())
 }
 
-/// Deletes the keys and certificates that `ironclad install` put into `config_dir`, and prints what
+/// Deletes the keys and certificates that `ironclad install` put into `config_dir`, and reports what
 /// was kept.
 pub(crate) fn delete_installed_pki(config_dir: &Path) -> anyhow::Result<()> {
     let marker = Marker::default();
@@ -117,7 +116,7 @@ pub(crate) fn delete_installed_pki(config_dir: &Path) -> anyhow::Result<()> {
     deleted.with_context(|| format!("cannot delete the keys in {}", config_dir.display()))?;
 
     for KeptPath { reason, path } in &purge.kept {
-        outln!("Kept {} ({reason}).", path.display());
+        host::progress!("Kept {} ({reason}).", path.display());
     }
     Ok(())
 }

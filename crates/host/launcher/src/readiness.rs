@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use daemon::{Context, outln};
+use daemon::Context;
 use nix::unistd::Pid;
 use tokio::sync::watch;
 
-use host::component_status::{self, ComponentStatus, State};
-use host::data_dir::DataDir;
 use crate::progress::Progress;
 use crate::status::HostStatus;
+use host::component_status::{self, ComponentStatus, State};
+use host::data_dir::DataDir;
 
 /// How long `--detach` waits for readiness.
 pub(crate) const DETACH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -86,11 +86,60 @@ pub(crate) async fn wait_until_started(data_dir: &DataDir, pid: Pid) -> anyhow::
     if has_started { Ok(()) } else { wait_until_ready(data_dir, DETACH_TIMEOUT).await }
 }
 
-/// Waits until the host is ready, and prints what it is waiting for.
+/// Waits until every daemon of this host says that it runs. Unlike [`wait_until_ready`], this does not
+/// depend on the state of the cluster.
+pub(crate) async fn wait_for_daemons(data_dir: &DataDir) -> anyhow::Result<()> {
+    let mut problem = String::new();
+    let started = async {
+        while let Some(pending) = HostStatus::of_daemons(data_dir).await.first_pending() {
+            problem = describe(pending);
+            tokio::time::sleep(SLOW_POLL_INTERVAL).await;
+        }
+    };
+
+    if tokio::time::timeout(DETACH_TIMEOUT, started).await.is_err() {
+        bail!("not ready after {}s: still waiting for {problem}", DETACH_TIMEOUT.as_secs());
+    }
+    Ok(())
+}
+
+/// Returns the number that tells the process `pid` from its successors, if it responds.
+pub(crate) async fn instance(pid: Pid) -> Option<u64> {
+    component_status::query(pid).await.ok().map(|report| report.instance)
+}
+
+/// Waits until the process `pid`, which was the `previous` [`instance`], has re-executed itself.
+pub(crate) async fn wait_for_successor(pid: Pid, previous: Option<u64>) -> anyhow::Result<()> {
+    let replaced = async {
+        while instance(pid).await.is_none_or(|current| Some(current) == previous) {
+            if nix::sys::signal::kill(pid, None).is_err() {
+                bail!("process {pid} has exited. See its output");
+            }
+            tokio::time::sleep(FAST_POLL_INTERVAL).await;
+        }
+        Ok(())
+    };
+
+    let result = tokio::time::timeout(DETACH_TIMEOUT, replaced).await;
+    result.unwrap_or_else(|_| bail!("process {pid} did not restart. See its output"))
+}
+
+/// Says what to try on a host that has become ready.
+pub(crate) fn report_next_steps(data_dir: &DataDir) {
+    let kubeconfig = data_dir.kubeconfig();
+    if !kubeconfig.exists() {
+        return host::progress!("The node is ready.");
+    }
+
+    host::progress!("The cluster is ready. Try:\n  export KUBECONFIG={}", kubeconfig.display());
+    host::progress!("  ironclad get nodes");
+}
+
+/// Waits until the host is ready, and reports what it is waiting for.
 ///
 /// # Errors
 /// Fails after `timeout` with the component that does not work.
-pub(crate) async fn wait_until_ready(data_dir: &DataDir, timeout: Duration) -> anyhow::Result<()> {
+pub async fn wait_until_ready(data_dir: &DataDir, timeout: Duration) -> anyhow::Result<()> {
     let mut printed = Vec::new();
     let mut last_problem = String::new();
 
@@ -100,7 +149,10 @@ pub(crate) async fn wait_until_ready(data_dir: &DataDir, timeout: Duration) -> a
         let shows_detail = pending.state == State::Failed && elapsed > QUIET_PERIOD;
         let key = (pending.name.clone(), shows_detail);
         if !printed.contains(&key) {
-            outln!("waiting for {} …", if shows_detail { &last_problem } else { &pending.name });
+            host::progress!(
+                "waiting for {} …",
+                if shows_detail { &last_problem } else { &pending.name }
+            );
             printed.push(key);
         }
     });
@@ -116,10 +168,10 @@ pub(crate) async fn wait_until_ready(data_dir: &DataDir, timeout: Duration) -> a
 
     let degraded = status.components.iter().filter(|component| component.state == State::Degraded);
     for component in degraded.filter(|_| !status.awaits_cni) {
-        eprintln!("warning: {}", component.detail);
+        host::warning!("{}", component.detail);
     }
     if status.awaits_cni {
-        outln!("The node stays NotReady until you install a CNI plugin.");
+        host::progress!("The node stays NotReady until you install a CNI plugin.");
     }
     Ok(())
 }

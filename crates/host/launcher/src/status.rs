@@ -18,16 +18,19 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use wire::apiserver::StatsRequest;
 use wire::apiserver::node_client::NodeClient;
 
+use crate::config::HostConfig;
+use crate::plan::HostPlan;
 use backup::history::{self, History};
+use host::commands;
 use host::component_status::{self, ComponentStatus, DaemonReport, NodeProbes, State, names};
 use host::connection::{connection_failure, local_admin_channel};
-use pki::credentials::{NODE_CERT, NodeCredentials, PROXY};
 use host::data_dir::DataDir;
-use host::settings::{Overrides, Settings};
-use host::commands;
+use host::facts::HostFacts;
 use host::kubeconfig;
-use crate::node_components;
+use host::layout::{self, Layout};
+use host::settings::Overrides;
 use membership::members;
+use pki::credentials::{NODE_CERT, NodeCredentials, PROXY};
 
 /// Time limit of a request to the API server. It allows for a failover to another one.
 const API_TIMEOUT: Duration = Duration::from_secs(8);
@@ -73,23 +76,23 @@ impl HostStatus {
             status.components.push(ComponentStatus::new("manifests", State::Degraded, error));
         }
 
-        let settings = Settings::load(data_dir, &Overrides::default());
-        if let (Ok(settings), Some(node)) = (&settings, &report.node)
-            && settings.proxy.pod_routes
+        let config = HostConfig::load(data_dir, &Overrides::default());
+        if let (Ok(config), Some(node)) = (&config, &report.node)
+            && config.proxy.pod_routes
             && !node.has_external_cni
         {
-            status.check_pod_network(data_dir, &node.name, settings.proxy.ping_nodes).await;
+            status.check_pod_network(data_dir, &node.name, config.proxy.ping_nodes).await;
         }
 
-        if let Ok(settings) = &settings
-            && store::has_data(&settings.store_dir(data_dir))
+        if let Ok(HostConfig { settings, .. }) = &config
+            && settings.store_dir().is_some_and(|dir| store::has_data(&dir))
         {
             let now = daemon::Clock::system().now();
             let host_age = history::host_age(data_dir, now);
             status.components.push(History::read(data_dir).status(&settings.backup, host_age, now));
         }
 
-        match settings.map(|settings| settings.cluster.disable) {
+        match config.map(|config| config.settings.cluster.disable) {
             Ok(disabled) => status.components.extend(disabled.into_iter().map(|component| {
                 // The proxy daemon still runs without Service proxying, for pod routes.
                 let name = component.name().replace(names::PROXY, "Service proxying");
@@ -106,13 +109,23 @@ impl HostStatus {
     /// while a daemon is still starting.
     pub(crate) async fn collect_for_readiness(data_dir: &DataDir) -> Self {
         let report = daemon_report(data_dir).await;
-        let mut status = Self { components: report.components, awaits_cni: false };
+        let mut status = Self::from_report(&report);
 
-        if !report.is_complete && status.first_pending().is_none() {
-            status.set("Ironclad", State::Starting, "");
-        }
         if status.first_pending().is_none() {
             status.send_requests(data_dir, report.node.as_ref()).await;
+        }
+        status
+    }
+
+    /// Returns only what the daemons say about themselves.
+    pub(crate) async fn of_daemons(data_dir: &DataDir) -> Self {
+        Self::from_report(&daemon_report(data_dir).await)
+    }
+
+    fn from_report(report: &DaemonReport) -> Self {
+        let mut status = Self { components: report.components.clone(), awaits_cni: false };
+        if !report.is_complete && status.first_pending().is_none() {
+            status.set("Ironclad", State::Starting, "");
         }
         status
     }
@@ -363,7 +376,7 @@ impl ApiAccess {
         daemon::net::tls::install_provider();
         let joined = NodeCredentials::open(data_dir)?;
 
-        let Some(worker) = joined.filter(|joined| joined.config.initial_cluster.is_none()) else {
+        let Some(worker) = joined.filter(|joined| joined.config.is_worker()) else {
             let channel = local_admin_channel(data_dir)?;
             let servers = kubeconfig::read_admin(&data_dir.kubeconfig())?.server;
             return Ok(Self {
@@ -431,7 +444,7 @@ async fn daemon_report(data_dir: &DataDir) -> DaemonReport {
         });
     }
 
-    if !data_dir.has_separate_services() {
+    if Layout::of(data_dir) != Layout::UnitPerDaemon {
         return only(State::Starting, String::new());
     }
 
@@ -445,36 +458,33 @@ async fn daemon_report(data_dir: &DataDir) -> DaemonReport {
 /// when its daemon reports that it is ready.
 async fn service_report(data_dir: &DataDir) -> anyhow::Result<DaemonReport> {
     // The error may quote a secret from the file, and this report goes into support bundles.
-    let settings = Settings::load(data_dir, &Overrides::default()).ok();
-    let settings = settings.context("the configuration is invalid. See 'ironclad config show'")?;
+    let config = HostConfig::load(data_dir, &Overrides::default()).ok();
+    let config = config.context("the configuration is invalid. See 'ironclad config show'")?;
+    let plan = HostPlan::new(&config, HostFacts::observe(&config.settings)?, Layout::UnitPerDaemon);
+    let installed = layout::installed_services(data_dir);
     let mut report = DaemonReport { is_complete: true, ..DaemonReport::default() };
 
-    for service in data_dir.installed_services() {
-        let Some(daemon) = service.strip_prefix("ironclad-") else { continue };
-        if ["dns", "ingress"].contains(&daemon)
-            && settings.cluster.disable.iter().any(|component| component.name() == daemon)
-        {
+    for daemon in plan.daemons() {
+        let name = daemon.display_name();
+        let service = daemon.program();
+        if !installed.contains(&service) {
+            let problem = "the service is not installed. Run 'ironclad install'";
+            report.components.push(ComponentStatus::new(name, State::Failed, problem));
             continue;
         }
 
-        let name = match daemon {
-            "apiserver" => names::API_SERVER,
-            "node-agent" => names::NODE_AGENT,
-            "dns" => names::DNS,
-            other => other,
-        };
-
-        let state = commands::service_state(&service).context("cannot run systemctl")?;
+        let state = commands::service_property(&service, "ActiveState");
+        let state = state.context("cannot run systemctl")?;
         let problem = format!("the service is {state}. See 'journalctl -u {service}'");
         report.components.push(match state.as_str() {
             "active" => ComponentStatus::new(name, State::Ok, ""),
-            "activating" => ComponentStatus::new(name, State::Starting, problem),
+            "activating" | "reloading" => ComponentStatus::new(name, State::Starting, problem),
             _ => ComponentStatus::new(name, State::Failed, problem),
         });
     }
 
-    let agent = &settings.node_agent;
-    report.node = Some(node_components::node_probes(&settings, &agent.name())?);
+    report.node = plan.node_probes();
+    let Some(agent) = &plan.node_agent else { return Ok(report) };
     report.components.push(match within(SANDBOX_TIMEOUT, node_agent::check_sandbox(agent)).await {
         Ok(()) => ComponentStatus::new(names::SANDBOX, State::Ok, ""),
         Err(error) => ComponentStatus::new(names::SANDBOX, State::Failed, format!("{error:#}")),

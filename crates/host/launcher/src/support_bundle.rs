@@ -17,11 +17,11 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use k8s_openapi::api::core::v1::{Event, Node, Pod};
 
-use host::data_dir::DataDir;
+use crate::config::HostConfig;
 use crate::redaction::Redactor;
-use host::settings::Settings;
-use host::connection;
 use host::commands;
+use host::connection;
+use host::data_dir::DataDir;
 
 /// The directory inside the archive.
 const ARCHIVE_ROOT: &str = "ironclad-support";
@@ -76,7 +76,7 @@ impl BundleFile {
 /// Fails if `path` exists or cannot be written. A source that cannot be read is not an error.
 pub fn write(
     data_dir: &DataDir,
-    settings: Option<&Settings>,
+    settings: Option<&HostConfig>,
     mut files: Vec<BundleFile>,
     path: &Path,
 ) -> anyhow::Result<()> {
@@ -122,12 +122,12 @@ fn write_archive(output: File, files: &[BundleFile], redactor: &Redactor) -> any
 
 /// Lists the settings that differ from their defaults, including those from flags and the
 /// environment. `redactor` learns their secret values.
-fn effective_settings(settings: &Settings, redactor: &mut Redactor) -> BundleFile {
+fn effective_settings(config: &HostConfig, redactor: &mut Redactor) -> BundleFile {
     let mut render = || {
-        redactor.redact_settings(&mut toml::Value::try_from(&settings.node_agent)?);
-        redactor.add_secret(&settings.backup.s3.secret_access_key);
+        redactor.redact_settings(&mut toml::Value::try_from(&config.node_agent)?);
+        redactor.add_secret(&config.settings.backup.s3.secret_access_key);
 
-        let changed = settings.rows()?.into_iter().filter(|row| row.source.is_some());
+        let changed = config.rows()?.into_iter().filter(|row| row.source.is_some());
         Ok(changed.map(|row| format!("{} = {}\n", row.key, row.value)).collect())
     };
     BundleFile::new("config/effective.txt", render())
@@ -174,7 +174,11 @@ fn logs(data_dir: &DataDir) -> Vec<BundleFile> {
         }
     }
 
-    for service in data_dir.installed_services() {
+    let mut services = host::layout::installed_services(data_dir);
+    if !services.is_empty() {
+        services.push(host::layout::CONTAINERD_SERVICE.to_owned());
+    }
+    for service in services {
         let command = ["journalctl", "--no-pager", "--lines=10000", "--unit", &service];
         let journal = commands::output(&command, SOURCE_TIMEOUT);
         files.push(BundleFile::new(format!("logs/{service}.service.log"), journal));

@@ -6,7 +6,6 @@
 
 mod directory;
 mod inventory;
-pub(crate) mod service;
 mod sync;
 
 use std::io::ErrorKind;
@@ -47,7 +46,7 @@ pub fn errors(data_dir: &DataDir) -> Vec<String> {
 
 /// Keeps the cluster in sync with `dir` until shutdown. `channel` must have the privileges of a
 /// cluster administrator.
-pub(crate) async fn run(
+pub async fn run(
     dir: PathBuf,
     data_dir: DataDir,
     channel: Channel,

@@ -8,8 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use auth::cert_dir::{COMPONENTS, CertDir, CertDirError};
-use auth::pki::Subject;
+use auth::cert_dir::{CertDir, CertDirError};
 use bytes::Bytes;
 use daemon::{Backoff, Channel, Context, PermanentError};
 use wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -29,21 +28,14 @@ const KUBE_SYSTEM_KEY: &[u8] = b"/registry/namespaces/kube-system";
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
-/// Where the API server keeps its objects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StoreLocation {
-    /// In `store/` of the data directory.
-    Local,
-    /// In the etcd that `--store-endpoints` names.
-    External,
-}
-
 /// Checks that a control-plane host has either all of its state or none, before anything is written.
+/// `store_dir` is `None` if the store is external, or is not about to start.
 ///
 /// # Errors
 /// Returns a [`PermanentError`] that names what is missing and says how to recover.
-pub(crate) fn check_local_state(data_dir: &DataDir, store: StoreLocation) -> anyhow::Result<()> {
-    let is_data_dir = Marker::find(data_dir.dir())?.is_some();
+pub fn check_local_state(data_dir: &DataDir, store_dir: Option<&Path>) -> anyhow::Result<()> {
+    let is_data_dir =
+        Marker::read(data_dir.dir())?.is_some() || data_dir.cluster_id_file().exists();
     if let Some(foreign_file) =
         [data_dir.servers_file(), data_dir.kubeconfig()].iter().find(|path| path.exists())
         && !is_data_dir
@@ -62,16 +54,16 @@ pub(crate) fn check_local_state(data_dir: &DataDir, store: StoreLocation) -> any
     }
 
     let has_run = has_run_before(data_dir);
-    let has_data = store::has_data(&data_dir.store_dir());
+    let has_data = store::has_data(store_dir.unwrap_or(&data_dir.store_dir()));
 
-    if store == StoreLocation::Local && has_run && !has_data {
+    if let Some(store_dir) = store_dir.filter(|_| has_run && !has_data) {
         bail!(PermanentError(format!(
             "{} is missing or empty, but this host already belongs to a cluster. Starting would \
              create a second, empty cluster. If other control-plane hosts are running, run the \
              command that 'ironclad token create --control-plane' prints there. Otherwise restore a \
-             backup with 'ironclad restore FILE'. If the cluster uses an external etcd, pass the \
+             backup with 'ironclad backup restore FILE'. If the cluster uses an external etcd, pass the \
              same --store-endpoints as before. To start over, run 'ironclad down --purge'.",
-            data_dir.store_dir().display()
+            store_dir.display()
         )));
     }
 
@@ -83,8 +75,8 @@ pub(crate) fn check_local_state(data_dir: &DataDir, store: StoreLocation) -> any
 
 /// Returns whether a cluster has been served from this data directory.
 fn has_run_before(data_dir: &DataDir) -> bool {
-    // Clusters from releases without an ID have the other two files. `ironclad install` writes the
-    // kubeconfig before the store's first start, so there it proves nothing.
+    // The ID is lost together with the PKI. a82e0061's `install` wrote the kubeconfig before the
+    // store's first start, so there it proves nothing.
     data_dir.cluster_id_file().exists()
         || data_dir.servers_file().exists()
         || (data_dir.kubeconfig().exists() && data_dir.installed_pki().is_none())
@@ -115,7 +107,7 @@ fn missing_key_error(data_dir: &DataDir, missing: &Path) -> PermanentError {
     let store = data_dir.store_dir();
 
     let alternative = if host::recorded_members::recorded_members(data_dir).len() > 1 {
-        "Or replace this host: run 'ironclad node remove NODE' on another control-plane host, then \
+        "Or replace this host: run 'ironclad node delete NODE' on another control-plane host, then \
          'ironclad down --purge --force' here, and join again."
             .to_owned()
     } else {
@@ -138,8 +130,8 @@ fn missing_key_error(data_dir: &DataDir, missing: &Path) -> PermanentError {
 }
 
 /// Opens a PKI directory. A missing or invalid CA is reported as a [`PermanentError`].
-pub(crate) fn open_pki(dir: &Path, ctx: &Context) -> anyhow::Result<CertDir> {
-    CertDir::open(dir, ctx.clock.now().as_second()).map_err(|error| match error {
+pub fn open_pki(dir: &Path) -> anyhow::Result<CertDir> {
+    CertDir::open(dir, daemon::Clock::system().now().as_second()).map_err(|error| match error {
         CertDirError::MissingCa(_) | CertDirError::InvalidCa { .. } => {
             PermanentError(error.to_string()).into()
         }
@@ -147,25 +139,10 @@ pub(crate) fn open_pki(dir: &Path, ctx: &Context) -> anyhow::Result<CertDir> {
     })
 }
 
-/// Issues the client certificates of a control-plane host's components that are missing or due, or
-/// all of them after `ironclad certificate rotate`.
-pub(crate) fn ensure_component_credentials(
-    data_dir: &DataDir,
-    pki: &CertDir,
-) -> anyhow::Result<()> {
-    if data_dir.renewal_request_file().exists() {
-        for (file, user, group) in COMPONENTS {
-            pki.reissue_certificate(file, &Subject::client(user, group))?;
-        }
-    }
-
-    Ok(pki.ensure_component_credentials()?)
-}
-
 /// Rejects `--accept-data-loss` on one of several control-plane hosts.
 ///
 /// The store checks this too, but the lost data may include the addition of the other members.
-pub(crate) fn check_data_loss_is_acceptable(data_dir: &DataDir) -> anyhow::Result<()> {
+pub fn check_data_loss_is_acceptable(data_dir: &DataDir) -> anyhow::Result<()> {
     if host::recorded_members::recorded_members(data_dir).len() > 1 {
         bail!(PermanentError(
             "--accept-data-loss cannot be used on one of several control-plane hosts, because this \
@@ -180,7 +157,8 @@ pub(crate) fn check_data_loss_is_acceptable(data_dir: &DataDir) -> anyhow::Resul
 
 /// What [`verify`] does if the store has no objects although the cluster has run before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum EmptyStore {
+pub enum EmptyStore {
+    /// Fail, because the data was lost.
     Reject,
     /// The operator passed `--accept-data-loss`.
     Accept,
@@ -188,12 +166,11 @@ pub(crate) enum EmptyStore {
 
 /// Compares the ID in the store with the one beside the PKI, and records it where it is absent.
 ///
-/// This is also how a cluster from a release without IDs acquires one. Waits until the store
-/// responds.
+/// Waits until the store responds.
 ///
 /// # Errors
 /// Returns a [`PermanentError`] if the store is empty or belongs to another cluster.
-pub(crate) async fn verify(
+pub async fn verify(
     data_dir: &DataDir,
     store: Channel,
     empty_store: EmptyStore,
@@ -210,7 +187,7 @@ pub(crate) async fn verify(
     let mut stored_id = get(&mut store, CLUSTER_ID_KEY, ctx).await?;
 
     if stored_id.is_none() {
-        // Objects without an ID come from a backup that was taken before the cluster had one.
+        // A migrated cluster has objects before it has an ID.
         if let Some(id) = &local_id
             && empty_store == EmptyStore::Reject
             && get(&mut store, KUBE_SYSTEM_KEY, ctx).await?.is_none()

@@ -3,7 +3,6 @@
 //! A member whose data is deleted still counts toward the quorum. Purging one of two members
 //! without this step, or one of three while another is down, would stop the whole control plane.
 
-use daemon::outln;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -11,9 +10,9 @@ use daemon::Channel;
 use wire::etcdserverpb::cluster_client::ClusterClient;
 use wire::etcdserverpb::{Member, MemberListRequest, MemberRemoveRequest};
 
-use host::data_dir::DataDir;
-use host::recorded_members::{member_host, recorded_members};
 use crate::members;
+use host::data_dir::DataDir;
+use host::recorded_members::{self, member_host, recorded_members};
 
 /// How long one member may take to respond to one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -30,11 +29,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub fn leave_control_plane(data_dir: &DataDir, force: bool) -> anyhow::Result<()> {
     daemon::net::tls::install_provider();
 
-    let result = match members::own_address(data_dir) {
+    let result = match recorded_members::own_address(data_dir) {
         Some(own_address) => daemon::block_on(leave(data_dir, &own_address)),
         None if store::has_data(&data_dir.store_dir()) && recorded_members(data_dir).len() > 1 => {
             Err(anyhow!(
-                "its certificates in {} are missing; restore them, or run 'ironclad node remove \
+                "its certificates in {} are missing; restore them, or run 'ironclad node delete \
                  NODE' on another control-plane host and use --force here",
                 data_dir.store_pki().display()
             ))
@@ -45,7 +44,7 @@ pub fn leave_control_plane(data_dir: &DataDir, force: bool) -> anyhow::Result<()
     match result {
         Ok(()) => Ok(()),
         Err(error) if force => {
-            eprintln!("warning: this host may still be a member of the control plane: {error:#}");
+            host::warning!("this host may still be a member of the control plane: {error:#}");
             Ok(())
         }
         Err(error) => Err(anyhow!(
@@ -121,7 +120,7 @@ async fn remove_via(
 
     let mut client = connect(data_dir, member_address)?;
     with_timeout(client.member_remove(MemberRemoveRequest { id: own_member.id })).await?;
-    outln!("Removed this host ({own_address}) from the control plane.");
+    host::progress!("Removed this host ({own_address}) from the control plane.");
     Ok(())
 }
 
@@ -150,32 +149,4 @@ async fn with_timeout<T>(call: impl Future<Output = tonic::Result<T>>) -> anyhow
     let response = tokio::time::timeout(REQUEST_TIMEOUT, call).await.ok();
     let response = response.context("no response, probably because there is no quorum")?;
     response.map_err(|status| anyhow!("{}", status.message()))
-}
-
-/// Keeps the list of members on disk up to date until shutdown, for a purge of the stopped host.
-pub(crate) async fn record_members(store: store::Store, data_dir: DataDir, ctx: daemon::Context) {
-    let mut members = store.server().members.subscribe();
-
-    loop {
-        let addresses: Vec<String> = members
-            .borrow_and_update()
-            .members
-            .iter()
-            .map(|member| member_host(member).to_owned())
-            .collect();
-
-        // A single member may still be registered under a former address, which is not a peer.
-        let contents = if addresses.len() > 1 { addresses.join("\n") } else { String::new() };
-        let path = data_dir.store_members_file();
-        if std::fs::read_to_string(&path).ok().as_ref() != Some(&contents)
-            && let Err(error) = auth::cert_dir::write_file(&path, &contents)
-        {
-            tracing::info!(%error, "failed to record the store's members");
-        }
-
-        match ctx.shutdown.run_until_cancelled(members.changed()).await {
-            Some(Ok(())) => {}
-            Some(Err(_)) | None => return,
-        }
-    }
 }

@@ -1,2 +1,9 @@
-//! x
-compile_error!("the lead is writing this crate");
+//! A control-plane host's place in the store.
+//!
+//! - [`members`] adds, promotes, inspects and removes members of the store's Raft cluster.
+//! - [`leave`] removes this host's own member before its data is deleted.
+//! - [`identity`] stops a host that has lost state from becoming a new cluster.
+
+pub mod identity;
+pub mod leave;
+pub mod members;

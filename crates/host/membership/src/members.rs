@@ -8,9 +8,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use auth::cert_dir::{CertDir, write_file};
 use auth::pki::Subject;
-use daemon::net::tls::{ClientIdentity, ClientTls, TlsFiles};
+use daemon::net::tls::{ClientIdentity, ClientTls};
 use daemon::{Backoff, Channel, Context};
 use tonic::Code;
 use wire::etcdserverpb::cluster_client::ClusterClient;
@@ -20,13 +19,13 @@ use wire::etcdserverpb::{
     MemberUpdateRequest, StatusRequest,
 };
 
-use host::data_dir::DataDir;
-use host::recorded_members::{host, member_host, recorded_members};
 use host::apiserver_endpoints;
-use host::address;
+use host::data_dir::join_config::JoinConfig;
+use host::data_dir::{DataDir, write_if_changed};
+use host::recorded_members::{
+    self, ADDRESS_FILE, PEER_PORT, client_url, host, member_host, own_address, recorded_members,
+};
 
-pub(crate) const CLIENT_PORT: u16 = 2379;
-pub(crate) const PEER_PORT: u16 = 2380;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
@@ -39,70 +38,50 @@ const ADD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a member's status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// File name of the member's certificate.
-const CERTIFICATE: &str = "member";
+/// How often a host agent in its own process reads the list of members.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// File that records the member's address for CLI commands.
-const ADDRESS_FILE: &str = "address";
-
-fn client_url(address: &str) -> String {
-    format!("https://{}:{CLIENT_PORT}", address::url_host(address))
-}
+/// File name of the member's certificate in the store's PKI directory.
+pub const CERTIFICATE: &str = "member";
 
 fn peer_url(address: IpAddr) -> String {
     format!("https://{}", SocketAddr::new(address, PEER_PORT))
 }
 
-/// Opens the store's PKI directory, creating its CA on first use.
-fn open_store_pki(data_dir: &DataDir, ctx: &Context) -> anyhow::Result<CertDir> {
-    crate::identity::open_pki(&data_dir.store_pki(), ctx)
+/// Returns the subject of the certificate of a member that other hosts reach at `address`.
+#[must_use]
+pub fn certificate_subject(address: Option<IpAddr>) -> Subject {
+    let subject = Subject::client("ironclad-store", None).serving(["127.0.0.1", "localhost"]);
+    subject.serving(address.map(|address| address.to_string()))
 }
 
-/// Issues the member certificate and returns the store configuration for this host.
-/// `initial_cluster` lists the members of a cluster that it joins.
-pub(crate) fn store_config(
-    data_dir: &DataDir,
-    own_ip: IpAddr,
-    initial_cluster: Option<&str>,
-    ctx: &Context,
-) -> anyhow::Result<store::Config> {
-    let hosts = [own_ip.to_string(), "127.0.0.1".to_owned(), "localhost".to_owned()];
-    let subject = Subject::client("ironclad-store", None).serving(hosts);
-    open_store_pki(data_dir, ctx)?.reissue_certificate(CERTIFICATE, &subject)?;
-    write_file(&data_dir.store_pki().join(ADDRESS_FILE), &own_ip.to_string())?;
+/// Records the address of this host's member, for commands and for the key rotation's record.
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn record_address(data_dir: &DataDir, address: IpAddr) -> anyhow::Result<()> {
+    write_if_changed(&data_dir.store_pki().join(ADDRESS_FILE), &address.to_string()).map(drop)
+}
 
-    let file = |name: &str| data_dir.store_pki().join(name).display().to_string();
-    let files = TlsFiles {
-        ca: file("ca.crt"),
-        cert: file(&format!("{CERTIFICATE}.crt")),
-        key: file(&format!("{CERTIFICATE}.key")),
-    };
+/// Connects to this host's member, which must run as its own process.
+///
+/// # Errors
+/// If the member's certificate cannot be read.
+pub fn own_channel(data_dir: &DataDir) -> anyhow::Result<Channel> {
+    channel(data_dir, "127.0.0.1")
+}
 
-    // The list is empty once a reset or restore has made this host the only member.
-    let initial_cluster = initial_cluster.filter(|members| !members.is_empty());
+/// Keeps the list of members on disk up to date, for a store in another process. Never returns.
+pub async fn poll_members(store: Channel, data_dir: DataDir) {
+    let mut client = ClusterClient::new(store);
 
-    let tls = || "files".to_owned();
-    let defaults = store::Config::default();
-    Ok(store::Config {
-        name: own_ip.to_string(),
-        data_dir: data_dir.store_dir().display().to_string(),
-        initial_cluster: initial_cluster.unwrap_or_default().to_owned(),
-        initial_cluster_state: if initial_cluster.is_some() { "existing" } else { "new" }
-            .to_owned(),
-        client: store::config::Client {
-            listen: SocketAddr::new(own_ip, CLIENT_PORT).to_string(),
-            tls: tls(),
-            files: files.clone(),
-            ..defaults.client
-        },
-        peer: store::config::Peer {
-            listen: SocketAddr::new(own_ip, PEER_PORT).to_string(),
-            tls: tls(),
-            files,
-            ..defaults.peer
-        },
-        ..defaults
-    })
+    loop {
+        let request = client.member_list(MemberListRequest { linearizable: false });
+        if let Ok(Ok(response)) = tokio::time::timeout(STATUS_TIMEOUT, request).await {
+            recorded_members::record(&data_dir, &response.into_inner().members);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Returns a membership client for the store at `address`.
@@ -111,7 +90,7 @@ fn cluster_client(data_dir: &DataDir, address: &str) -> anyhow::Result<ClusterCl
 }
 
 /// Connects to the store at `address` with the member certificate.
-pub(crate) fn channel(data_dir: &DataDir, address: &str) -> anyhow::Result<Channel> {
+pub fn channel(data_dir: &DataDir, address: &str) -> anyhow::Result<Channel> {
     connect(data_dir, &client_url(address))
 }
 
@@ -131,13 +110,16 @@ fn connect(data_dir: &DataDir, url: &str) -> anyhow::Result<Channel> {
 
 /// Registers this host as a learner through the member at `existing_member`. Returns all members in
 /// `initial_cluster` format.
-pub(crate) async fn register_learner(
+pub async fn register_learner(
     data_dir: &DataDir,
     own_ip: IpAddr,
     existing_member: &str,
     ctx: &Context,
 ) -> anyhow::Result<String> {
-    store_config(data_dir, own_ip, None, ctx)?;
+    let pki = crate::identity::open_pki(&data_dir.store_pki())?;
+    pki.reissue_certificate(CERTIFICATE, &certificate_subject(Some(own_ip)))?;
+    record_address(data_dir, own_ip)?;
+
     let mut client = cluster_client(data_dir, existing_member)?;
     let url = peer_url(own_ip);
     let list = MemberListRequest { linearizable: true };
@@ -204,7 +186,7 @@ async fn add_learner(
 }
 
 /// Waits until the local member has been promoted from learner to voter.
-pub(crate) async fn wait_until_promoted(
+pub async fn wait_until_promoted(
     store: Channel,
     data_dir: &DataDir,
     own_ip: IpAddr,
@@ -236,10 +218,8 @@ pub(crate) async fn wait_until_promoted(
 
 /// Asks the other members in turn to promote the learner with peer URL `url`.
 async fn try_promote(data_dir: &DataDir, url: &str) -> anyhow::Result<()> {
-    let peer = std::fs::read_to_string(data_dir.join_config_file())
-        .context("cannot read the join configuration")?;
-    let join_config: host::data_dir::join_config::JoinConfig = serde_json::from_str(&peer)?;
-    let initial_cluster = join_config.initial_cluster.unwrap_or_default();
+    let joined = JoinConfig::read(data_dir)?.context("member.json is missing")?;
+    let initial_cluster = joined.initial_cluster.unwrap_or_default();
     let mut last_error = anyhow::anyhow!("no other member is known");
 
     for other_url in
@@ -316,7 +296,7 @@ pub struct MemberStatus {
 
 /// Returns the status of all members, or an empty list if the store accepts no peers.
 pub async fn member_reports(data_dir: &DataDir) -> anyhow::Result<Vec<MemberReport>> {
-    if !data_dir.store_pki().join(format!("{CERTIFICATE}.crt")).exists() {
+    if own_address(data_dir).is_none() {
         return Ok(Vec::new());
     }
 
@@ -337,7 +317,7 @@ pub async fn member_reports(data_dir: &DataDir) -> anyhow::Result<Vec<MemberRepo
 }
 
 /// Asks the member at `address` for its status.
-pub(crate) async fn probe(data_dir: &DataDir, address: String) -> MemberReport {
+pub async fn probe(data_dir: &DataDir, address: String) -> MemberReport {
     let state = match tokio::time::timeout(STATUS_TIMEOUT, read_status(data_dir, &address)).await {
         Ok(Ok(status)) => Ok(status),
         Ok(Err(_)) if serves_peers(data_dir, &address).await => {
@@ -388,16 +368,9 @@ async fn serves_peers(data_dir: &DataDir, address: &str) -> bool {
     matches!(tokio::time::timeout(STATUS_TIMEOUT, request).await, Ok(Ok(_)))
 }
 
-/// Returns the address of this host's member, or `None` if its store was never open to others.
-pub fn own_address(data_dir: &DataDir) -> Option<String> {
-    std::fs::read_to_string(data_dir.store_pki().join(ADDRESS_FILE)).ok()
-}
-
 /// Returns the address of the local member, or of another if it is unreachable.
 fn reachable_member(data_dir: &DataDir) -> anyhow::Result<String> {
-    let path = data_dir.store_pki().join(ADDRESS_FILE);
-    let own_ip = std::fs::read_to_string(&path)
-        .with_context(|| format!("cannot read {}", path.display()))?;
+    let own_ip = own_address(data_dir).context("this host has no member of the store")?;
     let mut urls = vec![client_url(&own_ip)];
     urls.extend(apiserver_endpoints::saved_urls(data_dir).iter().map(|url| client_url(host(url))));
     apiserver_endpoints::reachable_first(&mut urls);
@@ -407,7 +380,7 @@ fn reachable_member(data_dir: &DataDir) -> anyhow::Result<String> {
 
 /// Removes the member at `address`. Returns `false` if there is none.
 pub async fn remove(data_dir: &DataDir, address: IpAddr) -> anyhow::Result<bool> {
-    if !data_dir.store_pki().join("ca.crt").exists() {
+    if own_address(data_dir).is_none() {
         return Ok(false);
     }
 
@@ -433,12 +406,12 @@ pub async fn remove(data_dir: &DataDir, address: IpAddr) -> anyhow::Result<bool>
 }
 
 /// Updates the local member's peer URL if it changed. A store that ran alone has none.
-pub(crate) async fn sync_peer_url(store: Channel, own_ip: IpAddr, ctx: Context) {
+pub async fn sync_peer_url(store: Channel, own_ip: IpAddr) {
     let mut client = ClusterClient::new(store);
     let url = peer_url(own_ip);
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
 
-    while !ctx.shutdown.is_cancelled() {
+    loop {
         let attempt = async {
             let request = MemberListRequest { linearizable: false };
             let response = client.member_list(request).await?.into_inner();

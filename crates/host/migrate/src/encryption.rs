@@ -39,18 +39,23 @@ pub(super) fn decrypt(
     })
 }
 
+/// Returns the new cluster's own `EncryptionConfiguration`, if it has one.
+pub(super) fn provider_config(settings: &Settings) -> anyhow::Result<Option<std::path::PathBuf>> {
+    Ok(settings.daemon::<apiserver::Config>("apiserver")?.encryption.provider_config)
+}
+
 /// Encrypts `records` with the configured providers, or else with a new managed key.
 pub(super) fn encrypt(
     records: &mut [KeyValue],
     data_dir: &DataDir,
     settings: &Settings,
 ) -> anyhow::Result<()> {
-    let config_file = match settings.apiserver.encryption.provider_config.as_str() {
-        "" => {
+    let config_file = match provider_config(settings)? {
+        Some(path) => path,
+        None => {
             create_key_file(&data_dir.encryption_key_file())?;
             data_dir.encryption_key_file()
         }
-        path => path.into(),
     };
 
     daemon::block_on(async {

@@ -17,11 +17,10 @@ use std::path::PathBuf;
 use anyhow::{Context as _, bail, ensure};
 use auth::cert_dir::write_file;
 use daemon::net::tls::TlsFiles;
-use daemon::outln;
 use store::cmd::import::KeySnapshot;
 
 use host::data_dir::DataDir;
-use host::settings::{FlagSetting, Layout, Overrides, Settings};
+use host::settings::{FlagSetting, Overrides, Settings};
 use objects::Objects;
 use report::{Report, Section};
 use source_config::SourceConfig;
@@ -39,7 +38,7 @@ const EVENT_TTL_SECONDS: i64 = 3600;
 pub struct MigrateOptions {
     /// The client URLs of the source's etcd members. The first that responds is used.
     pub etcd_urls: Vec<String>,
-    /// The CA and client certificate for etcd. An empty path stands for kubeadm's file in `pki`.
+    /// The CA and client certificate for etcd. A missing path stands for kubeadm's file in `pki`.
     pub etcd_tls: TlsFiles,
     /// The source's PKI directory, such as `/etc/kubernetes/pki`.
     pub pki: PathBuf,
@@ -61,10 +60,14 @@ pub struct MigrateOptions {
 pub fn run(options: &MigrateOptions) -> anyhow::Result<()> {
     let data_dir = DataDir::new(options.data_dir.as_deref());
     check_unused(&data_dir)?;
-    let given = Settings::load_for(Layout::SingleProcess, &data_dir, &options.overrides)?;
+    let load = |overrides: &Overrides| {
+        Settings::load_with(&data_dir, overrides, Vec::new(), daemon::config::entry::environment())
+    };
+    let given = load(&options.overrides)?;
     ensure!(
-        given.cluster.store_endpoints.is_empty(),
-        "migrate fills the built-in store, so it cannot be used with --store-endpoints"
+        given.store_dir() == Some(data_dir.store_dir()),
+        "migrate fills the built-in store in the data directory, so it cannot be used with \
+         --store-endpoints or store.data_dir"
     );
 
     let pki = SourcePki::read(&options.pki)?;
@@ -73,7 +76,7 @@ pub fn run(options: &MigrateOptions) -> anyhow::Result<()> {
     let mut report = Report::default();
     if let Some(config_file) = &options.encryption_config {
         encryption::decrypt(&mut snapshot.records, config_file, &mut report)?;
-        if given.apiserver.encryption.provider_config.is_empty() {
+        if encryption::provider_config(&given)?.is_none() {
             let finding = "The new cluster encrypts only Secrets, with a new key. To keep the \
                            source's providers, pass --set apiserver.encryption.provider_config=FILE";
             report.add(Section::Warnings, finding);
@@ -88,25 +91,28 @@ pub fn run(options: &MigrateOptions) -> anyhow::Result<()> {
     for (key, value) in source.settings(&pki.server_names, &given, &mut report) {
         overrides.set.push(FlagSetting { flag: "--set".to_owned(), key: key.to_owned(), value });
     }
-    let settings = Settings::load_for(Layout::SingleProcess, &data_dir, &overrides)?;
+    let settings = load(&overrides)?;
     replaced::remove_replaced(&mut objects, &settings.cluster, &mut report);
 
     report.copied = objects.count_by_resource();
-    outln!("Read the source at revision {}.\n{report}", snapshot.revision);
+    host::progress!("Read the source at revision {}.\n{report}", snapshot.revision);
     if report.has_blockers() {
         bail!(
             "the cluster cannot be migrated until the problems above are fixed. Nothing was written"
         );
     }
     if options.dry_run {
-        outln!("This was a dry run. Nothing was written.");
+        host::progress!("This was a dry run. Nothing was written.");
         return Ok(());
     }
 
     snapshot.records = objects.into_records();
     write_data_dir(&data_dir, &settings, &pki, snapshot)?;
-    outln!("The cluster is copied to {}. Start it with:", data_dir.dir().display());
-    outln!("  {}", data_dir.start_command());
+    host::progress!("The cluster is copied to {}. Start it with:", data_dir.dir().display());
+    host::progress!("  {}", host::layout::start_command(&data_dir));
+    if data_dir.dir() == std::path::Path::new(host::data_dir::ROOT_DATA_DIR) {
+        host::progress!("or, with one systemd service per daemon:\n  ironclad install");
+    }
     Ok(())
 }
 
@@ -125,9 +131,8 @@ fn check_unused(data_dir: &DataDir) -> anyhow::Result<()> {
 }
 
 fn read_source(options: &MigrateOptions) -> anyhow::Result<KeySnapshot> {
-    let or_kubeadm = |given: &str, name: &str| match given {
-        "" => options.pki.join(name).display().to_string(),
-        given => given.to_owned(),
+    let or_kubeadm = |given: &Option<PathBuf>, name: &str| {
+        Some(given.clone().unwrap_or_else(|| options.pki.join(name)))
     };
     let files = TlsFiles {
         ca: or_kubeadm(&options.etcd_tls.ca, "etcd/ca.crt"),
@@ -160,8 +165,8 @@ fn write_data_dir(
 
     pki.write(&data_dir.pki())?;
     encryption::encrypt(&mut snapshot.records, data_dir, settings)?;
-    settings.save_flags(data_dir)?;
-    settings.record_cidrs(data_dir)?;
+    settings.save_flags()?;
+    settings.record_cidrs()?;
 
     // Anything in the store's directory comes from an interrupted migration.
     let store_dir = data_dir.store_dir();
@@ -175,8 +180,7 @@ fn write_data_dir(
         removed.with_context(|| format!("cannot remove {}", path.display()))?;
     }
 
-    let config =
-        store::Config { data_dir: store_dir.display().to_string(), ..settings.store.clone() };
+    let config = store::Config { data_dir: store_dir, ..settings.daemon("store")? };
     snapshot
         .create_store(&config, EVENT_TTL_SECONDS, REVISION_BUMP)
         .context("cannot write the store")?;

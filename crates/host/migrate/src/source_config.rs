@@ -147,7 +147,7 @@ impl SourceConfig {
 
         if let Some(source_cidr) = self.values.get(SERVICE_CIDR)
             && given.is_set(SERVICE_CIDR)
-            && *source_cidr != given.cluster.service_cidr
+            && source_cidr.parse().ok().as_ref() != Some(&given.cluster.service_cidr)
         {
             let finding =
                 format!("The Service CIDR must stay {source_cidr}. Remove {SERVICE_CIDR}");

@@ -51,18 +51,13 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Writes both kubeconfigs without contacting the API server at `server`.
 ///
 /// The everyday certificate keeps its group. One that is new gets rights only at the next [`sync`].
-pub(crate) fn write_offline(data_dir: &DataDir, pki: &CertDir, server: &str) -> anyhow::Result<()> {
-    write_kubeconfigs(data_dir, pki, server, None)
+pub fn write_offline(data_dir: &DataDir, server: &str) -> anyhow::Result<()> {
+    write_kubeconfigs(data_dir, &identity::open_pki(&data_dir.pki())?, server, None)
 }
 
 /// Creates the binding if it is missing, and updates both kubeconfigs and the FlowSchema to match it.
 /// `client` must be in `system:masters`.
-pub(crate) async fn sync(
-    data_dir: &DataDir,
-    server: &str,
-    client: &Client,
-    ctx: &Context,
-) -> anyhow::Result<()> {
+pub async fn sync(data_dir: &DataDir, server: &str, client: &Client) -> anyhow::Result<()> {
     // Otherwise a concurrent revocation could be overwritten with the group that it replaced.
     let lock = File::open(data_dir.pki()).context("cannot open the PKI directory")?;
     let binding = async {
@@ -79,7 +74,7 @@ pub(crate) async fn sync(
     let group = subjects.iter().find(|subject| is_admin_group(subject));
     let group = group.map(|group| group.name.as_str());
 
-    let pki = identity::open_pki(&data_dir.pki(), ctx)?;
+    let pki = identity::open_pki(&data_dir.pki())?;
     write_kubeconfigs(data_dir, &pki, server, group)?;
 
     let Some(group) = group else { return Ok(()) };
@@ -129,7 +124,7 @@ async fn ensure_flow_schema(client: &Client, group: &str) -> anyhow::Result<()> 
 
 /// Keeps the kubeconfigs valid until shutdown: after a revocation on another host, and before they
 /// expire.
-pub(crate) async fn run(data_dir: DataDir, server: String, channel: Channel, ctx: Context) {
+pub async fn run(data_dir: DataDir, server: String, channel: Channel, ctx: Context) {
     let client = Client::new(channel, "ironclad");
     let selection = InformerSpec::all().fields(&format!("metadata.name={BINDING}"));
     let cache = Cache::builder(client.clone()).kind::<ClusterRoleBinding>(selection).start(&ctx);
@@ -138,7 +133,7 @@ pub(crate) async fn run(data_dir: DataDir, server: String, channel: Channel, ctx
 
     let follow = async {
         loop {
-            let delay = match sync(&data_dir, &server, &client, &ctx).await {
+            let delay = match sync(&data_dir, &server, &client).await {
                 Ok(()) => {
                     backoff.reset();
                     RESYNC_INTERVAL
@@ -163,7 +158,7 @@ pub(crate) async fn run(data_dir: DataDir, server: String, channel: Channel, ctx
 ///
 /// # Errors
 /// If this is not a control-plane host, or the API server cannot be reached.
-pub async fn revoke(data_dir: &DataDir, ctx: &Context) -> anyhow::Result<()> {
+pub async fn revoke(data_dir: &DataDir) -> anyhow::Result<()> {
     let client = Client::new(host::connection::admin_channel(data_dir)?, "ironclad");
 
     let mut binding = ensure_binding(&client).await?;
@@ -173,7 +168,7 @@ pub async fn revoke(data_dir: &DataDir, ctx: &Context) -> anyhow::Result<()> {
     client.update(&binding).await.context("cannot update the ClusterRoleBinding")?;
 
     let server = kubeconfig::read_admin(&data_dir.kubeconfig())?.server;
-    sync(data_dir, &server, &client, ctx).await
+    sync(data_dir, &server, &client).await
 }
 
 /// Returns the binding. A missing one is created for a new group, so deleting it also revokes.
@@ -220,12 +215,11 @@ fn write_kubeconfigs(
     let existing_groups = existing.as_ref().map(groups).unwrap_or_default();
     let group = bound_group.or(existing_groups.first().map(String::as_str));
 
-    // The certificate of an earlier release, in `system:masters`, stays until the binding exists.
     let group = group.map_or_else(|| new_admin_group().name, str::to_owned);
     let admin = keep_or_issue(existing, pki, ADMIN_USER, &group)?;
     kubeconfig::write(&data_dir.kubeconfig(), server, pki.ca(), &admin)?;
 
-    // An upgraded cluster must start on a full disk. `admin.crt` has the same rights.
+    // A cluster must start on a full disk. `admin.crt` has the same rights.
     let path = data_dir.super_admin_kubeconfig();
     let super_admin = keep_or_issue(read_certificate(&path), pki, SUPER_ADMIN_USER, MASTERS)?;
     if let Err(error) = kubeconfig::write(&path, server, pki.ca(), &super_admin) {

@@ -11,18 +11,13 @@ use anyhow::{Context as _, ensure};
 use auth::User;
 use auth::ca_bundle;
 use auth::cert_dir::write_file;
-use daemon::outln;
 use jiff::Timestamp;
 
-use crate::credentials::trust::bundle_id;
-use host::data_dir::DataDir;
-use crate::key_rotation::read_pki_file;
 use crate::admin_credentials;
-use host::commands;
-use launcher::readiness;
+use crate::credentials::trust::bundle_id;
+use crate::key_rotation::read_pki_file;
+use host::data_dir::DataDir;
 
-/// How long a running host may take to renew its certificates and restart.
-const RENEWAL_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// One certificate on this host.
@@ -109,43 +104,21 @@ pub fn service_account_key_ids(data_dir: &DataDir) -> anyhow::Result<Vec<String>
     Ok(auth::token::TokenSigner::load(&keys, "").context("cannot parse sa.key")?.key_ids())
 }
 
-/// Gives all certificates of this host new keys now, and restarts its daemons. Pods keep running.
+/// Asks the host agent to give all certificates of this host new keys, and to restart its daemons.
+/// A stopped host does so when it starts.
 ///
 /// # Errors
-/// If the host has no cluster, or does not become ready again.
-pub fn renew(data_dir: &DataDir) -> anyhow::Result<()> {
+/// If the host has no cluster.
+pub fn request_renewal(data_dir: &DataDir) -> anyhow::Result<()> {
     check_has_cluster(data_dir)?;
-    let request = data_dir.renewal_request_file();
-    write_file(&request, "")?;
+    Ok(write_file(&data_dir.renewal_request_file(), "")?)
+}
 
-    if data_dir.has_separate_services() {
-        outln!("Renewing the certificates and restarting the services …");
-        let command = ["/usr/bin/ironclad", "install", "--certificates"];
-        commands::output(&command, RENEWAL_TIMEOUT)?;
-    } else if data_dir.running_pid().is_none() {
-        outln!("Ironclad is not running. It will renew the certificates when it starts.");
-        return Ok(());
+/// Waits until the daemons have restarted with the certificates of [`request_renewal`].
+pub async fn wait_for_renewal(data_dir: &DataDir) {
+    while data_dir.renewal_request_file().exists() {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-
-    daemon::block_on(async {
-        let renewed = async {
-            while request.exists() {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        tokio::time::timeout(RENEWAL_TIMEOUT, renewed).await.ok().with_context(|| {
-            format!(
-                "the certificates have not been renewed yet. Ironclad keeps trying: see 'ironclad \
-                 status{}'",
-                data_dir.flag()
-            )
-        })?;
-
-        readiness::wait_until_ready(data_dir, RENEWAL_TIMEOUT).await
-    })?;
-
-    outln!("Renewed this host's certificates. The old ones stay valid until they expire.");
-    Ok(())
 }
 
 fn check_has_cluster(data_dir: &DataDir) -> anyhow::Result<()> {

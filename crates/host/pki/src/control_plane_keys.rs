@@ -3,10 +3,10 @@
 //! A joining host downloads them from a Secret, encrypted with a key that is part of its join
 //! token. kubeadm does the same with `--upload-certs`.
 
-use host::data_dir::DataDir;
 use anyhow::Context as _;
 use auth::bootstrap::{seal, unseal};
 use auth::cert_dir::{CROSS_SIGNED_CA_FILE, write_file};
+use host::data_dir::DataDir;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Value, json};
@@ -48,19 +48,13 @@ fn shared_files(has_cross_signed: bool) -> impl Iterator<Item = &'static str> {
 impl ControlPlaneKeys {
     /// Reads the keys from the PKI of a control-plane host.
     pub fn open(data_dir: &DataDir) -> anyhow::Result<Self> {
-        let read = |file: &'static str| {
-            let text = std::fs::read_to_string(data_dir.pki().join(file));
-            Ok((
-                file,
-                text.with_context(|| {
-                    format!(
-                        "cannot read {file}. Control-plane hosts can join only a cluster that is \
-                 reachable from other hosts"
-                    )
-                })?,
-            ))
-        };
+        anyhow::ensure!(
+            host::recorded_members::own_address(data_dir).is_some(),
+            "control-plane hosts can join only a cluster whose built-in store is reachable from \
+             other hosts"
+        );
 
+        let read = |file| Ok((file, crate::key_rotation::read_pki_file(&data_dir.pki(), file)?));
         let has_cross_signed = data_dir.pki().join(CROSS_SIGNED_CA_FILE).exists();
         shared_files(has_cross_signed).map(read).collect::<anyhow::Result<_>>().map(Self)
     }

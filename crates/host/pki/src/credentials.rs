@@ -1,6 +1,6 @@
 //! The credentials of a joined node: requests its certificates through the CSR API and renews them.
 
-pub(crate) mod trust;
+pub mod trust;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use auth::cert_dir::{read_pair, write_file, write_pair};
 use auth::pki::{CertKeyPair, Subject};
+use auth::previous_certificate;
 use auth::previous_certificate::key_matches;
-use auth::{User, node_component, previous_certificate};
 use client::{Cache, Client, InformerSpec};
 use daemon::metrics::{UnsuffixedCounter, track_certificates};
 use daemon::net::channel::ServerList;
-use daemon::net::tls::{ClientIdentity, ClientTls, ServerTls};
+use daemon::net::tls::{ClientIdentity, ClientTls};
 use daemon::{Channel, Context, Metrics};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
@@ -26,10 +26,13 @@ use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
 
 /// File name of the node's client certificate.
-pub(crate) const NODE_CERT: &str = "node";
+pub const NODE_CERT: &str = "node";
 
 /// File name of the node's serving certificate.
-pub(crate) const SERVING_CERT: &str = "node-serving";
+pub const SERVING_CERT: &str = "node-serving";
+
+/// The file in which a serving certificate that must not be served waits for its replacement.
+const SET_ASIDE_FILE: &str = "node-serving.old";
 
 /// The file names of all certificates of a node.
 const CERTIFICATES: [&str; 4] = [NODE_CERT, PROXY.file, DNS.file, SERVING_CERT];
@@ -64,7 +67,7 @@ pub struct NodeCredentials {
     data_dir: DataDir,
     pki: PathBuf,
     /// The current list of API servers.
-    pub(crate) servers: ServerList,
+    pub servers: ServerList,
     /// Held while the serving certificate is read or replaced, which takes two files.
     serving_lock: tokio::sync::Mutex<()>,
     /// The number of failed attempts to renew the client certificates.
@@ -93,7 +96,7 @@ impl NodeCredentials {
     }
 
     /// Exports renewal failures and the expiry of the certificates in the node agent's `registry`.
-    pub(crate) fn register_metrics(&self, registry: &Metrics) {
+    pub fn register_metrics(&self, registry: &Metrics) {
         let help = "Number of failed attempts to renew the node's client certificates";
         let errors = UnsuffixedCounter(self.client_renew_errors.clone());
         registry.register(
@@ -122,7 +125,7 @@ impl NodeCredentials {
 
     /// Obtains the node's certificates over `bootstrap_channel`, which authenticates with a join
     /// token. `member.json` is written last, so a failed join does not look complete.
-    pub(crate) async fn enroll(
+    pub async fn enroll(
         data_dir: &DataDir,
         config: JoinConfig,
         ca: &str,
@@ -174,7 +177,7 @@ impl NodeCredentials {
     }
 
     /// Returns a channel to the API server that authenticates with the named certificate.
-    pub(crate) fn channel(&self, file: &str) -> anyhow::Result<Channel> {
+    pub fn channel(&self, file: &str) -> anyhow::Result<Channel> {
         let pair = self.pair(file)?;
         let identity = Some(ClientIdentity { cert: pair.cert, key: pair.key });
         let tls = ClientTls { ca: self.ca()?, identity, server_name: None };
@@ -182,7 +185,7 @@ impl NodeCredentials {
     }
 
     /// Asks the cluster for the URLs of its API servers.
-    pub(crate) async fn list_api_servers(&self) -> anyhow::Result<Vec<String>> {
+    pub async fn list_api_servers(&self) -> anyhow::Result<Vec<String>> {
         // The proxy may list EndpointSlices but not get them.
         let scope = client::client::Scope {
             namespace: "default".into(),
@@ -211,10 +214,19 @@ impl NodeCredentials {
     }
 
     /// Waits a short while for the Node to exist. Any other error is left to the caller's retries.
-    pub(crate) async fn wait_for_registration(&self) {
+    pub async fn wait_for_registration(&self) {
+        self.wait_for_node(|_| true).await;
+    }
+
+    /// Like `wait_for_registration`, until the Node `is_current`.
+    async fn wait_for_node(&self, is_current: impl Fn(&Node) -> bool) {
         let Ok(client) = self.client() else { return };
+        let is_pending = |found: Result<Node, client::Error>| match found {
+            Ok(node) => !is_current(&node),
+            Err(error) => error.is_not_found(),
+        };
         let registered = async {
-            while client.get::<Node>("", &self.config.node).await.is_err_and(|e| e.is_not_found()) {
+            while is_pending(client.get::<Node>("", &self.config.node).await) {
                 tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
             }
         };
@@ -225,7 +237,7 @@ impl NodeCredentials {
     }
 
     /// Checks that the node's client certificate can still authenticate it.
-    pub(crate) fn check_node_certificate(&self) -> anyhow::Result<()> {
+    pub fn check_node_certificate(&self) -> anyhow::Result<()> {
         let problem = match read_pair(&self.pki, NODE_CERT)? {
             None => "is missing",
             Some(pair) if !key_matches(&pair) => "is damaged",
@@ -240,25 +252,25 @@ impl NodeCredentials {
         )
     }
 
-    /// Returns the node's serving certificate, requesting one if it is missing, due for renewal or
-    /// for other addresses. The Node must be registered.
-    pub(crate) async fn ensure_serving_certificate(
+    /// Requests the node's serving certificate if it is missing, due for renewal or for other
+    /// addresses. The Node must be registered.
+    async fn ensure_serving_certificate(
         &self,
-        addresses: &str,
+        addresses: &[IpAddr],
         ctx: &Context,
-    ) -> anyhow::Result<ServerTls> {
+    ) -> anyhow::Result<()> {
         let _lock = self.serving_lock.lock().await;
-        let previous = read_pair(&self.pki, SERVING_CERT)?.filter(key_matches);
-        let is_current =
-            |pair: &&CertKeyPair| covers(pair, addresses) && !self.is_serving_due(pair, ctx);
-        if let Some(pair) = previous.as_ref().filter(is_current) {
-            return self.server_tls(pair.clone());
+        let stored = read_pair(&self.pki, SERVING_CERT)?.filter(key_matches);
+        if stored.as_ref().is_some_and(|p| covers(p, addresses) && !self.is_serving_due(p, ctx)) {
+            return Ok(());
         }
 
+        // The previous certificate proves to the approver that its addresses were this node's.
+        let previous = stored.or_else(|| self.set_aside_serving_pair());
         let client = self.client()?;
         let signer = "kubernetes.io/kubelet-serving";
         let name = &self.config.node;
-        let by_address = node_subject(name).serving(addresses.split(','));
+        let by_address = node_subject(name).serving(addresses.iter().map(IpAddr::to_string));
         let by_name = by_address.clone().serving(name.parse::<IpAddr>().is_err().then_some(name));
 
         // The API server connects by address, so a node with a reserved name can do without it.
@@ -272,42 +284,62 @@ impl NodeCredentials {
             other => other?,
         };
         write_pair(&self.pki, SERVING_CERT, &pair)?;
-        self.server_tls(pair)
+        let _usually_missing = std::fs::remove_file(self.pki.join(SET_ASIDE_FILE));
+        Ok(())
     }
 
-    /// Waits until the node has a valid serving certificate. Returns `None` on shutdown.
+    /// Sets the serving certificate aside if it is damaged, has expired or lacks one of `addresses`,
+    /// so that the node agent waits for a new one.
     ///
-    /// Pods run without one, so a rejected request must not stop the node agent.
-    pub(crate) async fn wait_for_serving(
+    /// # Errors
+    /// If the file cannot be renamed.
+    pub fn set_aside_unusable_serving_certificate(
         &self,
-        addresses: &str,
-        ctx: &Context,
-    ) -> Option<ServerTls> {
-        let obtain = async {
-            let mut backoff = daemon::Backoff::new(Duration::from_secs(1), RETRY_PERIOD);
-            loop {
-                let stored = self.valid_serving_pair(ctx).filter(|pair| covers(pair, addresses));
-                let result = match stored {
-                    Some(pair) => self.server_tls(pair),
-                    None => self.ensure_serving_certificate(addresses, ctx).await,
-                };
-
-                match result {
-                    Ok(tls) => return tls,
-                    Err(error) => {
-                        self.serving_renew_errors.inc();
-                        tracing::warn!(error = format!("{error:#}"), "{SERVING_FAILED}");
-                    }
-                }
-                tokio::time::sleep(backoff.delay()).await;
-            }
+        addresses: &[IpAddr],
+    ) -> anyhow::Result<()> {
+        let is_usable = |pair: &CertKeyPair| {
+            key_matches(pair)
+                && covers(pair, addresses)
+                && !is_expired(pair, &daemon::Clock::system())
         };
 
-        ctx.shutdown.run_until_cancelled(obtain).await
+        if read_pair(&self.pki, SERVING_CERT)?.is_some_and(|pair| !is_usable(&pair)) {
+            std::fs::rename(self.certificate_path(SERVING_CERT), self.pki.join(SET_ASIDE_FILE))?;
+        }
+        Ok(())
+    }
+
+    fn set_aside_serving_pair(&self) -> Option<CertKeyPair> {
+        let read = |name: &str| std::fs::read_to_string(self.pki.join(name)).ok();
+        let key = read(&format!("{SERVING_CERT}.key"))?;
+        Some(CertKeyPair { cert: read(SET_ASIDE_FILE)?, key }).filter(key_matches)
+    }
+
+    /// Returns once the node has a serving certificate. Pods run without one, so a rejected request
+    /// is only logged and repeated.
+    pub async fn obtain_serving_certificate(&self, addresses: &[IpAddr], ctx: &Context) {
+        if matches!(read_pair(&self.pki, SERVING_CERT), Ok(Some(_))) {
+            return;
+        }
+
+        // The approver compares the request with the Node's addresses.
+        self.wait_for_node(|node| {
+            let reported = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+            let reported = Vec::from_iter(reported.filter_map(|own| own.address.parse().ok()));
+            addresses.iter().all(|address| reported.contains(address))
+        })
+        .await;
+
+        let mut backoff = daemon::Backoff::new(Duration::from_secs(1), RETRY_PERIOD);
+        while let Err(error) = self.ensure_serving_certificate(addresses, ctx).await {
+            self.serving_renew_errors.inc();
+            tracing::warn!(error = format!("{error:#}"), "{SERVING_FAILED}");
+            tokio::time::sleep(backoff.delay()).await;
+        }
     }
 
     /// Tells the user if the node is ready but has not obtained a serving certificate.
-    pub(crate) async fn warn_if_not_serving(&self, data_dir: &DataDir) {
+    pub async fn warn_if_not_serving(&self, data_dir: &DataDir) {
         let obtained = async {
             while !self.pki.join(format!("{SERVING_CERT}.crt")).exists() {
                 tokio::time::sleep(SERVING_POLL_INTERVAL).await;
@@ -319,22 +351,11 @@ impl NodeCredentials {
 
         let log = std::fs::read_to_string(data_dir.log_file()).unwrap_or_default();
         let cause = log.lines().rfind(|line| line.contains(SERVING_FAILED));
-        eprintln!(
-            "warning: this node has no serving certificate yet, so 'kubectl logs' and 'kubectl \
+        host::warning!(
+            "this node has no serving certificate yet, so 'kubectl logs' and 'kubectl \
              exec' fail for its pods.\n{}",
             cause.unwrap_or("Look for a pending request with 'kubectl get csr'.")
         );
-    }
-
-    /// Returns the stored serving certificate if it has not expired, even if it is due for renewal.
-    fn valid_serving_pair(&self, ctx: &Context) -> Option<CertKeyPair> {
-        let pair = read_pair(&self.pki, SERVING_CERT).ok().flatten();
-        pair.filter(|pair| key_matches(pair) && !is_expired(pair, &ctx.clock))
-    }
-
-    fn server_tls(&self, pair: CertKeyPair) -> anyhow::Result<ServerTls> {
-        let client_ca = Some(self.ca()?);
-        Ok(ServerTls { cert: pair.cert, key: pair.key, client_ca, client_required: true })
     }
 
     /// Renews client certificates that are missing or due. Returns whether any was replaced.
@@ -354,17 +375,14 @@ impl NodeCredentials {
         for (file, signer, subject) in certificates {
             let current = read_pair(&self.pki, file)?;
             let current = current.filter(|pair| key_matches(pair) && !self.is_due(file, pair, ctx));
-            let is_outdated = |pair: &CertKeyPair| {
-                self.lacks_binding(pair) || !auth::ca_bundle::is_issued_by(&pair.cert, &ca)
-            };
+            let is_outdated = |pair: &CertKeyPair| !auth::ca_bundle::is_issued_by(&pair.cert, &ca);
             if current.as_ref().is_some_and(|pair| !is_outdated(pair)) {
                 continue;
             }
 
             let pair = request_certificate(&client, signer, &subject, None, ctx).await?;
 
-            // Nothing is gained if the signer is of an earlier release, which adds no binding, or has
-            // not switched to the new CA yet.
+            // Nothing is gained if the signer has not switched to the new CA yet.
             if current.is_none() || !is_outdated(&pair) {
                 write_pair(&self.pki, file, &pair)?;
                 renewed = true;
@@ -387,19 +405,9 @@ impl NodeCredentials {
             || (self.is_from_old_ca(SERVING_CERT) && !self.is_from_old_ca(NODE_CERT))
     }
 
-    /// Returns whether `pair` is a proxy or DNS certificate that is not bound to this node.
-    fn lacks_binding(&self, pair: &CertKeyPair) -> bool {
-        let user = auth::pki::der(&pair.cert).ok().and_then(|der| User::from_certificate(&der));
-
-        user.is_some_and(|user| {
-            node_component::is_node_component(&user.name)
-                && node_component::bound_node(&user) != Some(&self.config.node)
-        })
-    }
-
     /// Checks the certificates and the cluster's CA periodically, and returns after a change. The
     /// caller must then restart the components that use them.
-    pub(crate) async fn wait_for_renewal(&self, addresses: &[IpAddr], ctx: &Context) {
+    pub async fn wait_for_renewal(&self, addresses: &[IpAddr], ctx: &Context) {
         // The first tick is immediate, because a host that was off may be close to expiry.
         let mut interval = tokio::time::interval(RENEW_PERIOD);
         let mut ca_poll = tokio::time::interval(CA_POLL_PERIOD);
@@ -434,10 +442,8 @@ impl NodeCredentials {
                     }
                 }
 
-                // Legacy certificates stop working as soon as the whole cluster has been upgraded,
-                // and those of an old CA when it is retired.
-                let is_legacy = |file| self.pair(file).is_ok_and(|pair| self.lacks_binding(&pair));
-                if is_legacy(PROXY.file) || is_legacy(DNS.file) || self.depends_on_old_ca() {
+                // The certificates of an old CA stop working when it is retired.
+                if self.depends_on_old_ca() {
                     interval.reset_after(backoff.delay().min(RETRY_PERIOD));
                 }
             }
@@ -458,8 +464,7 @@ impl NodeCredentials {
         let is_serving_due =
             read_pair(&self.pki, SERVING_CERT)?.is_some_and(|pair| self.is_serving_due(&pair, ctx));
         if is_serving_due {
-            let addresses = host::address::join_addresses(addresses);
-            let renewed = self.ensure_serving_certificate(&addresses, ctx).await;
+            let renewed = self.ensure_serving_certificate(addresses, ctx).await;
             self.serving_renew_errors.inc_by(renewed.is_err().into());
 
             // The new client certificates must be loaded anyway. The next check reports the error.
@@ -503,9 +508,9 @@ fn needs_renewal(pair: &CertKeyPair, ctx: &Context) -> bool {
     auth::cert_dir::usable_period(&pair.cert).is_none_or(|period| period.end <= now)
 }
 
-/// Returns whether a serving certificate has all of the comma-separated `addresses`.
-fn covers(pair: &CertKeyPair, addresses: &str) -> bool {
-    addresses.split(',').all(|address| auth::pki::has_host(&pair.cert, address))
+/// Returns whether a serving certificate has all of `addresses`.
+fn covers(pair: &CertKeyPair, addresses: &[IpAddr]) -> bool {
+    addresses.iter().all(|address| auth::pki::has_host(&pair.cert, &address.to_string()))
 }
 
 /// Creates a CSR and waits until it is signed. The request proves possession of `previous`, if that
@@ -574,18 +579,16 @@ async fn request_certificate(
 
 /// The API identity of a node component.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ComponentIdentity {
+pub struct ComponentIdentity {
     /// File name of its certificate.
-    pub(crate) file: &'static str,
-    pub(crate) user: &'static str,
-    pub(crate) groups: &'static [&'static str],
+    pub file: &'static str,
+    /// Its user name.
+    pub user: &'static str,
 }
 
-pub(crate) const PROXY: ComponentIdentity =
-    ComponentIdentity { file: "proxy", user: "system:kube-proxy", groups: &[] };
+/// The identity of the Service proxy.
+pub const PROXY: ComponentIdentity = ComponentIdentity { file: "proxy", user: "system:kube-proxy" };
 
-pub(crate) const DNS: ComponentIdentity = ComponentIdentity {
-    file: "dns",
-    user: "system:serviceaccount:kube-system:dns",
-    groups: &["system:serviceaccounts", "system:serviceaccounts:kube-system"],
-};
+/// The identity of the cluster DNS server.
+pub const DNS: ComponentIdentity =
+    ComponentIdentity { file: "dns", user: "system:serviceaccount:kube-system:dns" };

@@ -4,34 +4,36 @@
 //! A worker can enroll again, for example after its client certificate has expired or the server
 //! has moved. It keeps its name, pods and data, and its old key proves that it is the same node.
 
-use launcher::control_plane::{
-    API_PORT_KEY, API_VIP_KEY, CLUSTER_DOMAIN_KEY, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE,
-    DISABLE_KEY, LOAD_BALANCER_POOLS_KEY, POD_CIDR_KEY, SERVICE_CIDR_KEY,
-};
-use crate::control_plane_keys::{ControlPlaneKeys, KEYS_NAMESPACE, KEYS_PREFIX};
-use crate::control_plane_keys::{JoinToken, split_token};
-use crate::credentials::{NodeCredentials, is_from_unknown_ca, trust};
-use host::data_dir::DataDir;
-use host::data_dir::join_config::JoinConfig;
-use host::doctor::{self, ClusterCidrs, Phase};
-use host::address::{self, parse_server};
-use launcher::preflight::Intent;
-use host::settings::Settings;
-use host::apiserver_endpoints;
-use membership::members;
-use launcher::supervisor;
-use anyhow::{Context as _, bail, ensure};
-use auth::pki::Subject;
-use client::Client;
-use daemon::net::tls::{ClientIdentity, ClientTls};
-use daemon::{Channel, Context, outln};
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use std::net::IpAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use auth::pki::Subject;
+use client::Client;
+use daemon::net::tls::{ClientIdentity, ClientTls};
+use daemon::{Channel, Context};
+use host::address::{self, parse_server};
+use host::cluster_info::{
+    API_PORT_KEY, API_VIP_KEY, CLUSTER_DOMAIN_KEY, DISABLE_KEY, LOAD_BALANCER_POOLS_KEY,
+    POD_CIDR_KEY, SERVICE_CIDR_KEY,
+};
+use host::data_dir::DataDir;
+use host::data_dir::join_config::JoinConfig;
+use host::doctor::{self, ClusterCidrs, Phase};
+use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
+use host::settings::Settings;
+use host::{apiserver_endpoints, process};
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use membership::members;
 use tokio_util::sync::CancellationToken;
+
+use crate::control_plane_keys::{
+    ControlPlaneKeys, JoinToken, KEYS_NAMESPACE, KEYS_PREFIX, split_token,
+};
+use crate::credentials::{NodeCredentials, is_from_unknown_ca, trust};
 
 /// The environment variable that may hold the join token.
 const TOKEN_VARIABLE: &str = "IRONCLAD_TOKEN";
@@ -42,7 +44,7 @@ const NOT_READY_INTERVAL: Duration = Duration::from_secs(10);
 const NOT_READY_ATTEMPTS: usize = 18;
 
 /// The parameters for joining a cluster, as `ironclad token create` prints them.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Invitation {
     /// Address of one of the cluster's API servers.
     pub server: Option<String>,
@@ -59,15 +61,6 @@ pub struct Invitation {
 }
 
 impl Invitation {
-    /// Returns what the host is about to do, for the preflight checks.
-    pub(crate) fn intent(&self) -> Intent {
-        match &self.server {
-            None => Intent::Start,
-            Some(_) if self.control_plane => Intent::JoinAsControlPlane,
-            Some(_) => Intent::JoinAsWorker,
-        }
-    }
-
     /// Returns the join token from `--token`, `--token-file` or the environment, in that order.
     fn token(&self) -> anyhow::Result<String> {
         let token = match (&self.token, &self.token_file) {
@@ -91,7 +84,7 @@ impl Invitation {
     ///
     /// Any local user can read a command line, and containerd would inherit the environment. Returns
     /// `Ok` only if there was nothing to remove.
-    pub(crate) fn restart_without_token(&self) -> anyhow::Result<()> {
+    pub fn restart_without_token(&self) -> anyhow::Result<()> {
         let has_token = self.token.is_some()
             || self.token_file.is_some()
             || std::env::var_os(TOKEN_VARIABLE).is_some();
@@ -100,23 +93,19 @@ impl Invitation {
         }
 
         let options = ["--token", "--token-file", "--server", "--ca-hash"];
-        let mut arguments = supervisor::without_options(std::env::args_os().skip(1), &options);
+        let mut arguments = process::without_options(std::env::args_os().skip(1), &options);
         arguments.retain(|argument| argument != "--control-plane");
 
-        let mut command = supervisor::self_command();
-        command.args(arguments).env_remove(TOKEN_VARIABLE).env(supervisor::CHECKED_VARIABLE, "1");
+        let mut command = process::self_command();
+        command.args(arguments).env_remove(TOKEN_VARIABLE).env(process::CHECKED_VARIABLE, "1");
         let error = command.exec();
         Err(error).context("cannot restart without the join token")
     }
 }
 
 /// Verifies the cluster's CA and obtains this host's credentials with the join token.
-pub(crate) fn enroll(
-    invitation: &Invitation,
-    settings: &Settings,
-    data_dir: &DataDir,
-) -> anyhow::Result<()> {
-    let cluster = &settings.cluster;
+pub fn enroll(invitation: &Invitation, settings: &Settings) -> anyhow::Result<()> {
+    let Settings { cluster, data_dir, .. } = settings;
     let (Some(server), Some(ca_hash)) = (&invitation.server, &invitation.ca_hash) else {
         bail!(
             "{} has not joined a cluster. Run 'ironclad token create' on a control-plane \
@@ -137,7 +126,7 @@ pub(crate) fn enroll(
     let ca = auth::pubkey_pin::fetch_pinned_ca(&host, port, ca_hash)
         .map_err(|error| explain_pinning_failure(&error, &host, port))?;
     let url = format!("https://{}:{port}", address::url_host(&host));
-    let node = address::node_name_or_hostname(&cluster.node_name);
+    let node = cluster.node_name.clone().unwrap_or_else(address::default_node_name);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
 
     runtime.block_on(async {
@@ -190,21 +179,19 @@ pub(crate) fn enroll(
         }
         let keys = download_shared_keys(&client, token, key).await?;
         keys.write(data_dir, &ca)?;
-        let provider_config = &settings.apiserver.encryption.provider_config;
+        let apiserver: apiserver::Config = settings.daemon("apiserver")?;
+        let provider_config = apiserver.encryption.provider_config.as_deref();
         crate::secrets_encrypt::check_provider_config(data_dir, &url, provider_config).await?;
 
-        let configured = cluster.node_ips().first().copied();
+        let configured = cluster.node_ip.first().copied();
         let own_address = configured.map_or_else(|| source_address(&host, port), Ok)?;
 
         // A DNS name may lead to a load balancer, and is not in the store's certificate.
         let is_member_address = host.parse::<IpAddr>().is_ok_and(|address| {
             config.api_vip.as_ref().is_none_or(|vip| vip.parse() != Ok(address))
         });
-        let member = if is_member_address {
-            host.clone()
-        } else {
-            find_member(&url, data_dir, &ctx).await?
-        };
+        let member =
+            if is_member_address { host.clone() } else { find_member(&url, data_dir).await? };
         config.initial_cluster =
             Some(members::register_learner(data_dir, own_address, &member, &ctx).await?);
         crate::secrets_encrypt::download_keys(data_dir, &url).await?;
@@ -215,7 +202,7 @@ pub(crate) fn enroll(
         Ok(())
     })?;
 
-    outln!("This host has joined the cluster at {url} as node {node}.");
+    host::progress!("This host has joined the cluster at {url} as node {node}.");
     Ok(())
 }
 
@@ -258,7 +245,7 @@ fn call_cluster<T>(
 }
 
 /// Checks that `invitation` would admit a control-plane host, without changing anything.
-pub(crate) fn check_control_plane_token(invitation: &Invitation) -> anyhow::Result<()> {
+pub fn check_control_plane_token(invitation: &Invitation) -> anyhow::Result<()> {
     call_cluster(invitation, async |client, JoinToken { token, key }| {
         let keys = download_shared_keys(&client, token, key).await;
         keys.map(drop).context("this host must join again, with a new control-plane token")
@@ -296,7 +283,7 @@ async fn download_shared_keys(
     let id = token.split('.').next().unwrap_or_default();
     let name = format!("{KEYS_PREFIX}{id}");
     let key = key.context(
-        "this token can join only workers, or is from an older release. Create one with \
+        "this token can join only workers. Create one with \
              'ironclad token create --control-plane'",
     )?;
 
@@ -306,12 +293,8 @@ async fn download_shared_keys(
 
 /// Returns the address of a running control-plane host, for a `url` with a virtual IP or a DNS name.
 /// The CA's key must be in the data directory.
-pub(crate) async fn find_member(
-    url: &str,
-    data_dir: &DataDir,
-    ctx: &Context,
-) -> anyhow::Result<String> {
-    let pki = membership::identity::open_pki(&data_dir.pki(), ctx)?;
+pub async fn find_member(url: &str, data_dir: &DataDir) -> anyhow::Result<String> {
+    let pki = membership::identity::open_pki(&data_dir.pki())?;
     let subject = Subject::client("kubernetes-admin", Some(auth::identity::MASTERS));
     let admin = pki.ensure_certificate("admin", &subject)?;
     let identity = Some(ClientIdentity { cert: admin.cert, key: admin.key });
@@ -333,11 +316,8 @@ fn source_address(host: &str, port: u16) -> anyhow::Result<IpAddr> {
 }
 
 /// Enrolls a worker again if `invitation` names a server. Returns whether anything changed.
-pub(crate) fn rejoin(
-    invitation: &Invitation,
-    settings: &Settings,
-    data_dir: &DataDir,
-) -> anyhow::Result<bool> {
+pub fn rejoin(invitation: &Invitation, settings: &Settings) -> anyhow::Result<bool> {
+    let data_dir = &settings.data_dir;
     let (Some(joined), Some(server), Some(ca_hash)) =
         (NodeCredentials::open(data_dir)?, &invitation.server, &invitation.ca_hash)
     else {
@@ -365,14 +345,14 @@ pub(crate) fn rejoin(
         joined.config.node
     );
 
-    let Err(error) = enroll_again(invitation, settings, data_dir) else { return Ok(true) };
+    let Err(error) = enroll_again(invitation, settings) else { return Ok(true) };
     if !is_trusted || is_from_unknown_ca(&error) || joined.check_node_certificate().is_err() {
         return Err(error);
     }
 
     // A boot script may repeat an old command whose token has expired, or run while the server is
     // down. The certificate suffices, and only the server's address may be new.
-    eprintln!("warning: continuing with this node's existing certificate: {error:#}");
+    host::warning!("continuing with this node's existing certificate: {error:#}");
     let (host, port) = parse_server(server)?;
     let url = format!("https://{}:{port}", address::url_host(&host));
     let mut config = joined.config;
@@ -401,14 +381,10 @@ fn check_restored_cluster(invitation: &Invitation, data_dir: &DataDir) -> anyhow
 
 /// Enrolls a worker that has joined before. If the cluster does not know the CA of its certificate,
 /// the worker can have its name back only once its Node is NotReady, so this waits for that.
-fn enroll_again(
-    invitation: &Invitation,
-    settings: &Settings,
-    data_dir: &DataDir,
-) -> anyhow::Result<()> {
-    let mut result = enroll(invitation, settings, data_dir);
+fn enroll_again(invitation: &Invitation, settings: &Settings) -> anyhow::Result<()> {
+    let mut result = enroll(invitation, settings);
     if result.as_ref().is_err_and(is_from_unknown_ca) {
-        outln!(
+        host::progress!(
             "The cluster does not know this node's certificate. Waiting until its Node is NotReady."
         );
     }
@@ -421,7 +397,7 @@ fn enroll_again(
             tokio::time::sleep(NOT_READY_INTERVAL).await;
             Ok(())
         })?;
-        result = enroll(invitation, settings, data_dir);
+        result = enroll(invitation, settings);
     }
     result
 }

@@ -23,7 +23,7 @@ use serde_json::json;
 
 use crate::credentials::trust::report_bundle;
 use host::data_dir::DataDir;
-use membership::members;
+use host::recorded_members;
 
 pub(crate) const NAMESPACE: &str = "kube-system";
 
@@ -31,7 +31,7 @@ pub(crate) const NAMESPACE: &str = "kube-system";
 pub(crate) const RECORD: &str = "ironclad-key-rotation";
 
 /// The file in the PKI with the serial number of the last step that this host applied.
-pub(crate) const SERIAL_FILE: &str = "rotation-serial";
+pub const SERIAL_FILE: &str = "rotation-serial";
 
 /// The key of the ConfigMap with the sealed copies of the [`Rotation`], one per line.
 const SEALED_KEY: &str = "sealed";
@@ -214,7 +214,7 @@ fn acknowledgement_key(host: &str) -> String {
 
 /// Returns the name of this host in the record: the address of its store member.
 pub(crate) fn host_name(data_dir: &DataDir) -> String {
-    members::own_address(data_dir).unwrap_or_else(|| "localhost".to_owned())
+    recorded_members::own_address(data_dir).unwrap_or_else(|| "localhost".to_owned())
 }
 
 /// Returns the serial number of the last step whose files this host has written, or 0.
@@ -222,7 +222,11 @@ pub(crate) fn applied_serial(pki: &Path) -> i64 {
     read_pki_file(pki, SERIAL_FILE).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
 }
 
-pub(crate) fn read_pki_file(pki: &Path, name: &str) -> anyhow::Result<String> {
+/// Reads a file of the PKI directory `pki`.
+///
+/// # Errors
+/// If it cannot be read.
+pub fn read_pki_file(pki: &Path, name: &str) -> anyhow::Result<String> {
     let path = pki.join(name);
     std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
 }
@@ -242,9 +246,8 @@ pub async fn check_not_in_progress(client: &Client) -> anyhow::Result<()> {
     }
 }
 
-/// Takes part in rotations for a host that runs in one process. Returns when the host has applied a
-/// step, and must restart.
-pub(crate) async fn wait_for_step(
+/// Takes part in rotations. Returns when the host has applied a step, and must restart.
+pub async fn wait_for_step(
     data_dir: &DataDir,
     node: Option<&str>,
     channel: Channel,

@@ -12,7 +12,6 @@ use anyhow::{Context as _, bail, ensure};
 use apiserver::encryption::offline::OfflineEncryption;
 use apiserver::encryption::protocol::{Command, KeySource, ScanPage, ServerStatus};
 use apiserver::encryption::{Key, write_key_file};
-use daemon::outln;
 
 use host::data_dir::DataDir;
 pub use servers::ServerReport;
@@ -105,7 +104,7 @@ pub async fn run(data_dir: &DataDir, goal: Goal) -> anyhow::Result<()> {
             bail!("the API server has no key file. Set apiserver.encryption.key_file")
         }
         KeySource::Managed if goal == Goal::Enable && is_settled(&statuses) => {
-            outln!(
+            host::progress!(
                 "Secrets are already encrypted. To replace the key, run 'ironclad secrets-encrypt rotate'."
             );
             return Ok(());
@@ -114,7 +113,7 @@ pub async fn run(data_dir: &DataDir, goal: Goal) -> anyhow::Result<()> {
         KeySource::ProviderConfig => rotation.apply_provider_config(&statuses).await?,
     }
 
-    outln!(
+    host::progress!(
         "Earlier backups still hold the old values, with their keys. Take a new backup, and delete them."
     );
     Ok(())
@@ -153,35 +152,35 @@ impl Rotation {
     async fn rotate_managed_key(&self, statuses: &[ServerStatus]) -> anyhow::Result<()> {
         let name = match resumable_key(statuses) {
             Some(name) => {
-                outln!("[1/5] Resuming the unfinished rotation to {name}");
+                host::progress!("[1/5] Resuming the unfinished rotation to {name}");
                 name.clone()
             }
             None => {
                 let key = Key::generate(newest_key(statuses).map(String::as_str))?;
                 let name = key.name.clone();
-                outln!("[1/5] Adding {name} to {} API server(s)", self.servers.len());
+                host::progress!("[1/5] Adding {name} to {} API server(s)", self.servers.len());
                 self.send_to_all(&Command::AddKey { key }).await?;
                 name
             }
         };
 
         self.check_same_servers().await?;
-        outln!("[2/5] Switching writes to the new key");
+        host::progress!("[2/5] Switching writes to the new key");
         self.send_to_all(&Command::PromoteKey { name: name.clone() }).await?;
 
         self.check_same_servers().await?;
-        outln!("[3/5] Re-encrypting Secrets");
+        host::progress!("[3/5] Re-encrypting Secrets");
         self.reencrypt().await?;
 
-        outln!("[4/5] Erasing the old values from the store's files");
+        host::progress!("[4/5] Erasing the old values from the store's files");
         self.erase_history().await?;
 
         // This is last, so that the old key marks the rotation as unfinished until now.
         self.check_same_servers().await?;
-        outln!("[5/5] Removing the old keys");
+        host::progress!("[5/5] Removing the old keys");
         self.send_to_all(&Command::RetireKeys { before: name.clone() }).await?;
 
-        outln!("All Secrets are encrypted, and no key before {name} remains.");
+        host::progress!("All Secrets are encrypted, and no key before {name} remains.");
         Ok(())
     }
 
@@ -192,7 +191,9 @@ impl Rotation {
              'ironclad secrets-encrypt status', and give all hosts the same file"
         );
 
-        outln!("[1/2] Re-encrypting with your EncryptionConfiguration, which is not changed");
+        host::progress!(
+            "[1/2] Re-encrypting with your EncryptionConfiguration, which is not changed"
+        );
         self.reencrypt().await?;
 
         let remaining = scan(&self.control_plane.local, |from| Command::Scan { from }, |_| {});
@@ -202,10 +203,10 @@ impl Rotation {
             "{stale} values were written with an old key meanwhile. Run the command again"
         );
 
-        outln!("[2/2] Erasing the old values from the store's files");
+        host::progress!("[2/2] Erasing the old values from the store's files");
         self.erase_history().await?;
 
-        outln!(
+        host::progress!(
             "All values use the first key of their resource. You can remove the others from the file."
         );
         Ok(())
@@ -235,7 +236,7 @@ impl Rotation {
         let print_progress = |count: u64| {
             if count / VALUES_PER_PROGRESS_LINE > printed_lines {
                 printed_lines = count / VALUES_PER_PROGRESS_LINE;
-                outln!("      {count} so far");
+                host::progress!("      {count} so far");
             }
         };
 
@@ -247,7 +248,11 @@ impl Rotation {
             values.unreadable.join("; ")
         );
 
-        outln!("      rewrote {} of {}", values.stale, values.counts.values().sum::<u64>());
+        host::progress!(
+            "      rewrote {} of {}",
+            values.stale,
+            values.counts.values().sum::<u64>()
+        );
         Ok(())
     }
 
@@ -266,12 +271,12 @@ impl Rotation {
             };
 
             remaining.remove(&member);
-            outln!("      {}: done", server.url);
+            host::progress!("      {}: done", server.url);
         }
 
         if self.control_plane.has_external_store {
-            eprintln!(
-                "warning: the store is external. Run 'etcdctl defrag --cluster'. etcd keeps old \
+            host::warning!(
+                "the store is external. Run 'etcdctl defrag --cluster'. etcd keeps old \
                  values in its WAL until it recycles those files."
             );
             return Ok(());
@@ -312,30 +317,30 @@ async fn scan(
 pub(crate) async fn check_provider_config(
     data_dir: &DataDir,
     url: &str,
-    provider_config: &str,
+    provider_config: Option<&std::path::Path>,
 ) -> anyhow::Result<()> {
     const SETTING: &str = "apiserver.encryption.provider_config";
 
     let server = ApiServer::connect(data_dir, url)?;
-    let status = match server.send_with_retries::<ServerStatus>(&Command::Status {}).await {
-        Err(error) if error.is::<servers::OldRelease>() => None,
-        result => Some(result.context("cannot read the cluster's encryption settings")?),
-    };
+    let status = server.send_with_retries::<ServerStatus>(&Command::Status {}).await;
+    let status = status.context("cannot read the cluster's encryption settings")?;
 
-    match (status.filter(|status| status.source == KeySource::ProviderConfig), provider_config) {
-        (None, "") => {}
+    let own_config = Some(status).filter(|status| status.source == KeySource::ProviderConfig);
+    match (own_config, provider_config) {
+        (None, None) => {}
         (None, _) => bail!(
             "this host sets {SETTING}, but the API server at {url} does not, and could not read \
              what this host writes. Join without the setting, and then set it on all hosts"
         ),
-        (Some(_), "") => bail!(
+        (Some(_), None) => bail!(
             "the cluster has its own EncryptionConfiguration, which is not copied. Copy the file \
              from a control-plane host, and repeat this command with '--set {SETTING}=FILE'"
         ),
-        (Some(status), path) => ensure!(
-            OfflineEncryption::load(path.as_ref()).await?.digest() == status.digest,
-            "{path} differs from the EncryptionConfiguration of the API server at {url}. Copy the \
-             file from that host, and repeat this command"
+        (Some(status), Some(path)) => ensure!(
+            OfflineEncryption::load(path).await?.digest() == status.digest,
+            "{} differs from the EncryptionConfiguration of the API server at {url}. Copy the \
+             file from that host, and repeat this command",
+            path.display()
         ),
     }
 
@@ -347,10 +352,8 @@ pub(crate) async fn check_provider_config(
 /// The host must already be a member of the store, so that any later rotation includes it.
 pub(crate) async fn download_keys(data_dir: &DataDir, url: &str) -> anyhow::Result<()> {
     let server = ApiServer::connect(data_dir, url)?;
-    let keys = match server.send_with_retries::<Option<String>>(&Command::ExportKeys {}).await {
-        Err(error) if error.is::<servers::OldRelease>() => None,
-        result => result.context("cannot download the encryption keys")?,
-    };
+    let keys = server.send_with_retries::<Option<String>>(&Command::ExportKeys {}).await;
+    let keys = keys.context("cannot download the encryption keys")?;
 
     keys.map_or(Ok(()), |keys| write_key_file(&data_dir.encryption_key_file(), &keys))
 }

@@ -200,7 +200,7 @@ fn describe_error(error: &anyhow::Error) -> String {
 /// Prints an error. API errors use kubectl's format.
 fn print_error(error: &anyhow::Error) {
     let Some(client::Error::Api { reason, message, .. }) = error.downcast_ref() else {
-        eprintln!("error: {}", describe_error(error));
+        daemon::telemetry::print_fatal_error(&format!("error: {}", describe_error(error)));
         return;
     };
 
@@ -225,7 +225,11 @@ fn print_error(error: &anyhow::Error) {
 fn print_report(message: host::report::Message<'_>) {
     match message {
         host::report::Message::Progress(text) => daemon::outln!("{text}"),
-        host::report::Message::Warning(text) => eprintln!("warning: {text}"),
+        // The log may be on a full disk, where `eprintln!` would panic.
+        host::report::Message::Warning(text) => {
+            let line = format!("warning: {text}\n");
+            let _ignored = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
+        }
     }
 }
 

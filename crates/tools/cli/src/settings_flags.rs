@@ -1,4 +1,4 @@
-//! The flags that `up`, `join` and `install` share. Each stands for a key of `ironclad.toml`.
+//! The flags that `up`, `join`, `install` and `restart` share. Each stands for a key of `ironclad.toml`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -88,6 +88,14 @@ pub(crate) struct ClusterFlags {
     /// Scheduler configuration file (KubeSchedulerConfiguration)
     #[arg(long, value_name = "FILE")]
     scheduler_profiles: Option<PathBuf>,
+
+    /// Run only the control plane, without a node on this host
+    #[arg(long)]
+    no_node: bool,
+
+    /// Run only the store and the API server
+    #[arg(long)]
+    api_only: bool,
 }
 
 /// A `key=value` argument.
@@ -173,5 +181,11 @@ impl ClusterFlags {
         add_flag(all, "--load-balancer-pools", "cluster.load_balancer_pools", pools);
         let profiles = self.scheduler_profiles.map(absolute);
         add_flag(all, "--scheduler-profiles", "scheduler.profiles", profiles);
+
+        if self.api_only {
+            add_flag(all, "--api-only", "cluster.mode", ["api-only"]);
+        } else if self.no_node {
+            add_flag(all, "--no-node", "cluster.mode", ["no-node"]);
+        }
     }
 }

@@ -6,20 +6,18 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use daemon::outln;
 use store::offline::{MEMBER_ENTRIES, member_identity};
-use tokio_util::sync::CancellationToken;
 use wire::etcdserverpb::MemberListRequest;
 use wire::etcdserverpb::cluster_client::ClusterClient;
 
 use super::StoppedHost;
 use super::transaction::Transaction;
+use host::address::{parse_server, url_host};
 use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
-use pki::enrollment::{self, Invitation};
-use host::address::{parse_server, url_host};
-use host::settings::{Overrides, Settings};
+use host::settings::Settings;
 use membership::members;
+use pki::enrollment::{self, Invitation};
 
 /// Time limit for listing the members of the cluster that is to be joined.
 const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,10 +27,7 @@ const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// If the store must be replaced, but Ironclad is running or the join token is invalid.
-pub(crate) fn discard_stale_member(
-    invitation: &Invitation,
-    data_dir: &DataDir,
-) -> anyhow::Result<()> {
+pub fn discard_stale_member(invitation: &Invitation, data_dir: &DataDir) -> anyhow::Result<()> {
     let (Some(server), true) = (&invitation.server, invitation.control_plane) else {
         return Ok(());
     };
@@ -68,9 +63,11 @@ pub(crate) fn discard_stale_member(
         transaction.remove(&file);
     }
 
-    outln!("This host is no longer a member of the control plane, and joins as a new one.");
+    host::progress!(
+        "This host is no longer a member of the control plane, and joins as a new one."
+    );
     for dir in transaction.commit()? {
-        outln!("Its old data is in {}.", dir.display());
+        host::progress!("Its old data is in {}.", dir.display());
     }
     Ok(())
 }
@@ -79,7 +76,7 @@ pub(crate) fn discard_stale_member(
 fn is_stale(data_dir: &DataDir, server: &str) -> anyhow::Result<bool> {
     daemon::net::tls::install_provider();
     let (host, port) = parse_server(server)?;
-    let store_dir = Settings::load(data_dir, &Overrides::default())?.store_dir(data_dir);
+    let store_dir = Settings::load(data_dir)?.store_dir().context("the store is external")?;
 
     let list_members = async |address: &str| {
         let mut client = ClusterClient::new(members::channel(data_dir, address)?);
@@ -94,8 +91,7 @@ fn is_stale(data_dir: &DataDir, server: &str) -> anyhow::Result<bool> {
 
         // The store does not listen on a virtual IP or behind a load balancer.
         let url = format!("https://{}:{port}", url_host(&host));
-        let ctx = daemon::Context::new(CancellationToken::new());
-        let member = enrollment::find_member(&url, data_dir, &ctx);
+        let member = enrollment::find_member(&url, data_dir);
         list_members(&tokio::time::timeout(MEMBER_LIST_TIMEOUT, member).await??).await
     })?;
 

@@ -66,7 +66,7 @@ fn check_quorum_is_lost(
             "the quorum is not lost: the store is running on {}. Start this host with '{}'. A reset \
              would create a second cluster; if you mean that, pass --force.",
             others.running().join(", "),
-            data_dir.start_command()
+            host::layout::start_command(data_dir)
         );
     }
 

@@ -1,4 +1,4 @@
-//! `ironclad restore`: replaces this host's store and PKI with those of a backup.
+//! `ironclad backup restore`: replaces this host's store and PKI with those of a backup.
 //!
 //! A host that already belongs to the cluster keeps its settings. A new host also gets the settings,
 //! the manifests directory and the node name of the host that was backed up.
@@ -17,6 +17,7 @@ use crate::contents::{MANIFESTS_DIR, PKI_DIR, SETTINGS_FILE, named_file_entry};
 use host::data_dir::join_config::JoinConfig;
 use host::data_dir::ownership::Marker;
 use host::data_dir::{DataDir, ENCRYPTION_KEY_FILE, MANIFESTS_ID_FILE, RECOVERY_STAGING_DIR};
+use host::layout::Layout;
 use pki::key_rotation::SERIAL_FILE;
 
 /// The directory in the PKI for files that settings name and that a new host does not have.
@@ -86,9 +87,10 @@ pub fn run(
     );
 
     let joined = JoinConfig::read(data_dir)?;
-    let is_worker = joined.as_ref().is_some_and(|config| config.initial_cluster.is_none());
+    let is_worker = joined.as_ref().is_some_and(JoinConfig::is_worker);
+    let layout = Layout::of(data_dir);
     ensure!(
-        !is_worker || data_dir.installed_services().is_empty(),
+        !is_worker || !layout.uses_systemd(),
         "this host is installed as a worker. Run 'ironclad uninstall' first, without --purge."
     );
 
@@ -97,13 +99,7 @@ pub fn run(
     let mut transaction = Transaction::new(data_dir, &host.store_dir, "restore");
     stage_sole_member(&mut transaction, data_dir, &host.store_dir, state)?;
 
-    // Separate services look for the PKI in `/etc`, even if it was lost.
-    let has_separate_services =
-        data_dir.installed_services().iter().any(|name| name == "ironclad-store");
-    let pki = match data_dir.config_dir().filter(|_| has_separate_services) {
-        Some(config_dir) => config_dir.join("pki"),
-        None => data_dir.pki(),
-    };
+    let pki = data_dir.pki();
     stage_tree(&mut transaction, &files, PKI_DIR, &pki)?;
 
     // Keys that were created after the backup would reject its plaintext Secrets.
@@ -116,8 +112,9 @@ pub fn run(
         transaction.remove(&pki.join(SERIAL_FILE));
     }
 
-    let is_configured = has_separate_services
-        || data_dir.has_separate_services()
+    // The services of a82e0061 have the cluster's settings in their own files.
+    let has_own_settings = data_dir.config_dir().is_some_and(|dir| dir.join("store.toml").exists());
+    let is_configured = has_own_settings
         || (data_dir.cidrs_file().exists() && data_dir.has_cluster())
         || (joined.is_some() && !is_worker);
     if !is_configured {
@@ -147,7 +144,7 @@ fn check_same_cluster(
     files: &Files,
 ) -> anyhow::Result<()> {
     let dir = data_dir.dir().display();
-    if Marker::find(data_dir.dir())?.is_none() {
+    if Marker::read(data_dir.dir())?.is_none() {
         for path in [data_dir.pki(), data_dir.store_dir(), data_dir.servers_file()] {
             ensure!(
                 !(path.is_file() || has_entries(&path)) || data_dir.installed_pki().is_some(),

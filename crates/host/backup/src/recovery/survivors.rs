@@ -1,7 +1,7 @@
 //! Finds out which other control-plane hosts still run, before this one leaves them behind.
 
 use host::data_dir::DataDir;
-use host::recorded_members::recorded_members;
+use host::recorded_members::{own_address, recorded_members};
 use membership::members::{self, MemberReport, MemberStatusError};
 
 /// The other members that this host knew when it last ran.
@@ -16,11 +16,10 @@ impl OtherMembers {
         if addresses.len() == 1 {
             addresses.clear();
         }
-        addresses.remove(&members::own_address(data_dir).unwrap_or_default());
+        addresses.remove(&own_address(data_dir).unwrap_or_default());
 
         daemon::block_on(async {
-            let probes =
-                addresses.into_iter().map(|address| members::probe(data_dir, address));
+            let probes = addresses.into_iter().map(|address| members::probe(data_dir, address));
             Ok(Self(futures::future::join_all(probes).await))
         })
     }

@@ -11,36 +11,39 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinConfig {
     /// URLs of API servers.
-    pub(crate) servers: Vec<String>,
+    pub servers: Vec<String>,
     /// The URL given to `join`, unless the API servers advertise it themselves. A DNS name or a load
     /// balancer still leads to them after they have moved.
     #[serde(default)]
-    pub(crate) join_url: Option<String>,
+    pub join_url: Option<String>,
     /// The name under which this host registers its Node.
     pub node: String,
-    pub(crate) pod_cidr: String,
-    pub(crate) service_cidr: String,
+    /// The pod CIDRs, separated by a comma.
+    pub pod_cidr: String,
+    /// The Service CIDRs, separated by a comma.
+    pub service_cidr: String,
+    /// The address pools of LoadBalancer Services.
     #[serde(default)]
-    pub(crate) load_balancer_pools: Vec<String>,
+    pub load_balancer_pools: Vec<String>,
     /// The cluster domain, if the cluster publishes it.
     #[serde(default)]
-    pub(crate) cluster_domain: Option<String>,
+    pub cluster_domain: Option<String>,
     /// The port on which the cluster's API servers listen, if the cluster publishes it.
     #[serde(default)]
-    pub(crate) api_port: Option<u16>,
+    pub api_port: Option<u16>,
     /// The virtual IP of the API, if the cluster has one.
     #[serde(default)]
-    pub(crate) api_vip: Option<String>,
+    pub api_vip: Option<String>,
     /// The built-in components that the cluster has turned off.
     #[serde(default)]
-    pub(crate) disable: Vec<String>,
+    pub disable: Vec<String>,
     /// The store members at the time of joining. `None` on a worker.
-    pub(crate) initial_cluster: Option<String>,
+    pub initial_cluster: Option<String>,
 }
 
 impl JoinConfig {
     /// Reads the configuration, or returns `None` if the host has not joined a cluster.
-    pub(crate) fn read(data_dir: &DataDir) -> anyhow::Result<Option<Self>> {
+    pub fn read(data_dir: &DataDir) -> anyhow::Result<Option<Self>> {
         let file = data_dir.join_config_file();
         let context = || format!("cannot read {}", file.display());
 
@@ -50,8 +53,14 @@ impl JoinConfig {
         }
     }
 
+    /// Returns whether this host runs only a node.
+    #[must_use]
+    pub fn is_worker(&self) -> bool {
+        self.initial_cluster.is_none()
+    }
+
     /// Replaces the list of API servers by the `advertised` ones, followed by the join URL.
-    pub(crate) fn set_servers(&mut self, advertised: Vec<String>) {
+    pub fn set_servers(&mut self, advertised: Vec<String>) {
         self.join_url.take_if(|url| advertised.contains(url));
         self.servers = advertised;
         self.servers.extend(self.join_url.clone());
@@ -59,7 +68,7 @@ impl JoinConfig {
 
     /// Returns the API servers in the order in which this node tries them. The first depends on the
     /// node's name, which spreads the nodes over the servers. The join URL stays last.
-    pub(crate) fn preferred_servers(&self) -> Vec<String> {
+    pub fn preferred_servers(&self) -> Vec<String> {
         let mut hasher = DefaultHasher::new();
         self.node.hash(&mut hasher);
 
@@ -73,7 +82,7 @@ impl JoinConfig {
     }
 
     /// Saves the configuration in the data directory.
-    pub(crate) fn write(&self, data_dir: &DataDir) -> anyhow::Result<()> {
+    pub fn write(&self, data_dir: &DataDir) -> anyhow::Result<()> {
         Ok(write_file(&data_dir.join_config_file(), &serde_json::to_string_pretty(self)?)?)
     }
 }

@@ -6,25 +6,60 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use nix::unistd::Pid;
+use nix::unistd::{Pid, getppid};
+
+use super::DataDir;
+
+impl DataDir {
+    /// Returns the PID file of the cluster process.
+    pub fn pid_file(&self) -> PathBuf {
+        self.0.join("ironclad.pid")
+    }
+
+    /// Returns the PID file of the watchdog that restarts a detached cluster process.
+    pub fn watchdog_pid_file(&self) -> PathBuf {
+        self.0.join("watchdog.pid")
+    }
+
+    /// Returns the PID of the running cluster process, or of the watchdog that is about to restart
+    /// it. The directory is in use in both cases.
+    pub fn running_pid(&self) -> Option<Pid> {
+        self.process_pid().or_else(|| self.watchdog_pid())
+    }
+
+    /// Returns the PID of the watchdog if the cluster process has crashed and will be restarted.
+    pub fn restarting_pid(&self) -> Option<Pid> {
+        self.watchdog_pid().filter(|_| self.process_pid().is_none())
+    }
+
+    /// Returns the PID of the running cluster process.
+    pub fn process_pid(&self) -> Option<Pid> {
+        read_live_pid(&self.pid_file())
+    }
+
+    /// Returns the PID of the running watchdog, unless it has started this very process.
+    pub fn watchdog_pid(&self) -> Option<Pid> {
+        read_live_pid(&self.watchdog_pid_file()).filter(|pid| *pid != getppid())
+    }
+}
 
 /// The PID file of this process. Dropping it releases the lock and leaves the file.
 #[derive(Debug)]
-pub(crate) struct PidFile {
+pub struct PidFile {
     path: PathBuf,
     _lock: File,
 }
 
 impl PidFile {
     /// Writes this process's PID to `path`, and locks the file.
-    pub(crate) fn create(path: PathBuf) -> anyhow::Result<Self> {
+    pub fn create(path: PathBuf) -> anyhow::Result<Self> {
         let file = write_and_lock(&path);
         let lock = file.with_context(|| format!("cannot write {}", path.display()))?;
         Ok(Self { path, _lock: lock })
     }
 
     /// Deletes the file.
-    pub(crate) fn remove(self) {
+    pub fn remove(self) {
         // `down --purge` may already have removed it.
         let _ignored = std::fs::remove_file(&self.path);
     }
@@ -46,7 +81,7 @@ fn write_and_lock(path: &Path) -> io::Result<File> {
 }
 
 /// Returns the PID in the file at `path`, if that process is running and holds the lock.
-pub(super) fn read_live_pid(path: &Path) -> Option<Pid> {
+fn read_live_pid(path: &Path) -> Option<Pid> {
     let file = File::open(path).ok()?;
     let pid: i32 = io::read_to_string(&file).ok()?.trim().parse().ok()?;
 
@@ -71,5 +106,22 @@ fn wait_for_threads(pid: i32) {
 
     for _ in (0..1000).take_while(|_| is_dying()) {
         std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stale_pid_file_without_lock_is_not_running() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::new(Some(dir.path()));
+        std::fs::write(data_dir.pid_file(), std::process::id().to_string()).unwrap();
+        assert_eq!(data_dir.running_pid(), None);
+
+        let file = std::fs::File::open(data_dir.pid_file()).unwrap();
+        file.lock().unwrap();
+        assert_eq!(data_dir.running_pid(), Some(nix::unistd::getpid()));
     }
 }

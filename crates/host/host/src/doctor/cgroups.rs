@@ -4,7 +4,7 @@ use std::path::Path;
 
 use nix::sys::statvfs::{FsFlags, statvfs};
 
-use super::{Finding, HostPlan};
+use super::{Finding, Requirements};
 
 const CHECK: &str = "cgroups";
 
@@ -14,7 +14,7 @@ const REQUIRED_CONTROLLERS: [&str; 2] = ["cpu", "memory"];
 /// Only PID limits and CPU pinning need these.
 const OPTIONAL_CONTROLLERS: [&str; 2] = ["cpuset", "pids"];
 
-pub(super) fn check(plan: &HostPlan) -> Vec<Finding> {
+pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
     let finding = plan.node.as_ref().map(|_| check_mount(Path::new("/sys/fs/cgroup")));
     Vec::from_iter(finding.map(|finding| finding.blocking_only_first_start(plan.phase)))
 }

@@ -6,7 +6,7 @@ use nix::errno::Errno;
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, eaccess};
 
-use super::{Finding, HostPlan, RuntimePlan};
+use super::{Finding, Requirements, Runtime};
 
 const CHECK: &str = "data-dir";
 const MOVE_FIX: &str = "Choose a directory on a local ext4, XFS or Btrfs disk with --data-dir.";
@@ -23,7 +23,7 @@ const MIN_FREE_MIB: u64 = 128;
 /// Below this much free space, there is little room for images and logs.
 const LOW_FREE_MIB: u64 = 1024;
 
-pub(super) fn check(plan: &HostPlan) -> Vec<Finding> {
+pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
     let dir = plan.data_dir.dir();
     let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
     if let Some(failure) = check_access(dir, existing) {
@@ -32,7 +32,7 @@ pub(super) fn check(plan: &HostPlan) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     let has_own_containerd =
-        plan.node.as_ref().is_some_and(|node| matches!(node.runtime, RuntimePlan::Embedded { .. }));
+        plan.node.as_ref().is_some_and(|node| matches!(node.runtime, Runtime::Embedded { .. }));
     let length = dir.as_os_str().len();
     let max_length = MAX_SOCKET_PATH_BYTES - LONGEST_SOCKET.len();
     if has_own_containerd && length > max_length {

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::{Finding, HostPlan};
+use super::{Finding, Requirements};
 use crate::commands;
 
 const CHECK: &str = "firewall";
@@ -12,7 +12,7 @@ const CHECK: &str = "firewall";
 /// How long listing the rules may take. A node with many Services has many rules.
 const LIST_TIMEOUT: Duration = Duration::from_millis(700);
 
-pub(super) fn check(plan: &HostPlan) -> Vec<Finding> {
+pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
     let exposed = plan.listeners.iter().filter(|l| l.is_required && !l.address.ip().is_loopback());
     let ports: Vec<u16> = exposed.map(|listener| listener.address.port()).collect();
     let pod_cidr = plan.node.as_ref().map(|node| node.pod_cidr.as_str());

@@ -9,10 +9,9 @@ use std::path::Path;
 use anyhow::Context as _;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType};
-use proxy::ProxyMode;
 use rtnetlink::{LinkVeth, LinkVxlan};
 
-use super::{Finding, HostPlan, NodePlan};
+use super::{Finding, NodeRequirements, Requirements, ServiceProxy};
 use crate::networks::with_rtnetlink;
 
 const CHECK: &str = "kernel";
@@ -41,7 +40,7 @@ struct Features {
     ipv6: bool,
 }
 
-pub(super) fn check(plan: &HostPlan) -> Vec<Finding> {
+pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
     let Some(node) = &plan.node else { return Vec::new() };
 
     let findings = match probe(node) {
@@ -59,7 +58,7 @@ pub(super) fn check(plan: &HostPlan) -> Vec<Finding> {
     findings.into_iter().map(|finding| finding.blocking_only_first_start(plan.phase)).collect()
 }
 
-fn probe(node: &NodePlan) -> anyhow::Result<Features> {
+fn probe(node: &NodeRequirements) -> anyhow::Result<Features> {
     let ipv6 = std::fs::read_to_string(Path::new("/proc/sys/net/ipv6/conf/all/disable_ipv6"));
     let enter_namespace =
         || unshare(CloneFlags::CLONE_NEWNET).context("cannot create a network namespace");
@@ -72,7 +71,7 @@ fn probe(node: &NodePlan) -> anyhow::Result<Features> {
             veth: handle.link().add(veth).execute().await.is_ok(),
             vxlan: handle.link().add(vxlan).execute().await.is_ok(),
             nftables: is_accepted(SockProtocol::NetlinkNetFilter, NFT_GET_GENERATION, &NFGENMSG),
-            ipvs: node.proxy_mode != Some(ProxyMode::Ipvs) || has_ipvs(),
+            ipvs: node.proxy_mode != Some(ServiceProxy::Ipvs) || has_ipvs(),
             ipv6: ipv6.is_ok_and(|disabled| disabled.trim() == "0"),
         })
     })
@@ -106,7 +105,7 @@ fn is_accepted(protocol: SockProtocol, message_type: u16, payload: &[u8]) -> boo
     exchange.is_ok() && header[4..6] != NLMSG_ERROR.to_ne_bytes()
 }
 
-fn evaluate(node: &NodePlan, features: Features) -> Vec<Finding> {
+fn evaluate(node: &NodeRequirements, features: Features) -> Vec<Finding> {
     let load = |module: &str| {
         format!(
             "Run 'modprobe {module}'. If that fails, reboot into the installed kernel or install \
@@ -151,26 +150,26 @@ fn evaluate(node: &NodePlan, features: Features) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::doctor::{RuntimePlan, Severity};
+    use crate::doctor::{Runtime, Severity};
 
     #[test]
     fn only_features_of_enabled_components_are_required() {
         let features =
             Features { veth: true, vxlan: false, nftables: false, ipvs: true, ipv6: false };
-        let mut node = NodePlan {
-            runtime: RuntimePlan::External("socket".into()),
+        let mut node = NodeRequirements {
+            runtime: Runtime::External("socket".into()),
             has_external_cni: false,
             proxy_mode: None,
             has_dns: true,
             pod_cidr: "10.244.0.0/16".into(),
             service_cidr: "10.96.0.0/16".into(),
         };
-        let severities = |node: &NodePlan| {
+        let severities = |node: &NodeRequirements| {
             evaluate(node, features).iter().map(|finding| finding.severity).collect::<Vec<_>>()
         };
         assert_eq!(severities(&node), [Severity::Ok]);
 
-        node.proxy_mode = Some(ProxyMode::Nftables);
+        node.proxy_mode = Some(ServiceProxy::Nftables);
         node.pod_cidr = "fd00::/56".into();
         assert_eq!(severities(&node), [Severity::Failure, Severity::Warning, Severity::Failure]);
     }

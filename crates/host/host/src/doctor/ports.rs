@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::net::TcpListener;
 
-use super::{Finding, HostPlan, Listener, Phase};
+use super::{Finding, Listener, Phase, Requirements};
 
 const CHECK: &str = "ports";
 const DNS_PORT: u16 = 53;
@@ -25,7 +25,7 @@ impl fmt::Display for Owner {
     }
 }
 
-pub(super) fn check(plan: &HostPlan) -> Vec<Finding> {
+pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
     let problems =
         plan.listeners.iter().filter_map(|listener| check_listener(listener, plan.phase));
     let mut findings: Vec<Finding> = problems.collect();

@@ -4,7 +4,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use super::{Finding, HostPlan, NodePlan, RuntimePlan};
+use super::{Finding, NodeRequirements, Requirements, Runtime};
 use crate::commands::{self, TimedOut, find_executable, is_executable};
 
 /// The oldest supported containerd, as major and minor version.
@@ -17,15 +17,15 @@ const VERSION_TIMEOUT: Duration = Duration::from_millis(700);
 /// Where distributions and upstream's archive put the CNI plugins.
 const CNI_DIRECTORIES: [&str; 3] = ["/usr/lib/cni", "/usr/libexec/cni", "/opt/cni/bin"];
 
-pub(super) fn check(plan: &HostPlan) -> Vec<Finding> {
+pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
     let Some(node) = &plan.node else { return Vec::new() };
 
     match &node.runtime {
         // At boot, the runtime's service may start after ours.
-        RuntimePlan::External(socket) => {
+        Runtime::External(socket) => {
             vec![check_socket(socket).blocking_only_first_start(plan.phase)]
         }
-        RuntimePlan::Embedded { containerd, cni_bin_dir } => {
+        Runtime::Embedded { containerd, cni_bin_dir } => {
             vec![check_containerd(containerd), check_runc(), check_cni_plugins(node, cni_bin_dir)]
         }
     }
@@ -102,7 +102,7 @@ fn check_runc() -> Finding {
     }
 }
 
-fn check_cni_plugins(node: &NodePlan, dir: &Path) -> Finding {
+fn check_cni_plugins(node: &NodeRequirements, dir: &Path) -> Finding {
     const CHECK: &str = "cni";
     if node.has_external_cni {
         return Finding::info(CHECK, "a third-party CNI plugin provides the pod network");

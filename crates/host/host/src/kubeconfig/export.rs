@@ -15,8 +15,8 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::{Kubeconfig, entry_mut, non_empty_str, read_admin};
-use crate::data_dir::DataDir;
 use crate::address::{parse_server, url_host};
+use crate::data_dir::DataDir;
 
 /// A name that every API server certificate covers.
 const UNIVERSAL_SERVER_NAME: &str = "kubernetes";

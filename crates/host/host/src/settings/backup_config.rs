@@ -1,10 +1,13 @@
 //! The `[backup]` section.
 
-use std::path::Path;
+use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
 use daemon::ListenAddress;
+use daemon::config::value::optional;
 use serde::{Deserialize, Serialize};
+
+use crate::data_dir::{BACKUP_DIRECTORY, DataDir};
 
 /// The `[backup]` section of `ironclad.toml`. It applies to control-plane hosts.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -15,15 +18,16 @@ pub struct BackupConfig {
     /// How many scheduled backups are kept, and how many from before upgrades. Manual backups are
     /// never deleted.
     pub keep: usize,
-    /// Directory for backups. Defaults to `backups` in the data directory.
-    pub dir: String,
+    /// Directory for backups. A relative path is in the data directory.
+    pub dir: PathBuf,
     /// Take a backup before another release first opens the store.
     pub before_upgrade: bool,
     /// Encrypt backups with the passphrase in this file.
-    pub passphrase_file: String,
+    #[serde(with = "optional")]
+    pub passphrase_file: Option<PathBuf>,
     /// Encrypt backups to these age public keys (`age1…`).
     pub recipients: Vec<String>,
-    /// With one service per daemon, the address on which the schedule serves its metrics, without
+    /// With one service per daemon, the address on which the host agent serves its metrics, without
     /// TLS or authentication. Empty disables it. In a single process, the API server serves them.
     pub metrics_listen: ListenAddress,
     /// An S3-compatible bucket that receives a copy of scheduled and manual backups.
@@ -45,7 +49,8 @@ pub struct S3Config {
     /// The secret access key.
     pub secret_access_key: String,
     /// PEM file with CA certificates to trust for the endpoint, in addition to the system's.
-    pub ca_file: String,
+    #[serde(with = "optional")]
+    pub ca_file: Option<PathBuf>,
 }
 
 impl Default for BackupConfig {
@@ -53,9 +58,9 @@ impl Default for BackupConfig {
         Self {
             interval_s: 12 * 3600,
             keep: 5,
-            dir: String::new(),
+            dir: BACKUP_DIRECTORY.into(),
             before_upgrade: true,
-            passphrase_file: String::new(),
+            passphrase_file: None,
             recipients: Vec::new(),
             metrics_listen: ListenAddress::loopback(2382),
             s3: S3Config::default(),
@@ -64,20 +69,19 @@ impl Default for BackupConfig {
 }
 
 impl BackupConfig {
-    /// Checks the values. Each message starts with the key.
-    pub(super) fn validate(&self) -> anyhow::Result<()> {
+    /// Checks the values, and resolves `dir`. Each message starts with the key.
+    pub(super) fn validate(&mut self, data_dir: &DataDir) -> anyhow::Result<()> {
+        self.dir = data_dir.resolve(&self.dir, BACKUP_DIRECTORY);
         ensure!(self.keep > 0, "keep must be at least 1. To turn backups off, set interval_s to 0");
         ensure!(
-            self.passphrase_file.is_empty() || self.recipients.is_empty(),
+            self.passphrase_file.is_none() || self.recipients.is_empty(),
             "recipients cannot be combined with passphrase_file"
         );
 
-        for (key, path) in [
-            ("dir", &self.dir),
-            ("passphrase_file", &self.passphrase_file),
-            ("s3.ca_file", &self.s3.ca_file),
-        ] {
-            ensure!(path.is_empty() || Path::new(path).is_absolute(), "{key} must be absolute");
+        for (key, path) in
+            [("passphrase_file", &self.passphrase_file), ("s3.ca_file", &self.s3.ca_file)]
+        {
+            ensure!(path.as_ref().is_none_or(|path| path.is_absolute()), "{key} must be absolute");
         }
 
         for recipient in &self.recipients {
@@ -94,8 +98,11 @@ impl BackupConfig {
 }
 
 /// Parses an age public key, classic (`age1…`) or post-quantum (`age1pq1…`).
+///
+/// # Errors
+/// If `key` is neither.
 #[allow(deprecated)] // `age-keygen` creates X25519 keys by default.
-pub(crate) fn parse_recipient(key: &str) -> anyhow::Result<Box<dyn age::Recipient>> {
+pub fn parse_recipient(key: &str) -> anyhow::Result<Box<dyn age::Recipient>> {
     if let Ok(recipient) = key.parse::<age::x25519::Recipient>() {
         return Ok(Box::new(recipient));
     }

@@ -1,13 +1,13 @@
-//! Keeps the daemons' settings consistent with the `[cluster]` section.
+//! Keeps the daemons' settings consistent with the `[cluster]` section, and with each other.
 //!
 //! Some values must be the same in several daemons, such as the cluster domain. Such a value may be
 //! given under any of its keys. It is moved to the `[cluster]` section, and copied from there to
-//! every daemon.
+//! every daemon. Other keys connect the daemons, and only the host's plan sets them.
 
-use daemon::config::ConfigError;
 use daemon::config::entry::{Entry, Source};
+use daemon::config::{ConfigError, DAEMON_SECTIONS};
 
-use super::{CONFIG_FILE, ClusterConfig, Component, DAEMON_SECTIONS, Layout, Mode};
+use super::{ClusterConfig, Component, Mode};
 
 /// A key of the `[cluster]` section, and the daemons' keys that mean the same.
 struct Link {
@@ -15,8 +15,7 @@ struct Link {
     daemon_keys: &'static [&'static str],
 }
 
-/// The values that are the same on every host.
-const CLUSTER_LINKS: [Link; 4] = [
+const LINKS: [Link; 9] = [
     Link {
         cluster_key: "pod_cidr",
         daemon_keys: &["controller-manager.pod_cidr", "proxy.pod_cidr"],
@@ -33,10 +32,6 @@ const CLUSTER_LINKS: [Link; 4] = [
         cluster_key: "load_balancer_pools",
         daemon_keys: &["controller-manager.load_balancer_pools"],
     },
-];
-
-/// The values that describe one host. Separate services get them from their environment file.
-const HOST_LINKS: [Link; 5] = [
     Link { cluster_key: "node_name", daemon_keys: &["node-agent.node_name", "proxy.node_name"] },
     Link { cluster_key: "node_ip", daemon_keys: &["node-agent.node_ip", "proxy.node_ip"] },
     Link { cluster_key: "advertise_address", daemon_keys: &["apiserver.advertise"] },
@@ -44,19 +39,23 @@ const HOST_LINKS: [Link; 5] = [
     Link { cluster_key: "store_endpoints", daemon_keys: &["apiserver.store.endpoints"] },
 ];
 
-/// The keys that have no meaning for any daemon inside a single process.
-const PROCESS_KEYS: [&str; 6] = ["server", "tls", "log", "health", "tls_policy", "connections"];
+/// The sections that all daemons of a host share.
+pub(super) const SHARED_SECTIONS: [&str; 4] = ["log", "health", "tls_policy", "connections"];
 
-/// The further keys with which a single process connects its daemons.
+/// The keys with which every daemon is connected to the API server.
+const CLIENT_KEYS: [&str; 2] = ["server", "tls"];
+
+/// The further keys with which the daemons are connected.
 const WIRING_KEYS: [&str; 21] = [
     "apiserver.encryption.key_file",
     "apiserver.node",
+    "apiserver.serves_virtual_ip",
     "apiserver.tokens.key",
     "controller-manager.identity",
     "controller-manager.leader_elect",
-    "controller-manager.signing",
     "dns.listen",
     "node-agent.cgroup_root",
+    "node-agent.containerd_unit",
     "node-agent.data_dir",
     "node-agent.serving",
     "proxy.dns_address",
@@ -65,114 +64,67 @@ const WIRING_KEYS: [&str; 21] = [
     "store.accept_data_loss",
     "store.client",
     "store.cluster_id_file",
-    "store.data_dir",
     "store.initial_cluster",
     "store.initial_cluster_state",
     "store.name",
     "store.peer",
 ];
 
-/// The keys that only a single process supports.
-const SINGLE_PROCESS_KEYS: [&str; 5] = [
-    "cluster.mode",
-    "cluster.api_vip",
-    "cluster.api_listen",
-    "cluster.store_endpoints",
-    "health.listen",
-];
-
-fn links(layout: Layout) -> impl Iterator<Item = &'static Link> {
-    let host_links = HOST_LINKS.iter().filter(move |_| layout == Layout::SingleProcess);
-    CLUSTER_LINKS.iter().chain(host_links)
-}
-
 /// Returns whether `key` is `parent`, or is below it.
-pub(super) fn is_below(key: &str, parent: &str) -> bool {
+#[must_use]
+pub fn is_below(key: &str, parent: &str) -> bool {
     key.strip_prefix(parent).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
-/// Returns whether a single process sets this key by itself.
-pub(super) fn is_wiring_key(key: &str) -> bool {
-    let is_process_key = key.split_once('.').is_some_and(|(section, rest)| {
-        DAEMON_SECTIONS.contains(&section) && PROCESS_KEYS.iter().any(|name| is_below(rest, name))
+/// Returns whether the host's plan sets this dotted key, so that the user may not.
+#[must_use]
+pub fn is_wiring_key(key: &str) -> bool {
+    let is_common_key = key.split_once('.').is_some_and(|(section, rest)| {
+        let mut names = CLIENT_KEYS.iter().chain(&SHARED_SECTIONS);
+        DAEMON_SECTIONS.contains(&section) && names.any(|name| is_below(rest, name))
     });
 
-    is_process_key || WIRING_KEYS.iter().any(|wiring| is_below(key, wiring))
+    is_common_key || WIRING_KEYS.iter().any(|wiring| is_below(key, wiring))
 }
 
 /// Returns whether a daemon's key is a copy of a key of the `[cluster]` section.
-pub(super) fn is_linked_key(layout: Layout, key: &str) -> bool {
-    links(layout).any(|link| link.daemon_keys.contains(&key))
+#[must_use]
+pub fn is_linked_key(key: &str) -> bool {
+    LINKS.iter().any(|link| link.daemon_keys.contains(&key))
 }
 
-/// Moves linked settings to the `[cluster]` section, and removes those that cannot take effect.
+/// Moves linked settings to the `[cluster]` section.
 ///
 /// # Errors
-/// If a setting cannot take effect. In a daemon's own file or environment, which earlier releases
-/// also ignored, that is only a warning.
-pub(super) fn resolve(
-    layout: Layout,
-    entries: Vec<Entry>,
-    warnings: &mut Vec<String>,
-) -> Result<Vec<Entry>, ConfigError> {
-    let mut resolved = Vec::new();
-
-    for mut entry in entries {
+/// If a setting cannot take effect.
+pub(super) fn resolve(entries: Vec<Entry>) -> Result<Vec<Entry>, ConfigError> {
+    let resolve_one = |mut entry: Entry| {
         let key = entry.key();
-        if let Some(link) = links(layout).find(|link| link.daemon_keys.contains(&key.as_str())) {
-            entry.path = vec!["cluster".to_owned(), link.cluster_key.to_owned()];
-        }
-
-        // A host may join a cluster that has a virtual IP, although it cannot hold it.
-        let is_given = !matches!(entry.source, Source::Recorded(_));
-        let message = match layout {
-            Layout::SingleProcess if is_wiring_key(&key) => match entry.path[1].as_str() {
-                name @ ("log" | "health" | "tls_policy" | "connections") => {
-                    format!("{key} has no effect when the daemons share one process. Use [{name}]")
+        if is_wiring_key(&key) {
+            let message = match entry.path.get(1).map_or("", String::as_str) {
+                name if SHARED_SECTIONS.contains(&name) => {
+                    format!("{key} has no effect, because all daemons share [{name}]. Set it there")
                 }
-                _ => format!("{key} has no effect, because Ironclad sets it for a single process"),
-            },
-            Layout::SeparateServices if SINGLE_PROCESS_KEYS.contains(&key.as_str()) && is_given => {
-                format!(
-                    "{key} is not supported with one service per daemon. Install with --one-process"
-                )
-            }
-            _ => {
-                resolved.push(entry);
-                continue;
-            }
-        };
-
-        if layout == Layout::SeparateServices || !is_daemon_source(&entry) {
+                _ => format!("{key} has no effect, because Ironclad sets it. Remove it"),
+            };
             return Err(ConfigError::Entry { origin: entry.source, message });
         }
-        warnings.push(format!("{}: {message}", entry.source));
-    }
 
-    Ok(resolved)
-}
-
-/// Returns whether an entry comes from a daemon's own file or from the environment.
-fn is_daemon_source(entry: &Entry) -> bool {
-    match &entry.source {
-        Source::File { path, .. } => {
-            !path.ends_with(CONFIG_FILE) && path.ends_with(format!("{}.toml", entry.path[0]))
+        if let Some(link) = LINKS.iter().find(|link| link.daemon_keys.contains(&key.as_str())) {
+            entry.path = vec!["cluster".to_owned(), link.cluster_key.to_owned()];
         }
-        Source::Environment(_) => true,
-        _ => false,
-    }
+        Ok(entry)
+    };
+
+    entries.into_iter().map(resolve_one).collect()
 }
 
-/// Returns the daemons' settings that follow from the `[cluster]` and `[log]` sections.
-pub(super) fn derived_entries(
-    layout: Layout,
-    cluster: &ClusterConfig,
-    entries: &[Entry],
-) -> anyhow::Result<Vec<Entry>> {
+/// Returns the daemons' settings that follow from the `[cluster]` section.
+pub(super) fn derived_entries(cluster: &ClusterConfig) -> anyhow::Result<Vec<Entry>> {
     let values = toml::Table::try_from(cluster)?;
     let mut derived = Vec::new();
 
-    for link in links(layout) {
+    for link in &LINKS {
         let source = Source::Derived(format!("cluster.{}", link.cluster_key));
         let value = values.get(link.cluster_key).filter(|value| value.as_str() != Some(""));
         for key in link.daemon_keys {
@@ -192,19 +144,14 @@ pub(super) fn derived_entries(
         derived.push(Entry::new("apiserver.metrics_api", false, source));
     }
 
-    if layout == Layout::SeparateServices {
-        derived.extend(service_process_entries(entries));
-    }
-
     Ok(derived)
 }
 
-/// Returns the daemons' keys and values that turn `component` off. The Ingress controller and the
-/// DNS server are also not started.
+/// Returns the daemons' keys and values that turn `component` off.
 fn switches(component: Component) -> Vec<(&'static str, toml::Value)> {
     match component {
-        Component::Ingress => Vec::new(),
-        Component::Dns => vec![("proxy.dns_address", "".into())],
+        // The plan leaves these daemons out.
+        Component::Ingress | Component::Dns => Vec::new(),
         Component::Proxy => vec![("proxy.services", false.into())],
         Component::LoadBalancer => vec![
             ("proxy.load_balancer", false.into()),
@@ -214,25 +161,4 @@ fn switches(component: Component) -> Vec<(&'static str, toml::Value)> {
         Component::MetricsApi => vec![("apiserver.metrics_api", false.into())],
         Component::NetworkPolicy => vec![("proxy.network_policies", false.into())],
     }
-}
-
-/// Copies `[log]`, `[tls_policy]` and `[connections]` to each service that does not set the same
-/// key itself.
-fn service_process_entries(entries: &[Entry]) -> Vec<Entry> {
-    let mut copies = Vec::new();
-
-    let is_copied = |entry: &&Entry| {
-        ["log", "tls_policy", "connections"].iter().any(|section| entry.within(section).is_some())
-    };
-    for entry in entries.iter().filter(is_copied) {
-        for section in DAEMON_SECTIONS {
-            let source = Source::Derived(entry.key());
-            let copy = Entry { source, ..entry.clone() }.in_section(section);
-            if !entries.iter().any(|own| own.path == copy.path) {
-                copies.push(copy);
-            }
-        }
-    }
-
-    copies
 }

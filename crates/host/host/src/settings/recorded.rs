@@ -1,15 +1,15 @@
 //! The settings that a host records when it creates or joins a cluster.
 
 use anyhow::{Context as _, ensure};
-use daemon::config::entry::{Entry, Source};
-use proxy::linux::routes::parse_cidr;
+use daemon::config::entry::{self, Entry, Source};
+use daemon::config::value::Cidrs;
 
 use super::ClusterConfig;
+use crate::address::API_PORT;
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
-use crate::address::API_PORT;
 
-/// The contents of `ranges.json`: the Service CIDR, the pod CIDR and the load balancer pools.
+/// The contents of `ranges.json`: the Service CIDR, the pod CIDR and a list that is always empty.
 type RangesFile = (String, String, Vec<String>);
 
 /// What the data directory says about the cluster.
@@ -17,13 +17,24 @@ type RangesFile = (String, String, Vec<String>);
 pub(super) struct Recorded {
     /// The recorded values, which replace the defaults.
     pub(super) entries: Vec<Entry>,
-    /// The value of `--load-balancer-pools` that a release without saved flags recorded.
-    pub(super) legacy_pools: Vec<String>,
     joined: Option<JoinConfig>,
 }
 
 impl Recorded {
     pub(super) fn read(data_dir: &DataDir) -> anyhow::Result<Self> {
+        let mut recorded = Self::read_identity(data_dir)?;
+
+        let file = data_dir.restored_settings_file();
+        if file.exists() {
+            let source = Source::Recorded(file.clone());
+            let restored = entry::read_file(&file)?.into_iter();
+            recorded.entries.extend(restored.map(|e| Entry { source: source.clone(), ..e }));
+        }
+        Ok(recorded)
+    }
+
+    /// Reads the node's name, and what the cluster was created or joined with.
+    fn read_identity(data_dir: &DataDir) -> anyhow::Result<Self> {
         let mut recorded = Self { joined: JoinConfig::read(data_dir)?, ..Self::default() };
 
         if let Some(joined) = &recorded.joined {
@@ -55,13 +66,12 @@ impl Recorded {
 
         let file = data_dir.cidrs_file();
         if let Ok(json) = std::fs::read(&file) {
-            let (service_cidr, pod_cidr, pools): RangesFile = serde_json::from_slice(&json)
+            let (service_cidr, pod_cidr, _): RangesFile = serde_json::from_slice(&json)
                 .with_context(|| format!("cannot read {}", file.display()))?;
 
             let source = Source::Recorded(file);
             recorded.entries.push(Entry::new("cluster.service_cidr", service_cidr, source.clone()));
             recorded.entries.push(Entry::new("cluster.pod_cidr", pod_cidr, source));
-            recorded.legacy_pools = pools;
         }
 
         let file = data_dir.node_name_file();
@@ -81,7 +91,7 @@ impl Recorded {
     ) -> anyhow::Result<()> {
         if let Some(joined) = &self.joined {
             ensure!(
-                cluster.node_name == joined.node,
+                cluster.node_name.as_ref() == Some(&joined.node),
                 "{} belongs to the node {:?}. To change its name, run 'ironclad down --purge' first",
                 data_dir.dir().display(),
                 joined.node
@@ -98,7 +108,7 @@ impl Recorded {
             let recorded = self.entries.iter().find(|entry| entry.key() == key);
             let Some(old) = recorded.and_then(|entry| entry.value.as_str()) else { continue };
             ensure!(
-                keeps_addresses(old, new),
+                old.parse().is_ok_and(|old| keeps_addresses(&old, new)),
                 "cannot change {key} from {old} to {new}, because the cluster has allocated \
                  addresses from it. Keep {old}, or create a new cluster after 'ironclad down --purge'"
             );
@@ -108,19 +118,15 @@ impl Recorded {
     }
 }
 
-/// Returns whether each of the comma-separated `old` CIDRs is inside the `new` one at its position.
-fn keeps_addresses(old: &str, new: &str) -> bool {
-    let mut new_cidrs = new.split(',').map(parse_cidr);
-
-    old.split(',').map(parse_cidr).all(|old| match (old, new_cidrs.next()) {
-        (Ok(old), Some(Ok(new))) => new.contains(&old),
-        _ => false,
-    })
+/// Returns whether each of the `old` CIDRs is inside the `new` one at its position.
+fn keeps_addresses(old: &Cidrs, new: &Cidrs) -> bool {
+    old.len() <= new.len() && old.iter().zip(new.iter()).all(|(old, new)| new.contains(old))
 }
 
-/// Writes `ranges.json`. The pools are among the saved flags, so its list of them stays empty.
+/// Writes `ranges.json`.
 pub(super) fn write_cidrs(cluster: &ClusterConfig, data_dir: &DataDir) -> anyhow::Result<()> {
-    let ranges: RangesFile = (cluster.service_cidr.clone(), cluster.pod_cidr.clone(), Vec::new());
+    let ranges: RangesFile =
+        (cluster.service_cidr.to_string(), cluster.pod_cidr.to_string(), Vec::new());
     crate::data_dir::write_if_changed(&data_dir.cidrs_file(), &serde_json::to_string(&ranges)?)?;
     Ok(())
 }

@@ -75,15 +75,6 @@ impl SavedFlags {
             && self.settings.iter().all(|setting| other.settings.contains(setting))
     }
 
-    /// Takes over the load balancer pools that an earlier release saved in `ranges.json`.
-    pub(super) fn adopt_legacy_pools(&mut self, pools: &[String]) {
-        let key = "cluster.load_balancer_pools".to_owned();
-        if !pools.is_empty() && !self.settings.iter().any(|saved| saved.key == key) {
-            let flag = "--load-balancer-pools".to_owned();
-            self.settings.insert(0, FlagSetting { flag, key, value: pools.join(",") });
-        }
-    }
-
     /// Forgets the flags that `overrides` unsets, then adds those that it sets.
     ///
     /// # Errors

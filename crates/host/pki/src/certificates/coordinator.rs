@@ -12,7 +12,7 @@ use auth::cert_dir::CA_NAME;
 use auth::token::{TokenSigner, split_keys};
 use client::Client;
 use client::client::{DeleteOptions, Scope};
-use daemon::{Context, outln};
+use daemon::Context;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::json;
@@ -23,10 +23,9 @@ use crate::key_rotation::{
     Keys, NAMESPACE, RECORD, Record, Rotation, Step, applied_serial, host_name, read_pki_file,
 };
 use host::apiserver_endpoints;
-use host::commands;
 use host::connection;
 use host::data_dir::DataDir;
-use host::settings::{Overrides, Settings};
+use host::settings::Settings;
 use membership::identity;
 use membership::members;
 
@@ -122,7 +121,7 @@ pub async fn rotate(
     let mut status = String::new();
     let mut print = |line: String| {
         if std::mem::replace(&mut status, line.clone()) != line {
-            outln!("{line}");
+            host::progress!("{line}");
         }
     };
 
@@ -138,7 +137,7 @@ pub async fn rotate(
             (Ok(Progress::Waiting(line)), _) => print(line),
             (Ok(Progress::Blocked(message)), _) => bail!(message),
             (Ok(Progress::Done(message)), _) => {
-                outln!("{message}");
+                host::progress!("{message}");
                 let has_rotated = coordinator.was_in_progress;
                 return Ok(if has_rotated {
                     RotateOutcome::Rotated
@@ -244,7 +243,6 @@ impl Coordinator<'_> {
 
         let title = step_title(record.rotation.step, kind);
         if let Some(host) = record.next_host() {
-            self.wake_up(host);
             return Ok(Progress::Waiting(format!(
                 "{title}: waiting for control-plane host {host}"
             )));
@@ -283,7 +281,7 @@ impl Coordinator<'_> {
         if !unhealthy.is_empty() {
             return Ok(Progress::Blocked(format!(
                 "the store on {} does not respond. Start all control-plane hosts, or remove lost \
-                 ones with 'ironclad node remove'. Nothing was changed.",
+                 ones with 'ironclad node delete'. Nothing was changed.",
                 unhealthy.join(", ")
             )));
         }
@@ -324,7 +322,7 @@ impl Coordinator<'_> {
             return Ok(Keys::ServiceAccount { old_keys, new_key: TokenSigner::generate_key()? });
         }
 
-        let pki = identity::open_pki(&self.data_dir.pki(), self.ctx)?;
+        let pki = identity::open_pki(&self.data_dir.pki())?;
         let old = pki.signer();
         ensure!(
             self.options.force || ca_bundle::is_issued_by(old.certificate(), old.certificate()),
@@ -403,7 +401,7 @@ impl Coordinator<'_> {
 
     async fn control_plane(&self) -> anyhow::Result<ControlPlane> {
         // A store that is external, or listens on loopback only, has no other members.
-        let cluster = Settings::load(self.data_dir, &Overrides::default())?.cluster;
+        let cluster = Settings::load(self.data_dir)?.cluster;
         let has_peers =
             cluster.store_endpoints.is_empty() && !cluster.api_listen.ip().is_loopback();
         let members =
@@ -418,14 +416,6 @@ impl Coordinator<'_> {
             unhealthy: unhealthy.map(|member| member.address.clone()).collect(),
             hosts: members.into_iter().map(|member| member.address).collect(),
         })
-    }
-
-    /// Runs the timer's service at once if `host` is this one. It would otherwise take a minute.
-    fn wake_up(&self, host: &str) {
-        if self.data_dir.has_separate_services() && host == host_name(self.data_dir) {
-            let command = ["systemctl", "start", "--no-block", "discover-ironclad.service"];
-            let _timer_follows = commands::output(&command, ROUND_TIMEOUT);
-        }
     }
 }
 
@@ -454,7 +444,7 @@ async fn revoke_control_plane_tokens(client: &Client) -> anyhow::Result<()> {
                 _ => {}
             }
         }
-        outln!("Revoked the control-plane join token {id}, which holds the old keys.");
+        host::progress!("Revoked the control-plane join token {id}, which holds the old keys.");
     }
     Ok(())
 }

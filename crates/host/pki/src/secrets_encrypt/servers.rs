@@ -11,12 +11,12 @@ use daemon::net::tls::{ClientIdentity, ClientTls};
 use http::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 
+use host::address::{parse_server, url_host};
 use host::connection::{connection_failure, kubeconfig_path};
 use host::data_dir::DataDir;
-use host::address::{parse_server, url_host};
-use host::settings::{Overrides, Settings};
 use host::kubeconfig;
 use host::recorded_members;
+use host::settings::Settings;
 
 /// The user that the audit log shows.
 const USER_NAME: &str = "ironclad:secrets-encrypt";
@@ -30,11 +30,6 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(65);
 /// A command may fail during a leader election, or a compaction by another run.
 const MAX_ATTEMPTS: usize = 4;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// An API server that does not know the encryption commands.
-#[derive(Debug, thiserror::Error)]
-#[error("it runs a release without encryption at rest. Upgrade it first")]
-pub(super) struct OldRelease;
 
 /// The state of one API server.
 #[derive(Debug)]
@@ -86,7 +81,6 @@ impl ApiServer {
 
         match status {
             StatusCode::OK => serde_json::from_slice(&body).context("invalid response"),
-            StatusCode::NOT_FOUND => Err(OldRelease.into()),
             _ => {
                 let error: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
                 bail!("{}", error["message"].as_str().unwrap_or(status.as_str()))
@@ -101,7 +95,7 @@ impl ApiServer {
     ) -> anyhow::Result<T> {
         let mut result = self.send(command, COMMAND_TIMEOUT).await;
         for _ in 1..MAX_ATTEMPTS {
-            if !result.as_ref().is_err_and(|error| !error.is::<OldRelease>()) {
+            if result.is_ok() {
                 break;
             }
 
@@ -122,7 +116,7 @@ pub(super) struct ControlPlane {
 impl ControlPlane {
     pub(super) fn open(data_dir: &DataDir) -> anyhow::Result<Self> {
         let url = kubeconfig::read_admin(&kubeconfig_path(data_dir)?)?.server;
-        let settings = Settings::load(data_dir, &Overrides::default())?;
+        let settings = Settings::load(data_dir)?;
 
         Ok(Self {
             local: ApiServer::connect(data_dir, url.trim_end_matches('/'))?,
@@ -175,7 +169,7 @@ impl ControlPlane {
             let status = status.map_err(|error| {
                 anyhow!(
                     "cannot use the API server at {url}: {error}. Every control-plane host must \
-                     take part. Start it, or remove it with 'ironclad node remove', and run the \
+                     take part. Start it, or remove it with 'ironclad node delete', and run the \
                      command again"
                 )
             })?;

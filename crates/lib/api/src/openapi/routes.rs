@@ -254,7 +254,7 @@ impl ResourceRoutes<'_> {
             produces: ANY_MEDIA_TYPE,
             ..self.base_route("get", target)
         };
-        if name != "proxy" {
+        if name != Subresource::Proxy {
             return ["get", "post"].map(route).into();
         }
 

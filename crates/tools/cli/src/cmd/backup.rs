@@ -1,19 +1,19 @@
 //! `ironclad backup`: creates, lists, verifies and restores backups.
 
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use apimachinery::time::human_duration;
 use backup::archive::{self, Backup, Manifest};
 use backup::encryption::{Decryption, Encryption};
 use backup::name::{StoredBackup, Trigger};
-use backup::{self, CreateOptions, s3, schedule};
-use host::data_dir::DataDir;
 use backup::recovery::Recovered;
 use backup::recovery::restore::{self, RestoreOptions};
-use host::settings::{Overrides, Settings};
+use backup::{self, CreateOptions, s3, schedule};
 use daemon::outln;
+use host::data_dir::DataDir;
+use host::settings::Settings;
 
 use crate::printers::Table;
 
@@ -54,7 +54,7 @@ pub(crate) struct CreateArgs {
     /// Encrypt to this age public key (repeatable)
     #[arg(long, value_name = "KEY", conflicts_with = "passphrase_file")]
     recipient: Vec<String>,
-    /// Take the scheduled backup, if it is due. The control plane runs this.
+    /// Take the scheduled backup, if it is due. The host agent runs this.
     #[arg(long, hide = true, conflicts_with_all = ["output", "passphrase_file", "recipient"])]
     scheduled: bool,
 }
@@ -93,7 +93,7 @@ impl HostArgs {
     }
 
     fn settings(&self) -> anyhow::Result<Settings> {
-        Settings::load(&self.data_dir(), &Overrides::default())
+        Settings::load(&self.data_dir())
     }
 }
 
@@ -126,7 +126,7 @@ fn create(args: CreateArgs) -> anyhow::Result<()> {
         None => Encryption::Recipients(args.recipient),
     };
     let options = CreateOptions { trigger: Trigger::Manual, output: args.output, encryption };
-    let created = backup::create(&data_dir, &settings, &options)?;
+    let created = backup::create(&settings, &options)?;
 
     outln!("Wrote {}", created.path.display());
     print_manifest(&created.manifest);
@@ -160,7 +160,10 @@ fn list(host: &HostArgs) -> anyhow::Result<()> {
     }
 
     if backups.is_empty() {
-        outln!("No backups found in {}. Take one with 'ironclad backup create'.", config.dir);
+        outln!(
+            "No backups found in {}. Take one with 'ironclad backup create'.",
+            config.dir.display()
+        );
         return outcome;
     }
 
@@ -200,13 +203,12 @@ fn read(args: &SourceArgs) -> anyhow::Result<Backup> {
         s3::download(source, &config.s3)?
     } else {
         let opened = File::open(source);
-        let in_backup_dir = |error| File::open(Path::new(&config.dir).join(source)).or(Err(error));
+        let in_backup_dir = |error| File::open(config.dir.join(source)).or(Err(error));
         opened.or_else(in_backup_dir).with_context(|| format!("cannot open {source}"))?
     };
 
-    let configured = Some(config.passphrase_file).filter(|path| !path.is_empty());
     let decryption = Decryption {
-        passphrase_file: args.passphrase_file.clone().or(configured.map(PathBuf::from)),
+        passphrase_file: args.passphrase_file.clone().or(config.passphrase_file),
         identity_file: args.identity.clone(),
     };
     archive::read(file, &decryption).with_context(|| format!("cannot use {source}"))
@@ -268,7 +270,7 @@ pub(crate) fn print_next_steps(data_dir: &DataDir, recovered: &Recovered) {
         outln!("The old data is in {}. Delete it once the cluster works.", dir.display());
     }
 
-    outln!("\nStart the cluster with '{}'.", data_dir.start_command());
+    outln!("\nStart the cluster with '{}'.", host::layout::start_command(data_dir));
     if !recovered.former_members.is_empty() {
         outln!(
             "Do not start the former members ({}) as they are. To add one again, run the command \

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use daemon::{Context, block_on, outln};
+use host::data_dir::DataDir;
 use pki::admin_credentials;
 use pki::certificates::coordinator::{self, KeyKind, RotateOptions};
 use pki::certificates::{self, CertificateInfo};
-use host::data_dir::DataDir;
-use daemon::{Context, block_on, outln};
 use tokio_util::sync::CancellationToken;
 
 use crate::printers::Table;
@@ -71,7 +71,7 @@ pub(crate) fn main(command: &CertificateCommand) -> anyhow::Result<()> {
 
     match command {
         CertificateCommand::List(args) => list(&args.data_dir()),
-        CertificateCommand::Rotate(args) => certificates::renew(&args.data_dir()),
+        CertificateCommand::Rotate(args) => renew(&args.data_dir()),
         CertificateCommand::RotateCa(args) => rotate(args, KeyKind::Ca),
         CertificateCommand::RotateServiceAccountKey(args) => rotate(args, KeyKind::ServiceAccount),
         CertificateCommand::RevokeAdmin(args) => revoke_admin(&args.data_dir()),
@@ -140,14 +140,39 @@ fn rotate(args: &RotateArgs, kind: KeyKind) -> anyhow::Result<()> {
 }
 
 fn revoke_admin(data_dir: &DataDir) -> anyhow::Result<()> {
-    block_on(async {
-        admin_credentials::revoke(data_dir, &Context::new(CancellationToken::new())).await
-    })?;
+    block_on(admin_credentials::revoke(data_dir))?;
 
     outln!(
         "Revoked all copies of the admin kubeconfig, and wrote a new {}.\nCopies in system:masters, \
-         such as those from earlier releases, stay valid until 'ironclad certificate rotate-ca'.",
+         such as super-admin.kubeconfig, stay valid until 'ironclad certificate rotate-ca'.",
         data_dir.kubeconfig().display()
     );
+    Ok(())
+}
+
+/// Gives all certificates of this host new keys now, and restarts its daemons. Pods keep running.
+fn renew(data_dir: &DataDir) -> anyhow::Result<()> {
+    /// How long a running host may take to renew its certificates and restart.
+    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(180);
+
+    certificates::request_renewal(data_dir)?;
+    if data_dir.running_pid().is_none() && host::layout::active_services(data_dir).is_empty() {
+        outln!("Ironclad is not running. It will renew the certificates when it starts.");
+        return Ok(());
+    }
+
+    daemon::block_on(async {
+        let renewed = tokio::time::timeout(TIMEOUT, certificates::wait_for_renewal(data_dir)).await;
+        renewed.ok().with_context(|| {
+            format!(
+                "the certificates have not been renewed yet. Ironclad keeps trying: see 'ironclad \
+                 status{}'",
+                data_dir.flag()
+            )
+        })?;
+        launcher::readiness::wait_until_ready(data_dir, TIMEOUT).await
+    })?;
+
+    outln!("Renewed this host's certificates. The old ones stay valid until they expire.");
     Ok(())
 }

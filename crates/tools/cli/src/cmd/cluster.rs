@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
-use host::data_dir::DataDir;
 use backup::recovery::reset::{self, ResetOptions};
 use daemon::outln;
+use host::data_dir::DataDir;
 
-use super::{backup, cluster_status};
+use super::backup::print_next_steps;
+use super::cluster_status;
 
 /// The `cluster` commands.
 #[derive(Debug, clap::Subcommand)]
@@ -38,7 +39,7 @@ pub(crate) fn main(command: &ClusterCommand) -> anyhow::Result<()> {
             let recovered = reset::run(&data_dir, ResetOptions { force: args.force })?;
 
             outln!("This host is now the only control-plane member, with {} keys.", recovered.keys);
-            backup::print_next_steps(&data_dir, &recovered);
+            print_next_steps(&data_dir, &recovered);
             Ok(())
         }
     }

@@ -12,10 +12,10 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::context::ClusterFlags;
 use crate::printers::Table;
+use daemon::block_on;
 use host::data_dir::DataDir;
 use launcher::progress::{NodeSummary, PodSummary, nodes_line, pods_line};
 use membership::members::{self, MemberReport};
-use daemon::block_on;
 
 /// The leader election Leases and their display names.
 const LEADER_LEASES: [(&str, &str); 2] =
@@ -23,6 +23,9 @@ const LEADER_LEASES: [(&str, &str); 2] =
 
 /// Time limit of each group of requests to the API server.
 const API_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time limit of a connection to the API server of each host.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `cluster status`.
 #[derive(Debug, clap::Args)]
@@ -43,11 +46,13 @@ pub(crate) fn main(args: &StatusArgs) -> anyhow::Result<()> {
     backup::recovery::check_not_left_behind(data_dir)?;
 
     block_on(async {
-        let members = members::member_reports(data_dir).await?;
+        let mut members = members::member_reports(data_dir).await?;
         if let Some(error) = lost_quorum_error(&members, data_dir) {
             print_members(&members, &[]);
             return Err(error);
         }
+
+        add_api_server_errors(&mut members, data_dir).await?;
 
         let leaders = within_timeout(async {
             let client = Client::new(selected.open().await?.0, "ironclad");
@@ -73,6 +78,24 @@ pub(crate) fn main(args: &StatusArgs) -> anyhow::Result<()> {
 async fn within_timeout<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let result = tokio::time::timeout(API_TIMEOUT, work).await.ok();
     result.context("the API server does not respond. See 'ironclad status'")?
+}
+
+/// Adds to each working member's errors that the API server on its host does not respond, if so.
+async fn add_api_server_errors(
+    members: &mut [MemberReport],
+    data_dir: &DataDir,
+) -> anyhow::Result<()> {
+    let port = host::settings::Settings::load(data_dir)?.cluster.api_listen.port();
+
+    let probe = async |member: &mut MemberReport| {
+        let connect = tokio::net::TcpStream::connect((member.address.as_str(), port));
+        let is_serving = matches!(tokio::time::timeout(CONNECT_TIMEOUT, connect).await, Ok(Ok(_)));
+        if let (Ok(state), false) = (&mut member.state, is_serving) {
+            state.errors.push("the API server does not respond".to_owned());
+        }
+    };
+    futures::future::join_all(members.iter_mut().map(probe)).await;
+    Ok(())
 }
 
 /// Returns the error that says what to do, if there are several members and none has a leader.

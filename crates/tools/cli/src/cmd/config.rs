@@ -2,9 +2,12 @@
 
 use std::path::PathBuf;
 
-use host::data_dir::DataDir;
-use host::settings::{SettingRow, Settings};
 use daemon::outln;
+use host::data_dir::DataDir;
+use host::facts::HostFacts;
+use host::layout::Layout;
+use launcher::config::{HostConfig, SettingRow};
+use launcher::plan::HostPlan;
 
 use crate::printers::Table;
 use crate::settings_flags::ConfigFlags;
@@ -36,11 +39,18 @@ pub(crate) struct ShowArgs {
 /// Runs the command.
 pub(crate) fn main(command: ConfigCommand) -> anyhow::Result<()> {
     let ConfigCommand::Show(args) = command;
-    let settings = Settings::load(&DataDir::new(args.data_dir.as_deref()), &args.config.into())?;
-    settings.print_warnings();
+    let data_dir = DataDir::new(args.data_dir.as_deref());
+    let mut config = HostConfig::load(&data_dir, &args.config.into())?;
+    config.check_files()?;
+    config.report_warnings();
+
+    // Some defaults depend on the host. It may lack its address for the moment.
+    if let Ok(host) = HostFacts::observe(&config.settings) {
+        config = HostPlan::new(&config, host, Layout::of(&data_dir)).into_effective(config);
+    }
 
     let prefix = args.prefix.unwrap_or_default();
-    let mut rows = settings.rows()?;
+    let mut rows = config.rows()?;
     rows.retain(|row| row.key.starts_with(&prefix));
     anyhow::ensure!(
         !rows.is_empty(),

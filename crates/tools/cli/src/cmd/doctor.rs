@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
+use daemon::outln;
 use host::data_dir::DataDir;
 use host::doctor::{self, Finding, Severity};
+use host::settings::Overrides;
+use launcher::config::HostConfig;
 use launcher::preflight::{self, Intent};
-use host::settings::{Overrides, Settings};
 use launcher::support_bundle::{self, BundleFile};
-use daemon::outln;
 
 use crate::cmd::status;
 use crate::settings_flags::{ConfigFlags, add_flag};
@@ -46,9 +47,9 @@ pub(crate) fn main(args: Args) -> anyhow::Result<()> {
     add_flag(&mut overrides, "--no-node", "cluster.mode", args.no_node.then_some("no-node"));
     let intent = if args.worker { Intent::JoinAsWorker } else { Intent::Start };
 
-    let settings = Settings::load(&data_dir, &overrides);
+    let settings = HostConfig::load(&data_dir, &overrides);
     let findings = match &settings {
-        Ok(settings) => doctor::check_host(&preflight::plan(settings, &data_dir, intent)),
+        Ok(settings) => doctor::check_host(&preflight::requirements(settings, intent)),
         Err(error) if args.bundle.is_none() => bail!("{error:#}"),
         // The error may quote a secret from the file.
         Err(_) => vec![Finding {
@@ -74,7 +75,7 @@ pub(crate) fn main(args: Args) -> anyhow::Result<()> {
 
 fn write_bundle(
     data_dir: &DataDir,
-    settings: Option<&Settings>,
+    settings: Option<&HostConfig>,
     doctor_report: String,
     path: Option<PathBuf>,
 ) -> anyhow::Result<()> {

@@ -166,7 +166,7 @@ impl NodeSelection {
                     local_images_channel(&data_dir).await.map_err(|error| {
                         anyhow::anyhow!(
                             "{error:#}. Start the node with '{}'.",
-                            data_dir.start_command()
+                            host::layout::start_command(&data_dir)
                         )
                     })?,
                     vec![local_node],
@@ -193,11 +193,9 @@ impl NodeSelection {
 /// Serves this host's images in memory, as its node agent would.
 async fn local_images_channel(data_dir: &DataDir) -> anyhow::Result<Channel> {
     let ctx = daemon::Context::new(CancellationToken::new());
-    let images = node_agent::local_image_service(
-        &launcher::node_components::agent_config_for(data_dir),
-        &ctx,
-    )
-    .await?;
+    let images =
+        node_agent::local_image_service(&launcher::node_state::agent_config(data_dir), &ctx)
+            .await?;
     let routes = tonic::service::Routes::new(images.server()).prepare();
     Ok(daemon::net::channel::in_memory(routes, ()))
 }

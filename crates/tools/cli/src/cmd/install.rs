@@ -3,7 +3,10 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use launcher::install::{InstallOptions, InstallTarget, UninstallOptions, daemon_names};
+use anyhow::ensure;
+use host::layout::Layout;
+use launcher::systemd::Target;
+use launcher::systemd::install::InstallOptions;
 
 use super::down::PurgeFlags;
 use super::join::JoinFlags;
@@ -17,22 +20,26 @@ use crate::settings_flags::{ClusterFlags, HostFlags};
          cluster.\n\nTo upgrade, run `ironclad upgrade` from a newer build. Pods keep running."
 )]
 pub(crate) struct Args {
-    /// Install only these daemons, such as `scheduler`
-    #[arg(value_name = "DAEMON", value_parser = daemon_names())]
+    /// Daemons to install, which is rejected: a host's daemons are installed together
+    #[arg(value_name = "DAEMON", hide = true)]
     only: Vec<String>,
+
     #[command(flatten)]
     invitation: JoinFlags,
-    /// Run all daemons in a single `ironclad` service; also converts a cluster created by `ironclad
-    /// up`
-    #[arg(long, conflicts_with_all = ["address", "only"])]
+
+    /// Run one service per daemon, or all in one; converts a running host [default: as now, or
+    /// services]
+    #[arg(long, value_name = "LAYOUT")]
+    layout: Option<LayoutFlag>,
+
+    /// Same as --layout one-process
+    #[arg(long, conflicts_with = "layout")]
     one_process: bool,
-    /// Only renew expiring certificates and restart the affected daemons (a timer does this daily)
-    #[arg(long, conflicts_with_all = ["server", "address", "only", "one_process"])]
+
+    /// What the timers of a82e0061 pass, until the host is upgraded
+    #[arg(long, alias = "discover", hide = true)]
     certificates: bool,
-    /// Only refresh the list of API servers and renew a worker's certificates (a timer does this
-    /// every minute)
-    #[arg(long, exclusive = true)]
-    discover: bool,
+
     /// IP address of this host, or one per IP family. Unlike --node-ip, it is replaced by the
     /// detected address if the host loses it
     #[arg(long, value_name = "IP,…", value_delimiter = ',', conflicts_with_all = ["control_plane", "node_ip"])]
@@ -45,27 +52,34 @@ pub(crate) struct Args {
     cluster: ClusterFlags,
 }
 
+/// The values of `--layout`.
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum LayoutFlag {
+    Services,
+    OneProcess,
+}
+
 impl Args {
     /// Returns the data directory of the host or disk image to install to.
     pub(super) fn data_dir(&self) -> host::data_dir::DataDir {
-        let root = self.target.root.clone().unwrap_or_else(|| "/".into());
-        host::data_dir::DataDir::new(Some(root.join("var/lib/ironclad").as_path()))
+        Target::from(self.target.clone()).data_dir()
     }
 }
 
 impl From<Args> for InstallOptions {
     fn from(args: Args) -> Self {
-        let mut overrides = args.host.into();
-        args.cluster.add_to(&mut overrides);
+        let mut flags = args.host.into();
+        args.cluster.add_to(&mut flags);
+        let layout = args.layout.or(args.one_process.then_some(LayoutFlag::OneProcess));
 
         Self {
-            only: args.only,
             invitation: args.invitation.into(),
-            one_process: args.one_process,
-            certificates: args.certificates,
-            discover: args.discover,
-            address: args.address,
-            overrides,
+            layout: layout.map(|layout| match layout {
+                LayoutFlag::Services => Layout::UnitPerDaemon,
+                LayoutFlag::OneProcess => Layout::OneUnit,
+            }),
+            addresses: args.address.into_iter().collect(),
+            flags,
             target: args.target.into(),
         }
     }
@@ -83,18 +97,8 @@ pub(crate) struct UninstallArgs {
     target: TargetFlags,
 }
 
-impl From<UninstallArgs> for UninstallOptions {
-    fn from(args: UninstallArgs) -> Self {
-        Self {
-            purge: args.purge,
-            purge_options: args.purge_options.into(),
-            target: args.target.into(),
-        }
-    }
-}
-
 /// The host or disk image to install to.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 struct TargetFlags {
     /// Operate on the offline disk image mounted at this directory instead of this host
     #[arg(long, value_name = "DIR")]
@@ -104,7 +108,7 @@ struct TargetFlags {
     dry_run: bool,
 }
 
-impl From<TargetFlags> for InstallTarget {
+impl From<TargetFlags> for Target {
     fn from(args: TargetFlags) -> Self {
         Self { root: args.root, dry_run: args.dry_run }
     }
@@ -112,10 +116,22 @@ impl From<TargetFlags> for InstallTarget {
 
 /// Runs `install`.
 pub(crate) fn install(args: Args) -> anyhow::Result<()> {
-    launcher::install::install(&args.into())
+    ensure!(
+        args.only.is_empty(),
+        "a host's daemons are installed together. To leave some out, pass --no-node, --api-only or \
+         --disable. Nothing was changed."
+    );
+    ensure!(
+        !args.certificates,
+        "the host agent now renews certificates and finds API servers. Run 'ironclad upgrade' to \
+         install it."
+    );
+
+    launcher::systemd::install::install(&args.into())
 }
 
 /// Runs `uninstall`.
 pub(crate) fn uninstall(args: UninstallArgs) -> anyhow::Result<()> {
-    launcher::install::uninstall(&args.into())
+    let purge = args.purge.then(|| args.purge_options.into());
+    launcher::systemd::uninstall::uninstall(&args.target.into(), purge)
 }

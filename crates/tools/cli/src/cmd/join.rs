@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
+use host::data_dir::DataDir;
+use launcher::process::RunOptions;
 use pki::enrollment::Invitation;
-use launcher::join::JoinOptions;
 
 use crate::settings_flags::HostFlags;
 
@@ -25,18 +26,6 @@ pub(crate) struct Args {
     accept_data_loss: bool,
     #[command(flatten)]
     host: HostFlags,
-}
-
-impl From<Args> for JoinOptions {
-    fn from(args: Args) -> Self {
-        Self {
-            invitation: args.invitation.into(),
-            data_dir: args.data_dir,
-            detach: args.detach,
-            accept_data_loss: args.accept_data_loss,
-            overrides: args.host.into(),
-        }
-    }
 }
 
 /// The join flags that `ironclad token create` prints.
@@ -75,5 +64,7 @@ impl From<JoinFlags> for Invitation {
 
 /// Runs the command.
 pub(crate) fn main(args: Args) -> anyhow::Result<()> {
-    launcher::join::start(&args.into())
+    let data_dir = DataDir::new(args.data_dir.as_deref());
+    let options = RunOptions { detach: args.detach, accept_data_loss: args.accept_data_loss };
+    launcher::join::start(&data_dir, &args.invitation.into(), &args.host.into(), options)
 }

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
+use daemon::outln;
 use host::data_dir::DataDir;
 use host::kubeconfig::export::{AdminExport, OnConflict};
-use host::settings::{Overrides, Settings};
-use daemon::outln;
+use host::settings::Settings;
 use nix::unistd::{self, User};
 
 /// Arguments of `kubeconfig`.
@@ -48,8 +48,8 @@ pub(crate) struct Args {
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     let data_dir = DataDir::new(args.data_dir.as_deref());
     let admin_file = host::connection::kubeconfig_path(&data_dir)?;
-    let settings = Settings::load(&data_dir, &Overrides::default());
-    let virtual_ip = settings.ok().and_then(|settings| settings.cluster.api_vip());
+    let settings = Settings::load(&data_dir);
+    let virtual_ip = settings.ok().and_then(|settings| settings.cluster.api_vip);
     let server = args.server.clone().or(virtual_ip.map(|address| match address {
         IpAddr::V4(_) => address.to_string(),
         IpAddr::V6(_) => format!("[{address}]"),

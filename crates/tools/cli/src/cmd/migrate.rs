@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use migrate::MigrateOptions;
-use host::settings::Overrides;
 use daemon::net::tls::TlsFiles;
+use host::settings::Overrides;
+use migrate::MigrateOptions;
 
 use crate::settings_flags::{ClusterFlags, HostFlags};
 
@@ -29,13 +29,13 @@ pub(crate) struct Args {
     dry_run: bool,
     /// CA that verifies etcd [default: etcd/ca.crt in --pki]
     #[arg(long, value_name = "FILE")]
-    etcd_cacert: Option<String>,
+    etcd_cacert: Option<PathBuf>,
     /// Client certificate for etcd [default: apiserver-etcd-client.crt in --pki]
     #[arg(long, value_name = "FILE")]
-    etcd_cert: Option<String>,
+    etcd_cert: Option<PathBuf>,
     /// Key of that certificate [default: apiserver-etcd-client.key in --pki]
     #[arg(long, value_name = "FILE")]
-    etcd_key: Option<String>,
+    etcd_key: Option<PathBuf>,
     /// Data directory of the new cluster [default: /var/lib/ironclad for root]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -50,13 +50,13 @@ pub(crate) fn main(args: Args) -> anyhow::Result<()> {
     let mut overrides = Overrides::from(args.host);
     args.cluster.add_to(&mut overrides);
 
+    // The migration saves these flags for daemons that it does not link.
+    let data_dir = host::data_dir::DataDir::new(args.data_dir.as_deref());
+    launcher::config::HostConfig::load(&data_dir, &overrides)?;
+
     migrate::run(&MigrateOptions {
         etcd_urls: args.from_etcd,
-        etcd_tls: TlsFiles {
-            ca: args.etcd_cacert.unwrap_or_default(),
-            cert: args.etcd_cert.unwrap_or_default(),
-            key: args.etcd_key.unwrap_or_default(),
-        },
+        etcd_tls: TlsFiles { ca: args.etcd_cacert, cert: args.etcd_cert, key: args.etcd_key },
         pki: args.pki,
         encryption_config: args.encryption_provider_config,
         data_dir: args.data_dir,

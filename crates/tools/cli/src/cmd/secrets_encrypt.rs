@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
+use daemon::{block_on, outln};
 use host::data_dir::DataDir;
 use pki::secrets_encrypt::{self, EncryptionStatus, Goal, ServerReport, Summary};
-use daemon::{block_on, outln};
 
 use crate::printers::Table;
 

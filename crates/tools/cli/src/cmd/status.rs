@@ -8,9 +8,10 @@ use client::Client;
 use client::client::Scope;
 use host::connection::local_admin_channel;
 use host::data_dir::DataDir;
+use host::layout::Layout;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use launcher::progress::{NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
 use launcher::status::HostStatus;
-use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::printers::Table;
 
@@ -48,6 +49,8 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     let flag = data_dir.flag();
     let next_step = if problems.iter().any(|name| name == "store") {
         format!("Run 'ironclad cluster status{flag}' to check the control plane")
+    } else if problems.iter().all(|name| name.ends_with(" nodes")) {
+        format!("Run 'ironclad why{flag}' to find the cause")
     } else {
         format!("Run 'ironclad doctor{flag}' to check the host")
     };
@@ -70,14 +73,17 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
 
     let mut text = match data_dir.running_pid() {
         Some(pid) => format!("process     {pid}\nlog         {}\n", log_location(data_dir)),
-        None if launcher::install::is_installed(data_dir) => {
+        None if Layout::of(data_dir) == Layout::UnitPerDaemon => {
             format!(
                 "process     one systemd service per daemon\nlog         {}\n",
                 log_location(data_dir)
             )
         }
         None if data_dir.has_cluster() => {
-            bail!("the cluster in {dir} is stopped. Start it with '{}'.", data_dir.start_command())
+            bail!(
+                "the cluster in {dir} is stopped. Start it with '{}'.",
+                host::layout::start_command(data_dir)
+            )
         }
         None => {
             bail!("no cluster found in {dir}. Start one with 'ironclad up', or pass --data-dir.")
@@ -107,7 +113,7 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
 }
 
 fn log_location(data_dir: &DataDir) -> String {
-    if launcher::install::is_managed_by_systemd(data_dir) {
+    if Layout::of(data_dir).uses_systemd() {
         return "journalctl -u 'ironclad*'".to_owned();
     }
     data_dir.log_file().display().to_string()

@@ -15,10 +15,10 @@ use crate::context::{ClusterFlags, Session};
 use crate::printers::Table;
 use daemon::block_on;
 use host::apiserver_endpoints;
+use host::cluster_info::API_VIP_KEY;
 use host::data_dir::DataDir;
 use host::kubeconfig;
-use launcher::control_plane::{API_VIP_KEY, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
-use membership::members;
+use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
 use pki::control_plane_keys::{ControlPlaneKeys, KEYS_PREFIX};
 
 const NAMESPACE: &str = "kube-system";
@@ -166,7 +166,7 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
 ///
 /// `cluster-info` names the control-plane host that started last, which may have been removed since.
 fn running_server(data_dir: &DataDir) -> Option<String> {
-    let own_address = members::own_address(data_dir)?;
+    let own_address = host::recorded_members::own_address(data_dir)?;
     let mut urls = apiserver_endpoints::saved_urls(data_dir);
 
     let own_index = urls.iter().position(|url| host::recorded_members::host(url) == own_address)?;

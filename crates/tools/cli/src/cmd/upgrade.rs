@@ -11,7 +11,7 @@ pub(crate) fn main(args: install::Args) -> anyhow::Result<()> {
         !matches!(Layout::of(&args.data_dir()), Layout::Process),
         "Ironclad is not installed as systemd services on this host. To install it, run 'ironclad \
          install'. To upgrade a cluster that 'ironclad up' or 'ironclad join' started, run \
-         'ironclad down' and start it again with this binary."
+         'ironclad restart' with this binary."
     );
 
     install::install(args)

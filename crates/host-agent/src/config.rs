@@ -1,0 +1,29 @@
+//! The host agent's configuration. Only the host's plan writes it, from `ironclad.toml`.
+
+use std::path::PathBuf;
+
+use daemon::net::channel::ServerUrls;
+use daemon::net::tls::TlsFiles;
+use host::facts::HostFacts;
+use host::settings::{BackupConfig, ClusterConfig};
+use serde::{Deserialize, Serialize};
+
+/// The host agent's part of the host's plan.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Config {
+    /// The host's data directory.
+    pub data_dir: PathBuf,
+    /// The API servers, starting with the host's own if it has one.
+    pub server: ServerUrls,
+    /// The administrator's certificate on a control-plane host, and the node's on a worker.
+    pub tls: TlsFiles,
+    /// The role, name and addresses with which the host's daemons were started.
+    pub host: HostFacts,
+    /// The `[cluster]` section.
+    pub cluster: ClusterConfig,
+    /// The `[backup]` section.
+    pub backup: BackupConfig,
+}
+
+impl daemon::Config for Config {}

@@ -1,0 +1,195 @@
+//! Runs a host's plan in one process.
+//!
+//! The daemons reach each other in memory (`control_plane`, `node`). DNS and Ingress are `children`,
+//! so that applications outlive this process. `supervisor` restarts a daemon that fails, and the
+//! process itself for a reload. `watchdog` restarts a detached process that crashes.
+
+pub(crate) mod children;
+mod control_plane;
+mod node;
+pub(crate) mod supervisor;
+pub(crate) mod watchdog;
+
+use daemon::Context;
+use futures::FutureExt as _;
+use host::data_dir::{DataDir, write_if_changed};
+use host::layout::Layout;
+use host::settings::{Overrides, daemon_files};
+use host_agent::{HostAgent, api_vip};
+
+use crate::config::HostConfig;
+use crate::plan::{Daemon, HostPlan};
+use crate::progress::Progress;
+use crate::{node_state, readiness, settings_snapshot, startup};
+use control_plane::ControlPlane;
+use supervisor::supervise;
+
+/// How `ironclad up` or `ironclad join` runs the daemons.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RunOptions {
+    /// Run in the background, and return once the host is ready.
+    pub detach: bool,
+    /// Start even if the store has lost acknowledged writes, and continue with the remaining data.
+    pub accept_data_loss: bool,
+}
+
+/// Loads the settings for `up` or `join`. A restarted process has saved the flags of its command
+/// line before, and `ironclad restart` may have changed them since.
+pub(crate) fn load_config(data_dir: &DataDir, flags: &Overrides) -> anyhow::Result<HostConfig> {
+    match host::process::is_restart() {
+        true => HostConfig::load(data_dir, &Overrides::default()),
+        false => HostConfig::load(data_dir, flags),
+    }
+}
+
+/// Fails if systemd runs the host, unless this is the command of its single service.
+pub(crate) fn check_layout(data_dir: &DataDir, options: RunOptions) -> anyhow::Result<()> {
+    let layout = Layout::of(data_dir);
+    anyhow::ensure!(
+        layout == Layout::Process || (layout == Layout::OneUnit && !options.detach),
+        daemon::PermanentError(
+            "systemd runs this host. Repeat this command with 'ironclad install', which also \
+             starts it."
+                .to_owned()
+        )
+    );
+    Ok(())
+}
+
+/// Runs a checked host until it stops or, with `detach`, until it is ready.
+pub(crate) fn launch(config: &HostConfig, options: RunOptions) -> anyhow::Result<()> {
+    let settings = &config.settings;
+    let data_dir = &settings.data_dir;
+    data_dir.prepare()?;
+    backup::upgrade::back_up_if_upgrading(settings)?;
+
+    let previous_flags = std::fs::read_to_string(data_dir.flags_file());
+    let has_new_flags = settings.save_flags()? && data_dir.has_cluster();
+    if !options.detach {
+        return supervisor::run(config, |config, ctx| run(config, options, ctx));
+    }
+
+    // Flags with which the process exits at once must not break the next start.
+    let ready = readiness::wait_until_ready(data_dir, readiness::DETACH_TIMEOUT);
+    let outcome = supervisor::detach(data_dir, ready);
+    if outcome.is_err() && has_new_flags && data_dir.running_pid().is_none() {
+        write_if_changed(&data_dir.flags_file(), previous_flags.as_deref().unwrap_or("{}"))?;
+        host::warning!("the start failed, so the new flags were not saved");
+    }
+    outcome
+}
+
+/// Starts a stopped host in the background with its saved flags, and waits until it is ready.
+pub(crate) fn start_detached(data_dir: &DataDir) -> anyhow::Result<()> {
+    let verb = if data_dir.join_config_file().exists() { "join" } else { "up" };
+    let mut command = host::process::program_command("ironclad");
+    command.args([verb, "--detach", "--data-dir"]).arg(data_dir.dir());
+    let output = command.output()?;
+
+    let errors = String::from_utf8_lossy(&output.stderr);
+    let reason = errors.rsplit_once("error: ").map_or(&*errors, |(_, reason)| reason);
+    anyhow::ensure!(output.status.success(), "{}", reason.trim());
+    Ok(())
+}
+
+/// Stops the process and its children, if they are running. Pods keep running.
+pub(crate) fn stop(data_dir: &DataDir) -> anyhow::Result<()> {
+    if let Some(pid) = data_dir.running_pid() {
+        supervisor::stop(data_dir, pid)?;
+    }
+
+    // They are still there if the process had crashed.
+    daemon::block_on(children::stop_all(data_dir))
+}
+
+/// Runs the daemons until shutdown. Returns a [`host_agent::Reload`] earlier if they must restart.
+async fn run(config: HostConfig, options: RunOptions, ctx: Context) -> anyhow::Result<()> {
+    let data_dir = &config.settings.data_dir;
+    let progress = readiness::track_progress(data_dir, &ctx);
+    let plan = prepare(&config, &ctx).await?;
+
+    // A node with a saved zone answers queries while the control plane starts. Without a quorum,
+    // that takes until the other members are back.
+    let zone_file = plan.dns.as_ref().and_then(|dns| dns.zone_file.as_ref());
+    let has_saved_zone = zone_file.is_some_and(|file| file.exists());
+    if has_saved_zone {
+        children::start(&plan, Daemon::Dns, &progress, &ctx).await?;
+    }
+
+    let control_plane = ControlPlane::start(&plan, options, &progress, &ctx).await?;
+    let agent = start_host_agent(&plan, control_plane.as_ref(), &progress, &ctx)?;
+    node::start(&plan, control_plane, agent.worker_credentials(), &progress, &ctx);
+
+    children::start(&plan, Daemon::Ingress, &progress, &ctx).await?;
+    if !has_saved_zone {
+        // A worker's DNS certificate works only after its Node is registered.
+        if let Some(credentials) = agent.worker_credentials() {
+            ctx.shutdown.run_until_cancelled(credentials.wait_for_registration()).await;
+        }
+        children::start(&plan, Daemon::Dns, &progress, &ctx).await?;
+    }
+
+    // Under systemd, `ironclad install` does this once it has seen the whole change succeed.
+    if plan.layout == Layout::Process {
+        let progress = progress.clone();
+        let settings = plan.settings.clone();
+        ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(async move {
+            progress.wait_until_all_running().await;
+            settings_snapshot::record_applied(&settings);
+        }));
+    }
+
+    ctx.health.started();
+    tracing::info!(data_dir = %data_dir.dir().display(), "cluster started");
+
+    let reload = async {
+        let reason = agent.wait_for_reload(&ctx).await;
+        startup::wait_for_valid_settings(data_dir).await;
+        reason
+    };
+    let reason = ctx.shutdown.run_until_cancelled(reload).await;
+
+    ctx.shutdown.cancel();
+    ctx.tasks.join().await?;
+    reason.map_or(Ok(()), |reason| Err(reason.into()))
+}
+
+/// Prepares the host for a start of all its daemons, and returns its plan.
+async fn prepare(config: &HostConfig, ctx: &Context) -> anyhow::Result<HostPlan> {
+    let plan = startup::prepare(config, Layout::of(&config.settings.data_dir))?;
+    node_state::add_addresses(&plan, ctx).await?;
+    if plan.apiserver.is_some() {
+        pki::issue::reissue_api_certificate(&plan.settings, &plan.host)?;
+    }
+
+    // On a full disk, the old files are simply read again.
+    if let Err(error) = daemon_files::convert(&plan.settings) {
+        host::warning!("cannot move the daemons' own files into ironclad.toml: {error:#}");
+    }
+
+    for service in plan.services() {
+        service.record_start(&plan);
+    }
+    Ok(plan)
+}
+
+fn start_host_agent(
+    plan: &HostPlan,
+    control_plane: Option<&ControlPlane>,
+    progress: &Progress,
+    ctx: &Context,
+) -> anyhow::Result<HostAgent> {
+    let agent = match control_plane {
+        Some(local) => HostAgent::start_with(&plan.host_agent, local.agent_connections(), ctx)?,
+        None => HostAgent::start(&plan.host_agent, ctx)?,
+    };
+
+    if let Some((address, channel)) = plan.settings.cluster.api_vip.zip(agent.own_api_server()) {
+        supervise("api-vip", progress, ctx, move |daemon_ctx| {
+            api_vip::start(address, channel.clone(), &daemon_ctx);
+            daemon_ctx.health.started();
+            daemon_ctx.shutdown.cancelled_owned().map(Ok)
+        });
+    }
+    Ok(agent)
+}

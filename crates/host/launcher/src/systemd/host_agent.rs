@@ -1,0 +1,63 @@
+//! `ironclad-host-agent`: runs the host agent as a service of its own.
+//!
+//! When the host's daemons must restart, the agent exits. systemd prepares the host and starts the
+//! agent again, which then restarts every other service that no longer matches the plan. An
+//! interruption at any point therefore loses nothing.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::ensure;
+use daemon::{Backoff, Context};
+use host::data_dir::DataDir;
+use host_agent::{Config, HostAgent, api_vip};
+
+use super::prepare::RESTART_OUTDATED;
+use crate::startup;
+
+const RETRY_INITIAL: Duration = Duration::from_secs(5);
+const RETRY_MAX: Duration = Duration::from_secs(300);
+
+/// Runs the daemon until shutdown, or until the host's daemons must restart.
+pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
+    daemon::net::tls::install_provider();
+    let agent = HostAgent::start(&config, &ctx)?;
+    if let Some((address, channel)) = config.cluster.api_vip.zip(agent.own_api_server()) {
+        api_vip::start(address, channel, &ctx);
+    }
+    if let Some(credentials) = agent.worker_credentials() {
+        credentials.register_metrics(&ctx.metrics);
+    }
+
+    let metrics_listen = config.backup.metrics_listen;
+    daemon::net::health_endpoints::serve_metrics("backup.metrics_listen", metrics_listen, &ctx);
+    ctx.health.started();
+
+    let upkeep = async {
+        let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
+        while let Err(error) = restart_outdated_services().await {
+            tracing::error!(%error, "failed to restart the outdated services, will retry");
+            tokio::time::sleep(backoff.delay()).await;
+        }
+
+        let reason = agent.wait_for_reload(&ctx).await;
+        startup::wait_for_valid_settings(&DataDir::new(Some(&config.data_dir))).await;
+        tracing::info!(%reason, "reloading");
+    };
+    ctx.shutdown.run_until_cancelled(upkeep).await;
+
+    ctx.shutdown.cancel();
+    Ok(())
+}
+
+/// This waits for a lock that `ironclad install` holds while it restarts this very service, so it
+/// runs in a child that can be killed.
+async fn restart_outdated_services() -> anyhow::Result<()> {
+    let command = host::process::program_command("ironclad-prepare");
+    let mut command = tokio::process::Command::from(command);
+    command.arg(RESTART_OUTDATED).stdin(Stdio::null()).kill_on_drop(true);
+
+    let status = command.status().await?;
+    ensure!(status.success(), "ironclad-prepare ended with {status}");
+    Ok(())
+}

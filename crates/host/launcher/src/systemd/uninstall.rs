@@ -1,0 +1,167 @@
+//! `ironclad uninstall`: removes the services, and with `--purge` the cluster's data.
+
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use host::data_dir::DataDir;
+use host::data_dir::ownership::Marker;
+use host::layout::{self, CONTAINERD_SERVICE, Layout, UNIT_DIR};
+use host::settings::daemon_files;
+
+use super::binaries::PREVIOUS_BINARY;
+use super::target::{CONFIG_DIR, LOG_DIR, Target};
+use super::units::{self, RETIRED_TIMERS, TARGET_UNIT, USERS_FILE};
+use crate::plan::DNS_RUNTIME_DIR;
+use crate::plan_files::{BIN_DIR, SINGLE_SERVICE_PROGRAM};
+use crate::process;
+use crate::purge::{self, PurgeOptions};
+
+/// Exists while the Debian package is installed. The package then owns `/usr/bin/ironclad`.
+const PACKAGE_FILE_LIST: &str = "/var/lib/dpkg/info/ironclad.list";
+
+/// The directory in which a82e0061 gave each service its settings.
+const RETIRED_SETTINGS_DIR: &str = "/run/ironclad-services";
+
+/// Stops and removes the services. With `purge`, also leaves the control plane, stops all pods, and
+/// deletes the certificates and data.
+///
+/// # Errors
+/// If the host cannot leave the control plane, or a service or file cannot be removed.
+pub fn uninstall(target: &Target, purge: Option<PurgeOptions>) -> anyhow::Result<()> {
+    let data_dir = target.data_dir();
+    let _lock = target.lock()?;
+
+    // Leave while the store is still running: the removal may need its vote.
+    if let Some(options) = purge.filter(|_| target.is_live()) {
+        membership::leave::leave_control_plane(&data_dir, options.force)?;
+    }
+
+    let mut running = layout::services_in(&target.resolve(UNIT_DIR));
+    let timers = RETIRED_TIMERS.map(|name| format!("{name}.timer"));
+    running.extend(timers.into_iter().filter(|timer| target.unit_file(timer).exists()));
+    target.stop(&running)?;
+    if target.is_live() {
+        process::stop(&data_dir)?;
+    }
+
+    if target.unit_file(TARGET_UNIT).exists() {
+        target.systemctl(&["disable", "--quiet", TARGET_UNIT])?;
+    }
+    remove_files_except(target, &[], &[])?;
+    target.remove(&Layout::file(&data_dir))?;
+
+    // The users themselves stay, so that their IDs never pass to others while files still have them.
+    target.remove(&target.resolve(USERS_FILE))?;
+    let previous = target.resolve(PREVIOUS_BINARY);
+    if target.remove(&previous)? && !target.dry_run {
+        previous.parent().map_or(Ok(()), purge::remove_if_empty)?;
+    }
+
+    match purge {
+        Some(options) => purge_data(target, &data_dir, options)?,
+        None => host::progress!(
+            "Kept {CONFIG_DIR}, {} and containers. Use --purge to delete them.",
+            host::data_dir::ROOT_DATA_DIR
+        ),
+    }
+
+    // This comes last, so that an interrupted purge can be repeated.
+    if !target.resolve(PACKAGE_FILE_LIST).exists() {
+        target.remove(&target.resolve(BIN_DIR).join("ironclad"))?;
+    }
+    Ok(())
+}
+
+/// Returns the binaries of the installed services.
+pub(super) fn service_binaries(target: &Target) -> Vec<PathBuf> {
+    let mut programs = layout::services_in(&target.resolve(UNIT_DIR));
+    programs.retain(|name| name.starts_with("ironclad-") && name != CONTAINERD_SERVICE);
+    programs.push(SINGLE_SERVICE_PROGRAM.to_owned());
+    programs.iter().map(|program| target.resolve(BIN_DIR).join(program)).collect()
+}
+
+/// Removes Ironclad's unit files other than `kept_units`, and the services' binaries other than
+/// `kept_programs`. Their services must have been stopped.
+pub(super) fn remove_files_except(
+    target: &Target,
+    kept_units: &[String],
+    kept_programs: &[String],
+) -> anyhow::Result<()> {
+    for binary in service_binaries(target) {
+        if !kept_programs.iter().any(|program| binary.ends_with(program)) {
+            target.remove(&binary)?;
+        }
+    }
+
+    // The node agent starts containerd, so `install` has not stopped it.
+    let containerd = format!("{CONTAINERD_SERVICE}.service");
+    if target.unit_file(&containerd).exists() && !kept_units.contains(&containerd) {
+        target.systemctl(&["stop", &containerd])?;
+    }
+
+    // a82e0061 had further services and timers, and enabled each by itself.
+    let mut files = units::all_files();
+    for service in layout::services_in(&target.resolve(UNIT_DIR)) {
+        files.extend(["", "multi-user.target.wants/"].map(|dir| format!("{dir}{service}.service")));
+    }
+    for name in RETIRED_TIMERS {
+        files.extend(["", "timers.target.wants/"].map(|dir| format!("{dir}{name}.timer")));
+        files.push(format!("{name}.service"));
+    }
+
+    let mut has_changed = false;
+    for file in files.iter().filter(|file| !kept_units.contains(file)) {
+        has_changed |= target.remove(&target.unit_file(file))?;
+    }
+    remove_tree(target, RETIRED_SETTINGS_DIR)?;
+
+    if has_changed { target.systemctl(&["daemon-reload"]) } else { Ok(()) }
+}
+
+fn remove_tree(target: &Target, dir: &str) -> anyhow::Result<()> {
+    let dir = target.resolve(dir);
+    if target.dry_run || !dir.exists() {
+        return target.remove(&dir).map(drop);
+    }
+
+    let removed = daemon::mounts::remove_tree(&dir);
+    for mount_point in removed.with_context(|| format!("cannot delete {}", dir.display()))? {
+        host::progress!("Kept {} (mount point).", mount_point.display());
+    }
+    Ok(())
+}
+
+/// Deletes the data directory, the PKI and the logs. The user's `ironclad.toml` stays.
+fn purge_data(target: &Target, data_dir: &DataDir, options: PurgeOptions) -> anyhow::Result<()> {
+    match Marker::read(data_dir.dir())? {
+        None => {}
+        Some(_) if target.dry_run => {
+            host::progress!("would delete the cluster's data in {}", data_dir.dir().display());
+        }
+        Some(marker) if target.is_live() => purge::run(data_dir, &marker, options)?,
+        Some(marker) => purge::delete_files(data_dir, &marker, options)?,
+    }
+
+    remove_tree(target, LOG_DIR)?;
+    remove_tree(target, DNS_RUNTIME_DIR)?;
+    let config_dir = target.resolve(CONFIG_DIR);
+    for file in daemon_files::installed_files(&config_dir) {
+        target.remove(&file)?;
+    }
+
+    if target.dry_run {
+        return target.remove(&config_dir.join("pki")).map(drop);
+    }
+    if config_dir.exists() {
+        purge::delete_installed_pki(&config_dir)?;
+    }
+
+    purge::remove_if_empty(&config_dir).with_context(|| format!("cannot delete {CONFIG_DIR}"))?;
+    if config_dir.exists() {
+        host::progress!(
+            "Kept {}, which has files that Ironclad did not create.",
+            config_dir.display()
+        );
+    }
+    Ok(())
+}
