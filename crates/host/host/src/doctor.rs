@@ -172,16 +172,16 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Runs all checks that apply to `plan`.
+/// Runs all checks that apply to `requirements`.
 #[must_use]
-pub fn check_host(plan: &Requirements) -> Vec<Finding> {
+pub fn check_host(requirements: &Requirements) -> Vec<Finding> {
     let checks: [fn(&Requirements) -> Vec<Finding>; 9] = [
         check_privileges,
         runtime::check,
         cgroups::check,
         kernel::check,
         ports::check,
-        check_planned_cidrs,
+        check_node_cidrs,
         data_directory::check,
         clock::check,
         firewall::check,
@@ -189,7 +189,7 @@ pub fn check_host(plan: &Requirements) -> Vec<Finding> {
 
     // Several checks wait for a command, so they run in parallel.
     std::thread::scope(|scope| {
-        let threads = checks.map(|check| scope.spawn(move || check(plan)));
+        let threads = checks.map(|check| scope.spawn(move || check(requirements)));
         let results = threads.into_iter().map(|thread| thread.join());
         results
             .flat_map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
@@ -197,7 +197,7 @@ pub fn check_host(plan: &Requirements) -> Vec<Finding> {
     })
 }
 
-/// Prints the warnings among `findings` to standard error.
+/// Reports the warnings among `findings`.
 ///
 /// # Errors
 /// Fails with every failure and its fix, except those of the `ignored` checks.
@@ -219,9 +219,9 @@ pub fn enforce(findings: &[Finding], ignored: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn check_privileges(plan: &Requirements) -> Vec<Finding> {
+fn check_privileges(requirements: &Requirements) -> Vec<Finding> {
     const CHECK: &str = "privileges";
-    if plan.node.is_none() {
+    if requirements.node.is_none() {
         return vec![Finding::ok(CHECK, "a control plane without a node needs no root")];
     }
     if !nix::unistd::geteuid().is_root() {
@@ -251,15 +251,15 @@ fn check_privileges(plan: &Requirements) -> Vec<Finding> {
     )]
 }
 
-fn check_planned_cidrs(plan: &Requirements) -> Vec<Finding> {
-    let Some(node) = plan.node.as_ref().filter(|node| !node.pod_cidr.is_empty()) else {
+fn check_node_cidrs(requirements: &Requirements) -> Vec<Finding> {
+    let Some(node) = requirements.node.as_ref().filter(|node| !node.pod_cidr.is_empty()) else {
         return Vec::new();
     };
 
     // A third-party CNI puts its own interfaces and routes into the pod CIDR.
-    let has_foreign_pod_routes = node.has_external_cni && plan.phase != Phase::FirstStart;
+    let has_foreign_pod_routes = node.has_external_cni && requirements.phase != Phase::FirstStart;
     let pod = if has_foreign_pod_routes { "" } else { &node.pod_cidr };
-    check_cidrs(ClusterCidrs { pod, service: &node.service_cidr }, plan.phase)
+    check_cidrs(ClusterCidrs { pod, service: &node.service_cidr }, requirements.phase)
 }
 
 /// The CIDRs of a cluster. Each field has one per IP family, separated by a comma.

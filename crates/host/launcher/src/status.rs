@@ -282,7 +282,7 @@ impl HostStatus {
             Err(error) => Some(format!("{}: {error}", member.address)),
         };
 
-        // A store that does not serve other hosts has no member list.
+        // The list is empty if the store accepts no peers. A failure to get it is not reported.
         let problems: Vec<String> = members.iter().flatten().filter_map(problem).collect();
         if !problems.is_empty() {
             self.set(names::STORE, State::Degraded, problems.join("; "));

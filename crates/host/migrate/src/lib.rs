@@ -52,7 +52,7 @@ pub struct MigrateOptions {
     pub overrides: Overrides,
 }
 
-/// Copies the cluster and prints a report. The new cluster is not started.
+/// Copies the cluster and reports the findings. The new cluster is not started.
 ///
 /// # Errors
 /// Fails without writing anything if the source cannot be read or migrated completely, or if the

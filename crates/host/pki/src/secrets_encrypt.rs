@@ -80,7 +80,7 @@ pub async fn status(data_dir: &DataDir) -> anyhow::Result<EncryptionStatus> {
     Ok(EncryptionStatus { servers, values })
 }
 
-/// Encrypts all Secrets with a new key, or finishes an earlier attempt, and prints its progress.
+/// Encrypts all Secrets with a new key, or finishes an earlier attempt, and reports its progress.
 ///
 /// With the administrator's own `EncryptionConfiguration`, it re-encrypts with the first provider.
 ///

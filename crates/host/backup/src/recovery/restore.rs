@@ -26,7 +26,7 @@ const RESTORED_FILES_DIR: &str = "restored";
 /// The files of a backup, by their paths in the archive.
 type Files = BTreeMap<String, Vec<u8>>;
 
-/// The flags of `restore`.
+/// The flags of `ironclad backup restore`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RestoreOptions {
     /// Continue although other control-plane hosts are running.

@@ -14,9 +14,9 @@ const REQUIRED_CONTROLLERS: [&str; 2] = ["cpu", "memory"];
 /// Only PID limits and CPU pinning need these.
 const OPTIONAL_CONTROLLERS: [&str; 2] = ["cpuset", "pids"];
 
-pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
-    let finding = plan.node.as_ref().map(|_| check_mount(Path::new("/sys/fs/cgroup")));
-    Vec::from_iter(finding.map(|finding| finding.blocking_only_first_start(plan.phase)))
+pub(super) fn check(requirements: &Requirements) -> Vec<Finding> {
+    let finding = requirements.node.as_ref().map(|_| check_mount(Path::new("/sys/fs/cgroup")));
+    Vec::from_iter(finding.map(|finding| finding.blocking_only_first_start(requirements.phase)))
 }
 
 fn check_mount(root: &Path) -> Finding {

@@ -13,8 +13,8 @@ const CHECK: &str = "clock";
 /// 2026-01-01 in Unix time. This code did not exist before then.
 const EARLIEST_TIME_S: i64 = 1_767_225_600;
 
-pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
-    let ca = std::fs::read_to_string(plan.data_dir.pki().join("ca.crt")).ok();
+pub(super) fn check(requirements: &Requirements) -> Vec<Finding> {
+    let ca = std::fs::read_to_string(requirements.data_dir.pki().join("ca.crt")).ok();
     let validity = ca.and_then(|pem| auth::pki::validity_period(&pem).ok());
     vec![evaluate(daemon::Clock::system().now(), validity)]
 }

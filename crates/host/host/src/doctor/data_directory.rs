@@ -23,16 +23,18 @@ const MIN_FREE_MIB: u64 = 128;
 /// Below this much free space, there is little room for images and logs.
 const LOW_FREE_MIB: u64 = 1024;
 
-pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
-    let dir = plan.data_dir.dir();
+pub(super) fn check(requirements: &Requirements) -> Vec<Finding> {
+    let dir = requirements.data_dir.dir();
     let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
     if let Some(failure) = check_access(dir, existing) {
         return vec![failure];
     }
 
     let mut findings = Vec::new();
-    let has_own_containerd =
-        plan.node.as_ref().is_some_and(|node| matches!(node.runtime, Runtime::Embedded { .. }));
+    let has_own_containerd = requirements
+        .node
+        .as_ref()
+        .is_some_and(|node| matches!(node.runtime, Runtime::Embedded { .. }));
     let length = dir.as_os_str().len();
     let max_length = MAX_SOCKET_PATH_BYTES - LONGEST_SOCKET.len();
     if has_own_containerd && length > max_length {
@@ -60,7 +62,10 @@ pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
         let message = format!("{} is on {file_system} with {free_gib} GiB free", dir.display());
         findings.push(Finding::ok(CHECK, message));
     }
-    findings.into_iter().map(|finding| finding.blocking_only_first_start(plan.phase)).collect()
+    findings
+        .into_iter()
+        .map(|finding| finding.blocking_only_first_start(requirements.phase))
+        .collect()
 }
 
 /// Checks that this user can write to `existing`, which is `dir` or its nearest existing ancestor.

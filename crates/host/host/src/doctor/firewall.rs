@@ -12,10 +12,11 @@ const CHECK: &str = "firewall";
 /// How long listing the rules may take. A node with many Services has many rules.
 const LIST_TIMEOUT: Duration = Duration::from_millis(700);
 
-pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
-    let exposed = plan.listeners.iter().filter(|l| l.is_required && !l.address.ip().is_loopback());
+pub(super) fn check(requirements: &Requirements) -> Vec<Finding> {
+    let exposed =
+        requirements.listeners.iter().filter(|l| l.is_required && !l.address.ip().is_loopback());
     let ports: Vec<u16> = exposed.map(|listener| listener.address.port()).collect();
-    let pod_cidr = plan.node.as_ref().map(|node| node.pod_cidr.as_str());
+    let pod_cidr = requirements.node.as_ref().map(|node| node.pod_cidr.as_str());
     if ports.is_empty() && pod_cidr.is_none() {
         return Vec::new();
     }

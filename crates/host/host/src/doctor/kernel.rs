@@ -40,8 +40,8 @@ struct Features {
     ipv6: bool,
 }
 
-pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
-    let Some(node) = &plan.node else { return Vec::new() };
+pub(super) fn check(requirements: &Requirements) -> Vec<Finding> {
+    let Some(node) = &requirements.node else { return Vec::new() };
 
     let findings = match probe(node) {
         Ok(features) => evaluate(node, features),
@@ -55,7 +55,10 @@ pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
             "Use a kernel with CONFIG_NET_NS, and raise the sysctl user.max_net_namespaces.",
         )],
     };
-    findings.into_iter().map(|finding| finding.blocking_only_first_start(plan.phase)).collect()
+    findings
+        .into_iter()
+        .map(|finding| finding.blocking_only_first_start(requirements.phase))
+        .collect()
 }
 
 fn probe(node: &NodeRequirements) -> anyhow::Result<Features> {

@@ -25,18 +25,22 @@ impl fmt::Display for Owner {
     }
 }
 
-pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
-    let problems =
-        plan.listeners.iter().filter_map(|listener| check_listener(listener, plan.phase));
+pub(super) fn check(requirements: &Requirements) -> Vec<Finding> {
+    let problems = requirements
+        .listeners
+        .iter()
+        .filter_map(|listener| check_listener(listener, requirements.phase));
     let mut findings: Vec<Finding> = problems.collect();
 
-    if findings.is_empty() && !plan.listeners.is_empty() {
-        let ports: Vec<_> = plan.listeners.iter().map(|l| l.address.port().to_string()).collect();
-        let state = if plan.phase == Phase::Running { "free or used by Ironclad" } else { "free" };
+    if findings.is_empty() && !requirements.listeners.is_empty() {
+        let ports: Vec<_> =
+            requirements.listeners.iter().map(|l| l.address.port().to_string()).collect();
+        let state =
+            if requirements.phase == Phase::Running { "free or used by Ironclad" } else { "free" };
         findings.push(Finding::ok(CHECK, format!("TCP {}: {state}", ports.join(", "))));
     }
 
-    if plan.node.as_ref().is_some_and(|node| node.has_dns)
+    if requirements.node.as_ref().is_some_and(|node| node.has_dns)
         && let Some(owner) = find_owner("udp", UDP_UNCONNECTED, DNS_PORT)
         && !owner.name.starts_with("ironclad")
     {

@@ -17,13 +17,13 @@ const VERSION_TIMEOUT: Duration = Duration::from_millis(700);
 /// Where distributions and upstream's archive put the CNI plugins.
 const CNI_DIRECTORIES: [&str; 3] = ["/usr/lib/cni", "/usr/libexec/cni", "/opt/cni/bin"];
 
-pub(super) fn check(plan: &Requirements) -> Vec<Finding> {
-    let Some(node) = &plan.node else { return Vec::new() };
+pub(super) fn check(requirements: &Requirements) -> Vec<Finding> {
+    let Some(node) = &requirements.node else { return Vec::new() };
 
     match &node.runtime {
         // At boot, the runtime's service may start after ours.
         Runtime::External(socket) => {
-            vec![check_socket(socket).blocking_only_first_start(plan.phase)]
+            vec![check_socket(socket).blocking_only_first_start(requirements.phase)]
         }
         Runtime::Embedded { containerd, cni_bin_dir } => {
             vec![check_containerd(containerd), check_runc(), check_cni_plugins(node, cni_bin_dir)]

@@ -131,7 +131,7 @@ fn remove_tree(target: &Target, dir: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Deletes the data directory, the PKI and the logs. The user's `ironclad.toml` stays.
+/// Deletes the data directory, the PKI, the logs and legacy settings. The user's `ironclad.toml` stays.
 fn purge_data(target: &Target, data_dir: &DataDir, options: PurgeOptions) -> anyhow::Result<()> {
     match Marker::read(data_dir.dir())? {
         None => {}

@@ -104,7 +104,7 @@ pub enum RotateOutcome {
     Unchanged,
 }
 
-/// Starts or continues a rotation, and prints its progress.
+/// Starts or continues a rotation, and reports its progress.
 ///
 /// # Errors
 /// If this is not a control-plane host, if the old key is still needed, or after the timeout.
@@ -119,7 +119,7 @@ pub async fn rotate(
     let start = tokio::time::Instant::now();
     let mut last_contact = None;
     let mut status = String::new();
-    let mut print = |line: String| {
+    let mut report = |line: String| {
         if std::mem::replace(&mut status, line.clone()) != line {
             host::progress!("{line}");
         }
@@ -134,7 +134,7 @@ pub async fn rotate(
 
         match (progress, last_contact) {
             (Ok(Progress::Advanced), _) => continue,
-            (Ok(Progress::Waiting(line)), _) => print(line),
+            (Ok(Progress::Waiting(line)), _) => report(line),
             (Ok(Progress::Blocked(message)), _) => bail!(message),
             (Ok(Progress::Done(message)), _) => {
                 host::progress!("{message}");
@@ -151,7 +151,7 @@ pub async fn rotate(
                 return Err(error.context("cannot rotate the key. See 'ironclad status'"));
             }
             (Err(error), Some(contact)) if contact.elapsed() > QUIET_PERIOD => {
-                print(format!("retrying: {error:#}"));
+                report(format!("retrying: {error:#}"));
             }
             (Err(_), _) => {}
         }
