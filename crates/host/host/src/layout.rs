@@ -26,7 +26,7 @@ pub enum Layout {
 impl Layout {
     /// Returns the layout of the host that uses `data_dir`.
     ///
-    /// The units decide if there is no record: on a host that a82e0061 installed, and on one that has
+    /// The units decide if there is no record: on a host that a legacy build installed, and on one that has
     /// lost its data directory.
     #[must_use]
     pub fn of(data_dir: &DataDir) -> Self {

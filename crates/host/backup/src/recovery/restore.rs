@@ -112,9 +112,10 @@ pub fn run(
         transaction.remove(&pki.join(SERIAL_FILE));
     }
 
-    // The services of a82e0061 have the cluster's settings in their own files.
-    let has_own_settings = data_dir.config_dir().is_some_and(|dir| dir.join("store.toml").exists());
-    let is_configured = has_own_settings
+    // A host that a legacy build installed has the cluster's settings in per-daemon files.
+    let has_legacy_settings =
+        data_dir.config_dir().is_some_and(|dir| dir.join("store.toml").exists());
+    let is_configured = has_legacy_settings
         || (data_dir.cidrs_file().exists() && data_dir.has_cluster())
         || (joined.is_some() && !is_worker);
     if !is_configured {

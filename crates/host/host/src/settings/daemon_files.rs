@@ -1,4 +1,5 @@
-//! Upgrades the settings of a82e0061, which had one file per daemon, such as `apiserver.toml`.
+//! Upgrades the settings of legacy builds: those up to commit a82e0061, which had one file per
+//! daemon, such as `apiserver.toml`.
 //!
 //! A user wrote such files into the data directory. `ironclad install` wrote them into
 //! `/etc/ironclad`, together with variables in `environment`, and the user could edit both. What the
@@ -76,12 +77,12 @@ fn files_in(dir: &Path) -> impl Iterator<Item = (&'static str, PathBuf)> {
     files.into_iter().filter(|(_, file)| file.exists())
 }
 
-/// Returns `/etc/ironclad` if it has the files of a82e0061's `install`.
+/// Returns `/etc/ironclad` if it has the files of a legacy build's `install`.
 fn installed_dir(data_dir: &DataDir) -> Option<PathBuf> {
     data_dir.config_dir().filter(|dir| files_in(dir).next().is_some())
 }
 
-/// Returns the files in `config_dir` that a82e0061's `install` wrote, or that remain of them.
+/// Returns the files in `config_dir` that a legacy build's `install` wrote, or that remain of them.
 #[must_use]
 pub fn installed_files(config_dir: &Path) -> Vec<PathBuf> {
     let converted = DAEMON_SECTIONS.map(|section| format!("{section}.{CONVERTED_EXTENSION}"));
@@ -99,7 +100,7 @@ fn is_installed_variable(name: &str) -> bool {
     INSTALLED_VARIABLES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Returns the node's addresses, separated by a comma, if a82e0061's `install` recorded them.
+/// Returns the node's addresses, separated by a comma, if a legacy build's `install` recorded them.
 pub(crate) fn installed_addresses(data_dir: &DataDir) -> Option<String> {
     installed_dir(data_dir)?;
     let mut variables = super::service_environment(data_dir).into_iter();
@@ -201,7 +202,7 @@ fn is_installed_value(entry: &Entry, dns_address: Option<&str>) -> bool {
 /// and the variables that `install` wrote. Returns whether there were any.
 ///
 /// The node's name and addresses and the cluster's CIDRs must have been recorded. No daemon of
-/// a82e0061 may be running. It is safe to repeat after an interruption.
+/// a legacy build may be running. It is safe to repeat after an interruption.
 ///
 /// # Errors
 /// If a file cannot be read or written.

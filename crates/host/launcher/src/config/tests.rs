@@ -170,7 +170,7 @@ fn recorded_cidrs_can_only_grow() {
 }
 
 #[test]
-fn conversion_keeps_what_the_user_set_in_the_files_of_a82e0061() {
+fn conversion_keeps_what_the_user_set_in_legacy_daemon_files() {
     let host = Host::with_files(&[]);
     let etc = host.data_dir.config_dir().unwrap();
     for (name, text) in [

@@ -19,7 +19,7 @@ use crate::purge::{self, PurgeOptions};
 /// Exists while the Debian package is installed. The package then owns `/usr/bin/ironclad`.
 const PACKAGE_FILE_LIST: &str = "/var/lib/dpkg/info/ironclad.list";
 
-/// The directory in which a82e0061 gave each service its settings.
+/// The directory in which legacy builds gave each service its settings.
 const RETIRED_SETTINGS_DIR: &str = "/run/ironclad-services";
 
 /// Stops and removes the services. With `purge`, also leaves the control plane, stops all pods, and
@@ -99,7 +99,7 @@ pub(super) fn remove_files_except(
         target.systemctl(&["stop", &containerd])?;
     }
 
-    // a82e0061 had further services and timers, and enabled each by itself.
+    // Legacy builds had additional services and timers, and enabled each one separately.
     let mut files = units::all_files();
     for service in layout::services_in(&target.resolve(UNIT_DIR)) {
         files.extend(["", "multi-user.target.wants/"].map(|dir| format!("{dir}{service}.service")));
