@@ -1,7 +1,7 @@
 //! The virtual IP of the API (`--api-vip`), which one control-plane host holds at a time.
 //!
 //! A host is a candidate only while its own API server can read from the store, so a host that is
-//! cut off from the quorum gives the address up.
+//! cut off from the quorum releases the address.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use host::settings::ClusterConfig;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Number of consecutive failed probes after which a host gives the address up. It rides out a
+/// Number of consecutive failed probes after which a host releases the address. It outlasts a
 /// leader election in the store.
 const FAILURE_THRESHOLD: u32 = 3;
 
@@ -44,12 +44,12 @@ pub fn check(cluster: &ClusterConfig) -> anyhow::Result<()> {
 }
 
 /// Makes this host a candidate for `address` whenever its own API server, behind `channel`, works.
-/// A failure of the election stops `ctx`.
+/// A failure of the leader election stops `ctx`.
 pub fn start(address: IpAddr, channel: Channel, ctx: &Context) {
     let (is_serving, eligible) = watch::channel(false);
     ctx.tasks.spawn_loop("API probe", probe(Client::new(channel, "ironclad"), is_serving));
 
-    // A task of its own is awaited at shutdown, and so can still remove the address.
+    // Shutdown waits for a critical task, so the election can still remove the address.
     let election_ctx = ctx.clone();
     let election = async move { proxy::virtual_ip::run(address, eligible, &election_ctx).await };
     ctx.tasks.spawn_critical("virtual IP", election);

@@ -1,4 +1,5 @@
-//! The upkeep of a control-plane host.
+//! The host agent on a control-plane host: publishes `cluster-info`, tracks the store's members and
+//! the API servers, applies manifests, schedules backups, and detects expiring certificates.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The daemon for a host's own upkeep. It does the same however the host's daemons are run.
+//! The daemon for host maintenance. It does the same however the host's daemons are run.
 //!
 //! On every host, it follows the list of API servers, and notices when the daemons must restart:
 //! for renewed certificates, a step of a key rotation, or a changed address. It does not restart

@@ -1,4 +1,4 @@
-//! The upkeep of a worker, which obtains its certificates through the API.
+//! The host agent on a worker, which obtains its certificates through the API.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -127,7 +127,7 @@ impl Scheduler {
     }
 
     async fn run_child(&self) -> anyhow::Result<()> {
-        let mut command = tokio::process::Command::from(host::process::program_command("ironclad"));
+        let mut command = tokio::process::Command::from(host::process::self_command_as("ironclad"));
         command.args(["backup", "create", "--scheduled", "--data-dir"]);
         command.arg(self.data_dir.dir());
         command.stdin(Stdio::null()).kill_on_drop(true);

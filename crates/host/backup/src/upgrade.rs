@@ -10,7 +10,7 @@ use super::name::Trigger;
 use host::data_dir::write_if_changed;
 use host::settings::Settings;
 
-/// Takes a backup if the store was last run by another build than this one, and records this build.
+/// Takes a backup if the store was last run by a different build, and records this build.
 ///
 /// # Errors
 /// Returns a [`PermanentError`] if the backup cannot be written.

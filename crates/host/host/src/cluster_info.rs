@@ -1,5 +1,5 @@
 //! The `cluster-info` ConfigMap, from which a joining host learns about the cluster. It has
-//! kubeadm's format, with further keys.
+//! kubeadm's format, with additional keys.
 
 use std::net::SocketAddr;
 

@@ -37,12 +37,12 @@ pub fn self_command() -> Command {
     command
 }
 
-/// Returns a command that runs this very binary as `program`, such as `ironclad-dns`, and that does
+/// Returns a command that runs this very binary under `name`, such as `ironclad-dns`, and that does
 /// not speak to systemd in the name of this process.
 #[must_use]
-pub fn program_command(program: &str) -> Command {
+pub fn self_command_as(name: &str) -> Command {
     let mut command = self_command();
-    command.arg0(program);
+    command.arg0(name);
     for variable in ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"] {
         command.env_remove(variable);
     }

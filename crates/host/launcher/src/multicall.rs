@@ -8,20 +8,21 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 
-/// A program's name without the `ironclad-` prefix, and its `main` function.
-struct Program {
+/// One binary that `ironclad` stands in for: its name without the `ironclad-` prefix, and its
+/// `main` function.
+struct EntryPoint {
     name: &'static str,
     main: fn() -> ExitCode,
 }
 
 macro_rules! daemon {
     ($name:literal, $run:path) => {
-        Program { name: $name, main: || daemon::start($name, $run) }
+        EntryPoint { name: $name, main: || daemon::start($name, $run) }
     };
 }
 
-const PROGRAMS: &[Program] = &[
-    Program { name: "store", main: store::cmd::main },
+const ENTRY_POINTS: &[EntryPoint] = &[
+    EntryPoint { name: "store", main: store::cmd::main },
     daemon!("apiserver", apiserver::run),
     daemon!("scheduler", scheduler::run),
     daemon!("controller-manager", controller_manager::run),
@@ -30,16 +31,16 @@ const PROGRAMS: &[Program] = &[
     daemon!("node-agent", node_agent::run),
     daemon!("ingress", ingress::run),
     daemon!("host-agent", crate::systemd::host_agent::run),
-    Program { name: "prepare", main: crate::systemd::prepare::main },
-    Program { name: "pki", main: auth::pki_command::main },
+    EntryPoint { name: "prepare", main: crate::systemd::prepare::main },
+    EntryPoint { name: "pki", main: auth::pki_command::main },
 ];
 
-/// Returns the names of the programs, without the `ironclad-` prefix.
+/// Returns the names of the entry points, without the `ironclad-` prefix.
 pub fn names() -> impl Iterator<Item = &'static str> {
-    PROGRAMS.iter().map(|program| program.name)
+    ENTRY_POINTS.iter().map(|entry| entry.name)
 }
 
-/// Runs the watchdog if this process was started as one, or the program that it is named after.
+/// Runs the watchdog if this process was started as one, or the entry point that it is named after.
 /// Returns `None` for any other name, such as `ironclad` or `ironclad-0.1.0`.
 #[must_use]
 pub fn run_if_requested() -> Option<ExitCode> {
@@ -49,11 +50,11 @@ pub fn run_if_requested() -> Option<ExitCode> {
 fn run_by_process_name() -> Option<ExitCode> {
     let path = std::env::args_os().next()?;
     let name = Path::new(&path).file_name()?.to_str()?.strip_prefix("ironclad-")?;
-    let program = PROGRAMS.iter().find(|program| program.name == name)?;
-    Some((program.main)())
+    let entry = ENTRY_POINTS.iter().find(|entry| entry.name == name)?;
+    Some((entry.main)())
 }
 
-/// Replaces this process with the program `name`, one of [`names`].
+/// Replaces this process with the entry point `name`, one of [`names`].
 ///
 /// # Errors
 ///

@@ -43,7 +43,7 @@ pub enum Daemon {
     Store,
     /// The API server.
     ApiServer,
-    /// The agent for the host's own upkeep.
+    /// The agent for host maintenance.
     HostAgent,
     /// The scheduler.
     Scheduler,
@@ -91,7 +91,7 @@ impl Daemon {
 
     /// Returns the name of its binary, and also of its service and its user.
     #[must_use]
-    pub fn program(self) -> String {
+    pub fn binary_name(self) -> String {
         format!("ironclad-{}", self.name())
     }
 
@@ -115,11 +115,11 @@ impl Daemon {
     /// Returns the name of the socket on which the daemon of `data_dir` hands over.
     pub(crate) fn handover_name(self, data_dir: &DataDir) -> String {
         if data_dir.dir() == Path::new(ROOT_DATA_DIR) {
-            return self.program();
+            return self.binary_name();
         }
 
         let digest = Sha256::digest(data_dir.dir().as_os_str().as_encoded_bytes());
-        format!("{}-{digest:.16x}", self.program())
+        format!("{}-{digest:.16x}", self.binary_name())
     }
 }
 

@@ -19,7 +19,7 @@ pub(crate) const BIN_DIR: &str = "/usr/bin";
 
 /// The binary of the single service. The package manager replaces only `ironclad`, so that a restart
 /// is never an unplanned upgrade.
-pub(crate) const SINGLE_SERVICE_PROGRAM: &str = "ironclad-host";
+pub(crate) const SINGLE_SERVICE_BINARY: &str = "ironclad-host";
 
 /// The names of the settings whose files a daemon writes.
 const OUTPUT_KEYS: [&str; 2] = ["log", "zone_file"];
@@ -33,14 +33,18 @@ pub(crate) struct Service {
     /// The unit's name without `.service`.
     pub(crate) name: String,
     /// The name of its binary in [`BIN_DIR`].
-    pub(crate) program: String,
+    pub(crate) binary_name: String,
     pub(crate) daemons: Vec<Daemon>,
 }
 
 impl Service {
     /// Returns the service that runs only `daemon`.
     pub(crate) fn of(daemon: Daemon) -> Self {
-        Self { name: daemon.program(), program: daemon.program(), daemons: vec![daemon] }
+        Self {
+            name: daemon.binary_name(),
+            binary_name: daemon.binary_name(),
+            daemons: vec![daemon],
+        }
     }
 
     fn digest_file(&self, plan: &HostPlan) -> PathBuf {
@@ -64,7 +68,7 @@ impl Service {
     /// and settings, and the files that those name.
     fn digest(&self, plan: &HostPlan) -> anyhow::Result<String> {
         let mut digest = Sha256::new();
-        if let Ok(binary) = Path::new(BIN_DIR).join(&self.program).metadata() {
+        if let Ok(binary) = Path::new(BIN_DIR).join(&self.binary_name).metadata() {
             digest.update(format!("{} {} {}", binary.ino(), binary.len(), binary.mtime()));
         }
 
@@ -107,7 +111,7 @@ impl HostPlan {
             Layout::UnitPerDaemon => self.daemons().into_iter().map(Service::of).collect(),
             Layout::OneUnit => vec![Service {
                 name: SINGLE_SERVICE.to_owned(),
-                program: SINGLE_SERVICE_PROGRAM.to_owned(),
+                binary_name: SINGLE_SERVICE_BINARY.to_owned(),
                 daemons: self.daemons(),
             }],
         }

@@ -82,7 +82,7 @@ pub(crate) fn launch(config: &HostConfig, options: RunOptions) -> anyhow::Result
 /// Starts a stopped host in the background with its saved flags, and waits until it is ready.
 pub(crate) fn start_detached(data_dir: &DataDir) -> anyhow::Result<()> {
     let verb = if data_dir.join_config_file().exists() { "join" } else { "up" };
-    let mut command = host::process::program_command("ironclad");
+    let mut command = host::process::self_command_as("ironclad");
     command.args([verb, "--detach", "--data-dir"]).arg(data_dir.dir());
     let output = command.output()?;
 
@@ -108,7 +108,7 @@ async fn run(config: HostConfig, options: RunOptions, ctx: Context) -> anyhow::R
     let progress = readiness::track_progress(data_dir, &ctx);
     let plan = prepare(&config, &ctx).await?;
 
-    // A node with a saved zone answers queries while the control plane starts. Without a quorum,
+    // A node with a saved zone serves DNS queries while the control plane starts. Without a quorum,
     // that takes until the other members are back.
     let zone_file = plan.dns.as_ref().and_then(|dns| dns.zone_file.as_ref());
     let has_saved_zone = zone_file.is_some_and(|file| file.exists());

@@ -57,7 +57,7 @@ pub fn run(data_dir: &DataDir, flags: &Overrides) -> anyhow::Result<()> {
     Err(explain_revert(&cause, reverted))
 }
 
-/// Returns the process if it runs in a terminal or under another program's supervision.
+/// Returns the process if it runs in a terminal or under another process's supervision.
 fn foreground_pid(data_dir: &DataDir) -> Option<Pid> {
     data_dir.process_pid().filter(|_| data_dir.watchdog_pid().is_none())
 }

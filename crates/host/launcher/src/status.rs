@@ -302,7 +302,7 @@ async fn undecodable_values(data_dir: &DataDir) -> Option<String> {
     Some(body.strip_prefix("internal server error: ")?.trim_end().to_owned())
 }
 
-/// Connects to the `kubernetes` Service at `address`, which leads to `endpoints`.
+/// Connects to the `kubernetes` Service at `address`, whose backends are `endpoints`.
 async fn check_proxy(address: SocketAddr, endpoints: &[SocketAddr]) -> ComponentStatus {
     let status = |state, detail: String| ComponentStatus::new(names::PROXY, state, detail);
     let connect = |address: SocketAddr| {
@@ -313,7 +313,7 @@ async fn check_proxy(address: SocketAddr, endpoints: &[SocketAddr]) -> Component
         return status(State::Ok, format!("{address} leads to the API server"));
     };
 
-    // The proxy is not to blame if the endpoints cannot be reached without it either.
+    // If direct connections to the endpoints fail too, the proxy is not the cause.
     let direct = futures::future::join_all(endpoints.iter().copied().map(connect)).await;
     if direct.iter().all(Result::is_err) {
         let endpoints: Vec<String> = endpoints.iter().map(ToString::to_string).collect();
@@ -466,7 +466,7 @@ async fn service_report(data_dir: &DataDir) -> anyhow::Result<DaemonReport> {
 
     for daemon in plan.daemons() {
         let name = daemon.display_name();
-        let service = daemon.program();
+        let service = daemon.binary_name();
         if !installed.contains(&service) {
             let problem = "the service is not installed. Run 'ironclad install'";
             report.components.push(ComponentStatus::new(name, State::Failed, problem));

@@ -27,7 +27,7 @@ use membership::identity;
 /// The ClusterRoleBinding that gives `admin.kubeconfig` the role `cluster-admin`.
 pub const BINDING: &str = "ironclad:cluster-admins";
 
-/// The prefix of the group in that binding. A random suffix follows, so that nobody can obtain a
+/// The prefix of the group in that binding. A random suffix follows, so that no user can obtain a
 /// certificate for a future group.
 const GROUP_PREFIX: &str = "ironclad:cluster-admins:";
 

@@ -45,7 +45,7 @@ pub(super) const SHARED_SECTIONS: [&str; 4] = ["log", "health", "tls_policy", "c
 /// The keys with which every daemon is connected to the API server.
 const CLIENT_KEYS: [&str; 2] = ["server", "tls"];
 
-/// The further keys with which the daemons are connected.
+/// The additional keys with which the daemons are connected.
 const WIRING_KEYS: [&str; 21] = [
     "apiserver.encryption.key_file",
     "apiserver.node",

@@ -54,7 +54,7 @@ pub(super) async fn start(
 /// Runs one child until it exits or shutdown begins.
 async fn run(daemon: Daemon, plan_file: PathBuf, name: String, ctx: Context) -> anyhow::Result<()> {
     let mut command =
-        tokio::process::Command::from(host::process::program_command(&daemon.program()));
+        tokio::process::Command::from(host::process::self_command_as(&daemon.binary_name()));
     command.arg("--plan").arg(plan_file).args(["--handover", &name]).stdin(Stdio::null());
 
     // A group of its own keeps the terminal's signals from it.

@@ -1,4 +1,4 @@
-//! Installs this executable as `ironclad`, and under the name of each service's program.
+//! Installs this executable as `ironclad`, and under the name of each service's binary.
 //!
 //! A service's binary is a hard link to `/usr/bin/ironclad`, not a symlink. It takes no disk space,
 //! yet keeps the old release when the package manager replaces `ironclad`.

@@ -33,7 +33,7 @@ pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     daemon::net::health_endpoints::serve_metrics("backup.metrics_listen", metrics_listen, &ctx);
     ctx.health.started();
 
-    let upkeep = async {
+    let maintenance = async {
         let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
         while let Err(error) = restart_outdated_services().await {
             tracing::error!(%error, "failed to restart the outdated services, will retry");
@@ -44,7 +44,7 @@ pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
         startup::wait_for_valid_settings(&DataDir::new(Some(&config.data_dir))).await;
         tracing::info!(%reason, "reloading");
     };
-    ctx.shutdown.run_until_cancelled(upkeep).await;
+    ctx.shutdown.run_until_cancelled(maintenance).await;
 
     ctx.shutdown.cancel();
     Ok(())
@@ -53,7 +53,7 @@ pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
 /// This waits for a lock that `ironclad install` holds while it restarts this very service, so it
 /// runs in a child that can be killed.
 async fn restart_outdated_services() -> anyhow::Result<()> {
-    let command = host::process::program_command("ironclad-prepare");
+    let command = host::process::self_command_as("ironclad-prepare");
     let mut command = tokio::process::Command::from(command);
     command.arg(RESTART_OUTDATED).stdin(Stdio::null()).kill_on_drop(true);
 

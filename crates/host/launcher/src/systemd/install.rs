@@ -62,7 +62,7 @@ pub(crate) fn restart(flags: &Overrides) -> anyhow::Result<()> {
 
     let config = HostConfig::load(&data_dir, flags)?;
     let plan = HostPlan::new(&config, HostFacts::observe(&config.settings)?, Layout::of(&data_dir));
-    let binaries = plan.services().into_iter().map(|s| Path::new(BIN_DIR).join(s.program));
+    let binaries = plan.services().into_iter().map(|s| Path::new(BIN_DIR).join(s.binary_name));
     ensure!(
         binaries.into_iter().any(|binary| binaries::is_current(&binary)),
         "the services run another build of Ironclad than this command. To upgrade and restart \

@@ -24,7 +24,7 @@ use crate::{node_state, startup};
 /// The argument that, in place of a daemon, restarts the services that do not match the plan.
 pub(super) const RESTART_OUTDATED: &str = "--restart-outdated";
 
-/// Runs the program.
+/// The entry point of `ironclad-prepare`.
 pub(crate) fn main() -> ExitCode {
     daemon::private_files::tighten_umask();
     daemon::net::tls::install_provider();

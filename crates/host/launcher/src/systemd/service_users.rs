@@ -60,7 +60,7 @@ pub(super) fn grant(plan: &HostPlan, daemon: Daemon, plan_file: &Path) -> anyhow
     let data_dir = plan.data_dir();
     allow_search(data_dir.dir())?;
     allow_search(&data_dir.plan_dir())?;
-    share(plan_file, &daemon.program(), GROUP_READ)?;
+    share(plan_file, &daemon.binary_name(), GROUP_READ)?;
     grant_named_files(plan, daemon)?;
 
     if let Some(log) = plan.settings.log.file.as_ref().filter(|log| log.starts_with(LOG_DIR)) {
@@ -73,7 +73,7 @@ pub(super) fn grant(plan: &HostPlan, daemon: Daemon, plan_file: &Path) -> anyhow
         _ => Vec::new(),
     };
     for dir in written_dirs {
-        hand_over(&dir, &daemon.program())
+        hand_over(&dir, &daemon.binary_name())
             .with_context(|| format!("cannot change the owner of {}", dir.display()))?;
     }
     Ok(())
@@ -89,8 +89,8 @@ pub(super) fn check_access(plan: &HostPlan) -> anyhow::Result<()> {
     for daemon in unprivileged_daemons(plan) {
         grant_named_files(plan, daemon)?;
 
-        // An administrator's drop-in may choose another user or further groups.
-        let user = daemon.program();
+        // An administrator's drop-in may choose another user or additional groups.
+        let user = daemon.binary_name();
         if Target::default().unit_file(&format!("{user}.service.d/override.conf")).exists() {
             continue;
         }
@@ -148,7 +148,7 @@ fn grant_named_files(plan: &HostPlan, daemon: Daemon) -> anyhow::Result<()> {
         }
     }
 
-    let own_group = group_id(&daemon.program())?;
+    let own_group = group_id(&daemon.binary_name())?;
     for key in ["ca.key", "sa.key"].map(|name| pki.join(name)) {
         let is_granted = key.metadata().is_ok_and(|file| file.gid() == own_group);
         if is_granted && !readers.contains_key(&key.canonicalize()?) {
@@ -169,7 +169,7 @@ fn choose_group(contents: &str, daemons: &BTreeSet<&str>) -> anyhow::Result<Stri
 
     match Vec::from_iter(daemons.iter().copied())[..] {
         [daemon] => Ok(format!("ironclad-{daemon}")),
-        ["apiserver", "store"] => Ok(Daemon::Store.program()),
+        ["apiserver", "store"] => Ok(Daemon::Store.binary_name()),
         ref several => {
             bail!("{} all use it. Give each daemon a file of its own", several.join(", "))
         }

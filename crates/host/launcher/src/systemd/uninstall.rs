@@ -12,7 +12,7 @@ use super::binaries::PREVIOUS_BINARY;
 use super::target::{CONFIG_DIR, LOG_DIR, Target};
 use super::units::{self, RETIRED_TIMERS, TARGET_UNIT, USERS_FILE};
 use crate::plan::DNS_RUNTIME_DIR;
-use crate::plan_files::{BIN_DIR, SINGLE_SERVICE_PROGRAM};
+use crate::plan_files::{BIN_DIR, SINGLE_SERVICE_BINARY};
 use crate::process;
 use crate::purge::{self, PurgeOptions};
 
@@ -74,21 +74,21 @@ pub fn uninstall(target: &Target, purge: Option<PurgeOptions>) -> anyhow::Result
 
 /// Returns the binaries of the installed services.
 pub(super) fn service_binaries(target: &Target) -> Vec<PathBuf> {
-    let mut programs = layout::services_in(&target.resolve(UNIT_DIR));
-    programs.retain(|name| name.starts_with("ironclad-") && name != CONTAINERD_SERVICE);
-    programs.push(SINGLE_SERVICE_PROGRAM.to_owned());
-    programs.iter().map(|program| target.resolve(BIN_DIR).join(program)).collect()
+    let mut names = layout::services_in(&target.resolve(UNIT_DIR));
+    names.retain(|name| name.starts_with("ironclad-") && name != CONTAINERD_SERVICE);
+    names.push(SINGLE_SERVICE_BINARY.to_owned());
+    names.iter().map(|name| target.resolve(BIN_DIR).join(name)).collect()
 }
 
 /// Removes Ironclad's unit files other than `kept_units`, and the services' binaries other than
-/// `kept_programs`. Their services must have been stopped.
+/// `kept_binaries`. Their services must have been stopped.
 pub(super) fn remove_files_except(
     target: &Target,
     kept_units: &[String],
-    kept_programs: &[String],
+    kept_binaries: &[String],
 ) -> anyhow::Result<()> {
     for binary in service_binaries(target) {
-        if !kept_programs.iter().any(|program| binary.ends_with(program)) {
+        if !kept_binaries.iter().any(|name| binary.ends_with(name)) {
             target.remove(&binary)?;
         }
     }

@@ -56,7 +56,8 @@ pub(super) fn service_of(file: &str) -> &str {
 
 /// Returns the paths of all files that [`render`] can return.
 pub(super) fn all_files() -> Vec<String> {
-    let generated = Daemon::ALL.map(|d| format!("{}.service.d/{SETTINGS_DROP_IN}", d.program()));
+    let generated =
+        Daemon::ALL.map(|d| format!("{}.service.d/{SETTINGS_DROP_IN}", d.binary_name()));
     TEMPLATES.iter().map(|(file, _)| (*file).to_owned()).chain(generated).collect()
 }
 
@@ -86,7 +87,7 @@ pub(super) fn render(plan: &HostPlan) -> BTreeMap<String, String> {
         let lines = settings_lines(plan, daemon);
         if !lines.is_empty() {
             let text = format!("# Written by 'ironclad install'. Do not edit.\n[Service]\n{lines}");
-            files.insert(format!("{}.service.d/{SETTINGS_DROP_IN}", daemon.program()), text);
+            files.insert(format!("{}.service.d/{SETTINGS_DROP_IN}", daemon.binary_name()), text);
         }
     }
     files

@@ -212,7 +212,7 @@ struct Coordinator<'a> {
 
 impl Coordinator<'_> {
     async fn round(&mut self) -> anyhow::Result<Progress> {
-        // Connect anew, because this host's credentials change along the way.
+        // Reconnect in each round, because the rotation changes this host's credentials.
         let client = Client::new(connection::admin_channel(self.data_dir)?, "ironclad");
         let kind = self.options.kind;
 

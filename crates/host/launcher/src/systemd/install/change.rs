@@ -129,7 +129,7 @@ impl<'a> Change<'a> {
     fn install_binaries(&mut self, services: &[Service]) -> anyhow::Result<()> {
         let bin_dir = self.target.resolve(BIN_DIR);
         let shared = bin_dir.join("ironclad");
-        let programs = Vec::from_iter(services.iter().map(|s| bin_dir.join(&s.program)));
+        let service_files = Vec::from_iter(services.iter().map(|s| bin_dir.join(&s.binary_name)));
 
         // The package manager may have replaced `ironclad` already, but not the services' binaries.
         let running = uninstall::service_binaries(self.target).into_iter().chain([shared.clone()]);
@@ -140,8 +140,8 @@ impl<'a> Change<'a> {
             )?;
         }
 
-        for file in [&shared].into_iter().chain(&programs) {
-            // Comparing with `ironclad`, which is current by then, is quick: they are one file.
+        for file in [&shared].into_iter().chain(&service_files) {
+            // Comparing with `ironclad`, which is current by then, is cheap: they are one file.
             let is_current = match file == &shared || self.target.dry_run {
                 true => binaries::is_current(file),
                 false => binaries::have_same_contents(&shared, file),
@@ -226,12 +226,16 @@ impl<'a> Change<'a> {
     pub(super) fn commit(self, plan: &HostPlan) -> anyhow::Result<()> {
         let target = self.target;
         let rendered = units::render(plan);
-        let programs = Vec::from_iter(plan.services().into_iter().map(|s| s.program));
-        uninstall::remove_files_except(target, &Vec::from_iter(rendered.into_keys()), &programs)?;
+        let kept_binaries = Vec::from_iter(plan.services().into_iter().map(|s| s.binary_name));
+        uninstall::remove_files_except(
+            target,
+            &Vec::from_iter(rendered.into_keys()),
+            &kept_binaries,
+        )?;
 
         // The host agent has inherited the variables that the conversion removes.
         if daemon_files::convert(&plan.settings)? && plan.layout == Layout::UnitPerDaemon {
-            target.restart(&Daemon::HostAgent.program())?;
+            target.restart(&Daemon::HostAgent.binary_name())?;
         }
 
         settings_snapshot::record_applied(&plan.settings);
