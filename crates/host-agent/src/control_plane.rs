@@ -62,7 +62,7 @@ impl Connections {
 pub(crate) struct ControlPlaneAgent {
     data_dir: DataDir,
     /// The name of the host's Node, if it has one.
-    node: Option<String>,
+    node_name: Option<String>,
     connections: Connections,
     /// The period, in Unix seconds, in which none of the certificates is due.
     usable_period: Range<i64>,
@@ -77,18 +77,28 @@ impl ControlPlaneAgent {
     ) -> anyhow::Result<Self> {
         let Config { host, cluster, .. } = config;
         let data_dir = DataDir::new(Some(&config.data_dir));
-        let admin = || connections.api_server.clone();
+        let admin_channel = || connections.api_server.clone();
 
         let url = cluster.local_api_url();
-        ctx.tasks.spawn(admin_credentials::run(data_dir.clone(), url, admin(), ctx.clone()));
+        ctx.tasks.spawn(admin_credentials::run(
+            data_dir.clone(),
+            url,
+            admin_channel(),
+            ctx.clone(),
+        ));
 
         let own_address = host.external_api_address(cluster);
         let ca = key_rotation::read_pki_file(&data_dir.pki(), "ca.crt")?;
         let info = cluster_info::config_map(own_address, &ca, cluster)?;
-        ctx.tasks.spawn(publish_cluster_info(info, admin(), ctx.clone()));
+        ctx.tasks.spawn(publish_cluster_info(info, admin_channel(), ctx.clone()));
 
         if let Some(address) = host.member_address {
-            track_api_servers(format!("https://{own_address}"), data_dir.clone(), admin(), ctx);
+            track_api_servers(
+                format!("https://{own_address}"),
+                data_dir.clone(),
+                admin_channel(),
+                ctx,
+            );
             if let Some(member) = connections.own_member.clone() {
                 let sync = members::sync_peer_url(member, address);
                 ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(sync));
@@ -96,19 +106,24 @@ impl ControlPlaneAgent {
         }
 
         let dir = cluster.manifests_dir.clone();
-        let manifests = manifests::run(dir, data_dir.clone(), admin(), ctx.clone());
+        let manifests = manifests::run(dir, data_dir.clone(), admin_channel(), ctx.clone());
         ctx.tasks.spawn_critical("manifests", manifests);
 
         if cluster.store_endpoints.is_empty() {
             backup::schedule::start(&data_dir, &config.backup, ctx);
         }
 
-        let node = host.has_node.then(|| host.node_name.clone());
-        if let Some(name) = node.clone() {
-            ctx.tasks.spawn(node_role::mark_control_plane(name, admin(), ctx.clone()));
+        let node_name = host.has_node.then(|| host.node_name.clone());
+        if let Some(name) = node_name.clone() {
+            ctx.tasks.spawn(node_role::mark_control_plane(name, admin_channel(), ctx.clone()));
         }
 
-        Ok(Self { usable_period: issue::usable_period(&data_dir)?, data_dir, node, connections })
+        Ok(Self {
+            usable_period: issue::usable_period(&data_dir)?,
+            data_dir,
+            node_name,
+            connections,
+        })
     }
 
     pub(crate) fn own_api_server(&self) -> Channel {
@@ -131,7 +146,7 @@ impl ControlPlaneAgent {
 
         // A step counts as done only once this host's own API server works with it.
         let api = self.own_api_server();
-        let step = key_rotation::wait_for_step(&self.data_dir, self.node.as_deref(), api, ctx);
+        let step = key_rotation::wait_for_step(&self.data_dir, self.node_name.as_deref(), api, ctx);
 
         tokio::select! {
             () = certificates_due => Reload::CertificatesDue,

@@ -64,7 +64,7 @@ impl HostStatus {
     pub async fn collect(data_dir: &DataDir) -> Self {
         let report = daemon_report(data_dir).await;
         let mut status = Self { components: report.components, awaits_cni: false };
-        status.send_requests(data_dir, report.node.as_ref()).await;
+        status.probe_components(data_dir, report.node.as_ref()).await;
 
         status.check_store_members(data_dir).await;
         if let Some(values) = undecodable_values(data_dir).await {
@@ -112,7 +112,7 @@ impl HostStatus {
         let mut status = Self::from_report(&report);
 
         if status.first_pending().is_none() {
-            status.send_requests(data_dir, report.node.as_ref()).await;
+            status.probe_components(data_dir, report.node.as_ref()).await;
         }
         status
     }
@@ -154,7 +154,7 @@ impl HostStatus {
     }
 
     /// Tests the components from outside.
-    async fn send_requests(&mut self, data_dir: &DataDir, node: Option<&NodeProbes>) {
+    async fn probe_components(&mut self, data_dir: &DataDir, node: Option<&NodeProbes>) {
         let api = match ApiAccess::open(data_dir) {
             Ok(api) => api,
             Err(error) => return self.record(names::API_SERVER, Err(error)),
@@ -174,7 +174,7 @@ impl HostStatus {
         let name = format!("kubernetes.default.svc.{}", node.cluster_domain);
         let dns = async {
             let address = node.dns_address?;
-            let result = within(NETWORK_TIMEOUT, dns_query::resolve(address, &name)).await;
+            let result = with_timeout(NETWORK_TIMEOUT, dns_query::resolve(address, &name)).await;
             let result = result.with_context(|| format!("{address} does not resolve {name}"));
             Some(result.map(|()| format!("{address} resolves {name}")))
         };
@@ -198,7 +198,8 @@ impl HostStatus {
     async fn check_node(&mut self, api: &ApiAccess, probes: &NodeProbes) {
         let name = &probes.name;
         let client = Client::new(api.channel.clone(), "ironclad");
-        let node = match within(API_TIMEOUT, async { Ok(client.get::<Node>("", name).await) }).await
+        let node = match with_timeout(API_TIMEOUT, async { Ok(client.get::<Node>("", name).await) })
+            .await
         {
             Ok(Ok(node)) => node,
             Ok(Err(error)) if error.is_not_found() => {
@@ -222,7 +223,7 @@ impl HostStatus {
                 response.map_err(|status| anyhow!("{}", status.message()))
             };
 
-            if let Err(error) = within(API_TIMEOUT, stats).await {
+            if let Err(error) = with_timeout(API_TIMEOUT, stats).await {
                 self.record(names::NODE_AGENT, Err(error.context("it does not respond")));
             }
         }
@@ -240,12 +241,14 @@ impl HostStatus {
 
         let client = Client::new(api.endpoints_channel, "ironclad");
         let scope = Scope { labels: format!("!{SIMULATED_NODE_LABEL}"), ..Scope::default() };
-        let nodes = match within(API_TIMEOUT, async { Ok(client.list::<Node>(&scope).await?) })
-            .await
-        {
-            Ok((nodes, _)) => nodes,
-            Err(error) => return self.record(COMPONENT, Err(error.context("cannot list nodes"))),
-        };
+        let nodes =
+            match with_timeout(API_TIMEOUT, async { Ok(client.list::<Node>(&scope).await?) }).await
+            {
+                Ok((nodes, _)) => nodes,
+                Err(error) => {
+                    return self.record(COMPONENT, Err(error.context("cannot list nodes")));
+                }
+            };
 
         let is_local = |node: &&Node| node.metadata.name.as_deref() == Some(name);
         let is_ready = |node: &&Node| crate::progress::NodeSummary::from(*node).ready;
@@ -275,7 +278,7 @@ impl HostStatus {
 
     /// Reports alarms and unreachable members of the built-in store.
     async fn check_store_members(&mut self, data_dir: &DataDir) {
-        let members = within(API_TIMEOUT, members::member_reports(data_dir)).await;
+        let members = with_timeout(API_TIMEOUT, members::member_reports(data_dir)).await;
         let problem = |member: &members::MemberReport| match &member.state {
             Ok(state) if state.errors.is_empty() => None,
             Ok(state) => Some(format!("{}: {}", member.address, state.errors.join(", "))),
@@ -306,7 +309,10 @@ async fn undecodable_values(data_dir: &DataDir) -> Option<String> {
 async fn check_proxy(address: SocketAddr, endpoints: &[SocketAddr]) -> ComponentStatus {
     let status = |state, detail: String| ComponentStatus::new(names::PROXY, state, detail);
     let connect = |address: SocketAddr| {
-        within(NETWORK_TIMEOUT, async move { Ok(tokio::net::TcpStream::connect(address).await?) })
+        with_timeout(
+            NETWORK_TIMEOUT,
+            async move { Ok(tokio::net::TcpStream::connect(address).await?) },
+        )
     };
 
     let Err(error) = connect(address).await else {
@@ -416,14 +422,14 @@ impl ApiAccess {
             })
         };
 
-        let listed = within(API_TIMEOUT, list).await;
+        let listed = with_timeout(API_TIMEOUT, list).await;
         let (slices, _) = listed.with_context(|| format!("cannot read from {}", self.servers))?;
         let urls = slices.iter().flat_map(host::apiserver_endpoints::urls_from_slice);
         Ok(urls.filter_map(|url| url.trim_start_matches("https://").parse().ok()).collect())
     }
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     timeout: Duration,
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
@@ -432,7 +438,7 @@ async fn within<T>(
 
 /// Asks the process of `up` or `join` about its daemons, or systemd about the services.
 async fn daemon_report(data_dir: &DataDir) -> DaemonReport {
-    let only = |state, detail: String| DaemonReport {
+    let overall_report = |state, detail: String| DaemonReport {
         components: vec![ComponentStatus::new("Ironclad", state, detail)],
         ..DaemonReport::default()
     };
@@ -440,17 +446,20 @@ async fn daemon_report(data_dir: &DataDir) -> DaemonReport {
     if let Some(pid) = data_dir.running_pid() {
         return component_status::query(pid).await.unwrap_or_else(|error| {
             let cause = connection_failure(&error);
-            only(State::Starting, format!("process {pid} has not reported its components: {cause}"))
+            overall_report(
+                State::Starting,
+                format!("process {pid} has not reported its components: {cause}"),
+            )
         });
     }
 
     if Layout::of(data_dir) != Layout::UnitPerDaemon {
-        return only(State::Starting, String::new());
+        return overall_report(State::Starting, String::new());
     }
 
     match service_report(data_dir).await {
         Ok(report) => report,
-        Err(error) => only(State::Failed, format!("{error:#}")),
+        Err(error) => overall_report(State::Failed, format!("{error:#}")),
     }
 }
 
@@ -485,10 +494,12 @@ async fn service_report(data_dir: &DataDir) -> anyhow::Result<DaemonReport> {
 
     report.node = plan.node_probes();
     let Some(agent) = &plan.node_agent else { return Ok(report) };
-    report.components.push(match within(SANDBOX_TIMEOUT, node_agent::check_sandbox(agent)).await {
-        Ok(()) => ComponentStatus::new(names::SANDBOX, State::Ok, ""),
-        Err(error) => ComponentStatus::new(names::SANDBOX, State::Failed, format!("{error:#}")),
-    });
+    report.components.push(
+        match with_timeout(SANDBOX_TIMEOUT, node_agent::check_sandbox(agent)).await {
+            Ok(()) => ComponentStatus::new(names::SANDBOX, State::Ok, ""),
+            Err(error) => ComponentStatus::new(names::SANDBOX, State::Failed, format!("{error:#}")),
+        },
+    );
     Ok(report)
 }
 

@@ -10,7 +10,7 @@ use wire::mvccpb::KeyValue;
 
 use super::report::{Report, Section};
 
-const ROOT: &str = "/registry/";
+const REGISTRY_PREFIX: &str = "/registry/";
 
 /// The prefix of Kubernetes' allocation bitmaps. Ironclad rebuilds its records from the Services.
 const RANGES_PREFIX: &str = "ranges/";
@@ -40,14 +40,14 @@ impl Objects {
     pub(super) fn decode(records: Vec<KeyValue>, report: &mut Report) -> anyhow::Result<Self> {
         ensure!(
             records.iter().any(|record| record.key == "/registry/namespaces/kube-system"),
-            "this etcd holds no Kubernetes cluster under {ROOT}. Check --from-etcd. A cluster with \
-             another --etcd-prefix cannot be migrated"
+            "this etcd holds no Kubernetes cluster under {REGISTRY_PREFIX}. Check --from-etcd. A \
+             cluster with another --etcd-prefix cannot be migrated"
         );
 
         let mut objects = Self::default();
         for record in records {
             let key = String::from_utf8_lossy(&record.key).into_owned();
-            match key.strip_prefix(ROOT) {
+            match key.strip_prefix(REGISTRY_PREFIX) {
                 Some(path) => objects.add(path, record, report),
                 None if key == COMPACT_REV_KEY => {}
                 None => report.add_key(Section::NotCopied, "Keys of other etcd clients", &key),
@@ -57,7 +57,7 @@ impl Objects {
     }
 
     fn add(&mut self, path: &str, record: KeyValue, report: &mut Report) {
-        let key = format!("{ROOT}{path}");
+        let key = format!("{REGISTRY_PREFIX}{path}");
         if let Some(name) = path.strip_prefix(RANGES_PREFIX) {
             self.allocation_ranges
                 .extend(allocation_range(&record.value).map(|r| (name.into(), r)));
@@ -81,21 +81,28 @@ impl Objects {
                 report.add_key(Section::NotCopied, finding, &key);
             }
             Err(error) => {
-                report.add_key(Section::Blockers, advice(&error.cause, &resource_name(path)), &key);
+                report.add_key(
+                    Section::Blockers,
+                    describe_decode_failure(&error.cause, &resource_name(path)),
+                    &key,
+                );
             }
         }
     }
 
     /// Returns the object at a path such as `configmaps/kube-system/coredns`, or `Null`.
     pub(super) fn get(&self, path: &str) -> Value {
-        self.records.get(path).map(parse).unwrap_or_default()
+        self.records.get(path).map(parse_record).unwrap_or_default()
     }
 
     /// Returns the objects whose path starts with `prefix`, with their paths.
-    pub(super) fn below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, Value)> {
+    pub(super) fn with_prefix<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = (&'a str, Value)> {
         let records = self.records.range(prefix.to_owned()..);
         let records = records.take_while(move |(path, _)| path.starts_with(prefix));
-        records.map(|(path, record)| (path.as_str(), parse(record)))
+        records.map(|(path, record)| (path.as_str(), parse_record(record)))
     }
 
     /// Replaces the object at `path`, if there is one.
@@ -108,7 +115,7 @@ impl Objects {
     /// Leaves out the object at `path`, if there is one, and reports why.
     pub(super) fn remove(&mut self, path: &str, reason: &str, report: &mut Report) {
         if self.records.remove(path).is_some() {
-            report.add_key(Section::NotCopied, reason, &format!("{ROOT}{path}"));
+            report.add_key(Section::NotCopied, reason, &format!("{REGISTRY_PREFIX}{path}"));
         }
     }
 
@@ -137,7 +144,7 @@ impl Objects {
     }
 }
 
-fn parse(record: &KeyValue) -> Value {
+fn parse_record(record: &KeyValue) -> Value {
     // The value was encoded by the conversion, so it is valid.
     json::parse(&record.value).unwrap_or_default()
 }
@@ -168,7 +175,7 @@ fn resource_name(path: &str) -> String {
 }
 
 /// Says what is wrong with a value of `resource`, and how to fix it in the source.
-fn advice(failure: &DecodeFailure, resource: &str) -> String {
+fn describe_decode_failure(failure: &DecodeFailure, resource: &str) -> String {
     let rewrite = format!("kubectl get {resource} -A -o json | kubectl replace -f -");
     match failure {
         DecodeFailure::Encrypted(_) => format!(

@@ -41,7 +41,7 @@ fn remove_where(
     reason: &str,
     report: &mut Report,
 ) -> Vec<String> {
-    let matching = objects.below(prefix).filter(|(_, object)| matches(object));
+    let matching = objects.with_prefix(prefix).filter(|(_, object)| matches(object));
     let (paths, uids): (Vec<String>, Vec<String>) =
         matching.map(|(path, object)| (path.to_owned(), meta::uid(&object).to_owned())).unzip();
 
@@ -113,7 +113,7 @@ fn remove_core_dns(objects: &mut Objects, report: &mut Report) {
 /// Reports objects that are copied but need attention.
 fn report_conflicts(objects: &Objects, report: &mut Report) {
     let mut warn = |prefix: &str, matches: fn(&Value) -> bool, finding: &str| {
-        for (path, _) in objects.below(prefix).filter(|(_, object)| matches(object)) {
+        for (path, _) in objects.with_prefix(prefix).filter(|(_, object)| matches(object)) {
             report.add_key(Section::Warnings, finding, &format!("/registry/{path}"));
         }
     };
@@ -161,7 +161,7 @@ mod tests {
     }
 
     fn paths(objects: &Objects) -> Vec<&str> {
-        objects.below("").map(|(path, _)| path).collect()
+        objects.with_prefix("").map(|(path, _)| path).collect()
     }
 
     #[test]

@@ -209,7 +209,7 @@ fn flags(objects: &Objects, component: &str, kubeadm_section: &Value) -> Flags {
         flags.entry(name.to_owned()).or_insert_with(|| value.to_owned());
     };
 
-    let pods = objects.below("pods/kube-system/").map(|(_, pod)| pod);
+    let pods = objects.with_prefix("pods/kube-system/").map(|(_, pod)| pod);
     let pods: Vec<Value> =
         pods.filter(|pod| meta::label(pod, "component") == Some(component)).collect();
     for container in pods.iter().flat_map(|pod| pod["spec"]["containers"].items()) {

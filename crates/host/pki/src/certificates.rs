@@ -18,7 +18,7 @@ use crate::credentials::trust::bundle_id;
 use crate::key_rotation::read_pki_file;
 use host::data_dir::DataDir;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// One certificate on this host.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub struct CertificateInfo {
 /// If the host has no PKI, or a certificate cannot be read or parsed.
 pub fn list(data_dir: &DataDir) -> anyhow::Result<Vec<CertificateInfo>> {
     check_has_cluster(data_dir)?;
-    let mut found = Vec::new();
+    let mut certificates = Vec::new();
 
     for (prefix, dir) in [("", data_dir.pki()), ("store/", data_dir.store_pki())] {
         if !prefix.is_empty() && !dir.exists() {
@@ -50,14 +50,18 @@ pub fn list(data_dir: &DataDir) -> anyhow::Result<Vec<CertificateInfo>> {
 
         let bundle = read_pki_file(&dir, "ca.crt")?;
         for ca in ca_bundle::certificates(&bundle) {
-            found.push(describe(format!("{prefix}ca.crt"), &ca, &bundle)?);
+            certificates.push(parse_certificate(format!("{prefix}ca.crt"), &ca, &bundle)?);
         }
 
         let names = std::fs::read_dir(&dir)?.flatten().flat_map(|e| e.file_name().into_string());
         let mut names = Vec::from_iter(names.filter(|n| n.ends_with(".crt") && n != "ca.crt"));
         names.sort();
         for name in names {
-            found.push(describe(format!("{prefix}{name}"), &read_pki_file(&dir, &name)?, &bundle)?);
+            certificates.push(parse_certificate(
+                format!("{prefix}{name}"),
+                &read_pki_file(&dir, &name)?,
+                &bundle,
+            )?);
         }
     }
 
@@ -65,14 +69,14 @@ pub fn list(data_dir: &DataDir) -> anyhow::Result<Vec<CertificateInfo>> {
     for path in [data_dir.kubeconfig(), data_dir.super_admin_kubeconfig()] {
         if let Some(pair) = admin_credentials::read_certificate(&path) {
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            found.push(describe(name, &pair.cert, &bundle)?);
+            certificates.push(parse_certificate(name, &pair.cert, &bundle)?);
         }
     }
 
-    Ok(found)
+    Ok(certificates)
 }
 
-fn describe(file: String, pem: &str, bundle: &str) -> anyhow::Result<CertificateInfo> {
+fn parse_certificate(file: String, pem: &str, bundle: &str) -> anyhow::Result<CertificateInfo> {
     let validity =
         auth::pki::validity_period(pem).with_context(|| format!("cannot parse {file}"))?;
     let mut user = User::from_certificate(&auth::pki::der(pem)?).unwrap_or_default();
@@ -117,7 +121,7 @@ pub fn request_renewal(data_dir: &DataDir) -> anyhow::Result<()> {
 /// Waits until the daemons have restarted with the certificates of [`request_renewal`].
 pub async fn wait_for_renewal(data_dir: &DataDir) {
     while data_dir.renewal_request_file().exists() {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(RENEWAL_POLL_INTERVAL).await;
     }
 }
 

@@ -22,7 +22,7 @@ const SANDBOX_MAX_RETRY: Duration = Duration::from_secs(5);
 
 /// What the node's daemons share.
 #[derive(Clone)]
-struct Node {
+struct NodeRunner {
     /// The control plane in this process. `None` on a worker.
     control_plane: Option<ControlPlane>,
     /// The credentials of a worker.
@@ -41,7 +41,8 @@ pub(super) fn start(
     ctx: &Context,
 ) {
     let has_remote_callers = control_plane.is_none() || plan.host.member_address.is_some();
-    let node = Node { control_plane, credentials, has_remote_callers, progress: progress.clone() };
+    let node =
+        NodeRunner { control_plane, credentials, has_remote_callers, progress: progress.clone() };
     progress.set_node(plan.node_probes());
 
     if let Some(config) = plan.proxy.clone() {
@@ -63,7 +64,7 @@ fn connect(servers: &ServerUrls, tls: &TlsFiles) -> anyhow::Result<Channel> {
     servers.connect(tls.client()?.as_ref())
 }
 
-impl Node {
+impl NodeRunner {
     async fn run_proxy(self, config: proxy::Config, ctx: Context) -> anyhow::Result<()> {
         // A worker's proxy certificate works only after its Node is registered.
         if let Some(credentials) = &self.credentials {

@@ -35,10 +35,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the API may be unreachable before the user is told.
-const QUIET_PERIOD: Duration = Duration::from_secs(15);
+const UNREACHABLE_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// The most dependents that a message names.
-const MAX_LISTED: usize = 10;
+const MAX_LISTED_ITEMS: usize = 10;
 
 /// The key to rotate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,7 +84,7 @@ pub struct RotateOptions {
 }
 
 /// The outcome of one round.
-enum Progress {
+enum RoundOutcome {
     /// The record was changed.
     Advanced,
     /// The step is waiting for what the text describes.
@@ -126,17 +126,17 @@ pub async fn rotate(
     };
 
     while start.elapsed() < options.timeout {
-        let round = tokio::time::timeout(ROUND_TIMEOUT, coordinator.round()).await;
-        let progress = round.unwrap_or_else(|_| Err(anyhow!("the API server does not respond")));
-        if progress.is_ok() {
+        let round = tokio::time::timeout(ROUND_TIMEOUT, coordinator.run_round()).await;
+        let outcome = round.unwrap_or_else(|_| Err(anyhow!("the API server does not respond")));
+        if outcome.is_ok() {
             last_contact = Some(tokio::time::Instant::now());
         }
 
-        match (progress, last_contact) {
-            (Ok(Progress::Advanced), _) => continue,
-            (Ok(Progress::Waiting(line)), _) => report(line),
-            (Ok(Progress::Blocked(message)), _) => bail!(message),
-            (Ok(Progress::Done(message)), _) => {
+        match (outcome, last_contact) {
+            (Ok(RoundOutcome::Advanced), _) => continue,
+            (Ok(RoundOutcome::Waiting(line)), _) => report(line),
+            (Ok(RoundOutcome::Blocked(message)), _) => bail!(message),
+            (Ok(RoundOutcome::Done(message)), _) => {
                 host::progress!("{message}");
                 let has_rotated = coordinator.was_in_progress;
                 return Ok(if has_rotated {
@@ -147,10 +147,10 @@ pub async fn rotate(
             }
 
             // Hosts restart during a rotation, so only a failure from the very start is final.
-            (Err(error), None) if start.elapsed() > QUIET_PERIOD => {
+            (Err(error), None) if start.elapsed() > UNREACHABLE_GRACE_PERIOD => {
                 return Err(error.context("cannot rotate the key. See 'ironclad status'"));
             }
-            (Err(error), Some(contact)) if contact.elapsed() > QUIET_PERIOD => {
+            (Err(error), Some(contact)) if contact.elapsed() > UNREACHABLE_GRACE_PERIOD => {
                 report(format!("retrying: {error:#}"));
             }
             (Err(_), _) => {}
@@ -195,8 +195,8 @@ fn step_title(step: Step, kind: KeyKind) -> String {
 
 /// Joins `items`, and abbreviates a long list.
 fn summarize(items: &[String], separator: &str) -> String {
-    let listed = items[..items.len().min(MAX_LISTED)].join(separator);
-    match items.len().saturating_sub(MAX_LISTED) {
+    let listed = items[..items.len().min(MAX_LISTED_ITEMS)].join(separator);
+    match items.len().saturating_sub(MAX_LISTED_ITEMS) {
         0 => listed,
         more => format!("{listed}{separator}and {more} more"),
     }
@@ -211,39 +211,39 @@ struct Coordinator<'a> {
 }
 
 impl Coordinator<'_> {
-    async fn round(&mut self) -> anyhow::Result<Progress> {
+    async fn run_round(&mut self) -> anyhow::Result<RoundOutcome> {
         // Reconnect in each round, because the rotation changes this host's credentials.
         let client = Client::new(connection::admin_channel(self.data_dir)?, "ironclad");
         let kind = self.options.kind;
 
         let Some(mut record) = Record::read(&client, &self.data_dir.pki()).await? else {
             return match (self.was_in_progress, self.options.finish) {
-                (true, _) => Ok(Progress::Done(format!("The old {} is retired.", kind.noun()))),
-                (false, true) => Ok(Progress::Done("No rotation is in progress.".to_owned())),
+                (true, _) => Ok(RoundOutcome::Done(format!("The old {} is retired.", kind.noun()))),
+                (false, true) => Ok(RoundOutcome::Done("No rotation is in progress.".to_owned())),
                 (false, false) => self.start(&client).await,
             };
         };
         self.was_in_progress = true;
 
-        let other = KeyKind::of(&record.rotation.keys);
-        if other != kind {
-            return Ok(Progress::Blocked(format!(
+        let rotating = KeyKind::of(&record.rotation.keys);
+        if rotating != kind {
+            return Ok(RoundOutcome::Blocked(format!(
                 "the {} is being rotated. Complete that first with '{} --finish'.",
-                other.noun(),
-                other.command(self.data_dir)
+                rotating.noun(),
+                rotating.command(self.data_dir)
             )));
         }
 
         // A host may have been removed, or have moved to another address.
-        let ControlPlane { hosts, unhealthy } = self.control_plane().await?;
+        let ControlPlaneHosts { hosts, unhealthy } = self.control_plane_hosts().await?;
         if hosts != record.rotation.hosts && unhealthy.is_empty() {
             record.rotation.hosts = hosts;
-            return self.write(&client, record).await;
+            return self.update_record(&client, record).await;
         }
 
         let title = step_title(record.rotation.step, kind);
         if let Some(host) = record.next_host() {
-            return Ok(Progress::Waiting(format!(
+            return Ok(RoundOutcome::Waiting(format!(
                 "{title}: waiting for control-plane host {host}"
             )));
         }
@@ -252,7 +252,7 @@ impl Coordinator<'_> {
             let nodes = dependents::lagging_nodes(&client, &record.rotation).await?;
             if !nodes.is_empty() {
                 let nodes = summarize(&nodes, ", ");
-                return Ok(Progress::Waiting(format!("{title}: waiting for nodes {nodes}")));
+                return Ok(RoundOutcome::Waiting(format!("{title}: waiting for nodes {nodes}")));
             }
         }
 
@@ -269,17 +269,17 @@ impl Coordinator<'_> {
 
         // Restarting one host while another is down could cost the quorum.
         if let Some(host) = unhealthy.first() {
-            return Ok(Progress::Waiting(format!("{title}: waiting for the store on {host}")));
+            return Ok(RoundOutcome::Waiting(format!("{title}: waiting for the store on {host}")));
         }
         record.rotation.serial += 1;
-        self.write(&client, record).await
+        self.update_record(&client, record).await
     }
 
     /// Generates the new key and creates the record.
-    async fn start(&self, client: &Client) -> anyhow::Result<Progress> {
-        let ControlPlane { hosts, unhealthy } = self.control_plane().await?;
+    async fn start(&self, client: &Client) -> anyhow::Result<RoundOutcome> {
+        let ControlPlaneHosts { hosts, unhealthy } = self.control_plane_hosts().await?;
         if !unhealthy.is_empty() {
-            return Ok(Progress::Blocked(format!(
+            return Ok(RoundOutcome::Blocked(format!(
                 "the store on {} does not respond. Start all control-plane hosts, or remove lost \
                  ones with 'ironclad node delete'. Nothing was changed.",
                 unhealthy.join(", ")
@@ -290,7 +290,7 @@ impl Coordinator<'_> {
         let api_servers =
             slice.map_or(0, |slice| apiserver_endpoints::urls_from_slice(&slice).len());
         if api_servers > hosts.len() {
-            return Ok(Progress::Blocked(format!(
+            return Ok(RoundOutcome::Blocked(format!(
                 "the cluster has {api_servers} API servers, but only {} can take part in a \
                  rotation. With an external etcd, stop the others first, and copy the PKI to them \
                  afterwards. Nothing was changed.",
@@ -300,7 +300,7 @@ impl Coordinator<'_> {
 
         let keys = match self.generate_keys() {
             Ok(keys) => keys,
-            Err(error) => return Ok(Progress::Blocked(format!("{error:#}"))),
+            Err(error) => return Ok(RoundOutcome::Blocked(format!("{error:#}"))),
         };
         revoke_control_plane_tokens(client).await?;
 
@@ -313,7 +313,7 @@ impl Coordinator<'_> {
         }))?;
 
         client.create(&config_map).await?;
-        Ok(Progress::Advanced)
+        Ok(RoundOutcome::Advanced)
     }
 
     fn generate_keys(&self) -> anyhow::Result<Keys> {
@@ -349,7 +349,7 @@ impl Coordinator<'_> {
         &self,
         client: &Client,
         record: &Record,
-    ) -> anyhow::Result<Option<Progress>> {
+    ) -> anyhow::Result<Option<RoundOutcome>> {
         let kind = self.options.kind;
         let noun = kind.noun();
         let command = kind.command(self.data_dir);
@@ -366,7 +366,7 @@ impl Coordinator<'_> {
             let still_needed =
                 if list.is_empty() { list } else { format!(" These depend on it:\n  {list}") };
 
-            return Ok(Some(Progress::Done(format!(
+            return Ok(Some(RoundOutcome::Done(format!(
                 "The new {noun} signs, and the old one is still trusted.{still_needed}\n{advice}. \
                  Then run:\n  {command} --finish"
             ))));
@@ -374,32 +374,36 @@ impl Coordinator<'_> {
 
         let is_blocked = !dependents.is_empty() && !self.options.force;
         Ok(is_blocked.then(|| {
-            Progress::Blocked(format!(
+            RoundOutcome::Blocked(format!(
                 "these still depend on the old {noun}:\n  {list}\nTo retire it anyway, add --force."
             ))
         }))
     }
 
     /// Deletes the record, which holds the last copy of the old key.
-    async fn complete(&self, client: &Client, record: &Record) -> anyhow::Result<Progress> {
+    async fn complete(&self, client: &Client, record: &Record) -> anyhow::Result<RoundOutcome> {
         revoke_control_plane_tokens(client).await?;
 
         let uid = record.config_map.metadata.uid.clone().unwrap_or_default();
         let options = DeleteOptions { uid, ..DeleteOptions::default() };
         client.delete::<ConfigMap>(NAMESPACE, RECORD, options).await?;
-        Ok(Progress::Advanced)
+        Ok(RoundOutcome::Advanced)
     }
 
     /// Writes the record, unless it has changed since it was read.
-    async fn write(&self, client: &Client, mut record: Record) -> anyhow::Result<Progress> {
+    async fn update_record(
+        &self,
+        client: &Client,
+        mut record: Record,
+    ) -> anyhow::Result<RoundOutcome> {
         let sealed = record.rotation.seal(&read_pki_file(&self.data_dir.pki(), "ca.key")?)?;
         record.config_map.data.get_or_insert_default().extend(sealed);
 
         client.update(&record.config_map).await?;
-        Ok(Progress::Advanced)
+        Ok(RoundOutcome::Advanced)
     }
 
-    async fn control_plane(&self) -> anyhow::Result<ControlPlane> {
+    async fn control_plane_hosts(&self) -> anyhow::Result<ControlPlaneHosts> {
         // A store that is external, or listens on loopback only, has no other members.
         let cluster = Settings::load(self.data_dir)?.cluster;
         let has_peers =
@@ -408,11 +412,14 @@ impl Coordinator<'_> {
             if has_peers { members::member_reports(self.data_dir).await? } else { vec![] };
 
         if members.len() <= 1 {
-            return Ok(ControlPlane { hosts: vec![host_name(self.data_dir)], unhealthy: vec![] });
+            return Ok(ControlPlaneHosts {
+                hosts: vec![host_name(self.data_dir)],
+                unhealthy: vec![],
+            });
         }
 
         let unhealthy = members.iter().filter(|member| member.state.is_err());
-        Ok(ControlPlane {
+        Ok(ControlPlaneHosts {
             unhealthy: unhealthy.map(|member| member.address.clone()).collect(),
             hosts: members.into_iter().map(|member| member.address).collect(),
         })
@@ -420,7 +427,7 @@ impl Coordinator<'_> {
 }
 
 /// The control-plane hosts, by their names in the record.
-struct ControlPlane {
+struct ControlPlaneHosts {
     hosts: Vec<String>,
     /// Those whose store does not respond.
     unhealthy: Vec<String>,
