@@ -57,14 +57,17 @@ pub fn start(address: IpAddr, channel: Channel, ctx: &Context) {
 
 /// Reports whether the API server completes consistent reads.
 async fn probe(client: Client, is_serving: watch::Sender<bool>) {
+    // The host is not a candidate until a probe has succeeded.
     let mut failures = FAILURE_THRESHOLD;
     loop {
         let read = tokio::time::timeout(PROBE_TIMEOUT, client.get::<Namespace>("", "kube-system"));
         failures = if matches!(read.await, Ok(Ok(_))) { 0 } else { failures.saturating_add(1) };
 
-        let serves = failures < FAILURE_THRESHOLD;
-        if is_serving.send_if_modified(|served| std::mem::replace(served, serves) != serves) {
-            tracing::info!(eligible = serves, "this host's candidacy for the virtual IP changed");
+        let eligible = failures < FAILURE_THRESHOLD;
+        let has_changed =
+            is_serving.send_if_modified(|current| std::mem::replace(current, eligible) != eligible);
+        if has_changed {
+            tracing::info!(eligible, "this host's candidacy for the virtual IP changed");
         }
         tokio::time::sleep(PROBE_INTERVAL).await;
     }

@@ -25,6 +25,8 @@ pub fn start(
     options: RunOptions,
 ) -> anyhow::Result<()> {
     process::check_layout(data_dir, options)?;
+
+    // Clean up after an earlier run, restore or membership.
     let has_joined = || data_dir.join_config_file().exists();
     if has_joined() {
         supervisor::cancel_pending_restart(data_dir)?;

@@ -198,9 +198,8 @@ impl HostStatus {
     async fn check_node(&mut self, api: &ApiAccess, probes: &NodeProbes) {
         let name = &probes.name;
         let client = Client::new(api.channel.clone(), "ironclad");
-        let node = match with_timeout(API_TIMEOUT, async { Ok(client.get::<Node>("", name).await) })
-            .await
-        {
+        let request = with_timeout(API_TIMEOUT, async { Ok(client.get::<Node>("", name).await) });
+        let node = match request.await {
             Ok(Ok(node)) => node,
             Ok(Err(error)) if error.is_not_found() => {
                 return self.set(names::NODE, State::Starting, format!("{name} is not registered"));
@@ -235,20 +234,20 @@ impl HostStatus {
 
         // Another row reports an API server that does not work.
         let works = |row: &ComponentStatus| row.name == names::API_SERVER && row.state == State::Ok;
-        let (true, Ok(api)) = (self.components.iter().any(works), ApiAccess::open(data_dir)) else {
+        if !self.components.iter().any(works) {
             return;
-        };
+        }
+        let Ok(api) = ApiAccess::open(data_dir) else { return };
 
         let client = Client::new(api.endpoints_channel, "ironclad");
         let scope = Scope { labels: format!("!{SIMULATED_NODE_LABEL}"), ..Scope::default() };
-        let nodes =
-            match with_timeout(API_TIMEOUT, async { Ok(client.list::<Node>(&scope).await?) }).await
-            {
-                Ok((nodes, _)) => nodes,
-                Err(error) => {
-                    return self.record(COMPONENT, Err(error.context("cannot list nodes")));
-                }
-            };
+        let request = with_timeout(API_TIMEOUT, async { Ok(client.list::<Node>(&scope).await?) });
+        let nodes = match request.await {
+            Ok((nodes, _)) => nodes,
+            Err(error) => {
+                return self.record(COMPONENT, Err(error.context("cannot list nodes")));
+            }
+        };
 
         let is_local = |node: &&Node| node.metadata.name.as_deref() == Some(name);
         let is_ready = |node: &&Node| crate::progress::NodeSummary::from(*node).ready;
@@ -301,7 +300,8 @@ async fn undecodable_values(data_dir: &DataDir) -> Option<String> {
     let endpoint = HttpEndpoint { url: &url, address: None, tls, insecure_skip_verify: false };
 
     let response = endpoint.request(http::Method::GET, &[], Vec::new(), NETWORK_TIMEOUT).await;
-    let body = String::from_utf8_lossy(&response.ok()?.1).into_owned();
+    let (_status, body) = response.ok()?;
+    let body = String::from_utf8_lossy(&body).into_owned();
     Some(body.strip_prefix("internal server error: ")?.trim_end().to_owned())
 }
 
@@ -360,10 +360,11 @@ fn evaluate_node(node: &NodeProbes, conditions: &[NodeCondition]) -> NodeVerdict
     let pressures = conditions.iter().filter(|condition| {
         PRESSURE_CONDITIONS.contains(&condition.type_.as_str()) && condition.status == "True"
     });
-    match pressures.map(|condition| condition.type_.as_str()).collect::<Vec<_>>().join(", ") {
-        none if none.is_empty() => verdict(State::Ok, format!("{name} is Ready")),
-        pressures => verdict(State::Degraded, format!("{name} has {pressures}")),
+    let pressures: Vec<&str> = pressures.map(|condition| condition.type_.as_str()).collect();
+    if pressures.is_empty() {
+        return verdict(State::Ok, format!("{name} is Ready"));
     }
+    verdict(State::Degraded, format!("{name} has {}", pressures.join(", ")))
 }
 
 /// This host's connections to the API server: as the administrator, or as a worker's components.

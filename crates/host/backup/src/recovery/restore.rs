@@ -95,7 +95,7 @@ pub fn run(
     );
 
     // The store is staged first: its staging directory shows that a restore has begun.
-    let keys = state.key_count();
+    let key_count = state.key_count();
     let mut transaction = Transaction::new(data_dir, &host.store_dir, "restore");
     stage_sole_member(&mut transaction, data_dir, &host.store_dir, state)?;
 
@@ -135,7 +135,12 @@ pub fn run(
     }
 
     let old_data = transaction.commit()?;
-    Ok(Recovered { keys, old_data, former_members: others.addresses(), encryption_config })
+    Ok(Recovered {
+        keys: key_count,
+        old_data,
+        former_members: others.addresses(),
+        encryption_config,
+    })
 }
 
 /// Rejects a directory with another cluster, whose containers and addresses would remain.
@@ -161,6 +166,7 @@ fn check_same_cluster(
     let local_ca = read(&data_dir.pki().join("ca.crt")).and_then(|pem| fingerprint(&pem));
     let backup_ca = files.get("pki/ca.crt").context("the backup has no CA")?;
 
+    // A matching ID or CA identifies the cluster. A directory with neither accepts any backup.
     let is_same = match (local_id, local_ca) {
         (Some(id), _) if id.trim() == manifest.cluster_id => true,
         (_, Some(ca)) => Some(ca) == fingerprint(&String::from_utf8_lossy(backup_ca)),
@@ -189,7 +195,7 @@ fn stage_tree(
     name: &str,
     destination: &Path,
 ) -> anyhow::Result<()> {
-    // The files named by settings are staged separately.
+    // `stage_settings` stages the files that settings name.
     for (path, contents) in files {
         if let Ok(relative) = Path::new(path).strip_prefix(name)
             && !(name == PKI_DIR && relative.starts_with(RESTORED_FILES_DIR))

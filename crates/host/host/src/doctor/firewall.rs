@@ -9,6 +9,9 @@ use crate::commands;
 
 const CHECK: &str = "firewall";
 
+/// The nftables table that shows that firewalld is running.
+const FIREWALLD_TABLE: &str = "table inet firewalld";
+
 /// How long listing the rules may take. A node with many Services has many rules.
 const LIST_TIMEOUT: Duration = Duration::from_millis(700);
 
@@ -51,7 +54,7 @@ fn without_own_tables(ruleset: &str) -> String {
 /// Evaluates rules in the formats of `nft list ruleset` and `iptables -S`. `pod_cidr` is `None`
 /// without a node.
 fn evaluate(rules: &str, ports: &[u16], pod_cidr: Option<&str>) -> Vec<Finding> {
-    let is_firewalld = rules.contains("table inet firewalld");
+    let is_firewalld = rules.contains(FIREWALLD_TABLE);
     let drops = |hook: &str| {
         rules.lines().any(|line| {
             (line.contains(&format!("hook {hook} ")) && line.contains("policy drop"))
@@ -100,7 +103,9 @@ fn evaluate(rules: &str, ports: &[u16], pod_cidr: Option<&str>) -> Vec<Finding> 
 
 /// Returns the commands that open `ports` and accept `cidrs`, for the tool that wrote `rules`.
 fn allow_commands(rules: &str, ports: &[String], cidrs: &[&str]) -> Vec<String> {
-    let is_firewalld = rules.contains("table inet firewalld");
+    let is_firewalld = rules.contains(FIREWALLD_TABLE);
+
+    // `@` stands for the port or the CIDR.
     let [for_port, for_cidr] = if is_firewalld {
         [
             "firewall-cmd --permanent --add-port=@/tcp",

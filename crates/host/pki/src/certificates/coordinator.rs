@@ -113,15 +113,17 @@ pub async fn rotate(
     options: RotateOptions,
     ctx: &Context,
 ) -> anyhow::Result<RotateOutcome> {
+    // This fails with the next step on a worker, or without permission.
     connection::kubeconfig_path(data_dir)?;
     let mut coordinator = Coordinator { data_dir, options, ctx, was_in_progress: false };
 
     let start = tokio::time::Instant::now();
     let mut last_contact = None;
-    let mut status = String::new();
+    let mut last_line = String::new();
     let mut report = |line: String| {
-        if std::mem::replace(&mut status, line.clone()) != line {
+        if line != last_line {
             host::progress!("{line}");
+            last_line = line;
         }
     };
 
