@@ -44,6 +44,9 @@ const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 /// How long reading or changing the binding may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The wait after the first failed sync.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+
 /// The interval between checks for expiry, and the longest wait after a failure.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(600);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -129,7 +132,7 @@ pub async fn run(data_dir: DataDir, server: String, channel: Channel, ctx: Conte
     let selection = InformerSpec::all().fields(&format!("metadata.name={BINDING}"));
     let cache = Cache::builder(client.clone()).kind::<ClusterRoleBinding>(selection).start(&ctx);
     let mut changes = cache.changes();
-    let mut backoff = Backoff::new(Duration::from_secs(1), RESYNC_INTERVAL);
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, RESYNC_INTERVAL);
 
     let follow = async {
         loop {

@@ -46,6 +46,9 @@ const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks for expiring certificates.
 const RENEW_PERIOD: Duration = Duration::from_secs(3600);
 
+/// The wait after the first failed certificate request.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+
 /// Longest wait before a rejected or unbound certificate is requested again.
 const RETRY_PERIOD: Duration = Duration::from_secs(60);
 
@@ -330,7 +333,7 @@ impl NodeCredentials {
         })
         .await;
 
-        let mut backoff = daemon::Backoff::new(Duration::from_secs(1), RETRY_PERIOD);
+        let mut backoff = daemon::Backoff::new(INITIAL_BACKOFF, RETRY_PERIOD);
         while let Err(error) = self.ensure_serving_certificate(addresses, ctx).await {
             self.serving_renew_errors.inc();
             tracing::warn!(error = format!("{error:#}"), "{SERVING_FAILED}");
@@ -412,7 +415,7 @@ impl NodeCredentials {
         let mut interval = tokio::time::interval(RENEW_PERIOD);
         let mut ca_poll = tokio::time::interval(CA_POLL_PERIOD);
         ca_poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut backoff = daemon::Backoff::new(Duration::from_secs(1), RENEW_PERIOD);
+        let mut backoff = daemon::Backoff::new(INITIAL_BACKOFF, RENEW_PERIOD);
         let mut has_reported = false;
 
         loop {

@@ -4,11 +4,16 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use nix::unistd::{Pid, getppid};
 
 use super::DataDir;
+
+/// How often, and how many times, the threads of a killed process are checked for.
+const THREAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const THREAD_POLL_ATTEMPTS: u32 = 1000;
 
 impl DataDir {
     /// Returns the PID file of the cluster process.
@@ -104,8 +109,8 @@ fn wait_for_threads(pid: i32) {
             && !(status.contains("State:\tZ") && status.contains("Threads:\t1\n"))
     };
 
-    for _ in (0..1000).take_while(|_| is_dying()) {
-        std::thread::sleep(std::time::Duration::from_millis(10));
+    for _ in (0..THREAD_POLL_ATTEMPTS).take_while(|_| is_dying()) {
+        std::thread::sleep(THREAD_POLL_INTERVAL);
     }
 }
 

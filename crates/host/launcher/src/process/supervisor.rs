@@ -329,7 +329,7 @@ pub(crate) fn detach(
                 if let Some(status) = child.try_wait()? {
                     return anyhow::Ok(status);
                 }
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
 
