@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use daemon::Context;
 use host::apiserver_endpoints;
 use host::data_dir::DataDir;
+use host::data_dir::join_config::NOT_JOINED_MESSAGE;
 use pki::credentials::{NodeCredentials, PROXY};
 
 use crate::config::Config;
@@ -22,7 +23,7 @@ impl WorkerAgent {
     /// Starts the tasks that run until shutdown.
     pub(crate) fn start(config: &Config, ctx: &Context) -> anyhow::Result<Self> {
         let data_dir = DataDir::new(Some(&config.data_dir));
-        let credentials = NodeCredentials::open(&data_dir)?.context("member.json is missing")?;
+        let credentials = NodeCredentials::open(&data_dir)?.context(NOT_JOINED_MESSAGE)?;
         let credentials = Arc::new(credentials);
         let addresses = config.host.addresses.to_vec();
 

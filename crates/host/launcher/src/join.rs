@@ -3,6 +3,7 @@
 use anyhow::{Context as _, bail};
 use backup::recovery;
 use host::data_dir::DataDir;
+use host::data_dir::join_config::NOT_JOINED_MESSAGE;
 use host::layout::Layout;
 use host::settings::{Overrides, Settings};
 use pki::credentials::NodeCredentials;
@@ -76,7 +77,7 @@ pub fn start(
     config.report_notices();
     startup::check_store(&config)?;
 
-    let credentials = NodeCredentials::open(data_dir)?.context("member.json is missing")?;
+    let credentials = NodeCredentials::open(data_dir)?.context(NOT_JOINED_MESSAGE)?;
     let is_detached_worker = options.detach && credentials.config.is_worker();
     if is_detached_worker {
         credentials.check_node_certificate()?;
@@ -117,7 +118,7 @@ pub(crate) fn enroll(invitation: &Invitation, settings: &Settings) -> anyhow::Re
 
 /// Saves the list of API servers of a worker that has just joined, if there are several.
 async fn discover_other_servers(data_dir: &DataDir) -> anyhow::Result<()> {
-    let mut credentials = NodeCredentials::open(data_dir)?.context("member.json is missing")?;
+    let mut credentials = NodeCredentials::open(data_dir)?.context(NOT_JOINED_MESSAGE)?;
     let urls = credentials.list_api_servers().await?;
     if urls.len() < 2 {
         return Ok(());

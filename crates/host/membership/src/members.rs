@@ -20,7 +20,7 @@ use wire::etcdserverpb::{
 };
 
 use host::apiserver_endpoints;
-use host::data_dir::join_config::JoinConfig;
+use host::data_dir::join_config::{JoinConfig, NOT_JOINED_MESSAGE};
 use host::data_dir::{DataDir, write_if_changed};
 use host::recorded_members::{
     self, ADDRESS_FILE, PEER_PORT, client_url, host, member_host, own_address, recorded_members,
@@ -218,7 +218,7 @@ pub async fn wait_until_promoted(
 
 /// Asks the other members in turn to promote the learner with peer URL `url`.
 async fn try_promote(data_dir: &DataDir, url: &str) -> anyhow::Result<()> {
-    let joined = JoinConfig::read(data_dir)?.context("member.json is missing")?;
+    let joined = JoinConfig::read(data_dir)?.context(NOT_JOINED_MESSAGE)?;
     let initial_cluster = joined.initial_cluster.unwrap_or_default();
     let mut last_error = anyhow::anyhow!("no other member is known");
 

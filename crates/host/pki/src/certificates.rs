@@ -53,7 +53,8 @@ pub fn list(data_dir: &DataDir) -> anyhow::Result<Vec<CertificateInfo>> {
             certificates.push(parse_certificate(format!("{prefix}ca.crt"), &ca, &bundle)?);
         }
 
-        let names = std::fs::read_dir(&dir)?.flatten().flat_map(|e| e.file_name().into_string());
+        let entries = dir.read_dir().with_context(|| format!("cannot list {}", dir.display()))?;
+        let names = entries.flatten().flat_map(|e| e.file_name().into_string());
         let mut names = Vec::from_iter(names.filter(|n| n.ends_with(".crt") && n != "ca.crt"));
         names.sort();
         for name in names {

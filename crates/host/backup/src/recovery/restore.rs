@@ -82,7 +82,7 @@ pub fn run(
     ensure!(
         options.force || others.running().is_empty(),
         "the store is still running on {}. Stop Ironclad on all control-plane hosts first, because \
-         they would go on as a second cluster. To restore anyway, pass --force.",
+         they would continue as a second cluster. To restore anyway, pass --force.",
         others.running().join(", ")
     );
 

@@ -7,6 +7,11 @@ use anyhow::Context as _;
 use auth::cert_dir::write_file;
 use serde::{Deserialize, Serialize};
 
+/// The error for a host that needs its [`JoinConfig`] and has none.
+pub const NOT_JOINED_MESSAGE: &str = "this host has not joined a cluster, or member.json was \
+    deleted from its data directory. Get a join command with 'ironclad token create' on a \
+    control-plane host";
+
 /// What a joined host knows about its cluster, stored in `member.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinConfig {

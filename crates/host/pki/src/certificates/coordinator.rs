@@ -161,7 +161,7 @@ pub async fn rotate(
     }
 
     bail!(
-        "the rotation did not get further within {}s. The cluster works in the meantime. Check that \
+        "the rotation did not complete within {}s. The cluster works in the meantime. Check that \
          the hosts above are running this release, then repeat this command.",
         options.timeout.as_secs()
     )

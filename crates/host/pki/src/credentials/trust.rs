@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::NodeCredentials;
 use host::address::parse_server;
-use host::data_dir::join_config::JoinConfig;
+use host::data_dir::join_config::{JoinConfig, NOT_JOINED_MESSAGE};
 use host::data_dir::{DataDir, write_if_changed};
 use host::kubeconfig::{self, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
 
@@ -107,7 +107,7 @@ impl NodeCredentials {
             tracing::debug!(%error, "failed to record the cluster's UID");
         }
 
-        let urls = JoinConfig::read(&self.data_dir)?.context("member.json is missing")?.servers;
+        let urls = JoinConfig::read(&self.data_dir)?.context(NOT_JOINED_MESSAGE)?.servers;
         confirmed_bundle(&info, &self.ca()?, urls, ctx).await
     }
 
