@@ -25,7 +25,7 @@ const FAILURE_THRESHOLD: u32 = 3;
 /// Checks that the virtual IP is not this host's own address, and warns if it cannot hold it.
 ///
 /// # Errors
-/// If it is.
+/// If the virtual IP is one of this host's interface addresses.
 pub fn check(cluster: &ClusterConfig) -> anyhow::Result<()> {
     let Some(address) = cluster.api_vip else { return Ok(()) };
     ensure!(

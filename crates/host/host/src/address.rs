@@ -73,6 +73,9 @@ pub fn interface_addresses() -> Vec<IpAddr> {
 }
 
 /// Parses a server given as `host`, `host:port` or a URL.
+///
+/// # Errors
+/// If the host or the port is invalid.
 pub fn parse_server(text: &str) -> anyhow::Result<(String, u16)> {
     let authority = text.strip_prefix("https://").unwrap_or(text).trim_end_matches('/');
     let (host, port) = match authority.rsplit_once(':') {

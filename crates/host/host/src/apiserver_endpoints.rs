@@ -17,6 +17,9 @@ use crate::data_dir::{DataDir, publish, write_if_changed};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Calls `on_change` with the API server URLs whenever they change, until shutdown.
+///
+/// # Errors
+/// If `on_change` fails, or the informer stops.
 pub async fn watch_urls(
     channel: Channel,
     ctx: Context,

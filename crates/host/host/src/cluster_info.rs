@@ -28,7 +28,7 @@ pub const API_VIP_KEY: &str = "apiVIP";
 /// bundle in PEM.
 ///
 /// # Errors
-/// Never for a valid `cluster`.
+/// If the result is not a valid ConfigMap, which validated settings rule out.
 pub fn config_map(
     server: SocketAddr,
     ca: &str,

@@ -28,6 +28,9 @@ pub fn is_executable(path: &Path) -> bool {
 }
 
 /// Returns a property of a systemd service, such as its `ActiveState`.
+///
+/// # Errors
+/// If `systemctl` fails or times out.
 pub fn service_property(name: &str, property: &str) -> anyhow::Result<String> {
     let command = ["systemctl", "show", "--property", property, "--value", name];
     Ok(output(&command, SYSTEMCTL_TIMEOUT)?.trim().to_owned())

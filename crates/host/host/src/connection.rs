@@ -30,11 +30,11 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// the default data directory, and `~/.kube/config`.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterSelection {
-    /// `--kubeconfig`.
+    /// The kubeconfig file to use (`--kubeconfig`).
     pub kubeconfig: Option<PathBuf>,
-    /// `--data-dir`.
+    /// The data directory whose kubeconfig to use (`--data-dir`).
     pub data_dir: Option<PathBuf>,
-    /// `--context`. Default: the current context.
+    /// The kubeconfig context (`--context`). Default: the current context.
     pub context: Option<String>,
 }
 
@@ -47,7 +47,7 @@ pub struct SelectedCluster {
     pub local: Option<DataDir>,
 }
 
-/// Where the cluster is that the `KUBECONFIG` variable selects.
+/// The location of the cluster that the `KUBECONFIG` variable selects.
 #[derive(Debug)]
 pub enum KubeconfigTarget {
     /// In the default data directory, or the variable is not set.
@@ -296,11 +296,17 @@ pub fn kubeconfig_variable() -> Vec<PathBuf> {
 }
 
 /// Connects with the host's own credentials to its API server, or to another one if it is down.
+///
+/// # Errors
+/// If the host's kubeconfig is missing, unreadable or invalid.
 pub fn admin_channel(data_dir: &DataDir) -> anyhow::Result<Channel> {
     connect(&host_connection(data_dir)?, apiserver_endpoints::saved_urls(data_dir))
 }
 
 /// Connects with the host's own credentials to its API server only, for health checks.
+///
+/// # Errors
+/// If the host's kubeconfig is missing, unreadable or invalid.
 pub fn local_admin_channel(data_dir: &DataDir) -> anyhow::Result<Channel> {
     connect(&host_connection(data_dir)?, Vec::new())
 }
@@ -317,6 +323,9 @@ pub(crate) fn host_connection(data_dir: &DataDir) -> anyhow::Result<Connection> 
 }
 
 /// Returns the path of the data directory's kubeconfig, or explains why it cannot be used.
+///
+/// # Errors
+/// If the user may not read it, the host is a worker, or there is no cluster.
 pub fn kubeconfig_path(data_dir: &DataDir) -> anyhow::Result<PathBuf> {
     let is_denied = |data_dir: &DataDir| {
         std::fs::File::open(data_dir.kubeconfig())

@@ -61,6 +61,9 @@ impl DataDir {
     }
 
     /// Creates and marks the data directory, and makes existing credentials and logs private.
+    ///
+    /// # Errors
+    /// If the directory cannot be claimed, or a file's mode cannot be changed.
     pub fn prepare(&self) -> anyhow::Result<()> {
         ownership::claim(&self.0)?;
 
@@ -111,6 +114,9 @@ impl DataDir {
 
     /// Fails if the cluster that the user probably means belongs to root, so that it cannot be told
     /// whether it is running.
+    ///
+    /// # Errors
+    /// If the current user may not read the directory's marker file.
     pub fn check_visible(&self) -> anyhow::Result<()> {
         let is_unused_default = self.is_default() && !self.0.exists();
         let dir = if is_unused_default { Path::new(ROOT_DATA_DIR) } else { &self.0 };
@@ -169,6 +175,9 @@ impl DataDir {
     }
 
     /// Waits until no other backup, restore or reset runs. The lock lasts until the file is dropped.
+    ///
+    /// # Errors
+    /// If the directory cannot be opened or locked.
     pub fn lock_for_maintenance(&self) -> anyhow::Result<std::fs::File> {
         let context = || format!("cannot lock {}", self.0.display());
         let dir = std::fs::File::open(&self.0).with_context(context)?;
@@ -243,6 +252,9 @@ impl DataDir {
     }
 
     /// Records that a requested renewal is done, if there was one.
+    ///
+    /// # Errors
+    /// If the request file cannot be removed.
     pub fn finish_renewal(&self) -> anyhow::Result<()> {
         let file = self.renewal_request_file();
         if !file.exists() {
@@ -301,6 +313,9 @@ impl DataDir {
 
 /// Replaces a private file atomically, and returns whether it changed. An unchanged file is not
 /// written, because a cluster must be able to start on a full disk.
+///
+/// # Errors
+/// If the file cannot be written.
 pub fn write_if_changed(file: &Path, text: &str) -> anyhow::Result<bool> {
     if std::fs::read_to_string(file).is_ok_and(|existing| existing == text) {
         return Ok(false);

@@ -56,6 +56,9 @@ pub struct Connection {
 /// Writes the cluster and administrator entries into the kubeconfig at `path`, with mode 0600.
 ///
 /// Other entries, contexts and the current context are preserved.
+///
+/// # Errors
+/// If the file cannot be written, or its mode cannot be changed.
 pub fn write(path: &Path, server: &str, ca: &str, admin: &CertKeyPair) -> anyhow::Result<()> {
     let existing = std::fs::read(path).ok().and_then(|contents| Kubeconfig::parse(&contents).ok());
     let existing = existing.map(|kubeconfig| kubeconfig.document);
@@ -125,6 +128,9 @@ pub struct ClusterEndpoint {
 }
 
 /// Parses the kubeconfig in the `cluster-info` ConfigMap.
+///
+/// # Errors
+/// If it is invalid, or lacks the server or the CA.
 pub fn parse_cluster_info(contents: &str) -> anyhow::Result<ClusterEndpoint> {
     let kubeconfig = Kubeconfig::parse(contents.as_bytes())?;
     let cluster = &kubeconfig.document["clusters"][0]["cluster"];
@@ -135,6 +141,9 @@ pub fn parse_cluster_info(contents: &str) -> anyhow::Result<ClusterEndpoint> {
 ///
 /// Several files are merged as kubectl merges those in `KUBECONFIG`: the first file that sets an
 /// entry or the current context wins, and missing files are skipped.
+///
+/// # Errors
+/// If a file is unreadable or invalid, or the context is missing or incomplete.
 pub fn read_context(paths: &[PathBuf], name: Option<&str>) -> anyhow::Result<Connection> {
     let failure = |files: &str| format!("cannot use the kubeconfig {files}");
     let has_any = paths.iter().any(|path| path.exists());
@@ -162,6 +171,9 @@ pub(crate) fn has_context(path: &Path, name: &str) -> bool {
 }
 
 /// Reads the administrator's connection to this host's cluster, whatever the current context is.
+///
+/// # Errors
+/// If the file has neither the administrator's entries nor a usable current context.
 pub fn read_admin(path: &Path) -> anyhow::Result<Connection> {
     let context = json!({"cluster": CLUSTER_NAME, "user": ADMIN_NAME});
     let connection = Kubeconfig::load(path).and_then(|kubeconfig| kubeconfig.connection(&context));

@@ -57,7 +57,6 @@ fn run_by_process_name() -> Option<ExitCode> {
 /// Replaces this process with the entry point `name`, one of [`names`].
 ///
 /// # Errors
-///
 /// Returns only if this binary cannot be executed.
 pub fn exec(name: &str, arguments: &[OsString]) -> anyhow::Result<()> {
     let mut command = host::process::self_command();

@@ -33,8 +33,8 @@ pub struct RunOptions {
     pub accept_data_loss: bool,
 }
 
-/// Loads the settings for `up` or `join`. A restarted process has saved the flags of its command
-/// line before, and `ironclad restart` may have changed them since.
+/// Loads the settings for `up` or `join`. A restarted process ignores `flags`: it saved them at its
+/// first start, and `ironclad restart` may have changed the saved flags since.
 pub(crate) fn load_config(data_dir: &DataDir, flags: &Overrides) -> anyhow::Result<HostConfig> {
     match host::process::is_restart() {
         true => HostConfig::load(data_dir, &Overrides::default()),
@@ -56,7 +56,7 @@ pub(crate) fn check_layout(data_dir: &DataDir, options: RunOptions) -> anyhow::R
     Ok(())
 }
 
-/// Runs a checked host until it stops or, with `detach`, until it is ready.
+/// Runs a host that has passed the preflight checks until it stops or, with `detach`, until it is ready.
 pub(crate) fn launch(config: &HostConfig, options: RunOptions) -> anyhow::Result<()> {
     let settings = &config.settings;
     let data_dir = &settings.data_dir;

@@ -46,6 +46,9 @@ pub fn errors(data_dir: &DataDir) -> Vec<String> {
 
 /// Keeps the cluster in sync with `dir` until shutdown. `channel` must have the privileges of a
 /// cluster administrator.
+///
+/// # Errors
+/// If the controller stops before shutdown.
 pub async fn run(
     dir: PathBuf,
     data_dir: DataDir,

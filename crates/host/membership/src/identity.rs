@@ -129,7 +129,10 @@ fn missing_key_error(data_dir: &DataDir, missing: &Path) -> PermanentError {
     ))
 }
 
-/// Opens a PKI directory. A missing or invalid CA is reported as a [`PermanentError`].
+/// Opens a PKI directory.
+///
+/// # Errors
+/// Returns a [`PermanentError`] if the CA is missing or invalid. Other failures may be retried.
 pub fn open_pki(dir: &Path) -> anyhow::Result<CertDir> {
     CertDir::open(dir, daemon::Clock::system().now().as_second()).map_err(|error| match error {
         CertDirError::MissingCa(_) | CertDirError::InvalidCa { .. } => {
@@ -142,6 +145,9 @@ pub fn open_pki(dir: &Path) -> anyhow::Result<CertDir> {
 /// Rejects `--accept-data-loss` on one of several control-plane hosts.
 ///
 /// The store checks this too, but the lost data may include the addition of the other members.
+///
+/// # Errors
+/// Returns a [`PermanentError`] if the host has recorded more than one member.
 pub fn check_data_loss_is_acceptable(data_dir: &DataDir) -> anyhow::Result<()> {
     if host::recorded_members::recorded_members(data_dir).len() > 1 {
         bail!(PermanentError(

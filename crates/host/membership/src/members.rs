@@ -90,6 +90,9 @@ fn cluster_client(data_dir: &DataDir, address: &str) -> anyhow::Result<ClusterCl
 }
 
 /// Connects to the store at `address` with the member certificate.
+///
+/// # Errors
+/// If the member certificate cannot be loaded, or the address is invalid.
 pub fn channel(data_dir: &DataDir, address: &str) -> anyhow::Result<Channel> {
     connect(data_dir, &client_url(address))
 }
@@ -110,6 +113,9 @@ fn connect(data_dir: &DataDir, url: &str) -> anyhow::Result<Channel> {
 
 /// Registers this host as a learner through the member at `existing_member`. Returns all members in
 /// `initial_cluster` format.
+///
+/// # Errors
+/// If a member already runs at `own_ip`, or the store is unreachable or rejects the change.
 pub async fn register_learner(
     data_dir: &DataDir,
     own_ip: IpAddr,
@@ -186,6 +192,9 @@ async fn add_learner(
 }
 
 /// Waits until the local member has been promoted from learner to voter.
+///
+/// # Errors
+/// If the member does not catch up in time, or on shutdown.
 pub async fn wait_until_promoted(
     store: Channel,
     data_dir: &DataDir,
@@ -379,6 +388,9 @@ fn reachable_member(data_dir: &DataDir) -> anyhow::Result<String> {
 }
 
 /// Removes the member at `address`. Returns `false` if there is none.
+///
+/// # Errors
+/// If no member is reachable, or the store rejects the removal.
 pub async fn remove(data_dir: &DataDir, address: IpAddr) -> anyhow::Result<bool> {
     if own_address(data_dir).is_none() {
         return Ok(false);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Maximum number of keys that one line of the report names.
+/// Maximum number of etcd keys that the report lists for one finding.
 const MAX_EXAMPLES: usize = 5;
 
 /// The kinds of finding, in the order in which they are printed.
@@ -32,7 +32,7 @@ impl Section {
 pub(super) struct Report {
     /// The number of copied objects by resource.
     pub(super) copied: BTreeMap<String, usize>,
-    /// Each finding, with the keys that it applies to.
+    /// Each finding, with the etcd keys that it applies to.
     findings: BTreeMap<Section, BTreeMap<String, Vec<String>>>,
 }
 
@@ -42,7 +42,7 @@ impl Report {
         self.findings.entry(section).or_default().entry(finding.into()).or_default();
     }
 
-    /// Adds a finding about one key. Keys with the same finding are printed together.
+    /// Adds a finding about one etcd key. Keys with the same finding are printed together.
     pub(super) fn add_key(&mut self, section: Section, finding: impl Into<String>, key: &str) {
         let findings = self.findings.entry(section).or_default();
         findings.entry(finding.into()).or_default().push(key.to_owned());

@@ -54,12 +54,18 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Writes both kubeconfigs without contacting the API server at `server`.
 ///
 /// The everyday certificate keeps its group. One that is new gets rights only at the next [`sync`].
+///
+/// # Errors
+/// If the CA cannot be loaded, or a kubeconfig cannot be written.
 pub fn write_offline(data_dir: &DataDir, server: &str) -> anyhow::Result<()> {
     write_kubeconfigs(data_dir, &identity::open_pki(&data_dir.pki())?, server, None)
 }
 
 /// Creates the binding if it is missing, and updates both kubeconfigs and the FlowSchema to match it.
 /// `client` must be in `system:masters`.
+///
+/// # Errors
+/// If an API request fails, the CA cannot be loaded, or a kubeconfig cannot be written.
 pub async fn sync(data_dir: &DataDir, server: &str, client: &Client) -> anyhow::Result<()> {
     // Otherwise a concurrent revocation could be overwritten with the group that it replaced.
     let lock = File::open(data_dir.pki()).context("cannot open the PKI directory")?;

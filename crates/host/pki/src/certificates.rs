@@ -29,7 +29,7 @@ pub struct CertificateInfo {
     pub subject: String,
     /// The organizations, which are the user's groups.
     pub groups: Vec<String>,
-    /// The end of its validity.
+    /// The expiry time (`notAfter`).
     pub expires: Timestamp,
     /// The start of the fingerprint of the CA that signed it. `None` if this host does not trust one.
     pub issuer: Option<String>,

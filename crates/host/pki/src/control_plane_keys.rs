@@ -47,6 +47,9 @@ fn shared_files(has_cross_signed: bool) -> impl Iterator<Item = &'static str> {
 
 impl ControlPlaneKeys {
     /// Reads the keys from the PKI of a control-plane host.
+    ///
+    /// # Errors
+    /// If other hosts cannot reach the store, or a key cannot be read.
     pub fn open(data_dir: &DataDir) -> anyhow::Result<Self> {
         anyhow::ensure!(
             host::recorded_members::own_address(data_dir).is_some(),
@@ -61,6 +64,9 @@ impl ControlPlaneKeys {
 
     /// Encrypts the keys as Secret data, because components that read all Secrets, such as Ingress
     /// controllers, must not get them.
+    ///
+    /// # Errors
+    /// If encryption with `key` fails.
     pub fn seal(&self, key: &str) -> anyhow::Result<Value> {
         let mut data = json!({});
         for (file, text) in &self.0 {

@@ -122,12 +122,18 @@ impl NodeCredentials {
     }
 
     /// Loads the state of an earlier `join`, or returns `None` if the host has not joined.
+    ///
+    /// # Errors
+    /// If `member.json` is unreadable or damaged.
     pub fn open(data_dir: &DataDir) -> anyhow::Result<Option<Self>> {
         Ok(JoinConfig::read(data_dir)?.map(|config| Self::new(data_dir, config)))
     }
 
     /// Obtains the node's certificates over `bootstrap_channel`, which authenticates with a join
     /// token. `member.json` is written last, so a failed join does not look complete.
+    ///
+    /// # Errors
+    /// If a certificate is not issued, or a file cannot be written.
     pub async fn enroll(
         data_dir: &DataDir,
         config: JoinConfig,
@@ -180,6 +186,9 @@ impl NodeCredentials {
     }
 
     /// Returns a channel to the API server that authenticates with the named certificate.
+    ///
+    /// # Errors
+    /// If the certificate or the CA cannot be loaded.
     pub fn channel(&self, file: &str) -> anyhow::Result<Channel> {
         let pair = self.pair(file)?;
         let identity = Some(ClientIdentity { cert: pair.cert, key: pair.key });
@@ -188,6 +197,9 @@ impl NodeCredentials {
     }
 
     /// Asks the cluster for the URLs of its API servers.
+    ///
+    /// # Errors
+    /// If the proxy's certificate cannot be loaded, or the request fails.
     pub async fn list_api_servers(&self) -> anyhow::Result<Vec<String>> {
         // The proxy may list EndpointSlices but not get them.
         let scope = client::client::Scope {
@@ -240,6 +252,9 @@ impl NodeCredentials {
     }
 
     /// Checks that the node's client certificate can still authenticate it.
+    ///
+    /// # Errors
+    /// If the certificate is missing, damaged or expired.
     pub fn check_node_certificate(&self) -> anyhow::Result<()> {
         let problem = match read_pair(&self.pki, NODE_CERT)? {
             None => "is missing",

@@ -84,6 +84,9 @@ impl Invitation {
     ///
     /// Any local user can read a command line, and containerd would inherit the environment. Returns
     /// `Ok` only if there was nothing to remove.
+    ///
+    /// # Errors
+    /// If this binary cannot be executed.
     pub fn restart_without_token(&self) -> anyhow::Result<()> {
         let has_token = self.token.is_some()
             || self.token_file.is_some()
@@ -104,6 +107,10 @@ impl Invitation {
 }
 
 /// Verifies the cluster's CA and obtains this host's credentials with the join token.
+///
+/// # Errors
+/// If the invitation is incomplete, the data directory already has a cluster, the CA does not match
+/// the pinned hash, or the cluster rejects the host.
 pub fn enroll(invitation: &Invitation, settings: &Settings) -> anyhow::Result<()> {
     let Settings { cluster, data_dir, .. } = settings;
     let (Some(server), Some(ca_hash)) = (&invitation.server, &invitation.ca_hash) else {
@@ -245,6 +252,9 @@ fn call_cluster<T>(
 }
 
 /// Checks that `invitation` would admit a control-plane host, without changing anything.
+///
+/// # Errors
+/// If the cluster is unreachable, or the token does not give access to the shared keys.
 pub fn check_control_plane_token(invitation: &Invitation) -> anyhow::Result<()> {
     call_cluster(invitation, async |client, JoinToken { token, key }| {
         let keys = download_shared_keys(&client, token, key).await;
@@ -293,6 +303,9 @@ async fn download_shared_keys(
 
 /// Returns the address of a running control-plane host, for a `url` with a virtual IP or a DNS name.
 /// The CA's key must be in the data directory.
+///
+/// # Errors
+/// If the CA cannot be loaded, or the API servers cannot be listed.
 pub async fn find_member(url: &str, data_dir: &DataDir) -> anyhow::Result<String> {
     let pki = membership::identity::open_pki(&data_dir.pki())?;
     let subject = Subject::client("kubernetes-admin", Some(auth::identity::MASTERS));
@@ -316,6 +329,10 @@ fn source_address(host: &str, port: u16) -> anyhow::Result<IpAddr> {
 }
 
 /// Enrolls a worker again if `invitation` names a server. Returns whether anything changed.
+///
+/// # Errors
+/// If the host belongs to another cluster or would change its role, or if enrollment fails and the
+/// existing certificate is unusable.
 pub fn rejoin(invitation: &Invitation, settings: &Settings) -> anyhow::Result<bool> {
     let data_dir = &settings.data_dir;
     let (Some(joined), Some(server), Some(ca_hash)) =

@@ -225,7 +225,7 @@ pub(crate) fn applied_serial(pki: &Path) -> i64 {
 /// Reads a file of the PKI directory `pki`.
 ///
 /// # Errors
-/// If it cannot be read.
+/// If the file cannot be read.
 pub fn read_pki_file(pki: &Path, name: &str) -> anyhow::Result<String> {
     let path = pki.join(name);
     std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))

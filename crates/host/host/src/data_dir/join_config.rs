@@ -48,6 +48,9 @@ pub struct JoinConfig {
 
 impl JoinConfig {
     /// Reads the configuration, or returns `None` if the host has not joined a cluster.
+    ///
+    /// # Errors
+    /// If `member.json` is unreadable or damaged.
     pub fn read(data_dir: &DataDir) -> anyhow::Result<Option<Self>> {
         let file = data_dir.join_config_file();
         let context = || format!("cannot read {}", file.display());
@@ -87,6 +90,9 @@ impl JoinConfig {
     }
 
     /// Saves the configuration in the data directory.
+    ///
+    /// # Errors
+    /// If `member.json` cannot be written.
     pub fn write(&self, data_dir: &DataDir) -> anyhow::Result<()> {
         Ok(write_file(&data_dir.join_config_file(), &serde_json::to_string_pretty(self)?)?)
     }

@@ -134,6 +134,9 @@ pub struct Marker {
 
 impl Marker {
     /// Reads the marker of `dir`. Returns `None` if it has none.
+    ///
+    /// # Errors
+    /// If the marker is unreadable or damaged.
     pub fn read(dir: &Path) -> anyhow::Result<Option<Self>> {
         let path = dir.join(MARKER_FILE);
         let json = match fs::read(&path) {

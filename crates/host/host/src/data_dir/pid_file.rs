@@ -57,6 +57,9 @@ pub struct PidFile {
 
 impl PidFile {
     /// Writes this process's PID to `path`, and locks the file.
+    ///
+    /// # Errors
+    /// If the file cannot be written or locked.
     pub fn create(path: PathBuf) -> anyhow::Result<Self> {
         let file = write_and_lock(&path);
         let lock = file.with_context(|| format!("cannot write {}", path.display()))?;

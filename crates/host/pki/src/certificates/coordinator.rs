@@ -1,7 +1,8 @@
 //! Advances a rotation of the CA or the service account key from step to step.
 //!
-//! The coordinator keeps no state of its own. Each round reads the record and makes at most one
-//! conditional write, so the command can be killed, repeated, or continued on another host.
+//! The coordinator keeps no state of its own. Each round reads the rotation record, a ConfigMap
+//! (see [`crate::key_rotation`]), and makes at most one conditional write, so the command can be
+//! killed, repeated, or continued on another host.
 
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ use host::settings::Settings;
 use membership::identity;
 use membership::members;
 
+/// The wait after a round that did not advance the rotation.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long one round may take. An API server that restarts may leave a request unanswered.
@@ -77,7 +79,7 @@ pub struct RotateOptions {
     pub kind: KeyKind,
     /// Retire the old key of the rotation in progress, instead of starting one.
     pub finish: bool,
-    /// Retire it although something depends on it, or replace a CA that another CA issued.
+    /// Retire the old key although something depends on it, or replace a CA that another CA issued.
     pub force: bool,
     /// How long to wait for hosts and nodes.
     pub timeout: Duration,
@@ -431,7 +433,7 @@ impl Coordinator<'_> {
 /// The control-plane hosts, by their names in the record.
 struct ControlPlaneHosts {
     hosts: Vec<String>,
-    /// Those whose store does not respond.
+    /// The hosts whose store does not respond.
     unhealthy: Vec<String>,
 }
 
