@@ -9,11 +9,10 @@ use std::time::Duration;
 use anyhow::ensure;
 use client::Client;
 use daemon::{Channel, Context};
-use k8s_openapi::api::core::v1::Namespace;
-use tokio::sync::watch;
-
 use host::address;
 use host::settings::ClusterConfig;
+use k8s_openapi::api::core::v1::Namespace;
+use tokio::sync::watch;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -5,13 +5,13 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use daemon::config::entry;
-use store::offline::StoreState;
-
-use super::archive::{Backup, FORMAT, MAX_FILES_BYTES, Manifest};
 use host::address;
 use host::data_dir::{DataDir, MANIFESTS_ID_FILE};
 use host::recorded_members;
 use host::settings::Settings;
+use store::offline::StoreState;
+
+use super::archive::{Backup, FORMAT, MAX_FILES_BYTES, Manifest};
 
 /// The directory of the archive with the CAs, the ServiceAccount key and the cluster ID.
 pub(crate) const PKI_DIR: &str = "pki";

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use age::secrecy::SecretString;
 use age::{DecryptError, Decryptor, Encryptor, IdentityFile, scrypt};
 use anyhow::{Context as _, anyhow, ensure};
-
 use host::settings::{BackupConfig, parse_recipient};
 
 /// The first bytes of an age file.

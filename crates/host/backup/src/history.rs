@@ -4,12 +4,11 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use apimachinery::time::human_duration;
-use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
-
 use host::component_status::{ComponentStatus, State};
 use host::data_dir::DataDir;
 use host::settings::BackupConfig;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 
 const COMPONENT: &str = "backups";
 

@@ -21,6 +21,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use apiserver::encryption::offline::find_missing_key;
+use host::data_dir::DataDir;
+use host::recorded_members::recorded_members;
+use host::settings::{BackupConfig, Settings};
+use membership::members;
 use store::offline::StoreState;
 use wire::etcdserverpb::MemberListRequest;
 use wire::etcdserverpb::cluster_client::ClusterClient;
@@ -28,10 +32,6 @@ use wire::etcdserverpb::cluster_client::ClusterClient;
 use archive::{Backup, Manifest};
 use encryption::Encryption;
 use history::History;
-use host::data_dir::DataDir;
-use host::recorded_members::recorded_members;
-use host::settings::{BackupConfig, Settings};
-use membership::members;
 use name::{BackupName, StoredBackup, Trigger};
 
 /// How long the local member may take to confirm that it has every acknowledged write.

@@ -18,11 +18,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use daemon::PermanentError;
-use store::offline::{MEMBER_ENTRIES, StoreState};
-
 use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
 use host::settings::Settings;
+use store::offline::{MEMBER_ENTRIES, StoreState};
+
 use survivors::OtherMembers;
 use transaction::Transaction;
 

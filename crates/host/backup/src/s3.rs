@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use futures::TryStreamExt as _;
+use host::data_dir::DataDir;
+use host::settings::{BackupConfig, S3Config};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::buffered::BufWriter;
 use object_store::path::Path as ObjectPath;
@@ -17,8 +19,6 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::history::History;
 use super::name::{self, BackupName, StoredBackup};
-use host::data_dir::DataDir;
-use host::settings::{BackupConfig, S3Config};
 
 const SCHEME: &str = "s3://";
 

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use daemon::{Backoff, Context};
+use host::data_dir::DataDir;
+use host::settings::{BackupConfig, Settings};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
@@ -15,8 +17,6 @@ use super::encryption::Encryption;
 use super::history::{self, History};
 use super::name::Trigger;
 use super::{CreateOptions, s3};
-use host::data_dir::DataDir;
-use host::settings::{BackupConfig, Settings};
 
 /// How often the schedule is checked, and the metric updated for manual backups.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -2,13 +2,13 @@
 
 use anyhow::Context as _;
 use daemon::PermanentError;
+use host::data_dir::write_if_changed;
+use host::settings::Settings;
 use store::offline::ReadError;
 
 use super::CreateOptions;
 use super::encryption::Encryption;
 use super::name::Trigger;
-use host::data_dir::write_if_changed;
-use host::settings::Settings;
 
 /// Takes a backup if the store was last run by a different build, and records this build.
 ///

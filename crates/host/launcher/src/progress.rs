@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use client::{Cache, Client, InformerSpec};
 use daemon::{Clock, Context};
-use k8s_openapi::api::core::v1::{Node, Pod};
-use tokio::sync::watch;
-
 use host::component_status::{ComponentStatus, DaemonReport, NodeProbes, State, names};
 use host::connection::local_admin_channel;
 use host::data_dir::DataDir;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use tokio::sync::watch;
 
 /// Redraw interval during startup.
 const STARTUP_REDRAW_INTERVAL: Duration = Duration::from_millis(100);

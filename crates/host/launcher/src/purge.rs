@@ -9,7 +9,6 @@ use std::{fmt, fs};
 
 use anyhow::Context as _;
 use daemon::mounts::{MountTable, remove_tree};
-
 use host::data_dir::ownership::{
     self, MANAGED_DIRECTORIES, MANAGED_FILES, MARKER_FILE, Marker, Origin,
 };

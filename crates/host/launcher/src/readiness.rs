@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use anyhow::bail;
 use daemon::Context;
+use host::component_status::{self, ComponentStatus, State};
+use host::data_dir::DataDir;
 use nix::unistd::Pid;
 use tokio::sync::watch;
 
 use crate::progress::Progress;
 use crate::status::HostStatus;
-use host::component_status::{self, ComponentStatus, State};
-use host::data_dir::DataDir;
 
 /// How long `--detach` waits for readiness.
 pub(crate) const DETACH_TIMEOUT: Duration = Duration::from_secs(120);

@@ -9,18 +9,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use backup::history::{self, History};
 use client::Client;
 use client::client::Scope;
 use daemon::Channel;
 use daemon::net::http_client::HttpEndpoint;
-use k8s_openapi::api::core::v1::{Node, NodeCondition};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
-use wire::apiserver::StatsRequest;
-use wire::apiserver::node_client::NodeClient;
-
-use crate::config::HostConfig;
-use crate::plan::HostPlan;
-use backup::history::{self, History};
 use host::commands;
 use host::component_status::{self, ComponentStatus, DaemonReport, NodeProbes, State, names};
 use host::connection::{connection_failure, local_admin_channel};
@@ -29,8 +22,15 @@ use host::facts::HostFacts;
 use host::kubeconfig;
 use host::layout::{self, Layout};
 use host::settings::Overrides;
+use k8s_openapi::api::core::v1::{Node, NodeCondition};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use membership::members;
 use pki::credentials::{NODE_CERT, NodeCredentials, PROXY};
+use wire::apiserver::StatsRequest;
+use wire::apiserver::node_client::NodeClient;
+
+use crate::config::HostConfig;
+use crate::plan::HostPlan;
 
 /// Time limit of a request to the API server. It allows for a failover to another one.
 const API_TIMEOUT: Duration = Duration::from_secs(8);

@@ -15,13 +15,13 @@ use client::Client;
 use client::client::Scope;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use host::commands;
+use host::connection;
+use host::data_dir::DataDir;
 use k8s_openapi::api::core::v1::{Event, Node, Pod};
 
 use crate::config::HostConfig;
 use crate::redaction::Redactor;
-use host::commands;
-use host::connection;
-use host::data_dir::DataDir;
 
 /// The directory inside the archive.
 const ARCHIVE_ROOT: &str = "ironclad-support";

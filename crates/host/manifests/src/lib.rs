@@ -15,10 +15,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use client::{Client, EventType, Recorder};
 use daemon::{Backoff, Channel, Context};
-
-use directory::Listing;
 use host::data_dir::DataDir;
 use host::data_dir::MANIFESTS_ID_FILE;
+
+use directory::Listing;
 use sync::Syncer;
 
 /// Name of the default manifests directory, inside the data directory.

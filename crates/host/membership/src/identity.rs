@@ -11,13 +11,12 @@ use anyhow::{Context as _, bail};
 use auth::cert_dir::{CertDir, CertDirError};
 use bytes::Bytes;
 use daemon::{Backoff, Channel, Context, PermanentError};
+use host::data_dir::DataDir;
+use host::data_dir::ownership::Marker;
 use wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::request_op::Request;
 use wire::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
-
-use host::data_dir::DataDir;
-use host::data_dir::ownership::Marker;
 
 /// The store key that holds the cluster ID. It is outside `/registry/`, which holds API objects.
 const CLUSTER_ID_KEY: &[u8] = b"/ironclad/cluster-id";

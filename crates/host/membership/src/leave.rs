@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use daemon::Channel;
+use host::data_dir::DataDir;
+use host::recorded_members::{self, member_host, recorded_members};
 use wire::etcdserverpb::cluster_client::ClusterClient;
 use wire::etcdserverpb::{Member, MemberListRequest, MemberRemoveRequest};
 
 use crate::members;
-use host::data_dir::DataDir;
-use host::recorded_members::{self, member_host, recorded_members};
 
 /// How long one member may take to respond to one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);

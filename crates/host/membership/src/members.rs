@@ -11,19 +11,18 @@ use anyhow::{Context as _, bail};
 use auth::pki::Subject;
 use daemon::net::tls::{ClientIdentity, ClientTls};
 use daemon::{Backoff, Channel, Context};
+use host::apiserver_endpoints;
+use host::data_dir::join_config::{JoinConfig, NOT_JOINED_MESSAGE};
+use host::data_dir::{DataDir, write_if_changed};
+use host::recorded_members::{
+    self, ADDRESS_FILE, PEER_PORT, client_url, host, member_host, own_address, recorded_members,
+};
 use tonic::Code;
 use wire::etcdserverpb::cluster_client::ClusterClient;
 use wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use wire::etcdserverpb::{
     MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, StatusRequest,
-};
-
-use host::apiserver_endpoints;
-use host::data_dir::join_config::{JoinConfig, NOT_JOINED_MESSAGE};
-use host::data_dir::{DataDir, write_if_changed};
-use host::recorded_members::{
-    self, ADDRESS_FILE, PEER_PORT, client_url, host, member_host, own_address, recorded_members,
 };
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use apiserver::encryption::offline::{OfflineEncryption, create_key_file};
+use host::data_dir::DataDir;
+use host::settings::Settings;
 use wire::mvccpb::KeyValue;
 
 use super::report::{Report, Section};
-use host::data_dir::DataDir;
-use host::settings::Settings;
 
 /// Decrypts `records` with the source's `EncryptionConfiguration`. Those that it cannot read are
 /// reported and removed.

@@ -17,10 +17,10 @@ use std::path::PathBuf;
 use anyhow::{Context as _, bail, ensure};
 use auth::cert_dir::write_file;
 use daemon::net::tls::TlsFiles;
-use store::cmd::import::KeySnapshot;
-
 use host::data_dir::DataDir;
 use host::settings::{FlagSetting, Overrides, Settings};
+use store::cmd::import::KeySnapshot;
+
 use objects::Objects;
 use report::{Report, Section};
 use source_config::SourceConfig;

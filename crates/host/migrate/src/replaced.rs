@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use apimachinery::meta;
 use apimachinery::value::Value;
+use host::settings::{ClusterConfig, Component};
 
 use super::objects::Objects;
 use super::report::{Report, Section};
-use host::settings::{ClusterConfig, Component};
 
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 const DNS_SERVICE: &str = "services/specs/kube-system/kube-dns";

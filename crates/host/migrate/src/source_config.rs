@@ -7,10 +7,10 @@ use apimachinery::codec::yaml;
 use apimachinery::meta;
 use apimachinery::value::Value;
 use auth::cert_dir::API_HOSTS;
+use host::settings::Settings;
 
 use super::objects::Objects;
 use super::report::{Report, Section};
-use host::settings::Settings;
 
 const SERVICE_CIDR: &str = "cluster.service_cidr";
 

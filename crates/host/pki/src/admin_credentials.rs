@@ -16,13 +16,12 @@ use auth::identity::MASTERS;
 use auth::pki::{CertKeyPair, Subject, validity_period};
 use client::{Cache, Client, InformerSpec, Key, Kind, Patch};
 use daemon::{Backoff, Channel, Context};
-use k8s_openapi::api::flowcontrol::v1::FlowSchema;
-use k8s_openapi::api::rbac::v1::{self as rbac, ClusterRoleBinding};
-use serde_json::json;
-
 use host::data_dir::DataDir;
 use host::kubeconfig;
+use k8s_openapi::api::flowcontrol::v1::FlowSchema;
+use k8s_openapi::api::rbac::v1::{self as rbac, ClusterRoleBinding};
 use membership::identity;
+use serde_json::json;
 
 /// The ClusterRoleBinding that gives `admin.kubeconfig` the role `cluster-admin`.
 pub const BINDING: &str = "ironclad:cluster-admins";

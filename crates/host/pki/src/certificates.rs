@@ -11,12 +11,12 @@ use anyhow::{Context as _, ensure};
 use auth::User;
 use auth::ca_bundle;
 use auth::cert_dir::write_file;
+use host::data_dir::DataDir;
 use jiff::Timestamp;
 
 use crate::admin_credentials;
 use crate::credentials::trust::bundle_id;
 use crate::key_rotation::read_pki_file;
-use host::data_dir::DataDir;
 
 const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 

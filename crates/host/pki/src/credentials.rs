@@ -16,14 +16,13 @@ use daemon::metrics::{UnsuffixedCounter, track_certificates};
 use daemon::net::channel::ServerList;
 use daemon::net::tls::{ClientIdentity, ClientTls};
 use daemon::{Channel, Context, Metrics};
+use host::data_dir::DataDir;
+use host::data_dir::join_config::JoinConfig;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::Node;
 use prometheus_client::metrics::gauge::Gauge;
 use serde_json::json;
-
-use host::data_dir::DataDir;
-use host::data_dir::join_config::JoinConfig;
 
 /// File name of the node's client certificate.
 pub const NODE_CERT: &str = "node";

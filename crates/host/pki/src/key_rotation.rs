@@ -17,13 +17,13 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use client::{Cache, Client, InformerSpec, Patch};
 use daemon::{Channel, Context};
+use host::data_dir::DataDir;
+use host::recorded_members;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::credentials::trust::report_bundle;
-use host::data_dir::DataDir;
-use host::recorded_members;
 
 pub(crate) const NAMESPACE: &str = "kube-system";
 

@@ -12,7 +12,6 @@ use anyhow::{Context as _, bail, ensure};
 use apiserver::encryption::offline::OfflineEncryption;
 use apiserver::encryption::protocol::{Command, KeySource, ScanPage, ServerStatus};
 use apiserver::encryption::{Key, write_key_file};
-
 use host::data_dir::DataDir;
 pub use servers::ServerReport;
 use servers::{ApiServer, ControlPlane};

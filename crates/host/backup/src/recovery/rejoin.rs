@@ -6,18 +6,18 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use store::offline::{MEMBER_ENTRIES, member_identity};
-use wire::etcdserverpb::MemberListRequest;
-use wire::etcdserverpb::cluster_client::ClusterClient;
-
-use super::StoppedHost;
-use super::transaction::Transaction;
 use host::address::{parse_server, url_host};
 use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
 use host::settings::Settings;
 use membership::members;
 use pki::enrollment::{self, Invitation};
+use store::offline::{MEMBER_ENTRIES, member_identity};
+use wire::etcdserverpb::MemberListRequest;
+use wire::etcdserverpb::cluster_client::ClusterClient;
+
+use super::StoppedHost;
+use super::transaction::Transaction;
 
 /// Time limit for listing the members of the cluster that is to be joined.
 const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -4,13 +4,13 @@
 //! cluster ID, so a former member that comes back cannot exchange entries with it.
 
 use anyhow::{Context as _, bail, ensure};
+use host::data_dir::DataDir;
+use host::data_dir::join_config::JoinConfig;
 use store::offline::StoreState;
 
 use super::survivors::OtherMembers;
 use super::transaction::Transaction;
 use super::{Recovered, StoppedHost, check_stopped, stage_sole_member};
-use host::data_dir::DataDir;
-use host::data_dir::join_config::JoinConfig;
 
 /// The flags of `cluster reset`.
 #[derive(Debug, Clone, Copy, Default)]

@@ -8,17 +8,17 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use daemon::config::entry::{self, Entry, Leaf, Source};
+use host::data_dir::join_config::JoinConfig;
+use host::data_dir::ownership::Marker;
+use host::data_dir::{DataDir, ENCRYPTION_KEY_FILE, MANIFESTS_ID_FILE, RECOVERY_STAGING_DIR};
+use host::layout::Layout;
+use pki::key_rotation::SERIAL_FILE;
 
 use super::survivors::OtherMembers;
 use super::transaction::Transaction;
 use super::{Recovered, StoppedHost, check_stopped, stage_sole_member};
 use crate::archive::{Backup, Manifest};
 use crate::contents::{MANIFESTS_DIR, PKI_DIR, SETTINGS_FILE, named_file_entry};
-use host::data_dir::join_config::JoinConfig;
-use host::data_dir::ownership::Marker;
-use host::data_dir::{DataDir, ENCRYPTION_KEY_FILE, MANIFESTS_ID_FILE, RECOVERY_STAGING_DIR};
-use host::layout::Layout;
-use pki::key_rotation::SERIAL_FILE;
 
 /// The directory in the PKI for files that settings name and that a new host does not have.
 const RESTORED_FILES_DIR: &str = "restored";

@@ -11,9 +11,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use daemon::private_files;
-use serde::{Deserialize, Serialize};
-
 use host::data_dir::{DataDir, OLD_DATA_PREFIX, RECOVERY_STAGING_DIR};
+use serde::{Deserialize, Serialize};
 
 /// The contents of `recovery.json`.
 #[derive(Debug, Serialize, Deserialize)]

@@ -2,10 +2,11 @@
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-use crate::data_dir::DataDir;
 use anyhow::Context as _;
 use auth::cert_dir::write_file;
 use serde::{Deserialize, Serialize};
+
+use crate::data_dir::DataDir;
 
 /// The error for a host that needs its [`JoinConfig`] and has none.
 pub const NOT_JOINED_MESSAGE: &str = "this host has not joined a cluster, or member.json was \

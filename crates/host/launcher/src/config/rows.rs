@@ -1,7 +1,6 @@
 //! Lists the effective settings with their sources, for `ironclad config show`.
 
 use daemon::config::entry::{self, Leaf, Source};
-
 use host::settings::links;
 
 use super::HostConfig;

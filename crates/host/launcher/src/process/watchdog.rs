@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use daemon::PermanentError;
+use host::data_dir::{DataDir, PidFile};
+use host::settings::Settings;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getppid, setsid};
 use node_agent::host::priority;
@@ -18,8 +20,6 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::time::Instant;
 
 use super::supervisor::{self, LAUNCHER_VARIABLE, WATCHDOG_VARIABLE};
-use host::data_dir::{DataDir, PidFile};
-use host::settings::Settings;
 
 /// After a run of this length, the next crash starts with the shortest delay again.
 const STABLE_PERIOD: Duration = Duration::from_secs(120);

@@ -14,8 +14,14 @@ use auth::token::{TokenSigner, split_keys};
 use client::Client;
 use client::client::{DeleteOptions, Scope};
 use daemon::Context;
+use host::apiserver_endpoints;
+use host::connection;
+use host::data_dir::DataDir;
+use host::settings::Settings;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use membership::identity;
+use membership::members;
 use serde_json::json;
 
 use super::dependents;
@@ -23,12 +29,6 @@ use crate::control_plane_keys::{KEYS_NAMESPACE, KEYS_PREFIX};
 use crate::key_rotation::{
     Keys, NAMESPACE, RECORD, Record, Rotation, Step, applied_serial, host_name, read_pki_file,
 };
-use host::apiserver_endpoints;
-use host::connection;
-use host::data_dir::DataDir;
-use host::settings::Settings;
-use membership::identity;
-use membership::members;
 
 /// The wait after a round that did not advance the rotation.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

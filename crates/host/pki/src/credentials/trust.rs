@@ -11,14 +11,14 @@ use auth::ca_bundle;
 use auth::cert_dir::write_file;
 use client::{Client, Patch};
 use daemon::Context;
-use k8s_openapi::api::core::v1::{ConfigMap, Node};
-use serde_json::json;
-
-use super::NodeCredentials;
 use host::address::parse_server;
 use host::data_dir::join_config::{JoinConfig, NOT_JOINED_MESSAGE};
 use host::data_dir::{DataDir, write_if_changed};
 use host::kubeconfig::{self, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
+use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use serde_json::json;
+
+use super::NodeCredentials;
 
 /// The Node annotation that identifies the CA bundle that the node runs with. It is set only when
 /// all of the node's certificates come from the first CA in that bundle.

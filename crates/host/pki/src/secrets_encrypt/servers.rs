@@ -8,15 +8,14 @@ use apiserver::encryption::protocol::{Command, ServerStatus};
 use auth::pki::{CertificateAuthority, Subject};
 use daemon::net::http_client::HttpEndpoint;
 use daemon::net::tls::{ClientIdentity, ClientTls};
-use http::{Method, StatusCode};
-use serde::de::DeserializeOwned;
-
 use host::address::{parse_server, url_host};
 use host::connection::{connection_failure, kubeconfig_path};
 use host::data_dir::DataDir;
 use host::kubeconfig;
 use host::recorded_members;
 use host::settings::Settings;
+use http::{Method, StatusCode};
+use serde::de::DeserializeOwned;
 
 /// The user that the audit log shows.
 const USER_NAME: &str = "ironclad:secrets-encrypt";
