@@ -349,6 +349,10 @@ pub fn kubeconfig_path(data_dir: &DataDir) -> anyhow::Result<PathBuf> {
 
     let dir = data_dir.dir().display();
     bail!(match JoinConfig::read(data_dir)? {
+        Some(joined) if !joined.is_worker() => format!(
+            "{} is missing. Start this control-plane host to create it, or pass --kubeconfig.",
+            data_dir.kubeconfig().display()
+        ),
         Some(joined) => format!(
             "{dir} belongs to worker node {}, which has no admin credentials. Run this command on \
              a control-plane host, or pass --kubeconfig.",

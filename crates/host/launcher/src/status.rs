@@ -284,8 +284,11 @@ impl HostStatus {
             Err(error) => Some(format!("{}: {error}", member.address)),
         };
 
-        // The list is empty if the store accepts no peers. A failure to get it is not reported.
-        let problems: Vec<String> = members.iter().flatten().filter_map(problem).collect();
+        // The list is empty if the store accepts no peers.
+        let problems: Vec<String> = match members {
+            Ok(members) => members.iter().filter_map(problem).collect(),
+            Err(error) => vec![format!("cannot list the members: {error:#}")],
+        };
         if !problems.is_empty() {
             self.set(names::STORE, State::Degraded, problems.join("; "));
         }

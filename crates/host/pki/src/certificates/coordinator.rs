@@ -290,9 +290,11 @@ impl Coordinator<'_> {
             )));
         }
 
-        let slice = client.get::<EndpointSlice>("default", "kubernetes").await;
-        let api_servers =
-            slice.map_or(0, |slice| apiserver_endpoints::urls_from_slice(&slice).len());
+        let api_servers = match client.get::<EndpointSlice>("default", "kubernetes").await {
+            Ok(slice) => apiserver_endpoints::urls_from_slice(&slice).len(),
+            Err(error) if error.is_not_found() => 0,
+            Err(error) => return Err(error.into()),
+        };
         if api_servers > hosts.len() {
             return Ok(RoundOutcome::Blocked(format!(
                 "the cluster has {api_servers} API servers, but only {} can take part in a \
