@@ -295,8 +295,13 @@ impl Planner<'_> {
         store.peer.files = self.member_tls();
 
         store.name = address.to_string();
-        store.initial_cluster.clone_from(&self.host.initial_cluster);
-        if store.initial_cluster.is_some() {
+        if let Some(members) = &self.host.initial_cluster {
+            // After a change of address, the recorded list no longer names this member.
+            let own = format!("{address}={}", url(PEER_PORT));
+            store.initial_cluster = Some(match members.split(',').any(|member| member == own) {
+                true => members.clone(),
+                false => format!("{members},{own}"),
+            });
             store.initial_cluster_state = InitialClusterState::Existing;
         }
         store

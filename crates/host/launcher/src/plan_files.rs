@@ -58,6 +58,11 @@ impl Service {
             self.digest(plan).and_then(|d| write_if_changed(&self.digest_file(plan), &d));
     }
 
+    /// Takes back [`Self::record_start`]. After a failed handover, the previous process still serves.
+    pub(crate) fn forget_start(&self, plan: &HostPlan) {
+        let _maybe_missing = std::fs::remove_file(self.digest_file(plan));
+    }
+
     /// Returns whether anything has changed since the service was last started.
     pub(crate) fn is_outdated(&self, plan: &HostPlan) -> anyhow::Result<bool> {
         let recorded = std::fs::read_to_string(self.digest_file(plan)).unwrap_or_default();

@@ -162,8 +162,11 @@ async fn prepare(config: &HostConfig, ctx: &Context) -> anyhow::Result<HostPlan>
         pki::issue::reissue_api_certificate(&plan.settings, &plan.host)?;
     }
 
-    // On a full disk, the old files are simply read again.
-    if let Err(error) = daemon_files::convert(&plan.settings) {
+    // Under systemd, `install` converts them once it can no longer be taken back. On a full disk, the
+    // old files are simply read again.
+    if plan.layout == Layout::Process
+        && let Err(error) = daemon_files::convert(&plan.settings)
+    {
         host::warning!("cannot move the daemons' own files into ironclad.toml: {error:#}");
     }
 

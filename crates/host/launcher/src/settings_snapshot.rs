@@ -47,6 +47,7 @@ impl SettingsSnapshot {
             data_dir.node_name_file(),
             data_dir.cidrs_file(),
             data_dir.addresses_file(),
+            data_dir.release_file(),
             Layout::file(data_dir),
         ];
         Self { records: read_all(records), applied: serde_json::from_slice(&json).ok() }

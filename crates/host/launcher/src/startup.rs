@@ -3,7 +3,7 @@
 
 use std::fs::File;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use host::facts::{HostFacts, Role};
 use host::layout::Layout;
 use host::{apiserver_endpoints, recorded_members};
@@ -25,6 +25,13 @@ pub(crate) fn prepare(config: &HostConfig, layout: Layout) -> anyhow::Result<Hos
 
     let host = HostFacts::observe(settings)?;
     if host.role == Role::ControlPlane {
+        // Without an address, this host would hold no elections, and so act beside the leader.
+        ensure!(
+            !host.detected.addresses.is_empty()
+                || recorded_members::recorded_members(data_dir).len() <= 1,
+            "this host is one of several control-plane hosts, but has no IP address yet"
+        );
+
         identity::check_local_state(data_dir, None)?;
         pki::issue::ensure_certificates(settings, &host)?;
         recorded_members::publish_failover_urls(data_dir);

@@ -100,13 +100,14 @@ fn apply(options: &InstallOptions, restart: Restart) -> anyhow::Result<()> {
     config.report_notices();
     startup::check_store(&config)?;
 
-    // A first installation has nothing to back up, but records its release.
     data_dir.prepare()?;
+    let mut change = Change::begin(target, &data_dir);
+
+    // A first installation has nothing to back up, but records its release.
     if target.is_live() {
         backup::upgrade::back_up_if_upgrading(&config.settings)?;
     }
 
-    let mut change = Change::begin(target, &data_dir);
     let outcome = prepare(options, &config, layout).and_then(|plan| {
         change.apply(&plan, restart)?;
         Ok(plan)

@@ -125,7 +125,8 @@ fn restart_outdated(data_dir: &DataDir) -> anyhow::Result<()> {
     for service in plan.services().iter().filter(|s| s.daemons != [Daemon::HostAgent]) {
         if is_running(service) && service.is_outdated(&plan)? {
             tracing::info!(service = service.name, "restarting an outdated service");
-            outcome = outcome.and(target.restart(&service.name));
+            let restarted = target.restart(&service.name);
+            outcome = outcome.and(restarted.inspect_err(|_| service.forget_start(&plan)));
         }
     }
     outcome

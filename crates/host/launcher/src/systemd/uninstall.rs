@@ -36,10 +36,8 @@ pub fn uninstall(target: &Target, purge: Option<PurgeOptions>) -> anyhow::Result
         membership::leave::leave_control_plane(&data_dir, options.force)?;
     }
 
-    let mut running = layout::services_in(&target.resolve(UNIT_DIR));
-    let timers = RETIRED_TIMERS.map(|name| format!("{name}.timer"));
-    running.extend(timers.into_iter().filter(|timer| target.unit_file(timer).exists()));
-    target.stop(&running)?;
+    target.stop_retired_timers()?;
+    target.stop(&layout::services_in(&target.resolve(UNIT_DIR)))?;
     if target.is_live() {
         process::stop(&data_dir)?;
     }

@@ -15,7 +15,8 @@ pub(super) const TARGET_UNIT: &str = "ironclad.target";
 pub(super) const USERS_FILE: &str = "/etc/sysusers.d/ironclad.conf";
 pub(super) const USERS: &str = include_str!("../../../../../deploy/systemd/sysusers.conf");
 
-/// The timers of legacy builds (see `host::settings::daemon_files`), whose work the host agent does. Each has a service of the same name.
+/// The timers of legacy builds (see `host::settings::daemon_files`), whose work the host agent
+/// does. Each has a service of the same name.
 pub(super) const RETIRED_TIMERS: [&str; 2] = ["renew-ironclad", "discover-ironclad"];
 
 /// The drop-in with what a service needs because of the host's settings.
@@ -98,7 +99,8 @@ fn settings_lines(plan: &HostPlan, daemon: Daemon) -> String {
     let mut lines = String::new();
 
     // The daemon's default directories are in its unit.
-    let is_elsewhere = |dir: &&Path| !dir.starts_with(plan.data_dir().dir());
+    let defaults = ["store", "audit"].map(|name| plan.data_dir().dir().join(name));
+    let is_elsewhere = |dir: &&Path| !defaults.iter().any(|default| dir.starts_with(default));
     for dir in written_dirs(plan, daemon).into_iter().filter(is_elsewhere) {
         let path = dir.display().to_string().replace('%', "%%");
         let _infallible = writeln!(lines, "ReadWritePaths=\"-{path}\"");

@@ -104,7 +104,7 @@ impl<'a> Change<'a> {
                 service.record_start(plan);
             } else if restart == Restart::All || has_new_files || service.is_outdated(plan)? {
                 self.started.push(service.name.clone());
-                target.restart(&service.name)?;
+                target.restart(&service.name).inspect_err(|_| service.forget_start(plan))?;
                 self.report(service, "is ready");
             } else {
                 target.start_with("start", &service.name)?;
@@ -212,6 +212,7 @@ impl<'a> Change<'a> {
 
         let mut unplanned = self.previous_units.clone();
         unplanned.retain(|unit| services.iter().all(|service| service.name != *unit));
+        self.target.stop_retired_timers()?;
         self.target.systemctl_each("stop", &unplanned)?;
 
         match (self.previous_layout, plan.layout) {
@@ -234,8 +235,11 @@ impl<'a> Change<'a> {
         )?;
 
         // The host agent has inherited the variables that the conversion removes.
-        if daemon_files::convert(&plan.settings)? && plan.layout == Layout::UnitPerDaemon {
-            target.restart(&Daemon::HostAgent.binary_name())?;
+        let agent = plan.services().into_iter().find(|s| s.daemons.contains(&Daemon::HostAgent));
+        if daemon_files::convert(&plan.settings)?
+            && let Some(agent) = agent
+        {
+            target.restart(&agent.name)?;
         }
 
         settings_snapshot::record_applied(&plan.settings);
