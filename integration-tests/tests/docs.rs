@@ -167,7 +167,8 @@ fn metrics_reference_is_up_to_date() {
             };
 
             let help = help.unwrap_or_default();
-            let daemon = source.path.split('/').nth(1).unwrap_or_default();
+            let crate_dir = source.path.split("/src/").next().unwrap_or_default();
+            let daemon = crate_dir.rsplit('/').next().unwrap_or_default();
             rows.push(format!("| {daemon} | `{name}` | {help} |"));
         }
     }

@@ -15,7 +15,7 @@ use crate::config::{Config, ProxyMode, first_of_family};
 use crate::linux::{conntrack, routes};
 use crate::model::change_tracker::{FrontendMap, ModelChange};
 use crate::model::ruleset::Balancer;
-use crate::model::{Cidr, DnsServer, Frontend, Protocol, ServiceModel, ruleset, to_family_cidr};
+use crate::model::{Cidr, DnsServer, Protocol, ServiceModel, ruleset, to_family_cidr};
 use crate::repairs::Repairs;
 use ipvs::IpvsProxier;
 use localhost::LocalhostNodePorts;
@@ -151,7 +151,9 @@ impl<A: IpFamily> Proxier<A> {
 
         let mut stale_frontends = conntrack::stale_udp_frontends(old.as_ref(), &new);
         let current = new.clone();
-        let stale_destinations = conntrack::stale_tcp_destinations(old.as_ref(), &new);
+        let is_full_sync = old.is_none();
+        let removed =
+            old.as_ref().map(|old| conntrack::removed_tcp_endpoints(old, &new)).unwrap_or_default();
         let host_ports = new.clone().only_host_ports();
 
         if let Some(localhost) = &mut self.localhost_node_ports {
@@ -173,7 +175,6 @@ impl<A: IpFamily> Proxier<A> {
                 let old = old.map(|old| old.only_host_ports());
                 stale_frontends = conntrack::stale_udp_frontends(old.as_ref(), &host_ports);
 
-                let is_full_sync = old.is_none();
                 let result = write_nftables(old, host_ports.clone(), Balancer::External).await;
                 if is_full_sync {
                     self.has_nftables = result.is_ok();
@@ -214,8 +215,14 @@ impl<A: IpFamily> Proxier<A> {
         }
 
         // Clear conntrack entries only now, so that the next packet meets the new rules.
-        ctx.tasks.spawn_blocking(move || clear_conntrack(&stale_frontends, &current)).await?;
-        self.tcp_cleaner.schedule(stale_destinations);
+        let clear = move || {
+            log_cleanup(conntrack::clear_stale_udp(&stale_frontends, &current));
+            if is_full_sync {
+                log_cleanup(conntrack::clear_untranslated_tcp(&current));
+            }
+        };
+        ctx.tasks.spawn_blocking(clear).await?;
+        self.tcp_cleaner.schedule(removed);
 
         for pod in host_ports.frontends.values().flat_map(|backend| &backend.endpoints) {
             // IPv6 has no `route_localnet` equivalent.
@@ -306,9 +313,9 @@ fn sync_nftables<A: IpFamily>(
     nftables::apply(&ruleset::diff(&ruleset::build_ruleset(&old.services, balancer), &rules))
 }
 
-/// Deletes the conntrack entries of `frontends` that `model` has made stale.
-fn clear_conntrack<A: IpFamily>(frontends: &[Frontend<A>], model: &ServiceModel<A>) {
-    match conntrack::clear_stale_udp(frontends, model) {
+/// Logs the outcome of deleting stale conntrack entries.
+fn log_cleanup(deleted: anyhow::Result<usize>) {
+    match deleted {
         Ok(0) => {}
         Ok(entries) => tracing::debug!(entries, "deleted stale conntrack entries"),
         // The rules are in place, and the entries expire once their clients pause.

@@ -150,23 +150,25 @@ impl<A: Address> TcpCleaner<A> {
     }
 }
 
-/// Returns the addresses that unanswered TCP connections must no longer lead to: the endpoints that
-/// were removed or, if `old` is `None`, the frontends themselves.
+/// Deletes the unanswered TCP entries that lead to a frontend of `model` itself, and returns their
+/// number.
 ///
-/// A SYN that was sent before any rule existed has an entry without DNAT. For two minutes, that
+/// A SYN that was sent before any rule existed has such an entry, without DNAT. For two minutes, that
 /// entry would also capture each new connection from the same source port.
-pub(crate) fn stale_tcp_destinations<A: Address>(
-    old: Option<&ServiceModel<A>>,
-    new: &ServiceModel<A>,
-) -> BTreeSet<A> {
-    let Some(old) = old else {
-        let address = |frontend: &Frontend<A>| match frontend {
-            Frontend::Address(address, Protocol::Tcp, _) => Some(*address),
-            _ => None,
-        };
-        return new.frontends.keys().filter_map(address).collect();
+pub(crate) fn clear_untranslated_tcp<A: Address>(model: &ServiceModel<A>) -> anyhow::Result<usize> {
+    let address = |frontend: &Frontend<A>| match frontend {
+        Frontend::Address(address, Protocol::Tcp, _) => Some(*address),
+        _ => None,
     };
 
+    delete_unanswered(&model.frontends.keys().filter_map(address).collect())
+}
+
+/// Returns the endpoints that were removed from TCP frontends.
+pub(crate) fn removed_tcp_endpoints<A: Address>(
+    old: &ServiceModel<A>,
+    new: &ServiceModel<A>,
+) -> BTreeSet<A> {
     let mut removed = BTreeSet::new();
     for (frontend, before) in &old.frontends {
         if let Frontend::Address(_, Protocol::Tcp, _) | Frontend::NodePort(Protocol::Tcp, _) =

@@ -724,9 +724,8 @@ mod tests {
 
     #[test]
     fn service_cidrs_are_parsed_and_contain_their_addresses() {
-        let parse = |text: &str| {
-            ServiceNetwork::new(&text.parse::<Cidrs>().unwrap(), PortRange::NODE_PORTS)
-        };
+        let parse =
+            |text: &str| ServiceNetwork::new(&text.parse::<Cidrs>()?, PortRange::NODE_PORTS);
         let network = parse("10.96.7.0/16").unwrap();
         let is_in_range = |range: ServiceCidr, text: &str| range.contains(text.parse().unwrap());
         assert_eq!(network.kubernetes_service_ip().to_string(), "10.96.0.1");
