@@ -1,6 +1,7 @@
 //! `ironclad.toml`, saved flags and `config show`, and what they change in a running cluster.
 
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use auth::cert_dir::CertDir;
@@ -10,7 +11,7 @@ use integration_tests::host::Trial;
 use integration_tests::{Cluster, binary_path, expect_error, host};
 use k8s_openapi::api::core::v1::{Namespace, Service};
 use serde_json::json;
-use testkit::wait::eventually;
+use testkit::wait::{eventually, eventually_blocking};
 
 use crate::chaos::disk_full::clock_skew_env;
 
@@ -23,6 +24,7 @@ pub(crate) fn trials() -> Vec<Trial> {
             host::block_on(apply_and_flags_persist())
         }),
         host::trial("settings_errors_stop_up_before_it_writes", errors_stop_up),
+        host::trial("settings_restarts_take_turns_and_survive_mistakes", restarts),
         host::trial("settings_reach_an_etcd_over_tls", || host::block_on(etcd_over_tls()))
             .requires("etcd", etcd::is_installed()),
         host::trial("wrong_clock_at_first_start_is_repaired", || host::block_on(wrong_clock()))
@@ -80,6 +82,36 @@ fn errors_stop_up() -> anyhow::Result<()> {
     std::fs::remove_file(file)?;
     ensure!(cluster.dir().read_dir()?.next().is_none(), "the failed start wrote files");
     Ok(())
+}
+
+fn restarts() -> anyhow::Result<()> {
+    let cluster = Cluster::new()?;
+    cluster.up()?;
+
+    let settings = ["node-agent.pods_max=51", "proxy.ping_nodes=false"];
+    std::thread::scope(|scope| {
+        let restart = |setting| cluster.run_cli(&["restart", "--set", setting]);
+        let threads = settings.map(|setting| scope.spawn(move || restart(setting)));
+        threads.into_iter().try_for_each(|thread| thread.join().expect("no panic").map(drop))
+    })?;
+    let shown = cluster.run_cli(&["config", "show", "--changed"])?;
+    ensure!(shown.contains("pods_max") && shown.contains("ping_nodes"), "{shown}");
+
+    let taken = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let address = taken.local_addr()?.to_string();
+    expect_error(cluster.run_cli(&["restart", "--api-listen", &address]), "nothing was changed")?;
+
+    // An edit that was rejected does not keep the watchdog from restarting the process.
+    std::fs::write(cluster.dir().join("ironclad.toml"), "bogus = 1")?;
+    expect_error(cluster.run_cli(&["restart"]), "bogus")?;
+    let pid = std::fs::read_to_string(cluster.dir().join("ironclad.pid"))?;
+    host::output("kill", &["-9", pid.trim()])?;
+
+    eventually_blocking(Duration::from_secs(60), "the API server is back", || {
+        ensure!(cluster.log()?.contains("the settings that last worked"), "not restarted");
+        cluster.run_cli(&["get", "namespace", "default"])
+    })?;
+    Ok(std::fs::remove_file(cluster.dir().join("ironclad.toml"))?)
 }
 
 /// The cluster uses an etcd that requires client certificates.

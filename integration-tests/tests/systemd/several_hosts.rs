@@ -71,7 +71,7 @@ fn create_cluster(binary: &str, old_binary: Option<&PathBuf>) -> anyhow::Result<
 
     hosts[0].must(&format!("{binary} install"))?;
     for (joining, flag) in hosts[1..].iter().zip(["--control-plane", "--control-plane", ""]) {
-        let printed = hosts[0].must(&format!("ironclad token create --quiet {flag}"))?;
+        let printed = hosts[0].must(&format!("ironclad token create {flag}"))?;
         let (_, flags) = printed.split_once("join ").context("no join command")?;
         joining.must(&format!("{binary} install {flags}"))?;
     }
@@ -96,7 +96,7 @@ pub(super) fn upgrade() -> anyhow::Result<()> {
 
     for host in &hosts {
         host.must(&format!("{NEW_BINARY} upgrade"))?;
-        host.must("! ls /etc/ironclad/store.toml /etc/systemd/system/*ironclad*.timer")?;
+        host.must("! ls /etc/ironclad/store.toml /etc/systemd/system/*ironclad*.timer | grep .")?;
         host.must("! ironclad install | grep 'is ready$' | grep -v node-agent")?;
     }
 

@@ -111,6 +111,8 @@ pub struct DaemonReport {
     pub is_complete: bool,
     /// The components that have been launched.
     pub components: Vec<ComponentStatus>,
+    /// A daemon that exits again each time that it is started.
+    pub crash_loop: Option<ComponentStatus>,
     /// A random number that changes when the process restarts, even if it keeps its PID.
     pub instance: u64,
     /// The node, if this host has one.

@@ -11,7 +11,7 @@ mod clock;
 mod data_directory;
 mod firewall;
 mod kernel;
-mod ports;
+pub mod ports;
 mod runtime;
 
 use std::fmt;

@@ -67,6 +67,8 @@ pub struct Settings {
     pub connections: ConnectionLimits,
     /// Messages about settings that were given but have no effect.
     pub warnings: Vec<String>,
+    /// Whether [`Overrides::copies`] were read in place of the `ironclad.toml` files.
+    pub is_from_copies: bool,
     /// Every setting that was given or follows from another, in increasing precedence.
     entries: Vec<Entry>,
     /// The dotted keys from which an error message suggests one.
@@ -113,7 +115,10 @@ impl Settings {
 
         let mut entries = [recorded.entries.clone(), old_files.entries].concat();
         for file in config_files(data_dir, flags.config.as_deref()) {
-            entries.extend(entry::read_file(&file)?);
+            let file = overrides.copies.as_ref().map_or(Some(&file), |copies| copies.get(&file));
+            if let Some(file) = file {
+                entries.extend(entry::read_file(file)?);
+            }
         }
         entries.extend(environment_entries(&environment));
         entries.extend(flags.entries(overrides));
@@ -144,6 +149,7 @@ impl Settings {
             tls_policy,
             connections,
             warnings,
+            is_from_copies: overrides.copies.is_some(),
             entries,
             known_keys,
             flags,

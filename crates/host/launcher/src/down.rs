@@ -14,6 +14,7 @@ use crate::{process, systemd};
 /// If a daemon cannot be signalled, or does not exit in time.
 pub fn stop(data_dir: &DataDir) -> anyhow::Result<()> {
     data_dir.check_visible()?;
+    let _lock = process::lock(data_dir);
     let services = layout::active_services(data_dir);
 
     if !services.is_empty() {
@@ -63,6 +64,8 @@ pub fn stop_and_purge(data_dir: &DataDir, options: PurgeOptions) -> anyhow::Resu
         "the cluster in {dir} runs as systemd services, which would restart it. Use 'ironclad \
          uninstall --purge' instead."
     );
+
+    let _lock = process::lock(data_dir);
 
     // Leave while still running: the removal may need this member's vote.
     membership::leave::leave_control_plane(data_dir, options.force)?;

@@ -3,7 +3,9 @@
 use std::net::SocketAddr;
 
 use host::data_dir::DataDir;
-use host::doctor::{self, Listener, NodeRequirements, Phase, Requirements, Runtime, ServiceProxy};
+use host::doctor::{
+    self, Listener, NodeRequirements, Phase, Requirements, Runtime, ServiceProxy, Severity,
+};
 use host::facts::{HostFacts, Role};
 use host::layout::{self, Layout};
 use host::node_address::AddressDetector;
@@ -14,6 +16,7 @@ use pki::enrollment::Invitation;
 
 use crate::config::HostConfig;
 use crate::plan::{Daemon, HostPlan};
+use crate::settings_snapshot;
 
 /// Why a host is being checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +50,30 @@ pub(crate) fn run(config: &HostConfig, intent: Intent) -> anyhow::Result<()> {
     }
 
     let findings = doctor::check_host(&requirements(config, intent));
+    doctor::enforce(&findings, &config.settings.cluster.ignore_checks)
+}
+
+/// Checks that no other program has a port to which `config` moves one of this host's listeners.
+///
+/// # Errors
+/// Fails with each such port. The listener would give up the port that it has, and get none.
+pub(crate) fn check_moved_listeners(config: &HostConfig) -> anyhow::Result<()> {
+    let Some(applied) = settings_snapshot::load_applied(&config.settings.data_dir) else {
+        return Ok(());
+    };
+    let before = requirements(&applied, Intent::Start).listeners;
+    let mut moved = Requirements { node: None, ..requirements(config, Intent::Start) };
+
+    moved.listeners.retain(|listener| {
+        let own = before.iter().filter(|other| other.component == listener.component);
+        let ports = Vec::from_iter(own.map(|other| other.address.port()));
+        !ports.is_empty() && !ports.contains(&listener.address.port())
+    });
+
+    let mut findings = doctor::ports::check(&moved);
+    for finding in findings.iter_mut().filter(|finding| finding.severity == Severity::Warning) {
+        finding.severity = Severity::Failure;
+    }
     doctor::enforce(&findings, &config.settings.cluster.ignore_checks)
 }
 
@@ -147,7 +174,8 @@ fn listeners(plan: &HostPlan) -> Vec<Listener> {
     let name = Daemon::Ingress.handover_name(plan.data_dir());
     let predecessor =
         daemon::block_on(async { Ok(daemon::handover::current_instance(&name).await) });
-    if let Some(ingress) = plan.ingress.as_ref().filter(|_| !matches!(predecessor, Ok(Some(_)))) {
+    let is_orphan = matches!(predecessor, Ok(Some(_))) && phase(plan.data_dir()) != Phase::Running;
+    if let Some(ingress) = plan.ingress.as_ref().filter(|_| !is_orphan) {
         listeners.extend([ingress.http, ingress.https].map(|address| Listener {
             component: "Ingress controller",
             address,

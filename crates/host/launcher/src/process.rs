@@ -10,6 +10,8 @@ mod node;
 pub(crate) mod supervisor;
 pub(crate) mod watchdog;
 
+use std::fs::File;
+
 use daemon::Context;
 use futures::FutureExt as _;
 use host::data_dir::{DataDir, write_if_changed};
@@ -36,8 +38,11 @@ pub struct RunOptions {
 /// Loads the settings for `up` or `join`. A restarted process ignores `flags`: it saved them at its
 /// first start, and `ironclad restart` may have changed the saved flags since.
 pub(crate) fn load_config(data_dir: &DataDir, flags: &Overrides) -> anyhow::Result<HostConfig> {
-    match host::process::is_restart() {
-        true => HostConfig::load(data_dir, &Overrides::default()),
+    let has_flags = flags.config.is_some() || !flags.set.is_empty() || !flags.unset.is_empty();
+    let is_service = Layout::of(data_dir) == Layout::OneUnit && !has_flags;
+
+    match host::process::is_restart() || is_service {
+        true => settings_snapshot::load_unattended(data_dir),
         false => HostConfig::load(data_dir, flags),
     }
 }
@@ -84,12 +89,27 @@ pub(crate) fn start_detached(data_dir: &DataDir) -> anyhow::Result<()> {
     let verb = if data_dir.join_config_file().exists() { "join" } else { "up" };
     let mut command = host::process::self_command_as("ironclad");
     command.args([verb, "--detach", "--data-dir"]).arg(data_dir.dir());
-    let output = command.output()?;
+    let mut command = tokio::process::Command::from(command);
+    let output = daemon::block_on(readiness::unless_crash_loop(data_dir, async {
+        Ok(command.kill_on_drop(true).output().await?)
+    }))?;
 
-    let errors = String::from_utf8_lossy(&output.stderr);
-    let reason = errors.rsplit_once("error: ").map_or(&*errors, |(_, reason)| reason);
+    let errors = format!("\n{}", String::from_utf8_lossy(&output.stderr));
+    let reason = errors.split_once("\nerror: ").map_or(&*errors, |(_, reason)| reason);
     anyhow::ensure!(output.status.success(), "{}", reason.trim());
     Ok(())
+}
+
+/// Waits until no other command restarts or stops the process. The lock lasts until the file is
+/// dropped. There is none before the first start, or if a full disk has no room for it.
+pub(crate) fn lock(data_dir: &DataDir) -> Option<File> {
+    let file = daemon::private_files::append(&data_dir.plan_dir().join("restart.lock")).ok()?;
+
+    if file.try_lock().is_err() {
+        host::progress!("Waiting for another restart to finish.");
+        file.lock().ok()?;
+    }
+    Some(file)
 }
 
 /// Stops the process and its children, if they are running. Pods keep running.

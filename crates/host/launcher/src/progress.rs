@@ -22,6 +22,9 @@ const READY_REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of restarted pods named in the summary.
 const MAX_NAMED_PODS: usize = 3;
 
+/// After this many exits, which take about 13 seconds, a daemon that is down is in a crash loop.
+const CRASH_LOOP_RESTARTS: u32 = 7;
+
 /// The order in which components are listed, whichever starts first.
 const REPORT_ORDER: [&str; 10] = [
     names::STORE,
@@ -158,8 +161,14 @@ impl Progress {
 
         let mut components: Vec<_> = self.components.borrow().iter().map(status).collect();
         components.sort_by_key(|component| REPORT_ORDER.iter().position(|n| *n == component.name));
+        let is_crashing = |component: &&Component| {
+            let is_down =
+                matches!(component.state, ComponentState::Starting(_) | ComponentState::Exited(_));
+            is_down && component.restarts >= CRASH_LOOP_RESTARTS
+        };
         DaemonReport {
             is_complete,
+            crash_loop: self.components.borrow().iter().find(is_crashing).map(status),
             components,
             instance: self.instance,
             node: self.node.borrow().clone(),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use daemon::Context;
-use host::component_status::{self, ComponentStatus, State};
+use host::component_status::{self, ComponentStatus, DaemonReport, State};
 use host::data_dir::DataDir;
 use nix::unistd::Pid;
 use tokio::sync::watch;
@@ -101,6 +101,30 @@ pub(crate) async fn wait_for_daemons(data_dir: &DataDir) -> anyhow::Result<()> {
         bail!("not ready after {}s: still waiting for {problem}", DETACH_TIMEOUT.as_secs());
     }
     Ok(())
+}
+
+/// Runs `wait`, but fails as soon as a daemon of the single process is in a crash loop. A change must
+/// be taken back before the node counts as lost and its pods get no traffic.
+pub(crate) async fn unless_crash_loop<T>(
+    data_dir: &DataDir,
+    wait: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let crash_loop = async {
+        loop {
+            tokio::time::sleep(SLOW_POLL_INTERVAL).await;
+            if let Some(pid) = data_dir.running_pid()
+                && let Ok(DaemonReport { crash_loop: Some(daemon), .. }) =
+                    component_status::query(pid).await
+            {
+                return daemon;
+            }
+        }
+    };
+
+    tokio::select! {
+        outcome = wait => outcome,
+        daemon = crash_loop => bail!("{} does not start: {}", daemon.name, daemon.detail),
+    }
 }
 
 /// Returns the number that tells the process `pid` from its successors, if it responds.

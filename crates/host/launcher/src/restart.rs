@@ -16,7 +16,7 @@ use crate::config::HostConfig;
 use crate::process::children::RestartGuard;
 use crate::process::{self, supervisor};
 use crate::settings_snapshot::{SettingsSnapshot, explain_revert};
-use crate::{readiness, startup, systemd};
+use crate::{preflight, readiness, startup, systemd};
 
 /// Saves `flags`, restarts the daemons, and returns when the host is ready.
 ///
@@ -28,6 +28,7 @@ pub fn run(data_dir: &DataDir, flags: &Overrides) -> anyhow::Result<()> {
         return systemd::install::restart(flags);
     }
 
+    let _lock = process::lock(data_dir);
     ensure!(
         data_dir.running_pid().is_some(),
         "no cluster is running in {}. Start it with '{}'.",
@@ -38,6 +39,10 @@ pub fn run(data_dir: &DataDir, flags: &Overrides) -> anyhow::Result<()> {
     let config = HostConfig::load(data_dir, flags)?;
     config.report_notices();
     startup::check_settings(&config)?;
+    preflight::check_moved_listeners(&config)?;
+    if let Some(pid) = data_dir.watchdog_pid() {
+        warn_of_lost_variables(pid);
+    }
     if let Some(pid) = foreground_pid(data_dir) {
         ensure!(
             systemd::binaries::is_current(Path::new(&format!("/proc/{pid}/exe"))),
@@ -57,6 +62,21 @@ pub fn run(data_dir: &DataDir, flags: &Overrides) -> anyhow::Result<()> {
     Err(explain_revert(&cause, reverted))
 }
 
+/// Names the settings that the process `pid` has from its environment, and its successor will lack.
+fn warn_of_lost_variables(pid: Pid) {
+    let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+
+    for variable in String::from_utf8_lossy(&environment).split('\0') {
+        let name = variable.split('=').next().unwrap_or_default();
+        if name.starts_with("IRONCLAD_") && name.contains("__") && std::env::var_os(name).is_none()
+        {
+            host::warning!(
+                "{name} no longer applies. To keep the setting, put it in ironclad.toml"
+            );
+        }
+    }
+}
+
 /// Returns the process if it runs in a terminal or under another process's supervision.
 fn foreground_pid(data_dir: &DataDir) -> Option<Pid> {
     data_dir.process_pid().filter(|_| data_dir.watchdog_pid().is_none())
@@ -74,6 +94,7 @@ fn restart_process(data_dir: &DataDir) -> anyhow::Result<()> {
         kill(pid, supervisor::RELOAD_SIGNAL).with_context(|| format!("cannot signal {pid}"))?;
 
         readiness::wait_for_successor(pid, previous).await?;
-        readiness::wait_until_ready(data_dir, readiness::DETACH_TIMEOUT).await
+        let ready = readiness::wait_until_ready(data_dir, readiness::DETACH_TIMEOUT);
+        readiness::unless_crash_loop(data_dir, ready).await
     })
 }

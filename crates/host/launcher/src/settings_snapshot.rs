@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use host::data_dir::{DataDir, write_if_changed};
 use host::layout::Layout;
-use host::settings::Settings;
+use host::settings::{Overrides, Settings};
+
+use crate::config::HostConfig;
 
 /// The extension under which a rejected `ironclad.toml` is kept.
 const REJECTED_EXTENSION: &str = "toml.rejected";
@@ -33,9 +35,46 @@ fn read_all(files: impl IntoIterator<Item = PathBuf>) -> Contents {
 
 /// Records that the host works with `settings`. A failure only means that they cannot be restored.
 pub(crate) fn record_applied(settings: &Settings) {
+    if settings.is_from_copies {
+        return;
+    }
+
     if let Ok(json) = serde_json::to_string_pretty(&read_all(settings.files())) {
         let _best_effort = write_if_changed(&applied_file(&settings.data_dir), &json);
     }
+}
+
+/// Loads the settings with which the host last worked, if they are known and still valid.
+pub(crate) fn load_applied(data_dir: &DataDir) -> Option<HostConfig> {
+    let applied = SettingsSnapshot::take(data_dir).applied?;
+
+    let mut copies = BTreeMap::new();
+    for (index, (file, text)) in applied.into_iter().enumerate() {
+        let copy = data_dir.plan_dir().join(format!("applied-{index}.toml"));
+        write_if_changed(&copy, &text.unwrap_or_default()).ok()?;
+        copies.insert(file, copy);
+    }
+
+    HostConfig::load(data_dir, &Overrides { copies: Some(copies), ..Overrides::default() }).ok()
+}
+
+/// Loads the settings for a start that nobody watches, such as after a crash or at boot.
+///
+/// A mistake in an edit that was never applied must not keep the host down, so this falls back to
+/// [`load_applied`]. `ironclad status` reports the mistake.
+pub(crate) fn load_unattended(data_dir: &DataDir) -> anyhow::Result<HostConfig> {
+    let current = HostConfig::load(data_dir, &Overrides::default());
+    let mistake = match current.as_ref().map(HostConfig::check_files) {
+        Ok(Ok(())) => return current,
+        Ok(Err(error)) => format!("{error:#}"),
+        Err(error) => format!("{error:#}"),
+    };
+
+    let Some(applied) = load_applied(data_dir).filter(|config| config.check_files().is_ok()) else {
+        return current;
+    };
+    host::warning!("starting with the settings that last worked, because of a mistake: {mistake}");
+    Ok(applied)
 }
 
 impl SettingsSnapshot {

@@ -18,5 +18,7 @@ pub use target::Target;
 
 /// Stops `services` and the target, and waits until they have exited.
 pub(crate) fn stop(services: &[String]) -> anyhow::Result<()> {
-    Target::default().stop(services)
+    let target = Target::default();
+    let _lock = target.lock()?;
+    target.stop(services)
 }

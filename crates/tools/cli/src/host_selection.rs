@@ -62,6 +62,7 @@ fn host_command(mut command: &Command, mut matches: &ArgMatches) -> Option<HostC
 
     let has_flag = |id: &str| command.get_arguments().any(|flag| flag.get_id() == id);
     let access = match names.as_slice() {
+        _ if has_flag("root") && matches.contains_id("root") => return None,
         ["install" | "upgrade" | "uninstall"] if !has_flag("data_dir") => Access::Services,
         _ if has_flag("context") || !has_flag("data_dir") => return None,
         _ if matches.contains_id("data_dir") => return None,

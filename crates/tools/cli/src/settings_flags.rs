@@ -134,7 +134,7 @@ pub(crate) fn absolute(path: impl AsRef<Path>) -> String {
 impl From<ConfigFlags> for Overrides {
     fn from(flags: ConfigFlags) -> Self {
         let config = flags.config.map(|path| absolute(path).into());
-        let mut overrides = Self { config, set: Vec::new(), unset: flags.unset };
+        let mut overrides = Self { config, unset: flags.unset, ..Self::default() };
 
         for Assignment { key, value } in flags.set {
             add_flag(&mut overrides, "--set", &key, [value]);

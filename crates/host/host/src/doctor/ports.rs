@@ -25,7 +25,9 @@ impl fmt::Display for Owner {
     }
 }
 
-pub(super) fn check(requirements: &Requirements) -> Vec<Finding> {
+/// Returns a finding for each listener that cannot be opened, or one that says that all can.
+#[must_use]
+pub fn check(requirements: &Requirements) -> Vec<Finding> {
     let problems = requirements
         .listeners
         .iter()

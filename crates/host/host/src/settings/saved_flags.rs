@@ -1,5 +1,6 @@
 //! Flags that persist: a host restarts with the flags that it was last given.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
@@ -21,6 +22,9 @@ pub struct Overrides {
     pub set: Vec<FlagSetting>,
     /// The keys given with `--unset`, whose saved flags are forgotten.
     pub unset: Vec<String>,
+    /// Copies to read in place of the `ironclad.toml` files, by the paths of those. A file that has no
+    /// copy is left out.
+    pub copies: Option<BTreeMap<PathBuf, PathBuf>>,
 }
 
 /// A setting that was given as a flag.
@@ -197,7 +201,9 @@ mod tests {
                 key: key.clone(),
                 value: value.into(),
             }];
-            flags.apply(&Overrides { config: None, set, unset: unset.to_vec() }, &[]).unwrap();
+            flags
+                .apply(&Overrides { set, unset: unset.to_vec(), ..Overrides::default() }, &[])
+                .unwrap();
             flags.settings[0].value.clone()
         };
 

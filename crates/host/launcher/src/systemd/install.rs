@@ -51,6 +51,8 @@ pub fn install(options: &InstallOptions) -> anyhow::Result<()> {
 
     if options.target.is_live() {
         readiness::report_next_steps(&options.target.data_dir());
+    } else if let Some(root) = options.target.root.as_ref().filter(|_| !options.target.dry_run) {
+        host::progress!("Installed into {}. The services start when it boots.", root.display());
     }
     Ok(())
 }
@@ -152,6 +154,7 @@ fn check(options: &InstallOptions) -> anyhow::Result<HostConfig> {
     startup::check_settings(&config)?;
     if target.is_live() {
         preflight::run(&config, Intent::of(invitation))?;
+        preflight::check_moved_listeners(&config)?;
     }
     Ok(config)
 }

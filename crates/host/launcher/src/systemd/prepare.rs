@@ -9,7 +9,6 @@ use anyhow::{Context as _, ensure};
 use daemon::{Context, PermanentError};
 use host::data_dir::DataDir;
 use host::layout::Layout;
-use host::settings::Overrides;
 use membership::identity::{self, EmptyStore};
 use membership::members;
 use tokio_util::sync::CancellationToken;
@@ -19,7 +18,7 @@ use super::target::{Target, property};
 use crate::config::HostConfig;
 use crate::plan::{Daemon, HostPlan};
 use crate::plan_files::{self, Service};
-use crate::{node_state, startup};
+use crate::{node_state, settings_snapshot, startup};
 
 /// The argument that, in place of a daemon, restarts the services that do not match the plan.
 pub(super) const RESTART_OUTDATED: &str = "--restart-outdated";
@@ -60,7 +59,7 @@ fn load(data_dir: &DataDir) -> anyhow::Result<HostConfig> {
     );
 
     backup::recovery::finish_interrupted(data_dir)?;
-    HostConfig::load(data_dir, &Overrides::default())
+    settings_snapshot::load_unattended(data_dir)
 }
 
 fn prepare(data_dir: &DataDir, daemon: Daemon) -> anyhow::Result<()> {

@@ -116,7 +116,8 @@ impl<'a> Change<'a> {
         if !target.is_live() {
             return Ok(());
         }
-        daemon::block_on(readiness::wait_for_daemons(&self.data_dir))
+        let started = readiness::wait_for_daemons(&self.data_dir);
+        daemon::block_on(readiness::unless_crash_loop(&self.data_dir, started))
     }
 
     fn report(&self, service: &Service, state: &str) {
