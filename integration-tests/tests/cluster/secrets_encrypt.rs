@@ -172,6 +172,9 @@ fn rotates_across_the_control_plane() -> anyhow::Result<()> {
     let token = on_first("token create --control-plane")?;
     let join = token.trim().trim_start_matches("ironclad ");
     let own_file = second.dir.path().join("own.yaml");
+    let unencrypted = "{apiVersion: apiserver.config.k8s.io/v1, kind: EncryptionConfiguration, \
+                       resources: [{resources: [secrets], providers: [{identity: {}}]}]}";
+    std::fs::write(&own_file, unencrypted)?;
     let setting = format!("apiserver.encryption.provider_config={}", own_file.display());
     expect_error(on_second(&format!("{join} --detach --set {setting}")), "could not read what")?;
 
