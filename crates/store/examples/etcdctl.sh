@@ -9,7 +9,8 @@ reference=$1 ours=$2 differences=0
 run_etcdctl() {
     endpoint=$1
     shift
-    timeout 10 etcdctl --endpoints="$endpoint" --command-timeout=5s "$@" 2>&1 |
+    # The dial timeout includes hashing the password, which takes seconds on a busy host.
+    timeout 30 etcdctl --endpoints="$endpoint" --dial-timeout=20s --command-timeout=5s "$@" 2>&1 |
         sed -E 's/"(cluster_id|member_id|raft_term)":[0-9]+/"\1":0/g
                 s/"(ts|target)":"[^"]*"/"\1":""/g
                 s/"(ClusterID|MemberID|RaftTerm|ID)" : [0-9]+/"\1" : N/
