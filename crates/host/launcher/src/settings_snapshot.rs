@@ -48,9 +48,12 @@ pub(crate) fn record_applied(settings: &Settings) {
 pub(crate) fn load_applied(data_dir: &DataDir) -> Option<HostConfig> {
     let applied = SettingsSnapshot::take(data_dir).applied?;
 
+    let dir = data_dir.plan_dir().join("applied");
+    daemon::private_files::create_dir(&dir).ok()?;
+
     let mut copies = BTreeMap::new();
     for (index, (file, text)) in applied.into_iter().enumerate() {
-        let copy = data_dir.plan_dir().join(format!("applied-{index}.toml"));
+        let copy = dir.join(format!("{index}.toml"));
         write_if_changed(&copy, &text.unwrap_or_default()).ok()?;
         copies.insert(file, copy);
     }

@@ -30,7 +30,7 @@ const MANAGED_ENTRIES: [(&str, &str); 6] = [
     (
         "plan",
         "apiserver apiserver-urls applied controller-manager dns host-agent ingress ironclad \
-         node-agent proxy scheduler store store-urls",
+         node-agent proxy restart scheduler store store-urls",
     ),
     ("store", "incomplete log member replaced snapshots state"),
     (
@@ -44,7 +44,7 @@ const MANAGED_ENTRIES: [(&str, &str); 6] = [
 ];
 
 /// The extensions of those entries and of their temporary files.
-const MANAGED_EXTENSIONS: [&str; 13] = [
+const MANAGED_EXTENSIONS: [&str; 14] = [
     "",
     "creating",
     "crt",
@@ -52,6 +52,7 @@ const MANAGED_EXTENSIONS: [&str; 13] = [
     "end",
     "json",
     "key",
+    "lock",
     "mark",
     "new",
     "old",
