@@ -269,6 +269,7 @@ fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
 
 fn run_command(command: Command) -> anyhow::Result<ExitCode> {
     let exit_success = |result: anyhow::Result<()>| result.map(|()| ExitCode::SUCCESS);
+
     match command {
         Command::Up(args) => exit_success(cmd::up::main(args)),
         Command::Join(args) => exit_success(cmd::join::main(args)),
@@ -291,6 +292,7 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Kubeconfig(args) => exit_success(cmd::kubeconfig::main(&args)),
         Command::Version(args) => exit_success(cmd::version::main(&args)),
         Command::Completion(args) => exit_success(cmd::completion::main(&args, command_line())),
+
         Command::Apply(args) => exit_success(cmd::apply::apply(&args)),
         Command::Get(args) => exit_success(cmd::get::main(&args)),
         Command::Describe(args) => exit_success(cmd::describe::main(&args)),
