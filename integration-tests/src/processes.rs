@@ -64,6 +64,11 @@ impl DaemonProcesses {
         let example = std::fs::read_to_string(repo_path(EXAMPLE_CONFIG))?;
         std::fs::write(daemons.config_file(), daemons.relocate_paths(&example))?;
 
+        // `ironclad down --purge` cleans up only in a directory that is marked as ours.
+        let var = daemons.dir.path().join("var");
+        std::fs::create_dir(&var)?;
+        std::fs::write(var.join(".ironclad-data-dir"), json!({ "path": var }).to_string())?;
+
         Ok(daemons)
     }
 
@@ -250,7 +255,9 @@ impl Drop for DaemonProcesses {
         });
 
         if let Err(error) = purged {
-            eprintln!("not removed: {error:#}");
+            // A second panic would abort the process and hide the first.
+            assert!(std::thread::panicking(), "the test left its node behind: {error:#}");
+            eprintln!("the test left its node behind: {error:#}");
         }
     }
 }
