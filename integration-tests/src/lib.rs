@@ -326,7 +326,12 @@ pub fn connect(url: &str, pki: &Path) -> anyhow::Result<client::Client> {
     Ok(client::Client::new(channel(url, pki, "admin")?, "test"))
 }
 
-fn channel(url: &str, pki: &Path, identity: &str) -> anyhow::Result<daemon::Channel> {
+/// Opens a gRPC channel with the certificate that `identity` names in the directory `pki`.
+///
+/// # Errors
+///
+/// Fails if it cannot be read.
+pub fn channel(url: &str, pki: &Path, identity: &str) -> anyhow::Result<daemon::Channel> {
     daemon::net::tls::install_provider();
     let read = |name: &str| std::fs::read_to_string(pki.join(name)).context(name.to_owned());
     let tls = daemon::net::tls::ClientTls {

@@ -14,6 +14,7 @@ mod failover;
 mod filters;
 mod flow_control;
 mod frontends;
+mod manifests;
 mod protocol;
 mod proxy;
 mod scheduler;

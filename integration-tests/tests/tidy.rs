@@ -69,6 +69,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "auth",
             "client",
             "backup",
+            "component-helpers",
             "console",
             "csi-controller",
             "daemon",

@@ -17,6 +17,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     tonic_prost_build::configure()
         .bytes(".")
+        .boxed(".ironclad.api.v1.Object.value")
         .file_descriptor_set_path(out.join("ironclad.bin"))
         .compile_protos(&protos, &[root.into()])?;
 

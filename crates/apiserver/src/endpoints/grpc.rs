@@ -41,6 +41,8 @@ mod aggregated;
 pub(crate) mod authorization;
 mod diagnose;
 pub(crate) mod explain;
+mod json_struct;
+mod manifests;
 pub(crate) mod projection;
 mod streams;
 mod time_slice;
@@ -55,7 +57,7 @@ const CHUNK_ITEMS: usize = 500;
 /// below 4 MiB, the default message limit of gRPC clients.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Implements the `Objects`, `Node` and `Images` gRPC services.
+/// Implements the `Objects`, `Manifests`, `Node` and `Images` gRPC services.
 #[derive(Debug, Clone)]
 pub(crate) struct GrpcService {
     pub(crate) registry: Arc<Registry>,
@@ -72,6 +74,7 @@ pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChe
         &[
             "ironclad.api.v1.Diagnosis",
             "ironclad.api.v1.Images",
+            "ironclad.api.v1.Manifests",
             "ironclad.api.v1.Node",
             "ironclad.api.v1.Objects",
             "ironclad.api.v1.Placement",
@@ -82,6 +85,7 @@ pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChe
     let node = pb::node_server::NodeServer::new(service.clone());
     let images = pb::images_server::ImagesServer::new(service.clone());
     let objects = pb::objects_server::ObjectsServer::new(service.clone());
+    let manifests = pb::manifests_server::ManifestsServer::new(service.clone());
     service.ctx.tasks.spawn_loop("health checks", checker.monitor(reporter));
 
     let placement = explain::ExplainService::new(
@@ -93,8 +97,15 @@ pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChe
     let diagnosis = pb::diagnosis_server::DiagnosisServer::new(diagnosis);
     let placement = pb::placement_server::PlacementServer::new(placement);
 
-    let routes = Routes::new(objects).add_service(node).add_service(images).add_service(diagnosis);
-    routes.add_service(placement).add_service(reflection).add_service(health).prepare()
+    Routes::new(objects)
+        .add_service(manifests)
+        .add_service(node)
+        .add_service(images)
+        .add_service(diagnosis)
+        .add_service(placement)
+        .add_service(reflection)
+        .add_service(health)
+        .prepare()
 }
 
 /// A `Status` larger than this is truncated. It is sent twice in headers, and clients accept only
@@ -240,6 +251,7 @@ impl GrpcService {
         });
         Ok(Projection {
             cells: resource.map(|resource| (resource, self.ctx.clock.clone())),
+            as_struct: requested.as_struct,
             ..Projection::from_fields(&requested.fields, requested.managed_fields)
         })
     }

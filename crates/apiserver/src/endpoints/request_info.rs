@@ -62,6 +62,8 @@ pub(crate) enum GrpcMethodKind {
     Batch,
     /// `Objects.Resources`, which lists the resources.
     Discovery,
+    /// `Manifests.Apply`, which finds the resources of its objects as discovery would.
+    Apply,
     /// One request message, and a long-running response.
     ServerStreaming,
     /// A long-running stream of request messages.
@@ -79,7 +81,10 @@ impl GrpcMethodKind {
         match path.strip_prefix("/ironclad.api.v1.").unwrap_or_default() {
             "Objects/CreateMany" | "Objects/Bind" | "Objects/UpdateStatus" => Self::Batch,
             "Objects/Resources" => Self::Discovery,
-            "Objects/Watch" | "Node/Logs" | "Images/Pull" => Self::ServerStreaming,
+            "Manifests/Apply" => Self::Apply,
+            "Objects/Watch" | "Manifests/WaitForRollout" | "Node/Logs" | "Images/Pull" => {
+                Self::ServerStreaming
+            }
             "Node/Exec" | "Node/Attach" | "Node/PortForward" | "Images/Load"
             | "Placement/Answer" => Self::ClientStreaming,
             _ => Self::Unary,

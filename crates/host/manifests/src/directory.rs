@@ -4,9 +4,9 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{anyhow, bail, ensure};
+use apimachinery::manifest;
 use apimachinery::value::Value;
-use apimachinery::{codec, meta};
 
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
@@ -128,76 +128,20 @@ impl ListedFile {
     }
 }
 
-/// Parses a multi-document YAML stream, and flattens lists.
+/// Parses a manifest, whose objects must all be identified.
 fn parse_objects(text: &str) -> anyhow::Result<Vec<Value>> {
-    let mut objects = Vec::new();
-    for document in split_documents(text) {
-        let value = document.parse()?;
-        let is_list = meta::type_meta(&value).1.ends_with("List") && value.has("items");
-
-        for object in if is_list { value["items"].items().to_vec() } else { vec![value] } {
-            let (api_version, kind) = meta::type_meta(&object);
-            let is_complete = ![api_version, kind, meta::name(&object)].contains(&"");
-
-            let object = is_complete.then_some(object).with_context(|| {
-                let line = document.lines_before + 1;
-                format!("line {line}: an object must have apiVersion, kind and metadata.name")
-            })?;
-            objects.push(object);
-        }
+    let objects = manifest::parse(text).map_err(|error| anyhow!("{}", error.message()))?;
+    if let Some(nameless) = objects.iter().find(|it| !manifest::is_identified(&it.object)) {
+        bail!("line {}: {}", nameless.line, manifest::UNIDENTIFIED_MESSAGE);
     }
-    Ok(objects)
-}
 
-/// One document of a YAML stream.
-#[derive(Default)]
-struct Document {
-    lines_before: usize,
-    text: String,
-}
-
-impl Document {
-    fn parse(&self) -> anyhow::Result<Value> {
-        // The second attempt only serves to give the error the line number of the whole file.
-        let decoded = codec::yaml::parse(self.text.as_bytes()).or_else(|_| {
-            codec::yaml::parse(("\n".repeat(self.lines_before) + &self.text).as_bytes())
-        });
-        let decoded = decoded.map_err(|error| anyhow!("{}", error.message()))?;
-
-        // Two objects without a `---` between them would otherwise count as the second alone.
-        ensure!(
-            decoded.strict_errors.is_empty(),
-            "line {}: the document has duplicate keys. Separate objects with '---'",
-            self.lines_before + 1
-        );
-        Ok(decoded.value)
-    }
-}
-
-/// Splits a YAML stream at its `---` lines, and drops the documents that have only comments.
-fn split_documents(text: &str) -> Vec<Document> {
-    let mut documents = Vec::new();
-    let mut current = Document::default();
-
-    for (index, line) in text.trim_start_matches('\u{feff}').split_inclusive('\n').enumerate() {
-        let after_separator = line.strip_prefix("---");
-        match after_separator.filter(|rest| rest.chars().next().is_none_or(char::is_whitespace)) {
-            Some(rest) => {
-                let next = Document { lines_before: index, text: rest.to_owned() };
-                documents.push(std::mem::replace(&mut current, next));
-            }
-            None => current.text.push_str(line),
-        }
-    }
-    documents.push(current);
-
-    let has_content = |line: &str| !line.is_empty() && !line.starts_with('#');
-    documents.retain(|document| document.text.lines().map(str::trim).any(has_content));
-    documents
+    Ok(objects.into_iter().map(|it| it.object).collect())
 }
 
 #[cfg(test)]
 mod tests {
+    use apimachinery::meta;
+
     use super::*;
 
     fn object(name: &str) -> String {

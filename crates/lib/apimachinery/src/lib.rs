@@ -4,6 +4,7 @@
 //!   describes its fields.
 //! - [`codec`] reads and writes JSON, YAML and protobuf, and [`canonical`] gives objects the form
 //!   that a Go server would write.
+//! - [`manifest`] splits a file into its objects.
 //! - [`patch`] implements JSON patch, merge patch and strategic merge patch.
 //! - [`selector`], [`quantity`], [`intstr`], [`time`], [`names`], [`strfmt`], [`url`] and
 //!   [`jsonpath`] parse the small formats that appear in objects.
@@ -18,6 +19,7 @@ pub mod compressed_json;
 pub mod error;
 pub mod intstr;
 pub mod jsonpath;
+pub mod manifest;
 pub mod meta;
 pub mod names;
 pub mod node_features;

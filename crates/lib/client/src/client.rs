@@ -197,9 +197,9 @@ pub struct Scope {
 impl Scope {
     fn projection(&self) -> Option<pb::Projection> {
         Some(pb::Projection {
-            managed_fields: false,
             fields: self.projection.clone(),
             cells: self.cells,
+            ..pb::Projection::default()
         })
     }
 }

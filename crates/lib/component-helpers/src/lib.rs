@@ -5,6 +5,7 @@
 //! - [`quota`] computes ResourceQuota usage.
 //! - [`pod_defaults`] applies the defaults of pods, including static pods.
 //! - [`node_affinity`] validates node affinities and node selectors.
+//! - [`rollout`] decides whether a rollout is complete.
 //! - [`cron`] parses CronJob schedules.
 //! - [`ingress_annotations`] classifies the annotations of other Ingress controllers.
 //!
@@ -18,3 +19,4 @@ pub mod pod_defaults;
 pub mod pod_resources;
 pub mod qos;
 pub mod quota;
+pub mod rollout;

@@ -319,8 +319,7 @@ fn object(value: &Value) -> pb::Object {
         uid: text("uid"),
         revision: text("resourceVersion").parse().unwrap_or(0),
         json: value.to_string().into(),
-        warnings: Vec::new(),
-        cells: Vec::new(),
+        ..pb::Object::default()
     }
 }
 

@@ -55,7 +55,7 @@ impl Authorization {
 
     async fn authorize_grpc(&self, user: &User, method: GrpcMethodKind) -> Result<(), ApiError> {
         let needs_discovery = match method {
-            GrpcMethodKind::Discovery | GrpcMethodKind::Reflection => true,
+            GrpcMethodKind::Discovery | GrpcMethodKind::Reflection | GrpcMethodKind::Apply => true,
             // These are expensive even if every item is denied, so they are closed to anonymous
             // users unless the cluster has opened discovery to them.
             GrpcMethodKind::Batch | GrpcMethodKind::ClientStreaming => {

@@ -27,6 +27,10 @@ use crate::endpoints::grpc::to_grpc_status;
 use crate::endpoints::request_info::{GrpcMethodKind, RequestInfo, RestRequestInfo, Verb};
 use crate::flow_control::{BodyMemory, Flow, FlowController, RequestShape, Seat, WatchMemory};
 
+/// The gRPC methods that hold a watch.
+const GRPC_WATCH_PATHS: [&str; 2] =
+    ["/ironclad.api.v1.Objects/Watch", "/ironclad.api.v1.Manifests/WaitForRollout"];
+
 /// How long a request without a deadline waits in a queue. Others wait a quarter of their timeout.
 const DEFAULT_MAX_WAIT: Duration = Duration::from_secs(15);
 
@@ -111,7 +115,7 @@ impl FlowControl {
         let flow = flow.ok_or_else(|| ApiError::Internal("there is no FlowSchema".into()))?;
 
         // As upstream, logs, exec, port forwarding and proxying are not limited.
-        let is_watch = attributes.verb == "watch" || path == "/ironclad.api.v1.Objects/Watch";
+        let is_watch = attributes.verb == "watch" || GRPC_WATCH_PATHS.contains(&path);
         let needs_seat = self.is_enabled && (is_watch || !info.is_long_running());
         let max_wait = request_timeout(request)?.map_or(DEFAULT_MAX_WAIT, |timeout| timeout / 4);
 

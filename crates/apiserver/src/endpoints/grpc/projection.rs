@@ -9,6 +9,7 @@ use apimachinery::value::Value;
 use bytes::Bytes;
 use wire::apiserver as pb;
 
+use super::json_struct;
 use crate::storage::codec::metadata_brace;
 
 /// Maximum number of field paths in a projection.
@@ -23,6 +24,8 @@ pub(crate) struct Projection {
     pub(crate) filter: FieldFilter,
     /// If table cells are requested, the resource that defines the columns and the clock for ages.
     pub(crate) cells: Option<(Arc<Resource>, daemon::Clock)>,
+    /// Sends objects as `google.protobuf.Struct` where possible.
+    pub(crate) as_struct: bool,
 }
 
 impl Projection {
@@ -83,6 +86,12 @@ impl Projection {
                 _ => continue,
             };
             *field = decode_string(value);
+        }
+
+        if self.as_struct
+            && let Some(value) = json_struct::to_struct(&apimachinery::codec::json::parse(&json)?)
+        {
+            return Ok(pb::Object { value: Some(Box::new(value)), ..object });
         }
 
         Ok(pb::Object { json, ..object })

@@ -24,31 +24,41 @@ pub fn decode(bytes: &[u8], ty: &Type) -> std::result::Result<Decoded, DecodeErr
     Ok(typed)
 }
 
+/// One document of a YAML stream.
+#[derive(Debug)]
+pub struct Document {
+    /// The line at which it starts, counted from 1.
+    pub line: usize,
+    /// Its content. Duplicate keys are reported as strict decoding errors.
+    pub decoded: Decoded,
+}
+
+/// Parses all documents of a YAML stream. They share one limit on the expansion of aliases.
+pub fn parse_stream(text: &str) -> Result<Vec<Document>> {
+    let text = text.trim_start_matches('\u{feff}');
+    if let Some(decoded) = parse_as_json(text) {
+        return Ok(vec![Document { line: 1, decoded }]);
+    }
+
+    let mut reader = Reader::new(text);
+    let documents = std::iter::from_fn(|| reader.read_document().transpose());
+    documents.collect::<ReadResult<_>>().map_err(|e| ApiError::BadRequest(e.message()))
+}
+
 fn parse_untyped(bytes: &[u8]) -> std::result::Result<Decoded, DecodeError> {
     let text = std::str::from_utf8(bytes)
         .map_err(|_| DecodeError::Syntax("yaml: invalid UTF-8 in body".to_owned()))?;
-    if text.trim_start().starts_with('{')
-        && let Ok(decoded) = json::parse_strict(bytes)
-    {
+    if let Some(decoded) = parse_as_json(text) {
         return Ok(decoded);
     }
 
-    let options = granit_parser::options! { emit_comments: false };
-    let mut reader = Reader {
-        events: Parser::new_from_str_with_options(text, options),
-        anchors: BTreeMap::new(),
-        budget: ExpansionBudget::new(),
-        duplicate_keys: Vec::new(),
-    };
+    let first = Reader::new(text).read_document()?;
+    Ok(first.map(|document| document.decoded).unwrap_or_default())
+}
 
-    let value = reader.read_document()?;
-    let mut strict_errors = Vec::new();
-    if !reader.duplicate_keys.is_empty() {
-        strict_errors
-            .push(format!("yaml: unmarshal errors:\n{}", reader.duplicate_keys.join("\n")));
-    }
-
-    Ok(Decoded { value, strict_errors })
+/// Parses text that is one JSON object, which the JSON parser does faster.
+fn parse_as_json(text: &str) -> Option<Decoded> {
+    text.trim_start().starts_with('{').then(|| json::parse_strict(text.as_bytes()).ok()).flatten()
 }
 
 struct Reader<'a> {
@@ -65,6 +75,16 @@ fn syntax_error(text: impl std::fmt::Display) -> DecodeError {
 }
 
 impl<'a> Reader<'a> {
+    fn new(text: &'a str) -> Self {
+        let options = granit_parser::options! { emit_comments: false };
+        Self {
+            events: Parser::new_from_str_with_options(text, options),
+            anchors: BTreeMap::new(),
+            budget: ExpansionBudget::new(),
+            duplicate_keys: Vec::new(),
+        }
+    }
+
     fn next_event(&mut self) -> ReadResult<(Event<'a>, Span)> {
         match self.events.next() {
             Some(Ok(e)) => Ok(e),
@@ -77,14 +97,25 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn read_document(&mut self) -> ReadResult<Value> {
-        loop {
+    /// Reads the next document, or returns `None` at the end of the stream.
+    fn read_document(&mut self) -> ReadResult<Option<Document>> {
+        let mut line = 1;
+        let value = loop {
             match self.next_event()? {
-                (Event::StreamEnd, _) => return Ok(Value::Null),
-                (Event::StreamStart | Event::DocumentStart(..), _) => {}
-                other => return self.read_node(other, 0),
+                (Event::StreamEnd, _) => return Ok(None),
+                (Event::StreamStart | Event::DocumentEnd, _) => {}
+                (Event::DocumentStart(..), span) => line = span.start.line(),
+                other => break self.read_node(other, 0)?,
             }
+        };
+
+        let mut strict_errors = Vec::new();
+        let duplicate_keys = std::mem::take(&mut self.duplicate_keys);
+        if !duplicate_keys.is_empty() {
+            strict_errors.push(format!("yaml: unmarshal errors:\n{}", duplicate_keys.join("\n")));
         }
+
+        Ok(Some(Document { line, decoded: Decoded { value, strict_errors } }))
     }
 
     fn read_node(&mut self, (event, _): (Event<'a>, Span), depth: usize) -> ReadResult<Value> {

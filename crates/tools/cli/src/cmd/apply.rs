@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use api::managedfields::fieldpath::FieldSet;
 use apimachinery::value::Value;
 use client::client::DeleteOptions as How;
@@ -14,7 +14,7 @@ use operations::rollout::UNDO_FIELD_MANAGER;
 use serde_json::json;
 use wire::apiserver::ResourceKind;
 
-use crate::context::{ClusterFlags, FIELD_MANAGER, Session, items, kind_of, qualified_singular};
+use crate::context::{ClusterFlags, FIELD_MANAGER, Session, kind_of, qualified_singular};
 use crate::findings;
 use daemon::block_on;
 
@@ -108,9 +108,9 @@ impl ManifestFiles {
             for file in self.expand(path)? {
                 let text = read(&file)?;
                 let file_name = file.display().to_string();
-                let objects =
-                    parse_documents(&text).with_context(|| format!("error parsing {file_name}"))?;
-                all_objects.extend(objects.into_iter().map(|object| (file_name.clone(), object)));
+                let objects = apimachinery::manifest::parse(&text)
+                    .map_err(|error| anyhow!("error parsing {file_name}: {}", error.message()))?;
+                all_objects.extend(objects.into_iter().map(|it| (file_name.clone(), it.object)));
             }
         }
 
@@ -157,52 +157,6 @@ fn read(path: &Path) -> anyhow::Result<String> {
     let mut text = String::new();
     std::io::stdin().read_to_string(&mut text).context("cannot read standard input")?;
     Ok(text)
-}
-
-/// Parses a multi-document YAML stream, and flattens lists.
-fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
-    let parse = |document: &str| apimachinery::codec::yaml::parse(document.as_bytes());
-    let mut objects = Vec::new();
-    let mut next_line = 0;
-
-    for document in split_documents(text) {
-        let preceding_lines = next_line;
-        next_line += document.lines().count();
-
-        // Parse a faulty document again at its position, so that the error counts the file's lines.
-        let decoded = parse(document)
-            .or_else(|_| parse(&("\n".repeat(preceding_lines) + document)))
-            .map_err(|error| anyhow::anyhow!("{}", without_byte_offset(&error.message())))?;
-        if decoded.value.is_null() {
-            continue;
-        }
-
-        let kind = apimachinery::meta::type_meta(&decoded.value).1;
-
-        if kind.ends_with("List") && decoded.value.has("items") {
-            objects.extend(items(&decoded.value, &["items"]).iter().cloned());
-        } else {
-            objects.push(decoded.value);
-        }
-    }
-
-    Ok(objects)
-}
-
-/// Splits a YAML stream before each `---` marker.
-fn split_documents(text: &str) -> Vec<&str> {
-    let markers = text.match_indices("\n---").map(|(offset, _)| offset + 1);
-    let boundaries: Vec<usize> = [0].into_iter().chain(markers).chain([text.len()]).collect();
-    boundaries.windows(2).map(|pair| &text[pair[0]..pair[1]]).collect()
-}
-
-/// Shortens the parser's `at byte 9 line 2 column 3` to `at line 2 column 3`. The offset is
-/// relative to the document.
-fn without_byte_offset(message: &str) -> String {
-    let Some((problem, position)) = message.rsplit_once(" at byte ") else {
-        return message.to_owned();
-    };
-    format!("{problem} at {}", position.trim_start_matches(char::is_numeric).trim_start())
 }
 
 /// Returns the key of a manifest's object, defaulting its namespace.
@@ -454,40 +408,4 @@ pub(crate) async fn wait_for_deletion(
         })
     };
     findings::explain_stalls(session, findings::key_of(kind, key), wait).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn multi_document_yaml_and_lists_are_split() {
-        let text =
-            "# c\n---\nkind: A\n---\n\n# nothing\n---\nkind: BList\nitems:\n- kind: B\n- kind: B\n";
-        let kinds: Vec<String> = parse_documents(text)
-            .unwrap()
-            .iter()
-            .map(|object| apimachinery::meta::type_meta(object).1.to_owned())
-            .collect();
-        assert_eq!(kinds, ["A", "B", "B"]);
-        assert!(parse_documents("a: [").is_err());
-    }
-
-    #[test]
-    fn yaml_errors_count_lines_from_the_start_of_the_file() {
-        for (text, line) in [
-            ("a: 1\nb: c: d\n", 2),
-            ("---\na: 1\nb: c: d\n", 3),
-            ("# first\na: 1\n---\n\n--- # third\nb: 2\nc: d: e\n", 7),
-        ] {
-            let error = parse_documents(text).unwrap_err().to_string();
-            assert!(error.contains(&format!(" at line {line} ")), "{text:?}: {error}");
-        }
-    }
-
-    #[test]
-    fn empty_documents_are_skipped() {
-        let objects = parse_documents("# c\n---\na: 1\n---\n# d\n---\n{\"b\": 2}\n---").unwrap();
-        assert_eq!(objects.len(), 2);
-    }
 }

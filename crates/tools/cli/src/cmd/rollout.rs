@@ -7,6 +7,7 @@ use anyhow::{Context as _, bail};
 use apimachinery::value::Value;
 use client::Key;
 use client::client::Scope;
+use component_helpers::rollout::{RolloutStatus, rollout_status};
 use operations::rollout::{RolloutError, UndoOutcome, Workload};
 use wire::apiserver::ResourceKind;
 
@@ -255,114 +256,6 @@ async fn watch_rollout_status(
     })
 }
 
-/// The progress of a rollout.
-struct RolloutStatus {
-    /// The line to print.
-    line: String,
-    /// The rollout is complete.
-    done: bool,
-}
-
-impl RolloutStatus {
-    fn waiting(line: String) -> Self {
-        Self { line, done: false }
-    }
-
-    fn complete(line: String) -> Self {
-        Self { line, done: true }
-    }
-}
-
-/// Returns a workload's rollout status in kubectl's format.
-fn rollout_status(object: &Value) -> anyhow::Result<RolloutStatus> {
-    let observed =
-        status_count(object, "observedGeneration") >= apimachinery::meta::generation(object);
-    let waiting = |detail: &str| Ok(RolloutStatus::waiting(format!("Waiting for {detail}")));
-
-    match (apimachinery::meta::type_meta(object).1, observed) {
-        ("DaemonSet", false) => waiting("daemon set spec update to be observed..."),
-        ("DaemonSet", true) => Ok(daemon_set_status(object)),
-        ("StatefulSet", false) => waiting("statefulset spec update to be observed..."),
-        ("StatefulSet", true) => stateful_set_status(object),
-        (_, false) => waiting("deployment spec update to be observed..."),
-        (_, true) => deployment_status(object),
-    }
-}
-
-fn status_count(object: &Value, field: &str) -> i64 {
-    object.int_at(&["status", field]).unwrap_or(0)
-}
-
-fn daemon_set_status(object: &Value) -> RolloutStatus {
-    let name = apimachinery::meta::name(object);
-    let count = |field| status_count(object, field);
-    let desired = count("desiredNumberScheduled");
-    let updated = count("updatedNumberScheduled");
-    let available = count("numberAvailable");
-
-    let detail = if updated < desired {
-        format!("{updated} out of {desired} new pods have been updated...")
-    } else if available < desired {
-        format!("{available} of {desired} updated pods are available...")
-    } else {
-        return RolloutStatus::complete(format!("daemon set {name:?} successfully rolled out"));
-    };
-    RolloutStatus::waiting(format!("Waiting for daemon set {name:?} rollout to finish: {detail}"))
-}
-
-fn stateful_set_status(object: &Value) -> anyhow::Result<RolloutStatus> {
-    let strategy = |path: &[&str]| object.at(&["spec", "updateStrategy"]).and_then(|s| s.at(path));
-    if strategy(&["type"]).and_then(Value::as_str) == Some("OnDelete") {
-        bail!("rollout status is only available for RollingUpdate strategy type");
-    }
-
-    let desired = object.int_at(&["spec", "replicas"]).unwrap_or(1);
-    let partition = strategy(&["rollingUpdate", "partition"]).and_then(Value::as_int).unwrap_or(0);
-    let ready = status_count(object, "readyReplicas");
-    let updated = status_count(object, "updatedReplicas");
-    let revision = object.str_at(&["status", "updateRevision"]).unwrap_or_default();
-    let detail = format!("{updated} pods at revision {revision}...");
-
-    Ok(if ready < desired {
-        RolloutStatus::waiting(format!("Waiting for {} pods to be ready...", desired - ready))
-    } else if updated < desired - partition {
-        RolloutStatus::waiting(format!(
-            "waiting for statefulset rolling update to complete {detail}"
-        ))
-    } else if partition > 0 {
-        let line = "new pods have been updated...";
-        RolloutStatus::complete(format!("partitioned roll out complete: {updated} {line}"))
-    } else {
-        RolloutStatus::complete(format!("statefulset rolling update complete {detail}"))
-    })
-}
-
-fn deployment_status(object: &Value) -> anyhow::Result<RolloutStatus> {
-    let name = apimachinery::meta::name(object);
-    let count = |field| status_count(object, field);
-    let desired = object.int_at(&["spec", "replicas"]).unwrap_or(1);
-    let updated = count("updatedReplicas");
-    let total = count("replicas");
-    let available = count("availableReplicas");
-    let failed = apimachinery::meta::condition(object, "Progressing")
-        .is_some_and(|c| c.str_at(&["reason"]) == Some("ProgressDeadlineExceeded"));
-
-    let detail = if failed {
-        bail!("deployment {name:?} exceeded its progress deadline")
-    } else if updated < desired {
-        format!("{updated} out of {desired} new replicas have been updated...")
-    } else if total > updated {
-        format!("{} old replicas are pending termination...", total - updated)
-    } else if available < updated {
-        format!("{available} of {updated} updated replicas are available...")
-    } else {
-        return Ok(RolloutStatus::complete(format!("deployment {name:?} successfully rolled out")));
-    };
-    Ok(RolloutStatus::waiting(format!(
-        "Waiting for deployment {name:?} rollout to finish: {detail}"
-    )))
-}
-
 /// The condition that `wait` waits for.
 #[derive(Debug, PartialEq)]
 enum WaitCondition {
@@ -462,49 +355,6 @@ pub(crate) fn wait(args: &WaitArgs) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn line(text: &str) -> String {
-        let object = apimachinery::codec::json::parse(text.as_bytes()).unwrap();
-        match rollout_status(&object) {
-            Ok(RolloutStatus { line, done }) => format!("{line} {done}"),
-            Err(error) => format!("error: {error}"),
-        }
-    }
-
-    #[test]
-    fn deployment_rollout_status_matches_kubectl() {
-        let with = |status: &str| {
-            format!(
-                r#"{{"kind":"Deployment","metadata":{{"name":"w","generation":2}},
-                "spec":{{"replicas":3}},"status":{status}}}"#
-            )
-        };
-
-        for (status, want) in [
-            (
-                r#"{"observedGeneration":1}"#,
-                "Waiting for deployment spec update to be observed... false",
-            ),
-            (
-                r#"{"observedGeneration":2,"updatedReplicas":1,"replicas":3}"#,
-                "Waiting for deployment \"w\" rollout to finish: 1 out of 3 new replicas have been updated... false",
-            ),
-            (
-                r#"{"observedGeneration":2,"updatedReplicas":3,"replicas":4}"#,
-                "Waiting for deployment \"w\" rollout to finish: 1 old replicas are pending termination... false",
-            ),
-            (
-                r#"{"observedGeneration":2,"updatedReplicas":3,"replicas":3,"availableReplicas":3}"#,
-                "deployment \"w\" successfully rolled out true",
-            ),
-            (
-                r#"{"observedGeneration":2,"conditions":[{"type":"Progressing","reason":"ProgressDeadlineExceeded"}]}"#,
-                "error: deployment \"w\" exceeded its progress deadline",
-            ),
-        ] {
-            assert_eq!(line(&with(status)), want);
-        }
-    }
 
     #[test]
     fn wait_conditions_are_parsed_and_evaluated() {

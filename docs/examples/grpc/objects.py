@@ -2,15 +2,15 @@
 
     python3 objects.py 127.0.0.1:6443 pki/ca.crt pki/admin.crt pki/admin.key
 
-docs/grpc.md explains how to generate objects_pb2 and objects_pb2_grpc. crates/lib/client/examples/objects.rs does the same in Rust.
+docs/grpc.md explains how to generate the package apiserver. crates/lib/client/examples/objects.rs does the same in Rust.
 """
 
 import json
 import sys
 
 import grpc
-import objects_pb2 as pb
-import objects_pb2_grpc as rpc
+from apiserver import objects_pb2 as pb
+from apiserver import objects_pb2_grpc as rpc
 
 
 def read(path):

@@ -1,0 +1,102 @@
+//! Parses manifests: YAML or JSON documents that are separated by `---`.
+//!
+//! Upstream: `StreamVisitor` and `FlattenListVisitor` in `k8s.io/cli-runtime/pkg/resource`.
+
+use crate::codec::yaml;
+use crate::error::{ApiError, Result};
+use crate::meta;
+use crate::value::Value;
+
+/// One object of a manifest.
+#[derive(Debug, Clone)]
+pub struct ManifestObject {
+    /// The line at which its document starts, counted from 1.
+    pub line: usize,
+    /// The object. It may lack any field.
+    pub object: Value,
+}
+
+/// What an object is told if [`is_identified`] is false.
+pub const UNIDENTIFIED_MESSAGE: &str = "an object must have apiVersion, kind and metadata.name";
+
+/// Returns the objects of a manifest in order. Skips empty documents, and replaces a list by its
+/// items.
+///
+/// # Errors
+///
+/// Returns 400 with the line number if the text is not valid YAML, or has a duplicate key.
+pub fn parse(text: &str) -> Result<Vec<ManifestObject>> {
+    let mut objects = Vec::new();
+    for yaml::Document { line, decoded } in yaml::parse_stream(text)? {
+        // Two objects without a `---` between them would otherwise count as the second alone.
+        if let Some(duplicates) = decoded.strict_errors.first() {
+            return Err(ApiError::BadRequest(format!(
+                "line {line}: the document has duplicate keys. If it holds several objects, \
+                 separate them with '---'. {duplicates}"
+            )));
+        }
+
+        let value = decoded.value;
+        if meta::type_meta(&value).1.ends_with("List") && value.has("items") {
+            let items = value["items"].items().iter().cloned();
+            objects.extend(items.map(|object| ManifestObject { line, object }));
+        } else if !value.is_null() {
+            objects.push(ManifestObject { line, object: value });
+        }
+    }
+
+    Ok(objects)
+}
+
+/// Returns whether `object` has the `apiVersion`, `kind` and `metadata.name` that an apply needs.
+pub fn is_identified(object: &Value) -> bool {
+    let (api_version, kind) = meta::type_meta(object);
+    ![api_version, kind, meta::name(object)].contains(&"")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn documents_and_lists_are_split_and_empty_documents_skipped() {
+        for (text, expected) in [
+            (
+                "# c\n---\nkind: A\n---\n\n# nothing\n---\nkind: BList\nitems:\n- kind: B\n- kind: B\n",
+                "ABB",
+            ),
+            ("kind: A\n--- # comment\n{\"kind\": \"B\"}\n---", "AB"),
+            ("{\"kind\": \"A\"}\n---\n{\n\t\"kind\": \"B\"\n}\n", "AB"),
+            ("\u{feff}kind: A\r\n---\r\nkind: B\r\n...\r\n", "AB"),
+            ("kind: A\nkey: |\n  ---\n  kind: B\n", "A"),
+            ("{\"kind\": \"List\", \"items\": [{\"kind\": \"A\"}]}", "A"),
+            ("# only a comment\n", ""),
+        ] {
+            let objects = parse(text).unwrap();
+            let kinds: String = objects.iter().map(|it| meta::type_meta(&it.object).1).collect();
+            assert_eq!(kinds, expected, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn errors_count_lines_from_the_start_of_the_manifest() {
+        for (text, expected) in [
+            ("a: 1\nb: c: d\n", " at line 2 "),
+            ("# first\na: 1\n---\n\n--- # third\nb: 2\nc: d: e\n", " at line 7 "),
+            ("a: 1\n---\nkind: A\nkind: B\n", "line 2: the document has duplicate keys"),
+        ] {
+            let message = parse(text).unwrap_err().message();
+            assert!(message.contains(expected), "{text:?}: {message}");
+        }
+    }
+
+    #[test]
+    fn all_documents_share_one_limit_on_aliases() {
+        let list = |item: &str| vec![item; 50].join(",");
+        let document =
+            format!("---\na: &a [{}]\nb: &b [{}]\nc: [{}]\n", list("x"), list("*a"), list("*b"));
+
+        assert!(parse(&document).is_ok());
+        assert!(parse(&document.repeat(20)).unwrap_err().message().contains("excessive aliasing"));
+    }
+}
