@@ -73,7 +73,7 @@ pub trait IpFamily: Address {
 
     /// The ICMP code for "port unreachable".
     #[doc(hidden)]
-    const PORT_UNREACHABLE: u32;
+    const PORT_UNREACHABLE: u8;
 
     /// The loopback CIDR.
     #[doc(hidden)]
@@ -88,7 +88,7 @@ impl IpFamily for Ipv4Addr {
     const PROTOCOL: ProtoFamily = ProtoFamily::Ipv4;
     const TYPE: DataType = ADDRESS;
     const SADDR_OFFSET: u32 = 12;
-    const PORT_UNREACHABLE: u32 = 3;
+    const PORT_UNREACHABLE: u8 = 3;
     const LOOPBACK: Cidr = Cidr { base: Ipv4Addr::LOCALHOST, prefix: 8 };
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
@@ -100,7 +100,7 @@ impl IpFamily for Ipv6Addr {
     const PROTOCOL: ProtoFamily = ProtoFamily::Ipv6;
     const TYPE: DataType = DataType(8, 16);
     const SADDR_OFFSET: u32 = 8;
-    const PORT_UNREACHABLE: u32 = 4;
+    const PORT_UNREACHABLE: u8 = 4;
     const LOOPBACK: Cidr<Self> = Cidr { base: Ipv6Addr::LOCALHOST, prefix: 128 };
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
@@ -172,6 +172,15 @@ impl Expression for Expr {
             }
             if let Some((attribute, number)) = self.u64_attribute {
                 sys::nftnl_expr_set_u64(expr.as_ptr(), attr(attribute), number);
+            }
+
+            // Newer versions of libnftnl silently drop a value that is longer than its attribute,
+            // and a rule without it would match other packets.
+            let numbers = self.u32_attributes.iter().map(|(attribute, _)| attribute);
+            let data = self.data_attributes.iter().map(|(attribute, _)| attribute);
+            for attribute in numbers.chain(data) {
+                let is_set = sys::nftnl_expr_is_set(expr.as_ptr(), attr(*attribute));
+                assert!(is_set, "libnftnl rejected attribute {attribute} of {:?}", self.name);
             }
 
             expr

@@ -345,11 +345,8 @@ pub(super) enum RejectWith {
 
 /// Rejects the packet with an ICMP error or a TCP reset.
 pub(super) fn reject<A: IpFamily>(kind: RejectWith) -> Expr {
-    expr(
-        c"reject",
-        &[
-            (sys::NFTNL_EXPR_REJECT_TYPE, kind as u32),
-            (sys::NFTNL_EXPR_REJECT_CODE, A::PORT_UNREACHABLE),
-        ],
-    )
+    Expr {
+        data_attributes: vec![(sys::NFTNL_EXPR_REJECT_CODE, vec![A::PORT_UNREACHABLE])],
+        ..expr(c"reject", &[(sys::NFTNL_EXPR_REJECT_TYPE, kind as u32)])
+    }
 }
