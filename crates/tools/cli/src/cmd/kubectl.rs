@@ -14,6 +14,9 @@ use host::connection::ClusterSelection;
 pub(crate) const INSTALL_HINT: &str = "Install it with your package manager, or as \
     https://kubernetes.io/docs/tasks/tools/ describes.";
 
+/// Where the release packages have kubectl, relative to the parent of `bin`.
+const PACKAGED_KUBECTL_DIR: &str = "libexec/ironclad";
+
 /// The environment variable that counts how often `ironclad` and kubectl have run each other.
 const DEPTH_VARIABLE: &str = "IRONCLAD_KUBECTL_DEPTH";
 
@@ -22,8 +25,9 @@ const DEPTH_MAX: u32 = 8;
 
 /// Arguments of `kubectl`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Runs the kubectl in PATH. --data-dir, --kubeconfig and --context select \
-the cluster, as they do\nfor 'ironclad get'. For kubectl's own help, run 'ironclad kubectl help'.
+#[command(after_help = "Runs the kubectl in PATH, or else the one from Ironclad's package. \
+--data-dir, --kubeconfig and\n--context select the cluster, as they do for 'ironclad get'. \
+For kubectl's own help, run\n'ironclad kubectl help'.
 
 Examples:
   ironclad kubectl get pods --sort-by .metadata.name
@@ -93,9 +97,12 @@ fn flag_value<'a>(
     Ok(Some(value))
 }
 
-/// Returns the kubectl in `PATH`.
+/// Returns the kubectl in `PATH`, or else the one that was installed with this binary.
 pub(crate) fn find() -> Option<PathBuf> {
-    find_in(&std::env::var_os("PATH")?)
+    std::env::var_os("PATH").and_then(|search_path| find_in(&search_path)).or_else(|| {
+        let own = std::env::current_exe().ok()?;
+        find_in(own.parent()?.parent()?.join(PACKAGED_KUBECTL_DIR).as_os_str())
+    })
 }
 
 /// Searches the absolute directories of `search_path`, and skips links to this binary.
