@@ -29,14 +29,18 @@ conformance e2e_test kubeconfig focus='\[Conformance\]':
     "$(realpath {{quote(e2e_test)}})" --kubeconfig="$(realpath {{quote(kubeconfig)}})" --provider=skeleton \
         --ginkgo.focus={{quote(focus)}} --ginkgo.timeout=24h --report-dir="{{target}}/conformance"
 
-# Build a tarball, a Debian package and their checksums in target/dist (see deploy/dist.sh for options)
-dist *options:
-    deploy/dist.sh {{options}}
+# Build and sign a release in target/dist (docs/releasing.md)
+release *options:
+    deploy/release.sh {{options}}
 
-# Install a package from `just dist` in a clean Debian root and run pods there (needs root)
-test-deb package:
-    bash -c 'source deploy/packages.sh && install_missing debootstrap'
-    deploy/test-deb.sh {{quote(package)}}
+# Build unsigned packages and a node image for this host's architecture in target/dist
+dist *options:
+    deploy/release.sh --unsigned --arch "$(dpkg --print-architecture)" {{options}}
+
+# Build the documentation site in target/site, and check its links
+docs:
+    bash -c 'source deploy/packages.sh && install_site_tools'
+    deploy/docs.py site "{{target}}/site"
 
 # Format the code
 fmt:

@@ -1,22 +1,29 @@
 #!/bin/sh
 # Usage: deploy/lab-compose.sh up IRONCLAD [NODE...] | down
 #
-# Runs a cluster whose nodes are Docker containers: all six in deploy/compose/docker-compose.yaml, or those
+# Runs a cluster whose nodes are Docker containers: all six in deploy/docker/compose.yaml, or those
 # named. See docs/lab.md.
 set -eu
 usage="usage: deploy/lab-compose.sh up IRONCLAD [NODE...] | down"
 here=$(dirname "$(readlink -f "$0")")
+export COMPOSE_PROJECT_NAME=ironclad-lab COMPOSE_PROFILES=ha
+# Let Docker choose the published ports, because another cluster may run on this host.
+export API_PORT="${API_PORT:-0}" HTTP_PORT="${HTTP_PORT:-0}" HTTPS_PORT="${HTTPS_PORT:-0}"
 
 compose() {
     if docker compose version >/dev/null 2>&1; then
-        (cd "$here/compose" && docker compose "$@")
+        (cd "$here/docker" && docker compose "$@")
     else
-        (cd "$here/compose" && docker-compose "$@")
+        (cd "$here/docker" && docker-compose "$@")
     fi
 }
 
 up() {
-    "$here/compose/image.sh" "${1:?$usage}"
+    files=$(mktemp -d)
+    trap 'rm -rf "$files"' EXIT
+    install -D --strip "${1:?$usage}" "$files/bin/ironclad"
+    "$here/docker/image.sh" "$(dpkg --print-architecture)" dev "$files" | docker load --quiet
+
     shift
     compose up -d "$@"
     wanted=$(compose ps -q | wc -l)
@@ -41,7 +48,7 @@ END
 
 down() {
     compose down --volumes --timeout 5
-    docker image rm ironclad-lab >/dev/null
+    docker image rm ironclad-node:dev >/dev/null
 }
 
 case ${1-} in

@@ -13,6 +13,8 @@ TEST_PACKAGES=(age busybox-static chromium chromium-driver conntrack crun curl d
 # Additional ones for `deploy/test.sh --full`. Keep any edition of Docker that is already installed.
 FULL_TEST_PACKAGES=(apparmor cpio ipvsadm prometheus qemu-system-x86 secilc)
 command -v dockerd >/dev/null || FULL_TEST_PACKAGES+=(docker.io docker-compose)
+# Tools for `deploy/release.sh`.
+RELEASE_PACKAGES=(apt-utils binutils gnupg help2man lintian openssl python3)
 
 # install_missing PACKAGE...: installs the missing packages. Prints nothing if all are present.
 install_missing() {
@@ -69,6 +71,72 @@ debian_root() (
   unshare --mount debootstrap --variant=minbase --components=$components --include="$(IFS=, && echo "${packages[*]}")" \
     "$VERSION_CODENAME" "$1" >/dev/null && rm -r "$1"/var/cache/apt/archives/*.deb "$1"/var/lib/apt/lists/*
 )
+
+# debian13_root DIR: creates a Debian 13 root filesystem with a kernel, firewalls and a registry, none of which is
+# enabled. /opt/containerd2 has containerd and runc of Debian 14. Requires root.
+debian13_root() {
+  unshare --mount debootstrap --variant=minbase trixie "$1" >/dev/null &&
+    unshare --pid --fork --root="$1" --mount-proc env -i PATH=/usr/sbin:/usr/bin DEBIAN_FRONTEND=noninteractive \
+      sh -ec '
+      printf "#!/bin/sh\nexit 101\n" >/usr/sbin/policy-rc.d && chmod +x /usr/sbin/policy-rc.d
+      apt-get install -y -qq --no-install-recommends -o Dpkg::Options::=--force-unsafe-io "$@" \
+        "linux-image-cloud-$(dpkg --print-architecture)"
+      systemctl disable docker docker.socket docker-registry firewalld ufw
+
+      # The index of an unreleased Debian expires after a week, and mirrors can be older. Its signature is checked.
+      sed -i s/trixie/forky/ /etc/apt/sources.list
+      apt-get update -qq -o Acquire::Check-Valid-Until=false
+      cd /tmp
+      apt-get download -qq containerd runc
+      for package in *.deb; do dpkg -x "$package" /opt/containerd2; done
+      sed -i s/forky/trixie/ /etc/apt/sources.list
+      rm -r /usr/sbin/policy-rc.d /tmp/*.deb /var/cache/apt/archives/*.deb /var/lib/apt/lists/*
+    ' sh systemd-sysv dbus kmod procps curl ca-certificates libmnl0 libnftnl11 "${NODE_PACKAGES[@]}" \
+      docker.io docker-registry firewalld ufw >/dev/null
+}
+
+# fresh_debian_root DIR: like debian_root, but the dependencies of Ironclad's package are only in apt's cache.
+fresh_debian_root() (
+  source /etc/os-release
+  components=main
+  [ "$ID" != ubuntu ] || components=main,universe
+
+  install_missing mmdebstrap &&
+    mmdebstrap --quiet --variant=minbase --components=$components --include=systemd-sysv,dbus,curl,ca-certificates \
+      --skip=cleanup/apt --customize-hook="chroot \$1 apt-get clean" \
+      --customize-hook="chroot \$1 apt-get install -qq --download-only --no-install-recommends ${NODE_PACKAGES[*]} tzdata" \
+      "$VERSION_CODENAME" "$1"
+)
+
+# node_base ARCH DIR: unpacks the Debian packages of the node image. It runs none of their scripts, and so needs neither
+# root nor an emulator. The last steps do what those scripts would.
+node_base() (
+  packages=(base-files base-passwd bash ca-certificates coreutils curl dash grep mount netbase procps sed tar tini tzdata
+    util-linux "${NODE_PACKAGES[@]}")
+
+  umask 022
+  install_missing mmdebstrap debian-archive-keyring &&
+    mmdebstrap --quiet --mode=chrootless --variant=extract --architectures="$1" --include="${packages[*]}" \
+      --skip=check/chrootless,essential/unlink,cleanup trixie "$2" &&
+    cd "$2" || return
+
+  # Vulnerability scanners and the SBOM read this list.
+  for package in var/cache/apt/archives/*.deb; do
+    dpkg-deb --field "$package" && printf 'Status: install ok installed\n\n' || return
+  done >var/lib/dpkg/status
+  cat usr/share/ca-certificates/mozilla/*.crt >etc/ssl/certs/ca-certificates.crt &&
+    cp usr/share/base-passwd/passwd.master etc/passwd && cp usr/share/base-passwd/group.master etc/group &&
+    ln -s mawk usr/bin/awk && rmdir var/run && ln -s /run var/run &&
+    rm -rf var/{cache,lib}/apt etc/{apt,hostname,resolv.conf} {dev,tmp}/* usr/share/{info,locale,man} \
+      usr/bin/containerd-shim{,-runc-v1}
+)
+
+# install_site_tools: installs the generator and the link checker that deploy/docs.py runs.
+install_site_tools() {
+  install_missing python3
+  command -v mdbook >/dev/null || fetch mdbook from_conda_or_source mdbook
+  command -v lychee >/dev/null || fetch lychee from_conda_or_source lychee
+}
 
 # helm_library DIR: extracts the Helm 4 shared library from a PyPI package. The package's Python wrapper needs
 # Python 3.12 and is not used.

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what the tests need, checks formatting and lints, and runs one of the two test tiers.
+# Installs what the tests need, checks formatting, links and lints, and runs one of the two test tiers.
 #
 #   deploy/test.sh                    Run the gate, as CI does
 #   deploy/test.sh --full [AREA...]   Run all other tests, or those of some areas
@@ -44,6 +44,7 @@ parse_arguments() {
 install_tools() {
   install_missing "${BUILD_PACKAGES[@]}"
   command -v cargo-nextest >/dev/null || fetch nextest from_conda_or_source cargo-nextest
+  install_site_tools
   # The tutorial shows the output of these versions.
   fetch clients from_conda kubernetes-client=1.34 kubernetes-helm=4.2
   fetch helm helm_library
@@ -53,8 +54,12 @@ install_tools() {
     timeout 60 cargo deny fetch db 2>/dev/null || echo "warning: cannot fetch the RustSec database" >&2
     # The S3 server of the backup tests. Debian's is too old.
     fetch rclone from_conda 'rclone>=1.68'
+    # The examples of docs/grpc.md.
+    fetch grpcurl from_conda grpcurl=1.9 jq
+    go -C docs/examples/grpc mod download || echo "warning: cannot fetch the Go example's modules" >&2
     # The cluster that the migration tests start from.
     fetch kubernetes from_conda kubernetes-server=1.34
+    [[ " ${areas[*]:-ecosystem} " != *" ecosystem "* ]] || integration-tests/ecosystem/install.sh
   fi
 
   [ "$(id -u)" -eq 0 ] || return 0
@@ -63,6 +68,15 @@ install_tools() {
   if [ $tier = full ]; then
     install_missing "${FULL_TEST_PACKAGES[@]}"
     fetch vm vm_kernel
+
+    # The tests build a release without a network.
+    local arch
+    arch=$(dpkg --print-architecture)
+    install_missing "${RELEASE_PACKAGES[@]}"
+    fetch "node-base-$arch" node_base "$arch"
+    fetch fresh-debian fresh_debian_root
+    deploy/kubectl/build.sh --quick "$arch" "$CACHE_DIR/ironclad-kubectl" || echo "warning: cannot build kubectl" >&2
+    fetch debian13 debian13_root
   fi
 }
 
@@ -126,7 +140,7 @@ remove_leftovers() {
 }
 
 parse_arguments "$@"
-PATH=$CACHE_DIR/ironclad-clients/bin:$PATH:$CACHE_DIR/ironclad-nextest/bin:$CACHE_DIR/ironclad-deny/bin
+PATH=$CACHE_DIR/ironclad-clients/bin:$PATH:$CACHE_DIR/ironclad-nextest/bin:$CACHE_DIR/ironclad-deny/bin:$CACHE_DIR/ironclad-grpcurl/bin
 configure_cargo
 target_dir=${CARGO_TARGET_DIR:-target}
 results=$target_dir/test-results/$tier
@@ -143,6 +157,8 @@ command -v cargo-nextest >/dev/null || fail "cargo-nextest is missing. Run witho
 
 step "check formatting"
 cargo fmt --all --check
+step "check the links of the documentation"
+deploy/docs.py site "$target_dir/site"
 step "lint and build"
 cargo build --workspace --all-targets --locked
 

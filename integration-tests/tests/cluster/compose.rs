@@ -1,4 +1,4 @@
-//! Runs the Docker Compose lab in deploy/compose (three control plane hosts, three workers) with
+//! Runs the Docker Compose lab in deploy/docker (three control plane hosts, three workers) with
 //! the user-facing script and a private Docker daemon. `LAB_SLOW` (`just lab-nightly`) adds faults
 //! that take minutes.
 #![allow(clippy::disallowed_methods)] // Test code.
@@ -31,30 +31,40 @@ const WORKER2_NODE_PORT: &str = "10.77.0.22:30080";
 const WORKER3_NODE_PORT: &str = "10.77.0.23:30080";
 
 pub(crate) fn trials() -> Vec<Trial> {
+    host::trials_unless_missing(
+        &missing_prerequisites(),
+        vec![("root_docker_six_host_lab", || host::block_on(six_host_lab()))],
+    )
+}
+
+/// Returns what this host lacks to build the node image offline, and to run it.
+pub(crate) fn missing_prerequisites() -> Vec<&'static str> {
     let mut missing = host::missing_prerequisites();
     let paths = std::env::var_os("PATH").unwrap_or_default();
     let has = |name: &str| std::env::split_paths(&paths).any(|dir| dir.join(name).exists());
     let compose =
         has("docker-compose") || host::command_succeeds("docker", &["compose", "version"]);
 
-    if !compose || !["dockerd", "docker", "busybox"].into_iter().all(has) {
-        missing.push("Docker with compose, and busybox");
+    if !compose || !["dockerd", "docker"].into_iter().all(has) {
+        missing.push("Docker with compose");
     }
 
-    host::trials_unless_missing(
-        &missing,
-        vec![("root_docker_six_host_lab", || host::block_on(six_host_lab()))],
-    )
+    let arch = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    if !host::cache_path(&format!("ironclad-node-base-{arch}")).exists() {
+        missing.push("the node image's packages (deploy/test.sh --full fetches them)");
+    }
+
+    missing
 }
 
 /// A private Docker daemon in the test's network namespace, with its own mount namespace.
-struct Docker {
+pub(crate) struct Docker {
     dir: tempfile::TempDir,
     daemon: Child,
 }
 
 impl Docker {
-    fn start() -> anyhow::Result<Self> {
+    pub(crate) fn start() -> anyhow::Result<Self> {
         let dir = tempfile::tempdir()?;
         let path_of = |name: &str| dir.path().join(name).display().to_string();
         let log = std::fs::File::create(dir.path().join("log"))?;
@@ -84,9 +94,14 @@ impl Docker {
         Ok(docker)
     }
 
+    /// Returns the value for `DOCKER_HOST`.
+    pub(crate) fn address(&self) -> String {
+        format!("unix://{}", self.dir.path().join("socket").display())
+    }
+
     fn run(&self, program: &str, args: &[&str]) -> anyhow::Result<String> {
-        let host = format!("unix://{}", self.dir.path().join("socket").display());
-        let output = Command::new(program).args(args).env("DOCKER_HOST", host).output()?;
+        let output =
+            Command::new(program).args(args).env("DOCKER_HOST", self.address()).output()?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
 
         if !output.status.success() {
@@ -139,8 +154,8 @@ impl Docker {
 
 impl Drop for Docker {
     fn drop(&mut self) {
-        if let Err(error) = self.run(&script(), &["down"]) {
-            eprintln!("lab not removed: {error:#}");
+        if let Err(error) = self.run("sh", &["-c", "docker ps -aq | xargs -r docker rm -f"]) {
+            eprintln!("containers not removed: {error:#}");
         }
 
         let pid = i32::try_from(self.daemon.id()).unwrap_or_default();
@@ -217,7 +232,7 @@ async fn six_host_lab() -> anyhow::Result<()> {
     for name in &acknowledged {
         client.get::<ConfigMap>("default", name).await.context("an acknowledged write was lost")?;
     }
-    Ok(())
+    docker.run(&script(), &["down"]).map(drop)
 }
 
 /// Simulates a power loss. On restart, one member's clock is a minute ahead, another's certificate

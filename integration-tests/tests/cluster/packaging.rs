@@ -1,56 +1,75 @@
-//! `deploy/dist.sh` and `deploy/install.sh`. `/bin/true` stands in for the binary, whose debug build
-//! takes long to compress. `just test-deb` runs a real package.
+//! Tests of a release, with throw-away keys and a local server. The steps are functions of
+//! `packaging/check.sh`.
 
-use anyhow::{Context as _, ensure};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::ensure;
 use integration_tests::host::Trial;
+use integration_tests::netns::command_with_pdeathsig;
 use integration_tests::processes::repo_path;
-use integration_tests::{expect_error, host};
+use integration_tests::systemd::SystemdHost;
+use integration_tests::{binary_path, host};
+
+use crate::cluster::compose::{self, Docker};
+
+const SCRIPT: &str = "integration-tests/tests/cluster/packaging/check.sh";
+/// A root filesystem in the cache directory that has none of the package's dependencies installed.
+const FRESH_ROOT: &str = "ironclad-fresh-debian";
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let has_dpkg = host::command_succeeds("dpkg-deb", &["--version"]);
+    let mut missing = compose::missing_prerequisites();
+    let has_inputs = [FRESH_ROOT, "ironclad-kubectl"].map(|name| host::cache_path(name).exists());
+    missing.extend(has_inputs.contains(&false).then_some("Go, and deploy/test.sh --full"));
+
     vec![
-        host::trial("release_files_install_only_with_a_valid_checksum", install_verifies_checksum)
-            .requires("dpkg-deb", has_dpkg),
+        host::trial("install_script_accepts_only_signed_files", install_script_verifies)
+            .requires("openssl", host::command_succeeds("openssl", &["version"])),
+        host::trial_unless_missing(&missing, "root_docker_release_leads_to_pods", release),
     ]
 }
 
-fn install_verifies_checksum() -> anyhow::Result<()> {
-    let scratch = tempfile::tempdir()?;
-    let dir = scratch.path().display().to_string();
-    let dist = repo_path("deploy/dist.sh").display().to_string();
-    host::output(&dist, &["--binary", "/bin/true", "--output", &dir])?;
+/// Runs a step of the script in `dir`.
+fn run_step(dir: &Path, step: &[&str]) -> anyhow::Result<()> {
+    let status = Command::new(repo_path(SCRIPT)).args(step).current_dir(dir).status()?;
+    ensure!(status.success(), "check.sh {step:?} failed: {status}");
+    Ok(())
+}
 
-    let sums = std::fs::read_to_string(scratch.path().join("SHA256SUMS"))?;
-    let find = |suffix: &str| {
-        let line = sums.lines().find(|line| line.ends_with(suffix));
-        line.and_then(|line| line.split_once("  ")).with_context(|| format!("no {suffix}: {sums}"))
-    };
+fn install_script_verifies() -> anyhow::Result<()> {
+    run_step(tempfile::tempdir()?.path(), &["signatures"])
+}
 
-    let package = format!("{dir}/{}", find(".deb")?.1);
-    let depends = host::output("dpkg-deb", &["--field", &package, "Depends"])?;
-    for name in ["containerd", "runc", "containernetworking-plugins", "nftables", "libc6 (>= 2."] {
-        ensure!(depends.contains(name), "{depends}");
-    }
+fn release() -> anyhow::Result<()> {
+    host::add_uplink("192.0.2.2", "192.0.2.1")?;
+    let dir = tempfile::tempdir()?;
+    run_step(dir.path(), &["build", &binary_path("ironclad")?.to_string_lossy()])?;
 
-    let (checksum, name) = find(".tar.gz")?;
-    let tarball = format!("{dir}/{name}");
-    let installed = scratch.path().join("bin/ironclad");
-    let install = |arguments: &[&str]| {
-        let arguments = [arguments, &["--prefix", &dir]].concat();
-        host::output(&format!("{dir}/install.sh"), &arguments)
-    };
+    let mut server = command_with_pdeathsig("python3")
+        .args(["-m", "http.server", "8000"])
+        .current_dir(dir.path().join("dist"))
+        .stderr(Stdio::null())
+        .spawn()?;
+    let result = follow_install_page(dir.path()).and_then(|()| follow_docker_page(dir.path()));
 
-    // A damaged download, a wrong checksum and a missing one each install nothing.
-    std::fs::write(&package, "damaged")?;
-    expect_error(install(&[&package]), "Nothing was installed")?;
-    expect_error(install(&["--sha256", "00", &tarball]), "Nothing was installed")?;
-    std::fs::write(scratch.path().join("SHA256SUMS"), "")?;
-    expect_error(install(&[&tarball]), "has no checksum")?;
-    ensure!(!installed.exists(), "an unverified binary was installed");
+    server.kill()?;
+    server.wait()?;
+    result
+}
 
-    install(&["--sha256", checksum, &tarball])?;
-    std::fs::remove_file(&installed)?;
-    std::fs::write(scratch.path().join("SHA256SUMS"), &sums)?;
-    install(&[&tarball])?;
-    host::output(&installed.display().to_string(), &[]).map(drop)
+/// Installs the Debian package on a fresh host with systemd.
+fn follow_install_page(dir: &Path) -> anyhow::Result<()> {
+    let root = tempfile::tempdir()?;
+    let original = host::cache_path(FRESH_ROOT);
+    run_step(dir, &["prepare_host", &original.to_string_lossy(), &root.path().to_string_lossy()])?;
+
+    let host = SystemdHost::boot(root, None)?;
+    let status = host.command("/check.sh")?.arg("debian_package").status()?;
+    ensure!(status.success(), "check.sh debian_package failed: {status}");
+    Ok(())
+}
+
+fn follow_docker_page(dir: &Path) -> anyhow::Result<()> {
+    let docker = Docker::start()?;
+    run_step(dir, &["node_image", &docker.address()])
 }

@@ -1,11 +1,13 @@
-# Three control plane nodes and three workers on one network. `just lab-compose` builds the image and starts
-# them. See docs/lab.md.
-x-machine: &machine
-  image: ironclad-lab
+# An Ironclad cluster whose nodes are Docker containers. Load the node image first.
+#
+#   docker compose up -d                One control-plane node and two workers
+#   docker compose --profile ha up -d   Three of each
+#   docker exec control1 kubeconfig     Wait for the cluster, and print a kubeconfig
+x-node: &node
+  image: ironclad-node:dev
   pull_policy: never
-  init: true
   restart: unless-stopped
-  # Avoid `privileged`, which also exposes host devices. docs/lab.md explains each capability.
+  # Avoid `privileged`, which also exposes host devices. The first three are not among Docker's defaults.
   cap_drop: [ALL]
   cap_add:
     - SYS_ADMIN
@@ -31,45 +33,52 @@ x-machine: &machine
 
 services:
   control1:
-    <<: *machine
+    <<: *node
     container_name: control1
     hostname: control1
-    command: [first]
+    command: [up]
+    ports:
+      - 127.0.0.1:${API_PORT:-6443}:6443
+      - 127.0.0.1:${HTTP_PORT:-80}:80
+      - 127.0.0.1:${HTTPS_PORT:-443}:443
     networks: {lab: {ipv4_address: 10.77.0.11}}
     volumes: [control1:/var/lib/ironclad, tokens:/join]
   control2:
-    <<: *machine
+    <<: *node
     container_name: control2
     hostname: control2
-    command: [control-plane]
+    profiles: [ha]
+    command: [join, --control-plane]
     networks: {lab: {ipv4_address: 10.77.0.12}}
     volumes: [control2:/var/lib/ironclad, tokens:/join]
   control3:
-    <<: *machine
+    <<: *node
     container_name: control3
     hostname: control3
-    command: [control-plane]
+    profiles: [ha]
+    command: [join, --control-plane]
     networks: {lab: {ipv4_address: 10.77.0.13}}
     volumes: [control3:/var/lib/ironclad, tokens:/join]
   worker1:
-    <<: *machine
+    <<: *node
     container_name: worker1
     hostname: worker1
-    command: [node]
+    command: [join]
     networks: {lab: {ipv4_address: 10.77.0.21}}
     volumes: [worker1:/var/lib/ironclad, tokens:/join]
   worker2:
-    <<: *machine
+    <<: *node
     container_name: worker2
     hostname: worker2
-    command: [node]
+    command: [join]
     networks: {lab: {ipv4_address: 10.77.0.22}}
     volumes: [worker2:/var/lib/ironclad, tokens:/join]
   worker3:
-    <<: *machine
+    <<: *node
     container_name: worker3
     hostname: worker3
-    command: [node]
+    profiles: [ha]
+    command: [join]
     networks: {lab: {ipv4_address: 10.77.0.23}}
     volumes: [worker3:/var/lib/ironclad, tokens:/join]
 
