@@ -66,6 +66,10 @@ const MAX_BACKOFF: Duration = Duration::from_secs(20);
 /// How often a failed cleanup is repeated before it is left to the next relist.
 const CLEANUP_RETRIES: u32 = 10;
 
+/// How long a shutdown waits for a container start that is in progress. A daemon has ten seconds to
+/// stop.
+const START_DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
+
 /// How often a pod is synced when nothing has happened.
 const RESYNC_PERIOD: Duration = Duration::from_secs(60);
 
@@ -185,8 +189,16 @@ impl PodWorker {
             let span = self.new_sync_span();
             let operation = if self.last_sync.pod.is_none() { "create" } else { "sync" };
             let started = self.deps.ctx.clock.monotonic();
+
+            // An abandoned container start would fail a pod whose `restartPolicy` is `Never`.
+            let cancellation_point = self.starter.cancellation_point();
+            let stopped = async {
+                shutdown.cancelled().await;
+                let _hung = tokio::time::timeout(START_DRAIN_TIMEOUT, cancellation_point).await;
+            };
             let result = tokio::select! {
-                () = shutdown.cancelled() => return,
+                biased;
+                () = stopped => return,
                 result = self.sync_pod().instrument(span.clone()) => result,
             };
             consecutive_syncs += 1;

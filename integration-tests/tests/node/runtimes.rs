@@ -31,6 +31,12 @@ pub(crate) fn trials() -> Vec<Trial> {
             }),
         ),
         (
+            host::missing_prerequisites(),
+            ("root_node_finishes_container_starts_before_it_restarts", || {
+                host::block_on(restarts_during_a_container_start())
+            }),
+        ),
+        (
             missing,
             ("root_node_nests_mounts_and_serves_many_streams", || {
                 host::block_on(nests_mounts_and_serves_streams())
@@ -111,6 +117,36 @@ async fn pulls_from_mirrors() -> anyhow::Result<()> {
     .await?;
 
     cluster.check_log(&[])
+}
+
+async fn restarts_during_a_container_start() -> anyhow::Result<()> {
+    let cluster = Cluster::with_node()?;
+    let dir = cluster.dir().display();
+
+    // This runtime restarts the daemons during its second start. The first is the sandbox's.
+    let runtime = cluster.dir().join("slow-runtime");
+    let script = format!(
+        r#"#!/bin/sh
+case " $* " in *" start "*)
+  mkdir {dir}/sandbox-started 2>/dev/null || {{ kill -USR1 $(cat {dir}/ironclad.pid) && sleep 3; }} || exit
+esac
+exec runc "$@"
+"#
+    );
+    std::fs::write(&runtime, script)?;
+    std::fs::set_permissions(&runtime, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+    cluster.configure("node-agent", &format!("runtime_handlers.slow = {runtime:?}"))?;
+    cluster.up()?;
+
+    let watcher = cluster.watcher().await?;
+    watcher
+        .create::<RuntimeClass>(json!({"metadata": {"name": "slow"}, "handler": "slow"}))
+        .await?;
+    let containers = json!([{"name": "c", "args": ["echo"]}]);
+    let spec =
+        json!({"runtimeClassName": "slow", "restartPolicy": "Never", "containers": containers});
+    watcher.create::<Pod>(pod("job", spec)).await?;
+    watcher.wait_for_success("job").await.map(drop)
 }
 
 async fn runs_handlers_and_restarts() -> anyhow::Result<()> {
