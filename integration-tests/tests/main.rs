@@ -11,6 +11,7 @@ mod console;
 mod controllers;
 mod datastore;
 mod dependencies;
+mod ecosystem;
 mod network;
 mod node;
 mod scenarios;
@@ -42,6 +43,7 @@ fn main() -> anyhow::Result<ExitCode> {
         ("controllers", controllers::trials()),
         ("datastore", datastore::trials()),
         ("dependencies", dependencies::trials()),
+        ("ecosystem", ecosystem::trials()),
         ("network", network::trials()),
         ("node", node::trials()),
         ("scenarios", scenarios::trials()),
