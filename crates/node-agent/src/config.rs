@@ -18,9 +18,10 @@ use serde::{Deserialize, Serialize};
 use crate::cm::allocatable::{AllocatableSettings, NodeAllocatableConfig};
 use crate::cm::topology_manager::{ResourceTopology, TopologyPolicy};
 use crate::images::gc::ImageGcPolicy;
-use crate::node_shutdown::ShutdownGracePeriods;
+use crate::node_shutdown::ShutdownPolicy;
 use crate::node_status::NodeSettings;
 use crate::pod::resources::MemoryQos;
+use crate::runtime::containerd::cgroup_driver::CgroupDriver;
 use crate::runtime::containerd::registries::{self, HttpProxy, Registry};
 use crate::runtime::containerd::snapshotter::Snapshotter;
 pub use policies::{CpuList, ManagerPolicy, MemoryReservationPolicy, SwapBehavior, TopologyScope};
@@ -126,9 +127,12 @@ pub struct Config {
     /// Seconds by which to delay a host shutdown so that pods can terminate. 0 disables graceful
     /// node shutdown. Requires systemd. Kubelet: `shutdownGracePeriod`.
     pub shutdown_grace_period_s: u32,
-    /// Seconds of `shutdown_grace_period_s` reserved for critical pods, which terminate last.
-    /// Kubelet: `shutdownGracePeriodCriticalPods`.
+    /// Seconds of `shutdown_grace_period_s` reserved for critical pods, which terminate last. 0
+    /// means a third. Kubelet: `shutdownGracePeriodCriticalPods`.
     pub shutdown_grace_period_critical_pods_s: u32,
+    /// Mark all pods as Failed at a shutdown, as the kubelet does, so that their controllers replace
+    /// them at once. Otherwise, pods with `restartPolicy: Always` start again with the host.
+    pub shutdown_fails_pods: bool,
     /// Directory in which device plugins register. Defaults to `device-plugins` in `data_dir`.
     #[serde(with = "optional")]
     pub device_plugins_dir: Option<PathBuf>,
@@ -185,6 +189,10 @@ pub struct Config {
     /// Parent cgroup of all pods. Under `up` and `join` it cannot be set, and follows the data
     /// directory.
     pub cgroup_root: String,
+    /// Cgroup driver of the embedded containerd: `systemd`, `cgroupfs`, or `auto` for `systemd` under
+    /// `ironclad install` on cgroup v2. A change applies once no pod is running, as after a reboot.
+    /// Kubelet: `cgroupDriver`.
+    pub cgroup_driver: CgroupDriver,
     /// Socket of an external containerd. Empty starts the embedded one. Kubelet:
     /// `containerRuntimeEndpoint`.
     #[serde(with = "optional")]
@@ -243,8 +251,9 @@ impl Default for Config {
             pod_pids_limit: 0,
             memory_throttling_factor: 0.0,
             memory_reservation_policy: MemoryReservationPolicy::None,
-            shutdown_grace_period_s: 0,
+            shutdown_grace_period_s: 45,
             shutdown_grace_period_critical_pods_s: 0,
+            shutdown_fails_pods: false,
             device_plugins_dir: None,
             image_gc_high_threshold_percent: 85,
             image_gc_low_threshold_percent: 80,
@@ -264,6 +273,7 @@ impl Default for Config {
             data_dir: "/var/lib/ironclad/node".into(),
             log_dir: None,
             cgroup_root: "kubepods".into(),
+            cgroup_driver: CgroupDriver::Auto,
             containerd_address: None,
             containerd_program: "containerd".into(),
             containerd_unit: None,
@@ -320,9 +330,11 @@ impl daemon::Config for Config {
         self.http_proxy.validate()?;
         ensure!(
             self.containerd_address.is_none()
-                || (self.registries.is_empty() && self.http_proxy.url.is_empty()),
-            "registries and http_proxy apply only to the embedded containerd. Configure the \
-             runtime at containerd_address instead"
+                || (self.registries.is_empty()
+                    && self.http_proxy.url.is_empty()
+                    && self.cgroup_driver == CgroupDriver::Auto),
+            "cgroup_driver, registries and http_proxy apply only to the embedded containerd. \
+             Configure the runtime at containerd_address instead"
         );
 
         self.allocatable_config()?;
@@ -425,11 +437,14 @@ impl Config {
         })
     }
 
-    /// Returns the grace periods for graceful node shutdown.
-    pub(crate) fn shutdown_grace(&self) -> ShutdownGracePeriods {
+    /// Returns the settings of graceful node shutdown.
+    pub(crate) fn shutdown_policy(&self) -> ShutdownPolicy {
         let total_seconds = self.shutdown_grace_period_s;
-        let critical_seconds = self.shutdown_grace_period_critical_pods_s;
-        ShutdownGracePeriods { total_seconds, critical_seconds }
+        let critical_seconds = match self.shutdown_grace_period_critical_pods_s {
+            0 => total_seconds / 3,
+            seconds => seconds,
+        };
+        ShutdownPolicy { total_seconds, critical_seconds, fails_pods: self.shutdown_fails_pods }
     }
 
     /// Parses the resource reservations and eviction thresholds.

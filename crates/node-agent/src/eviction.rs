@@ -50,6 +50,16 @@ pub(crate) trait PodEvictor: Send + Sync {
 
     /// Asks the pod's worker to terminate it. Returns `false` if the pod has no worker.
     fn evict(&self, eviction: Eviction) -> bool;
+
+    /// Asks the pod's worker to stop its containers within `grace_seconds`, without failing the pod.
+    /// They stay stopped until `resume_all`, or until the agent restarts.
+    fn suspend(&self, uid: &str, grace_seconds: i64);
+
+    /// Lets suspended pods run again.
+    fn resume_all(&self);
+
+    /// Returns whether a pod that was evicted or suspended has nothing left to stop.
+    fn has_stopped(&self, uid: &str) -> bool;
 }
 
 /// Evicts pods that exceed their storage limits, and others when the node is under pressure.

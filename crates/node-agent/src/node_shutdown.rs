@@ -1,6 +1,10 @@
 //! Graceful node shutdown (KEP-2000). A systemd inhibitor lock delays the shutdown while pods
 //! terminate, critical pods last.
 //!
+//! The kubelet marks these pods as Failed, so every reboot would end the pods that have no
+//! controller, and leave a Failed pod behind for each replica. Unless `shutdown_fails_pods` is set,
+//! pods that always restart are therefore only suspended, and run again after the boot.
+//!
 //! `systemd-inhibit` holds the lock and `busctl` reports the shutdown, so no D-Bus library is
 //! needed.
 //!
@@ -18,27 +22,33 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::watch;
 
 use crate::eviction::PodEvictor;
+use crate::host::cgroup::systemd::is_booted;
 use crate::pod::admission::is_active;
 use crate::pod::eviction::Eviction;
 use crate::pod::runtime_config::termination_grace_seconds;
-use crate::pod::{eviction, uid};
+use crate::pod::{eviction, restart_policy, uid};
 
 const REASON: &str = "Terminated";
 const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
-const LOGIND_CONF_DIR: &str = "/etc/systemd/logind.conf.d";
+const LOGIND_CONF_DIR: &str = "/run/systemd/logind.conf.d";
+
+/// The last file by name wins, and the `unattended-upgrades` package also sets the delay.
+const LOGIND_CONF_FILE: &str = "zz-ironclad.conf";
 const LOGIND_MANAGER: [&str; 3] =
     ["org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager"];
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The grace periods for a node shutdown, in seconds.
+/// How pods terminate at a node shutdown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ShutdownGracePeriods {
+pub(crate) struct ShutdownPolicy {
     /// The total for all pods. 0 disables graceful shutdown.
     pub(crate) total_seconds: u32,
     /// The part of the total reserved for critical pods, which terminate last.
     pub(crate) critical_seconds: u32,
+    /// Whether pods that always restart fail too, instead of being suspended.
+    pub(crate) fails_pods: bool,
 }
 
 /// Waits for a host shutdown and then terminates the pods. `shutting_down` publishes whether a
@@ -49,15 +59,20 @@ pub(crate) struct ShutdownGracePeriods {
 pub(crate) async fn run(
     evictor: Arc<dyn PodEvictor>,
     shutting_down: watch::Sender<bool>,
-    grace: ShutdownGracePeriods,
+    policy: ShutdownPolicy,
     ctx: Context,
 ) -> anyhow::Result<()> {
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     loop {
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
-            result = watch_for_shutdown(&*evictor, &shutting_down, grace) => {
+            result = watch_for_shutdown(&*evictor, &shutting_down, policy) => {
                 let error = result.err().map_or_else(String::new, |error| format!("{error:#}"));
+                if !is_booted() {
+                    tracing::info!("this host has no systemd, so graceful node shutdown is off");
+                    ctx.shutdown.cancelled().await;
+                    return Ok(());
+                }
                 tracing::warn!(error, "failed to set up graceful node shutdown");
             }
         }
@@ -70,20 +85,21 @@ pub(crate) async fn run(
 async fn watch_for_shutdown(
     evictor: &dyn PodEvictor,
     shutting_down: &watch::Sender<bool>,
-    grace: ShutdownGracePeriods,
+    policy: ShutdownPolicy,
 ) -> anyhow::Result<()> {
-    ensure_inhibit_delay(grace.total_seconds).await.context("raise logind's InhibitDelayMaxSec")?;
+    ensure_inhibit_delay(policy.total_seconds)
+        .await
+        .context("raise logind's InhibitDelayMaxSec")?;
     let mut lock = Some(acquire_inhibitor()?);
 
     // Match on the sender, because any local user can send this signal, but not as logind.
     let signal =
         format!("--match=type='signal',sender='{}',member='PrepareForShutdown'", LOGIND_MANAGER[0]);
-    let mut monitor = Command::new("busctl")
+    let mut monitor = systemd_tool("busctl")
         .args(["--system", "--json=short", &signal, "monitor"])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
-        .kill_on_drop(true)
         .spawn()
         .context("cannot start busctl")?;
 
@@ -100,11 +116,12 @@ async fn watch_for_shutdown(
 
         if is_starting {
             tracing::info!("node is shutting down, terminating pods");
-            terminate_pods(evictor, grace).await;
+            terminate_pods(evictor, policy).await;
             // Releasing the lock lets the shutdown proceed.
             lock = None;
         } else if lock.is_none() {
             tracing::info!("node shutdown was cancelled");
+            evictor.resume_all();
             lock = Some(acquire_inhibitor()?);
         }
     }
@@ -127,12 +144,11 @@ struct InhibitorLock {
 
 fn acquire_inhibitor() -> anyhow::Result<InhibitorLock> {
     let reason = "--why=Terminating pods before shutdown";
-    let mut child = Command::new("systemd-inhibit")
+    let mut child = systemd_tool("systemd-inhibit")
         .args(["--what=shutdown", "--mode=delay", "--who=ironclad-node-agent", reason, "cat"])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
-        .kill_on_drop(true)
         .spawn()
         .context("cannot start systemd-inhibit")?;
 
@@ -167,7 +183,8 @@ async fn ensure_inhibit_delay(seconds: u32) -> anyhow::Result<()> {
 
     std::fs::create_dir_all(LOGIND_CONF_DIR).context(LOGIND_CONF_DIR)?;
     let text = format!("[Login]\nInhibitDelayMaxSec={seconds}\n");
-    std::fs::write(format!("{LOGIND_CONF_DIR}/99-ironclad.conf"), text).context(LOGIND_CONF_DIR)?;
+    std::fs::write(format!("{LOGIND_CONF_DIR}/{LOGIND_CONF_FILE}"), text)
+        .context(LOGIND_CONF_DIR)?;
     run_command("systemctl", &["kill", "--signal=HUP", "systemd-logind.service"]).await?;
 
     for _ in 0..10 {
@@ -180,8 +197,15 @@ async fn ensure_inhibit_delay(seconds: u32) -> anyhow::Result<()> {
     bail!("InhibitDelayMaxSec of logind stays below {seconds} seconds");
 }
 
+/// Returns a command that dies with its handle, and does not notify systemd on the agent's behalf.
+fn systemd_tool(binary: &str) -> Command {
+    let mut command = Command::new(binary);
+    command.env_remove("NOTIFY_SOCKET").kill_on_drop(true);
+    command
+}
+
 async fn run_command(binary: &str, args: &[&str]) -> anyhow::Result<String> {
-    let output = Command::new(binary).args(args).kill_on_drop(true).output().await;
+    let output = systemd_tool(binary).args(args).output().await;
     let output = output.with_context(|| binary.to_owned())?;
     let error = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{binary} {}: {error}", args.join(" "));
@@ -189,9 +213,9 @@ async fn run_command(binary: &str, args: &[&str]) -> anyhow::Result<String> {
 }
 
 /// Terminates the regular pods and then the critical pods, each group within its grace period.
-async fn terminate_pods(evictor: &dyn PodEvictor, grace: ShutdownGracePeriods) {
+async fn terminate_pods(evictor: &dyn PodEvictor, policy: ShutdownPolicy) {
     let groups =
-        [(false, grace.total_seconds - grace.critical_seconds), (true, grace.critical_seconds)];
+        [(false, policy.total_seconds - policy.critical_seconds), (true, policy.critical_seconds)];
     for (critical, seconds) in groups {
         let remaining = || {
             evictor
@@ -202,17 +226,23 @@ async fn terminate_pods(evictor: &dyn PodEvictor, grace: ShutdownGracePeriods) {
 
         for pod in remaining() {
             let pod_grace = pod.spec.as_ref().map_or(0, termination_grace_seconds);
+            let grace_seconds = pod_grace.min(seconds.into());
+            if !policy.fails_pods && pod.spec.as_ref().map(restart_policy) == Some("Always") {
+                evictor.suspend(uid(&pod), grace_seconds);
+                continue;
+            }
+
             evictor.evict(Eviction {
                 uid: uid(&pod).to_owned(),
                 reason: REASON,
                 message: MESSAGE.to_owned(),
-                grace_seconds: Some(pod_grace.min(seconds.into())),
+                grace_seconds: Some(grace_seconds),
                 disrupted: true,
             });
         }
 
         let all_terminated = async {
-            while remaining().next().is_some() {
+            while remaining().any(|pod| !evictor.has_stopped(uid(&pod))) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };

@@ -206,6 +206,9 @@ pub struct PodState {
     pub disrupted: bool,
     /// Overrides the pod's termination grace period, in seconds.
     pub grace_period_seconds: Option<i64>,
+    /// Set while a node shutdown keeps the pod stopped without failing it: the grace period of its
+    /// containers, in seconds.
+    pub suspend_grace_seconds: Option<i64>,
     /// When the agent first saw the pod.
     pub start_time: Option<Timestamp>,
     /// When the deletion grace period ends.

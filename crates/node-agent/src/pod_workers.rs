@@ -24,6 +24,7 @@ mod volume_refresh;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use client::{Client, EventType, Recorder};
@@ -264,6 +265,7 @@ impl PodWorker {
         };
 
         self.handle_eviction(&pod);
+        self.state.suspend_grace_seconds = *self.updates.suspend_grace_seconds.lock();
         if self.admit_pod(&pod, &runtime_pod).is_pending() {
             return Ok(PodSyncResult::Wait(Some(ADMISSION_POLL_INTERVAL)));
         }
@@ -290,6 +292,10 @@ impl PodWorker {
         }
 
         self.report_status(&pod, &runtime_pod, now);
+        let is_suspended = self.state.suspend_grace_seconds.is_some()
+            && actions.steps.is_empty()
+            && !runtime_pod.has_running_containers();
+        self.updates.is_suspended.store(is_suspended, Ordering::SeqCst);
 
         // Do this after reporting, so that `ErrImagePull` is visible once. That status update
         // triggers the next sync.

@@ -36,7 +36,7 @@ use crate::pod_workers::start_limiter::StartLimiter;
 use crate::prober::manager::{ProbeMetrics, Prober};
 use crate::runtime;
 use crate::runtime::Runtime;
-use crate::runtime::containerd::snapshotter;
+use crate::runtime::containerd::{cgroup_driver, snapshotter};
 use crate::server::NodeService;
 use crate::volumes;
 use crate::volumes::csi::registry;
@@ -321,12 +321,12 @@ impl Wiring<'_> {
         };
         tasks.spawn_loop("eviction", eviction.run());
 
-        let grace = self.config.shutdown_grace();
-        if grace.total_seconds > 0 {
+        let policy = self.config.shutdown_policy();
+        if policy.total_seconds > 0 {
             let shutdown = node_shutdown::run(
                 self.workers.clone(),
                 self.shutting_down.clone(),
-                grace,
+                policy,
                 self.ctx.clone(),
             );
             tasks.spawn_critical("shutdown", shutdown);
@@ -444,6 +444,7 @@ async fn init_runtime(config: &Config) -> anyhow::Result<ReadyRuntime> {
         cni::install_missing_plugins(&containerd.cni_bin_dir, &config.cni_bin_dir)
             .context("cannot copy the CNI plugins")?;
         snapshotter::select(&containerd.dir, config.snapshotter)?;
+        cgroup_driver::select(&containerd, config.cgroup_driver)?;
         let channel = containerd.start().await?;
         import::delete_stale_leases(&channel)
             .await

@@ -177,6 +177,11 @@ pub fn compute_pod_actions(
     }
 
     actions.is_terminated = false;
+    if let Some(grace) = pod_state.suspend_grace_seconds {
+        plan_termination(spec, runtime_pod, pod_state, now, grace, &mut actions);
+        return actions;
+    }
+
     let pod_restart = &PodRestart::from_runtime(spec, runtime_pod);
     match runtime_pod.sandboxes.first().filter(|s| is_sandbox_usable(pod, s)) {
         Some(_) if pod_restart.stale_running(runtime_pod).next().is_some() => {
@@ -930,6 +935,19 @@ mod tests {
         let mut instances = runtime_pod_with(vec![new_instance("x", RuntimeState::Exited, 137, 0)]);
         instances.sandboxes[0].ready = false;
         assert_eq!(steps(&pod, &instances, &PodState::default()), "remove x-0");
+    }
+
+    #[test]
+    fn suspended_pod_stops_and_is_not_restarted() {
+        let pod = pod(&[], &["x"], "Always");
+        let suspended = PodState { suspend_grace_seconds: Some(5), ..PodState::default() };
+        let running = runtime_pod_with(vec![new_instance("x", RuntimeState::Running, 0, 0)]);
+        assert!(steps(&pod, &running, &suspended).starts_with("stop x-0"));
+
+        let mut exited = runtime_pod_with(vec![new_instance("x", RuntimeState::Exited, 0, 0)]);
+        exited.sandboxes[0].ready = false;
+        assert_eq!(steps(&pod, &exited, &suspended), "");
+        assert_ne!(steps(&pod, &exited, &PodState::default()), "");
     }
 
     #[test]

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::eviction::PodEvictor;
 use crate::pod::eviction::Eviction;
+use crate::pod::sync::has_terminal_phase;
 use crate::pod::{ContainerExit, RuntimePod, uid};
 use crate::runtime::RuntimeEvent;
 
@@ -34,6 +35,10 @@ pub(super) struct PodUpdates {
     /// The eviction that the worker has not yet handled.
     eviction: Mutex<Option<Eviction>>,
     evicted: Notify,
+    /// The grace period in seconds, while a node shutdown keeps the pod stopped.
+    pub(super) suspend_grace_seconds: Mutex<Option<i64>>,
+    /// Whether the pod is suspended, and its containers and sandbox have stopped.
+    pub(super) is_suspended: AtomicBool,
     /// Whether the pod watch has restarted since the pod last changed.
     watch_restarted: AtomicBool,
     /// Whether the API server may have lost statuses that the worker has sent.
@@ -249,6 +254,27 @@ impl PodEvictor for WorkerRegistry {
         updates.evicted.notify_one();
         updates.wake.notify_one();
         true
+    }
+
+    fn suspend(&self, uid: &str, grace_seconds: i64) {
+        let Some(updates) = self.get(uid) else { return };
+
+        *updates.suspend_grace_seconds.lock() = Some(grace_seconds);
+        updates.evicted.notify_one();
+        updates.wake.notify_one();
+    }
+
+    fn resume_all(&self) {
+        for updates in self.workers.lock().values() {
+            *updates.suspend_grace_seconds.lock() = None;
+            updates.wake.notify_one();
+        }
+    }
+
+    fn has_stopped(&self, uid: &str) -> bool {
+        let Some(updates) = self.get(uid) else { return true };
+        updates.is_suspended.load(Ordering::SeqCst)
+            || updates.desired_pod().is_none_or(|pod| has_terminal_phase(&pod))
     }
 }
 

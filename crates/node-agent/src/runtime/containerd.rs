@@ -1,5 +1,6 @@
 //! Features that need containerd's own API in addition to CRI.
 
+pub mod cgroup_driver;
 pub(crate) mod events;
 pub mod exec;
 pub mod process;

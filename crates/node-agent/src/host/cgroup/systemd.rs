@@ -3,6 +3,7 @@
 //! Whenever a slice gains a member, systemd reverts the settings that it did not write itself, so
 //! all limits are set through systemd.
 
+use std::path::Path;
 use std::process::Command;
 use std::{fs, io};
 
@@ -12,6 +13,11 @@ const SUFFIX: &str = ".slice";
 
 /// Where systemd stores the drop-ins written by `set-property --runtime`.
 const SETTINGS_DIR: &str = "/run/systemd/system.control";
+
+/// Returns whether the host runs systemd. See `sd_booted(3)`.
+pub(crate) fn is_booted() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
 
 /// Returns the slice name for the cgroup `name`. Dashes are replaced because they denote nesting in
 /// slice names.
@@ -71,7 +77,9 @@ pub(super) fn stop(stem: &str) -> io::Result<()> {
 
 fn systemctl(verb: &str, stem: &str, args: &[String]) -> io::Result<()> {
     let unit = format!("{stem}{SUFFIX}");
-    let output = Command::new("systemctl").args(["--runtime", verb, &unit]).args(args).output()?;
+    let mut command = Command::new("systemctl");
+    command.args(["--runtime", verb, &unit]).args(args).env_remove("NOTIFY_SOCKET");
+    let output = command.output()?;
     if output.status.success() {
         return Ok(());
     }

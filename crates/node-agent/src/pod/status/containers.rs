@@ -37,6 +37,8 @@ impl StatusBuilder<'_> {
                 .terminated
                 .as_ref()
                 .is_some_and(|terminated_state| terminated_state.exit_code == 0),
+            // Services stop sending traffic to a pod that a node shutdown is stopping.
+            _ if self.pod_state.suspend_grace_seconds.is_some() => false,
             (_, Some(instance)) => started && self.is_ready(container, instance),
             (_, None) => false,
         };

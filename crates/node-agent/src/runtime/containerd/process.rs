@@ -21,7 +21,7 @@ use sha2::{Digest as _, Sha256};
 use tonic::transport::Channel;
 
 use super::registries::{self, Registry};
-use super::{snapshotter, unit};
+use super::{cgroup_driver, snapshotter, unit};
 use crate::host::cni;
 use crate::host::mounts::{unmount_below, unmount_inside};
 use crate::host::priority;
@@ -173,6 +173,9 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
             conf = path(self.cni_dir.clone()),
         );
 
+        // The default is left out, so that an upgrade does not restart containerd.
+        let driver =
+            if cgroup_driver::is_systemd(&self.dir) { "\nSystemdCgroup = true" } else { "" };
         for (name, runtime) in &self.handlers {
             let table =
                 format!(r#"plugins."io.containerd.grpc.v1.cri".containerd.runtimes.{name:?}"#);
@@ -181,9 +184,16 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
                 false => writeln!(
                     text,
                     "[{table}]\nruntime_type = {RUNC_SHIM:?}\n[{table}.options]\nBinaryName = \
-                     {runtime:?}"
+                     {runtime:?}{driver}"
                 ),
             };
+        }
+
+        // From version 2.1, containerd pulls through its transfer service, which unpacks only for
+        // overlayfs. Older versions ignore this table.
+        if snapshotter::in_use(&self.dir) == snapshotter::Snapshotter::Native {
+            text.push_str("[plugins.\"io.containerd.cri.v1.images\"]\n");
+            text.push_str("snapshotter = \"native\"\nuse_local_image_pull = true\n");
         }
 
         text.push_str(&registries::render_credentials(&self.registries));
@@ -576,7 +586,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
     }
 
     /// Returns the PIDs of our containerd's shims, by sandbox or container ID.
-    fn shims(&self) -> BTreeMap<String, i32> {
+    pub(super) fn shims(&self) -> BTreeMap<String, i32> {
         let socket = self.socket().display().to_string();
         let shim = |pid: i32| {
             let args = command_line(pid);
