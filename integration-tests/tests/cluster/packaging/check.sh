@@ -163,6 +163,7 @@ node_image() {
     load=$(commands docker load-the-image) start=$(commands docker start-a-cluster)
     application=$(commands docker run-an-application) nodes=$(commands docker run-several-nodes)
     mkdir user && cd user
+    trap 'for name in $(docker ps --all --quiet); do docker logs --tail 40 "$name"; done' EXIT
 
     eval "$load"
     fails_with --cap-add docker run --rm "ironclad-node:$VERSION"
@@ -177,6 +178,7 @@ node_image() {
     node=$(./kubectl --kubeconfig first get nodes -o name)
 
     docker restart ironclad
+    docker exec ironclad kubeconfig >/dev/null
     serves_page
 
     # A new container has another hostname. It also gets another address, because a second one takes the old.
