@@ -24,6 +24,8 @@ pub struct Config {
     pub cluster: ClusterConfig,
     /// The `[backup]` section.
     pub backup: BackupConfig,
+    /// Whether to let pod traffic through firewalld.
+    pub firewalld_policies: bool,
 }
 
 impl daemon::Config for Config {}

@@ -2,7 +2,7 @@
 //!
 //! On every host, it follows the list of API servers, and notices when the daemons must restart:
 //! for renewed certificates, a step of a key rotation, or a changed address. It does not restart
-//! them itself, but returns a [`Reload`] to the launcher.
+//! them itself, but returns a [`Reload`] to the launcher. It also configures [`firewalld`].
 //!
 //! On a control-plane host, it also holds the [virtual IP](api_vip), takes the scheduled backups,
 //! applies the manifests directory, and keeps the administrator's kubeconfigs valid.
@@ -10,6 +10,7 @@
 pub mod api_vip;
 mod config;
 mod control_plane;
+pub mod firewalld;
 mod node_role;
 mod reload;
 mod worker;
@@ -49,6 +50,7 @@ impl HostAgent {
             Role::ControlPlane => Self::start_with(config, Connections::open(config, ctx)?, ctx),
             Role::Worker => {
                 let role = RoleAgent::Worker(WorkerAgent::start(config, ctx)?);
+                firewalld::start(config, ctx);
                 Ok(Self { config: config.clone(), role })
             }
         }
@@ -64,6 +66,7 @@ impl HostAgent {
         ctx: &Context,
     ) -> anyhow::Result<Self> {
         let agent = ControlPlaneAgent::start(config, connections, ctx)?;
+        firewalld::start(config, ctx);
         Ok(Self { config: config.clone(), role: RoleAgent::ControlPlane(Box::new(agent)) })
     }
 

@@ -62,6 +62,7 @@ async fn remove_network(data_dir: &DataDir) -> anyhow::Result<()> {
     let ctx = Context::new(CancellationToken::new());
     let read = |key: &str| std::fs::read_to_string(record_file(data_dir, key)).ok();
     proxy::proxier::cleanup(&ctx).await.context("cannot remove the proxy's rules")?;
+    host_agent::firewalld::remove(data_dir).context("cannot remove the firewalld policies")?;
 
     let remove = async {
         proxy::pod_network::remove(&ctx).await?;

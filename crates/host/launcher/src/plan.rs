@@ -345,6 +345,7 @@ impl Planner<'_> {
             host: self.host.clone(),
             cluster: self.settings.cluster.clone(),
             backup,
+            firewalld_policies: self.host.has_node && self.config.proxy.firewall_rules,
         }
     }
 

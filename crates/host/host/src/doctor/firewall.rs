@@ -66,10 +66,10 @@ fn evaluate(rules: &str, ports: &[u16], pod_cidr: Option<&str>) -> Vec<Finding> 
     let closed_ports = ports.iter().map(u16::to_string).filter(|port| !mentions(port));
     let closed_ports: Vec<String> = closed_ports.collect();
 
-    // The proxy lets pod traffic through other firewalls by itself.
+    // Ironclad itself lets pod traffic through all firewalls but iptables-legacy.
     let cidrs = pod_cidr.unwrap_or_default().split(',');
     let unknown_cidrs: Vec<&str> = cidrs.filter(|c| !c.is_empty() && !mentions(c)).collect();
-    let blocks_pods = is_firewalld || rules.contains("-P INPUT DROP");
+    let blocks_pods = rules.contains("-P INPUT DROP");
     let closed_cidrs = if blocks_pods { unknown_cidrs.clone() } else { Vec::new() };
 
     let mut findings = Vec::new();
