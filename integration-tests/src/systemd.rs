@@ -35,8 +35,17 @@ pub fn missing_prerequisites() -> Vec<&'static str> {
 ///
 /// Fails if the cache has none, or the disk is full.
 pub fn debian_root() -> anyhow::Result<TempDir> {
+    copy_root(DEBIAN_ROOT)
+}
+
+/// Returns a new copy of the root filesystem `name` in the cache directory.
+///
+/// # Errors
+///
+/// Fails if the cache has none, or the disk is full.
+pub fn copy_root(name: &str) -> anyhow::Result<TempDir> {
     let root = tempfile::tempdir()?;
-    let original = host::cache_path(DEBIAN_ROOT).join(".");
+    let original = host::cache_path(name).join(".");
     host::output("cp", &["-a", &original.to_string_lossy(), &root.path().to_string_lossy()])?;
     Ok(root)
 }
@@ -95,7 +104,12 @@ impl SystemdHost {
         Ok(command)
     }
 
-    fn init_pid(&self) -> anyhow::Result<i32> {
+    /// Returns the PID of the host's systemd, as seen from outside.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it has exited.
+    pub fn init_pid(&self) -> anyhow::Result<i32> {
         let parent = self.unshare.id().to_string();
         let child = host::output("pgrep", &["--parent", &parent]).context("no PID 1")?;
         Ok(child.trim().parse()?)

@@ -12,6 +12,7 @@ mod controllers;
 mod datastore;
 mod dependencies;
 mod ecosystem;
+mod hosts;
 mod network;
 mod node;
 mod scenarios;
@@ -44,6 +45,7 @@ fn main() -> anyhow::Result<ExitCode> {
         ("datastore", datastore::trials()),
         ("dependencies", dependencies::trials()),
         ("ecosystem", ecosystem::trials()),
+        ("hosts", hosts::trials()),
         ("network", network::trials()),
         ("node", node::trials()),
         ("scenarios", scenarios::trials()),

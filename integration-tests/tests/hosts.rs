@@ -1,0 +1,91 @@
+//! Tests on Debian 13, with the containerd versions and the firewalls that hosts have today.
+//!
+//! The steps are in the scripts of `hosts/`. They run in the test's network namespace, on a bridge
+//! with the hosts.
+
+use std::process::Command;
+
+use anyhow::{Context as _, ensure};
+use integration_tests::host::{self, Trial};
+use integration_tests::netns::NetnsHost;
+use integration_tests::processes::repo_path;
+use integration_tests::systemd::{self, SystemdHost};
+use integration_tests::{binary_path, vm};
+
+/// The root filesystem in the cache directory.
+const DEBIAN_13: &str = "ironclad-debian13";
+
+/// The test's own address, and the default gateway of the hosts.
+const GATEWAY: &str = "10.83.0.254";
+
+pub(crate) fn trials() -> Vec<Trial> {
+    let mut missing = host::missing_prerequisites();
+    let has_root = host::cache_path(DEBIAN_13).exists();
+    missing.extend((!has_root).then_some("Debian 13 (deploy/test.sh --full fetches it)"));
+    missing.extend(vm::which("busybox").is_none().then_some("busybox-static"));
+
+    let mut trials = host::trials_unless_missing(
+        &missing,
+        vec![
+            ("root_node_pulls_with_containerd_1_7", || run_on_hosts(1, "containerd.sh", "1.7")),
+            ("root_node_pulls_with_containerd_2", || run_on_hosts(1, "containerd.sh", "2")),
+            ("root_node_works_behind_docker", || run_on_hosts(2, "firewall.sh", "docker")),
+            ("root_node_works_behind_ufw", || run_on_hosts(2, "firewall.sh", "ufw")),
+            ("root_node_works_behind_firewalld", || run_on_hosts(2, "firewall.sh", "firewalld")),
+        ],
+    );
+
+    let has_qemu = vm::which(&format!("qemu-system-{}", std::env::consts::ARCH)).is_some();
+    let trial = host::trial_unless_missing(&missing, "root_node_qemu_runs_debian_13", run_in_vm);
+    trials.push(trial.requires("QEMU", has_qemu));
+    trials
+}
+
+fn create_bridge() -> anyhow::Result<()> {
+    host::output("ip", &["link", "add", "switch", "up", "type", "bridge"])?;
+    host::output("ip", &["address", "add", &format!("{GATEWAY}/24"), "dev", "switch"]).map(drop)
+}
+
+fn script(name: &str) -> Command {
+    Command::new(repo_path("integration-tests/tests/hosts").join(name))
+}
+
+fn run(script: &mut Command) -> anyhow::Result<()> {
+    let status = script.status()?;
+    ensure!(status.success(), "the script failed: {status}");
+    Ok(())
+}
+
+/// Boots the hosts `n1` and so on in namespaces, and runs a script.
+fn run_on_hosts(count: usize, name: &str, argument: &str) -> anyhow::Result<()> {
+    create_bridge()?;
+    let mut script = script(name);
+    let mut hosts = Vec::new();
+
+    for number in 1..=count {
+        let name = format!("n{number}");
+        let network = NetnsHost::new(&name, &format!("10.83.0.{number}/24"))?;
+        host::output("ip", &["link", "set", &name, "master", "switch"])?;
+        network.run("ip", &["route", "add", "default", "via", GATEWAY])?;
+
+        let root = systemd::copy_root(DEBIAN_13)?;
+        std::fs::write(root.path().join("etc/hostname"), &name)?;
+        vm::install(&binary_path("ironclad")?, &root.path().join("release/ironclad"), root.path())?;
+
+        let booted = SystemdHost::boot(root, Some(&network))?;
+        script.env(format!("{name}_init"), booted.init_pid()?.to_string());
+        hosts.push((booted, network));
+    }
+
+    run(script.arg(argument))
+}
+
+fn run_in_vm() -> anyhow::Result<()> {
+    create_bridge()?;
+    let root = systemd::copy_root(DEBIAN_13)?;
+
+    let binary = binary_path("ironclad")?;
+    let binary_dir = binary.parent().context("no directory")?;
+    let path = format!("{}:{}", binary_dir.display(), std::env::var("PATH")?);
+    run(script("vm.sh").arg(root.path()).env("PATH", path))
+}
