@@ -22,7 +22,7 @@ mod status;
 mod stop;
 mod volume_refresh;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -153,6 +153,10 @@ struct ContainerRecords {
     /// The started `preStop` hooks, by container ID. Each token is cancelled when its hook
     /// finishes.
     pre_stop_hooks: HashMap<String, CancellationToken>,
+    /// The IDs of the containers that are known to have died of SIGKILL.
+    killed: HashSet<String>,
+    /// The number of OOM kills in the pod's cgroup when the last of those died.
+    oom_kills: u64,
     /// The IDs of the containers whose background stop has finished.
     stopped: Arc<Mutex<Vec<String>>>,
 }

@@ -128,7 +128,10 @@ impl PodCgroupManager {
         let root_limits = CgroupLimits { memory_min, memory_low, ..CgroupLimits::default() };
         let burstable = CgroupLimits { memory_low, ..class(resources::cpu_shares(cpu_milli)) };
         let qos_limits = [root_limits, burstable, class(resources::cpu_shares(0))];
-        let mut last_written = self.qos_cgroup_limits.lock();
+
+        // The holder of the lock may be waiting for systemd.
+        let wait_for_lock = || cgroup::systemd::block_in_place(|| self.qos_cgroup_limits.lock());
+        let mut last_written = self.qos_cgroup_limits.try_lock().unwrap_or_else(wait_for_lock);
 
         if *last_written != Some(qos_limits) {
             for (path, limits) in cgroup::qos_class_paths(root).iter().zip(&qos_limits) {

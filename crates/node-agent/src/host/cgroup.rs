@@ -243,6 +243,15 @@ pub fn memory_available_with_limit(path: &str, bytes: Option<i64>) -> Option<i64
     Some((bytes - number(&read(used)?)?).saturating_add(inactive_file))
 }
 
+/// Returns how many processes of a pod the OOM killer has killed. It is always 0 on cgroup v1.
+pub(crate) fn pod_oom_kills(root: &str, uid: &str) -> u64 {
+    let count = |path: &String| {
+        let events = fs::read_to_string(format!("{CGROUP_MOUNT}{path}/memory.events")).ok()?;
+        events.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
+    };
+    pod_cgroup_paths(root, uid).iter().find_map(count).unwrap_or(0)
+}
+
 /// Returns the directory of the cgroup at `path` in each hierarchy that has it.
 fn hierarchy_dirs(path: &str) -> io::Result<Vec<PathBuf>> {
     let path = path.trim_start_matches('/');

@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use super::PodWorker;
+use crate::host::cgroup;
 use crate::pod::sync::compute_pod_actions;
 use crate::pod::{RuntimeContainer, RuntimePod, RuntimeState};
-use crate::runtime::Error;
+use crate::runtime::{Error, RuntimeEvent};
 
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(4);
 const EXIT_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -88,6 +89,9 @@ impl PodWorker {
         }
 
         self.containers
+            .killed
+            .retain(|id| runtime_pod.containers.iter().any(|container| container.id == *id));
+        self.containers
             .pre_stop_hooks
             .retain(|id, _| runtime_pod.containers.iter().any(|container| container.id == *id));
         self.containers
@@ -135,9 +139,24 @@ impl PodWorker {
     }
 
     /// Sets the reason `OOMKilled` if the container died of SIGKILL (exit code 137) after an OOM
-    /// event.
-    fn mark_oom_killed(&self, container: &mut RuntimeContainer) {
-        if container.exit_code == 137 && self.updates.had_oom_event(&container.id) {
+    /// kill.
+    fn mark_oom_killed(&mut self, container: &mut RuntimeContainer) {
+        if container.exit_code != 137 {
+            return;
+        }
+
+        // systemd can remove the container's cgroup before the runtime has read its OOM event. The
+        // pod's cgroup counts the kill too.
+        if self.containers.killed.insert(container.id.clone()) {
+            let oom_kills = cgroup::pod_oom_kills(&self.deps.node.cgroup_root, &self.uid);
+            let previous = std::mem::replace(&mut self.containers.oom_kills, oom_kills);
+            if oom_kills > previous && container.stop_reason.is_none() {
+                let container = container.id.clone();
+                self.updates.record_runtime_event(RuntimeEvent::Oom { container });
+            }
+        }
+
+        if self.updates.had_oom_event(&container.id) {
             container.reason = "OOMKilled".to_owned();
         }
     }

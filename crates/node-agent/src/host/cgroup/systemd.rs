@@ -7,6 +7,8 @@ use std::path::Path;
 use std::process::Command;
 use std::{fs, io};
 
+use tokio::runtime::{Handle, RuntimeFlavor};
+
 use super::{CgroupLimits, shares_to_weight};
 
 const SUFFIX: &str = ".slice";
@@ -75,11 +77,20 @@ pub(super) fn stop(stem: &str) -> io::Result<()> {
     settings.iter().try_for_each(|entry| fs::remove_dir_all(entry.path()))
 }
 
+/// Runs `work`, which waits for systemd, while the runtime's other tasks move to another thread.
+/// They include the heartbeat and the watchdog, and a busy systemd can take many seconds.
+pub(crate) fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}
+
 fn systemctl(verb: &str, stem: &str, args: &[String]) -> io::Result<()> {
     let unit = format!("{stem}{SUFFIX}");
     let mut command = Command::new("systemctl");
     command.args(["--runtime", verb, &unit]).args(args).env_remove("NOTIFY_SOCKET");
-    let output = command.output()?;
+    let output = block_in_place(|| command.output())?;
     if output.status.success() {
         return Ok(());
     }
