@@ -4,6 +4,7 @@
 //!
 //! Upstream: `pkg/kubelet/lifecycle`.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use apimachinery::quantity::Quantity;
@@ -11,7 +12,8 @@ use client::scheduling_helpers::{
     HostPort, host_ports_conflict, matches_node_selector_and_affinity, tolerates,
 };
 use k8s_openapi::api::core::v1::{
-    AppArmorProfile, Container, ContainerStatus, Node, Pod, PodSpec, ResourceRequirements, Taint,
+    AppArmorProfile, Container, ContainerStatus, Node, Pod, PodCondition, PodSpec,
+    ResourceRequirements, Taint,
 };
 
 use super::eviction::{EvictionSignal, is_critical, is_static};
@@ -209,13 +211,63 @@ fn host_ports(pod: &Pod) -> Vec<HostPort> {
     ports.collect()
 }
 
+/// Returns `others` as they will be after the resizes that come before that of `pod` and fit.
+///
+/// Each pod's worker asks on its own, so this keeps two resizes from taking the same free resources.
+fn with_earlier_resizes(pod: &Pod, others: &[Arc<Pod>], node: &NodeInfo) -> Vec<Arc<Pod>> {
+    let mut earlier: Vec<&Arc<Pod>> = others
+        .iter()
+        .filter(|other| wants_to_grow(other) && resize_order(other) < resize_order(pod))
+        .collect();
+    earlier.sort_by(|a, b| resize_order(a).cmp(&resize_order(b)));
+
+    let mut pods = others.to_vec();
+    pods.push(Arc::new(pod.clone()));
+    for candidate in earlier {
+        if insufficient_resources(candidate, &pods, None, node).is_empty() {
+            // Without a status, a pod counts with the requests of its spec.
+            pods.retain(|other| uid(other) != uid(candidate));
+            pods.push(Arc::new(Pod { status: None, ..Pod::clone(candidate) }));
+        }
+    }
+
+    pods
+}
+
+/// Returns whether the pod has a feasible resize that raises one of its requests.
+fn wants_to_grow(pod: &Pod) -> bool {
+    let Some(allocated) = with_allocated_resources(pod) else { return false };
+    let rejection = find_condition(pod, "PodResizePending").and_then(|it| it.reason.as_deref());
+
+    rejection != Some("Infeasible")
+        && pod.metadata.deletion_timestamp.is_none()
+        && STANDARD_RESOURCES.iter().any(|it| pod_request(pod, it) > pod_request(&allocated, it))
+}
+
+/// Returns the key by which resizes are admitted: those in progress, then by priority, Guaranteed
+/// pods first, and then those that have waited longest (KEP-1287).
+fn resize_order(pod: &Pod) -> impl Ord + '_ {
+    let pending = find_condition(pod, "PodResizePending");
+    let is_admitted = pending.is_none() && find_condition(pod, "PodResizeInProgress").is_some();
+    let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
+    let is_guaranteed = pod.spec.as_ref().map(qos_class) == Some(QosClass::Guaranteed);
+    let since = pending.and_then(|it| it.last_transition_time.as_ref()).map(|time| time.0);
+
+    (!is_admitted, Reverse(priority), !is_guaranteed, since.is_none(), since, uid(pod))
+}
+
+fn find_condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
+    pod.status.as_ref()?.conditions.as_ref()?.iter().find(|it| it.type_ == type_)
+}
+
 /// Checks whether a running pod can be resized to its current requests.
 ///
 /// # Errors
 /// `Infeasible` if the requests exceed the node's capacity, or `Deferred` if other pods are using
 /// the resources.
 pub fn admit_resize(pod: &Pod, others: &[Arc<Pod>], node: &NodeInfo) -> Result<(), AdmitError> {
-    let Some(shortage) = insufficient_resources(pod, others, None, node).into_iter().next() else {
+    let others = with_earlier_resizes(pod, others, node);
+    let Some(shortage) = insufficient_resources(pod, &others, None, node).into_iter().next() else {
         return Ok(());
     };
     if shortage.requested <= shortage.capacity {
@@ -434,6 +486,33 @@ mod tests {
     fn node() -> NodeInfo {
         let unsafe_sysctls = vec!["kernel.msg*".to_owned()];
         NodeInfo { allocatable: [2000, 1 << 30, 1 << 30], unsafe_sysctls, ..Default::default() }
+    }
+
+    #[test]
+    fn deferred_resizes_are_admitted_by_priority_and_then_by_age() {
+        let resizing = |name: &str, cpu: &str, priority: i32, second: u8| {
+            let mut pod = pod_requesting(name, cpu);
+            pod.spec.as_mut().unwrap().priority = Some(priority);
+            let since = format!("2026-01-01T00:00:0{second}Z");
+            let status = json!({
+                "containerStatuses": [{"name": "c", "resources": {"requests": {"cpu": "100m"}}}],
+                "conditions": [{"type": "PodResizePending", "lastTransitionTime": since}],
+            });
+            Arc::new(Pod { status: serde_json::from_value(status).unwrap(), ..pod })
+        };
+
+        for (pods, expected) in [
+            ([resizing("a", "1500m", 0, 1), resizing("b", "1500m", 9, 2)], [false, true]),
+            ([resizing("a", "1500m", 0, 2), resizing("b", "1500m", 0, 1)], [false, true]),
+            // A resize that does not fit holds up no other.
+            ([resizing("a", "1500m", 0, 1), resizing("b", "1950m", 9, 1)], [true, false]),
+            ([resizing("a", "50m", 0, 1), resizing("b", "1900m", 9, 1)], [true, true]),
+        ] {
+            let admitted = [0, 1].map(|index| {
+                admit_resize(&pods[index], std::slice::from_ref(&pods[1 - index]), &node()).is_ok()
+            });
+            assert_eq!(admitted, expected);
+        }
     }
 
     #[test]

@@ -40,7 +40,14 @@ impl ValidatingPlugin for PodResizeValidator {
             return Ok(());
         }
 
-        Err(attrs.forbidden(format!("node didn't have enough allocatable resources: {shortfall}")))
+        let mut error =
+            attrs.forbidden(format!("node didn't have enough allocatable resources: {shortfall}"));
+
+        // Autoscalers recognize this cause, and evict the pod instead.
+        if let ApiError::Forbidden { causes, .. } = &mut error {
+            causes.push(("NodeCapacity".into(), String::new(), String::new()));
+        }
+        Err(error)
     }
 }
 
