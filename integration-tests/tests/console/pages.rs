@@ -191,6 +191,8 @@ async fn workload_is_restarted_and_rolled_back(session: &Session) -> anyhow::Res
     browser.sees(".yaml", "revision: \"3\"").await?;
     browser.counts(".yaml", "restartedAt", 0).await?;
 
+    // Chromium cancels requests when a starting pod adds a network interface.
+    session.cli("rollout status deploy/web --timeout 120s")?;
     session.confirm("restart", "is restarting").await?;
     browser.sees(".yaml", "restartedAt").await?;
     session.cli("rollout status deploy/web --timeout 120s").map(drop)
@@ -209,6 +211,7 @@ async fn node_is_cordoned_and_drained(session: &Session) -> anyhow::Result<()> {
           spec: {nodeName: n1, terminationGracePeriodSeconds: 0,
                  containers: [{name: c, image: 'ironclad/demo:0.1.0'}]}}",
     )?;
+    session.cli("wait --for=condition=Ready pod/bare --timeout 120s")?;
     browser.click("[data-action=drain]").await?;
     browser.sees(".plan", "becomes Pending").await?;
     browser.sees(".plan", "has no controller").await?;
