@@ -207,8 +207,9 @@ pub fn apply(data: &[u8]) {
     let known = |value| Some(apimachinery::codec::normalize(value, &resource.schema).ok()?.value);
     let Some((mut live, config)) = known(live).zip(known(config)) else { return };
     let writer = api::managedfields::FieldManager { manager: "fuzz", subresource: None, now: NOW };
+    let converter = api::managedfields::Converter::new(resource);
     let applied = |live: &Value, force| {
-        api::managedfields::apply(Some(live), &config, resource, writer, force)
+        api::managedfields::apply(Some(live), &config, &converter, writer, force)
     };
 
     if let Ok(once) = applied(&live, true)
@@ -219,7 +220,7 @@ pub fn apply(data: &[u8]) {
         assert_eq!(text(&again.to_bytes()), text(&once.to_bytes()), "{}", resource.kind);
     }
 
-    api::managedfields::track_update(Some(&config), &mut live, resource, writer);
+    api::managedfields::track_update(Some(&config), &mut live, &converter, writer);
 }
 
 /// Fuzzes the table printers.

@@ -25,6 +25,9 @@ check_website() {
   kubectl patch website "$1" --type merge -p '{"spec": {"replicas": 2}}'
   prints 2 field .spec.size websites.v1.operator.ironclad.test "$1"
   eventually prints 2 field .status.readyReplicas website "$1"
+
+  # The patch owns the field under its name in v2.
+  rejected 'conflict with "kubectl-patch" using operator.ironclad.test/v2: .spec.replicas' apply_v1 "$1" '{size: 3}'
 }
 
 check_deletion() {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api::managedfields::Converter;
 use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
@@ -50,6 +51,33 @@ impl Registry {
         }
 
         Ok(super::list::to_served_version(resource, entry).json())
+    }
+
+    /// Repeats `compute` until `converter` has all the results of the conversion webhook that it
+    /// needs. `compute` must be deterministic.
+    ///
+    /// # Errors
+    ///
+    /// Returns 500 if the conversion webhook fails.
+    pub(crate) async fn with_conversions<T>(
+        &self,
+        converter: &Converter<'_>,
+        compute: impl Fn() -> T,
+    ) -> Result<T, ApiError> {
+        let resource = converter.resource();
+        loop {
+            let result = compute();
+            let (Some(call), Some(conversion)) = (converter.take_pending(), &resource.conversion)
+            else {
+                return Ok(result);
+            };
+
+            let objects = vec![call.object.clone()];
+            let cache = &self.storage.cache;
+            let mut converted =
+                Box::pin(convert(cache, resource, conversion, &call.api_version, objects)).await?;
+            converter.resolve(call, converted.pop().unwrap_or_default());
+        }
     }
 
     /// Converts an object to its storage version and encodes it.

@@ -1,7 +1,7 @@
 //! The `create` verb.
 
 use api::disabled_fields::drop_disabled_fields;
-use api::managedfields::FieldManager;
+use api::managedfields::{Converter, FieldManager};
 use api::resource::Resource;
 use api::strategy::{self, CreateContext};
 use apimachinery::error::ApiError;
@@ -209,7 +209,7 @@ impl Registry {
         let has_own_labels = !object["metadata"]["labels"].is_empty();
         api::defaults::apply_defaults(&mut object, resource);
         let now = self.clock.now();
-        tracking.record(None, &mut object, request, now);
+        tracking.record(None, &mut object, request, &Converter::new(resource), now);
 
         let mut attrs = admission::AdmissionAttributes {
             plugins: &self.admission_plugins,
@@ -257,10 +257,9 @@ impl Registry {
 pub(crate) enum FieldTracking<'a> {
     /// As an update by the given field manager.
     Update(&'a WriteOptions),
-    /// As a server-side apply or a write to `scale`, which have already updated `managedFields`.
-    Apply,
-
-    /// Not recorded, like upstream's binding.
+    /// As a server-side apply, which updates `managedFields` itself and uses this converter.
+    Apply(&'a Converter<'a>),
+    /// Not recorded, like upstream's binding. A write to `scale` has updated `managedFields` itself.
     None,
 }
 
@@ -271,12 +270,13 @@ impl FieldTracking<'_> {
         old: Option<&Value>,
         new: &mut Value,
         request: &Request,
+        converter: &Converter<'_>,
         now: jiff::Timestamp,
     ) {
         if let Self::Update(options) = self {
             let subresource = request.subresource;
             let writer = FieldManager { manager: &options.manager, subresource, now };
-            api::managedfields::track_update(old, new, &request.resource, writer);
+            api::managedfields::track_update(old, new, converter, writer);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use api::managedfields::{self, FieldManager};
+use api::managedfields::{self, Converter, FieldManager};
 use api::resource::Resource;
 use apimachinery::Subresource;
 use apimachinery::error::ApiError;
@@ -301,7 +301,7 @@ impl Registry {
         };
 
         let parent_request = Request { subresource: None, ..request.derived() };
-        let tracking = FieldTracking::Apply;
+        let tracking = FieldTracking::None;
 
         match self.guaranteed_update(&parent_request, change, &tracking, options.dry_run).await? {
             Outcome::Object { object, .. } => {
@@ -404,14 +404,15 @@ impl ScaleChange {
     ) -> Result<UpdatedObject, ApiError> {
         let path = split_path(&paths.spec_replicas);
         let mut old_scale = to_scale(old, paths);
-        managedfields::scale::copy_owners_to_scale(old, &mut old_scale, &path);
+        managedfields::scale::copy_owners_to_scale(old, &mut old_scale, &request.resource);
 
         let mut scale = self.requested_scale(old, paths)?;
+        let converter = Converter::new(scale_resource);
         if let Self::Patch(PatchType::Apply, config, force) = self {
-            scale = managedfields::apply(Some(&old_scale), config, scale_resource, writer, *force)?;
+            scale = managedfields::apply(Some(&old_scale), config, &converter, writer, *force)?;
         } else {
             api::defaults::apply_defaults(&mut scale, scale_resource);
-            managedfields::track_update(Some(&old_scale), &mut scale, scale_resource, writer);
+            managedfields::track_update(Some(&old_scale), &mut scale, &converter, writer);
         }
 
         let replicas = scale.int_at(&["spec", "replicas"]);
@@ -430,7 +431,7 @@ impl ScaleChange {
 
         let mut object = old.clone();
         object.set_at(&path, replicas.unwrap_or(0));
-        managedfields::scale::copy_owners_to_parent(&scale, &mut object, &path);
+        managedfields::scale::copy_owners_to_parent(&scale, &mut object, &request.resource);
 
         let version = apimachinery::meta::resource_version(&scale).to_owned();
         let pinned = !version.is_empty() && version != apimachinery::meta::resource_version(old);

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use api::disabled_fields::drop_disabled_fields;
+use api::managedfields::Converter;
 use api::resource::Resource;
 use api::strategy;
 use apimachinery::Subresource;
@@ -188,7 +189,8 @@ impl Registry {
         }
 
         validate_apply_configuration(&patch, resource)?;
-        let tracking = FieldTracking::Apply;
+        let converter = Converter::new(resource);
+        let tracking = FieldTracking::Apply(&converter);
         let now = self.clock.now();
 
         let change = |old: Option<&Value>| {
@@ -207,7 +209,7 @@ impl Registry {
                 now,
             };
 
-            let merged = api::managedfields::apply(old, &patch, resource, writer, force)?;
+            let merged = api::managedfields::apply(old, &patch, &converter, writer, force)?;
             let mut object = conform_applied(merged, &patch, request)?;
             if apimachinery::meta::name(&object).is_empty() && !options.named_by_key {
                 return Err(missing_name_error(request));
@@ -423,6 +425,29 @@ impl Registry {
         Ok(Outcome::created(self.response_bytes(&request.resource, &entry).await?))
     }
 
+    /// Records an update in the `managedFields` of `new`.
+    async fn record_update(
+        &self,
+        request: &Request,
+        old: &Value,
+        new: &mut Value,
+        tracking: &FieldTracking<'_>,
+    ) {
+        let now = self.clock.now();
+        let converter = Converter::new(&request.resource);
+        let record = |new: &mut Value| tracking.record(Some(old), new, request, &converter, now);
+
+        // A write in the storage version must succeed while the webhook is down, or an operator
+        // could not remove its finalizers. The ownership is then an estimate.
+        if request.resource.conversion.as_ref().is_some_and(|c| !c.webhook.is_null())
+            && let Err(error) = self.with_conversions(&converter, || record(&mut new.clone())).await
+        {
+            tracing::warn!(%error, "failed to convert an object to track field ownership");
+        }
+
+        record(new);
+    }
+
     /// Runs the steps before the commit: the change, defaulting, admission, the update strategy,
     /// validation and allocation.
     async fn prepare_update(
@@ -437,7 +462,12 @@ impl Registry {
             admission::plugins::node_restriction::check_before_update(request, old)?;
         }
 
-        let UpdatedObject { mut object, has_precondition } = change(old)?;
+        let UpdatedObject { mut object, has_precondition } = match tracking {
+            FieldTracking::Apply(converter) => {
+                self.with_conversions(converter, || change(old)).await??
+            }
+            _ => change(old)?,
+        };
         let Some(old) = old else {
             return Ok(PreparedUpdate { object, has_precondition, extras: TxnExtras::default() });
         };
@@ -451,8 +481,7 @@ impl Registry {
 
         api::managedfields::normalize_reset_request(&mut object, resource);
         api::defaults::apply_defaults(&mut object, resource);
-        let now = self.clock.now();
-        tracking.record(Some(old), &mut object, request, now);
+        self.record_update(request, old, &mut object, tracking).await;
 
         let mut attrs = admission::AdmissionAttributes {
             plugins: &self.admission_plugins,

@@ -98,7 +98,16 @@ fn custom_conversion(
     let crd_revision = apimachinery::meta::resource_version(crd).parse().unwrap_or(0);
     let id = format!("{}/{generation}/{}", apimachinery::meta::uid(crd), version["name"].text());
     let webhook = crd["spec"]["conversion"]["webhook"].clone();
+    let replicas_paths = crd["spec"]["versions"].items().iter().filter_map(|version| {
+        let path = version["subresources"]["scale"]["specReplicasPath"].as_str()?;
+        Some((
+            format!("{}/{}", crd["spec"]["group"].text(), version["name"].text()),
+            path.to_owned(),
+        ))
+    });
+
     Some(Arc::new(CustomConversion {
+        replicas_paths: replicas_paths.collect(),
         has_defaults,
         crd_revision,
         generation,

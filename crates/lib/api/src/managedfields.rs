@@ -14,13 +14,16 @@ pub mod untracked;
 pub(crate) mod versions;
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use fieldpath::{FieldSet, covers, disjoint};
 use typed::{Comparison, MergeKind};
+pub use versions::{Converter, WebhookCall};
 
 use crate::resource::Resource;
 use apimachinery::Subresource;
 use apimachinery::error::{ApiError, ApplyConflict, Result};
+use apimachinery::schema::Type;
 use apimachinery::time::{self, Timestamp};
 use apimachinery::value::Value;
 
@@ -257,11 +260,12 @@ struct FieldChanges {
 fn changed_fields(
     old: &Value,
     new: &Value,
+    schema: &Type,
     resource: &Resource,
     subresource: Option<Subresource>,
 ) -> FieldChanges {
     let mut comparison = Comparison::default();
-    typed::compare(MergeKind::Struct(&resource.schema), Some(old), Some(new), &mut comparison);
+    typed::compare(MergeKind::Struct(schema), Some(old), Some(new), &mut comparison);
 
     let mut changed = comparison.added;
     changed.union(comparison.modified);
@@ -279,7 +283,7 @@ fn changed_fields(
 struct TrackedWrite<'a> {
     old: &'a Value,
     new: &'a Value,
-    resource: &'a Resource,
+    converter: &'a Converter<'a>,
     subresource: Option<Subresource>,
     changes: FieldChanges,
 }
@@ -288,28 +292,23 @@ impl<'a> TrackedWrite<'a> {
     fn new(
         old: &'a Value,
         new: &'a Value,
-        resource: &'a Resource,
+        converter: &'a Converter<'a>,
         subresource: Option<Subresource>,
     ) -> Self {
-        Self {
-            old,
-            new,
-            resource,
-            subresource,
-            changes: changed_fields(old, new, resource, subresource),
-        }
+        let resource = converter.resource();
+        let changes = changed_fields(old, new, &resource.schema, resource, subresource);
+        Self { old, new, converter, subresource, changes }
     }
 
     /// Returns the changes in the API version that `owner` used.
     fn changes_for(&self, owner: &ManagedFieldsEntry) -> Cow<'_, FieldChanges> {
-        let Some(other_version) = versions::resource_in_version(self.resource, &owner.api_version)
-        else {
+        let Some(schema) = self.converter.other_schema(&owner.api_version) else {
             return Cow::Borrowed(&self.changes);
         };
 
         let [old, new] =
-            [self.old, self.new].map(|object| self.resource.convert(object, other_version));
-        Cow::Owned(changed_fields(&old, &new, other_version, self.subresource))
+            [self.old, self.new].map(|object| self.converter.convert(object, &owner.api_version));
+        Cow::Owned(changed_fields(&old, &new, schema, self.converter.resource(), self.subresource))
     }
 
     /// Removes the changed fields from every manager except `current`.
@@ -351,7 +350,8 @@ impl<'a> TrackedWrite<'a> {
 ///
 /// Returns the new `managedFields`, or `None` if the full computation is needed.
 fn try_fast_update(write: &TrackedWrite<'_>, writer: FieldManager<'_>) -> Option<Value> {
-    let TrackedWrite { old, new, resource, changes: FieldChanges { changed, removed }, .. } = write;
+    let TrackedWrite { old, new, changes: FieldChanges { changed, removed }, .. } = write;
+    let resource = write.converter.resource();
     let entries = &old["metadata"]["managedFields"];
     let submitted = &new["metadata"]["managedFields"];
     let entries_unchanged = submitted.items().is_empty() || submitted == entries;
@@ -405,7 +405,8 @@ fn record_update(
     resource: &Resource,
     writer: FieldManager<'_>,
 ) {
-    record_write(owners, TrackedWrite::new(old, new, resource, writer.subresource), writer);
+    let converter = Converter::new(resource);
+    record_write(owners, TrackedWrite::new(old, new, &converter, writer.subresource), writer);
 }
 
 /// Gives the changed fields to `writer` as an Update manager, and takes them from all other
@@ -415,7 +416,8 @@ fn record_write(
     write: TrackedWrite<'_>,
     writer: FieldManager<'_>,
 ) {
-    let mut current = ManagedFieldsEntry::new(writer, write.resource, Operation::Update);
+    let mut current =
+        ManagedFieldsEntry::new(writer, write.converter.resource(), Operation::Update);
     write.release_changed_fields(owners, &current);
 
     let FieldChanges { changed, removed } = write.changes;
@@ -449,8 +451,7 @@ fn cap_update_managers(owners: &mut Vec<ManagedFieldsEntry>) {
         .extract_if(.., |o| o.operation == Operation::Update && o.manager != ANCIENT_CHANGES)
         .collect();
     let ancient = owners.extract_if(.., |owner| owner.operation == Operation::Update);
-    let mut ancient: std::collections::BTreeMap<_, _> =
-        ancient.map(|o| (o.api_version.clone(), o)).collect();
+    let mut ancient: BTreeMap<_, _> = ancient.map(|o| (o.api_version.clone(), o)).collect();
 
     oldest_first.sort_by(|a, b| (&a.time, &a.manager).cmp(&(&b.time, &b.manager)));
     for mut old in oldest_first {
@@ -497,9 +498,10 @@ pub fn normalize_reset_request(new: &mut Value, resource: &Resource) {
 pub fn track_update(
     old: Option<&Value>,
     new: &mut Value,
-    resource: &Resource,
+    converter: &Converter<'_>,
     writer: FieldManager<'_>,
 ) {
+    let resource = converter.resource();
     if old.is_none()
         && writer.subresource.is_none()
         && new["metadata"]["managedFields"].items().is_empty()
@@ -515,7 +517,7 @@ pub fn track_update(
 
     fields_v1_to_raw(new);
     let old_value = old.unwrap_or_else(|| empty_object(resource));
-    let write = TrackedWrite::new(old_value, new, resource, writer.subresource);
+    let write = TrackedWrite::new(old_value, new, converter, writer.subresource);
 
     if let Some(entries) = try_fast_update(&write, writer) {
         apimachinery::meta::set_field(new, "managedFields", entries);
@@ -558,10 +560,11 @@ pub fn track_update(
 pub fn apply(
     live: Option<&Value>,
     patch: &Value,
-    resource: &Resource,
+    converter: &Converter<'_>,
     writer: FieldManager<'_>,
     force: bool,
 ) -> Result<Value> {
+    let resource = converter.resource();
     let kind = MergeKind::Struct(&resource.schema);
     let mut config = without_managed_fields(patch);
     validate_apply_config(&config, resource)?;
@@ -598,10 +601,11 @@ pub fn apply(
     let mut merged = typed::merge(kind, Some(&base), &config);
 
     if let Some(previous_apply) = &previous_apply {
-        merged = prune_dropped_fields(merged, &config, resource, previous_apply, &current, &owners);
+        merged =
+            prune_dropped_fields(merged, &config, converter, previous_apply, &current, &owners);
     }
 
-    let write = TrackedWrite::new(&base, &merged, resource, writer.subresource);
+    let write = TrackedWrite::new(&base, &merged, converter, writer.subresource);
     let by_kubectl = writer.manager == last_applied::KUBECTL_MANAGER;
     if !force {
         let exempt = if by_kubectl {
@@ -634,41 +638,89 @@ pub fn apply(
 /// Removes the fields that a manager set in `previous_apply` but not in `current`, unless one of
 /// the other `owners` owns them.
 fn prune_dropped_fields(
-    mut merged: Value,
+    merged: Value,
     config: &Value,
-    resource: &Resource,
+    converter: &Converter<'_>,
     previous_apply: &ManagedFieldsEntry,
     current: &ManagedFieldsEntry,
     owners: &[ManagedFieldsEntry],
 ) -> Value {
-    let kind = MergeKind::Struct(&resource.schema);
-    let mut keep = current.set.clone();
-    owners.iter().for_each(|o| keep.union(o.set.clone()));
+    let written = FieldVersion::of(current, current, converter);
+    let previous = FieldVersion::of(previous_apply, current, converter);
+    if previous.api_version == written.api_version && previous_apply.set == current.set {
+        return merged;
+    }
+
+    let mut owned: BTreeMap<&str, (FieldVersion<'_>, FieldSet)> = BTreeMap::new();
+    for owner in owners.iter().chain([current]) {
+        let version = FieldVersion::of(owner, current, converter);
+        let (_, set) = owned.entry(version.api_version).or_insert((version, FieldSet::default()));
+        set.union(owner.set.clone());
+    }
 
     // Type and object metadata are never pruned.
+    let mut keep = owned.remove(previous.api_version).map(|(_, set)| set).unwrap_or_default();
     for path in ["f:apiVersion", "f:kind", "f:metadata"] {
         keep.child(path).is_member = true;
     }
 
-    match versions::resource_in_version(resource, &previous_apply.api_version) {
-        None if previous_apply.set == current.set => {}
-        None => typed::prune(kind, &mut merged, &previous_apply.set, &keep),
-        Some(other_version) => {
-            let mut converted = resource.convert(&merged, other_version);
-            typed::prune(
-                MergeKind::Struct(&other_version.schema),
-                &mut converted,
-                &previous_apply.set,
-                &keep,
-            );
+    let unpruned = converter.convert(&merged, previous.api_version);
+    let mut pruned = unpruned.clone();
+    typed::prune(previous.kind, &mut pruned, &previous_apply.set, &keep);
+    if pruned == unpruned {
+        return merged;
+    }
 
-            // Merge again, because a field that is applied now may have had another name in the
-            // old version.
-            merged = typed::merge(kind, Some(&other_version.convert(&converted, resource)), config);
+    // A pruned field may have an owner that knows it by another name.
+    for (version, mut keep) in owned.into_values() {
+        let mut restored = converter.convert(&merged, version.api_version);
+        let all = typed::to_field_set(version.kind, &restored);
+        let remaining =
+            typed::to_field_set(version.kind, &converter.convert(&pruned, version.api_version));
+
+        let mut lost = all.intersection(&keep);
+        lost.subtract(&remaining);
+        if !lost.is_empty() {
+            keep.union(remaining);
+            typed::prune(version.kind, &mut restored, &all, &keep);
+            pruned = restored;
         }
     }
 
-    merged
+    if pruned["apiVersion"].text() == written.api_version
+        && previous.api_version == written.api_version
+    {
+        return pruned;
+    }
+
+    // A conversion may have put a default in the place of a field that is applied now.
+    typed::merge(written.kind, Some(&converter.convert(&pruned, written.api_version)), config)
+}
+
+/// The API version in which a manager's field paths are interpreted.
+#[derive(Clone, Copy)]
+struct FieldVersion<'a> {
+    api_version: &'a str,
+    kind: MergeKind<'a>,
+}
+
+impl<'a> FieldVersion<'a> {
+    /// Returns the version of `owner`, or that of `current` if both have the same fields.
+    fn of(
+        owner: &'a ManagedFieldsEntry,
+        current: &'a ManagedFieldsEntry,
+        converter: &Converter<'a>,
+    ) -> Self {
+        match converter.other_schema(&owner.api_version) {
+            Some(schema) => {
+                Self { api_version: &owner.api_version, kind: MergeKind::Struct(schema) }
+            }
+            None => Self {
+                api_version: &current.api_version,
+                kind: MergeKind::Struct(&converter.resource().schema),
+            },
+        }
+    }
 }
 
 /// Restores the stored `managedFields`, timestamps included, if a write changed nothing else. Call
@@ -761,7 +813,7 @@ mod tests {
         let writer = FieldManager { manager, subresource: None, now };
         let mut slow = new.clone();
 
-        track_update(old, &mut new, resource, writer);
+        track_update(old, &mut new, &Converter::new(resource), writer);
         let mut owners = old.map(decode_managed_fields).unwrap_or_default();
         record_update(
             &mut owners,
@@ -856,7 +908,7 @@ mod tests {
 
         let live = live.map(|live| resource_of(live).convert(live, resource_of(config)));
         let writer = FieldManager { manager, subresource: None, now: Timestamp::UNIX_EPOCH };
-        apply(live.as_ref(), config, resource_of(config), writer, false)
+        apply(live.as_ref(), config, &Converter::new(resource_of(config)), writer, false)
     }
 
     #[test]
@@ -903,5 +955,65 @@ mod tests {
             Some(1),
             "minReplicas is defaulted again"
         );
+    }
+
+    /// A conversion webhook for a CRD whose v1 has `spec.size`, and whose v2 has `spec.replicas`.
+    fn rename_field(object: &Value, api_version: &str) -> Value {
+        let mut object = object.clone();
+        let count = ["size", "replicas"].iter().find_map(|name| object.remove_at(&["spec", name]));
+        if let Some(count) = count {
+            let name = if api_version == "a.test/v1" { "size" } else { "replicas" };
+            object.set_at(&["spec", name], count);
+        }
+        object.set("apiVersion", api_version);
+        object
+    }
+
+    /// Applies `spec` in `version` of the CRD of `rename_field`.
+    fn apply_renamed(
+        live: Option<&Value>,
+        version: &str,
+        spec: Value,
+        manager: &str,
+    ) -> Result<Value> {
+        let declare = |name: &str, field: &str| {
+            let mut properties = json!({"note": {"type": "string"}});
+            properties.set(field, json!({"type": "integer"}));
+            let spec = json!({"type": "object", "properties": properties});
+            json!({"name": name, "served": true, "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}})
+        };
+        let crd = json!({
+            "spec": {"group": "a.test", "conversion": {"webhook": {}}, "versions": [declare("v1", "size"), declare("v2", "replicas")]},
+            "status": {"acceptedNames": {"kind": "Site", "plural": "sites"}, "conditions": [{"type": "NamesAccepted", "status": "True"}, {"type": "Established", "status": "True"}]},
+        });
+        let resources = crate::apiextensions::served_resources(&crd);
+        let resource = resources.iter().find(|resource| resource.version == version).unwrap();
+
+        let api_version = resource.api_version();
+        let config = json!({"apiVersion": api_version.as_str(), "kind": "Site", "metadata": {"name": "s"}, "spec": spec});
+        let live = live.map(|live| rename_field(live, &api_version));
+        let writer = FieldManager { manager, subresource: None, now: Timestamp::UNIX_EPOCH };
+        let converter = Converter::new(resource);
+        loop {
+            let result = apply(live.as_ref(), &config, &converter, writer, false);
+            let Some(call) = converter.take_pending() else { return result };
+            let converted = rename_field(&call.object, &call.api_version);
+            converter.resolve(call, converted);
+        }
+    }
+
+    #[test]
+    fn ownership_follows_a_field_that_a_webhook_renames() {
+        let live = apply_renamed(None, "v2", json!({"replicas": 2}), "x").unwrap();
+        let conflict = apply_renamed(Some(&live), "v1", json!({"size": 3}), "y").unwrap_err();
+        assert!(conflict.message().ends_with(".spec.replicas"), "{}", conflict.message());
+
+        // A shared field stays until its last owner drops it, in whichever version.
+        let shared = apply_renamed(Some(&live), "v1", json!({"size": 2}), "y").unwrap();
+        let kept = apply_renamed(Some(&shared), "v2", json!({"note": "x"}), "x").unwrap();
+        assert_eq!(kept["spec"], json!({"note": "x", "replicas": 2}));
+
+        let dropped = apply_renamed(Some(&kept), "v2", json!({"note": "x"}), "y").unwrap();
+        assert_eq!(dropped["spec"], json!({"note": "x"}));
     }
 }

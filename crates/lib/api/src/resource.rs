@@ -260,6 +260,8 @@ pub struct CustomConversion {
     pub webhook: Value,
     /// The schemas of all versions of the CRD, served or not, by `apiVersion`.
     pub schemas: Arc<BTreeMap<String, Ref<Type>>>,
+    /// The `specReplicasPath` of each version that has a `scale` subresource, by `apiVersion`.
+    pub replicas_paths: BTreeMap<String, String>,
 }
 
 impl Resource {

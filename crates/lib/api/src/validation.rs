@@ -430,7 +430,12 @@ mod tests {
                 subresource: None,
                 now: jiff::Timestamp::UNIX_EPOCH,
             };
-            crate::managedfields::track_update(Some(old), &mut new, resource, writer);
+            crate::managedfields::track_update(
+                Some(old),
+                &mut new,
+                &crate::managedfields::Converter::new(resource),
+                writer,
+            );
 
             let mut status = new.clone();
             crate::strategy::prepare_for_status_update(&mut status, old, resource);

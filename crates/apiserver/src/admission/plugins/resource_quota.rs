@@ -6,7 +6,7 @@
 //!
 //! Upstream: `k8s.io/apiserver/pkg/admission/plugin/resourcequota`.
 
-use api::managedfields::FieldManager;
+use api::managedfields::{Converter, FieldManager};
 use api::resource::Resource;
 use apimachinery::Subresource;
 use apimachinery::error::ApiError;
@@ -108,7 +108,12 @@ pub(crate) fn charge_quota(
         }
 
         let writer = FieldManager { manager: MANAGER, subresource: Some(Subresource::Status), now };
-        api::managedfields::track_update(Some(&old_quota), &mut quota, &quotas, writer);
+        api::managedfields::track_update(
+            Some(&old_quota),
+            &mut quota,
+            &Converter::new(&quotas),
+            writer,
+        );
 
         let key = keys::object_key(&quotas, apimachinery::meta::namespace(&quota), &name);
         extras.preconditions.push(Precondition { key: key.clone(), revision: entry.revision });

@@ -29,7 +29,14 @@ pub(crate) async fn create_review(
     api::defaults::apply_defaults(&mut object, resource);
 
     let now = registry.clock.now();
-    crate::registry::create::FieldTracking::Update(options).record(None, &mut object, request, now);
+    let converter = api::managedfields::Converter::new(&request.resource);
+    crate::registry::create::FieldTracking::Update(options).record(
+        None,
+        &mut object,
+        request,
+        &converter,
+        now,
+    );
 
     let namespace = request.namespace.as_str();
     if resource.namespaced {

@@ -428,7 +428,12 @@ fn ip_object(registry: &Registry, address: &str, service: &Value) -> Bytes {
         subresource: None,
         now,
     };
-    api::managedfields::track_update(None, &mut object, &resource, writer);
+    api::managedfields::track_update(
+        None,
+        &mut object,
+        &api::managedfields::Converter::new(&resource),
+        writer,
+    );
 
     object.to_bytes().into()
 }

@@ -58,7 +58,7 @@ pub(crate) async fn create(registry: &Registry, request: &Request) -> Result<Out
     api::managedfields::track_update(
         None,
         &mut token_request,
-        &token_request_resource(registry),
+        &api::managedfields::Converter::new(&token_request_resource(registry)),
         writer,
     );
 
