@@ -40,6 +40,10 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// A shell script that runs its arguments, and kills its process group when stdin closes. The
+/// agent's unit keeps child processes, so nothing else would stop them after a crash.
+const EXEC_UNTIL_STDIN_CLOSES: &str = r#"exec 3<&0; { cat <&3; kill 0; } >/dev/null & exec "$@""#;
+
 /// How pods terminate at a node shutdown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ShutdownPolicy {
@@ -95,9 +99,11 @@ async fn watch_for_shutdown(
     // Match on the sender, because any local user can send this signal, but not as logind.
     let signal =
         format!("--match=type='signal',sender='{}',member='PrepareForShutdown'", LOGIND_MANAGER[0]);
-    let mut monitor = systemd_tool("busctl")
-        .args(["--system", "--json=short", &signal, "monitor"])
-        .stdin(Stdio::null())
+    let mut monitor = systemd_tool("sh")
+        .args(["-c", EXEC_UNTIL_STDIN_CLOSES, "sh"])
+        .args(["busctl", "--system", "--json=short", &signal, "monitor"])
+        .process_group(0)
+        .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()

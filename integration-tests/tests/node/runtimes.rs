@@ -33,7 +33,13 @@ pub(crate) fn trials() -> Vec<Trial> {
         (
             host::missing_prerequisites(),
             ("root_node_finishes_container_starts_before_it_restarts", || {
-                host::block_on(restarts_during_a_container_start())
+                host::block_on(restarts_during_a_container_start("USR1"))
+            }),
+        ),
+        (
+            host::missing_prerequisites(),
+            ("root_node_repeats_container_starts_after_a_crash", || {
+                host::block_on(restarts_during_a_container_start("KILL"))
             }),
         ),
         (
@@ -119,16 +125,18 @@ async fn pulls_from_mirrors() -> anyhow::Result<()> {
     cluster.check_log(&[])
 }
 
-async fn restarts_during_a_container_start() -> anyhow::Result<()> {
+async fn restarts_during_a_container_start(signal: &str) -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     let dir = cluster.dir().display();
 
-    // This runtime restarts the daemons during its second start. The first is the sandbox's.
+    // This runtime signals the daemons during its second start. The first is the sandbox's.
     let runtime = cluster.dir().join("slow-runtime");
     let script = format!(
         r#"#!/bin/sh
 case " $* " in *" start "*)
-  mkdir {dir}/sandbox-started 2>/dev/null || {{ kill -USR1 $(cat {dir}/ironclad.pid) && sleep 3; }} || exit
+  if ! mkdir {dir}/sandbox-started && mkdir {dir}/container-started; then
+    kill -{signal} $(cat {dir}/ironclad.pid) && touch {dir}/was-signalled && sleep 3 || exit
+  fi 2>/dev/null
 esac
 exec runc "$@"
 "#
@@ -146,6 +154,15 @@ exec runc "$@"
     let spec =
         json!({"runtimeClassName": "slow", "restartPolicy": "Never", "containers": containers});
     watcher.create::<Pod>(pod("job", spec)).await?;
+
+    if signal == "KILL" {
+        let has_crashed = async || {
+            ensure!(cluster.dir().join("was-signalled").exists(), "no container has started");
+            Ok(())
+        };
+        eventually("the daemons crash", has_crashed).await?;
+        cluster.up()?;
+    }
     watcher.wait_for_success("job").await.map(drop)
 }
 

@@ -46,7 +46,13 @@ pub(super) fn state_from_cri(state: cri::ContainerState) -> RuntimeState {
 }
 
 pub(super) fn container_from_cri(status: cri::ContainerStatus) -> RuntimeContainer {
-    let state = state_from_cri(status.state());
+    // containerd fails a container whose start was cancelled, as by a crash of this agent. That is
+    // no fault of the container, which must get another start even if it is never restarted.
+    let was_interrupted = status.reason == "StartError"
+        && status.message.contains("context canceled")
+        && status.started_at <= 0;
+    let state =
+        if was_interrupted { RuntimeState::Created } else { state_from_cri(status.state()) };
     let annotation = |key: &str| status.annotations.get(key).cloned().unwrap_or_default();
     let message_path = annotation(MESSAGE_PATH_ANNOTATION);
 
