@@ -115,7 +115,9 @@ compile() {
     dpkg --print-foreign-architectures | grep -qx "$1" || fail "run 'sudo dpkg --add-architecture $1' first."
     install_missing "gcc-${prefix/_/-}" "libc6-dev-$1-cross" "libnftnl-dev:$1" "libmnl-dev:$1"
     rustup target add "$target"
-    variables=("CARGO_TARGET_$(tr a-z- A-Z_ <<<"$target")_LINKER=$prefix-gcc" LIB{NFTNL,MNL}_LIB_DIR="/usr/lib/$prefix")
+    # These name the target, because nftnl's build script links against the host's libnftnl.
+    variables=("CARGO_TARGET_$(tr a-z- A-Z_ <<<"$target")_LINKER=$prefix-gcc"
+      "PKG_CONFIG_ALLOW_CROSS_${target//-/_}=1" "PKG_CONFIG_LIBDIR_${target//-/_}=/usr/lib/$prefix/pkgconfig")
   fi
 
   (cd "$repo" && env "${variables[@]}" cargo build --locked --profile "$directory" ${target:+--target "$target"} --bin ironclad)
