@@ -152,6 +152,12 @@ write_shared_files() (
   ironclad completion fish >fish/vendor_completions.d/ironclad.fish
   cp -r --no-preserve=mode "$repo/proto" ironclad/
   "$repo/deploy/docs.py" copy doc/ironclad
+
+  # The Gateway API's CRDs are those that the conformance suite is run with.
+  local pins=$repo/integration-tests/ecosystem/gateway-api module=sigs.k8s.io/gateway-api
+  go -C "$pins" mod download $module
+  install -D -m 644 -t ironclad/gateway-api \
+    "$(go -C "$pins" list -m -f '{{.Dir}}' $module)"/config/crd/standard/gateway.networking.k8s.io_*s.yaml
 )
 
 # write_tree ARCH DIR: writes what every package has under /usr.

@@ -135,3 +135,11 @@ groups:
         annotations:
           summary: "The proxy on {{ $labels.instance }} cannot program its {{ $labels.ip_family }} Service rules."
           runbook: docs/operations/monitoring.md#ironcladproxysyncfailing
+
+      - alert: IroncladIngressCertificateOverdue
+        expr: max by (secret) (ingress_certificate_overdue) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate in Secret {{ $labels.secret }} is missing, or should have been renewed."
+          runbook: docs/operations/monitoring.md#ironcladingresscertificateoverdue

@@ -80,6 +80,13 @@ scrape_configs:
       - *host_as_instance
       - {source_labels: [__address__], target_label: __address__, replacement: "${1}:9153"}
 
+  # Enable this job once the cluster has an Ingress or a Gateway. Its port is closed until then.
+  # - job_name: ironclad-ingress
+  #   static_configs: *control_plane_hosts
+  #   relabel_configs:
+  #     - *host_as_instance
+  #     - {source_labels: [__address__], target_label: __address__, replacement: "${1}:10254"}
+
   # Enable this job if the hosts run one systemd service per daemon. In a single process, the API
   # server exports the backup metrics.
   # - job_name: ironclad-backup

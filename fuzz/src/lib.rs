@@ -514,6 +514,21 @@ pub fn dns_name(data: &[u8]) {
     }
 }
 
+/// Fuzzes the parser of Ingress annotations, with their URL templates.
+pub fn ingress_annotations(data: &[u8]) {
+    ingress::fuzzing::annotations(text(data));
+}
+
+/// Fuzzes the parser of htpasswd files.
+pub fn htpasswd(data: &[u8]) {
+    ingress::fuzzing::htpasswd(text(data));
+}
+
+/// Fuzzes the reader of PROXY protocol headers.
+pub fn proxy_header(data: &[u8]) {
+    ingress::fuzzing::proxy_header(data);
+}
+
 /// Fuzzes the Ingress path normalizer. Its result must be normal, also for a backend that decodes it.
 pub fn ingress_path(data: &[u8]) {
     use ingress::path::{lenient_key, match_key, normalize};

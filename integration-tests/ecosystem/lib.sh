@@ -104,9 +104,11 @@ add_shell() {
   chroot "$ROOTFS" /bin/busybox --install -s /bin
 }
 
-# load_image NAME ENTRYPOINT: loads what was added as the image ecosystem/NAME:1, which runs as user 1000.
+# load_image NAME ENTRYPOINT [TAG...]: loads what was added as the image ecosystem/NAME:1, with further tags. It runs as
+# IMAGE_USER, or as user 1000.
 load_image() {
-  local dir=$SCRATCH/image
+  local dir=$SCRATCH/image tags
+  printf -v tags '"%s", ' "ecosystem/$1:1" "${@:3}"
   mkdir -p "$dir" "$ROOTFS/etc"
   mkdir -m 1777 "$ROOTFS/tmp"
   echo 'app:x:1000:1000::/tmp:/bin/sh' >"$ROOTFS/etc/passwd"
@@ -114,10 +116,10 @@ load_image() {
 
   cat >"$dir/config.json" <<JSON
 {"architecture": "$(dpkg --print-architecture)", "os": "linux",
- "config": {"Entrypoint": ["$2"], "Env": ["PATH=/usr/bin:/bin"], "User": "1000:1000"},
+ "config": {"Entrypoint": ["$2"], "Env": ["PATH=/usr/bin:/bin"], "User": "${IMAGE_USER:-1000:1000}"},
  "rootfs": {"type": "layers", "diff_ids": ["sha256:$(openssl sha256 -r "$dir/layer.tar" | cut -c1-64)"]}}
 JSON
-  echo "[{\"Config\": \"config.json\", \"RepoTags\": [\"ecosystem/$1:1\"], \"Layers\": [\"layer.tar\"]}]" >"$dir/manifest.json"
+  echo "[{\"Config\": \"config.json\", \"RepoTags\": [${tags%, }], \"Layers\": [\"layer.tar\"]}]" >"$dir/manifest.json"
   tar -C "$dir" -c manifest.json config.json layer.tar | ironclad image load -
 
   rm -r "$dir" "$ROOTFS"

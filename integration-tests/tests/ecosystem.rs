@@ -14,6 +14,7 @@ const OPERATOR: &str = "ironclad-ecosystem-go/bin/operator";
 
 /// Each script's directory, and the files that it needs: in the cache, unless a path is absolute.
 const SOFTWARE: &[(&str, &[&str])] = &[
+    ("acme", &["ironclad-ecosystem-go/bin/pebble", "/usr/sbin/knotd"]),
     ("ansible", &["ironclad-ansible/ansible"]),
     ("argo-cd", &["ironclad-ecosystem-conda/bin/argocd", "/usr/bin/git", "/usr/bin/redis-server"]),
     (
@@ -21,6 +22,7 @@ const SOFTWARE: &[(&str, &[&str])] = &[
         &["ironclad-ecosystem-go/bin/cert-manager", "ironclad-ecosystem-go/bin/pebble"],
     ),
     ("external-metrics", &["ironclad-ecosystem-go/bin/test-adapter"]),
+    ("gateway-api", &["ironclad-ecosystem-go/bin/gateway-conformance"]),
     ("kube-state-metrics", &["ironclad-ecosystem-go/bin/kube-state-metrics"]),
     ("kueue", &["ironclad-ecosystem-go/bin/kueue"]),
     ("metrics-server", &["ironclad-ecosystem-go/bin/metrics-server"]),

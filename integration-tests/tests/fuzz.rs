@@ -190,5 +190,5 @@ feeds! {
     audit_policy grpc_outline apply table rules expression definition label_selector field_selector
     quantity instant json_path json_text yaml_text object protobuf json_patch merge_patch
     strategic_patch etcd_request auth_request store_op peer_message store_record dns_name
-    ingress_path
+    ingress_path ingress_annotations htpasswd proxy_header
 }

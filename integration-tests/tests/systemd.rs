@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use integration_tests::host::Trial;
 use integration_tests::processes::repo_path;
 use integration_tests::systemd::{self, SystemdHost};
@@ -17,6 +17,9 @@ mod several_hosts;
 
 const ADDRESS: &str = "192.0.2.2";
 const GATEWAY: &str = "192.0.2.1";
+
+/// An ACME server, in the cache.
+const PEBBLE: &str = "ironclad-ecosystem-go/bin/pebble";
 
 /// Emulated CPUs are about twenty times slower.
 const VM_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -62,6 +65,12 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_services_on_several_hosts_fail_over", several_hosts::fail_over),
         ],
     );
+
+    let mut missing = systemd::missing_prerequisites();
+    missing.extend((!host::cache_path(PEBBLE).exists()).then_some(PEBBLE));
+    trials.push(host::trial_unless_missing(&missing, "root_services_get_a_certificate", || {
+        run_in_namespaces("install serve_page serve_https check_users")
+    }));
 
     let mut missing = systemd::missing_prerequisites();
     missing.extend(std::env::var_os(OLD_BINARY_VARIABLE).is_none().then_some(OLD_BINARY_VARIABLE));
@@ -145,5 +154,9 @@ fn add_test_files(root: &Path) -> anyhow::Result<()> {
     std::fs::write(root.join("etc/hostname"), "vm\n")?;
     std::fs::copy(repo_path("integration-tests/tests/systemd/check.sh"), root.join("check.sh"))?;
     std::fs::copy(repo_path("docs/examples/hello.yaml"), root.join("hello.yaml"))?;
+    if host::cache_path(PEBBLE).exists() {
+        std::fs::copy(host::cache_path(PEBBLE), root.join("pebble"))?;
+        vm::install(&vm::which("openssl").context("no openssl")?, &root.join("openssl"), root)?;
+    }
     vm::install(&binary_path("ironclad")?, &root.join("release/ironclad"), root)
 }

@@ -24,7 +24,7 @@ use crate::config_reload::load_and_watch;
 use crate::storage::cacher::WatchCache;
 use configuration::Mode;
 pub(crate) use decision::{Decision, Verdict};
-use node_component::NodeBinding;
+use node_component::{NodeBinding, is_ingress_worker_request};
 use rbac::{Attributes, PolicyRule, RbacObjects, RbacPolicy};
 use webhook::{WebhookAuthorizer, WebhookSettings};
 
@@ -122,6 +122,9 @@ impl Authorizer {
         for mode in chain.iter() {
             let decision = match mode {
                 Mode::Node if user.node().is_some_and(|n| self.node_allows(n, attributes)) => {
+                    Decision::new(Verdict::Allow)
+                }
+                Mode::Node if is_ingress_worker_request(user, attributes) => {
                     Decision::new(Verdict::Allow)
                 }
                 Mode::Node => continue,

@@ -9,6 +9,7 @@ use client::{Client, Patch};
 use daemon::{Backoff, Channel, Context};
 use host::data_dir::DataDir;
 use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
+use host::settings::Component;
 use host::{apiserver_endpoints, cluster_info};
 use k8s_openapi::api::core::v1::ConfigMap;
 use membership::members;
@@ -108,6 +109,10 @@ impl ControlPlaneAgent {
         let dir = cluster.manifests_dir.clone();
         let manifests = manifests::run(dir, data_dir.clone(), admin_channel(), ctx.clone());
         ctx.tasks.spawn_critical("manifests", manifests);
+        if host.has_node && cluster.is_enabled(Component::Ingress) {
+            let install = manifests::install_gateway_crds(admin_channel());
+            ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(install));
+        }
 
         if cluster.store_endpoints.is_empty() {
             backup::schedule::start(&data_dir, &config.backup, ctx);

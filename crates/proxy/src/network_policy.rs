@@ -7,13 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use apimachinery::selector::LabelSelector;
 use client::Key;
 use client::plan::object_reference;
-use k8s_openapi::api::core::v1::{Namespace, ObjectReference, Pod};
+use component_helpers::ingress_nodes;
+use k8s_openapi::api::core::v1::{Namespace, ObjectReference, Pod, PodIP, PodSpec, PodStatus};
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -177,6 +178,29 @@ impl<'a, A: Address> PolicyPod<'a, A> {
     }
 }
 
+/// The UID of the pods from [`ingress_controller_pod`]. The API server never assigns it.
+const INGRESS_CONTROLLER_UID: &str = "ironclad-ingress";
+
+/// Returns the pod that stands for the Ingress controller of a node, which connects to other nodes'
+/// pods from `addresses`.
+pub(crate) fn ingress_controller_pod(addresses: impl Iterator<Item = IpAddr>) -> Pod {
+    let (key, value) = ingress_nodes::POD_LABEL;
+    let metadata = meta::ObjectMeta {
+        namespace: Some(ingress_nodes::NAMESPACE.to_owned()),
+        uid: Some(INGRESS_CONTROLLER_UID.to_owned()),
+        labels: Some([(key.to_owned(), value.to_owned())].into()),
+        ..meta::ObjectMeta::default()
+    };
+
+    let pod_ips = addresses.map(|address| PodIP { ip: address.to_string() }).collect();
+    let status = PodStatus { pod_ips: Some(pod_ips), ..PodStatus::default() };
+    Pod { metadata, spec: Some(PodSpec::default()), status: Some(status) }
+}
+
+fn is_ingress_controller(pod: &Pod) -> bool {
+    pod.metadata.uid.as_deref() == Some(INGRESS_CONTROLLER_UID)
+}
+
 /// Converts an API label selector into one that can be evaluated.
 fn selector(selector: &meta::LabelSelector) -> LabelSelector {
     let text = serde_json::to_vec(selector).unwrap_or_default();
@@ -246,8 +270,14 @@ impl<A: Address> CompiledPolicies<A> {
         namespaces: &[Arc<Namespace>],
         node: &str,
     ) -> Self {
-        let pods: Vec<PolicyPod<'_, A>> =
+        let mut pods: Vec<PolicyPod<'_, A>> =
             pods.iter().filter_map(|pod| PolicyPod::new(pod)).collect();
+
+        // Another CNI plugin may give the Ingress controller's address to a pod.
+        let real_pods = pods.iter().filter(|pod| !is_ingress_controller(pod.pod));
+        let assigned: BTreeSet<A> = real_pods.map(|pod| pod.address).collect();
+        pods.retain(|pod| !is_ingress_controller(pod.pod) || !assigned.contains(&pod.address));
+
         let selectors: Vec<(&NetworkPolicy, LabelSelector)> = policies
             .iter()
             .filter_map(|p| {
@@ -348,7 +378,14 @@ impl<A: Address> CompiledPolicies<A> {
 
                 let ports = ports.map(Vec::as_slice).unwrap_or_default();
                 if ports.is_empty() && chain.reserve(weight) {
-                    let peers = self.resolve_peers(target.namespace, peer, pods, namespaces, None);
+                    let peers = self.resolve_peers(
+                        direction,
+                        target.namespace,
+                        peer,
+                        pods,
+                        namespaces,
+                        None,
+                    );
                     chain.allow_rules.extend(peers.map(|peers| AllowRule { peers, ports: None }));
                 }
                 for port in ports {
@@ -387,7 +424,8 @@ impl<A: Address> CompiledPolicies<A> {
         let number = |number: i32| u16::try_from(number).ok();
         let port_name = match &port.port {
             None => {
-                let peers = self.resolve_peers(target.namespace, peer, pods, namespaces, None);
+                let peers =
+                    self.resolve_peers(direction, target.namespace, peer, pods, namespaces, None);
                 chain.allow_rules.extend(
                     peers.map(|peers| AllowRule { peers, ports: Some((protocol, 0, u16::MAX)) }),
                 );
@@ -396,7 +434,8 @@ impl<A: Address> CompiledPolicies<A> {
             Some(IntOrString::Int(first)) => {
                 let Some(first) = number(*first) else { return };
                 let last = port.end_port.and_then(number).unwrap_or(first);
-                let peers = self.resolve_peers(target.namespace, peer, pods, namespaces, None);
+                let peers =
+                    self.resolve_peers(direction, target.namespace, peer, pods, namespaces, None);
                 chain.allow_rules.extend(
                     peers.map(|peers| AllowRule { peers, ports: Some((protocol, first, last)) }),
                 );
@@ -419,7 +458,8 @@ impl<A: Address> CompiledPolicies<A> {
 
             let named_port =
                 (direction == Direction::Egress).then_some((port_name, protocol, number));
-            let peers = self.resolve_peers(target.namespace, peer, pods, namespaces, named_port);
+            let peers =
+                self.resolve_peers(direction, target.namespace, peer, pods, namespaces, named_port);
             chain.allow_rules.extend(
                 peers.map(|peers| AllowRule { peers, ports: Some((protocol, number, number)) }),
             );
@@ -430,6 +470,7 @@ impl<A: Address> CompiledPolicies<A> {
     /// number.
     fn resolve_peers(
         &mut self,
+        direction: Direction,
         namespace: &str,
         peer: Option<&NetworkPolicyPeer>,
         pods: &[PolicyPod<'_, A>],
@@ -445,7 +486,7 @@ impl<A: Address> CompiledPolicies<A> {
             return Some(Peers::All);
         }
 
-        let name = hashed_name("pods", &(namespace, peer, named_port));
+        let name = hashed_name("pods", &(direction, namespace, peer, named_port));
         if !self.sets.contains_key(&name) {
             let convert = |s: Option<&meta::LabelSelector>| s.map(selector);
             let namespace_selector =
@@ -467,6 +508,8 @@ impl<A: Address> CompiledPolicies<A> {
 
             let selected = pods.iter().filter(|pod| {
                 namespace_names.contains(pod.namespace)
+                    // The controller's address is also its host's, which egress rules must not open.
+                    && (direction == Direction::Ingress || !is_ingress_controller(pod.pod))
                     && pod_selector
                         .as_ref()
                         .is_none_or(|s| selects(s, pod.pod.metadata.labels.as_ref()))

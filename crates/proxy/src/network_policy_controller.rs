@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::ingress_ports::is_ingress_node;
 use client::{Cache, Client, EventType, InformerSpec, Recorder};
 use daemon::{Backoff, Context};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
@@ -14,8 +15,10 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 use crate::config::{DualStackCidrs, ProxyMode};
 use crate::model::{Cidr, to_family_cidr};
-use crate::network_policy::{CompiledPolicies, diff, index_keys_for_node, required_label};
-use crate::pod_network::pod_cidrs;
+use crate::network_policy::{
+    CompiledPolicies, diff, index_keys_for_node, ingress_controller_pod, required_label,
+};
+use crate::pod_network::{gateway_address, pod_cidrs};
 use crate::predicates::{notify_on_change, same_node, same_pod};
 use crate::proxier::nftables::monitor::TableWatch;
 use crate::proxier::nftables::{self, IpFamily};
@@ -61,15 +64,13 @@ struct AppliedPolicies<A> {
     node_cidr: Option<Cidr<A>>,
 }
 
-/// Starts the informers for everything that the rules of `node` depend on.
-fn start_informers(client: Client, node: &str, ctx: &Context) -> Cache {
-    let own_node =
-        InformerSpec::<Node>::all().fields(&format!("metadata.name={node}")).project(&["spec"]);
+/// Starts the informers for everything that the rules depend on.
+fn start_informers(client: Client, ctx: &Context) -> Cache {
     Cache::builder(client)
         .kind::<NetworkPolicy>(InformerSpec::all().index(LABEL_INDEX, required_label))
         .kind::<Pod>(InformerSpec::all().project(&POD_FIELDS))
         .kind::<Namespace>(InformerSpec::all().project(&["metadata"]))
-        .kind::<Node>(own_node)
+        .kind::<Node>(InformerSpec::all().project(&["metadata.labels", "spec"]))
         .start(ctx)
 }
 
@@ -80,7 +81,9 @@ fn notify_on_policy_inputs(cache: &Cache, wake: &tokio::sync::watch::Sender<()>)
     notify_on_change::<Namespace>(cache, wake, |old, new| {
         old.metadata.labels == new.metadata.labels
     });
-    notify_on_change::<Node>(cache, wake, same_node);
+    notify_on_change::<Node>(cache, wake, |old, new| {
+        same_node(old, new) && is_ingress_node(old) == is_ingress_node(new)
+    });
 }
 
 /// Runs the controller until shutdown.
@@ -118,7 +121,7 @@ pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyh
         );
     }
 
-    let cache = start_informers(client, name, &ctx);
+    let cache = start_informers(client, &ctx);
     let (wake, mut changes) = tokio::sync::watch::channel(());
     notify_on_policy_inputs(&cache, &wake);
 
@@ -185,7 +188,12 @@ async fn sync_family<A: IpFamily>(
     applied: &mut Option<AppliedPolicies<A>>,
     ctx: &Context,
 ) -> anyhow::Result<()> {
-    let pods = cache.list::<Pod>();
+    let mut pods = cache.list::<Pod>();
+    for node in cache.list::<Node>().iter().filter(|node| is_ingress_node(node)) {
+        let addresses = pod_cidrs(node).into_iter().map(gateway_address);
+        pods.push(Arc::new(ingress_controller_pod(addresses)));
+    }
+
     let policies =
         CompiledPolicies::new(&candidate_policies(cache, node, &pods), &pods, &cache.list(), node);
 

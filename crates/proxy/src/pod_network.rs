@@ -203,7 +203,7 @@ impl PodRoutes {
 }
 
 /// Returns the address that the pods of a CIDR have as their gateway.
-fn gateway_address(cidr: IpNet) -> IpAddr {
+pub(crate) fn gateway_address(cidr: IpNet) -> IpAddr {
     match cidr.addr() {
         IpAddr::V4(base) => base.saturating_add(1_u32).into(),
         IpAddr::V6(base) => base.saturating_add(1_u128).into(),
@@ -546,8 +546,15 @@ async fn ensure_vxlan(handle: &Handle, local_cidrs: &[IpNet], node: IpAddr) -> a
     };
 
     for cidr in local_cidrs {
-        add_host_address(handle, index, cidr.addr()).await?;
-        add_host_address(handle, index, gateway_address(*cidr)).await?;
+        // NetworkPolicies know the Ingress controller by the gateway address, so masquerading must
+        // choose the other. IPv4 prefers the first address of an interface, and IPv6 the last.
+        let mut addresses = [cidr.addr(), gateway_address(*cidr)];
+        if cidr.addr().is_ipv6() {
+            addresses.reverse();
+        }
+        for address in addresses {
+            add_host_address(handle, index, address).await?;
+        }
     }
 
     set_link_up(handle, index).await?;

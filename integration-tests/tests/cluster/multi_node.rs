@@ -22,6 +22,7 @@ use crate::chaos::disk_full;
 
 mod addresses;
 mod dual_stack;
+mod ingress;
 mod outage;
 mod partition;
 mod pod_burst;
@@ -76,6 +77,9 @@ pub(crate) fn trials() -> Vec<Trial> {
         }),
         ("root_node_pods_talk_where_the_network_checks_source_addresses", || {
             host::block_on(source_check::pods_fall_back_to_the_tunnel())
+        }),
+        ("root_node_selected_worker_serves_ingresses", || {
+            host::block_on(ingress::worker_serves_while_it_is_selected())
         }),
         ("root_node_dual_stack_cluster", || host::block_on(dual_stack::dual_stack_cluster())),
         ("root_node_ipv6_only_cluster", || host::block_on(dual_stack::ipv6_only_cluster())),

@@ -72,6 +72,29 @@ request_site() {
     curl --silent --show-error --fail --max-time 10 --header 'Host: hello.example' http://127.0.0.1/
 }
 
+# The controller's own user must be able to read the files of its ACME settings.
+serve_https() {
+    local backend='{service: {name: hello, port: {number: 80}}}' key=c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0LXNlY3JldC0h
+    printf '%s\n' '127.0.0.1 localhost hello.example' >>/etc/hosts
+    (umask 077 && echo $key >/etc/ironclad/eab.key)
+    /openssl req -x509 -config /dev/null -newkey rsa:2048 -nodes -subj /CN=localhost -addext subjectAltName=DNS:localhost \
+        -keyout pebble.key -out /etc/ironclad/pebble.crt 2>/dev/null
+    echo '{"pebble": {"listenAddress": "127.0.0.1:14000", "managementListenAddress": "127.0.0.1:15000", "httpPort": 80,
+        "certificate": "/etc/ironclad/pebble.crt", "privateKey": "/pebble.key",
+        "externalAccountBindingRequired": true, "externalAccountMACKeys": {"team": "'$key'"}}}' >pebble.json
+    systemd-run --quiet -E PEBBLE_VA_NOSLEEP=1 -E PEBBLE_WFE_NONCEREJECT=0 /pebble -config /pebble.json
+    eventually curl --silent --fail --insecure --output root.crt https://localhost:15000/roots/0
+
+    run ironclad restart --acme-email admin@example.org --set ingress.acme.directory=https://localhost:14000/dir \
+        --set ingress.acme.ca_file=/etc/ironclad/pebble.crt \
+        --set ingress.acme.eab_key_id=team --set ingress.acme.eab_key_file=/etc/ironclad/eab.key
+    echo "{apiVersion: networking.k8s.io/v1, kind: Ingress,
+      metadata: {name: hello, namespace: hello, annotations: {cert-manager.io/cluster-issuer: any}},
+      spec: {tls: [{secretName: hello}],
+        rules: [{host: hello.example, http: {paths: [{path: /, pathType: Prefix, backend: $backend}]}}]}}" | ironclad apply -f -
+    eventually curl --silent --show-error --fail --max-time 10 --cacert root.crt https://hello.example/
+}
+
 # Sends one query for kubernetes.default.svc.cluster.local, and expects a response.
 query_dns() {
     local name='\x0akubernetes\x07default\x03svc\x07cluster\x05local\x00'

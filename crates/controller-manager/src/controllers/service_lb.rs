@@ -1,6 +1,7 @@
 //! The built-in load balancer controller: assigns ingress IPs to Services of type LoadBalancer.
 //!
-//! With address pools, it allocates an IP per family, which the proxies announce. Without pools, it
+//! With address pools, it allocates an IP per family, which the proxies announce. Services that ask
+//! for the same IP, or have the same sharing key, share it if their ports differ. Without pools, it
 //! publishes the node IPs, and each node forwards the Service's ports. Two Services then cannot
 //! share a port, so the later one waits, and the same holds for the ports of the Ingress
 //! controller. Services with another `loadBalancerClass` are ignored.
@@ -26,6 +27,11 @@ const EXCLUDE_FROM_LB_LABEL: &str = "node.kubernetes.io/exclude-from-external-lo
 
 /// The `loadBalancerClass` that this controller implements.
 const LOAD_BALANCER_CLASS: &str = "ironclad.io/pool";
+
+/// MetalLB's annotations with a sharing key. Services of different namespaces need the same key to
+/// share an address.
+const SHARING_ANNOTATIONS: [&str; 2] =
+    ["metallb.io/allow-shared-ip", "metallb.universe.tf/allow-shared-ip"];
 
 /// How often a lasting problem is reported again. Events expire after an hour.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30 * 60);
@@ -202,19 +208,48 @@ fn precedence(service: &Service) -> impl Ord + use<> {
     (ingress_ips(service).is_empty(), meta.creation_timestamp.clone(), meta.uid.clone())
 }
 
+/// Returns whether two Services have a port with the same number and protocol.
+fn have_common_port(a: &Service, b: &Service) -> bool {
+    let [a, b] = [a, b].map(|service| {
+        let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+        BTreeSet::from_iter(ports.map(|it| (it.protocol.as_deref().unwrap_or("TCP"), it.port)))
+    });
+    !a.is_disjoint(&b)
+}
+
 /// Returns whether a Service with higher precedence uses one of this Service's ports.
 fn has_port_conflict(service: &Service, others: &[Arc<Service>]) -> bool {
-    let ports = |service: &Service| -> BTreeSet<(String, i32)> {
-        let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-        let protocol = |p: Option<&String>| p.cloned().unwrap_or_else(|| "TCP".to_owned());
-        ports.map(|port| (protocol(port.protocol.as_ref()), port.port)).collect()
+    let own_precedence = precedence(service);
+    others
+        .iter()
+        .any(|s| is_managed(s) && precedence(s) < own_precedence && have_common_port(s, service))
+}
+
+fn sharing_key(service: &Service) -> Option<&String> {
+    let annotations = service.metadata.annotations.as_ref()?;
+    SHARING_ANNOTATIONS.iter().find_map(|key| annotations.get(*key)).filter(|key| !key.is_empty())
+}
+
+fn requested_address(service: &Service) -> Option<&str> {
+    service.spec.as_ref()?.load_balancer_ip.as_deref().filter(|address| !address.is_empty())
+}
+
+/// Returns whether two Services may have the same pool address.
+fn can_share_address(a: &Service, b: &Service) -> bool {
+    let is_wanted = match (sharing_key(a), sharing_key(b)) {
+        (Some(key_a), Some(key_b)) => key_a == key_b,
+        _ => {
+            a.metadata.namespace == b.metadata.namespace
+                && (requested_address(a).is_some() || requested_address(b).is_some())
+        }
     };
 
-    let service_ports = ports(service);
-    let own_precedence = precedence(service);
-    others.iter().any(|s| {
-        is_managed(s) && precedence(s) < own_precedence && !ports(s).is_disjoint(&service_ports)
-    })
+    // One node gets the address's traffic, so the same nodes must be able to serve both.
+    let [local_a, local_b] = [a, b].map(|service| {
+        let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+        is_traffic_policy_local(service).then_some((&service.metadata.namespace, selector))
+    });
+    is_wanted && local_a == local_b && !have_common_port(a, b)
 }
 
 /// Removes the addresses on which one of the Service's ports is `claimed` by the Ingress controller.
@@ -248,17 +283,27 @@ fn allocate_from_pools(
     let own_precedence = precedence(service);
     let older =
         others.iter().filter(|other| is_managed(other) && precedence(other) < own_precedence);
-    let taken = older.flat_map(|other| ingress_ips(other)).collect();
-    let current = ingress_ips(service);
-    let requested = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref());
-    let mut requested = requested.filter(|requested| !requested.is_empty());
-    let mut chosen = BTreeSet::new();
+    let (sharers, rivals): (Vec<_>, Vec<_>) =
+        older.partition(|other| can_share_address(service, other));
+    let mut taken: BTreeSet<String> = rivals.into_iter().flat_map(|it| ingress_ips(it)).collect();
+    let mut requested = requested_address(service);
 
+    // Without a request, a Service keeps its address, or else joins one with its sharing key.
+    let partners =
+        sharers.iter().filter(|it| sharing_key(service).is_some() && sharing_key(it).is_some());
+    let mut preferred = Vec::from_iter(ingress_ips(service));
+    preferred.extend(partners.flat_map(|it| ingress_ips(it)).filter(|ip| !taken.contains(ip)));
+    for address in sharers.iter().flat_map(|it| ingress_ips(it)) {
+        if requested != Some(address.as_str()) && !preferred.contains(&address) {
+            taken.insert(address);
+        }
+    }
+
+    let mut chosen = BTreeSet::new();
     for family in ip_families(service) {
         let requested_ip = requested.take_if(|requested| ip_family(requested) == family);
-        let previous =
-            current.iter().find(|previous| ip_family(previous) == family).map(String::as_str);
-        chosen.extend(pools.allocate(&family, requested_ip, previous, &taken)?);
+        let preferred = preferred.iter().find(|ip| ip_family(ip) == family).map(String::as_str);
+        chosen.extend(pools.allocate(&family, requested_ip, preferred, &taken)?);
     }
 
     match requested {
@@ -321,8 +366,9 @@ impl Controller for ServiceLbController {
         // Requeue Services that wait for a released address or port, or that must give one up.
         Trigger::keys("Service", |cache, changed| {
             let versions = [changed.old_as::<Service>(), changed.new_as::<Service>()];
-            let [old_spec, new_spec] =
-                versions.map(|service| service.filter(|s| is_managed(s)).map(|s| &s.spec));
+            let [old_spec, new_spec] = versions.map(|service| {
+                service.filter(|s| is_managed(s)).map(|s| (&s.spec, sharing_key(s)))
+            });
 
             if old_spec != new_spec {
                 return managed_services(cache);
@@ -342,9 +388,11 @@ impl Controller for ServiceLbController {
             }
         }),
         Trigger::keys("Node", |cache, changed| {
-            let unchanged = changed.old_as::<Node>().and_then(eligible_addresses)
-                == changed.new_as::<Node>().and_then(eligible_addresses);
-            if unchanged { Vec::new() } else { managed_services(cache) }
+            let [old, new] = [changed.old_as::<Node>(), changed.new_as::<Node>()].map(|node| {
+                let addresses = node.and_then(eligible_addresses)?;
+                Some((addresses, node.is_some_and(ingress_ports::is_selected_worker)))
+            });
+            if old == new { Vec::new() } else { managed_services(cache) }
         }),
         Trigger::keys("EndpointSlice", |cache, changed| {
             // These two slices determine where the Ingress controller has claimed ports.
@@ -572,6 +620,40 @@ mod tests {
             "::1-192.0.2.8",
         ] {
             assert!(AddressPools::parse(&text(&[bad])).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn services_share_a_pool_address_only_by_consent_and_on_different_ports() {
+        let pools = AddressPools::parse(&["192.0.2.8/29".to_owned()]).unwrap();
+        let with_key = |service: Arc<Service>, namespace: &str, key: &str| {
+            let mut service = Arc::unwrap_or_clone(service);
+            service.metadata.namespace = Some(namespace.to_owned());
+            service.metadata.annotations =
+                Some([(SHARING_ANNOTATIONS[0].to_owned(), key.to_owned())].into());
+            service
+        };
+        let mut first = with_key(service("a", json!({})), "ns", "dns");
+        first.status =
+            serde_json::from_value(json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.12"}]}}))
+                .unwrap();
+
+        for (namespace, key, protocol, requested, is_shared) in [
+            ("ns", "", "UDP", "192.0.2.12", true),
+            ("other", "dns", "UDP", "", true),
+            ("ns", "dns", "TCP", "192.0.2.12", false),
+            ("ns", "", "UDP", "", false),
+            ("other", "", "UDP", "192.0.2.12", false),
+        ] {
+            let spec =
+                json!({"loadBalancerIP": requested, "ports": [{"port": 80, "protocol": protocol}]});
+            let all = [first.clone(), with_key(service("b", spec), namespace, key)].map(Arc::new);
+            let allocated = allocate_from_pools(&all[1], &all, &pools).unwrap_or_default();
+            assert_eq!(
+                allocated.contains("192.0.2.12"),
+                is_shared,
+                "{namespace} {key} {protocol} {requested}"
+            );
         }
     }
 

@@ -153,10 +153,7 @@ impl HostPlan {
         let is_control_plane = host.role == Role::ControlPlane;
         let has_controllers = is_control_plane && cluster.mode != Mode::ApiOnly;
         let has_dns = host.has_node && cluster.is_enabled(Component::Dns);
-
-        // The Ingress controller reads TLS private keys, which a worker may not.
-        let has_ingress =
-            is_control_plane && host.has_node && cluster.is_enabled(Component::Ingress);
+        let has_ingress = host.has_node && cluster.is_enabled(Component::Ingress);
 
         Self {
             store: settings.store_dir().filter(|_| is_control_plane).map(|dir| planner.store(dir)),
@@ -465,18 +462,27 @@ impl Planner<'_> {
     fn ingress(&self) -> ingress::Config {
         let given = &self.config.ingress;
 
-        // The default means all addresses, including IPv6.
-        let listen = |address: SocketAddr| match address.ip() == Ipv4Addr::UNSPECIFIED {
-            true => self.host.wildcard(address.port()),
-            false => address,
+        let (role, certificate) = match self.host.role {
+            Role::Worker => (ingress::Role::Worker, PROXY.file),
+            _ => (ingress::Role::ControlPlane, "ingress"),
+        };
+        let gateway_addresses = match (role, self.settings.cluster.load_balancer_pools.is_empty()) {
+            (ingress::Role::ControlPlane, false) => ingress::GatewayAddresses::LoadBalancer,
+            _ => ingress::GatewayAddresses::Hosts,
         };
 
         ingress::Config {
             server: self.api_servers(),
-            tls: self.tls("ingress"),
+            tls: self.tls(certificate),
+            role,
+            node_name: self.host.node_name.clone(),
+            node_ip: self.host.addresses.clone(),
+            gateway_addresses: self.or_default(
+                "ingress.gateway_addresses",
+                &given.gateway_addresses,
+                gateway_addresses,
+            ),
             metrics_listen: self.monitoring("ingress.metrics_listen", given.metrics_listen),
-            http: listen(given.http),
-            https: listen(given.https),
             ..given.clone()
         }
     }

@@ -175,7 +175,9 @@ fn listeners(plan: &HostPlan) -> Vec<Listener> {
     let predecessor =
         daemon::block_on(async { Ok(daemon::handover::current_instance(&name).await) });
     let is_orphan = matches!(predecessor, Ok(Some(_))) && phase(plan.data_dir()) != Phase::Running;
-    if let Some(ingress) = plan.ingress.as_ref().filter(|_| !is_orphan) {
+    let serves_by_default =
+        |ingress: &&ingress::Config| ingress.role == ingress::Role::ControlPlane;
+    if let Some(ingress) = plan.ingress.as_ref().filter(serves_by_default).filter(|_| !is_orphan) {
         listeners.extend([ingress.http, ingress.https].map(|address| Listener {
             component: "Ingress controller",
             address,

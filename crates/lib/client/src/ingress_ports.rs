@@ -1,4 +1,4 @@
-//! The TCP ports that the built-in Ingress controller has claimed on the control-plane hosts.
+//! The TCP ports that the built-in Ingress controller has claimed on its hosts.
 //!
 //! A Service or `hostPort` with such a port would take the controller's traffic. The controller
 //! claims each port that nothing else uses, by listing it in one EndpointSlice without endpoints.
@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use component_helpers::ingress_nodes::{CONTROL_PLANE_LABEL, WORKER_LABEL};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
@@ -25,10 +26,24 @@ pub fn claimed_ports(cache: &Cache) -> BTreeSet<u16> {
     ports.filter_map(|port| u16::try_from(port.port?).ok()).collect()
 }
 
-/// Returns the addresses of the API servers, and the other addresses of their nodes. `cache` must
-/// have EndpointSlices and Nodes.
+/// Returns whether an administrator has selected a worker to serve Ingresses.
 #[must_use]
-pub fn control_plane_addresses(cache: &Cache) -> BTreeSet<IpAddr> {
+pub fn is_selected_worker(node: &Node) -> bool {
+    let label = node.metadata.labels.as_ref().and_then(|labels| labels.get(WORKER_LABEL));
+    label.is_some_and(|value| value == "true")
+}
+
+/// Returns whether a node's labels say that it serves Ingresses.
+#[must_use]
+pub fn is_ingress_node(node: &Node) -> bool {
+    is_selected_worker(node)
+        || node.metadata.labels.iter().any(|labels| labels.contains_key(CONTROL_PLANE_LABEL))
+}
+
+/// Returns the addresses of the API servers, the other addresses of their nodes, and those of the
+/// selected workers. `cache` must have EndpointSlices and Nodes.
+#[must_use]
+pub fn host_addresses(cache: &Cache) -> BTreeSet<IpAddr> {
     let slice = cache.get::<EndpointSlice>("default", "kubernetes");
     let endpoints = slice.iter().flat_map(|slice| slice.endpoints.iter().flatten());
     let addresses = endpoints.flat_map(|endpoint| &endpoint.addresses);
@@ -37,7 +52,7 @@ pub fn control_plane_addresses(cache: &Cache) -> BTreeSet<IpAddr> {
     for node in cache.list::<Node>() {
         let entries = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
         let own: BTreeSet<IpAddr> = entries.filter_map(|it| it.address.parse().ok()).collect();
-        if !own.is_disjoint(&hosts) {
+        if is_selected_worker(&node) || !own.is_disjoint(&hosts) {
             hosts.extend(own);
         }
     }
@@ -45,7 +60,7 @@ pub fn control_plane_addresses(cache: &Cache) -> BTreeSet<IpAddr> {
     hosts
 }
 
-/// Returns each claimed port on each control-plane address. `cache` must have EndpointSlices and
+/// Returns each claimed port on each of the [`host_addresses`]. `cache` must have EndpointSlices and
 /// Nodes.
 #[must_use]
 pub fn claimed_sockets(cache: &Cache) -> BTreeSet<SocketAddr> {
@@ -54,6 +69,6 @@ pub fn claimed_sockets(cache: &Cache) -> BTreeSet<SocketAddr> {
         return BTreeSet::new();
     }
 
-    let hosts = control_plane_addresses(cache).into_iter();
+    let hosts = host_addresses(cache).into_iter();
     hosts.flat_map(|host| ports.iter().map(move |port| SocketAddr::new(host, *port))).collect()
 }

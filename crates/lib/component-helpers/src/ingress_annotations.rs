@@ -1,8 +1,27 @@
-//! Classifies the Ingress annotations of other controllers, which the built-in one does not
-//! implement. The controller and `ironclad why` both use this, and `docs/operations/ingress.md`
-//! documents the lists.
+//! Finds the Ingress annotations of other controllers that the built-in one does not implement.
+//! The controller and `ironclad why` both use this, and `docs/operations/ingress-nginx.md` documents
+//! the lists.
 
 use std::collections::BTreeMap;
+
+/// The domain of ingress-nginx's annotations.
+pub const NGINX_DOMAIN: &str = "nginx.ingress.kubernetes.io";
+
+/// The annotations in [`NGINX_DOMAIN`] that the built-in controller implements, separated by spaces.
+pub const IMPLEMENTED: &str = "affinity affinity-mode allowlist-source-range app-root auth-method \
+    auth-realm auth-response-headers auth-secret auth-secret-type auth-signin \
+    auth-tls-pass-certificate-to-upstream auth-tls-secret auth-tls-verify-client \
+    auth-tls-verify-depth auth-type auth-url backend-protocol canary canary-by-cookie \
+    canary-by-header canary-by-header-pattern canary-by-header-value canary-weight \
+    canary-weight-total cors-allow-credentials cors-allow-headers cors-allow-methods \
+    cors-allow-origin cors-expose-headers cors-max-age denylist-source-range enable-cors \
+    force-ssl-redirect from-to-www-redirect limit-allowlist limit-burst-multiplier limit-rpm \
+    limit-rps limit-whitelist permanent-redirect permanent-redirect-code proxy-body-size \
+    proxy-connect-timeout proxy-read-timeout proxy-send-timeout proxy-ssl-name proxy-ssl-secret \
+    proxy-ssl-server-name proxy-ssl-verify rewrite-target session-cookie-expires \
+    session-cookie-max-age session-cookie-name session-cookie-path session-cookie-samesite \
+    session-cookie-secure ssl-passthrough ssl-redirect temporal-redirect temporal-redirect-code \
+    upstream-vhost use-regex whitelist-source-range x-forwarded-prefix";
 
 /// The domains of the annotations of nginx, Traefik, HAProxy, Kong and APISIX. Subdomains count too,
 /// as in `nginx.ingress.kubernetes.io` and `traefik.ingress.kubernetes.io`.
@@ -82,7 +101,9 @@ impl<'a> UnsupportedAnnotations<'a> {
                     .strip_suffix(*parent)
                     .is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
             };
-            if !CONTROLLER_DOMAINS.iter().any(is_within) {
+            let is_implemented =
+                domain == NGINX_DOMAIN && IMPLEMENTED.split(' ').any(|it| it == name);
+            if is_implemented || !CONTROLLER_DOMAINS.iter().any(is_within) {
                 continue;
             }
 
@@ -143,10 +164,10 @@ mod tests {
         const HARMLESS: (usize, usize) = (0, 0);
 
         for (key, value, expected) in [
-            ("nginx.ingress.kubernetes.io/auth-url", "http://sso", ACCESS),
-            ("nginx.ingress.kubernetes.io/auth-tls-secret", "ns/ca", ACCESS),
-            ("nginx.ingress.kubernetes.io/denylist-source-range", "0.0.0.0/0", ACCESS),
-            ("nginx.ingress.kubernetes.io/whitelist-source-range", "10.0.0.0/8", ACCESS),
+            ("nginx.ingress.kubernetes.io/auth-url", "http://sso", HARMLESS),
+            ("ingress.kubernetes.io/auth-url", "http://sso", ACCESS),
+            ("nginx.ingress.kubernetes.io/auth-tls-match-cn", "CN=ann", ACCESS),
+            ("haproxy.org/deny-list", "0.0.0.0/0", ACCESS),
             ("nginx.ingress.kubernetes.io/server-snippet", "deny all;", ACCESS),
             ("nginx.org/basic-auth-secret", "users", ACCESS),
             ("ingress.kubernetes.io/auth-type", "basic", ACCESS),
@@ -157,11 +178,11 @@ mod tests {
             ("haproxy-ingress.github.io/config-backend", "http-request deny", ACCESS),
             ("alb.ingress.kubernetes.io/scheme", "internal", ACCESS),
             ("nginx.ingress.kubernetes.io/enable-owasp-core-rules", "true", ACCESS),
-            ("nginx.ingress.kubernetes.io/cors-allow-methods", "GET", IGNORED),
-            ("nginx.ingress.kubernetes.io/rewrite-target", "/", IGNORED),
-            ("nginx.ingress.kubernetes.io/limit-whitelist", "10.0.0.0/8", IGNORED),
-            ("nginx.ingress.kubernetes.io/ssl-redirect", "false", IGNORED),
-            ("nginx.ingress.kubernetes.io/whitelist-source-range", "0.0.0.0/0,::/0", HARMLESS),
+            ("ingress.kubernetes.io/cors-allow-methods", "GET", IGNORED),
+            ("ingress.kubernetes.io/rewrite-target", "/", IGNORED),
+            ("ingress.kubernetes.io/limit-whitelist", "10.0.0.0/8", IGNORED),
+            ("ingress.kubernetes.io/ssl-redirect", "false", IGNORED),
+            ("ingress.kubernetes.io/whitelist-source-range", "0.0.0.0/0,::/0", HARMLESS),
             ("nginx.ingress.kubernetes.io/enable-global-auth", "false", HARMLESS),
             ("traefik.ingress.kubernetes.io/router.entrypoints", "web, websecure", HARMLESS),
             ("example.com/author", "ann", HARMLESS),

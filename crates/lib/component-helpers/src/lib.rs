@@ -7,13 +7,15 @@
 //! - [`node_affinity`] validates node affinities and node selectors.
 //! - [`rollout`] decides whether a rollout is complete.
 //! - [`cron`] parses CronJob schedules.
-//! - [`ingress_annotations`] classifies the annotations of other Ingress controllers.
+//! - [`ingress_annotations`] classifies the annotations of other Ingress controllers, and
+//!   [`ingress_nodes`] names the nodes that run the built-in one.
 //!
 //! This crate has no clock or randomness, and reads only the time zone database.
 //! Upstream: `k8s.io/component-helpers`.
 
 pub mod cron;
 pub mod ingress_annotations;
+pub mod ingress_nodes;
 pub mod node_affinity;
 pub mod pod_defaults;
 pub mod pod_resources;

@@ -17,6 +17,10 @@ use tokio::sync::watch;
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: i32 = 1024;
 
+/// Maximum number of sockets that fit into a handover. The next instance binds the others itself,
+/// once this one has closed them.
+const OFFERED_MAX: usize = 250;
+
 /// How long requests in flight may take after an ordinary shutdown.
 const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -95,21 +99,34 @@ impl ListenSockets {
             None => bind(kind, address, mode)?,
         };
 
-        if let Some(offered) = self.0.offered.lock().as_mut() {
+        if let Some(offered) = self.0.offered.lock().as_mut()
+            && offered.len() < OFFERED_MAX
+        {
             offered.push(socket.try_clone()?);
         }
         Ok(socket)
     }
 
     fn take_inherited(&self, kind: SocketType, address: SocketAddr) -> Option<OwnedFd> {
-        let is_match = |socket: &OwnedFd| {
-            let local = rustix::net::getsockname(socket).and_then(SocketAddr::try_from);
-            local == Ok(address) && sockopt::socket_type(socket) == Ok(kind)
-        };
-
         let mut inherited = self.0.inherited.lock();
-        let index = inherited.iter().position(is_match)?;
+        let index = inherited.iter().position(|socket| is_bound_to(socket, kind, address))?;
         Some(inherited.swap_remove(index))
+    }
+
+    /// Forgets a socket from [`Self::tcp`], so that its port is free once the daemon drops it.
+    pub fn close_tcp(&self, address: SocketAddr) {
+        self.close(SocketType::STREAM, address);
+    }
+
+    /// Like [`Self::close_tcp`], for UDP.
+    pub fn close_udp(&self, address: SocketAddr) {
+        self.close(SocketType::DGRAM, address);
+    }
+
+    fn close(&self, kind: SocketType, address: SocketAddr) {
+        if let Some(offered) = self.0.offered.lock().as_mut() {
+            offered.retain(|socket| !is_bound_to(socket, kind, address));
+        }
     }
 
     /// Returns whether a previous instance still serves, because this one is not ready yet.
@@ -181,6 +198,11 @@ impl ListenSockets {
     }
 }
 
+fn is_bound_to(socket: &OwnedFd, kind: SocketType, address: SocketAddr) -> bool {
+    let local = rustix::net::getsockname(socket).and_then(SocketAddr::try_from);
+    local == Ok(address) && sockopt::socket_type(socket) == Ok(kind)
+}
+
 fn bind(kind: SocketType, address: SocketAddr, mode: BindMode) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -189,6 +211,11 @@ fn bind(kind: SocketType, address: SocketAddr, mode: BindMode) -> io::Result<Own
     // Linux applies this IPv4 option to IPv6 sockets too.
     if mode == BindMode::FreeBind {
         sockopt::set_ip_freebind(&socket, true)?;
+    }
+
+    // `[::]` stands for both families, whatever the host's default is.
+    if address.is_ipv6() {
+        sockopt::set_ipv6_v6only(&socket, false)?;
     }
 
     // With UDP, `SO_REUSEADDR` would share the port with another process.

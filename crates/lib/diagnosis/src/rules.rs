@@ -9,6 +9,7 @@ mod autoscaler;
 mod conditions;
 mod deletion;
 mod disruption;
+mod gateway;
 mod ingress;
 mod job;
 pub(crate) mod missing;
@@ -46,6 +47,9 @@ pub(crate) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
         ("autoscaling", "HorizontalPodAutoscaler") => autoscaler::assess,
         ("batch", "CronJob") => job::assess_cron_job,
         ("batch", "Job") => job::assess_job,
+        (gateway::GROUP, "Gateway" | "ListenerSet") => gateway::assess_listeners,
+        (gateway::GROUP, kind) if kind.ends_with("Route") => gateway::assess_route,
+        (gateway::GROUP, "BackendTLSPolicy") => gateway::assess_policy,
         ("networking.k8s.io", "Ingress") => ingress::assess,
         ("policy", "PodDisruptionBudget") => disruption::assess,
         ("apiregistration.k8s.io", "APIService") => conditions::assess_api_service,

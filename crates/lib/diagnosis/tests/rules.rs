@@ -330,8 +330,7 @@ fn trace_does_not_guess_what_it_cannot_read() {
 #[test]
 fn protected_ingress_is_reported_and_never_moved_to_the_built_in_controller() {
     let diagnose = |class: &str| {
-        let annotations =
-            json!({"nginx.ingress.kubernetes.io/auth-type": "basic", "nginx.org/rewrites": "x"});
+        let annotations = json!({"haproxy.org/auth-type": "basic-auth", "nginx.org/rewrites": "x"});
         let ingress =
             json!({"metadata": {"annotations": annotations}, "spec": {"ingressClassName": class}});
 

@@ -16,7 +16,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ),
     (
         "Application commands",
-        &["apply", "get", "delete", "scale", "rollout", "wait", "image", "kubectl"],
+        &["apply", "get", "delete", "scale", "rollout", "wait", "image", "ingress", "kubectl"],
     ),
     (
         "Troubleshooting commands",

@@ -110,6 +110,9 @@ enum Command {
     /// List, load, pull or delete images on nodes
     #[command(subcommand)]
     Image(cmd::image::ImageCommand),
+    /// Check Ingresses before the built-in controller replaces ingress-nginx
+    #[command(subcommand)]
+    Ingress(cmd::ingress::IngressCommand),
     /// Run kubectl with the cluster's credentials
     Kubectl(cmd::kubectl::Args),
 
@@ -307,6 +310,7 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Rollout(command) => exit_success(cmd::rollout::rollout(&command)),
         Command::Wait(args) => exit_success(cmd::rollout::wait(&args)),
         Command::Image(command) => exit_success(cmd::image::main(&command)),
+        Command::Ingress(command) => exit_success(cmd::ingress::main(&command)),
         Command::CsiController(args) => exit_success(cmd::csi_controller::main(args)),
         Command::Daemon(args) => exit_success(cmd::daemon::main(&args)),
         Command::Sandbox(args) => Ok(cmd::sandbox::main(args)),

@@ -78,6 +78,9 @@ pub(crate) struct ClusterFlags {
     /// [default: the node IPs]
     #[arg(long, value_name = "RANGE,…", value_delimiter = ',')]
     load_balancer_pools: Vec<String>,
+    /// Get HTTPS certificates from Let's Encrypt with this contact address, and accept its terms
+    #[arg(long, value_name = "ADDRESS")]
+    acme_email: Option<String>,
     /// Address and port on which the API server listens [default: 0.0.0.0:6443]
     #[arg(long, value_name = "ADDR:PORT")]
     api_listen: Option<SocketAddr>,
@@ -174,6 +177,7 @@ impl ClusterFlags {
         add_flag(all, "--service-cidr", "cluster.service_cidr", self.service_cidr);
         add_flag(all, "--pod-cidr", "cluster.pod_cidr", self.pod_cidr);
         add_flag(all, "--cluster-domain", "cluster.cluster_domain", self.cluster_domain);
+        add_flag(all, "--acme-email", "ingress.acme.email", self.acme_email);
         add_flag(all, "--api-listen", "cluster.api_listen", self.api_listen);
         add_flag(all, "--store-endpoints", "cluster.store_endpoints", self.store_endpoints);
 

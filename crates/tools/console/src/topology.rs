@@ -8,10 +8,21 @@ use apimachinery::value::Value;
 use crate::health::{Health, Status};
 use crate::object::Object;
 
+/// The reasons of the Ingress controller's events about certificates, and their summaries.
+const CERTIFICATE_PROBLEMS: [(&str, &str); 4] = [
+    ("SecretNotFound", "No certificate"),
+    ("InvalidCertificate", "Invalid certificate"),
+    ("CertificateExpiring", "Certificate expires"),
+    ("CertificateNotIssued", "Certificate not issued"),
+];
+
 /// The objects to link.
 #[derive(Default)]
 pub(crate) struct Inventory<'a> {
+    /// Ingresses, and the routes of the Gateway API.
     pub(crate) ingresses: Vec<&'a Object>,
+    /// They tell of missing and expiring certificates, without access to Secrets.
+    pub(crate) events: Vec<&'a Object>,
     /// `None` if the Services could not be read.
     pub(crate) services: Option<Vec<&'a Object>>,
     /// Deployments, ReplicaSets, Jobs and the other controllers of pods.
@@ -86,7 +97,7 @@ pub(crate) fn build<'a>(inventory: &Inventory<'a>) -> Vec<Application<'a>> {
 
     let by_name = services.iter().map(|service| (service.object.name.as_str(), service)).collect();
     let link = |ingress: &&'a Object| match inventory.services {
-        Some(_) => link_ingress(ingress, &by_name),
+        Some(_) => add_route_problems(link_ingress(ingress, &by_name), &inventory.events),
         None => Vertex::new(ingress),
     };
     let ingresses = inventory.ingresses.iter().map(link).collect();
@@ -235,13 +246,20 @@ fn link_ingress<'a>(ingress: &'a Object, services: &HashMap<&str, &Vertex<'a>>) 
     let spec = &ingress.value["spec"];
     let paths = spec["rules"].items().iter().flat_map(|rule| rule["http"]["paths"].items());
     let backends = paths.map(|path| &path["backend"]).chain([&spec["defaultBackend"]]);
-    let names: Vec<&str> =
+    let mut names: Vec<&str> =
         backends.filter_map(|backend| backend["service"]["name"].as_str()).collect();
+
+    // The map shows one namespace.
+    let references = spec["rules"].items().iter().flat_map(|rule| rule["backendRefs"].items());
+    let local =
+        references.filter(|it| it["namespace"].as_str().is_none_or(|it| it == ingress.namespace));
+    names.extend(local.filter_map(|reference| reference["name"].as_str()));
 
     let health_of =
         |name| services.get(name).map_or(Health::Failing, |service| service.status.health);
     let health = combine(names.iter().copied().map(health_of));
     let host = spec["rules"].items().iter().find_map(|rule| rule["host"].as_str());
+    let host = host.or_else(|| spec["hostnames"].items().first()?.as_str());
     let status = match names.iter().find(|name| !services.contains_key(**name)) {
         Some(missing) => health.with(format!("No Service {missing}")),
         None => health.with(host.unwrap_or("Any host")),
@@ -249,6 +267,30 @@ fn link_ingress<'a>(ingress: &'a Object, services: &HashMap<&str, &Vertex<'a>>) 
 
     let targets = names.iter().filter_map(|name| Some(services.get(name)?.uid())).collect();
     Vertex { object: ingress, status, targets }
+}
+
+/// Lowers the health of a route that its Gateway rejects, or whose certificate is missing or expires.
+fn add_route_problems<'a>(mut route: Vertex<'a>, events: &[&Object]) -> Vertex<'a> {
+    let parents = route.object.value["status"]["parents"].items().iter();
+    let mut conditions = parents.flat_map(|parent| parent["conditions"].items());
+    if let Some(rejection) = conditions.find(|condition| condition["status"].text() == "False") {
+        route.status = Health::Failing.with(rejection["reason"].text());
+        return route;
+    }
+
+    // The controller records `Resolved`, with the reason in the message, when a problem ends.
+    let own = events.iter().map(|event| &event.value);
+    let own: Vec<_> = own.filter(|it| it["involvedObject"]["uid"].text() == route.uid()).collect();
+    for (reason, summary) in CERTIFICATE_PROBLEMS {
+        let related = own
+            .iter()
+            .filter(|it| it["reason"].text() == reason || it["message"].text().starts_with(reason));
+        let latest = related.max_by_key(|event| event["lastTimestamp"].text());
+        if latest.is_some_and(|event| event["reason"].text() == reason) {
+            route.status = route.status.health.max(Health::Degraded).with(summary);
+        }
+    }
+    route
 }
 
 /// Splits a graph into its connected components.
@@ -317,6 +359,7 @@ mod tests {
 
         let applications = build(&Inventory {
             ingresses: vec![&ingress],
+            events: Vec::new(),
             services: Some(vec![&service]),
             controllers: vec![&deployment, &replica_set],
             pods: pods.iter().collect(),

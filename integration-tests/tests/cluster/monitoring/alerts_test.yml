@@ -107,10 +107,13 @@ tests:
       - {series: 'ironclad_filesystem_size_bytes{instance="urgent"}', values: 100x30}
       - {series: 'kubeproxy_sync_proxy_rules_nftables_sync_failures_total{instance="good"}', values: 0x17 1x12}
       - {series: 'kubeproxy_sync_proxy_rules_nftables_sync_failures_total{instance="failing"}', values: 0+2x30}
+      - {series: 'ingress_certificate_overdue{secret="shop/new"}', values: 0x9 1x9 0x10}
+      - {series: 'ingress_certificate_overdue{secret="shop/old"}', values: 1x30}
     promql_expr_test:
       - expr: *firing
         eval_time: 20m
         exp_samples:
+          - {labels: '{alertname="IroncladIngressCertificateOverdue", severity="warning"}', value: 1}
           - {labels: '{alertname="IroncladCertificateExpiring", instance="soon", severity="warning"}', value: 1}
           - {labels: '{alertname="IroncladCertificateExpiring", instance="urgent", severity="warning"}', value: 1}
           - {labels: '{alertname="IroncladCertificateExpiring", instance="urgent", severity="critical"}', value: 1}

@@ -32,8 +32,14 @@ const LINKS: [Link; 9] = [
         cluster_key: "load_balancer_pools",
         daemon_keys: &["controller-manager.load_balancer_pools"],
     },
-    Link { cluster_key: "node_name", daemon_keys: &["node-agent.node_name", "proxy.node_name"] },
-    Link { cluster_key: "node_ip", daemon_keys: &["node-agent.node_ip", "proxy.node_ip"] },
+    Link {
+        cluster_key: "node_name",
+        daemon_keys: &["ingress.node_name", "node-agent.node_name", "proxy.node_name"],
+    },
+    Link {
+        cluster_key: "node_ip",
+        daemon_keys: &["ingress.node_ip", "node-agent.node_ip", "proxy.node_ip"],
+    },
     Link { cluster_key: "advertise_address", daemon_keys: &["apiserver.advertise"] },
     Link { cluster_key: "api_listen", daemon_keys: &["apiserver.listen"] },
     Link { cluster_key: "store_endpoints", daemon_keys: &["apiserver.store.endpoints"] },
@@ -46,7 +52,7 @@ pub(super) const SHARED_SECTIONS: [&str; 4] = ["log", "health", "tls_policy", "c
 const CLIENT_KEYS: [&str; 2] = ["server", "tls"];
 
 /// The additional keys with which the daemons are connected.
-const WIRING_KEYS: [&str; 21] = [
+const WIRING_KEYS: [&str; 22] = [
     "apiserver.encryption.key_file",
     "apiserver.node",
     "apiserver.serves_virtual_ip",
@@ -54,6 +60,7 @@ const WIRING_KEYS: [&str; 21] = [
     "controller-manager.identity",
     "controller-manager.leader_elect",
     "dns.listen",
+    "ingress.role",
     "node-agent.cgroup_root",
     "node-agent.containerd_unit",
     "node-agent.data_dir",

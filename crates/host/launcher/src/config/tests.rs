@@ -220,7 +220,7 @@ fn every_layout_plans_the_same_daemons() {
         (&["cluster.api_vip=192.0.2.100"], Role::ControlPlane, &Daemon::ALL),
         (&["cluster.mode=api-only"], Role::ControlPlane, &[Store, ApiServer, HostAgent]),
         (&external, Role::ControlPlane, &[ApiServer, HostAgent, Scheduler, ControllerManager]),
-        (&[], Role::Worker, &[HostAgent, NodeAgent, Proxy, Dns]),
+        (&[], Role::Worker, &[HostAgent, NodeAgent, Proxy, Dns, Daemon::Ingress]),
         (&["cluster.disable=dns"], Role::Worker, &[HostAgent, NodeAgent, Proxy]),
     ];
 

@@ -170,6 +170,7 @@ fn choose_group(contents: &str, daemons: &BTreeSet<&str>) -> anyhow::Result<Stri
     match Vec::from_iter(daemons.iter().copied())[..] {
         [daemon] => Ok(format!("ironclad-{daemon}")),
         ["apiserver", "store"] => Ok(Daemon::Store.binary_name()),
+        ["ingress", "proxy"] => Ok(Daemon::Proxy.binary_name()),
         ref several => {
             bail!("{} all use it. Give each daemon a file of its own", several.join(", "))
         }

@@ -28,8 +28,8 @@ const DRAIN: u8 = 2;
 /// How long the peer may take to send a request or an offer.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of file descriptors in an offer.
-const DESCRIPTORS_MAX: usize = 32;
+/// Maximum number of file descriptors in an offer. This is Linux's `SCM_MAX_FD`.
+const DESCRIPTORS_MAX: usize = 253;
 const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX));
 
 /// Why an exchange failed.

@@ -196,7 +196,8 @@ impl ConnectionKey {
 }
 
 /// Returns the host's trusted root CAs.
-fn system_roots() -> Arc<RootCertStore> {
+#[must_use]
+pub fn system_roots() -> Arc<RootCertStore> {
     static SYSTEM_ROOTS: OnceLock<Arc<RootCertStore>> = OnceLock::new();
     let load_roots = || {
         let mut roots = RootCertStore::empty();

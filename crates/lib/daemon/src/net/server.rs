@@ -15,7 +15,6 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use rustls::ServerConfig;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -25,8 +24,9 @@ use tower::{Service, ServiceExt};
 use crate::context::Context;
 use crate::net::authority_fixup::AuthorityFixup;
 use crate::net::channel::BoxError;
-use crate::net::connection_limit::{LimitedStream, UnauthenticatedLimit};
+use crate::net::connection_limit::{LimitedStream, TrackedConnection, UnauthenticatedLimit};
 use crate::net::connection_pool::MAX_CONCURRENT_STREAMS;
+use crate::net::http_client::Duplex;
 use crate::net::inline_executor::{self, InlineExecutor};
 use crate::net::tls::Peer;
 use crate::net::write_coalescing::CoalescingWriter;
@@ -226,52 +226,63 @@ pub fn serve_connection<S, B>(
     S: ConnectionService<B>,
     B: ResponseBody,
 {
+    let clock = ctx.clock.clone();
+    let invalid_authority = options.invalid_authority;
+    let limit = options.unauthenticated_limit.as_deref();
+
+    spawn_connection(stream, peer, limit, ctx, move |stream, http| async move {
+        let (io, identity): (Box<dyn Duplex>, _) = match tls {
+            None => (Box::new(stream), Peer::new(Vec::new())),
+            Some(tls) => match tls_handshake(stream, peer, &tls.into()).await? {
+                Some((stream, identity)) => (Box::new(stream), identity),
+                None => return Ok(()),
+            },
+        };
+
+        identity.set_origin(peer, http.tracked.clone());
+        if identity.certificate().is_some() {
+            identity.mark_authenticated();
+        }
+
+        let io = match invalid_authority {
+            InvalidAuthority::Reject => io,
+            InvalidAuthority::Repair => Box::new(AuthorityFixup::new(io)),
+        };
+
+        let expiry =
+            close_on_expiry(identity.certificate_not_after(), &clock, http.shutdown.clone());
+        tokio::select! {
+            biased;
+            result = http.serve(io, make_service(identity)) => result,
+            never = expiry => match never {},
+        }
+    });
+}
+
+/// Runs `serve` for one connection in a task on the current runtime, until it returns or the
+/// process's connection limits close the connection. This suits a server with its own handshake.
+pub fn spawn_connection<F>(
+    stream: TcpStream,
+    peer: SocketAddr,
+    limit: Option<&UnauthenticatedLimit>,
+    ctx: &Context,
+    serve: impl FnOnce(LimitedStream, HttpServer) -> F + Send + 'static,
+) where
+    F: Future<Output = anyhow::Result<()>> + Send + 'static,
+{
     // Use a child token, because it is locked on every poll of the connection.
     let shutdown = ctx.shutdown.child_token();
-    let clock = ctx.clock.clone();
     let sockets = ctx.sockets.clone();
-    let invalid_authority = options.invalid_authority;
 
     let nodelay = stream.set_nodelay(true);
-    let stream = LimitedStream::admit(stream, peer.ip(), options.unauthenticated_limit.as_deref());
+    let stream = LimitedStream::admit(stream, peer.ip(), limit);
     let tracked = stream.connection();
 
     inline_executor::spawn(&ctx.tasks, |executor| async move {
+        let http = HttpServer { executor, shutdown, sockets, tracked: tracked.clone() };
         let connection = async {
             nodelay?;
-            let (io, identity): (Box<dyn ConnectionIo>, _) = match tls {
-                None => (Box::new(stream), Peer::new(Vec::new())),
-                Some(tls) => match tls_handshake(stream, peer, &tls.into()).await? {
-                    Some((stream, identity)) => (Box::new(stream), identity),
-                    None => return Ok(()),
-                },
-            };
-
-            identity.set_origin(peer, tracked.clone());
-            if identity.certificate().is_some() {
-                identity.mark_authenticated();
-            }
-
-            let io = match invalid_authority {
-                InvalidAuthority::Reject => io,
-                InvalidAuthority::Repair => Box::new(AuthorityFixup::new(io)),
-            };
-
-            let expiry =
-                close_on_expiry(identity.certificate_not_after(), &clock, shutdown.clone());
-
-            let service = make_service(identity);
-            let tracked = tracked.clone();
-            let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-                tracked.mark_request();
-                service.call(request)
-            });
-
-            tokio::select! {
-                biased;
-                result = serve_http(io, service, executor, shutdown, sockets) => result,
-                never = expiry => match never {},
-            }
+            serve(stream, http).await
         };
 
         let result = tokio::select! {
@@ -283,6 +294,33 @@ pub fn serve_connection<S, B>(
             tracing::debug!(%peer, error = format!("{error:#}"), "connection ended");
         }
     });
+}
+
+/// Serves HTTP/1.1 or HTTP/2 on a connection from [`spawn_connection`].
+pub struct HttpServer {
+    executor: InlineExecutor,
+    shutdown: CancellationToken,
+    sockets: ListenSockets,
+    tracked: Arc<TrackedConnection>,
+}
+
+impl HttpServer {
+    /// Serves requests until the client disconnects, or the drain period after shutdown ends.
+    ///
+    /// # Errors
+    /// If the connection breaks or the client violates the protocol.
+    pub async fn serve<S, B>(self, io: Box<dyn Duplex>, service: S) -> anyhow::Result<()>
+    where
+        S: ConnectionService<B>,
+        B: ResponseBody,
+    {
+        let Self { executor, shutdown, sockets, tracked } = self;
+        let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+            tracked.mark_request();
+            service.call(request)
+        });
+        serve_http(io, service, executor, shutdown, sockets).await
+    }
 }
 
 /// Closes a connection when its client certificate expires at `not_after`, in Unix seconds. The
@@ -328,13 +366,9 @@ async fn tls_handshake(
     Ok(Some((stream, identity)))
 }
 
-/// A type-erased connection, so that the HTTP code is compiled only once for TLS and plain text.
-trait ConnectionIo: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<I: AsyncRead + AsyncWrite + Unpin + Send> ConnectionIo for I {}
-
+/// `io` is type-erased, so that the HTTP code is compiled only once for TLS and plain text.
 async fn serve_http<S, B>(
-    io: Box<dyn ConnectionIo>,
+    io: Box<dyn Duplex>,
     service: S,
     executor: InlineExecutor,
     shutdown: CancellationToken,

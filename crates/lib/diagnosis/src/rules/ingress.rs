@@ -21,7 +21,20 @@ use crate::text;
 /// The IngressClass of the built-in controller.
 const BUILT_IN_CLASS: &str = "ironclad";
 const BUILT_IN_CONTROLLER: &str = "ironclad.io/ingress";
+const BUILT_IN_MANAGER: &str = "ironclad-ingress";
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+
+/// The controller's warnings that objects do not show, and what to do about each. They apply until
+/// it records the event `Resolved`.
+const CONTROLLER_WARNINGS: [(&str, &str); 7] = [
+    ("CertificateNotIssued", "See docs/operations/https.md#if-a-certificate-is-not-issued"),
+    ("CertificateExpiring", "Renew it, or turn on ACME; see docs/operations/https.md"),
+    ("AccessControlInvalid", "Correct the annotation, or the object that it names"),
+    ("InvalidAnnotation", "Correct the annotation, or the object that it names"),
+    ("InvalidPath", "Correct the path"),
+    ("HostConflict", "Use another host name, or move this object into that namespace"),
+    ("TooManyRules", "Use fewer host names and paths"),
+];
 
 /// How long an Ingress may lack an address before it needs attention.
 const ADDRESS_GRACE_SECONDS: i64 = 60;
@@ -50,11 +63,19 @@ pub(super) fn assess(cluster: &Cluster, ingress: &Object) -> Assessment {
         findings = crate::finding::merge(findings.into_iter().chain(backend.findings));
     }
 
-    let secrets = spec.tls.iter().flatten().filter_map(|tls| tls.secret_name.as_deref());
-    findings.extend(
-        secrets
-            .filter_map(|name| check_secret(cluster, &ingress.reference.sibling::<Secret>(name))),
-    );
+    // The user need not create a Secret that ACME is going to write.
+    let warnings = controller_warnings(cluster, ingress);
+    if !warnings.iter().any(|finding| finding.reason == "CertificateNotIssued") {
+        let secrets = spec.tls.iter().flatten().filter_map(|tls| tls.secret_name.as_deref());
+        let secrets = secrets.map(|name| ingress.reference.sibling::<Secret>(name));
+        findings.extend(secrets.filter_map(|secret| check_secret(cluster, &secret)));
+    }
+
+    let is_denied = warnings.iter().any(|finding| finding.reason == "AccessControlInvalid");
+    findings.extend(warnings);
+    if is_denied {
+        return Assessment::new("is not served", findings);
+    }
 
     findings.extend(controller_warning(cluster, ingress, &spec));
 
@@ -82,6 +103,23 @@ pub(super) fn assess(cluster: &Cluster, ingress: &Object) -> Assessment {
     Assessment::new(summary, findings).at_least(floor).at_most(ceiling)
 }
 
+/// Returns the [`CONTROLLER_WARNINGS`] that currently apply to an Ingress, a Gateway or a route.
+pub(super) fn controller_warnings(cluster: &Cluster, object: &Object) -> Vec<Finding> {
+    let events = cluster.events(object);
+    let current = CONTROLLER_WARNINGS.iter().filter_map(|(reason, advice)| {
+        let latest = events.iter().find(|event| {
+            event.reason == *reason
+                || (event.reason == "Resolved" && event.message.starts_with(reason))
+        });
+        let event = latest.filter(|event| event.is_warning)?;
+
+        let cause = format!("{}.", text::clause(&event.message));
+        let finding = Finding::new(reason, &object.reference, cause).events([event]).advice(advice);
+        Some(if *reason == "AccessControlInvalid" { finding } else { finding.degraded() })
+    });
+    current.collect()
+}
+
 /// Returns the class that an Ingress asks for. The deprecated annotation wins over the field.
 fn requested_class(ingress: &Object, spec: &IngressSpec) -> Option<ObjectRef> {
     let name = ingress.annotation(CLASS_ANNOTATION).or(spec.ingress_class_name.clone())?;
@@ -91,6 +129,17 @@ fn requested_class(ingress: &Object, spec: &IngressSpec) -> Option<ObjectRef> {
 /// Returns whether an Ingress belongs to the built-in controller.
 fn is_built_in(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -> bool {
     let Some(class) = requested_class(ingress, spec) else { return true };
+
+    // A setting makes the controller serve the class of ingress-nginx. It then writes the status.
+    let writers: Vec<ManagedFieldsEntry> = ingress.field(&["metadata", "managedFields"]);
+    let status_writers = writers.iter().filter(|entry| entry.subresource.is_some());
+    let last_writer = status_writers.max_by_key(|entry| entry.time.as_ref().map(|time| time.0));
+    if class.name == "nginx"
+        && last_writer.is_some_and(|it| it.manager.as_deref() == Some(BUILT_IN_MANAGER))
+    {
+        return true;
+    }
+
     let classes = cluster.list_if_allowed(&class.kind, "");
 
     match classes.iter().find(|other| other.reference == class) {

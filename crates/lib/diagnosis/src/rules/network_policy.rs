@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::rc::Rc;
 
+use component_helpers::ingress_nodes;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Namespace, PodIP, PodSpec};
 use k8s_openapi::api::networking::v1::{
@@ -218,8 +219,20 @@ pub(super) fn excludes_other_nodes(cluster: &Cluster, pod: &Object) -> Option<Fi
     let mut policies = cluster.list::<NetworkPolicy>(pod.namespace())?;
     policies.retain(|policy| isolates(policy, Direction::Ingress, pod));
 
+    let (key, value) = ingress_nodes::POD_LABEL;
+    let labels = Labels::from([(key.to_owned(), value.to_owned())]);
+    let may_be_controller = |peer: &NetworkPolicyPeer| {
+        let is_in_namespace = match &peer.namespace_selector {
+            Some(selector) => {
+                matches_namespace(cluster, selector, ingress_nodes::NAMESPACE) != Some(false)
+            }
+            None => pod.namespace() == ingress_nodes::NAMESPACE,
+        };
+        peer.ip_block.is_some()
+            || (is_in_namespace && peer.pod_selector.iter().all(|s| selector_matches(s, &labels)))
+    };
     let may_admit_node =
-        |rule: Rule| rule.peers.is_empty() || rule.peers.iter().any(|peer| peer.ip_block.is_some());
+        |rule: Rule| rule.peers.is_empty() || rule.peers.iter().any(may_be_controller);
     let mut all_rules = policies.iter().flat_map(|policy| rules(policy, Direction::Ingress));
     if pod.field(&["spec", "hostNetwork"]) || all_rules.any(may_admit_node) {
         return None;
@@ -228,9 +241,11 @@ pub(super) fn excludes_other_nodes(cluster: &Cluster, pod: &Object) -> Option<Fi
     let policy = &policies.first()?.reference;
     let cause = format!("{policy} keeps the ingress controller from pods on other nodes.");
     let finding = Finding::new("BlockedByNetworkPolicy", policy, cause)
-        .spec("The built-in controller runs on control-plane hosts, so no pod selector matches it")
+        .spec(format!(
+            "The built-in controller counts as a pod in kube-system with the label {key}={value}"
+        ))
         .fix(
-            "Allow the backend's port from the control-plane hosts, with an ipBlock",
+            "Allow the backend's port from that namespace and label",
             command::kubectl("edit", policy),
         );
     Some(finding)

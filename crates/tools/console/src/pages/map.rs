@@ -18,6 +18,16 @@ use crate::widgets::{
     count, empty_state, filter_field, health_icon, overflow_note, page_header, placeholder,
 };
 
+/// The resources that route traffic to Services. Those of the Gateway API may not be installed.
+const ROUTES: [&str; 6] = [
+    "ingresses.networking.k8s.io",
+    "httproutes.gateway.networking.k8s.io",
+    "grpcroutes.gateway.networking.k8s.io",
+    "tlsroutes.gateway.networking.k8s.io",
+    "tcproutes.gateway.networking.k8s.io",
+    "udproutes.gateway.networking.k8s.io",
+];
+
 const CONTROLLERS: [&str; 7] = [
     "deployments.apps",
     "replicasets.apps",
@@ -81,13 +91,15 @@ fn namespace_chooser(frame: &mut Frame, pods: &Snapshot, search: &str) -> Markup
 }
 
 fn graph(frame: &mut Frame, namespace: &str, pods: &Snapshot, search: &str) -> Markup {
-    let ingresses = frame.list("ingresses.networking.k8s.io", namespace);
+    let routes = ROUTES.map(|resource| frame.list(resource, namespace));
+    let events = frame.list("events", namespace);
     let services = frame.list("services", namespace);
     let controllers = CONTROLLERS.map(|resource| frame.list(resource, namespace));
     let nodes = frame.list("nodes", "");
 
     let mut applications = topology::build(&Inventory {
-        ingresses: ingresses.iter().collect(),
+        ingresses: routes.iter().flat_map(|snapshot| snapshot.iter()).collect(),
+        events: events.iter().collect(),
         services: services.is_synced.then(|| services.iter().collect()),
         controllers: controllers.iter().flat_map(|snapshot| snapshot.iter()).collect(),
         pods: pods.iter().collect(),
@@ -105,7 +117,7 @@ fn graph(frame: &mut Frame, namespace: &str, pods: &Snapshot, search: &str) -> M
             div #map {
                 svg #edges data-client-owned aria-hidden="true" {}
                 div.map-headings {
-                    @for title in ["Ingress", "Service", "Workload", "Pods", "Node"] {
+                    @for title in ["Ingress or route", "Service", "Workload", "Pods", "Node"] {
                         h2 { (title) }
                     }
                 }

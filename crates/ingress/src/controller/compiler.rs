@@ -1,0 +1,281 @@
+//! Turns what the informers have into a routing table, and the writes that the API lacks.
+
+use std::collections::{BTreeSet, HashSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use client::{Cache, Key};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass, IngressLoadBalancerIngress};
+use serde_json::json;
+
+use super::shared_state::{self, SharedState};
+use crate::acme::{self, AcmeStatus};
+use crate::config::{Config, Role, RoutingSettings};
+use crate::gateway::resources::CustomResourceDefinition;
+use crate::ingresses::class::{CLASS, RequestedController, class_name};
+use crate::inputs::dependencies::Dependencies;
+use crate::inputs::memo::Memos;
+use crate::inputs::secrets::DataRef;
+use crate::inputs::{Inputs, Sources};
+use crate::routing::builder::{Problems, TableBuilder};
+use crate::routing::ownership::HostOwners;
+use crate::routing::{Origin, RoutingTable};
+use crate::writes::Write;
+use crate::{gateway, ingresses};
+
+/// If cert-manager is installed, the annotations that ask for a certificate are meant for it.
+const CERT_MANAGER_CRD: &str = "certificates.cert-manager.io";
+
+/// The caches that a compilation reads. See `informers` for their kinds.
+pub(crate) struct ClusterView {
+    pub(crate) base: Cache,
+    pub(crate) core: Option<Cache>,
+    pub(crate) gateway_api: Cache,
+    pub(crate) dependencies: Arc<Dependencies>,
+}
+
+#[derive(Default)]
+pub(crate) struct Compilation {
+    pub(crate) table: RoutingTable,
+    /// Has the problems, the certificates and the users of each socket.
+    pub(crate) builder: TableBuilder,
+    pub(crate) writes: Vec<Write>,
+    pub(crate) acme_requests: acme::Requests,
+    /// What a worker has found no copy of.
+    pub(crate) missing_copies: BTreeSet<DataRef>,
+}
+
+/// What lasts from one compilation to the next.
+pub(crate) struct Compiler {
+    role: Role,
+    node_name: String,
+    settings: RoutingSettings,
+    has_acme: bool,
+    memos: Memos,
+    owners: HostOwners,
+    /// The UIDs of the Ingresses whose status is ours. Another controller may report the same
+    /// addresses.
+    published: HashSet<String>,
+    /// The last shared state that the API was seen to have from this host.
+    written_state: Option<SharedState>,
+}
+
+/// Returns the Ingresses that this controller serves, oldest first.
+pub(super) fn owned_ingresses(base: &Cache, nginx_class: bool) -> Vec<Arc<Ingress>> {
+    let classes = base.list::<IngressClass>();
+    let mut owned = base.list::<Ingress>();
+    owned.retain(|ingress| RequestedController::of(ingress, &classes).is_served(nginx_class));
+
+    // A newer Ingress must not take over existing hosts and paths.
+    owned.sort_by_key(|ingress| ingress.metadata.creation_timestamp.as_ref().map(|time| time.0));
+    owned
+}
+
+fn status_addresses(ingress: &Ingress) -> &[IngressLoadBalancerIngress] {
+    let status = ingress.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    status.and_then(|status| status.ingress.as_deref()).unwrap_or_default()
+}
+
+impl Compiler {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self {
+            role: config.role,
+            node_name: config.node_name.clone(),
+            settings: config.routing_settings(),
+            has_acme: config.acme.email.is_some(),
+            memos: Memos::default(),
+            owners: HostOwners::default(),
+            published: HashSet::new(),
+            written_state: None,
+        }
+    }
+
+    pub(crate) fn compile(
+        &mut self,
+        view: &ClusterView,
+        acme: &AcmeStatus,
+        now: Timestamp,
+    ) -> Compilation {
+        let mut output = Compilation::default();
+        if self.role == Role::ControlPlane {
+            output.writes = gateway::class_writes(&view.gateway_api, now);
+            report_unknown_classes(
+                &view.base,
+                self.settings.nginx_class,
+                &mut output.builder.problems,
+            );
+        }
+
+        let Some(core) = &view.core else { return output };
+        let recorded = SharedState::read(core);
+        let settings = match (self.role, &recorded) {
+            (Role::ControlPlane, _) => self.settings.clone(),
+            (Role::Worker, Some(recorded)) => recorded.settings.clone(),
+            (Role::Worker, None) => return output,
+        };
+
+        let sources = Sources {
+            core,
+            gateway_api: &view.gateway_api,
+            role: self.role,
+            node_name: &self.node_name,
+            memos: &self.memos,
+            dependencies: &view.dependencies,
+        };
+        let inputs = Inputs::new(sources, &settings);
+        let addresses = match settings.addresses.is_empty() {
+            true => inputs.nodes.serving_addresses(),
+            false => settings.addresses.iter().copied().collect(),
+        };
+
+        let owned = owned_ingresses(&view.base, settings.nginx_class);
+        ingresses::compile(&owned, &inputs, &mut output.builder);
+        if view.gateway_api.has_kind("Namespace") {
+            let services = core.list();
+            let environment = gateway::Environment {
+                cache: &view.gateway_api,
+                inputs: &inputs,
+                services: &services,
+                host_addresses: &addresses,
+                now,
+            };
+            output.writes.extend(gateway::compile(&environment, &mut output.builder));
+        }
+
+        let has_workers = inputs.nodes.has_selected_workers();
+        output.table.cluster_networks = inputs.nodes.cluster_networks();
+        let data = inputs.into_data();
+        self.memos.finish_compilation();
+        view.dependencies.finish_compilation();
+
+        if view.base.get::<CustomResourceDefinition>("", CERT_MANAGER_CRD).is_some() {
+            output.builder.certificates.values_mut().for_each(|usage| usage.acme_hosts.clear());
+        }
+        let SharedState { host_owners, acme_thumbprint, .. } = recorded.clone().unwrap_or_default();
+        self.owners = output.builder.host_owners(&host_owners, &self.owners);
+        output.table.settings = settings.clone();
+        output.table.acme_thumbprint.clone_from(&acme_thumbprint);
+        output.builder.finish(&self.owners, &mut output.table);
+
+        if self.role == Role::Worker {
+            output.missing_copies =
+                data.into_iter().filter(|(_, copy)| copy.is_none()).map(|it| it.0).collect();
+            return output;
+        }
+
+        self.request_certificates(core, acme, &mut output);
+        let desired = SharedState {
+            settings,
+            host_owners: self.owners.contested.clone(),
+            acme_thumbprint: acme.thumbprint.clone().or(acme_thumbprint),
+        };
+        output.writes.extend(shared_state::copy_writes(core, data.iter().filter(|_| has_workers)));
+        output.writes.extend(self.state_write(desired, recorded, has_workers));
+        output.writes.extend(self.status_writes(&view.base, &addresses));
+        output
+    }
+
+    /// Lists the Secrets that ACME is to fill, and reports why it has not.
+    fn request_certificates(&self, core: &Cache, acme: &AcmeStatus, output: &mut Compilation) {
+        const ACME_OFF: &str =
+            "Automatic certificates are off. Set an e-mail address with --acme-email.";
+        let TableBuilder { certificates, problems, .. } = &mut output.builder;
+        let is_off = !self.has_acme && output.table.acme_thumbprint.is_none();
+
+        for (secret, usage) in certificates.iter().filter(|(_, usage)| !usage.acme_hosts.is_empty())
+        {
+            let failure = acme.failures.get(secret).map(String::as_str);
+            if let Some(cause) =
+                failure.or((is_off && usage.certificate.is_none()).then_some(ACME_OFF))
+            {
+                let message =
+                    format!("Cannot get a certificate for Secret {:?}: {cause}", secret.name);
+                usage
+                    .origins
+                    .iter()
+                    .for_each(|it| problems.add(it, "CertificateNotIssued", &message));
+            }
+
+            let request = acme::Request {
+                hosts: usage.acme_hosts.clone(),
+                secret_version: core
+                    .get_by_key::<Secret>(secret)
+                    .and_then(|it| it.metadata.resource_version.clone()),
+            };
+            output.acme_requests.by_secret.insert(secret.clone(), (request, usage.origins.clone()));
+        }
+        output.acme_requests.served_thumbprint.clone_from(&output.table.acme_thumbprint);
+    }
+
+    /// Hosts whose settings differ must not overwrite each other forever, so each value is written
+    /// only once.
+    fn state_write(
+        &mut self,
+        desired: SharedState,
+        recorded: Option<SharedState>,
+        has_workers: bool,
+    ) -> Option<Write> {
+        if recorded.as_ref() == Some(&desired) {
+            self.written_state = Some(desired);
+            return None;
+        }
+
+        let is_needed = match recorded {
+            Some(_) => self.written_state.as_ref() != Some(&desired),
+            None => {
+                has_workers || desired.acme_thumbprint.is_some() || !desired.host_owners.is_empty()
+            }
+        };
+        is_needed.then(|| desired.write())
+    }
+
+    /// Sets `status.loadBalancer` of our Ingresses, and clears it on those that have changed class.
+    fn status_writes(&mut self, base: &Cache, addresses: &BTreeSet<IpAddr>) -> Vec<Write> {
+        let classes = base.list::<IngressClass>();
+        let previous = std::mem::take(&mut self.published);
+        let mut writes = Vec::new();
+
+        for ingress in base.list::<Ingress>() {
+            let current =
+                status_addresses(&ingress).iter().map(|entry| entry.ip.as_ref()?.parse().ok());
+            let is_current =
+                current.collect::<Option<BTreeSet<IpAddr>>>().as_ref() == Some(addresses);
+            let uid = ingress.metadata.uid.clone().unwrap_or_default();
+            let is_served =
+                RequestedController::of(&ingress, &classes).is_served(self.settings.nginx_class);
+            if !(is_served || is_current && !addresses.is_empty() && previous.contains(&uid)) {
+                continue;
+            }
+
+            self.published.insert(uid);
+            if !(is_served && is_current) {
+                let entries = Vec::from_iter(
+                    addresses.iter().filter(|_| is_served).map(|ip| json!({"ip": ip})),
+                );
+                writes
+                    .push(Write::status(&*ingress, json!({"loadBalancer": {"ingress": entries}})));
+            }
+        }
+        writes
+    }
+}
+
+/// Reports the Ingresses whose class does not exist, unless another controller gave them an address.
+fn report_unknown_classes(base: &Cache, nginx_class: bool, problems: &mut Problems) {
+    let classes = base.list::<IngressClass>();
+    for ingress in base.list::<Ingress>() {
+        let Some(class) = class_name(&ingress) else { continue };
+        if status_addresses(&ingress).is_empty()
+            && base.get_by_key::<IngressClass>(&Key::new("", class)).is_none()
+            && !RequestedController::of(&ingress, &classes).is_served(nginx_class)
+        {
+            let message = format!(
+                "IngressClass {class:?} does not exist. Install its controller, or set the class to \
+                 {CLASS:?} to use the built-in one."
+            );
+            problems.add(&Origin::of(&*ingress), "IngressClassNotFound", message);
+        }
+    }
+}

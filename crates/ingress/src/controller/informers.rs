@@ -1,0 +1,274 @@
+//! The controller's informers. They start in stages, so that a cluster that does not use the
+//! controller pays little for it.
+
+use std::sync::Arc;
+
+use client::client::Object;
+use client::informer::{CacheBuilder, service_key_index};
+use client::{Cache, Client, InformerSpec, Key, ingress_ports};
+use component_helpers::ingress_nodes;
+use daemon::Context;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use tokio::sync::watch;
+use tokio_util::sync::DropGuard;
+
+use super::compiler::{ClusterView, owned_ingresses};
+use crate::config::{Config, Role};
+use crate::gateway::has_own_gateway;
+use crate::gateway::resources::{
+    BackendTLSPolicy, CustomResourceDefinition, GRPCRoute, Gateway, GatewayClass, HTTPRoute,
+    ListenerSet, ReferenceGrant, TCPRoute, TLSRoute, UDPRoute,
+};
+use crate::inputs::dependencies::Dependencies;
+use crate::inputs::nodes::{self, NodeInfo};
+use crate::inputs::{SERVICE_INDEX, secrets};
+
+const CRD_FIELDS: [&str; 4] = [
+    "spec.versions.name",
+    "spec.versions.served",
+    "status.conditions.status",
+    "status.conditions.type",
+];
+
+pub(super) struct Informers {
+    /// Ingresses, IngressClasses and CRDs.
+    base: Cache,
+    /// Starts with the first Ingress or Gateway of this controller.
+    core: Option<Cache>,
+    gateway_api: GatewayInformers,
+    /// Replaces `gateway_api` once it has synced.
+    pending: Option<GatewayInformers>,
+    dependencies: Arc<Dependencies>,
+    role: Role,
+    nginx_class: bool,
+    client: Client,
+    wake: watch::Sender<()>,
+    ctx: Context,
+}
+
+/// The informers of the Gateway API's installed kinds.
+struct GatewayInformers {
+    kinds: Vec<&'static str>,
+    cache: Cache,
+    _stop: Option<DropGuard>,
+}
+
+/// Collects informers, and their kinds.
+struct KindSelection<'a> {
+    base: &'a Cache,
+    builder: CacheBuilder,
+    kinds: Vec<&'static str>,
+}
+
+impl KindSelection<'_> {
+    fn with<T: Object>(mut self, spec: InformerSpec<T>) -> Self {
+        self.kinds.push(T::KIND);
+        Self { builder: self.builder.kind(spec), ..self }
+    }
+
+    fn with_custom<T: Object>(self) -> Self {
+        let crd = self
+            .base
+            .get::<CustomResourceDefinition>("", &format!("{}.{}", T::URL_PATH_SEGMENT, T::GROUP));
+        match crd.is_some_and(|crd| crd.serves(T::VERSION)) {
+            true => self.with(InformerSpec::<T>::all().skip_undecodable()),
+            false => self,
+        }
+    }
+}
+
+impl Informers {
+    /// Starts the first stage, and waits for it. `wake` is notified of each change that matters.
+    pub(super) async fn start(
+        config: &Config,
+        client: &Client,
+        wake: &watch::Sender<()>,
+        ctx: &Context,
+    ) -> Self {
+        let base = Cache::builder(client.clone())
+            .kind::<Ingress>(InformerSpec::all())
+            .kind::<IngressClass>(InformerSpec::all())
+            .kind::<CustomResourceDefinition>(InformerSpec::all().project(&CRD_FIELDS))
+            .start_with_fast_reconnect(ctx);
+
+        let informers = Self {
+            base,
+            core: None,
+            gateway_api: GatewayInformers { kinds: Vec::new(), cache: Cache::fake(), _stop: None },
+            pending: None,
+            dependencies: Arc::default(),
+            role: config.role,
+            nginx_class: config.nginx_class,
+            client: client.clone(),
+            wake: wake.clone(),
+            ctx: ctx.clone(),
+        };
+        for kind in ["Ingress", "IngressClass", "CustomResourceDefinition"] {
+            informers.wake_on(&informers.base, kind, |_| true);
+        }
+        informers.base.wait_for_sync().await;
+        informers
+    }
+
+    pub(super) fn base(&self) -> &Cache {
+        &self.base
+    }
+
+    pub(super) fn core(&self) -> Option<&Cache> {
+        self.core.as_ref()
+    }
+
+    /// Starts the informers that have become necessary, and returns those that have synced. While
+    /// `is_starting`, waits for all, so that the first table lacks no route.
+    pub(super) async fn view(&mut self, is_starting: bool) -> ClusterView {
+        loop {
+            let changes = self.wake.subscribe();
+            self.update_gateway_informers();
+            let Some(pending) = self.pending.as_ref().map(|it| it.cache.clone()) else { break };
+
+            if pending.is_synced() {
+                self.gateway_api = self.pending.take().expect("it was checked above");
+            } else if is_starting {
+                // A CRD may be deleted meanwhile.
+                let _changed = { changes }.changed().await;
+            } else {
+                break;
+            }
+        }
+
+        // A worker needs the control plane's settings to tell which Ingresses to serve.
+        let is_needed = || {
+            self.role == Role::Worker
+                || self.gateway_api.cache.has_kind("Namespace")
+                || !owned_ingresses(&self.base, self.nginx_class).is_empty()
+        };
+        if self.core.is_none() && is_needed() {
+            let core = self.start_core();
+            core.wait_for_sync().await;
+            self.core = Some(core);
+        }
+
+        ClusterView {
+            base: self.base.clone(),
+            core: self.core.clone(),
+            gateway_api: self.gateway_api.cache.clone(),
+            dependencies: self.dependencies.clone(),
+        }
+    }
+
+    /// Makes `pending` match the installed CRDs. Routes are watched from the first Gateway on.
+    fn update_gateway_informers(&mut self) {
+        let selection = KindSelection {
+            base: &self.base,
+            builder: Cache::builder(self.client.clone()),
+            kinds: Vec::new(),
+        };
+        let mut selection = selection.with_custom::<GatewayClass>().with_custom::<Gateway>();
+
+        let current = &self.gateway_api.cache;
+        if current.has_kind("Namespace") || has_own_gateway(current) {
+            selection = selection
+                .with_custom::<ListenerSet>()
+                .with_custom::<HTTPRoute>()
+                .with_custom::<GRPCRoute>()
+                .with_custom::<TLSRoute>()
+                .with_custom::<TCPRoute>()
+                .with_custom::<UDPRoute>()
+                .with_custom::<ReferenceGrant>()
+                .with_custom::<BackendTLSPolicy>()
+                .with(InformerSpec::<Namespace>::all().project(&["metadata.labels"]));
+            if self.role == Role::ControlPlane {
+                selection = selection.with(
+                    InformerSpec::<ConfigMap>::all()
+                        .skip_undecodable()
+                        .trim(secrets::trim_config_map),
+                );
+            }
+        }
+
+        let KindSelection { builder, kinds, .. } = selection;
+        self.pending.take_if(|pending| pending.kinds != kinds);
+        if self.pending.is_some() || kinds == self.gateway_api.kinds {
+            return;
+        }
+
+        let scope = self.ctx.scoped(self.ctx.shutdown.child_token());
+        let cache = builder.start(&scope);
+        for &kind in &kinds {
+            let dependencies = self.dependencies.clone();
+            self.wake_on(&cache, kind, move |change| {
+                kind != "ConfigMap" || dependencies.contains(kind, change.key)
+            });
+        }
+
+        let syncing = cache.clone();
+        let wake = self.wake.clone();
+        scope.tasks.spawn(scope.shutdown.clone().run_until_cancelled_owned(async move {
+            syncing.wait_for_sync().await;
+            wake.send_replace(());
+        }));
+        self.pending =
+            Some(GatewayInformers { kinds, cache, _stop: Some(scope.shutdown.drop_guard()) });
+    }
+
+    fn start_core(&self) -> Cache {
+        let mut secret_spec =
+            InformerSpec::<Secret>::all().skip_undecodable().trim(secrets::trim_secret);
+        if self.role == Role::Worker {
+            let copies = format!("type={}", ingress_nodes::SECRET_COPY_TYPE);
+            secret_spec = secret_spec.namespace(ingress_nodes::NAMESPACE).fields(&copies);
+        }
+        let core = Cache::builder(self.client.clone())
+            .kind::<Service>(InformerSpec::all())
+            .kind::<EndpointSlice>(InformerSpec::all().index(SERVICE_INDEX, service_key_index))
+            .kind::<Node>(InformerSpec::all().project(&nodes::FIELDS))
+            .kind(secret_spec)
+            .start_with_fast_reconnect(&self.ctx);
+
+        // Any Service may take or free one of the hosts' ports.
+        self.wake_on(&core, "Service", |_| true);
+        self.wake_on(&core, "Node", |change| {
+            change.old_as().map(NodeInfo::of) != change.new_as().map(NodeInfo::of)
+        });
+
+        let dependencies = self.dependencies.clone();
+        self.wake_on(&core, "Secret", move |change| {
+            dependencies.contains("Secret", change.key)
+                || change.latest_as().is_some_and(secrets::is_for_workers)
+        });
+
+        let dependencies = self.dependencies.clone();
+        let always = [
+            Key::new("default", "kubernetes"),
+            Key::new(ingress_ports::NAMESPACE, ingress_ports::NAME),
+        ];
+        self.wake_on(&core, "EndpointSlice", move |change| {
+            let mut services = [change.old_as(), change.new_as()]
+                .into_iter()
+                .flatten()
+                .flat_map(service_key_index);
+            let is_used = |service: String| {
+                let (namespace, name) = service.split_once('/').unwrap_or_default();
+                dependencies.contains("Service", &Key::new(namespace, name))
+            };
+            always.contains(change.key) || services.any(is_used)
+        });
+        core
+    }
+
+    fn wake_on(
+        &self,
+        cache: &Cache,
+        kind: &str,
+        matters: impl Fn(&client::informer::Delta<'_>) -> bool + Send + Sync + 'static,
+    ) {
+        let wake = self.wake.clone();
+        cache.on_change_by_kind(kind, move |change| {
+            if matters(change) {
+                wake.send_replace(());
+            }
+        });
+    }
+}

@@ -1,0 +1,90 @@
+//! Makes the writes of the latest compilation.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::client::{DeleteOptions, status_patch};
+use client::{Client, EventType, Patch, Recorder};
+use futures::StreamExt as _;
+use serde_json::json;
+use tokio::sync::watch;
+
+use crate::writes::{Change, Write};
+
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The pause after a round, in which the informers see its effects.
+const ROUND_PAUSE: Duration = Duration::from_millis(50);
+
+const CONCURRENT_WRITES_MAX: usize = 16;
+
+pub(super) async fn run(
+    mut writes: watch::Receiver<Arc<Vec<Write>>>,
+    client: Client,
+    events: Recorder,
+) {
+    loop {
+        let round = writes.borrow_and_update().clone();
+        let pending = Vec::from_iter(round.iter().map(|write| execute(write, &client, &events)));
+        let results = futures::stream::iter(pending).buffer_unordered(CONCURRENT_WRITES_MAX);
+        let has_failed = results.collect::<Vec<bool>>().await.contains(&false);
+
+        if !round.is_empty() {
+            tokio::time::sleep(ROUND_PAUSE).await;
+        }
+        tokio::select! {
+            () = tokio::time::sleep(RETRY_DELAY), if has_failed => {}
+            Ok(()) = writes.changed() => {}
+            else => return,
+        }
+    }
+}
+
+/// Returns whether the write needs no retry.
+async fn execute(
+    Write { kind, key, change, on_behalf_of }: &Write,
+    client: &Client,
+    events: &Recorder,
+) -> bool {
+    let result = match change {
+        Change::Status { status, resource_version } => {
+            let patch = status_patch(kind, key, "", resource_version, &json!({"status": status}));
+            client
+                .update_status(vec![patch])
+                .await
+                .and_then(|results| results.into_iter().try_for_each(|it| it.map(drop)))
+        }
+        Change::Create(body) => {
+            client.create_raw(kind, &key.namespace, body.to_string().into()).await.map(drop)
+        }
+        Change::Apply { body, force } => client
+            .patch_raw(kind, key, Patch::Apply { body: body.clone(), force: *force })
+            .await
+            .map(drop),
+        Change::Delete { uid } => {
+            let options = DeleteOptions { uid: uid.clone(), ..DeleteOptions::default() };
+            client.delete_raw(kind, key, options).await.map(drop)
+        }
+    };
+
+    // These mean that the cache is behind, so another compilation follows.
+    let Err(error) = result else { return true };
+    if error.is_conflict()
+        || error.is_not_found()
+        || error.is_already_exists()
+        || error.is_namespace_terminating()
+    {
+        return true;
+    }
+
+    if error.is_unavailable() {
+        tracing::info!(resource = kind.resource, object = %key, %error, "failed to write, will retry");
+        return false;
+    }
+    tracing::warn!(resource = kind.resource, object = %key, %error, "failed to write, will retry");
+    if let Some(object) = on_behalf_of {
+        let message = format!("Cannot write {} {:?}: {error}", kind.resource, key.name);
+        events.record(object.clone(), EventType::Warning, "WriteFailed", message);
+    }
+    false
+}

@@ -1,0 +1,263 @@
+//! The filters that authenticate a request: basic authentication, and `auth-url`.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use http::header::{self, HeaderName, HeaderValue};
+use http::uri::PathAndQuery;
+use http::{Response, StatusCode};
+
+use super::filters::admits_source;
+use super::headers::{self, escape};
+use super::pool::{BackendRequest, PooledBody};
+use super::proxy::{Exchange, Reply};
+use super::request_body::RequestBody;
+use crate::routing::filter::{AuthServer, ExternalAuth, Filter, HeaderEdit};
+use crate::routing::htpasswd::Htpasswd;
+use crate::routing::route::Backend;
+use crate::routing::{RouteQuery, Rule, SocketId, path};
+
+const UNAUTHORIZED: Reply = Reply::new(StatusCode::UNAUTHORIZED, "authentication is required");
+
+/// Why an authentication server has given no verdict.
+#[derive(Debug, thiserror::Error)]
+enum AuthError {
+    #[error("its path is invalid")]
+    InvalidTarget,
+    #[error("no rule of the host's namespace serves it without access control and rewrites")]
+    NoRoute,
+    #[error("its name has no public address. Name a Service instead")]
+    NotPublic,
+    #[error(transparent)]
+    Backend(#[from] super::pool::BackendError),
+    #[error("it has responded with {0}")]
+    Status(StatusCode),
+}
+
+impl Exchange<'_> {
+    /// Specified by RFC 7617.
+    pub(super) async fn check_password(
+        &mut self,
+        users: &Arc<Htpasswd>,
+        challenge: &HeaderValue,
+    ) -> Result<(), Reply> {
+        let credentials = self.head.headers.get(header::AUTHORIZATION).and_then(|value| {
+            let (scheme, encoded) = value.to_str().ok()?.split_once(' ')?;
+            BASE64_STANDARD
+                .decode(encoded.trim())
+                .ok()
+                .filter(|_| scheme.eq_ignore_ascii_case("basic"))
+        });
+
+        if let Some(credentials) = credentials {
+            if users.is_verified(&credentials) {
+                return Ok(());
+            }
+
+            let plane = &self.connection.worker.plane;
+            let permit = plane.password_checks.clone().acquire_owned().await;
+            let users = users.clone();
+            let verifying = plane
+                .ctx
+                .tasks
+                .spawn_blocking(move || permit.is_ok() && users.verify(&credentials));
+            if verifying.await.unwrap_or(false) {
+                return Ok(());
+            }
+        }
+
+        self.response_edits.push(HeaderEdit::Set(header::WWW_AUTHENTICATE, challenge.clone()));
+        Err(UNAUTHORIZED)
+    }
+
+    /// Passes the request on if the server responds with 2xx. Anything but 401 and 403 is an error.
+    pub(super) async fn ask_auth_server(
+        &mut self,
+        auth: &ExternalAuth,
+        rule: &Rule,
+    ) -> Result<(), Reply> {
+        let response = self.send_auth_request(auth, rule).await.map_err(|error| {
+            tracing::info!(ingress = &*rule.route.origin.key, %error, "failed to ask the auth-url");
+            Reply::new(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "the authentication server is unavailable",
+            )
+        })?;
+        let copies = |name: &HeaderName| {
+            let values = response.headers().get_all(name).iter();
+            Vec::from_iter(values.map(|value| HeaderEdit::Append(name.clone(), value.clone())))
+        };
+        self.response_edits.extend(copies(&header::SET_COOKIE));
+
+        match (response.status(), &auth.sign_in) {
+            (StatusCode::FORBIDDEN, _) => {
+                Err(Reply::new(StatusCode::FORBIDDEN, "access is denied"))
+            }
+            (StatusCode::UNAUTHORIZED, None) => {
+                self.response_edits.extend(copies(&header::WWW_AUTHENTICATE));
+                Err(UNAUTHORIZED)
+            }
+            (StatusCode::UNAUTHORIZED, Some(sign_in)) => {
+                let mut location = self.render(sign_in, rule);
+                if !location.contains("?rd=") && !location.contains("&rd=") {
+                    let separator = if location.contains('?') { '&' } else { '?' };
+                    location += &format!("{separator}rd={}", escape(&self.original_url()));
+                }
+                Err(self.redirect(StatusCode::FOUND, location))
+            }
+            _ => {
+                for name in &auth.response_headers {
+                    headers::remove_all_spellings(&mut self.head.headers, name);
+                    self.request_edits.extend(copies(name));
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn original_url(&self) -> String {
+        headers::url(self.origin.is_https, self.host, self.origin.port(), self.target.as_str())
+    }
+
+    async fn send_auth_request(
+        &self,
+        auth: &ExternalAuth,
+        rule: &Rule,
+    ) -> Result<Response<PooledBody>, AuthError> {
+        let target: PathAndQuery =
+            self.render(&auth.target, rule).try_into().map_err(|_| AuthError::InvalidTarget)?;
+        let (backend, host) = match &auth.server {
+            AuthServer::Service(backend, host) => (backend.clone(), host.clone()),
+            AuthServer::SameHost => {
+                let backend =
+                    self.own_backend(self.host, &rule.route.origin.namespace, &target, auth);
+                (backend.ok_or(AuthError::NoRoute)?, self.origin.authority.clone())
+            }
+            AuthServer::Named(backend) => self.named_backend(backend, &target, auth).await?,
+        };
+
+        let mut headers = self.backend_headers(None);
+        headers.insert(header::HOST, host);
+        for name in [header::CONTENT_LENGTH, header::EXPECT] {
+            headers.remove(name);
+        }
+        for (name, value) in [
+            ("x-original-url", self.original_url().as_str()),
+            ("x-original-uri", self.target.as_str()),
+            ("x-original-method", self.head.method.as_str()),
+            ("x-forwarded-uri", self.target.as_str()),
+            ("x-forwarded-method", self.head.method.as_str()),
+            ("x-auth-request-redirect", self.target.as_str()),
+        ] {
+            headers.insert(name, value.parse().map_err(|_| AuthError::InvalidTarget)?);
+        }
+
+        let request = BackendRequest {
+            method: &auth.method,
+            target,
+            headers: &|| headers.clone(),
+            body: RequestBody::EMPTY,
+            is_upgrade: false,
+            timeouts: rule.route.timeouts,
+            affinity: None,
+        };
+        let (response, _) = self.connection.worker.pool.send(&backend, &request).await?;
+        match response.status() {
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Ok(response),
+            status if status.is_success() => Ok(response),
+            status => Err(AuthError::Status(status)),
+        }
+    }
+
+    /// Resolves a host name through the routing table, or else to addresses on the internet. A tenant
+    /// thus reaches nothing that any client could not.
+    async fn named_backend(
+        &self,
+        named: &Backend,
+        target: &PathAndQuery,
+        auth: &ExternalAuth,
+    ) -> Result<(Backend, HeaderValue), AuthError> {
+        let worker = &self.connection.worker;
+        let (host, port) = named.external.as_ref().ok_or(AuthError::NotPublic)?;
+        let is_default_port = [80, 443].contains(port);
+        let authority = if is_default_port { host.clone() } else { format!("{host}:{port}") };
+        let authority = authority.parse().map_err(|_| AuthError::NotPublic)?;
+
+        let owner = worker
+            .plane
+            .table
+            .load()
+            .ports
+            .get(&SocketId::Https)
+            .and_then(|it| it.owner_of(host).map(str::to_owned));
+        if let Some(owner) = owner.filter(|_| is_default_port) {
+            return Ok((
+                self.own_backend(host, &owner, target, auth).ok_or(AuthError::NoRoute)?,
+                authority,
+            ));
+        }
+
+        let endpoints = worker.pool.endpoints(named).await?;
+        let table = worker.plane.table.load();
+        let is_internal = |ip: IpAddr| table.cluster_networks.iter().any(|cidr| cidr.contains(&ip));
+        let public = endpoints
+            .iter()
+            .filter(|it| is_global(it.address.ip()) && !is_internal(it.address.ip()));
+        let backend =
+            Backend { endpoints: public.copied().collect(), external: None, ..named.clone() };
+        if backend.endpoints.is_empty() {
+            Err(AuthError::NotPublic)
+        } else {
+            Ok((backend, authority))
+        }
+    }
+
+    /// Returns the backend that `namespace` serves a URL with, unless its filters would matter.
+    fn own_backend(
+        &self,
+        host: &str,
+        namespace: &str,
+        target: &PathAndQuery,
+        auth: &ExternalAuth,
+    ) -> Option<Backend> {
+        let path = path::normalize(target.path()).ok().filter(|path| path == target.path())?;
+        let query = RouteQuery {
+            host,
+            path: &path,
+            query: target.query().unwrap_or_default(),
+            method: &auth.method,
+            headers: &self.head.headers,
+            only_namespace: Some(namespace),
+        };
+
+        let table = self.connection.worker.plane.table.load();
+        let rule = table.ports.get(&SocketId::Https)?.find(query).ok()??;
+        let chosen = rule.route.choose_backend()?;
+        let is_passed_on = |filter: &Filter| match filter {
+            Filter::BasicAuth { .. } | Filter::ExternalAuth(_) | Filter::RewritePath(_) => false,
+            Filter::Redirect(_) | Filter::RedirectTo(..) => false,
+            _ => admits_source(filter, self.origin.client),
+        };
+
+        let is_open = rule.scope.client_auth.is_none()
+            || *rule.route.origin.namespace == *namespace && host == self.host;
+        let mut filters = rule.route.filters.iter().chain(&chosen.filters);
+        (is_open && filters.all(is_passed_on)).then(|| chosen.backend.clone())
+    }
+}
+
+/// Returns whether an address belongs to the internet, and not to a private network.
+fn is_global(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(ip) => {
+            !ip.is_private()
+                && !matches!(
+                    ip.octets(),
+                    [0 | 224.., ..] | [100, 64..128, ..] | [192, 0, 0, _] | [198, 18 | 19, ..]
+                )
+        }
+        IpAddr::V6(ip) => (0x2000..0x4000).contains(&ip.segments()[0]),
+    }
+}

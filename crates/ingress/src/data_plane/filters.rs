@@ -1,0 +1,250 @@
+//! Applies a route's [`Filter`]s to a request.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use http::header::{self, HeaderName};
+use http::{HeaderValue, Method, StatusCode};
+use http_body_util::BodyExt as _;
+
+use super::headers::{self, escape};
+use super::pool::BackendRequest;
+use super::proxy::{Exchange, Reply, TOO_LARGE, with_path};
+use super::request_body::RequestBody;
+use crate::routing::filter::{Cors, Filter, HeaderEdit, PathRewrite, Redirect};
+use crate::routing::path::{self, PathError};
+use crate::routing::route::{Backend, Timeouts};
+use crate::routing::template::{Template, Variable};
+use crate::routing::{PathMatch, Rule};
+
+/// A request is mirrored only if its body is known to be no larger.
+const MIRRORED_BODY_BYTES_MAX: u64 = 64 << 10;
+
+/// Limits both reading the client's body and the mirror's response.
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns whether a filter lets a client in, as far as its address tells.
+pub(super) fn admits_source(filter: &Filter, client: IpAddr) -> bool {
+    match filter {
+        Filter::Reject(..) => false,
+        Filter::AllowSources(cidrs) => cidrs.iter().any(|cidr| cidr.contains(&client)),
+        Filter::DenySources(cidrs) => !cidrs.iter().any(|cidr| cidr.contains(&client)),
+        _ => true,
+    }
+}
+
+impl Exchange<'_> {
+    /// Returns the response of the first filter that does not pass the request on.
+    pub(super) async fn apply_filters(
+        &mut self,
+        filters: &[Filter],
+        rule: &Rule,
+    ) -> Result<(), Reply> {
+        let plane = &self.connection.worker.plane;
+        let client = self.origin.client;
+
+        for filter in filters {
+            match filter {
+                Filter::Reject(status, text) => return Err(Reply::new(*status, text)),
+                Filter::AllowSources(_) | Filter::DenySources(_)
+                    if admits_source(filter, client) => {}
+                Filter::AllowSources(_) | Filter::DenySources(_) => {
+                    return Err(Reply::new(StatusCode::FORBIDDEN, "this address is not allowed"));
+                }
+                Filter::RateLimit(limit) => {
+                    if !plane.limits.allow(
+                        client,
+                        &rule.route.origin.key,
+                        limit,
+                        plane.ctx.clock.monotonic(),
+                    ) {
+                        return Err(Reply::new(StatusCode::TOO_MANY_REQUESTS, "too many requests"));
+                    }
+                }
+                Filter::BodyLimit(bytes) => {
+                    self.body.limit(*bytes);
+                    if self.body.exceeds_limit() {
+                        return Err(TOO_LARGE);
+                    }
+                }
+                Filter::Cors(cors) => self.apply_cors(cors)?,
+                Filter::BasicAuth { users, challenge } => {
+                    self.check_password(users, challenge).await?
+                }
+                Filter::ExternalAuth(auth) => self.ask_auth_server(auth, rule).await?,
+                Filter::Redirect(redirect) => {
+                    let location = self.redirect_location(redirect, rule)?;
+                    return Err(self.redirect(redirect.status, location));
+                }
+                Filter::RedirectTo(status, url) => {
+                    return Err(self.redirect(*status, self.render(url, rule)));
+                }
+                Filter::AppRoot(root) if self.target.path() == "/" => {
+                    self.response_edits.push(HeaderEdit::Set(header::LOCATION, root.clone()));
+                    return Err(Reply::new(StatusCode::FOUND, ""));
+                }
+                Filter::AppRoot(_) => {}
+                Filter::RewritePath(rewrite) => {
+                    self.target = with_path(&self.target, &self.rewrite(rewrite, rule)?)?
+                }
+                Filter::RequestHeaders(edits) => self.request_edits.extend_from_slice(edits),
+                Filter::ResponseHeaders(edits) => self.response_edits.extend_from_slice(edits),
+                Filter::Mirror(backend, fraction) if rand::random::<f64>() < *fraction => {
+                    self.mirror(backend).await?
+                }
+                Filter::Mirror(..) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the variables of a template with those of the request.
+    pub(super) fn render(&self, template: &Template, rule: &Rule) -> String {
+        template.render(|variable, text| match variable {
+            Variable::Scheme => text.push_str(headers::scheme(self.origin.is_https)),
+            Variable::Host => text.push_str(self.host),
+            Variable::Authority => {
+                text.push_str(self.origin.authority.to_str().unwrap_or_default())
+            }
+            Variable::Method => text.push_str(self.head.method.as_str()),
+            Variable::Target => text.push_str(self.target.as_str()),
+            Variable::EscapedTarget => text.push_str(&escape(self.target.as_str())),
+            Variable::Capture(group) => {
+                let key = path::match_key(self.target.path());
+                if let PathMatch::Regex { regex, .. } = &rule.path
+                    && let Some(captured) =
+                        regex.captures(&key).and_then(|groups| groups.get(group))
+                {
+                    path::append_escaped(text, captured.as_str());
+                }
+            }
+        })
+    }
+
+    fn rewrite(&self, rewrite: &PathRewrite, rule: &Rule) -> Result<String, PathError> {
+        let rewritten = match (rewrite, &rule.path) {
+            (PathRewrite::Prefix(new), PathMatch::Prefix(old)) => {
+                path::replace_prefix(self.target.path(), old, new)
+            }
+            (PathRewrite::Prefix(path) | PathRewrite::Full(path), _) => path.clone(),
+            (PathRewrite::Captures(template), _) => self.render(template, rule),
+        };
+        let rewritten =
+            if rewritten.starts_with('/') { rewritten } else { format!("/{rewritten}") };
+
+        // `/static(.*)` with the target `/files/$1` must not turn `/static../x` into `/files/../x`.
+        let key = path::match_key(rewritten.split('?').next().unwrap_or_default());
+        path::lenient_key(&key)?;
+        if !rule.route.keeps_raw_path && key.split('/').any(|segment| segment == "..") {
+            return Err(PathError::Ambiguous);
+        }
+        Ok(rewritten)
+    }
+
+    /// Specified by the Gateway API's `HTTPRequestRedirectFilter`.
+    fn redirect_location(&self, redirect: &Redirect, rule: &Rule) -> Result<String, PathError> {
+        let own_port = self.origin.port().or(self.origin.listener_port);
+        let port = redirect.port.or(own_port.filter(|_| redirect.is_https.is_none()));
+        let target = match &redirect.path {
+            Some(rewrite) => with_path(&self.target, &self.rewrite(rewrite, rule)?)?,
+            None => self.target.clone(),
+        };
+
+        let host = redirect.host.as_deref().unwrap_or(self.host);
+        Ok(headers::url(
+            redirect.is_https.unwrap_or(self.origin.is_https),
+            host,
+            port,
+            target.as_str(),
+        ))
+    }
+
+    /// Answers a preflight request, and lets a browser read the response to any other.
+    fn apply_cors(&mut self, cors: &Cors) -> Result<(), Reply> {
+        let request = &self.head.headers;
+        let Some(origin) = request.get(header::ORIGIN) else { return Ok(()) };
+        let method = request
+            .get(header::ACCESS_CONTROL_REQUEST_METHOD)
+            .filter(|_| self.head.method == Method::OPTIONS);
+
+        let any = HeaderValue::from_static("*");
+        let is_any = |list: &[String]| list.iter().any(|item| item == "*");
+        let list = |allowed: &[String], requested: Option<&HeaderValue>| match is_any(allowed) {
+            true if cors.echoes_wildcards => requested.cloned(),
+            _ => allowed.join(", ").parse().ok().filter(|_| !allowed.is_empty()),
+        };
+
+        let mut granted: Vec<(HeaderName, Option<HeaderValue>)> = Vec::new();
+        if cors.allows_origin(origin.to_str().unwrap_or_default()) {
+            let origin =
+                if is_any(&cors.origins) && !cors.echoes_wildcards { &any } else { origin };
+            let credentials = cors.allows_credentials.then(|| HeaderValue::from_static("true"));
+            granted.extend([
+                (header::ACCESS_CONTROL_ALLOW_ORIGIN, Some(origin.clone())),
+                (header::ACCESS_CONTROL_ALLOW_CREDENTIALS, credentials),
+                (header::ACCESS_CONTROL_EXPOSE_HEADERS, list(&cors.exposed_headers, Some(&any))),
+            ]);
+
+            if method.is_some() {
+                let headers = request.get(header::ACCESS_CONTROL_REQUEST_HEADERS);
+                granted.extend([
+                    (header::ACCESS_CONTROL_ALLOW_METHODS, list(&cors.methods, method)),
+                    (header::ACCESS_CONTROL_ALLOW_HEADERS, list(&cors.headers, headers)),
+                    (header::ACCESS_CONTROL_MAX_AGE, Some(cors.max_age_seconds.into())),
+                ]);
+            }
+        }
+
+        let edits =
+            granted.into_iter().filter_map(|(name, value)| Some(HeaderEdit::Set(name, value?)));
+        self.response_edits.extend(edits);
+        self.response_edits
+            .push(HeaderEdit::Append(header::VARY, HeaderValue::from_static("Origin")));
+        method.map_or(Ok(()), |_| Err(Reply::new(StatusCode::NO_CONTENT, "")))
+    }
+
+    /// Sends a copy of the request to `backend` in the background.
+    async fn mirror(&mut self, backend: &Backend) -> Result<(), Reply> {
+        let worker = self.connection.worker.clone();
+        if !self.body.fits(MIRRORED_BODY_BYTES_MAX) {
+            return Ok(());
+        }
+
+        let collected = tokio::time::timeout(MIRROR_TIMEOUT, self.body.clone().collect()).await;
+        let Ok(Ok(collected)) = collected else {
+            return Err(Reply::new(StatusCode::BAD_REQUEST, "cannot read the request body"));
+        };
+        self.body = RequestBody::Buffered(collected.to_bytes());
+
+        let Ok(permit) = worker.plane.mirrored_requests.clone().try_acquire_owned() else {
+            return Ok(());
+        };
+        let backend = backend.clone();
+        let method = self.head.method.clone();
+        let target = self.target.clone();
+        let headers = self.backend_headers(None);
+        let body = self.body.clone();
+
+        self.connection.worker.plane.ctx.tasks.spawn(tokio::time::timeout(
+            MIRROR_TIMEOUT,
+            async move {
+                let request = BackendRequest {
+                    method: &method,
+                    target,
+                    headers: &|| headers.clone(),
+                    body,
+                    is_upgrade: false,
+                    timeouts: Timeouts::default(),
+                    affinity: None,
+                };
+
+                // Reading the response lets the connection be reused.
+                if let Ok((mut response, _)) = worker.pool.send(&backend, &request).await {
+                    while let Some(Ok(_)) = response.body_mut().frame().await {}
+                }
+                drop(permit);
+            },
+        ));
+        Ok(())
+    }
+}

@@ -1,0 +1,95 @@
+//! Prometheus metrics of each route.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::Histogram;
+
+use crate::routing::{Origin, RoutingTable};
+
+const DURATION_BUCKETS_SECONDS: [f64; 8] = [0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
+
+/// Both are empty for a request that no rule matches.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RouteLabels {
+    kind: &'static str,
+    route: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct StatusLabels {
+    status: u16,
+    #[prometheus(flatten)]
+    route: RouteLabels,
+}
+
+pub(super) struct Metrics {
+    requests: Family<StatusLabels, Counter>,
+    durations: Family<RouteLabels, Histogram, fn() -> Histogram>,
+    /// A `Family` cannot list its labels.
+    labels: Mutex<HashSet<StatusLabels>>,
+}
+
+/// The series that a connection used last, to avoid a lookup.
+pub(super) struct CachedSeries {
+    origin: Option<Arc<Origin>>,
+    status: u16,
+    requests: Counter,
+    durations: Histogram,
+}
+
+impl Metrics {
+    pub(super) fn new(registry: &daemon::Metrics) -> Self {
+        let metrics = Self {
+            requests: Family::default(),
+            durations: Family::new_with_constructor(|| Histogram::new(DURATION_BUCKETS_SECONDS)),
+            labels: Mutex::default(),
+        };
+
+        let help = "Number of requests, by Ingress or route, and HTTP status";
+        registry.register("ingress_requests", help, metrics.requests.clone());
+        let help = "Time until the headers of the response, by Ingress or route";
+        registry.register("ingress_request_duration_seconds", help, metrics.durations.clone());
+        metrics
+    }
+
+    pub(super) fn record_request(
+        &self,
+        origin: Option<&Arc<Origin>>,
+        status: u16,
+        duration: Duration,
+        cached: &mut Option<CachedSeries>,
+    ) {
+        cached.take_if(|it| {
+            it.status != status || it.origin.as_ref().map(Arc::as_ptr) != origin.map(Arc::as_ptr)
+        });
+        let series = cached.get_or_insert_with(|| {
+            let (kind, route) = origin.map(|it| (it.kind, it.key.to_string())).unwrap_or_default();
+            let labels = StatusLabels { status, route: RouteLabels { kind, route } };
+            let requests = self.requests.get_or_create_owned(&labels);
+            let durations = self.durations.get_or_create_owned(&labels.route);
+            self.labels.lock().insert(labels);
+            CachedSeries { origin: origin.cloned(), status, requests, durations }
+        });
+
+        series.requests.inc();
+        series.durations.observe(duration.as_secs_f64());
+    }
+
+    /// Drops the series of the routes that `table` does not have.
+    pub(super) fn retain_routes(&self, table: &RoutingTable) {
+        let origins = table.ports.values().flat_map(|port| port.route_origins());
+        let current: HashSet<_> = origins.map(|it| (it.kind, &*it.key)).chain([("", "")]).collect();
+
+        let mut labels = self.labels.lock();
+        for stale in labels.extract_if(|it| !current.contains(&(it.route.kind, &*it.route.route))) {
+            self.requests.remove(&stale);
+            self.durations.remove(&stale.route);
+        }
+    }
+}

@@ -1,0 +1,532 @@
+//! Connections to backends. Each worker has its own pool.
+//!
+//! Connections are keyed by socket address, because hyper's URL-keyed pool costs about a fifth of
+//! the proxy's time. Each connection runs as its own task, which batches concurrent requests and
+//! measured faster than polling it inline.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context as TaskContext, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use daemon::Context;
+use daemon::net::channel::BoxError;
+use daemon::net::http_client::Duplex;
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri, Version, header};
+use http_body::{Body, Frame, SizeHint};
+use hyper::body::Incoming;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use nix::sys::socket::{setsockopt, sockopt};
+use parking_lot::Mutex;
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::time::{Instant, Sleep};
+use tokio_rustls::TlsConnector;
+
+use super::endpoint_health::EndpointHealth;
+use super::request_body::RequestBody;
+use crate::routing::route::{Backend, Endpoint, Timeouts};
+
+/// Maximum number of endpoints that one request or connection tries.
+const ATTEMPTS_MAX: usize = 3;
+
+/// Maximum idle connections per endpoint.
+const IDLE_MAX: usize = 256;
+
+/// Sweep interval. An idle connection lives for one to two intervals.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// HTTP/2 flow control windows. The connection window is far larger, so that a slow client does not
+/// block others.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
+
+/// A request with a body up to this size fits into any receive window. So if the endpoint does not
+/// acknowledge it within the connect timeout, the endpoint is gone, and not merely busy.
+const SMALL_BODY_BYTES: u64 = 16 << 10;
+
+/// The same for HTTP/2, whose own flow control keeps the window open.
+const HTTP2_ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What requests must share to use the same connection.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PoolKey {
+    address: SocketAddr,
+    /// 0 without TLS.
+    tls_id: u64,
+    /// Whether it may have to wait for the backend to read.
+    is_bulk: bool,
+}
+
+/// Idle HTTP/1.1 connections, most recently used last.
+#[allow(clippy::vec_box)] // A connection is moved many times per request, so boxing is cheaper.
+type IdleConnections = Arc<Mutex<BTreeMap<PoolKey, Vec<Box<PooledConnection>>>>>;
+
+/// The HTTP/2 connections, and whether each was used since the last sweep.
+type Http2Connections = Arc<Mutex<BTreeMap<PoolKey, (http2::SendRequest<RequestBody>, bool)>>>;
+
+/// The addresses of external names, cached until the next sweep.
+type DnsCache = Arc<Mutex<BTreeMap<(String, u16), Arc<[Endpoint]>>>>;
+
+/// The reason that a backend request failed. A client may see the text.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BackendError {
+    #[error("the Service has no ready endpoints")]
+    NoEndpoints,
+    #[error("the external name has no usable address")]
+    Unresolved,
+    /// The request was not sent, so another endpoint can be tried.
+    #[error("cannot connect to any backend endpoint")]
+    Connect(#[source] BoxError),
+    /// The backend may have received the request.
+    #[error("the backend request failed")]
+    Exchange(#[source] BoxError),
+    #[error("the backend timed out")]
+    Timeout,
+}
+
+/// A request, in a form that can be sent to any endpoint.
+pub(super) struct BackendRequest<'a> {
+    pub(super) method: &'a Method,
+    pub(super) target: PathAndQuery,
+    /// Called for each attempt. The result has `Host`.
+    pub(super) headers: &'a (dyn Fn() -> HeaderMap + Sync),
+    pub(super) body: RequestBody,
+    pub(super) is_upgrade: bool,
+    pub(super) timeouts: Timeouts,
+    /// The ID of the endpoint to try first.
+    pub(super) affinity: Option<u64>,
+}
+
+impl BackendRequest<'_> {
+    fn request(&self) -> Request<RequestBody> {
+        let mut request = Request::new(self.body.clone());
+        *request.method_mut() = self.method.clone();
+        *request.uri_mut() = self.target.clone().into();
+        *request.headers_mut() = (self.headers)();
+        request
+    }
+
+    /// Returns whether a backend may get the request twice (RFC 9112, section 9.3.1).
+    fn is_repeatable(&self) -> bool {
+        self.method.is_idempotent() && matches!(self.body, RequestBody::Buffered(_))
+    }
+
+    /// Polls `response` until `timer` fires. Upload progress extends the deadline.
+    fn poll<F: Future>(
+        &self,
+        response: Pin<&mut F>,
+        mut timer: Pin<&mut Sleep>,
+        cx: &mut TaskContext<'_>,
+    ) -> Poll<Result<F::Output, BackendError>> {
+        let response = response.poll(cx);
+        while response.is_pending() && timer.as_mut().poll(cx).is_ready() {
+            match self.body.last_progress().map(|progress| progress + self.timeouts.response) {
+                Some(new_deadline) if new_deadline > timer.deadline() => {
+                    timer.as_mut().reset(new_deadline)
+                }
+                _ => return Poll::Ready(Err(BackendError::Timeout)),
+            }
+        }
+
+        response.map(Ok)
+    }
+}
+
+/// A reusable HTTP/1.1 connection.
+struct PooledConnection {
+    sender: http1::SendRequest<RequestBody>,
+    /// The request timer, reused because resetting is cheaper than creating one.
+    timer: Pin<Box<Sleep>>,
+    /// Whether it was used since the last sweep.
+    used: bool,
+}
+
+/// The backend connections of one worker.
+pub(super) struct ConnectionPool {
+    idle: IdleConnections,
+    http2_connections: Http2Connections,
+    dns_cache: DnsCache,
+    health: Arc<EndpointHealth>,
+    ctx: Context,
+}
+
+impl ConnectionPool {
+    pub(super) fn new(health: Arc<EndpointHealth>, ctx: &Context) -> Self {
+        let idle = IdleConnections::default();
+        let http2_connections = Http2Connections::default();
+        let dns_cache = DnsCache::default();
+        ctx.tasks.spawn_loop(
+            "idle connections",
+            sweep(idle.clone(), http2_connections.clone(), dns_cache.clone()),
+        );
+
+        Self { idle, http2_connections, dns_cache, health, ctx: ctx.clone() }
+    }
+
+    /// Returns the endpoints of a backend, of which there is at least one.
+    pub(super) async fn endpoints(
+        &self,
+        backend: &Backend,
+    ) -> Result<Arc<[Endpoint]>, BackendError> {
+        let (endpoints, error) = match &backend.external {
+            Some(name) => (Box::pin(self.resolve(name)).await, BackendError::Unresolved),
+            None => (backend.endpoints.clone(), BackendError::NoEndpoints),
+        };
+        if endpoints.is_empty() { Err(error) } else { Ok(endpoints) }
+    }
+
+    async fn resolve(&self, name: &(String, u16)) -> Arc<[Endpoint]> {
+        if let Some(cached) = self.dns_cache.lock().get(name) {
+            return cached.clone();
+        }
+
+        let resolved: Arc<[Endpoint]> = match tokio::net::lookup_host(name.clone()).await {
+            Ok(resolved) => {
+                resolved.filter(|it| !is_host_local(it.ip())).map(Endpoint::from).collect()
+            }
+            Err(error) => {
+                tracing::info!(host = name.0, %error, "failed to resolve an external name");
+                return Arc::default();
+            }
+        };
+        self.dns_cache.lock().insert(name.clone(), resolved.clone());
+        resolved
+    }
+
+    /// Sends a request, and waits for the headers of the response. Tries further endpoints while that
+    /// is safe, and returns the ID of the one that has responded.
+    pub(super) async fn send(
+        &self,
+        backend: &Backend,
+        request: &BackendRequest<'_>,
+    ) -> Result<(Response<PooledBody>, u64), BackendError> {
+        let endpoints = self.endpoints(backend).await?;
+        let mut last_error = BackendError::NoEndpoints;
+
+        for &endpoint in self.health.order(&endpoints, request.affinity).take(ATTEMPTS_MAX) {
+            let response = match backend.is_http2 && !request.is_upgrade {
+                true => Box::pin(self.send_http2(backend, endpoint, request)).await,
+                false => self.send_http1(backend, endpoint, request).await,
+            };
+
+            last_error = match response {
+                Ok(response) => return Ok((response, endpoint.id)),
+                Err(error) => error,
+            };
+            match &last_error {
+                BackendError::Connect(_) => {}
+                BackendError::Exchange(error) => {
+                    tracing::info!(endpoint = %endpoint.address, %error, "request to endpoint failed");
+                    if is_unreachable(&**error) {
+                        self.health.report_failure(endpoint, error, &self.ctx);
+                    }
+                    if !request.is_repeatable() {
+                        break;
+                    }
+                }
+                _ => break,
+            }
+        }
+
+        Err(last_error)
+    }
+
+    /// Opens a connection to any endpoint, outside the pool.
+    pub(super) async fn open_stream(
+        &self,
+        backend: &Backend,
+        timeout: Duration,
+    ) -> Result<Box<dyn Duplex>, BackendError> {
+        let endpoints = self.endpoints(backend).await?;
+        let mut result = Err(BackendError::NoEndpoints);
+        for &endpoint in self.health.order(&endpoints, None).take(ATTEMPTS_MAX) {
+            result = self.connect(backend, endpoint, timeout, Duration::ZERO).await;
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
+    async fn send_http1(
+        &self,
+        backend: &Backend,
+        endpoint: Endpoint,
+        request: &BackendRequest<'_>,
+    ) -> Result<Response<PooledBody>, BackendError> {
+        let is_bulk = request.is_upgrade || !request.body.fits(SMALL_BODY_BYTES);
+        let key = PoolKey::new(backend, endpoint, is_bulk);
+        let mut idle_connection = self.take_idle(&key);
+
+        loop {
+            let (is_reused, mut pooled) = match idle_connection.take() {
+                Some(pooled) => (true, pooled),
+                None => (
+                    false,
+                    Box::pin(self.connect_http1(backend, endpoint, request.timeouts, is_bulk))
+                        .await?,
+                ),
+            };
+
+            let mut response = pin!(pooled.sender.try_send_request(request.request()));
+            pooled.timer.as_mut().reset(Instant::now() + request.timeouts.response);
+
+            let error =
+                match poll_fn(|cx| request.poll(response.as_mut(), pooled.timer.as_mut(), cx))
+                    .await?
+                {
+                    Ok(response) => {
+                        let return_to = Some((self.idle.clone(), key, pooled));
+                        return Ok(response.map(|body| PooledBody { body, return_to }));
+                    }
+                    Err(error) => error,
+                };
+
+            // The backend may close an idle connection just as it is reused.
+            let is_safe = request.is_repeatable() || error.message().is_some();
+            let error = error.into_error();
+            if !is_reused || !is_safe || is_unreachable(&error) {
+                return Err(BackendError::Exchange(error.into()));
+            }
+        }
+    }
+
+    async fn send_http2(
+        &self,
+        backend: &Backend,
+        endpoint: Endpoint,
+        request: &BackendRequest<'_>,
+    ) -> Result<Response<PooledBody>, BackendError> {
+        let mut message = request.request();
+        let host = message.headers_mut().remove(header::HOST);
+        let uri = Uri::builder()
+            .scheme(if backend.tls.is_some() { "https" } else { "http" })
+            .authority(host.as_ref().map(HeaderValue::as_bytes).unwrap_or_default())
+            .path_and_query(request.target.clone());
+        *message.uri_mut() = uri.build().map_err(|error| BackendError::Exchange(error.into()))?;
+        *message.version_mut() = Version::HTTP_2;
+
+        let key = PoolKey::new(backend, endpoint, false);
+        let mut timer = pin!(tokio::time::sleep(request.timeouts.response));
+
+        // A GOAWAY is noticed only on the next request, so allow one reconnect.
+        for _ in 0..2 {
+            let mut sender = self.http2_sender(key, backend, endpoint, request.timeouts).await?;
+            let mut response = pin!(sender.try_send_request(message));
+            message =
+                match poll_fn(|cx| request.poll(response.as_mut(), timer.as_mut(), cx)).await? {
+                    Ok(response) => {
+                        return Ok(response.map(|body| PooledBody { body, return_to: None }));
+                    }
+                    Err(mut error) => error
+                        .take_message()
+                        .ok_or_else(|| BackendError::Exchange(error.into_error().into()))?,
+                };
+
+            self.http2_connections.lock().remove(&key);
+        }
+
+        Err(BackendError::Connect("the backend keeps closing the connection".into()))
+    }
+
+    /// Returns the shared HTTP/2 connection to an endpoint, opening it if needed.
+    async fn http2_sender(
+        &self,
+        key: PoolKey,
+        backend: &Backend,
+        endpoint: Endpoint,
+        timeouts: Timeouts,
+    ) -> Result<http2::SendRequest<RequestBody>, BackendError> {
+        if let Some((sender, used)) = self.http2_connections.lock().get_mut(&key)
+            && !sender.is_closed()
+        {
+            *used = true;
+            return Ok(sender.clone());
+        }
+
+        let mut http2 = http2::Builder::new(TokioExecutor::new());
+        http2.initial_stream_window_size(STREAM_WINDOW_BYTES);
+        http2.initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+
+        let io =
+            self.connect(backend, endpoint, timeouts.connect, HTTP2_ACKNOWLEDGE_TIMEOUT).await?;
+        let handshake = http2.handshake(TokioIo::new(io)).await;
+        let (sender, connection) =
+            handshake.map_err(|error| BackendError::Connect(error.into()))?;
+        self.ctx.tasks.spawn(connection);
+        self.http2_connections.lock().insert(key, (sender.clone(), true));
+        Ok(sender)
+    }
+
+    fn take_idle(&self, key: &PoolKey) -> Option<Box<PooledConnection>> {
+        let mut idle = self.idle.lock();
+        let connections = idle.get_mut(key)?;
+        // A connection that is not ready is closed or closing.
+        std::iter::from_fn(|| connections.pop()).find(|connection| connection.sender.is_ready())
+    }
+
+    async fn connect_http1(
+        &self,
+        backend: &Backend,
+        endpoint: Endpoint,
+        timeouts: Timeouts,
+        is_bulk: bool,
+    ) -> Result<Box<PooledConnection>, BackendError> {
+        let acknowledge_timeout = if is_bulk { Duration::ZERO } else { timeouts.connect };
+        let io = self.connect(backend, endpoint, timeouts.connect, acknowledge_timeout).await?;
+
+        // Most requests have no body, for which `send` is cheaper than `writev`.
+        let handshake = http1::Builder::new().writev(false).handshake(TokioIo::new(io)).await;
+        let (sender, connection) =
+            handshake.map_err(|error| BackendError::Connect(error.into()))?;
+
+        // Connection errors surface through the sender.
+        self.ctx.tasks.spawn(connection.with_upgrades());
+        Ok(Box::new(PooledConnection {
+            sender,
+            timer: Box::pin(tokio::time::sleep(IDLE_TIMEOUT)),
+            used: true,
+        }))
+    }
+
+    /// Connects, with TLS if the backend has it. The connection breaks when sent data stays
+    /// unacknowledged for `acknowledge_timeout`, unless that is zero.
+    async fn connect(
+        &self,
+        backend: &Backend,
+        endpoint: Endpoint,
+        timeout: Duration,
+        acknowledge_timeout: Duration,
+    ) -> Result<Box<dyn Duplex>, BackendError> {
+        let connecting = async {
+            let stream = dial(endpoint, timeout).await.inspect_err(|error| {
+                // One route's short timeout must not take an endpoint from the others.
+                if error.kind() != io::ErrorKind::TimedOut || timeout >= Timeouts::default().connect
+                {
+                    self.health.report_failure(endpoint, error, &self.ctx);
+                }
+            })?;
+            stream.set_nodelay(true)?;
+            let milliseconds =
+                acknowledge_timeout.as_millis().try_into().unwrap_or(0_i32).unsigned_abs();
+            setsockopt(&stream, sockopt::TcpUserTimeout, &milliseconds)?;
+
+            let Some(tls) = &backend.tls else { return Ok(Box::new(stream) as Box<dyn Duplex>) };
+            let name = tls.server_name.clone().unwrap_or_else(|| endpoint.address.ip().into());
+            let handshake = TlsConnector::from(tls.config.clone()).connect(name, stream);
+            let stream = tokio::time::timeout(IDLE_TIMEOUT, handshake).await?.inspect_err(|error| {
+                tracing::info!(endpoint = %endpoint.address, %error, "TLS handshake with endpoint failed");
+            })?;
+            Ok(Box::new(stream))
+        };
+        connecting.await.map_err(BackendError::Connect)
+    }
+}
+
+impl PoolKey {
+    fn new(backend: &Backend, endpoint: Endpoint, is_bulk: bool) -> Self {
+        Self {
+            address: endpoint.address,
+            tls_id: backend.tls.as_ref().map_or(0, |tls| tls.id),
+            is_bulk,
+        }
+    }
+}
+
+pub(super) async fn dial(endpoint: Endpoint, timeout: Duration) -> io::Result<TcpStream> {
+    let socket =
+        if endpoint.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if let Some(source) = endpoint.source {
+        // Choosing the port later lets connections to different endpoints share it.
+        setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
+
+        // With another network plugin, this host does not have the address.
+        let _is_bound = socket.bind(SocketAddr::new(source, 0));
+    }
+    tokio::time::timeout(timeout, socket.connect(endpoint.address)).await?
+}
+
+/// Returns whether the services at an address trust this host, as a cloud's metadata service does.
+/// EndpointSlices exclude such addresses too.
+fn is_host_local(address: IpAddr) -> bool {
+    const AWS_METADATA_PREFIX: [u16; 2] = [0xfd00, 0xec2];
+    match address.to_canonical() {
+        ip if ip.is_loopback() || ip.is_unspecified() => true,
+        IpAddr::V4(ip) => {
+            ip.is_link_local() || matches!(ip.octets(), [168, 63, 129, 16] | [100, 100, 100, 200])
+        }
+        IpAddr::V6(ip) => {
+            ip.is_unicast_link_local() || ip.segments().starts_with(&AWS_METADATA_PREFIX)
+        }
+    }
+}
+
+/// Returns whether a connection broke because the endpoint's host does not respond.
+fn is_unreachable(error: &(dyn std::error::Error + 'static)) -> bool {
+    use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
+
+    let causes = std::iter::successors(Some(error), |error| error.source());
+    let mut kinds =
+        causes.filter_map(|cause| cause.downcast_ref::<io::Error>()).map(io::Error::kind);
+    kinds.any(|kind| matches!(kind, TimedOut | HostUnreachable | NetworkUnreachable))
+}
+
+/// Periodically closes unused connections, including those to removed endpoints.
+async fn sweep(idle: IdleConnections, http2_connections: Http2Connections, dns_cache: DnsCache) {
+    loop {
+        tokio::time::sleep(IDLE_TIMEOUT).await;
+        dns_cache.lock().clear();
+        http2_connections.lock().retain(|_, (_, used)| std::mem::take(used));
+
+        idle.lock().retain(|_, connections| {
+            connections.retain_mut(|connection| std::mem::take(&mut connection.used));
+            !connections.is_empty()
+        });
+    }
+}
+
+/// A response body that returns its connection to the pool when dropped.
+pub(super) struct PooledBody {
+    body: Incoming,
+    return_to: Option<(IdleConnections, PoolKey, Box<PooledConnection>)>,
+}
+
+impl Drop for PooledBody {
+    fn drop(&mut self) {
+        let Some((idle, key, mut pooled)) = self.return_to.take() else { return };
+        let mut idle = idle.lock();
+        let connections = idle.entry(key).or_default();
+
+        if connections.len() < IDLE_MAX {
+            pooled.used = true;
+            connections.push(pooled);
+        }
+    }
+}
+
+impl Body for PooledBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut TaskContext<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

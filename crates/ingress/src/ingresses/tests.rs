@@ -1,0 +1,346 @@
+use client::informer::service_key_index;
+use client::{Cache, InformerSpec};
+use http::{HeaderMap, Method};
+use k8s_openapi::api::core::v1::{Node, Secret, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::IngressClass;
+use serde_json::{Value, from_value, json};
+
+use super::*;
+use crate::acme::AcmeStatus;
+use crate::config::Config;
+use crate::controller::compiler::{self, ClusterView, Compilation};
+use crate::gateway::resources::CustomResourceDefinition;
+use crate::inputs::SERVICE_INDEX;
+use crate::routing::RouteQuery;
+use crate::routing::path::PathError;
+
+/// What [`Cluster::lookup`] returns for a request that is rejected.
+const DENIED: u16 = 403;
+
+/// A compiler with its last result. Each Service's endpoint port is the length of its name.
+struct Cluster {
+    compiler: compiler::Compiler,
+    output: Compilation,
+}
+
+impl Cluster {
+    fn new(specs: &[Value]) -> Self {
+        Self::with_config(&Config::default(), specs)
+    }
+
+    fn with_config(config: &Config, specs: &[Value]) -> Self {
+        let mut cluster =
+            Self { compiler: compiler::Compiler::new(config), output: Compilation::default() };
+        cluster.update(specs);
+        cluster
+    }
+
+    /// Compiles Ingresses, oldest first. A spec may hold their `namespace` and `annotations`.
+    fn update(&mut self, specs: &[Value]) {
+        let ingresses = specs.iter().enumerate().map(|(nth, spec)| {
+            let metadata = json!({
+                "namespace": spec["namespace"].as_str().unwrap_or("ns"), "name": format!("i{nth}"),
+                "annotations": spec["annotations"], "creationTimestamp": format!("2026-01-01T00:00:0{nth}Z"),
+            });
+            from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
+        });
+
+        let external = json!({"metadata": {"namespace": "ns", "name": "external"}, "spec": {
+            "type": "ExternalName", "externalName": "db.example", "ports": [{"name": "web", "port": 80}],
+        }});
+        let mut services = vec![from_value(external).unwrap()];
+        let mut slices = Vec::new();
+        for (namespace, name) in [("ns", "a"), ("ns", "bb"), ("ns", "ccc"), ("other", "dddd")] {
+            let metadata = json!({"namespace": namespace, "name": name, "labels": {"kubernetes.io/service-name": name}});
+            let endpoints = json!([{"addresses": ["10.0.0.1"]}, {"addresses": ["10.0.0.2"], "conditions": {"ready": false}}]);
+            let service =
+                json!({"metadata": metadata, "spec": {"ports": [{"name": "web", "port": 80}]}});
+            let slice = json!({"metadata": metadata, "ports": [{"name": "web", "port": name.len()}], "endpoints": endpoints});
+            services.push(from_value(service).unwrap());
+            slices.push(from_value(slice).unwrap());
+        }
+
+        let base = Cache::fake()
+            .with_objects::<Ingress>(InformerSpec::all(), ingresses.collect())
+            .with_objects::<IngressClass>(InformerSpec::all(), Vec::new())
+            .with_objects::<CustomResourceDefinition>(InformerSpec::all(), Vec::new());
+        let core = Cache::fake()
+            .with_objects::<Service>(InformerSpec::all(), services)
+            .with_objects::<EndpointSlice>(
+                InformerSpec::all().index(SERVICE_INDEX, service_key_index),
+                slices,
+            )
+            .with_objects::<Secret>(InformerSpec::all(), Vec::new())
+            .with_objects::<Node>(InformerSpec::all(), Vec::new());
+
+        let view = ClusterView {
+            base,
+            core: Some(core),
+            gateway_api: Cache::fake(),
+            dependencies: Arc::default(),
+        };
+        self.output =
+            self.compiler.compile(&view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);
+    }
+
+    fn route(
+        &self,
+        host: &str,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Result<Option<Arc<Route>>, PathError> {
+        let query = RouteQuery {
+            host,
+            path,
+            query: "",
+            method: &Method::GET,
+            headers,
+            only_namespace: None,
+        };
+        Ok(self.output.table.ports[&SocketId::Http].find(query)?.map(|rule| rule.route.clone()))
+    }
+
+    /// Returns the port of the endpoint that gets a request.
+    fn lookup(&self, host: &str, path: &str) -> Option<u16> {
+        self.route(host, path, &HeaderMap::new()).unwrap().map(|route| endpoint_port(&route))
+    }
+
+    fn reasons(&self, namespace: &str, nth: usize) -> Vec<&'static str> {
+        let key = Key::new(namespace, format!("i{nth}"));
+        self.output.builder.problems.of("Ingress", &key).map(|problem| problem.reason).collect()
+    }
+}
+
+fn endpoint_port(route: &Route) -> u16 {
+    let Some(chosen) = route.choose_backend() else { return DENIED };
+    assert_eq!(chosen.backend.endpoints.len(), 1, "only ready pods serve");
+    chosen.backend.endpoints[0].address.port()
+}
+
+fn to(service: &str) -> Value {
+    json!({"service": {"name": service, "port": {"name": "web"}}})
+}
+
+fn rule(host: &str, paths: &[(&str, &str, &str)]) -> Value {
+    let paths = paths.iter().map(
+        |(kind, path, service)| json!({"pathType": kind, "path": path, "backend": to(service)}),
+    );
+    json!({"host": host, "http": {"paths": Vec::from_iter(paths)}})
+}
+
+fn nginx(annotations: &[(&str, &str)]) -> Value {
+    annotations.iter().map(|(name, value)| (format!("{NGINX_DOMAIN}/{name}"), *value)).collect()
+}
+
+#[test]
+fn external_name_is_disabled_by_default() {
+    let specs = [json!({"defaultBackend": to("external")})];
+    let external = |cluster: Cluster| {
+        cluster.route("h", "/", &HeaderMap::new()).unwrap().unwrap().backends[0]
+            .backend
+            .external
+            .clone()
+    };
+
+    assert_eq!(external(Cluster::new(&specs)), None);
+    let config = Config { external_names: true, ..Config::default() };
+    assert_eq!(
+        external(Cluster::with_config(&config, &specs)),
+        Some(("db.example".to_owned(), 80))
+    );
+}
+
+#[test]
+fn most_specific_host_and_path_wins() {
+    let cluster = Cluster::new(&[json!({"rules": [
+        rule("shop.example", &[("Prefix", "/", "a"), ("Prefix", "/cart", "bb"), ("Exact", "/cart", "ccc")]),
+        rule("*.example", &[("Prefix", "/", "bb")]),
+    ]})]);
+
+    for (host, path, port) in [
+        ("shop.example", "/", Some(1)),
+        ("shop.example", "/cart", Some(3)),
+        ("shop.example", "/cart/1", Some(2)),
+        ("shop.example", "/carts", Some(1)),
+        ("other.example", "/cart", Some(2)),
+        ("a.b.example", "/", None),
+        ("example", "/", None),
+    ] {
+        assert_eq!(cluster.lookup(host, path), port, "{host}{path}");
+    }
+}
+
+#[test]
+fn rules_match_regardless_of_percent_encoding() {
+    let paths = [("Prefix", "/", "a"), ("Prefix", "/café", "bb"), ("Exact", "/a%3Ab", "ccc")];
+    let cluster = Cluster::new(&[json!({"rules": [rule("h", &paths)]})]);
+
+    for (path, port) in [("/caf%c3%A9/x", 2), ("/café", 2), ("/a:b", 3), ("/a%3ab", 3)] {
+        assert_eq!(cluster.lookup("h", path), Some(port), "{path}");
+    }
+}
+
+#[test]
+fn paths_that_a_backend_could_read_as_another_rule_are_rejected() {
+    let paths = [("Prefix", "/", "a"), ("Prefix", "/admin", "bb")];
+    let cluster = Cluster::new(&[json!({"rules": [rule("h", &paths)]})]);
+
+    for path in [
+        "/admin%2fusers",
+        "/%2Fadmin",
+        "/.%2Fadmin",
+        "/admin\\users",
+        "/%5Cadmin",
+        "/admin;x",
+        "/;x/admin",
+        "/;x%2Fy/admin",
+        "/x/..;/admin",
+        "/x%2F..%2Fadmin",
+        "/admin/..%5Cx",
+    ] {
+        assert_eq!(
+            cluster.route("h", path, &HeaderMap::new()).err(),
+            Some(PathError::Ambiguous),
+            "{path}"
+        );
+    }
+
+    for (path, port) in [("/projects/a%2Fb", 1), ("/cart;jsessionid=1", 1), ("/admin/a%2Fb", 2)] {
+        assert_eq!(cluster.lookup("h", path), Some(port), "{path}");
+    }
+}
+
+#[test]
+fn unmatched_requests_use_default_backend() {
+    let cluster = Cluster::new(&[
+        json!({"defaultBackend": to("ccc"), "rules": [rule("a.example", &[("Exact", "/x", "a")])]}),
+    ]);
+    let ports = [("a.example", "/x"), ("a.example", "/y"), ("b", "/x")]
+        .map(|(host, path)| cluster.lookup(host, path));
+    assert_eq!(ports, [1, 3, 3].map(Some));
+}
+
+#[test]
+fn requests_for_a_protected_route_reach_no_other_backend() {
+    let open = json!({"defaultBackend": to("a"), "rules": [
+        rule("h", &[("Prefix", "/", "a"), ("Prefix", "/admin/public", "a")]),
+    ]});
+    let rules = json!([
+        rule(
+            "h",
+            &[
+                ("Prefix", "/admin", "bb"),
+                ("Exact", "/gone", "missing"),
+                ("ImplementationSpecific", "/metrics", "bb"),
+                ("Prefix", "/api(/|$)(.*)", "bb"),
+                ("ImplementationSpecific", "/users?/.*", "bb"),
+            ]
+        ),
+        rule("own", &[("Prefix", "/", "bb")]),
+    ]);
+
+    for annotations in [
+        json!({"haproxy.org/auth-type": "basic-auth"}),
+        nginx(&[("configuration-snippet", "deny all;")]),
+        nginx(&[("auth-type", "basic"), ("auth-secret", "missing")]),
+        nginx(&[("auth-url", "http://169.254.169.254/")]),
+        nginx(&[("auth-url", "http://dddd.other.svc.cluster.local/")]),
+        nginx(&[("whitelist-source-range", "office")]),
+    ] {
+        let cluster =
+            Cluster::new(&[open.clone(), json!({"annotations": annotations, "rules": rules})]);
+        for path in ["/admin", "/admin/x", "/gone", "/metrics.json", "/API/x", "/user/1"] {
+            assert_eq!(cluster.lookup("h", path), Some(DENIED), "{annotations} {path}");
+        }
+        assert_eq!(cluster.lookup("own", "/"), Some(DENIED));
+
+        for path in ["/", "/administrator", "/admin/public", "/gone/x"] {
+            assert_eq!(cluster.lookup("h", path), Some(1), "{annotations} {path}");
+        }
+    }
+}
+
+#[test]
+fn host_wide_access_control_denies_the_other_ingresses_of_the_host() {
+    for annotations in [
+        json!({"nginx.org/mergeable-ingress-type": "master", "nginx.org/basic-auth-secret": "s"}),
+        nginx(&[("auth-tls-secret", "ns/missing")]),
+    ] {
+        let open = json!({"defaultBackend": to("a"), "rules": [
+            rule("h", &[("Prefix", "/app", "a")]),
+            rule("other", &[("Prefix", "/", "a")]),
+        ]});
+        let cluster =
+            Cluster::new(&[open, json!({"annotations": annotations, "rules": [{"host": "h"}]})]);
+
+        assert_eq!(
+            [cluster.lookup("h", "/app"), cluster.lookup("h", "/")],
+            [Some(DENIED); 2],
+            "{annotations}"
+        );
+        assert_eq!(cluster.lookup("other", "/"), Some(1));
+    }
+}
+
+#[test]
+fn paths_to_the_same_service_port_share_their_route() {
+    let cluster = Cluster::new(&[
+        json!({"rules": [rule("h", &[("Exact", "/1", "a"), ("Exact", "/2", "a")])]}),
+    ]);
+    let [first, second] =
+        ["/1", "/2"].map(|path| cluster.route("h", path, &HeaderMap::new()).unwrap().unwrap());
+    assert!(Arc::ptr_eq(&first, &second));
+}
+
+#[test]
+fn canary_gets_its_requests_only_within_its_namespace() {
+    let canary = |namespace: &str, service: &str, weight: &str| {
+        let annotations =
+            nginx(&[("canary", "true"), ("canary-by-header", "beta"), ("canary-weight", weight)]);
+        json!({"namespace": namespace, "annotations": annotations, "rules": [rule("h", &[("Prefix", "/", service)])]})
+    };
+    let ports = |canary: Value| {
+        let cluster =
+            Cluster::new(&[json!({"rules": [rule("h", &[("Prefix", "/", "a")])]}), canary]);
+        ["always", "never", "other"].map(|value| {
+            let headers = HeaderMap::from_iter([("beta".parse().unwrap(), value.parse().unwrap())]);
+            endpoint_port(&cluster.route("h", "/", &headers).unwrap().unwrap())
+        })
+    };
+
+    assert_eq!(ports(canary("ns", "bb", "0")), [2, 1, 1]);
+    assert_eq!(ports(canary("ns", "bb", "100")), [2, 1, 2]);
+    assert_eq!(ports(canary("other", "dddd", "100")), [1, 1, 1]);
+}
+
+#[test]
+fn host_name_stays_with_the_namespace_that_had_it_first() {
+    let site = |namespace: &str, host: &str, path: &str, service: &str| {
+        json!({
+            "namespace": namespace, "annotations": {"kubernetes.io/tls-acme": "true"},
+            "tls": [{"hosts": [host], "secretName": "tls"}], "rules": [rule(host, &[("Prefix", path, service)])],
+        })
+    };
+    let owner = site("ns", "shop.example", "/", "a");
+
+    for (reserve_hosts, login_port) in [(false, 4), (true, 1)] {
+        let config = Config { reserve_hosts, ..Config::default() };
+        let mut cluster = Cluster::with_config(
+            &config,
+            &[site("other", "blog.test", "/", "dddd"), owner.clone()],
+        );
+
+        // The other namespace adds the name, or a wildcard for it, to its older Ingress.
+        for name in ["shop.example", "*.example"] {
+            cluster.update(&[site("other", name, "/login", "dddd"), owner.clone()]);
+            let requested =
+                Vec::from_iter(cluster.output.acme_requests.by_secret.keys().map(Key::to_string));
+            assert_eq!(requested, ["ns/tls"], "{name}");
+            assert!(cluster.reasons("other", 0).contains(&"HostConflict"), "{name}");
+
+            let port = if name == "shop.example" { login_port } else { 1 };
+            assert_eq!(cluster.lookup("shop.example", "/login"), Some(port), "{name}");
+        }
+    }
+}

@@ -1,0 +1,385 @@
+//! Looks up what routes refer to: Services and their endpoints, Secrets and CA bundles. Each lookup
+//! is recorded, so that only a change to such an object causes the next compilation.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use client::{Cache, Key};
+use component_helpers::ingress_nodes;
+use daemon::net::tls::ClientIdentity;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service, ServicePort, ServiceSpec};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use regex::{Regex, RegexBuilder};
+use sha2::{Digest as _, Sha256};
+
+pub(crate) mod dependencies;
+pub(crate) mod memo;
+pub(crate) mod nodes;
+pub(crate) mod secrets;
+
+use crate::config::{Role, RoutingSettings};
+use crate::routing::htpasswd::Htpasswd;
+use crate::routing::route::{Backend, Endpoint};
+use crate::routing::tls::{
+    BackendTls, BackendTlsSettings, Certificate, ClientAuth, ClientAuthSettings,
+};
+use dependencies::Dependencies;
+use memo::Memos;
+use nodes::Nodes;
+use secrets::{CA_KEY, CERTIFICATE_KEY, DataRef, HTPASSWD_KEY, PRIVATE_KEY_KEY};
+
+/// The index of EndpointSlices by `namespace/name` of their Service.
+pub(crate) const SERVICE_INDEX: &str = "service";
+
+/// Endpoints of all distinct backends of one namespace. Backends beyond that get none.
+const NAMESPACE_ENDPOINTS_MAX: usize = 250_000;
+
+/// Maximum memory of one regular expression, and of the cache of its matcher.
+const REGEX_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum number of regular expressions in one namespace.
+const NAMESPACE_REGEXES_MAX: usize = 2000;
+
+/// The endpoints of each Service port, by the port's name.
+type EndpointsByPort = HashMap<(Key, String), Arc<[Endpoint]>>;
+
+/// The view of the cluster for one compilation.
+pub(crate) struct Inputs<'a> {
+    pub(crate) settings: &'a RoutingSettings,
+    pub(crate) nodes: Nodes,
+    sources: Sources<'a>,
+    endpoints: RefCell<EndpointsByPort>,
+    usage: RefCell<HashMap<String, NamespaceUsage>>,
+    data: RefCell<BTreeMap<DataRef, Option<Arc<Secret>>>>,
+}
+
+/// What [`Inputs`] reads from.
+#[derive(Clone, Copy)]
+pub(crate) struct Sources<'a> {
+    /// Has Services, EndpointSlices, Nodes and Secrets. A worker's Secrets are the copies.
+    pub(crate) core: &'a Cache,
+    /// Has ConfigMaps, once there is a Gateway.
+    pub(crate) gateway_api: &'a Cache,
+    pub(crate) role: Role,
+    pub(crate) node_name: &'a str,
+    pub(crate) memos: &'a Memos,
+    pub(crate) dependencies: &'a Dependencies,
+}
+
+#[derive(Default)]
+struct NamespaceUsage {
+    endpoints: usize,
+    regexes: usize,
+}
+
+/// Selects a port of a Service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PortRef<'a> {
+    Name(&'a str),
+    Tcp(i32),
+    Udp(i32),
+}
+
+/// A port of a Service, without settings for TLS.
+pub(crate) struct ServiceBackend {
+    pub(crate) backend: Backend,
+    /// An ExternalName Service need not declare it.
+    pub(crate) port: ServicePort,
+}
+
+/// Why a Service cannot be a backend.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BackendError {
+    #[error("Service {0:?} does not exist.")]
+    ServiceNotFound(String),
+    #[error("Service {0:?} has no {1} port {2}.")]
+    PortNotFound(String, &'static str, String),
+    #[error(
+        "Service {0:?} is of type ExternalName, which needs the setting ingress.external_names."
+    )]
+    ExternalName(String),
+}
+
+/// Why a Secret or a ConfigMap cannot be used.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum DataError {
+    #[error("{} {:?} does not exist", .0.kind, .0.key.name)]
+    NotFound(DataRef),
+    #[error("{} {:?} is invalid: {}", .0.kind, .0.key.name, .1)]
+    Invalid(DataRef, String),
+}
+
+/// Why a regular expression cannot be used.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum RegexError {
+    #[error(
+        "{0:?} is not a regular expression in RE2 syntax, which has no look-around, or is too large"
+    )]
+    Invalid(String),
+    #[error("the namespace has more than {NAMESPACE_REGEXES_MAX} regular expressions")]
+    TooMany,
+}
+
+impl<'a> Inputs<'a> {
+    pub(crate) fn new(sources: Sources<'a>, settings: &'a RoutingSettings) -> Self {
+        Self {
+            settings,
+            nodes: Nodes::read(sources.core, sources.node_name),
+            sources,
+            endpoints: RefCell::default(),
+            usage: RefCell::default(),
+            data: RefCell::default(),
+        }
+    }
+
+    /// Returns the Secrets and ConfigMaps that were looked up, with `None` for missing ones.
+    pub(crate) fn into_data(self) -> BTreeMap<DataRef, Option<Arc<Secret>>> {
+        self.data.into_inner()
+    }
+
+    pub(crate) fn service(&self, key: &Key) -> Option<Arc<Service>> {
+        self.sources.dependencies.record("Service", key);
+        self.sources.core.get_by_key(key)
+    }
+
+    /// Returns the EndpointSlices of a Service that has been looked up.
+    pub(crate) fn slices(&self, service: &Key) -> Vec<Arc<EndpointSlice>> {
+        self.sources.core.by_index(SERVICE_INDEX, &service.to_string())
+    }
+
+    pub(crate) fn backend(
+        &self,
+        key: &Key,
+        wanted: PortRef<'_>,
+    ) -> Result<ServiceBackend, BackendError> {
+        let name = || key.name.clone();
+        let service = self.service(key);
+        let spec = service.as_ref().and_then(|service| service.spec.as_ref());
+        let spec = spec.ok_or_else(|| BackendError::ServiceNotFound(name()))?;
+
+        let (protocol, number, text) = match wanted {
+            PortRef::Name(name) => ("TCP", None, name.to_owned()),
+            PortRef::Tcp(number) => ("TCP", Some(number), number.to_string()),
+            PortRef::Udp(number) => ("UDP", Some(number), number.to_string()),
+        };
+        let port = spec.ports.iter().flatten().find(|port| {
+            port.protocol.as_deref().unwrap_or("TCP") == protocol
+                && number.map_or(port.name.as_ref() == Some(&text), |number| port.port == number)
+        });
+
+        let is_external = spec.type_.as_deref() == Some("ExternalName");
+        if is_external && !self.settings.external_names {
+            return Err(BackendError::ExternalName(name()));
+        }
+        let undeclared = number
+            .filter(|_| is_external)
+            .map(|port| ServicePort { port, ..ServicePort::default() });
+        let port = port
+            .cloned()
+            .or(undeclared)
+            .ok_or_else(|| BackendError::PortNotFound(name(), protocol, text))?;
+
+        let uid = service.as_ref().and_then(|service| service.metadata.uid.as_deref());
+        let backend = Backend {
+            endpoints: self.endpoints(key, uid.unwrap_or_default(), &port),
+            external: self
+                .external_host(spec)
+                .filter(|_| is_external)
+                .zip(port.port.try_into().ok()),
+            is_http2: matches!(
+                port.app_protocol.as_deref(),
+                Some("kubernetes.io/h2c" | "grpc" | "h2c")
+            ),
+            tls: None,
+        };
+        Ok(ServiceBackend { backend, port })
+    }
+
+    /// Returns the target of an ExternalName Service. A cluster Service name is replaced by its
+    /// cluster IP, which the host's resolver cannot look up.
+    fn external_host(&self, service: &ServiceSpec) -> Option<String> {
+        let host = service.external_name.as_ref()?;
+        let cluster_ip = match host.split('.').collect::<Vec<_>>()[..] {
+            [name, namespace, "svc", ..] => self
+                .service(&Key::new(namespace, name))
+                .and_then(|it| it.spec.as_ref()?.cluster_ip.clone()),
+            _ => None,
+        };
+        Some(cluster_ip.filter(|ip| ip != "None").unwrap_or_else(|| host.clone()))
+    }
+
+    /// Returns the ready endpoints or, as kube-proxy does if there are none, the terminating ones
+    /// that still serve.
+    fn endpoints(&self, service: &Key, uid: &str, port: &ServicePort) -> Arc<[Endpoint]> {
+        let port_name = port.name.clone().unwrap_or_default();
+        let mut known = self.endpoints.borrow_mut();
+        let entry = known.entry((service.clone(), port_name.clone()));
+
+        let resolve = || {
+            let mut usage = self.usage.borrow_mut();
+            let usage = usage.entry(service.namespace.clone()).or_default();
+            if usage.endpoints >= NAMESPACE_ENDPOINTS_MAX {
+                return Arc::default();
+            }
+
+            let mut ready = Vec::new();
+            let mut serving = Vec::new();
+            for slice in self.slices(service) {
+                let mut ports = slice.ports.iter().flatten();
+                let port = ports.find(|it| it.name.as_deref().unwrap_or_default() == port_name);
+                let Some(number) = port.and_then(|it| u16::try_from(it.port?).ok()) else {
+                    continue;
+                };
+
+                for endpoint in slice.endpoints.iter().flatten() {
+                    let Some(ip) = endpoint.addresses.first().and_then(|it| it.parse().ok()) else {
+                        continue;
+                    };
+                    let address = SocketAddr::new(ip, number);
+                    let source = self.nodes.source_address(endpoint.node_name.as_deref(), ip);
+                    let resolved = Endpoint { address, source, id: endpoint_id(uid, address) };
+
+                    let conditions = endpoint.conditions.clone().unwrap_or_default();
+                    if conditions.ready != Some(false) {
+                        ready.push(resolved);
+                    } else if conditions.serving == Some(true) {
+                        serving.push(resolved);
+                    }
+                }
+            }
+
+            let mut endpoints = if ready.is_empty() { serving } else { ready };
+            endpoints.sort_unstable();
+            endpoints.dedup();
+            usage.endpoints += endpoints.len();
+            endpoints.into()
+        };
+        entry.or_insert_with(resolve).clone()
+    }
+
+    /// Returns a Secret, or a ConfigMap in the form of a Secret.
+    fn data(&self, reference: &DataRef) -> Result<Arc<Secret>, DataError> {
+        let Sources { core, gateway_api, role, dependencies, .. } = self.sources;
+        let read = || match (role, reference.kind) {
+            (Role::Worker, _) => {
+                let copy = Key::new(ingress_nodes::NAMESPACE, reference.copy_name());
+                dependencies.record("Secret", &copy);
+                core.get_by_key::<Secret>(&copy)
+            }
+            (Role::ControlPlane, "ConfigMap") => {
+                dependencies.record("ConfigMap", &reference.key);
+                let config_map = gateway_api.get_by_key::<ConfigMap>(&reference.key)?;
+                let data = config_map.data.clone().into_iter().flatten();
+                let data = data.map(|(key, text)| (key, ByteString(text.into_bytes()))).collect();
+                Some(Arc::new(Secret { data: Some(data), ..Secret::default() }))
+            }
+            (Role::ControlPlane, _) => {
+                dependencies.record("Secret", &reference.key);
+                core.get_by_key(&reference.key)
+            }
+        };
+
+        let found = self.data.borrow_mut().entry(reference.clone()).or_insert_with(read).clone();
+        found.ok_or_else(|| DataError::NotFound(reference.clone()))
+    }
+
+    /// Returns one key of a Secret or ConfigMap, as text.
+    fn text(&self, reference: &DataRef, key: &str) -> Result<String, DataError> {
+        let secret = self.data(reference)?;
+        let bytes = secrets::value(&secret, key).map_err(|error| invalid(reference, &error))?;
+        Ok(String::from_utf8_lossy(bytes).into_owned())
+    }
+
+    pub(crate) fn certificate(&self, key: &Key) -> Result<Arc<Certificate>, DataError> {
+        let reference = DataRef::secret(key.clone());
+        let secret = self.data(&reference)?;
+        let version = (key.clone(), secret.metadata.resource_version.clone());
+        self.sources.memos.certificates.get_or_create(version, |_| {
+            secrets::certificate(&secret).map(Arc::new).map_err(|error| invalid(&reference, &error))
+        })
+    }
+
+    /// Returns the certificate and key of a TLS Secret, for use as a client.
+    pub(crate) fn identity(&self, key: &Key) -> Result<ClientIdentity, DataError> {
+        self.certificate(key)?;
+        let reference = DataRef::secret(key.clone());
+        Ok(ClientIdentity {
+            cert: self.text(&reference, CERTIFICATE_KEY)?,
+            key: self.text(&reference, PRIVATE_KEY_KEY)?,
+        })
+    }
+
+    /// Returns the `ca.crt` of a Secret or ConfigMap, which has at least one certificate.
+    pub(crate) fn ca_bundle(&self, reference: &DataRef) -> Result<String, DataError> {
+        let bundle = self.text(reference, CA_KEY)?;
+        crate::routing::tls::parse_roots(&bundle)
+            .context(CA_KEY)
+            .map_err(|it| invalid(reference, &it))?;
+        Ok(bundle + "\n")
+    }
+
+    pub(crate) fn htpasswd(&self, key: &Key) -> Result<Arc<Htpasswd>, DataError> {
+        let reference = DataRef::secret(key.clone());
+        let text = self.text(&reference, HTPASSWD_KEY)?;
+        let parsed =
+            self.sources.memos.htpasswd.get_or_create(text, |it| Htpasswd::parse(it).map(Arc::new));
+        parsed.map_err(|error| DataError::Invalid(reference, error.to_string()))
+    }
+
+    /// Returns `None` if the settings are invalid. Equal settings give the same value.
+    pub(crate) fn client_auth(&self, settings: ClientAuthSettings) -> Option<Arc<ClientAuth>> {
+        let create =
+            |settings: &ClientAuthSettings| ClientAuth::new(settings.clone()).ok().map(Arc::new);
+        self.sources.memos.client_auth.get_or_create(settings, create)
+    }
+
+    /// Like [`Self::client_auth`].
+    pub(crate) fn backend_tls(&self, settings: BackendTlsSettings) -> Option<Arc<BackendTls>> {
+        self.sources
+            .memos
+            .backend_tls
+            .get_or_create(settings, |it| BackendTls::new(it).ok().map(Arc::new))
+    }
+
+    /// Compiles `pattern`. An error quotes `written`, from which it was derived.
+    pub(crate) fn regex(
+        &self,
+        namespace: &str,
+        pattern: String,
+        written: &str,
+    ) -> Result<Arc<Regex>, RegexError> {
+        let mut usage = self.usage.borrow_mut();
+        let usage = usage.entry(namespace.to_owned()).or_default();
+        usage.regexes += 1;
+        if usage.regexes > NAMESPACE_REGEXES_MAX {
+            return Err(RegexError::TooMany);
+        }
+
+        let compiled = self.sources.memos.regexes.get_or_create(pattern, |pattern| {
+            // Unicode classes would not fit. Match keys and header values are ASCII.
+            let ascii = pattern.replace(r"\w", "[[:word:]]").replace(r"\d", "[[:digit:]]");
+            let mut builder = RegexBuilder::new(&ascii);
+            builder
+                .size_limit(REGEX_BYTES_MAX)
+                .dfa_size_limit(REGEX_BYTES_MAX)
+                .build()
+                .ok()
+                .map(Arc::new)
+        });
+        compiled.ok_or_else(|| RegexError::Invalid(written.to_owned()))
+    }
+}
+
+fn invalid(reference: &DataRef, error: &anyhow::Error) -> DataError {
+    DataError::Invalid(reference.clone(), format!("{error:#}"))
+}
+
+/// The Service's UID keeps a client from finding the address by trying all of them.
+fn endpoint_id(service_uid: &str, address: SocketAddr) -> u64 {
+    let digest = Sha256::digest(format!("{service_uid}/{address}"));
+    digest.iter().take(size_of::<u64>()).fold(0, |id, byte| (id << 8) | u64::from(*byte))
+}

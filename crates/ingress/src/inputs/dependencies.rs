@@ -1,0 +1,40 @@
+//! The objects that the routing table depends on. Changes to other Services, EndpointSlices,
+//! Secrets and ConfigMaps are ignored.
+
+use std::collections::HashSet;
+
+use client::Key;
+use parking_lot::Mutex;
+
+/// Object keys with their kinds.
+type Keys = HashSet<(&'static str, Key)>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Dependencies(Mutex<Generations>);
+
+#[derive(Debug, Default)]
+struct Generations {
+    /// Those of the last compilation that finished.
+    finished: Keys,
+    /// Those of the compilation in progress.
+    current: Keys,
+}
+
+impl Dependencies {
+    /// Call this before reading the object, so that no later change is missed.
+    pub(crate) fn record(&self, kind: &'static str, key: &Key) {
+        self.0.lock().current.insert((kind, key.clone()));
+    }
+
+    pub(crate) fn contains(&self, kind: &'static str, key: &Key) -> bool {
+        let entry = (kind, key.clone());
+        let generations = self.0.lock();
+        generations.finished.contains(&entry) || generations.current.contains(&entry)
+    }
+
+    /// Forgets the objects that the compilation has not read.
+    pub(crate) fn finish_compilation(&self) {
+        let mut generations = self.0.lock();
+        generations.finished = std::mem::take(&mut generations.current);
+    }
+}

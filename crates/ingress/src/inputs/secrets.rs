@@ -1,0 +1,81 @@
+//! The parts of Secrets and ConfigMaps that routes can use, and the names of their copies for
+//! workers.
+
+use anyhow::Context as _;
+use client::Key;
+use component_helpers::ingress_nodes;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use sha2::{Digest as _, Sha256};
+
+use crate::routing::tls::Certificate;
+
+pub(crate) const CERTIFICATE_KEY: &str = "tls.crt";
+pub(crate) const PRIVATE_KEY_KEY: &str = "tls.key";
+pub(crate) const CA_KEY: &str = "ca.crt";
+pub(crate) const HTPASSWD_KEY: &str = "auth";
+
+/// Marks a Secret that ACME has written. The value is the URL of the CA's directory.
+pub(crate) const ACME_ANNOTATION: &str = "ironclad.io/acme-directory";
+
+/// Marks a Secret that cert-manager has written.
+pub(crate) const CERT_MANAGER_ANNOTATION: &str = "cert-manager.io/certificate-name";
+
+/// Names a Secret or a ConfigMap.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct DataRef {
+    pub(crate) kind: &'static str,
+    pub(crate) key: Key,
+}
+
+impl DataRef {
+    pub(crate) fn secret(key: Key) -> Self {
+        Self { kind: "Secret", key }
+    }
+
+    pub(crate) fn config_map(key: Key) -> Self {
+        Self { kind: "ConfigMap", key }
+    }
+
+    /// Returns the name of the Secret from which workers read it.
+    pub(crate) fn copy_name(&self) -> String {
+        format!("ironclad-ingress-{:.32x}", Sha256::digest(format!("{}/{}", self.kind, self.key)))
+    }
+}
+
+/// Returns whether workers can read a Secret.
+pub(crate) fn is_for_workers(secret: &Secret) -> bool {
+    secret.metadata.namespace.as_deref() == Some(ingress_nodes::NAMESPACE)
+        && secret.type_.as_deref() == Some(ingress_nodes::SECRET_COPY_TYPE)
+}
+
+/// Strips a cached Secret down to what routes can use. Secrets of any type may have that.
+pub(crate) fn trim_secret(secret: &mut Secret) {
+    secret.metadata.managed_fields = None;
+    if let Some(annotations) = &mut secret.metadata.annotations {
+        annotations.retain(|key, _| key == ACME_ANNOTATION || key == CERT_MANAGER_ANNOTATION);
+    }
+
+    let keeps_all = is_for_workers(secret);
+    if let Some(data) = secret.data.as_mut().filter(|_| !keeps_all) {
+        data.retain(|key, _| {
+            [CERTIFICATE_KEY, PRIVATE_KEY_KEY, CA_KEY, HTPASSWD_KEY].contains(&&**key)
+        });
+    }
+}
+
+/// Strips a cached ConfigMap down to its CA bundle.
+pub(crate) fn trim_config_map(config_map: &mut ConfigMap) {
+    (config_map.metadata.annotations, config_map.binary_data) = (None, None);
+    if let Some(data) = &mut config_map.data {
+        data.retain(|key, _| key == CA_KEY);
+    }
+}
+
+pub(crate) fn value<'a>(secret: &'a Secret, key: &str) -> anyhow::Result<&'a [u8]> {
+    let bytes = secret.data.as_ref().and_then(|data| data.get(key));
+    bytes.map(|bytes| bytes.0.as_slice()).with_context(|| format!("no {key}"))
+}
+
+pub(crate) fn certificate(secret: &Secret) -> anyhow::Result<Certificate> {
+    Certificate::parse(value(secret, CERTIFICATE_KEY)?, value(secret, PRIVATE_KEY_KEY)?)
+}

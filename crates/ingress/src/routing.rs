@@ -1,0 +1,391 @@
+//! The routing table, to which Ingresses, their annotations and Gateway API routes all compile.
+//!
+//! Each [`Port`] maps a host name to [`Rule`]s, and a rule leads to a [`Route`] with its filters and
+//! backends. An exact host beats a wildcard, an exact path beats a prefix, and a longer path beats a
+//! shorter one. Both APIs specify this order.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use http::{HeaderMap, HeaderName, Method};
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::ObjectReference;
+use regex::Regex;
+
+pub(crate) mod builder;
+pub(crate) mod filter;
+pub(crate) mod hostname;
+pub(crate) mod htpasswd;
+pub(crate) mod ownership;
+pub mod path;
+pub(crate) mod route;
+pub(crate) mod template;
+pub(crate) mod tls;
+
+use crate::config::RoutingSettings;
+use hostname::HostMap;
+use path::PathError;
+use route::Route;
+use tls::{Certificate, ClientAuth};
+
+/// The path of an HTTP-01 challenge, before its token.
+pub(crate) const ACME_CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+
+/// A socket that the data plane listens on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SocketId {
+    /// The host's HTTP port, which Ingresses and Gateways share.
+    Http,
+    /// The host's HTTPS port, which they share too.
+    Https,
+    /// The node's port behind a TCP port of a Gateway's Service.
+    Tcp(u16),
+    /// The node's port behind a UDP port of a Gateway's Service.
+    Udp(u16),
+}
+
+impl SocketId {
+    pub(crate) fn is_shared(self) -> bool {
+        matches!(self, Self::Http | Self::Https)
+    }
+}
+
+/// Everything that the data plane needs to serve traffic.
+#[derive(Default)]
+pub(crate) struct RoutingTable {
+    pub(crate) ports: BTreeMap<SocketId, Port>,
+    pub(crate) settings: RoutingSettings,
+    /// The thumbprint of the ACME account's key, once there is an account.
+    pub(crate) acme_thumbprint: Option<String>,
+    /// The host names whose HTTP-01 challenges the data plane answers.
+    pub(crate) acme_hosts: BTreeSet<String>,
+    /// The addresses of all nodes and pods.
+    pub(crate) cluster_networks: Vec<IpNet>,
+}
+
+/// What a client sends first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PortProtocol {
+    Http,
+    /// A ClientHello, whose server name selects a [`TlsHost`].
+    Tls,
+    /// Anything. It goes to [`Port::stream`].
+    Opaque,
+}
+
+/// The routes of one socket.
+pub(crate) struct Port {
+    pub(crate) protocol: PortProtocol,
+    /// The port that clients connect to, before any NAT.
+    pub(crate) number: u16,
+    /// The route of a TCP or UDP listener.
+    pub(crate) stream: Option<Arc<Route>>,
+    /// For clients whose server name has no certificate.
+    pub(crate) default_certificate: Option<Arc<Certificate>>,
+    hosts: HostMap<VirtualHost>,
+    tls_hosts: HostMap<Arc<TlsHost>>,
+}
+
+/// The rules of one host name or wildcard.
+#[derive(Default)]
+struct VirtualHost {
+    /// Best match first.
+    rules: Vec<Arc<Rule>>,
+    /// The namespace that owns the host name.
+    owner: Option<Arc<str>>,
+    /// Whether the less specific rules of other namespaces are skipped too.
+    is_reserved: bool,
+}
+
+/// The Ingress, Gateway, ListenerSet or route that a part of the table comes from.
+#[derive(Debug)]
+pub(crate) struct Origin {
+    pub(crate) kind: &'static str,
+    pub(crate) namespace: Arc<str>,
+    /// `namespace/name`.
+    pub(crate) key: Arc<str>,
+    /// The creation time, in Unix seconds. The older object wins a conflict.
+    pub(crate) created: i64,
+    /// Whether it leaves its host names to other namespaces.
+    pub(crate) shares_hosts: bool,
+    pub(crate) reference: ObjectReference,
+}
+
+impl Origin {
+    pub(crate) fn of<T: client::client::Object>(object: &T) -> Arc<Self> {
+        let metadata = object.metadata();
+        let annotation =
+            metadata.annotations.as_ref().and_then(|all| all.get("ironclad.io/share-hosts"));
+
+        Arc::new(Self {
+            kind: T::KIND,
+            namespace: metadata.namespace.as_deref().unwrap_or_default().into(),
+            key: client::Key::from_meta(metadata).to_string().into(),
+            created: metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
+            shares_hosts: annotation.is_some_and(|value| value == "true"),
+            reference: client::plan::object_reference(object),
+        })
+    }
+
+    /// An Ingress's wildcard stands for one label, and a Gateway's for any number.
+    pub(crate) fn is_ingress(&self) -> bool {
+        self.kind == "Ingress"
+    }
+}
+
+/// What the rules of one host of an Ingress, or of one listener of a Gateway, have in common.
+pub(crate) struct RuleScope {
+    /// The Ingress, or the listener's Gateway or ListenerSet.
+    pub(crate) origin: Arc<Origin>,
+    /// The host names of the Gateway's more specific listeners, whose requests these rules never get.
+    pub(crate) shadowed_by: Vec<String>,
+    /// The validation that the connection's client certificate must have passed.
+    pub(crate) client_auth: Option<Arc<ClientAuth>>,
+}
+
+/// Selects the requests of a route.
+pub(crate) struct Rule {
+    pub(crate) path: PathMatch,
+    /// All must hold.
+    pub(crate) conditions: Vec<Condition>,
+    pub(crate) scope: Arc<RuleScope>,
+    pub(crate) route: Arc<Route>,
+}
+
+/// A test of a request's [`path::match_key`].
+#[derive(Clone)]
+pub(crate) enum PathMatch {
+    Exact(String),
+    /// Matches whole segments: `/a` matches `/a/b` but not `/ab`. It has no trailing slash.
+    Prefix(String),
+    /// Matches any path that starts with this text, as nginx does.
+    TextPrefix(String),
+    /// Matches any path that starts with `prefix`, in any case. It ranks like a path of `length`.
+    LoosePrefix {
+        prefix: String,
+        length: usize,
+    },
+    /// It ranks like a path of `length`.
+    Regex {
+        regex: Arc<Regex>,
+        length: usize,
+    },
+    /// Matches any path that no other rule of the host does.
+    Fallback,
+}
+
+/// A further test of a request.
+#[derive(Clone)]
+pub(crate) enum Condition {
+    Method(Method),
+    Header(HeaderName, ValueMatch),
+    Query(String, ValueMatch),
+    Cookie(String, ValueMatch),
+}
+
+#[derive(Clone)]
+pub(crate) enum ValueMatch {
+    Exact(String),
+    Regex(Arc<Regex>),
+}
+
+/// How TLS connections for one server name, or wildcard, are served.
+pub(crate) struct TlsHost {
+    pub(crate) hostname: String,
+    pub(crate) origin: Arc<Origin>,
+    /// Empty for passthrough, and while a Secret is missing.
+    pub(crate) certificates: Vec<Arc<Certificate>>,
+    pub(crate) client_auth: Option<Arc<ClientAuth>>,
+    pub(crate) mode: TlsMode,
+}
+
+pub(crate) enum TlsMode {
+    /// Decrypt, and route each request.
+    Https,
+    /// Decrypt, and forward the stream.
+    Terminate(Arc<Route>),
+    /// Forward the encrypted stream.
+    Passthrough(Arc<Route>),
+}
+
+/// The parts of a request that rules test.
+#[derive(Clone, Copy)]
+pub(crate) struct RouteQuery<'a> {
+    /// In lower case, without port and trailing dot.
+    pub(crate) host: &'a str,
+    pub(crate) path: &'a str,
+    pub(crate) query: &'a str,
+    pub(crate) method: &'a Method,
+    pub(crate) headers: &'a HeaderMap,
+    /// Skip the rules of all other namespaces.
+    pub(crate) only_namespace: Option<&'a str>,
+}
+
+impl Port {
+    pub(crate) fn new(protocol: PortProtocol, number: u16) -> Self {
+        Self {
+            protocol,
+            number,
+            stream: None,
+            default_certificate: None,
+            hosts: HostMap::default(),
+            tls_hosts: HostMap::default(),
+        }
+    }
+
+    /// Returns the rule for a request with a [normalized](path::normalize) path.
+    ///
+    /// # Errors
+    /// Fails if a backend could read the path as one that belongs to another rule.
+    pub(crate) fn find(&self, request: RouteQuery<'_>) -> Result<Option<&Arc<Rule>>, PathError> {
+        let key = path::match_key(request.path);
+        let rule = self.find_by_key(request, &key);
+
+        match path::lenient_key(&key)? {
+            Some(lenient) if !self.leads_to(request, &lenient, rule) => Err(PathError::Ambiguous),
+            _ => Ok(rule),
+        }
+    }
+
+    /// Returns whether `rule` is also the one for a request with the path `key`.
+    pub(crate) fn leads_to(
+        &self,
+        request: RouteQuery<'_>,
+        key: &str,
+        rule: Option<&Arc<Rule>>,
+    ) -> bool {
+        self.find_by_key(request, key).map(Arc::as_ptr) == rule.map(Arc::as_ptr)
+    }
+
+    fn find_by_key(&self, request: RouteQuery<'_>, key: &str) -> Option<&Arc<Rule>> {
+        let mut only_namespace = request.only_namespace;
+        for (host, is_nested) in self.hosts.matches(request.host) {
+            let applies = |RuleScope { origin, shadowed_by, .. }: &RuleScope| {
+                !(is_nested && origin.is_ingress())
+                    && only_namespace.is_none_or(|namespace| *origin.namespace == *namespace)
+                    && !shadowed_by.iter().any(|other| hostname::covers(other, request.host))
+            };
+            let found = host.rules.iter().find(|rule| {
+                rule.path.matches(key)
+                    && applies(&rule.scope)
+                    && rule.conditions.iter().all(|condition| condition.holds(request))
+            });
+
+            if found.is_some() {
+                return found;
+            }
+            if host.is_reserved && !is_nested {
+                only_namespace = only_namespace.or(host.owner.as_deref());
+            }
+        }
+
+        None
+    }
+
+    /// Iterates over the Ingress or route of each rule.
+    pub(crate) fn route_origins(&self) -> impl Iterator<Item = &Origin> {
+        self.hosts.values().flat_map(|host| &host.rules).map(|rule| &*rule.route.origin)
+    }
+
+    /// Returns the namespace that owns `host`, if any rule names it.
+    pub(crate) fn owner_of(&self, host: &str) -> Option<&str> {
+        self.hosts.matches(host).find_map(|(host, _)| host.owner.as_deref())
+    }
+
+    /// Returns the TLS settings that apply to `host`, most specific first.
+    pub(crate) fn tls_hosts(&self, host: &str) -> impl Iterator<Item = &Arc<TlsHost>> {
+        let matches = self.tls_hosts.matches(host);
+        matches.filter(|(tls, is_nested)| !(*is_nested && tls.origin.is_ingress())).map(|it| it.0)
+    }
+}
+
+impl PathMatch {
+    pub(crate) fn exact(path: &str) -> Self {
+        Self::Exact(path::match_key(path).into_owned())
+    }
+
+    pub(crate) fn prefix(path: &str) -> Self {
+        Self::Prefix(path::match_key(path.trim_end_matches('/')).into_owned())
+    }
+
+    fn matches(&self, key: &str) -> bool {
+        match self {
+            Self::Exact(path) => key == path,
+            Self::Prefix(prefix) => key
+                .strip_prefix(prefix)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
+            Self::TextPrefix(prefix) => key.starts_with(prefix),
+            Self::LoosePrefix { prefix, .. } => {
+                key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+            }
+            Self::Regex { regex, .. } => regex.is_match(key),
+            Self::Fallback => true,
+        }
+    }
+}
+
+impl Rule {
+    /// Returns a key by which the best match sorts first.
+    fn rank(&self) -> impl Ord + use<> {
+        let length = match &self.path {
+            PathMatch::Exact(path) | PathMatch::Prefix(path) | PathMatch::TextPrefix(path) => {
+                Some(path.trim_end_matches('/').len())
+            }
+            PathMatch::LoosePrefix { length, .. } | PathMatch::Regex { length, .. } => {
+                Some(*length)
+            }
+            PathMatch::Fallback => None,
+        };
+
+        // The conditions of a canary must not take a path from an older Ingress.
+        let ranked = self.conditions.iter().filter(|_| !self.route.origin.is_ingress());
+        let count = |is_of_kind: fn(&&Condition) -> bool| ranked.clone().filter(is_of_kind).count();
+        let specificity = (
+            matches!(self.path, PathMatch::Exact(_)),
+            length,
+            count(|it| matches!(it, Condition::Method(_))),
+            count(|it| matches!(it, Condition::Header(..))),
+            count(|it| matches!(it, Condition::Query(..))),
+        );
+        (std::cmp::Reverse(specificity), self.route.origin.created)
+    }
+}
+
+impl Condition {
+    fn holds(&self, request: RouteQuery<'_>) -> bool {
+        match self {
+            Self::Method(method) => method == request.method,
+            Self::Header(name, wanted) => {
+                let value = request.headers.get(name).and_then(|value| value.to_str().ok());
+                value.is_some_and(|value| wanted.matches(value))
+            }
+            Self::Query(name, wanted) => {
+                let mut parameters = form_urlencoded::parse(request.query.as_bytes());
+                parameters.find(|(key, _)| key == name).is_some_and(|(_, it)| wanted.matches(&it))
+            }
+            Self::Cookie(name, wanted) => {
+                cookie(request.headers, name).is_some_and(|value| wanted.matches(value))
+            }
+        }
+    }
+}
+
+impl ValueMatch {
+    fn matches(&self, value: &str) -> bool {
+        match self {
+            Self::Exact(wanted) => value == wanted,
+            Self::Regex(regex) => regex.is_match(value),
+        }
+    }
+}
+
+/// Returns the value of a request's first cookie with this name.
+pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    let lines = headers.get_all(http::header::COOKIE).iter();
+    let pairs = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+    pairs
+        .filter_map(|pair| {
+            str::from_utf8(pair.trim_ascii()).ok()?.strip_prefix(name)?.strip_prefix('=')
+        })
+        .next()
+}

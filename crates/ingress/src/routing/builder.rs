@@ -1,0 +1,257 @@
+//! Collects what Ingresses and Gateways compile to, and settles the conflicts between them.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use client::Key;
+
+use super::hostname::parent_wildcard;
+use super::ownership::{Claims, HostOwners};
+use super::tls::Certificate;
+use super::{
+    Origin, Port, PortProtocol, RoutingTable, Rule, SocketId, TlsHost, TlsMode, VirtualHost,
+};
+
+/// The rules of one namespace, counted once per host name and port. One HTTPRoute can have millions.
+const NAMESPACE_RULES_MAX: usize = 100_000;
+
+/// Further problems of an object are reported once these are solved.
+const PROBLEMS_PER_OBJECT_MAX: usize = 10;
+
+/// A reason why an object, or a part of it, is not served as written.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Problem {
+    /// The reason of the event, such as `ServiceNotFound`.
+    pub reason: &'static str,
+    /// Whole sentences. They name no object of another namespace.
+    pub message: String,
+}
+
+/// The problems of each object, by its kind and key.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Problems(BTreeMap<(&'static str, Arc<str>), ObjectProblems>);
+
+#[derive(Debug, Clone)]
+pub(crate) struct ObjectProblems {
+    pub(crate) origin: Arc<Origin>,
+    pub(crate) problems: BTreeSet<Problem>,
+}
+
+impl Problems {
+    pub(crate) fn add(
+        &mut self,
+        origin: &Arc<Origin>,
+        reason: &'static str,
+        message: impl Into<String>,
+    ) {
+        let new = || ObjectProblems { origin: origin.clone(), problems: BTreeSet::new() };
+        let object = self.0.entry((origin.kind, origin.key.clone())).or_insert_with(new);
+        if object.problems.len() < PROBLEMS_PER_OBJECT_MAX {
+            object.problems.insert(Problem { reason, message: message.into() });
+        }
+    }
+
+    pub(crate) fn of(
+        &self,
+        kind: &'static str,
+        key: &Key,
+    ) -> impl Iterator<Item = &Problem> + use<'_> {
+        self.0.get(&(kind, key.to_string().into())).into_iter().flat_map(|object| &object.problems)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &ObjectProblems> {
+        self.0.values()
+    }
+}
+
+/// A TLS Secret that an Ingress or a listener names.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct CertificateUse {
+    pub(crate) origins: Vec<Arc<Origin>>,
+    /// `None` if the Secret is missing or invalid.
+    pub(crate) certificate: Option<Arc<Certificate>>,
+    /// The names for which ACME is to fill the Secret. Empty if it is not to.
+    pub(crate) acme_hosts: BTreeSet<String>,
+}
+
+struct PendingRule {
+    socket: SocketId,
+    hostname: String,
+    rule: Arc<Rule>,
+}
+
+#[derive(Default)]
+pub(crate) struct TableBuilder {
+    pub(crate) problems: Problems,
+    /// The objects that depend on each socket.
+    pub(crate) socket_users: BTreeMap<SocketId, Vec<Arc<Origin>>>,
+    pub(crate) certificates: BTreeMap<Key, CertificateUse>,
+    ports: BTreeMap<SocketId, Port>,
+    rules: Vec<PendingRule>,
+    rule_counts: HashMap<Arc<str>, usize>,
+    tls_hosts: Vec<(SocketId, TlsHost)>,
+    claims: Claims,
+}
+
+impl TableBuilder {
+    /// Returns the port of a socket, and records that `user` depends on it. The first caller decides
+    /// its protocol and number.
+    pub(crate) fn open_port(
+        &mut self,
+        socket: SocketId,
+        protocol: PortProtocol,
+        number: u16,
+        user: &Arc<Origin>,
+    ) -> &mut Port {
+        self.socket_users.entry(socket).or_default().push(user.clone());
+        self.ports.entry(socket).or_insert_with(|| Port::new(protocol, number))
+    }
+
+    /// Opens the host's HTTP and HTTPS ports, which are claimed and bound together.
+    pub(crate) fn open_shared_ports(&mut self) {
+        self.ports.entry(SocketId::Http).or_insert_with(|| Port::new(PortProtocol::Http, 80));
+        self.ports.entry(SocketId::Https).or_insert_with(|| Port::new(PortProtocol::Tls, 443));
+    }
+
+    /// Records that `origin` serves a host name or wildcard.
+    pub(crate) fn claim(&mut self, hostname: &str, origin: &Arc<Origin>) {
+        if hostname.is_empty() || origin.shares_hosts {
+            return;
+        }
+
+        let claims = self.claims.entry(hostname.to_owned()).or_default();
+        if !claims.last().is_some_and(|last| Arc::ptr_eq(last, origin)) {
+            claims.push(origin.clone());
+        }
+    }
+
+    /// Adds a rule to an open port. Among equal rules, the first wins. Returns `false` once the
+    /// route's namespace has too many.
+    pub(crate) fn add_rule(&mut self, socket: SocketId, hostname: &str, rule: Arc<Rule>) -> bool {
+        let origin = &rule.route.origin;
+        let count = self.rule_counts.entry(origin.namespace.clone()).or_default();
+        *count += 1;
+        if *count > NAMESPACE_RULES_MAX {
+            let message = format!(
+                "The namespace has more than {NAMESPACE_RULES_MAX} combinations of port, host and \
+                 path, so some of this object's are not served."
+            );
+            self.problems.add(origin, "TooManyRules", message);
+            return false;
+        }
+
+        self.claim(hostname, &rule.scope.origin);
+        self.rules.push(PendingRule { socket, hostname: hostname.to_owned(), rule });
+        true
+    }
+
+    /// Adds the TLS settings of a server name to an open port.
+    pub(crate) fn add_tls_host(&mut self, socket: SocketId, host: TlsHost) {
+        self.claim(&host.hostname, &host.origin);
+        self.tls_hosts.push((socket, host));
+    }
+
+    /// Records that `origin` names a TLS Secret, and returns the record.
+    pub(crate) fn use_certificate(
+        &mut self,
+        secret: Key,
+        origin: &Arc<Origin>,
+        certificate: Option<Arc<Certificate>>,
+    ) -> &mut CertificateUse {
+        let usage = self.certificates.entry(secret).or_default();
+        if !usage.origins.last().is_some_and(|last| Arc::ptr_eq(last, origin)) {
+            usage.origins.push(origin.clone());
+        }
+        usage.certificate = certificate;
+        usage
+    }
+
+    pub(crate) fn host_owners(
+        &self,
+        recorded: &BTreeMap<String, String>,
+        previous: &HostOwners,
+    ) -> HostOwners {
+        HostOwners::new(&self.claims, recorded, previous)
+    }
+
+    /// Moves the ports into `table`, and leaves the problems and the certificates.
+    pub(crate) fn finish(&mut self, owners: &HostOwners, table: &mut RoutingTable) {
+        self.place_rules(owners, table.settings.reserve_hosts);
+        self.place_tls_hosts(owners, table.settings.reserve_hosts);
+        table.ports = std::mem::take(&mut self.ports);
+
+        for (secret, usage) in &mut self.certificates {
+            let foreign: BTreeSet<String>;
+            (foreign, usage.acme_hosts) = std::mem::take(&mut usage.acme_hosts)
+                .into_iter()
+                .partition(|host| owners.covers_foreign_host(host, &secret.namespace));
+
+            for host in foreign {
+                let message = format!(
+                    "Another namespace serves {host}, so this one gets no certificate for it."
+                );
+                usage.origins.iter().for_each(|it| self.problems.add(it, "HostConflict", &message));
+            }
+            table.acme_hosts.extend(usage.acme_hosts.iter().cloned());
+        }
+    }
+
+    fn place_rules(&mut self, owners: &HostOwners, reserves_hosts: bool) {
+        for PendingRule { socket, hostname, rule } in std::mem::take(&mut self.rules) {
+            let is_reserved = reserves_hosts && socket.is_shared();
+            if is_reserved && owners.is_foreign(&hostname, &rule.scope.origin.namespace) {
+                let message = format!("{hostname} is reserved for another namespace.");
+                self.problems.add(&rule.route.origin, "HostConflict", message);
+                continue;
+            }
+
+            let Some(port) = self.ports.get_mut(&socket) else { continue };
+            let host = port.hosts.get_or_insert_with(&hostname, || {
+                let owner = owners.get(&hostname).map(Arc::from);
+                VirtualHost { rules: Vec::new(), owner, is_reserved }
+            });
+            host.rules.push(rule);
+        }
+
+        for host in self.ports.values_mut().flat_map(|port| port.hosts.values_mut()) {
+            host.rules.sort_by_cached_key(|rule| rule.rank());
+        }
+    }
+
+    fn place_tls_hosts(&mut self, owners: &HostOwners, reserves_hosts: bool) {
+        let mut hosts = std::mem::take(&mut self.tls_hosts);
+        let declared: HashSet<(String, Arc<str>)> = hosts
+            .iter()
+            .filter(|(socket, _)| socket.is_shared())
+            .map(|(_, host)| (host.hostname.clone(), host.origin.namespace.clone()))
+            .collect();
+
+        // An Ingress's entry whose Secret is missing gives way to another of its namespace.
+        hosts.sort_by_key(|(_, host)| {
+            matches!(host.mode, TlsMode::Https) && host.certificates.is_empty()
+        });
+        for (socket, host) in hosts {
+            let TlsHost { hostname, origin, mode, .. } = &host;
+            if socket.is_shared() && owners.is_foreign(hostname, &origin.namespace) {
+                // Another namespace may add HTTPS to a host that has none, but never replace it.
+                let names = [Some(hostname.clone()), parent_wildcard(hostname)];
+                let owner_has_tls = names.iter().flatten().any(|name| {
+                    let owner = owners.get(hostname).or_else(|| owners.get(name));
+                    owner.is_some_and(|owner| declared.contains(&(name.clone(), owner.into())))
+                });
+
+                if reserves_hosts || owner_has_tls || !matches!(mode, TlsMode::Https) {
+                    let message = format!(
+                        "Another namespace serves {hostname}, so its TLS settings are used for it."
+                    );
+                    self.problems.add(origin, "HostConflict", message);
+                    continue;
+                }
+            }
+
+            if let Some(port) = self.ports.get_mut(&socket) {
+                port.tls_hosts.get_or_insert_with(&hostname.clone(), || Arc::new(host));
+            }
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! A route: what happens to the requests or connections that a rule has selected.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::StatusCode;
+
+use super::Origin;
+use super::filter::Filter;
+use super::tls::BackendTls;
+
+const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const DEFAULT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Stands for no timeout, and prevents a deadline from overflowing.
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// With the value `false` on an Ingress or a route, backends get the path as the client sent it.
+pub(crate) const NORMALIZE_ANNOTATION: &str = "ironclad.io/normalize-path";
+
+#[derive(Clone)]
+pub(crate) struct Route {
+    /// The Ingress or the Gateway API route.
+    pub(crate) origin: Arc<Origin>,
+    pub(crate) https_redirect: HttpsRedirect,
+    /// Applied in order, before a backend is chosen.
+    pub(crate) filters: Arc<[Filter]>,
+    pub(crate) backends: Vec<WeightedBackend>,
+    pub(crate) timeouts: Timeouts,
+    pub(crate) affinity: Option<AffinityCookie>,
+    /// Whether backends get the path as the client sent it.
+    pub(crate) keeps_raw_path: bool,
+}
+
+/// When plain HTTP is redirected to HTTPS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HttpsRedirect {
+    Never,
+    /// If the host has a certificate.
+    WithCertificate,
+    Always,
+}
+
+#[derive(Clone)]
+pub(crate) struct WeightedBackend {
+    pub(crate) weight: u32,
+    pub(crate) backend: Backend,
+    /// Applied after those of the route.
+    pub(crate) filters: Vec<Filter>,
+}
+
+/// A port of a Service, and how to talk to it.
+#[derive(Clone, Default)]
+pub(crate) struct Backend {
+    pub(crate) endpoints: Arc<[Endpoint]>,
+    /// The host and port of an ExternalName Service, used instead of `endpoints`.
+    pub(crate) external: Option<(String, u16)>,
+    /// Whether it speaks HTTP/2, as gRPC servers do.
+    pub(crate) is_http2: bool,
+    pub(crate) tls: Option<Arc<BackendTls>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Endpoint {
+    pub(crate) address: SocketAddr,
+    /// The local address by which another node's NetworkPolicies recognize the controller.
+    pub(crate) source: Option<IpAddr>,
+    /// Names it in an affinity cookie, without revealing its address. It is the same on all hosts.
+    pub(crate) id: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Timeouts {
+    pub(crate) connect: Duration,
+    /// From the last byte of the request to the headers of the response.
+    pub(crate) response: Duration,
+    /// From the start of the request to the end of the response.
+    pub(crate) total: Option<Duration>,
+}
+
+impl Default for Timeouts {
+    fn default() -> Self {
+        Self { connect: DEFAULT_CONNECT_TIMEOUT, response: DEFAULT_RESPONSE_TIMEOUT, total: None }
+    }
+}
+
+/// The cookie that keeps a client on one endpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct AffinityCookie {
+    pub(crate) name: String,
+    /// Each starts with `; `.
+    pub(crate) attributes: String,
+}
+
+impl Route {
+    /// Creates a route without filters and backends.
+    pub(crate) fn new(origin: Arc<Origin>) -> Self {
+        Self {
+            origin,
+            https_redirect: HttpsRedirect::Never,
+            filters: Arc::default(),
+            backends: Vec::new(),
+            timeouts: Timeouts::default(),
+            affinity: None,
+            keeps_raw_path: false,
+        }
+    }
+
+    /// Creates a route that rejects every request.
+    pub(crate) fn rejecting(origin: Arc<Origin>, status: StatusCode, text: &'static str) -> Self {
+        Self { filters: [Filter::Reject(status, text)].into(), ..Self::new(origin) }
+    }
+
+    /// Picks a backend at random, in proportion to the weights.
+    pub(crate) fn choose_backend(&self) -> Option<&WeightedBackend> {
+        if let [only] = &self.backends[..] {
+            return (only.weight > 0).then_some(only);
+        }
+
+        let total: u64 = self.backends.iter().map(|it| u64::from(it.weight)).sum();
+        let mut rest = rand::random_range(0..total.max(1));
+        self.backends.iter().find(|backend| {
+            let is_chosen = rest < u64::from(backend.weight);
+            rest = rest.saturating_sub(backend.weight.into());
+            is_chosen
+        })
+    }
+}
+
+impl From<Backend> for WeightedBackend {
+    fn from(backend: Backend) -> Self {
+        Self { weight: 1, backend, filters: Vec::new() }
+    }
+}
+
+impl From<SocketAddr> for Endpoint {
+    fn from(address: SocketAddr) -> Self {
+        Self { address, source: None, id: 0 }
+    }
+}
