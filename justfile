@@ -184,7 +184,7 @@ bench-dns seconds="10":
 
 # Compare the Ingress controller with nginx
 bench-ingress seconds="2" rounds="9":
-    bash -c 'source deploy/packages.sh && install_missing nginx-light wrk curl'
+    bash -c 'source deploy/packages.sh && install_missing nginx-light nghttp2-client wrk curl'
     cargo build --release --example serve_ingress
     integration-tests/benchmarks/ingress.sh "{{target}}/release" {{seconds}} {{rounds}}
 

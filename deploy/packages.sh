@@ -108,11 +108,12 @@ fresh_debian_root() (
       "$VERSION_CODENAME" "$1"
 )
 
-# node_base ARCH DIR: unpacks the Debian packages of the node image. It runs none of their scripts, and so needs neither
-# root nor an emulator. The last steps do what those scripts would.
+# node_base ARCH [PACKAGE...] DIR: unpacks the Debian packages of the node image. It runs none of their scripts, and so needs
+# neither root nor an emulator. The last steps do what those scripts would.
 node_base() (
   packages=(base-files base-passwd bash ca-certificates coreutils curl dash grep mount netbase procps sed tar tini tzdata
-    util-linux "${NODE_PACKAGES[@]}")
+    util-linux "${NODE_PACKAGES[@]}" "${@:2:$#-2}")
+  set -- "$1" "${@: -1}"
 
   umask 022
   install_missing mmdebstrap debian-archive-keyring &&

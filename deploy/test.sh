@@ -77,6 +77,10 @@ install_tools() {
     fetch fresh-debian fresh_debian_root
     deploy/kubectl/build.sh --quick "$arch" "$CACHE_DIR/ironclad-kubectl" || echo "warning: cannot build kubectl" >&2
     fetch debian13 debian13_root
+    if [ -n "${IRONCLAD_ARM64_BINARY:-}" ]; then
+      install_missing qemu-system-arm
+      fetch arm64 node_base arm64 busybox-static linux-image-arm64 linux-image-arm64-16k
+    fi
   fi
 }
 

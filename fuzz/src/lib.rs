@@ -127,6 +127,13 @@ pub const TARGETS: &[Target] = &[
     ("store_record", store_record, &[b"\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\x03abc"]),
     ("dns_name", dns_name, &[b"web.default.svc.cluster.local", b"_http._tcp.web.default.svc.cluster.local", b"1-2-3-4.a.pod"]),
     ("ingress_path", ingress_path, &[b"//a/./b/../%61dmin/%2e%2E/", b"/a%2Fb;c=d/e\\f/caf%c3%a9%25"]),
+    ("ingress_annotations", ingress_annotations, &[
+        b"rewrite-target=/a/$1${2}\nauth-url=https://sso.ns.svc:8443/a?b=$request_uri\nauth-signin=$scheme://$host/\nproxy-body-size=8m",
+        b"limit-rps=4294967295\nlimit-whitelist=10.0.0.0/8, ::1\ncanary=true\ncanary-weight=7\nproxy-read-timeout=18446744073709551615s",
+        b"auth-type=basic\nauth-secret=ns/a\nauth-realm=a b\naffinity=cookie\nsession-cookie-max-age=1\nenable-cors=on\ncors-allow-origin=https://*.a",
+    ]),
+    ("htpasswd", htpasswd, &[b"# a\na:$apr1$eaLL3v4e$3lwQC8z951hOPYOKdUC7f/\nb:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=:c\nc:$2b$04$4TifVB1H2KrG4P2YJWDquuNwrxzNVfpa1ukh5AUc01ln9wh4.4lmm"]),
+    ("proxy_header", proxy_header, &[b"PROXY TCP6 2001:db8::7 ::1 9 80\r\n", b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0f\xc0\0\x02\x07\n\0\0\x01\0\t\0P\x04\0\0"]),
 ];
 
 fn text(data: &[u8]) -> &str {

@@ -15,6 +15,8 @@ use integration_tests::{binary_path, vm};
 /// The root filesystem in the cache directory.
 const DEBIAN_13: &str = "ironclad-debian13";
 
+const ARM64_BINARY_VARIABLE: &str = "IRONCLAD_ARM64_BINARY";
+
 /// The test's own address, and the default gateway of the hosts.
 const GATEWAY: &str = "10.83.0.254";
 
@@ -38,6 +40,15 @@ pub(crate) fn trials() -> Vec<Trial> {
     let has_qemu = vm::which(&format!("qemu-system-{}", std::env::consts::ARCH)).is_some();
     let trial = host::trial_unless_missing(&missing, "root_node_qemu_runs_debian_13", run_in_vm);
     trials.push(trial.requires("QEMU", has_qemu));
+
+    // Building for arm64 takes an hour, so the binary must be given.
+    for (pages, flavor) in [("4k", "arm64"), ("16k", "arm64-16k")] {
+        let root = host::cache_path("ironclad-arm64");
+        let is_available = std::env::var_os(ARM64_BINARY_VARIABLE).is_some() && root.exists();
+        let name = format!("root_qemu_runs_arm64_with_{pages}_pages");
+        let trial = host::trial(name, move || run(script("arm64.sh").arg(&root).arg(flavor)));
+        trials.push(trial.requires(ARM64_BINARY_VARIABLE, is_available));
+    }
     trials
 }
 

@@ -1,26 +1,23 @@
 //! Entry points for the fuzz targets of the private parsers.
 
-use component_helpers::ingress_annotations::{IMPLEMENTED, NGINX_DOMAIN};
+use component_helpers::ingress_annotations::NGINX_DOMAIN;
 use futures::FutureExt as _;
 
 use crate::data_plane::proxy_protocol;
 use crate::ingresses::annotations::Annotations;
 use crate::routing::htpasswd::Htpasswd;
 
-/// Parses lines as the values of annotations. The first byte of a line selects the annotation.
+/// Parses lines of the form `name=value` as annotations of ingress-nginx.
 pub fn annotations(text: &str) {
-    let names = Vec::from_iter(IMPLEMENTED.split(' '));
-    let all = text.lines().filter_map(|line| {
-        let (first, value) = line.split_at_checked(1)?;
-        let name = names[usize::from(first.as_bytes()[0]) % names.len()];
-        Some((format!("{NGINX_DOMAIN}/{name}"), value.to_owned()))
-    });
+    let pairs = text.lines().filter_map(|line| line.split_once('='));
+    let all = pairs.map(|(name, value)| (format!("{NGINX_DOMAIN}/{name}"), value.to_owned()));
     Annotations::parse(&all.collect(), "ns");
 }
 
-/// Parses an htpasswd file, which must not accept a user that it lacks.
+/// Parses an htpasswd file, and checks a wrong password of the users `a` and `b`.
 pub fn htpasswd(text: &str) {
-    assert!(!Htpasswd::parse(text).is_ok_and(|users| users.verify(b"no\nuser:password")));
+    let Ok(users) = Htpasswd::parse(text) else { return };
+    assert!(!users.verify(b"a:wrong") && !users.verify(b"b:wrong"));
 }
 
 /// Reads a PROXY protocol header.

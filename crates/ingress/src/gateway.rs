@@ -340,15 +340,16 @@ impl<'a> ManagedGateway<'a> {
             self.listeners.push(listener);
         }
 
-        // An earlier object wins a conflict. Within one object, no listener does.
-        for own in earlier..self.listeners.len() {
-            let rivals = self.listeners.iter().enumerate();
-            let mut rivals = rivals
-                .filter(|(other, it)| *other != own && (*other >= earlier || it.accepted.is_ok()));
-            if let Some(conflict) =
-                rivals.find_map(|(_, other)| self.listeners[own].conflict_with(other))
-            {
-                self.listeners[own].reject(conflict);
+        // An earlier object wins a conflict. Among the remaining listeners of one object, none does.
+        let own = earlier..self.listeners.len();
+        for rivals in [0..earlier, own.clone()] {
+            let rivals = Vec::from_iter(rivals.filter(|it| self.listeners[*it].accepted.is_ok()));
+            for position in own.clone() {
+                let mut others = rivals.iter().filter(|other| **other != position);
+                let conflict = others.find_map(|other| {
+                    self.listeners[position].conflict_with(&self.listeners[*other])
+                });
+                conflict.into_iter().for_each(|conflict| self.listeners[position].reject(conflict));
             }
         }
     }

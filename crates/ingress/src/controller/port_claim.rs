@@ -281,6 +281,7 @@ fn pod_usage(pod: &Pod, port: u16, hosts: &Hosts) -> Option<Usage> {
 #[cfg(test)]
 mod tests {
     use client::InformerSpec;
+    use component_helpers::ingress_nodes::CONTROL_PLANE_LABEL;
     use serde_json::Value;
     use testkit::fake_api::FakeApi;
 

@@ -23,6 +23,7 @@ use super::tls::{self, TlsSession};
 use crate::routing::filter::HeaderEdit;
 use crate::routing::path::{self, PathError};
 use crate::routing::route::{HttpsRedirect, Route, WeightedBackend};
+use crate::routing::tls::ClientAuthMode;
 use crate::routing::{ACME_CHALLENGE_PATH, Port, RouteQuery, RoutingTable, Rule, SocketId, cookie};
 
 const NOT_FOUND: Reply = Reply::new(StatusCode::NOT_FOUND, "no Ingress rule matches this request");
@@ -286,7 +287,7 @@ impl Exchange<'_> {
         let session = self.connection.tls.as_ref();
         let certificate = session.and_then(|session| session.certificate_for(auth));
 
-        if certificate.is_none() && auth.settings.is_required {
+        if certificate.is_none() && auth.settings.mode == ClientAuthMode::Required {
             let forbidden = Reply::new(StatusCode::FORBIDDEN, "a client certificate is required");
             return Err(if session.is_some() { MISDIRECTED } else { forbidden });
         }

@@ -8,7 +8,7 @@ use daemon::net::http_client::Duplex;
 use daemon::net::tls_policy::server_builder;
 use http::{HeaderName, HeaderValue};
 use rustls::ServerConfig;
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::CertificateDer;
 use rustls::server::{Accepted, Acceptor, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::SingleCertAndKey;
 use tokio::io::AsyncReadExt as _;
@@ -16,7 +16,7 @@ use tokio_rustls::StartHandshake;
 
 use super::headers::escape;
 use crate::routing::filter::HeaderEdit;
-use crate::routing::tls::{Certificate, ClientAuth};
+use crate::routing::tls::{Certificate, ClientAuth, ClientAuthMode};
 use crate::routing::{Port, TlsHost, TlsMode};
 
 const HELLO_BYTES_MAX: usize = 64 << 10;
@@ -43,7 +43,7 @@ pub(super) struct Selection {
 /// The result of a handshake.
 pub(super) struct TlsSession {
     pub(super) host: Option<Arc<TlsHost>>,
-    /// The client's certificates, which `host` has accepted.
+    /// The client's certificates. It has proven that it has the key of the first.
     client_chain: Vec<CertificateDer<'static>>,
 }
 
@@ -112,7 +112,7 @@ impl ServerConfigs {
     ) -> anyhow::Result<(Box<dyn Duplex>, TlsSession)> {
         let mut config = self.base.clone();
         if let Some(auth) = host.as_ref().and_then(|host| host.client_auth.as_ref()) {
-            let builder = server_builder()?.with_client_cert_verifier(auth.verifier.clone());
+            let builder = server_builder()?.with_client_cert_verifier(auth.clone());
             config = builder.with_cert_resolver(config.cert_resolver);
 
             // A resumed session would outlive a change of the CAs.
@@ -146,9 +146,9 @@ impl TlsSession {
     ) -> Option<&CertificateDer<'static>> {
         let (leaf, intermediates) = self.client_chain.split_first()?;
         let checked_by = self.host.as_ref().and_then(|host| host.client_auth.as_ref());
-        let is_accepted = checked_by.is_some_and(|it| Arc::ptr_eq(it, auth))
-            || auth.verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok();
-        is_accepted.then_some(leaf)
+        let is_known_valid = checked_by.is_some_and(|it| Arc::ptr_eq(it, auth))
+            && auth.settings.mode != ClientAuthMode::InsecureFallback;
+        (is_known_valid || auth.is_valid(leaf, intermediates)).then_some(leaf)
     }
 }
 

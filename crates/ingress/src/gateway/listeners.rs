@@ -10,7 +10,7 @@ use super::references::{Reasons, References};
 use super::resources::{FrontendTls, GROUP, ListenerSpec};
 use super::status::{Check, Conditions, Failure, items};
 use crate::routing::builder::TableBuilder;
-use crate::routing::tls::{Certificate, ClientAuth, ClientAuthSettings};
+use crate::routing::tls::{Certificate, ClientAuth, ClientAuthMode, ClientAuthSettings};
 use crate::routing::{Origin, PortProtocol, RuleScope, SocketId};
 
 /// The validation mode in which a client gets in even without a valid certificate.
@@ -195,14 +195,20 @@ impl<'a> Listener<'a> {
             references.ca_bundles(gateway, &validation.ca_certificate_refs, reasons);
         self.resolved_refs = self.resolved_refs.clone().and(resolved);
 
-        let settings = ClientAuthSettings { ca, is_required: true, forwards_certificate: true };
-        match references.inputs.client_auth(settings) {
-            None => self.reject(Failure::new(
+        let mode = match validation.mode.as_str() {
+            INSECURE_FALLBACK => ClientAuthMode::InsecureFallback,
+            _ => ClientAuthMode::Required,
+        };
+        self.client_auth = references.inputs.client_auth(ClientAuthSettings {
+            ca,
+            mode,
+            forwards_certificate: true,
+        });
+        if self.client_auth.is_none() {
+            self.reject(Failure::new(
                 "NoValidCACertificate",
                 "No CA for client certificates is valid.",
-            )),
-            Some(_) if validation.mode == INSECURE_FALLBACK => {}
-            client_auth => self.client_auth = client_auth,
+            ));
         }
     }
 

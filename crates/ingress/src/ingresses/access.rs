@@ -43,7 +43,7 @@ pub(super) fn client_auth(
 ) -> Result<Arc<ClientAuth>, AccessError> {
     let settings = ClientAuthSettings {
         ca: inputs.ca_bundle(&DataRef::secret(Key::new(namespace, &annotations.secret)))?,
-        is_required: annotations.is_required,
+        mode: annotations.mode,
         forwards_certificate: annotations.is_forwarded,
     };
     inputs.client_auth(settings).ok_or(AccessError::Tls)

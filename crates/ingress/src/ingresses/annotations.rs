@@ -17,6 +17,7 @@ use crate::routing::route::{
     AffinityCookie, HttpsRedirect, NORMALIZE_ANNOTATION, TIMEOUT_MAX, Timeouts,
 };
 use crate::routing::template::Template;
+use crate::routing::tls::ClientAuthMode;
 
 /// Longer values are invalid, because every request may process them.
 const VALUE_BYTES_MAX: usize = 32 << 10;
@@ -91,7 +92,7 @@ pub(crate) struct AuthUrl {
 
 pub(crate) struct ClientCertificateAnnotations {
     pub(crate) secret: String,
-    pub(crate) is_required: bool,
+    pub(crate) mode: ClientAuthMode,
     pub(crate) is_forwarded: bool,
 }
 
@@ -444,7 +445,11 @@ impl Reader<'_> {
         self.number("auth-tls-verify-depth");
         Some(ClientCertificateAnnotations {
             secret: self.require(secret, "auth-tls-secret", SECRET)?,
-            is_required: mode != Some("optional"),
+            mode: if mode == Some("optional") {
+                ClientAuthMode::Optional
+            } else {
+                ClientAuthMode::Required
+            },
             is_forwarded: self.is_on("auth-tls-pass-certificate-to-upstream"),
         })
     }

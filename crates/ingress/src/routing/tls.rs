@@ -10,11 +10,12 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::danger::ClientCertVerifier;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore,
+    SignatureScheme,
 };
 use x509_parser::extensions::GeneralName;
 
@@ -101,23 +102,88 @@ pub(crate) fn parse_roots(bundle: &str) -> anyhow::Result<Arc<RootCertStore>> {
 pub(crate) struct ClientAuthSettings {
     /// The PEM bundle of the accepted CAs.
     pub(crate) ca: String,
-    /// Whether a client without a certificate is rejected.
-    pub(crate) is_required: bool,
+    pub(crate) mode: ClientAuthMode,
     /// Whether backends get the certificate itself, besides its subject.
     pub(crate) forwards_certificate: bool,
 }
 
+/// Which clients get in. Backends are told only of valid certificates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum ClientAuthMode {
+    /// Those with a valid certificate.
+    Required,
+    /// Those too that have none.
+    Optional,
+    /// All.
+    InsecureFallback,
+}
+
+/// The verifier of handshakes.
+#[derive(Debug)]
 pub(crate) struct ClientAuth {
     pub(crate) settings: ClientAuthSettings,
-    pub(crate) verifier: Arc<dyn ClientCertVerifier>,
+    chain: Arc<dyn ClientCertVerifier>,
 }
 
 impl ClientAuth {
     pub(crate) fn new(settings: ClientAuthSettings) -> anyhow::Result<Self> {
         install_provider();
-        let builder = WebPkiClientVerifier::builder(parse_roots(&settings.ca)?);
-        let builder = if settings.is_required { builder } else { builder.allow_unauthenticated() };
-        Ok(Self { verifier: builder.build()?, settings })
+        Ok(Self {
+            chain: WebPkiClientVerifier::builder(parse_roots(&settings.ca)?).build()?,
+            settings,
+        })
+    }
+
+    pub(crate) fn is_valid(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> bool {
+        self.chain.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok()
+    }
+}
+
+impl ClientCertVerifier for ClientAuth {
+    fn client_auth_mandatory(&self) -> bool {
+        self.settings.mode == ClientAuthMode::Required
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.chain.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        match self.settings.mode {
+            ClientAuthMode::InsecureFallback => Ok(ClientCertVerified::assertion()),
+            _ => self.chain.verify_client_cert(leaf, intermediates, now),
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.chain.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.chain.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.chain.supported_verify_schemes()
     }
 }
 

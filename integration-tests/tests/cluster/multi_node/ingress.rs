@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, ensure};
 use client::client::Scope;
-use integration_tests::{Cluster, host};
+use integration_tests::Cluster;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Node, Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
