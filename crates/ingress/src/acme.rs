@@ -30,12 +30,12 @@ use crate::inputs::secrets::{
 use crate::routing::Origin;
 use crate::routing::tls::Certificate;
 use ca::{AcmeServer, IssuedCertificate};
-use ledger::{Ledger, LedgerError, Outcome};
+use ledger::{Ledger, LedgerError};
 
 const CONCURRENT_CHECKS_MAX: usize = 8;
 
 /// Let's Encrypt's limit.
-const HOSTS_PER_CERTIFICATE_MAX: usize = 100;
+pub(crate) const HOSTS_PER_CERTIFICATE_MAX: usize = 100;
 
 /// The bounds of the delay after a failure. The ledger spaces the attempts that reach the CA further.
 const RETRY_SECONDS_MIN: i64 = 5;
@@ -283,6 +283,7 @@ impl Issuer {
             let issued = self.server.order(&account, &key.namespace, hosts, replaces).await?;
             let certificate = Certificate::parse(issued.chain.as_bytes(), issued.key.as_bytes())
                 .context("the CA's certificate")?;
+            self.ledger.count_certificate(&attempt, certificate.not_after).await;
             self.store(key, &issued).await.context("cannot write the Secret")?;
             anyhow::Ok(Some(certificate))
         };
@@ -291,10 +292,7 @@ impl Issuer {
             Ok(certificate) => certificate,
             Err(error) => return Err(self.ledger.fail(&attempt, &error).await.into()),
         };
-        let outcome = certificate
-            .as_ref()
-            .map_or(Outcome::Unneeded, |it| Outcome::Issued { not_after: it.not_after });
-        self.ledger.finish(&attempt, outcome).await;
+        self.ledger.finish(&attempt).await;
 
         if let Some(certificate) = certificate {
             let expiry = jiff::Timestamp::from_second(certificate.not_after)?;

@@ -279,6 +279,9 @@ impl Outputs {
             return Ok(outputs);
         }
 
+        let resolving =
+            events::resolve_earlier(outputs.problems.subscribe(), client.clone(), recorder.clone());
+        ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(resolving));
         ctx.tasks.spawn_loop("IngressClass", default_class::run(base.clone(), client.clone()));
         ctx.tasks.spawn_loop(
             "API writes",

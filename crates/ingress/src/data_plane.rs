@@ -12,7 +12,7 @@ use arc_swap::ArcSwap;
 use daemon::Context;
 use tokio::sync::Semaphore;
 
-mod authentication;
+pub(crate) mod authentication;
 mod connection;
 mod endpoint_health;
 mod filters;
@@ -35,9 +35,6 @@ use endpoint_health::EndpointHealth;
 use metrics::Metrics;
 use rate_limit::RateLimiter;
 
-/// Maximum number of password hashes that are computed at a time.
-const PASSWORD_CHECKS_MAX: usize = 2;
-
 /// Maximum number of mirrored requests in flight.
 const MIRRORED_REQUESTS_MAX: usize = 512;
 
@@ -54,7 +51,7 @@ pub(crate) struct DataPlane {
     limits: RateLimiter,
     health: Arc<EndpointHealth>,
     metrics: Metrics,
-    password_checks: Arc<Semaphore>,
+    password_checks: authentication::PasswordChecks,
     mirrored_requests: Arc<Semaphore>,
     udp_sessions: Arc<Semaphore>,
     access_log: bool,
@@ -74,7 +71,7 @@ impl DataPlane {
             limits: RateLimiter::default(),
             health: Arc::default(),
             metrics: Metrics::new(&ctx.metrics),
-            password_checks: Arc::new(Semaphore::new(PASSWORD_CHECKS_MAX)),
+            password_checks: Default::default(),
             mirrored_requests: Arc::new(Semaphore::new(MIRRORED_REQUESTS_MAX)),
             udp_sessions: Arc::new(Semaphore::new(UDP_SESSIONS_MAX)),
             access_log: config.access_log,

@@ -224,8 +224,9 @@ pub(crate) fn compile(environment: &Environment<'_>, table: &mut TableBuilder) -
 /// What the older Gateways have taken.
 #[derive(Default)]
 struct Allocation<'a> {
-    /// The host names on the hosts' ports.
-    shared: BTreeSet<(SocketId, &'a str)>,
+    /// The host names on the hosts' ports, with their namespaces. The table settles conflicts between
+    /// namespaces, as it does for Ingresses.
+    shared: BTreeSet<(SocketId, &'a str, Arc<str>)>,
     /// The ports behind Services.
     sockets: BTreeSet<SocketId>,
     services: BTreeSet<Key>,
@@ -354,6 +355,15 @@ impl<'a> ManagedGateway<'a> {
         }
     }
 
+    /// Returns whether the Gateway is already served on the hosts' own ports. It then stays there when
+    /// an address pool is added, because DNS records point there.
+    fn is_established_on(&self, hosts: &BTreeSet<IpAddr>) -> bool {
+        let addresses = status::items(&self.object.status["addresses"]).iter();
+        let mut addresses = addresses.filter_map(|it| it["value"].as_str()?.parse().ok());
+        addresses.any(|address| hosts.contains(&address))
+            && self.object.spec.listeners.iter().all(|listener| [80, 443].contains(&listener.port))
+    }
+
     /// Decides where each listener is served, and returns the writes for the Gateway's Service.
     fn assign_sockets(
         &mut self,
@@ -367,7 +377,8 @@ impl<'a> ManagedGateway<'a> {
         let inputs = environment.inputs;
         let requested = self.object.spec.addresses.iter().filter_map(|it| it.value.parse().ok());
         let requested: Vec<IpAddr> = requested.collect();
-        let has_own_address = inputs.settings.gateway_addresses == GatewayAddresses::LoadBalancer;
+        let has_own_address = inputs.settings.gateway_addresses == GatewayAddresses::LoadBalancer
+            && !(requested.is_empty() && self.is_established_on(environment.host_addresses));
         let asks_for_hosts = !requested.is_empty()
             && requested.iter().all(|it| environment.host_addresses.contains(it));
         let is_on_hosts = !has_own_address || asks_for_hosts;
@@ -383,10 +394,10 @@ impl<'a> ManagedGateway<'a> {
             };
 
             match shared {
-                Some(socket) if allocation.shared.insert((socket, &spec.hostname)) => listener.socket = shared,
+                Some(socket) if allocation.shared.insert((socket, &spec.hostname, listener.origin.namespace.clone())) => listener.socket = shared,
                 Some(_) => listener.reject(Failure::new(
                     "HostnameConflict",
-                    "An older Gateway on the hosts' addresses has this port and host name. Use another host name, or an address pool.",
+                    "An older Gateway of this namespace on the hosts' addresses has this port and host name. Use another host name, or an address pool.",
                 )),
                 None if is_on_hosts && has_own_address => listener.reject(Failure::new(
                     "PortUnavailable",
@@ -401,9 +412,10 @@ impl<'a> ManagedGateway<'a> {
         }
 
         if self.listeners.iter().any(|listener| listener.uses_acme && listener.accepted.is_ok()) {
-            allocation.acme_socket =
-                if is_on_hosts { Some(SocketId::Http) } else { service.socket(ACME_PORT) };
-            allocation.acme_socket.take_if(|_| !is_on_hosts && !ports.insert(ACME_PORT));
+            allocation.acme_socket = match is_on_hosts {
+                true => Some(SocketId::Http),
+                false => ports.insert(ACME_PORT).then(|| service.socket(ACME_PORT)).flatten(),
+            };
         }
         allocation.sockets.extend(ports.iter().filter_map(|port| service.socket(*port)));
 

@@ -19,12 +19,13 @@ pub(crate) mod class;
 #[cfg(test)]
 mod tests;
 
+use crate::acme::HOSTS_PER_CERTIFICATE_MAX;
 use crate::inputs::secrets::DataRef;
 use crate::inputs::{BackendError, DataError, Inputs, PortRef, ServiceBackend};
 use crate::routing::builder::{Problems, TableBuilder};
 use crate::routing::filter::{Filter, Redirect};
 use crate::routing::route::{Backend, Route, WeightedBackend};
-use crate::routing::tls::{BackendTlsSettings, Certificate, ClientAuth};
+use crate::routing::tls::{BackendTlsSettings, Certificate, ClientAuth, ClientAuthMode};
 use crate::routing::{
     Condition, Origin, PathMatch, PortProtocol, Rule, RuleScope, SocketId, TlsHost, TlsMode,
     ValueMatch, hostname, path,
@@ -35,7 +36,8 @@ use annotations::{Annotations, BackendProtocol, Canary};
 /// Maximum number of annotations that an event names.
 const LISTED_ANNOTATIONS_MAX: usize = 10;
 
-const DENIED_TEXT: &str = "the Ingress asks for access control that this controller cannot provide";
+const DENIED_TEXT: &str =
+    "the Ingress's access control is invalid or not implemented; see its events";
 const DENIED_CONSEQUENCE: &str = "All requests for this Ingress are denied.";
 
 /// An Ingress with its annotations resolved.
@@ -93,8 +95,9 @@ struct Compiler<'a> {
     host_policies: HashMap<(&'a str, &'a str), HostPolicy>,
     /// By namespace and path. An entry is removed when its main Ingress is found.
     canaries: BTreeMap<(&'a str, PathKey<'a>), CanaryPath<'a>>,
-    /// The oldest Ingress with each host and path.
-    path_owners: BTreeMap<PathKey<'a>, &'a Arc<Origin>>,
+    /// The oldest Ingress with each host and path. If hosts are reserved, there is one for each
+    /// namespace, because the table rejects all but the owner's.
+    path_owners: BTreeMap<(&'a str, PathKey<'a>), &'a Arc<Origin>>,
 }
 
 /// Adds this controller's Ingresses to `table`. They must be sorted oldest first.
@@ -307,6 +310,29 @@ impl<'a> Compiler<'a> {
         self.host_policies.get(&(&*ingress.origin.namespace, host)).cloned().unwrap_or_default()
     }
 
+    /// A host's handshakes follow its oldest Ingress with client certificates, which must not weaken
+    /// the check that a later one asks for.
+    fn client_auth(
+        &mut self,
+        ingress: &ParsedIngress<'_>,
+        host: &str,
+        policy: &HostPolicy,
+    ) -> Option<Arc<ClientAuth>> {
+        let own = ingress.host_policy.client_auth.as_ref();
+        if own
+            .zip(policy.client_auth.as_ref())
+            .is_some_and(|(own, host)| own.settings.ca != host.settings.ca)
+        {
+            let message = format!(
+                "An older Ingress has other CAs in auth-tls-secret for {host}. Clients need a certificate that both accept."
+            );
+            self.table.problems.add(&ingress.origin, "InvalidAnnotation", message);
+        }
+
+        let required = own.filter(|own| own.settings.mode == ClientAuthMode::Required);
+        required.or(policy.client_auth.as_ref()).or(own).cloned()
+    }
+
     fn add_rules(&mut self, ingress: &'a ParsedIngress<'a>) {
         let origin = &ingress.origin;
         self.table.open_port(SocketId::Http, PortProtocol::Http, 80, origin);
@@ -318,8 +344,7 @@ impl<'a> Compiler<'a> {
         let default = ingress.spec.default_backend.as_ref();
         for (host, paths) in ingress.rules().chain(default.map(|_| ("", &[][..]))) {
             let policy = self.host_policy(ingress, host);
-            let client_auth =
-                policy.client_auth.clone().or_else(|| ingress.host_policy.client_auth.clone());
+            let client_auth = self.client_auth(ingress, host, &policy);
             let scope = Arc::new(RuleScope {
                 origin: origin.clone(),
                 shadowed_by: Vec::new(),
@@ -334,7 +359,7 @@ impl<'a> Compiler<'a> {
 
                 let route = self.route(ingress, &entry.backend, &mut routes).filter(|_| is_served);
                 match route.zip(self.path_match(ingress, entry, policy.uses_regex)) {
-                    Some((route, path)) => self.add_path(key, path, &scope, route),
+                    Some((route, path)) => self.add_path(origin, key, path, &scope, route),
                     // A less specific rule must not get the requests that this one would check.
                     None if ingress
                         .route
@@ -380,14 +405,16 @@ impl<'a> Compiler<'a> {
     /// Adds the rule of a path, after the rules that send some of its requests to a canary.
     fn add_path(
         &mut self,
+        owner: &'a Origin,
         key: PathKey<'a>,
         path: PathMatch,
         scope: &Arc<RuleScope>,
         main: Arc<Route>,
     ) {
-        let namespace = self.path_owners.get(&key).map(|owner| &*owner.namespace);
-        let namespace = namespace.filter(|namespace| *namespace == &*scope.origin.namespace);
-        let canary = namespace.and_then(|namespace| self.canaries.remove(&(namespace, key)));
+        let namespace = &*owner.namespace;
+        let first = self.path_owners.get(&(self.path_scope(owner), key));
+        let is_served = first.is_some_and(|first| *first.namespace == *namespace);
+        let canary = is_served.then(|| self.canaries.remove(&(namespace, key))).flatten();
         let Some(CanaryPath { ingress, canary, backend }) =
             canary.filter(|it| it.ingress.route.is_some())
         else {
@@ -454,10 +481,17 @@ impl<'a> Compiler<'a> {
         self.add_rule(&other, PathMatch::Fallback, Vec::new(), &Arc::new(scope), Arc::new(route));
     }
 
+    fn path_scope<'o>(&self, origin: &'o Origin) -> &'o str {
+        if self.inputs.settings.reserve_hosts { &origin.namespace } else { "" }
+    }
+
     /// Reports a path that an older Ingress has. The message does not name it, because it may be
     /// another tenant's.
     fn claim_path(&mut self, key: PathKey<'a>, origin: &'a Arc<Origin>, entry: &HTTPIngressPath) {
-        if !Arc::ptr_eq(self.path_owners.entry(key).or_insert(origin), origin) {
+        if !Arc::ptr_eq(
+            self.path_owners.entry((self.path_scope(origin), key)).or_insert(origin),
+            origin,
+        ) {
             let message =
                 format!("An older Ingress already serves {}{}.", key.host, written_path(entry));
             self.table.problems.add(origin, "PathConflict", message);
@@ -472,7 +506,8 @@ impl<'a> Compiler<'a> {
     ) -> Option<PathMatch> {
         let written = written_path(entry);
         match entry.path_type.as_str() {
-            "Exact" => Some(PathMatch::exact(written)),
+            // ingress-nginx ignores the type of a regular expression.
+            "Exact" if !ingress.annotations.uses_regex => Some(PathMatch::exact(written)),
             _ if uses_regex => {
                 let regex = self.inputs.regex(
                     &ingress.origin.namespace,
@@ -487,7 +522,7 @@ impl<'a> Compiler<'a> {
                     )
                 };
                 let length = written.trim_end_matches('/').len();
-                regex.map(|regex| PathMatch::Regex { regex, length }).map_err(report).ok()
+                regex.map(|regex| PathMatch::regex(regex, length)).map_err(report).ok()
             }
             "ImplementationSpecific" if ingress.is_nginx => {
                 Some(PathMatch::TextPrefix(path::match_key(written).into_owned()))
@@ -564,11 +599,20 @@ impl<'a> Compiler<'a> {
         let rule_hosts = ingress.hosts();
         let mut explicit = BTreeMap::new();
         let mut implicit = None;
+        if ingress.requests_acme
+            && ingress.spec.tls.iter().flatten().all(|it| it.secret_name.is_none())
+        {
+            let message =
+                "The Ingress asks for a certificate, but names no Secret for it in spec.tls.";
+            self.table.problems.add(origin, "CertificateNotIssued", message);
+        }
 
         for entry in ingress.spec.tls.iter().flatten() {
             let hosts = entry.hosts.as_deref().unwrap_or_default();
-            let certificate =
-                entry.secret_name.as_ref().and_then(|name| self.certificate(ingress, name, hosts));
+            let certificate = entry.secret_name.as_ref().and_then(|name| match hosts {
+                [] => self.certificate(ingress, name, rule_hosts.iter().copied()),
+                _ => self.certificate(ingress, name, hosts.iter().map(String::as_str)),
+            });
             for host in hosts {
                 let known: &mut Option<_> = explicit.entry(host.as_str()).or_default();
                 *known = known.take().or_else(|| certificate.clone());
@@ -579,7 +623,8 @@ impl<'a> Compiler<'a> {
         // An entry without hosts covers the Ingress's other hosts, and clients that name no known host.
         let mut hosts = explicit.clone();
         for host in rule_hosts {
-            let is_covered = explicit.keys().any(|pattern| hostname::covers(pattern, host));
+            let is_covered = explicit.contains_key(host)
+                || hostname::parent_wildcard(host).is_some_and(|it| explicit.contains_key(&*it));
             let certificate = implicit.clone().filter(|_| !is_covered);
             let needs_entry = ingress.annotations.is_passthrough
                 || self.host_policy(ingress, host).client_auth.is_some();
@@ -592,10 +637,19 @@ impl<'a> Compiler<'a> {
             port.default_certificate = port.default_certificate.take().or(implicit);
         }
 
+        // `ssl-passthrough` uses the backend of the host's first path.
+        let mut first_paths = HashMap::new();
+        for (host, paths) in ingress.rules().filter(|_| ingress.annotations.is_passthrough) {
+            paths.iter().for_each(|path| _ = first_paths.entry(host).or_insert(&path.backend));
+        }
+
         for (host, certificate) in hosts {
             let policy = self.host_policy(ingress, host);
             let is_checked = policy.is_denied || policy.client_auth.is_some();
-            let passthrough = self.passthrough_route(ingress, host).filter(|_| !is_checked);
+            let passthrough = first_paths
+                .get(host)
+                .filter(|_| !is_checked)
+                .and_then(|it| self.passthrough_route(ingress, it));
             let tls = TlsHost {
                 hostname: host.to_owned(),
                 origin: origin.clone(),
@@ -608,21 +662,19 @@ impl<'a> Compiler<'a> {
     }
 
     /// Loads the Secret of a `tls` entry for `hosts`, and records its use.
-    fn certificate(
+    fn certificate<'h>(
         &mut self,
         ingress: &ParsedIngress<'_>,
         name: &str,
-        hosts: &[String],
+        hosts: impl Iterator<Item = &'h str>,
     ) -> Option<Arc<Certificate>> {
         let key = Key::new(&*ingress.origin.namespace, name);
         let loaded = self.inputs.certificate(&key);
         let usage = self.table.use_certificate(key, &ingress.origin, loaded.as_ref().ok().cloned());
 
         if ingress.requests_acme {
-            usage.acme_hosts.extend(hosts.iter().cloned());
-            if hosts.is_empty() {
-                usage.acme_hosts.extend(ingress.hosts().into_iter().map(str::to_owned));
-            }
+            // One name too many makes the issuer report that.
+            usage.acme_hosts.extend(hosts.take(HOSTS_PER_CERTIFICATE_MAX + 1).map(str::to_owned));
         }
 
         let report = |error: DataError| {
@@ -636,12 +688,13 @@ impl<'a> Compiler<'a> {
         loaded.map_err(report).ok()
     }
 
-    /// Returns the route for `ssl-passthrough`, which is that of the host's first path.
-    fn passthrough_route(&mut self, ingress: &ParsedIngress<'a>, host: &str) -> Option<Arc<Route>> {
-        let template = ingress.route.as_ref().filter(|_| ingress.annotations.is_passthrough)?;
-        let first =
-            ingress.rules().find_map(|(name, paths)| paths.first().filter(|_| name == host))?;
-        let backend = Backend { tls: None, ..self.backend(ingress, &first.backend) };
+    fn passthrough_route(
+        &mut self,
+        ingress: &ParsedIngress<'a>,
+        backend: &IngressBackend,
+    ) -> Option<Arc<Route>> {
+        let template = ingress.route.as_ref()?;
+        let backend = Backend { tls: None, ..self.backend(ingress, backend) };
         Some(Arc::new(Route { backends: vec![backend.into()], ..template.clone() }))
     }
 }

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use anyhow::Context as _;
 use client::{Cache, Key};
 use component_helpers::ingress_nodes;
 use daemon::net::tls::ClientIdentity;
@@ -25,12 +24,16 @@ use crate::config::{Role, RoutingSettings};
 use crate::routing::htpasswd::Htpasswd;
 use crate::routing::route::{Backend, Endpoint};
 use crate::routing::tls::{
-    BackendTls, BackendTlsSettings, Certificate, ClientAuth, ClientAuthSettings,
+    BackendTls, BackendTlsSettings, Certificate, ClientAuth, ClientAuthSettings, parse_roots,
 };
 use dependencies::Dependencies;
 use memo::Memos;
 use nodes::Nodes;
 use secrets::{CA_KEY, CERTIFICATE_KEY, DataRef, HTPASSWD_KEY, PRIVATE_KEY_KEY};
+
+/// The value of the `managed-by` labels of the objects that the controller creates.
+pub(crate) const MANAGER: &str = "ironclad-ingress";
+pub(crate) const SLICE_MANAGER_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
 
 /// The index of EndpointSlices by `namespace/name` of their Service.
 pub(crate) const SERVICE_INDEX: &str = "service";
@@ -43,6 +46,12 @@ const REGEX_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of regular expressions in one namespace.
 const NAMESPACE_REGEXES_MAX: usize = 2000;
+
+/// The bytes of one namespace's Secrets and ConfigMaps that a compilation reads, counting each use.
+const NAMESPACE_DATA_BYTES_MAX: usize = 128 << 20;
+
+/// Maximum size of a client certificate with its key. Each backend gets a copy.
+const IDENTITY_BYTES_MAX: usize = 32 << 10;
 
 /// The endpoints of each Service port, by the port's name.
 type EndpointsByPort = HashMap<(Key, String), Arc<[Endpoint]>>;
@@ -74,6 +83,7 @@ pub(crate) struct Sources<'a> {
 struct NamespaceUsage {
     endpoints: usize,
     regexes: usize,
+    data_bytes: usize,
 }
 
 /// Selects a port of a Service.
@@ -228,7 +238,9 @@ impl<'a> Inputs<'a> {
 
             let mut ready = Vec::new();
             let mut serving = Vec::new();
-            for slice in self.slices(service) {
+
+            // The endpoints of a Gateway's Service are this proxy, so a route to it would loop.
+            for slice in self.slices(service).iter().filter(|slice| !is_own_slice(slice)) {
                 let mut ports = slice.ports.iter().flatten();
                 let port = ports.find(|it| it.name.as_deref().unwrap_or_default() == port_name);
                 let Some(number) = port.and_then(|it| u16::try_from(it.port?).ok()) else {
@@ -291,6 +303,14 @@ impl<'a> Inputs<'a> {
     fn text(&self, reference: &DataRef, key: &str) -> Result<String, DataError> {
         let secret = self.data(reference)?;
         let bytes = secrets::value(&secret, key).map_err(|error| invalid(reference, &error))?;
+
+        let mut usage = self.usage.borrow_mut();
+        let usage = usage.entry(reference.key.namespace.clone()).or_default();
+        usage.data_bytes += bytes.len();
+        if usage.data_bytes > NAMESPACE_DATA_BYTES_MAX {
+            let reason = "the namespace's routes use too much key material".to_owned();
+            return Err(DataError::Invalid(reference.clone(), reason));
+        }
         Ok(String::from_utf8_lossy(bytes).into_owned())
     }
 
@@ -307,18 +327,25 @@ impl<'a> Inputs<'a> {
     pub(crate) fn identity(&self, key: &Key) -> Result<ClientIdentity, DataError> {
         self.certificate(key)?;
         let reference = DataRef::secret(key.clone());
-        Ok(ClientIdentity {
-            cert: self.text(&reference, CERTIFICATE_KEY)?,
-            key: self.text(&reference, PRIVATE_KEY_KEY)?,
-        })
+        let cert = self.text(&reference, CERTIFICATE_KEY)?;
+        let key = self.text(&reference, PRIVATE_KEY_KEY)?;
+        match cert.len() + key.len() <= IDENTITY_BYTES_MAX {
+            true => Ok(ClientIdentity { cert, key }),
+            false => Err(DataError::Invalid(
+                reference,
+                "it is too large for a client certificate".to_owned(),
+            )),
+        }
     }
 
     /// Returns the `ca.crt` of a Secret or ConfigMap, which has at least one certificate.
     pub(crate) fn ca_bundle(&self, reference: &DataRef) -> Result<String, DataError> {
         let bundle = self.text(reference, CA_KEY)?;
-        crate::routing::tls::parse_roots(&bundle)
-            .context(CA_KEY)
-            .map_err(|it| invalid(reference, &it))?;
+        let check = |bundle: &String| {
+            parse_roots(bundle).map(drop).map_err(|error| format!("{CA_KEY}: {error:#}"))
+        };
+        let checked = self.sources.memos.ca_bundles.get_or_create(bundle.clone(), check);
+        checked.map_err(|reason| DataError::Invalid(reference.clone(), reason))?;
         Ok(bundle + "\n")
     }
 
@@ -372,6 +399,11 @@ impl<'a> Inputs<'a> {
         });
         compiled.ok_or_else(|| RegexError::Invalid(written.to_owned()))
     }
+}
+
+fn is_own_slice(slice: &EndpointSlice) -> bool {
+    let manager = slice.metadata.labels.as_ref().and_then(|labels| labels.get(SLICE_MANAGER_LABEL));
+    manager.is_some_and(|manager| manager == MANAGER)
 }
 
 fn invalid(reference: &DataRef, error: &anyhow::Error) -> DataError {

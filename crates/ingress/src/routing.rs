@@ -32,7 +32,7 @@ use tls::{Certificate, ClientAuth};
 pub(crate) const ACME_CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 
 /// A socket that the data plane listens on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum SocketId {
     /// The host's HTTP port, which Ingresses and Gateways share.
     Http,
@@ -83,7 +83,8 @@ pub(crate) struct Port {
     /// For clients whose server name has no certificate.
     pub(crate) default_certificate: Option<Arc<Certificate>>,
     hosts: HostMap<VirtualHost>,
-    tls_hosts: HostMap<Arc<TlsHost>>,
+    /// One for each namespace.
+    tls_hosts: HostMap<Vec<Arc<TlsHost>>>,
 }
 
 /// The rules of one host name or wildcard.
@@ -91,10 +92,12 @@ pub(crate) struct Port {
 struct VirtualHost {
     /// Best match first.
     rules: Vec<Arc<Rule>>,
-    /// The namespace that owns the host name.
+    /// The namespace that owns the host name, on the ports that all namespaces share.
     owner: Option<Arc<str>>,
     /// Whether the less specific rules of other namespaces are skipped too.
     is_reserved: bool,
+    /// Whether that includes the routes which other namespaces attach to the owner's Gateways.
+    is_for_ingress: bool,
 }
 
 /// The Ingress, Gateway, ListenerSet or route that a part of the table comes from.
@@ -144,6 +147,7 @@ pub(crate) struct RuleScope {
 }
 
 /// Selects the requests of a route.
+#[derive(Clone)]
 pub(crate) struct Rule {
     pub(crate) path: PathMatch,
     /// All must hold.
@@ -165,9 +169,10 @@ pub(crate) enum PathMatch {
         prefix: String,
         length: usize,
     },
-    /// It ranks like a path of `length`.
+    /// It ranks like a path of `length`, and matches only paths that start with `prefix`, in any case.
     Regex {
         regex: Arc<Regex>,
+        prefix: String,
         length: usize,
     },
     /// Matches any path that no other rule of the host does.
@@ -248,17 +253,13 @@ impl Port {
     }
 
     /// Returns whether `rule` is also the one for a request with the path `key`.
-    pub(crate) fn leads_to(
-        &self,
-        request: RouteQuery<'_>,
-        key: &str,
-        rule: Option<&Arc<Rule>>,
-    ) -> bool {
+    fn leads_to(&self, request: RouteQuery<'_>, key: &str, rule: Option<&Arc<Rule>>) -> bool {
         self.find_by_key(request, key).map(Arc::as_ptr) == rule.map(Arc::as_ptr)
     }
 
     fn find_by_key(&self, request: RouteQuery<'_>, key: &str) -> Option<&Arc<Rule>> {
         let mut only_namespace = request.only_namespace;
+        let mut only_own_routes = false;
         for (host, is_nested) in self.hosts.matches(request.host) {
             let applies = |RuleScope { origin, shadowed_by, .. }: &RuleScope| {
                 !(is_nested && origin.is_ingress())
@@ -268,6 +269,8 @@ impl Port {
             let found = host.rules.iter().find(|rule| {
                 rule.path.matches(key)
                     && applies(&rule.scope)
+                    && (!only_own_routes
+                        || rule.route.origin.namespace == rule.scope.origin.namespace)
                     && rule.conditions.iter().all(|condition| condition.holds(request))
             });
 
@@ -276,6 +279,7 @@ impl Port {
             }
             if host.is_reserved && !is_nested {
                 only_namespace = only_namespace.or(host.owner.as_deref());
+                only_own_routes |= host.is_for_ingress;
             }
         }
 
@@ -289,13 +293,50 @@ impl Port {
 
     /// Returns the namespace that owns `host`, if any rule names it.
     pub(crate) fn owner_of(&self, host: &str) -> Option<&str> {
-        self.hosts.matches(host).find_map(|(host, _)| host.owner.as_deref())
+        self.owned_host(host)?.owner.as_deref()
     }
 
-    /// Returns the TLS settings that apply to `host`, most specific first.
-    pub(crate) fn tls_hosts(&self, host: &str) -> impl Iterator<Item = &Arc<TlsHost>> {
-        let matches = self.tls_hosts.matches(host);
-        matches.filter(|(tls, is_nested)| !(*is_nested && tls.origin.is_ingress())).map(|it| it.0)
+    /// Only a Gateway's wildcard stands for several labels, so that alone makes no owner.
+    fn owned_host(&self, host: &str) -> Option<&VirtualHost> {
+        self.hosts
+            .matches(host)
+            .find(|(it, is_nested)| it.owner.is_some() && !is_nested)
+            .map(|it| it.0)
+    }
+
+    /// Returns the TLS settings that apply to `host`, best first. Those of its owner come first, and
+    /// another namespace can only supply a certificate.
+    pub(crate) fn tls_hosts<'a>(&'a self, host: &'a str) -> impl Iterator<Item = &'a Arc<TlsHost>> {
+        let owned = self.owned_host(host);
+        let is_own = move |tls: &&Arc<TlsHost>| owned.is_none_or(|it| it.is_owned_by(&tls.origin));
+        let is_harmless = move |tls: &&Arc<TlsHost>| {
+            let is_allowed = tls.origin.shares_hosts || owned.is_none_or(|it| !it.is_reserved);
+            is_allowed && matches!(tls.mode, TlsMode::Https) && tls.client_auth.is_none()
+        };
+
+        let all = move || {
+            self.tls_hosts.matches(host).flat_map(|(entries, is_nested)| {
+                entries.iter().filter(move |tls| !(is_nested && tls.origin.is_ingress()))
+            })
+        };
+        all().filter(is_own).chain(all().filter(move |tls| !is_own(tls) && is_harmless(tls)))
+    }
+
+    /// Returns whether clients of `host` should be sent to this port. Another namespace cannot
+    /// decide that for a reserved host.
+    pub(crate) fn expects_tls(&self, host: &str) -> bool {
+        let reserved = self.owned_host(host).filter(|it| it.is_reserved);
+        self.tls_hosts(host).any(|tls| {
+            !tls.hostname.is_empty()
+                && (!tls.certificates.is_empty() || tls.client_auth.is_some())
+                && reserved.is_none_or(|it| it.is_owned_by(&tls.origin))
+        })
+    }
+}
+
+impl VirtualHost {
+    fn is_owned_by(&self, origin: &Origin) -> bool {
+        self.owner.as_ref().is_none_or(|owner| *owner == origin.namespace)
     }
 }
 
@@ -308,17 +349,43 @@ impl PathMatch {
         Self::Prefix(path::match_key(path.trim_end_matches('/')).into_owned())
     }
 
+    pub(crate) fn regex(regex: Arc<Regex>, length: usize) -> Self {
+        Self::Regex { regex, prefix: String::new(), length }
+    }
+
+    /// Returns a pattern for a host of another namespace. It takes no more from that namespace than a
+    /// plain prefix could, however long it is.
+    fn confined(&self) -> Option<Self> {
+        match self {
+            Self::LoosePrefix { prefix, .. } => Some(Self::LoosePrefix {
+                prefix: prefix.clone(),
+                length: prefix.trim_end_matches('/').len(),
+            }),
+            Self::Regex { regex, .. } => {
+                let written = regex.as_str().split_once("^(?:")?.1;
+                let (literal, rest) =
+                    written.split_at(written.find(|it| r"\.^$|()[?*+{".contains(it))?);
+                let is_optional = rest.starts_with(['?', '*', '{']);
+                let prefix = literal.strip_suffix(|_: char| is_optional).unwrap_or(literal);
+                let length = prefix.trim_end_matches('/').len();
+                Some(Self::Regex { regex: regex.clone(), prefix: prefix.to_owned(), length })
+            }
+            _ => None,
+        }
+    }
+
     fn matches(&self, key: &str) -> bool {
+        let starts_in_any_case = |prefix: &str| {
+            key.get(..prefix.len()).is_some_and(|it| it.eq_ignore_ascii_case(prefix))
+        };
         match self {
             Self::Exact(path) => key == path,
             Self::Prefix(prefix) => key
                 .strip_prefix(prefix)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
             Self::TextPrefix(prefix) => key.starts_with(prefix),
-            Self::LoosePrefix { prefix, .. } => {
-                key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
-            }
-            Self::Regex { regex, .. } => regex.is_match(key),
+            Self::LoosePrefix { prefix, .. } => starts_in_any_case(prefix),
+            Self::Regex { regex, prefix, .. } => starts_in_any_case(prefix) && regex.is_match(key),
             Self::Fallback => true,
         }
     }

@@ -198,7 +198,7 @@ pub(crate) fn check_installed_worker(command: &str) -> anyhow::Result<()> {
     args.extend(command.split_whitespace().skip(2));
     ironclad(&args)?;
 
-    let expected = ["host-agent", "node-agent", "proxy", "dns"];
+    let expected = ["host-agent", "node-agent", "proxy", "dns", "ingress"];
     let wanted = wanted_services(root.path())?;
     ensure!(wanted == expected.map(|daemon| format!("ironclad-{daemon}.service")), "{wanted:?}");
 

@@ -253,7 +253,8 @@ check_users() {
     expect_keys store store/member.key
     expect_keys apiserver apiserver.key encryption/keys.yaml sa.key store/member.key
     expect_keys controller-manager ca.key controller-manager.key
-    for daemon in scheduler proxy dns ingress; do
+    expect_keys ingress ingress.key proxy.key
+    for daemon in scheduler proxy dns; do
         expect_keys $daemon $daemon.key
     done
 }

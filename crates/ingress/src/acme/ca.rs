@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 
 use super::dns01::{DnsUpdater, TxtRecord};
 use super::http::AcmeHttpClient;
-use super::ledger::{Ledger, Outcome};
+use super::ledger::Ledger;
 use crate::config::AcmeConfig;
 use crate::inputs::secrets;
 
@@ -153,7 +153,7 @@ impl AcmeServer {
 
         match creating.await.context("cannot create an ACME account") {
             Ok(secret) => {
-                ledger.finish(&attempt, Outcome::Unneeded).await;
+                ledger.finish(&attempt).await;
                 Ok(secret)
             }
             Err(error) => Err(ledger.fail(&attempt, &error).await.into()),

@@ -82,15 +82,6 @@ fn time(seconds: i64) -> Timestamp {
 /// The key of the entry for which an attempt has begun.
 pub(super) struct Attempt(String);
 
-#[derive(Clone, Copy)]
-pub(super) enum Outcome {
-    Issued {
-        not_after: i64,
-    },
-    /// There was no order.
-    Unneeded,
-}
-
 pub(super) struct Ledger {
     directory: String,
     namespace_limit: u32,
@@ -121,14 +112,24 @@ impl Ledger {
         Ok(Attempt(key))
     }
 
-    /// If this cannot be recorded, the attempt counts as failed.
-    pub(super) async fn finish(&self, Attempt(key): &Attempt, outcome: Outcome) {
-        let finishing = self.modify(|entries, now| {
-            entries.get_mut(key).into_iter().for_each(|entry| entry.finish(outcome, now));
+    /// Records that the CA has issued a certificate, which counts even if it cannot be stored.
+    pub(super) async fn count_certificate(&self, attempt: &Attempt, not_after: i64) {
+        self.record(attempt, |entry, now| entry.count_certificate(not_after, now)).await;
+    }
+
+    /// Ends the backoff.
+    pub(super) async fn finish(&self, attempt: &Attempt) {
+        self.record(attempt, Entry::finish).await;
+    }
+
+    /// If the change cannot be recorded, the attempt counts as failed.
+    async fn record(&self, Attempt(key): &Attempt, change: impl Fn(&mut Entry, i64)) {
+        let recording = self.modify(|entries, now| {
+            entries.get_mut(key).into_iter().for_each(|entry| change(entry, now));
             Ok(())
         });
-        if let Err(error) = finishing.await {
-            tracing::warn!(%error, "failed to record the end of an ACME order");
+        if let Err(error) = recording.await {
+            tracing::warn!(%error, "failed to record the result of an ACME order");
         }
     }
 
@@ -230,15 +231,16 @@ fn begin(
 }
 
 impl Entry {
-    fn finish(&mut self, outcome: Outcome, now: i64) {
+    fn count_certificate(&mut self, not_after: i64, now: i64) {
+        self.not_after = not_after;
+
+        // A CA whose certificates arrive expired must not be asked in a loop.
+        self.duplicates.push(not_after.clamp(now + 60, now + WEEK));
+    }
+
+    fn finish(&mut self, now: i64) {
         self.attempts = 0;
         self.next_attempt = now;
-        if let Outcome::Issued { not_after } = outcome {
-            self.not_after = not_after;
-
-            // A CA whose certificates arrive expired must not be asked in a loop.
-            self.duplicates.push(not_after.clamp(now + 60, now + WEEK));
-        }
     }
 }
 
@@ -267,7 +269,8 @@ mod tests {
     #[test]
     fn deleting_the_secret_again_and_again_gets_few_certificates() {
         let times = attempts(|entry, now| {
-            entry.finish(Outcome::Issued { not_after: now + 12 * WEEK }, now)
+            entry.count_certificate(now + 12 * WEEK, now);
+            entry.finish(now);
         });
         assert_eq!(times.len(), DUPLICATES_MAX);
     }

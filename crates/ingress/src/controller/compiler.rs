@@ -22,11 +22,13 @@ use crate::inputs::{Inputs, Sources};
 use crate::routing::builder::{Problems, TableBuilder};
 use crate::routing::ownership::HostOwners;
 use crate::routing::{Origin, RoutingTable};
-use crate::writes::Write;
+use crate::writes::{Change, Write};
 use crate::{gateway, ingresses};
 
 /// If cert-manager is installed, the annotations that ask for a certificate are meant for it.
 const CERT_MANAGER_CRD: &str = "certificates.cert-manager.io";
+
+const CONTESTED_WRITE_INTERVAL_SECONDS: i64 = 50;
 
 /// The caches that a compilation reads. See `informers` for their kinds.
 pub(crate) struct ClusterView {
@@ -60,6 +62,8 @@ pub(crate) struct Compiler {
     published: HashSet<String>,
     /// The last shared state that the API was seen to have from this host.
     written_state: Option<SharedState>,
+    /// In Unix seconds.
+    next_contested_write: i64,
 }
 
 /// Returns the Ingresses that this controller serves, oldest first.
@@ -89,6 +93,7 @@ impl Compiler {
             owners: HostOwners::default(),
             published: HashSet::new(),
             written_state: None,
+            next_contested_write: 0,
         }
     }
 
@@ -172,8 +177,11 @@ impl Compiler {
             acme_thumbprint: acme.thumbprint.clone().or(acme_thumbprint),
         };
         output.writes.extend(shared_state::copy_writes(core, data.iter().filter(|_| has_workers)));
-        output.writes.extend(self.state_write(desired, recorded, has_workers));
         output.writes.extend(self.status_writes(&view.base, &addresses));
+        if recorded.as_ref().is_some_and(|it| it.settings != self.settings) {
+            self.hold_back(&mut output.writes, now);
+        }
+        output.writes.extend(self.state_write(desired, recorded, has_workers));
         output
     }
 
@@ -209,6 +217,19 @@ impl Compiler {
         output.acme_requests.served_thumbprint.clone_from(&output.table.acme_thumbprint);
     }
 
+    /// Another host has started with other settings, and would undo these writes. They are still made
+    /// now and then, in case that host is down.
+    fn hold_back(&mut self, writes: &mut Vec<Write>, now: Timestamp) {
+        let is_due = now.as_second() >= self.next_contested_write;
+        writes.retain(|write| is_due && !matches!(write.change, Change::Delete { .. }));
+        if !writes.is_empty() {
+            tracing::warn!(
+                "the control-plane hosts have different ingress settings, so writes are delayed"
+            );
+            self.next_contested_write = now.as_second() + CONTESTED_WRITE_INTERVAL_SECONDS;
+        }
+    }
+
     /// Hosts whose settings differ must not overwrite each other forever, so each value is written
     /// only once.
     fn state_write(
@@ -224,9 +245,7 @@ impl Compiler {
 
         let is_needed = match recorded {
             Some(_) => self.written_state.as_ref() != Some(&desired),
-            None => {
-                has_workers || desired.acme_thumbprint.is_some() || !desired.host_owners.is_empty()
-            }
+            None => has_workers || desired != SharedState::default(),
         };
         is_needed.then(|| desired.write())
     }
@@ -271,9 +290,12 @@ fn report_unknown_classes(base: &Cache, nginx_class: bool, problems: &mut Proble
             && base.get_by_key::<IngressClass>(&Key::new("", class)).is_none()
             && !RequestedController::of(&ingress, &classes).is_served(nginx_class)
         {
+            let remedy = match class.as_str() {
+                "nginx" => "set ingress.nginx_class=true".to_owned(),
+                _ => format!("set the class to {CLASS:?}"),
+            };
             let message = format!(
-                "IngressClass {class:?} does not exist. Install its controller, or set the class to \
-                 {CLASS:?} to use the built-in one."
+                "IngressClass {class:?} does not exist. Install its controller, or {remedy} to use the built-in one."
             );
             problems.add(&Origin::of(&*ingress), "IngressClassNotFound", message);
         }

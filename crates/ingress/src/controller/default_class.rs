@@ -10,10 +10,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 
 use crate::ingresses::class::{CLASS, CONTROLLER};
+use crate::inputs::MANAGER;
 
 const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 const MANAGED_BY_LABEL: &str = "app.kubernetes.io/managed-by";
-const MANAGER: &str = "ironclad-ingress";
 
 const RETRY_INITIAL: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(30);

@@ -5,11 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Cache, EventType, Recorder};
+use client::client::Scope;
+use client::{Cache, Client, EventType, Recorder};
 use daemon::Clock;
+use k8s_openapi::api::core::v1::{Event, ObjectReference};
 use k8s_openapi::api::networking::v1::Ingress;
 use tokio::sync::watch;
 
+use crate::inputs::MANAGER;
 use crate::routing::Origin;
 use crate::routing::builder::{Problem, Problems};
 
@@ -19,6 +22,12 @@ const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// How often a lasting problem is reported again. Events expire after an hour.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30 * 60);
+
+/// How long a new process gets to find the problems that still exist.
+const STARTUP_PERIOD: Duration = Duration::from_secs(10);
+
+/// Follows the reason, in the message of the event `Resolved`.
+const RESOLVED_SUFFIX: &str = " no longer applies.";
 
 type Uid = Option<String>;
 
@@ -64,12 +73,7 @@ pub(super) async fn report(
         for ((_, reason), origin) in resolved {
             let name = origin.reference.name.as_deref().unwrap_or_default();
             if !origin.is_ingress() || base.get::<Ingress>(&origin.namespace, name).is_some() {
-                events.record(
-                    origin.reference.clone(),
-                    EventType::Normal,
-                    "Resolved",
-                    format!("{reason} no longer applies."),
-                );
+                record_resolved(&events, origin.reference.clone(), reason);
             }
         }
 
@@ -81,4 +85,48 @@ pub(super) async fn report(
             return;
         }
     }
+}
+
+/// Ends the warnings of an earlier process whose problems are gone. A restart often solves them.
+pub(super) async fn resolve_earlier(
+    problems: watch::Receiver<Problems>,
+    client: Client,
+    events: Recorder,
+) {
+    let scope = Scope { fields: format!("source={MANAGER}"), ..Scope::default() };
+    let mut earlier = loop {
+        tokio::time::sleep(STARTUP_PERIOD).await;
+        if let Ok((earlier, _)) = client.list::<Event>(&scope).await {
+            break earlier;
+        }
+    };
+    earlier.sort_by_key(|event| event.last_timestamp.clone());
+
+    let mut open = BTreeMap::new();
+    for Event { involved_object, reason, message, type_, .. } in earlier {
+        let uid = involved_object.uid.clone();
+        match message.as_deref().and_then(|message| message.strip_suffix(RESOLVED_SUFFIX)) {
+            Some(reason) => open.remove(&(uid, reason.to_owned())),
+            None if type_.as_deref() == Some("Warning") => {
+                open.insert((uid, reason.unwrap_or_default()), involved_object)
+            }
+            None => None,
+        };
+    }
+
+    for object in problems.borrow().iter() {
+        for problem in &object.problems {
+            open.remove(&(object.origin.reference.uid.clone(), problem.reason.to_owned()));
+        }
+    }
+
+    // These are not in this host's list of problems.
+    open.retain(|(_, reason), _| !["PortUnavailable", "WriteFailed"].contains(&reason.as_str()));
+    for ((_, reason), object) in open {
+        record_resolved(&events, object, &reason);
+    }
+}
+
+fn record_resolved(events: &Recorder, object: ObjectReference, reason: &str) {
+    events.record(object, EventType::Normal, "Resolved", format!("{reason}{RESOLVED_SUFFIX}"));
 }

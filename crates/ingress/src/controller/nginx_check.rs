@@ -10,10 +10,13 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use super::compiler::{ClusterView, Compiler};
 use crate::acme::AcmeStatus;
 use crate::config::Config;
+use crate::data_plane::authentication::is_global;
 use crate::gateway::resources::CustomResourceDefinition;
+use crate::ingresses::annotations::Annotations;
 use crate::ingresses::class::RequestedController;
 use crate::inputs::SERVICE_INDEX;
 use crate::routing::builder::Problem;
+use crate::routing::{RoutingTable, SocketId};
 
 /// The problems that ingress-nginx has too, or that depend on settings which the check cannot see.
 const NO_DIFFERENCE: [&str; 6] = [
@@ -57,21 +60,38 @@ pub async fn check_nginx(
         dependencies: Default::default(),
     };
     let mut compiler = Compiler::new(&Config { nginx_class: true, ..Config::default() });
-    let problems = compiler
-        .compile(&view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH)
-        .builder
-        .problems;
+    let output = compiler.compile(&view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);
 
     let classes = view.base.list::<IngressClass>();
     let mut ingresses = view.base.list::<Ingress>();
     ingresses
         .retain(|ingress| RequestedController::of(ingress, &classes) == RequestedController::Nginx);
 
-    let checked = ingresses.iter().map(|ingress| {
+    let mut checked = Vec::new();
+    for ingress in ingresses {
         let key = Key::from_meta(&ingress.metadata);
-        let found =
-            problems.of("Ingress", &key).filter(|problem| !NO_DIFFERENCE.contains(&problem.reason));
-        (key, found.cloned().collect())
-    });
-    Ok(checked.collect())
+        let found = output.builder.problems.of("Ingress", &key);
+        let mut found =
+            Vec::from_iter(found.filter(|it| !NO_DIFFERENCE.contains(&it.reason)).cloned());
+        found.extend(private_auth_server(&ingress, &output.table).await);
+        checked.push((key, found));
+    }
+    Ok(checked)
+}
+
+/// Reports an `auth-url` that the data plane would not connect to.
+async fn private_auth_server(ingress: &Ingress, table: &RoutingTable) -> Option<Problem> {
+    let annotations = Annotations::parse(ingress.metadata.annotations.as_ref()?, "");
+    let authority = annotations.external_auth?.url.authority?;
+    let host = authority.host();
+    let is_service = !host.contains('.') || host.split('.').nth(2) == Some("svc");
+    if is_service || table.ports.get(&SocketId::Https)?.owner_of(host).is_some() {
+        return None;
+    }
+
+    let mut addresses = tokio::net::lookup_host((host, 0)).await.into_iter().flatten();
+    (!addresses.any(|address| is_global(address.ip()))).then(|| Problem {
+        reason: "AccessControlInvalid",
+        message: format!("{host} in auth-url has no public address, so all requests would fail. Name a Service as NAME.NAMESPACE.svc."),
+    })
 }

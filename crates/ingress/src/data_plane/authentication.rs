@@ -1,5 +1,6 @@
 //! The filters that authenticate a request: basic authentication, and `auth-url`.
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -8,6 +9,8 @@ use base64::prelude::BASE64_STANDARD;
 use http::header::{self, HeaderName, HeaderValue};
 use http::uri::PathAndQuery;
 use http::{Response, StatusCode};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::filters::admits_source;
 use super::headers::{self, escape};
@@ -18,6 +21,12 @@ use crate::routing::filter::{AuthServer, ExternalAuth, Filter, HeaderEdit};
 use crate::routing::htpasswd::Htpasswd;
 use crate::routing::route::Backend;
 use crate::routing::{RouteQuery, Rule, SocketId, path};
+
+/// Maximum number of password hashes that are computed at a time.
+const PASSWORD_CHECKS_MAX: usize = 2;
+
+/// Maximum number of one namespace's requests that wait for that.
+const WAITING_CHECKS_MAX: usize = 64;
 
 const UNAUTHORIZED: Reply = Reply::new(StatusCode::UNAUTHORIZED, "authentication is required");
 
@@ -36,12 +45,40 @@ enum AuthError {
     Status(StatusCode),
 }
 
+/// Limits the CPU time of password hashes, and shares it fairly between namespaces.
+pub(super) struct PasswordChecks {
+    running: Arc<Semaphore>,
+    /// Each request that waits has a reference to its namespace's queue.
+    queues: Mutex<HashMap<Arc<str>, Arc<Semaphore>>>,
+}
+
+impl Default for PasswordChecks {
+    fn default() -> Self {
+        Self { running: Arc::new(Semaphore::new(PASSWORD_CHECKS_MAX)), queues: Mutex::default() }
+    }
+}
+
+impl PasswordChecks {
+    /// Returns `None` if too many requests of the namespace wait.
+    async fn wait_for_turn(&self, namespace: &Arc<str>) -> Option<[OwnedSemaphorePermit; 2]> {
+        let queue = {
+            let mut queues = self.queues.lock();
+            queues.retain(|_, queue| Arc::strong_count(queue) > 1);
+            let queue =
+                queues.entry(namespace.clone()).or_insert_with(|| Arc::new(Semaphore::new(1)));
+            (Arc::strong_count(queue) <= WAITING_CHECKS_MAX).then(|| queue.clone())?
+        };
+        Some([queue.acquire_owned().await.ok()?, self.running.clone().acquire_owned().await.ok()?])
+    }
+}
+
 impl Exchange<'_> {
     /// Specified by RFC 7617.
     pub(super) async fn check_password(
         &mut self,
         users: &Arc<Htpasswd>,
         challenge: &HeaderValue,
+        namespace: &Arc<str>,
     ) -> Result<(), Reply> {
         let credentials = self.head.headers.get(header::AUTHORIZATION).and_then(|value| {
             let (scheme, encoded) = value.to_str().ok()?.split_once(' ')?;
@@ -57,12 +94,14 @@ impl Exchange<'_> {
             }
 
             let plane = &self.connection.worker.plane;
-            let permit = plane.password_checks.clone().acquire_owned().await;
+            let busy =
+                Reply::new(StatusCode::TOO_MANY_REQUESTS, "too many passwords are being checked");
+            let permits = plane.password_checks.wait_for_turn(namespace).await.ok_or(busy)?;
             let users = users.clone();
-            let verifying = plane
-                .ctx
-                .tasks
-                .spawn_blocking(move || permit.is_ok() && users.verify(&credentials));
+            let verifying = plane.ctx.tasks.spawn_blocking(move || {
+                let _permits = permits;
+                users.verify(&credentials)
+            });
             if verifying.await.unwrap_or(false) {
                 return Ok(());
             }
@@ -80,10 +119,13 @@ impl Exchange<'_> {
     ) -> Result<(), Reply> {
         let response = self.send_auth_request(auth, rule).await.map_err(|error| {
             tracing::info!(ingress = &*rule.route.origin.key, %error, "failed to ask the auth-url");
-            Reply::new(
-                StatusCode::INTERNAL_SERVER_ERROR,
-                "the authentication server is unavailable",
-            )
+            let text = match error {
+                AuthError::NoRoute | AuthError::NotPublic => {
+                    "the auth-url is not allowed; see the controller's log"
+                }
+                _ => "the authentication server is unavailable",
+            };
+            Reply::new(StatusCode::INTERNAL_SERVER_ERROR, text)
         })?;
         let copies = |name: &HeaderName| {
             let values = response.headers().get_all(name).iter();
@@ -132,10 +174,10 @@ impl Exchange<'_> {
             AuthServer::Service(backend, host) => (backend.clone(), host.clone()),
             AuthServer::SameHost => {
                 let backend =
-                    self.own_backend(self.host, &rule.route.origin.namespace, &target, auth);
+                    self.own_backend(self.host, &rule.route.origin.namespace, &target, auth, rule);
                 (backend.ok_or(AuthError::NoRoute)?, self.origin.authority.clone())
             }
-            AuthServer::Named(backend) => self.named_backend(backend, &target, auth).await?,
+            AuthServer::Named(backend) => self.named_backend(backend, &target, auth, rule).await?,
         };
 
         let mut headers = self.backend_headers(None);
@@ -178,6 +220,7 @@ impl Exchange<'_> {
         named: &Backend,
         target: &PathAndQuery,
         auth: &ExternalAuth,
+        rule: &Rule,
     ) -> Result<(Backend, HeaderValue), AuthError> {
         let worker = &self.connection.worker;
         let (host, port) = named.external.as_ref().ok_or(AuthError::NotPublic)?;
@@ -194,7 +237,7 @@ impl Exchange<'_> {
             .and_then(|it| it.owner_of(host).map(str::to_owned));
         if let Some(owner) = owner.filter(|_| is_default_port) {
             return Ok((
-                self.own_backend(host, &owner, target, auth).ok_or(AuthError::NoRoute)?,
+                self.own_backend(host, &owner, target, auth, rule).ok_or(AuthError::NoRoute)?,
                 authority,
             ));
         }
@@ -221,6 +264,7 @@ impl Exchange<'_> {
         namespace: &str,
         target: &PathAndQuery,
         auth: &ExternalAuth,
+        asking: &Rule,
     ) -> Option<Backend> {
         let path = path::normalize(target.path()).ok().filter(|path| path == target.path())?;
         let query = RouteQuery {
@@ -241,22 +285,23 @@ impl Exchange<'_> {
             _ => admits_source(filter, self.origin.client),
         };
 
-        let is_open = rule.scope.client_auth.is_none()
-            || *rule.route.origin.namespace == *namespace && host == self.host;
+        let passed = asking.scope.client_auth.as_ref().map(Arc::as_ptr);
+        let is_open =
+            rule.scope.client_auth.as_ref().is_none_or(|it| Some(Arc::as_ptr(it)) == passed);
         let mut filters = rule.route.filters.iter().chain(&chosen.filters);
         (is_open && filters.all(is_passed_on)).then(|| chosen.backend.clone())
     }
 }
 
 /// Returns whether an address belongs to the internet, and not to a private network.
-fn is_global(address: IpAddr) -> bool {
+pub(crate) fn is_global(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(ip) => {
-            !ip.is_private()
-                && !matches!(
-                    ip.octets(),
-                    [0 | 224.., ..] | [100, 64..128, ..] | [192, 0, 0, _] | [198, 18 | 19, ..]
-                )
+            let is_reserved = matches!(
+                ip.octets(),
+                [0 | 224.., ..] | [100, 64..128, ..] | [192, 0, 0, _] | [198, 18 | 19, ..]
+            );
+            !(is_reserved || ip.is_private() || ip.is_loopback() || ip.is_link_local())
         }
         IpAddr::V6(ip) => (0x2000..0x4000).contains(&ip.segments()[0]),
     }

@@ -69,7 +69,7 @@ impl Exchange<'_> {
                 }
                 Filter::Cors(cors) => self.apply_cors(cors)?,
                 Filter::BasicAuth { users, challenge } => {
-                    self.check_password(users, challenge).await?
+                    self.check_password(users, challenge, &rule.route.origin.namespace).await?
                 }
                 Filter::ExternalAuth(auth) => self.ask_auth_server(auth, rule).await?,
                 Filter::Redirect(redirect) => {
@@ -136,7 +136,7 @@ impl Exchange<'_> {
         let key = path::match_key(rewritten.split('?').next().unwrap_or_default());
         path::lenient_key(&key)?;
         if !rule.route.keeps_raw_path && key.split('/').any(|segment| segment == "..") {
-            return Err(PathError::Ambiguous);
+            return Err(PathError::LeavesTarget);
         }
         Ok(rewritten)
     }

@@ -26,6 +26,9 @@ use crate::routing::route::{HttpsRedirect, Route, WeightedBackend};
 use crate::routing::tls::ClientAuthMode;
 use crate::routing::{ACME_CHALLENGE_PATH, Port, RouteQuery, RoutingTable, Rule, SocketId, cookie};
 
+/// Twice the default of nginx.
+const TARGET_BYTES_MAX: usize = 16 << 10;
+
 const NOT_FOUND: Reply = Reply::new(StatusCode::NOT_FOUND, "no Ingress rule matches this request");
 const MISDIRECTED: Reply =
     Reply::new(StatusCode::MISDIRECTED_REQUEST, "use another connection for this host");
@@ -194,6 +197,13 @@ impl Exchange<'_> {
             return Err(response);
         }
 
+        if self.target.as_str().len() > TARGET_BYTES_MAX {
+            return Err(Reply::new(
+                StatusCode::URI_TOO_LONG,
+                "the path and the query are too long",
+            ));
+        }
+
         let port = table.ports.get(&self.connection.socket).ok_or(NOT_FOUND)?;
         if self.is_misdirected(port) {
             return Err(MISDIRECTED);
@@ -216,7 +226,10 @@ impl Exchange<'_> {
         if let Cow::Owned(path) = &normalized {
             if !rule.route.keeps_raw_path {
                 self.target = with_path(&self.target, path)?;
-            } else if !port.leads_to(query, &path::match_key(raw_path), Some(rule)) {
+            } else if !port
+                .find(RouteQuery { path: raw_path, ..query })?
+                .is_some_and(|it| Arc::ptr_eq(it, rule))
+            {
                 return Err(PathError::Ambiguous.into());
             }
         }
@@ -243,7 +256,9 @@ impl Exchange<'_> {
 
     /// Returns whether the host belongs to another listener than the connection's server name.
     fn is_misdirected(&self, port: &Port) -> bool {
-        let Some(session) = &self.connection.tls else { return false };
+        let session =
+            self.connection.tls.as_ref().filter(|session| session.server_name != self.host);
+        let Some(session) = session else { return false };
         let Some(wanted) = port.tls_hosts(self.host).next().filter(|it| !it.origin.is_ingress())
         else {
             return false;
@@ -252,16 +267,8 @@ impl Exchange<'_> {
     }
 
     fn redirect_to_https(&mut self, table: &RoutingTable, route: &Route) -> Result<(), Reply> {
-        let has_certificate = || {
-            let mut hosts = table
-                .ports
-                .get(&SocketId::Https)
-                .into_iter()
-                .flat_map(|port| port.tls_hosts(self.host));
-            hosts.any(|it| {
-                !it.hostname.is_empty() && (!it.certificates.is_empty() || it.client_auth.is_some())
-            })
-        };
+        let has_certificate =
+            || table.ports.get(&SocketId::Https).is_some_and(|port| port.expects_tls(self.host));
         let is_redirected = match route.https_redirect {
             _ if self.origin.is_https => false,
             HttpsRedirect::Never => false,

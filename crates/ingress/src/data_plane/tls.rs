@@ -42,6 +42,7 @@ pub(super) struct Selection {
 
 /// The result of a handshake.
 pub(super) struct TlsSession {
+    pub(super) server_name: String,
     pub(super) host: Option<Arc<TlsHost>>,
     /// The client's certificates. It has proven that it has the key of the first.
     client_chain: Vec<CertificateDer<'static>>,
@@ -110,6 +111,8 @@ impl ServerConfigs {
         hello: ClientHello,
         Selection { host, certificate }: Selection,
     ) -> anyhow::Result<(Box<dyn Duplex>, TlsSession)> {
+        let server_name =
+            hello.accepted.client_hello().server_name().unwrap_or_default().to_owned();
         let mut config = self.base.clone();
         if let Some(auth) = host.as_ref().and_then(|host| host.client_auth.as_ref()) {
             let builder = server_builder()?.with_client_cert_verifier(auth.clone());
@@ -129,7 +132,7 @@ impl ServerConfigs {
         let stream =
             StartHandshake::from_parts(hello.accepted, io).into_stream(Arc::new(config)).await?;
         let client_chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-        Ok((Box::new(stream), TlsSession { host, client_chain }))
+        Ok((Box::new(stream), TlsSession { server_name, host, client_chain }))
     }
 }
 

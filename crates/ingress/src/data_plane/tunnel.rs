@@ -5,12 +5,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use daemon::net::http_client::Duplex;
 use parking_lot::Mutex;
 use tokio::io::{AsyncWriteExt as _, Interest};
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::Worker;
 use super::filters::admits_source;
@@ -55,7 +56,23 @@ pub(super) async fn forward_stream(
 /// A UDP client's own socket to its endpoint.
 struct Session {
     socket: UdpSocket,
+    /// `None` for an external name.
+    endpoint: Option<SocketAddr>,
     last_request: Mutex<Instant>,
+    /// Set to end the session.
+    closed: CancellationToken,
+}
+
+impl Session {
+    /// Returns whether `route` could still choose this session's endpoint.
+    fn is_current(&self, route: &Route) -> bool {
+        route.backends.iter().filter(|it| it.weight > 0).any(|it| match self.endpoint {
+            Some(address) => {
+                it.backend.endpoints.binary_search_by_key(&address, |it| it.address).is_ok()
+            }
+            None => it.backend.external.is_some(),
+        })
+    }
 }
 
 type Sessions = Arc<Mutex<HashMap<SocketAddr, Arc<Session>>>>;
@@ -68,10 +85,13 @@ pub(super) async fn forward_datagrams(listener: UdpSocket, id: SocketId, worker:
 
     loop {
         let Ok((length, client)) = listener.recv_from(&mut buffer).await else { continue };
-        let known = sessions.lock().get(&client).cloned();
+        let route = worker.plane.table.load().ports.get(&id).and_then(|port| port.stream.clone());
+        let Some(route) = route else { continue };
+
+        let known = sessions.lock().get(&client).filter(|it| it.is_current(&route)).cloned();
         let session = match known {
             Some(session) => Ok(session),
-            None => start_session(client, &listener, id, &sessions, &worker).await,
+            None => start_session(client, &listener, &route, &sessions, &worker).await,
         };
 
         let sent = async {
@@ -80,26 +100,39 @@ pub(super) async fn forward_datagrams(listener: UdpSocket, id: SocketId, worker:
             anyhow::Ok(session.socket.send(&buffer[..length]).await?)
         };
         if let Err(error) = sent.await {
-            sessions.lock().remove(&client);
+            close_session(client, &sessions);
             tracing::debug!(%client, %error, "dropped a datagram");
         }
+    }
+}
+
+fn close_session(client: SocketAddr, sessions: &Sessions) {
+    if let Some(session) = sessions.lock().remove(&client) {
+        session.closed.cancel();
     }
 }
 
 async fn start_session(
     client: SocketAddr,
     listener: &Arc<UdpSocket>,
-    id: SocketId,
+    route: &Route,
     sessions: &Sessions,
     worker: &Worker,
 ) -> anyhow::Result<Arc<Session>> {
     let plane = &worker.plane;
-    ensure!(sessions.lock().len() < LISTENER_SESSIONS_MAX, "too many clients");
+    close_session(client, sessions);
+
+    // DNS clients use a new port for each query, so the longest idle session makes room.
+    let idlest = |all: &HashMap<SocketAddr, Arc<Session>>| {
+        let is_full =
+            all.len() >= LISTENER_SESSIONS_MAX || plane.udp_sessions.available_permits() == 0;
+        is_full.then(|| all.iter().min_by_key(|(_, it)| *it.last_request.lock()).map(|it| *it.0))?
+    };
+    let evicted = idlest(&sessions.lock());
+    evicted.into_iter().for_each(|client| close_session(client, sessions));
     let permit = plane.udp_sessions.clone().try_acquire_owned()?;
 
-    let route = plane.table.load().ports.get(&id).and_then(|port| port.stream.clone());
-    let backend =
-        route.as_ref().and_then(|route| choose_backend(route, client.ip())).context("no route")?;
+    let backend = choose_backend(route, client.ip()).context("the route rejects the client")?;
     let endpoints = worker.pool.endpoints(backend).await?;
     let endpoint = endpoints[rand::random_range(0..endpoints.len())];
 
@@ -114,12 +147,17 @@ async fn start_session(
     };
     socket.connect(endpoint.address).await?;
 
-    let session = Arc::new(Session { socket, last_request: Mutex::new(Instant::now()) });
+    let session = Arc::new(Session {
+        socket,
+        endpoint: backend.external.is_none().then_some(endpoint.address),
+        last_request: Mutex::new(Instant::now()),
+        closed: plane.ctx.shutdown.child_token(),
+    });
     sessions.lock().insert(client, session.clone());
 
     let replies =
         forward_replies(session.clone(), client, Arc::downgrade(listener), sessions.clone());
-    plane.ctx.tasks.spawn(plane.ctx.shutdown.clone().run_until_cancelled_owned(async move {
+    plane.ctx.tasks.spawn(session.closed.clone().run_until_cancelled_owned(async move {
         replies.await;
         drop(permit);
     }));

@@ -185,6 +185,11 @@ fn program(
     };
 
     for hostname in hostnames(listener, spec) {
+        // A more specific listener gets this host's traffic, and decides who may route it.
+        if scope.shadowed_by.iter().any(|other| hostname::covers(other, hostname)) {
+            continue;
+        }
+
         match protocol {
             Protocol::Tcp | Protocol::Udp => {
                 let port = table.open_port(

@@ -112,7 +112,7 @@ impl RuleCompiler<'_> {
             None => PathMatch::prefix("/"),
             Some(NamedMatch { kind, value, .. }) => match kind.as_str() {
                 "Exact" => PathMatch::exact(value),
-                REGEX => PathMatch::Regex { regex: self.regex(value, value)?, length: value.len() },
+                REGEX => PathMatch::regex(self.regex(value, value)?, value.len()),
                 _ => PathMatch::prefix(value),
             },
         };
@@ -157,10 +157,10 @@ impl RuleCompiler<'_> {
             (Some(service), None) if kind != REGEX => PathMatch::prefix(&format!("/{service}")),
             _ => {
                 let path = format!("/{}/{}", pattern(service), pattern(method));
-                PathMatch::Regex {
-                    regex: self.regex(&path, &path)?,
-                    length: 1 + service.as_ref().map_or(0, String::len),
-                }
+                PathMatch::regex(
+                    self.regex(&path, &path)?,
+                    1 + service.as_ref().map_or(0, String::len),
+                )
             }
         })
     }

@@ -16,7 +16,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::resources::Gateway;
 use super::status::{Check, Failure};
-use crate::inputs::Inputs;
+use crate::inputs::{Inputs, MANAGER, SLICE_MANAGER_LABEL};
 use crate::routing::SocketId;
 use crate::writes::{Change, Write};
 
@@ -27,7 +27,6 @@ const NODE_PORT_COUNT: i32 = 10_000;
 const NAME_BYTES_MAX: usize = 63;
 const GATEWAY_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
 const MANAGED_BY_LABEL: &str = "app.kubernetes.io/managed-by";
-const MANAGER: &str = "ironclad-ingress";
 
 /// Has a digest of the applied object. It shows that a label or an annotation must be removed.
 const DIGEST_ANNOTATION: &str = "ironclad.io/applied-digest";
@@ -208,7 +207,8 @@ impl<'a> GatewayService<'a> {
             Some(json!({"name": port.name(), "port": self.node_port(port)?, "protocol": port.protocol()}))
         });
 
-        let labels = json!({"kubernetes.io/service-name": self.key.name, "endpointslice.kubernetes.io/managed-by": MANAGER});
+        let labels =
+            json!({"kubernetes.io/service-name": self.key.name, SLICE_MANAGER_LABEL: MANAGER});
         json!({
             "metadata": {"labels": labels, "ownerReferences": [owner(service)]}, "addressType": family,
             "endpoints": Vec::from_iter(endpoints), "ports": Vec::from_iter(ports),

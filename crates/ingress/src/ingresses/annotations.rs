@@ -124,7 +124,7 @@ impl AnnotationError {
 /// Returns whether an Ingress, Gateway or ListenerSet asks for automatic certificates.
 pub(crate) fn requests_acme(annotations: Option<&BTreeMap<String, String>>) -> bool {
     annotations.into_iter().flatten().any(|(key, value)| match key.as_str() {
-        "kubernetes.io/tls-acme" => value == "true",
+        "kubernetes.io/tls-acme" => value.eq_ignore_ascii_case("true"),
         "cert-manager.io/cluster-issuer" | "cert-manager.io/issuer" => !value.is_empty(),
         _ => false,
     })

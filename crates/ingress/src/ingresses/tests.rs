@@ -1,3 +1,5 @@
+//! Tests of what Ingresses compile to.
+
 use client::informer::service_key_index;
 use client::{Cache, InformerSpec};
 use http::{HeaderMap, Method};
@@ -322,7 +324,7 @@ fn host_name_stays_with_the_namespace_that_had_it_first() {
             "tls": [{"hosts": [host], "secretName": "tls"}], "rules": [rule(host, &[("Prefix", path, service)])],
         })
     };
-    let owner = site("ns", "shop.example", "/", "a");
+    let owner = site("ns", "shop.b.example", "/", "a");
 
     for (reserve_hosts, login_port) in [(false, 4), (true, 1)] {
         let config = Config { reserve_hosts, ..Config::default() };
@@ -332,15 +334,51 @@ fn host_name_stays_with_the_namespace_that_had_it_first() {
         );
 
         // The other namespace adds the name, or a wildcard for it, to its older Ingress.
-        for name in ["shop.example", "*.example"] {
+        for name in ["shop.b.example", "*.b.example"] {
             cluster.update(&[site("other", name, "/login", "dddd"), owner.clone()]);
             let requested =
                 Vec::from_iter(cluster.output.acme_requests.by_secret.keys().map(Key::to_string));
             assert_eq!(requested, ["ns/tls"], "{name}");
             assert!(cluster.reasons("other", 0).contains(&"HostConflict"), "{name}");
 
-            let port = if name == "shop.example" { login_port } else { 1 };
-            assert_eq!(cluster.lookup("shop.example", "/login"), Some(port), "{name}");
+            let port = if name == "shop.b.example" { login_port } else { 1 };
+            assert_eq!(cluster.lookup("shop.b.example", "/login"), Some(port), "{name}");
         }
     }
+}
+
+#[test]
+fn regular_expression_takes_no_more_from_another_namespace_than_a_prefix() {
+    let owner = json!({"rules": [rule("h", &[("Prefix", "/", "a"), ("Prefix", "/login", "bb")])]});
+    for (pattern, api_port) in
+        [("/api(/|$)(.*)", 4), ("/.*|aaaaaaaaaaaa", 1), ("/aaaaaaaaaaaa(x)|/.*", 1)]
+    {
+        let rules = [rule("h", &[("ImplementationSpecific", pattern, "dddd")])];
+        let other = json!({"namespace": "other", "annotations": nginx(&[("use-regex", "true")]), "rules": rules});
+        let cluster = Cluster::new(&[owner.clone(), other]);
+        assert_eq!(
+            ["/login", "/api/x"].map(|path| cluster.lookup("h", path)),
+            [2, api_port].map(Some),
+            "{pattern}"
+        );
+    }
+}
+
+#[test]
+fn wildcard_passthrough_takes_no_host_of_another_namespace() {
+    let owner = json!({"rules": [rule("shop.example", &[("Prefix", "/", "a")])]});
+    let rules = [rule("*.example", &[("Prefix", "/", "dddd")])];
+    let other = json!({"namespace": "other", "annotations": nginx(&[("ssl-passthrough", "true")]), "rules": rules});
+
+    let cluster = Cluster::new(&[owner, other]);
+    let port = &cluster.output.table.ports[&SocketId::Https];
+    assert_eq!(["shop.example", "own.example"].map(|host| port.tls_hosts(host).count()), [0, 1]);
+}
+
+#[test]
+fn regular_expression_of_the_type_exact_is_matched() {
+    let rules = [rule("h", &[("Prefix", "/", "a"), ("Exact", "/admin/[0-9]+", "bb")])];
+    let cluster =
+        Cluster::new(&[json!({"annotations": nginx(&[("use-regex", "true")]), "rules": rules})]);
+    assert_eq!(cluster.lookup("h", "/admin/1"), Some(2));
 }

@@ -9,11 +9,16 @@ use super::hostname::parent_wildcard;
 use super::ownership::{Claims, HostOwners};
 use super::tls::Certificate;
 use super::{
-    Origin, Port, PortProtocol, RoutingTable, Rule, SocketId, TlsHost, TlsMode, VirtualHost,
+    Origin, PathMatch, Port, PortProtocol, RoutingTable, Rule, SocketId, TlsHost, TlsMode,
+    VirtualHost,
 };
 
 /// The rules of one namespace, counted once per host name and port. One HTTPRoute can have millions.
 const NAMESPACE_RULES_MAX: usize = 100_000;
+
+/// The same for one host name's rules with conditions or regular expressions. A request may have to
+/// be tested against all of them.
+const HOST_PATTERNS_MAX: usize = 500;
 
 /// Further problems of an object are reported once these are solved.
 const PROBLEMS_PER_OBJECT_MAX: usize = 10;
@@ -89,6 +94,7 @@ pub(crate) struct TableBuilder {
     ports: BTreeMap<SocketId, Port>,
     rules: Vec<PendingRule>,
     rule_counts: HashMap<Arc<str>, usize>,
+    pattern_counts: HashMap<(Arc<str>, SocketId, String), usize>,
     tls_hosts: Vec<(SocketId, TlsHost)>,
     claims: Claims,
 }
@@ -115,7 +121,9 @@ impl TableBuilder {
 
     /// Records that `origin` serves a host name or wildcard.
     pub(crate) fn claim(&mut self, hostname: &str, origin: &Arc<Origin>) {
-        if hostname.is_empty() || origin.shares_hosts {
+        // A wildcard such as `*.com` would take the names of everyone else.
+        let is_too_wide = hostname.strip_prefix("*.").is_some_and(|parent| !parent.contains('.'));
+        if hostname.is_empty() || is_too_wide || origin.shares_hosts {
             return;
         }
 
@@ -141,6 +149,22 @@ impl TableBuilder {
         }
 
         self.claim(hostname, &rule.scope.origin);
+        if !rule.conditions.is_empty() || matches!(rule.path, PathMatch::Regex { .. }) {
+            let count = self
+                .pattern_counts
+                .entry((origin.namespace.clone(), socket, hostname.to_owned()))
+                .or_default();
+            *count += 1;
+            if *count > HOST_PATTERNS_MAX {
+                let message = format!(
+                    "The namespace has more than {HOST_PATTERNS_MAX} rules with conditions or regular \
+                     expressions for {hostname}, so some of this object's are not served."
+                );
+                self.problems.add(origin, "TooManyRules", message);
+                return true;
+            }
+        }
+
         self.rules.push(PendingRule { socket, hostname: hostname.to_owned(), rule });
         true
     }
@@ -199,23 +223,39 @@ impl TableBuilder {
     fn place_rules(&mut self, owners: &HostOwners, reserves_hosts: bool) {
         for PendingRule { socket, hostname, rule } in std::mem::take(&mut self.rules) {
             let is_reserved = reserves_hosts && socket.is_shared();
-            if is_reserved && owners.is_foreign(&hostname, &rule.scope.origin.namespace) {
-                let message = format!("{hostname} is reserved for another namespace.");
+
+            // A Gateway lets other namespaces use its host names, but not those of Ingresses.
+            let is_for_ingress = is_reserved && self.is_owned_through_ingress(&hostname, owners);
+            let user = if is_for_ingress { &rule.route.origin } else { &rule.scope.origin };
+            if is_reserved && owners.is_foreign(&hostname, &user.namespace) {
+                let message = format!(
+                    "{hostname} is reserved for another namespace, which used it or a wildcard for it first."
+                );
                 self.problems.add(&rule.route.origin, "HostConflict", message);
                 continue;
             }
 
             let Some(port) = self.ports.get_mut(&socket) else { continue };
             let host = port.hosts.get_or_insert_with(&hostname, || {
-                let owner = owners.get(&hostname).map(Arc::from);
-                VirtualHost { rules: Vec::new(), owner, is_reserved }
+                let owner = owners.get(&hostname).filter(|_| socket.is_shared()).map(Arc::from);
+                VirtualHost { rules: Vec::new(), owner, is_reserved, is_for_ingress }
             });
-            host.rules.push(rule);
+            let confined = rule.path.confined().filter(|_| !host.is_owned_by(&rule.scope.origin));
+            host.rules.push(confined.map_or_else(
+                || rule.clone(),
+                |path| Arc::new(Rule { path, ..Rule::clone(&rule) }),
+            ));
         }
 
         for host in self.ports.values_mut().flat_map(|port| port.hosts.values_mut()) {
             host.rules.sort_by_cached_key(|rule| rule.rank());
         }
+    }
+
+    fn is_owned_through_ingress(&self, hostname: &str, owners: &HostOwners) -> bool {
+        let names = [Some(hostname.to_owned()), parent_wildcard(hostname)];
+        let mut claims = names.iter().flatten().filter_map(|name| self.claims.get(name)).flatten();
+        claims.any(|origin| origin.is_ingress() && !owners.is_foreign(hostname, &origin.namespace))
     }
 
     fn place_tls_hosts(&mut self, owners: &HostOwners, reserves_hosts: bool) {
@@ -250,7 +290,10 @@ impl TableBuilder {
             }
 
             if let Some(port) = self.ports.get_mut(&socket) {
-                port.tls_hosts.get_or_insert_with(&hostname.clone(), || Arc::new(host));
+                let entries = port.tls_hosts.get_or_insert_with(hostname, Vec::new);
+                if entries.iter().all(|it| it.origin.namespace != origin.namespace) {
+                    entries.push(Arc::new(host));
+                }
             }
         }
     }

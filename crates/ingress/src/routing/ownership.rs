@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::Origin;
-use super::hostname::{covers, parent_wildcard};
+use super::hostname::parent_wildcard;
 
 /// Maximum number of recorded owners. They must fit into one Secret.
 const CONTESTED_MAX: usize = 2000;
@@ -21,6 +21,8 @@ pub(crate) type Claims = BTreeMap<String, Vec<Arc<Origin>>>;
 #[derive(Debug, Default)]
 pub(crate) struct HostOwners {
     all: HashMap<String, Arc<str>>,
+    /// The owners of the names below each wildcard. Two are enough to tell that one is foreign.
+    below_wildcard: HashMap<String, Vec<Arc<str>>>,
     /// The owners of the names that several namespaces use.
     pub(crate) contested: BTreeMap<String, String>,
 }
@@ -56,6 +58,11 @@ impl HostOwners {
                 owners.contested.insert(host.clone(), namespace.to_string());
             }
             owners.all.insert(host.clone(), namespace.clone());
+
+            let below = owners.below_wildcard.entry(wildcard).or_default();
+            if below.len() < 2 && !below.contains(namespace) {
+                below.push(namespace.clone());
+            }
         }
 
         owners
@@ -73,8 +80,7 @@ impl HostOwners {
 
     /// Returns whether a certificate for `name` would be valid for a host of another namespace.
     pub(crate) fn covers_foreign_host(&self, name: &str, namespace: &str) -> bool {
-        let mut covered = self.all.iter().filter(|(host, _)| covers(name, host));
-        self.is_foreign(name, namespace)
-            || (name.starts_with('*') && covered.any(|(_, owner)| **owner != *namespace))
+        let mut covered = self.below_wildcard.get(name).into_iter().flatten();
+        self.is_foreign(name, namespace) || covered.any(|owner| **owner != *namespace)
     }
 }

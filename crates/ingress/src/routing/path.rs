@@ -19,6 +19,9 @@ pub enum PathError {
     /// A backend could read the path as one that belongs to another rule.
     #[error("the path is ambiguous: remove \"%2F\", \"\\\" or \";\" from it")]
     Ambiguous,
+    /// A rewrite would produce a `..` segment.
+    #[error("the rewritten path would leave its directory")]
+    LeavesTarget,
 }
 
 /// Decodes unreserved characters, merges slashes and resolves `.` and `..` segments. Other escapes,

@@ -66,6 +66,7 @@ fn path_normalization_can_be_turned_off() {
         &fake_cluster(&[start_backend()], json!({"ironclad.io/normalize-path": "false"})),
         |http, _| {
             assert_response(&get(http, "/bucket//a/../%62", ""), 200, &["GET /bucket//a/../%62 "]);
+            assert_response(&get(http, "/admin%2Fy/../secret", ""), 400, &[]);
         },
     );
 }

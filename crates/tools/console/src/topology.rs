@@ -8,12 +8,15 @@ use apimachinery::value::Value;
 use crate::health::{Health, Status};
 use crate::object::Object;
 
-/// The reasons of the Ingress controller's events about certificates, and their summaries.
-const CERTIFICATE_PROBLEMS: [(&str, &str); 4] = [
-    ("SecretNotFound", "No certificate"),
-    ("InvalidCertificate", "Invalid certificate"),
-    ("CertificateExpiring", "Certificate expires"),
-    ("CertificateNotIssued", "Certificate not issued"),
+/// The reasons of the Ingress controller's events, with their effects and summaries.
+const ROUTE_PROBLEMS: [(&str, Health, &str); 7] = [
+    ("SecretNotFound", Health::Degraded, "No certificate"),
+    ("InvalidCertificate", Health::Degraded, "Invalid certificate"),
+    ("CertificateExpiring", Health::Degraded, "Certificate expires"),
+    ("CertificateNotIssued", Health::Degraded, "Certificate not issued"),
+    ("HostConflict", Health::Degraded, "Host name is taken"),
+    ("AccessControlInvalid", Health::Failing, "Denies all requests"),
+    ("AccessControlUnsupported", Health::Failing, "Denies all requests"),
 ];
 
 /// The objects to link.
@@ -269,7 +272,7 @@ fn link_ingress<'a>(ingress: &'a Object, services: &HashMap<&str, &Vertex<'a>>) 
     Vertex { object: ingress, status, targets }
 }
 
-/// Lowers the health of a route that its Gateway rejects, or whose certificate is missing or expires.
+/// Lowers the health of a route that no Gateway serves, or about which the controller warns.
 fn add_route_problems<'a>(mut route: Vertex<'a>, events: &[&Object]) -> Vertex<'a> {
     let parents = route.object.value["status"]["parents"].items().iter();
     let mut conditions = parents.flat_map(|parent| parent["conditions"].items());
@@ -278,16 +281,23 @@ fn add_route_problems<'a>(mut route: Vertex<'a>, events: &[&Object]) -> Vertex<'
         return route;
     }
 
+    let status = &route.object.value["status"];
+    if !route.object.value["spec"]["parentRefs"].items().is_empty()
+        && status["parents"].items().is_empty()
+    {
+        route.status = Health::Failing.with("No Gateway");
+    }
+
     // The controller records `Resolved`, with the reason in the message, when a problem ends.
     let own = events.iter().map(|event| &event.value);
     let own: Vec<_> = own.filter(|it| it["involvedObject"]["uid"].text() == route.uid()).collect();
-    for (reason, summary) in CERTIFICATE_PROBLEMS {
+    for (reason, health, summary) in ROUTE_PROBLEMS {
         let related = own
             .iter()
             .filter(|it| it["reason"].text() == reason || it["message"].text().starts_with(reason));
         let latest = related.max_by_key(|event| event["lastTimestamp"].text());
         if latest.is_some_and(|event| event["reason"].text() == reason) {
-            route.status = route.status.health.max(Health::Degraded).with(summary);
+            route.status = route.status.health.max(health).with(summary);
         }
     }
     route

@@ -108,7 +108,7 @@ pub(super) async fn worker_serves_while_it_is_selected() -> anyhow::Result<()> {
     }
 
     let report = cluster.run_cli(&["ingress", "check-nginx"])?;
-    ensure!(report.contains("Ingresses checked: 0"), "{report}");
+    ensure!(report.contains("class nginx: 0"), "{report}");
     let metadata = json!({"name": "old", "annotations": {"nginx.ingress.kubernetes.io/server-snippet": "deny all;"}});
     watcher.create::<Ingress>(json!({"metadata": metadata, "spec": {"ingressClassName": "nginx", "rules": [{"host": "old"}]}})).await?;
     let error =

@@ -221,7 +221,7 @@ fn every_layout_plans_the_same_daemons() {
         (&["cluster.mode=api-only"], Role::ControlPlane, &[Store, ApiServer, HostAgent]),
         (&external, Role::ControlPlane, &[ApiServer, HostAgent, Scheduler, ControllerManager]),
         (&[], Role::Worker, &[HostAgent, NodeAgent, Proxy, Dns, Daemon::Ingress]),
-        (&["cluster.disable=dns"], Role::Worker, &[HostAgent, NodeAgent, Proxy]),
+        (&["cluster.disable=dns"], Role::Worker, &[HostAgent, NodeAgent, Proxy, Daemon::Ingress]),
     ];
 
     for (flags, role, expected) in cases {

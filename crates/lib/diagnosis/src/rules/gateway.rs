@@ -133,7 +133,8 @@ pub(super) fn assess_route(cluster: &Cluster, route: &Object) -> Assessment {
     if statuses.is_empty() && findings.is_empty() {
         return without_status(cluster, route);
     }
-    let summary = format!("has a status for {}", text::count(statuses.len(), "parent"));
+    let accepted = statuses.iter().filter(|status| failure(&status.conditions).is_none()).count();
+    let summary = format!("served by {}", text::count(accepted, "Gateway"));
     Assessment::new(summary, crate::finding::merge(findings))
 }
 

@@ -395,7 +395,12 @@ fn check_controller(
         }
         Some(class) if class.name != BUILT_IN_CLASS => finding
             .fix("Use the built-in ingress controller", command::patch(this, &use_builtin))
-            .advice(format!("Install the controller for {class}")),
+            .advice(match class.name.as_str() {
+                "nginx" => {
+                    "Let it serve this class; see docs/operations/ingress-nginx.md".to_owned()
+                }
+                _ => format!("Install the controller for {class}"),
+            }),
         _ => finding.fix("Check the ingress controller, on a node", "sudo ironclad status".into()),
     })
 }

@@ -38,6 +38,6 @@ pub(crate) fn main(IngressCommand::CheckNginx(flags): &IngressCommand) -> anyhow
          docs/operations/ingress-nginx.md",
         checked.len()
     );
-    outln!("No differences found. Ingresses checked: {}.", checked.len());
+    outln!("No differences found. Ingresses of the class nginx: {}.", checked.len());
     Ok(())
 }

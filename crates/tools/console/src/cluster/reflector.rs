@@ -105,7 +105,9 @@ fn summary_fields(kind: &Kind) -> Vec<String> {
             &["spec.replicas", "spec.suspend", "spec.template.metadata.labels", "status"]
         }
         ("networking.k8s.io", "ingresses") => &["spec.rules", "spec.defaultBackend"],
-        ("gateway.networking.k8s.io", _) => &["spec.hostnames", "spec.rules.backendRefs", "status"],
+        ("gateway.networking.k8s.io", _) => {
+            &["spec.hostnames", "spec.parentRefs", "spec.rules.backendRefs", "status"]
+        }
         _ => &[],
     };
 
