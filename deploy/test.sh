@@ -76,6 +76,8 @@ install_tools() {
     fetch "node-base-$arch" node_base "$arch"
     fetch fresh-debian fresh_debian_root
     deploy/kubectl/build.sh --quick "$arch" "$CACHE_DIR/ironclad-kubectl" || echo "warning: cannot build kubectl" >&2
+    go -C integration-tests/ecosystem/gateway-api mod download sigs.k8s.io/gateway-api ||
+      echo "warning: cannot fetch the Gateway API's CRDs" >&2
     fetch debian13 debian13_root
     if [ -n "${IRONCLAD_ARM64_BINARY:-}" ]; then
       install_missing qemu-system-arm

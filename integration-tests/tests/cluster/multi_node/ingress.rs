@@ -26,11 +26,11 @@ pub(super) async fn worker_serves_while_it_is_selected() -> anyhow::Result<()> {
 
     watcher.create::<DaemonSet>(workload("web", &Value::Null)).await?;
     let ports = json!([{"port": 80, "targetPort": 8080}]);
-    watcher.create::<Service>(json!({"metadata": {"name": "web"}, "spec": {"selector": {"app": "web"}, "ports": ports}})).await?;
+    watcher.create::<Service>(json!({"metadata": {"namespace": "default", "name": "web"}, "spec": {"selector": {"app": "web"}, "ports": ports}})).await?;
     for name in ["users", "unrelated"] {
         watcher
             .create::<Secret>(
-                json!({"metadata": {"name": name}, "stringData": {"auth": USERS, "token": "t"}}),
+                json!({"metadata": {"namespace": "default", "name": name}, "stringData": {"auth": USERS, "token": "t"}}),
             )
             .await?;
     }
@@ -38,7 +38,7 @@ pub(super) async fn worker_serves_while_it_is_selected() -> anyhow::Result<()> {
     let spec = json!({"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}});
     watcher
         .create::<Ingress>(
-            json!({"metadata": {"name": "web", "annotations": annotations}, "spec": spec}),
+            json!({"metadata": {"namespace": "default", "name": "web", "annotations": annotations}, "spec": spec}),
         )
         .await?;
 
@@ -48,7 +48,9 @@ pub(super) async fn worker_serves_while_it_is_selected() -> anyhow::Result<()> {
     });
     let spec = json!({"podSelector": {}, "ingress": [{"from": [controller]}]});
     watcher
-        .create::<NetworkPolicy>(json!({"metadata": {"name": "only-ingress"}, "spec": spec}))
+        .create::<NetworkPolicy>(
+            json!({"metadata": {"namespace": "default", "name": "only-ingress"}, "spec": spec}),
+        )
         .await?;
     watcher.wait_for_ready_pods("web", 2).await?;
 
@@ -109,7 +111,7 @@ pub(super) async fn worker_serves_while_it_is_selected() -> anyhow::Result<()> {
 
     let report = cluster.run_cli(&["ingress", "check-nginx"])?;
     ensure!(report.contains("class nginx: 0"), "{report}");
-    let metadata = json!({"name": "old", "annotations": {"nginx.ingress.kubernetes.io/server-snippet": "deny all;"}});
+    let metadata = json!({"namespace": "default", "name": "old", "annotations": {"nginx.ingress.kubernetes.io/server-snippet": "deny all;"}});
     watcher.create::<Ingress>(json!({"metadata": metadata, "spec": {"ingressClassName": "nginx", "rules": [{"host": "old"}]}})).await?;
     let error =
         cluster.run_cli(&["ingress", "check-nginx"]).err().context("no difference is reported")?;
