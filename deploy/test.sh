@@ -81,7 +81,7 @@ install_tools() {
     fetch debian13 debian13_root
     if [ -n "${IRONCLAD_ARM64_BINARY:-}" ]; then
       install_missing qemu-system-arm
-      fetch arm64 node_base arm64 busybox-static linux-image-arm64 linux-image-arm64-16k
+      fetch arm64 node_base arm64 busybox-static liblzma5 linux-image-arm64 linux-image-arm64-16k
     fi
   fi
 }

@@ -21,6 +21,7 @@ check_cluster() {
     mount --make-rshared /
     busybox hostname vm
     echo 127.0.0.1 localhost >/etc/hosts
+    touch /etc/resolv.conf
     depmod
 
     ip link set lo up
@@ -46,7 +47,7 @@ kernel=$(echo "$1"/boot/vmlinuz-*-"$2")
 modules=usr/lib/modules/${kernel##*/vmlinuz-}
 mkdir "$work/root"
 tar -C "$1" -c --exclude ./boot --exclude ./usr/lib/modules --exclude './usr/lib/linux-image-*' . \
-    "$modules"/{modules.{builtin,order},kernel/{arch,crypto,lib,net,fs/overlayfs,drivers/net/{dummy.ko.xz,veth.ko.xz,vxlan}}} |
+    "$modules"/{modules.{builtin,builtin.modinfo,order},kernel/{arch,crypto,lib,net,fs/overlayfs,drivers/net/{dummy.ko.xz,veth.ko.xz,vxlan}}} |
     tar -C "$work/root" -x
 install "$IRONCLAD_ARM64_BINARY" "$work/root/usr/bin/ironclad"
 script_for check_cluster >"$work/root/check.sh"
