@@ -119,7 +119,7 @@ debian_package() {
     prints Running env PATH=/nonexistent /usr/bin/ironclad kubectl get pods -n hello
     prints 'Lifetime of the token' zcat /usr/share/man/man1/ironclad-token-create.1.gz
     ls /usr/share/{bash-completion/completions/ironclad,zsh/vendor-completions/_ironclad,ironclad/proto/apiserver/objects.proto}
-    kubectl wait --for create gatewayclass/ironclad
+    ironclad kubectl wait --for create gatewayclass/ironclad
 
     # The script of an old release downgrades only when it is asked to.
     curl -fsSo old.sh $URL/$OLD_VERSION/install.sh
