@@ -5,7 +5,7 @@ source "$(dirname "$0")/../lib.sh"
 LIFETIME_SECONDS=90
 address=$(node_ip)
 nameserver=$(awk '$1 == "nameserver" { print $2; exit }' /etc/resolv.conf)
-trap 'status=$?; [ $status = 0 ] || show_cluster; kill $(jobs -p); rm -rf "$SCRATCH"; exit $status' EXIT
+trap 'status=$?; [ $status = 0 ] || show_cluster; kill $(jobs -p); wait; rm -rf "$SCRATCH"; exit $status' EXIT
 
 # The test has its own network namespace, in which Knot takes the address of the host's resolver.
 start_dns() {
