@@ -342,10 +342,10 @@ impl<'a> Inputs<'a> {
     pub(crate) fn ca_bundle(&self, reference: &DataRef) -> Result<String, DataError> {
         let bundle = self.text(reference, CA_KEY)?;
         let check = |bundle: &String| {
-            parse_roots(bundle).map(drop).map_err(|error| format!("{CA_KEY}: {error:#}"))
+            parse_roots(bundle).map(drop).map_err(|error| Arc::new(error.context(CA_KEY)))
         };
         let checked = self.sources.memos.ca_bundles.get_or_create(bundle.clone(), check);
-        checked.map_err(|reason| DataError::Invalid(reference.clone(), reason))?;
+        checked.map_err(|error| invalid(reference, &error))?;
         Ok(bundle + "\n")
     }
 

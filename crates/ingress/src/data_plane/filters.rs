@@ -67,11 +67,13 @@ impl Exchange<'_> {
                         return Err(TOO_LARGE);
                     }
                 }
+
                 Filter::Cors(cors) => self.apply_cors(cors)?,
                 Filter::BasicAuth { users, challenge } => {
                     self.check_password(users, challenge, &rule.route.origin.namespace).await?
                 }
                 Filter::ExternalAuth(auth) => self.ask_auth_server(auth, rule).await?,
+
                 Filter::Redirect(redirect) => {
                     let location = self.redirect_location(redirect, rule)?;
                     return Err(self.redirect(redirect.status, location));
@@ -84,6 +86,7 @@ impl Exchange<'_> {
                     return Err(Reply::new(StatusCode::FOUND, ""));
                 }
                 Filter::AppRoot(_) => {}
+
                 Filter::RewritePath(rewrite) => {
                     self.target = with_path(&self.target, &self.rewrite(rewrite, rule)?)?
                 }

@@ -207,6 +207,7 @@ impl RuleCompiler<'_> {
                 .push(Filter::RequestHeaders(header_edits(&filter.request_header_modifier)?)),
             "ResponseHeaderModifier" => compiled
                 .push(Filter::ResponseHeaders(header_edits(&filter.response_header_modifier)?)),
+
             "RequestRedirect" => {
                 let redirect = &filter.request_redirect;
                 compiled.push(Filter::Redirect(Redirect {
@@ -218,6 +219,7 @@ impl RuleCompiler<'_> {
                     path: redirect.path.as_ref().map(path_rewrite).transpose()?,
                 }));
             }
+
             "URLRewrite" => {
                 if let Some(host) = &filter.url_rewrite.hostname {
                     let edit = HeaderEdit::Set(header::HOST, host.parse().map_err(unsupported)?);
@@ -233,6 +235,7 @@ impl RuleCompiler<'_> {
                         .map(Filter::RewritePath),
                 );
             }
+
             "RequestMirror" => {
                 let mirror = &filter.request_mirror;
                 let fraction = match (mirror.percent, &mirror.fraction) {

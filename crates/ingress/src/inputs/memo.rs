@@ -22,7 +22,7 @@ type SecretVersion = (Key, Option<String>);
 pub(crate) struct Memos {
     pub(super) certificates: Memo<SecretVersion, Result<Arc<Certificate>, DataError>>,
     pub(super) htpasswd: Memo<String, Result<Arc<Htpasswd>, HtpasswdError>>,
-    pub(super) ca_bundles: Memo<String, Result<(), String>>,
+    pub(super) ca_bundles: Memo<String, Result<(), Arc<anyhow::Error>>>,
     pub(super) client_auth: Memo<ClientAuthSettings, Option<Arc<ClientAuth>>>,
     pub(super) backend_tls: Memo<BackendTlsSettings, Option<Arc<BackendTls>>>,
     pub(super) regexes: Memo<String, Option<Arc<Regex>>>,

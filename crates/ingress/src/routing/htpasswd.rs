@@ -95,7 +95,8 @@ impl PasswordHash {
 
         for magic in ["$apr1$", "$1$"] {
             if let Some((salt, hash)) = text.strip_prefix(magic).and_then(|it| it.split_once('$')) {
-                let (salt, hash) = (salt.to_owned(), hash.to_owned());
+                let salt = salt.to_owned();
+                let hash = hash.to_owned();
                 return (salt.len() <= 8).then_some(Self::Md5Crypt { magic, salt, hash });
             }
         }

@@ -24,7 +24,7 @@ const ROUTE_PROBLEMS: [(&str, Health, &str); 7] = [
 pub(crate) struct Inventory<'a> {
     /// Ingresses, and the routes of the Gateway API.
     pub(crate) ingresses: Vec<&'a Object>,
-    /// They tell of missing and expiring certificates, without access to Secrets.
+    /// They report missing and expiring certificates, without access to Secrets.
     pub(crate) events: Vec<&'a Object>,
     /// `None` if the Services could not be read.
     pub(crate) services: Option<Vec<&'a Object>>,
