@@ -19,6 +19,11 @@ const CRATES: &[(&str, &[&str])] = &[
     ("daemon", &["auth"]),
     ("client", &["apimachinery", "component-helpers", "wire", "daemon"]),
     ("secure-serving", &["auth", "client", "daemon"]),
+    ("local-storage", &["auth", "client", "daemon", "wire"]),
+    (
+        "volume-controller",
+        &["apimachinery", "backup", "client", "daemon", "host", "local-storage", "wire"],
+    ),
     ("store", &["wire", "daemon"]),
     ("diagnosis", &["apimachinery", "component-helpers"]),
     ("operations", &["apimachinery", "client", "daemon", "wire"]),
@@ -47,6 +52,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "node-agent",
         &[
+            "local-storage",
             "apimachinery",
             "component-helpers",
             "client",
@@ -84,6 +90,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "sandbox",
             "scheduler",
             "simulator",
+            "volume-controller",
             "wire",
         ],
     ),
@@ -108,7 +115,17 @@ const CRATES: &[(&str, &[&str])] = &[
     ("migrate", &["apimachinery", "apiserver", "auth", "daemon", "host", "store", "wire"]),
     (
         "host-agent",
-        &["backup", "client", "daemon", "host", "manifests", "membership", "pki", "proxy"],
+        &[
+            "backup",
+            "client",
+            "daemon",
+            "host",
+            "manifests",
+            "membership",
+            "pki",
+            "proxy",
+            "volume-controller",
+        ],
     ),
     (
         "launcher",

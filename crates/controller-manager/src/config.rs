@@ -59,8 +59,8 @@ pub struct Config {
     /// Seconds between two evaluations of each HorizontalPodAutoscaler, from 1 to 3600. Upstream:
     /// `--horizontal-pod-autoscaler-sync-period`.
     pub horizontal_pod_autoscaler_sync_period_s: u32,
-    /// Node directory for volumes of the built-in `local-path` StorageClass. If empty, the class is
-    /// not created.
+    /// If empty, the built-in StorageClasses are not created. Otherwise the default of this host's
+    /// `node-agent.local_path`.
     #[serde(with = "optional")]
     pub local_path: Option<PathBuf>,
     /// CA that signs CertificateSigningRequests.

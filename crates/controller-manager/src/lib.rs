@@ -253,8 +253,8 @@ async fn run_standalone_controllers(
             .instrument(span("horizontal-pod-autoscaler")),
         csr::run_approver(client(), cache(), ctx(), leading())
             .instrument(span("certificatesigningrequest-approving")),
-        persistent_volume::ensure_local_path_class(client(), cache())
-            .instrument(span("local-path-class")),
+        persistent_volume::ensure_local_classes(client(), cache())
+            .instrument(span("local-storage-classes")),
         podgc::run(client(), cache(), executor(), ctx(), leading())
             .instrument(span("pod-garbage-collector")),
         disruption::scale::run(client(), cache(), leading()).instrument(span("disruption")),

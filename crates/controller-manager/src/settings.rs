@@ -12,7 +12,7 @@ use crate::controllers::node_lifecycle::NodeMonitorGracePeriod;
 use crate::controllers::pod_autoscaler::HpaSyncPeriod;
 use crate::controllers::service_lb::{AddressPools, ServiceLbController};
 use crate::controllers::serviceaccount::RootCa;
-use crate::controllers::volume::persistent_volume::LocalPathRoot;
+use crate::controllers::volume::persistent_volume::LocalClassesEnabled;
 
 /// The settings of the controllers. Each controller reads its own from the shared cache.
 #[derive(Debug, Clone, Default)]
@@ -23,8 +23,8 @@ pub struct ControllerSettings {
     pub load_balancer_pools: AddressPools,
     /// The CA certificate that is published to every namespace.
     pub root_ca: RootCa,
-    /// The node directory for local-path volumes.
-    pub local_path_root: LocalPathRoot,
+    /// Whether the built-in StorageClasses are created.
+    pub local_classes: LocalClassesEnabled,
     /// The CA that signs approved CSRs. `None` disables signing.
     pub signing_ca: Option<Arc<CertificateAuthority>>,
     /// The time after which a silent node is marked unreachable.
@@ -39,13 +39,12 @@ impl ControllerSettings {
     /// Parses `config` and loads the signing CA. `root_ca` is a PEM certificate.
     pub(crate) fn load(config: &Config, root_ca: &str) -> anyhow::Result<Self> {
         let seconds = |value: u32| Duration::from_secs(value.into());
-        let local_path = config.local_path.as_ref().map(|path| path.display().to_string());
 
         Ok(Self {
             cluster_cidrs: ClusterCidrs::new(&config.pod_cidr)?,
             load_balancer_pools: AddressPools::parse(&config.load_balancer_pools)?,
             root_ca: RootCa(root_ca.to_owned()),
-            local_path_root: LocalPathRoot(local_path.unwrap_or_default()),
+            local_classes: LocalClassesEnabled(config.local_path.is_some()),
             signing_ca: config.signing.load_ca()?.map(Arc::new),
             node_monitor_grace_period: NodeMonitorGracePeriod(seconds(
                 config.node_monitor_grace_period_s,
@@ -62,7 +61,7 @@ impl ControllerSettings {
         cache.insert_extension(Arc::new(self.cluster_cidrs.clone()));
         cache.insert_extension(Arc::new(self.load_balancer_pools.clone()));
         cache.insert_extension(Arc::new(self.root_ca.clone()));
-        cache.insert_extension(Arc::new(self.local_path_root.clone()));
+        cache.insert_extension(Arc::new(self.local_classes));
         cache.insert_extension(Arc::new(self.hpa_sync_period));
         if let Some(ca) = &self.signing_ca {
             cache.insert_extension(ca.clone());

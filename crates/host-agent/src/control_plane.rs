@@ -12,6 +12,7 @@ use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
 use host::settings::Component;
 use host::{apiserver_endpoints, cluster_info};
 use k8s_openapi::api::core::v1::ConfigMap;
+use manifests::packaged_crds::{self, GATEWAY_API, SNAPSHOT_API};
 use membership::members;
 use pki::{admin_credentials, issue, key_rotation};
 
@@ -109,10 +110,29 @@ impl ControlPlaneAgent {
         let dir = cluster.manifests_dir.clone();
         let manifests = manifests::run(dir, data_dir.clone(), admin_channel(), ctx.clone());
         ctx.tasks.spawn_critical("manifests", manifests);
-        if host.has_node && cluster.is_enabled(Component::Ingress) {
-            let install = manifests::install_gateway_crds(admin_channel());
-            ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(install));
+        for (api, is_used) in [
+            (GATEWAY_API, host.has_node && cluster.is_enabled(Component::Ingress)),
+            (SNAPSHOT_API, cluster.is_enabled(Component::LocalPath)),
+        ] {
+            if is_used {
+                let install = packaged_crds::install(api, admin_channel());
+                ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(install));
+            }
         }
+
+        // The data of volumes has a connection of its own, so that it cannot delay the Lease.
+        let volumes =
+            volume_controller::Cluster::new(admin_channel(), connections.own_api_server.clone());
+        let volume_config = volume_controller::Config {
+            data_dir: data_dir.clone(),
+            node_name: host.node_name.clone(),
+            backup: config.backup.clone(),
+        };
+        let controller = volume_controller::run(volumes, volume_config, ctx.clone());
+        ctx.tasks.spawn_critical("volume controller", async {
+            controller.await;
+            Ok(())
+        });
 
         if cluster.store_endpoints.is_empty() {
             backup::schedule::start(&data_dir, &config.backup, ctx);

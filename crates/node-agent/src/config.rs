@@ -182,6 +182,8 @@ pub struct Config {
     pub node_lease_duration_s: u32,
     /// Directory for the agent's state. Kubelet: `--root-dir`.
     pub data_dir: PathBuf,
+    /// Directory for this node's new local volumes, unless their StorageClass names another.
+    pub local_path: PathBuf,
     /// Directory for pod logs. Defaults to `/var/log/pods` with the default `data_dir` and the
     /// embedded containerd, and otherwise to `logs` in `data_dir`. Kubelet: `podLogsDir`.
     #[serde(with = "optional")]
@@ -271,6 +273,7 @@ impl Default for Config {
             streaming_connection_idle_timeout_s: 4 * 3600,
             node_lease_duration_s: 40,
             data_dir: "/var/lib/ironclad/node".into(),
+            local_path: "/var/lib/ironclad/local-path".into(),
             log_dir: None,
             cgroup_root: "kubepods".into(),
             cgroup_driver: CgroupDriver::Auto,
@@ -289,6 +292,12 @@ impl daemon::Config for Config {
     fn validate(&mut self) -> anyhow::Result<()> {
         if self.pods_max == 0 {
             bail!("pods_max: must be at least 1");
+        }
+
+        if !self.local_path.is_absolute() {
+            bail!(
+                "local_path: must be an absolute path. To turn local volumes off, use cluster.disable"
+            );
         }
 
         let low = self.image_gc_low_threshold_percent;

@@ -58,6 +58,7 @@ use tower::Service as _;
 use wire::apiserver::images_server::ImagesServer;
 use wire::apiserver::node_server::NodeServer;
 use wire::apiserver::system_logs_server::SystemLogsServer;
+use wire::apiserver::volumes_server::VolumesServer;
 
 use crate::runtime::Runtime;
 use crate::startup::start_agent;
@@ -179,7 +180,10 @@ async fn serve_node_api(
     let node_server = NodeServer::with_interceptor(service.clone(), authorize_caller);
     let images = ImagesServer::with_interceptor(service.images(), authorize_caller);
     let logs = SystemLogsServer::with_interceptor(service.clone(), authorize_caller);
-    let routes = tonic::service::Routes::new(node_server).add_service(images).add_service(logs);
+    let mut routes = tonic::service::Routes::new(node_server).add_service(images).add_service(logs);
+    if let Some(volumes) = service.volumes() {
+        routes = routes.add_service(VolumesServer::with_interceptor(volumes, authorize_caller));
+    }
     let routes = routes.add_service(health).add_service(reflection).prepare();
 
     // gRPC and the kubelet's HTTP endpoints share one port. The content type tells them apart.
@@ -345,6 +349,7 @@ async fn remove_cgroups_and_mounts(config: &Config) -> anyhow::Result<()> {
     for dir in ["pods", "plugins"] {
         host::mounts::unmount_inside(&config.data_dir.join(dir))?;
     }
+    local_storage::detach_block_devices(&config.data_dir).context("cannot detach block volumes")?;
 
     registry::remove_shared_mount(&config.data_dir)
         .context("cannot unmount the node's directory")?;

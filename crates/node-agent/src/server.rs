@@ -11,6 +11,7 @@ pub(crate) mod idle_timeout;
 pub(crate) mod images;
 mod state_metrics;
 mod system_logs;
+mod volumes;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -45,6 +46,7 @@ use crate::stats::{NodeUsage, StatsSample};
 use attach::StreamSession;
 use idle_timeout::{IdleTimeout, MessageStream};
 pub use images::ImageService;
+pub use volumes::VolumeService;
 
 /// How often a followed log is polled.
 const FOLLOW_PERIOD: Duration = Duration::from_millis(100);
@@ -128,6 +130,17 @@ impl NodeService {
     #[must_use]
     pub fn images(&self) -> ImageService {
         ImageService::new(self.runtime.clone(), self.ctx.clone(), self.scratch_dir.clone())
+    }
+
+    /// Returns the service for this node's local volumes, if it has any.
+    #[must_use]
+    pub fn volumes(&self) -> Option<VolumeService> {
+        Some(VolumeService {
+            store: self.volumes.as_ref()?.local.clone()?,
+            runtime: self.runtime.clone(),
+            cache: self.cache.clone(),
+            ctx: self.ctx.clone(),
+        })
     }
 
     /// Finds a pod in the runtime by UID, or the newest one with this name if `uid` is empty.

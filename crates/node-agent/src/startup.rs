@@ -92,6 +92,9 @@ pub(crate) async fn start_agent(
         &name,
         ctx,
     );
+    let cgroup_root = node_info.cgroup_root.clone();
+    let local_volumes = volumes::local::start_driver(config, &name, cgroup_root, &csi_drivers, ctx);
+    volumes.local = Some(local_volumes.await?);
     volumes.events = Some(events.clone());
     if config.containerd_address.is_none() {
         volumes.snapshotter = snapshotter::in_use(&embedded_containerd(config).dir);
@@ -383,12 +386,7 @@ impl Wiring<'_> {
             resolver.follow(DnsSettings::read_host, self.ctx.metrics.clone()),
         );
 
-        let reclaim = volumes::reclaim::run(
-            self.client.clone(),
-            self.node.name.clone(),
-            self.config.data_dir.clone(),
-            self.ctx.clone(),
-        );
+        let reclaim = volumes::reclaim::run(self.volumes.clone(), self.ctx.clone());
         tasks.spawn_critical("volumes", reclaim);
 
         let logs = PathBuf::from(self.config.pod_logs_dir());

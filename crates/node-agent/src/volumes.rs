@@ -6,12 +6,13 @@
 //! Upstream: `pkg/kubelet/volumemanager` and `pkg/volume`.
 
 pub mod atomic_writer;
+pub(crate) mod backup_hooks;
 mod cluster_trust_bundle;
 pub mod csi;
 mod error;
 mod expand;
 mod image;
-mod local_path;
+pub(crate) mod local;
 mod nfs;
 pub(crate) mod object_cache;
 pub(crate) mod plugin_name;
@@ -29,6 +30,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+use client::local_volumes::{self, LocalVolume, VolumeFormat};
 use client::{Client, EventType, Key, Recorder, Subresource};
 use daemon::{Clock, Context, Tasks};
 use jiff::{SignedDuration, Timestamp};
@@ -37,6 +39,7 @@ use k8s_openapi::api::core::v1::{
     Container, ObjectReference, Pod, ServiceAccount, ServiceAccountTokenProjection, Volume,
     VolumeDevice, VolumeMount,
 };
+use local_storage::VolumeStore;
 use nix::mount::{MsFlags, mount};
 use parking_lot::Mutex;
 use tonic::transport::Channel;
@@ -52,7 +55,6 @@ use crate::pod::{WaitingReason, is_projected, name, namespace, uid};
 use crate::runtime::containerd::snapshotter::Snapshotter;
 use csi::registry::CsiDriverRegistry;
 use error::VolumeError;
-use local_path::LocalPathVolume;
 use projected::{FetchedProjections, Medium, VolumeContent, fs_group};
 use quota::ProjectionQuota;
 pub use subpath::read_env_files;
@@ -88,13 +90,13 @@ struct MountedVolume {
     path: PathBuf,
     /// The last known size, if the volume can be expanded online.
     bytes: Option<i64>,
-    /// Set if the built-in provisioner owns the volume.
-    local_path: Option<LocalPathVolume>,
+    /// Set for a plain directory of the built-in driver.
+    directory: Option<LocalVolume>,
 }
 
 impl MountedVolume {
     fn new(path: PathBuf, bytes: Option<i64>) -> Self {
-        Self { path, bytes, local_path: None }
+        Self { path, bytes, directory: None }
     }
 }
 
@@ -122,6 +124,8 @@ pub struct VolumeManager {
     pub(crate) events: Option<Recorder>,
     /// The containerd snapshotter that holds image volumes.
     pub(crate) snapshotter: Snapshotter,
+    /// The volumes of the built-in driver.
+    pub(crate) local: Option<Arc<VolumeStore>>,
 }
 
 /// The names of ConfigMaps and Secrets in a pod's namespace.
@@ -213,6 +217,7 @@ impl VolumeManager {
             stats_lock: Arc::default(),
             events: None,
             snapshotter: Snapshotter::Overlayfs,
+            local: None,
         }
     }
 
@@ -434,8 +439,9 @@ impl VolumeManager {
             .and_then(|pod_volumes| pod_volumes.get(&volume.name).cloned());
 
         // The runtime would create a directory that has disappeared since the pod started.
-        let existing =
-            existing.filter(|known| known.local_path.iter().all(|local| local.verify().is_ok()));
+        let existing = existing.filter(|known| {
+            known.directory.iter().all(|it| self.is_directory_intact(it, &known.path))
+        });
 
         let current = match existing {
             Some(MountedVolume { path, bytes: Some(bytes), .. }) => {
@@ -482,13 +488,19 @@ impl VolumeManager {
             return Ok(MountedVolume::new(path, None));
         }
 
+        if let Some(local) = local_volumes::describe(&pv) {
+            let path = self.acquire_local_volume(pod, &pv, &local).await?;
+
+            // A plain directory needs no mount. So a container gets it back when its disk returns.
+            if local.format() == VolumeFormat::Directory {
+                let group = fs_group(pod).filter(|_| !pvc::is_read_only(volume));
+                self.apply_fs_group(pod, &volume.name, &path, group).await?;
+                return Ok(MountedVolume { path, bytes: None, directory: Some(local) });
+            }
+        }
+
         // A PersistentVolume that is neither NFS nor CSI is a path on this node.
         let Some(source) = csi::CsiVolume::from_pv(&pv, pvc::is_read_only(volume)) else {
-            let local_path = LocalPathVolume::from_pv(&pv, self.data_dir());
-            if let Some(local_path) = &local_path {
-                self.set_up_local_path(pod, local_path).await?;
-            }
-
             let content = pvc::local_source(&pv)?;
             let is_local_volume = matches!(content, VolumeContent::Local { .. });
             let path = self.set_up_node_local_volume(pod, volume, content)?;
@@ -498,34 +510,13 @@ impl VolumeManager {
                 self.apply_fs_group(pod, &volume.name, &path, group).await?;
             }
 
-            return Ok(MountedVolume { path, bytes: None, local_path });
+            return Ok(MountedVolume::new(path, None));
         };
 
         // Finish any expansion that is pending on this node before the pod uses the volume.
         let path = self.publish(pod, &source).await?;
         let size = expand::pv_size(&pv);
         Ok(MountedVolume::new(path, self.expand(pod, pvc, &pv, &source, size).await?))
-    }
-
-    /// Returns the agent's data directory.
-    fn data_dir(&self) -> &Path {
-        self.root.parent().unwrap_or(&self.root)
-    }
-
-    /// Creates the directory of a `local-path` volume at its first use, and otherwise checks that
-    /// it is still there.
-    async fn set_up_local_path(
-        &self,
-        pod: &Pod,
-        volume: &LocalPathVolume,
-    ) -> Result<(), VolumeError> {
-        volume.verify_or_create()?;
-        if let Err(error) = volume.restrict_parent() {
-            let pod = client::plan::object_reference(pod);
-            self.record_event(pod, EventType::Warning, "VolumeNotPrivate", &error.to_string());
-        }
-
-        Ok(volume.remove_annotation(&self.client).await?)
     }
 
     fn has_fs_group_marker(&self, pod: &Pod, volume: &str) -> bool {

@@ -127,8 +127,14 @@ impl StoreState {
 
     /// Returns the value of every key.
     pub fn values(&self) -> impl Iterator<Item = &[u8]> {
-        let histories = self.0.mvcc.index().iter();
-        histories.filter_map(|(_, history)| history.live_at(self.revision())?.value.as_deref())
+        self.entries().map(|(_, value)| value)
+    }
+
+    /// Returns every key with its value.
+    pub fn entries(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.0.mvcc.index().iter().filter_map(|(key, history)| {
+            Some((key.as_ref(), history.live_at(self.revision())?.value.as_deref()?))
+        })
     }
 
     /// Returns the size of all keys and values, in bytes.

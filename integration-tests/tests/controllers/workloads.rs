@@ -680,7 +680,8 @@ async fn provisions_local_volumes() -> anyhow::Result<()> {
             volumes.into_iter().find(|v| v["status"]["phase"] == "Bound")
         })
         .await?;
-    let path = volume["spec"]["local"]["path"].as_str().context("no path")?.to_owned();
+    let name = volume["metadata"]["name"].as_str().context("no name")?;
+    let path = format!("{}/local-path/{name}_default_data", cluster.dir().display());
     ensure!(std::fs::read_to_string(format!("{path}/note"))? == "kept");
     let bound = watcher.get::<PersistentVolumeClaim>("default", "data").context("no claim")?;
     ensure!(bound["status"]["capacity"]["storage"] == "10Mi", "{bound}");

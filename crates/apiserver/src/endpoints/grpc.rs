@@ -46,6 +46,7 @@ mod manifests;
 pub(crate) mod projection;
 mod streams;
 mod time_slice;
+mod volumes;
 
 /// Maximum number of batch items processed concurrently.
 const BATCH_CONCURRENCY: usize = 128;
@@ -57,7 +58,7 @@ const CHUNK_ITEMS: usize = 500;
 /// below 4 MiB, the default message limit of gRPC clients.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Implements the `Objects`, `Manifests`, `Node` and `Images` gRPC services.
+/// Implements the `Objects`, `Manifests`, `Node`, `Images` and `Volumes` gRPC services.
 #[derive(Debug, Clone)]
 pub(crate) struct GrpcService {
     pub(crate) registry: Arc<Registry>,
@@ -84,6 +85,7 @@ pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChe
     let (reporter, health) = tonic_health::server::health_reporter();
     let node = pb::node_server::NodeServer::new(service.clone());
     let images = pb::images_server::ImagesServer::new(service.clone());
+    let volumes = pb::volumes_server::VolumesServer::new(service.clone());
     let objects = pb::objects_server::ObjectsServer::new(service.clone());
     let manifests = pb::manifests_server::ManifestsServer::new(service.clone());
     service.ctx.tasks.spawn_loop("health checks", checker.monitor(reporter));
@@ -101,6 +103,7 @@ pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChe
         .add_service(manifests)
         .add_service(node)
         .add_service(images)
+        .add_service(volumes)
         .add_service(diagnosis)
         .add_service(placement)
         .add_service(reflection)

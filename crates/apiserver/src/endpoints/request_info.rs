@@ -86,7 +86,9 @@ impl GrpcMethodKind {
                 Self::ServerStreaming
             }
             "Node/Exec" | "Node/Attach" | "Node/PortForward" | "Images/Load"
-            | "Placement/Answer" => Self::ClientStreaming,
+            | "Placement/Answer" | "Volumes/Transfer" => Self::ClientStreaming,
+            // These calls take as long as copying or deleting the volume's data.
+            method if method.starts_with("Volumes/") => Self::ServerStreaming,
             _ => Self::Unary,
         }
     }

@@ -287,7 +287,7 @@ fn single_attach_volume_is_on_one_node_that_needs_it() {
 
 #[test]
 fn local_path_claim_reaches_requested_size() {
-    let class = json!({"provisioner": persistent_volume::PROVISIONER, "allowVolumeExpansion": true, "volumeBindingMode": "WaitForFirstConsumer"});
+    let class = json!({"provisioner": client::local_volumes::DIRECTORY_PROVISIONER, "allowVolumeExpansion": true, "volumeBindingMode": "WaitForFirstConsumer"});
     let mut initial_claim = with_spec(claim("1Gi"), json!({"storageClassName": "x"}));
     initial_claim["metadata"] = json!({"annotations": {"volume.kubernetes.io/selected-node": "a"}});
 

@@ -8,7 +8,7 @@ use controller_manager::ControllerSettings;
 use controller_manager::controllers::node_ipam::ClusterCidrs;
 use controller_manager::controllers::service_lb::AddressPools;
 use controller_manager::controllers::serviceaccount::RootCa;
-use controller_manager::controllers::volume::persistent_volume::LocalPathRoot;
+use controller_manager::controllers::volume::persistent_volume::LocalClassesEnabled;
 use parking_lot::Mutex;
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -85,7 +85,7 @@ fn settings() -> ControllerSettings {
         cluster_cidrs: ClusterCidrs::new(&["10.244.0.0/16".parse().unwrap()]).unwrap(),
         load_balancer_pools: AddressPools::parse(&["192.0.2.8-192.0.2.9".into()]).unwrap(),
         root_ca: RootCa("root-ca".to_owned()),
-        local_path_root: LocalPathRoot("/volumes".to_owned()),
+        local_classes: LocalClassesEnabled(true),
         signing_ca: Some(Arc::new(CertificateAuthority::generate("ca", 1_893_456_000).unwrap())),
         disabled_controllers: Vec::new(),
         ..ControllerSettings::default()

@@ -1,7 +1,8 @@
 //! Backups of a control-plane host.
 //!
 //! A backup is one file that suffices to rebuild the cluster on another host: the store's state,
-//! the PKI, the settings and the manifests directory. It does not contain volume data or images.
+//! the PKI, the settings and the manifests directory. Volume data is backed up beside it, by the
+//! volume controller. Images are not backed up.
 //! The state is read from the store's files, so a backup needs neither a running cluster nor a
 //! quorum. [`recovery`] restores it.
 
@@ -10,6 +11,7 @@ pub mod contents;
 pub mod encryption;
 pub mod history;
 pub mod name;
+pub mod namespace;
 pub mod recovery;
 pub mod s3;
 pub mod schedule;

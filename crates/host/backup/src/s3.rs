@@ -1,5 +1,4 @@
-//! Copies backups to and from an S3-compatible bucket. This is the only module that uses the
-//! `object_store` crate.
+//! Copies backups to and from an S3-compatible bucket.
 
 use std::fs::File;
 use std::io::{Seek as _, Write as _};
@@ -14,6 +13,7 @@ use host::settings::{BackupConfig, S3Config};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::buffered::BufWriter;
 use object_store::path::Path as ObjectPath;
+use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
 use tokio::io::AsyncWriteExt as _;
 
@@ -107,6 +107,15 @@ impl Location {
 #[must_use]
 pub fn is_url(location: &str) -> bool {
     location.starts_with(SCHEME)
+}
+
+/// Returns a client whose paths are relative to the configured URL.
+///
+/// # Errors
+/// If the settings are invalid.
+pub fn open_bucket(config: &S3Config) -> anyhow::Result<Arc<dyn ObjectStore>> {
+    let Location { client, path, .. } = Location::connect(&config.url, config)?;
+    Ok(Arc::new(PrefixStore::new(client, path)))
 }
 
 /// Uploads a file from the backup directory, applies retention to the bucket, and returns the URL.

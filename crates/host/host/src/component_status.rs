@@ -42,6 +42,8 @@ pub mod names {
 pub enum State {
     /// It works.
     Ok,
+    /// It works as configured, but that leaves a risk.
+    Warning,
     /// It is turned off in the configuration.
     Disabled,
     /// It has not finished starting.
@@ -56,6 +58,7 @@ impl fmt::Display for State {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
             Self::Ok => "ok",
+            Self::Warning => "warning",
             Self::Disabled => "disabled",
             Self::Starting => "starting",
             Self::Degraded => "degraded",
@@ -84,7 +87,7 @@ impl ComponentStatus {
     /// Returns whether the component works or is disabled.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        matches!(self.state, State::Ok | State::Disabled)
+        matches!(self.state, State::Ok | State::Warning | State::Disabled)
     }
 }
 

@@ -169,6 +169,12 @@ impl DataDir {
         self.0.join("backup-status.json")
     }
 
+    /// Returns the file by which a restore asks for the volumes of the host that this one replaces.
+    #[must_use]
+    pub fn restore_volumes_file(&self) -> PathBuf {
+        self.0.join("restore-volumes.json")
+    }
+
     /// Returns the file that names the build that last ran here.
     pub fn release_file(&self) -> PathBuf {
         self.0.join("ironclad.release")

@@ -390,6 +390,10 @@ impl Planner<'_> {
         let static_pods_dir = Some(data_dir.node_dir().join("static-pods"));
         let has_containerd_unit = self.layout.uses_systemd() && given.containerd_address.is_none();
 
+        // Earlier releases had only the controller manager's setting.
+        let local_path = self.controller_manager().local_path;
+        let local_path = local_path.unwrap_or_else(|| data_dir.dir().join(LOCAL_PATH_DIRECTORY));
+
         node_agent::Config {
             server: self.api_servers(),
             tls: self.tls(NODE_CERT),
@@ -409,6 +413,7 @@ impl Planner<'_> {
                 static_pods_dir,
             ),
             data_dir: data_dir.node_dir(),
+            local_path: self.or_default("node-agent.local_path", &given.local_path, local_path),
             cgroup_root: data_dir.cgroup_root(),
             containerd_unit: has_containerd_unit.then(|| format!("{CONTAINERD_SERVICE}.service")),
             ..given.clone()

@@ -14,8 +14,8 @@ use host::data_dir::ownership::{
 };
 use host::data_dir::{BACKUP_DIRECTORY, DataDir, OLD_DATA_PREFIX, RECOVERY_STAGING_DIR};
 
-/// The local-path provisioner names each volume's directory `pvc-<uid of the PVC>`.
-const VOLUME_PREFIX: &str = "pvc-";
+/// How the names of the directories of local volumes and their snapshots begin.
+const VOLUME_PREFIXES: [&str; 2] = ["pvc-", "snapshot-"];
 
 /// What a purge may do beyond its defaults.
 #[derive(Debug, Clone, Copy, Default)]
@@ -205,7 +205,8 @@ impl<'a> Purge<'a> {
 
         for entry in self.list_if_safe(&root)? {
             let name = entry.file_name().unwrap_or_default().to_string_lossy();
-            if !name.starts_with(VOLUME_PREFIX) || entry.is_symlink() || !entry.is_dir() {
+            let is_volume = VOLUME_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+            if !is_volume || entry.is_symlink() || !entry.is_dir() {
                 self.keep(entry, Reason::NotOurs);
             } else if options.delete_volumes || fs::read_dir(&entry)?.next().is_none() {
                 self.delete_tree(&entry)?;

@@ -5,8 +5,8 @@
 //! which host lists which object. Errors become events, and are saved for `ironclad status`.
 
 mod directory;
-mod gateway_crds;
 mod inventory;
+pub mod packaged_crds;
 mod sync;
 
 use std::io::ErrorKind;
@@ -44,8 +44,6 @@ pub fn errors(data_dir: &DataDir) -> Vec<String> {
     let json = std::fs::read(data_dir.dir().join(ERRORS_FILE)).unwrap_or_default();
     serde_json::from_slice(&json).unwrap_or_default()
 }
-
-pub use gateway_crds::install as install_gateway_crds;
 
 /// Keeps the cluster in sync with `dir` until shutdown. `channel` must have the privileges of a
 /// cluster administrator.

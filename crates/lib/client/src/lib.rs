@@ -8,6 +8,7 @@
 //! - `plan`: `Action`, `Plan` and the `Executor` that applies them.
 //! - `scheduling_helpers`: node selector, node affinity, toleration and host port matching.
 //! - `ingress_ports`: the host ports that the built-in Ingress controller has claimed.
+//! - `local_volumes`: how PersistentVolumes of the built-in storage driver are described.
 //! - `leader_election`: Lease-based leader election.
 //! - `events`: the event recorder.
 //!
@@ -23,6 +24,7 @@ pub mod events;
 pub mod informer;
 pub mod ingress_ports;
 pub mod leader_election;
+pub mod local_volumes;
 mod metrics;
 mod object;
 pub mod plan;

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use tonic::Status;
 
-use super::local_path::{ACCEPT_DATA_LOSS, CREATE_ANNOTATION};
 use crate::pod::env::EnvError;
 use crate::pod::limits::{SUB_PATH_DEPTH_MAX, SetupError};
 
@@ -18,20 +17,10 @@ pub(crate) enum VolumeError {
     Api(#[from] client::Error),
     #[error("{}: {error}", .path.display())]
     RemoveDir { path: PathBuf, error: io::Error },
-    /// `ironclad why` recognizes the start of this message.
-    #[error(
-        "the data of PersistentVolume {volume:?} is missing: {} {problem}. Mount its disk or \
-         restore the data. To start with an empty volume instead, run 'kubectl annotate \
-         --overwrite pv {volume} {CREATE_ANNOTATION}={ACCEPT_DATA_LOSS}'",
-        .path.display()
-    )]
-    DataMissing { volume: String, path: PathBuf, problem: &'static str },
-    #[error(
-        "every user of the host can access the volumes in {}, which also holds other files. Run \
-         'chmod o-rwx' on it, or set local_path to a directory of its own",
-        .0.display()
-    )]
-    SharedParent(PathBuf),
+    #[error(transparent)]
+    Local(#[from] local_storage::Error),
+    #[error("the data of the volume is on node {0}. See 'ironclad volume list'")]
+    OnOtherNode(String),
     #[error("PVC {0:?} is not bound")]
     ClaimNotBound(String),
     #[error("PVC {claim:?} was not created for pod {pod:?} (pod is not owner)")]

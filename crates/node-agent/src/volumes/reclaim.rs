@@ -1,40 +1,45 @@
-//! Reclaims `local-path` PersistentVolumes: deletes the directory of a deleted volume, then removes
-//! its finalizer. It also protects the volumes that no pod has used since an upgrade.
+//! Follows this node's local PersistentVolumes: deletes the data of a deleted one and removes its
+//! finalizer, and wakes the pods that wait for one to be filled. It also protects the volumes that
+//! no pod has used since an upgrade.
 
-use std::io;
-use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use client::local_volumes::{self, FINALIZER, NODE_LABEL, POPULATE_ANNOTATION, annotation};
 use client::workqueue::Queue;
 use client::{Cache, Client, InformerSpec, Key, Patch};
 use daemon::Context;
 use k8s_openapi::api::core::v1::PersistentVolume;
+use local_storage::VolumeStore;
 use serde_json::json;
 
+use super::VolumeManager;
 use super::error::VolumeError;
-use super::local_path::{LocalPathVolume, PROVISIONER};
+use super::local::remove_create_annotation;
 
-/// The finalizer that this controller removes.
-const FINALIZER: &str = PROVISIONER;
-/// The label that assigns a volume to a node.
-const NODE_LABEL: &str = "ironclad.io/node";
-
-/// Reclaims the deleted volumes of node `name` until shutdown. `data_dir` is the agent's.
+/// Reclaims the deleted volumes of the node until shutdown.
 ///
 /// # Errors
 /// Never. The `Result` is required by the task supervisor.
-pub async fn run(
-    client: Client,
-    name: String,
-    data_dir: PathBuf,
-    ctx: Context,
-) -> anyhow::Result<()> {
+pub async fn run(manager: VolumeManager, ctx: Context) -> anyhow::Result<()> {
+    let VolumeManager { client, node, drivers, local: Some(store), .. } = manager else {
+        return Ok(());
+    };
     let node_volumes =
-        InformerSpec::<PersistentVolume>::all().labels(&format!("{NODE_LABEL}={name}"));
+        InformerSpec::<PersistentVolume>::all().labels(&format!("{NODE_LABEL}={node}"));
     let cache = Cache::builder(client.clone()).kind::<PersistentVolume>(node_volumes).start(&ctx);
     let queue = Queue::<Key>::new(ctx.clock.clone());
     let handler_queue = queue.clone();
 
-    cache.on_change::<PersistentVolume>(move |change| handler_queue.add(change.key.clone()));
+    cache.on_change::<PersistentVolume>(move |change| {
+        handler_queue.add(change.key.clone());
+
+        // The volume has just been filled, or has moved here.
+        let is_usable =
+            |it: &PersistentVolume| annotation(&it.metadata, POPULATE_ANNOTATION).is_none();
+        if change.new_as().is_some_and(is_usable) && !change.old_as().is_some_and(is_usable) {
+            drivers.plugin_registered.notify_one();
+        }
+    });
     tokio::select! {
         () = ctx.shutdown.cancelled() => return Ok(()),
         () = cache.wait_for_sync() => {}
@@ -48,10 +53,8 @@ pub async fn run(
         };
 
         let result = match cache.get_by_key::<PersistentVolume>(&key) {
-            Some(volume) if needs_reclaim(&volume) => {
-                reclaim(&client, &volume, &data_dir, &ctx).await
-            }
-            Some(volume) => protect(&client, &volume, &data_dir).await,
+            Some(volume) if needs_reclaim(&volume) => reclaim(&client, &store, &volume).await,
+            Some(volume) => protect(&client, &store, &volume).await,
             None => Ok(()),
         };
 
@@ -67,23 +70,23 @@ pub async fn run(
     }
 }
 
-/// Keeps the host's users out of an existing volume, and makes sure that its directory is never
-/// created again. Earlier releases did neither.
+/// Keeps the host's users out of an existing volume, and makes sure that it is never created again.
+/// Earlier releases did neither.
 async fn protect(
     client: &Client,
-    volume: &PersistentVolume,
-    data_dir: &Path,
+    store: &Arc<VolumeStore>,
+    pv: &PersistentVolume,
 ) -> Result<(), VolumeError> {
-    let Some(volume) = LocalPathVolume::from_pv(volume, data_dir) else { return Ok(()) };
-    if let Err(error) = volume.restrict_parent() {
-        tracing::warn!(%error, "failed to restrict access to local-path volumes");
+    let Some(volume) = local_volumes::describe(pv) else { return Ok(()) };
+    if let Err(error) = store.restrict_root(&volume) {
+        tracing::warn!(%error, "failed to restrict access to local volumes");
     }
 
-    match volume.verify() {
-        Ok(()) => Ok(volume.remove_annotation(client).await?),
+    match store.run(move |store| store.verify(&volume)).await {
+        Ok(()) => Ok(remove_create_annotation(client, pv).await?),
         // A pod that needs the volume creates it or reports this.
-        Err(VolumeError::DataMissing { .. }) => Ok(()),
-        Err(error) => Err(error),
+        Err(local_storage::Error::DataMissing { .. } | local_storage::Error::Incomplete) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -94,54 +97,27 @@ fn needs_reclaim(volume: &PersistentVolume) -> bool {
     volume.metadata.deletion_timestamp.is_some() && has_finalizer && !bound
 }
 
-/// Returns the directory to delete, or `None` if the reclaim policy is not `Delete` or the
-/// provisioner would not have created that path.
-fn directory_to_delete(volume: &PersistentVolume) -> Option<PathBuf> {
-    let spec = volume.spec.as_ref()?;
-    if spec.persistent_volume_reclaim_policy.as_deref() != Some("Delete") {
-        return None;
-    }
-
-    let path = PathBuf::from(&spec.local.as_ref()?.path);
-    let name = volume.metadata.name.as_deref()?;
-    let is_provisioned = name.starts_with("pvc-")
-        && path.is_absolute()
-        && path.file_name().is_some_and(|last| last == name)
-        && path.components().all(|part| !matches!(part, std::path::Component::ParentDir));
-    is_provisioned.then_some(path)
-}
-
 async fn reclaim(
     client: &Client,
-    volume: &PersistentVolume,
-    data_dir: &Path,
-    ctx: &Context,
+    store: &Arc<VolumeStore>,
+    pv: &PersistentVolume,
 ) -> Result<(), VolumeError> {
-    if let Some(path) = directory_to_delete(volume) {
-        let removed = ctx.tasks.spawn_blocking(move || remove_volume_dir(&path)).await;
-        removed.map_err(io::Error::other).flatten()?;
-    }
-    if let Some(volume) = LocalPathVolume::from_pv(volume, data_dir) {
-        volume.remove_record()?;
+    let policy = pv.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+    match local_volumes::describe(pv) {
+        Some(volume) if policy == Some("Delete") => store.run(move |it| it.delete(&volume)).await?,
+        Some(volume) => store.forget(&volume.id)?,
+        None => {}
     }
 
     let remaining: Vec<&String> =
-        volume.metadata.finalizers.iter().flatten().filter(|f| *f != FINALIZER).collect();
+        pv.metadata.finalizers.iter().flatten().filter(|f| *f != FINALIZER).collect();
     let patch = json!({"metadata": {
-        "finalizers": remaining, "uid": volume.metadata.uid, "resourceVersion": volume.metadata.resource_version,
+        "finalizers": remaining, "uid": pv.metadata.uid, "resourceVersion": pv.metadata.resource_version,
     }});
-    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    let name = pv.metadata.name.as_deref().unwrap_or_default();
 
     match client.patch::<PersistentVolume>("", name, Patch::Merge(patch)).await {
         Err(error) if !error.is_not_found() => Err(error.into()),
-        _ => Ok(()),
-    }
-}
-
-fn remove_volume_dir(path: &Path) -> io::Result<()> {
-    crate::host::mounts::unmount_below(path).map_err(io::Error::other)?;
-    match std::fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
@@ -150,32 +126,15 @@ fn remove_volume_dir(path: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn volume(path: &str, policy: &str) -> PersistentVolume {
-        let volume = json!({
-            "metadata": {"name": "pvc-1", "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [FINALIZER]},
-            "spec": {"local": {"path": path}, "persistentVolumeReclaimPolicy": policy},
-            "status": {"phase": "Released"},
-        });
-        serde_json::from_value(volume).unwrap()
-    }
-
-    #[test]
-    fn only_provisioned_directories_are_deleted() {
-        assert_eq!(
-            directory_to_delete(&volume("/base/pvc-1", "Delete")),
-            Some("/base/pvc-1".into())
-        );
-
-        for path in ["/base", "/base/pvc-2", "/base/../pvc-1", "pvc-1", "/"] {
-            assert_eq!(directory_to_delete(&volume(path, "Delete")), None, "{path}");
-        }
-        assert_eq!(directory_to_delete(&volume("/base/pvc-1", "Retain")), None);
-    }
-
     #[test]
     fn bound_volume_is_not_reclaimed() {
-        let mut volume = volume("/base/pvc-1", "Delete");
+        let volume = json!({
+            "metadata": {"name": "pvc-1", "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [FINALIZER]},
+            "status": {"phase": "Released"},
+        });
+        let mut volume: PersistentVolume = serde_json::from_value(volume).unwrap();
         assert!(needs_reclaim(&volume));
+
         volume.status.as_mut().unwrap().phase = Some("Bound".into());
         assert!(!needs_reclaim(&volume));
     }

@@ -34,4 +34,5 @@ pub(crate) mod ui;
 pub(crate) mod up;
 pub(crate) mod upgrade;
 pub(crate) mod version;
+pub(crate) mod volume;
 pub(crate) mod why;

@@ -12,7 +12,16 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ),
     (
         "Cluster commands",
-        &["cluster", "node", "token", "backup", "certificate", "secrets-encrypt", "kubeconfig"],
+        &[
+            "cluster",
+            "node",
+            "volume",
+            "token",
+            "backup",
+            "certificate",
+            "secrets-encrypt",
+            "kubeconfig",
+        ],
     ),
     (
         "Application commands",

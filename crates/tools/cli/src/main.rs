@@ -76,6 +76,9 @@ enum Command {
     /// Cordon, drain, uncordon or delete nodes
     #[command(subcommand)]
     Node(cmd::node::NodeCommand),
+    /// List, move or restore local volumes
+    #[command(subcommand)]
+    Volume(cmd::volume::VolumeCommand),
     /// Create, list or delete join tokens
     #[command(subcommand)]
     Token(cmd::token::TokenCommand),
@@ -286,6 +289,7 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Cluster(command) => exit_success(cmd::cluster::main(&command)),
         Command::Backup(command) => exit_success(cmd::backup::main(command)),
         Command::Restore(args) => exit_success(cmd::backup::restore(&args)),
+        Command::Volume(command) => exit_success(cmd::volume::main(&command)),
         Command::Node(command) => exit_success(cmd::node::main(&command)),
         Command::Token(command) => exit_success(cmd::token::main(&command)),
         Command::Certificate(command) => exit_success(cmd::certificate::main(&command)),

@@ -107,6 +107,7 @@ impl DriverInfo {
         let required_bytes = requested_storage(claim)?.value();
 
         Ok(pb::CreateVolumeRequest {
+            volume_content_source: None,
             name: volume_name(claim),
             capacity_range: Some(pb::CapacityRange { required_bytes, limit_bytes: 0 }),
             volume_capabilities: modes.map(|mode| self.capability(&planned, mode)).collect(),

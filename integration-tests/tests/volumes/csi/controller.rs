@@ -35,7 +35,11 @@ impl Identity for FakeCsiDriver {
         &self,
         _: Request<pb::GetPluginInfoRequest>,
     ) -> Reply<pb::GetPluginInfoResponse> {
-        Ok(Response::new(pb::GetPluginInfoResponse { name: DRIVER.into() }))
+        Ok(Response::new(pb::GetPluginInfoResponse { name: DRIVER.into(), ..Default::default() }))
+    }
+
+    async fn probe(&self, _: Request<pb::ProbeRequest>) -> Reply<pb::ProbeResponse> {
+        Ok(Response::new(pb::ProbeResponse {}))
     }
 
     async fn get_plugin_capabilities(
@@ -55,6 +59,34 @@ impl Identity for FakeCsiDriver {
 
 #[tonic::async_trait]
 impl Controller for FakeCsiDriver {
+    async fn validate_volume_capabilities(
+        &self,
+        _: Request<pb::ValidateVolumeCapabilitiesRequest>,
+    ) -> Reply<pb::ValidateVolumeCapabilitiesResponse> {
+        Err(Status::unimplemented("ValidateVolumeCapabilities"))
+    }
+
+    async fn get_capacity(
+        &self,
+        _: Request<pb::GetCapacityRequest>,
+    ) -> Reply<pb::GetCapacityResponse> {
+        Err(Status::unimplemented("GetCapacity"))
+    }
+
+    async fn create_snapshot(
+        &self,
+        _: Request<pb::CreateSnapshotRequest>,
+    ) -> Reply<pb::CreateSnapshotResponse> {
+        Err(Status::unimplemented("CreateSnapshot"))
+    }
+
+    async fn delete_snapshot(
+        &self,
+        _: Request<pb::DeleteSnapshotRequest>,
+    ) -> Reply<pb::DeleteSnapshotResponse> {
+        Err(Status::unimplemented("DeleteSnapshot"))
+    }
+
     async fn create_volume(
         &self,
         request: Request<pb::CreateVolumeRequest>,
@@ -71,6 +103,7 @@ impl Controller for FakeCsiDriver {
         }
 
         let volume = pb::Volume {
+            content_source: None,
             capacity_bytes: 2 * req.capacity_range.unwrap_or_default().required_bytes,
             volume_id: req.name,
             volume_context: HashMap::new(),

@@ -216,8 +216,8 @@ impl CallAuthorizer {
         }
     }
 
-    /// Authorizes an operation on a node's images, which needs `nodes/proxy`.
-    pub(super) async fn authorize_images(
+    /// Authorizes an operation on a node's images or volumes, which needs `nodes/proxy`.
+    pub(super) async fn authorize_node_proxy(
         &self,
         user: &User,
         verb: Verb,

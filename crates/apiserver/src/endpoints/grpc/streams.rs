@@ -20,15 +20,18 @@ use crate::endpoints::request_info::{StreamingSubresource, Verb};
 use crate::endpoints::streaming::location::{ContainerLocation, locate_container};
 use crate::request::Request;
 
-type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Streams `first` and then the client's remaining messages, ending when the client disconnects.
-fn prepend_first<T: Send + 'static>(first: T, input: Streaming<T>) -> impl Stream<Item = T> + Send {
+pub(super) fn prepend_first<T: Send + 'static>(
+    first: T,
+    input: Streaming<T>,
+) -> impl Stream<Item = T> + Send {
     let remaining = input.take_while(|m| std::future::ready(m.is_ok()));
     futures::stream::once(std::future::ready(first)).chain(remaining.filter_map(async |m| m.ok()))
 }
 
-fn missing_start_error() -> Status {
+pub(super) fn missing_start_error() -> Status {
     to_grpc_status(&ApiError::bad_request("the first message must be a start message"))
 }
 
@@ -213,7 +216,7 @@ impl GrpcService {
         node: &str,
     ) -> Result<ImagesClient<Channel>, Status> {
         self.authorizer
-            .authorize_images(&user, verb, node)
+            .authorize_node_proxy(&user, verb, node)
             .await
             .map_err(|error| to_grpc_status(&error))?;
 

@@ -1,9 +1,8 @@
 //! The PersistentVolume controller: binds PVCs to PVs, provisions volumes and reclaims released
 //! ones.
 //!
-//! The built-in `local-path` provisioner creates a PV for a directory on the node that the
-//! scheduler selected. The node agent creates the directory and removes `CREATE_DIRECTORY`. It
-//! deletes the directory before removing `FINALIZER`.
+//! The built-in provisioners create a PV on the node that the scheduler selected. The node agent
+//! creates and deletes its data. See [`client::local_volumes`].
 //!
 //! External provisioners are triggered through the standard annotations.
 //!
@@ -13,44 +12,37 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::client::Object;
+use client::local_volumes::{self, DIRECTORY_PROVISIONER, DRIVER, PROVISIONED_BY, is_built_in};
 use client::{Action, Cache, Client, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass};
 use serde_json::json;
 
 mod matching;
 
 use matching::{claim_key, find_best_match, mismatch_reason, refers_to};
 
-/// The name of the built-in provisioner.
-pub const PROVISIONER: &str = "ironclad.io/local-path";
-
-/// Finalizer that keeps a PV until the node agent has deleted its directory.
-const FINALIZER: &str = "ironclad.io/local-path";
-
-/// Label by which a node agent selects its local-path volumes.
-const NODE_LABEL: &str = "ironclad.io/node";
-
-/// Annotation that lets the node agent create a PV's directory. Without it, a missing directory
-/// means that data was lost.
-const CREATE_DIRECTORY: &str = "ironclad.io/create-directory";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-pub(crate) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const STORAGE_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 const BETA_STORAGE_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
 const IS_DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
-/// Initial backoff for creating the StorageClass.
+/// The groups and kinds that the volume controller can fill a local volume from.
+const DATA_SOURCES: [(&str, &str); 2] =
+    [("", "PersistentVolumeClaim"), ("snapshot.storage.k8s.io", "VolumeSnapshot")];
+
+/// Initial backoff for creating the built-in objects.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// The node directory under which local-path volumes are created. Empty disables them.
-#[derive(Debug, Clone, Default)]
-pub struct LocalPathRoot(pub String);
+/// Whether the built-in StorageClasses are created.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LocalClassesEnabled(pub bool);
 
 /// Indexes PVs by their `claimRef`, as `namespace/name`.
 pub fn index_by_claim(volume: &PersistentVolume) -> Vec<String> {
@@ -69,46 +61,50 @@ pub(crate) fn index_unbound_claims(claim: &PersistentVolumeClaim) -> Vec<String>
     (phase != Some("Bound")).then(String::new).into_iter().collect()
 }
 
-/// Creates the `local-path` StorageClass if it is missing. It becomes the default unless another
-/// class is.
-pub async fn ensure_local_path_class(client: Client, cache: Cache) {
-    if cache.extension_or_default::<LocalPathRoot>().0.is_empty() {
-        return;
-    }
-
+/// Creates the built-in CSIDriver, and a StorageClass for each built-in provisioner that has none.
+/// `local-path` becomes the default unless another class is.
+pub async fn ensure_local_classes(client: Client, cache: Cache) {
     cache.wait_for_kinds(&["StorageClass"]).await;
-    let mut backoff = daemon::Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-    while let Some(class) = missing_class(&cache.list::<StorageClass>()) {
-        match client.create(&class).await {
-            Ok(_) => {
-                tracing::info!("storage class local-path created");
-                return;
-            }
-            Err(error) if error.is_already_exists() => return,
-            Err(error) => {
-                tracing::warn!(%error, "failed to create storage class local-path, will retry")
-            }
-        }
+    let driver = json!({
+        "metadata": {"name": DRIVER},
+        "spec": {"attachRequired": false, "fsGroupPolicy": "File", "storageCapacity": true},
+    });
+    let driver: CSIDriver = serde_json::from_value(driver).expect("the CSIDriver literal is valid");
+    create_if_missing(&client, &driver).await;
 
+    if cache.extension_or_default::<LocalClassesEnabled>().0 {
+        for class in missing_classes(&cache.list::<StorageClass>()) {
+            create_if_missing(&client, &class).await;
+        }
+    }
+}
+
+async fn create_if_missing<T: Object>(client: &Client, object: &T) {
+    let mut backoff = daemon::Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+    while let Some(error) = client.create(object).await.err().filter(|e| !e.is_already_exists()) {
+        tracing::warn!(%error, kind = T::KIND, "failed to create a built-in object, will retry");
         tokio::time::sleep(backoff.delay()).await;
     }
 }
 
-/// Returns the StorageClass to create if none of `classes` uses the built-in provisioner.
-fn missing_class(classes: &[Arc<StorageClass>]) -> Option<StorageClass> {
-    if classes.iter().any(|class| class.provisioner == PROVISIONER) {
-        return None;
-    }
+/// Returns a StorageClass for each built-in provisioner that none of `classes` uses.
+fn missing_classes(classes: &[Arc<StorageClass>]) -> Vec<StorageClass> {
+    let has_default = classes.iter().any(|class| is_default(class));
+    let built_in = [("local-limited", DRIVER), ("local-path", DIRECTORY_PROVISIONER)];
 
-    let is_default = if classes.iter().any(|class| is_default(class)) { "false" } else { "true" };
-    let class = json!({
-        "metadata": {"name": "local-path", "annotations": {IS_DEFAULT: is_default}},
-        "provisioner": PROVISIONER,
-        "reclaimPolicy": "Delete",
-        "volumeBindingMode": "WaitForFirstConsumer",
-        "allowVolumeExpansion": true,
-    });
-    Some(serde_json::from_value(class).expect("the StorageClass literal is valid"))
+    let is_missing = |provisioner: &str| classes.iter().all(|it| it.provisioner != provisioner);
+    let build = |(name, provisioner)| {
+        let is_default = !has_default && provisioner == DIRECTORY_PROVISIONER;
+        let class = json!({
+            "metadata": {"name": name, "annotations": {IS_DEFAULT: is_default.to_string()}},
+            "provisioner": provisioner,
+            "reclaimPolicy": "Delete",
+            "volumeBindingMode": "WaitForFirstConsumer",
+            "allowVolumeExpansion": true,
+        });
+        serde_json::from_value(class).expect("the StorageClass literal is valid")
+    };
+    built_in.into_iter().filter(|(_, provisioner)| is_missing(provisioner)).map(build).collect()
 }
 
 fn annotation<'a>(annotations: &'a BTreeMap<String, String>, name: &str) -> Option<&'a str> {
@@ -130,7 +126,6 @@ pub struct ClaimBindingState {
     volumes: Vec<Arc<PersistentVolume>>,
     class: Option<Arc<StorageClass>>,
     default_class: Option<String>,
-    local_path_root: String,
 }
 
 /// Binds PVCs to PVs and triggers provisioning.
@@ -179,14 +174,7 @@ impl Controller for PersistentVolumeBinder {
             defaults.max_by_key(|class| class.metadata.creation_timestamp.as_ref().map(|t| t.0));
         let default_class = newest.and_then(|class| class.metadata.name.clone());
 
-        Some(ClaimBindingState {
-            claim,
-            named_volume,
-            volumes,
-            class,
-            default_class,
-            local_path_root: cache.extension_or_default::<LocalPathRoot>().0.clone(),
-        })
+        Some(ClaimBindingState { claim, named_volume, volumes, class, default_class })
     }
 
     fn reconcile(state: &ClaimBindingState, _: Timestamp) -> Plan {
@@ -223,17 +211,17 @@ impl Controller for PersistentVolumeBinder {
         }
 
         // A volume populator may still bind a volume to the claim.
-        let is_local_path = state.class.iter().any(|class| class.provisioner == PROVISIONER);
-        if is_local_path && (spec.data_source.is_some() || spec.data_source_ref.is_some()) {
-            let message = format!(
-                "{PROVISIONER} cannot fill a volume from the claim's data source. Use a \
-                 StorageClass whose CSI driver can, or a claim without dataSource and dataSourceRef"
-            );
+        let is_local = state.class.iter().any(|class| is_built_in(&class.provisioner));
+        let source = spec.data_source_ref.as_ref();
+        let source = source.map(|it| (it.api_group.as_deref().unwrap_or_default(), &*it.kind));
+        if is_local && source.is_some_and(|source| !DATA_SOURCES.contains(&source)) {
+            let message = "the built-in provisioners can fill a volume only from a \
+                           PersistentVolumeClaim or a VolumeSnapshot. Waiting for a volume populator";
             return pending(claim).push(event(
                 claim,
                 EventType::Warning,
                 "ProvisioningFailed",
-                &message,
+                message,
             ));
         }
 
@@ -386,7 +374,7 @@ fn bind(
         if let Some(class) = &volume_spec.volume_attributes_class_name {
             status["currentVolumeAttributesClassName"] = json!(class);
         }
-    } else if provisioner != Some(PROVISIONER) {
+    } else if provisioner != Some(DIRECTORY_PROVISIONER) {
         // During expansion the PV grows before its file system, so leave the capacity to the
         // resizer.
         return plan;
@@ -399,7 +387,7 @@ fn bind(
     plan.push(Action::status(claim, status))
 }
 
-/// Provisions a local-path volume, or hands the claim to an external provisioner.
+/// Provisions a local volume, or hands the claim to an external provisioner.
 fn provision(state: &ClaimBindingState, selected_node: Option<&str>) -> Plan {
     let claim = &*state.claim;
     let spec = claim.spec.clone().unwrap_or_default();
@@ -423,15 +411,22 @@ fn provision(state: &ClaimBindingState, selected_node: Option<&str>) -> Plan {
             let message = "no persistent volumes available for this claim, and its storage class provisions none";
             pending(claim).push(event(claim, EventType::Normal, "FailedBinding", message))
         }
-        (PROVISIONER, Some(node)) => {
-            pending(claim).push(Action::create(&local_path_volume(state, class, node)))
+        (provisioner, Some(node)) if is_built_in(provisioner) => {
+            let volume_name = format!("pvc-{}", claim.metadata.uid.as_deref().unwrap_or_default());
+            let has_source = spec.data_source.is_some() || spec.data_source_ref.is_some();
+            let source = has_source.then_some(local_volumes::FROM_DATA_SOURCE);
+
+            match local_volumes::build_volume(&volume_name, claim, class, node, source) {
+                Ok(volume) => pending(claim).push(Action::create(&volume)),
+                Err(error) => provisioning_failed(claim, &name, error),
+            }
         }
-        (PROVISIONER, None) => {
-            let message = format!(
-                "storage class {name:?}: volumes of {PROVISIONER} are on a node, so that \
-                 volumeBindingMode must be WaitForFirstConsumer"
+        (provisioner, None) if is_built_in(provisioner) => {
+            let problem = format!(
+                "volumes of {provisioner} are on a node, so that volumeBindingMode must be \
+                 WaitForFirstConsumer"
             );
-            pending(claim).push(event(claim, EventType::Warning, "ProvisioningFailed", &message))
+            provisioning_failed(claim, &name, problem)
         }
         (external, _) => {
             let current = claim.metadata.annotations.clone().unwrap_or_default();
@@ -453,41 +448,13 @@ fn provision(state: &ClaimBindingState, selected_node: Option<&str>) -> Plan {
     }
 }
 
-/// Builds a local-path PV on `node` for the claim.
-fn local_path_volume(
-    state: &ClaimBindingState,
-    class: &StorageClass,
-    node: &str,
-) -> PersistentVolume {
-    let claim = &*state.claim;
-    let meta = &claim.metadata;
-    let spec = claim.spec.clone().unwrap_or_default();
-    let name = format!("pvc-{}", meta.uid.as_deref().unwrap_or_default());
-    let requests = spec.resources.and_then(|r| r.requests).unwrap_or_default();
-
-    let volume = json!({
-        "metadata": {
-            "name": name,
-            "labels": {NODE_LABEL: node},
-            "annotations": {PROVISIONED_BY: PROVISIONER, CREATE_DIRECTORY: "first-use"},
-            "finalizers": [FINALIZER],
-        },
-        "spec": {
-            "capacity": {"storage": requests.get("storage")},
-            "accessModes": spec.access_modes,
-            "claimRef": {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": meta.namespace,
-                "name": meta.name, "uid": meta.uid, "resourceVersion": meta.resource_version},
-            "storageClassName": class.metadata.name,
-            "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Delete"),
-            "volumeMode": "Filesystem",
-            "local": {"path": format!("{}/{name}", state.local_path_root)},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [
-                {"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}
-            ]}]}},
-        },
-    });
-
-    serde_json::from_value(volume).expect("the PersistentVolume literal is valid")
+fn provisioning_failed(
+    claim: &PersistentVolumeClaim,
+    class: &str,
+    problem: impl std::fmt::Display,
+) -> Plan {
+    let message = format!("storage class {class:?}: {problem}");
+    pending(claim).push(event(claim, EventType::Warning, "ProvisioningFailed", &message))
 }
 
 /// A PV and the PVC that its `claimRef` names.
@@ -495,6 +462,8 @@ fn local_path_volume(
 pub struct VolumeReclaimState {
     volume: Arc<PersistentVolume>,
     claim: Option<Arc<PersistentVolumeClaim>>,
+    /// Whether this is a local volume whose Node no longer exists.
+    is_node_deleted: bool,
 }
 
 /// Maintains the phase of PVs and reclaims those whose claims were deleted.
@@ -510,13 +479,24 @@ impl Controller for PersistentVolumeReclaimer {
             let volumes = cache.by_index::<PersistentVolume>("claim", &changed.key.to_string());
             volumes.iter().map(|volume| Key::from_meta(&volume.metadata)).collect()
         }),
+        Trigger::keys("Node", |cache, changed| {
+            if changed.new_as::<Node>().is_some() {
+                return Vec::new();
+            }
+
+            let mut volumes = cache.list::<PersistentVolume>();
+            volumes.retain(|volume| local_volumes::node_name(volume) == Some(&changed.key.name));
+            volumes.iter().map(|volume| Key::from_meta(&volume.metadata)).collect()
+        }),
     ];
 
     fn observe(cache: &Cache, key: &Key) -> Option<VolumeReclaimState> {
         let volume = cache.get_by_key::<PersistentVolume>(key)?;
         let claim =
             claim_key(&volume).and_then(|key| cache.get_by_key::<PersistentVolumeClaim>(&key));
-        Some(VolumeReclaimState { volume, claim })
+        let node = local_volumes::node_name(&volume);
+        let is_node_deleted = node.is_some_and(|node| cache.get::<Node>("", node).is_none());
+        Some(VolumeReclaimState { volume, claim, is_node_deleted })
     }
 
     fn reconcile(state: &VolumeReclaimState, _: Timestamp) -> Plan {
@@ -526,6 +506,20 @@ impl Controller for PersistentVolumeReclaimer {
             spec.claim_ref.as_ref().and_then(|r| r.uid.as_ref()).filter(|uid| !uid.is_empty());
         let claim = state.claim.as_ref();
         let bound_claim = claim.filter(|claim| claim.metadata.uid.as_ref() == claim_uid);
+
+        // No node agent is left to delete the data and remove the finalizer.
+        let mut finalizers = volume.metadata.finalizers.clone().unwrap_or_default();
+        let is_released = volume.metadata.deletion_timestamp.is_some() && bound_claim.is_none();
+        if state.is_node_deleted
+            && is_released
+            && let Some(index) = finalizers.iter().position(|it| it == local_volumes::FINALIZER)
+        {
+            finalizers.remove(index);
+            let patch = json!({"metadata": {"finalizers": finalizers}});
+            return Plan::new()
+                .push(Action::merge_if_unchanged(volume, patch))
+                .require_fresh_cache();
+        }
 
         match (claim_uid, bound_claim) {
             (None, _) => set_phase(volume, "Available", ""),
@@ -561,7 +555,7 @@ fn set_phase(volume: &PersistentVolume, phase: &str, message: &str) -> Plan {
 /// Unbinds, releases or deletes a volume whose claim was bound to another volume.
 fn unbind_volume(volume: &PersistentVolume) -> Plan {
     let annotations = volume.metadata.annotations.clone().unwrap_or_default();
-    if annotation(&annotations, PROVISIONED_BY) == Some(PROVISIONER) {
+    if annotation(&annotations, PROVISIONED_BY).is_some_and(is_built_in) {
         let is_live = volume.metadata.deletion_timestamp.is_none();
         return Plan::new().push_optional(is_live.then(|| Action::delete(volume)));
     }
@@ -596,7 +590,9 @@ fn reclaim_volume(volume: &PersistentVolume) -> Plan {
     let policy = volume.spec.as_ref().and_then(|s| s.persistent_volume_reclaim_policy.as_deref());
 
     match (policy.unwrap_or("Retain"), provisioner) {
-        ("Delete", Some(PROVISIONER)) if volume.metadata.deletion_timestamp.is_none() => {
+        ("Delete", Some(name))
+            if is_built_in(name) && volume.metadata.deletion_timestamp.is_none() =>
+        {
             Plan::new().push(Action::delete(volume))
         }
         // External provisioners delete their own volumes.

@@ -4,7 +4,7 @@
 //! the manifests directory and the node name of the host that was backed up.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use daemon::config::entry::{self, Entry, Leaf, Source};
@@ -13,6 +13,7 @@ use host::data_dir::ownership::Marker;
 use host::data_dir::{DataDir, ENCRYPTION_KEY_FILE, MANIFESTS_ID_FILE, RECOVERY_STAGING_DIR};
 use host::layout::Layout;
 use pki::key_rotation::SERIAL_FILE;
+use serde::{Deserialize, Serialize};
 
 use super::survivors::OtherMembers;
 use super::transaction::Transaction;
@@ -27,10 +28,22 @@ const RESTORED_FILES_DIR: &str = "restored";
 type Files = BTreeMap<String, Vec<u8>>;
 
 /// The flags of `ironclad backup restore`.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct RestoreOptions {
     /// Continue although other control-plane hosts are running.
     pub force: bool,
+    /// The directory of the backup file, which may also have the backups of volumes.
+    pub backup_dir: Option<PathBuf>,
+}
+
+/// The contents of `restore-volumes.json`, from which the volume controller restores the data.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ReplacedHost {
+    /// The node name of the host that was backed up.
+    pub node: String,
+    /// See [`RestoreOptions::backup_dir`].
+    pub backup_dir: Option<PathBuf>,
 }
 
 /// Checks what can be checked before the backup is downloaded and read.
@@ -123,6 +136,9 @@ pub fn run(
         transaction.remove(&data_dir.join_config_file());
         transaction.write(&data_dir.node_name_file(), node.as_bytes())?;
         stage_settings(&mut transaction, data_dir, &files)?;
+
+        let replaced = ReplacedHost { node: manifest.node, backup_dir: options.backup_dir };
+        transaction.write(&data_dir.restore_volumes_file(), &serde_json::to_vec(&replaced)?)?;
     }
 
     // The host keeps its own EncryptionConfiguration, which may have dropped the backup's keys.

@@ -95,7 +95,7 @@ pub fn origin(entry: &Path) -> Origin {
 }
 
 /// Files that Ironclad creates in a data directory. Each may have a temporary `.new` sibling.
-pub const MANAGED_FILES: [&str; 21] = [
+pub const MANAGED_FILES: [&str; 22] = [
     "addresses",
     "admin.kubeconfig",
     "backup-status.json",
@@ -112,6 +112,7 @@ pub const MANAGED_FILES: [&str; 21] = [
     "ranges.json",
     "recovery.json",
     "renew-certificates",
+    "restore-volumes.json",
     "restored.toml",
     "servers",
     "store-members",

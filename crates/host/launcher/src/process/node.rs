@@ -96,8 +96,11 @@ impl NodeRunner {
         if let Some(local) = &self.control_plane {
             let routes = tonic::service::Routes::new(service.clone().server());
             let routes = routes.add_service(service.system_logs_server());
-            let routes = routes.add_service(service.images().server()).prepare();
-            local.agents.insert(&name, daemon::net::channel::in_memory(routes, ()));
+            let mut routes = routes.add_service(service.images().server());
+            if let Some(volumes) = service.volumes() {
+                routes = routes.add_service(volumes.server());
+            }
+            local.agents.insert(&name, daemon::net::channel::in_memory(routes.prepare(), ()));
         }
         if let Some(credentials) = &self.credentials {
             credentials.register_metrics(&ctx.metrics);

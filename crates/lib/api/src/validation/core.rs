@@ -846,7 +846,11 @@ fn validate_pv_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
         errs.invalid("volumeMode", new_spec["volumeMode"].clone(), FIELD_IMMUTABLE);
     }
 
+    // A volume of the built-in driver can move to another node. Upstream's alpha feature
+    // MutablePVNodeAffinity (KEP-5381) allows this for every volume.
+    let is_movable = apimachinery::meta::label(old, "ironclad.io/node").is_some();
     if old_spec.has("nodeAffinity")
+        && !is_movable
         && !is_same_after_label_upgrade(&new_spec["nodeAffinity"], &old_spec["nodeAffinity"])
     {
         let detail = format!("{FIELD_IMMUTABLE}, except for updating from beta label to GA");

@@ -71,7 +71,7 @@ pub struct CsiDriverRegistry {
     volume_locks: KeyedMutex,
     /// Signals that the set of volumes in use changed.
     pub(crate) volumes_changed: Notify,
-    /// Signals that a CSI or DRA plugin has registered.
+    /// Signals that a CSI or DRA plugin has registered, or that a local volume has become usable.
     pub(crate) plugin_registered: Notify,
 }
 
@@ -142,6 +142,16 @@ impl CsiDriverRegistry {
         Ok(())
     }
 
+    /// Registers the built-in driver, which needs no registration socket.
+    pub(crate) async fn register_built_in(&self, socket: PathBuf) -> Result<(), Status> {
+        let info = PluginInfo {
+            name: client::local_volumes::DRIVER.to_owned(),
+            endpoint: socket.display().to_string(),
+            ..PluginInfo::default()
+        };
+        self.register(&PluginSocket { path: socket, modified: std::time::UNIX_EPOCH }, &info).await
+    }
+
     /// Removes the driver that registered through this socket. Returns whether there was one.
     pub(crate) fn deregister(&self, registration: &PluginSocket) -> bool {
         let mut drivers_by_name = self.drivers_by_name.lock();
@@ -163,8 +173,11 @@ impl CsiDriverRegistry {
 
         let topologies =
             drivers_by_name.iter().filter_map(|(_, info)| info.accessible_topology.as_ref());
-        let labels: BTreeMap<&String, &String> =
+        let mut labels: BTreeMap<&String, &String> =
             topologies.flat_map(|topology| &topology.segments).collect();
+
+        // The Node has this label from its registration.
+        labels.retain(|name, _| *name != client::local_volumes::HOSTNAME_LABEL);
 
         if !labels.is_empty() {
             let patch = json!({"metadata": {"labels": labels}});

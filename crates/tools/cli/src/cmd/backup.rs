@@ -1,5 +1,7 @@
 //! `ironclad backup`: creates, lists, verifies and restores backups.
 
+pub(crate) mod volumes;
+
 use std::fs::File;
 use std::path::PathBuf;
 
@@ -14,19 +16,20 @@ use backup::{self, CreateOptions, s3, schedule};
 use daemon::outln;
 use host::data_dir::DataDir;
 use host::settings::Settings;
+use volume_controller::repository::Target;
 
 use crate::printers::Table;
 
 /// The `backup` commands.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Back up the cluster's objects, keys and settings, but not the contents of volumes
+    /// Back up the cluster's objects, keys and settings, and its local volumes
     Create(CreateArgs),
     /// List the backups in the backup directory and the S3 bucket
     List(HostArgs),
-    /// Check that a backup is complete and intact
+    /// Check that a backup is intact, and read the backups of all volumes
     Verify(SourceArgs),
-    /// Restore the cluster from a backup, on this or a new host
+    /// Restore the cluster on this or a new host, or restore one namespace
     Restore(RestoreArgs),
 }
 
@@ -40,12 +43,14 @@ pub(crate) struct HostArgs {
 
 /// Arguments of `backup create`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "A backup works while the cluster runs, is stopped, or has no quorum.\n\
-    It contains the cluster's CA key and all Secrets.")]
+#[command(
+    after_help = "A backup works while the cluster runs, is stopped, or has no quorum. Volumes need a running cluster.\n\
+    It contains the cluster's CA key and all Secrets."
+)]
 pub(crate) struct CreateArgs {
     #[command(flatten)]
     host: HostArgs,
-    /// Write this new file, and upload nothing [default: a file in the backup directory]
+    /// Write only this new file, without volumes, and upload nothing [default: a file in the backup directory]
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
     /// Encrypt with the passphrase in this file
@@ -78,13 +83,23 @@ pub(crate) struct SourceArgs {
 /// Arguments of `backup restore`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Stop Ironclad on all control-plane hosts first. The old data is kept \
-    aside.\nThe contents of volumes are not part of a backup.")]
+    aside.\nA new host also gets the data of its volumes back. On other hosts, volumes are not changed.")]
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
     source: SourceArgs,
     /// Restore even if other control-plane hosts are running
     #[arg(long)]
     force: bool,
+    /// Instead, recreate what is missing of this namespace in the running cluster, with its volumes
+    #[arg(long, short, conflicts_with = "force")]
+    namespace: Option<String>,
+}
+
+impl SourceArgs {
+    /// Returns the directory of the backup file, if it was given as a path.
+    fn dir(&self) -> Option<PathBuf> {
+        Some(std::fs::canonicalize(&self.source).ok()?.parent()?.to_owned())
+    }
 }
 
 impl HostArgs {
@@ -107,7 +122,10 @@ pub(crate) fn main(command: BackupCommand) -> anyhow::Result<()> {
             let backup = read(&args)?;
             outln!("{} is intact.", args.source);
             print_manifest(&backup.manifest);
-            Ok(())
+
+            // A user who may not read the host's settings can verify only the file.
+            let Ok(settings) = args.host.settings() else { return Ok(()) };
+            volumes::verify(&backup, &Target::beside(args.dir().as_deref(), &settings.backup)?)
         }
     }
 }
@@ -130,7 +148,6 @@ fn create(args: CreateArgs) -> anyhow::Result<()> {
 
     outln!("Wrote {}", created.path.display());
     print_manifest(&created.manifest);
-    outln!("The contents of volumes are not included.");
     if !options.encryption.is_enabled() {
         outln!("The file is not encrypted, and contains the cluster's CA key and all Secrets.");
     }
@@ -141,11 +158,16 @@ fn create(args: CreateArgs) -> anyhow::Result<()> {
         );
     }
 
-    if options.output.is_none() && !settings.backup.s3.url.is_empty() {
+    if options.output.is_some() {
+        outln!("The contents of volumes are not included.");
+        return Ok(());
+    }
+
+    if !settings.backup.s3.url.is_empty() {
         outln!("Uploading to {}", settings.backup.s3.url);
         outln!("Uploaded {}", s3::upload(&created.path, &settings.backup, &data_dir)?);
     }
-    Ok(())
+    volumes::create(&data_dir, &settings.backup)
 }
 
 fn list(host: &HostArgs) -> anyhow::Result<()> {
@@ -164,14 +186,14 @@ fn list(host: &HostArgs) -> anyhow::Result<()> {
             "No backups found in {}. Take one with 'ironclad backup create'.",
             config.dir.display()
         );
-        return outcome;
+        return outcome.and_then(|()| volumes::list(&config));
     }
 
     backups.sort_by_key(|backup| backup.name.created_at);
     let heading = ["AGE", "NODE", "TRIGGER", "SIZE", "LOCATION"].map(str::to_owned).to_vec();
     let rows: Vec<Vec<String>> = std::iter::once(heading).chain(backups.iter().map(row)).collect();
     daemon::print_stdout(&Table::default().format_rows(&rows));
-    outcome
+    outcome.and_then(|()| volumes::list(&config))
 }
 
 fn row(backup: &StoredBackup) -> Vec<String> {
@@ -228,6 +250,10 @@ fn print_manifest(manifest: &Manifest) {
 /// Runs `backup restore`.
 pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
     let data_dir = args.source.host.data_dir();
+    if let Some(namespace) = &args.namespace {
+        let config = args.source.host.settings()?.backup;
+        return volumes::restore(&data_dir, &config, &read(&args.source)?, namespace);
+    }
     restore::check_host(&data_dir)?;
 
     let backup = read(&args.source)?;
@@ -237,10 +263,18 @@ pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
     print_manifest(&manifest);
 
     let warnings = restore::rotation_warnings(&data_dir, &backup);
-    let recovered = restore::run(&data_dir, backup, RestoreOptions { force: args.force })?;
-    outln!("Restored {} keys. The contents of volumes were not restored.", recovered.keys);
-    if !is_new_host {
-        outln!("This host keeps its own settings and manifests directory.");
+    let options = RestoreOptions { force: args.force, backup_dir: args.source.dir() };
+    let recovered = restore::run(&data_dir, backup, options)?;
+    outln!("Restored {} keys.", recovered.keys);
+    if is_new_host {
+        outln!(
+            "Once the cluster runs, it restores this host's volumes from their last backups. Follow \
+             that with 'ironclad volume list'."
+        );
+    } else {
+        outln!(
+            "This host keeps its own settings and manifests directory. Volumes are not changed."
+        );
     }
     if let Some(path) = &recovered.encryption_config {
         outln!(

@@ -9,6 +9,7 @@ use client::client::{DeleteOptions, Scope};
 use k8s_openapi::api::core::v1::Node;
 use operations::drain::{self, DrainError, DrainOptions};
 use operations::drain_plan::{Outcome, plan_drain};
+use volume_controller::moves::UnmanagedPods;
 
 use crate::context::{ClusterFlags, Session};
 use crate::printers::Table;
@@ -30,7 +31,7 @@ pub(crate) enum NodeCommand {
         #[command(flatten)]
         args: DrainArgs,
         /// Show where each pod would go and what would block the drain, and change nothing
-        #[arg(long)]
+        #[arg(long, conflicts_with = "move_volumes")]
         dry_run: bool,
     },
     /// Drain and delete nodes; run `ironclad down --purge` on each host afterwards
@@ -59,6 +60,9 @@ pub(crate) struct DrainArgs {
     /// Also evict pods with emptyDir volumes, whose data is lost
     #[arg(long)]
     delete_emptydir_data: bool,
+    /// First move the node's local volumes, and their pods with them, to other nodes
+    #[arg(long)]
+    move_volumes: bool,
     /// Seconds that pods get to terminate [default: the pod's own grace period]
     #[arg(long, value_name = "SECONDS")]
     grace_period: Option<i64>,
@@ -101,14 +105,14 @@ pub(crate) fn main(command: &NodeCommand) -> anyhow::Result<()> {
             NodeCommand::Drain { args, dry_run: false } => {
                 cordon_all(client, nodes).await?;
                 for node in nodes {
-                    drain_node(client, node, args).await?;
+                    drain_node(&session, node, args).await?;
                 }
             }
             NodeCommand::Delete(args) => {
                 check_removable(&session, nodes).await?;
                 cordon_all(client, nodes).await?;
                 for node in nodes {
-                    drain_node(client, node, args).await?;
+                    drain_node(&session, node, args).await?;
                     remove(client, node, session.local.as_ref()).await?;
                 }
             }
@@ -167,8 +171,13 @@ async fn cordon_all(client: &Client, nodes: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn drain_node(client: &Client, node: &str, args: &DrainArgs) -> anyhow::Result<()> {
-    drain::drain(client, node, &args.options(), |event| outln!("{event}"))
+async fn drain_node(session: &Session, node: &str, args: &DrainArgs) -> anyhow::Result<()> {
+    if args.move_volumes {
+        let unmanaged = if args.force { UnmanagedPods::Delete } else { UnmanagedPods::Keep };
+        super::volume::evacuate(&session.volumes(), node, unmanaged).await?;
+    }
+
+    drain::drain(&session.client, node, &args.options(), |event| outln!("{event}"))
         .await
         .map_err(flatten)?;
     outln!("node/{node} drained");

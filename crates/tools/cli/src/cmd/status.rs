@@ -6,12 +6,14 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use client::Client;
 use client::client::Scope;
+use host::component_status::{ComponentStatus, names};
 use host::connection::local_admin_channel;
 use host::data_dir::DataDir;
 use host::layout::Layout;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use launcher::progress::{NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
 use launcher::status::HostStatus;
+use volume_controller::summary;
 
 use crate::printers::Table;
 
@@ -49,6 +51,8 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     let flag = data_dir.flag();
     let next_step = if problems.iter().any(|name| name == "store") {
         format!("Run 'ironclad cluster status{flag}' to check the control plane")
+    } else if problems == ["volume backups"] {
+        format!("Run 'ironclad volume list{flag}' to see each volume")
     } else if problems.iter().all(|name| name.ends_with(" nodes")) {
         format!("Run 'ironclad why{flag}' to find the cause")
     } else {
@@ -92,7 +96,17 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
     text += &format!("data        {dir}\n\n");
 
     daemon::block_on(async {
-        let components = HostStatus::collect(data_dir).await.components;
+        let mut components = HostStatus::collect(data_dir).await.components;
+
+        // A worker may not list volumes, and the table already shows a failed API server.
+        let is_api_up = components.iter().any(|it| it.name == names::API_SERVER && it.is_healthy());
+        if is_api_up
+            && let Ok(Ok(row)) =
+                tokio::time::timeout(SUMMARY_TIMEOUT, volume_backups(data_dir)).await
+        {
+            components.extend(row);
+        }
+
         let heading = ["COMPONENT", "STATUS", "DETAIL"].map(str::to_owned).to_vec();
         let rows =
             components.iter().map(|c| vec![c.name.clone(), c.state.to_string(), c.detail.clone()]);
@@ -110,6 +124,12 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
             tokio::time::timeout(SUMMARY_TIMEOUT, add_summary(data_dir, &mut report)).await;
         Ok(report)
     })
+}
+
+async fn volume_backups(data_dir: &DataDir) -> anyhow::Result<Option<ComponentStatus>> {
+    let config = host::settings::Settings::load(data_dir)?.backup;
+    let volumes = summary::list(&super::backup::volumes::connect(data_dir)?).await?;
+    Ok(summary::status(&volumes, &config, daemon::Clock::system().now()))
 }
 
 fn log_location(data_dir: &DataDir) -> String {

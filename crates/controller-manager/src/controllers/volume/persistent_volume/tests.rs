@@ -69,14 +69,7 @@ fn claim_state(
 ) -> ClaimBindingState {
     let name = claim.spec.as_ref().and_then(|s| s.volume_name.clone());
     let named = volumes.iter().find(|v| name.is_some() && v.metadata.name == name).cloned();
-    ClaimBindingState {
-        claim,
-        named_volume: named,
-        volumes,
-        class,
-        default_class: None,
-        local_path_root: "/base".into(),
-    }
+    ClaimBindingState { claim, named_volume: named, volumes, class, default_class: None }
 }
 
 fn reconcile_claim(state: &ClaimBindingState) -> Plan {
@@ -141,7 +134,7 @@ fn claim_is_bound_then_lost_with_volume() {
 
 #[test]
 fn local_path_volume_is_provisioned_on_selected_node() {
-    let local_class = || class(PROVISIONER, "WaitForFirstConsumer");
+    let local_class = || class(DIRECTORY_PROVISIONER, "WaitForFirstConsumer");
     assert_eq!(
         action_lines(&reconcile_claim(&claim_state(claim(&json!({})), vec![], local_class()))),
         ["event c WaitForFirstConsumer"]
@@ -151,7 +144,7 @@ fn local_path_volume_is_provisioned_on_selected_node() {
     let plan = reconcile_claim(&claim_state(scheduled_claim.clone(), vec![], local_class()));
     let created: Arc<PersistentVolume> = serde_json::from_value(action_body(&plan, 0)).unwrap();
     assert_eq!(created.metadata.name.as_deref(), Some("pvc-u"));
-    assert_eq!(action_body(&plan, 0)["spec"]["local"]["path"], "/base/pvc-u");
+    assert_eq!(action_body(&plan, 0)["spec"]["csi"]["volumeAttributes"]["directory"], "pvc-u_ns_c");
 
     // The next reconcile binds the claim to the new volume.
     let plan = reconcile_claim(&claim_state(scheduled_claim, vec![created], local_class()));
@@ -159,16 +152,43 @@ fn local_path_volume_is_provisioned_on_selected_node() {
 }
 
 #[test]
-fn local_path_claim_with_a_data_source_stays_pending() {
-    for field in ["dataSource", "dataSourceRef"] {
+fn local_volume_with_a_data_source_is_never_created_empty() {
+    let provision = |group: &str, kind: &str| {
         let clone = claim(&json!({
             "metadata": {"annotations": {SELECTED_NODE: "n1"}},
-            "spec": {field: {"kind": "PersistentVolumeClaim", "name": "db"}},
+            "spec": {"dataSourceRef": {"apiGroup": group, "kind": kind, "name": "db"}},
         }));
+        reconcile_claim(&claim_state(clone, vec![], class(DRIVER, "WaitForFirstConsumer")))
+    };
 
-        let state = claim_state(clone, vec![], class(PROVISIONER, "WaitForFirstConsumer"));
-        assert_eq!(action_lines(&reconcile_claim(&state)), ["event c ProvisioningFailed"]);
+    for (group, kind) in DATA_SOURCES {
+        let annotations = &action_body(&provision(group, kind), 0)["metadata"]["annotations"];
+        assert!(annotations[local_volumes::POPULATE_ANNOTATION].is_string(), "{kind}");
+        assert!(annotations[local_volumes::CREATE_ANNOTATION].is_null(), "{kind}");
     }
+    assert_eq!(action_lines(&provision("example.com", "Dump")), ["event c ProvisioningFailed"]);
+}
+
+#[test]
+fn local_class_with_an_unknown_parameter_provisions_nothing() {
+    let mut class = (*class(DIRECTORY_PROVISIONER, "WaitForFirstConsumer").unwrap()).clone();
+    class.parameters = Some([("nodePath".to_owned(), "/mnt".to_owned())].into());
+
+    let scheduled = claim(&json!({"metadata": {"annotations": {SELECTED_NODE: "n1"}}}));
+    let plan = reconcile_claim(&claim_state(scheduled, vec![], Some(Arc::new(class))));
+    assert_eq!(action_lines(&plan), ["event c ProvisioningFailed"]);
+}
+
+#[test]
+fn deleted_volume_does_not_wait_for_a_deleted_node() {
+    let metadata =
+        json!({"deletionTimestamp": NOW, "finalizers": [local_volumes::FINALIZER, "other"]});
+    let volume = volume("v", "1Gi", &json!({"metadata": metadata}));
+    let state = VolumeReclaimState { volume, claim: None, is_node_deleted: true };
+
+    let plan = PersistentVolumeReclaimer::reconcile(&state, NOW.parse().unwrap());
+    assert_eq!(action_body(&plan, 0)["metadata"]["finalizers"], json!(["other"]));
+    assert!(plan.needs_fresh_cache);
 }
 
 #[test]
@@ -203,7 +223,7 @@ fn reclaim(
     volume: &Arc<PersistentVolume>,
     claim: Option<Arc<PersistentVolumeClaim>>,
 ) -> Vec<String> {
-    let state = VolumeReclaimState { volume: volume.clone(), claim };
+    let state = VolumeReclaimState { is_node_deleted: false, volume: volume.clone(), claim };
     action_lines(&PersistentVolumeReclaimer::reconcile(&state, NOW.parse().unwrap()))
 }
 
@@ -228,8 +248,11 @@ fn unneeded_external_volume_is_released() {
     });
 
     let bound_elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
-    let state =
-        VolumeReclaimState { volume: volume("v", "1Gi", &overrides), claim: Some(bound_elsewhere) };
+    let state = VolumeReclaimState {
+        is_node_deleted: false,
+        volume: volume("v", "1Gi", &overrides),
+        claim: Some(bound_elsewhere),
+    };
     let plan = PersistentVolumeReclaimer::reconcile(&state, NOW.parse().unwrap());
     assert_eq!(action_body(&plan, 0)["status"]["phase"], "Released");
 }
@@ -238,7 +261,7 @@ fn unneeded_external_volume_is_released() {
 fn released_local_path_volume_is_deleted() {
     let released_volume = |phase: &str, policy: &str| {
         let overrides = json!({
-            "metadata": {"annotations": {PROVISIONED_BY: PROVISIONER}},
+            "metadata": {"annotations": {PROVISIONED_BY: DIRECTORY_PROVISIONER}},
             "spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}, "persistentVolumeReclaimPolicy": policy},
             "status": {"phase": phase},
         });
@@ -252,7 +275,11 @@ fn released_local_path_volume_is_deleted() {
     );
 
     for phase in ["Bound", "Released"] {
-        let state = VolumeReclaimState { volume: released_volume(phase, "Delete"), claim: None };
+        let state = VolumeReclaimState {
+            is_node_deleted: false,
+            volume: released_volume(phase, "Delete"),
+            claim: None,
+        };
         assert!(
             PersistentVolumeReclaimer::reconcile(&state, NOW.parse().unwrap()).needs_fresh_cache,
             "{phase}"
@@ -267,7 +294,7 @@ fn unneeded_local_path_volume_is_deleted_once() {
     // Columns: `deletionTimestamp`, expected number of actions.
     for (deleted, actions) in [(None, 1), (Some(NOW), 0)] {
         let overrides = json!({
-            "metadata": {"annotations": {PROVISIONED_BY: PROVISIONER}, "deletionTimestamp": deleted},
+            "metadata": {"annotations": {PROVISIONED_BY: DIRECTORY_PROVISIONER}, "deletionTimestamp": deleted},
             "spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}},
         });
 

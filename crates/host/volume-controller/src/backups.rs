@@ -1,0 +1,249 @@
+//! Backs up volumes on a schedule and on request.
+//!
+//! The node takes a snapshot and runs restic on it. Only the chunks that the repository lacks travel,
+//! already encrypted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use client::local_volumes::LAST_BACKUP_ANNOTATION;
+use host::settings::BackupConfig;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
+use serde_json::json;
+use wire::apiserver::TransferStart;
+use wire::apiserver::transfer_start::Kind;
+
+use crate::cluster::{CHUNK_BYTES, Cluster, transfer_start};
+use crate::repository::{Target, Trigger, VolumeBackup, hex};
+use crate::rest_server::{self, Access};
+use crate::volume::{PROGRESS_ANNOTATION, Volume};
+
+/// Asks for a manual backup. The controller removes it after one attempt.
+const REQUEST_ANNOTATION: &str = "ironclad.io/backup-requested";
+/// Says why the last backup failed.
+const ERROR_ANNOTATION: &str = "ironclad.io/backup-error";
+
+const PASSWORD_NAMESPACE: &str = "kube-system";
+const PASSWORD_SECRET: &str = "volume-backup-password";
+const PASSWORD_KEY: &str = "password";
+
+/// How old a volume is at its first scheduled backup, which would otherwise be empty.
+const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(600);
+
+impl Volume {
+    /// Returns whether a manual backup is waiting or running.
+    #[must_use]
+    pub fn is_backup_requested(&self) -> bool {
+        self.annotation(REQUEST_ANNOTATION).is_some()
+    }
+
+    /// Returns why the last backup failed, if it did.
+    #[must_use]
+    pub fn backup_error(&self) -> Option<&str> {
+        self.annotation(ERROR_ANNOTATION)
+    }
+
+    /// Returns how many seconds ago the scheduled backup became due, which is negative before that.
+    /// A backup from the future means that the clock was set, and counts like an old one.
+    pub(crate) fn backup_overdue_seconds(&self, interval_s: u64, now: Timestamp) -> i64 {
+        let created = self.object.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
+        let (since, wait_s) = match self.last_backup() {
+            Some(last) => (last, interval_s),
+            None => (created, interval_s.min(FIRST_BACKUP_DELAY.as_secs())),
+        };
+        (now.as_second() - since.as_second()).abs().saturating_sub_unsigned(wait_s)
+    }
+}
+
+/// Asks the controller to back up a volume now.
+///
+/// # Errors
+/// If the API request fails.
+pub async fn request(cluster: &Cluster, volume: &Volume) -> anyhow::Result<()> {
+    cluster.annotate(volume, json!({REQUEST_ANNOTATION: "true"})).await
+}
+
+/// Returns the password of the cluster's repositories, and generates it on first use.
+///
+/// # Errors
+/// If the Secret has been deleted since a backup was taken.
+pub async fn password(cluster: &Cluster) -> anyhow::Result<String> {
+    let secret = match cluster.find::<Secret>(PASSWORD_NAMESPACE, PASSWORD_SECRET).await? {
+        Some(secret) => secret,
+        None => {
+            ensure!(
+                cluster.volumes().await?.iter().all(|volume| volume.last_backup().is_none()),
+                "the password of the volume backups is missing. Run 'kubectl create secret generic \
+                 -n {PASSWORD_NAMESPACE} {PASSWORD_SECRET} --from-file {PASSWORD_KEY}=FILE' with \
+                 your copy of it"
+            );
+
+            let secret = json!({
+                "metadata": {"namespace": PASSWORD_NAMESPACE, "name": PASSWORD_SECRET},
+                "stringData": {PASSWORD_KEY: hex(rand::random::<[u8; 32]>())},
+                "immutable": true,
+            });
+            match cluster.client.create::<Secret>(&serde_json::from_value(secret)?).await {
+                Err(error) if error.is_already_exists() => {
+                    cluster.client.get(PASSWORD_NAMESPACE, PASSWORD_SECRET).await?
+                }
+                created => created?,
+            }
+        }
+    };
+
+    read_password(secret)
+}
+
+/// Returns the password that a backup of the cluster has.
+///
+/// # Errors
+/// If the backup is older than the password.
+pub async fn password_in(backup: &backup::archive::Backup) -> anyhow::Result<String> {
+    let objects = backup::namespace::read_objects(backup, PASSWORD_NAMESPACE).await?;
+    let secret = objects
+        .into_iter()
+        .find(|it| it["kind"] == "Secret" && it["metadata"]["name"] == PASSWORD_SECRET);
+    let secret = secret
+        .context("this backup is older than the password of the volume backups. Use a later one")?;
+    read_password(serde_json::from_value(secret)?)
+}
+
+fn read_password(secret: Secret) -> anyhow::Result<String> {
+    let value = secret.data.and_then(|mut data| data.remove(PASSWORD_KEY)).unwrap_or_default();
+    let password = String::from_utf8(value.0).unwrap_or_default().trim().to_owned();
+    ensure!(
+        !password.is_empty(),
+        "Secret {PASSWORD_NAMESPACE}/{PASSWORD_SECRET} has no text in {PASSWORD_KEY:?}"
+    );
+    Ok(password)
+}
+
+/// Takes a backup of the volume `name` unless none is due any more, and records the outcome.
+pub(crate) async fn run(
+    cluster: &Cluster,
+    config: &BackupConfig,
+    name: &str,
+    trigger: Trigger,
+    now: Timestamp,
+) -> anyhow::Result<()> {
+    let volume = cluster.volume(name).await?;
+    let is_due = match trigger {
+        Trigger::Manual => volume.is_backup_requested(),
+        Trigger::Scheduled => volume.backup_overdue_seconds(config.interval_s, now) >= 0,
+    };
+    if !is_due {
+        return Ok(());
+    }
+
+    let result = back_up(cluster, config, &volume, trigger, now).await;
+    let error = result.as_ref().err().map(|error| format!("{error:#}"));
+    let mut outcome = json!({PROGRESS_ANNOTATION: null, ERROR_ANNOTATION: error});
+    if result.is_ok() {
+        outcome[LAST_BACKUP_ANNOTATION] = apimachinery::time::format(now).into();
+    }
+    if trigger == Trigger::Manual {
+        outcome[REQUEST_ANNOTATION] = json!(null);
+    }
+
+    cluster.annotate(&volume, outcome).await?;
+    result
+}
+
+async fn back_up(
+    cluster: &Cluster,
+    config: &BackupConfig,
+    volume: &Volume,
+    trigger: Trigger,
+    now: Timestamp,
+) -> anyhow::Result<()> {
+    let claim = &volume.claim;
+    let mut claim_object =
+        cluster.client.get::<PersistentVolumeClaim>(&claim.namespace, &claim.name).await?;
+    claim_object.metadata.managed_fields = None;
+
+    let target = Target::open(config)?;
+    let repository =
+        target.repository(&format!("{claim}/{}", volume.name()), &password(cluster).await?);
+    let bytes = Arc::default();
+    let backup = async {
+        repository.prepare().await?;
+        let start = TransferStart {
+            restic_password: repository.node_password(),
+            ..transfer_start(&volume.node, Kind::BackUp, volume.as_source())
+        };
+
+        let (node_end, server_end) = tokio::io::duplex(CHUNK_BYTES);
+        let restic = cluster.transfer(start, node_end, &bytes);
+        rest_server::serve(&repository, Access::Append, server_end, restic).await
+    };
+    let snapshot = cluster.with_progress(volume, "backing up", &bytes, backup).await?;
+
+    let backup = VolumeBackup {
+        snapshot: snapshot.context("restic saved no snapshot")?,
+        created_at: now,
+        trigger,
+        volume: volume.name().to_owned(),
+        node: volume.node.clone(),
+        claim: claim_object,
+    };
+    target.record(&backup).await?;
+
+    // The backup is good even if old ones cannot be deleted now, such as for the lock of a killed one.
+    let expired = expired(target.list(Some(claim)).await?, &backup, config.keep);
+    if !expired.is_empty()
+        && let Err(error) = repository.forget(&expired).await
+    {
+        tracing::warn!(%claim, error = format!("{error:#}"), "failed to delete expired volume backups");
+    }
+    Ok(())
+}
+
+/// Returns the scheduled backups of `newest`'s volume beyond the last `keep`. A claim that was
+/// recreated has another volume, whose empty backups never displace those of the old one.
+fn expired(
+    mut backups: Vec<VolumeBackup>,
+    newest: &VolumeBackup,
+    keep: usize,
+) -> Vec<VolumeBackup> {
+    if newest.trigger != Trigger::Scheduled {
+        return Vec::new();
+    }
+
+    backups.retain(|it| {
+        it.trigger == Trigger::Scheduled
+            && it.volume == newest.volume
+            && it.snapshot != newest.snapshot
+    });
+    backups.truncate(backups.len().saturating_sub(keep.saturating_sub(1)));
+    backups
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retention_keeps_manual_backups_and_those_of_other_volumes() {
+        let backup = |snapshot: &str, volume: &str, trigger| VolumeBackup {
+            snapshot: snapshot.into(),
+            created_at: Timestamp::UNIX_EPOCH,
+            trigger,
+            volume: volume.into(),
+            node: "n1".into(),
+            claim: PersistentVolumeClaim::default(),
+        };
+        let backups = vec![
+            backup("old-volume", "pvc-1", Trigger::Scheduled),
+            backup("manual", "pvc-2", Trigger::Manual),
+            backup("monday", "pvc-2", Trigger::Scheduled),
+            backup("tuesday", "pvc-2", Trigger::Scheduled),
+            backup("wednesday", "pvc-2", Trigger::Scheduled),
+        ];
+
+        let expired = expired(backups.clone(), &backups[4], 2);
+        assert_eq!(expired.iter().map(|it| &it.snapshot).collect::<Vec<_>>(), ["monday"]);
+    }
+}

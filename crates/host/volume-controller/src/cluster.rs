@@ -1,0 +1,263 @@
+//! The calls that the controller and the CLI make to the API server, and through it to the nodes.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail};
+use client::client::{Object, Scope};
+use client::{Client, Key, Patch, local_volumes};
+use daemon::Channel;
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use serde_json::{Value, json};
+use tokio::io::{AsyncWriteExt as _, DuplexStream};
+use tokio_util::io::ReaderStream;
+use wire::apiserver as pb;
+use wire::apiserver::transfer_input::Input;
+use wire::apiserver::volumes_client::VolumesClient;
+
+use crate::volume::{PROGRESS_ANNOTATION, Volume};
+
+/// The name of the controller in managed fields and events.
+pub(crate) const COMPONENT: &str = "volume-controller";
+
+/// The largest message of a transfer.
+pub(crate) const CHUNK_BYTES: usize = 256 << 10;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A connection to a cluster, with the rights of an administrator.
+#[derive(Clone)]
+pub struct Cluster {
+    pub(crate) client: Client,
+    nodes: VolumesClient<Channel>,
+}
+
+/// Keeps only the message of a failed call to a node.
+pub(crate) fn node_error(status: tonic::Status) -> anyhow::Error {
+    anyhow!("{}", status.message())
+}
+
+impl Cluster {
+    /// Uses `objects` for API objects, and `data` for the bulk data of volumes.
+    #[must_use]
+    pub fn new(objects: Channel, data: Channel) -> Self {
+        Self { client: Client::new(objects, COMPONENT), nodes: VolumesClient::new(data) }
+    }
+
+    pub(crate) fn nodes(&self) -> VolumesClient<Channel> {
+        self.nodes.clone()
+    }
+
+    /// Reads an object that may not exist.
+    pub(crate) async fn find<T: Object>(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> anyhow::Result<Option<T>> {
+        match self.client.get(namespace, name).await {
+            Err(error) if error.is_not_found() => Ok(None),
+            result => Ok(Some(result?)),
+        }
+    }
+
+    /// Reads a local volume.
+    ///
+    /// # Errors
+    /// If the PersistentVolume does not exist, or belongs to another driver.
+    pub async fn volume(&self, name: &str) -> anyhow::Result<Volume> {
+        let object = self.client.get::<PersistentVolume>("", name).await?;
+        Volume::new(&object)
+            .with_context(|| format!("PersistentVolume {name} is not a local volume"))
+    }
+
+    /// Lists the local volumes that are bound or waiting to be.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn volumes(&self) -> anyhow::Result<Vec<Volume>> {
+        let scope = Scope { labels: local_volumes::NODE_LABEL.to_owned(), ..Scope::default() };
+        let (objects, _) = self.client.list::<PersistentVolume>(&scope).await?;
+        let mut volumes: Vec<Volume> = objects.iter().filter_map(Volume::new).collect();
+
+        volumes.retain(|volume| !volume.is_deleted());
+        volumes.sort_by(|a, b| a.claim.cmp(&b.claim));
+        Ok(volumes)
+    }
+
+    /// Reads the local volume of a claim.
+    ///
+    /// # Errors
+    /// If the claim does not exist, or is not bound to a local volume.
+    pub async fn volume_of(&self, key: &Key) -> anyhow::Result<Volume> {
+        let claim = self.client.get::<PersistentVolumeClaim>(&key.namespace, &key.name).await?;
+        let name = claim.spec.and_then(|spec| spec.volume_name).filter(|name| !name.is_empty());
+        let volume =
+            self.volume(&name.with_context(|| format!("claim {key} has no volume yet"))?).await?;
+
+        // A tenant's claim can name any volume.
+        if volume.claim_uid() != claim.metadata.uid.as_deref() {
+            bail!("claim {key} is not bound to PersistentVolume {}", volume.name());
+        }
+        Ok(volume)
+    }
+
+    /// Returns the pods that use a claim and have not finished.
+    pub(crate) async fn pods_using(&self, claim: &Key) -> anyhow::Result<Vec<Pod>> {
+        let fields = "status.phase!=Succeeded,status.phase!=Failed".to_owned();
+        let scope = Scope { namespace: claim.namespace.clone(), fields, ..Scope::default() };
+        let (mut pods, _) = self.client.list::<Pod>(&scope).await?;
+        pods.retain(|pod| local_volumes::claim_names(pod).contains(&claim.name));
+        Ok(pods)
+    }
+
+    /// Returns whether a Node exists and is Ready.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn is_node_ready(&self, name: &str) -> anyhow::Result<bool> {
+        Ok(self.find::<Node>("", name).await?.as_ref().is_some_and(is_ready))
+    }
+
+    pub(crate) async fn inspect(
+        &self,
+        volume: &Volume,
+        node: &str,
+    ) -> anyhow::Result<pb::VolumeState> {
+        Ok(self.nodes().inspect(volume.request(node, "")).await.map_err(node_error)?.into_inner())
+    }
+
+    pub(crate) async fn prepare(
+        &self,
+        request: pb::VolumeRequest,
+        source: Option<pb::VolumeSource>,
+    ) -> anyhow::Result<()> {
+        let pb::VolumeRequest { node, volume, operation } = request;
+        let request = pb::PrepareVolumeRequest { node, volume, operation, source };
+        self.nodes().prepare(request).await.map(drop).map_err(node_error)
+    }
+
+    /// Sets annotations of a volume. A `null` removes one.
+    pub(crate) async fn annotate(&self, volume: &Volume, annotations: Value) -> anyhow::Result<()> {
+        let patch =
+            json!({"metadata": {"uid": volume.object.metadata.uid, "annotations": annotations}});
+        self.client.patch::<PersistentVolume>("", volume.name(), Patch::Merge(patch)).await?;
+        Ok(())
+    }
+
+    /// Applies a merge patch, unless the object has changed since it was read.
+    pub(crate) async fn patch_unchanged<T: Object>(
+        &self,
+        object: &T,
+        mut patch: Value,
+    ) -> anyhow::Result<T> {
+        let key = Key::from_meta(object.metadata());
+        patch["metadata"]["resourceVersion"] = json!(object.metadata().resource_version);
+        Ok(self.client.patch(&key.namespace, &key.name, Patch::Merge(patch)).await?)
+    }
+
+    /// Runs `work`, and shows `activity` with the bytes that it counts in the volume's annotation.
+    pub(crate) async fn with_progress<T>(
+        &self,
+        volume: &Volume,
+        activity: &str,
+        bytes: &AtomicU64,
+        work: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<T> {
+        let report = async {
+            loop {
+                let text = match bytes.load(Ordering::Relaxed) >> 20 {
+                    0 => activity.to_owned(),
+                    mebibytes => format!("{activity}: {mebibytes} MiB sent"),
+                };
+                let _only_informative =
+                    self.annotate(volume, json!({PROGRESS_ANNOTATION: text})).await;
+                tokio::time::sleep(PROGRESS_INTERVAL).await;
+            }
+        };
+
+        tokio::select! {
+            result = work => result,
+            never = report => never,
+        }
+    }
+
+    /// Runs a tool on a node, connected to `peer`, and adds what passes to `bytes`.
+    pub(crate) async fn transfer(
+        &self,
+        start: pb::TransferStart,
+        peer: DuplexStream,
+        bytes: &std::sync::Arc<AtomicU64>,
+    ) -> anyhow::Result<()> {
+        let (from_peer, mut to_peer) = tokio::io::split(peer);
+        let counter = bytes.clone();
+        let data = ReaderStream::with_capacity(from_peer, CHUNK_BYTES).map(move |data| {
+            let data = data.unwrap_or_default();
+            counter.fetch_add(data.len() as u64, Ordering::Relaxed);
+            Input::Data(data)
+        });
+
+        let input = futures::stream::iter([Input::Start(start)]).chain(data);
+        let input = input.map(|input| pb::TransferInput { input: Some(input) });
+        let mut output = self.nodes().transfer(input).await.map_err(node_error)?.into_inner();
+
+        // An empty message reports success.
+        while let Some(pb::TransferOutput { data }) = output.message().await.map_err(node_error)? {
+            if data.is_empty() {
+                return Ok(to_peer.shutdown().await?);
+            }
+            bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+            let _peer_has_finished = to_peer.write_all(&data).await;
+        }
+        bail!("the connection to the node was lost")
+    }
+
+    /// Copies data from one node to another with rsync.
+    pub(crate) async fn copy(
+        &self,
+        volume: &Volume,
+        activity: &str,
+        sender: pb::TransferStart,
+        receiver: pb::TransferStart,
+    ) -> anyhow::Result<()> {
+        let (sender_end, receiver_end) = tokio::io::duplex(CHUNK_BYTES);
+        let bytes = std::sync::Arc::default();
+        let uncounted = std::sync::Arc::default();
+
+        let copy = async {
+            let sent = self.transfer(sender, sender_end, &uncounted);
+            let received = self.transfer(receiver, receiver_end, &bytes);
+            tokio::pin!(sent, received);
+
+            // The receiver's result decides, unless the sender could not even start. The sender's
+            // errors reach the receiver through rsync's protocol.
+            tokio::select! {
+                result = &mut received => result,
+                Err(error) = &mut sent => match tokio::time::timeout(PROGRESS_INTERVAL, received).await {
+                    Ok(Err(other)) => Err(anyhow!("{other}; {error}")),
+                    _ => Err(error),
+                },
+            }
+        };
+        self.with_progress(volume, activity, &bytes, copy).await
+    }
+}
+
+/// Returns the first message of a transfer.
+pub(crate) fn transfer_start(
+    node: &str,
+    kind: pb::transfer_start::Kind,
+    subject: pb::VolumeSource,
+) -> pb::TransferStart {
+    pb::TransferStart {
+        node: node.to_owned(),
+        kind: kind.into(),
+        subject: Some(subject),
+        ..Default::default()
+    }
+}
+
+pub(crate) fn is_ready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}

@@ -1,0 +1,406 @@
+//! Derives the outstanding jobs from the API objects, and runs each until it is no longer wanted.
+//!
+//! A job reads its objects afresh, and may be cancelled at any point.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::leader_election::{LeaderElectionConfig, run_as_leader};
+use client::local_volumes::{self, ClassParameters, DRIVER, NODE_LABEL, VolumeFormat};
+use client::plan::object_reference;
+use client::{Cache, EventType, InformerSpec, Key, Recorder};
+use daemon::{Backoff, Context};
+use host::data_dir::DataDir;
+use host::settings::BackupConfig;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use serde_json::json;
+use tokio::sync::Semaphore;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::capacity::{self, ClassOnNode};
+use crate::cluster::{COMPONENT, Cluster};
+use crate::moves::{self, Phase};
+use crate::repository::Trigger;
+use crate::snapshots::resources::{
+    CustomResourceDefinition, VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent,
+};
+use crate::volume::{ERROR_ANNOTATION, PROGRESS_ANNOTATION, Volume};
+use crate::{backups, populate, restore, snapshots};
+
+/// How often the jobs are derived without any change, to find the backups that are due.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause after a change, which collects further ones, and before a finished job is repeated.
+const SETTLE_DELAY: Duration = Duration::from_millis(100);
+const CAPACITY_INTERVAL: Duration = Duration::from_secs(60);
+
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// A scheduled backup is expensive to repeat.
+const MIN_BACKUP_RETRY_DELAY: Duration = Duration::from_secs(60);
+const MAX_BACKUP_RETRY_DELAY: Duration = Duration::from_secs(3600);
+
+/// Time limit of one attempt at any job, so that a hung node cannot keep its slot.
+const JOB_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// How many jobs of each kind copy data at once. Tenants start snapshots and clones, so these have
+/// slots of their own.
+const MAX_BACKUPS: usize = 2;
+const MAX_SNAPSHOTS: usize = 4;
+const MAX_POPULATING: usize = 4;
+
+/// The settings of the controller.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The host's data directory.
+    pub data_dir: DataDir,
+    /// The host's node name, which is also its identity in the leader election.
+    pub node_name: String,
+    /// The `[backup]` section.
+    pub backup: BackupConfig,
+}
+
+/// Work that is outstanding. A string is the name of a PersistentVolume, unless it says otherwise.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Job {
+    /// Generates the password early, so that the cluster's first backup has it.
+    Password,
+    /// Restores the volumes of the host that this one has replaced.
+    RecoverHost,
+    Capacity {
+        node: String,
+        classes: Vec<ClassOnNode>,
+    },
+    SnapshotClass,
+    Snapshot(Key),
+    SnapshotContent {
+        name: String,
+        is_deleted: bool,
+    },
+    Populate {
+        volume: String,
+        node: String,
+    },
+    Move(String, Phase),
+    Backup(String, Trigger),
+}
+
+type BackupTimes = Family<[(&'static str, String); 2], Gauge>;
+
+struct Controller {
+    cluster: Cluster,
+    config: Config,
+    events: Recorder,
+    ctx: Context,
+    backup_times: BackupTimes,
+    backup_slots: Semaphore,
+    snapshot_slots: Semaphore,
+    populate_slots: Semaphore,
+}
+
+/// Runs the controller until shutdown, whenever this host is the leader.
+pub async fn run(cluster: Cluster, config: Config, ctx: Context) {
+    let backup_times = BackupTimes::default();
+    ctx.metrics.register(
+        "ironclad_volume_backup_last_success_timestamp_seconds",
+        "Unix time of the last good backup of each local volume, or 0. Only the leading host reports it",
+        backup_times.clone(),
+    );
+
+    // A cluster without real nodes has nothing to do, and needs no Lease.
+    let nodes =
+        Cache::builder(cluster.client.clone()).kind(InformerSpec::<CSINode>::all()).start(&ctx);
+    let mut changes = nodes.changes();
+    while nodes_with_driver(&nodes).is_empty() {
+        if ctx.shutdown.run_until_cancelled(changes.changed()).await.is_none() {
+            return;
+        }
+    }
+
+    // Nothing here is urgent, so an idle cluster renews the Lease rarely.
+    let election = LeaderElectionConfig {
+        lease_duration: Duration::from_secs(60),
+        renew_deadline: Duration::from_secs(45),
+        retry_period: Duration::from_secs(10),
+        ..LeaderElectionConfig::new("kube-system", "ironclad-volume-controller", &config.node_name)
+    };
+    let controller = Arc::new(Controller {
+        events: Recorder::start(cluster.client.clone(), COMPONENT, "", &ctx),
+        cluster,
+        config,
+        ctx: ctx.clone(),
+        backup_times,
+        backup_slots: Semaphore::new(MAX_BACKUPS),
+        snapshot_slots: Semaphore::new(MAX_SNAPSHOTS),
+        populate_slots: Semaphore::new(MAX_POPULATING),
+    });
+
+    run_as_leader(&controller.cluster.client, &election, &ctx, |leading| {
+        let controller = controller.clone();
+        let nodes = nodes.clone();
+        async move {
+            leading.run_until_cancelled(controller.lead(&nodes, &leading)).await;
+            controller.backup_times.clear();
+        }
+    })
+    .await;
+}
+
+fn nodes_with_driver(cache: &Cache) -> Vec<String> {
+    let mut nodes = cache.list::<CSINode>();
+    nodes.retain(|node| node.spec.drivers.iter().any(|driver| driver.name == DRIVER));
+    nodes.iter().filter_map(|node| node.metadata.name.clone()).collect()
+}
+
+/// The cache of the VolumeSnapshot API, whose watches end when this is dropped.
+struct SnapshotCache {
+    cache: Cache,
+    changes: tokio::sync::watch::Receiver<u64>,
+    _watches: DropGuard,
+}
+
+impl Controller {
+    async fn lead(self: &Arc<Self>, nodes: &Cache, leading: &CancellationToken) {
+        let crds = InformerSpec::<CustomResourceDefinition>::all()
+            .project(&["metadata.name", "status.conditions"]);
+        let core = Cache::builder(self.cluster.client.clone())
+            .kind(InformerSpec::<PersistentVolume>::all().labels(NODE_LABEL))
+            .kind(InformerSpec::<PersistentVolumeClaim>::all())
+            .kind(InformerSpec::<StorageClass>::all())
+            .kind(crds)
+            .start(&self.ctx.scoped(leading.clone()));
+        core.wait_for_sync().await;
+
+        let mut changes = [core.changes(), nodes.changes()];
+        let mut snapshot_cache: Option<SnapshotCache> = None;
+        let mut running: BTreeMap<Job, DropGuard> = BTreeMap::new();
+        let backup_interval = Duration::from_secs(self.config.backup.interval_s.max(1));
+
+        loop {
+            if !snapshots::is_api_installed(&core) {
+                snapshot_cache = None;
+            } else if snapshot_cache.is_none() {
+                snapshot_cache = Some(self.watch_snapshots(leading));
+            }
+
+            let volumes: Vec<Volume> =
+                core.list().iter().filter_map(|it| Volume::new(it)).collect();
+            let mut wanted = self.volume_jobs(&core, &volumes);
+            wanted.extend(capacity_jobs(&core, &volumes, nodes_with_driver(nodes)));
+            if let Some(snapshots) = snapshot_cache.as_ref().filter(|it| it.cache.is_synced()) {
+                wanted.extend(snapshot_jobs(&snapshots.cache, &core));
+            }
+
+            running.retain(|job, _| wanted.contains(job));
+            for job in wanted {
+                running.entry(job).or_insert_with_key(|job| {
+                    let cancel = leading.child_token();
+                    let work = self.clone().repeat(job.clone());
+                    self.ctx.tasks.spawn(cancel.clone().run_until_cancelled_owned(work));
+                    cancel.drop_guard()
+                });
+            }
+
+            let receivers =
+                changes.iter_mut().chain(snapshot_cache.as_mut().map(|it| &mut it.changes));
+            let changed = futures::future::select_all(receivers.map(|it| Box::pin(it.changed())));
+            let _resync = tokio::time::timeout(
+                RESYNC_INTERVAL.min(backup_interval).max(MIN_RETRY_DELAY),
+                changed,
+            )
+            .await;
+            tokio::time::sleep(SETTLE_DELAY).await;
+        }
+    }
+
+    fn watch_snapshots(&self, leading: &CancellationToken) -> SnapshotCache {
+        let watches = leading.child_token();
+        let cache = Cache::builder(self.cluster.client.clone())
+            .kind(InformerSpec::<VolumeSnapshot>::all().skip_undecodable())
+            .kind(InformerSpec::<VolumeSnapshotContent>::all())
+            .kind(InformerSpec::<VolumeSnapshotClass>::all())
+            .start(&self.ctx.scoped(watches.clone()));
+        SnapshotCache { changes: cache.changes(), cache, _watches: watches.drop_guard() }
+    }
+
+    /// Also updates the metric of the backups.
+    fn volume_jobs(&self, core: &Cache, volumes: &[Volume]) -> BTreeSet<Job> {
+        let mut jobs = BTreeSet::from([Job::Password]);
+        let is_recovering = self.config.data_dir.restore_volumes_file().exists();
+        jobs.extend(is_recovering.then_some(Job::RecoverHost));
+
+        let interval_s = self.config.backup.interval_s;
+        let now = self.ctx.clock.now();
+        self.backup_times.clear();
+
+        for volume in volumes {
+            let name = volume.name().to_owned();
+            let claim = core.get_by_key::<PersistentVolumeClaim>(&volume.claim);
+            let claim = claim.filter(|claim| claim.metadata.uid.as_deref() == volume.claim_uid());
+
+            jobs.extend(volume.move_phase().map(|phase| Job::Move(name.clone(), phase)));
+            if volume.is_populating() && !volume.is_deleted() {
+                jobs.insert(Job::Populate { volume: name.clone(), node: volume.node.clone() });
+            }
+
+            let is_scheduled = interval_s > 0
+                && volume.has_data()
+                && claim.as_deref().is_some_and(local_volumes::is_backed_up);
+            if is_scheduled {
+                let labels = [
+                    ("namespace", volume.claim.namespace.clone()),
+                    ("persistentvolumeclaim", volume.claim.name.clone()),
+                ];
+                self.backup_times
+                    .get_or_create(&labels)
+                    .set(volume.last_backup().map_or(0, |it| it.as_second()));
+            }
+
+            if volume.is_backup_requested() {
+                jobs.insert(Job::Backup(name, Trigger::Manual));
+            } else if is_scheduled
+                && !is_recovering
+                && volume.backup_overdue_seconds(interval_s, now) >= 0
+            {
+                jobs.insert(Job::Backup(name, Trigger::Scheduled));
+            }
+        }
+
+        jobs
+    }
+
+    /// Repeats a job, with back-off after a failure, until it is cancelled.
+    async fn repeat(self: Arc<Self>, job: Job) {
+        let mut backoff = match job {
+            Job::Backup(_, Trigger::Scheduled) => {
+                let interval = Duration::from_secs(self.config.backup.interval_s);
+                Backoff::new(
+                    MIN_BACKUP_RETRY_DELAY.min(interval),
+                    MAX_BACKUP_RETRY_DELAY.min(interval),
+                )
+            }
+            _ => Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
+        };
+
+        loop {
+            let slots = match job {
+                Job::Backup(..) => Some(&self.backup_slots),
+                Job::SnapshotContent { .. } => Some(&self.snapshot_slots),
+                Job::Populate { .. } => Some(&self.populate_slots),
+                _ => None,
+            };
+            let slot = futures::future::OptionFuture::from(slots.map(Semaphore::acquire)).await;
+            let result = tokio::time::timeout(JOB_TIMEOUT, self.attempt(&job)).await;
+            drop(slot);
+
+            let delay = match (result.map_err(anyhow::Error::from).flatten(), &job) {
+                (Ok(()), Job::Password) => return,
+                (Ok(()), Job::Capacity { .. }) => daemon::jitter(CAPACITY_INTERVAL),
+                (Ok(()), _) => SETTLE_DELAY,
+                (Err(error), _) => {
+                    self.report(&job, &format!("{error:#}")).await;
+                    backoff.delay()
+                }
+            };
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    async fn attempt(&self, job: &Job) -> anyhow::Result<()> {
+        let Self { cluster, config, .. } = self;
+        let now = self.ctx.clock.now();
+
+        match job {
+            Job::Password => backups::password(cluster).await.map(drop),
+            Job::RecoverHost => restore::recover_host(cluster, config).await,
+            Job::Capacity { node, classes } => capacity::publish(cluster, node, classes).await,
+            Job::SnapshotClass => snapshots::create_class(cluster).await,
+            Job::Snapshot(key) => snapshots::sync_snapshot(cluster, key, now).await,
+            Job::SnapshotContent { name, .. } => snapshots::sync_content(cluster, name, now).await,
+            Job::Populate { volume, .. } => populate::run(cluster, &config.backup, volume).await,
+            Job::Move(volume, _) => moves::run(cluster, volume).await,
+            Job::Backup(volume, trigger) => {
+                backups::run(cluster, &config.backup, volume, *trigger, now).await
+            }
+        }
+    }
+
+    /// Logs a failure, and shows it on the volume and its claim.
+    async fn report(&self, job: &Job, error: &str) {
+        tracing::info!(?job, error, "volume job failed, will retry");
+        let (name, reason) = match job {
+            Job::Populate { volume, .. } => (volume, "PopulatingFailed"),
+            Job::Move(volume, _) => (volume, "MoveFailed"),
+            Job::Backup(volume, _) => (volume, "BackupFailed"),
+            _ => return,
+        };
+
+        let Ok(volume) = self.cluster.volume(name).await else { return };
+        if !matches!(job, Job::Backup(..)) {
+            let annotations = json!({ERROR_ANNOTATION: error, PROGRESS_ANNOTATION: null});
+            let _logged_above = self.cluster.annotate(&volume, annotations).await;
+        }
+
+        let Key { namespace, name } = &volume.claim;
+        if let Ok(claim) = self.cluster.client.get::<PersistentVolumeClaim>(namespace, name).await {
+            self.events.record(object_reference(&claim), EventType::Warning, reason, error);
+        }
+    }
+}
+
+fn capacity_jobs(core: &Cache, volumes: &[Volume], nodes: Vec<String>) -> Vec<Job> {
+    let mut classes = core.list::<StorageClass>();
+    classes.retain(|class| class.provisioner == DRIVER);
+
+    let job = |node: String| {
+        let class_on_node = |class: &Arc<StorageClass>| {
+            // An invalid class gets a capacity too, so that its claims reach the provisioner's error.
+            let parameters = ClassParameters::parse(DRIVER, class.parameters.iter().flatten());
+            let root = parameters.map(|it| it.root).unwrap_or_default();
+
+            let is_promised = |it: &&Volume| {
+                it.node == node
+                    && it.local.root == root
+                    && it.local.format() != VolumeFormat::Directory
+                    && !it.has_data()
+            };
+            let sizes = volumes.iter().filter(is_promised).map(|it| it.local.capacity_bytes);
+            let promised_bytes = sizes.fold(0, i64::saturating_add);
+            ClassOnNode {
+                class: class.metadata.name.clone().unwrap_or_default(),
+                root,
+                promised_bytes,
+            }
+        };
+
+        let mut classes: Vec<ClassOnNode> = classes.iter().map(class_on_node).collect();
+        classes.sort();
+        Job::Capacity { node, classes }
+    };
+    nodes.into_iter().map(job).collect()
+}
+
+fn snapshot_jobs(cache: &Cache, core: &Cache) -> Vec<Job> {
+    let has_class = cache.list::<VolumeSnapshotClass>().iter().any(|class| class.driver == DRIVER);
+    let mut jobs = Vec::from_iter((!has_class).then_some(Job::SnapshotClass));
+
+    for snapshot in cache.list::<VolumeSnapshot>() {
+        if snapshots::snapshot_needs_sync(&snapshot, cache, core) {
+            jobs.push(Job::Snapshot(Key::from_meta(&snapshot.metadata)));
+        }
+    }
+    for content in cache.list::<VolumeSnapshotContent>() {
+        if snapshots::content_needs_sync(&content, cache) {
+            let name = content.metadata.name.clone().unwrap_or_default();
+            jobs.push(Job::SnapshotContent {
+                name,
+                is_deleted: content.metadata.deletion_timestamp.is_some(),
+            });
+        }
+    }
+
+    jobs
+}

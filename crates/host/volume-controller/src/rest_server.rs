@@ -1,0 +1,261 @@
+//! Serves one repository to one restic process, with restic's REST protocol.
+//!
+//! This is all the access that a node gets to the backup target: its own volume's repository, for
+//! the length of one backup or restore, without the right to delete or replace anything.
+//!
+//! See <https://restic.readthedocs.io/en/stable/100_references.html#rest-backend>.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use http::{Method, Request, Response, StatusCode, header};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use object_store::{GetOptions, GetRange, ObjectStoreExt as _};
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::io::DuplexStream;
+use tokio::sync::mpsc;
+
+use crate::repository::{Repository, hex};
+
+/// restic aims for files of 16 MiB. The index of one huge directory can be larger.
+const MAX_FILE_BYTES: usize = 128 << 20;
+/// restic uses five connections, and one more for its lock.
+const MAX_CONCURRENT_REQUESTS: u32 = 8;
+const LIST_CONTENT_TYPE: &str = "application/vnd.x.restic.rest.v2";
+
+/// What a restic process may do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    /// Add data and snapshots, and take locks.
+    Append,
+    Full,
+}
+
+/// What a request names.
+#[derive(Debug, PartialEq, Eq)]
+enum Resource<'a> {
+    Root,
+    Config,
+    Directory(&'a str),
+    /// A file's name is the SHA-256 digest of its contents.
+    File {
+        directory: &'a str,
+        name: &'a str,
+    },
+}
+
+impl<'a> Resource<'a> {
+    fn parse(path: &'a str) -> Option<Self> {
+        let path = path.strip_prefix('/')?;
+        let is_digest =
+            |name: &str| name.len() == 64 && name.bytes().all(|it| it.is_ascii_hexdigit());
+
+        match path.split_once('/') {
+            None if path.is_empty() => Some(Self::Root),
+            None if path == "config" => Some(Self::Config),
+            Some((directory @ ("data" | "index" | "keys" | "locks" | "snapshots"), name)) => {
+                match name {
+                    "" => Some(Self::Directory(directory)),
+                    _ => is_digest(name).then_some(Self::File { directory, name }),
+                }
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the path in restic's default layout.
+    fn path(&self) -> String {
+        match self {
+            Self::Root => String::new(),
+            Self::Config => "config".to_owned(),
+            Self::Directory(directory) => (*directory).to_owned(),
+            Self::File { directory: "data", name } => format!("data/{}/{name}", &name[..2]),
+            Self::File { directory, name } => format!("{directory}/{name}"),
+        }
+    }
+}
+
+impl Access {
+    fn allows(self, method: &Method, resource: &Resource<'_>) -> bool {
+        match (self, resource) {
+            _ if method == Method::GET || method == Method::HEAD => true,
+            (Self::Full, _) | (Self::Append, Resource::File { directory: "locks", .. }) => true,
+            (Self::Append, Resource::File { directory, .. }) => {
+                method == Method::POST && *directory != "keys"
+            }
+            _ => false,
+        }
+    }
+}
+
+struct Session {
+    repository: Repository,
+    access: Access,
+    /// The last snapshot that the client has added.
+    snapshot: Mutex<Option<String>>,
+}
+
+/// Serves `stream` until `client` completes, and returns the ID of the snapshot that it added.
+///
+/// # Errors
+/// The error of `client`, or the first failure of the backup target. restic would retry that for
+/// many minutes, and hide its cause.
+pub(crate) async fn serve(
+    repository: &Repository,
+    access: Access,
+    stream: DuplexStream,
+    client: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<Option<String>> {
+    let session =
+        Arc::new(Session { repository: repository.clone(), access, snapshot: Mutex::default() });
+    let (failure_tx, mut failures) = mpsc::channel(1);
+
+    let service = hyper::service::service_fn(|request| {
+        let session = session.clone();
+        let failure_tx = failure_tx.clone();
+        async move {
+            let response = session.handle(request).await.unwrap_or_else(|error| {
+                let _not_the_first = failure_tx.try_send(error);
+                empty(StatusCode::INTERNAL_SERVER_ERROR)
+            });
+            Ok::<_, std::convert::Infallible>(response)
+        }
+    });
+
+    let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+    builder.max_concurrent_streams(MAX_CONCURRENT_REQUESTS);
+    let connection = async {
+        let _client_reports_it = builder.serve_connection(TokioIo::new(stream), service).await;
+        std::future::pending().await
+    };
+
+    tokio::select! {
+        biased;
+        Some(error) = failures.recv() => Err(repository.target.explain(&error)),
+        result = client => result.map(|()| session.snapshot.lock().take()),
+        never = connection => never,
+    }
+}
+
+fn empty(status: StatusCode) -> Response<Full<Bytes>> {
+    let mut response = Response::default();
+    *response.status_mut() = status;
+    response
+}
+
+impl Session {
+    async fn handle(
+        &self,
+        request: Request<hyper::body::Incoming>,
+    ) -> anyhow::Result<Response<Full<Bytes>>> {
+        let (parts, body) = request.into_parts();
+        let Some(resource) = Resource::parse(parts.uri.path()) else {
+            return Ok(empty(StatusCode::NOT_FOUND));
+        };
+        if !self.access.allows(&parts.method, &resource) {
+            return Ok(empty(StatusCode::FORBIDDEN));
+        }
+
+        let store = &self.repository.target.store;
+        let path = self.repository.path(&resource.path());
+        let result = match (parts.method, &resource) {
+            (_, Resource::Root) => Ok(empty(StatusCode::OK)),
+            (_, Resource::Directory(_)) => {
+                let files = store
+                    .list(Some(&path))
+                    .map_ok(|it| json!({"name": it.location.filename(), "size": it.size}));
+                let files: Vec<_> = files.try_collect().await?;
+                let response = Response::builder().header(header::CONTENT_TYPE, LIST_CONTENT_TYPE);
+                return Ok(response.body(json!(files).to_string().into())?);
+            }
+            (Method::POST, _) => {
+                let Ok(body) = Limited::new(body, MAX_FILE_BYTES).collect().await else {
+                    return Ok(empty(StatusCode::BAD_REQUEST));
+                };
+                return self.save(&resource, body.to_bytes()).await;
+            }
+            (Method::DELETE, _) => store.delete(&path).await.map(|()| empty(StatusCode::OK)),
+            (Method::HEAD, _) => store.head(&path).await.map(|file| {
+                let mut response = empty(StatusCode::OK);
+                response.headers_mut().insert(header::CONTENT_LENGTH, file.size.into());
+                response
+            }),
+            _ => self.load(&path, parts.headers.get(header::RANGE).and_then(parse_range)).await,
+        };
+
+        match result {
+            Err(object_store::Error::NotFound { .. }) => Ok(empty(StatusCode::NOT_FOUND)),
+            result => Ok(result?),
+        }
+    }
+
+    async fn load(
+        &self,
+        path: &object_store::path::Path,
+        range: Option<GetRange>,
+    ) -> object_store::Result<Response<Full<Bytes>>> {
+        let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+        let options = GetOptions { range, ..GetOptions::default() };
+        let data = self.repository.target.store.get_opts(path, options).await?.bytes().await?;
+        Ok(empty(status).map(|_| data.into()))
+    }
+
+    async fn save(
+        &self,
+        resource: &Resource<'_>,
+        data: Bytes,
+    ) -> anyhow::Result<Response<Full<Bytes>>> {
+        // So a file can only be replaced by itself.
+        if let Resource::File { name, .. } = resource
+            && hex(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &data)) != *name
+        {
+            return Ok(empty(StatusCode::BAD_REQUEST));
+        }
+
+        self.repository.target.put(&self.repository.path(&resource.path()), data).await?;
+        if let Resource::File { directory: "snapshots", name } = resource {
+            *self.snapshot.lock() = Some((*name).to_owned());
+        }
+        Ok(empty(StatusCode::OK))
+    }
+}
+
+fn parse_range(value: &http::HeaderValue) -> Option<GetRange> {
+    let (first, last) = value.to_str().ok()?.strip_prefix("bytes=")?.split_once('-')?;
+    let first = first.parse().ok()?;
+    Some(match last.parse::<u64>() {
+        Ok(last) => GetRange::Bounded(first..last.checked_add(1)?),
+        Err(_) => GetRange::Offset(first),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_can_only_add_to_its_own_repository() {
+        let digest = "a".repeat(64);
+        let allows = |access: Access, method: Method, path: &str| {
+            Resource::parse(&path.replace("ID", &digest))
+                .is_some_and(|it| access.allows(&method, &it))
+        };
+
+        for path in ["/data/ID", "/index/ID", "/snapshots/ID"] {
+            assert!(allows(Access::Append, Method::POST, path), "{path}");
+            assert!(!allows(Access::Append, Method::DELETE, path), "{path}");
+            assert!(!allows(Access::Read, Method::POST, path), "{path}");
+        }
+        for path in ["/config", "/keys/ID", "/"] {
+            assert!(!allows(Access::Append, Method::POST, path), "{path}");
+        }
+        for path in ["/../other/config", "/data/../../other/data/ID", "/data/%2e%2e", "//config"] {
+            assert!(!allows(Access::Full, Method::GET, path), "{path}");
+        }
+        assert!(allows(Access::Append, Method::DELETE, "/locks/ID"));
+    }
+}

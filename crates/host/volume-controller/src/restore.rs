@@ -1,0 +1,454 @@
+//! Restores one claim, one namespace, or the volumes of a lost host.
+//!
+//! Each only creates or annotates objects, and the controller then copies the data. Nothing that
+//! exists is overwritten, so a restore can be repeated.
+
+use anyhow::{Context as _, bail, ensure};
+use backup::recovery::restore::ReplacedHost;
+use client::client::Scope;
+use client::local_volumes::{self, annotation};
+use client::{Key, Kind};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, is_ready};
+use crate::jobs::Config;
+use crate::moves;
+use crate::repository::{Target, VolumeBackup};
+
+/// Names the backup that a claim was created for.
+const RESTORED_FROM_ANNOTATION: &str = "ironclad.io/restored-from";
+const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
+
+/// The annotations that tie a claim to its former volume and node.
+const BINDING_ANNOTATIONS: [&str; 3] = [
+    "pv.kubernetes.io/bind-completed",
+    "pv.kubernetes.io/bound-by-controller",
+    "volume.kubernetes.io/selected-node",
+];
+
+/// The kinds that start pods. They are restored last.
+const WORKLOAD_KINDS: [&str; 8] = [
+    "CronJob",
+    "DaemonSet",
+    "Deployment",
+    "Job",
+    "Pod",
+    "ReplicaSet",
+    "ReplicationController",
+    "StatefulSet",
+];
+
+/// Where a backup is restored to.
+#[derive(Debug, Clone, Default)]
+pub struct Destination {
+    /// The claim.
+    pub claim: Key,
+    /// The node. The default is the one that had the volume, if it is Ready.
+    pub node: Option<String>,
+    /// The StorageClass of a new claim. The default is that of the old one.
+    pub class: Option<String>,
+}
+
+/// Starts restoring a backup into a new claim, or into one whose data is missing. Returns the name
+/// of the PersistentVolume.
+///
+/// # Errors
+/// If the claim exists and has data, or no node is Ready.
+pub async fn restore_claim(
+    cluster: &Cluster,
+    backup: &VolumeBackup,
+    to: &Destination,
+) -> anyhow::Result<String> {
+    let key = &to.claim;
+    let existing = cluster.find::<PersistentVolumeClaim>(&key.namespace, &key.name).await?;
+    let claim = match existing {
+        Some(claim) => claim,
+        None => {
+            let claim = new_claim(backup, to);
+            local_class(cluster, &claim).await?;
+            choose_node(cluster, backup, to).await?;
+            cluster.client.create(&claim).await?
+        }
+    };
+
+    let is_for_backup =
+        annotation(&claim.metadata, RESTORED_FROM_ANNOTATION) == Some(&backup.name());
+    let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.clone()).unwrap_or_default();
+    if is_for_backup && cluster.find::<PersistentVolume>("", &name).await?.is_none() {
+        let class = local_class(cluster, &claim).await?;
+        let node = choose_node(cluster, backup, to).await?;
+        let volume =
+            local_volumes::build_volume(&name, &claim, &class, &node, Some(&backup.name()))?;
+        cluster.client.create(&volume).await?;
+        return Ok(name);
+    }
+
+    let volume =
+        cluster.volume_of(key).await.with_context(|| format!("claim {key} already exists"))?;
+    if volume.annotation(local_volumes::POPULATE_ANNOTATION) == Some(&backup.name()) {
+        return Ok(name);
+    }
+
+    ensure!(
+        cluster.is_node_ready(&volume.node).await?,
+        "claim {key} is on node {}, which is not Ready. If that is lost, run 'ironclad volume move -n {} {} --from-backup --to NODE'",
+        volume.node,
+        key.namespace,
+        key.name
+    );
+    ensure!(
+        !cluster.inspect(&volume, &volume.node).await?.has_data,
+        "claim {key} exists and has data. Choose another name with --to, or delete the claim first"
+    );
+    ensure!(
+        to.class.is_none() && to.node.as_ref().is_none_or(|node| *node == volume.node),
+        "claim {key} exists, so its node and StorageClass cannot be chosen"
+    );
+    moves::replace_with_backup(cluster, &volume, &volume.node, backup, None).await?;
+    Ok(name)
+}
+
+/// Returns whether a claim does not exist, or its node reports that it has no complete data.
+///
+/// # Errors
+/// If an API request fails.
+pub async fn is_data_gone(cluster: &Cluster, claim: &Key) -> anyhow::Result<bool> {
+    if cluster.find::<PersistentVolumeClaim>(&claim.namespace, &claim.name).await?.is_none() {
+        return Ok(true);
+    }
+
+    let Ok(volume) = cluster.volume_of(claim).await else { return Ok(false) };
+    Ok(cluster.inspect(&volume, &volume.node).await.is_ok_and(|state| !state.has_data))
+}
+
+fn new_claim(backup: &VolumeBackup, to: &Destination) -> PersistentVolumeClaim {
+    let old = backup.claim.clone();
+    let mut claim = PersistentVolumeClaim { spec: old.spec, ..PersistentVolumeClaim::default() };
+    claim.metadata.namespace = Some(to.claim.namespace.clone());
+    claim.metadata.name = Some(to.claim.name.clone());
+
+    // A copy must not look like part of the original's Helm release or StatefulSet.
+    if to.claim.name == backup.claim_key().name {
+        claim.metadata.labels = old.metadata.labels;
+        claim.metadata.annotations = old.metadata.annotations;
+    }
+    let annotations = claim.metadata.annotations.get_or_insert_default();
+    annotations.retain(|name, _| !BINDING_ANNOTATIONS.contains(&name.as_str()));
+    annotations.insert(RESTORED_FROM_ANNOTATION.to_owned(), backup.name());
+
+    // Naming the volume keeps the provisioner from creating an empty one.
+    let spec = claim.spec.get_or_insert_default();
+    spec.volume_name = Some(format!("pvc-{}", uuid::Uuid::new_v4()));
+    spec.storage_class_name = to.class.clone().or(spec.storage_class_name.take());
+    spec.data_source = None;
+    spec.data_source_ref = None;
+    spec.selector = None;
+    claim
+}
+
+async fn local_class(
+    cluster: &Cluster,
+    claim: &PersistentVolumeClaim,
+) -> anyhow::Result<StorageClass> {
+    let name =
+        claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default();
+    let class = cluster.find::<StorageClass>("", name).await?;
+    let class = class.filter(|class| local_volumes::is_built_in(&class.provisioner));
+    let class = class.with_context(|| {
+        format!("{name:?} is not a StorageClass of local volumes. Pass --storage-class")
+    })?;
+
+    local_volumes::build_volume("check", claim, &class, "", None)?;
+    Ok(class)
+}
+
+async fn choose_node(
+    cluster: &Cluster,
+    backup: &VolumeBackup,
+    to: &Destination,
+) -> anyhow::Result<String> {
+    let (mut nodes, _) = cluster.client.list::<Node>(&Scope::default()).await?;
+    nodes.retain(|node| {
+        is_ready(node) && node.spec.as_ref().is_none_or(|it| it.unschedulable != Some(true))
+    });
+    let mut names: Vec<String> = nodes.into_iter().filter_map(|node| node.metadata.name).collect();
+
+    match &to.node {
+        Some(node) if names.contains(node) => Ok(node.clone()),
+        Some(node) => bail!("node {node} does not exist, is not Ready, or is cordoned"),
+        None if names.contains(&backup.node) => Ok(backup.node.clone()),
+        // The same choice for all claims keeps those of one pod together.
+        None => names.drain(..).min().context("no node is Ready"),
+    }
+}
+
+/// What restoring a namespace has done with one object.
+#[derive(Debug)]
+pub enum Outcome {
+    /// It was missing, and has been created.
+    Created,
+    /// It exists, and has not been changed.
+    Kept,
+    /// The claim has been created, and this PersistentVolume is being filled from this backup.
+    Restoring(String, Box<VolumeBackup>),
+    /// The claim has been created, but its volume has no backup. Its pods wait.
+    NoBackup,
+    /// It could not be created.
+    Failed(anyhow::Error),
+}
+
+/// Creates those `objects` of a namespace that are missing: claims first, and workloads last.
+/// `report` receives the kind and name of each, with the outcome.
+///
+/// # Errors
+/// If the namespace or a claim cannot be created. A StatefulSet would replace the claim with an
+/// empty one.
+pub async fn restore_namespace(
+    cluster: &Cluster,
+    target: &Target,
+    objects: Vec<Value>,
+    mut report: impl FnMut(&str, Outcome),
+) -> anyhow::Result<()> {
+    let resources = cluster.client.resources().await?;
+    let mut objects: Vec<Value> = objects.into_iter().filter_map(prepare_object).collect();
+    objects.sort_by_key(|object| match text(&object["kind"]) {
+        "Namespace" => 0,
+        "PersistentVolumeClaim" => 1,
+        kind if !WORKLOAD_KINDS.contains(&kind) => 2,
+        _ => 3,
+    });
+
+    for object in objects {
+        let kind = text(&object["kind"]);
+        let key =
+            Key::new(text(&object["metadata"]["namespace"]), text(&object["metadata"]["name"]));
+        let (group, version) = text(&object["apiVersion"]).rsplit_once('/').unwrap_or(("", "v1"));
+        let served =
+            resources.iter().filter(|it| it.kind == kind).filter_map(|it| it.resource.as_ref());
+        let resource = served.clone().find(|it| it.group == group).map(|it| Kind {
+            group: group.to_owned(),
+            version: version.to_owned(),
+            resource: it.resource.clone(),
+        });
+
+        let create = async || {
+            let resource =
+                resource.context("the cluster does not serve this kind. Install its CRD")?;
+            match cluster
+                .client
+                .create_raw(&resource, &key.namespace, object.to_string().into())
+                .await
+            {
+                Err(error) if error.is_already_exists() => Ok(Outcome::Kept),
+                // Allocating a Service's node port fails before its name is checked.
+                Err(_)
+                    if cluster
+                        .client
+                        .get_raw(&resource, &key.namespace, &key.name)
+                        .await
+                        .is_ok() =>
+                {
+                    Ok(Outcome::Kept)
+                }
+                result => anyhow::Ok(result.map(|_| Outcome::Created)?),
+            }
+        };
+
+        let label = format!("{}/{}", kind.to_lowercase(), key.name);
+        let outcome = match kind {
+            "Namespace" => create().await.with_context(|| format!("cannot create {label}"))?,
+            "PersistentVolumeClaim" => {
+                let restored = restore_listed_claim(
+                    cluster,
+                    target,
+                    &key,
+                    text(&object["spec"]["volumeName"]),
+                    create,
+                );
+                restored.await.with_context(|| format!("cannot restore {label}"))?
+            }
+            _ => create().await.unwrap_or_else(Outcome::Failed),
+        };
+        report(&label, outcome);
+    }
+    Ok(())
+}
+
+async fn restore_listed_claim(
+    cluster: &Cluster,
+    target: &Target,
+    key: &Key,
+    volume: &str,
+    create: impl AsyncFnOnce() -> anyhow::Result<Outcome>,
+) -> anyhow::Result<Outcome> {
+    let backup = target.list(Some(key)).await?.into_iter().rfind(|backup| backup.volume == volume);
+    let existing = cluster.find::<PersistentVolumeClaim>(&key.namespace, &key.name).await?;
+
+    // An interrupted restore may have left a claim without its volume.
+    let is_unbound = |claim: &PersistentVolumeClaim| {
+        claim.status.as_ref().is_none_or(|it| it.phase.as_deref() == Some("Pending"))
+    };
+    let is_unfinished = |claim| {
+        is_unbound(claim) && annotation(&claim.metadata, RESTORED_FROM_ANNOTATION).is_some()
+    };
+    if existing.as_ref().is_some_and(|claim| !is_unfinished(claim)) {
+        return Ok(Outcome::Kept);
+    }
+
+    let Some(backup) = backup else {
+        // The claim still names its old volume, so it gets no empty one.
+        return create()
+            .await
+            .map(|outcome| if volume.is_empty() { outcome } else { Outcome::NoBackup });
+    };
+    let to = Destination { claim: key.clone(), ..Destination::default() };
+    Ok(Outcome::Restoring(restore_claim(cluster, &backup, &to).await?, Box::new(backup)))
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn remove_keys(value: &mut Value, keys: &[&str]) {
+    if let Some(map) = value.as_object_mut() {
+        map.retain(|key, _| !keys.contains(&key.as_str()));
+    }
+}
+
+/// Turns a stored object into one that can be created. Returns `None` if a controller recreates it,
+/// or if it has finished.
+fn prepare_object(mut object: Value) -> Option<Value> {
+    let kind = text(&object["kind"]).to_owned();
+    let metadata = &object["metadata"];
+    let owner = metadata["ownerReferences"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|it| it["controller"] == true);
+
+    // An operator would replace its claims and its passwords with new ones.
+    let holds_state = matches!(&*kind, "PersistentVolumeClaim" | "Secret" | "ConfigMap");
+    let is_generated = owner.is_some_and(|owner| !holds_state || owner["kind"] == "Pod")
+        || matches!(&*kind, "Event" | "Lease" | "VolumeSnapshot")
+        || metadata["labels"]["endpoints.kubernetes.io/managed-by"].is_string()
+        || metadata["name"] == "kube-root-ca.crt"
+        || object["type"] == "kubernetes.io/service-account-token";
+    let has_finished =
+        match &*kind {
+            "Pod" => matches!(text(&object["status"]["phase"]), "Succeeded" | "Failed"),
+            "Job" => object["status"]["conditions"].as_array().into_iter().flatten().any(|it| {
+                matches!(text(&it["type"]), "Complete" | "Failed") && it["status"] == "True"
+            }),
+            _ => false,
+        };
+    if is_generated
+        || has_finished
+        || (kind != "Namespace" && metadata["deletionTimestamp"].is_string())
+    {
+        return None;
+    }
+
+    remove_keys(&mut object, &["status"]);
+    let kept = ["name", "namespace", "labels", "annotations", "managedFields"];
+    object["metadata"].as_object_mut()?.retain(|key, _| kept.contains(&key.as_str()));
+
+    let mut remove = |pointer: &str, keys: &[&str]| {
+        object.pointer_mut(pointer).into_iter().for_each(|value| remove_keys(value, keys));
+    };
+    match &*kind {
+        "PersistentVolumeClaim" => remove("/metadata/annotations", &BINDING_ANNOTATIONS),
+        "Pod" => remove("/spec", &["nodeName", "priority", "ephemeralContainers"]),
+        "Job" => {
+            let uid_labels = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+            remove("/metadata/labels", &uid_labels);
+            remove("/spec/template/metadata/labels", &uid_labels);
+            remove("/spec/selector/matchLabels", &uid_labels);
+        }
+        _ => {}
+    }
+    if kind == "Service" && object["spec"]["clusterIP"] != json!("None") {
+        remove_keys(&mut object["spec"], &["clusterIP", "clusterIPs"]);
+    }
+    Some(object)
+}
+
+/// Restores the missing volumes of the host that this one replaces, once.
+pub(crate) async fn recover_host(cluster: &Cluster, config: &Config) -> anyhow::Result<()> {
+    let file = config.data_dir.restore_volumes_file();
+    let Ok(json) = std::fs::read(&file) else { return Ok(()) };
+    let replaced: ReplacedHost = serde_json::from_slice(&json)?;
+    let own_node = &config.node_name;
+
+    // One of several control-plane hosts may only be stopped, and come back with its data.
+    let scope = Scope { labels: CONTROL_PLANE_LABEL.to_owned(), ..Scope::default() };
+    let (hosts, _) = cluster.client.list::<Node>(&scope).await?;
+    let was_alone = hosts
+        .iter()
+        .filter_map(|it| it.metadata.name.as_ref())
+        .all(|it| it == own_node || *it == replaced.node);
+
+    let target = Target::beside(replaced.backup_dir.as_deref(), &config.backup)?;
+    let dir = target.dir.as_deref();
+
+    let mut volumes = cluster.volumes().await?;
+    volumes.retain(|it| it.node == *own_node || (it.node == replaced.node && was_alone));
+    for volume in volumes {
+        if volume.is_populating() && volume.node == *own_node {
+            moves::delete_stranded_pods(cluster, &volume.claim, own_node).await?;
+            continue;
+        }
+        if cluster.inspect(&volume, own_node).await?.has_data {
+            continue;
+        }
+
+        let backups = target.list(Some(&volume.claim)).await?;
+        match backups.iter().rfind(|backup| backup.volume == volume.name()) {
+            Some(backup) => {
+                moves::replace_with_backup(cluster, &volume, own_node, backup, dir).await?
+            }
+            None if volume.has_data() => {
+                tracing::warn!(claim = %volume.claim, target = target.location, "found no backup of a volume")
+            }
+            None => {}
+        }
+    }
+
+    Ok(std::fs::remove_file(file)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_objects_that_nothing_recreates_are_restored() {
+        let owned = |owner: &str| json!({"name": "a", "ownerReferences": [{"kind": owner, "controller": true}]});
+        for (object, is_restored) in [
+            (json!({"kind": "Deployment", "metadata": {"name": "a"}}), true),
+            (json!({"kind": "ReplicaSet", "metadata": owned("Deployment")}), false),
+            (json!({"kind": "Secret", "metadata": owned("Cluster")}), true),
+            (json!({"kind": "PersistentVolumeClaim", "metadata": owned("StatefulSet")}), true),
+            (json!({"kind": "PersistentVolumeClaim", "metadata": owned("Pod")}), false),
+            (
+                json!({"kind": "Job", "metadata": {}, "status": {"conditions": [{"type": "Complete", "status": "True"}]}}),
+                false,
+            ),
+        ] {
+            assert_eq!(prepare_object(object.clone()).is_some(), is_restored, "{object}");
+        }
+    }
+
+    #[test]
+    fn restored_service_gets_a_new_cluster_ip_unless_it_is_headless() {
+        for (ip, expected) in [("10.43.0.9", json!({})), ("None", json!({"clusterIP": "None"}))] {
+            let service = json!({"kind": "Service", "metadata": {"name": "a", "uid": "u"}, "spec": {"clusterIP": ip}});
+            let restored = prepare_object(service).unwrap();
+            assert_eq!(
+                restored,
+                json!({"kind": "Service", "metadata": {"name": "a"}, "spec": expected})
+            );
+        }
+    }
+}

@@ -1,0 +1,454 @@
+//! Copies a directory tree in several passes, each of which copies only what has changed.
+//!
+//! A snapshot runs the early passes while the pod writes, and the last one while it is paused.
+//! rsync would not do: it uses no reflinks, and misses changes that keep a file's size and
+//! modification time. The copy keeps owners, modes, times, extended attributes, hard links and holes.
+//!
+//! The source is reached only through descriptors, so that a pod cannot redirect the copy by
+//! swapping a directory for a symlink. Nothing else writes to the destination.
+
+use std::collections::{HashMap, HashSet};
+use std::ffi::{CStr, CString, OsString};
+use std::fs::{self, File, FileTimes, Metadata};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, fchown, lchown};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FallocateFlags, FileType, Mode, OFlags, SeekFrom, XattrFlags};
+use rustix::io::Errno;
+
+use crate::error::{Error, Result};
+use crate::host::{self, if_exists};
+
+const MAX_DEPTH: usize = 200;
+/// Bounds the memory of a copy to a few hundred MiB.
+const MAX_ENTRIES: usize = 5_000_000;
+/// A hole costs a tenant nothing, but a backup must read it.
+const MAX_HOLE_BYTES: u64 = 1 << 40;
+const CHUNK_BYTES: usize = 1 << 20;
+/// The kernel's limit on an extended attribute, and on the list of their names.
+const XATTR_BYTES: usize = 64 << 10;
+
+/// The label depends on where a file is, and the runtime sets it again.
+const SELINUX_LABEL: &CStr = c"security.selinux";
+
+/// Identifies one version of a file: any change updates its `ctime`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Version {
+    inode: u64,
+    ctime: (i64, i64),
+}
+
+/// A copy in progress.
+pub(crate) struct TreeCopy<'a> {
+    source: &'a Path,
+    destination: &'a Path,
+    /// What each file of the destination, by its inode, is known to be a complete copy of.
+    copied: HashMap<u64, Version>,
+}
+
+impl<'a> TreeCopy<'a> {
+    /// Both directories must exist.
+    pub(crate) fn new(source: &'a Path, destination: &'a Path) -> Self {
+        Self { source, destination, copied: HashMap::new() }
+    }
+
+    /// Makes the destination equal to the source, as far as that does not change meanwhile.
+    ///
+    /// Later passes skip a file only if its last change was before `settled_before`, in Unix
+    /// seconds. `checkpoint` is called often, and its error ends the pass.
+    pub(crate) fn pass(
+        &mut self,
+        settled_before: i64,
+        checkpoint: &dyn Fn() -> Result<()>,
+    ) -> Result<()> {
+        let mut pass = Pass {
+            copied: &mut self.copied,
+            settled_before,
+            checkpoint,
+            first_links: HashMap::new(),
+            entries: 0,
+            hole_bytes: 0,
+            buffer: vec![0; CHUNK_BYTES],
+            old_data: vec![0; CHUNK_BYTES],
+        };
+        pass.copy_directory(&File::open(self.source)?, self.destination, 0)
+    }
+}
+
+struct Pass<'a> {
+    copied: &'a mut HashMap<u64, Version>,
+    settled_before: i64,
+    checkpoint: &'a dyn Fn() -> Result<()>,
+    /// The copy of each file with several names, by its device and inode.
+    first_links: HashMap<(u64, u64), PathBuf>,
+    entries: usize,
+    hole_bytes: u64,
+    buffer: Vec<u8>,
+    old_data: Vec<u8>,
+}
+
+impl Pass<'_> {
+    fn copy_directory(&mut self, source: &File, destination: &Path, depth: usize) -> Result<()> {
+        if depth > MAX_DEPTH {
+            return Err(Error::TooComplex("directories that are nested more than 200 deep"));
+        }
+
+        let mut names = HashSet::<OsString>::new();
+        for entry in fs::read_dir(fd_path(source))? {
+            names.insert(entry?.file_name());
+            self.entries += 1;
+            if self.entries > MAX_ENTRIES {
+                return Err(Error::TooComplex("more than five million files"));
+            }
+        }
+
+        for entry in fs::read_dir(destination)? {
+            let entry = entry?;
+            if !names.contains(&entry.file_name()) {
+                remove(&entry.path())?;
+            }
+        }
+
+        for name in names {
+            (self.checkpoint)()?;
+            let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let entry = rustix::fs::openat(source, &name, flags, Mode::empty());
+            let result = match entry {
+                Ok(entry) => self.copy_entry(&entry.into(), &destination.join(name), depth),
+                Err(errno) => Err(errno.into()),
+            };
+
+            match result {
+                // The pod has just deleted it. The next pass deletes the copy.
+                Err(Error::Io(error)) if error.kind() == io::ErrorKind::NotFound => {}
+                result => result?,
+            }
+        }
+
+        self.copy_metadata(source, &File::open(destination)?)
+    }
+
+    /// `entry` is an `O_PATH` descriptor, whose type can no longer change.
+    fn copy_entry(&mut self, entry: &File, destination: &Path, depth: usize) -> Result<()> {
+        let metadata = entry.metadata()?;
+        let old = if_exists(destination.symlink_metadata())?;
+
+        if metadata.is_dir() {
+            if !old.is_some_and(|old| old.is_dir()) {
+                remove(destination)?;
+                fs::create_dir(destination)?;
+            }
+            return self.copy_directory(&File::open(fd_path(entry))?, destination, depth + 1);
+        }
+
+        if metadata.nlink() > 1 {
+            let key = (metadata.dev(), metadata.ino());
+            if let Some(first) = self.first_links.get(&key) {
+                remove(destination)?;
+                return Ok(fs::hard_link(first, destination)?);
+            }
+            self.first_links.insert(key, destination.to_owned());
+        }
+
+        self.hole_bytes += metadata.len().saturating_sub(metadata.blocks() * 512);
+        if self.hole_bytes > MAX_HOLE_BYTES {
+            return Err(Error::TooComplex("sparse files with more than 1 TiB of holes"));
+        }
+
+        let ctime = (metadata.ctime(), metadata.ctime_nsec());
+        let version = Version { inode: metadata.ino(), ctime };
+        if old.as_ref().is_some_and(|old| self.copied.get(&old.ino()) == Some(&version)) {
+            return Ok(());
+        }
+
+        // Writing to a file with several names would change the others too.
+        if !(metadata.is_file() && old.is_some_and(|old| old.is_file() && old.nlink() == 1)) {
+            remove(destination)?;
+        }
+        if metadata.is_file() {
+            self.copy_file(&File::open(fd_path(entry))?, destination)?;
+        } else {
+            copy_special_file(entry, &metadata, destination)?;
+        }
+
+        let inode = destination.symlink_metadata()?.ino();
+        if metadata.ctime() < self.settled_before {
+            self.copied.insert(inode, version);
+        } else {
+            self.copied.remove(&inode);
+        }
+        Ok(())
+    }
+
+    fn copy_file(&mut self, source: &File, destination: &Path) -> Result<()> {
+        let mut options = File::options();
+        let copy = options.read(true).write(true).create(true).truncate(false).open(destination)?;
+        let length = source.metadata()?.len();
+
+        // A reflink cannot end in the middle of a longer file.
+        if copy.metadata()?.len() > length {
+            copy.set_len(length)?;
+        }
+        if rustix::fs::ioctl_ficlone(&copy, source).is_err() {
+            self.copy_data(source, &copy, length)?;
+        }
+        self.copy_metadata(source, &copy)
+    }
+
+    /// Writes only the chunks that differ, because reading is much faster than writing.
+    fn copy_data(&mut self, source: &File, copy: &File, length: u64) -> Result<()> {
+        let old_length = copy.metadata()?.len();
+        let seek = |position| match rustix::fs::seek(source, position) {
+            Err(Errno::NXIO) => Ok(length),
+            result => result.map(|offset| offset.min(length)),
+        };
+
+        let mut offset = 0;
+        while offset < length {
+            let data_start = seek(SeekFrom::Data(offset))?;
+            if offset < data_start.min(old_length) {
+                let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+                rustix::fs::fallocate(copy, flags, offset, data_start - offset)?;
+            }
+
+            offset = data_start;
+            let data_end = seek(SeekFrom::Hole(offset))?.max(offset + 1).min(length);
+            while offset < data_end {
+                (self.checkpoint)()?;
+                let wanted = CHUNK_BYTES.min((data_end - offset).try_into().unwrap_or(usize::MAX));
+                let count = source.read_at(&mut self.buffer[..wanted], offset)?;
+                if count == 0 {
+                    // The pod has truncated the file. The next pass copies it again.
+                    return Ok(());
+                }
+
+                let data = &self.buffer[..count];
+                let old_count = copy.read_at(&mut self.old_data[..count], offset)?;
+                if *data != self.old_data[..old_count] {
+                    copy.write_all_at(data, offset)?;
+                }
+                offset += count as u64;
+            }
+        }
+
+        Ok(copy.set_len(length)?)
+    }
+
+    /// The order matters: changing the owner clears the setuid bit and file capabilities.
+    fn copy_metadata(&mut self, source: &File, copy: &File) -> Result<()> {
+        let metadata = source.metadata()?;
+        fchown(copy, Some(metadata.uid()), Some(metadata.gid()))?;
+
+        let buffer = &mut self.buffer[..XATTR_BYTES];
+        let names = xattr_names(source, buffer)?;
+        for stale in xattr_names(copy, buffer)?.iter().filter(|name| !names.contains(name)) {
+            rustix::fs::fremovexattr(copy, stale)?;
+        }
+        for name in &names {
+            match rustix::fs::fgetxattr(source, name, &mut *buffer) {
+                Ok(size) => {
+                    rustix::fs::fsetxattr(copy, name, &buffer[..size], XattrFlags::empty())?
+                }
+                Err(Errno::NODATA) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+
+        copy.set_permissions(metadata.permissions())?;
+        let times = FileTimes::new().set_accessed(metadata.accessed()?);
+        Ok(copy.set_times(times.set_modified(metadata.modified()?))?)
+    }
+}
+
+/// Recreates a symlink, socket, pipe or device node.
+fn copy_special_file(entry: &File, metadata: &Metadata, destination: &Path) -> Result<()> {
+    if metadata.is_symlink() {
+        rustix::fs::symlink(rustix::fs::readlinkat(entry, "", Vec::new())?, destination)?;
+    } else {
+        let file_type = FileType::from_raw_mode(metadata.mode());
+        rustix::fs::mknodat(
+            rustix::fs::CWD,
+            destination,
+            file_type,
+            Mode::empty(),
+            metadata.rdev(),
+        )?;
+    }
+
+    lchown(destination, Some(metadata.uid()), Some(metadata.gid()))?;
+    if !metadata.is_symlink() {
+        fs::set_permissions(destination, fs::Permissions::from_mode(metadata.mode()))?;
+    }
+    Ok(())
+}
+
+fn xattr_names(file: &File, buffer: &mut [u8]) -> Result<Vec<CString>> {
+    let size = match rustix::fs::flistxattr(file, &mut *buffer) {
+        Err(Errno::OPNOTSUPP) => 0,
+        result => result?,
+    };
+
+    let names = buffer[..size].split_inclusive(|byte| *byte == 0);
+    let names = names.filter_map(|name| CStr::from_bytes_with_nul(name).ok());
+    Ok(names.filter(|name| *name != SELINUX_LABEL).map(CStr::to_owned).collect())
+}
+
+/// Deletes whatever is at `path` in the destination, whose depth is bounded.
+fn remove(path: &Path) -> io::Result<()> {
+    match if_exists(path.symlink_metadata())? {
+        Some(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
+        Some(_) => fs::remove_file(path),
+        None => Ok(()),
+    }
+}
+
+/// Returns a path that leads to an open file, wherever it has moved.
+fn fd_path(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+/// Deletes the contents of a directory that no pod uses.
+pub(crate) fn clear(dir: &Path) -> Result<()> {
+    host::run(
+        "find",
+        &[],
+        &[dir, "-xdev".as_ref(), "-mindepth".as_ref(), "1".as_ref(), "-delete".as_ref()],
+    )
+    .map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    /// Treats every file as settled, so that only its `ctime` can reveal a change.
+    fn run_pass(copy: &mut TreeCopy<'_>) {
+        copy.pass(i64::MAX, &|| Ok(())).unwrap();
+    }
+
+    fn directories() -> [tempfile::TempDir; 2] {
+        [(); 2].map(|()| tempfile::tempdir().unwrap())
+    }
+
+    #[test]
+    fn copy_keeps_modes_attributes_hard_links_and_holes() {
+        let [source, destination] = directories();
+        let [from, to] = [source.path(), destination.path()];
+        let sparse = File::create(from.join("sparse")).unwrap();
+        sparse.write_all_at(b"data", 64 << 20).unwrap();
+        sparse.set_permissions(fs::Permissions::from_mode(0o4750)).unwrap();
+        let has_xattrs =
+            rustix::fs::fsetxattr(&sparse, "user.a", b"b", XattrFlags::empty()).is_ok();
+        fs::create_dir(from.join("dir")).unwrap();
+        fs::hard_link(from.join("sparse"), from.join("dir/link")).unwrap();
+        symlink("/etc/passwd", from.join("symlink")).unwrap();
+        nix::unistd::mkfifo(&from.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+
+        run_pass(&mut TreeCopy::new(from, to));
+
+        let copy = to.join("sparse").metadata().unwrap();
+        assert_eq!((copy.len(), copy.mode() & 0o7777), ((64 << 20) + 4, 0o4750));
+        assert!(copy.blocks() < 1000, "{} blocks", copy.blocks());
+        assert_eq!(copy.ino(), to.join("dir/link").metadata().unwrap().ino());
+        assert_eq!(copy.modified().unwrap(), sparse.metadata().unwrap().modified().unwrap());
+        assert_eq!(
+            rustix::fs::getxattr(to.join("sparse"), "user.a", &mut [0; 8]).is_ok(),
+            has_xattrs
+        );
+        assert_eq!(fs::read_link(to.join("symlink")).unwrap(), Path::new("/etc/passwd"));
+        assert!(!to.join("pipe").metadata().unwrap().is_file());
+    }
+
+    #[test]
+    fn later_pass_finds_every_kind_of_change() {
+        let [source, destination] = directories();
+        let [from, to] = [source.path(), destination.path()];
+        for name in ["same-time", "shrinks", "deleted", "linked", "becomes-dir", "gets-hole"] {
+            fs::write(from.join(name), "original").unwrap();
+        }
+        fs::hard_link(from.join("linked"), from.join("unlinked")).unwrap();
+        let mut copy = TreeCopy::new(from, to);
+        run_pass(&mut copy);
+
+        // The clock of timestamps may tick as rarely as every 10 ms.
+        let file = File::options().write(true).open(from.join("same-time")).unwrap();
+        let before = file.metadata().unwrap();
+        while file.metadata().unwrap().modified().unwrap()
+            < before.modified().unwrap() + std::time::Duration::from_millis(50)
+        {
+            file.write_all_at(b"modified", 0).unwrap();
+        }
+        file.set_modified(before.modified().unwrap()).unwrap();
+        fs::write(from.join("shrinks"), "new").unwrap();
+        File::create(from.join("gets-hole")).unwrap().set_len(8).unwrap();
+        for name in ["deleted", "unlinked", "becomes-dir"] {
+            fs::remove_file(from.join(name)).unwrap();
+        }
+        fs::write(from.join("unlinked"), "separate").unwrap();
+        fs::create_dir(from.join("becomes-dir")).unwrap();
+        run_pass(&mut copy);
+
+        for name in ["same-time", "shrinks", "linked", "unlinked", "gets-hole"] {
+            assert_eq!(
+                fs::read(to.join(name)).unwrap(),
+                fs::read(from.join(name)).unwrap(),
+                "{name}"
+            );
+        }
+        assert!(!to.join("deleted").exists() && to.join("becomes-dir").is_dir());
+    }
+
+    #[test]
+    fn directory_swapped_for_a_symlink_does_not_lead_outside() {
+        let [source, destination] = directories();
+        let [outside, _] = directories();
+        let [from, to] = [source.path(), destination.path()];
+        fs::write(outside.path().join("secret"), "host").unwrap();
+        fs::create_dir(from.join("a")).unwrap();
+        fs::write(from.join("a/own"), "pod").unwrap();
+        symlink(outside.path(), from.join("b")).unwrap();
+
+        let is_done = AtomicBool::new(false);
+        let leaked = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let dir = File::open(from).unwrap();
+                while !is_done.load(Ordering::Relaxed) {
+                    let swap = rustix::fs::RenameFlags::EXCHANGE;
+                    rustix::fs::renameat_with(&dir, "a", &dir, "b", swap).unwrap();
+                }
+            });
+
+            let mut copy = TreeCopy::new(from, to);
+            let leaked = (0..300).any(|_| {
+                let has_secret = |dir: PathBuf| !dir.is_symlink() && dir.join("secret").exists();
+                copy.pass(0, &|| Ok(())).is_err()
+                    || has_secret(to.join("a"))
+                    || has_secret(to.join("b"))
+            });
+            is_done.store(true, Ordering::Relaxed);
+            leaked
+        });
+
+        assert!(!leaked);
+        assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn huge_sparse_files_and_deep_directories_are_rejected() {
+        let [source, destination] = directories();
+        let deep = source.path().join("d/".repeat(MAX_DEPTH + 1));
+        fs::create_dir_all(deep).unwrap();
+        let result = TreeCopy::new(source.path(), destination.path()).pass(0, &|| Ok(()));
+        assert!(matches!(result, Err(Error::TooComplex(_))), "{result:?}");
+
+        let [source, destination] = directories();
+        File::create(source.path().join("bomb")).unwrap().set_len(MAX_HOLE_BYTES + 1).unwrap();
+        let result = TreeCopy::new(source.path(), destination.path()).pass(0, &|| Ok(()));
+        assert!(matches!(result, Err(Error::TooComplex(_))), "{result:?}");
+    }
+}

@@ -1,0 +1,133 @@
+//! The errors of the storage driver. Users see the messages in events and in the CLI.
+
+use std::io;
+use std::path::PathBuf;
+
+use client::local_volumes::{ACCEPT_DATA_LOSS, CREATE_ANNOTATION};
+use tonic::{Code, Status};
+
+use crate::pause::MAX_PAUSE;
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+/// Why an operation on a local volume failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A system call failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The data has disappeared. `ironclad why` recognizes the start of this message.
+    #[error(
+        "the data of PersistentVolume {volume:?} is missing: {} {problem}. Mount its disk, or \
+         restore the data with 'ironclad volume restore'. To start with an empty volume instead, \
+         run 'kubectl annotate --overwrite pv {volume} {CREATE_ANNOTATION}={ACCEPT_DATA_LOSS}'",
+        .path.display()
+    )]
+    DataMissing {
+        /// The name of the PersistentVolume.
+        volume: String,
+        /// Its directory or image.
+        path: PathBuf,
+        /// What happened to `path`.
+        problem: &'static str,
+    },
+    /// The volume is being filled.
+    #[error("the data of the volume is still being copied. See 'ironclad volume list'")]
+    Incomplete,
+    /// The volume is leaving this node.
+    #[error("the volume is moving to another node. See 'ironclad volume list'")]
+    Sealed,
+    /// Filling the volume would overwrite data.
+    #[error(
+        "{} already holds data of this volume. Move it away if it is no longer needed",
+        .0.display()
+    )]
+    Occupied(PathBuf),
+    /// The operation needs a volume that nothing uses.
+    #[error("the volume is in use")]
+    InUse,
+    /// The node has no volume or snapshot with this ID.
+    #[error("this node has no volume or snapshot {0:?}")]
+    NotFound(String),
+    /// A volume or snapshot with this ID has other properties.
+    #[error("{0:?} already exists with another size or source")]
+    Conflict(String),
+    /// The request can never succeed.
+    #[error("{0}")]
+    Invalid(&'static str),
+    /// The directory that a StorageClass names is missing.
+    #[error(
+        "{}, the path of the StorageClass, does not exist. Mount its disk, or create it",
+        .0.display()
+    )]
+    RootMissing(PathBuf),
+    /// Making the directory private would break other software.
+    #[error(
+        "every user of the host can access the volumes in {}, which also holds other files. Run \
+         'chmod o-rwx' on it, or set local_path to a directory of its own",
+        .0.display()
+    )]
+    SharedParent(PathBuf),
+    /// The operation would leave too little space for the node itself.
+    #[error(
+        "the disk of {} is too full: {} MiB of it must stay free for the host. Free some space",
+        .path.display(), .reserve_bytes >> 20
+    )]
+    DiskFull {
+        /// A directory on the disk.
+        path: PathBuf,
+        /// The space that must stay free.
+        reserve_bytes: u64,
+    },
+    /// A snapshot would have paused a pod for too long.
+    #[error(
+        "the pod changes too much data to copy it in a pause of {} seconds. Try again under less \
+         load, or keep volumes on a file system with reflinks, such as XFS or btrfs",
+        MAX_PAUSE.as_secs()
+    )]
+    PauseTooLong,
+    /// The volume exceeds a limit on what a snapshot copies.
+    #[error("the volume has {0}")]
+    TooComplex(&'static str),
+    /// The daemon is stopping, or the peer has disconnected.
+    #[error("the operation was interrupted")]
+    Interrupted,
+    /// A binary is not installed.
+    #[error("{0} is not installed on this host. Install its package")]
+    ToolMissing(&'static str),
+    /// A binary reported a failure.
+    #[error("{tool} failed: {output}")]
+    ToolFailed {
+        /// Its name.
+        tool: &'static str,
+        /// The end of its error output.
+        output: String,
+    },
+}
+
+impl From<rustix::io::Errno> for Error {
+    fn from(errno: rustix::io::Errno) -> Self {
+        Self::Io(errno.into())
+    }
+}
+
+impl From<nix::Error> for Error {
+    fn from(errno: nix::Error) -> Self {
+        Self::Io(errno.into())
+    }
+}
+
+impl From<Error> for Status {
+    fn from(error: Error) -> Self {
+        let code = match &error {
+            Error::NotFound(_) => Code::NotFound,
+            Error::Conflict(_) => Code::AlreadyExists,
+            Error::Invalid(_) => Code::InvalidArgument,
+            Error::DiskFull { .. } => Code::ResourceExhausted,
+            Error::Interrupted | Error::PauseTooLong => Code::Aborted,
+            Error::Io(_) | Error::ToolFailed { .. } => Code::Internal,
+            _ => Code::FailedPrecondition,
+        };
+        Self::new(code, error.to_string())
+    }
+}

@@ -1,0 +1,27 @@
+//! The built-in storage driver, which keeps volumes on a node's own disks. It runs in the node agent.
+//!
+//! A volume is a directory. It holds either the pod's files, or one image file of a fixed size.
+//!
+//! - [`VolumeStore`] creates, checks, fills and deletes volumes, and takes their snapshots.
+//! - [`csi`] serves the store through the Container Storage Interface.
+//! - [`tools`] runs rsync and restic on a volume, for moves and backups.
+//!
+//! The contents of a volume are hostile input. Nothing here follows a symlink in it.
+
+mod copy;
+pub mod csi;
+mod directory;
+mod error;
+mod host;
+mod image;
+mod pause;
+mod record;
+mod snapshot;
+mod store;
+pub mod tools;
+
+pub use error::Error;
+pub use host::check_free_space;
+pub use image::detach_all as detach_block_devices;
+pub use snapshot::{SnapshotInfo, TemporarySnapshot};
+pub use store::{Contents, Creation, PodCgroups, Source, StoreConfig, VolumeStore};

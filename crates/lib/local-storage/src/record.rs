@@ -1,0 +1,164 @@
+//! What a node remembers about each volume and snapshot, in one JSON file each.
+//!
+//! A volume's record can be rebuilt from its PersistentVolume, so a reinstalled node that still has
+//! its disk loses nothing.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use client::local_volumes::VolumeFormat;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Error, Result};
+use crate::host::if_exists;
+
+/// The only file in the directory of a volume that is not a plain directory.
+const IMAGE_FILE: &str = "disk.img";
+
+/// Leaves room for a prefix and an extension in a file name.
+const MAX_ID_BYTES: usize = 240;
+
+/// How a volume or snapshot stores its data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Format {
+    Directory,
+    Ext4,
+    Xfs,
+    Block,
+}
+
+impl From<VolumeFormat> for Format {
+    fn from(format: VolumeFormat) -> Self {
+        match format {
+            VolumeFormat::Directory => Self::Directory,
+            VolumeFormat::Ext4 => Self::Ext4,
+            VolumeFormat::Xfs => Self::Xfs,
+            VolumeFormat::Block => Self::Block,
+        }
+    }
+}
+
+impl Format {
+    /// Returns the name of the file system in the image.
+    pub(crate) fn fs_type(self) -> Option<&'static str> {
+        match self {
+            Self::Ext4 => Some("ext4"),
+            Self::Xfs => Some("xfs"),
+            Self::Directory | Self::Block => None,
+        }
+    }
+}
+
+/// The life cycle of one copy of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum State {
+    /// Data is being copied into it.
+    Filling,
+    Ready,
+    /// It is moving to another node. Only the pods that already use it may continue.
+    Sealed,
+}
+
+/// A volume or snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Record {
+    pub(crate) id: String,
+    /// Its directory.
+    pub(crate) path: PathBuf,
+    pub(crate) format: Format,
+    pub(crate) capacity_bytes: u64,
+    pub(crate) state: State,
+    /// What distinguished a plain directory from another one at its path, when it was last used.
+    pub(crate) identity: Option<String>,
+    /// The operation that filled the volume. It may overwrite or delete it until a pod uses it.
+    pub(crate) operation: Option<String>,
+    /// Whether the image has grown, and its file system has not yet.
+    pub(crate) is_growth_pending: bool,
+    /// The volume that a snapshot was taken of.
+    pub(crate) source: Option<String>,
+    /// When a snapshot was taken, in Unix seconds.
+    pub(crate) created_seconds: i64,
+}
+
+impl Record {
+    pub(crate) fn new(id: &str, path: PathBuf, format: Format, capacity_bytes: u64) -> Self {
+        Self {
+            id: id.to_owned(),
+            path,
+            format,
+            capacity_bytes,
+            state: State::Ready,
+            identity: None,
+            operation: None,
+            is_growth_pending: false,
+            source: None,
+            created_seconds: 0,
+        }
+    }
+
+    pub(crate) fn image_file(&self) -> PathBuf {
+        self.path.join(IMAGE_FILE)
+    }
+
+    /// Returns the directory that holds this one and other volumes.
+    pub(crate) fn root(&self) -> &Path {
+        self.path.parent().unwrap_or(&self.path)
+    }
+}
+
+/// A directory of records.
+#[derive(Debug)]
+pub(crate) struct Records(pub(crate) PathBuf);
+
+impl Records {
+    fn file(&self, id: &str) -> Result<PathBuf> {
+        let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        if id.is_empty()
+            || id.starts_with('.')
+            || id.len() > MAX_ID_BYTES
+            || !id.chars().all(is_safe)
+        {
+            return Err(Error::Invalid("the ID is empty, too long, or has unsupported characters"));
+        }
+        Ok(self.0.join(format!("{id}.json")))
+    }
+
+    pub(crate) fn read(&self, id: &str) -> Result<Option<Record>> {
+        let file = self.file(id)?;
+        let Some(json) = if_exists(fs::read(&file))? else { return Ok(None) };
+        let damaged = |error| io::Error::other(format!("{} is damaged: {error}", file.display()));
+        Ok(Some(serde_json::from_slice(&json).map_err(damaged)?))
+    }
+
+    /// Like [`Self::read`], but fails with `NotFound`.
+    pub(crate) fn get(&self, id: &str) -> Result<Record> {
+        self.read(id)?.ok_or_else(|| Error::NotFound(id.to_owned()))
+    }
+
+    /// Returns the records that can be read.
+    pub(crate) fn list(&self) -> Vec<Record> {
+        let files = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let read = |file: fs::DirEntry| {
+            self.read(file.file_name().to_str()?.strip_suffix(".json")?).ok().flatten()
+        };
+        files.filter_map(read).collect()
+    }
+
+    /// Writes a record atomically and durably, unless it is unchanged.
+    pub(crate) fn write(&self, record: &Record) -> Result<()> {
+        if self.read(&record.id)?.as_ref() == Some(record) {
+            return Ok(());
+        }
+
+        fs::create_dir_all(&self.0)?;
+        let json = serde_json::to_string_pretty(record).map_err(io::Error::other)?;
+        Ok(auth::cert_dir::write_file(&self.file(&record.id)?, &json).map_err(io::Error::other)?)
+    }
+
+    pub(crate) fn remove(&self, id: &str) -> Result<()> {
+        Ok(if_exists(fs::remove_file(self.file(id)?)).map(drop)?)
+    }
+}

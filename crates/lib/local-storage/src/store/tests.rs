@@ -1,0 +1,150 @@
+//! Tests the life cycle of volumes that are plain directories.
+
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+
+use super::*;
+
+struct Node {
+    dir: tempfile::TempDir,
+    store: Arc<VolumeStore>,
+}
+
+fn open_store(dir: &Path) -> Arc<VolumeStore> {
+    let config = StoreConfig {
+        data_dir: dir.join("node"),
+        default_root: dir.join("volumes"),
+        pod_cgroups: Box::new(|_| Vec::new()),
+    };
+    VolumeStore::open(config, &Context::new(CancellationToken::new()))
+}
+
+fn volume(id: &str) -> LocalVolume {
+    LocalVolume { id: id.into(), directory: format!("{id}_shop_db"), ..LocalVolume::default() }
+}
+
+impl Node {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        Self { store: open_store(dir.path()), dir }
+    }
+
+    /// Creates the volume `pvc-1` with one file, and returns the file.
+    fn with_data(&self) -> PathBuf {
+        let file = self.acquire(Creation::FirstUse, "old").unwrap().join("table");
+        fs::write(&file, "rows").unwrap();
+        file
+    }
+
+    fn acquire(&self, creation: Creation, pod: &str) -> Result<PathBuf> {
+        self.store.acquire(&volume("pvc-1"), creation, pod)
+    }
+
+    fn is_missing(&self, creation: Creation) -> bool {
+        matches!(self.acquire(creation, "old"), Err(Error::DataMissing { .. }))
+    }
+
+    fn stop_pods(&self) {
+        fs::remove_dir_all(self.store.pods_dir()).unwrap();
+    }
+}
+
+#[test]
+fn directory_is_created_again_only_if_the_loss_is_accepted() {
+    let node = Node::new();
+    let path = node.dir.path().join("volumes/pvc-1_shop_db");
+
+    assert!(node.is_missing(Creation::Never), "a volume of an earlier release, or a restored host");
+    assert!(!node.is_missing(Creation::FirstUse));
+    assert!(!node.is_missing(Creation::Never), "a volume may stay empty");
+
+    fs::rename(&path, node.dir.path().join("unmounted")).unwrap();
+    assert!(node.is_missing(Creation::Never) && node.is_missing(Creation::FirstUse));
+    assert!(!path.exists());
+
+    fs::create_dir_all(path.join(directory::LOST_AND_FOUND)).unwrap();
+    assert!(node.is_missing(Creation::Never), "an empty mount point");
+
+    assert!(!node.is_missing(Creation::Always));
+    assert!(!node.is_missing(Creation::Never));
+}
+
+#[test]
+fn volume_of_an_earlier_release_keeps_its_path_and_identity() {
+    let node = Node::new();
+    let path = node.dir.path().join("old/pvc-1");
+    let old = LocalVolume { directory: path.display().to_string(), ..volume("pvc-1") };
+    fs::create_dir_all(node.store.config.data_dir.join(STATE_DIR)).unwrap();
+    fs::write(node.store.old_identity_file("pvc-1"), "1 2\n").unwrap();
+
+    let result = node.store.acquire(&old, Creation::FirstUse, "pod");
+    assert!(matches!(result, Err(Error::DataMissing { .. })), "{result:?}");
+
+    fs::create_dir_all(path.join("data")).unwrap();
+    assert_eq!(node.store.acquire(&old, Creation::Never, "pod").unwrap(), path);
+}
+
+#[test]
+fn prepared_volume_is_unusable_until_finished_and_then_never_overwritten() {
+    let node = Node::new();
+    node.store.prepare(&volume("pvc-1"), "restore", None).unwrap();
+    assert!(matches!(node.acquire(Creation::FirstUse, "pod"), Err(Error::Incomplete)));
+    assert!(node.store.finish("pvc-1", "another").is_err());
+
+    node.store.finish("pvc-1", "restore").unwrap();
+    let path = node.acquire(Creation::Never, "pod").unwrap();
+    node.stop_pods();
+
+    // A controller that has lost its leadership may repeat its steps.
+    let repeated = node.store.prepare(&volume("pvc-1"), "restore", None);
+    assert!(matches!(repeated, Err(Error::Occupied(_))), "{repeated:?}");
+    assert!(node.store.open_prepared_files("pvc-1").is_err());
+    node.store.discard("pvc-1", "restore").unwrap();
+    assert!(path.exists());
+}
+
+#[test]
+fn sealed_volume_admits_no_new_pod_and_is_discarded_only_when_unused() {
+    let node = Node::new();
+    let file = node.with_data();
+    node.store.seal(&volume("pvc-1")).unwrap();
+
+    assert!(matches!(node.acquire(Creation::Never, "new"), Err(Error::Sealed)));
+    node.acquire(Creation::Never, "old").unwrap();
+    assert!(matches!(node.store.discard("pvc-1", ""), Err(Error::InUse)));
+
+    node.stop_pods();
+    node.store.discard("pvc-1", "").unwrap();
+    assert!(!file.exists());
+}
+
+#[test]
+fn snapshot_outlives_its_volume_and_fills_another() {
+    let node = Node::new();
+    let file = node.with_data();
+    node.store.create_snapshot("pvc-1", "monday").unwrap();
+    fs::write(&file, "later rows").unwrap();
+    node.store.create_snapshot("pvc-1", "monday").unwrap();
+    node.stop_pods();
+    node.store.delete(&volume("pvc-1")).unwrap();
+
+    let source = Source::Snapshot("monday".into());
+    node.store.prepare(&volume("pvc-2"), "clone", Some(&source)).unwrap();
+    node.store.finish("pvc-2", "clone").unwrap();
+
+    let clone = node.store.acquire(&volume("pvc-2"), Creation::Never, "pod").unwrap();
+    assert_eq!(fs::read_to_string(clone.join("table")).unwrap(), "rows");
+}
+
+#[test]
+fn only_provisioned_directories_are_deleted() {
+    let node = Node::new();
+    let foreign = node.dir.path().join("home");
+    fs::create_dir(&foreign).unwrap();
+
+    for directory in [foreign.display().to_string(), "../home".into(), String::new()] {
+        let _rejected_or_kept = node.store.delete(&LocalVolume { directory, ..volume("pvc-1") });
+        assert!(foreign.exists());
+    }
+}

@@ -1,0 +1,321 @@
+//! Runs rsync and restic, and connects them to their peer through a byte stream.
+//!
+//! Neither tool opens a network connection. Each starts a helper, which it takes for ssh or rclone,
+//! and which copies between two FIFOs and its standard streams.
+//!
+//! A tool sees the volume as `data`, on a mount where the kernel follows no symlinks and opens no
+//! devices. So no content and no race can lead it outside.
+
+use std::fs;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::signal::{Signal, killpg};
+use nix::sys::stat::Mode;
+use nix::unistd::{Pid, mkfifo};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::unix::pipe;
+use tokio::process::{Child, Command};
+
+use crate::error::{Error, Result};
+use crate::host;
+use crate::store::Contents;
+
+/// The name under which a tool sees the volume, and so the top directory of a backup.
+const DATA_DIR: &str = "data";
+
+/// The helper. The tools run in a subdirectory of the one with the FIFOs.
+const BRIDGE_SCRIPT: &str = "exec 3<../in 4>../out 2>/dev/null\ncat <&3 4>&- &\nexec cat >&4\n";
+const BRIDGE_COMMAND: &str = "sh ../bridge";
+
+const RSYNC_DAEMON_CONFIG: &str = "log file = /dev/stderr\nreverse lookup = no\n[volume]\npath = data\n\
+    use chroot = yes\nread only = yes\nuid = 0\ngid = 0\nnumeric ids = yes\n";
+
+/// `MS_NOSYMFOLLOW` and `ST_NOSYMFOLLOW`, since Linux 5.10.
+const MOUNT_NO_SYMLINKS: MsFlags = MsFlags::from_bits_retain(0x100);
+const STATVFS_NO_SYMLINKS: u64 = 0x2000;
+
+/// How long a tool may run on after its peer has finished.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const BUFFER_BYTES: usize = 256 << 10;
+const MAX_OUTPUT_BYTES: u64 = 4096;
+
+/// The exit code of `setsid` and `sh` for a binary that does not exist.
+const NOT_FOUND_CODE: i32 = 127;
+/// rsync's exit code if files were deleted while it ran.
+const RSYNC_VANISHED_CODE: i32 = 24;
+
+/// Whether a tool changes the volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+}
+
+/// How rsync decides which files to receive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Comparison {
+    /// By size and modification time.
+    Quick,
+    /// By the checksums of all files. The source must not change meanwhile.
+    Checksum,
+}
+
+/// A command to run.
+#[derive(Debug)]
+pub struct Tool<'a> {
+    name: &'static str,
+    command: Vec<String>,
+    /// Files to write beside the FIFOs.
+    files: Vec<(&'static str, String)>,
+    volume: Option<(&'a Contents, Access)>,
+    /// An exit code besides 0 that means success.
+    accepted_code: Option<i32>,
+}
+
+impl<'a> Tool<'a> {
+    fn new(name: &'static str, command: &[&str]) -> Self {
+        let command = command.iter().map(ToString::to_string).collect();
+        let files = vec![("bridge", BRIDGE_SCRIPT.to_owned())];
+        Self { name, command, files, volume: None, accepted_code: None }
+    }
+
+    /// Returns an rsync daemon that sends `contents` to one peer.
+    #[must_use]
+    pub fn rsync_sender(contents: &'a Contents) -> Self {
+        let script = "exec rsync --server --daemon --config=../rsyncd.conf . <../in >../out";
+        let mut tool = Self::new("rsync", &["sh", "-c", script]);
+        tool.files.push(("rsyncd.conf", RSYNC_DAEMON_CONFIG.to_owned()));
+        Self {
+            volume: Some((contents, Access::Read)),
+            accepted_code: Some(RSYNC_VANISHED_CODE),
+            ..tool
+        }
+    }
+
+    /// Returns an rsync client that makes `contents` equal to what its peer sends.
+    #[must_use]
+    pub fn rsync_receiver(contents: &'a Contents, comparison: Comparison) -> Self {
+        let mut command = vec![
+            "rsync",
+            "--rsh",
+            BRIDGE_COMMAND,
+            "--archive",
+            "--hard-links",
+            "--acls",
+            "--xattrs",
+            "--sparse",
+            "--numeric-ids",
+            "--delete",
+        ];
+
+        // A second copy of an image may not fit. Other files may be hard links, which this would break.
+        command.extend(contents.is_image().then_some("--inplace"));
+        command.extend((comparison == Comparison::Checksum).then_some("--checksum"));
+        command.extend(["peer::volume/", DATA_DIR]);
+
+        let accepted_code = (comparison == Comparison::Quick).then_some(RSYNC_VANISHED_CODE);
+        Self {
+            volume: Some((contents, Access::Write)),
+            accepted_code,
+            ..Self::new("rsync", &command)
+        }
+    }
+
+    /// Returns a restic command. Its peer must serve the repository with restic's REST protocol
+    /// over HTTP/2, as `rclone serve restic --stdio` does.
+    #[must_use]
+    pub fn restic(password: &str, arguments: &[&str]) -> Self {
+        let program = format!("rclone.program={BRIDGE_COMMAND}");
+        let options = [
+            "restic",
+            "--repo",
+            "rclone:volume",
+            "--option",
+            &program,
+            "--password-file",
+            "../password",
+            "--no-cache",
+            "--quiet",
+        ];
+
+        let mut tool = Self::new("restic", &[&options, arguments].concat());
+        tool.files.push(("password", password.to_owned()));
+        tool
+    }
+
+    /// Returns a restic command that adds a password to the repository.
+    #[must_use]
+    pub fn restic_add_key(password: &str, new_password: &str) -> Self {
+        let mut tool =
+            Self::restic(password, &["key", "add", "--new-password-file", "../new-password"]);
+        tool.files.push(("new-password", new_password.to_owned()));
+        tool
+    }
+
+    /// Returns a restic command that backs up `contents`.
+    #[must_use]
+    pub fn restic_backup(password: &str, contents: &'a Contents) -> Self {
+        // Every snapshot has new inodes, so comparing with the previous backup saves nothing.
+        let tool = Self::restic(password, &["backup", "--force", DATA_DIR]);
+        Self { volume: Some((contents, Access::Read)), ..tool }
+    }
+
+    /// Returns a restic command that restores a snapshot into the empty `contents`. It blocks.
+    ///
+    /// # Errors
+    /// If restic is not installed.
+    pub fn restic_restore(password: &str, snapshot: &str, contents: &'a Contents) -> Result<Self> {
+        let mut arguments = vec!["restore", "--no-lock", "--verify", "--target", "."];
+
+        // restic has this option since 0.15.
+        let help = host::run("restic", &["restore", "--help"], &[])?;
+        arguments.extend(help.contains("--sparse").then_some("--sparse"));
+        arguments.extend(["--", snapshot]);
+        Ok(Self { volume: Some((contents, Access::Write)), ..Self::restic(password, &arguments) })
+    }
+
+    /// Runs the tool with a temporary directory in `scratch`. Dropping the future kills it.
+    ///
+    /// # Errors
+    /// If the tool fails, or would fill the host's disk.
+    pub async fn run(self, scratch: &Path, peer: impl AsyncRead + AsyncWrite) -> Result<()> {
+        fs::create_dir_all(scratch)?;
+        let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+        let dir = tempfile::Builder::new()
+            .prefix("ironclad-")
+            .permissions(private)
+            .tempdir_in(scratch)?;
+        for (name, contents) in &self.files {
+            fs::write(dir.path().join(name), contents)?;
+        }
+
+        // Each FIFO has both ends open until the tool is done, so neither side sees an early end.
+        let [input, output] = ["in", "out"].map(|name| dir.path().join(name));
+        mkfifo(&input, Mode::S_IRWXU)?;
+        mkfifo(&output, Mode::S_IRWXU)?;
+        let mut to_tool = pipe::OpenOptions::new().read_write(true).open_sender(&input)?;
+        let from_tool = pipe::OpenOptions::new().open_receiver(&output)?;
+        let output_writer = pipe::OpenOptions::new().open_sender(&output)?;
+
+        let mut child = self.spawn(dir.path())?;
+        let group = ProcessGroup(child.id().map(|pid| Pid::from_raw(pid.cast_signed())));
+        let (mut from_peer, mut to_peer) = tokio::io::split(peer);
+
+        let receive = async {
+            let _peer_is_gone = tokio::io::copy(&mut from_peer, &mut to_tool).await;
+            drop(to_tool);
+            tokio::time::sleep(EXIT_TIMEOUT).await;
+        };
+        let send = async {
+            let mut from_tool = tokio::io::BufReader::with_capacity(BUFFER_BYTES, from_tool);
+            let _peer_is_gone = tokio::io::copy_buf(&mut from_tool, &mut to_peer).await;
+            let _peer_is_gone = to_peer.shutdown().await;
+        };
+        let exit = async {
+            let result = self.wait(&mut child).await;
+            group.disarm();
+            drop(output_writer);
+            result
+        };
+
+        tokio::select! {
+            (result, ()) = async { tokio::join!(exit, send) } => result,
+            () = receive => Err(Error::Interrupted),
+            error = self.wait_for_full_disk() => Err(error),
+        }
+    }
+
+    fn spawn(&self, dir: &Path) -> Result<Child> {
+        let working_dir = dir.join("work");
+        fs::create_dir(&working_dir)?;
+
+        // Without a session of its own, restic would take over the terminal.
+        let mut command = Command::new("setsid");
+        command.args(&self.command).current_dir(&working_dir).env_clear().env("TMPDIR", dir);
+        command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+        let Some((contents, access)) = self.volume else { return Ok(command.spawn()?) };
+
+        // The thread's mount namespace lives on in the tool, and disappears with it.
+        let runtime = tokio::runtime::Handle::current();
+        std::thread::scope(|scope| {
+            let spawn = scope.spawn(|| {
+                confine(&working_dir, contents.path(), access)?;
+                let _guard = runtime.enter();
+                Ok(command.spawn()?)
+            });
+            spawn.join().unwrap_or(Err(Error::Interrupted))
+        })
+    }
+
+    async fn wait(&self, child: &mut Child) -> Result<()> {
+        let mut output = Vec::new();
+        let mut stderr = child.stderr.take().ok_or(Error::Interrupted)?;
+        (&mut stderr).take(MAX_OUTPUT_BYTES).read_to_end(&mut output).await?;
+        tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await?;
+
+        match child.wait().await?.code() {
+            Some(code) if code == 0 || Some(code) == self.accepted_code => Ok(()),
+            Some(NOT_FOUND_CODE) => Err(Error::ToolMissing(self.name)),
+            _ => Err(Error::ToolFailed { tool: self.name, output: host::one_line(&output) }),
+        }
+    }
+
+    async fn wait_for_full_disk(&self) -> Error {
+        loop {
+            if let Some((contents, Access::Write)) = self.volume
+                && let Err(error) = contents.check_free_space()
+            {
+                return error;
+            }
+            tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
+        }
+    }
+}
+
+/// Kills a tool and its children when it is dropped.
+struct ProcessGroup(Option<Pid>);
+
+impl ProcessGroup {
+    /// The tool has exited, and its ID may be reused.
+    fn disarm(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        if let Some(group) = self.0 {
+            let _exited = killpg(group, Signal::SIGKILL);
+        }
+    }
+}
+
+/// Gives this thread a mount namespace in which `dir` is read-only and holds only the volume.
+fn confine(dir: &Path, volume: &Path, access: Access) -> Result<()> {
+    let none = None::<&str>;
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    mount(none, "/", none, MsFlags::MS_SLAVE | MsFlags::MS_REC, none)?;
+
+    let data = dir.join(DATA_DIR);
+    mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::empty(), none)?;
+    fs::create_dir(&data)?;
+    mount(Some(volume), &data, none, MsFlags::MS_BIND, none)?;
+
+    let remount = MsFlags::MS_REMOUNT | MsFlags::MS_BIND;
+    let mut flags = MOUNT_NO_SYMLINKS | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | MsFlags::MS_NOSUID;
+    flags.set(MsFlags::MS_RDONLY, access == Access::Read);
+    mount(none, &data, none, remount | flags, none)?;
+    mount(none, dir, none, remount | MsFlags::MS_RDONLY, none)?;
+
+    // An older kernel ignores the flag.
+    if rustix::fs::statvfs(&data)?.f_flag.bits() & STATVFS_NO_SYMLINKS == 0 {
+        return Err(Error::Invalid("copying a volume safely needs Linux 5.10 or later"));
+    }
+    Ok(())
+}

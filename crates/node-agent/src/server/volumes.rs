@@ -1,0 +1,280 @@
+//! The gRPC `Volumes` service, through which the volume controller snapshots, fills, moves and
+//! backs up this node's local volumes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use client::Cache;
+use daemon::Context;
+use futures::{StreamExt as _, TryStreamExt as _};
+use k8s_openapi::api::core::v1::Pod;
+use local_storage::tools::{Comparison, Tool};
+use local_storage::{Contents, Source, TemporarySnapshot, VolumeStore};
+use tokio::io::DuplexStream;
+use tokio_util::io::{ReaderStream, StreamReader};
+use tonic::{Request, Response, Status, Streaming};
+use wire::apiserver as pb;
+use wire::apiserver::transfer_input::Input;
+use wire::apiserver::transfer_start::Kind;
+use wire::apiserver::volume_source::Source as Subject;
+use wire::apiserver::volumes_server::{Volumes, VolumesServer};
+
+use super::idle_timeout::MessageStream;
+use crate::pod::uid;
+use crate::runtime::Runtime;
+use crate::volumes::backup_hooks::{self, Phase};
+
+/// The largest message of a transfer.
+const CHUNK_BYTES: usize = 256 << 10;
+
+type Reply<T> = Result<Response<T>, Status>;
+
+/// Implements the `Volumes` service for one node.
+#[derive(Clone, Debug)]
+pub struct VolumeService {
+    pub(crate) store: Arc<VolumeStore>,
+    pub(crate) runtime: Runtime,
+    /// The cache of this node's pods.
+    pub(crate) cache: Cache,
+    pub(crate) ctx: Context,
+}
+
+/// What a transfer reads or writes. The fields are dropped in this order, which blocks.
+struct TransferData {
+    contents: Contents,
+    _snapshot: Option<TemporarySnapshot>,
+}
+
+impl VolumeService {
+    /// Wraps the service in a gRPC server.
+    #[must_use]
+    pub fn server(self) -> VolumesServer<Self> {
+        VolumesServer::new(self)
+    }
+
+    /// Runs a blocking `change`, and replies with the volume's new state.
+    async fn change(
+        &self,
+        request: pb::VolumeRequest,
+        change: impl FnOnce(&VolumeStore, &pb::LocalVolume, &str) -> Result<(), local_storage::Error>
+        + Send
+        + 'static,
+    ) -> Reply<pb::VolumeState> {
+        let volume = request.volume.unwrap_or_default();
+        let state = self.store.run(move |store| {
+            change(store, &volume, &request.operation)?;
+            store.inspect(&volume)
+        });
+        Ok(Response::new(state.await?))
+    }
+
+    async fn open(&self, start: &pb::TransferStart) -> Result<TransferData, Status> {
+        let kind = start.kind();
+        let volume = match start.subject.clone().and_then(|subject| subject.source) {
+            Some(Subject::Volume(volume)) => volume,
+            Some(Subject::SnapshotId(id)) if kind == Kind::SendFiles => {
+                let contents = self.store.run(move |store| store.open_snapshot(&id)).await?;
+                return Ok(TransferData { contents, _snapshot: None });
+            }
+            _ => return Err(Status::invalid_argument("the transfer names no volume")),
+        };
+
+        let mut pods = self.cache.list::<Pod>();
+        let users = self.store.users(&volume.id);
+        pods.retain(|pod| kind == Kind::BackUp && users.iter().any(|user| user == uid(pod)));
+
+        // The post hooks undo the pre hooks, so they run whatever has failed.
+        let opened = match backup_hooks::run(&self.runtime, &pods, Phase::Pre).await {
+            Ok(()) => Ok(self.store.run(move |store| open_volume(store, &volume, kind)).await),
+            Err(error) => Err(error),
+        };
+        let post = backup_hooks::run(&self.runtime, &pods, Phase::Post).await;
+
+        let hook_failed = |error| Status::failed_precondition(format!("{error:#}"));
+        let data = opened.map_err(hook_failed)??;
+        if let Err(error) = post {
+            self.close(data).await;
+            return Err(hook_failed(error));
+        }
+        Ok(data)
+    }
+
+    async fn close(&self, data: TransferData) {
+        let _panicked = self.ctx.tasks.spawn_blocking(|| drop(data)).await;
+    }
+
+    /// Runs the tool until it exits, the caller disconnects, or the agent stops.
+    async fn run_tool(
+        &self,
+        start: &pb::TransferStart,
+        contents: &Contents,
+        input: Streaming<pb::TransferInput>,
+        output: DuplexStream,
+    ) -> Result<(), local_storage::Error> {
+        let password = &start.restic_password;
+        let tool = match start.kind() {
+            Kind::SendFiles | Kind::SendStorage => Tool::rsync_sender(contents),
+            Kind::ReceiveStorage => Tool::rsync_receiver(contents, Comparison::Quick),
+            Kind::ReceiveFiles | Kind::VerifyStorage => {
+                Tool::rsync_receiver(contents, Comparison::Checksum)
+            }
+            Kind::BackUp => Tool::restic_backup(password, contents),
+            Kind::Restore => Tool::restic_restore(password, &start.restic_snapshot, contents)?,
+        };
+
+        let input = input.map_err(std::io::Error::other).map_ok(|message| match message.input {
+            Some(Input::Data(data)) => data,
+            _ => Bytes::new(),
+        });
+        tool.run(&self.store.scratch_dir(), tokio::io::join(StreamReader::new(input), output)).await
+    }
+}
+
+fn open_volume(
+    store: &Arc<VolumeStore>,
+    volume: &pb::LocalVolume,
+    kind: Kind,
+) -> Result<TransferData, local_storage::Error> {
+    let mut snapshot = None;
+    let contents = match kind {
+        Kind::SendFiles | Kind::BackUp => {
+            store.verify(volume)?;
+            store
+                .open_snapshot(&snapshot.insert(store.create_temporary_snapshot(&volume.id)?).id)?
+        }
+        Kind::SendStorage => store.verify(volume).and_then(|()| store.open_storage(&volume.id))?,
+        Kind::ReceiveStorage | Kind::VerifyStorage => store.open_prepared_storage(&volume.id)?,
+        Kind::ReceiveFiles => store.open_prepared_files(&volume.id)?,
+        Kind::Restore => {
+            let contents = store.open_prepared_files(&volume.id)?;
+            contents.clear()?;
+            contents
+        }
+    };
+    Ok(TransferData { contents, _snapshot: snapshot })
+}
+
+#[tonic::async_trait]
+impl Volumes for VolumeService {
+    type TransferStream = MessageStream<pb::TransferOutput>;
+
+    async fn get_capacity(
+        &self,
+        request: Request<pb::GetVolumeCapacityRequest>,
+    ) -> Reply<pb::GetVolumeCapacityReply> {
+        let root = request.into_inner().root;
+        let bytes = self.store.run(move |store| store.available_bytes(&root)).await?;
+        Ok(Response::new(pb::GetVolumeCapacityReply { available_bytes: bytes.cast_signed() }))
+    }
+
+    async fn inspect(&self, request: Request<pb::VolumeRequest>) -> Reply<pb::VolumeState> {
+        self.change(request.into_inner(), |_, _, _| Ok(())).await
+    }
+
+    async fn prepare(&self, request: Request<pb::PrepareVolumeRequest>) -> Reply<pb::VolumeState> {
+        let pb::PrepareVolumeRequest { node, volume, operation, source } = request.into_inner();
+        self.change(pb::VolumeRequest { node, volume, operation }, |store, volume, operation| {
+            let source = match source.and_then(|it| it.source) {
+                Some(Subject::Volume(origin)) => {
+                    store.verify(&origin).map(|()| Some(Source::Volume(origin.id)))?
+                }
+                Some(Subject::SnapshotId(id)) => Some(Source::Snapshot(id)),
+                None => None,
+            };
+            store.prepare(volume, operation, source.as_ref())
+        })
+        .await
+    }
+
+    async fn finish(&self, request: Request<pb::VolumeRequest>) -> Reply<pb::VolumeState> {
+        self.change(request.into_inner(), |store, volume, operation| {
+            store.finish(&volume.id, operation)
+        })
+        .await
+    }
+
+    async fn seal(&self, request: Request<pb::VolumeRequest>) -> Reply<pb::VolumeState> {
+        self.change(request.into_inner(), |store, volume, _| store.seal(volume)).await
+    }
+
+    async fn unseal(&self, request: Request<pb::VolumeRequest>) -> Reply<pb::VolumeState> {
+        self.change(request.into_inner(), |store, volume, _| store.unseal(&volume.id)).await
+    }
+
+    async fn discard(&self, request: Request<pb::VolumeRequest>) -> Reply<pb::VolumeState> {
+        self.change(request.into_inner(), |store, volume, operation| {
+            store.discard(&volume.id, operation)
+        })
+        .await
+    }
+
+    async fn create_snapshot(
+        &self,
+        request: Request<pb::VolumeSnapshotRequest>,
+    ) -> Reply<pb::VolumeSnapshotReply> {
+        let pb::VolumeSnapshotRequest { snapshot_id, volume, .. } = request.into_inner();
+        let volume = volume.unwrap_or_default();
+        let created = self.store.run(move |store| {
+            store.verify(&volume)?;
+            store.create_snapshot(&volume.id, &snapshot_id)
+        });
+
+        let info = created.await?;
+        let capacity_bytes = info.capacity_bytes.cast_signed();
+        Ok(Response::new(pb::VolumeSnapshotReply {
+            created_seconds: info.created_seconds,
+            capacity_bytes,
+        }))
+    }
+
+    async fn delete_snapshot(
+        &self,
+        request: Request<pb::VolumeSnapshotRequest>,
+    ) -> Reply<pb::VolumeSnapshotReply> {
+        let id = request.into_inner().snapshot_id;
+        self.store.run(move |store| store.delete_snapshot(&id)).await?;
+        Ok(Response::new(pb::VolumeSnapshotReply::default()))
+    }
+
+    async fn transfer(
+        &self,
+        request: Request<Streaming<pb::TransferInput>>,
+    ) -> Reply<Self::TransferStream> {
+        let mut input = request.into_inner();
+        let Some(Input::Start(start)) = input.message().await?.and_then(|first| first.input) else {
+            return Err(Status::invalid_argument("the first message must be a start message"));
+        };
+
+        // A task of its own runs the post hooks and cleans up, even if the caller disconnects.
+        let (opened_tx, opened_rx) = tokio::sync::oneshot::channel();
+        let (mut result_tx, result_rx) = tokio::sync::oneshot::channel();
+        let (tool_output, output) = tokio::io::duplex(CHUNK_BYTES);
+        let service = self.clone();
+        self.ctx.tasks.spawn(async move {
+            let data = match service.open(&start).await {
+                Ok(data) => data,
+                Err(status) => return drop(opened_tx.send(Err(status))),
+            };
+
+            let _caller_is_gone = opened_tx.send(Ok(()));
+            let result = tokio::select! {
+                result = service.run_tool(&start, &data.contents, input, tool_output) => result,
+                () = result_tx.closed() => Err(local_storage::Error::Interrupted),
+                () = service.ctx.shutdown.cancelled() => Err(local_storage::Error::Interrupted),
+            };
+            service.close(data).await;
+            let _caller_is_gone = result_tx.send(result);
+        });
+        opened_rx.await.map_err(|_| local_storage::Error::Interrupted)??;
+
+        let data = ReaderStream::with_capacity(output, CHUNK_BYTES);
+        let data = data.map_ok(|data| pb::TransferOutput { data }).map_err(Status::from);
+
+        // An empty last message tells success from a stream that was cut off.
+        let end = futures::stream::once(async {
+            result_rx.await.unwrap_or(Err(local_storage::Error::Interrupted))?;
+            Ok(pb::TransferOutput::default())
+        });
+        Ok(Response::new(Box::pin(data.chain(end))))
+    }
+}
