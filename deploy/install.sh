@@ -110,7 +110,7 @@ install_tarball() {
         fail "the binary does not run on this host. It must be built for $(uname -m), and needs libnftnl and libmnl (from the package nftables)."
 
     rm -rf "$prefix/share/doc/ironclad" "$prefix/share/ironclad/proto" "$prefix/share/ironclad/gateway-api" \
-        "$prefix"/share/man/man1/ironclad-*.1.gz
+        "$prefix/share/ironclad/snapshot-api" "$prefix"/share/man/man1/ironclad-*.1.gz
     (cd "$staged" && find . -type f) | while read -r file; do
         mkdir -p "$prefix/${file%/*}"
         mv -f "$staged/$file" "$prefix/$file"

@@ -6,9 +6,9 @@ CACHE_DIR=${XDG_CACHE_HOME:-$HOME/.cache}
 # Build dependencies: a C compiler for the crypto library, protoc and netlink headers.
 BUILD_PACKAGES=(build-essential cmake pkg-config protobuf-compiler libprotobuf-dev libnftnl-dev libmnl-dev)
 # Node runtime dependencies.
-NODE_PACKAGES=(containerd runc containernetworking-plugins nftables iproute2)
+NODE_PACKAGES=(containerd runc containernetworking-plugins nftables iproute2 e2fsprogs restic rsync)
 # Tools and reference implementations for `deploy/test.sh`.
-TEST_PACKAGES=(age busybox-static chromium chromium-driver conntrack crun curl debootstrap e2fsprogs etcd-client etcd-server
+TEST_PACKAGES=(age busybox-static chromium chromium-driver conntrack crun curl debootstrap etcd-client etcd-server
   iptables libfaketime openssl procps protobuf-compiler-grpc python3-grpcio python3-kubernetes python3-pip systemd)
 # Additional ones for `deploy/test.sh --full`. Keep any edition of Docker that is already installed.
 FULL_TEST_PACKAGES=(apparmor cpio ipvsadm prometheus qemu-system-x86 secilc)
@@ -92,7 +92,7 @@ debian13_root() {
       sed -i s/forky/trixie/ /etc/apt/sources.list
       rm -r /usr/sbin/policy-rc.d /tmp/*.deb /var/cache/apt/archives/*.deb /var/lib/apt/lists/*
     ' sh systemd-sysv dbus kmod procps curl ca-certificates libmnl0 libnftnl11 "${NODE_PACKAGES[@]}" \
-      docker.io docker-registry firewalld ufw >/dev/null
+      attr btrfs-progs docker.io docker-registry firewalld ufw xfsprogs >/dev/null
 }
 
 # fresh_debian_root DIR: like debian_root, but the dependencies of Ironclad's package are only in apt's cache.
@@ -111,7 +111,7 @@ fresh_debian_root() (
 # node_base ARCH [PACKAGE...] DIR: unpacks the Debian packages of the node image. It runs none of their scripts, and so needs
 # neither root nor an emulator. The last steps do what those scripts would.
 node_base() (
-  packages=(base-files base-passwd bash ca-certificates coreutils curl dash grep mount netbase procps sed tar tini tzdata
+  packages=(base-files base-passwd bash ca-certificates coreutils curl dash findutils grep mount netbase procps sed tar tini tzdata
     util-linux "${NODE_PACKAGES[@]}" "${@:2:$#-2}")
   set -- "$1" "${@: -1}"
 

@@ -158,6 +158,11 @@ write_shared_files() (
   go -C "$pins" mod download $module
   install -D -m 644 -t ironclad/gateway-api \
     "$(go -C "$pins" list -m -f '{{.Dir}}' $module)"/config/crd/standard/gateway.networking.k8s.io_*s.yaml
+
+  pins=$repo/integration-tests/ecosystem/csi-sanity module=github.com/kubernetes-csi/external-snapshotter/client/v8
+  go -C "$pins" mod download $module
+  install -D -m 644 -t ironclad/snapshot-api \
+    "$(go -C "$pins" list -m -f '{{.Dir}}' $module)"/config/crd/snapshot.storage.k8s.io_*.yaml
 )
 
 # write_tree ARCH DIR: writes what every package has under /usr.

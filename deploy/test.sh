@@ -59,7 +59,8 @@ install_tools() {
     go -C docs/examples/grpc mod download || echo "warning: cannot fetch the Go example's modules" >&2
     # The cluster that the migration tests start from.
     fetch kubernetes from_conda kubernetes-server=1.34
-    [[ " ${areas[*]:-ecosystem} " != *" ecosystem "* ]] || integration-tests/ecosystem/install.sh
+    # The storage drills use PostgreSQL and the VolumeSnapshot CRDs too.
+    [[ ! " ${areas[*]:-ecosystem} " =~ \ (ecosystem|hosts)\  ]] || integration-tests/ecosystem/install.sh
   fi
 
   [ "$(id -u)" -eq 0 ] || return 0
@@ -76,8 +77,9 @@ install_tools() {
     fetch "node-base-$arch" node_base "$arch"
     fetch fresh-debian fresh_debian_root
     deploy/kubectl/build.sh --quick "$arch" "$CACHE_DIR/ironclad-kubectl" || echo "warning: cannot build kubectl" >&2
-    go -C integration-tests/ecosystem/gateway-api mod download sigs.k8s.io/gateway-api ||
-      echo "warning: cannot fetch the Gateway API's CRDs" >&2
+    go -C integration-tests/ecosystem/gateway-api mod download sigs.k8s.io/gateway-api &&
+      go -C integration-tests/ecosystem/csi-sanity mod download ||
+      echo "warning: cannot fetch the packaged CRDs" >&2
     fetch debian13 debian13_root
     if [ -n "${IRONCLAD_ARM64_BINARY:-}" ]; then
       install_missing qemu-system-arm

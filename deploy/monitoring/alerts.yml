@@ -94,6 +94,14 @@ groups:
           summary: "Scheduled backups fail on {{ $labels.instance }}."
           runbook: docs/operations/monitoring.md#ironcladbackupfailing
 
+      - alert: IroncladVolumeBackupStale
+        expr: time() - max without (instance) (ironclad_volume_backup_last_success_timestamp_seconds) > 25 * 3600
+        for: 1h
+        labels: {severity: critical}
+        annotations:
+          summary: "The volume of {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has no backup from the last 25 hours."
+          runbook: docs/operations/monitoring.md#ironcladvolumebackupstale
+
   - name: ironclad-hosts
     rules:
       - alert: IroncladCertificateExpiring

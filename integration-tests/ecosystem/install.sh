@@ -29,6 +29,7 @@ fetch patroni from_pypi 'patroni[kubernetes]==4.1.6' psycopg2-binary==2.9.13
 
 # This runs every time, because the operator's source may have changed. Old binaries must not pass for new ones.
 if ! build_go . github.com/cert-manager/cert-manager k8s.io/kube-state-metrics/v2 sigs.k8s.io/{custom-metrics-apiserver,kueue} ||
+  ! build_go csi-sanity github.com/kubernetes-csi/external-snapshotter/client/v8 ||
   ! build_go gateway-api sigs.k8s.io/gateway-api ||
   ! build_go metrics-server sigs.k8s.io/metrics-server; then
   rm -rf "$go_dir"

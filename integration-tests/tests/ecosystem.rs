@@ -21,6 +21,7 @@ const SOFTWARE: &[(&str, &[&str])] = &[
         "cert-manager",
         &["ironclad-ecosystem-go/bin/cert-manager", "ironclad-ecosystem-go/bin/pebble"],
     ),
+    ("csi-sanity", &["ironclad-ecosystem-go/bin/csi-sanity"]),
     ("external-metrics", &["ironclad-ecosystem-go/bin/test-adapter"]),
     ("gateway-api", &["ironclad-ecosystem-go/bin/gateway-conformance"]),
     ("kube-state-metrics", &["ironclad-ecosystem-go/bin/kube-state-metrics"]),

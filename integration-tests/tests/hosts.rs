@@ -1,4 +1,5 @@
-//! Tests on Debian 13, with the containerd versions and the firewalls that hosts have today.
+//! Tests on Debian 13, with the containerd versions and the firewalls that hosts have today, and
+//! the storage drills.
 //!
 //! The steps are in the scripts of `hosts/`. They run in the test's network namespace, on a bridge
 //! with the hosts.
@@ -14,6 +15,14 @@ use integration_tests::{binary_path, vm};
 
 /// The root filesystem in the cache directory.
 const DEBIAN_13: &str = "ironclad-debian13";
+
+/// What the storage drills need: in the cache directory, unless a path is absolute.
+const STORAGE_FILES: [&str; 4] = [
+    "/usr/bin/pgbench",
+    "ironclad-debian13/usr/bin/restic",
+    "ironclad-ecosystem-go/modules/github.com/kubernetes-csi/external-snapshotter/client/v8",
+    "ironclad-rclone/bin/rclone",
+];
 
 const ARM64_BINARY_VARIABLE: &str = "IRONCLAD_ARM64_BINARY";
 
@@ -36,6 +45,19 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_node_works_behind_firewalld", || run_on_hosts(2, "firewall.sh", "firewalld")),
         ],
     );
+
+    let mut storage_missing = missing.clone();
+    storage_missing.extend(host::missing_kubectl());
+    storage_missing
+        .extend(STORAGE_FILES.into_iter().filter(|file| !host::cache_path(file).exists()));
+    trials.extend(host::trials_unless_missing(
+        &storage_missing,
+        vec![
+            ("root_node_storage_drill_snapshots", || run_on_hosts(1, "snapshots.sh", "")),
+            ("root_node_storage_drill_moves", || run_on_hosts(2, "moves.sh", "")),
+            ("root_node_storage_drill_backups", || run_on_hosts(2, "backups.sh", "")),
+        ],
+    ));
 
     let has_qemu = vm::which(&format!("qemu-system-{}", std::env::consts::ARCH)).is_some();
     let trial = host::trial_unless_missing(&missing, "root_node_qemu_runs_debian_13", run_in_vm);

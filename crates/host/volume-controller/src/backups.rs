@@ -191,6 +191,13 @@ async fn back_up(
     };
     target.record(&backup).await?;
 
+    // This copy is for the tenant, who cannot read the PersistentVolume.
+    let patch = json!({"metadata": {"annotations": {LAST_BACKUP_ANNOTATION: apimachinery::time::format(now)}}});
+    let _only_informative = cluster
+        .client
+        .patch::<PersistentVolumeClaim>(&claim.namespace, &claim.name, client::Patch::Merge(patch))
+        .await;
+
     // The backup is good even if old ones cannot be deleted now, such as for the lock of a killed one.
     let expired = expired(target.list(Some(claim)).await?, &backup, config.keep);
     if !expired.is_empty()

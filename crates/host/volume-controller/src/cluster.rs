@@ -1,5 +1,6 @@
 //! The calls that the controller and the CLI make to the API server, and through it to the nodes.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use client::client::{Object, Scope};
 use client::{Client, Key, Patch, local_volumes};
 use daemon::Channel;
 use futures::StreamExt as _;
+use futures::future::select;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use serde_json::{Value, json};
 use tokio::io::{AsyncWriteExt as _, DuplexStream};
@@ -25,6 +27,8 @@ pub(crate) const COMPONENT: &str = "volume-controller";
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// How long to wait for the error of one side of a copy, after the other has failed.
+const PEER_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection to a cluster, with the rights of an administrator.
 #[derive(Clone)]
@@ -225,18 +229,15 @@ impl Cluster {
         let uncounted = std::sync::Arc::default();
 
         let copy = async {
-            let sent = self.transfer(sender, sender_end, &uncounted);
-            let received = self.transfer(receiver, receiver_end, &bytes);
-            tokio::pin!(sent, received);
+            let sent = pin!(self.transfer(sender, sender_end, &uncounted));
+            let received = pin!(self.transfer(receiver, receiver_end, &bytes));
+            let (first, other) = select(sent, received).await.factor_first();
+            let Err(error) = first else { return other.await };
 
-            // The receiver's result decides, unless the sender could not even start. The sender's
-            // errors reach the receiver through rsync's protocol.
-            tokio::select! {
-                result = &mut received => result,
-                Err(error) = &mut sent => match tokio::time::timeout(PROGRESS_INTERVAL, received).await {
-                    Ok(Err(other)) => Err(anyhow!("{other}; {error}")),
-                    _ => Err(error),
-                },
+            // One failure causes the other, and either may be reported first.
+            match tokio::time::timeout(PEER_ERROR_TIMEOUT, other).await {
+                Ok(Err(other)) => Err(anyhow!("{error}; {other}")),
+                _ => Err(error),
             }
         };
         self.with_progress(volume, activity, &bytes, copy).await

@@ -22,7 +22,8 @@ const RESTORED_FROM_ANNOTATION: &str = "ironclad.io/restored-from";
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 /// The annotations that tie a claim to its former volume and node.
-const BINDING_ANNOTATIONS: [&str; 3] = [
+const BINDING_ANNOTATIONS: [&str; 4] = [
+    local_volumes::LAST_BACKUP_ANNOTATION,
     "pv.kubernetes.io/bind-completed",
     "pv.kubernetes.io/bound-by-controller",
     "volume.kubernetes.io/selected-node",

@@ -104,6 +104,7 @@ impl<'a> Tool<'a> {
             "rsync",
             "--rsh",
             BRIDGE_COMMAND,
+            "--blocking-io",
             "--archive",
             "--hard-links",
             "--acls",

@@ -82,6 +82,17 @@ tests:
         exp_samples:
           - {labels: '{alertname="IroncladBackupStale", severity="critical"}', value: 1}
 
+  - name: one of two volumes has never been backed up
+    interval: 5m
+    input_series:
+      - {series: 'ironclad_volume_backup_last_success_timestamp_seconds{persistentvolumeclaim="good"}', values: 0+300x360}
+      - {series: 'ironclad_volume_backup_last_success_timestamp_seconds{persistentvolumeclaim="db"}', values: 0x360}
+    promql_expr_test:
+      - expr: count by (alertname, persistentvolumeclaim) (ALERTS{alertstate="firing", persistentvolumeclaim!=""})
+        eval_time: 28h
+        exp_samples:
+          - {labels: '{alertname="IroncladVolumeBackupStale", persistentvolumeclaim="db"}', value: 1}
+
   - name: no host reports backups
     interval: 5m
     input_series:

@@ -2,6 +2,7 @@
 
 use apimachinery::meta;
 use apimachinery::value::Value;
+use client::local_volumes::LAST_BACKUP_ANNOTATION;
 use maud::{Markup, html};
 
 use crate::actions::Action;
@@ -50,6 +51,9 @@ pub(super) fn properties(frame: &Frame, resource: &Resource, object: &Object) ->
                 @if name == "Node" { a href=(Route::detail("nodes", "", text)) { (text) } }
                 @else { (truncate(text, MAX_VALUE_CHARS)) }
             }
+        }
+        @if let Some(time) = meta::annotation(&object.value, LAST_BACKUP_ANNOTATION) {
+            dt { "Last backup" } dd { (frame.age(time)) " ago" }
         }
         @for owner in meta::owner_references(&object.value).iter().take(MAX_ENTRIES) {
             @let (group, _) = meta::split_api_version(owner["apiVersion"].text());
