@@ -66,10 +66,12 @@ download() {
         key=$work/release.pub
         printf '%s\n' '-----BEGIN PUBLIC KEY-----' "$release_key" '-----END PUBLIC KEY-----' | fold -w 64 >"$key"
     fi
+    openssl pkey -pubin -in "$key" -noout 2>/dev/null || fail "cannot read a public key from $key. Pass the release's release.pub."
 
     directory=${location%"$name"}
     for file in SHA256SUMS SHA256SUMS.sig; do
-        fetch "$directory$file" "$work/$file" || fail "cannot get $directory$file. Nothing was installed."
+        fetch "$directory$file" "$work/$file" ||
+            fail "cannot get $directory$file, which must be beside $name. Nothing was installed. Check the version and the address."
     done
     openssl dgst -sha256 -verify "$key" -signature "$work/SHA256SUMS.sig" "$work/SHA256SUMS" >/dev/null ||
         fail "${directory}SHA256SUMS is not signed with the release key. Nothing was installed. Do not use these files."
@@ -81,6 +83,13 @@ download() {
     actual=$(sha256sum <"$work/$name" | cut -d' ' -f1)
     [ "$actual" = "$expected" ] ||
         fail "the checksum of $name is $actual, but should be $expected. Nothing was installed. Download it again."
+}
+
+# warn_if_shadowed BINARY: another copy in PATH would make `ironclad upgrade` install that copy's version.
+warn_if_shadowed() {
+    found=$(command -v ironclad) || return 0
+    [ "$(readlink -f "$found")" = "$(readlink -f "$1")" ] ||
+        echo "install.sh: warning: 'ironclad' runs $found, which comes first in PATH. Run $1 by its full path." >&2
 }
 
 install_package() {
@@ -95,6 +104,7 @@ install_package() {
     # An old copy of this script downgrades only if it is asked to.
     DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends ${is_chosen:+--allow-downgrades} "$work/$name" ||
         fail "apt did not install $name. To go back to an earlier release, pass --version."
+    warn_if_shadowed /usr/bin/ironclad
 }
 
 install_tarball() {
@@ -119,6 +129,7 @@ install_tarball() {
 
     echo "Installed $installed as $prefix/bin/ironclad."
     echo "Run 'ironclad doctor' to check this host, then 'ironclad install' to start a cluster, or 'ironclad upgrade' to upgrade one."
+    warn_if_shadowed "$prefix/bin/ironclad"
 }
 
 source='' version='' url='' key='' prefix='' staged=''

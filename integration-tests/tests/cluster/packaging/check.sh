@@ -55,6 +55,7 @@ signatures() {
     sha256sum $tarball >SHA256SUMS
 
     fails_with 'has no key' "${install[@]}" $tarball
+    fails_with 'cannot read a public key' "${install[@]}" --key missing.pub $tarball
     fails_with 'cannot get SHA256SUMS.sig' "${install[@]}" --key good.pub $tarball
     : >SHA256SUMS.sig
     fails_with 'is not signed' "${install[@]}" --key good.pub $tarball
@@ -73,6 +74,7 @@ signatures() {
 
     "${install[@]}" --key good.pub $tarball
     prints 'ironclad 1.2.3' prefix/bin/ironclad
+    PATH=$PWD/tree/bin:$PATH prints 'comes first in PATH' "${install[@]}" --key good.pub $tarball
 }
 
 # build BINARY: writes this version, and the same binary as an older one, to dist/.
