@@ -5,6 +5,8 @@
 //!
 //! Upstream: `pkg/kubelet/cm/devicemanager`.
 
+mod authority;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
@@ -16,6 +18,7 @@ use k8s_openapi::api::core::v1::{ResourceHealth, ResourceStatus};
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
+use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
@@ -110,7 +113,9 @@ impl DeviceManager {
         let service =
             RegistrationServer::new(RegistrationService { devices: self, ctx: ctx.clone() });
         let stop = ctx.shutdown.clone().cancelled_owned();
-        let incoming = UnixListenerStream::new(listener);
+        let incoming = UnixListenerStream::new(listener).map(move |accepted| {
+            accepted.map(|client| authority::with_valid_authority(client, &ctx))
+        });
         let serving = Server::builder().add_service(service);
 
         Ok(serving.serve_with_incoming_shutdown(incoming, stop).await?)
