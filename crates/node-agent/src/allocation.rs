@@ -113,7 +113,7 @@ impl AllocationManager {
         }
 
         let Err(rejection) = checked else {
-            return match self.assignments.allocate(pod, &self.devices.all_devices()) {
+            return match self.assignments.allocate(pod, &self.devices.devices_for_pod(pod)) {
                 Ok(()) => Admission::Admitted,
                 Err(error) => Admission::Rejected(error),
             };

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use daemon::Context;
-use k8s_openapi::api::core::v1::{ResourceHealth, ResourceStatus};
+use k8s_openapi::api::core::v1::{Pod, ResourceHealth, ResourceStatus};
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
@@ -26,6 +26,7 @@ use wire::devices as pb;
 use wire::devices::device_plugin_client::DevicePluginClient;
 use wire::devices::registration_server::{Registration, RegistrationServer};
 
+use crate::cm::dra::claim_info;
 use crate::cm::state::AssignmentState;
 use crate::cm::topology_manager::{self, Assignment};
 use crate::pod::runtime_config::{ContainerRunSpec, Device, Mount};
@@ -139,6 +140,20 @@ impl DeviceManager {
     pub(crate) fn all_devices(&self) -> topology_manager::DevicesByResource {
         let plugins = self.plugins.lock();
         plugins.iter().map(|(name, plugin)| (name.clone(), plugin.devices.clone())).collect()
+    }
+
+    /// Returns the devices that plugins may assign to `pod`. That excludes an extended resource
+    /// which the pod gets through DRA, for example because its plugin has been uninstalled.
+    ///
+    /// Upstream: `isDRAExtendedResource`.
+    pub(crate) fn devices_for_pod(&self, pod: &Pod) -> topology_manager::DevicesByResource {
+        let mut devices = self.all_devices();
+        if let Some(claim) = claim_info::extended_resource_claim(pod) {
+            for mapping in &claim.request_mappings {
+                devices.remove(&mapping.resource_name);
+            }
+        }
+        devices
     }
 
     /// Returns `allocatedResourcesStatus` for each container of a pod that has devices.
@@ -441,6 +456,20 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn plugins_do_not_assign_a_resource_that_the_pod_gets_through_dra() {
+        let devices = DeviceManager::default();
+        devices.plugins.lock().insert("example.com/toy".to_owned(), DevicePlugin::default());
+        let mapping =
+            json!({"containerName": "c", "requestName": "r", "resourceName": "example.com/toy"});
+        let claim = json!({"resourceClaimName": "claim", "requestMappings": [mapping]});
+        let pod = json!({"status": {"extendedResourceClaimStatus": claim}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+
+        assert!(devices.devices_for_pod(&pod).is_empty());
+        assert_eq!(devices.devices_for_pod(&Pod::default()).len(), 1);
+    }
 
     #[test]
     fn device_health_is_reported_in_pod_status() {

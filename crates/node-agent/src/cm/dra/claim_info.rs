@@ -139,7 +139,7 @@ fn pod_claims(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
 }
 
 /// Returns the claim that the scheduler created for the pod's extended resources.
-fn extended_resource_claim(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
+pub(crate) fn extended_resource_claim(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
     pod.status.as_ref()?.extended_resource_claim_status.as_ref()
 }
 
