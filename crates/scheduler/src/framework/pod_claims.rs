@@ -79,7 +79,8 @@ impl ExtendedResources {
             .map(|c| (c, c.restart_policy.as_deref() == Some("Always")));
 
         let mut next_index = BTreeMap::<String, i64>::new();
-        for (container, long_running) in inits.chain(spec.containers.iter().map(|c| (c, true))) {
+        let containers = inits.chain(spec.containers.iter().map(|c| (c, true)));
+        for (container_index, (container, long_running)) in containers.enumerate() {
             let requests = container.resources.as_ref().and_then(|r| r.requests.as_ref());
             let requested = Resources::from_resource_list(
                 requests.filter(|r| r.keys().any(|name| name.contains('/'))),
@@ -94,11 +95,11 @@ impl ExtendedResources {
                     *next_index = indices.end;
                 }
 
-                resources
-                    .unclaimed
-                    .entry(resource)
-                    .or_default()
-                    .push(ContainerDevices { container: container.name.clone(), indices });
+                resources.unclaimed.entry(resource).or_default().push(ContainerDevices {
+                    container: container.name.clone(),
+                    container_index,
+                    indices,
+                });
             }
         }
 
@@ -115,6 +116,8 @@ impl ExtendedResources {
 #[derive(Debug, Clone)]
 pub(crate) struct ContainerDevices {
     pub(crate) container: String,
+    /// The container's position in the pod, counting init containers first.
+    pub(crate) container_index: usize,
     /// Indices into all of the pod's devices for that resource.
     pub(crate) indices: Range<i64>,
 }

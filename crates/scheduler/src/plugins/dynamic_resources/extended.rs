@@ -6,7 +6,7 @@
 //! the pod again.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::ContainerExtendedResourceRequest as Mapping;
 use k8s_openapi::api::resource::v1::{DeviceRequest, ExactDeviceRequest, ResourceClaim};
@@ -61,6 +61,7 @@ pub(crate) fn build_extended_claim(
 ) -> Option<ExtendedClaim> {
     let mut requests = Vec::new();
     let mut mappings = Vec::new();
+    let mut requests_by_container = BTreeMap::<usize, usize>::new();
     for (resource, users) in &pod_info.extended_resources.unclaimed {
         let Some(class) = class_for(devices, resource, node) else { continue };
 
@@ -73,8 +74,13 @@ pub(crate) fn build_extended_claim(
                 break;
             }
 
-            let name = format!("request-{}", requests.len());
+            // Name the request after a container, as upstream does. Its e2e tests expect that.
             let users = users.iter().filter(|user| user.indices.contains(from));
+            let container_index = users.clone().map(|user| user.container_index).max().unwrap_or(0);
+            let request_index = requests_by_container.entry(container_index).or_default();
+            let name = format!("container-{container_index}-request-{request_index}");
+            *request_index += 1;
+
             mappings.extend(users.map(|user| Mapping {
                 container_name: user.container.clone(),
                 request_name: name.clone(),
