@@ -27,8 +27,11 @@ use crate::store::Contents;
 /// The name under which a tool sees the volume, and so the top directory of a backup.
 const DATA_DIR: &str = "data";
 
-/// The helper. The tools run in a subdirectory of the one with the FIFOs.
-const BRIDGE_SCRIPT: &str = "exec 3<../in 4>../out 2>/dev/null\ncat <&3 4>&- &\nexec cat >&4\n";
+/// The helpers. The tools run in a subdirectory of the one with the FIFOs. rsync waits for its helper
+/// to exit when the peer has finished, and restic when it has finished itself. restic takes the end
+/// of the error output for the helper's exit.
+const RSYNC_BRIDGE: &str = "exec 3<../in 4>../out 5<&0 2>/dev/null; cat <&5 >&4 & exec cat <&3";
+const RESTIC_BRIDGE: &str = "exec 3<../in 4>../out; cat <&3 2>&- 4>&- & exec cat >&4";
 const BRIDGE_COMMAND: &str = "sh ../bridge";
 
 const RSYNC_DAEMON_CONFIG: &str = "log file = /dev/stderr\nreverse lookup = no\n[volume]\npath = data\n\
@@ -80,7 +83,8 @@ pub struct Tool<'a> {
 impl<'a> Tool<'a> {
     fn new(name: &'static str, command: &[&str]) -> Self {
         let command = command.iter().map(ToString::to_string).collect();
-        let files = vec![("bridge", BRIDGE_SCRIPT.to_owned())];
+        let bridge = if name == "rsync" { RSYNC_BRIDGE } else { RESTIC_BRIDGE };
+        let files = vec![("bridge", bridge.to_owned())];
         Self { name, command, files, volume: None, accepted_code: None }
     }
 
