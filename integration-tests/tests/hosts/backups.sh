@@ -12,7 +12,7 @@ count_scheduled() { on n1 ironclad backup list | grep -c 'shop  *db  *scheduled'
 
 # plain_restic ARGUMENT...: runs restic on the repository of the claim db, without Ironclad.
 plain_restic() {
-    on n2 env AWS_ACCESS_KEY_ID=id AWS_SECRET_ACCESS_KEY=secret RESTIC_PASSWORD="$password" \
+    on n2 env AWS_ACCESS_KEY_ID=drill-id AWS_SECRET_ACCESS_KEY=drill-secret RESTIC_PASSWORD="$password" \
         restic --repo "s3:http://10.83.0.254:9000/bucket/lab/volumes/shop/db/$(volume_of db)" "$@"
 }
 

@@ -198,7 +198,7 @@ power_off() {
 # Serves a bucket from $SCRATCH/s3.
 start_s3() {
     mkdir -p "$SCRATCH/s3/bucket"
-    "$CACHE_DIR/ironclad-rclone/bin/rclone" serve s3 --config '' --addr 10.83.0.254:9000 --auth-key id,secret \
+    "$CACHE_DIR/ironclad-rclone/bin/rclone" serve s3 --config '' --addr 10.83.0.254:9000 --auth-key drill-id,drill-secret \
         "$SCRATCH/s3" 2>/dev/null &
     s3=$!
     eventually curl --silent 10.83.0.254:9000
@@ -207,6 +207,6 @@ start_s3() {
 # configure_s3 [BACKUP_SETTINGS]
 configure_s3() {
     printf '%s\n' '[backup]' "$@" '[backup.s3]' 'url = "s3://bucket/lab"' 'endpoint = "http://10.83.0.254:9000"' \
-        'access_key_id = "id"' 'secret_access_key = "secret"' >/etc/ironclad/ironclad.toml
+        'access_key_id = "drill-id"' 'secret_access_key = "drill-secret"' >/etc/ironclad/ironclad.toml
     chmod 600 /etc/ironclad/ironclad.toml
 }

@@ -20,7 +20,7 @@ use crate::repository::{Target, Trigger, VolumeBackup, hex};
 use crate::rest_server::{self, Access};
 use crate::volume::{PROGRESS_ANNOTATION, Volume};
 
-/// Asks for a manual backup. The controller removes it after one attempt.
+/// Asks for a manual backup. The controller removes it after one attempt, unless its value has changed.
 const REQUEST_ANNOTATION: &str = "ironclad.io/backup-requested";
 /// Says why the last backup failed.
 const ERROR_ANNOTATION: &str = "ironclad.io/backup-error";
@@ -62,19 +62,19 @@ impl Volume {
 /// # Errors
 /// If the API request fails.
 pub async fn request(cluster: &Cluster, volume: &Volume) -> anyhow::Result<()> {
-    cluster.annotate(volume, json!({REQUEST_ANNOTATION: "true"})).await
+    cluster.annotate(volume, json!({REQUEST_ANNOTATION: uuid::Uuid::new_v4().to_string()})).await
 }
 
 /// Returns the password of the cluster's repositories, and generates it on first use.
 ///
 /// # Errors
 /// If the Secret has been deleted since a backup was taken.
-pub async fn password(cluster: &Cluster) -> anyhow::Result<String> {
+pub(crate) async fn password(cluster: &Cluster, config: &BackupConfig) -> anyhow::Result<String> {
     let secret = match cluster.find::<Secret>(PASSWORD_NAMESPACE, PASSWORD_SECRET).await? {
         Some(secret) => secret,
         None => {
             ensure!(
-                cluster.volumes().await?.iter().all(|volume| volume.last_backup().is_none()),
+                !has_backups(cluster, config).await?,
                 "the password of the volume backups is missing. Run 'kubectl create secret generic \
                  -n {PASSWORD_NAMESPACE} {PASSWORD_SECRET} --from-file {PASSWORD_KEY}=FILE' with \
                  your copy of it"
@@ -95,6 +95,19 @@ pub async fn password(cluster: &Cluster) -> anyhow::Result<String> {
     };
 
     read_password(secret)
+}
+
+/// Returns whether an existing volume has a backup. A cluster that was restored may not know.
+async fn has_backups(cluster: &Cluster, config: &BackupConfig) -> anyhow::Result<bool> {
+    let volumes = cluster.volumes().await?;
+    if volumes.is_empty() {
+        return Ok(false);
+    }
+
+    let backups = Target::open(config)?.list(None).await?;
+    Ok(volumes.iter().any(|it| {
+        it.last_backup().is_some() || backups.iter().any(|backup| backup.volume == it.name())
+    }))
 }
 
 /// Returns the password that a backup of the cluster has.
@@ -144,7 +157,12 @@ pub(crate) async fn run(
     if result.is_ok() {
         outcome[LAST_BACKUP_ANNOTATION] = apimachinery::time::format(now).into();
     }
-    if trigger == Trigger::Manual {
+
+    // A request that came during the backup wants data from after it began.
+    let latest = cluster.volume(name).await?;
+    if trigger == Trigger::Manual
+        && latest.annotation(REQUEST_ANNOTATION) == volume.annotation(REQUEST_ANNOTATION)
+    {
         outcome[REQUEST_ANNOTATION] = json!(null);
     }
 
@@ -166,7 +184,7 @@ async fn back_up(
 
     let target = Target::open(config)?;
     let repository =
-        target.repository(&format!("{claim}/{}", volume.name()), &password(cluster).await?);
+        target.repository(&format!("{claim}/{}", volume.name()), &password(cluster, config).await?);
     let bytes = Arc::default();
     let backup = async {
         repository.prepare().await?;
@@ -179,10 +197,15 @@ async fn back_up(
         let restic = cluster.transfer(start, node_end, &bytes);
         rest_server::serve(&repository, Access::Append, server_end, restic).await
     };
-    let snapshot = cluster.with_progress(volume, "backing up", &bytes, backup).await?;
+    let snapshot = cluster.with_progress(volume, "backing up", &bytes, backup).await;
+
+    // What did not fit must not keep the other volumes from being backed up.
+    if snapshot.is_err() && target.check_free_space(rest_server::MAX_FILE_BYTES).is_err() {
+        let _reported_by_the_next_backup = repository.prune().await;
+    }
 
     let backup = VolumeBackup {
-        snapshot: snapshot.context("restic saved no snapshot")?,
+        snapshot: snapshot?.context("restic saved no snapshot")?,
         created_at: now,
         trigger,
         volume: volume.name().to_owned(),

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::leader_election::{LeaderElectionConfig, run_as_leader};
-use client::local_volumes::{self, ClassParameters, DRIVER, NODE_LABEL, VolumeFormat};
+use client::local_volumes::{
+    self, ClassParameters, DRIVER, FROM_DATA_SOURCE, NODE_LABEL, POPULATE_ANNOTATION, VolumeFormat,
+};
 use client::plan::object_reference;
 use client::{Cache, EventType, InformerSpec, Key, Recorder};
 use daemon::{Backoff, Context};
@@ -43,12 +45,18 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 const MIN_BACKUP_RETRY_DELAY: Duration = Duration::from_secs(60);
 const MAX_BACKUP_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
+/// A snapshot that fails may have copied the whole volume, and paused its pods.
+const MAX_SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(900);
+
+/// Keeps a claim while a snapshot or clone of it is being taken.
+const SOURCE_FINALIZER: &str = "ironclad.io/data-source-protection";
+
 /// Time limit of one attempt at any job, so that a hung node cannot keep its slot.
 const JOB_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// How many jobs of each kind copy data at once. Tenants start snapshots and clones, so these have
 /// slots of their own.
-const MAX_BACKUPS: usize = 2;
+const MAX_BACKUPS: usize = 3;
 const MAX_SNAPSHOTS: usize = 4;
 const MAX_POPULATING: usize = 4;
 
@@ -80,12 +88,22 @@ enum Job {
         name: String,
         is_deleted: bool,
     },
+    /// Adds or removes `SOURCE_FINALIZER`.
+    ProtectSource {
+        claim: Key,
+        is_needed: bool,
+    },
     Populate {
         volume: String,
         node: String,
+        source: String,
     },
     Move(String, Phase),
-    Backup(String, Trigger),
+    Backup {
+        volume: String,
+        namespace: String,
+        trigger: Trigger,
+    },
 }
 
 type BackupTimes = Family<[(&'static str, String); 2], Gauge>;
@@ -98,7 +116,10 @@ struct Controller {
     backup_times: BackupTimes,
     backup_slots: Semaphore,
     snapshot_slots: Semaphore,
-    populate_slots: Semaphore,
+    clone_slots: Semaphore,
+    restore_slots: Semaphore,
+    /// One slot per namespace, so that a tenant with slow backups delays only its own.
+    namespace_slots: parking_lot::Mutex<BTreeMap<String, Arc<Semaphore>>>,
 }
 
 /// Runs the controller until shutdown, whenever this host is the leader.
@@ -135,7 +156,9 @@ pub async fn run(cluster: Cluster, config: Config, ctx: Context) {
         backup_times,
         backup_slots: Semaphore::new(MAX_BACKUPS),
         snapshot_slots: Semaphore::new(MAX_SNAPSHOTS),
-        populate_slots: Semaphore::new(MAX_POPULATING),
+        clone_slots: Semaphore::new(MAX_POPULATING),
+        restore_slots: Semaphore::new(MAX_POPULATING),
+        namespace_slots: parking_lot::Mutex::default(),
     });
 
     run_as_leader(&controller.cluster.client, &election, &ctx, |leading| {
@@ -194,6 +217,12 @@ impl Controller {
                 wanted.extend(snapshot_jobs(&snapshots.cache, &core));
             }
 
+            if snapshot_cache.iter().all(|it| it.cache.is_synced()) {
+                let sources =
+                    snapshot_cache.iter().flat_map(|it| snapshots::source_claims(&it.cache));
+                wanted.extend(protection_jobs(&core, &volumes, sources.collect()));
+            }
+
             running.retain(|job, _| wanted.contains(job));
             for job in wanted {
                 running.entry(job).or_insert_with_key(|job| {
@@ -242,8 +271,14 @@ impl Controller {
             let claim = claim.filter(|claim| claim.metadata.uid.as_deref() == volume.claim_uid());
 
             jobs.extend(volume.move_phase().map(|phase| Job::Move(name.clone(), phase)));
-            if volume.is_populating() && !volume.is_deleted() {
-                jobs.insert(Job::Populate { volume: name.clone(), node: volume.node.clone() });
+            if let Some(source) =
+                volume.annotation(POPULATE_ANNOTATION).filter(|_| !volume.is_deleted())
+            {
+                jobs.insert(Job::Populate {
+                    volume: name.clone(),
+                    node: volume.node.clone(),
+                    source: source.to_owned(),
+                });
             }
 
             let is_scheduled = interval_s > 0
@@ -259,13 +294,15 @@ impl Controller {
                     .set(volume.last_backup().map_or(0, |it| it.as_second()));
             }
 
+            let backup = |trigger| Job::Backup {
+                volume: name.clone(),
+                namespace: volume.claim.namespace.clone(),
+                trigger,
+            };
             if volume.is_backup_requested() {
-                jobs.insert(Job::Backup(name, Trigger::Manual));
-            } else if is_scheduled
-                && !is_recovering
-                && volume.backup_overdue_seconds(interval_s, now) >= 0
-            {
-                jobs.insert(Job::Backup(name, Trigger::Scheduled));
+                jobs.insert(backup(Trigger::Manual));
+            } else if is_scheduled && volume.backup_overdue_seconds(interval_s, now) >= 0 {
+                jobs.insert(backup(Trigger::Scheduled));
             }
         }
 
@@ -275,7 +312,8 @@ impl Controller {
     /// Repeats a job, with back-off after a failure, until it is cancelled.
     async fn repeat(self: Arc<Self>, job: Job) {
         let mut backoff = match job {
-            Job::Backup(_, Trigger::Scheduled) => {
+            Job::SnapshotContent { .. } => Backoff::new(MIN_RETRY_DELAY, MAX_SNAPSHOT_RETRY_DELAY),
+            Job::Backup { trigger: Trigger::Scheduled, .. } => {
                 let interval = Duration::from_secs(self.config.backup.interval_s);
                 Backoff::new(
                     MIN_BACKUP_RETRY_DELAY.min(interval),
@@ -286,13 +324,7 @@ impl Controller {
         };
 
         loop {
-            let slots = match job {
-                Job::Backup(..) => Some(&self.backup_slots),
-                Job::SnapshotContent { .. } => Some(&self.snapshot_slots),
-                Job::Populate { .. } => Some(&self.populate_slots),
-                _ => None,
-            };
-            let slot = futures::future::OptionFuture::from(slots.map(Semaphore::acquire)).await;
+            let slot = self.acquire_slots(&job).await;
             let result = tokio::time::timeout(JOB_TIMEOUT, self.attempt(&job)).await;
             drop(slot);
 
@@ -309,20 +341,53 @@ impl Controller {
         }
     }
 
+    /// Waits until a job that copies data may start, and returns what it must hold meanwhile.
+    async fn acquire_slots(&self, job: &Job) -> Option<impl Sized + use<'_>> {
+        let mut namespace_slot = None;
+        let slots = match job {
+            Job::Backup { namespace, .. } => {
+                let slots = {
+                    let mut by_namespace = self.namespace_slots.lock();
+                    by_namespace.retain(|_, slots| Arc::strong_count(slots) > 1);
+                    by_namespace
+                        .entry(namespace.clone())
+                        .or_insert_with(|| Arc::new(Semaphore::new(1)))
+                        .clone()
+                };
+                namespace_slot = slots.acquire_owned().await.ok();
+                &self.backup_slots
+            }
+            Job::SnapshotContent { .. } => &self.snapshot_slots,
+            Job::Populate { source, .. } if source == FROM_DATA_SOURCE => &self.clone_slots,
+            Job::Populate { .. } => &self.restore_slots,
+            _ => return None,
+        };
+        Some((namespace_slot, slots.acquire().await))
+    }
+
     async fn attempt(&self, job: &Job) -> anyhow::Result<()> {
         let Self { cluster, config, .. } = self;
         let now = self.ctx.clock.now();
 
         match job {
-            Job::Password => backups::password(cluster).await.map(drop),
+            Job::Password => backups::password(cluster, &config.backup).await.map(drop),
             Job::RecoverHost => restore::recover_host(cluster, config).await,
             Job::Capacity { node, classes } => capacity::publish(cluster, node, classes).await,
             Job::SnapshotClass => snapshots::create_class(cluster).await,
             Job::Snapshot(key) => snapshots::sync_snapshot(cluster, key, now).await,
             Job::SnapshotContent { name, .. } => snapshots::sync_content(cluster, name, now).await,
             Job::Populate { volume, .. } => populate::run(cluster, &config.backup, volume).await,
+            Job::ProtectSource { claim, is_needed } => {
+                let claim = cluster
+                    .client
+                    .get::<PersistentVolumeClaim>(&claim.namespace, &claim.name)
+                    .await?;
+                snapshots::set_finalizer(cluster, claim, SOURCE_FINALIZER, *is_needed)
+                    .await
+                    .map(drop)
+            }
             Job::Move(volume, _) => moves::run(cluster, volume).await,
-            Job::Backup(volume, trigger) => {
+            Job::Backup { volume, trigger, .. } => {
                 backups::run(cluster, &config.backup, volume, *trigger, now).await
             }
         }
@@ -334,12 +399,12 @@ impl Controller {
         let (name, reason) = match job {
             Job::Populate { volume, .. } => (volume, "PopulatingFailed"),
             Job::Move(volume, _) => (volume, "MoveFailed"),
-            Job::Backup(volume, _) => (volume, "BackupFailed"),
+            Job::Backup { volume, .. } => (volume, "BackupFailed"),
             _ => return,
         };
 
         let Ok(volume) = self.cluster.volume(name).await else { return };
-        if !matches!(job, Job::Backup(..)) {
+        if !matches!(job, Job::Backup { .. }) {
             let annotations = json!({ERROR_ANNOTATION: error, PROGRESS_ANNOTATION: null});
             let _logged_above = self.cluster.annotate(&volume, annotations).await;
         }
@@ -381,6 +446,27 @@ fn capacity_jobs(core: &Cache, volumes: &[Volume], nodes: Vec<String>) -> Vec<Jo
         Job::Capacity { node, classes }
     };
     nodes.into_iter().map(job).collect()
+}
+
+/// `sources` are the claims that snapshots need. This adds those that clones need.
+fn protection_jobs(core: &Cache, volumes: &[Volume], mut sources: BTreeSet<Key>) -> Vec<Job> {
+    for volume in volumes.iter().filter(|volume| volume.is_populating()) {
+        let claim = core.get_by_key::<PersistentVolumeClaim>(&volume.claim);
+        let source = claim.and_then(|claim| claim.spec.as_ref()?.data_source_ref.clone());
+        let source = source.filter(|source| source.kind == "PersistentVolumeClaim");
+        sources.extend(source.map(|source| Key::new(&volume.claim.namespace, source.name)));
+    }
+
+    let job = |claim: &PersistentVolumeClaim| {
+        let key = Key::from_meta(&claim.metadata);
+        let is_needed = sources.contains(&key);
+
+        // A deleted object cannot get another finalizer.
+        let is_possible = !is_needed || claim.metadata.deletion_timestamp.is_none();
+        let is_due = is_possible && is_needed != snapshots::has_finalizer(claim, SOURCE_FINALIZER);
+        is_due.then_some(Job::ProtectSource { claim: key, is_needed })
+    };
+    core.list().iter().filter_map(|claim| job(claim)).collect()
 }
 
 fn snapshot_jobs(cache: &Cache, core: &Cache) -> Vec<Job> {

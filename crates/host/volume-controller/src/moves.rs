@@ -10,11 +10,12 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use apimachinery::quantity::Quantity;
 use client::client::DeleteOptions;
 use client::local_volumes::{self, NODE_LABEL, POPULATE_ANNOTATION};
 use client::scheduling_helpers::{matches_node_selector_and_affinity, tolerates};
 use client::{Key, Subresource};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 use serde_json::{Value, json};
 use wire::apiserver::transfer_start::Kind;
 
@@ -25,12 +26,17 @@ use crate::volume::{ERROR_ANNOTATION, PROGRESS_ANNOTATION, Volume};
 
 /// Names the target, from the request until the switch.
 const MOVE_TO_ANNOTATION: &str = "ironclad.io/move-to";
+/// Says that the first copy is complete, so that the volumes of one pod stop it only once.
+const COPIED_ANNOTATION: &str = "ironclad.io/move-copied";
 /// Asks to undo a move before its switch.
 const CANCEL_ANNOTATION: &str = "ironclad.io/move-cancelled";
 /// Names the source, from the switch until its copy is deleted.
 const MOVED_FROM_ANNOTATION: &str = "ironclad.io/moved-from";
 /// Keeps a deleted volume until its second copy is deleted too.
 const FINALIZER: &str = "ironclad.io/volume-move";
+
+/// The progress of a volume whose first copy is complete.
+pub const WAITING_FOR_COMPANIONS: &str = "waiting for the other volumes of its pods";
 
 const OPERATION: &str = "move";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -92,7 +98,14 @@ pub async fn with_companions(cluster: &Cluster, volume: Volume) -> anyhow::Resul
     let mut next = 0;
     while let Some(volume) = group.get(next) {
         let pods = cluster.pods_using(&volume.claim).await?;
-        let claims: Vec<String> = pods.iter().flat_map(local_volumes::claim_names).collect();
+
+        // A generic ephemeral volume is deleted with its pod.
+        let volumes = pods
+            .iter()
+            .flat_map(|pod| pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()));
+        let claims: Vec<String> = volumes
+            .filter_map(|it| Some(it.persistent_volume_claim.as_ref()?.claim_name.clone()))
+            .collect();
         group.extend(others.extract_if(.., |it| claims.contains(&it.claim.name)));
         next += 1;
     }
@@ -126,6 +139,11 @@ pub async fn check_target(
             "pod {key} uses the volume, and no controller would recreate it. To delete it, pass --force"
         );
 
+        ensure!(
+            !is_pinned(cluster, &pod).await,
+            "the template of pod {key} sets nodeName. Remove that first"
+        );
+
         let spec = pod.spec.unwrap_or_default();
         ensure!(
             matches_node_selector_and_affinity(&spec, &node),
@@ -139,6 +157,20 @@ pub async fn check_target(
         }
     }
     Ok(())
+}
+
+/// Returns whether the pod's controller would put its replacement on a fixed node.
+async fn is_pinned(cluster: &Cluster, pod: &Pod) -> bool {
+    let mut owners = pod.metadata.owner_references.iter().flatten();
+    let Some(owner) = owners.find(|owner| owner.controller == Some(true)) else { return false };
+    let (group, version) = owner.api_version.rsplit_once('/').unwrap_or(("", &owner.api_version));
+    let resource = format!("{}s", owner.kind.to_lowercase());
+    let kind = client::Kind { group: group.to_owned(), version: version.to_owned(), resource };
+
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let owner = cluster.client.get_raw(&kind, namespace, &owner.name).await.ok();
+    let owner = owner.and_then(|it| serde_json::from_slice::<Value>(&it.json).ok());
+    owner.is_some_and(|owner| owner["spec"]["template"]["spec"]["nodeName"].is_string())
 }
 
 /// Returns the node with the most free space to which all `volumes` can move.
@@ -213,21 +245,50 @@ pub async fn request(cluster: &Cluster, volume: &Volume, target: &str) -> anyhow
     cluster.patch_unchanged(&volume.object, patch).await.map(drop)
 }
 
-/// Asks the controller to undo a move.
+/// Asks the controller to undo a move that has not switched to its target.
 ///
 /// # Errors
-/// If the volume is not moving, or has already switched to its target.
+/// If it has.
 pub async fn cancel(cluster: &Cluster, volume: &Volume) -> anyhow::Result<()> {
-    ensure!(
-        matches!(volume.move_phase(), Some(Phase::Copying(_) | Phase::Cancelling(_))),
-        "{} is not moving. It is on {}",
-        volume.claim,
-        volume.node
-    );
+    match volume.move_phase() {
+        // A restore of the cluster may have forgotten the move that sealed the volume.
+        None => cluster
+            .nodes()
+            .unseal(volume.request(&volume.node, ""))
+            .await
+            .map(drop)
+            .map_err(node_error),
+        Some(Phase::CleaningUp(source)) => bail!(
+            "{} is on {} already. Move it back, or add --force to return to the copy on {source}, \
+             which gives up everything written since",
+            volume.claim,
+            volume.node
+        ),
+        // This conflicts with the switch, so only one of the two happens.
+        Some(_) => {
+            let patch = json!({"metadata": {"annotations": {CANCEL_ANNOTATION: "true"}}});
+            cluster.patch_unchanged(&volume.object, patch).await.map(drop)
+        }
+    }
+}
 
-    // This conflicts with the switch, so only one of the two happens.
-    let patch = json!({"metadata": {"annotations": {CANCEL_ANNOTATION: "true"}}});
-    cluster.patch_unchanged(&volume.object, patch).await.map(drop)
+/// Makes the copy on `node` authoritative without copying anything, even if it has no data. Pods on
+/// another node are deleted without waiting for it. What that node has is never deleted.
+///
+/// # Errors
+/// If `node` cannot be reached.
+pub async fn reassign(cluster: &Cluster, volume: &Volume, node: &str) -> anyhow::Result<()> {
+    cluster.nodes().unseal(volume.request(node, "")).await.map_err(node_error)?;
+    cluster.patch_unchanged(&volume.object, reassignment(volume, node)).await?;
+    delete_stranded_pods(cluster, &volume.claim, node).await
+}
+
+fn reassignment(volume: &Volume, node: &str) -> Value {
+    let mut patch = end_of_move(volume, node);
+    patch["metadata"]["annotations"][MOVED_FROM_ANNOTATION] = json!(null);
+    patch["metadata"]["annotations"][POPULATE_ANNOTATION] = json!(null);
+    patch["metadata"]["finalizers"] = json!(volume.finalizers_without_move());
+    patch
 }
 
 /// Gives up a volume's data, and has the controller restore `backup` on `target` in its place.
@@ -249,16 +310,26 @@ pub async fn replace_with_backup(
         volume.local.directory
     );
 
-    let mut patch = end_of_move(volume, target);
+    let mut patch = reassignment(volume, target);
     let annotations = &mut patch["metadata"]["annotations"];
-    annotations[MOVED_FROM_ANNOTATION] = json!(null);
     annotations[local_volumes::CREATE_ANNOTATION] = json!(null);
     annotations[POPULATE_ANNOTATION] = backup.name().into();
     annotations[BACKUP_DIR_ANNOTATION] = json!(backup_dir);
-    patch["metadata"]["finalizers"] = json!(volume.finalizers_without_move());
+
+    // The volume may have been expanded after the backup that the cluster was restored from.
+    if actual_bytes(&backup.claim) > Some(volume.local.capacity_bytes) {
+        patch["spec"]["capacity"] =
+            json!(backup.claim.status.as_ref().map(|status| &status.capacity));
+    }
     cluster.patch_unchanged(&volume.object, patch).await?;
 
     delete_stranded_pods(cluster, &volume.claim, target).await
+}
+
+/// Returns the size that a claim's volume has reached. An expansion may be pending or impossible.
+fn actual_bytes(claim: &PersistentVolumeClaim) -> Option<i64> {
+    let capacity = claim.status.as_ref()?.capacity.as_ref()?.get("storage")?;
+    Quantity::parse(&capacity.0).ok().map(Quantity::value)
 }
 
 /// Deletes the pods of a claim that are bound to another node than `node`, which may be dead.
@@ -304,12 +375,20 @@ async fn copy_and_switch(cluster: &Cluster, volume: &Volume, target: &str) -> an
         Ok(latest)
     };
 
-    cluster.prepare(volume.request(target, OPERATION), None).await?;
+    // The target may have the last copy, from an earlier move.
+    check_data(cluster, volume).await?;
+    let claim = cluster.find(&volume.claim.namespace, &volume.claim.name).await?;
+    let mut sized = volume.clone();
+    sized.local.capacity_bytes =
+        claim.as_ref().and_then(actual_bytes).unwrap_or(volume.local.capacity_bytes);
+    cluster.prepare(sized.request(target, OPERATION), None).await?;
+
     let affinity = json!(volume.object.spec.as_ref().map(|spec| &spec.node_affinity));
     if affinity != local_volumes::node_affinity(target) {
         cluster
             .copy(volume, &format!("copying to {target}"), sender(), receiver(Kind::ReceiveStorage))
             .await?;
+        wait_for_companions(cluster, volume).await?;
     }
 
     cluster.nodes().seal(volume.request(source, "")).await.map_err(node_error)?;
@@ -338,10 +417,31 @@ async fn copy_and_switch(cluster: &Cluster, volume: &Volume, target: &str) -> an
     cluster.patch_unchanged(&still_wanted().await?.object, switch).await.map(drop)
 }
 
+async fn wait_for_companions(cluster: &Cluster, volume: &Volume) -> anyhow::Result<()> {
+    let is_copying = |it: &Volume| {
+        matches!(it.move_phase(), Some(Phase::Copying(_)))
+            && it.annotation(COPIED_ANNOTATION).is_none()
+    };
+    cluster.annotate(volume, json!({COPIED_ANNOTATION: "true"})).await?;
+
+    while with_companions(cluster, volume.clone()).await?[1..].iter().any(is_copying) {
+        cluster.annotate(volume, json!({PROGRESS_ANNOTATION: WAITING_FOR_COMPANIONS})).await?;
+        tokio::time::sleep(READY_POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Fails unless the authoritative copy is there. Call it before changing the other one.
+async fn check_data(cluster: &Cluster, volume: &Volume) -> anyhow::Result<()> {
+    let is_safe = volume.is_deleted() || cluster.inspect(volume, &volume.node).await?.has_data;
+    ensure!(is_safe, "the data is missing on node {}", volume.node);
+    Ok(())
+}
+
 /// Returns the patch that makes `node` authoritative.
 fn end_of_move(volume: &Volume, node: &str) -> Value {
     let annotations = json!({
-        MOVE_TO_ANNOTATION: null, CANCEL_ANNOTATION: null,
+        MOVE_TO_ANNOTATION: null, COPIED_ANNOTATION: null, CANCEL_ANNOTATION: null,
         PROGRESS_ANNOTATION: null, ERROR_ANNOTATION: null,
     });
     json!({
@@ -360,7 +460,10 @@ async fn undo(cluster: &Cluster, volume: &Volume, target: &str) -> anyhow::Resul
 
     // These pods have never started, and the target may be dead.
     delete_stranded_pods(cluster, &volume.claim, source).await?;
-    if target != source && cluster.is_node_ready(target).await? {
+    if target != source
+        && cluster.is_node_ready(target).await?
+        && check_data(cluster, volume).await.is_ok()
+    {
         cluster.nodes().discard(volume.request(target, OPERATION)).await.map_err(node_error)?;
     }
 
@@ -388,7 +491,9 @@ async fn clean_up(cluster: &Cluster, volume: &Volume, source: &str) -> anyhow::R
     }
 
     if cluster.find::<Node>("", source).await?.is_some() {
-        cluster.nodes().discard(volume.request(source, OPERATION)).await.map_err(node_error)?;
+        // Without an operation, the node deletes only a sealed copy.
+        check_data(cluster, volume).await?;
+        cluster.nodes().discard(volume.request(source, "")).await.map_err(node_error)?;
     }
     let annotations =
         json!({MOVED_FROM_ANNOTATION: null, ERROR_ANNOTATION: null, PROGRESS_ANNOTATION: null});

@@ -125,7 +125,7 @@ async fn restore(
         Some(dir) => Target::in_directory(dir.as_ref())?,
         None => Target::open(config)?,
     };
-    let repository = target.repository(repository, &backups::password(cluster).await?);
+    let repository = target.repository(repository, &backups::password(cluster, config).await?);
 
     cluster.prepare(volume.request(&volume.node, OPERATION), None).await?;
     let start = TransferStart {

@@ -148,14 +148,14 @@ impl Target {
         anyhow!("cannot use {}: {cause}{advice}", self.location)
     }
 
-    /// Writes a file durably, but does not fill the host's disk.
+    /// Checks that writing `bytes` leaves the host enough space.
+    pub(crate) fn check_free_space(&self, bytes: usize) -> Result<(), local_storage::Error> {
+        self.dir.iter().try_for_each(|dir| local_storage::check_free_space(dir, bytes as u64))
+    }
+
+    /// Writes a file durably.
     pub(crate) async fn put(&self, path: &ObjectPath, data: Bytes) -> anyhow::Result<()> {
         if let Some(dir) = &self.dir {
-            // Freeing space with `restic prune` needs a lock and a new index.
-            if path.as_ref().rsplit('/').nth(2) == Some("data") {
-                local_storage::check_free_space(dir, data.len() as u64)?;
-            }
-
             let missing = [dir.clone(), dir.join(REPOSITORIES_DIR), dir.join(INDEX_DIR)];
             for dir in missing.iter().filter(|dir| !dir.exists()) {
                 daemon::private_files::create_dir(dir)?;
@@ -285,6 +285,12 @@ impl Repository {
             self.target.store.delete(&backup.index_file()).await?;
         }
         Ok(())
+    }
+
+    /// Deletes the data of failed backups. It would let the next one resume.
+    pub(crate) async fn prune(&self) -> anyhow::Result<()> {
+        self.restic(&["unlock", "--remove-all"]).await?;
+        self.restic(&["prune"]).await
     }
 
     /// Reads and checks all data, and that the repository has the snapshots of `backups`.

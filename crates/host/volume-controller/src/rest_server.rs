@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use crate::repository::{Repository, hex};
 
 /// restic aims for files of 16 MiB. The index of one huge directory can be larger.
-const MAX_FILE_BYTES: usize = 128 << 20;
+pub(crate) const MAX_FILE_BYTES: usize = 128 << 20;
 /// restic uses five connections, and one more for its lock.
 const MAX_CONCURRENT_REQUESTS: u32 = 8;
 const LIST_CONTENT_TYPE: &str = "application/vnd.x.restic.rest.v2";
@@ -214,6 +214,11 @@ impl Session {
             && hex(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &data)) != *name
         {
             return Ok(empty(StatusCode::BAD_REQUEST));
+        }
+
+        // Freeing space with `restic prune` must work on a disk that is too full for backups.
+        if self.access != Access::Full {
+            self.repository.target.check_free_space(data.len())?;
         }
 
         self.repository.target.put(&self.repository.path(&resource.path()), data).await?;

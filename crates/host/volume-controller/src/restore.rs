@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 use crate::cluster::{Cluster, is_ready};
 use crate::jobs::Config;
 use crate::moves;
+use crate::populate::BACKUP_DIR_ANNOTATION;
 use crate::repository::{Target, VolumeBackup};
+use crate::volume::{ERROR_ANNOTATION, Volume};
 
 /// Names the backup that a claim was created for.
 const RESTORED_FROM_ANNOTATION: &str = "ironclad.io/restored-from";
@@ -59,6 +61,7 @@ pub struct Destination {
 /// If the claim exists and has data, or no node is Ready.
 pub async fn restore_claim(
     cluster: &Cluster,
+    target: &Target,
     backup: &VolumeBackup,
     to: &Destination,
 ) -> anyhow::Result<String> {
@@ -74,14 +77,21 @@ pub async fn restore_claim(
         }
     };
 
-    let is_for_backup =
-        annotation(&claim.metadata, RESTORED_FROM_ANNOTATION) == Some(&backup.name());
+    // The claim may be left from an interrupted restore, or from one that found no backup.
     let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.clone()).unwrap_or_default();
+    let is_for_backup = name == backup.volume
+        || annotation(&claim.metadata, RESTORED_FROM_ANNOTATION) == Some(&backup.name());
     if is_for_backup && cluster.find::<PersistentVolume>("", &name).await?.is_none() {
         let class = local_class(cluster, &claim).await?;
         let node = choose_node(cluster, backup, to).await?;
-        let volume =
+        let mut volume =
             local_volumes::build_volume(&name, &claim, &class, &node, Some(&backup.name()))?;
+
+        let dir = target
+            .dir
+            .as_ref()
+            .map(|dir| (BACKUP_DIR_ANNOTATION.to_owned(), dir.display().to_string()));
+        volume.metadata.annotations.get_or_insert_default().extend(dir);
         cluster.client.create(&volume).await?;
         return Ok(name);
     }
@@ -107,8 +117,29 @@ pub async fn restore_claim(
         to.class.is_none() && to.node.as_ref().is_none_or(|node| *node == volume.node),
         "claim {key} exists, so its node and StorageClass cannot be chosen"
     );
-    moves::replace_with_backup(cluster, &volume, &volume.node, backup, None).await?;
+    moves::replace_with_backup(cluster, &volume, &volume.node, backup, target.dir.as_deref())
+        .await?;
     Ok(name)
+}
+
+/// Chooses the newest of a claim's `backups`, which are sorted by age.
+///
+/// # Errors
+/// If the claim has been recreated. The newest backup may then be of an empty volume.
+pub fn newest_backup(backups: &[VolumeBackup]) -> anyhow::Result<Option<&VolumeBackup>> {
+    let Some(newest) = backups.last() else { return Ok(None) };
+    let is_continuation = annotation(&newest.claim.metadata, RESTORED_FROM_ANNOTATION).is_some();
+
+    match backups.iter().rfind(|backup| backup.volume != newest.volume) {
+        Some(former) if !is_continuation => bail!(
+            "claim {} has been recreated. Pass '--backup {}' for the last backup of its former \
+             volume, or '--backup {}' for that of its latest one",
+            newest.claim_key(),
+            former.short_id(),
+            newest.short_id()
+        ),
+        _ => Ok(Some(newest)),
+    }
 }
 
 /// Returns whether a claim does not exist, or its node reports that it has no complete data.
@@ -143,6 +174,9 @@ fn new_claim(backup: &VolumeBackup, to: &Destination) -> PersistentVolumeClaim {
     let spec = claim.spec.get_or_insert_default();
     spec.volume_name = Some(format!("pvc-{}", uuid::Uuid::new_v4()));
     spec.storage_class_name = to.class.clone().or(spec.storage_class_name.take());
+    if let Some(capacity) = old.status.and_then(|status| status.capacity) {
+        spec.resources.get_or_insert_default().requests = Some(capacity);
+    }
     spec.data_source = None;
     spec.data_source_ref = None;
     spec.selector = None;
@@ -287,14 +321,11 @@ async fn restore_listed_claim(
     let backup = target.list(Some(key)).await?.into_iter().rfind(|backup| backup.volume == volume);
     let existing = cluster.find::<PersistentVolumeClaim>(&key.namespace, &key.name).await?;
 
-    // An interrupted restore may have left a claim without its volume.
-    let is_unbound = |claim: &PersistentVolumeClaim| {
+    let is_pending = |claim: &PersistentVolumeClaim| {
         claim.status.as_ref().is_none_or(|it| it.phase.as_deref() == Some("Pending"))
+            && claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_some())
     };
-    let is_unfinished = |claim| {
-        is_unbound(claim) && annotation(&claim.metadata, RESTORED_FROM_ANNOTATION).is_some()
-    };
-    if existing.as_ref().is_some_and(|claim| !is_unfinished(claim)) {
+    if existing.as_ref().is_some_and(|claim| !is_pending(claim)) {
         return Ok(Outcome::Kept);
     }
 
@@ -305,7 +336,7 @@ async fn restore_listed_claim(
             .map(|outcome| if volume.is_empty() { outcome } else { Outcome::NoBackup });
     };
     let to = Destination { claim: key.clone(), ..Destination::default() };
-    Ok(Outcome::Restoring(restore_claim(cluster, &backup, &to).await?, Box::new(backup)))
+    Ok(Outcome::Restoring(restore_claim(cluster, target, &backup, &to).await?, Box::new(backup)))
 }
 
 fn text(value: &Value) -> &str {
@@ -391,32 +422,65 @@ pub(crate) async fn recover_host(cluster: &Cluster, config: &Config) -> anyhow::
         .all(|it| it == own_node || *it == replaced.node);
 
     let target = Target::beside(replaced.backup_dir.as_deref(), &config.backup)?;
-    let dir = target.dir.as_deref();
-
     let mut volumes = cluster.volumes().await?;
     volumes.retain(|it| it.node == *own_node || (it.node == replaced.node && was_alone));
-    for volume in volumes {
-        if volume.is_populating() && volume.node == *own_node {
-            moves::delete_stranded_pods(cluster, &volume.claim, own_node).await?;
-            continue;
-        }
-        if cluster.inspect(&volume, own_node).await?.has_data {
-            continue;
-        }
 
-        let backups = target.list(Some(&volume.claim)).await?;
-        match backups.iter().rfind(|backup| backup.volume == volume.name()) {
-            Some(backup) => {
-                moves::replace_with_backup(cluster, &volume, own_node, backup, dir).await?
-            }
-            None if volume.has_data() => {
-                tracing::warn!(claim = %volume.claim, target = target.location, "found no backup of a volume")
-            }
-            None => {}
+    let mut failures = 0;
+    for volume in volumes {
+        if let Err(error) =
+            recover_volume(cluster, &target, &volume, own_node, &replaced.node).await
+        {
+            cluster
+                .annotate(
+                    &volume,
+                    json!({ERROR_ANNOTATION: format!("cannot restore it: {error:#}")}),
+                )
+                .await?;
+            failures += 1;
         }
     }
 
+    ensure!(failures == 0, "{failures} volumes of the replaced host are not restored yet");
     Ok(std::fs::remove_file(file)?)
+}
+
+/// The PersistentVolume is as old as the cluster's backup, and the volume's backups may be newer.
+async fn recover_volume(
+    cluster: &Cluster,
+    target: &Target,
+    volume: &Volume,
+    own_node: &str,
+    old_node: &str,
+) -> anyhow::Result<()> {
+    if cluster.inspect(volume, own_node).await?.has_data {
+        let needs_update =
+            volume.node != own_node || (volume.error().is_some() && volume.move_phase().is_none());
+        return if needs_update {
+            moves::reassign(cluster, volume, own_node).await
+        } else {
+            Ok(())
+        };
+    }
+
+    let backups = target.list(Some(&volume.claim)).await?;
+    let Some(backup) = backups.iter().rfind(|backup| backup.volume == volume.name()) else {
+        ensure!(volume.last_backup().is_none(), "its backups are not in {}", target.location);
+        return Ok(());
+    };
+    if volume.annotation(local_volumes::POPULATE_ANNOTATION) == Some(&backup.name())
+        && volume.node == own_node
+    {
+        return moves::delete_stranded_pods(cluster, &volume.claim, own_node).await;
+    }
+
+    // It has moved to a node that still exists, and has the newest data.
+    if ![own_node, old_node].contains(&backup.node.as_str())
+        && cluster.find::<Node>("", &backup.node).await?.is_some()
+        && cluster.inspect(volume, &backup.node).await?.has_data
+    {
+        return moves::reassign(cluster, volume, &backup.node).await;
+    }
+    moves::replace_with_backup(cluster, volume, own_node, backup, target.dir.as_deref()).await
 }
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ pub(crate) fn is_api_installed(cache: &Cache) -> bool {
     })
 }
 
-fn has_finalizer(object: &impl Object, finalizer: &str) -> bool {
+pub(crate) fn has_finalizer(object: &impl Object, finalizer: &str) -> bool {
     object.metadata().finalizers.iter().flatten().any(|name| name == finalizer)
 }
 
@@ -137,6 +137,19 @@ pub(crate) fn snapshot_needs_sync(snapshot: &VolumeSnapshot, cache: &Cache, core
     is_ours && snapshot.status.bound_volume_snapshot_content_name.is_none()
 }
 
+/// Returns the claims whose snapshots are being taken.
+pub(crate) fn source_claims(cache: &Cache) -> Vec<Key> {
+    let source = |snapshot: &VolumeSnapshot| {
+        let is_pending = has_finalizer(snapshot, SOURCE_FINALIZER)
+            && !snapshot.status.ready_to_use
+            && !is_deleted(snapshot);
+        let claim =
+            snapshot.spec.source.persistent_volume_claim_name.as_ref().filter(|_| is_pending)?;
+        Some(Key::new(snapshot.metadata.namespace.as_ref()?, claim))
+    };
+    cache.list().iter().filter_map(|snapshot| source(snapshot)).collect()
+}
+
 /// Returns whether a VolumeSnapshotContent is ours, and must be taken or deleted.
 pub(crate) fn content_needs_sync(content: &VolumeSnapshotContent, cache: &Cache) -> bool {
     let snapshot = cache.get_by_key::<VolumeSnapshot>(&content.snapshot_key());
@@ -183,7 +196,7 @@ pub(crate) async fn create_class(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 /// Adds a finalizer, or removes it.
-async fn set_finalizer<T: Object>(
+pub(crate) async fn set_finalizer<T: Object>(
     cluster: &Cluster,
     object: T,
     finalizer: &str,

@@ -26,6 +26,8 @@ pub struct BoundVolume {
     pub volume: Volume,
     /// Whether the claim wants backups.
     pub is_backed_up: bool,
+    /// Whether the claim is deleted with its pod.
+    pub is_ephemeral: bool,
 }
 
 impl BoundVolume {
@@ -53,7 +55,9 @@ pub async fn list(cluster: &Cluster) -> anyhow::Result<Vec<BoundVolume>> {
         let claim = claims
             .get(&volume.claim)
             .filter(|it| it.metadata.uid.as_deref() == volume.claim_uid())?;
-        Some(BoundVolume { is_backed_up: local_volumes::is_backed_up(claim), volume })
+        let is_ephemeral =
+            claim.metadata.owner_references.iter().flatten().any(|it| it.kind == "Pod");
+        Some(BoundVolume { is_backed_up: local_volumes::is_backed_up(claim), is_ephemeral, volume })
     };
     Ok(cluster.volumes().await?.into_iter().filter_map(bind).collect())
 }
@@ -131,7 +135,12 @@ mod tests {
             let mut config = BackupConfig::default();
             config.s3.url = bucket.to_owned();
 
-            let row = status(&[BoundVolume { volume, is_backed_up: true }], &config, now).unwrap();
+            let row = status(
+                &[BoundVolume { volume, is_backed_up: true, is_ephemeral: false }],
+                &config,
+                now,
+            )
+            .unwrap();
             assert_eq!(row.state, expected, "{row:?}");
         }
     }

@@ -22,8 +22,9 @@ use crate::error::{Error, Result};
 use crate::host::{self, if_exists};
 
 const MAX_DEPTH: usize = 200;
-/// Bounds the memory of a copy to a few hundred MiB.
+/// These bound the memory of a copy to about 1 GiB.
 const MAX_ENTRIES: usize = 5_000_000;
+const MAX_NAME_BYTES: usize = 256 << 20;
 /// A hole costs a tenant nothing, but a backup must read it.
 const MAX_HOLE_BYTES: u64 = 1 << 40;
 const CHUNK_BYTES: usize = 1 << 20;
@@ -69,6 +70,7 @@ impl<'a> TreeCopy<'a> {
             checkpoint,
             first_links: HashMap::new(),
             entries: 0,
+            name_bytes: 0,
             hole_bytes: 0,
             buffer: vec![0; CHUNK_BYTES],
             old_data: vec![0; CHUNK_BYTES],
@@ -84,6 +86,7 @@ struct Pass<'a> {
     /// The copy of each file with several names, by its device and inode.
     first_links: HashMap<(u64, u64), PathBuf>,
     entries: usize,
+    name_bytes: usize,
     hole_bytes: u64,
     buffer: Vec<u8>,
     old_data: Vec<u8>,
@@ -97,11 +100,9 @@ impl Pass<'_> {
 
         let mut names = HashSet::<OsString>::new();
         for entry in fs::read_dir(fd_path(source))? {
-            names.insert(entry?.file_name());
-            self.entries += 1;
-            if self.entries > MAX_ENTRIES {
-                return Err(Error::TooComplex("more than five million files"));
-            }
+            let name = entry?.file_name();
+            self.count_name(name.len())?;
+            names.insert(name);
         }
 
         for entry in fs::read_dir(destination)? {
@@ -130,6 +131,15 @@ impl Pass<'_> {
         self.copy_metadata(source, &File::open(destination)?)
     }
 
+    fn count_name(&mut self, bytes: usize) -> Result<()> {
+        self.entries += 1;
+        self.name_bytes += bytes;
+        if self.entries > MAX_ENTRIES || self.name_bytes > MAX_NAME_BYTES {
+            return Err(Error::TooComplex("more than five million files, or 256 MiB of names"));
+        }
+        Ok(())
+    }
+
     /// `entry` is an `O_PATH` descriptor, whose type can no longer change.
     fn copy_entry(&mut self, entry: &File, destination: &Path, depth: usize) -> Result<()> {
         let metadata = entry.metadata()?;
@@ -149,6 +159,7 @@ impl Pass<'_> {
                 remove(destination)?;
                 return Ok(fs::hard_link(first, destination)?);
             }
+            self.count_name(destination.as_os_str().len())?;
             self.first_links.insert(key, destination.to_owned());
         }
 

@@ -52,6 +52,12 @@ pub(crate) fn find_problem(record: &mut Record) -> io::Result<Option<&'static st
     Ok(None)
 }
 
+/// Returns whether the directory of a volume holds data, and is not the one that was recorded.
+pub(crate) fn has_other_data(record: &Record) -> io::Result<bool> {
+    let Some(metadata) = if_exists(fs::metadata(&record.path))? else { return Ok(false) };
+    Ok(record.identity != Some(identity(&metadata)) && !holds_only(&record.path, |_| false)?)
+}
+
 /// Denies the host's other users access to the directory that holds the volumes.
 ///
 /// # Errors
@@ -80,7 +86,7 @@ pub(crate) fn restrict_root(root: &Path) -> Result<()> {
 
 /// Returns what distinguishes a directory from another one at the same path. The device number is
 /// not part of it, because it can change at a reboot.
-fn identity(metadata: &fs::Metadata) -> String {
+pub(crate) fn identity(metadata: &fs::Metadata) -> String {
     let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     format!("{} {}\n", metadata.ino(), created.unwrap_or_default().as_nanos())
 }

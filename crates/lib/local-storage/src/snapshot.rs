@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::copy::TreeCopy;
 use crate::error::{Error, Result};
-use crate::pause::Pause;
+use crate::pause::{MAX_PAUSE, Pause};
 use crate::record::{Format, Record, State};
 use crate::store::{Contents, VolumeStore};
 use crate::{host, image};
@@ -175,6 +175,7 @@ impl VolumeStore {
         let mut copy = TreeCopy::new(source.path(), destination.path());
         let checkpoint = || self.checkpoint(destination);
 
+        let mut last_pass = Duration::ZERO;
         for _ in 0..MAX_LIVE_PASSES {
             // A write through a memory mapping changes `ctime` only if its page was clean.
             let settled_before = self.clock.now().as_second() - SETTLE_SECONDS;
@@ -182,7 +183,8 @@ impl VolumeStore {
 
             let started = self.clock.monotonic();
             copy.pass(settled_before, &checkpoint)?;
-            if self.clock.monotonic() - started < SHORT_PASS {
+            last_pass = self.clock.monotonic() - started;
+            if last_pass < SHORT_PASS {
                 break;
             }
         }
@@ -193,6 +195,11 @@ impl VolumeStore {
         let cgroups = self.cgroups_of_users(&volume.id);
         if cgroups.is_empty() {
             return copy.pass(i64::MIN, &checkpoint);
+        }
+
+        // Do not pause the pods for an attempt that cannot succeed.
+        if last_pass > MAX_PAUSE {
+            return Err(Error::PauseTooLong);
         }
 
         let pause = Pause::begin(cgroups, &self.clock)?;

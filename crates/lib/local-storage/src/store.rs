@@ -94,10 +94,7 @@ impl Contents {
     }
 
     /// Deletes all files.
-    ///
-    /// # Errors
-    /// If one cannot be deleted.
-    pub fn clear(&self) -> Result<()> {
+    pub(crate) fn clear(&self) -> Result<()> {
         copy::clear(self.path())
     }
 }
@@ -182,6 +179,13 @@ impl VolumeStore {
         self.config.data_dir.join(STATE_DIR).join("scratch")
     }
 
+    /// Returns since when this host has been restoring the volumes of the one that it replaces.
+    /// `ironclad backup restore` leaves this file beside the node agent's directory.
+    #[must_use]
+    pub fn recovery_start(&self) -> Option<std::time::SystemTime> {
+        self.config.data_dir.with_file_name("restore-volumes.json").metadata().ok()?.modified().ok()
+    }
+
     fn mounts_dir(&self) -> PathBuf {
         self.config.data_dir.join(STATE_DIR).join("mounts")
     }
@@ -230,8 +234,10 @@ impl VolumeStore {
             }
             // An administrator has given up on filling it.
             Err(Error::Incomplete) if creation == Creation::Always => {
-                host::remove_tree(&record.path)?;
-                self.create_empty(volume, &mut record)?;
+                if !directory::has_other_data(&record)? {
+                    host::remove_tree(&record.path)?;
+                    self.create_empty(volume, &mut record)?;
+                }
                 record.state = State::Ready;
             }
             result => result?,
@@ -298,6 +304,16 @@ impl VolumeStore {
         let guard = self.lock(&volume.id);
         let (mut record, _) = self.locate(volume)?;
 
+        // The disk with the real data may have been mounted since an earlier attempt.
+        if record.state == State::Filling && directory::has_other_data(&record)? {
+            self.volumes.write(&Record {
+                state: State::Ready,
+                operation: None,
+                ..record.clone()
+            })?;
+            return Err(Error::Occupied(record.path));
+        }
+
         let has_data = self.find_problem(&mut record)?.is_none();
         if has_data
             && record.state == State::Ready
@@ -309,13 +325,22 @@ impl VolumeStore {
             return Err(Error::InUse);
         }
 
+        // The state is recorded before anything exists that could pass for the data.
+        self.existing_root(&volume.root)?;
+        let current_identity =
+            |path| if_exists(fs::metadata(path)).map(|it| it.as_ref().map(directory::identity));
         record.state = State::Filling;
         record.operation = Some(operation.to_owned());
         record.capacity_bytes = volume.capacity_bytes.unsigned_abs();
+        record.identity = current_identity(record.path.clone())?;
         self.volumes.write(&record)?;
+
         if !has_data {
-            self.create_empty(volume, &mut record)?;
+            self.create_root(volume, &record)?;
+            daemon::private_files::create_dir(&record.path)?;
+            record.identity = current_identity(record.path.clone())?;
             self.volumes.write(&record)?;
+            self.create_empty(volume, &mut record)?;
         }
 
         drop(guard);
@@ -469,7 +494,8 @@ impl VolumeStore {
 
     fn prepared_volume(&self, id: &str) -> Result<Record> {
         let record = self.volumes.get(id)?;
-        if record.state == State::Filling { Ok(record) } else { Err(Error::Occupied(record.path)) }
+        let is_prepared = record.state == State::Filling && !directory::has_other_data(&record)?;
+        if is_prepared { Ok(record) } else { Err(Error::Occupied(record.path)) }
     }
 
     /// Returns the files that a pod sees. For a block volume, that is one image file.
@@ -556,12 +582,16 @@ impl VolumeStore {
         Ok((record, is_known))
     }
 
-    fn create_empty(&self, volume: &LocalVolume, record: &mut Record) -> Result<()> {
+    fn create_root(&self, volume: &LocalVolume, record: &Record) -> Result<()> {
         self.existing_root(&volume.root)?;
         if !record.root().exists() {
             daemon::private_files::create_dir(record.root())?;
         }
+        Ok(())
+    }
 
+    fn create_empty(&self, volume: &LocalVolume, record: &mut Record) -> Result<()> {
+        self.create_root(volume, record)?;
         record.capacity_bytes = volume.capacity_bytes.unsigned_abs();
         match record.format {
             Format::Directory => Ok(directory::create(record)?),

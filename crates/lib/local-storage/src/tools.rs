@@ -68,6 +68,27 @@ pub enum Comparison {
     Checksum,
 }
 
+/// The options of `restic restore` that this host's version has.
+#[derive(Debug, Default)]
+pub struct RestoreOptions(Vec<&'static str>);
+
+impl RestoreOptions {
+    /// Asks restic, and empties `contents` unless it can continue an interrupted restore. It blocks.
+    ///
+    /// # Errors
+    /// If restic is not installed.
+    pub fn prepare(contents: &Contents) -> Result<Self> {
+        // restic has these since 0.15 and 0.17.
+        let help = host::run("restic", &["restore", "--help"], &[])?;
+        let options: Vec<_> =
+            ["--sparse", "--delete"].into_iter().filter(|it| help.contains(it)).collect();
+        if !options.contains(&"--delete") {
+            contents.clear()?;
+        }
+        Ok(Self(options))
+    }
+}
+
 /// A command to run.
 #[derive(Debug)]
 pub struct Tool<'a> {
@@ -120,7 +141,13 @@ impl<'a> Tool<'a> {
 
         // A second copy of an image may not fit. Other files may be hard links, which this would break.
         command.extend(contents.is_image().then_some("--inplace"));
-        command.extend((comparison == Comparison::Checksum).then_some("--checksum"));
+        if comparison == Comparison::Checksum {
+            // rsync verifies every file that it updates, and an image has nearly always changed.
+            command.push(if contents.is_image() { "--ignore-times" } else { "--checksum" });
+        }
+
+        // Without this, the holes of sparse files would travel as zeros.
+        command.extend(["--compress", "--compress-level=1"]);
         command.extend(["peer::volume/", DATA_DIR]);
 
         let accepted_code = (comparison == Comparison::Quick).then_some(RSYNC_VANISHED_CODE);
@@ -170,18 +197,17 @@ impl<'a> Tool<'a> {
         Self { volume: Some((contents, Access::Read)), ..tool }
     }
 
-    /// Returns a restic command that restores a snapshot into the empty `contents`. It blocks.
-    ///
-    /// # Errors
-    /// If restic is not installed.
-    pub fn restic_restore(password: &str, snapshot: &str, contents: &'a Contents) -> Result<Self> {
-        let mut arguments = vec!["restore", "--no-lock", "--verify", "--target", "."];
-
-        // restic has this option since 0.15.
-        let help = host::run("restic", &["restore", "--help"], &[])?;
-        arguments.extend(help.contains("--sparse").then_some("--sparse"));
-        arguments.extend(["--", snapshot]);
-        Ok(Self { volume: Some((contents, Access::Write)), ..Self::restic(password, &arguments) })
+    /// Returns a restic command that restores a snapshot into `contents`.
+    #[must_use]
+    pub fn restic_restore(
+        password: &str,
+        snapshot: &str,
+        contents: &'a Contents,
+        options: &RestoreOptions,
+    ) -> Self {
+        let command = ["restore", "--no-lock", "--verify", "--target", "."];
+        let arguments = [&command[..], &options.0, &["--", snapshot]].concat();
+        Self { volume: Some((contents, Access::Write)), ..Self::restic(password, &arguments) }
     }
 
     /// Runs the tool with a temporary directory in `scratch`. Dropping the future kills it.

@@ -8,7 +8,7 @@ use client::Cache;
 use daemon::Context;
 use futures::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Pod;
-use local_storage::tools::{Comparison, Tool};
+use local_storage::tools::{Comparison, RestoreOptions, Tool};
 use local_storage::{Contents, Source, TemporarySnapshot, VolumeStore};
 use tokio::io::DuplexStream;
 use tokio_util::io::{ReaderStream, StreamReader};
@@ -43,6 +43,7 @@ pub struct VolumeService {
 struct TransferData {
     contents: Contents,
     _snapshot: Option<TemporarySnapshot>,
+    restore_options: RestoreOptions,
 }
 
 impl VolumeService {
@@ -74,7 +75,11 @@ impl VolumeService {
             Some(Subject::Volume(volume)) => volume,
             Some(Subject::SnapshotId(id)) if kind == Kind::SendFiles => {
                 let contents = self.store.run(move |store| store.open_snapshot(&id)).await?;
-                return Ok(TransferData { contents, _snapshot: None });
+                return Ok(TransferData {
+                    contents,
+                    _snapshot: None,
+                    restore_options: RestoreOptions::default(),
+                });
             }
             _ => return Err(Status::invalid_argument("the transfer names no volume")),
         };
@@ -107,7 +112,7 @@ impl VolumeService {
     async fn run_tool(
         &self,
         start: &pb::TransferStart,
-        contents: &Contents,
+        TransferData { contents, restore_options, .. }: &TransferData,
         input: Streaming<pb::TransferInput>,
         output: DuplexStream,
     ) -> Result<(), local_storage::Error> {
@@ -119,7 +124,9 @@ impl VolumeService {
                 Tool::rsync_receiver(contents, Comparison::Checksum)
             }
             Kind::BackUp => Tool::restic_backup(password, contents),
-            Kind::Restore => Tool::restic_restore(password, &start.restic_snapshot, contents)?,
+            Kind::Restore => {
+                Tool::restic_restore(password, &start.restic_snapshot, contents, restore_options)
+            }
         };
 
         let input = input.map_err(std::io::Error::other).map_ok(|message| match message.input {
@@ -144,14 +151,12 @@ fn open_volume(
         }
         Kind::SendStorage => store.verify(volume).and_then(|()| store.open_storage(&volume.id))?,
         Kind::ReceiveStorage | Kind::VerifyStorage => store.open_prepared_storage(&volume.id)?,
-        Kind::ReceiveFiles => store.open_prepared_files(&volume.id)?,
-        Kind::Restore => {
-            let contents = store.open_prepared_files(&volume.id)?;
-            contents.clear()?;
-            contents
-        }
+        Kind::ReceiveFiles | Kind::Restore => store.open_prepared_files(&volume.id)?,
     };
-    Ok(TransferData { contents, _snapshot: snapshot })
+
+    let restore_options = (kind == Kind::Restore).then(|| RestoreOptions::prepare(&contents));
+    let restore_options = restore_options.transpose()?.unwrap_or_default();
+    Ok(TransferData { contents, _snapshot: snapshot, restore_options })
 }
 
 #[tonic::async_trait]
@@ -258,7 +263,7 @@ impl Volumes for VolumeService {
 
             let _caller_is_gone = opened_tx.send(Ok(()));
             let result = tokio::select! {
-                result = service.run_tool(&start, &data.contents, input, tool_output) => result,
+                result = service.run_tool(&start, &data, input, tool_output) => result,
                 () = result_tx.closed() => Err(local_storage::Error::Interrupted),
                 () = service.ctx.shutdown.cancelled() => Err(local_storage::Error::Interrupted),
             };

@@ -96,7 +96,7 @@ impl Hook {
     }
 }
 
-/// Runs the hooks of all running `pods`, even after one has failed.
+/// Runs the hooks of all running `pods` at once, and waits for all of them.
 ///
 /// # Errors
 /// The first failure of a hook without `on-error: Continue`.
@@ -104,26 +104,24 @@ pub(crate) async fn run(runtime: &Runtime, pods: &[Arc<Pod>], phase: Phase) -> a
     let is_running = |pod: &&Arc<Pod>| {
         pod.status.as_ref().is_some_and(|it| it.phase.as_deref() == Some("Running"))
     };
-    let mut outcome = Ok(());
-
-    for pod in pods.iter().filter(is_running) {
+    let hooks = pods.iter().filter(is_running).map(|pod| async move {
         let key = Key::from_meta(&pod.metadata);
-        let result = match Hook::parse(pod, phase) {
-            Ok(Some(hook)) => match hook.run(runtime, pod).await {
-                Err(error) if hook.on_error == OnError::Continue => {
-                    tracing::info!(pod = %key, error = format!("{error:#}"), "backup hook failed, continuing");
-                    Ok(())
-                }
-                result => result,
-            },
-            parsed => parsed.map(drop),
-        };
-        outcome = outcome.and(
-            result.with_context(|| format!("the {}-backup hook of pod {key} failed", phase.name())),
-        );
-    }
+        let result = run_hook(runtime, pod, phase).await;
+        result.with_context(|| format!("the {}-backup hook of pod {key} failed", phase.name()))
+    });
+    futures::future::join_all(hooks).await.into_iter().collect()
+}
 
-    outcome
+async fn run_hook(runtime: &Runtime, pod: &Pod, phase: Phase) -> anyhow::Result<()> {
+    let Some(hook) = Hook::parse(pod, phase)? else { return Ok(()) };
+    match hook.run(runtime, pod).await {
+        Err(error) if hook.on_error == OnError::Continue => {
+            let pod = Key::from_meta(&pod.metadata);
+            tracing::info!(%pod, error = format!("{error:#}"), "backup hook failed, continuing");
+            Ok(())
+        }
+        result => result,
+    }
 }
 
 #[cfg(test)]

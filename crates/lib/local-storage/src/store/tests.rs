@@ -105,6 +105,27 @@ fn prepared_volume_is_unusable_until_finished_and_then_never_overwritten() {
 }
 
 #[test]
+fn restore_does_not_overwrite_data_whose_disk_has_returned() {
+    let node = Node::new();
+    let file = node.with_data();
+    let [root, unmounted, restored] =
+        ["volumes", "unmounted", "restored"].map(|it| node.dir.path().join(it));
+    fs::rename(&root, &unmounted).unwrap();
+    node.store.prepare(&volume("pvc-1"), "restore", None).unwrap();
+
+    fs::rename(&root, restored).unwrap();
+    fs::rename(unmounted, root).unwrap();
+    assert!(node.store.open_prepared_files("pvc-1").is_err());
+    assert!(matches!(
+        node.store.prepare(&volume("pvc-1"), "restore", None),
+        Err(Error::Occupied(_))
+    ));
+
+    node.acquire(Creation::Never, "new").unwrap();
+    assert_eq!(fs::read_to_string(file).unwrap(), "rows");
+}
+
+#[test]
 fn sealed_volume_admits_no_new_pod_and_is_discarded_only_when_unused() {
     let node = Node::new();
     let file = node.with_data();

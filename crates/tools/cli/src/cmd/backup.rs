@@ -252,7 +252,8 @@ pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
     let data_dir = args.source.host.data_dir();
     if let Some(namespace) = &args.namespace {
         let config = args.source.host.settings()?.backup;
-        return volumes::restore(&data_dir, &config, &read(&args.source)?, namespace);
+        let target = Target::beside(args.source.dir().as_deref(), &config)?;
+        return volumes::restore(&data_dir, &target, &read(&args.source)?, namespace);
     }
     restore::check_host(&data_dir)?;
 

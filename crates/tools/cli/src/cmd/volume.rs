@@ -56,11 +56,11 @@ pub(crate) struct MoveArgs {
     /// Give up the data on a lost node, and restore the last backup instead
     #[arg(long)]
     from_backup: bool,
-    /// Also delete pods that have no controller to recreate them
+    /// Also delete pods that have no controller. With --cancel, return to the source's old copy
     #[arg(long)]
     force: bool,
     /// Undo a move that has not finished
-    #[arg(long, conflicts_with_all = ["to", "from_backup", "force"])]
+    #[arg(long, conflicts_with_all = ["to", "from_backup"])]
     cancel: bool,
 }
 
@@ -151,6 +151,7 @@ fn state(volume: &Volume) -> String {
         }
         _ if volume.is_populating() => "waiting to be filled".to_owned(),
         _ if volume.is_backup_requested() => "waiting for a backup".to_owned(),
+        _ if volume.error().is_some() => "failed".to_owned(),
         _ if !volume.has_data() => "not used yet".to_owned(),
         _ => {
             return volume
@@ -246,11 +247,13 @@ async fn move_claim(session: &Session, args: &MoveArgs) -> anyhow::Result<()> {
     let mut volumes = moves::with_companions(&cluster, volume).await?;
 
     let Some(to) = &args.to else {
-        moves::cancel(&cluster, &volumes[0]).await?;
-        for companion in
-            volumes[1..].iter().filter(|it| matches!(it.move_phase(), Some(Phase::Copying(_))))
-        {
-            moves::cancel(&cluster, companion).await?;
+        for volume in &volumes {
+            match volume.move_phase() {
+                Some(Phase::CleaningUp(source)) if args.force => {
+                    moves::reassign(&cluster, volume, &source).await?
+                }
+                _ => moves::cancel(&cluster, volume).await?,
+            }
         }
 
         let is_undone = |it: &Volume, _| !matches!(it.move_phase(), Some(Phase::Cancelling(_)));
@@ -266,12 +269,11 @@ async fn move_claim(session: &Session, args: &MoveArgs) -> anyhow::Result<()> {
     }
 
     let target = backup_target(session)?;
-    let all_names = names(&volumes);
     let mut backups = Vec::new();
-    volumes.retain(|volume| volume.node != *to);
+    volumes.retain(|volume| volume.node != *to || volume.is_populating());
     for volume in &volumes {
         ensure!(
-            !cluster.is_node_ready(&volume.node).await?,
+            volume.node == *to || !cluster.is_node_ready(&volume.node).await?,
             "node {} is Ready and has newer data than any backup. Leave out --from-backup",
             volume.node
         );
@@ -282,18 +284,33 @@ async fn move_claim(session: &Session, args: &MoveArgs) -> anyhow::Result<()> {
             .await?
             .into_iter()
             .rfind(|it| it.volume == volume.name());
-        backups.push(
-            backup.with_context(|| {
-                format!("{} has no backup in {}", volume.claim, target.location)
-            })?,
+        ensure!(
+            backup.is_some() || volume.claim.name != args.claim,
+            "{} has no backup in {}",
+            volume.claim,
+            target.location
         );
+        backups.push(backup);
     }
 
+    let mut restoring = Vec::new();
     for (volume, backup) in volumes.iter().zip(&backups) {
-        announce(backup, &volume.claim);
-        moves::replace_with_backup(&cluster, volume, to, backup, None).await?;
+        let Some(backup) = backup else {
+            outln!(
+                "{}: has no backup. Its pods wait until you accept the loss, as 'ironclad why' explains",
+                volume.claim
+            );
+            moves::reassign(&cluster, volume, to).await?;
+            continue;
+        };
+
+        if volume.node != *to {
+            announce(backup, &volume.claim);
+            moves::replace_with_backup(&cluster, volume, to, backup, None).await?;
+        }
+        restoring.push(volume.name().to_owned());
     }
-    follow_restores(&cluster, &all_names).await
+    follow_restores(&cluster, &restoring).await
 }
 
 /// Moves volumes to the node `to`, and waits until their old copies are deleted.
@@ -331,9 +348,16 @@ pub(crate) async fn move_volumes(
     let is_done = |volume: &Volume, unchanged_for| match volume.move_phase() {
         None => true,
         Some(Phase::CleaningUp(_)) => unchanged_for > PATIENCE,
+        Some(_) if volume.progress() == Some(moves::WAITING_FOR_COMPANIONS) => {
+            unchanged_for > Duration::from_secs(10)
+        }
         Some(_) => has_failed(volume) && unchanged_for > Duration::from_secs(10),
     };
-    for volume in follow(cluster, &names(volumes), is_done).await? {
+
+    // A volume that has failed is the reason why the others wait.
+    let mut volumes = follow(cluster, &names(volumes), is_done).await?;
+    volumes.sort_by_key(|volume| volume.error().is_none());
+    for volume in volumes {
         let claim = &volume.claim;
         match volume.move_phase() {
             None if volume.node == to => outln!("{claim}: moved to {to}"),
@@ -363,11 +387,24 @@ pub(crate) async fn evacuate(
     unmanaged: UnmanagedPods,
 ) -> anyhow::Result<()> {
     loop {
-        let mut volumes = summary::list(cluster).await?.into_iter().map(|bound| bound.volume);
-        let Some(volume) = volumes.find(|it| it.node == node && it.has_data()) else {
+        let mut bound = summary::list(cluster).await?;
+        bound.retain(|it| it.volume.node == node);
+        let Some(volume) = bound.iter().find(|it| !it.is_ephemeral && it.volume.has_data()) else {
+            let is_ephemeral = |volume: &Volume| {
+                bound.iter().any(|it| it.is_ephemeral && it.volume.name() == volume.name())
+            };
+            let mut left = cluster.volumes().await?;
+            left.retain(|volume| volume.node == node && !is_ephemeral(volume));
+            ensure!(
+                left.is_empty(),
+                "these PersistentVolumes cannot move, because they have no claim or no data yet: {}. \
+                 Delete or use them, or leave out --move-volumes",
+                names(&left).join(", ")
+            );
             return Ok(());
         };
 
+        let volume = volume.volume.clone();
         let requested = volume.move_phase();
         let claim = volume.claim.clone();
         let group = moves::with_companions(cluster, volume).await?;
@@ -404,7 +441,7 @@ async fn restore_claim(session: &Session, args: &RestoreArgs) -> anyhow::Result<
     backups.retain(|backup| {
         args.backup.iter().all(|id| !id.is_empty() && backup.snapshot.starts_with(id))
     });
-    let backup = backups.pop().with_context(|| {
+    let backup = restore::newest_backup(&backups)?.with_context(|| {
         let which = args.backup.as_ref().map(|id| format!(" {id}")).unwrap_or_default();
         format!("{source} has no backup{which} in {}. See 'ironclad backup list'", target.location)
     })?;
@@ -420,7 +457,7 @@ async fn restore_claim(session: &Session, args: &RestoreArgs) -> anyhow::Result<
         class: args.storage_class.clone(),
     };
 
-    let volume = restore::restore_claim(&cluster, &backup, &to).await?;
-    announce(&backup, &to.claim);
+    let volume = restore::restore_claim(&cluster, &target, backup, &to).await?;
+    announce(backup, &to.claim);
     follow_restores(&cluster, &[volume]).await
 }

@@ -31,10 +31,14 @@ pub(super) fn create(data_dir: &DataDir, config: &BackupConfig) -> anyhow::Resul
             let cluster = connect(data_dir)?;
             anyhow::Ok((summary::list(&cluster).await?, cluster))
         });
-        let Ok(Ok((volumes, cluster))) = listed.await else {
+        let is_down = |error: &anyhow::Error| {
+            error.downcast_ref::<client::Error>().is_none_or(client::Error::is_unavailable)
+        };
+        let Some(listed) = listed.await.ok().filter(|it| !it.as_ref().is_err_and(is_down)) else {
             eprintln!("warning: the API server does not respond, so no volume was backed up.");
             return Ok(());
         };
+        let (volumes, cluster) = listed.context("cannot list the volumes")?;
 
         let mut names = Vec::new();
         for bound in volumes.iter().filter(|it| it.is_backed_up && it.volume.has_data()) {
@@ -132,7 +136,7 @@ pub(super) fn verify(backup: &Backup, target: &Target) -> anyhow::Result<()> {
 /// Recreates what is missing of one namespace in the running cluster.
 pub(super) fn restore(
     data_dir: &DataDir,
-    config: &BackupConfig,
+    target: &Target,
     backup: &Backup,
     namespace: &str,
 ) -> anyhow::Result<()> {
@@ -160,7 +164,7 @@ pub(super) fn restore(
                 failures += 1;
             }
         };
-        let restored = restore_namespace(&cluster, &Target::open(config)?, objects, report).await;
+        let restored = restore_namespace(&cluster, target, objects, report).await;
         restored.with_context(|| {
             format!("cannot restore namespace {namespace} into the running cluster")
         })?;
