@@ -198,10 +198,23 @@ impl Session {
         path: &object_store::path::Path,
         range: Option<GetRange>,
     ) -> object_store::Result<Response<Full<Bytes>>> {
-        let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
-        let options = GetOptions { range, ..GetOptions::default() };
-        let data = self.repository.target.store.get_opts(path, options).await?.bytes().await?;
-        Ok(empty(status).map(|_| data.into()))
+        let store = &self.repository.target.store;
+        let whole_file = async || store.get(path).await?.bytes().await;
+        let Some(range) = range else {
+            return whole_file().await.map(|data| Response::new(data.into()));
+        };
+
+        let options = GetOptions { range: Some(range.clone()), ..GetOptions::default() };
+        let data = match store.get_opts(path, options).await {
+            Ok(part) => part.bytes().await?,
+            // Some S3 servers, such as rclone's, send a range with a status that `object_store` rejects.
+            Err(error) => {
+                let data = whole_file().await?;
+                let range = range.as_range(data.len() as u64).map_err(|_| error)?;
+                data.slice(range.start as usize..range.end as usize)
+            }
+        };
+        Ok(empty(StatusCode::PARTIAL_CONTENT).map(|_| data.into()))
     }
 
     async fn save(
