@@ -67,6 +67,9 @@ const IMAGE_VOLUMES_DIR: &str = "volumes/kubernetes.io~image";
 /// `fsGroup` again to the volumes of running pods.
 const FS_GROUP_MARKER_DIR: &str = "given";
 
+/// Has an entry for each ReadWriteOncePod volume of a pod, until its volumes are torn down.
+const EXCLUSIVE_MARKER_DIR: &str = "volumes/ironclad.io~exclusive";
+
 const DEFAULT_TOKEN_SECONDS: i64 = 3600;
 
 /// Nearly every new pod needs a token, and the API server signs each one. A hundred requests at once
@@ -480,6 +483,11 @@ impl VolumeManager {
         pvc::check_volume_mode(pod, volume, pvc::is_block(&pv))?;
 
         let pv_spec = pv.spec.as_ref();
+        let mut access_modes = pv_spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
+        if access_modes.any(|mode| mode == "ReadWriteOncePod") {
+            self.reserve_exclusively(pod, pv.metadata.name.as_deref().unwrap_or_default())?;
+        }
+
         if let Some(mut source) = pv_spec.and_then(|spec| spec.nfs.clone()) {
             source.read_only = Some(source.read_only == Some(true) || pvc::is_read_only(volume));
             let options =
@@ -517,6 +525,18 @@ impl VolumeManager {
         let path = self.publish(pod, &source).await?;
         let size = expand::pv_size(&pv);
         Ok(MountedVolume::new(path, self.expand(pod, pvc, &pv, &source, size).await?))
+    }
+
+    /// Makes the pod the only user of a ReadWriteOncePod volume. The scheduler checks this too, but
+    /// does not see pods that name their node.
+    fn reserve_exclusively(&self, pod: &Pod, volume: &str) -> Result<(), VolumeError> {
+        let marker = |uid: &str| self.pod_dir(uid).join(EXCLUSIVE_MARKER_DIR).join(volume);
+        let _guard = self.mounted.lock();
+
+        if self.pod_uids().iter().any(|other| other != uid(pod) && marker(other).exists()) {
+            return Err(VolumeError::UsedByAnotherPod);
+        }
+        Ok(fs::create_dir_all(marker(uid(pod)))?)
     }
 
     fn has_fs_group_marker(&self, pod: &Pod, volume: &str) -> bool {

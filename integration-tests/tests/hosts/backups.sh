@@ -114,7 +114,7 @@ run on n2 sh -c "/release/ironclad backup restore \$(/release/ironclad backup li
 run on n2 /release/ironclad install --one-process --node-name n2
 use_cluster n2
 kubectl config set-context --current --namespace shop
-run load_postgresql n2
+run load_postgresql n2 --node n2
 eventually prints n2 node_of db
 check_database db
 on n2 check_difficult_files db

@@ -63,6 +63,7 @@ use_cluster() {
     on "$1" ironclad kubeconfig | sed "s|server: .*|server: https://10.83.0.${1#n}:6443|" >"$KUBECONFIG"
 }
 
+# load_postgresql HOST [FLAG...]
 load_postgresql() {
     if [ ! -e "$SCRATCH/image.tar" ]; then
         mkdir "$ROOTFS"
@@ -71,7 +72,7 @@ load_postgresql() {
         ln -s "$POSTGRESQL" "$ROOTFS/postgresql"
         write_image postgresql sh >"$SCRATCH/image.tar"
     fi
-    on "$1" ironclad image load - <"$SCRATCH/image.tar"
+    on "$1" ironclad image load "${@:2}" - <"$SCRATCH/image.tar"
 }
 
 # create_claim NAME CLASS SIZE [FIELDS]

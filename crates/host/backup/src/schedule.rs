@@ -104,8 +104,9 @@ impl Scheduler {
             let history = History::read(&self.data_dir);
             self.last_success.set(history.last_success.map_or(0, |time| time.as_second()));
 
-            let has_work =
-                history.is_due(self.interval_s, clock.now()) || history.pending_upload.is_some();
+            // A child that was killed after its work, as by a restart, leaves only its error.
+            let is_unfinished = history.pending_upload.is_some() || history.error.is_some();
+            let has_work = history.is_due(self.interval_s, clock.now()) || is_unfinished;
             if !has_work || clock.monotonic() < earliest_attempt {
                 tokio::time::sleep(CHECK_INTERVAL.min(interval / 2)).await;
                 continue;

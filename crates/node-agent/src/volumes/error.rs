@@ -21,6 +21,10 @@ pub(crate) enum VolumeError {
     Local(#[from] local_storage::Error),
     #[error("the data of the volume is on node {0}. See 'ironclad volume list'")]
     OnOtherNode(String),
+    #[error("the data of the volume cannot be copied: {0}")]
+    CopyFailed(String),
+    #[error("volume uses the ReadWriteOncePod access mode and is already in use by another pod")]
+    UsedByAnotherPod,
     #[error("PVC {0:?} is not bound")]
     ClaimNotBound(String),
     #[error("PVC {claim:?} was not created for pod {pod:?} (pod is not owner)")]

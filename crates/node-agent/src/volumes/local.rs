@@ -28,6 +28,9 @@ use crate::config::Config;
 use crate::host::cgroup;
 use crate::pod::uid;
 
+/// Where the volume controller says why it could not fill a volume.
+const COPY_ERROR_ANNOTATION: &str = "ironclad.io/error";
+
 /// The driver's CSI socket, relative to the agent's data directory.
 const SOCKET: &str = "plugins/local.sock";
 
@@ -93,7 +96,10 @@ impl VolumeManager {
     ) -> Result<PathBuf, VolumeError> {
         let store = self.local.as_ref().ok_or(VolumeError::UnsupportedPersistentVolume)?;
         if annotation(&pv.metadata, POPULATE_ANNOTATION).is_some() {
-            return Err(local_storage::Error::Incomplete.into());
+            let failure = annotation(&pv.metadata, COPY_ERROR_ANNOTATION).map(str::to_owned);
+            return Err(
+                failure.map_or(local_storage::Error::Incomplete.into(), VolumeError::CopyFailed)
+            );
         }
         if let Some(node) = local_volumes::node_name(pv).filter(|node| *node != self.node) {
             return Err(VolumeError::OnOtherNode(node.to_owned()));

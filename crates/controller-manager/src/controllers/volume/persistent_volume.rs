@@ -36,6 +36,9 @@ const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 const DATA_SOURCES: [(&str, &str); 2] =
     [("", "PersistentVolumeClaim"), ("snapshot.storage.k8s.io", "VolumeSnapshot")];
 
+/// How often a claim that binds immediately looks for a usable node.
+const NODE_RETRY_INTERVAL: Duration = Duration::from_secs(15);
+
 /// Initial backoff for creating the built-in objects.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
@@ -126,6 +129,8 @@ pub struct ClaimBindingState {
     volumes: Vec<Arc<PersistentVolume>>,
     class: Option<Arc<StorageClass>>,
     default_class: Option<String>,
+    /// For a local class that binds immediately: the nodes that may get the volume.
+    nodes: Vec<String>,
 }
 
 /// Binds PVCs to PVs and triggers provisioning.
@@ -174,7 +179,19 @@ impl Controller for PersistentVolumeBinder {
             defaults.max_by_key(|class| class.metadata.creation_timestamp.as_ref().map(|t| t.0));
         let default_class = newest.and_then(|class| class.metadata.name.clone());
 
-        Some(ClaimBindingState { claim, named_volume, volumes, class, default_class })
+        let is_immediate = |class: &&Arc<StorageClass>| {
+            name.is_none() && is_built_in(&class.provisioner) && !delays_binding(class)
+        };
+        let nodes = class.as_ref().filter(is_immediate).map(|class| usable_nodes(cache, class));
+
+        Some(ClaimBindingState {
+            nodes: nodes.unwrap_or_default(),
+            claim,
+            named_volume,
+            volumes,
+            class,
+            default_class,
+        })
     }
 
     fn reconcile(state: &ClaimBindingState, _: Timestamp) -> Plan {
@@ -201,9 +218,7 @@ impl Controller for PersistentVolumeBinder {
             };
         }
 
-        let delays_binding = state.class.as_ref().is_some_and(|class| {
-            class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
-        });
+        let delays_binding = state.class.as_deref().is_some_and(delays_binding);
         let selected_node = annotation(&annotations, SELECTED_NODE);
 
         if let Some(volume) = find_best_match(&state.volumes, claim, delays_binding) {
@@ -235,8 +250,35 @@ impl Controller for PersistentVolumeBinder {
             ));
         }
 
-        provision(state, selected_node)
+        // The UID spreads the claims evenly, and makes the choice repeatable.
+        let uid = claim.metadata.uid.as_deref().unwrap_or_default();
+        let index = uid.bytes().map(usize::from).sum::<usize>().checked_rem(state.nodes.len());
+        provision(state, selected_node.or(index.map(|index| state.nodes[index].as_str())))
     }
+}
+
+fn delays_binding(class: &StorageClass) -> bool {
+    class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
+}
+
+/// Returns the nodes that the class allows and that have no taint, in the order of their names.
+fn usable_nodes(cache: &Cache, class: &StorageClass) -> Vec<String> {
+    let terms = class.allowed_topologies.as_deref().unwrap_or_default();
+    let is_usable = |node: &Node| {
+        let label = |key: &str| node.metadata.labels.as_ref()?.get(key);
+        let is_allowed = terms.iter().any(|term| {
+            let mut expressions = term.match_label_expressions.iter().flatten();
+            expressions.all(|it| label(&it.key).is_some_and(|value| it.values.contains(value)))
+        });
+
+        let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+        (terms.is_empty() || is_allowed) && taints.all(|taint| taint.effect == "PreferNoSchedule")
+    };
+
+    let nodes = cache.list::<Node>().into_iter().filter(|node| is_usable(node));
+    let mut names: Vec<String> = nodes.filter_map(|node| node.metadata.name.clone()).collect();
+    names.sort();
+    names
 }
 
 /// Returns the PVCs that are pending or lost.
@@ -422,11 +464,9 @@ fn provision(state: &ClaimBindingState, selected_node: Option<&str>) -> Plan {
             }
         }
         (provisioner, None) if is_built_in(provisioner) => {
-            let problem = format!(
-                "volumes of {provisioner} are on a node, so that volumeBindingMode must be \
-                 WaitForFirstConsumer"
-            );
-            provisioning_failed(claim, &name, problem)
+            let problem = "all nodes that it allows are tainted or not Ready. With volumeBindingMode \
+                           WaitForFirstConsumer, the volume goes where its pod can run";
+            provisioning_failed(claim, &name, problem).requeue_after(NODE_RETRY_INTERVAL)
         }
         (external, _) => {
             let current = claim.metadata.annotations.clone().unwrap_or_default();

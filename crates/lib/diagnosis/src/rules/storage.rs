@@ -48,7 +48,8 @@ pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
 
     match claim.phase().as_str() {
         "Bound" => {
-            let finding = missing_data(cluster, claim, &volume.name);
+            let finding = failed_copy(cluster, &volume)
+                .or_else(|| missing_data(cluster, claim, &volume.name));
             return Assessment::new(format!("bound to {volume}"), finding);
         }
         "Lost" => {
@@ -77,6 +78,17 @@ pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
         (finding, event) => Assessment::new("not bound", finding.map(|f| f.events(event)))
             .at_least(Health::Progressing),
     }
+}
+
+/// Reports a local volume that the volume controller cannot fill or move.
+fn failed_copy(cluster: &Cluster, volume: &ObjectRef) -> Option<Finding> {
+    let Lookup::Found(object) = cluster.get(volume) else { return None };
+    let cause = format!(
+        "The data of {volume} cannot be copied: {}.",
+        object.annotation("ironclad.io/error")?
+    );
+    let finding = Finding::new("VolumeCopyFailed", volume, cause);
+    Some(finding.advice("Remove the cause. Ironclad keeps trying, as 'ironclad volume list' shows"))
 }
 
 /// Reports a bound volume whose data has disappeared, which only the Events of its pods show.

@@ -69,7 +69,14 @@ fn claim_state(
 ) -> ClaimBindingState {
     let name = claim.spec.as_ref().and_then(|s| s.volume_name.clone());
     let named = volumes.iter().find(|v| name.is_some() && v.metadata.name == name).cloned();
-    ClaimBindingState { claim, named_volume: named, volumes, class, default_class: None }
+    ClaimBindingState {
+        claim,
+        named_volume: named,
+        volumes,
+        class,
+        default_class: None,
+        nodes: Vec::new(),
+    }
 }
 
 fn reconcile_claim(state: &ClaimBindingState) -> Plan {
@@ -167,6 +174,16 @@ fn local_volume_with_a_data_source_is_never_created_empty() {
         assert!(annotations[local_volumes::CREATE_ANNOTATION].is_null(), "{kind}");
     }
     assert_eq!(action_lines(&provision("example.com", "Dump")), ["event c ProvisioningFailed"]);
+}
+
+#[test]
+fn local_class_that_binds_immediately_picks_a_node() {
+    let mut state = claim_state(claim(&json!({})), vec![], class(DRIVER, "Immediate"));
+    assert_eq!(action_lines(&reconcile_claim(&state)), ["event c ProvisioningFailed"]);
+
+    state.nodes = vec!["n1".into()];
+    let labels = &action_body(&reconcile_claim(&state), 0)["metadata"]["labels"];
+    assert_eq!(labels[local_volumes::NODE_LABEL], "n1");
 }
 
 #[test]
