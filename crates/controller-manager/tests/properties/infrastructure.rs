@@ -1,6 +1,5 @@
 //! Properties of the Service, node, volume, device, namespace and RBAC controllers.
 
-use controller_manager::controllers::volume::persistent_volume;
 use serde_json::{Value, json};
 
 use crate::property::*;

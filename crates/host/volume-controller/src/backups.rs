@@ -23,7 +23,7 @@ use crate::volume::{PROGRESS_ANNOTATION, Volume};
 /// Asks for a manual backup. The controller removes it after one attempt, unless its value has changed.
 const REQUEST_ANNOTATION: &str = "ironclad.io/backup-requested";
 /// Says why the last backup failed.
-const ERROR_ANNOTATION: &str = "ironclad.io/backup-error";
+pub(crate) const ERROR_ANNOTATION: &str = "ironclad.io/backup-error";
 
 const PASSWORD_NAMESPACE: &str = "kube-system";
 const PASSWORD_SECRET: &str = "volume-backup-password";

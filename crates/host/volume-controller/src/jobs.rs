@@ -450,11 +450,19 @@ fn capacity_jobs(core: &Cache, volumes: &[Volume], nodes: Vec<String>) -> Vec<Jo
 
 /// `sources` are the claims that snapshots need. This adds those that clones need.
 fn protection_jobs(core: &Cache, volumes: &[Volume], mut sources: BTreeSet<Key>) -> Vec<Job> {
-    for volume in volumes.iter().filter(|volume| volume.is_populating()) {
-        let claim = core.get_by_key::<PersistentVolumeClaim>(&volume.claim);
-        let source = claim.and_then(|claim| claim.spec.as_ref()?.data_source_ref.clone());
-        let source = source.filter(|source| source.kind == "PersistentVolumeClaim");
-        sources.extend(source.map(|source| Key::new(&volume.claim.namespace, source.name)));
+    let claims = core.list::<PersistentVolumeClaim>();
+    let volume_of = |key: &Key| volumes.iter().find(|volume| volume.claim == *key);
+
+    for claim in &claims {
+        let key = Key::from_meta(&claim.metadata);
+        let Some(spec) = &claim.spec else { continue };
+        let source =
+            spec.data_source_ref.as_ref().filter(|source| source.kind == "PersistentVolumeClaim");
+        let source = source.map(|source| Key::new(&key.namespace, &source.name));
+
+        let is_waiting =
+            || spec.volume_name.is_none() || volume_of(&key).is_some_and(Volume::is_populating);
+        sources.extend(source.filter(|source| volume_of(source).is_some() && is_waiting()));
     }
 
     let job = |claim: &PersistentVolumeClaim| {
@@ -466,7 +474,7 @@ fn protection_jobs(core: &Cache, volumes: &[Volume], mut sources: BTreeSet<Key>)
         let is_due = is_possible && is_needed != snapshots::has_finalizer(claim, SOURCE_FINALIZER);
         is_due.then_some(Job::ProtectSource { claim: key, is_needed })
     };
-    core.list().iter().filter_map(|claim| job(claim)).collect()
+    claims.iter().filter_map(|claim| job(claim)).collect()
 }
 
 fn snapshot_jobs(cache: &Cache, core: &Cache) -> Vec<Job> {

@@ -315,6 +315,9 @@ pub async fn replace_with_backup(
     annotations[local_volumes::CREATE_ANNOTATION] = json!(null);
     annotations[POPULATE_ANNOTATION] = backup.name().into();
     annotations[BACKUP_DIR_ANNOTATION] = json!(backup_dir);
+    annotations[local_volumes::LAST_BACKUP_ANNOTATION] =
+        apimachinery::time::format(backup.created_at).into();
+    annotations[crate::backups::ERROR_ANNOTATION] = json!(null);
 
     // The volume may have been expanded after the backup that the cluster was restored from.
     if actual_bytes(&backup.claim) > Some(volume.local.capacity_bytes) {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use client::Key;
 use client::local_volumes::{FROM_DATA_SOURCE, POPULATE_ANNOTATION, VolumeFormat};
 use host::settings::BackupConfig;
@@ -138,5 +138,12 @@ async fn restore(
     let bytes = Arc::default();
     let restic = cluster.transfer(start, node_end, &bytes);
     let restore = rest_server::serve(&repository, Access::Read, server_end, restic);
-    cluster.with_progress(volume, "restoring", &bytes, restore).await.map(drop)
+    let result = cluster.with_progress(volume, "restoring", &bytes, restore).await;
+    if result.as_ref().is_err_and(|error| error.to_string().contains("no space left on device")) {
+        bail!(
+            "the data does not fit into the volume. Request more storage in the claim. Sparse files \
+             need their full size with restic before 0.15"
+        );
+    }
+    result.map(drop)
 }

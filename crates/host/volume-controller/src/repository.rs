@@ -33,6 +33,9 @@ use crate::rest_server::{self, Access};
 const REPOSITORIES_DIR: &str = "volumes";
 const INDEX_DIR: &str = "volume-index";
 
+/// Has an empty file for each snapshot that restic must still forget. It is inside a repository.
+const TOMBSTONES_DIR: &str = "expired";
+
 /// How many index files are read at once.
 const LIST_CONCURRENCY: usize = 16;
 
@@ -128,8 +131,14 @@ impl Target {
     /// # Errors
     /// If the settings are invalid.
     pub fn beside(dir: Option<&Path>, config: &BackupConfig) -> anyhow::Result<Self> {
-        let is_copy = |dir: &&Path| *dir != config.dir && dir.join(INDEX_DIR).is_dir();
+        let is_copy = |dir: &&Path| *dir != config.dir && Self::exists_in(dir);
         dir.filter(is_copy).map_or_else(|| Self::open(config), Self::in_directory)
+    }
+
+    /// Returns whether a directory has backups of volumes.
+    #[must_use]
+    pub fn exists_in(dir: &Path) -> bool {
+        dir.join(INDEX_DIR).is_dir()
     }
 
     /// Returns the backups in a directory, which need not exist yet.
@@ -277,12 +286,21 @@ impl Repository {
 
     /// Deletes backups, and the data that only they need.
     pub(crate) async fn forget(&self, backups: &[VolumeBackup]) -> anyhow::Result<()> {
+        // The index never lists a backup that is gone. The tombstones outlast a crash in between.
+        for backup in backups {
+            self.target
+                .put(&self.path(&format!("{TOMBSTONES_DIR}/{}", backup.snapshot)), Bytes::new())
+                .await?;
+            self.target.store.delete(&backup.index_file()).await?;
+        }
+
+        let tombstones = self.target.list_files(&self.path(TOMBSTONES_DIR)).await?;
         let mut arguments = vec!["forget", "--prune", "--"];
-        arguments.extend(backups.iter().map(|backup| backup.snapshot.as_str()));
+        arguments.extend(tombstones.iter().filter_map(ObjectPath::filename));
         self.restic(&arguments).await?;
 
-        for backup in backups {
-            self.target.store.delete(&backup.index_file()).await?;
+        for tombstone in &tombstones {
+            self.target.store.delete(tombstone).await?;
         }
         Ok(())
     }

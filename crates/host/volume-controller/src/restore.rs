@@ -331,9 +331,8 @@ async fn restore_listed_claim(
 
     let Some(backup) = backup else {
         // The claim still names its old volume, so it gets no empty one.
-        return create()
-            .await
-            .map(|outcome| if volume.is_empty() { outcome } else { Outcome::NoBackup });
+        let outcome = create().await?;
+        return Ok(if volume.is_empty() { outcome } else { Outcome::NoBackup });
     };
     let to = Destination { claim: key.clone(), ..Destination::default() };
     Ok(Outcome::Restoring(restore_claim(cluster, target, &backup, &to).await?, Box::new(backup)))
@@ -462,10 +461,22 @@ async fn recover_volume(
         };
     }
 
+    // A claim that has opted out may still have a backup from long ago.
+    let claim =
+        cluster.find::<PersistentVolumeClaim>(&volume.claim.namespace, &volume.claim.name).await?;
+    let is_backed_up = claim.is_none_or(|claim| local_volumes::is_backed_up(&claim));
     let backups = target.list(Some(&volume.claim)).await?;
-    let Some(backup) = backups.iter().rfind(|backup| backup.volume == volume.name()) else {
-        ensure!(volume.last_backup().is_none(), "its backups are not in {}", target.location);
-        return Ok(());
+    let Some(backup) =
+        backups.iter().rfind(|backup| is_backed_up && backup.volume == volume.name())
+    else {
+        ensure!(
+            !is_backed_up || volume.last_backup().is_none(),
+            "its backups are not in {}",
+            target.location
+        );
+
+        // Its pods report the missing data.
+        return cluster.annotate(volume, json!({ERROR_ANNOTATION: null})).await;
     };
     if volume.annotation(local_volumes::POPULATE_ANNOTATION) == Some(&backup.name())
         && volume.node == own_node

@@ -69,6 +69,18 @@ pub fn status(
     config: &BackupConfig,
     now: Timestamp,
 ) -> Option<ComponentStatus> {
+    // A tenant's failed clone, or a failed move, is no fault of the backups.
+    let is_restore = |it: &&Volume| {
+        it.move_phase().is_none()
+            && it.annotation(local_volumes::POPULATE_ANNOTATION)
+                != Some(local_volumes::FROM_DATA_SOURCE)
+    };
+    let mut restores = volumes.iter().map(|it| &it.volume).filter(is_restore);
+    if let Some((volume, error)) = restores.find_map(|it| Some((it, it.error()?))) {
+        let detail = format!("{} is not restored: {error}", volume.claim);
+        return Some(ComponentStatus::new(COMPONENT, State::Degraded, detail));
+    }
+
     let volumes: Vec<&BoundVolume> =
         volumes.iter().filter(|it| it.is_backed_up && it.volume.has_data()).collect();
     let oldest = volumes.iter().min_by_key(|it| it.volume.last_backup())?;

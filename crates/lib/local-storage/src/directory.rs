@@ -58,6 +58,11 @@ pub(crate) fn has_other_data(record: &Record) -> io::Result<bool> {
     Ok(record.identity != Some(identity(&metadata)) && !holds_only(&record.path, |_| false)?)
 }
 
+/// Returns the identity of the directory at `path`, if there is one.
+pub(crate) fn current_identity(path: &Path) -> io::Result<Option<String>> {
+    Ok(if_exists(fs::metadata(path))?.as_ref().map(identity))
+}
+
 /// Denies the host's other users access to the directory that holds the volumes.
 ///
 /// # Errors
@@ -86,7 +91,7 @@ pub(crate) fn restrict_root(root: &Path) -> Result<()> {
 
 /// Returns what distinguishes a directory from another one at the same path. The device number is
 /// not part of it, because it can change at a reboot.
-pub(crate) fn identity(metadata: &fs::Metadata) -> String {
+fn identity(metadata: &fs::Metadata) -> String {
     let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     format!("{} {}\n", metadata.ino(), created.unwrap_or_default().as_nanos())
 }

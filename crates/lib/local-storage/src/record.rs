@@ -103,6 +103,12 @@ impl Record {
         self.path.join(IMAGE_FILE)
     }
 
+    /// Returns the directory that exists beside a volume while it is being filled. Unlike the
+    /// record, it survives a reinstallation, as the incomplete data does.
+    pub(crate) fn incomplete_marker(&self) -> PathBuf {
+        self.root().join(format!("{}.incomplete", self.id))
+    }
+
     /// Returns the directory that holds this one and other volumes.
     pub(crate) fn root(&self) -> &Path {
         self.path.parent().unwrap_or(&self.path)

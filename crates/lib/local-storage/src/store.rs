@@ -238,6 +238,7 @@ impl VolumeStore {
                     host::remove_tree(&record.path)?;
                     self.create_empty(volume, &mut record)?;
                 }
+                clear_incomplete(&record)?;
                 record.state = State::Ready;
             }
             result => result?,
@@ -326,21 +327,21 @@ impl VolumeStore {
         }
 
         // The state is recorded before anything exists that could pass for the data.
-        self.existing_root(&volume.root)?;
-        let current_identity =
-            |path| if_exists(fs::metadata(path)).map(|it| it.as_ref().map(directory::identity));
+        self.create_root(volume, &record)?;
+        let has_grown = record.state == State::Filling
+            && record.capacity_bytes < volume.capacity_bytes.unsigned_abs();
         record.state = State::Filling;
         record.operation = Some(operation.to_owned());
-        record.capacity_bytes = volume.capacity_bytes.unsigned_abs();
-        record.identity = current_identity(record.path.clone())?;
+        record.identity = directory::current_identity(&record.path)?;
         self.volumes.write(&record)?;
+        mark_incomplete(&record)?;
 
-        if !has_data {
-            self.create_root(volume, &record)?;
+        if !has_data || has_grown {
             daemon::private_files::create_dir(&record.path)?;
-            record.identity = current_identity(record.path.clone())?;
+            record.identity = directory::current_identity(&record.path)?;
             self.volumes.write(&record)?;
             self.create_empty(volume, &mut record)?;
+            self.volumes.write(&record)?;
         }
 
         drop(guard);
@@ -397,6 +398,7 @@ impl VolumeStore {
         }
 
         host::sync_file_system(&record.path)?;
+        clear_incomplete(&record)?;
         self.volumes.write(&record)
     }
 
@@ -452,6 +454,7 @@ impl VolumeStore {
         if name.split('_').next() == record.id.split('_').next() {
             host::remove_tree(&record.path)?;
         }
+        clear_incomplete(record)?;
         self.forget(&record.id)
     }
 
@@ -579,6 +582,11 @@ impl VolumeStore {
         let mut record = Record::new(&volume.id, path, volume.format().into(), capacity_bytes);
         record.identity = fs::read_to_string(self.old_identity_file(&volume.id)).ok();
         let is_known = record.identity.is_some();
+
+        if record.incomplete_marker().exists() {
+            record.state = State::Filling;
+            record.identity = directory::current_identity(&record.path)?;
+        }
         Ok((record, is_known))
     }
 
@@ -625,6 +633,25 @@ impl VolumeStore {
             _ => Ok((!image::exists(record)?).then_some("does not exist")),
         }
     }
+}
+
+fn mark_incomplete(record: &Record) -> Result<()> {
+    // `ironclad down --purge` keeps only directories that are not empty.
+    let marker = record.incomplete_marker();
+    fs::create_dir_all(&marker)?;
+    fs::write(
+        marker.join("README"),
+        "Ironclad has not finished copying the data of this volume.\n",
+    )?;
+    Ok(host::sync_parent(&marker)?)
+}
+
+fn clear_incomplete(record: &Record) -> Result<()> {
+    let marker = record.incomplete_marker();
+    if if_exists(fs::remove_dir_all(&marker))?.is_some() {
+        host::sync_parent(&marker)?;
+    }
+    Ok(())
 }
 
 fn storage_of(record: &Record) -> Contents {

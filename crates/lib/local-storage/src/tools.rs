@@ -248,7 +248,7 @@ impl<'a> Tool<'a> {
             let _peer_is_gone = to_peer.shutdown().await;
         };
         let exit = async {
-            let result = self.wait(&mut child).await;
+            let result = self.wait(&mut child, dir.path()).await;
             group.disarm();
             drop(output_writer);
             result
@@ -284,16 +284,22 @@ impl<'a> Tool<'a> {
         })
     }
 
-    async fn wait(&self, child: &mut Child) -> Result<()> {
+    async fn wait(&self, child: &mut Child, dir: &Path) -> Result<()> {
         let mut output = Vec::new();
         let mut stderr = child.stderr.take().ok_or(Error::Interrupted)?;
         (&mut stderr).take(MAX_OUTPUT_BYTES).read_to_end(&mut output).await?;
         tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await?;
 
+        // The directory's name is random, and would make each repeated failure look new.
+        let output =
+            String::from_utf8_lossy(&output).replace(&format!("{}/work/", dir.display()), "");
         match child.wait().await?.code() {
             Some(code) if code == 0 || Some(code) == self.accepted_code => Ok(()),
             Some(NOT_FOUND_CODE) => Err(Error::ToolMissing(self.name)),
-            _ => Err(Error::ToolFailed { tool: self.name, output: host::one_line(&output) }),
+            _ => Err(Error::ToolFailed {
+                tool: self.name,
+                output: host::one_line(output.as_bytes()),
+            }),
         }
     }
 

@@ -126,6 +126,18 @@ fn restore_does_not_overwrite_data_whose_disk_has_returned() {
 }
 
 #[test]
+fn incomplete_volume_stays_incomplete_after_a_reinstallation() {
+    let node = Node::new();
+    node.store.prepare(&volume("pvc-1"), "restore", None).unwrap();
+    fs::write(node.store.open_prepared_files("pvc-1").unwrap().path().join("half"), "").unwrap();
+    fs::remove_dir_all(&node.store.config.data_dir).unwrap();
+
+    assert!(!node.store.inspect(&volume("pvc-1")).unwrap().has_data);
+    assert!(matches!(node.acquire(Creation::Never, "pod"), Err(Error::Incomplete)));
+    node.store.prepare(&volume("pvc-1"), "restore", None).unwrap();
+}
+
+#[test]
 fn sealed_volume_admits_no_new_pod_and_is_discarded_only_when_unused() {
     let node = Node::new();
     let file = node.with_data();

@@ -277,6 +277,12 @@ pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
             "This host keeps its own settings and manifests directory. Volumes are not changed."
         );
     }
+    if let Some(dir) = args.source.dir().filter(|dir| is_new_host && Target::exists_in(dir)) {
+        outln!(
+            "Keep {} until then. To go on using the backups there, make it backup.dir.",
+            dir.display()
+        );
+    }
     if let Some(path) = &recovered.encryption_config {
         outln!(
             "The backup's EncryptionConfiguration is in {}. If you have removed keys since, add them \

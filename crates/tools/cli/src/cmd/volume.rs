@@ -165,22 +165,18 @@ fn state(volume: &Volume) -> String {
 }
 
 /// Prints the state of volumes as it changes, until `is_done` holds for all. It receives each volume
-/// with the time for which its state has not changed.
+/// with the time for which its state has not changed. Returns those that still exist.
 pub(crate) async fn follow(
     cluster: &Cluster,
     names: &[String],
     is_done: impl Fn(&Volume, Duration) -> bool,
 ) -> anyhow::Result<Vec<Volume>> {
     let clock = Clock::system();
-    let mut shown: BTreeMap<&String, (String, Duration)> = BTreeMap::new();
+    let mut shown: BTreeMap<String, (String, Duration)> = BTreeMap::new();
     let mut last_response = clock.monotonic();
 
     loop {
-        let volumes = match futures::future::try_join_all(
-            names.iter().map(|name| cluster.volume(name)),
-        )
-        .await
-        {
+        let mut volumes = match cluster.volumes().await {
             Ok(volumes) => volumes,
             Err(error) => {
                 let is_temporary = error.downcast_ref().is_some_and(client::Error::is_unavailable);
@@ -189,14 +185,16 @@ pub(crate) async fn follow(
                 continue;
             }
         };
+        volumes.retain(|volume| names.iter().any(|name| name == volume.name()));
 
         last_response = clock.monotonic();
         let mut all_done = true;
-        for (name, volume) in names.iter().zip(&volumes) {
+        for volume in &volumes {
+            let name = volume.name();
             let state = state(volume);
             let is_new = shown.get(name).is_none_or(|(old, _)| *old != state);
             if is_new {
-                shown.insert(name, (state.clone(), last_response));
+                shown.insert(name.to_owned(), (state.clone(), last_response));
             }
 
             let done = is_done(volume, last_response - shown[name].1);
@@ -207,6 +205,9 @@ pub(crate) async fn follow(
         }
 
         if all_done {
+            for name in names.iter().filter(|name| volumes.iter().all(|it| it.name() != *name)) {
+                outln!("persistentvolume/{name} was deleted meanwhile");
+            }
             return Ok(volumes);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -360,7 +361,7 @@ pub(crate) async fn move_volumes(
     for volume in volumes {
         let claim = &volume.claim;
         match volume.move_phase() {
-            None if volume.node == to => outln!("{claim}: moved to {to}"),
+            None if volume.node == to => outln!("{claim}: is on {to}"),
             None => bail!("the move of {claim} was cancelled"),
             Some(Phase::CleaningUp(node)) => bail!(
                 "{claim} has moved to {to}, but {node} still has its copy: {}. See 'ironclad why -n {}'",
@@ -368,7 +369,7 @@ pub(crate) async fn move_volumes(
                 claim.namespace
             ),
             Some(_) => bail!(
-                "cannot move {claim}: {}. The data is safe on {}. Ironclad keeps trying, until you run \
+                "cannot move {claim}: {}. Nothing on {} was changed. Ironclad keeps trying, until you run \
                  'ironclad volume move -n {} {} --cancel'",
                 escape_terminal(volume.error().unwrap_or_default()),
                 volume.node,
@@ -459,5 +460,12 @@ async fn restore_claim(session: &Session, args: &RestoreArgs) -> anyhow::Result<
 
     let volume = restore::restore_claim(&cluster, &target, backup, &to).await?;
     announce(backup, &to.claim);
-    follow_restores(&cluster, &[volume]).await
+    follow_restores(&cluster, std::slice::from_ref(&volume)).await?;
+
+    if volume == backup.volume {
+        outln!(
+            "Restart the pods that have been running since the data disappeared. They cannot see it."
+        );
+    }
+    Ok(())
 }

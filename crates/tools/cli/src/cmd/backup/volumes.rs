@@ -155,7 +155,7 @@ pub(super) fn restore(
             }
             Outcome::NoBackup => {
                 outln!(
-                    "{object} created, but its volume has no backup. Its pods wait until you bind or replace the claim"
+                    "{object} has no backup, so its pods wait. For an empty volume, run 'kubectl delete -n {namespace} {object}' and apply its manifest"
                 );
                 failures += 1;
             }
@@ -172,7 +172,7 @@ pub(super) fn restore(
         follow_restores(&cluster, &volumes).await?;
         ensure!(
             failures == 0,
-            "{failures} objects were not restored completely. Fix the causes, and repeat this command"
+            "the namespace is not restored completely. See the lines above. You can repeat this command"
         );
         Ok(())
     })
