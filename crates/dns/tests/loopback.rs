@@ -114,9 +114,13 @@ fn query_tcp(server: SocketAddr, name: &str, record_type: u16) -> DnsResponse {
     parse_response(&buffer, &query)
 }
 
-/// A port that was free a moment ago.
+/// Returns an address that is free for both UDP and TCP: the IP is this process's own, and the port
+/// is below those that the kernel assigns.
 fn free_address() -> SocketAddr {
-    UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    static NEXT_PORT: std::sync::atomic::AtomicU16 = std::sync::atomic::AtomicU16::new(15_300);
+
+    let ip = std::net::Ipv4Addr::from(0x7f80_0000 | std::process::id());
+    (ip, NEXT_PORT.fetch_add(1, std::sync::atomic::Ordering::Relaxed)).into()
 }
 
 /// Starts an upstream resolver that maps every name to 192.0.2.7. It responds to each question only
