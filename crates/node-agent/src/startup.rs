@@ -93,7 +93,14 @@ pub(crate) async fn start_agent(
         ctx,
     );
     let cgroup_root = node_info.cgroup_root.clone();
-    let local_volumes = volumes::local::start_driver(config, &name, cgroup_root, &csi_drivers, ctx);
+    let local_volumes = volumes::local::start_driver(
+        &config.data_dir,
+        &config.local_path,
+        &name,
+        cgroup_root,
+        &csi_drivers,
+        ctx,
+    );
     volumes.local = Some(local_volumes.await?);
     volumes.events = Some(events.clone());
     if config.containerd_address.is_none() {

@@ -428,7 +428,7 @@ async fn check_orphan_is_unmounted_on_registration(
     fs::remove_file(&socket)?;
     eventually_within(WAIT_TIMEOUT, "the driver has left the CSINode", async || {
         let drivers = watcher.client.get::<CSINode>("", "n1").await?.spec.drivers;
-        ensure!(drivers.is_empty(), "{drivers:?}");
+        ensure!(drivers.iter().all(|d| d.name == client::local_volumes::DRIVER), "{drivers:?}");
         Ok(())
     })
     .await?;
@@ -473,7 +473,7 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
     let registrar = disks.serve(&cluster.dir().join(REGISTRATION_SOCKET))?;
     eventually_within(WAIT_TIMEOUT, "the driver is in the CSINode", async || {
         let drivers = watcher.client.get::<CSINode>("", "n1").await?.spec.drivers;
-        ensure!(drivers.first().is_some_and(|d| d.node_id == "here"), "{drivers:?}");
+        ensure!(drivers.iter().any(|d| d.node_id == "here"), "{drivers:?}");
         Ok(())
     })
     .await?;

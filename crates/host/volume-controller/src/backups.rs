@@ -16,8 +16,8 @@ use wire::apiserver::TransferStart;
 use wire::apiserver::transfer_start::Kind;
 
 use crate::cluster::{CHUNK_BYTES, Cluster, transfer_start};
+use crate::repository::rest_server::{self, Access};
 use crate::repository::{Target, Trigger, VolumeBackup, hex};
-use crate::rest_server::{self, Access};
 use crate::volume::{PROGRESS_ANNOTATION, Volume};
 
 /// Asks for a manual backup. The controller removes it after one attempt, unless its value has changed.

@@ -13,8 +13,6 @@ use client::local_volumes::{
 use client::plan::object_reference;
 use client::{Cache, EventType, InformerSpec, Key, Recorder};
 use daemon::{Backoff, Context};
-use host::data_dir::DataDir;
-use host::settings::BackupConfig;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
 use prometheus_client::metrics::family::Family;
@@ -25,6 +23,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::capacity::{self, ClassOnNode};
 use crate::cluster::{COMPONENT, Cluster};
+use crate::config::Config;
 use crate::moves::{self, Phase};
 use crate::repository::Trigger;
 use crate::snapshots::resources::{
@@ -59,17 +58,6 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const MAX_BACKUPS: usize = 3;
 const MAX_SNAPSHOTS: usize = 4;
 const MAX_POPULATING: usize = 4;
-
-/// The settings of the controller.
-#[derive(Debug, Clone)]
-pub struct Config {
-    /// The host's data directory.
-    pub data_dir: DataDir,
-    /// The host's node name, which is also its identity in the leader election.
-    pub node_name: String,
-    /// The `[backup]` section.
-    pub backup: BackupConfig,
-}
 
 /// Work that is outstanding. A string is the name of a PersistentVolume, unless it says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

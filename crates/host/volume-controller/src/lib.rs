@@ -14,16 +14,17 @@
 pub mod backups;
 mod capacity;
 mod cluster;
+mod config;
 mod jobs;
 pub mod moves;
 mod populate;
 pub mod repository;
-mod rest_server;
 pub mod restore;
 mod snapshots;
 pub mod summary;
 mod volume;
 
 pub use cluster::Cluster;
-pub use jobs::{Config, run};
+pub use config::Config;
+pub use jobs::run;
 pub use volume::Volume;

@@ -8,28 +8,19 @@ use client::local_volumes::{FROM_DATA_SOURCE, POPULATE_ANNOTATION, VolumeFormat}
 use host::settings::BackupConfig;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::json;
+use wire::apiserver::TransferStart;
 use wire::apiserver::transfer_start::Kind;
-use wire::apiserver::{TransferStart, VolumeSource};
 
 use crate::cluster::{CHUNK_BYTES, Cluster, node_error, transfer_start};
 use crate::repository::Target;
-use crate::rest_server::{self, Access};
-use crate::volume::{ERROR_ANNOTATION, PROGRESS_ANNOTATION, Volume};
+use crate::repository::rest_server::{self, Access};
+use crate::volume::{DataSource, ERROR_ANNOTATION, PROGRESS_ANNOTATION, Volume};
 use crate::{backups, snapshots};
 
 /// Names the directory to restore from, if it is not the configured target.
 pub(crate) const BACKUP_DIR_ANNOTATION: &str = "ironclad.io/populate-from-directory";
 
 const OPERATION: &str = "populate";
-
-/// A claim or snapshot to copy.
-pub(crate) struct DataSource {
-    pub(crate) node: String,
-    pub(crate) source: VolumeSource,
-    pub(crate) capacity_bytes: i64,
-    /// `None` for a snapshot that an administrator has imported without its mode.
-    pub(crate) is_block: Option<bool>,
-}
 
 /// Fills the volume `name`, and lets pods use it.
 pub(crate) async fn run(

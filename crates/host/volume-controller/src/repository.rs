@@ -7,6 +7,8 @@
 //!
 //! Listing and retention use only the index, which no node can write.
 
+pub(crate) mod rest_server;
+
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,7 +30,7 @@ use object_store::{ObjectStore, ObjectStoreExt as _};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::CHUNK_BYTES;
-use crate::rest_server::{self, Access};
+use rest_server::Access;
 
 const REPOSITORIES_DIR: &str = "volumes";
 const INDEX_DIR: &str = "volume-index";

@@ -13,7 +13,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, is_ready};
-use crate::jobs::Config;
+use crate::config::Config;
 use crate::moves;
 use crate::populate::BACKUP_DIR_ANNOTATION;
 use crate::repository::{Target, VolumeBackup};

@@ -17,8 +17,7 @@ use serde_json::{Value, json};
 use wire::apiserver::{VolumeSnapshotRequest, VolumeSource, volume_source};
 
 use crate::cluster::{Cluster, node_error};
-use crate::populate::DataSource;
-use crate::volume::Volume;
+use crate::volume::{DataSource, Volume};
 use resources::{
     CustomResourceDefinition, VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent,
 };

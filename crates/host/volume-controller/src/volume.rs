@@ -11,6 +11,15 @@ pub(crate) const PROGRESS_ANNOTATION: &str = "ironclad.io/progress";
 /// Says why the last attempt to fill or move a volume failed.
 pub(crate) const ERROR_ANNOTATION: &str = "ironclad.io/error";
 
+/// A claim or snapshot to copy.
+pub(crate) struct DataSource {
+    pub(crate) node: String,
+    pub(crate) source: pb::VolumeSource,
+    pub(crate) capacity_bytes: i64,
+    /// `None` for a snapshot that an administrator has imported without its mode.
+    pub(crate) is_block: Option<bool>,
+}
+
 /// A local volume that has a node and a claim.
 #[derive(Debug, Clone)]
 pub struct Volume {

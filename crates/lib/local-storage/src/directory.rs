@@ -11,8 +11,7 @@ use std::{fs, io};
 
 use crate::error::{Error, Result};
 use crate::host::{if_exists, sync_parent};
-use crate::record::Record;
-use crate::snapshot::SNAPSHOT_PREFIX;
+use crate::record::{Record, SNAPSHOT_PREFIX};
 
 /// Any user that a pod runs as must be able to write. The parent keeps the host's users out.
 pub(crate) const VOLUME_MODE: u32 = 0o777;

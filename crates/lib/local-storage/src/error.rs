@@ -6,8 +6,6 @@ use std::path::PathBuf;
 use client::local_volumes::{ACCEPT_DATA_LOSS, CREATE_ANNOTATION};
 use tonic::{Code, Status};
 
-use crate::pause::MAX_PAUSE;
-
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 /// Why an operation on a local volume failed.
@@ -83,9 +81,9 @@ pub enum Error {
     #[error(
         "the pod changes too much data to copy it in a pause of {} seconds. Try again under less \
          load, or keep volumes on a file system with reflinks, such as XFS or btrfs",
-        MAX_PAUSE.as_secs()
+        .0.as_secs()
     )]
-    PauseTooLong,
+    PauseTooLong(std::time::Duration),
     /// The volume exceeds a limit on what a snapshot copies.
     #[error("the volume has {0}")]
     TooComplex(&'static str),
@@ -124,7 +122,7 @@ impl From<Error> for Status {
             Error::Conflict(_) => Code::AlreadyExists,
             Error::Invalid(_) => Code::InvalidArgument,
             Error::DiskFull { .. } => Code::ResourceExhausted,
-            Error::Interrupted | Error::PauseTooLong => Code::Aborted,
+            Error::Interrupted | Error::PauseTooLong(_) => Code::Aborted,
             Error::Io(_) | Error::ToolFailed { .. } => Code::Internal,
             _ => Code::FailedPrecondition,
         };

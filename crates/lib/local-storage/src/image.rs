@@ -116,7 +116,7 @@ pub(crate) fn detach(image: &Path) -> Result<()> {
 /// # Errors
 /// If `losetup` fails.
 pub fn detach_all(data_dir: &Path) -> Result<()> {
-    let volumes = Records(crate::store::volume_records_dir(data_dir)).list();
+    let volumes = Records(crate::record::volume_records_dir(data_dir)).list();
     let mut block_volumes = volumes.iter().filter(|record| record.format == Format::Block);
     block_volumes.try_for_each(|record| detach(&record.image_file()))
 }

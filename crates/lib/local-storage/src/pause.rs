@@ -119,7 +119,7 @@ impl Pause {
                 return Ok(pause);
             }
             if clock.monotonic() + FREEZE_POLL_INTERVAL * 100 >= deadline {
-                return Err(Error::PauseTooLong);
+                return Err(Error::PauseTooLong(MAX_PAUSE));
             }
             std::thread::sleep(FREEZE_POLL_INTERVAL);
         }

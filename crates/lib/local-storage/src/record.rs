@@ -18,6 +18,17 @@ const IMAGE_FILE: &str = "disk.img";
 /// Leaves room for a prefix and an extension in a file name.
 const MAX_ID_BYTES: usize = 240;
 
+/// The start of the name of a snapshot's directory, which lies beside its volume.
+pub(crate) const SNAPSHOT_PREFIX: &str = "snapshot-";
+
+/// The driver's directory, relative to the node agent's. Earlier releases kept the identity of each
+/// volume there, in a file with its name.
+pub(crate) const STATE_DIR: &str = "plugins/ironclad.io/local-path";
+
+pub(crate) fn volume_records_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join(STATE_DIR).join("volumes")
+}
+
 /// How a volume or snapshot stores its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

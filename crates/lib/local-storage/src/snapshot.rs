@@ -10,12 +10,10 @@ use std::time::Duration;
 use crate::copy::TreeCopy;
 use crate::error::{Error, Result};
 use crate::pause::{MAX_PAUSE, Pause};
-use crate::record::{Format, Record, State};
+use crate::record::{Format, Record, SNAPSHOT_PREFIX, State};
 use crate::store::{Contents, VolumeStore};
 use crate::{host, image};
 
-/// The start of the name of a snapshot's directory, which lies beside its volume.
-pub(crate) const SNAPSHOT_PREFIX: &str = "snapshot-";
 /// The start of the ID of a snapshot that must not outlive the process.
 const TEMPORARY_PREFIX: &str = "temporary-";
 
@@ -199,7 +197,7 @@ impl VolumeStore {
 
         // Do not pause the pods for an attempt that cannot succeed.
         if last_pass > MAX_PAUSE {
-            return Err(Error::PauseTooLong);
+            return Err(Error::PauseTooLong(MAX_PAUSE));
         }
 
         let pause = Pause::begin(cgroups, &self.clock)?;
@@ -208,11 +206,11 @@ impl VolumeStore {
             if self.clock.monotonic() < pause.deadline {
                 checkpoint()
             } else {
-                Err(Error::PauseTooLong)
+                Err(Error::PauseTooLong(MAX_PAUSE))
             }
         })?;
         if !pause.is_intact()? {
-            return Err(Error::PauseTooLong);
+            return Err(Error::PauseTooLong(MAX_PAUSE));
         }
 
         drop(pause);

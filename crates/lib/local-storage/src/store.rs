@@ -16,12 +16,8 @@ use crate::copy::{self, TreeCopy};
 use crate::error::{Error, Result};
 use crate::host::{self, if_exists};
 use crate::image::{self, TemporaryMount};
-use crate::record::{Format, Record, Records, State};
+use crate::record::{Format, Record, Records, STATE_DIR, State, volume_records_dir};
 use crate::{directory, pause};
-
-/// The driver's directory, relative to the node agent's. Earlier releases kept the identity of each
-/// volume there, in a file with its name.
-const STATE_DIR: &str = "plugins/ironclad.io/local-path";
 
 /// Has an entry for each local volume of a pod. The agent deletes it with the pod's other volumes.
 const POD_MARKERS_DIR: &str = "volumes/ironclad.io~local";
@@ -128,10 +124,6 @@ impl Drop for Lock<'_> {
         self.store.locked.lock().remove(&self.name);
         self.store.unlocked.notify_all();
     }
-}
-
-pub(crate) fn volume_records_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join(STATE_DIR).join("volumes")
 }
 
 impl VolumeStore {

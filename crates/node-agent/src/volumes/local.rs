@@ -24,7 +24,6 @@ use tokio_stream::wrappers::UnixListenerStream;
 use super::VolumeManager;
 use super::csi::registry::CsiDriverRegistry;
 use super::error::VolumeError;
-use crate::config::Config;
 use crate::host::cgroup;
 use crate::pod::uid;
 
@@ -39,20 +38,21 @@ const SOCKET: &str = "plugins/local.sock";
 /// # Errors
 /// If the socket cannot be created.
 pub(crate) async fn start_driver(
-    config: &Config,
+    data_dir: &Path,
+    local_path: &Path,
     node: &str,
     cgroup_root: String,
     drivers: &CsiDriverRegistry,
     ctx: &Context,
 ) -> anyhow::Result<Arc<VolumeStore>> {
     let store_config = StoreConfig {
-        data_dir: config.data_dir.clone(),
-        default_root: config.local_path.clone(),
+        data_dir: data_dir.to_owned(),
+        default_root: local_path.to_owned(),
         pod_cgroups: Box::new(move |uid| cgroup::pod_cgroup_paths(&cgroup_root, uid).into()),
     };
     let store = VolumeStore::open(store_config, ctx);
 
-    let socket = config.data_dir.join(SOCKET);
+    let socket = data_dir.join(SOCKET);
     let _usually_missing = std::fs::remove_file(&socket);
     let listener = UnixListener::bind(&socket)
         .with_context(|| format!("cannot listen on {}", socket.display()))?;

@@ -18,7 +18,7 @@ use serde_json::json;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
-use crate::repository::{Repository, hex};
+use super::{Repository, hex};
 
 /// restic aims for files of 16 MiB. The index of one huge directory can be larger.
 pub(crate) const MAX_FILE_BYTES: usize = 128 << 20;
