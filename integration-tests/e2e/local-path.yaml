@@ -6,6 +6,7 @@ DriverInfo:
   SupportedSizeRange: {Min: 64Mi, Max: 1Gi}
   TopologyKeys: [kubernetes.io/hostname]
   Capabilities:
+    FSResizeFromSourceNotSupported: true
     block: false
     capacity: false
     controllerExpansion: true

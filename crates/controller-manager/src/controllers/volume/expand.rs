@@ -85,12 +85,19 @@ impl Controller for ExpandController {
             return Plan::new().push_optional(resize).push(Action::status(&**claim, status));
         }
 
+        if !needs_growth(parse_size(volume_capacity)) {
+            return Plan::new();
+        }
+
         // The binder copies the new capacity to the claim's status.
-        Plan::new().push_optional(needs_growth(parse_size(volume_capacity)).then(|| {
-            let text =
-                format!("ExpandVolume succeeded for volume {}", Key::from_meta(&claim.metadata));
-            Action::merge(&**volume, patch).with_event(&**claim, "VolumeResizeSuccessful", text)
-        }))
+        let text = format!("ExpandVolume succeeded for volume {}", Key::from_meta(&claim.metadata));
+        Plan::new()
+            .push(Action::status(&**claim, json!({"allocatedResources": {"storage": requested}})))
+            .push(Action::merge(&**volume, patch).with_event(
+                &**claim,
+                "VolumeResizeSuccessful",
+                text,
+            ))
     }
 }
 
@@ -122,7 +129,10 @@ mod tests {
     fn local_path_expands_immediately_and_others_externally() {
         let none: [&str; 0] = [];
         assert_eq!(plan(DIRECTORY_PROVISIONER, "1Gi", "1Gi"), none);
-        assert_eq!(plan(DIRECTORY_PROVISIONER, "2Gi", "1Gi"), ["patch persistentvolumes v"]);
+        assert_eq!(
+            plan(DIRECTORY_PROVISIONER, "2Gi", "1Gi"),
+            ["status persistentvolumeclaims ns/c", "patch persistentvolumes v"]
+        );
         assert_eq!(
             plan(DIRECTORY_PROVISIONER, "2Gi", "2Gi"),
             none,
