@@ -14,6 +14,7 @@ pub enum Error {
     /// A system call failed.
     #[error(transparent)]
     Io(#[from] io::Error),
+
     /// The data has disappeared. `ironclad why` recognizes the start of this message.
     #[error(
         "the data of PersistentVolume {volume:?} is missing: {} {problem}. Mount its disk, or \
@@ -29,36 +30,45 @@ pub enum Error {
         /// What happened to `path`.
         problem: &'static str,
     },
+
     /// The volume is being filled.
     #[error("the data of the volume is still being copied. See 'ironclad volume list'")]
     Incomplete,
+
     /// The volume is leaving this node.
     #[error("the volume is moving to another node. See 'ironclad volume list'")]
     Sealed,
+
     /// Filling the volume would overwrite data.
     #[error(
         "{} already holds data of this volume. Move it away if it is no longer needed",
         .0.display()
     )]
     Occupied(PathBuf),
+
     /// The operation needs a volume that nothing uses.
     #[error("the volume is in use")]
     InUse,
+
     /// The node has no volume or snapshot with this ID.
     #[error("this node has no volume or snapshot {0:?}")]
     NotFound(String),
+
     /// A volume or snapshot with this ID has other properties.
     #[error("{0:?} already exists with another size or source")]
     Conflict(String),
+
     /// The request can never succeed.
     #[error("{0}")]
     Invalid(&'static str),
+
     /// The directory that a StorageClass names is missing.
     #[error(
         "{}, the path of the StorageClass, does not exist. Mount its disk, or create it",
         .0.display()
     )]
     RootMissing(PathBuf),
+
     /// Making the directory private would break other software.
     #[error(
         "every user of the host can access the volumes in {}, which also holds other files. Run \
@@ -66,6 +76,7 @@ pub enum Error {
         .0.display()
     )]
     SharedParent(PathBuf),
+
     /// The operation would leave too little space for the node itself.
     #[error(
         "the disk of {} is too full: {} MiB of it must stay free for the host. Free some space",
@@ -77,6 +88,7 @@ pub enum Error {
         /// The space that must stay free.
         reserve_bytes: u64,
     },
+
     /// A snapshot would have paused a pod for too long.
     #[error(
         "the pod changes too much data to copy it in a pause of {} seconds. Try again under less \
@@ -84,15 +96,19 @@ pub enum Error {
         .0.as_secs()
     )]
     PauseTooLong(std::time::Duration),
+
     /// The volume exceeds a limit on what a snapshot copies.
     #[error("the volume has {0}")]
     TooComplex(&'static str),
+
     /// The daemon is stopping, or the peer has disconnected.
     #[error("the operation was interrupted")]
     Interrupted,
+
     /// A binary is not installed.
     #[error("{0} is not installed on this host. Install its package")]
     ToolMissing(&'static str),
+
     /// A binary reported a failure.
     #[error("{tool} failed: {output}")]
     ToolFailed {
