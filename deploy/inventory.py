@@ -19,8 +19,8 @@ NOTICE_NAME = re.compile(r"(licen[cs]e|copying|copyright|notice|patents)([-_.].*
 
 PREAMBLE = """Third-party software in Ironclad {version} for {arch}
 
-The ironclad binary contains the Rust crates below, and kubectl the Go modules. Each is unmodified, and its
-source code is available under the same name and version from crates.io or the Go module proxy.
+The ironclad binary contains the Rust crates below, and kubectl and Helm the Go modules. Each is unmodified,
+and its source code is available under the same name and version from crates.io or the Go module proxy.
 
 The binary also contains Rust's standard library (MIT OR Apache-2.0, copyright The Rust Project Contributors).
 Its pause and demo images are linked statically with the GNU C Library (LGPL-2.1-or-later, copyright Free
@@ -63,15 +63,15 @@ def crates(target):
             yield Component(name, version, f"pkg:cargo/{name}@{quote(version)}", expression, crate["authors"], source_dir)
 
 
-def go_modules(arch):
-    """Returns the modules that are linked into kubectl."""
+def go_modules(directory, package, arch):
+    """Returns the modules that are linked into a package of the Go module in `directory`."""
     template = "{{with .Module}}{{if not .Main}}{{.Path}} {{.Version}} {{.Dir}}{{end}}{{end}}"
-    listing = output("go", "-C", "deploy/kubectl", "list", "-deps", "-f", template, GOOS="linux", GOARCH=arch, CGO_ENABLED="0")
+    listing = output("go", "-C", directory, "list", "-deps", "-f", template, package, GOOS="linux", GOARCH=arch, CGO_ENABLED="0")
     for line in sorted(set(listing.splitlines())):
         name, version, source_dir = line.split(" ", 2)
         yield Component(name, version, f"pkg:golang/{name}@{quote(version)}", source_dir=Path(source_dir))
 
-    version, root = output("go", "-C", "deploy/kubectl", "env", "GOVERSION", "GOROOT").splitlines()
+    version, root = output("go", "-C", directory, "env", "GOVERSION", "GOROOT").splitlines()
     version = version.split()[0].removeprefix("go")
     yield Component("stdlib", version, f"pkg:golang/stdlib@{version}", "BSD-3-Clause", ["The Go Authors"], Path(root))
 
@@ -139,11 +139,12 @@ def main():
 
     parts = {
         "ironclad": list(crates(arguments.target)),
-        "kubectl": list(go_modules(arguments.arch)),
+        "kubectl": list(go_modules("deploy/kubectl", ".", arguments.arch)),
+        "helm": list(go_modules("deploy/helm", "tool", arguments.arch)),
         "node-image": list(debian_packages(arguments.dpkg_status)),
     }
     arguments.sbom.write_text(json.dumps(sbom(parts, arguments), indent=2) + "\n")
-    arguments.notices.write_text(notices(parts["ironclad"] + parts["kubectl"], arguments))
+    arguments.notices.write_text(notices(parts["ironclad"] + parts["kubectl"] + parts["helm"], arguments))
 
 
 if __name__ == "__main__":

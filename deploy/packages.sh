@@ -92,7 +92,7 @@ debian13_root() {
       sed -i s/forky/trixie/ /etc/apt/sources.list
       rm -r /usr/sbin/policy-rc.d /tmp/*.deb /var/cache/apt/archives/*.deb /var/lib/apt/lists/*
     ' sh systemd-sysv dbus kmod procps curl ca-certificates libmnl0 libnftnl11 "${NODE_PACKAGES[@]}" \
-      attr btrfs-progs docker.io docker-registry firewalld ufw xfsprogs >/dev/null
+      attr btrfs-progs docker.io docker-buildx docker-cli docker-registry firewalld ufw xfsprogs >/dev/null
 }
 
 # fresh_debian_root DIR: like debian_root, but the dependencies of Ironclad's package are only in apt's cache.

@@ -13,7 +13,7 @@
 #   --binary FILE    Package this binary instead of building any (repeatable)
 #   --version X.Y.Z  Give the files this version instead of that in Cargo.toml
 #   --output DIR     Add the release to this directory (default target/dist)
-#   --quick          For tests: compress less, skip lintian, do not optimize kubectl, and reuse the cached Debian packages
+#   --quick          For tests: compress less, skip lintian, do not optimize kubectl and Helm, and reuse the cached Debian packages
 set -euo pipefail
 shopt -s inherit_errexit nullglob
 umask 022
@@ -167,15 +167,16 @@ write_shared_files() (
 
 # write_tree ARCH DIR: writes what every package has under /usr.
 write_tree() {
-  local prefix=${machines[$1]}-linux-gnu kubectl_options=()
-  ! $quick || kubectl_options=(--quick)
+  local prefix=${machines[$1]}-linux-gnu go_options=()
+  ! $quick || go_options=(--quick)
   mkdir -p "$2"/{bin,libexec/ironclad}
   cp -r "$work/share" "$2/"
 
   install_missing "binutils-${prefix/_/-}"
   "$prefix-strip" --remove-section=.comment -o "$2/bin/ironclad" "${binaries[$1]}"
   chmod 755 "$2/bin/ironclad"
-  "$repo/deploy/kubectl/build.sh" "${kubectl_options[@]}" "$1" "$2/libexec/ironclad/kubectl"
+  "$repo/deploy/kubectl/build.sh" "${go_options[@]}" "$1" "$2/libexec/ironclad/kubectl"
+  "$repo/deploy/helm/build.sh" "${go_options[@]}" "$1" "$2/libexec/ironclad/helm"
 
   fetch "node-base-$1" node_base "$1"
   "$repo/deploy/inventory.py" --version "$version" --arch "$1" --target "$(triple "$1")" \
@@ -269,7 +270,7 @@ mkdir "$files"
 
 step "install tools"
 install_missing "${RELEASE_PACKAGES[@]}"
-command -v go >/dev/null || fail "kubectl needs Go. Install the version that deploy/kubectl/go.mod names."
+command -v go >/dev/null || fail "kubectl and Helm need Go. Install the version that deploy/kubectl/go.mod names."
 check_inputs
 
 # Archives get the time of the last commit, so that the same inputs give the same checksums.

@@ -77,6 +77,7 @@ install_tools() {
     fetch "node-base-$arch" node_base "$arch"
     fetch fresh-debian fresh_debian_root
     deploy/kubectl/build.sh --quick "$arch" "$CACHE_DIR/ironclad-kubectl" || echo "warning: cannot build kubectl" >&2
+    deploy/helm/build.sh --quick "$arch" "$CACHE_DIR/ironclad-packaged-helm" || echo "warning: cannot build Helm" >&2
     go -C integration-tests/ecosystem/gateway-api mod download sigs.k8s.io/gateway-api &&
       go -C integration-tests/ecosystem/csi-sanity mod download ||
       echo "warning: cannot fetch the packaged CRDs" >&2

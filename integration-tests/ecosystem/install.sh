@@ -22,8 +22,9 @@ build_go() {
   CGO_ENABLED=0 go -C "$1" build -trimpath -gcflags=all='-N -l' -ldflags '-s -w' -o "$go_dir/bin/" work tool
 }
 
-[ "$(id -u)" -ne 0 ] || install_missing git knot postgresql redis-server
+[ "$(id -u)" -ne 0 ] || install_missing buildah docker-registry git knot pebble postgresql redis-server skopeo
 fetch ecosystem-conda from_conda argocd-cli=3.4.3 opentofu=1.11.5 terraform-provider-kubernetes=3.1.0 traefik=3.7.1
+fetch compose from_conda docker-compose
 fetch ansible from_pypi ansible==12.3.0 kubernetes==36.0.3 jsonpatch==1.33
 fetch patroni from_pypi 'patroni[kubernetes]==4.1.6' psycopg2-binary==2.9.13
 
@@ -31,7 +32,9 @@ fetch patroni from_pypi 'patroni[kubernetes]==4.1.6' psycopg2-binary==2.9.13
 if ! build_go . github.com/cert-manager/cert-manager k8s.io/kube-state-metrics/v2 sigs.k8s.io/{custom-metrics-apiserver,kueue} ||
   ! build_go csi-sanity github.com/kubernetes-csi/external-snapshotter/client/v8 ||
   ! build_go gateway-api sigs.k8s.io/gateway-api ||
-  ! build_go metrics-server sigs.k8s.io/metrics-server; then
+  ! build_go metrics-server sigs.k8s.io/metrics-server ||
+  ! build_go registry ||
+  ! build_go snapshot-controller; then
   rm -rf "$go_dir"
   echo "warning: cannot build the Go binaries of the ecosystem tests. They need the Go version that go.mod names." >&2
 fi

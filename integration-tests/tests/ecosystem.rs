@@ -21,15 +21,27 @@ const SOFTWARE: &[(&str, &[&str])] = &[
         "cert-manager",
         &["ironclad-ecosystem-go/bin/cert-manager", "ironclad-ecosystem-go/bin/pebble"],
     ),
+    ("compose", &["ironclad-compose/bin/docker-compose"]),
     ("csi-sanity", &["ironclad-ecosystem-go/bin/csi-sanity"]),
     ("external-metrics", &["ironclad-ecosystem-go/bin/test-adapter"]),
     ("gateway-api", &["ironclad-ecosystem-go/bin/gateway-conformance"]),
+    ("helm-chart", &[]),
     ("kube-state-metrics", &["ironclad-ecosystem-go/bin/kube-state-metrics"]),
     ("kueue", &["ironclad-ecosystem-go/bin/kueue"]),
     ("metrics-server", &["ironclad-ecosystem-go/bin/metrics-server"]),
     ("opentofu", &["ironclad-ecosystem-conda/bin/tofu"]),
     ("operator", &[OPERATOR]),
     ("patroni", &["ironclad-patroni/patroni", "/usr/share/postgresql"]),
+    (
+        "registry",
+        &[
+            "ironclad-ecosystem-go/bin/conformance",
+            "/usr/bin/buildah",
+            "/usr/bin/docker-registry",
+            "/usr/bin/skopeo",
+        ],
+    ),
+    ("snapshot-controller", &["ironclad-ecosystem-go/bin/snapshot-controller"]),
     ("traefik", &["ironclad-ecosystem-conda/bin/traefik"]),
 ];
 

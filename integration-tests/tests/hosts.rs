@@ -1,5 +1,5 @@
 //! Tests on Debian 13, with the containerd versions and the firewalls that hosts have today, and
-//! the storage drills.
+//! the storage and Compose drills.
 //!
 //! The steps are in the scripts of `hosts/`. They run in the test's network namespace, on a bridge
 //! with the hosts.
@@ -22,6 +22,15 @@ const STORAGE_FILES: [&str; 4] = [
     "ironclad-debian13/usr/bin/restic",
     "ironclad-ecosystem-go/modules/github.com/kubernetes-csi/external-snapshotter/client/v8",
     "ironclad-rclone/bin/rclone",
+];
+
+/// What the Compose drills need in addition.
+const COMPOSE_FILES: [&str; 5] = [
+    "ironclad-debian13/usr/bin/docker",
+    "/usr/bin/docker-registry",
+    "/usr/bin/pebble",
+    "/usr/bin/redis-server",
+    "/usr/bin/skopeo",
 ];
 
 const ARM64_BINARY_VARIABLE: &str = "IRONCLAD_ARM64_BINARY";
@@ -56,6 +65,19 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_node_storage_drill_snapshots", || run_on_hosts(1, "snapshots.sh", "")),
             ("root_node_storage_drill_moves", || run_on_hosts(2, "moves.sh", "")),
             ("root_node_storage_drill_backups", || run_on_hosts(2, "backups.sh", "")),
+        ],
+    ));
+
+    let mut compose_missing = storage_missing;
+    compose_missing
+        .extend(COMPOSE_FILES.into_iter().filter(|file| !host::cache_path(file).exists()));
+    trials.extend(host::trials_unless_missing(
+        &compose_missing,
+        vec![
+            ("root_node_compose_drill_with_unit_per_daemon", || run_on_hosts(2, "compose.sh", "")),
+            ("root_node_compose_drill_with_one_process", || {
+                run_on_hosts(2, "compose.sh", "--one-process")
+            }),
         ],
     ));
 

@@ -1,16 +1,18 @@
-//! The network endpoints of the API server: Kubernetes REST and Ironclad gRPC, behind one filter
-//! chain.
+//! The network endpoints of the API server: Kubernetes REST, Ironclad gRPC and the OCI
+//! distribution API, behind one filter chain.
 //!
 //! Upstream: `k8s.io/apiserver/pkg/endpoints`.
 
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use tonic::service::Routes;
 use tower::ServiceExt as _;
 
 pub(crate) mod aggregator;
 mod audit_details;
 pub(crate) mod discovery;
+mod distribution;
 pub(crate) mod encryption;
 pub(crate) mod filters;
 pub(crate) mod grpc;
@@ -19,21 +21,33 @@ pub(crate) mod request_info;
 pub(crate) mod rest;
 pub(crate) mod streaming;
 
+use crate::image_registry::ImageRegistry;
 use filters::{FilterChain, Handler, HttpRequest};
-use request_info::RequestInfo;
+use request_info::{RequestInfo, RequestTarget, RestRequestInfo};
 use rest::RestHandler;
 
 /// Builds the service that runs the filters, and then passes each request to its front end.
-pub(crate) fn handler(filters: FilterChain, rest: RestHandler, grpc: Routes) -> Handler {
+pub(crate) fn handler(
+    filters: FilterChain,
+    rest: RestHandler,
+    images: Arc<ImageRegistry>,
+    grpc: Routes,
+) -> Handler {
     let rest = Arc::new(rest);
     let grpc = Arc::new(grpc);
 
     let dispatch = tower::service_fn(move |request: HttpRequest| {
         let rest = rest.clone();
         let grpc = grpc.clone();
+        let images = images.clone();
 
         async move {
             match &*RequestInfo::for_request(&request) {
+                RequestInfo::Rest(RestRequestInfo {
+                    target: RequestTarget::Distribution(path),
+                    query,
+                    ..
+                }) => Ok(distribution::serve(&images, request, path, query).boxed().await),
                 RequestInfo::Rest(info) => Ok(rest.serve(request, info).await),
                 RequestInfo::Grpc(_) => Routes::clone(&grpc).oneshot(request).await,
             }

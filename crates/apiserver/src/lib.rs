@@ -5,7 +5,8 @@
 //! `registry` executes its verb generically for every resource, calling the hooks of the
 //! resource's strategy. `admission` may mutate or reject writes. `storage` talks to the store
 //! through the etcd v3 API and keeps the watch cache. `egress` calls node agents and webhooks.
-//! `controllers` create and maintain the objects that every cluster needs.
+//! `image_registry` holds the images that users push. `controllers` create and maintain the objects
+//! that every cluster needs.
 //!
 //! `run` serves on a socket. `open` builds the server without one, for a single-process cluster.
 
@@ -42,6 +43,7 @@ mod endpoints;
 mod flow_control;
 #[doc(hidden)]
 pub mod fuzzing;
+mod image_registry;
 mod metrics;
 mod registry;
 mod request;
@@ -79,6 +81,7 @@ use endpoints::health::HealthChecker;
 use endpoints::rest::RestHandler;
 use endpoints::streaming::StreamingHandler;
 use flow_control::FlowController;
+use image_registry::ImageRegistry;
 use metrics::Metrics;
 use registry::Registry;
 use registry::resources::service::ServiceNetwork;
@@ -259,6 +262,9 @@ async fn build_server(
         ctx.clone(),
     );
 
+    let images = ImageRegistry::new(registry.clone(), nodes.clone(), authorizer.clone());
+    let images = Arc::new(images);
+
     // The gRPC front end.
     let clock = ctx.clock.clone();
     let call_authorizer =
@@ -268,6 +274,7 @@ async fn build_server(
         aggregator: aggregator.clone(),
         authorizer: Arc::new(call_authorizer),
         nodes,
+        images: images.clone(),
         ctx: ctx.clone(),
     };
     let grpc = grpc::routes(service, health);
@@ -285,7 +292,7 @@ async fn build_server(
         clock,
     };
     Ok(Server {
-        handler: endpoints::handler(filters, rest, grpc),
+        handler: endpoints::handler(filters, rest, images, grpc),
         front_proxy_ca,
         ctx: ctx.clone(),
     })

@@ -18,6 +18,7 @@ pub mod node_ipam;
 pub mod node_lifecycle;
 pub mod pod_autoscaler;
 pub mod podgc;
+pub mod reloader;
 pub mod replicaset;
 pub mod resource_claim;
 pub mod resource_quota;

@@ -26,7 +26,9 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
 use crate::controllers::endpointslice::hints;
 use crate::controllers::volume::{attach_detach, persistent_volume, protection};
-use crate::controllers::{device_taint_eviction, node_ipam, podgc, resource_claim, taint_eviction};
+use crate::controllers::{
+    device_taint_eviction, node_ipam, podgc, reloader, resource_claim, taint_eviction,
+};
 use crate::pod_control::{self, index_orphans};
 use crate::{selector_index, transform};
 
@@ -34,7 +36,7 @@ use crate::{selector_index, transform};
 #[must_use]
 pub fn shared_informers(client: &Client) -> CacheBuilder {
     Cache::builder(client.clone())
-        .kind::<Deployment>(InformerSpec::all().index("namespace", namespace_index))
+        .kind::<Deployment>(reloader::informer().index("namespace", namespace_index))
         .kind::<ReplicaSet>(
             InformerSpec::all()
                 .index("owner", owner_uids)
@@ -42,8 +44,8 @@ pub fn shared_informers(client: &Client) -> CacheBuilder {
                 .index("orphans", index_orphans),
         )
         .kind::<ReplicationController>(InformerSpec::all().index("namespace", namespace_index))
-        .kind::<DaemonSet>(InformerSpec::all().index("namespace", namespace_index))
-        .kind::<StatefulSet>(InformerSpec::all().index("namespace", namespace_index))
+        .kind::<DaemonSet>(reloader::informer().index("namespace", namespace_index))
+        .kind::<StatefulSet>(reloader::informer().index("namespace", namespace_index))
         .kind::<PodDisruptionBudget>(selector_index::informer().index("namespace", namespace_index))
         .kind::<CronJob>(InformerSpec::all())
         .kind::<Job>(

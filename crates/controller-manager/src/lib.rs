@@ -40,9 +40,9 @@ use controllers::volume::{attach_detach, ephemeral, expand, persistent_volume, p
 use controllers::{
     admission_policy_status, bootstrap, clusterrole_aggregation, cronjob, csr, daemonset,
     deployment, device_taint_eviction, disruption, endpoints, endpointslice, garbage_collector,
-    job, namespace, node_ipam, node_lifecycle, pod_autoscaler, podgc, replicaset, resource_claim,
-    resource_quota, service_lb, serviceaccount, servicecidr, statefulset, storage_version_migrator,
-    taint_eviction, ttl,
+    job, namespace, node_ipam, node_lifecycle, pod_autoscaler, podgc, reloader, replicaset,
+    resource_claim, resource_quota, service_lb, serviceaccount, servicecidr, statefulset,
+    storage_version_migrator, taint_eviction, ttl,
 };
 pub use informers::shared_informers;
 pub use settings::ControllerSettings;
@@ -66,6 +66,7 @@ const fn register<C: Controller>(event_source: &'static str) -> ControllerDescri
 pub const CONTROLLERS: &[ControllerDescriptor] = &[
     // Workloads.
     register::<deployment::DeploymentController>("deployment-controller"),
+    register::<deployment::auto_rollback::AutoRollbackController>("deployment-controller"),
     register::<replicaset::ReplicaSetController>("replicaset-controller"),
     register::<replicaset::ReplicationManager>("replication-controller"),
     register::<daemonset::DaemonSetController>("daemonset-controller"),
@@ -267,6 +268,7 @@ async fn run_standalone_controllers(
             .instrument(span("storage-version-migrator")),
         garbage_collector::run(client(), ctx(), dirty_quotas, migrations, leading())
             .instrument(span("garbage-collector")),
+        reloader::run(client(), cache(), executor(), ctx()).instrument(span("reloader")),
         namespace::run(client(), cache(), ctx(), leading()).instrument(span("namespace")),
     );
 }

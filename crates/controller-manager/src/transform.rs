@@ -16,7 +16,7 @@ pub(crate) const NODE_FIELDS: [&str; 7] = [
 ];
 
 /// The Pod fields that are cached. `trim_pod` removes more.
-pub(crate) const POD_FIELDS: [&str; 35] = [
+pub(crate) const POD_FIELDS: [&str; 37] = [
     "metadata",
     "spec.affinity.nodeAffinity",
     "spec.containers.name",
@@ -40,14 +40,16 @@ pub(crate) const POD_FIELDS: [&str; 35] = [
     "status.conditions.reason",
     "status.conditions.status",
     "status.conditions.type",
-    // Controllers need only the terminated state of containers.
+    // Controllers need only the terminated state of containers, and why they wait.
     "status.containerStatuses.name",
     "status.containerStatuses.restartCount",
     "status.containerStatuses.state.terminated",
+    "status.containerStatuses.state.waiting.reason",
     "status.extendedResourceClaimStatus",
     "status.initContainerStatuses.name",
     "status.initContainerStatuses.restartCount",
     "status.initContainerStatuses.state.terminated",
+    "status.initContainerStatuses.state.waiting.reason",
     "status.phase",
     "status.podIP",
     "status.podIPs",

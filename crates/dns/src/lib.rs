@@ -2,6 +2,7 @@
 //!
 //! `zone` holds the records of Services, endpoints and pods. `server` serves them over UDP and TCP
 //! and forwards other names upstream. Informers update the zone one Service at a time.
+//! `hosts` adds the names of nodes and the administrator's entries.
 //! `saved_zone` keeps a copy on disk for restarts during an API server outage.
 
 use std::collections::BTreeSet;
@@ -13,11 +14,12 @@ use anyhow::Context as _;
 use client::informer::service_key_index;
 use client::{Cache, Client, Executor, InformerSpec, Recorder};
 use daemon::{Backoff, Channel, Context, DaemonFuture};
-use k8s_openapi::api::core::v1::{Namespace, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::{Mutex, RwLock};
 
 mod config;
+mod hosts;
 mod kube_dns_service;
 mod metrics;
 mod saved_zone;
@@ -97,6 +99,8 @@ async fn run_server(config: &Config, channel: Channel, ctx: Context) -> anyhow::
         .kind::<Namespace>(InformerSpec::all().project(&["metadata.name"]))
         .kind::<Service>(InformerSpec::all())
         .kind::<EndpointSlice>(InformerSpec::all().index(SERVICE_INDEX, service_key_index))
+        .kind(hosts::node_informer())
+        .kind(hosts::config_map_informer())
         .start_with_fast_reconnect(&ctx);
 
     let mut changes = cache.changes();
@@ -248,6 +252,16 @@ fn track_changes(cache: &Cache) -> DirtyOwners {
         namespaces.lock().insert((change.key.name.to_string(), String::new()));
     });
 
+    let nodes = dirty.clone();
+    cache.on_change::<Node>(move |change| {
+        nodes.lock().insert((String::new(), change.key.name.to_string()));
+    });
+
+    let entries = dirty.clone();
+    cache.on_change::<ConfigMap>(move |_| {
+        entries.lock().insert((String::new(), hosts::CUSTOM_SOURCE.to_owned()));
+    });
+
     let slices = dirty.clone();
     cache.on_change::<EndpointSlice>(move |change| {
         let old_and_new = [change.old_as::<EndpointSlice>(), change.new_as::<EndpointSlice>()];
@@ -267,6 +281,10 @@ fn mark_all(cache: &Cache, dirty: &DirtyOwners) {
     for key in cache.keys("Service") {
         dirty.insert((key.namespace.to_string(), key.name.to_string()));
     }
+    dirty.insert((String::new(), hosts::CUSTOM_SOURCE.to_owned()));
+    for key in cache.keys("Node") {
+        dirty.insert((String::new(), key.name.to_string()));
+    }
     for key in cache.keys("Namespace") {
         dirty.insert((key.name.to_string(), String::new()));
     }
@@ -276,6 +294,11 @@ fn mark_all(cache: &Cache, dirty: &DirtyOwners) {
 fn update_zone(cache: &Cache, dirty: &DirtyOwners, zone: &RwLock<Zone>) {
     let owners = std::mem::take(&mut *dirty.lock());
     for (namespace, name) in owners {
+        if namespace.is_empty() {
+            let hosts = hosts::from_source(cache, &name, zone.read().domain());
+            zone.write().set_hosts(&name, hosts);
+            continue;
+        }
         if name.is_empty() {
             let exists = cache.get::<Namespace>("", &namespace).is_some();
             zone.write().set_namespace(&namespace, exists);

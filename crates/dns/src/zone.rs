@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use component_helpers::annotations::DNS_ALIASES;
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,13 @@ const CNAME_CHAIN_MAX: usize = 8;
 /// Most combinations of an endpoint and a port that get SRV records for one headless Service. No
 /// DNS message can hold that many. Further endpoints still get their address records.
 const SRV_TARGETS_MAX: usize = 16_384;
+
+/// The most aliases of one Service.
+const ALIASES_MAX: usize = 64;
+
+/// The limits of RFC 1035, 2.3.4.
+const MAX_LABEL_BYTES: usize = 63;
+const MAX_NAME_BYTES: usize = 253;
 
 /// The data of a DNS record. Names are lowercase and have no trailing dot.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -131,7 +139,8 @@ pub struct ZoneResponse {
     pub external_cname: Option<String>,
 }
 
-/// The owner of records: a Service as (namespace, name), or a namespace with an empty name.
+/// The owner of records: a Service as (namespace, name), a namespace with an empty name, or a source
+/// of host names with an empty namespace.
 pub type RecordOwner = (String, String);
 
 /// One name in the zone. It exists while any record is at or below it.
@@ -239,10 +248,13 @@ impl Zone {
         service: Option<&Service>,
         slices: &[&EndpointSlice],
     ) {
-        let records = service.map(|s| service_records(namespace, name, s, slices, &self.domain));
+        let service_name = format!("{name}.{namespace}.svc.{}", self.domain);
+        let records = service.map(|service| {
+            let records = service_records(namespace, name, service, slices, &self.domain);
+            records.into_iter().chain(alias_records(service, &service_name)).collect()
+        });
         self.replace((namespace.to_owned(), name.to_owned()), records.unwrap_or_default());
 
-        let service_name = format!("{name}.{namespace}.svc.{}", self.domain);
         let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
         let anonymous_endpoints = endpoints.filter(|e| is_ready(e) && e.hostname.is_none());
         let addresses: Box<[IpAddr]> = anonymous_endpoints.filter_map(first_address).collect();
@@ -264,6 +276,13 @@ impl Zone {
             (namespace.to_owned(), String::new()),
             if exists { names.to_vec() } else { Vec::new() },
         );
+    }
+
+    /// Replaces the host names that one `source` provides. They may be outside the cluster domain.
+    pub fn set_hosts(&mut self, source: &str, hosts: Vec<(String, IpAddr)>) {
+        let hosts = BTreeSet::from_iter(hosts).into_iter();
+        let records = hosts.map(|(name, address)| (name, Some(address_record(address))));
+        self.replace((String::new(), source.to_owned()), records.collect());
     }
 
     /// Replaces all records of `owner`, and increments the serial if they changed.
@@ -481,6 +500,27 @@ fn service_records(
     };
 
     records.into_iter().collect()
+}
+
+/// Returns whether a name can be in the zone. Unlike Kubernetes' names, it may have underscores.
+pub(crate) fn is_host_name(name: &str) -> bool {
+    let is_label = |label: &str| {
+        (1..=MAX_LABEL_BYTES).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    };
+    name.len() <= MAX_NAME_BYTES && name.split('.').all(is_label)
+}
+
+/// Returns a CNAME in the Service's namespace for each alias in its annotation.
+fn alias_records(service: &Service, service_name: &str) -> Vec<ZoneEntry> {
+    let aliases = service.metadata.annotations.as_ref().and_then(|it| it.get(DNS_ALIASES));
+    let aliases = aliases.into_iter().flat_map(|list| list.split(',')).take(ALIASES_MAX);
+    let (_, namespace_name) = service_name.split_once('.').unwrap_or_default();
+
+    let names =
+        aliases.map(|alias| format!("{}.{namespace_name}", alias.trim().to_ascii_lowercase()));
+    let names = names.filter(|name| is_host_name(name) && name != service_name);
+    names.map(|name| (name, Some(RecordValue::Cname(service_name.to_owned())))).collect()
 }
 
 /// Returns the names of a port's SRV records: `_port._protocol.service`, and the Service name

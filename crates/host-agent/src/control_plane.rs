@@ -110,6 +110,18 @@ impl ControlPlaneAgent {
         let dir = cluster.manifests_dir.clone();
         let manifests = manifests::run(dir, data_dir.clone(), admin_channel(), ctx.clone());
         ctx.tasks.spawn_critical("manifests", manifests);
+        let helm = manifests::helm::Config {
+            kubeconfig: data_dir.kubeconfig(),
+            pki_dir: data_dir.pki(),
+            api_url: cluster.local_api_url(),
+            identity: host.node_name.clone(),
+        };
+        let charts = manifests::helm::run(helm, admin_channel(), ctx.clone());
+        ctx.tasks.spawn_critical("Helm controller", async {
+            charts.await;
+            Ok(())
+        });
+
         for (api, is_used) in [
             (GATEWAY_API, host.has_node && cluster.is_enabled(Component::Ingress)),
             (SNAPSHOT_API, cluster.is_enabled(Component::LocalPath)),

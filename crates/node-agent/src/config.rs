@@ -150,6 +150,8 @@ pub struct Config {
     pub image_maximum_gc_age_s: u32,
     /// Maximum number of concurrent image pulls. Kubelet: `maxParallelImagePulls`.
     pub max_parallel_image_pulls: usize,
+    /// Get the layers of an image from another node that has pulled it, before asking its registry.
+    pub pull_from_peers: bool,
     /// Maximum number of pod sandboxes, and of containers, that are started at once. 0 means twice
     /// the number of CPUs.
     pub max_parallel_pod_starts: usize,
@@ -262,6 +264,7 @@ impl Default for Config {
             image_minimum_gc_age_s: 120,
             image_maximum_gc_age_s: 0,
             max_parallel_image_pulls: 4,
+            pull_from_peers: true,
             max_parallel_pod_starts: 0,
             registries_dir: "/etc/containerd/certs.d".into(),
             registries: BTreeMap::new(),

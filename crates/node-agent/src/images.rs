@@ -1,9 +1,13 @@
-//! Container images: pulling, registry credentials, import and garbage collection.
+//! Container images: pulling, registry credentials, import and garbage collection, and the
+//! blobs that the node keeps for the cluster's registry.
 //!
 //! Upstream: `pkg/kubelet/images`.
 
+pub(crate) mod blob_store;
 pub mod builtin;
+pub(crate) mod content;
 pub mod credentials;
 pub(crate) mod gc;
 pub mod import;
 pub(crate) mod puller;
+pub(crate) mod transfer;

@@ -1,4 +1,4 @@
-//! An async mutex per name, which serializes the operations on one volume or ResourceClaim.
+//! An async mutex per name, which serializes the operations on one volume, image or ResourceClaim.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,5 +19,10 @@ impl KeyedMutex {
             locks.entry(name.to_owned()).or_default().clone()
         };
         mutex.lock_owned().await
+    }
+
+    /// Returns whether a task holds the mutex for `name`, or waits for it.
+    pub(crate) fn is_locked(&self, name: &str) -> bool {
+        self.0.lock().get(name).is_some_and(|mutex| Arc::strong_count(mutex) > 1)
     }
 }

@@ -55,6 +55,8 @@ use daemon::net::tls::{Peer, ServerTls, TlsFiles};
 use daemon::{Channel, Context, DaemonFuture, HostPort};
 use tonic::{Request, Status};
 use tower::Service as _;
+use wire::apiserver::blobs_server::BlobsServer;
+use wire::apiserver::image_cache_server::ImageCacheServer;
 use wire::apiserver::images_server::ImagesServer;
 use wire::apiserver::node_server::NodeServer;
 use wire::apiserver::system_logs_server::SystemLogsServer;
@@ -183,6 +185,10 @@ async fn serve_node_api(
     let mut routes = tonic::service::Routes::new(node_server).add_service(images).add_service(logs);
     if let Some(volumes) = service.volumes() {
         routes = routes.add_service(VolumesServer::with_interceptor(volumes, authorize_caller));
+    }
+    if let Some(blobs) = service.blobs() {
+        routes = routes.add_service(BlobsServer::with_interceptor(blobs.clone(), authorize_caller));
+        routes = routes.add_service(ImageCacheServer::with_interceptor(blobs, authorize_caller));
     }
     let routes = routes.add_service(health).add_service(reflection).prepare();
 

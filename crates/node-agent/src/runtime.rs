@@ -96,6 +96,17 @@ pub struct Image {
     pub user: ImageUser,
 }
 
+impl Image {
+    /// Returns whether the tag `name` was loaded from an archive. A pull would have added a digest
+    /// of the same repository.
+    #[must_use]
+    pub fn is_loaded_as(&self, name: &str) -> bool {
+        let name = oci::reference::normalize_reference(name);
+        let digest_prefix = format!("{}@", oci::reference::repository_of(&name));
+        self.names.contains(&name) && !self.names.iter().any(|it| it.starts_with(&digest_prefix))
+    }
+}
+
 /// The result of a command that ran in a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecOutput {

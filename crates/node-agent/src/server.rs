@@ -6,6 +6,7 @@
 //! Upstream: `pkg/kubelet/server`.
 
 pub(crate) mod attach;
+mod blobs;
 pub(crate) mod http_endpoints;
 pub(crate) mod idle_timeout;
 pub(crate) mod images;
@@ -44,6 +45,7 @@ use crate::runtime::containerd::exec::{ExecCommand, ExecProcess};
 use crate::runtime::{Error, Runtime};
 use crate::stats::{NodeUsage, StatsSample};
 use attach::StreamSession;
+pub use blobs::BlobService;
 use idle_timeout::{IdleTimeout, MessageStream};
 pub use images::ImageService;
 pub use volumes::VolumeService;
@@ -76,6 +78,7 @@ pub struct NodeService {
     pub(crate) probe_metrics: Arc<ProbeMetrics>,
     recent_grants: secure_serving::RecentGrants,
     pub(crate) volumes: Option<crate::volumes::VolumeManager>,
+    pub(crate) blobs: Option<BlobService>,
     /// The idle timeout of streaming sessions. Zero disables it.
     pub(crate) idle_timeout: Duration,
     /// Whether `/logs/` is served.
@@ -109,6 +112,7 @@ impl NodeService {
             probe_metrics,
             recent_grants: secure_serving::RecentGrants::default(),
             volumes: None,
+            blobs: None,
             idle_timeout: Duration::ZERO,
             enable_system_log_handler: false,
         }
@@ -130,6 +134,12 @@ impl NodeService {
     #[must_use]
     pub fn images(&self) -> ImageService {
         ImageService::new(self.runtime.clone(), self.ctx.clone(), self.scratch_dir.clone())
+    }
+
+    /// Returns the services through which images travel to other nodes.
+    #[must_use]
+    pub fn blobs(&self) -> Option<BlobService> {
+        self.blobs.clone()
     }
 
     /// Returns the service for this node's local volumes, if it has any.

@@ -23,7 +23,7 @@ use crate::eviction::EvictionManager;
 use crate::host::cni::CniProvider;
 use crate::host::machine_info::{DnsSettings, MachineInfo};
 use crate::host::{cgroup, cni};
-use crate::images::{builtin, gc, import, puller};
+use crate::images::{blob_store, builtin, content, gc, puller};
 use crate::logs::rotation;
 use crate::node_status::{NodeSettings, NodeStatusUpdater, build_node_info};
 use crate::pod::eviction::EvictionSignal;
@@ -37,7 +37,7 @@ use crate::prober::manager::{ProbeMetrics, Prober};
 use crate::runtime;
 use crate::runtime::Runtime;
 use crate::runtime::containerd::{cgroup_driver, snapshotter};
-use crate::server::NodeService;
+use crate::server::{BlobService, NodeService};
 use crate::volumes;
 use crate::volumes::csi::registry;
 use crate::volumes::watch_manager::WatchManager;
@@ -66,6 +66,7 @@ pub(crate) async fn start_agent(
         daemon::log_rotation::start(embedded_containerd(config).log_file(), ctx);
     }
 
+    let puller = puller::ImagePuller::new(config, runtime.clone(), channel.clone());
     let client = Client::new(channel, "kubelet").with_metrics(ctx);
     let name = settings.name.clone();
     let cache = Cache::builder(client.clone())
@@ -122,6 +123,7 @@ pub(crate) async fn start_agent(
         client,
         cache,
         runtime,
+        puller: Arc::new(puller),
         events,
         volumes,
         workers: Arc::default(),
@@ -221,6 +223,7 @@ struct Wiring<'a> {
     client: Client,
     cache: Cache,
     runtime: Runtime,
+    puller: Arc<puller::ImagePuller>,
     events: Recorder,
     volumes: VolumeManager,
     devices: Arc<device_manager::DeviceManager>,
@@ -261,7 +264,7 @@ impl Wiring<'_> {
             client: self.client.clone(),
             cache: self.cache.clone(),
             runtime: self.runtime.clone(),
-            puller: puller::ImagePuller::new(&config.data_dir, config.max_parallel_image_pulls),
+            puller: self.puller.clone(),
             sandbox_starts: StartLimiter::new(config.max_parallel_pod_starts),
             container_starts: StartLimiter::new(config.max_parallel_pod_starts),
             volumes: self.volumes.clone(),
@@ -424,6 +427,13 @@ impl Wiring<'_> {
         service.probe_metrics = self.probe_metrics;
         service.volumes = Some(self.volumes);
 
+        let blobs = blob_store::BlobStores::new(self.config.data_dir.join("registry"));
+        service.blobs = Some(BlobService {
+            stores: Arc::new(blobs),
+            puller: self.puller,
+            ctx: self.ctx.clone(),
+        });
+
         service
     }
 }
@@ -451,7 +461,7 @@ async fn init_runtime(config: &Config) -> anyhow::Result<ReadyRuntime> {
         snapshotter::select(&containerd.dir, config.snapshotter)?;
         cgroup_driver::select(&containerd, config.cgroup_driver)?;
         let channel = containerd.start().await?;
-        import::delete_stale_leases(&channel)
+        content::delete_stale_leases(&channel)
             .await
             .context("cannot delete stale containerd leases")?;
         channel

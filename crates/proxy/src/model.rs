@@ -14,6 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 use std::sync::Arc;
 
+use component_helpers::annotations::ALL_PORTS;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
@@ -104,6 +105,21 @@ pub enum Frontend<A = Ipv4Addr> {
     Address(A, Protocol, u16),
     /// A port on every node address.
     NodePort(Protocol, u16),
+}
+
+/// Stands for all ports of a cluster IP that have no frontend of their own. As the port of an
+/// endpoint, it leaves the destination port unchanged.
+pub const ANY_PORT: u16 = 0;
+
+/// The most endpoints behind [`ANY_PORT`]. Each needs a rule.
+const ANY_PORT_ENDPOINTS_MAX: usize = 64;
+
+impl<A> Frontend<A> {
+    /// Returns whether this is the [`ANY_PORT`] of a cluster IP, which uses nftables in every mode.
+    #[must_use]
+    pub fn is_any_port(&self) -> bool {
+        matches!(self, Self::Address(_, _, ANY_PORT))
+    }
 }
 
 /// An endpoint of a Service port.
@@ -229,17 +245,17 @@ impl<A> Default for ServiceModel<A> {
 }
 
 impl<A: Address> ServiceModel<A> {
-    /// Keeps only the host ports.
+    /// Keeps only what uses nftables in every mode: host ports and [`ANY_PORT`].
     #[must_use]
     pub fn only_host_ports(mut self) -> Self {
-        self.frontends.retain(|_, backend| backend.host_port);
+        self.frontends.retain(|frontend, backend| backend.host_port || frontend.is_any_port());
         self
     }
 
-    /// Keeps only the Service frontends.
+    /// Keeps the frontends that [`Self::only_host_ports`] drops.
     #[must_use]
     pub fn without_host_ports(mut self) -> Self {
-        self.frontends.retain(|_, backend| !backend.host_port);
+        self.frontends.retain(|frontend, backend| !backend.host_port && !frontend.is_any_port());
         self
     }
 }
@@ -646,6 +662,27 @@ impl<A: Address> ServiceModel<A> {
             }
         }
         self.is_truncated |= limits.is_exceeded;
+
+        let all_ports = service.metadata.annotations.as_ref().and_then(|it| it.get(ALL_PORTS));
+        if all_ports.is_some_and(|value| value == "true") {
+            let slices = slices.iter().filter(|slice| slice.address_type == A::FAMILY);
+            let slices = Vec::from_iter(slices.map(|slice| SlicePort { slice, number: ANY_PORT }));
+            self.add_any_port(
+                cluster_ip,
+                select_endpoints(&slices, examined_max, internal_policy, local_node),
+            );
+        }
+    }
+
+    /// Forwards the ports of a cluster IP that its Service does not list.
+    fn add_any_port(&mut self, cluster_ip: A, mut endpoints: Vec<ServiceEndpoint<A>>) {
+        endpoints.truncate(ANY_PORT_ENDPOINTS_MAX);
+        let backend = Backend { endpoints, masquerade: Masquerade::External, ..Backend::default() };
+
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            self.frontends
+                .insert(Frontend::Address(cluster_ip, protocol, ANY_PORT), backend.clone());
+        }
     }
 }
 

@@ -19,7 +19,8 @@ const FRESH_ROOT: &str = "ironclad-fresh-debian";
 
 pub(crate) fn trials() -> Vec<Trial> {
     let mut missing = compose::missing_prerequisites();
-    let has_inputs = [FRESH_ROOT, "ironclad-kubectl"].map(|name| host::cache_path(name).exists());
+    let has_inputs = [FRESH_ROOT, "ironclad-kubectl", "ironclad-packaged-helm"]
+        .map(|name| host::cache_path(name).exists());
     missing.extend(has_inputs.contains(&false).then_some("Go, and deploy/test.sh --full"));
 
     vec![

@@ -173,6 +173,31 @@ upgrade_containerd() {
     prints 1 field pod/web '.status.containerStatuses[0].restartCount'
 }
 
+# Clones a volume that is being written, which pauses its pod, and grows its mounted ext4.
+check_volumes() {
+    local name source='' volume='volumes: [{name: v, hostPath: {path: /shared}}, {name: d, persistentVolumeClaim: {claimName: NAME}}]'
+    local mounts='volumeMounts: [{name: v, mountPath: /shared}, {name: d, mountPath: /data}], securityContext: {runAsUser: 0}'
+    local script='cd /data; [ -e one ] && exec sleep 9999; while :; do n=$((n + 1)); echo $n >>one; echo $n >>two; usleep 20000; done'
+
+    for name in source clone; do
+        ironclad apply -f - <<<"{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: $name},
+          spec: {storageClassName: local-limited, accessModes: [ReadWriteOnce], resources: {requests: {storage: 64Mi}}, $source}}"
+        create_pod $name "terminationGracePeriodSeconds: 0, ${volume/NAME/$name}" "$mounts, command: [/shared/busybox, sh, -c, '$script']"
+        eventually ironclad exec $name -- /shared/busybox grep -qx 20 /data/two
+        source='dataSource: {kind: PersistentVolumeClaim, name: source}'
+    done
+
+    last() { ironclad exec "$1" -- /shared/busybox tail -n 1 "/data/$2"; }
+    prints '^[01]$' echo $(($(last clone one) - $(last clone two)))
+    (($(last source two) > $(last clone two)))
+
+    api /api/v1/namespaces/default/persistentvolumeclaims/source --output /dev/null --request PATCH \
+        --header 'Content-Type: application/merge-patch+json' --data '{"spec": {"resources": {"requests": {"storage": "256Mi"}}}}'
+    eventually prints ' 2[0-9][0-9] .*/data$' ironclad exec source -- /shared/busybox df -m /data
+    prints '^0$' field pod/source '.status.containerStatuses[0].restartCount'
+    ironclad delete {pod,pvc}/{source,clone}
+}
+
 check_power_off() {
     on_vm systemd-run --quiet --on-active=1 systemctl poweroff
     eventually fails kill -0 $qemu
@@ -210,6 +235,7 @@ run on_vm ironclad install
 prints cgroupfs api /api/v1/nodes/vm/proxy/configz
 run check_reboot
 run check_node systemd
+run check_volumes
 
 run upgrade_containerd
 run check_node systemd

@@ -15,14 +15,14 @@ use std::task::{Context, Poll};
 use apimachinery::error::ApiError;
 use daemon::{Clock, Tasks};
 use futures::future::BoxFuture;
-use http::{HeaderMap, HeaderValue, header};
+use http::{HeaderValue, header};
 use tonic::body::Body as HttpBody;
 use tower::util::BoxCloneSyncService;
 use tower::{Layer, Service, ServiceBuilder, ServiceExt as _};
 
 use super::aggregator::Aggregator;
 use super::grpc::to_grpc_status;
-use super::request_info::is_grpc;
+use super::request_info::RequestInfo;
 use super::rest::HttpResponse;
 use super::rest::response::error_response;
 use crate::audit::Auditor;
@@ -166,14 +166,18 @@ impl<F: Filter> Service<HttpRequest> for FilterService<F> {
 enum ErrorEncoding {
     Rest { accept: Option<HeaderValue> },
     Grpc,
+    Distribution,
 }
 
 impl ErrorEncoding {
-    fn for_request(headers: &HeaderMap) -> Self {
-        if is_grpc(headers) {
-            return Self::Grpc;
+    fn for_request(request: &HttpRequest) -> Self {
+        match &*RequestInfo::for_request(request) {
+            RequestInfo::Grpc(_) => Self::Grpc,
+            RequestInfo::Rest(rest) if rest.distribution_path().is_some() => Self::Distribution,
+            RequestInfo::Rest(_) => {
+                Self::Rest { accept: request.headers().get(header::ACCEPT).cloned() }
+            }
         }
-        Self::Rest { accept: headers.get(header::ACCEPT).cloned() }
     }
 
     fn encode(&self, error: &ApiError) -> HttpResponse {
@@ -181,6 +185,7 @@ impl ErrorEncoding {
             Self::Rest { accept } => {
                 error_response(error, accept.as_ref().and_then(|accept| accept.to_str().ok()))
             }
+            Self::Distribution => super::distribution::error_response(&error.clone().into()),
             Self::Grpc => {
                 // This tells the client that the call did not run, and may be repeated.
                 let mut response: HttpResponse = to_grpc_status(error).into_http();
@@ -195,11 +200,11 @@ impl ErrorEncoding {
 
 /// Responds with `error` instead of passing the request on.
 async fn reject(request: HttpRequest, error: ApiError) -> HttpResponse {
+    let encoding = ErrorEncoding::for_request(&request);
     let (parts, body) = request.into_parts();
-    let encoding = ErrorEncoding::for_request(&parts.headers);
 
     // A gRPC client may keep its stream open, and HTTP/2 resets only that stream.
-    if matches!(encoding, ErrorEncoding::Rest { .. }) {
+    if !matches!(encoding, ErrorEncoding::Grpc) {
         drain(&parts.headers, body).await;
     }
 

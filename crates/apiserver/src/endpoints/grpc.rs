@@ -39,6 +39,7 @@ const HISTORY_ID_KEY: &str = "ironclad-history-id";
 
 mod aggregated;
 pub(crate) mod authorization;
+mod blobs;
 mod diagnose;
 pub(crate) mod explain;
 mod json_struct;
@@ -58,13 +59,15 @@ const CHUNK_ITEMS: usize = 500;
 /// below 4 MiB, the default message limit of gRPC clients.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Implements the `Objects`, `Manifests`, `Node`, `Images` and `Volumes` gRPC services.
+/// Implements the `Objects`, `Manifests`, `Node`, `Images`, `Blobs`, `ImageSources` and `Volumes` gRPC
+/// services.
 #[derive(Debug, Clone)]
 pub(crate) struct GrpcService {
     pub(crate) registry: Arc<Registry>,
     pub(crate) authorizer: Arc<CallAuthorizer>,
     pub(crate) aggregator: Arc<Aggregator>,
     pub(crate) nodes: Arc<NodeConnections>,
+    pub(crate) images: Arc<crate::image_registry::ImageRegistry>,
     pub(crate) ctx: daemon::Context,
 }
 
@@ -86,6 +89,8 @@ pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChe
     let node = pb::node_server::NodeServer::new(service.clone());
     let images = pb::images_server::ImagesServer::new(service.clone());
     let volumes = pb::volumes_server::VolumesServer::new(service.clone());
+    let blobs = pb::blobs_server::BlobsServer::new(service.clone());
+    let image_sources = pb::image_sources_server::ImageSourcesServer::new(service.clone());
     let objects = pb::objects_server::ObjectsServer::new(service.clone());
     let manifests = pb::manifests_server::ManifestsServer::new(service.clone());
     service.ctx.tasks.spawn_loop("health checks", checker.monitor(reporter));
@@ -104,6 +109,8 @@ pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChe
         .add_service(node)
         .add_service(images)
         .add_service(volumes)
+        .add_service(blobs)
+        .add_service(image_sources)
         .add_service(diagnosis)
         .add_service(placement)
         .add_service(reflection)

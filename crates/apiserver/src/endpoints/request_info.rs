@@ -7,6 +7,7 @@ use std::sync::Arc;
 use apimachinery::Subresource;
 use http::{HeaderMap, Method, Uri, header};
 
+use super::distribution::path::DistributionPath;
 use super::rest::query::Query;
 use crate::authorization::rbac::Attributes;
 
@@ -39,7 +40,7 @@ impl RequestInfo {
                 *verb == Some(Verb::Watch)
                     || StreamingSubresource::parse(&path.subresource).is_some()
             }
-            Self::Rest(_) => false,
+            Self::Rest(rest) => rest.distribution_path().is_some_and(DistributionPath::is_transfer),
             Self::Grpc(method) => {
                 matches!(method, GrpcMethodKind::ServerStreaming | GrpcMethodKind::ClientStreaming)
             }
@@ -86,9 +87,12 @@ impl GrpcMethodKind {
                 Self::ServerStreaming
             }
             "Node/Exec" | "Node/Attach" | "Node/PortForward" | "Images/Load"
-            | "Placement/Answer" | "Volumes/Transfer" => Self::ClientStreaming,
+            | "Placement/Answer" | "Volumes/Transfer" | "Blobs/Write" => Self::ClientStreaming,
             // These calls take as long as copying or deleting the volume's data.
             method if method.starts_with("Volumes/") => Self::ServerStreaming,
+            "Blobs/Read" | "Blobs/List" | "ImageSources/Locate" | "ImageSources/Read" => {
+                Self::ServerStreaming
+            }
             _ => Self::Unary,
         }
     }
@@ -115,18 +119,29 @@ impl RestRequestInfo {
             _ => None,
         };
         let verb = resource_path.and_then(|path| Verb::from_request(method, path, &query));
+        let named_verb = match &target {
+            RequestTarget::Distribution(path) => Some(path.verb(method)),
+            _ => resource_path
+                .and_then(|path| authorization_verb(method, path, verb))
+                .map(Verb::as_str),
+        };
         let authorization_verb =
-            match resource_path.and_then(|path| authorization_verb(method, path, verb)) {
-                Some(verb) => verb.as_str().into(),
-                None => method.as_str().to_ascii_lowercase().into(),
-            };
+            named_verb.map_or_else(|| method.as_str().to_ascii_lowercase().into(), Cow::from);
 
         Self { path: uri.path().to_owned(), query, target, verb, authorization_verb }
+    }
+
+    /// Returns the path of a request to the image registry.
+    pub(crate) fn distribution_path(&self) -> Option<&DistributionPath> {
+        if let RequestTarget::Distribution(path) = &self.target { Some(path) } else { None }
     }
 
     /// Returns the attributes that the request is authorized with.
     pub(crate) fn attributes(&self) -> Attributes<'_> {
         let verb = &*self.authorization_verb;
+        if let Some(DistributionPath::Repository(repository, _)) = self.distribution_path() {
+            return crate::image_registry::attributes(verb, &repository.namespace);
+        }
         let RequestTarget::Resource(path) = &self.target else {
             return Attributes { verb, path: &self.path, ..Attributes::default() };
         };
@@ -292,6 +307,8 @@ pub(crate) enum RequestTarget {
     Version { group: String, version: String },
     /// A collection, an object or a subresource.
     Resource(ResourcePath),
+    /// `/v2/`: the image registry.
+    Distribution(DistributionPath),
     /// Anything else, such as `/healthz`.
     Other,
 }
@@ -321,6 +338,7 @@ pub(crate) fn parse(path: &str) -> RequestTarget {
         }
         ["api", version, rest @ ..] => parse_resource_path("", version, rest),
         ["apis", group, version, rest @ ..] => parse_resource_path(group, version, rest),
+        ["v2", rest @ ..] => RequestTarget::Distribution(DistributionPath::parse(rest)),
         _ => RequestTarget::Other,
     }
 }

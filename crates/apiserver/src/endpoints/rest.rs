@@ -104,7 +104,9 @@ impl RestHandler {
             RequestTarget::Group(group)
             | RequestTarget::Version { group, .. }
             | RequestTarget::Resource(ResourcePath { group, .. }) => group,
-            RequestTarget::Groups { .. } | RequestTarget::Other => "",
+            RequestTarget::Groups { .. }
+            | RequestTarget::Distribution(_)
+            | RequestTarget::Other => "",
         };
 
         let catalog = self.registry.storage.catalog.load();

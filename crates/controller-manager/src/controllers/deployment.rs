@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use client::plan::controller_ref;
 use client::{Action, Cache, Controller, Error, EventType, Key, Patch, Plan, Trigger};
+use component_helpers::annotations;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, ReplicaSet};
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
@@ -22,6 +23,7 @@ use crate::pod_control::{
     selects_object, template_hash,
 };
 
+pub mod auto_rollback;
 mod rollback;
 mod status;
 
@@ -35,13 +37,16 @@ const REVISION_HISTORY_ANNOTATION: &str = "deployment.kubernetes.io/revision-his
 const HISTORY_BYTES_MAX: usize = 2000;
 
 /// Deployment annotations that are not copied to its ReplicaSets.
-const ANNOTATIONS_TO_SKIP: [&str; 6] = [
+const ANNOTATIONS_TO_SKIP: [&str; 9] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION_ANNOTATION,
     REVISION_HISTORY_ANNOTATION,
     DESIRED_REPLICAS_ANNOTATION,
     MAX_REPLICAS_ANNOTATION,
     rollback::ROLLBACK_TO,
+    annotations::CONFIG_HASHES,
+    annotations::ROLLED_BACK,
+    annotations::ROLLED_OUT,
 ];
 
 /// A Deployment with its ReplicaSets.

@@ -3,8 +3,10 @@
 //!
 //! `directory` reads the files, `sync` applies and prunes, and `inventory` records in the cluster
 //! which host lists which object. Errors become events, and are saved for `ironclad status`.
+//! [`helm`] installs the charts that `HelmChart` objects describe.
 
 mod directory;
+pub mod helm;
 mod inventory;
 pub mod packaged_crds;
 mod sync;
@@ -61,7 +63,8 @@ pub async fn run(
     let mut controller = ManifestsController {
         dir,
         data_dir,
-        syncer: Syncer::new(client, events.clone()),
+        syncer: Syncer::new(client.clone(), events.clone()),
+        client,
         events,
         reported_errors: Vec::new(),
         ctx: ctx.clone(),
@@ -73,6 +76,7 @@ pub async fn run(
 struct ManifestsController {
     dir: PathBuf,
     data_dir: DataDir,
+    client: Client,
     syncer: Syncer,
     events: Recorder,
     /// The errors of the last sync, which are not reported again.
@@ -134,6 +138,9 @@ impl ManifestsController {
             if listing.is_missing() {
                 let is_needed = !is_optional || self.syncer.has_objects(&host).await?;
                 return Ok(if is_needed { contents.errors } else { Vec::new() });
+            }
+            if contents.manifests.iter().any(|it| helm::api::has_kind_of(&it.object)) {
+                helm::api::install(&self.client).await?;
             }
             self.syncer.sync(&host, contents).await
         };

@@ -26,11 +26,12 @@ const NAMESPACE_KIND: &str = "Namespace";
 const CRD_KIND: &str = "CustomResourceDefinition";
 
 /// The groups and kinds whose objects hold data that their manifests would not bring back.
-const DATA_KINDS: [(&str, &str); 6] = [
+const DATA_KINDS: [(&str, &str); 7] = [
     ("", "PersistentVolumeClaim"),
     ("", "PersistentVolume"),
     ("", NAMESPACE_KIND),
     ("apiextensions.k8s.io", CRD_KIND),
+    ("helm.cattle.io", "HelmChart"),
     ("snapshot.storage.k8s.io", "VolumeSnapshot"),
     ("snapshot.storage.k8s.io", "VolumeSnapshotContent"),
 ];

@@ -34,7 +34,8 @@ const PEER_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Cluster {
     pub(crate) client: Client,
-    nodes: VolumesClient<Channel>,
+    /// The connection for bulk data.
+    pub(crate) data: Channel,
 }
 
 /// Keeps only the message of a failed call to a node.
@@ -46,11 +47,11 @@ impl Cluster {
     /// Uses `objects` for API objects, and `data` for the bulk data of volumes.
     #[must_use]
     pub fn new(objects: Channel, data: Channel) -> Self {
-        Self { client: Client::new(objects, COMPONENT), nodes: VolumesClient::new(data) }
+        Self { client: Client::new(objects, COMPONENT), data }
     }
 
     pub(crate) fn nodes(&self) -> VolumesClient<Channel> {
-        self.nodes.clone()
+        VolumesClient::new(self.data.clone())
     }
 
     /// Reads an object that may not exist.

@@ -30,7 +30,7 @@ use crate::snapshots::resources::{
     CustomResourceDefinition, VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent,
 };
 use crate::volume::{ERROR_ANNOTATION, PROGRESS_ANNOTATION, Volume};
-use crate::{backups, populate, restore, snapshots};
+use crate::{backups, images, populate, restore, snapshots};
 
 /// How often the jobs are derived without any change, to find the backups that are due.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
@@ -153,7 +153,11 @@ pub async fn run(cluster: Cluster, config: Config, ctx: Context) {
         let controller = controller.clone();
         let nodes = nodes.clone();
         async move {
-            leading.run_until_cancelled(controller.lead(&nodes, &leading)).await;
+            let ctx = controller.ctx.scoped(leading.clone());
+            let images = images::run(&controller.cluster, &controller.config.backup, &ctx);
+            let work = futures::future::join(controller.lead(&nodes, &leading), images);
+
+            leading.run_until_cancelled(work).await;
             controller.backup_times.clear();
         }
     })

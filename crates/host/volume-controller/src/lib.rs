@@ -7,6 +7,7 @@
 //! - `jobs` derives the outstanding work from the API objects, and runs it.
 //! - `snapshots`, `populate`, [`moves`], [`backups`] and `capacity` do that work.
 //! - [`repository`] keeps one restic repository per volume.
+//! - [`images`] looks after the other data on the nodes: the blobs of the cluster's registry.
 //! - [`restore`] and [`summary`] serve the CLI.
 //!
 //! See ADR 36.
@@ -15,6 +16,7 @@ pub mod backups;
 mod capacity;
 mod cluster;
 mod config;
+pub mod images;
 mod jobs;
 pub mod moves;
 mod populate;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `volumes/NAMESPACE/CLAIM/VOLUME/` | A restic repository. |
 //! | `volume-index/NAMESPACE/CLAIM/VOLUME/SNAPSHOT.json` | A [`VolumeBackup`], written once restic has succeeded. |
+//! | `images/STORE/DIGEST` | A blob of the cluster's registry, encrypted with age. |
 //!
 //! Listing and retention use only the index, which no node can write.
 
@@ -34,6 +35,7 @@ use rest_server::Access;
 
 const REPOSITORIES_DIR: &str = "volumes";
 const INDEX_DIR: &str = "volume-index";
+pub(crate) const IMAGES_DIR: &str = "images";
 
 /// Has an empty file for each snapshot that restic must still forget. It is inside a repository.
 const TOMBSTONES_DIR: &str = "expired";
@@ -137,10 +139,10 @@ impl Target {
         dir.filter(is_copy).map_or_else(|| Self::open(config), Self::in_directory)
     }
 
-    /// Returns whether a directory has backups of volumes.
+    /// Returns whether a directory has backups of volumes or images.
     #[must_use]
     pub fn exists_in(dir: &Path) -> bool {
-        dir.join(INDEX_DIR).is_dir()
+        dir.join(INDEX_DIR).is_dir() || dir.join(IMAGES_DIR).is_dir()
     }
 
     /// Returns the backups in a directory, which need not exist yet.
@@ -164,15 +166,16 @@ impl Target {
         self.dir.iter().try_for_each(|dir| local_storage::check_free_space(dir, bytes as u64))
     }
 
+    /// Creates the directory and some of its subdirectories, readable only by this user.
+    pub(crate) fn create_dirs(&self, names: &[&str]) -> std::io::Result<()> {
+        let Some(dir) = &self.dir else { return Ok(()) };
+        let dirs = std::iter::once(dir.clone()).chain(names.iter().map(|name| dir.join(name)));
+        dirs.filter(|dir| !dir.exists()).try_for_each(|dir| daemon::private_files::create_dir(&dir))
+    }
+
     /// Writes a file durably.
     pub(crate) async fn put(&self, path: &ObjectPath, data: Bytes) -> anyhow::Result<()> {
-        if let Some(dir) = &self.dir {
-            let missing = [dir.clone(), dir.join(REPOSITORIES_DIR), dir.join(INDEX_DIR)];
-            for dir in missing.iter().filter(|dir| !dir.exists()) {
-                daemon::private_files::create_dir(dir)?;
-            }
-        }
-
+        self.create_dirs(&[REPOSITORIES_DIR, INDEX_DIR])?;
         self.store.put(path, data.into()).await?;
         Ok(())
     }

@@ -10,6 +10,7 @@ use client::local_volumes::{self, annotation};
 use client::{Key, Kind};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+use oci::registry::STORE_ANNOTATION;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, is_ready};
@@ -381,6 +382,11 @@ fn prepare_object(mut object: Value) -> Option<Value> {
         return None;
     }
 
+    // The namespace gets a new UID, and keeps its pushed images.
+    if kind == "Namespace" && metadata["annotations"][STORE_ANNOTATION].is_null() {
+        object["metadata"]["annotations"][STORE_ANNOTATION] = metadata["uid"].clone();
+    }
+
     remove_keys(&mut object, &["status"]);
     let kept = ["name", "namespace", "labels", "annotations", "managedFields"];
     object["metadata"].as_object_mut()?.retain(|key, _| kept.contains(&key.as_str()));
@@ -440,6 +446,11 @@ pub(crate) async fn recover_host(cluster: &Cluster, config: &Config) -> anyhow::
     }
 
     ensure!(failures == 0, "{failures} volumes of the replaced host are not restored yet");
+
+    // Later, only the configured target is searched.
+    if replaced.backup_dir.is_some() {
+        crate::images::restore_from(cluster, &config.backup, target).await?;
+    }
     Ok(std::fs::remove_file(file)?)
 }
 

@@ -23,28 +23,7 @@ macro_rules! kind {
             pub(crate) status: Value,
         }
 
-        impl k8s_openapi::Resource for $name {
-            const API_VERSION: &'static str = concat!($group, "/", $version);
-            const GROUP: &'static str = $group;
-            const KIND: &'static str = stringify!($name);
-            const VERSION: &'static str = $version;
-            const URL_PATH_SEGMENT: &'static str = $plural;
-            type Scope = k8s_openapi::NamespaceResourceScope;
-        }
-
-        impl k8s_openapi::Metadata for $name {
-            type Ty = ObjectMeta;
-
-            fn metadata(&self) -> &ObjectMeta {
-                &self.metadata
-            }
-
-            fn metadata_mut(&mut self) -> &mut ObjectMeta {
-                &mut self.metadata
-            }
-        }
-
-        impl client::client::Object for $name {}
+        client::custom_resource!($name, $group, $version, $plural);
     };
     ($name:ident, $version:literal, $plural:literal, $spec:ty) => {
         kind!($name, "gateway.networking.k8s.io", $version, $plural, $spec);

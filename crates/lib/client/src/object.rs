@@ -86,3 +86,33 @@ objects! {
     scheduling: PriorityClass;
     storage: CSIDriver CSINode CSIStorageCapacity StorageClass VolumeAttachment VolumeAttributesClass;
 }
+
+/// Implements [`Object`] for the struct of a custom resource. It must have the name of the kind, and
+/// a field `metadata`. The further arguments are the group, the version and the plural name.
+#[macro_export]
+macro_rules! custom_resource {
+    ($name:ident, $group:literal, $version:literal, $plural:literal) => {
+        impl k8s_openapi::Resource for $name {
+            const API_VERSION: &'static str = concat!($group, "/", $version);
+            const GROUP: &'static str = $group;
+            const KIND: &'static str = stringify!($name);
+            const VERSION: &'static str = $version;
+            const URL_PATH_SEGMENT: &'static str = $plural;
+            type Scope = k8s_openapi::NamespaceResourceScope;
+        }
+
+        impl k8s_openapi::Metadata for $name {
+            type Ty = k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+            fn metadata(&self) -> &Self::Ty {
+                &self.metadata
+            }
+
+            fn metadata_mut(&mut self) -> &mut Self::Ty {
+                &mut self.metadata
+            }
+        }
+
+        impl $crate::client::Object for $name {}
+    };
+}

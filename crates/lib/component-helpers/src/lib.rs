@@ -6,6 +6,7 @@
 //! - [`pod_defaults`] applies the defaults of pods, including static pods.
 //! - [`node_affinity`] validates node affinities and node selectors.
 //! - [`rollout`] decides whether a rollout is complete.
+//! - [`annotations`] names Ironclad's own annotations of Services and workloads.
 //! - [`cron`] parses CronJob schedules.
 //! - [`ingress_annotations`] classifies the annotations of other Ingress controllers, and
 //!   [`ingress_nodes`] names the nodes that run the built-in one.
@@ -13,6 +14,7 @@
 //! This crate has no clock or randomness, and reads only the time zone database.
 //! Upstream: `k8s.io/component-helpers`.
 
+pub mod annotations;
 pub mod cron;
 pub mod ingress_annotations;
 pub mod ingress_nodes;

@@ -7,6 +7,7 @@ use apimachinery::selector::LabelSelector;
 use apimachinery::value::Value;
 use client::client::Scope;
 use client::{Client, Key, Kind, Patch};
+use component_helpers::annotations;
 use daemon::Clock;
 use k8s_openapi::api::apps::v1::{
     ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
@@ -22,13 +23,16 @@ const RESTARTED_AT_ANNOTATION: &str = "kubectl.kubernetes.io/restartedAt";
 const POD_TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
 
 /// Annotations that describe one Deployment or ReplicaSet, and not the revision that it runs.
-const BOOKKEEPING_ANNOTATIONS: [&str; 6] = [
+const BOOKKEEPING_ANNOTATIONS: [&str; 9] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION_ANNOTATION,
     "deployment.kubernetes.io/revision-history",
     "deployment.kubernetes.io/desired-replicas",
     "deployment.kubernetes.io/max-replicas",
     "deprecated.deployment.rollback.to",
+    annotations::CONFIG_HASHES,
+    annotations::ROLLED_BACK,
+    annotations::ROLLED_OUT,
 ];
 
 /// An error from a rollout operation.

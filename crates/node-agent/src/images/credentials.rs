@@ -5,9 +5,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Secret;
+use oci::reference::normalize_reference;
 use serde_json::Value;
 
-use crate::images::import::normalize_reference;
 pub use crate::runtime::RegistryCredentials;
 
 /// Returns the credentials that match `image`, most specific first.

@@ -14,11 +14,11 @@ use client::{Cache, EventType, Recorder};
 use daemon::Context;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
+use oci::reference::{is_valid_reference, normalize_reference};
 use parking_lot::Mutex;
 
 use crate::events::node_event_ref;
 use crate::host::machine_info::MachineInfo;
-use crate::images::import::{is_valid_reference, normalize_reference};
 use crate::pod::runtime_config::NodeInfo;
 use crate::runtime::{Image, Result, Runtime};
 
@@ -210,7 +210,7 @@ pub(crate) fn is_in_use(image: &Image, used: &HashSet<String>) -> bool {
 
 /// Returns whether the image was pulled, or was loaded and has lost its tags to newer images.
 fn is_collectable(image: &Image) -> bool {
-    image.names.is_empty() || image.names.iter().any(|name| name.contains('@'))
+    !image.names.iter().any(|name| image.is_loaded_as(name))
 }
 
 fn image_size(image: &Image) -> i64 {

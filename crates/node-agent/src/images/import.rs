@@ -10,29 +10,20 @@ use std::io::{Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use containerd_client::services::v1 as pb;
-use containerd_client::types::Descriptor;
+use futures::StreamExt as _;
 use nix::sys::memfd::{MFdFlags, memfd_create};
+use oci::manifest::{INDEX_TYPE, MANIFEST_TYPE, MAX_MANIFEST_BYTES, host_architecture};
+use oci::reference::normalize_reference;
+use oci::{Descriptor, Digest, Digester};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 use tonic::transport::Channel;
-use tonic::{Code, Request};
 
-use crate::runtime::containerd::with_namespace;
-
-const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The prefix of the IDs of our containerd leases.
-const LEASE_PREFIX: &str = "ironclad-";
+use crate::images::content::{self, with_lease};
 
 /// Kept small, because the allocator retains its peak memory.
 const CHUNK_BYTES: usize = 64 << 10;
-const MAX_METADATA_BYTES: u64 = 4 << 20;
-const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
-const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 const NAME_ANNOTATION: &str = "io.containerd.image.name";
@@ -74,7 +65,9 @@ impl Blob {
         Ok(Self::FileRange(Arc::new(file), 0..bytes))
     }
 
-    fn len(&self) -> u64 {
+    /// Returns the size in bytes.
+    #[must_use]
+    pub fn size(&self) -> u64 {
         match self {
             Self::Memory(bytes) => bytes.len() as u64,
             Self::FileRange(_, range) => range.end - range.start,
@@ -86,7 +79,7 @@ impl Blob {
     /// # Errors
     /// If the file cannot be read.
     pub fn read_at(&self, offset: u64, max: usize) -> std::io::Result<Vec<u8>> {
-        let remaining = usize::try_from(self.len().saturating_sub(offset)).unwrap_or(usize::MAX);
+        let remaining = usize::try_from(self.size().saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut chunk = vec![0; remaining.min(max)];
         match self {
             Self::Memory(bytes) => {
@@ -102,35 +95,26 @@ impl Blob {
     /// Reads a JSON blob in full. Returns no bytes if the blob is not JSON or is too large.
     fn read_json(&self) -> std::io::Result<Vec<u8>> {
         let json = matches!(self.read_at(0, 64)?.trim_ascii_start(), [b'{' | b'[', ..]);
-        if !json || self.len() > MAX_METADATA_BYTES {
+        if !json || self.size() > MAX_MANIFEST_BYTES as u64 {
             Ok(Vec::new())
         } else {
             self.read_at(0, usize::MAX)
         }
     }
 
+    /// Reads the blob in parts, because it may be larger than memory.
+    pub fn chunks(&self) -> impl Iterator<Item = std::io::Result<Vec<u8>>> + Send + use<> {
+        let blob = self.clone();
+        (0..self.size()).step_by(CHUNK_BYTES).map(move |offset| blob.read_at(offset, CHUNK_BYTES))
+    }
+
     fn digest(&self) -> std::io::Result<String> {
-        let mut hash = Sha256::new();
-        let mut offset = 0;
-        while offset < self.len() {
-            let chunk = self.read_at(offset, CHUNK_BYTES)?;
-            offset += chunk.len() as u64;
-            hash.update(chunk);
+        let mut digester = Digester::default();
+        for chunk in self.chunks() {
+            digester.update(&chunk?);
         }
-
-        Ok(format_digest(&hash.finalize()))
+        Ok(digester.finish().to_string())
     }
-}
-
-fn format_digest(hash: &[u8]) -> String {
-    use std::fmt::Write as _;
-    let mut text = String::from("sha256:");
-    for byte in hash {
-        // Writing to a String cannot fail.
-        let _infallible = write!(text, "{byte:02x}");
-    }
-
-    text
 }
 
 /// Builds an image called `name` that contains one static binary.
@@ -146,15 +130,9 @@ pub fn pack(name: &str, binary: &[u8], entrypoint: &str) -> anyhow::Result<Archi
     );
 
     let layer = build_layer(entrypoint, binary).context("pack layer")?;
-    let architecture = match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    };
-
     let layer_digest = layer.digest()?;
     let config = json!({
-        "architecture": architecture,
+        "architecture": host_architecture(),
         "os": "linux",
         "config": {
             "Entrypoint": [format!("/{entrypoint}")],
@@ -180,7 +158,7 @@ pub fn pack(name: &str, binary: &[u8], entrypoint: &str) -> anyhow::Result<Archi
 
 fn build_manifest(archive: &Archive, config: &str, layers: &[(String, &str)]) -> Value {
     let describe = |digest: &str, media_type: &str| {
-        let size = archive.blobs.get(digest).map_or(0, Blob::len);
+        let size = archive.blobs.get(digest).map_or(0, Blob::size);
         json!({"mediaType": media_type, "digest": digest, "size": size})
     };
 
@@ -240,81 +218,20 @@ fn build_layer(entrypoint: &str, mut binary: &[u8]) -> std::io::Result<Blob> {
     Blob::from_file(tar.into_inner()?)
 }
 
-/// Returns the suffix for the invalid reference error if the repository has uppercase letters, and
-/// otherwise an empty string.
-#[must_use]
-pub fn uppercase_error_suffix(text: &str) -> String {
-    let is_lowercase = |part: &str| !part.contains(|c: char| c.is_ascii_uppercase());
-    let is_host =
-        |head: &str| head.contains(['.', ':']) || head == "localhost" || !is_lowercase(head);
-    let rest =
-        text.split_once('/').filter(|(head, _)| is_host(head)).map_or(text, |(_, rest)| rest);
-    let path = rest.split(':').next().unwrap_or(rest);
-
-    if is_lowercase(path) {
-        return String::new();
-    }
-
-    format!(": repository name ({path}) must be lowercase")
-}
-
-/// Returns whether `text` is a valid image reference: `[host[:port]/]path[:tag][@digest]` with a
-/// lowercase path.
-#[must_use]
-pub fn is_valid_reference(text: &str) -> bool {
-    let (name, digest) = text.split_once('@').map_or((text, None), |(n, d)| (n, Some(d)));
-    let is_hex_digest = |h: &str| h.len() >= 32 && h.bytes().all(|b| b.is_ascii_hexdigit());
-    let (path, tag) = match name.rsplit_once(':') {
-        Some((path, tag)) if !tag.contains('/') => (path, Some(tag)),
-        _ => (name, None),
-    };
-
-    let is_word_byte = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
-    let is_tag = |tag: &str| {
-        tag.len() <= 128
-            && tag.bytes().next().is_some_and(is_word_byte)
-            && tag.bytes().all(|b| is_word_byte(b) || b == b'.' || b == b'-')
-    };
-
-    let (head, rest) = path.split_once('/').unwrap_or(("", path));
-    let is_host = head.contains(['.', ':']) || head == "localhost";
-    let is_host_byte = |b: u8| b.is_ascii_alphanumeric() || b".-:[]".contains(&b);
-
-    let is_path_component = |part: &str| {
-        let is_lowercase = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-        let ends = [part.bytes().next(), part.bytes().last()];
-        ends.iter().all(|end| end.is_some_and(is_lowercase))
-            && part.bytes().all(|b| is_lowercase(b) || b"._-".contains(&b))
-    };
-
-    let path = if is_host { rest } else { path };
-    tag.is_none_or(is_tag)
-        && digest.is_none_or(|d| d.split_once(':').is_some_and(|(_, h)| is_hex_digest(h)))
-        && (!is_host || head.bytes().all(is_host_byte))
-        && path.split('/').all(is_path_component)
-}
-
-/// Adds the default registry and tag to an image reference, giving the name that the runtime
-/// stores.
-#[must_use]
-pub fn normalize_reference(name: &str) -> String {
-    let (head, rest) = name.split_once('/').unwrap_or(("", name));
-    let has_host = head.contains(['.', ':']) || head == "localhost";
-    let full = match (has_host, head) {
-        (true, _) => name.to_owned(),
-        (false, "") => format!("docker.io/library/{rest}"),
-        (false, _) => format!("docker.io/{name}"),
-    };
-
-    let last = full.rsplit('/').next().unwrap_or_default();
-    if last.contains([':', '@']) { full } else { format!("{full}:latest") }
-}
-
 impl Archive {
     fn add_blob(&mut self, blob: Vec<u8>) -> String {
-        let digest = format_digest(&Sha256::digest(&blob));
+        let digest = Digest::of(&blob).to_string();
         self.blobs.insert(digest.clone(), Blob::Memory(blob));
         digest
+    }
+
+    /// Describes the manifest or index of an image.
+    ///
+    /// # Errors
+    /// If the archive lacks it.
+    pub fn descriptor(&self, root: &ImageRoot) -> anyhow::Result<Descriptor> {
+        let blob = self.blobs.get(&root.digest).context("the archive lacks the manifest")?;
+        Ok(Descriptor::new(&root.media_type, root.digest.parse()?, blob.size()))
     }
 
     /// Reads an OCI layout or `docker save` archive. The blobs stay in the file.
@@ -325,21 +242,27 @@ impl Archive {
         let file = Arc::new(file);
         let mut archive = Self::default();
         let mut files = HashMap::new();
+        let mut links = Vec::new();
         let mut reader = file.as_ref();
         reader.seek(SeekFrom::Start(0)).context("cannot read archive")?;
 
         for entry in tar::Archive::new(reader).entries_with_seek().context("cannot read archive")? {
             // Drop the tar library's error, which quotes raw bytes.
             let entry = entry.map_err(|_| anyhow!("this is no tar archive, or a damaged one"))?;
-            if !entry.header().entry_type().is_file() {
-                continue;
-            }
-
             let path = entry.path().context("cannot read archive")?.to_string_lossy().into_owned();
             let path = path.trim_start_matches("./").to_owned();
             let start = entry.raw_file_position();
-            let blob = Blob::FileRange(file.clone(), start..start + entry.size());
-            files.insert(path, blob);
+
+            if entry.header().entry_type().is_file() {
+                files.insert(path, Blob::FileRange(file.clone(), start..start + entry.size()));
+            } else if let Ok(Some(target)) = entry.link_name() {
+                links.push((path, target.to_string_lossy().trim_start_matches("../").to_owned()));
+            }
+        }
+
+        // `docker save` writes a layer that occurs twice as a symlink.
+        for (path, target) in links {
+            files.extend(files.get(&target).cloned().map(|blob| (path, blob)));
         }
 
         for (path, blob) in &files {
@@ -426,7 +349,7 @@ impl Archive {
                 json!({
                     "mediaType": root.media_type,
                     "digest": root.digest,
-                    "size": self.blobs.get(&root.digest).map_or(0, Blob::len),
+                    "size": self.blobs.get(&root.digest).map_or(0, Blob::size),
                     "annotations": {(NAME_ANNOTATION): name},
                 })
             })
@@ -481,33 +404,16 @@ impl Archive {
     }
 }
 
-/// Like `with_namespace`, with a timeout.
-pub(crate) fn with_namespace_and_timeout<T>(message: T, lease: Option<&str>) -> Request<T> {
-    let mut request = with_namespace(message, lease);
-    request.set_timeout(CALL_TIMEOUT);
-    request
-}
-
 /// Imports an archive, unless containerd has identical images under the same names.
 pub(super) async fn import_if_changed(channel: &Channel, archive: &Archive) -> anyhow::Result<()> {
     for (name, root) in &archive.roots {
-        if image_digest(channel, name).await?.as_deref() != Some(&root.digest) {
+        let existing = content::image_target(channel, name).await?;
+        if existing.is_none_or(|target| target.digest.as_str() != root.digest) {
             import(channel, archive).await?;
         }
     }
 
     Ok(())
-}
-
-/// Returns the digest of the image `name`, if it exists.
-async fn image_digest(channel: &Channel, name: &str) -> anyhow::Result<Option<String>> {
-    let mut images = pb::images_client::ImagesClient::new(channel.clone());
-    let request = pb::GetImageRequest { name: name.to_owned() };
-    match images.get(with_namespace_and_timeout(request, None)).await {
-        Ok(reply) => Ok(reply.into_inner().image.and_then(|i| i.target).map(|t| t.digest)),
-        Err(status) if status.code() == Code::NotFound => Ok(None),
-        Err(status) => Err(status).context("cannot look for image"),
-    }
 }
 
 /// Imports an archive and returns the names of its images.
@@ -519,49 +425,6 @@ pub async fn import(channel: &Channel, archive: &Archive) -> anyhow::Result<Vec<
     Ok(archive.roots.iter().map(|(name, _)| name.clone()).collect())
 }
 
-/// Deletes the leases left by a killed agent. Must not run concurrently with `with_lease`.
-///
-/// # Errors
-/// If containerd returns an error.
-pub(crate) async fn delete_stale_leases(channel: &Channel) -> anyhow::Result<()> {
-    let mut leases = pb::leases_client::LeasesClient::new(channel.clone());
-    let existing = leases
-        .list(with_namespace_and_timeout(pb::ListRequest::default(), None))
-        .await?
-        .into_inner()
-        .leases;
-
-    for lease in existing.into_iter().filter(|lease| lease.id.starts_with(LEASE_PREFIX)) {
-        let delete = pb::DeleteRequest { id: lease.id, sync: false };
-        leases
-            .delete(with_namespace_and_timeout(delete, None))
-            .await
-            .context("cannot delete lease")?;
-    }
-
-    Ok(())
-}
-
-/// Runs `work` under a containerd lease, so that what it creates is not garbage collected before it
-/// is referenced.
-pub(crate) async fn with_lease<T>(
-    channel: &Channel,
-    work: impl AsyncFnOnce(&str) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let mut leases = pb::leases_client::LeasesClient::new(channel.clone());
-    let id = format!("{LEASE_PREFIX}{:016x}", rand::random::<u64>());
-    let create = pb::CreateRequest { id: id.clone(), ..Default::default() };
-    leases.create(with_namespace_and_timeout(create, None)).await.context("cannot create lease")?;
-
-    let result = work(&id).await;
-    let delete = pb::DeleteRequest { id, sync: false };
-    if let Err(status) = leases.delete(with_namespace_and_timeout(delete, None)).await {
-        tracing::warn!(%status, "failed to delete containerd lease");
-    }
-
-    result
-}
-
 async fn write_images(channel: &Channel, archive: &Archive, lease: &str) -> anyhow::Result<()> {
     // Write children before parents, because GC labels must refer to existing blobs.
     let rank = |digest: &str| {
@@ -570,109 +433,19 @@ async fn write_images(channel: &Channel, archive: &Archive, lease: &str) -> anyh
         (!labels.is_empty(), index)
     };
 
-    let mut digests: Vec<&String> = archive.blobs.keys().collect();
-    digests.sort_by_key(|digest| rank(digest));
+    let mut blobs = Vec::from_iter(&archive.blobs);
+    blobs.sort_by_key(|(digest, _)| rank(digest));
 
-    for digest in digests {
-        write_blob(channel, archive, digest, lease).await?;
+    for (digest, blob) in blobs {
+        let descriptor = Descriptor::new("", digest.parse()?, blob.size());
+        let data = futures::stream::iter(blob.chunks()).map(|chunk| Ok(chunk?.into())).boxed();
+        content::write(channel, lease, &descriptor, archive.gc_labels(digest), data).await?;
     }
 
-    let mut images = pb::images_client::ImagesClient::new(channel.clone());
     for (name, root) in &archive.roots {
-        let size = archive.blobs.get(&root.digest).map_or(0, Blob::len);
-        let image = pb::Image {
-            name: name.clone(),
-            target: Some(Descriptor {
-                media_type: root.media_type.clone(),
-                digest: root.digest.clone(),
-                size: i64::try_from(size).context("image too large")?,
-                ..Default::default()
-            }),
-            ..Default::default()
-        };
-
-        let create = pb::CreateImageRequest { image: Some(image.clone()), ..Default::default() };
-        match images.create(with_namespace_and_timeout(create, Some(lease))).await {
-            Ok(_) => {}
-            Err(status) if status.code() == Code::AlreadyExists => {
-                let update = pb::UpdateImageRequest { image: Some(image), ..Default::default() };
-                images
-                    .update(with_namespace_and_timeout(update, Some(lease)))
-                    .await
-                    .context("cannot update image")?;
-            }
-            Err(status) => return Err(status).context("cannot create image"),
-        }
+        content::name_image(channel, lease, name, &archive.descriptor(root)?).await?;
     }
-
     Ok(())
-}
-
-/// Streams one blob into containerd's content store. A blob that already exists is not an error.
-async fn write_blob(
-    channel: &Channel,
-    archive: &Archive,
-    digest: &str,
-    lease: &str,
-) -> anyhow::Result<()> {
-    let Some(blob) = archive.blobs.get(digest).cloned() else { return Ok(()) };
-    let total = i64::try_from(blob.len()).context("blob too large")?;
-    let reference = format!("ironclad-{digest}");
-    let expected = digest.to_owned();
-    let labels = archive.gc_labels(digest);
-
-    let mut commit = Some(pb::WriteContentRequest {
-        action: pb::WriteAction::Commit.into(),
-        r#ref: reference.clone(),
-        total,
-        expected: expected.clone(),
-        offset: total,
-        labels,
-        ..Default::default()
-    });
-
-    let mut offset = 0;
-    let (error_tx, error_rx) = std::sync::mpsc::channel();
-
-    // Generate the messages lazily, because a blob may be larger than memory. A read error ends the
-    // stream without a commit.
-    let messages = std::iter::from_fn(move || {
-        if offset == total {
-            return commit.take();
-        }
-
-        let read = blob.read_at(u64::try_from(offset).ok()?, CHUNK_BYTES);
-        let data = read.map_err(|error| error_tx.send(error)).ok()?;
-        let start = offset;
-        let length = i64::try_from(data.len()).ok()?;
-        offset += length;
-
-        Some(pb::WriteContentRequest {
-            action: pb::WriteAction::Write.into(),
-            r#ref: reference.clone(),
-            total,
-            expected: expected.clone(),
-            offset: start,
-            data,
-            ..Default::default()
-        })
-    });
-
-    let mut content = pb::content_client::ContentClient::new(channel.clone());
-    let write = async {
-        let request = with_namespace_and_timeout(tokio_stream::iter(messages), Some(lease));
-        let mut replies = content.write(request).await?.into_inner();
-        while replies.message().await?.is_some() {}
-        Ok::<_, tonic::Status>(())
-    };
-
-    match write.await {
-        Ok(()) => {
-            error_rx.try_recv().map_or(Ok(()), |error| Err(error).context("cannot read blob"))
-        }
-        Err(status) if status.code() == Code::AlreadyExists => Ok(()),
-        Err(status) => Err(status).context("cannot write blob"),
-    }
 }
 
 #[cfg(test)]
@@ -726,29 +499,6 @@ mod tests {
         assert_eq!(read.roots[0].0, "docker.io/library/a:1");
         assert_eq!(read.gc_labels(&read.roots[0].1.digest).len(), 2);
         assert_eq!(read.blobs.len(), 3);
-    }
-
-    #[test]
-    fn image_references_are_validated() {
-        let digest = format!("a/b:1@sha256:{}", "0a".repeat(32));
-        for good in ["busybox", "a/b_c:1.2-x", "localhost:5000/a", "Host.example/a/b:T", &digest] {
-            assert!(is_valid_reference(good), "{good}");
-        }
-        for bad in ["", "Upper", "a b", "a/", "a:", "a//b", "a:b c", "a@sha256:zz", "x/INVALID"] {
-            assert!(!is_valid_reference(bad), "{bad}");
-        }
-    }
-
-    #[test]
-    fn image_references_are_normalized() {
-        for (short, full) in [
-            ("busybox", "docker.io/library/busybox:latest"),
-            ("ironclad/demo:1", "docker.io/ironclad/demo:1"),
-            ("localhost:5000/a/b", "localhost:5000/a/b:latest"),
-            ("registry.k8s.io/pause:3.10", "registry.k8s.io/pause:3.10"),
-        ] {
-            assert_eq!(normalize_reference(short), full);
-        }
     }
 
     #[test]

@@ -3,28 +3,86 @@
 //! A pod may use a private image that is already on the node only if it has credentials that could
 //! have pulled it (KEP-2535). Images that arrived any other way are available to all pods.
 //!
+//! Before a pull, the puller copies the image's blobs from a peer, without naming the image. The
+//! runtime then asks the registry for the manifest with the pod's credentials, and finds the layers
+//! present. See ADR 37.
+//!
 //! Upstream: `pkg/kubelet/images/pullmanager`.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
+use anyhow::{Context as _, anyhow, bail, ensure};
 use base64::Engine as _;
+use oci::Descriptor;
+use oci::reference::{canonical_reference, normalize_reference, repository_of};
+use oci::registry::{HOST, PushedImage};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Code;
+use wire::apiserver::image_sources_client::ImageSourcesClient;
+use wire::apiserver::{ImageLocation, PodImage, ReadImageRequest};
 
+use crate::config::Config;
+use crate::images::content::{self, with_lease};
 use crate::images::credentials::RegistryCredentials;
-use crate::images::import::normalize_reference;
+use crate::images::transfer::{ImageContents, Source};
+use crate::keyed_mutex::KeyedMutex;
 use crate::runtime::{Image, Runtime};
+
+/// How long the API server may take to resolve a pushed image.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a node waits for a peer to start its pull of the same image, and to finish it.
+const PEER_START_TIMEOUT: Duration = Duration::from_secs(5);
+const PEER_PULL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// How long CRI may take to learn of an image that was named through containerd's own API.
+const CRI_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Fragments of containerd's errors that mean that a registry gave no answer. Others may be a denial.
+const OUTAGE_FRAGMENTS: [&str; 7] = [
+    "failed to do request",
+    "dial tcp",
+    "429 Too Many",
+    "500 Internal",
+    "502 Bad Gateway",
+    "503 Service",
+    "504 Gateway",
+];
+
+/// What a pull does if the registry is down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RegistryOutage {
+    /// The pod needs the latest image of its tag.
+    Fail,
+    /// Take the image that another pod of the namespace runs.
+    UsePeer,
+}
+
+/// A pod's request for an image.
+pub(crate) struct Pull {
+    pub(crate) pod_image: PodImage,
+    pub(crate) pod_dir: PathBuf,
+    pub(crate) credentials: Vec<RegistryCredentials>,
+    pub(crate) on_outage: RegistryOutage,
+}
 
 /// Pulls images and keeps the pull records of one node.
 pub(crate) struct ImagePuller {
-    /// Holds `<image ID>/<credentials>` for each successful pull, and `<image name>` during an
-    /// image's first pull. All names are hashed.
+    runtime: Runtime,
+    sources: ImageSourcesClient<daemon::Channel>,
+    pulls_from_peers: bool,
+    /// Holds `<image ID>/<credentials>` for each successful pull, and `<image name>` during a pull
+    /// with credentials. All names are hashed.
     dir: PathBuf,
     pull_slots: Semaphore,
     /// Serializes pulls of the same image name, so that a hanging registry cannot occupy every pull
     /// slot.
-    image_locks: [tokio::sync::Mutex<()>; 32],
+    image_locks: KeyedMutex,
 }
 
 /// The on-disk record of a pull in progress. It remains only after a crash or a failure to record
@@ -37,8 +95,27 @@ impl Drop for PullIntent {
     }
 }
 
+/// An image whose blobs have been copied from a peer.
+struct PeerCopy<'a> {
+    root: Descriptor,
+    id: String,
+    /// The credentials with which the peer had pulled it.
+    credential: Option<&'a RegistryCredentials>,
+}
+
 fn hash_name(text: &str) -> String {
     base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(Sha256::digest(text))
+}
+
+/// Returns the name of the record that `credential` pulled the image `id`. `None` is anonymous.
+fn record_name(id: &str, credential: Option<&RegistryCredentials>) -> String {
+    let identity = credential.map(|it| format!("{id} {:?} {}", it.username, it.password));
+    hash_name(&identity.unwrap_or_default())
+}
+
+/// Returns the record that a pushed image was resolved for a pod. It is deleted with the pod.
+fn pod_record(pod_dir: &Path, id: &str) -> PathBuf {
+    pod_dir.join("images").join(hash_name(id))
 }
 
 /// Durably creates the directory that represents a record.
@@ -48,75 +125,305 @@ fn write_record(path: &Path) -> io::Result<()> {
     path.ancestors().skip(1).take(2).try_for_each(|dir| fs::File::open(dir)?.sync_all())
 }
 
+fn root_of(location: &ImageLocation) -> anyhow::Result<Descriptor> {
+    Ok(Descriptor::new(&location.media_type, location.digest.parse()?, location.bytes))
+}
+
 impl ImagePuller {
-    pub(crate) fn new(data_dir: &Path, max_parallel: usize) -> Self {
+    pub(crate) fn new(config: &Config, runtime: Runtime, api_server: daemon::Channel) -> Self {
         Self {
-            dir: data_dir.join("pulls"),
-            pull_slots: Semaphore::new(max_parallel),
-            image_locks: Default::default(),
+            pulls_from_peers: config.pull_from_peers && runtime.is_containerd(),
+            runtime,
+            sources: ImageSourcesClient::new(api_server),
+            dir: config.data_dir.join("pulls"),
+            pull_slots: Semaphore::new(config.max_parallel_image_pulls),
+            image_locks: KeyedMutex::default(),
         }
     }
 
-    /// Returns the record that shows that `credential` pulled the image with this ID. `None` is an
-    /// anonymous pull.
+    fn records_dir(&self, id_or_name: &str) -> PathBuf {
+        self.dir.join(hash_name(id_or_name))
+    }
+
     fn record_path(&self, id: &str, credential: Option<&RegistryCredentials>) -> PathBuf {
-        let identity = credential.map(|RegistryCredentials { username, password }| {
-            format!("{id} {username:?} {password}")
-        });
-        self.dir.join(hash_name(id)).join(hash_name(&identity.unwrap_or_default()))
+        self.records_dir(id).join(record_name(id, credential))
     }
 
     /// Returns whether a pod with these credentials may use an image without contacting the
     /// registry.
     pub(crate) fn may_use_image(&self, image: &Image, credentials: &[RegistryCredentials]) -> bool {
-        let pulled = image
-            .names
-            .iter()
-            .chain([&image.id])
-            .any(|name| self.dir.join(hash_name(name)).exists());
+        let pulled = image.names.iter().chain([&image.id]).any(|it| self.records_dir(it).exists());
+        let mut credentials = credentials.iter().map(Some).chain([None]);
 
-        !pulled
-            || credentials
-                .iter()
-                .map(Some)
-                .chain([None])
-                .any(|credential| self.record_path(&image.id, credential).exists())
+        !pulled || credentials.any(|credential| self.record_path(&image.id, credential).exists())
     }
 
-    /// Pulls an image, trying each of the credentials in turn, or anonymously if there are none.
+    /// Returns whether an administrator has loaded the image under this name.
+    pub(crate) fn is_loaded(&self, image: &Image, name: &str) -> bool {
+        // A pull adds the tag before the digest.
+        let is_being_pulled = self.records_dir(&normalize_reference(name)).exists();
+        image.is_loaded_as(name) && !is_being_pulled && !PushedImage::has_host(name)
+    }
+
+    /// Returns whether the control plane has allowed the pod in `pod_dir` to use a pushed image.
+    pub(crate) fn was_resolved_for(pod_dir: &Path, image: &Image) -> bool {
+        pod_record(pod_dir, &image.id).exists()
+    }
+
+    /// Makes an image available under the name that the pod uses.
     ///
     /// # Errors
     /// The error of the last attempt, or an I/O error from writing the record.
-    pub(crate) async fn pull(
-        &self,
-        runtime: &Runtime,
-        name: &str,
-        credentials: &[RegistryCredentials],
-    ) -> anyhow::Result<()> {
-        let _image_guard = self.image_locks
-            [usize::from(Sha256::digest(name)[0]) % self.image_locks.len()]
-        .lock()
-        .await;
+    pub(crate) async fn pull(&self, pull: &Pull) -> anyhow::Result<()> {
+        let name = &pull.pod_image.image;
+        let _image_guard = self.image_locks.lock(&canonical_reference(name)).await;
+        if PushedImage::has_host(name) {
+            return self.pull_pushed(pull).await;
+        }
 
+        // The peer may be pulling it now, so this must not hold a pull slot.
+        let location = self.locate_peer(pull).await;
         let _permit = self.pull_slots.acquire().await?;
-        let is_first_pull = !credentials.is_empty() && runtime.image(name).await?.is_none();
-        let intent =
-            is_first_pull.then(|| PullIntent(self.dir.join(hash_name(&normalize_reference(name)))));
+        match location {
+            Some(location) => self.pull_with_peer(pull, &location).await,
+            None => self.pull_from_registry(pull).await,
+        }
+    }
+
+    /// Tries each of the credentials in turn, or pulls anonymously if there are none.
+    async fn pull_from_registry(&self, pull: &Pull) -> anyhow::Result<()> {
+        let name = &pull.pod_image.image;
+        let intent = (!pull.credentials.is_empty())
+            .then(|| PullIntent(self.records_dir(&normalize_reference(name))));
         intent.iter().try_for_each(|intent| write_record(&intent.0))?;
 
-        let mut remaining = credentials.iter();
+        let mut remaining = pull.credentials.iter();
         loop {
             let credential = remaining.next();
-            match runtime.pull(name, credential.cloned()).await {
+            match self.runtime.pull(name, credential.cloned()).await {
                 Ok(id) => {
                     return Ok(write_record(&self.record_path(&id, credential))
                         .inspect_err(|_| std::mem::forget(intent))?);
                 }
-                Err(error) if remaining.len() == 0 => anyhow::bail!("{}", error.description()),
+                Err(error) if remaining.len() == 0 => bail!("{}", error.description()),
                 Err(error) => {
                     tracing::debug!(%error, name, "image pull failed, trying next credentials")
                 }
             }
         }
+    }
+
+    async fn locate_peer(&self, pull: &Pull) -> Option<ImageLocation> {
+        if !self.pulls_from_peers || self.runtime.image(&pull.pod_image.image).await.ok()?.is_some()
+        {
+            return None;
+        }
+
+        let mut sources = self.sources.clone();
+        let located = timeout(PEER_PULL_TIMEOUT, sources.locate(pull.pod_image.clone())).await;
+        Some(located.ok()?.ok()?.into_inner())
+    }
+
+    async fn pull_with_peer(&self, pull: &Pull, location: &ImageLocation) -> anyhow::Result<()> {
+        let image = pull.pod_image.image.as_str();
+        let peer = location.peer.as_str();
+
+        with_lease(self.runtime.channel(), async |lease| {
+            let copy = self.copy_from_peer(pull, location, lease).await.inspect_err(|error| {
+                tracing::info!(
+                    image,
+                    peer,
+                    error = format!("{error:#}"),
+                    "failed to copy image from peer"
+                );
+            });
+            let Err(error) = self.pull_from_registry(pull).await else { return Ok(()) };
+
+            // Only the registry or a sibling can say what a tag means.
+            let is_known = location.is_sibling || image.contains('@');
+            let is_outage = OUTAGE_FRAGMENTS.iter().any(|text| error.to_string().contains(text));
+            let may_use_copy = is_known && is_outage && pull.on_outage == RegistryOutage::UsePeer;
+            let Some(copy) = copy.ok().filter(|_| may_use_copy) else { return Err(error) };
+
+            tracing::info!(image, peer, %error, "registry is unavailable, using the peer's image");
+            write_record(&self.record_path(&copy.id, copy.credential))?;
+            self.name_image(image, &copy.root, &copy.id, lease).await
+        })
+        .await
+    }
+
+    async fn copy_from_peer<'a>(
+        &self,
+        pull: &'a Pull,
+        location: &ImageLocation,
+        lease: &str,
+    ) -> anyhow::Result<PeerCopy<'a>> {
+        let image = pull.pod_image.image.as_str();
+        let root = root_of(location)?;
+        let pinned = image.split_once('@').map(|(_, digest)| digest);
+        ensure!(pinned.is_none_or(|it| it == location.digest), "the peer has another image");
+
+        // A weak password can be guessed from its hash, so only the namespace's nodes see one.
+        let usable = if location.is_sibling { pull.credentials.as_slice() } else { &[] };
+        let mut remaining = usable.iter();
+        let mut credential = None;
+        let (source, contents) = loop {
+            let proof = credential.map(|it| record_name(&location.image_id, Some(it)));
+            let source = self.remote(pull, &location.peer, proof.unwrap_or_default());
+
+            match ImageContents::read(&source, &root).await {
+                Ok(contents) => break (source, contents),
+                Err(error) => credential = Some(remaining.next().ok_or(error)?),
+            }
+        };
+
+        let bytes = contents.copy(&source, self.runtime.channel(), lease).await?;
+        tracing::info!(image, peer = location.peer, bytes, "copied image from peer");
+        Ok(PeerCopy { root, id: contents.id.to_string(), credential })
+    }
+
+    fn remote(&self, pull: &Pull, peer: &str, proof: String) -> Source {
+        let pod_image = Some(pull.pod_image.clone());
+        let request =
+            ReadImageRequest { pod_image, peer: peer.to_owned(), proof, ..Default::default() };
+        Source::Remote(self.sources.clone(), Box::new(request))
+    }
+
+    /// Fetches an image from the cluster's registry.
+    async fn pull_pushed(&self, pull: &Pull) -> anyhow::Result<()> {
+        ensure!(self.runtime.is_containerd(), "images of {HOST} need containerd");
+        let name = &pull.pod_image.image;
+        let cached = self.runtime.image(name).await?;
+
+        let mut sources = self.sources.clone();
+        let located = timeout(RESOLVE_TIMEOUT, sources.locate(pull.pod_image.clone())).await;
+        let location = match located.unwrap_or(Err(tonic::Status::unavailable("timed out"))) {
+            Ok(location) => location.into_inner(),
+            Err(status)
+                if matches!(
+                    status.code(),
+                    Code::NotFound | Code::PermissionDenied | Code::InvalidArgument
+                ) =>
+            {
+                bail!("{}", status.message())
+            }
+            // A container can restart while the control plane is down.
+            Err(_)
+                if cached.as_ref().is_some_and(|it| Self::was_resolved_for(&pull.pod_dir, it)) =>
+            {
+                return Ok(());
+            }
+            Err(status) => bail!("cannot ask the API server for the image: {}", status.message()),
+        };
+
+        let root = root_of(&location)?;
+        let by_digest = format!("{}@{}", repository_of(name), root.digest);
+        let id = match cached.filter(|image| image.names.contains(&by_digest)) {
+            Some(image) => image.id,
+            None => self.fetch_pushed(pull, &root).await?,
+        };
+        Ok(write_record(&pod_record(&pull.pod_dir, &id))?)
+    }
+
+    /// Returns the image's ID.
+    async fn fetch_pushed(&self, pull: &Pull, root: &Descriptor) -> anyhow::Result<String> {
+        let _permit = self.pull_slots.acquire().await?;
+        let source = self.remote(pull, "", String::new());
+        let contents = ImageContents::read(&source, root).await?;
+        let id = contents.id.to_string();
+
+        // Other pods must not use it by its ID. But pushing a copy of a loaded image must not take
+        // that from them.
+        let same_image = self.runtime.image(&id).await?;
+        let is_public = same_image.is_some_and(|image| self.may_use_image(&image, &[]));
+        write_record(&if is_public { self.record_path(&id, None) } else { self.records_dir(&id) })?;
+
+        with_lease(self.runtime.channel(), async |lease| {
+            let bytes = contents.copy(&source, self.runtime.channel(), lease).await?;
+            tracing::info!(image = pull.pod_image.image, bytes, "fetched pushed image");
+            self.name_image(&pull.pod_image.image, root, &id, lease).await
+        })
+        .await?;
+        Ok(id)
+    }
+
+    /// Gives a copied image the names that a pull would, and waits until CRI knows them.
+    async fn name_image(
+        &self,
+        name: &str,
+        root: &Descriptor,
+        id: &str,
+        lease: &str,
+    ) -> anyhow::Result<()> {
+        // The digest is first, because a tag alone would look like a loaded image.
+        let name = canonical_reference(name);
+        let by_digest = format!("{}@{}", repository_of(&name), root.digest);
+        for name in [&by_digest, &name] {
+            content::name_image(self.runtime.channel(), lease, name, root).await?;
+        }
+
+        let deadline = Instant::now() + CRI_SYNC_TIMEOUT;
+        while self.runtime.image(&name).await?.is_none_or(|image| image.id != id) {
+            ensure!(
+                Instant::now() < deadline,
+                "containerd does not accept it as a container image"
+            );
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Returns an image that this node has pulled from another registry, for a peer.
+    pub(crate) async fn find_for_peer(&self, name: &str) -> anyhow::Result<(Image, Descriptor)> {
+        let name = canonical_reference(name);
+        let missing = || anyhow!("this node has not pulled {name}");
+        let image = self.runtime.image(&name).await?.ok_or_else(missing)?;
+
+        // The pull has finished once its record exists.
+        let is_pulled = self.records_dir(&image.id).exists() && !image.is_loaded_as(&name);
+        if !self.pulls_from_peers || !is_pulled || PushedImage::has_host(&name) {
+            return Err(missing());
+        }
+
+        let root =
+            content::image_target(self.runtime.channel(), &name).await?.ok_or_else(missing)?;
+        Ok((image, root))
+    }
+
+    /// Waits for a pull of `name` that is running, or that starts within seconds.
+    pub(crate) async fn wait_for_pull(&self, name: &str) {
+        let name = canonical_reference(name);
+        let deadline = Instant::now() + PEER_START_TIMEOUT;
+
+        while !self.image_locks.is_locked(&name) && Instant::now() < deadline {
+            if self.runtime.image(&name).await.is_ok_and(|image| image.is_some()) {
+                break;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        let _finished_or_not = timeout(PEER_PULL_TIMEOUT, self.image_locks.lock(&name)).await;
+    }
+
+    /// Streams a part of an image to a peer that could have pulled it.
+    pub(crate) async fn read_for_peer(
+        &self,
+        request: &ReadImageRequest,
+    ) -> anyhow::Result<oci::blob_store::BlobStream> {
+        let name = &request.pod_image.as_ref().context("the request names no image")?.image;
+        let (image, root) = self.find_for_peer(name).await?;
+
+        let mut records = fs::read_dir(self.records_dir(&image.id))?.flatten();
+        let has_credentials = records.any(|record| record.file_name() == *request.proof);
+        ensure!(has_credentials || self.may_use_image(&image, &[]), "the image needs credentials");
+
+        let digest = request.digest.parse()?;
+        let channel = self.runtime.channel();
+        let contents = ImageContents::read(&Source::Local(channel.clone()), &root).await?;
+        ensure!(contents.contains(&digest), "{digest} is not part of the image");
+
+        if request.check_only {
+            return Ok(Box::pin(futures::stream::empty()));
+        }
+        Ok(content::read(channel, &digest).await?)
     }
 }

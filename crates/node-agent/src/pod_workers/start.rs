@@ -15,15 +15,17 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Container as ContainerSpec, ObjectReference, Pod, Secret, Service,
 };
 use k8s_openapi::api::node::v1::RuntimeClass;
+use oci::registry::PushedImage;
 use parking_lot::Mutex;
+use wire::apiserver::PodImage;
 
 use super::start_limiter::StartLimiter;
 use crate::cm::device_manager::{ContainerRef, DeviceManager};
 use crate::cm::dra::DraManager;
 use crate::cm::state::AssignmentState;
 use crate::events::object_ref;
-use crate::images::credentials::{RegistryCredentials, credentials_for_image};
-use crate::images::puller::ImagePuller;
+use crate::images::credentials::credentials_for_image;
+use crate::images::puller::{ImagePuller, Pull, RegistryOutage};
 use crate::pod::env::{EnvSources, build_environment};
 use crate::pod::expansion::ArgumentExpander;
 use crate::pod::limits::{
@@ -160,7 +162,7 @@ pub(crate) struct StarterDependencies {
     /// Provides the Services for environment variables.
     pub(crate) cache: Cache,
     pub(crate) runtime: Runtime,
-    pub(crate) puller: ImagePuller,
+    pub(crate) puller: Arc<ImagePuller>,
     pub(crate) sandbox_starts: StartLimiter,
     /// Separate from `sandbox_starts`, so that a pod that has its sandbox does not wait for those of
     /// all later pods.
@@ -761,11 +763,11 @@ impl ContainerStarter {
         let runtime = &self.deps.runtime;
         let events = &self.deps.events;
 
-        if !crate::images::import::is_valid_reference(name) {
+        if !oci::reference::is_valid_reference(name) {
             let message = format!(
                 "Failed to apply default image tag {name:?}: couldn't parse image name {name:?}: \
                  invalid reference format{}",
-                crate::images::import::uppercase_error_suffix(name)
+                oci::reference::uppercase_error_suffix(name)
             );
             events.record(event_ref, EventType::Warning, "InspectFailed", message.clone());
             return Err(StartFailure::new("InvalidImageName", message));
@@ -774,8 +776,16 @@ impl ContainerStarter {
         let local_image =
             runtime.image(name).await.map_err(|error| StartFailure::inspect_error(name, &error))?;
         let puller = &self.deps.puller;
-        let is_unrestricted =
-            local_image.as_ref().is_some_and(|image| puller.may_use_image(image, &[]));
+        let pod_dir = self.deps.volumes.pod_dir(uid(pod));
+
+        // No registry has a loaded image, and one of the same name would be somebody else's.
+        let is_loaded = local_image.as_ref().is_some_and(|image| puller.is_loaded(image, name));
+        let policy = if is_loaded && policy == "Always" { "IfNotPresent" } else { policy };
+
+        // The control plane resolves and authorizes a pushed image for each pod.
+        let is_pushed = PushedImage::has_host(name);
+        let is_unrestricted = !is_pushed
+            && (is_loaded || local_image.as_ref().is_some_and(|it| puller.may_use_image(it, &[])));
 
         let credentials = match is_unrestricted && policy != "Always" {
             true => Vec::new(),
@@ -784,6 +794,9 @@ impl ContainerStarter {
 
         // A pod keeps access to an image that it has used, even if its pull secrets change.
         let allowed = |image: &Image| {
+            if is_pushed {
+                return ImagePuller::was_resolved_for(&pod_dir, image);
+            }
             is_unrestricted
                 || self.authorized_images.contains(&image.id)
                 || puller.may_use_image(image, &credentials)
@@ -808,17 +821,31 @@ impl ContainerStarter {
             _ => {}
         }
 
-        self.pull_image(name, &credentials, event_ref).await
+        let pull = Pull {
+            pod_image: PodImage {
+                namespace: namespace(pod).to_owned(),
+                pod: crate::pod::name(pod).to_owned(),
+                image: name.to_owned(),
+            },
+            pod_dir,
+            credentials,
+            on_outage: if policy == "Always" {
+                RegistryOutage::Fail
+            } else {
+                RegistryOutage::UsePeer
+            },
+        };
+        self.pull_image(&pull, event_ref).await
     }
 
     /// Pulls an image and records the events for it. Each consecutive failure doubles the retry delay.
     async fn pull_image(
         &mut self,
-        name: &str,
-        credentials: &[RegistryCredentials],
+        pull: &Pull,
         event_ref: ObjectReference,
     ) -> Result<Image, StartFailure> {
         let StarterDependencies { runtime, puller, events, .. } = &*self.deps;
+        let name = pull.pod_image.image.as_str();
 
         events.record(
             event_ref.clone(),
@@ -827,8 +854,8 @@ impl ContainerStarter {
             format!("Pulling image {name:?}"),
         );
         let started = self.deps.clock.monotonic();
-        if let Err(error) = puller.pull(runtime, name, credentials).await {
-            let error = error.to_string();
+        if let Err(error) = Box::pin(puller.pull(pull)).await {
+            let error = format!("{error:#}");
             let message = format!("Failed to pull image {name:?}: {error}");
             events.record(event_ref, EventType::Warning, "Failed", message);
 

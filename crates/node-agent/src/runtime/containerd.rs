@@ -55,12 +55,7 @@ pub(super) async fn names_with_digest(
 
 /// Returns the path of an image reference, without the tag, the digest and Docker Hub's prefixes.
 fn repository(reference: &str) -> &str {
-    let name = reference.split('@').next().unwrap_or(reference);
-    let name = match name.rsplit_once(':') {
-        Some((name, tag)) if !tag.contains('/') => name,
-        _ => name,
-    };
-
+    let name = oci::reference::repository_of(reference);
     let name = name.strip_prefix("docker.io/").unwrap_or(name);
     name.strip_prefix("library/").unwrap_or(name)
 }

@@ -9,6 +9,8 @@ use containerd_client::services::v1 as containerd;
 use containerd_client::services::v1::content_client::ContentClient;
 use daemon::Context;
 use futures::Stream;
+use oci::reference::is_valid_reference;
+use oci::registry::PushedImage;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -17,8 +19,9 @@ use tonic::{Request, Response, Status, Streaming};
 use wire::apiserver as pb;
 use wire::apiserver::images_server::{Images, ImagesServer};
 
+use crate::images::content::with_namespace_and_timeout;
 use crate::images::gc;
-use crate::images::import::{Archive, import, is_valid_reference, with_namespace_and_timeout};
+use crate::images::import::{Archive, import};
 use crate::runtime::RegistryCredentials;
 use crate::runtime::Runtime;
 use crate::server::runtime_error_to_status;
@@ -159,6 +162,11 @@ impl Images for ImageService {
         let params = request.into_inner();
         if !is_valid_reference(&params.image) {
             let message = format!("{:?} is not a valid image reference", params.image);
+            return Err(Status::invalid_argument(message));
+        }
+
+        if PushedImage::has_host(&params.image) {
+            let message = "a node fetches a pushed image only for a pod. Run a pod with it";
             return Err(Status::invalid_argument(message));
         }
 

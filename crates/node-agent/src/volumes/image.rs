@@ -19,7 +19,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::host::machine_info::{MachineInfo, has_selinux};
-use crate::images::import::{with_lease, with_namespace_and_timeout};
+use crate::images::content::{with_lease, with_namespace_and_timeout};
 use crate::runtime::containerd::snapshotter::Snapshotter;
 
 /// The label that protects a snapshot from garbage collection.

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::linux::netlink::{self, NETLINK_NETFILTER};
-use crate::model::{Address, Frontend, Protocol, ServiceModel};
+use crate::model::{ANY_PORT, Address, Frontend, Protocol, ServiceEndpoint, ServiceModel};
 
 /// Minimum interval between TCP cleanups. Each scans the kernel's entire table, which takes
 /// milliseconds of CPU.
@@ -80,14 +80,27 @@ pub fn is_stale<A: Address>(
     model: &ServiceModel<A>,
 ) -> bool {
     frontends.iter().any(|frontend| {
+        let (destination, port) = entry.original_destination;
         let matches_frontend = match frontend {
+            Frontend::Address(address, protocol, ANY_PORT) => {
+                *address == destination
+                    && !model.frontends.contains_key(&Frontend::Address(
+                        destination,
+                        *protocol,
+                        port,
+                    ))
+            }
             Frontend::Address(address, _, port) => entry.original_destination == (*address, *port),
             Frontend::NodePort(_, port) => entry.original_destination.1 == *port,
         };
 
         let endpoints =
             model.frontends.get(frontend).map(|b| b.endpoints.as_slice()).unwrap_or_default();
-        matches_frontend && !endpoints.iter().any(|t| (t.address, t.port) == entry.reply_source)
+        let is_target = |it: &ServiceEndpoint<A>| {
+            it.address == entry.reply_source.0
+                && [ANY_PORT, entry.reply_source.1].contains(&it.port)
+        };
+        matches_frontend && !endpoints.iter().any(is_target)
     })
 }
 

@@ -38,6 +38,13 @@ pub enum Rule<A = Ipv4Addr> {
         /// The endpoint.
         target: ServiceEndpoint<A>,
     },
+    /// Sends a random share of the connections to an address, and keeps their port.
+    KeepPort {
+        /// The rule matches with probability `1 / one_in`.
+        one_in: u32,
+        /// The endpoint's address.
+        address: A,
+    },
     /// Picks a random one of this many endpoints from the frontend's endpoint map.
     PickEndpoint(Frontend<A>, u32),
 }
@@ -167,7 +174,13 @@ pub fn build_ruleset<A: Address>(model: &ServiceModel<A>, balancer: Balancer) ->
             chain_rules.push(Rule::SourceRanges(backend.source_ranges.clone()));
         }
 
-        if balancer == Balancer::Nftables || backend.host_port {
+        if frontend.is_any_port() {
+            // Divide by the number of remaining endpoints, so that each gets an equal share.
+            let shares = backend.endpoints.iter().zip(1..);
+            chain_rules
+                .extend(shares.map(|(it, one_in)| Rule::KeepPort { one_in, address: it.address }));
+            chain_rules.reverse();
+        } else if balancer == Balancer::Nftables || backend.host_port {
             chain_rules.extend(affinity_rules(frontend, backend, &mut rules));
             // Random selection also catches the clients that do not fit into a full affinity set.
             chain_rules.extend(add_endpoint_slots(*frontend, backend, &mut rules));

@@ -810,6 +810,11 @@ impl<'a> Transaction<'a> {
                 rule.extend([source::<A>(R0), update_dynset(&set, R0)]);
                 rule.extend(dnat_to(target));
             }
+            ruleset::Rule::KeepPort { one_in, address } => {
+                // `numgen random mod N == 0 dnat to ADDRESS`
+                rule.extend([random(*one_in, R0), compare(R0, &0_u32.to_ne_bytes(), Cmp::Eq)]);
+                rule.extend([immediate(&address.bytes(), R0), expr::dnat_address::<A>()]);
+            }
             ruleset::Rule::PickEndpoint(frontend, count) => {
                 // Load the frontend's key in register-sized pieces, then append the random slot.
                 let mut register = R0;

@@ -6,6 +6,7 @@ pub(crate) mod certificate;
 pub(crate) mod cluster;
 pub(crate) mod cluster_status;
 pub(crate) mod completion;
+pub(crate) mod compose;
 pub(crate) mod config;
 pub(crate) mod csi_controller;
 pub(crate) mod daemon;

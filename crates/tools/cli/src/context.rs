@@ -112,6 +112,11 @@ impl Session {
         })
     }
 
+    /// Returns the connection, for requests that are not gRPC.
+    pub(crate) fn channel(&self) -> Channel {
+        self.channel.clone()
+    }
+
     /// Returns a client for the data of local volumes.
     pub(crate) fn volumes(&self) -> volume_controller::Cluster {
         volume_controller::Cluster::new(self.channel.clone(), self.channel.clone())

@@ -25,7 +25,10 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ),
     (
         "Application commands",
-        &["apply", "get", "delete", "scale", "rollout", "wait", "image", "ingress", "kubectl"],
+        &[
+            "compose", "apply", "get", "delete", "scale", "rollout", "wait", "image", "ingress",
+            "kubectl",
+        ],
     ),
     (
         "Troubleshooting commands",

@@ -97,6 +97,8 @@ enum Command {
     /// Print the administrator's kubeconfig, or merge it into yours
     Kubeconfig(cmd::kubeconfig::Args),
 
+    /// Build and run a Compose project or a Swarm stack
+    Compose(cmd::compose::Args),
     /// Apply manifests from files
     Apply(cmd::apply::ApplyArgs),
     /// List or print resources
@@ -110,7 +112,7 @@ enum Command {
     Rollout(cmd::rollout::RolloutCommand),
     /// Wait for a condition on resources
     Wait(cmd::rollout::WaitArgs),
-    /// List, load, pull or delete images on nodes
+    /// Push images to the cluster, or list, load, pull or delete them
     #[command(subcommand)]
     Image(cmd::image::ImageCommand),
     /// Check Ingresses before the built-in controller replaces ingress-nginx
@@ -300,6 +302,7 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Version(args) => exit_success(cmd::version::main(&args)),
         Command::Completion(args) => exit_success(cmd::completion::main(&args, command_line())),
 
+        Command::Compose(args) => exit_success(cmd::compose::main(&args)),
         Command::Apply(args) => exit_success(cmd::apply::apply(&args)),
         Command::Get(args) => exit_success(cmd::get::main(&args)),
         Command::Describe(args) => exit_success(cmd::describe::main(&args)),

@@ -94,7 +94,7 @@ build() {
     create_key other
     fails_with 'was not signed with this key' "${release[@]}" --key other.key --version 0.0.2
 
-    for name in pkg:cargo/aws-lc-sys@ pkg:golang/k8s.io/kubectl@v0.36. pkg:deb/debian/containerd@; do
+    for name in pkg:cargo/aws-lc-sys@ pkg:golang/k8s.io/kubectl@v0.36. pkg:golang/helm.sh/helm/v4@ pkg:deb/debian/containerd@; do
         grep -q "$name" dist/$OLD_VERSION/*.cdx.json
     done
     grep -q 'Jason Evans' dist/$OLD_VERSION/*.notices.txt # the author of jemalloc, which a crate bundles
@@ -122,6 +122,8 @@ debian_package() {
     prints 'Lifetime of the token' zcat /usr/share/man/man1/ironclad-token-create.1.gz
     ls /usr/share/{bash-completion/completions/ironclad,zsh/vendor-completions/_ironclad,ironclad/proto/apiserver/objects.proto}
     ironclad kubectl wait --for create gatewayclass/ironclad
+    ironclad kubectl wait --for create crd/helmcharts.helm.cattle.io
+    prints v4. /usr/libexec/ironclad/helm version --short
 
     # The script of an old release downgrades only when it is asked to.
     curl -fsSo old.sh $URL/$OLD_VERSION/install.sh

@@ -12,6 +12,8 @@ use http::Extensions;
 
 use super::{Filter, HttpRequest, HttpResponse, Next, reject};
 use crate::authentication::Authenticator;
+use crate::endpoints::distribution::use_password_as_token;
+use crate::endpoints::request_info::RequestInfo;
 use crate::endpoints::streaming::upgrade::extract_websocket_token;
 
 pub(super) struct Authentication {
@@ -20,8 +22,12 @@ pub(super) struct Authentication {
 
 impl Filter for Authentication {
     async fn handle(&self, request: HttpRequest, next: &Next) -> HttpResponse {
+        let info = RequestInfo::for_request(&request);
         let (mut parts, body) = request.into_parts();
         extract_websocket_token(&mut parts);
+        if matches!(&*info, RequestInfo::Rest(rest) if rest.distribution_path().is_some()) {
+            use_password_as_token(&mut parts.headers);
+        }
 
         let result = self.authenticator.authenticate(&mut parts).await;
         let mut request = HttpRequest::from_parts(parts, body);

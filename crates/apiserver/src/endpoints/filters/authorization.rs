@@ -14,6 +14,7 @@ use auth::identity::UNAUTHENTICATED;
 use super::{Filter, HttpRequest, HttpResponse, Next, reject, request_user};
 use crate::authorization::Authorizer;
 use crate::authorization::rbac::Attributes;
+use crate::endpoints::distribution::path::DistributionPath;
 use crate::endpoints::request_info::{GrpcMethodKind, RequestInfo, RequestTarget, RestRequestInfo};
 
 pub(super) struct Authorization {
@@ -39,6 +40,13 @@ impl Filter for Authorization {
 
 impl Authorization {
     async fn authorize_rest(&self, user: &User, info: &RestRequestInfo) -> Result<(), ApiError> {
+        match info.distribution_path() {
+            // Registry clients send their credentials only after a 401.
+            Some(_) if user.in_group(UNAUTHENTICATED) => return Err(ApiError::Unauthorized),
+            Some(DistributionPath::Base | DistributionPath::Invalid) => return Ok(()),
+            _ => {}
+        }
+
         let attributes = info.attributes();
         self.authorizer.check_with_selector(user, attributes).await?;
 

@@ -28,7 +28,7 @@ impl Filter for Deadline {
             Err(error) => return reject(request, error).await,
         };
 
-        let encoding = ErrorEncoding::for_request(request.headers());
+        let encoding = ErrorEncoding::for_request(&request);
         tokio::time::timeout(timeout, next.run(request)).await.unwrap_or_else(|_| {
             let mut response = encoding.encode(&ApiError::Timeout {
                 message: "request did not complete within the allotted timeout".into(),

@@ -14,7 +14,7 @@ pub(super) struct PanicRecovery;
 
 impl Filter for PanicRecovery {
     async fn handle(&self, request: HttpRequest, next: &Next) -> HttpResponse {
-        let encoding = ErrorEncoding::for_request(request.headers());
+        let encoding = ErrorEncoding::for_request(&request);
         let method = request.method().clone();
         let uri = request.uri().clone();
 

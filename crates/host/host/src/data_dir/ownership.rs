@@ -25,7 +25,7 @@ const MANAGED_ENTRIES: [(&str, &str); 6] = [
     (
         "node",
         "containerd device-plugins dns-zone exec logs network pins plugins plugins_registry pods \
-         pulls resource_claims",
+         pulls registry resource_claims",
     ),
     (
         "plan",

@@ -100,6 +100,9 @@ impl NodeRunner {
             if let Some(volumes) = service.volumes() {
                 routes = routes.add_service(volumes.server());
             }
+            if let Some(blobs) = service.blobs() {
+                routes = blobs.add_to(routes);
+            }
             local.agents.insert(&name, daemon::net::channel::in_memory(routes.prepare(), ()));
         }
         if let Some(credentials) = &self.credentials {

@@ -18,28 +18,7 @@ macro_rules! kind {
             $(#[serde(skip_serializing)] pub(crate) $field: $type,)*
         }
 
-        impl k8s_openapi::Resource for $name {
-            const API_VERSION: &'static str = concat!($group, "/v1");
-            const GROUP: &'static str = $group;
-            const KIND: &'static str = stringify!($name);
-            const VERSION: &'static str = "v1";
-            const URL_PATH_SEGMENT: &'static str = $plural;
-            type Scope = k8s_openapi::NamespaceResourceScope;
-        }
-
-        impl k8s_openapi::Metadata for $name {
-            type Ty = ObjectMeta;
-
-            fn metadata(&self) -> &ObjectMeta {
-                &self.metadata
-            }
-
-            fn metadata_mut(&mut self) -> &mut ObjectMeta {
-                &mut self.metadata
-            }
-        }
-
-        impl client::client::Object for $name {}
+        client::custom_resource!($name, $group, "v1", $plural);
     };
 }
 

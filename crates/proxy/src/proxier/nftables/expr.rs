@@ -324,6 +324,13 @@ pub(super) fn match_oifname(name: &str) -> [Expr; 2] {
 
 /// DNATs to the address in `R0` and the port in the register after it.
 pub(super) fn dnat<A: IpFamily>() -> Expr {
+    let mut nat = dnat_address::<A>();
+    nat.u32_attributes.push((sys::NFTNL_EXPR_NAT_REG_PROTO_MIN, register_after_address::<A>()));
+    nat
+}
+
+/// DNATs to the address in `R0`, and keeps the port.
+pub(super) fn dnat_address<A: IpFamily>() -> Expr {
     const NFT_NAT_DNAT: u32 = 1;
     expr(
         c"nat",
@@ -331,7 +338,6 @@ pub(super) fn dnat<A: IpFamily>() -> Expr {
             (sys::NFTNL_EXPR_NAT_TYPE, NFT_NAT_DNAT),
             (sys::NFTNL_EXPR_NAT_FAMILY, A::PROTOCOL as u32),
             (sys::NFTNL_EXPR_NAT_REG_ADDR_MIN, R0),
-            (sys::NFTNL_EXPR_NAT_REG_PROTO_MIN, register_after_address::<A>()),
         ],
     )
 }

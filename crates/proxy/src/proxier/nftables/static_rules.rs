@@ -127,7 +127,29 @@ fn add_dnat_chain<'a, A: IpFamily>(
         in_set(FrontendSet::RandomEndpoint).chain([jump(random_chain.get_name())]),
     );
 
+    // No frontend has this port, so try the address's `ANY_PORT`.
+    if kind == FrontendKind::ServiceIp {
+        let is_masqueraded =
+            any_port_lookup::<A>(&Set::frontend_set::<A>(FrontendSet::MasqueradeExternal), None);
+        add_rule(batch, &chain, is_masqueraded.into_iter().chain(is_external()).chain(set_mark()));
+
+        let verdicts = Set::verdict_map::<A>(kind, Serving::HasEndpoints);
+        add_rule(batch, &chain, any_port_lookup::<A>(&verdicts, Some(NFT_REG_VERDICT)));
+    }
+
     chain
+}
+
+/// Looks up `ip daddr . meta l4proto . th dport & 0`, and stores the value of a map in `to`.
+fn any_port_lookup<A: IpFamily>(set: &Set, to: Option<u32>) -> [Expr; 5] {
+    let port = register_after_address::<A>() + 1;
+    [
+        destination::<A>(R0),
+        protocol(port - 1),
+        destination_port(port),
+        mask(port, &[0; 2]),
+        lookup(set, R0, to),
+    ]
 }
 
 /// Adds the NAT base chains for incoming and locally generated packets.
@@ -381,6 +403,8 @@ fn add_filter_rules<A: IpFamily>(batch: &mut Batch, table: &Table, networks: Clu
 
         // Jump to the reject chain if the Service IP or node port has no endpoints.
         add_rule(batch, &chain, verdict_lookup::<A>(FrontendKind::ServiceIp, Serving::NoEndpoints));
+        let unserved = Set::verdict_map::<A>(FrontendKind::ServiceIp, Serving::NoEndpoints);
+        add_rule(batch, &chain, any_port_lookup::<A>(&unserved, Some(NFT_REG_VERDICT)));
         let port = verdict_lookup::<A>(FrontendKind::NodePort, Serving::NoEndpoints);
         add_rule(batch, &chain, is_local_address(NFTA_FIB_F_DADDR).into_iter().chain(port));
 

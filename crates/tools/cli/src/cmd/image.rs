@@ -1,7 +1,11 @@
-//! `ironclad image`: lists, loads, pulls and deletes container images on nodes.
+//! `ironclad image`: pushes images to the cluster, and lists, loads, pulls and deletes those on nodes.
 //!
 //! On a worker, it manages only the local node, because a node has no access to other nodes'
 //! images.
+
+pub(crate) mod engine;
+pub(crate) mod push;
+pub(crate) mod registry;
 
 use daemon::outln;
 use std::collections::BTreeMap;
@@ -17,6 +21,7 @@ use flate2::read::GzDecoder;
 use futures::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Node;
 use node_agent::images::credentials::{RegistryCredentials, credentials_from_auth_file};
+use oci::registry::PushedImage;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -44,6 +49,10 @@ const NODES_NAMED_MAX: usize = 3;
 /// The `image` commands.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum ImageCommand {
+    /// Push an image from the local Docker, Podman or Buildah to the cluster's registry
+    Push(push::PushArgs),
+    /// Delete the pushed images that nothing refers to
+    Prune(push::PruneArgs),
     /// List the images on nodes
     #[command(alias = "ls")]
     List(ListArgs),
@@ -51,7 +60,7 @@ pub(crate) enum ImageCommand {
     Load(LoadArgs),
     /// Pull images from a registry
     Pull(PullArgs),
-    /// Delete images from nodes
+    /// Delete images from nodes, or ironclad.internal/… from the cluster's registry
     #[command(aliases = ["rm", "remove"])]
     Delete(DeleteArgs),
 }
@@ -132,6 +141,8 @@ pub(crate) struct DeleteArgs {
 pub(crate) fn main(command: &ImageCommand) -> anyhow::Result<()> {
     block_on(async {
         match command {
+            ImageCommand::Push(args) => push::push(args).await,
+            ImageCommand::Prune(args) => push::prune(args).await,
             ImageCommand::List(args) => list_images(args).await,
             ImageCommand::Load(args) => load(args).await,
             ImageCommand::Pull(args) => pull(args).await,
@@ -387,10 +398,21 @@ async fn pull_on_nodes(
 }
 
 async fn remove_images(args: &DeleteArgs) -> anyhow::Result<()> {
-    let nodes = args.nodes.open().await?;
     let mut errors = Vec::new();
 
     for image in &args.images {
+        // A user who may push need not have access to the nodes, which collect their copies anyway.
+        if let Some(pushed) = PushedImage::parse(image).filter(|_| args.nodes.node.is_empty()) {
+            if push::delete(&args.nodes.connection, &pushed).await? {
+                outln!("{pushed} deleted from the registry");
+            } else {
+                let namespace = &pushed.repository.namespace;
+                errors.push(format!("no such image: {pushed}. List the images with 'ironclad get images -n {namespace}'"));
+            }
+            continue;
+        }
+
+        let nodes = args.nodes.open().await?;
         let mut may_exist = false;
         for node in &nodes.names {
             let node = node.clone();

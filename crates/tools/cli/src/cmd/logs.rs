@@ -190,7 +190,15 @@ async fn print_logs(args: &Args, session: &Session, request: LogsRequest) -> any
     } else {
         String::new()
     };
+    print_with_prefix(session, prefix, request).await
+}
 
+/// Prints a container's log, with `prefix` before each line.
+pub(crate) async fn print_with_prefix(
+    session: &Session,
+    prefix: String,
+    request: LogsRequest,
+) -> anyhow::Result<()> {
     let mut chunks =
         session.node_client().logs(request).await.map_err(client::Error::from)?.into_inner();
     let mut at_line_start = true;

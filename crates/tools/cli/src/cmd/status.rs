@@ -53,6 +53,8 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
         format!("Run 'ironclad cluster status{flag}' to check the control plane")
     } else if problems == ["volume backups"] {
         format!("Run 'ironclad volume list{flag}' to see each volume")
+    } else if problems == ["images"] {
+        "See the line above".to_owned()
     } else if problems.iter().all(|name| name.ends_with(" nodes")) {
         format!("Run 'ironclad why{flag}' to find the cause")
     } else {
@@ -106,6 +108,12 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
         {
             components.extend(row);
         }
+        if is_api_up
+            && let Ok(Ok(row)) =
+                tokio::time::timeout(SUMMARY_TIMEOUT, pushed_images(data_dir)).await
+        {
+            components.extend(row);
+        }
 
         let heading = ["COMPONENT", "STATUS", "DETAIL"].map(str::to_owned).to_vec();
         let rows =
@@ -130,6 +138,11 @@ async fn volume_backups(data_dir: &DataDir) -> anyhow::Result<Option<ComponentSt
     let config = host::settings::Settings::load(data_dir)?.backup;
     let volumes = summary::list(&super::backup::volumes::connect(data_dir)?).await?;
     Ok(summary::status(&volumes, &config, daemon::Clock::system().now()))
+}
+
+async fn pushed_images(data_dir: &DataDir) -> anyhow::Result<Option<ComponentStatus>> {
+    let config = host::settings::Settings::load(data_dir)?.backup;
+    volume_controller::images::status(&super::backup::volumes::connect(data_dir)?, &config).await
 }
 
 fn log_location(data_dir: &DataDir) -> String {

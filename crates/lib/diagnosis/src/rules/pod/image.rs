@@ -107,6 +107,13 @@ fn fixes(container: &ContainerContext, error: PullError) -> Vec<Fix> {
     let rename = rename(container);
     let load = Fix::new("Load the image from an archive", "ironclad image load FILE".to_owned());
 
+    let image = container.spec.image.as_deref().unwrap_or_default();
+    let pushed_to = image.strip_prefix("ironclad.internal/").and_then(|path| path.split_once('/'));
+
+    if let Some((namespace, name)) = pushed_to {
+        return vec![pushed_image_fix(container, error, namespace, name), rename];
+    }
+
     match error {
         PullError::InvalidName | PullError::WrongPlatform => vec![rename],
         PullError::NeverPulled => {
@@ -123,16 +130,37 @@ fn fixes(container: &ContainerContext, error: PullError) -> Vec<Fix> {
                                docs/operations/registries-and-proxies.md";
             vec![Fix { description: description.to_owned(), command: None }]
         }
-        _ if container.spec.image_pull_policy.as_deref() == Some("Always") => {
-            let description = "To use an image that is loaded on the node, stop pulling it";
-            vec![rename, container.patch(description, json!({"imagePullPolicy": "IfNotPresent"}))]
-        }
         PullError::UnknownHost | PullError::Unreachable => {
             let description = "Check the node's DNS, firewall and HTTP proxy settings".to_owned();
             vec![rename, Fix { description, command: None }, load]
         }
         _ => vec![rename, load],
     }
+}
+
+/// Suggests how to get an image of the cluster's own registry.
+fn pushed_image_fix(
+    container: &ContainerContext,
+    error: PullError,
+    namespace: &str,
+    name: &str,
+) -> Fix {
+    let pod = container.pod;
+    let owner = command::quote(namespace);
+    if error != PullError::Denied {
+        let name = command::quote(name.split('@').next().unwrap_or(name));
+        return Fix::new("Push the image", format!("ironclad image push -n {owner} {name}"));
+    }
+
+    let own_namespace = &pod.object.reference.namespace;
+    let account = pod.spec.service_account_name.as_deref().unwrap_or("default");
+    Fix::new(
+        "Allow the pod's ServiceAccount to pull from that namespace",
+        format!(
+            "kubectl create rolebinding -n {owner} pull-{own_namespace}-{account} --clusterrole \
+             ironclad:image-puller --serviceaccount {own_namespace}:{account}"
+        ),
+    )
 }
 
 /// Suggests a similar image that the pod's node has, or else a placeholder.

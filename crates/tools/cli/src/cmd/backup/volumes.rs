@@ -1,4 +1,4 @@
-//! The parts of `ironclad backup` that concern the data of local volumes.
+//! The parts of `ironclad backup` that concern the data of local volumes and pushed images.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use host::data_dir::DataDir;
 use host::settings::BackupConfig;
 use volume_controller::repository::{Target, Trigger, VolumeBackup, is_off_host};
 use volume_controller::restore::{Outcome, restore_namespace};
-use volume_controller::{Cluster, backups, summary};
+use volume_controller::{Cluster, backups, images, summary};
 
 use crate::cmd::volume::{announce, follow, follow_restores};
 use crate::printers::{Table, escape_terminal};
@@ -24,7 +24,7 @@ pub(crate) fn connect(data_dir: &DataDir) -> anyhow::Result<Cluster> {
     Ok(Cluster::new(channel.clone(), channel))
 }
 
-/// Backs up all local volumes that have not opted out.
+/// Backs up the pushed images, and all local volumes that have not opted out.
 pub(super) fn create(data_dir: &DataDir, config: &BackupConfig) -> anyhow::Result<()> {
     block_on(async {
         let listed = tokio::time::timeout(API_TIMEOUT, async {
@@ -45,8 +45,15 @@ pub(super) fn create(data_dir: &DataDir, config: &BackupConfig) -> anyhow::Resul
             backups::request(&cluster, &bound.volume).await?;
             names.push(bound.volume.name().to_owned());
         }
+
+        // The volumes are followed even if this fails.
+        let has_images =
+            images::back_up(&cluster, config).await.context("cannot back up the pushed images");
+        if matches!(has_images, Ok(true)) {
+            outln!("pushed images: backed up");
+        }
         if names.is_empty() {
-            return Ok(());
+            return has_images.map(drop);
         }
 
         let mut failures = 0;
@@ -62,7 +69,7 @@ pub(super) fn create(data_dir: &DataDir, config: &BackupConfig) -> anyhow::Resul
         if !is_off_host(config) {
             eprintln!("warning: {}.", summary::NOT_PROTECTED);
         }
-        Ok(())
+        has_images.map(drop)
     })
 }
 
@@ -106,9 +113,14 @@ pub(super) fn verify(backup: &Backup, target: &Target) -> anyhow::Result<()> {
                 .or_default()
                 .push(found);
         }
+
+        let blobs = images::verify(target, backup).await;
+        if let Ok(count @ 1..) = blobs {
+            outln!("The {count} layers and manifests of pushed images are intact.");
+        }
         if repositories.is_empty() {
             outln!("{} has no backups of volumes.", target.location);
-            return Ok(());
+            return blobs.map(drop);
         }
 
         let password = backups::password_in(backup).await?;
@@ -129,7 +141,7 @@ pub(super) fn verify(backup: &Backup, target: &Target) -> anyhow::Result<()> {
             "the backups of {failures} of {} volumes failed the check",
             repositories.len()
         );
-        Ok(())
+        blobs.map(drop)
     })
 }
 
@@ -143,6 +155,15 @@ pub(super) fn restore(
     block_on(async {
         let objects = backup::namespace::read_objects(backup, namespace).await?;
         let cluster = connect(data_dir)?;
+        ensure!(
+            !client::Client::new(host::connection::local_admin_channel(data_dir)?, "ironclad")
+                .resources()
+                .await
+                .is_err_and(|error| error.is_unavailable()),
+            "a namespace is restored into a running cluster, but the API server does not respond. Start it with '{}'",
+            host::layout::start_command(data_dir)
+        );
+
         let mut volumes = Vec::new();
         let mut failures = 0;
 

@@ -1,0 +1,250 @@
+//! The cluster's image registry: `Image` objects in the store, and blobs on the storage nodes.
+//!
+//! The API server keeps no data of its own. It passes blobs through to the nodes, so a client may
+//! send each request to another API server. `endpoints::distribution` has the HTTP API, and
+//! [`sources`] serves the nodes. See ADR 37.
+
+mod blobs;
+mod error;
+pub(crate) mod sources;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::resource::Resource;
+use apimachinery::error::ApiError;
+use apimachinery::quantity::Quantity;
+use k8s_openapi::api::core::v1::Namespace;
+use oci::registry::{GROUP, ImageSpec, RESOURCE, Repository, Version};
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::authorization::Authorizer;
+use crate::authorization::rbac::Attributes;
+use crate::controllers::bootstrap::{ensure_exists, internal_write_options, parse_manifest};
+use crate::egress::node_client::NodeConnections;
+use crate::registry::Registry;
+use crate::request::{Action, Body, DeleteOptions, Format, PatchType, Request};
+use crate::storage::cacher::entry::Entry;
+
+pub(crate) use blobs::NamespaceBlobs;
+pub(crate) use error::{ErrorCode, RegistryError};
+
+/// It is created by the first push, so that other clusters have only Kubernetes' own API.
+const IMAGE_CRD: &str = include_str!("../../../deploy/manifests/images.jsonl");
+const CRD_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The annotation of a Namespace that limits the size of its blobs.
+const QUOTA_ANNOTATION: &str = "ironclad.io/image-quota";
+const DEFAULT_QUOTA: &str = "10Gi";
+
+/// The most tags and manifests in a namespace.
+const MAX_IMAGES: usize = 5000;
+
+/// The most concurrent requests for one namespace. Further ones wait.
+const MAX_REQUESTS: usize = 32;
+const MAX_REQUEST_WAIT: Duration = Duration::from_secs(30);
+
+/// In a cluster with more nodes, their order is computed only once in this period.
+const MAX_NODES_WITHOUT_CACHE: usize = 50;
+const NODE_CACHE_LIFETIME: Duration = Duration::from_secs(10);
+
+/// Returns what RBAC must allow for `verb`, which is `pull`, `push` or `delete`.
+pub(crate) fn attributes<'a>(verb: &'a str, namespace: &'a str) -> Attributes<'a> {
+    Attributes {
+        verb,
+        group: GROUP,
+        version: "v1",
+        resource: RESOURCE,
+        namespace,
+        ..Attributes::default()
+    }
+}
+
+/// The registry, as one API server sees it.
+#[derive(Debug)]
+pub(crate) struct ImageRegistry {
+    objects: Arc<Registry>,
+    nodes: Arc<NodeConnections>,
+    authorizer: Arc<Authorizer>,
+    /// When the storage nodes were last listed, on the monotonic clock, and their names.
+    storage_nodes: Mutex<(Duration, Arc<[String]>)>,
+    request_slots: Mutex<HashMap<String, Arc<Semaphore>>>,
+}
+
+fn spec_of(entry: &Entry) -> Option<ImageSpec> {
+    #[derive(serde::Deserialize)]
+    struct Image {
+        spec: ImageSpec,
+    }
+    serde_json::from_slice::<Image>(&entry.json()).ok().map(|image| image.spec)
+}
+
+impl ImageRegistry {
+    pub(crate) fn new(
+        objects: Arc<Registry>,
+        nodes: Arc<NodeConnections>,
+        authorizer: Arc<Authorizer>,
+    ) -> Self {
+        Self {
+            objects,
+            nodes,
+            authorizer,
+            storage_nodes: Mutex::default(),
+            request_slots: Mutex::default(),
+        }
+    }
+
+    /// Waits until a request for `namespace` may run. It must hold the permit while it sends data.
+    pub(crate) async fn admit(
+        &self,
+        namespace: &str,
+    ) -> Result<OwnedSemaphorePermit, RegistryError> {
+        let slots = {
+            let mut all = self.request_slots.lock();
+            all.retain(|_, slots| Arc::strong_count(slots) > 1);
+            let slots = all.entry(namespace.to_owned());
+            slots.or_insert_with(|| Arc::new(Semaphore::new(MAX_REQUESTS))).clone()
+        };
+
+        let permit = tokio::time::timeout(MAX_REQUEST_WAIT, slots.acquire_owned()).await;
+        permit.ok().and_then(Result::ok).ok_or_else(|| {
+            ErrorCode::TooManyRequests
+                .with("too many image transfers are running in this namespace")
+        })
+    }
+
+    /// Returns the Ready nodes, in the order in which they keep blobs.
+    fn storage_nodes(&self) -> Arc<[String]> {
+        let nodes = self.objects.storage.cache.resource("minions");
+        let now = self.objects.clock.monotonic();
+        let mut cached = self.storage_nodes.lock();
+
+        if cached.1.len() <= MAX_NODES_WITHOUT_CACHE || now > cached.0 + NODE_CACHE_LIFETIME {
+            let entries = nodes.list("", "").into_iter();
+            let nodes = entries.filter_map(|(_, entry)| serde_json::from_slice(&entry.json()).ok());
+            *cached = (now, oci::registry::storage_nodes(nodes.collect()).into());
+        }
+        cached.1.clone()
+    }
+
+    /// Returns the blobs of a namespace. Reads of its images are consistent afterwards.
+    pub(crate) async fn open(&self, namespace: &str) -> Result<NamespaceBlobs, RegistryError> {
+        let storage = &self.objects.storage;
+        storage.wait_until_fresh().await?;
+        storage.wait_for_catalog().await;
+
+        let entry = storage.cache.resource("namespaces").get(namespace);
+        let object = entry.and_then(|it| serde_json::from_slice::<Namespace>(&it.json()).ok());
+        let metadata = object.map(|it| it.metadata).ok_or_else(|| {
+            ErrorCode::NameUnknown.with(format!(
+                "namespace {namespace:?} was not found. A repository is named NAMESPACE/NAME"
+            ))
+        })?;
+
+        let quota = metadata.annotations.as_ref().and_then(|it| it.get(QUOTA_ANNOTATION));
+        let quota = Quantity::parse(quota.map_or(DEFAULT_QUOTA, String::as_str));
+        Ok(NamespaceBlobs {
+            connections: self.nodes.clone(),
+            nodes: self.storage_nodes(),
+            store: oci::registry::store_name(&metadata),
+            quota_bytes: quota.ok().and_then(|it| it.value().try_into().ok()),
+        })
+    }
+
+    fn resource(&self) -> Option<Arc<Resource>> {
+        self.objects.storage.find_resource(GROUP, "v1", RESOURCE)
+    }
+
+    /// Returns a tag or a manifest.
+    pub(crate) fn find(&self, repository: &Repository, version: &Version) -> Option<ImageSpec> {
+        let key = format!("{}/{}", repository.namespace, repository.object_name(version));
+        spec_of(&*self.objects.storage.resource_cache(&*self.resource()?).get(&key)?)
+    }
+
+    fn entries(&self, namespace: &str) -> Vec<Arc<Entry>> {
+        let Some(resource) = self.resource() else { return Vec::new() };
+        let entries =
+            self.objects.storage.resource_cache(&resource).list(&format!("{namespace}/"), "");
+        entries.into_iter().map(|(_, entry)| entry).collect()
+    }
+
+    /// Returns the tags and manifests of a repository.
+    pub(crate) fn list(&self, repository: &Repository) -> impl Iterator<Item = ImageSpec> {
+        let specs =
+            self.entries(&repository.namespace).into_iter().filter_map(|entry| spec_of(&entry));
+        specs.filter(|spec| spec.repository == repository.name)
+    }
+
+    /// Returns the current time, for [`ImageSpec::pushed_at`].
+    pub(crate) fn now(&self) -> String {
+        apimachinery::time::format(self.objects.clock.now())
+    }
+
+    /// Creates or replaces a tag or a manifest.
+    pub(crate) async fn put(
+        &self,
+        repository: &Repository,
+        spec: &ImageSpec,
+    ) -> Result<(), RegistryError> {
+        let version = match &spec.tag {
+            Some(tag) => Version::Tag(tag.clone()),
+            None => Version::Digest(spec.manifest.digest.clone()),
+        };
+        let namespace = &repository.namespace;
+        if self.find(repository, &version).is_none() && self.entries(namespace).len() >= MAX_IMAGES
+        {
+            let message = format!("the namespace has {MAX_IMAGES} tags and manifests. Delete some");
+            return Err(ErrorCode::Denied.with(message));
+        }
+
+        let name = repository.object_name(&version);
+        let object = json!({
+            "apiVersion": format!("{GROUP}/v1"), "kind": "Image", "metadata": {"name": name}, "spec": spec,
+        });
+        let apply = Action::Patch {
+            kind: PatchType::Apply,
+            body: Body { bytes: object.to_string().into(), format: Format::Yaml },
+            force: true,
+            options: internal_write_options(),
+        };
+
+        let request =
+            Request::internal(self.ensure_resource().await?, None, namespace, &name, apply);
+        self.objects.run(&request).await?;
+        Ok(())
+    }
+
+    /// Deletes a tag or a manifest, if it exists.
+    pub(crate) async fn delete(
+        &self,
+        repository: &Repository,
+        version: &Version,
+    ) -> Result<(), RegistryError> {
+        let Some(resource) = self.resource() else { return Ok(()) };
+        let name = repository.object_name(version);
+        let delete = Action::Delete(DeleteOptions::default());
+
+        let request = Request::internal(resource, None, &repository.namespace, &name, delete);
+        match self.objects.run(&request).await {
+            Ok(_) | Err(ApiError::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Creates the CRD if necessary, and waits until it is served. The request's deadline ends that.
+    async fn ensure_resource(&self) -> Result<Arc<Resource>, RegistryError> {
+        loop {
+            if let Some(resource) = self.resource() {
+                return Ok(resource);
+            }
+
+            let failed = |error: anyhow::Error| ErrorCode::Unavailable.with(format!("{error:#}"));
+            let crd = parse_manifest(IMAGE_CRD).map_err(failed)?;
+            ensure_exists(&self.objects, crd).await.map_err(failed)?;
+            tokio::time::sleep(CRD_POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Host names that belong to no Service: those of nodes, and the administrator's own entries.
+//!
+//! They correspond to the `hosts` plugin of CoreDNS, and to `NodeHosts` in k3s.
+
+use std::net::IpAddr;
+
+use client::{Cache, InformerSpec};
+use k8s_openapi::api::core::v1::{ConfigMap, Node};
+
+use crate::zone::is_host_name;
+
+/// The ConfigMap with the administrator's entries. Each value has the format of `/etc/hosts`.
+const NAMESPACE: &str = "kube-system";
+const CONFIG_MAP: &str = "ironclad-dns";
+
+/// Names those entries as a source. Any other source is the name of a node, which has no slash.
+pub(crate) const CUSTOM_SOURCE: &str = "configmap/ironclad-dns";
+
+pub(crate) fn node_informer() -> InformerSpec<Node> {
+    InformerSpec::all().project(&["metadata.name", "status.addresses"])
+}
+
+pub(crate) fn config_map_informer() -> InformerSpec<ConfigMap> {
+    let name = format!("metadata.name={CONFIG_MAP}");
+    InformerSpec::all().namespace(NAMESPACE).fields(&name).skip_undecodable()
+}
+
+/// Returns the names and addresses that a source provides now.
+pub(crate) fn from_source(cache: &Cache, source: &str, domain: &str) -> Vec<(String, IpAddr)> {
+    if source != CUSTOM_SOURCE {
+        return cache.get("", source).map(|node| node_hosts(&node, domain)).unwrap_or_default();
+    }
+
+    let config_map = cache.get::<ConfigMap>(NAMESPACE, CONFIG_MAP);
+    let files = config_map.iter().flat_map(|it| it.data.iter().flatten());
+    files.flat_map(|(_, text)| text.lines()).flat_map(parse_line).collect()
+}
+
+/// A node chooses its name and addresses. A name with a dot could replace a public one, so that
+/// resolves only inside the cluster domain.
+fn node_hosts(node: &Node, domain: &str) -> Vec<(String, IpAddr)> {
+    let name = node.metadata.name.clone().unwrap_or_default();
+    let mut names = vec![format!("{name}.node.{domain}")];
+    names.extend(Some(name).filter(|name| !name.contains('.') && name != "localhost"));
+    names.retain(|name| is_host_name(name));
+
+    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let addresses =
+        addresses.filter(|it| it.type_ == "InternalIP").filter_map(|it| it.address.parse().ok());
+    addresses.flat_map(|address| names.iter().map(move |name| (name.clone(), address))).collect()
+}
+
+/// Parses `ADDRESS NAME...`, and warns of anything else but a comment.
+fn parse_line(line: &str) -> Vec<(String, IpAddr)> {
+    let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
+    let Some(address) = words.next() else { return Vec::new() };
+    let names = Vec::from_iter(words.map(|name| name.trim_end_matches('.').to_ascii_lowercase()));
+
+    match address.parse() {
+        Ok(address) if !names.is_empty() && names.iter().all(|name| is_host_name(name)) => {
+            names.into_iter().map(|name| (name, address)).collect()
+        }
+        _ => {
+            tracing::warn!(
+                line,
+                config_map = CONFIG_MAP,
+                "ignoring a host entry that is not ADDRESS NAME..."
+            );
+            Vec::new()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn node_cannot_take_a_public_name() {
+        let names = |name: &str| {
+            let addresses = json!([{"type": "InternalIP", "address": "192.0.2.1"}]);
+            let node = json!({"metadata": {"name": name}, "status": {"addresses": addresses}});
+            let hosts = node_hosts(&serde_json::from_value(node).unwrap(), "cluster.local");
+            Vec::from_iter(hosts.into_iter().map(|(name, _)| name))
+        };
+
+        assert_eq!(names("n1"), ["n1.node.cluster.local", "n1"]);
+        assert_eq!(names("bank.example"), ["bank.example.node.cluster.local"]);
+    }
+
+    #[test]
+    fn invalid_lines_have_no_entries() {
+        assert_eq!(parse_line("192.0.2.1 NAS.lan. nas # storage").len(), 2);
+        for line in ["", "# 192.0.2.1 a", "192.0.2.1", "nas 192.0.2.1", "192.0.2.1 *.lan"] {
+            assert_eq!(parse_line(line), [], "{line}");
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! Looks after the blobs of the cluster's registry: keeps each on two nodes and in the backup target,
+//! and deletes what nothing refers to.
+//!
+//! Every step compares the `Image` objects with what the nodes have, so it can be repeated or
+//! interrupted. See ADR 37.
+
+mod archive;
+mod collect;
+mod inventory;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use client::{Cache, InformerSpec};
+use daemon::{Backoff, Context};
+use host::component_status::{ComponentStatus, State};
+use host::settings::BackupConfig;
+use oci::registry::REPLICAS;
+
+use crate::backups;
+use crate::cluster::{Cluster, node_error};
+use crate::repository::Target;
+use crate::snapshots::resources::CustomResourceDefinition;
+use archive::Archive;
+pub use collect::{Collected, GRACE_PERIOD, collect};
+use inventory::{BlobId, CRD_NAME, Image, Inventory};
+
+/// How often the nodes are checked without a push, which is how a lost node is noticed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The pause after a change, in which a push finishes.
+const SETTLE_DELAY: Duration = Duration::from_secs(2);
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+const COMPONENT: &str = "images";
+
+/// Runs until it is dropped. It does nothing before the first push.
+pub(crate) async fn run(cluster: &Cluster, config: &BackupConfig, ctx: &Context) {
+    let crd = InformerSpec::<CustomResourceDefinition>::all()
+        .fields(&format!("metadata.name={CRD_NAME}"));
+    let crds =
+        Cache::builder(cluster.client.clone()).kind(crd.project(&["metadata.name"])).start(ctx);
+    let mut changes = crds.changes();
+    while crds.count::<CustomResourceDefinition>() == 0 {
+        let _stopped_with_this_future = changes.changed().await;
+    }
+
+    let images = InformerSpec::<Image>::all().project(&["metadata.name", "spec.pushedAt"]);
+    let images = Cache::builder(cluster.client.clone()).kind(images).start(ctx);
+    let mut changes = images.changes();
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, CHECK_INTERVAL);
+    let mut next_collection = ctx.clock.monotonic() + GRACE_PERIOD / 4;
+    let mut archived = None;
+
+    loop {
+        tokio::time::sleep(SETTLE_DELAY).await;
+        changes.mark_unchanged();
+        let is_collection_due = ctx.clock.monotonic() >= next_collection;
+
+        // Listing a bucket costs money, so that is done only if the blobs have changed.
+        let mut step = async || {
+            let mut inventory = Inventory::read(cluster).await?;
+            let repaired = repair(cluster, config, &mut inventory, Target::open(config)).await;
+            if is_collection_due {
+                next_collection = ctx.clock.monotonic() + GRACE_PERIOD;
+                collect(cluster, GRACE_PERIOD, ctx.clock.now()).await?;
+                archived = None;
+            }
+
+            if config.interval_s > 0 && archived.as_ref() != Some(&inventory.needed) {
+                archive_all(cluster, config, &inventory).await?;
+                archived = Some(inventory.needed);
+            }
+            repaired
+        };
+
+        let delay = match step().await {
+            Ok(()) => {
+                backoff.reset();
+                CHECK_INTERVAL
+            }
+            Err(error) => {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to look after the pushed images"
+                );
+                backoff.delay()
+            }
+        };
+        let _timed_out = tokio::time::timeout(delay, changes.changed()).await;
+    }
+}
+
+async fn open_archive(
+    cluster: &Cluster,
+    config: &BackupConfig,
+    target: Target,
+) -> anyhow::Result<Archive> {
+    Archive::new(target, &backups::password(cluster, config).await?)
+}
+
+/// Restores lost blobs from `target`, and copies each blob to the nodes that should have it.
+async fn repair(
+    cluster: &Cluster,
+    config: &BackupConfig,
+    inventory: &mut Inventory,
+    target: anyhow::Result<Target>,
+) -> anyhow::Result<()> {
+    let archive = match inventory.lost().next() {
+        Some(_) => Some(open_archive(cluster, config, target?).await?),
+        None => None,
+    };
+
+    // One blob that cannot be copied must not keep the others from it.
+    let mut outcome = Ok(());
+    for blob in inventory.needed.clone() {
+        let copied = replicate(cluster, inventory, archive.as_ref(), &blob).await;
+        outcome = outcome.and(copied.with_context(|| format!("cannot copy {blob}")));
+    }
+    outcome
+}
+
+async fn replicate(
+    cluster: &Cluster,
+    inventory: &mut Inventory,
+    archive: Option<&Archive>,
+    blob: &BlobId,
+) -> anyhow::Result<()> {
+    let mut outcome = Ok(());
+
+    // A node whose disk is full is passed over.
+    for index in 0..inventory.nodes.len() {
+        let holders = inventory.holders(blob);
+        if holders.len() >= REPLICAS && index >= REPLICAS {
+            break;
+        }
+        let node = &mut inventory.nodes[index];
+        if node.blobs.contains_key(blob) {
+            continue;
+        }
+
+        let data = match holders.first() {
+            Some(holder) => {
+                blob.on(cluster, holder).read(&blob.digest, 0, 0).await.map_err(node_error)?
+            }
+            None => archive.context("no node has it")?.read(blob).await?,
+        };
+        match blob.on(cluster, &node.name).put_copy(&blob.digest, data).await {
+            Ok(()) => {
+                tracing::info!(%blob, node = node.name, from = holders.first(), "copied a blob");
+                node.blobs.insert(blob.clone(), 0);
+            }
+            Err(status) => outcome = Err(node_error(status).context(format!("node {}", node.name))),
+        }
+    }
+    outcome
+}
+
+/// Copies the blobs that the backup target lacks, and expires unused ones. Returns how many it copied.
+async fn archive_all(
+    cluster: &Cluster,
+    config: &BackupConfig,
+    inventory: &Inventory,
+) -> anyhow::Result<usize> {
+    let target = Target::open(config)?;
+    let contents = archive::list(&target).await?;
+    let archive = open_archive(cluster, config, target).await?;
+
+    let mut outcome = Ok(0);
+    for blob in inventory.needed.difference(&contents.blobs) {
+        let copy = async {
+            let holders = inventory.holders(blob);
+            let holder = holders.first().context("no Ready node has it")?;
+            let data =
+                blob.on(cluster, holder).read(&blob.digest, 0, 0).await.map_err(node_error)?;
+            archive.write(blob, data).await
+        };
+        let copied = copy.await.with_context(|| format!("cannot back up {blob}"));
+        outcome = outcome.and_then(|count| copied.map(|()| count + 1));
+    }
+
+    archive.expire(&contents, &inventory.needed, daemon::Clock::system().now()).await?;
+    outcome
+}
+
+/// Brings the backup of the pushed images up to date. Returns `false` if there are none.
+///
+/// # Errors
+/// If a blob cannot be read or written.
+pub async fn back_up(cluster: &Cluster, config: &BackupConfig) -> anyhow::Result<bool> {
+    let inventory = Inventory::read(cluster).await?;
+    if inventory.needed.is_empty() {
+        return Ok(false);
+    }
+    archive_all(cluster, config, &inventory).await.map(|_| true)
+}
+
+/// Copies the blobs that no node has from `target`.
+///
+/// # Errors
+/// If one is not in `target` either, or cannot be written.
+pub async fn restore_from(
+    cluster: &Cluster,
+    config: &BackupConfig,
+    target: Target,
+) -> anyhow::Result<()> {
+    let mut inventory = Inventory::read(cluster).await?;
+    let archived = archive::list(&target).await?.blobs;
+    inventory.needed.retain(|blob| archived.contains(blob));
+
+    ensure!(
+        inventory.needed.is_empty() || !inventory.nodes.is_empty(),
+        "no node can take the images yet"
+    );
+    repair(cluster, config, &mut inventory, Ok(target)).await
+}
+
+/// Decrypts and checks each blob in `target`, and returns their number.
+///
+/// # Errors
+/// If one is damaged, or `backup` lacks the password.
+pub async fn verify(target: &Target, backup: &backup::archive::Backup) -> anyhow::Result<usize> {
+    let blobs = archive::list(target).await?.blobs;
+    if !blobs.is_empty() {
+        let archive = Archive::new(target.clone(), &backups::password_in(backup).await?)?;
+        for blob in &blobs {
+            archive
+                .verify(blob)
+                .await
+                .with_context(|| format!("the backup of {blob} is damaged"))?;
+        }
+    }
+    Ok(blobs.len())
+}
+
+/// Returns the row of `ironclad status`, or `None` if no image has been pushed.
+///
+/// # Errors
+/// If an API request fails.
+pub async fn status(
+    cluster: &Cluster,
+    config: &BackupConfig,
+) -> anyhow::Result<Option<ComponentStatus>> {
+    let inventory = Inventory::read(cluster).await?;
+    let copies = inventory.needed.iter().map(|blob| inventory.holders(blob).len()).min();
+    let Some(copies) = copies else { return Ok(None) };
+
+    let backed_up = async { archive::list(&Target::open(config)?).await };
+    let is_backed_up = backed_up.await.is_ok_and(|it| it.blobs.is_superset(&inventory.needed));
+    let backup = if is_backed_up { "backed up" } else { "not backed up yet" };
+
+    let (state, detail) = match inventory.lost().next() {
+        Some(blob) if is_backed_up => {
+            (State::Degraded, format!("no Ready node has {blob}; restoring it from the backup"))
+        }
+        Some(blob) => (
+            State::Degraded,
+            format!("no Ready node has {blob}. Push the namespace's images again"),
+        ),
+        None => {
+            let is_complete = is_backed_up && copies >= REPLICAS.min(inventory.ready_nodes);
+            let nodes = if copies == 1 { "1 node".to_owned() } else { format!("{copies} nodes") };
+            let size = inventory.needed_bytes() >> 20;
+            (
+                if is_complete { State::Ok } else { State::Warning },
+                format!("{size} MiB on {nodes}, {backup}"),
+            )
+        }
+    };
+    Ok(Some(ComponentStatus::new(COMPONENT, state, detail)))
+}

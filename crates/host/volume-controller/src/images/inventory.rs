@@ -1,0 +1,151 @@
+//! Reads which blobs the `Image` objects need, and which the nodes have.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use client::Kind;
+use client::client::Scope;
+use futures::TryStreamExt as _;
+use k8s_openapi::api::core::v1::{Namespace, Node};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use oci::Digest;
+use oci::blob_store::BlobStore;
+use oci::registry::{ImageSpec, SEARCHED_NODES, storage_nodes, store_name};
+use serde::{Deserialize, Serialize};
+use wire::apiserver::BlobKey;
+use wire::apiserver::blobs_client::BlobsClient;
+
+use crate::cluster::Cluster;
+use crate::snapshots::resources::CustomResourceDefinition;
+
+pub(super) const CRD_NAME: &str = "images.ironclad.io";
+
+/// How long a node may take to list its blobs.
+const LIST_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// A tag or a manifest.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Image {
+    pub(super) metadata: ObjectMeta,
+    /// One invalid object must not make the list unreadable.
+    spec: serde_json::Value,
+}
+client::custom_resource!(Image, "ironclad.io", "v1", "images");
+
+impl Image {
+    pub(super) fn spec(&self) -> Option<ImageSpec> {
+        ImageSpec::deserialize(&self.spec).ok()
+    }
+}
+
+/// A blob or a manifest of one namespace.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct BlobId {
+    pub(super) store: String,
+    pub(super) digest: Digest,
+}
+
+impl BlobId {
+    /// Returns the blob's store on a node.
+    pub(super) fn on(&self, cluster: &Cluster, node: &str) -> BlobStore {
+        BlobStore::new(cluster.data.clone(), node, &self.store)
+    }
+}
+
+impl fmt::Display for BlobId {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (namespace, _) = self.store.split_once('_').unwrap_or_default();
+        write!(formatter, "blob {:.12} of namespace {namespace}", self.digest.hex())
+    }
+}
+
+/// What one node has.
+pub(super) struct NodeBlobs {
+    pub(super) name: String,
+    /// The size of each blob in bytes.
+    pub(super) blobs: BTreeMap<BlobId, u64>,
+}
+
+/// The state of the registry.
+#[derive(Default)]
+pub(super) struct Inventory {
+    pub(super) needed: BTreeSet<BlobId>,
+    /// The storage nodes that have responded, in their order.
+    pub(super) nodes: Vec<NodeBlobs>,
+    pub(super) ready_nodes: usize,
+}
+
+/// Lists all images, or returns `None` if none was ever pushed. If the CRD exists but is not served,
+/// this fails, so that no blob looks unused.
+pub(super) async fn list_images(cluster: &Cluster) -> anyhow::Result<Option<Vec<Image>>> {
+    match cluster.client.get_raw(&Kind::of::<CustomResourceDefinition>(), "", CRD_NAME).await {
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error.into()),
+        Ok(_) => Ok(Some(cluster.client.list(&Scope::default()).await?.0)),
+    }
+}
+
+async fn list_node(cluster: &Cluster, name: String) -> Option<NodeBlobs> {
+    let list = async {
+        let request = BlobKey { node: name.clone(), ..BlobKey::default() };
+        let blobs = BlobsClient::new(cluster.data.clone()).list(request).await?;
+        blobs.into_inner().try_collect::<Vec<_>>().await
+    };
+
+    let blobs = tokio::time::timeout(LIST_TIMEOUT, list).await.ok()?.ok()?.into_iter();
+    let blobs = blobs.filter_map(|it| {
+        Some((BlobId { store: it.store, digest: it.digest.parse().ok()? }, it.bytes))
+    });
+    Some(NodeBlobs { name, blobs: blobs.collect() })
+}
+
+impl Inventory {
+    pub(super) async fn read(cluster: &Cluster) -> anyhow::Result<Self> {
+        let Some(images) = list_images(cluster).await? else { return Ok(Self::default()) };
+        let (namespaces, _) = cluster.client.list::<Namespace>(&Scope::default()).await?;
+        let stores: BTreeMap<_, _> =
+            namespaces.iter().map(|it| (&it.metadata.name, store_name(&it.metadata))).collect();
+
+        let mut needed = BTreeSet::new();
+        for image in &images {
+            let Some((spec, store)) = image.spec().zip(stores.get(&image.metadata.namespace))
+            else {
+                continue;
+            };
+            let digests = spec.blobs.into_iter().chain([spec.manifest.digest]);
+            needed.extend(digests.map(|digest| BlobId { store: store.clone(), digest }));
+        }
+
+        let projection = ["metadata", "status.conditions"].map(str::to_owned).into();
+        let (nodes, _) =
+            cluster.client.list::<Node>(&Scope { projection, ..Scope::default() }).await?;
+        let mut names = storage_nodes(nodes);
+        let ready_nodes = names.len();
+        names.truncate(SEARCHED_NODES);
+
+        let nodes =
+            futures::future::join_all(names.into_iter().map(|name| list_node(cluster, name))).await;
+        Ok(Self { needed, nodes: nodes.into_iter().flatten().collect(), ready_nodes })
+    }
+
+    /// Returns the names of the nodes that have a blob.
+    pub(super) fn holders(&self, blob: &BlobId) -> Vec<String> {
+        let holders = self.nodes.iter().filter(|node| node.blobs.contains_key(blob));
+        holders.map(|node| node.name.clone()).collect()
+    }
+
+    /// Returns the needed blobs that no node has.
+    pub(super) fn lost(&self) -> impl Iterator<Item = &BlobId> {
+        self.needed.iter().filter(|blob| self.holders(blob).is_empty())
+    }
+
+    /// Returns the size of one copy of all needed blobs.
+    pub(super) fn needed_bytes(&self) -> u64 {
+        self.needed
+            .iter()
+            .filter_map(|blob| self.nodes.iter().find_map(|node| node.blobs.get(blob)))
+            .sum()
+    }
+}

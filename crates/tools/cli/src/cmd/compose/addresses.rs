@@ -1,0 +1,112 @@
+//! The addresses at which a project is reached from outside the cluster.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use client::Key;
+use daemon::outln;
+use k8s_openapi::api::core::v1::{Secret, Service};
+use k8s_openapi::api::networking::v1::Ingress;
+use tokio::time::Instant;
+use wire::apiserver::Health;
+
+use super::deployed::{Deployed, LiveObject};
+use crate::findings;
+use crate::printers::Table;
+
+/// How long `up` waits for certificates and published ports.
+const MAX_WAIT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns the URLs of an Ingress, or the public addresses of a Service.
+fn addresses(object: &LiveObject) -> Vec<String> {
+    if let Ok(ingress) = serde_json::from_value::<Ingress>(object.json.clone()) {
+        let rules = ingress.spec.into_iter().flat_map(|it| it.rules).flatten();
+        return rules.filter_map(|rule| Some(format!("https://{}", rule.host?))).collect();
+    }
+
+    let Ok(Service { spec: Some(spec), status, .. }) = serde_json::from_value(object.json.clone())
+    else {
+        return Vec::new();
+    };
+    let first = status.and_then(|it| it.load_balancer?.ingress?.into_iter().next());
+    let host = match first.and_then(|it| it.ip.or(it.hostname)) {
+        Some(ip) if ip.contains(':') => format!("[{ip}]"),
+        host => host.unwrap_or("NODE".to_owned()),
+    };
+
+    let address = |port: &k8s_openapi::api::core::v1::ServicePort| {
+        let number =
+            if spec.type_.as_deref() == Some("LoadBalancer") { port.port } else { port.node_port? };
+        let protocol = if port.protocol.as_deref() == Some("UDP") { "/udp" } else { "" };
+        Some(format!("{host}:{number}{protocol}"))
+    };
+    spec.ports.iter().flatten().filter_map(address).collect()
+}
+
+/// Prints a line for each address.
+pub(super) fn print(objects: &[LiveObject]) {
+    let rows = objects.iter().flat_map(|object| {
+        let service = format!("  {}", object.service().unwrap_or_default());
+        addresses(object).into_iter().map(move |address| vec![service.clone(), address])
+    });
+    daemon::print_stdout(&Table::default().format_rows(&Vec::from_iter(rows)));
+}
+
+/// Returns whether an Ingress has its certificate, or a published Service its address.
+async fn is_reachable(deployed: &Deployed, object: &LiveObject) -> anyhow::Result<bool> {
+    if let Some(name) = object.json["spec"]["tls"][0]["secretName"].as_str() {
+        return Ok(deployed
+            .session
+            .client
+            .get::<Secret>(&deployed.session.namespace, name)
+            .await
+            .is_ok());
+    }
+
+    let current = deployed.get(&object.json).await?;
+    Ok(current.is_some_and(|it| it.json["status"]["loadBalancer"]["ingress"].is_array()))
+}
+
+/// Waits for certificates and published ports, and prints the addresses. Fails if one does not work.
+pub(super) async fn wait_and_print(deployed: &Deployed) -> anyhow::Result<()> {
+    let deadline = Instant::now() + MAX_WAIT;
+    let mut failures = String::new();
+
+    for object in deployed.list().await? {
+        if object.json["kind"] != "Ingress" && object.json["spec"]["type"] != "LoadBalancer" {
+            continue;
+        }
+        let key = findings::key_of(
+            &object.resource,
+            &Key::new(&deployed.session.namespace, object.name()),
+        );
+
+        for attempt in 0.. {
+            let diagnosis = findings::diagnose(&deployed.session, key.clone())
+                .await
+                .map_err(findings::call_error)?;
+            let has_failed = matches!(diagnosis.health(), Health::Degraded | Health::Failing);
+            if !has_failed && is_reachable(deployed, &object).await? {
+                break;
+            }
+            if Instant::now() > deadline {
+                failures += &findings::format_diagnosis(&diagnosis);
+                break;
+            }
+
+            if attempt == 2 {
+                outln!("Waiting for {}", addresses(&object).join(", "));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    print(&deployed.list().await?);
+    eprint!("{failures}");
+    ensure!(
+        failures.is_empty(),
+        "the services run, but not every address works yet. The cluster keeps trying"
+    );
+    Ok(())
+}

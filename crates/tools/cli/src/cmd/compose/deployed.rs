@@ -1,0 +1,262 @@
+//! The objects of a project in the cluster. Labels identify them, and nothing else is recorded.
+
+use anyhow::{bail, ensure};
+use apimachinery::quantity::Quantity;
+use client::client::{DeleteOptions, Scope};
+use client::{Key, Kind, Patch};
+use compose::labels;
+use daemon::outln;
+use futures::future::try_join_all;
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::Value;
+
+use crate::cmd::apply::wait_for_deletion;
+use crate::context::{Session, kind_of};
+
+/// The resources that run pods, and the others that a project can have.
+const WORKLOADS: [&str; 4] =
+    ["deployments.apps", "statefulsets.apps", "daemonsets.apps", "jobs.batch"];
+const OTHER_RESOURCES: [&str; 6] = [
+    "ingresses.networking.k8s.io",
+    "services",
+    "networkpolicies.networking.k8s.io",
+    "configmaps",
+    "secrets",
+    "persistentvolumeclaims",
+];
+
+const CLAIM_KIND: &str = "PersistentVolumeClaim";
+
+/// A project in a namespace.
+pub(super) struct Deployed {
+    pub(super) session: Session,
+    pub(super) project: String,
+}
+
+/// An object as the API server has it.
+#[derive(Clone)]
+pub(super) struct LiveObject {
+    pub(super) resource: Kind,
+    pub(super) json: Value,
+}
+
+/// An object after an apply.
+pub(super) struct Applied {
+    pub(super) object: LiveObject,
+    /// Whether it was created, or its `spec` was changed.
+    pub(super) has_new_spec: bool,
+}
+
+/// Returns the kind and name of an object, such as `service/web`.
+pub(super) fn id(object: &Value) -> String {
+    let kind = object["kind"].as_str().unwrap_or_default().to_lowercase();
+    format!("{kind}/{}", object["metadata"]["name"].as_str().unwrap_or_default())
+}
+
+/// Returns the Compose service of a pod.
+pub(super) fn service_of(pod: &Pod) -> &str {
+    pod.metadata.labels.as_ref().and_then(|it| it.get(labels::SERVICE)).map_or("", String::as_str)
+}
+
+impl LiveObject {
+    fn parse(resource: Kind, object: &wire::apiserver::Object) -> anyhow::Result<Self> {
+        Ok(Self { resource, json: serde_json::from_slice(&object.json)? })
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.json["metadata"]["name"].as_str().unwrap_or_default()
+    }
+
+    /// Returns the Compose service, or `None` for an object that services share.
+    pub(super) fn service(&self) -> Option<&str> {
+        self.json["metadata"]["labels"][labels::SERVICE].as_str()
+    }
+
+    pub(super) fn is_claim(&self) -> bool {
+        self.json["kind"] == CLAIM_KIND
+    }
+
+    pub(super) fn is_workload(&self) -> bool {
+        WORKLOADS.contains(&self.resource.to_string().as_str())
+    }
+
+    /// Returns whether a condition is true.
+    pub(super) fn has_condition(&self, name: &str) -> bool {
+        let mut conditions = self.json["status"]["conditions"].as_array().into_iter().flatten();
+        conditions.any(|it| it["type"] == name && it["status"] == "True")
+    }
+
+    /// Returns whether it must be deleted before `desired` can take effect.
+    fn is_in_the_way_of(&self, desired: &Value) -> bool {
+        let is_headless = |service: &Value| service["spec"]["clusterIP"] == "None";
+        is_headless(&self.json) != is_headless(desired)
+            || (self.json["kind"] == "Job" && self.has_condition("Failed"))
+    }
+}
+
+fn claim_bytes(claim: &Value) -> Option<i64> {
+    Some(Quantity::parse(claim["spec"]["resources"]["requests"]["storage"].as_str()?).ok()?.value())
+}
+
+impl Deployed {
+    fn key(&self, name: &str) -> Key {
+        Key::new(&self.session.namespace, name)
+    }
+
+    fn scope(&self, labels: String) -> Scope {
+        Scope { namespace: self.session.namespace.clone(), labels, ..Scope::default() }
+    }
+
+    /// Selects the project's pods.
+    pub(super) fn pod_scope(&self) -> Scope {
+        self.scope(format!("{}={}", labels::PROJECT, self.project))
+    }
+
+    pub(super) async fn pods(&self) -> anyhow::Result<Vec<Pod>> {
+        Ok(self.session.client.list(&self.pod_scope()).await?.0)
+    }
+
+    /// Lists the project's objects.
+    pub(super) async fn list(&self) -> anyhow::Result<Vec<LiveObject>> {
+        let scope = self.scope(format!(
+            "{},{}={}",
+            self.pod_scope().labels,
+            labels::MANAGED_BY,
+            labels::MANAGER
+        ));
+        let list = async |name: &&str| {
+            let resource = kind_of(&self.session.resolve_resource(name).await?);
+            let (objects, _) = self.session.client.list_raw(&resource, &scope).await?;
+            objects
+                .iter()
+                .map(|it| LiveObject::parse(resource.clone(), it))
+                .collect::<anyhow::Result<Vec<_>>>()
+        };
+        Ok(try_join_all(WORKLOADS.iter().chain(&OTHER_RESOURCES).map(list)).await?.concat())
+    }
+
+    async fn resource_of(&self, manifest: &Value) -> anyhow::Result<Kind> {
+        Ok(kind_of(&self.session.resource_for_object(&manifest.clone().into()).await?))
+    }
+
+    /// Reads the object that a manifest describes. Fails if it is not the project's.
+    pub(super) async fn get(&self, manifest: &Value) -> anyhow::Result<Option<LiveObject>> {
+        let resource = self.resource_of(manifest).await?;
+        let name = manifest["metadata"]["name"].as_str().unwrap_or_default();
+        let live = match self.session.client.get_raw(&resource, &self.session.namespace, name).await
+        {
+            Err(error) if error.is_not_found() => return Ok(None),
+            result => LiveObject::parse(resource, &result?)?,
+        };
+
+        let own_labels = &live.json["metadata"]["labels"];
+        ensure!(
+            own_labels[labels::PROJECT] == *self.project
+                && own_labels[labels::MANAGED_BY] == labels::MANAGER,
+            "{} in namespace {} belongs to something else. Choose another namespace with --namespace, or rename it in the file",
+            id(manifest),
+            self.session.namespace
+        );
+        Ok(Some(live))
+    }
+
+    /// Creates or updates an object, and prints what has changed.
+    pub(super) async fn apply(&self, manifest: &Value) -> anyhow::Result<Applied> {
+        let mut live = self.get(manifest).await?;
+
+        // A claim that is being deleted would be lost as soon as its pods stop.
+        if let Some(live) = live
+            .as_ref()
+            .filter(|it| it.is_claim() && it.json["metadata"]["deletionTimestamp"].is_string())
+        {
+            bail!(
+                "the volume {} is being deleted. Run 'ironclad compose down' to let that finish",
+                live.name()
+            );
+        }
+        if let Some(claim) = live.take_if(|it| it.is_claim()) {
+            return self.grow_claim(claim, manifest).await;
+        }
+
+        let is_outdated = |it: &mut LiveObject| {
+            it.is_in_the_way_of(manifest) || it.json["metadata"]["deletionTimestamp"].is_string()
+        };
+        if let Some(outdated) = live.take_if(is_outdated) {
+            self.delete(&outdated).await?;
+        }
+
+        let resource = self.resource_of(manifest).await?;
+        let key = self.key(manifest["metadata"]["name"].as_str().unwrap_or_default());
+        let patch = Patch::Apply { body: manifest.clone(), force: true };
+        let mut result = self.session.client.patch_raw(&resource, &key, patch.clone()).await;
+
+        // The template of a Job is immutable, so a changed one-shot service runs again as a new Job.
+        if result.as_ref().is_err_and(client::Error::is_invalid)
+            && let Some(job) = live.take_if(|it| it.json["kind"] == "Job")
+        {
+            self.delete(&job).await?;
+            result = self.session.client.patch_raw(&resource, &key, patch).await;
+        }
+
+        let reply = result?;
+        reply.warnings.iter().for_each(|warning| eprintln!("Warning: {warning}"));
+        let object = LiveObject::parse(resource, &reply)?;
+
+        // Controllers write the status meanwhile, so the resource version says nothing.
+        let differs_in = |fields: &[&str]| {
+            live.as_ref().is_none_or(|old| {
+                fields.iter().any(|it| old.json.pointer(it) != object.json.pointer(it))
+            })
+        };
+        if differs_in(&["/spec", "/data", "/binaryData"]) {
+            outln!("{} {}", id(manifest), if live.is_some() { "configured" } else { "created" });
+        }
+        Ok(Applied { has_new_spec: differs_in(&["/spec"]), object })
+    }
+
+    /// A claim can only grow, and somebody may have grown it beyond the file's size.
+    async fn grow_claim(&self, claim: LiveObject, manifest: &Value) -> anyhow::Result<Applied> {
+        let class = &manifest["spec"]["storageClassName"];
+        if class.is_string() && *class != claim.json["spec"]["storageClassName"] {
+            eprintln!(
+                "warning: the volume {} exists, so its storage class does not change",
+                claim.name()
+            );
+        }
+
+        if claim_bytes(manifest) > claim_bytes(&claim.json) {
+            let patch = serde_json::json!({"spec": {"resources": manifest["spec"]["resources"]}});
+            self.session
+                .client
+                .patch_raw(&claim.resource, &self.key(claim.name()), Patch::Merge(patch))
+                .await?;
+            outln!("{} resized", id(manifest));
+        }
+        Ok(Applied { object: claim, has_new_spec: false })
+    }
+
+    /// Deletes an object, and waits until it and its pods are gone.
+    pub(super) async fn delete(&self, object: &LiveObject) -> anyhow::Result<()> {
+        let key = self.key(object.name());
+        let uid = object.json["metadata"]["uid"].as_str().unwrap_or_default();
+        let propagation = if object.is_workload() { "Foreground" } else { "Background" };
+        let options =
+            DeleteOptions { uid: uid.to_owned(), propagation, ..DeleteOptions::default() };
+
+        match self.session.client.delete_raw(&object.resource, &key, options).await {
+            Err(error) if !error.is_not_found() => return Err(error.into()),
+            _ => wait_for_deletion(&self.session, &object.resource, &key, uid, None).await?,
+        }
+        outln!("{} deleted", id(&object.json));
+        Ok(())
+    }
+
+    /// Deletes objects. Workloads are first, so that no pod runs without its NetworkPolicies.
+    pub(super) async fn delete_all(&self, objects: Vec<LiveObject>) -> anyhow::Result<()> {
+        let (workloads, others): (Vec<_>, Vec<_>) = objects.iter().partition(|it| it.is_workload());
+        for group in [workloads, others] {
+            try_join_all(group.into_iter().map(|object| self.delete(object))).await?;
+        }
+        Ok(())
+    }
+}

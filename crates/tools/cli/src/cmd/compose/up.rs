@@ -1,0 +1,242 @@
+//! `ironclad compose up`. Each step compares the project with the cluster, so it can be repeated.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use client::client::Scope;
+use compose::{Application, Host, Options, Project};
+use daemon::outln;
+use k8s_openapi::api::core::v1::{Namespace, Node};
+use oci::registry::{PushedImage, Repository, Version};
+
+use super::deployed::{LiveObject, id};
+use super::{Args, ProjectFlags, addresses, convert, start};
+use crate::cmd::image::engine::EngineFlag;
+use crate::cmd::image::push::push_image;
+use crate::cmd::image::registry::RepositoryClient;
+use crate::context::Session;
+
+/// On an Ingress: the `--host` flags that created it, separated by spaces.
+const HOSTS_ANNOTATION: &str = "ironclad.io/compose-hosts";
+
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("file", |arg| arg.short('f')))]
+pub(super) struct UpArgs {
+    #[command(flatten)]
+    project: ProjectFlags,
+    /// Only these services, and those that they depend on
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    /// Serve a service over HTTPS under this name; repeatable. It is remembered until 'SERVICE='
+    #[arg(long, value_name = "SERVICE=HOST[:PORT]")]
+    host: Vec<Host>,
+    /// Delete the services that the file no longer has. Their volumes are kept
+    #[arg(long)]
+    remove_orphans: bool,
+    /// Maximum time to wait for each service
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = crate::parse_duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    engine: EngineFlag,
+    #[command(flatten)]
+    _docker_flags: DockerFlags,
+}
+
+/// Flags of Docker Compose for what this command always does.
+#[derive(Debug, clap::Args)]
+struct DockerFlags {
+    #[arg(long, short, hide = true)]
+    detach: bool,
+    #[arg(long, hide = true)]
+    build: bool,
+    #[arg(long, hide = true)]
+    wait: bool,
+}
+
+pub(super) async fn run(args: &Args, flags: &UpArgs) -> anyhow::Result<()> {
+    let project = args.load(&flags.project.file)?;
+    let deployed = flags.project.connect(project.name.clone()).await?;
+    let mut existing = deployed.list().await?;
+    let mut application = plan(&project, args, flags, &deployed.session.namespace, &existing)?;
+
+    // Nothing changes unless every name is free or the project's own.
+    for manifest in application.objects() {
+        deployed.get(manifest).await?;
+    }
+    ensure_namespace(&deployed.session).await?;
+    build_images(&deployed.session, &mut application, &flags.engine).await?;
+
+    let known = project.service_names();
+    let is_orphan = |object: &LiveObject| {
+        object.service().is_some_and(|it| !known.iter().any(|name| name == it))
+    };
+    if flags.remove_orphans {
+        deployed
+            .delete_all(existing.extract_if(.., |it| is_orphan(it) && !it.is_claim()).collect())
+            .await?;
+    }
+    let orphans = Vec::from_iter(existing.iter().filter(|it| it.is_workload() && is_orphan(it)));
+    check_orphans(&orphans, &application)?;
+
+    start::start_all(&deployed, &application, &existing, flags.timeout).await?;
+    deployed.delete_all(unused_objects(existing, &application)).await?;
+
+    outln!("{} is up in namespace {}.", project.name, deployed.session.namespace);
+    addresses::wait_and_print(&deployed).await
+}
+
+/// Converts the selected services, with the host names of this run and of earlier ones.
+fn plan(
+    project: &Project,
+    args: &Args,
+    flags: &UpArgs,
+    namespace: &str,
+    existing: &[LiveObject],
+) -> anyhow::Result<Application> {
+    let mut options = Options {
+        namespace: namespace.to_owned(),
+        profiles: args.profile.clone(),
+        services: flags.services.clone(),
+        hosts: Vec::new(),
+    };
+    let enabled = compose::enabled_services(project, &options);
+
+    let remembered = existing
+        .iter()
+        .filter_map(|it| it.json["metadata"]["annotations"][HOSTS_ANNOTATION].as_str());
+    let remembered =
+        remembered.flat_map(str::split_whitespace).filter_map(|it| it.parse::<Host>().ok());
+    let is_current = |host: &Host| {
+        enabled.contains(host.service.as_str())
+            && flags.host.iter().all(|it| it.service != host.service)
+    };
+    options.hosts = remembered.filter(is_current).chain(flags.host.clone()).collect();
+
+    let mut application = convert(project, &options)?;
+    for service in &mut application.services {
+        let hosts =
+            options.hosts.iter().filter(|it| Project::workload_name(&it.service) == service.name);
+        let hosts = Vec::from_iter(hosts.map(Host::to_string)).join(" ");
+
+        if let Some(ingress) =
+            service.objects.iter_mut().find(|it| it["kind"] == "Ingress" && !hosts.is_empty())
+        {
+            ingress["metadata"]["annotations"][HOSTS_ANNOTATION] = hosts.into();
+        }
+    }
+
+    // Each service follows its dependencies, so one pass from the end finds them all.
+    let mut selected =
+        BTreeSet::from_iter(flags.services.iter().map(|it| Project::workload_name(it)));
+    for service in application.services.iter().rev() {
+        if selected.contains(&service.name) {
+            selected.extend(service.dependencies.iter().map(|it| it.service.clone()));
+        }
+    }
+    application.services.retain(|it| selected.is_empty() || selected.contains(&it.name));
+    Ok(application)
+}
+
+async fn ensure_namespace(session: &Session) -> anyhow::Result<()> {
+    // A user who may not read a namespace may still deploy to it.
+    let name = &session.namespace;
+    if !session.client.get::<Namespace>("", name).await.is_err_and(|error| error.is_not_found()) {
+        return Ok(());
+    }
+
+    let mut namespace = Namespace::default();
+    namespace.metadata.name = Some(name.clone());
+    match session.client.create(&namespace).await {
+        Err(error) if !error.is_already_exists() => return Err(error.into()),
+        _ => outln!("namespace/{name} created"),
+    }
+    Ok(())
+}
+
+/// Returns the platform to build for, if no node has this host's architecture.
+async fn foreign_platform(session: &Session) -> Option<String> {
+    let (nodes, _) = session.client.list::<Node>(&Scope::default()).await.ok()?;
+    let architectures = BTreeSet::from_iter(
+        nodes.into_iter().filter_map(|it| Some(it.status?.node_info?.architecture)),
+    );
+
+    let first = architectures
+        .first()
+        .filter(|_| !architectures.contains(oci::manifest::host_architecture()));
+    first.map(|architecture| format!("linux/{architecture}"))
+}
+
+/// Builds and pushes each image once, and names it by its digest in the workloads.
+async fn build_images(
+    session: &Session,
+    application: &mut Application,
+    engine: &EngineFlag,
+) -> anyhow::Result<()> {
+    if application.services.iter().all(|service| service.build.is_none()) {
+        return Ok(());
+    }
+    let engine = engine.select()?;
+    let platform = foreign_platform(session).await;
+    let mut built = BTreeMap::new();
+
+    for service in &mut application.services {
+        let Some(build) = &service.build else { continue };
+
+        if !built.contains_key(&build.repository) {
+            let repository =
+                Repository { namespace: session.namespace.clone(), name: build.repository.clone() };
+            let client = RepositoryClient::new(session.channel(), repository.clone());
+            let image = PushedImage { repository, version: Version::Tag("latest".to_owned()) };
+            let name = image.to_string();
+
+            outln!("Building {}", build.repository);
+            let id = engine.build(build, &name, platform.as_deref());
+            let found = match id.with_context(|| format!("cannot build {}", service.name))? {
+                Some(id) => client.find(&image.version, &id).await?,
+                None => None,
+            };
+            let pushed = match found {
+                Some(pushed) => pushed,
+                None => push_image(session, engine, &name, &image).await?,
+            };
+
+            outln!("Pushed {}: {pushed}", build.repository);
+            built.insert(build.repository.clone(), pushed.image.to_string());
+        }
+        service.workload["spec"]["template"]["spec"]["containers"][0]["image"] =
+            built[&build.repository].as_str().into();
+    }
+    Ok(())
+}
+
+/// Warns of the workloads that the file no longer has. Fails if one has a volume that is needed.
+fn check_orphans(orphans: &[&LiveObject], application: &Application) -> anyhow::Result<()> {
+    for orphan in orphans {
+        let name = orphan.name();
+        let held = start::claims(&orphan.json);
+        let mut needed = application.services.iter().flat_map(|it| start::claims(&it.workload));
+
+        if let Some(claim) =
+            needed.find(|claim| held.contains(claim)).filter(|_| orphan.json["kind"] != "Job")
+        {
+            bail!(
+                "{name} is no longer in the file, but still uses the volume {claim}. Pass --remove-orphans to delete that service first"
+            );
+        }
+        eprintln!("warning: {name} is no longer in the file. Pass --remove-orphans to delete it");
+    }
+    Ok(())
+}
+
+/// Returns what the applied services no longer have. Claims are never among it.
+fn unused_objects(mut existing: Vec<LiveObject>, application: &Application) -> Vec<LiveObject> {
+    let is_applied = |name: &str| application.services.iter().any(|service| service.name == name);
+    let is_whole_project = existing.iter().filter_map(LiveObject::service).all(is_applied);
+    let wanted = BTreeSet::from_iter(application.objects().map(id));
+
+    // A workload of another kind was deleted before its replacement started.
+    existing.retain(|it| !it.is_claim() && !it.is_workload() && !wanted.contains(&id(&it.json)));
+    existing.retain(|it| it.service().map_or(is_whole_project, is_applied));
+    existing
+}

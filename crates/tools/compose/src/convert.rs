@@ -1,0 +1,212 @@
+//! Converts a project to manifests.
+//!
+//! `service` reads each service with the help of `build`, `container`, `deploy`, `mounts` and `ports`.
+//! Then `network` and `workload` write the objects, which depend on the other services too.
+
+mod build;
+mod container;
+mod definitions;
+mod deploy;
+mod manifest;
+mod mounts;
+mod network;
+mod ports;
+mod service;
+mod workload;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+
+use crate::application::{Application, Condition, Host, Service};
+use crate::item::Item;
+use crate::load::Project;
+use crate::load::document::{Content, Node};
+use crate::problem::Rejected;
+use definitions::Definitions;
+use service::ServiceModel;
+
+/// What the command line adds to a project.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// The namespace, which is part of the names of built images.
+    pub namespace: String,
+    /// The enabled profiles. The default is the variable `COMPOSE_PROFILES`.
+    pub profiles: Vec<String>,
+    /// Services that are enabled whatever their profiles.
+    pub services: Vec<String>,
+    /// Public host names, in addition to those in the file.
+    pub hosts: Vec<Host>,
+}
+
+/// What the conversion of every service needs.
+struct Scope<'a> {
+    project: &'a Project,
+    options: &'a Options,
+    definitions: Definitions<'a>,
+}
+
+/// Converts the enabled services of a project.
+///
+/// # Errors
+/// If the project is invalid, or has something that cannot be honoured.
+pub fn convert(project: &Project, options: &Options) -> Result<Application, Rejected> {
+    let problems = project.problems.clone();
+    let root = Item::root(&project.document, &problems);
+    let top = root.fields();
+    top.accept(&["name", "version"]);
+    top.unsupported(crate::Severity::Error, &["models"], "Run the model's server as a service");
+
+    let scope = Scope { project, options, definitions: Definitions::read(&top, project) };
+    let enabled = enabled_services(project, options);
+    let items = top.entries("services");
+    for name in options.services.iter().chain(options.hosts.iter().map(|host| &host.service)) {
+        if !enabled.contains(name.as_str()) {
+            root.error(format_args!("there is no service {name:?} in the enabled profiles"));
+        }
+    }
+    if enabled.is_empty() {
+        root.error("there are no services, or none in the enabled profiles");
+    }
+
+    let items = items.into_iter().filter(|(name, _)| enabled.contains(name));
+    let mut models =
+        Vec::from_iter(items.map(|(name, item)| ServiceModel::read(name, &item, &scope)));
+    build::share_images(&mut models);
+    ports::add_mentioned(&mut models);
+    resolve_dependencies(&mut models);
+    workload::check_shared_volumes(&models);
+
+    let mut shared = network::policies(&models, &scope);
+    shared.extend(scope.definitions.used_objects());
+    let services =
+        Vec::from_iter(in_start_order(&models).into_iter().map(|it| write_service(it, &scope)));
+
+    let mut application = Application { shared, services, warnings: Vec::new() };
+    check_unique_names(&application, &root);
+    drop(top);
+    application.warnings = problems.check()?;
+    Ok(application)
+}
+
+/// Returns the services without a profile, those of the enabled ones, and what named ones depend on.
+#[must_use]
+pub fn enabled_services<'a>(project: &'a Project, options: &Options) -> BTreeSet<&'a str> {
+    let Some(Content::Map(services)) = project.document.get("services").map(|it| &it.content)
+    else {
+        return BTreeSet::new();
+    };
+    let mut profiles = Vec::from_iter(options.profiles.iter().map(String::as_str));
+    if profiles.is_empty() {
+        profiles.extend(project.variables.get("COMPOSE_PROFILES").unwrap_or_default().split(','));
+    }
+
+    let is_enabled = |service: &Node| match service.get("profiles").map(|it| &it.content) {
+        Some(Content::List(own)) if !own.is_empty() && !profiles.contains(&"*") => {
+            own.iter().filter_map(Node::text).any(|it| profiles.contains(&it))
+        }
+        _ => true,
+    };
+    let mut enabled = BTreeSet::from_iter(
+        services.iter().filter(|(_, it)| is_enabled(it)).map(|(name, _)| name.as_str()),
+    );
+
+    let mut named = Vec::from_iter(&options.services);
+    while let Some(name) = named.pop() {
+        if let Some((name, service)) = services.get_key_value(name)
+            && enabled.insert(name)
+            && let Some(Content::Map(dependencies)) =
+                service.get("depends_on").map(|it| &it.content)
+        {
+            named.extend(dependencies.keys());
+        }
+    }
+    enabled
+}
+
+/// Checks `depends_on`, and applies what it and `links` say about the other service.
+fn resolve_dependencies(models: &mut [ServiceModel<'_>]) {
+    let links = Vec::from_iter(models.iter().flat_map(|it| it.links.clone()));
+    let mut awaited = BTreeSet::new();
+
+    for link in links {
+        let Some(target) = models.iter_mut().find(|it| it.compose_name == link.service) else {
+            if link.is_required {
+                link.item.error(format_args!(
+                    "there is no service {:?} in the enabled profiles",
+                    link.service
+                ));
+            }
+            continue;
+        };
+
+        target.aliases.extend(link.alias);
+        match link.condition {
+            Condition::Completed => target.deploy.is_one_shot = true,
+            Condition::Healthy if !target.has_health_check => link.item.warn(
+                "that service has no healthcheck in this file, and one in its image does not run. Copy it here",
+            ),
+            _ => {}
+        }
+        awaited.insert(link.service);
+    }
+
+    // `restart: "no"` is also how people write Compose's default for a server.
+    for model in models {
+        let is_server = awaited.contains(model.compose_name)
+            || model.has_health_check
+            || !model.ports.is_empty();
+        model.deploy.is_one_shot |= model.deploy.never_restarts && !is_server;
+    }
+}
+
+/// Sorts the services so that each follows its dependencies.
+fn in_start_order<'m, 'a>(models: &'m [ServiceModel<'a>]) -> Vec<&'m ServiceModel<'a>> {
+    let mut pending = Vec::from_iter(models);
+    let mut sorted = Vec::new();
+
+    while let Some(first) = pending.first() {
+        let is_pending = |name: &str| pending.iter().any(|it| it.compose_name == name);
+        let next =
+            pending.iter().position(|it| !it.links.iter().any(|link| is_pending(link.service)));
+        if next.is_none() {
+            first.item.error("it depends on a cycle of depends_on");
+        }
+        sorted.push(pending.remove(next.unwrap_or(0)));
+    }
+    sorted
+}
+
+fn write_service(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Service {
+    let mut objects = model.objects.clone();
+    objects.extend(network::service_objects(model, scope));
+
+    let dependency = |link: &service::Link<'_>| crate::Dependency {
+        service: Project::workload_name(link.service),
+        condition: link.condition,
+    };
+    Service {
+        name: model.name.clone(),
+        workload: workload::write(model, scope),
+        objects,
+        build: model.build.as_ref().map(|it| it.command.clone()),
+        dependencies: model.links.iter().map(dependency).collect(),
+    }
+}
+
+/// Different names in the file can become the same one, such as `my_db` and `my-db`.
+fn check_unique_names(application: &Application, root: &Item<'_>) {
+    let mut seen: BTreeMap<String, &Value> = BTreeMap::new();
+    for object in application.objects() {
+        let id = format!(
+            "{} {}",
+            object["kind"].as_str().unwrap_or_default(),
+            object["metadata"]["name"]
+        );
+        if seen.insert(id.clone(), object).is_some() {
+            root.error(format_args!(
+                "two services, aliases or volumes would both become the {id}. Rename one"
+            ));
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! `deploy`, and the older fields for the same: replicas, restarts, resources, placement and updates.
+
+use serde_json::{Value, json};
+
+use crate::item::{Fields, Item};
+use crate::problem::Severity::{Error, Warning};
+use component_helpers::ingress_nodes::CONTROL_PLANE_LABEL;
+
+pub(super) const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
+const ARCHITECTURE_LABEL: &str = "kubernetes.io/arch";
+const GPU_RESOURCE: &str = "nvidia.com/gpu";
+
+/// The order of an update.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum UpdateOrder {
+    StartFirst,
+    StopFirst,
+}
+
+#[derive(Default)]
+pub(super) struct Deploy<'a> {
+    pub(super) replicas: u32,
+    /// One pod per node.
+    pub(super) is_global: bool,
+    /// It runs to completion.
+    pub(super) is_one_shot: bool,
+    /// The file says explicitly that it is not restarted.
+    pub(super) never_restarts: bool,
+    /// How often a one-shot service is retried. `None` is not at all.
+    pub(super) retries: Option<u32>,
+    pub(super) resources: Value,
+
+    /// The requirements on a node's labels.
+    pub(super) node_requirements: Vec<Value>,
+    /// The node labels over whose values the pods are spread.
+    pub(super) spread_labels: Vec<&'a str>,
+    pub(super) is_one_per_node: bool,
+
+    pub(super) order: Option<UpdateOrder>,
+    pub(super) parallelism: Option<u32>,
+    pub(super) delay_seconds: Option<u32>,
+    pub(super) rolls_back: bool,
+    pub(super) annotations: Vec<(&'a str, &'a str)>,
+}
+
+/// How often Kubernetes retries a Job by default.
+const DEFAULT_RETRIES: u32 = 6;
+
+/// Returns the name by which Kubernetes knows an architecture.
+fn architecture(name: &str) -> &str {
+    match name {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+/// Converts a Swarm constraint such as `node.role == manager`.
+fn node_requirement(item: &Item<'_>) -> Option<Value> {
+    let text = item.text()?;
+    let is_equal = !text.contains("!=");
+    let (attribute, value) =
+        item.expect(text.split_once(if is_equal { "==" } else { "!=" }), "ATTRIBUTE == VALUE")?;
+
+    let (key, value) = match (attribute.trim(), value.trim()) {
+        ("node.role", role @ ("manager" | "worker")) => {
+            let operator = if is_equal == (role == "manager") { "Exists" } else { "DoesNotExist" };
+            return Some(json!({"key": CONTROL_PLANE_LABEL, "operator": operator}));
+        }
+        ("node.hostname", name) => (Some(HOSTNAME_LABEL), name),
+        ("node.platform.os", name) => (Some("kubernetes.io/os"), name),
+        ("node.platform.arch", name) => (Some(ARCHITECTURE_LABEL), architecture(name)),
+        (attribute, value) => (attribute.strip_prefix("node.labels."), value),
+    };
+    let key = item.expect(key, "node.role, node.hostname, node.platform or node.labels.NAME. Set labels with 'kubectl label node'")?;
+    Some(json!({"key": key, "operator": if is_equal { "In" } else { "NotIn" }, "values": [value]}))
+}
+
+fn cpu_quantity(item: &Item<'_>) -> Option<String> {
+    let millicores = (item.number::<f64>()? * 1000.0).ceil() as u64;
+    (millicores > 0).then(|| format!("{millicores}m"))
+}
+
+impl<'a> Deploy<'a> {
+    pub(super) fn read(service: &Fields<'a>, extension: Option<&Fields<'a>>) -> Self {
+        let mut deploy = Self {
+            replicas: service.number("scale").unwrap_or(1),
+            is_one_shot: extension.is_some_and(|it| it.is_true("job")),
+            resources: json!({
+                "limits": {
+                    "cpu": service.get("cpus").and_then(|it| cpu_quantity(&it)),
+                    "memory": service.get("mem_limit").and_then(|it| it.size()),
+                    GPU_RESOURCE: service.get("gpus").map(|it| one_gpu(&it)),
+                },
+                "requests": {"memory": service.get("mem_reservation").and_then(|it| it.size())},
+            }),
+            ..Self::default()
+        };
+
+        if let Some(item) = service.get("restart") {
+            match item.text().unwrap_or_default().split(':').collect::<Vec<_>>()[..] {
+                ["no" | "false"] => deploy.never_restarts = true,
+                ["on-failure"] => deploy.retries = Some(DEFAULT_RETRIES),
+                ["on-failure", count] => {
+                    deploy.retries = item.expect(count.parse().ok(), "a number of retries")
+                }
+                ["always" | "unless-stopped"] => {}
+                _ => item.error("expected no, always, on-failure or unless-stopped"),
+            }
+        }
+        if let Some(name) = service.text("platform").and_then(|platform| platform.split('/').nth(1))
+        {
+            deploy.node_requirements.push(json!({"key": ARCHITECTURE_LABEL, "operator": "In", "values": [architecture(name)]}));
+        }
+        service.fields("deploy").iter().for_each(|fields| deploy.read_deploy(fields));
+
+        // Kubernetes would reserve the whole limit, which Docker does not.
+        for resource in ["cpu", "memory"] {
+            if deploy.resources["limits"][resource].is_string()
+                && deploy.resources["requests"][resource].is_null()
+            {
+                deploy.resources["requests"][resource] = "0".into();
+            }
+        }
+        deploy
+    }
+
+    fn read_deploy(&mut self, fields: &Fields<'a>) {
+        self.replicas = fields.number("replicas").unwrap_or(self.replicas);
+        match fields.text("mode") {
+            None | Some("replicated") => {}
+            Some("global") => self.is_global = true,
+            Some("replicated-job") => self.is_one_shot = true,
+            Some(_) => {
+                fields.unsupported(Error, &["mode"], "Use replicated, global or replicated-job")
+            }
+        }
+
+        let labels = fields.entries("labels").into_iter();
+        for (key, item) in labels {
+            if key.starts_with("traefik.")
+                || !apimachinery::names::validate_qualified_name(key).is_empty()
+            {
+                item.warn(
+                    "has no effect. To give the service a host name, use --host or x-ironclad.host",
+                );
+            } else {
+                self.annotations.push((key, item.short_form().unwrap_or_default()));
+            }
+        }
+
+        if fields.text("endpoint_mode").is_some_and(|mode| mode != "vip") {
+            fields.unsupported(
+                Warning,
+                &["endpoint_mode"],
+                "The name tasks.SERVICE resolves to each pod",
+            );
+        }
+        fields.unsupported(Warning, &["rollback_config"], "A rollback uses update_config");
+        fields.fields("resources").iter().for_each(|it| self.read_resources(it));
+        fields.fields("placement").iter().for_each(|it| self.read_placement(it));
+        fields.fields("update_config").iter().for_each(|it| self.read_update(it));
+
+        if let Some(policy) = fields.fields("restart_policy") {
+            let condition = policy.text("condition");
+            let attempts = policy.number("max_attempts");
+            self.never_restarts |= condition == Some("none");
+            self.retries = attempts
+                .or((condition == Some("on-failure")).then_some(DEFAULT_RETRIES))
+                .or(self.retries);
+            policy.unsupported(
+                Warning,
+                &["delay", "window"],
+                "Restarts back off from 10 seconds to 5 minutes",
+            );
+        }
+    }
+
+    fn read_resources(&mut self, resources: &Fields<'_>) {
+        for (key, section) in [("limits", "limits"), ("reservations", "requests")] {
+            let Some(fields) = resources.fields(key) else { continue };
+            if let Some(cpus) = fields.get("cpus") {
+                self.resources[section]["cpu"] = cpu_quantity(&cpus).into();
+            }
+            if let Some(memory) = fields.get("memory") {
+                self.resources[section]["memory"] = memory.size().into();
+            }
+            fields.unsupported(
+                Warning,
+                &["pids"],
+                "Set a limit for all pods in the node agent's settings",
+            );
+            fields.unsupported(
+                Error,
+                &["generic_resources"],
+                "Request an extended resource in the converted manifest",
+            );
+
+            for device in fields.list("devices").iter().map(Item::fields) {
+                device.accept(&["driver"]);
+                device.unsupported(Error, &["device_ids", "options"], "Use count");
+                device.item.expect(
+                    device.texts("capabilities").contains(&"gpu").then_some(()),
+                    "the capability gpu",
+                );
+
+                let count = device.text("count").and_then(|it| it.parse().ok());
+                self.resources["limits"][GPU_RESOURCE] =
+                    count.unwrap_or_else(|| one_gpu(&device.item)).into();
+            }
+        }
+    }
+
+    fn read_placement(&mut self, fields: &Fields<'a>) {
+        self.node_requirements
+            .extend(fields.list("constraints").iter().filter_map(node_requirement));
+        for preference in fields.list("preferences").iter().map(Item::fields) {
+            let label = preference.text("spread").and_then(|it| it.strip_prefix("node.labels."));
+            self.spread_labels.extend(preference.item.expect(label, "spread: node.labels.NAME"));
+        }
+
+        match fields.number::<u32>("max_replicas_per_node") {
+            None | Some(0) => {}
+            Some(1) => self.is_one_per_node = true,
+            Some(_) => {
+                fields.unsupported(
+                    Warning,
+                    &["max_replicas_per_node"],
+                    "Only 1 is enforced. The pods are spread evenly",
+                );
+                self.spread_labels.push(HOSTNAME_LABEL);
+            }
+        }
+    }
+
+    fn read_update(&mut self, fields: &Fields<'_>) {
+        self.parallelism = fields.number("parallelism");
+        self.delay_seconds = fields.seconds("delay");
+        self.order = fields.get("order").and_then(|item| {
+            let orders =
+                [("start-first", UpdateOrder::StartFirst), ("stop-first", UpdateOrder::StopFirst)];
+            let order = orders.into_iter().find(|(name, _)| item.short_form() == Some(name));
+            item.expect(order, "start-first or stop-first").map(|(_, order)| order)
+        });
+
+        match fields.text("failure_action") {
+            None | Some("pause") => {}
+            Some("rollback") => self.rolls_back = true,
+            Some(_) => fields.unsupported(
+                Warning,
+                &["failure_action"],
+                "An update stops at pods that do not become ready",
+            ),
+        }
+        fields.unsupported(
+            Warning,
+            &["monitor", "max_failure_ratio"],
+            "An update fails when it makes no progress",
+        );
+    }
+}
+
+/// Kubernetes has no request for all GPUs of a node.
+fn one_gpu(item: &Item<'_>) -> u32 {
+    item.warn("the service gets one GPU, from NVIDIA's device plugin. Set count in deploy.resources for more");
+    1
+}

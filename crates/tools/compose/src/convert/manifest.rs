@@ -1,0 +1,105 @@
+//! Helpers for writing manifests without empty fields.
+
+use std::collections::BTreeMap;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde_json::{Value, json};
+
+use crate::application::labels;
+
+/// The most data in one ConfigMap or Secret.
+pub(super) const MAX_DATA_BYTES: u64 = 1_000_000;
+
+/// The fields for which an empty value has a meaning.
+const KEPT_WHEN_EMPTY: [&str; 2] = ["emptyDir", "namespaceSelector"];
+
+/// Removes nulls, and the lists and objects that are empty without them.
+fn prune(value: &mut Value) {
+    match value {
+        Value::Array(items) => {
+            items.retain(|item| !item.is_null());
+            items.iter_mut().for_each(prune);
+        }
+        Value::Object(map) => map.retain(|key, value| {
+            prune(value);
+            let is_empty_object = value.as_object().is_some_and(|it| it.is_empty());
+            let is_meaningful = KEPT_WHEN_EMPTY.contains(&key.as_str());
+            !value.is_null() && *value != json!([]) && (!is_empty_object || is_meaningful)
+        }),
+        _ => {}
+    }
+}
+
+/// Returns `true`, or null, which is left out.
+pub(super) fn flag(is_set: bool) -> Value {
+    json!(is_set.then_some(true))
+}
+
+/// Who an object belongs to.
+#[derive(Clone, Copy)]
+pub(super) struct Owner<'a> {
+    pub(super) project: &'a str,
+    /// `None` for an object that services share.
+    pub(super) service: Option<&'a str>,
+}
+
+impl Owner<'_> {
+    /// Returns the labels that select the owner's pods.
+    pub(super) fn selector(self) -> Value {
+        json!({labels::PROJECT: self.project, labels::SERVICE: self.service})
+    }
+
+    /// Completes an object. `body` has the fields other than the type, the name and the labels.
+    pub(super) fn object(
+        self,
+        api_version: &str,
+        kind: &str,
+        name: &str,
+        mut body: Value,
+    ) -> Value {
+        body["apiVersion"] = api_version.into();
+        body["kind"] = kind.into();
+        body["metadata"]["name"] = name.into();
+        body["metadata"]["labels"] = self.selector();
+        body["metadata"]["labels"][labels::MANAGED_BY] = labels::MANAGER.into();
+
+        prune(&mut body);
+        body
+    }
+
+    pub(super) fn config_map(self, name: &str, files: &BTreeMap<String, Vec<u8>>) -> Value {
+        let mut body = json!({});
+        for (key, content) in files {
+            match str::from_utf8(content) {
+                Ok(text) => body["data"][key] = text.into(),
+                Err(_) => body["binaryData"][key] = BASE64_STANDARD.encode(content).into(),
+            }
+        }
+        self.object("v1", "ConfigMap", name, body)
+    }
+
+    /// Uses `data`, because an apply cannot remove a key that was written as `stringData`.
+    pub(super) fn secret(self, name: &str, files: &BTreeMap<String, Vec<u8>>) -> Value {
+        let data: BTreeMap<_, _> =
+            files.iter().map(|(key, it)| (key, BASE64_STANDARD.encode(it))).collect();
+        self.object("v1", "Secret", name, json!({"data": data}))
+    }
+}
+
+/// Turns a file name into a key of a ConfigMap or Secret.
+pub(super) fn data_key(name: &str) -> String {
+    name.replace(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c), "_")
+        .replace("..", "__")
+}
+
+/// Keeps Kubernetes from expanding `$(NAME)` and `$$` in a variable or an argument.
+pub(super) fn escape_dollars(text: &str) -> String {
+    let mut escaped = String::new();
+    for (index, c) in text.char_indices() {
+        escaped.push(c);
+        if c == '$' && text[index + 1..].starts_with(['$', '(']) {
+            escaped.push('$');
+        }
+    }
+    escaped
+}

@@ -1,0 +1,74 @@
+# The API of the Helm controller. The policy is first, so that no chart is ever accepted without it.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: ironclad-helm-charts
+spec:
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [helm.cattle.io]
+        apiVersions: ["*"]
+        resources: [helmcharts, helmchartconfigs, helmcharts/status]
+        operations: [CREATE, UPDATE]
+  validations:
+    - expression: authorizer.group('*').resource('*').check('*').allowed() ||
+        (request.userInfo.username == 'system:kube-controller-manager' && request.operation == 'UPDATE' &&
+        object.spec == oldObject.spec)
+      message: Helm runs as a cluster administrator, so only those may create or change this object
+      reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: ironclad-helm-charts
+spec:
+  policyName: ironclad-helm-charts
+  validationActions: [Deny]
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: helmchartconfigs.helm.cattle.io
+spec:
+  group: helm.cattle.io
+  scope: Namespaced
+  names: {plural: helmchartconfigs, kind: HelmChartConfig}
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      schema:
+        openAPIV3Schema:
+          type: object
+          description: Overrides the values of the HelmChart with the same name.
+          properties:
+            spec: {type: object, x-kubernetes-preserve-unknown-fields: true}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: helmcharts.helm.cattle.io
+spec:
+  group: helm.cattle.io
+  scope: Namespaced
+  names: {plural: helmcharts, kind: HelmChart}
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      subresources:
+        status: {}
+      additionalPrinterColumns:
+        - {name: Chart, type: string, jsonPath: .spec.chart}
+        - {name: Version, type: string, jsonPath: .spec.version}
+        - {name: Target, type: string, jsonPath: .status.releaseNamespace}
+        - {name: Status, type: string, jsonPath: ".status.conditions[0].reason"}
+        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
+      schema:
+        openAPIV3Schema:
+          type: object
+          description: A Helm release that the cluster installs and upgrades.
+          required: [spec]
+          properties:
+            spec: {type: object, x-kubernetes-preserve-unknown-fields: true}
+            status: {type: object, x-kubernetes-preserve-unknown-fields: true}

@@ -1,0 +1,137 @@
+#!/bin/bash
+# Usage: compose.sh [--one-process]
+#
+# Takes the project in shop/ to an HTTPS site on the host n1 with the README's commands, and updates it under load. Then
+# n2 joins in the other layout. This script is the internet: the registry, the CA and the visitors.
+source "$(dirname "$0")/storage.sh"
+layout=${1:-} other_layout=--one-process
+[ -z "$layout" ] || other_layout=
+REGISTRY=10.83.0.254:5000
+
+# publish NAME:TAG SCRIPT: pushes what was added, as an image that runs a shell script.
+publish() {
+    add_shell
+    printf '#!/bin/sh -e\n%s\n' "$2" | install /dev/stdin "$ROOTFS/bin/start"
+    write_image "${1%:*}" start >"$SCRATCH/image.tar"
+    skopeo copy --quiet --dest-tls-verify=false "docker-archive:$SCRATCH/image.tar" "docker://$REGISTRY/library/$1"
+}
+
+# Serves stand-ins for Docker Hub's images, with Debian's PostgreSQL, Redis and Python.
+start_registry() {
+    echo "{version: 0.1, storage: {filesystem: {rootdirectory: $SCRATCH/registry}}, http: {addr: '$REGISTRY'}}" >"$SCRATCH/registry.yaml"
+    docker-registry serve "$SCRATCH/registry.yaml" >"$SCRATCH/access.log" 2>/dev/null &
+    registry=$!
+    eventually fetch $REGISTRY/v2/
+    mkdir "$ROOTFS"
+
+    add_directories "$POSTGRESQL" /usr/share/{postgresql,zoneinfo}
+    publish postgres:17 "export PGDATA=/var/lib/postgresql/data/pg PATH=$POSTGRESQL/bin:\$PATH
+        echo \$POSTGRES_PASSWORD >/tmp/password
+        [ -e \$PGDATA ] || initdb --username postgres --pwfile /tmp/password --no-sync
+        echo 'host all all all scram-sha-256' >\$PGDATA/pg_hba.conf
+        exec postgres -h '*' -k /tmp"
+
+    add_binaries /usr/bin/redis-server
+    publish redis:7 'exec redis-server --protected-mode no --save ""'
+
+    add_binaries /usr/bin/{python3,redis-cli} "$POSTGRESQL/bin/psql"
+    add_directories "$(/usr/bin/python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
+    publish python:3 'exec "$@"'
+}
+
+start_pebble() {
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=pebble -addext subjectAltName=IP:10.83.0.254 \
+        -addext basicConstraints=CA:false -keyout "$SCRATCH/pebble.key" -out "$SCRATCH/pebble.crt" 2>/dev/null
+    echo "{\"pebble\": {\"listenAddress\": \":14000\", \"managementListenAddress\": \":15000\", \"httpPort\": 80,
+      \"certificate\": \"$SCRATCH/pebble.crt\", \"privateKey\": \"$SCRATCH/pebble.key\"}}" >"$SCRATCH/pebble.json"
+    echo '10.83.0.1 shop.example' >"$SCRATCH/hosts"
+
+    PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0 unshare --mount sh -c \
+        "mount --bind $SCRATCH/hosts /etc/hosts && exec /usr/bin/pebble -config $SCRATCH/pebble.json" >"$SCRATCH/pebble.log" &
+    eventually fetch --insecure --output "$SCRATCH/root.crt" https://127.0.0.1:15000/roots/0
+}
+
+# Points a host at this script instead of Docker Hub and Let's Encrypt. Standard input is the CA's TLS certificate.
+use_test_internet() {
+    cat >/pebble.crt
+    echo '10.83.0.1 shop.example' >>/etc/hosts
+    printf '%s\n' '[node-agent.registries]' "'docker.io'.mirrors = ['http://10.83.0.254:5000']" "$@" >/etc/ironclad/ironclad.toml
+
+    mkdir -p /etc/docker
+    echo '{"registry-mirrors": ["http://10.83.0.254:5000"], "insecure-registries": ["10.83.0.254:5000"]}' >/etc/docker/daemon.json
+}
+
+in_project() { cd /shop && "$@"; }
+visit() { fetch --cacert "$SCRATCH/root.crt" --resolve shop.example:443:10.83.0.1 https://shop.example "$@"; }
+layer_downloads() { grep -c '"GET /v2/library/redis/blobs/' "$SCRATCH/access.log"; }
+
+# Changes one line while visitors read and order, and checks that none of them sees an error.
+update_under_load() {
+    while [ ! -e "$SCRATCH/stop" ]; do
+        FETCH_SECONDS=10 visit || echo FAILED
+        sleep 0.05
+    done >"$SCRATCH/responses" 2>&1 &
+    local visitors=$! started=$SECONDS
+
+    on n1 sed -i s/Welcome/Hello/ /shop/app.py
+    on n1 in_project ironclad compose up | tee "$SCRATCH/output"
+    echo "# the update took $((SECONDS - started))s"
+    prints 'Pushed web: sent [0-9.]+k?B ' cat "$SCRATCH/output"
+    fails grep -E '(db|redis) configured' "$SCRATCH/output"
+
+    eventually prints '^1$' sh -c 'kubectl get pods -n shop -l app.kubernetes.io/name=web -o name | wc --lines'
+    touch "$SCRATCH/stop" && wait $visitors
+    uniq --count "$SCRATCH/responses"
+    prints '^Welcome: 1 orders Hello: 1 orders$' xargs < <(uniq "$SCRATCH/responses")
+}
+
+# run_on_n2 NAME IMAGE POLICY
+run_on_n2() {
+    kubectl run -n shop "$1" --image "$2" --image-pull-policy "$3" --overrides '{"spec": {"nodeName": "n2"}}' --command -- sleep 999
+    kubectl wait -n shop --for condition=Ready --timeout 120s "pod/$1"
+}
+
+push_with_docker() {
+    mkdir -p /etc/docker/certs.d/10.83.0.1:6443
+    cp /var/lib/ironclad/pki/ca.crt /etc/docker/certs.d/10.83.0.1:6443/
+    docker login --username any --password-stdin 10.83.0.1:6443
+    docker tag ironclad.internal/shop/web 10.83.0.1:6443/shop/docker:1
+    docker push --quiet 10.83.0.1:6443/shop/docker:1
+}
+
+run start_registry
+start_pebble
+prepare_host n1
+prepare_host n2
+on n1 use_test_internet '[ingress.acme]' 'directory = "https://10.83.0.254:14000/dir"' 'ca_file = "/pebble.crt"' <"$SCRATCH/pebble.crt"
+on n2 use_test_internet </dev/null
+on n1 systemctl start docker
+tar -C "$(dirname "$0")" -c shop | on n1 tar -x
+
+run on n1 /release/ironclad install --acme-email me@example.com $layout
+use_cluster n1
+run on n1 in_project ironclad compose up --host web=shop.example
+visit --request POST
+eventually prints '^Welcome: 1 orders$' visit
+run update_under_load
+
+kubectl create serviceaccount -n shop ci
+kubectl create rolebinding -n shop ci --clusterrole ironclad:image-pusher --serviceaccount shop:ci
+kubectl create token -n shop ci | run on n1 push_with_docker
+
+echo "# a second node gets a copy of the pushed images, and public images from its peer"
+read -ra join_flags <<<"$(on n1 ironclad token create | sed -n 's/.*join //p')"
+run on n2 /release/ironclad install $other_layout "${join_flags[@]}"
+eventually prints '^images .* on 2 nodes, backed up' on n1 ironclad status
+downloads=$(layer_downloads)
+run_on_n2 redis redis:7 Always
+prints "^$downloads$" layer_downloads
+
+kill $registry
+run run_on_n2 postgres postgres:17 IfNotPresent
+
+echo "# pushed images survive the loss of the first node's copy"
+on n1 sh -c 'rm -r /var/lib/ironclad/node/registry/shop_*'
+run run_on_n2 docker ironclad.internal/shop/docker:1 Always
+eventually prints '^images .* on 2 nodes' on n1 ironclad status
+prints '^Hello: 1 orders$' visit
