@@ -5,7 +5,8 @@
 //! them itself, but returns a [`Reload`] to the launcher. It also configures [`firewalld`].
 //!
 //! On a control-plane host, it also holds the [virtual IP](api_vip), takes the scheduled backups,
-//! applies the manifests directory, runs the volume and Helm controllers, and keeps the administrator's kubeconfigs valid.
+//! applies the manifests directory, runs the volume and Helm controllers, and keeps the
+//! administrator's kubeconfigs valid.
 
 pub mod api_vip;
 mod config;

@@ -43,7 +43,7 @@ volumes: {data: }
 networks: {front: , back: }
 secrets: {password: {file: ./password}}
 YAML
-from() { kubectl exec -n app "$1" -- wget -qO- -T 2 "$2"; }
+from() { kubectl exec -n app "$1" -- timeout 2 wget -qO- "$2"; }
 pods() { field '.items[*].metadata.uid' pods -n app; }
 
 step "up starts the services in order"
@@ -57,7 +57,7 @@ step "names work on any port, within a network only"
 prints first from deployment/visitor web:8081
 prints first from deployment/visitor www.local:8080
 prints hunter2 from deployment/web my_store:9000/password
-rejected 'timed out' from deployment/visitor my-store:9000/password
+rejected 'exit code 143' from deployment/visitor my-store:9000/password
 
 step "a second up changes only what has changed"
 before=$(pods)

@@ -44,7 +44,7 @@ printf '%s\n' 'FROM scratch' 'COPY busybox /' 'COPY message /' 'CMD ["/busybox",
 
 step "the conformance suite, with Debian's registry as the reference"
 echo "{version: 0.1, log: {level: error, accesslog: {disabled: true}}, storage: {inmemory: {}, delete: {enabled: true}}, http: {addr: '127.0.0.1:5000'}}" >"$SCRATCH/reference.yaml"
-setpriv --pdeathsig KILL docker-registry serve "$SCRATCH/reference.yaml" 2>/dev/null &
+setpriv --pdeathsig KILL env -u REGISTRY_AUTH_FILE docker-registry serve "$SCRATCH/reference.yaml" 2>/dev/null &
 eventually curl -fsS 127.0.0.1:5000/v2/
 conformance 127.0.0.1:5000 OCI_TLS=disabled | head -n 9
 kill $!

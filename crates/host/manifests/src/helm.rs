@@ -225,7 +225,8 @@ impl Controller {
         if let Some(namespace) = &chart.status.release_namespace {
             ensure!(
                 *namespace == release.namespace,
-                "the release is in namespace {namespace}. To move it, delete this HelmChart, which uninstalls it"
+                "the release is in namespace {namespace}. To move it, delete this HelmChart, \
+                 which uninstalls it"
             );
         }
 

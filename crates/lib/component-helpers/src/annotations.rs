@@ -8,6 +8,9 @@ pub const ALL_PORTS: &str = "ironclad.io/all-ports";
 /// dots.
 pub const DNS_ALIASES: &str = "ironclad.io/dns-aliases";
 
+/// On a pod: a user name that replaces the `USER` of its images. `runAsUser` takes precedence.
+pub const USER_NAME: &str = "ironclad.io/user-name";
+
 /// On a Deployment, with the value `true`: roll back when a rollout misses its progress deadline.
 pub const AUTO_ROLLBACK: &str = "ironclad.io/auto-rollback";
 

@@ -594,6 +594,15 @@ fn effective_security(
     let pod_context = spec.security_context.clone().unwrap_or_default();
     let container_context = container.security_context.clone().unwrap_or_default();
     let user = container_context.run_as_user.or(pod_context.run_as_user);
+
+    let named_user = pod
+        .metadata
+        .annotations
+        .as_ref()
+        .and_then(|it| it.get(component_helpers::annotations::USER_NAME));
+    let named_user = named_user.cloned().map(ImageUser::Name);
+    let image_user = named_user.as_ref().unwrap_or(image_user);
+
     let non_root =
         container_context.run_as_non_root.or(pod_context.run_as_non_root).unwrap_or(false);
 

@@ -144,7 +144,8 @@ fn resolve_dependencies(models: &mut [ServiceModel<'_>]) {
         match link.condition {
             Condition::Completed => target.deploy.is_one_shot = true,
             Condition::Healthy if !target.has_health_check => link.item.warn(
-                "that service has no healthcheck in this file, and one in its image does not run. Copy it here",
+                "that service has no healthcheck in this file, and one in its image does not \
+                 run. Copy it here",
             ),
             _ => {}
         }

@@ -35,7 +35,8 @@ fn problems_name_their_line_and_an_alternative() {
     for (field, expected) in [
         (
             "enviroment: [A=1]",
-            "compose.yaml:4: error: services.web.enviroment: unknown field. Did you mean environment?",
+            "compose.yaml:4: error: services.web.enviroment: unknown field. Did you mean \
+             environment?",
         ),
         (
             "deploy: {resources: {limits: {cpu: 1}}}",
@@ -52,7 +53,7 @@ fn problems_name_their_line_and_an_alternative() {
         ("volumes: [data:/data]", "is not in the top-level volumes"),
         ("volumes: [./missing.conf:/a.conf]", "cannot read ./missing.conf"),
         ("ports: ['127.0.0.1:80:80']", "is not published"),
-        ("user: app", "expected a number"),
+        ("user: app:staff", "expected a number"),
         ("depends_on: [web]", "cycle"),
         ("command: ${A:?set it}", "compose.yaml:4: error: the variable A is required: set it"),
         ("command: [", "invalid YAML"),
@@ -89,8 +90,10 @@ fn variables_are_interpolated_and_credentials_go_into_a_secret() {
 
 #[test]
 fn override_merges_replaces_and_resets() {
-    let base = "services: {web: {image: a, command: [one], ports: ['80:80'], tmpfs: /t, environment: [A=1, B=1]}}";
-    let overrides = "services: {web: {command: [two], ports: !override ['81:80'], tmpfs: !reset [], environment: {B: 2}}}";
+    let base = "services: {web: {image: a, command: [one], ports: ['80:80'], tmpfs: /t, environment: \
+         [A=1, B=1]}}";
+    let overrides = "services: {web: {command: [two], ports: !override ['81:80'], tmpfs: !reset [], \
+         environment: {B: 2}}}";
     let application =
         convert_files(&[("compose.yaml", base), ("compose.override.yml", overrides)]).unwrap();
 
@@ -124,7 +127,8 @@ fn database_never_shares_its_volume() {
 
 #[test]
 fn service_that_a_proxy_names_gets_a_stable_address_and_a_probe() {
-    let file = "services: {my_app: {image: a}, cache: {image: a}, proxy: {image: a, volumes: [./a.conf:/a.conf:ro]}}";
+    let file = "services: {my_app: {image: a}, cache: {image: a}, proxy: {image: a, volumes: \
+         [./a.conf:/a.conf:ro]}}";
     let application =
         convert_files(&[("compose.yaml", file), ("a.conf", "proxy_pass http://my_app:8000;")])
             .unwrap();
@@ -141,7 +145,8 @@ fn service_that_a_proxy_names_gets_a_stable_address_and_a_probe() {
 
 #[test]
 fn awaited_service_is_a_job_and_starts_first() {
-    let file = "services: {a: {build: ., depends_on: {z: {condition: service_completed_successfully}}}, z: {build: .}}";
+    let file = "services: {a: {build: ., depends_on: {z: {condition: service_completed_successfully}}}, \
+         z: {build: .}}";
     let application =
         convert_files(&[("compose.yaml", file), ("Dockerfile", "FROM scratch")]).unwrap();
 
@@ -151,7 +156,8 @@ fn awaited_service_is_a_job_and_starts_first() {
 
 #[test]
 fn swarm_placement_becomes_node_affinity() {
-    let file = "services: {agent: {image: a, deploy: {mode: global, placement: {constraints: [node.role != manager]}}}}";
+    let file = "services: {agent: {image: a, deploy: {mode: global, placement: {constraints: [node.role \
+         != manager]}}}}";
     let daemon_set = find(&convert_files(&[("compose.yaml", file)]).unwrap(), "DaemonSet", "agent");
 
     let affinity = daemon_set["spec"]["template"]["spec"]["affinity"].to_string();

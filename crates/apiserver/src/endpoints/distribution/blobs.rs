@@ -84,13 +84,15 @@ impl RepositoryRequest<'_> {
         self.continue_upload(&id, body).await
     }
 
-    /// Appends the body to an upload, and commits that if the request names a digest.
+    /// Appends the body to an upload, and commits that if a `POST` or `PUT` names a digest.
     pub(super) async fn continue_upload(
         &self,
         id: &str,
         body: &mut HttpBody,
     ) -> Result<HttpResponse> {
-        let digest: Option<Digest> = self.query.get("digest").map(str::parse).transpose()?;
+        let may_commit = matches!(self.parts.method, Method::POST | Method::PUT);
+        let digest = self.query.get("digest").filter(|_| may_commit);
+        let digest: Option<Digest> = digest.map(str::parse).transpose()?;
         if self.parts.method == Method::PUT && digest.is_none() {
             return Err(ErrorCode::DigestInvalid.with("the parameter digest is required"));
         }

@@ -128,7 +128,8 @@ fn roll_back(state: &RolloutState) -> Plan {
 
     let cause = pod_failure.as_ref().map(|failure| format!(": {failure}")).unwrap_or_default();
     let message = format!(
-        "Revision {} missed its progress deadline{cause}. Rolled back to revision {} (ReplicaSet {}).",
+        "Revision {} missed its progress deadline{cause}. Rolled back to revision {} \
+         (ReplicaSet {}).",
         revision(current),
         revision(target),
         quoted_name(target)

@@ -407,7 +407,10 @@ async fn remove_images(args: &DeleteArgs) -> anyhow::Result<()> {
                 outln!("{pushed} deleted from the registry");
             } else {
                 let namespace = &pushed.repository.namespace;
-                errors.push(format!("no such image: {pushed}. List the images with 'ironclad get images -n {namespace}'"));
+                errors.push(format!(
+                    "no such image: {pushed}. List the images with 'ironclad get images -n \
+                     {namespace}'"
+                ));
             }
             continue;
         }

@@ -229,21 +229,36 @@ fn add_probes(container: &mut Value, check: &Fields<'_>) {
         _ => return check.item.error("test must begin with CMD, CMD-SHELL or NONE"),
     };
 
-    let probe = |period: u32, failures: u32| json!({"exec": {"command": command}, "periodSeconds": period, "timeoutSeconds": timeout, "failureThreshold": failures});
+    let probe = |period: u32, failures: u32| {
+        json!({
+            "exec": {"command": command},
+            "periodSeconds": period, "timeoutSeconds": timeout, "failureThreshold": failures,
+        })
+    };
     container["readinessProbe"] = probe(interval, retries);
     if interval > MAX_STARTUP_PERIOD_SECONDS {
         container["startupProbe"] = probe(startup_period, startup_seconds.div_ceil(startup_period));
     }
 }
 
-/// Returns the number of a user or group. Kubernetes does not look names up in the image.
-fn numeric_id(item: &Item<'_>, name: &str) -> Option<u32> {
-    let id = match name {
+fn known_id(name: &str) -> Option<u32> {
+    match name {
         "root" => Some(0),
         "nobody" | "nogroup" => Some(65534),
         _ => name.parse().ok(),
-    };
-    item.expect(id, format_args!("a number. 'docker run IMAGE id {name}' prints it"))
+    }
+}
+
+/// Returns the number of a user or group. Kubernetes does not look names up in the image.
+fn numeric_id(item: &Item<'_>, name: &str) -> Option<u32> {
+    item.expect(known_id(name), format_args!("a number. 'docker run IMAGE id {name}' prints it"))
+}
+
+/// Returns the `user` if it is a name that only the image knows, alone or with its own group.
+pub(super) fn user_name<'a>(fields: &Fields<'a>) -> Option<&'a str> {
+    let text = fields.text("user")?;
+    let (user, group) = text.split_once(':').unwrap_or((text, text));
+    Some(user).filter(|user| !user.is_empty() && *user == group && known_id(user).is_none())
 }
 
 fn security_context(fields: &Fields<'_>) -> Value {
@@ -263,7 +278,7 @@ fn security_context(fields: &Fields<'_>) -> Value {
         "seccompProfile": {"type": "RuntimeDefault"},
     });
 
-    if let Some(item) = fields.get("user") {
+    if let Some(item) = fields.get("user").filter(|_| user_name(fields).is_none()) {
         let ids = item.text().unwrap_or_default().split(':').filter(|name| !name.is_empty());
         for (field, name) in ["runAsUser", "runAsGroup"].into_iter().zip(ids) {
             context[field] = json!(numeric_id(&item, name));
@@ -326,7 +341,10 @@ fn sysctls(fields: &Fields<'_>) -> Vec<Value> {
         if SAFE_SYSCTLS.iter().any(|safe| name.starts_with(safe)) {
             sysctls.push(json!({"name": name, "value": item.text()}));
         } else {
-            item.warn("has no effect. Allow it on the nodes, and add it to the output of 'ironclad compose convert'");
+            item.warn(
+                "has no effect. Allow it on the nodes, and add it to the output of 'ironclad \
+                 compose convert'",
+            );
         }
     }
     sysctls
@@ -341,7 +359,8 @@ fn dns_config(fields: &Fields<'_>) -> Value {
 
     let option =
         |text: &str| json!({"name": text.split(':').next(), "value": text.split(':').nth(1)});
-    json!({"searches": fields.texts("dns_search"), "options": Vec::from_iter(fields.texts("dns_opt").into_iter().map(option))})
+    let options = Vec::from_iter(fields.texts("dns_opt").into_iter().map(option));
+    json!({"searches": fields.texts("dns_search"), "options": options})
 }
 
 fn host_aliases(fields: &Fields<'_>) -> Vec<Value> {

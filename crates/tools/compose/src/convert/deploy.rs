@@ -72,7 +72,11 @@ fn node_requirement(item: &Item<'_>) -> Option<Value> {
         ("node.platform.arch", name) => (Some(ARCHITECTURE_LABEL), architecture(name)),
         (attribute, value) => (attribute.strip_prefix("node.labels."), value),
     };
-    let key = item.expect(key, "node.role, node.hostname, node.platform or node.labels.NAME. Set labels with 'kubectl label node'")?;
+    let key = item.expect(
+        key,
+        "node.role, node.hostname, node.platform or node.labels.NAME. Set labels with 'kubectl \
+         label node'",
+    )?;
     Some(json!({"key": key, "operator": if is_equal { "In" } else { "NotIn" }, "values": [value]}))
 }
 
@@ -110,7 +114,10 @@ impl<'a> Deploy<'a> {
         }
         if let Some(name) = service.text("platform").and_then(|platform| platform.split('/').nth(1))
         {
-            deploy.node_requirements.push(json!({"key": ARCHITECTURE_LABEL, "operator": "In", "values": [architecture(name)]}));
+            let values = [architecture(name)];
+            let requirement =
+                json!({"key": ARCHITECTURE_LABEL, "operator": "In", "values": values});
+            deploy.node_requirements.push(requirement);
         }
         service.fields("deploy").iter().for_each(|fields| deploy.read_deploy(fields));
 
@@ -262,6 +269,9 @@ impl<'a> Deploy<'a> {
 
 /// Kubernetes has no request for all GPUs of a node.
 fn one_gpu(item: &Item<'_>) -> u32 {
-    item.warn("the service gets one GPU, from NVIDIA's device plugin. Set count in deploy.resources for more");
+    item.warn(
+        "the service gets one GPU, from NVIDIA's device plugin. Set count in deploy.resources for \
+         more",
+    );
     1
 }

@@ -292,13 +292,19 @@ impl<'a> Converter<'a, '_> {
         match &mount.source {
             Source::Named(name) => {
                 if self.build.is_some() && !mount.is_read_only {
-                    item.warn(format_args!("a new volume is empty. Unlike with Docker, it gets no files from the image's {target}"));
+                    item.warn(format_args!(
+                        "a new volume is empty. Unlike with Docker, it gets no files from the \
+                         image's {target}"
+                    ));
                 }
                 self.add_claim(mount, definitions.claim(name, item)?);
             }
             // It usually shields a directory such as node_modules from a bind mount.
             Source::Anonymous if self.build.is_some() => {
-                item.warn(format_args!("{target} has the image's files, and loses changes at a restart. Name the volume to keep them"));
+                item.warn(format_args!(
+                    "{target} has the image's files, and loses changes at a restart. Name the \
+                     volume to keep them"
+                ));
             }
             Source::Anonymous => {
                 let name = format!("{}{target}", self.owner.service?);
@@ -367,14 +373,21 @@ impl<'a> Converter<'a, '_> {
         let path = item.resolve(in_home.as_deref().unwrap_or(source));
 
         if source.ends_with("docker.sock") {
-            item.error("the cluster runs no Docker. For a proxy, use --host. For a dashboard, use 'ironclad ui'");
+            item.error(
+                "the cluster runs no Docker. For a proxy, use --host. For a dashboard, use \
+                 'ironclad ui'",
+            );
         } else if source.starts_with('/') && !path.starts_with(&self.scope.project.dir) {
-            item.warn(format_args!("{source} is the path on whichever node runs the service, and is in no backup. For data, use a named volume"));
+            item.warn(format_args!(
+                "{source} is the path on whichever node runs the service, and is in no backup. \
+                 For data, use a named volume"
+            ));
             self.mounts.writes_to_host |= !mount.is_read_only;
             self.attach(mount, source, json!({"hostPath": {"path": path}}), None);
         } else if self.build.is_some_and(|build| build.context.as_ref() == Some(&path)) {
             item.warn(format_args!(
-                "{source} is not mounted, so the Dockerfile must copy it. What the service writes to {target} is lost at a restart"
+                "{source} is not mounted, so the Dockerfile must copy it. What the service \
+                 writes to {target} is lost at a restart"
             ));
         } else {
             self.add_project_path(mount, source, &path)?;
@@ -416,7 +429,10 @@ impl<'a> Converter<'a, '_> {
             );
         } else {
             if !mount.is_read_only {
-                item.warn(format_args!("the service gets a read-only copy of {source}. Add :ro, or use a named volume for data"));
+                item.warn(format_args!(
+                    "the service gets a read-only copy of {source}. Add :ro, or use a named \
+                     volume for data"
+                ));
             }
             self.add_copy(mount, &name, path, files)?;
         }

@@ -118,13 +118,17 @@ fn published_ports(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Vec<(Port, Pu
     let mut public = Vec::new();
     for (item, port, publication) in &model.ports.published {
         let is_ingress_port = port.protocol == "TCP"
-            && matches!(publication, Publication::AllNodes(it) | Publication::OwnNode(it) if INGRESS_PORTS.contains(it));
+            && matches!(publication,
+                Publication::AllNodes(it) | Publication::OwnNode(it) if INGRESS_PORTS.contains(it));
 
         if is_ingress_port && !model.ports.hosts.is_empty() {
             continue;
         }
         if is_ingress_port && scope.options.hosts.iter().any(|host| !host.name.is_empty()) {
-            item.error("host names need ports 80 and 443 of the nodes. Publish another port, or give this service a host name too");
+            item.error(
+                "host names need ports 80 and 443 of the nodes. Publish another port, or give \
+                 this service a host name too",
+            );
         }
         public.push((*port, *publication));
     }

@@ -149,7 +149,10 @@ impl<'a> Ports<'a> {
         if !address.is_empty()
             && !item.expect(address.parse::<IpAddr>().ok(), "an IP address")?.is_unspecified()
         {
-            item.warn(format_args!("is not published, because it cannot be limited to {address}. Use 'kubectl port-forward'"));
+            item.warn(format_args!(
+                "is not published, because it cannot be limited to {address}. Use 'kubectl \
+                 port-forward'"
+            ));
             return Some(());
         }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::names;
+use component_helpers::annotations::USER_NAME;
 use serde_json::{Value, json};
 
 use super::build::BuildModel;
@@ -167,6 +168,7 @@ impl<'a> ServiceModel<'a> {
             mounts,
             configuration,
         };
+        model.annotations.extend(container::user_name(&fields).map(|name| (USER_NAME, name)));
         model.aliases.extend(fields.text("hostname"));
         model.read_networks(&fields, scope);
         model
@@ -247,7 +249,10 @@ fn read_annotations<'a>(fields: &Fields<'a>) -> BTreeMap<&'a str, &'a str> {
     for (key, item) in fields.entries("labels").into_iter().chain(fields.entries("annotations")) {
         if key.starts_with("traefik.") || key.starts_with("caddy") {
             if !key.starts_with("traefik.") || key.ends_with(".rule") {
-                item.warn("no proxy reads this. Give the service a host name with --host or x-ironclad.host");
+                item.warn(
+                    "no proxy reads this. Give the service a host name with --host or \
+                     x-ironclad.host",
+                );
             }
         } else if !names::validate_qualified_name(key).is_empty() {
             item.warn("has no effect, because it is not a valid key of an annotation");

@@ -90,7 +90,10 @@ pub(super) fn check_shared_volumes(models: &[ServiceModel<'_>]) {
             && !model.mounts.writes_to_host
             && !model.runs_any_of(&CACHE_IMAGES)
         {
-            model.item.warn("the database has no volume, so it loses its data at each restart. Add a named volume");
+            model.item.warn(
+                "the database has no volume, so it loses its data at each restart. Add a named \
+                 volume",
+            );
         }
 
         // Two databases may well share a directory for sockets or dumps.
@@ -129,7 +132,10 @@ pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
         );
     }
     if deploy.rolls_back && (deploy.is_one_shot || deploy.is_global || model.is_stateful()) {
-        model.item.warn("only a replicated service without a volume rolls back by itself. Use 'ironclad rollout undo'");
+        model.item.warn(
+            "only a replicated service without a volume rolls back by itself. Use 'ironclad \
+             rollout undo'",
+        );
     }
 
     let (api_version, kind, mut spec) = if deploy.is_one_shot {
@@ -151,7 +157,8 @@ pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
         // Unlike a Deployment, it never has two pods, whatever happens to a pod or its node. With
         // `Parallel`, it also replaces a pod that has never become ready.
         let spec = json!({
-            "selector": selector, "replicas": deploy.replicas, "serviceName": model.name, "podManagementPolicy": "Parallel",
+            "selector": selector, "replicas": deploy.replicas, "serviceName": model.name,
+            "podManagementPolicy": "Parallel",
         });
         ("apps/v1", "StatefulSet", spec)
     } else {
@@ -282,6 +289,11 @@ fn add_placement(spec: &mut Value, model: &ServiceModel<'_>, selector: &Value) {
             json!([{"labelSelector": own_pods, "topologyKey": HOSTNAME_LABEL}]);
     }
 
-    let spread = |label| json!({"maxSkew": 1, "topologyKey": label, "whenUnsatisfiable": "ScheduleAnyway", "labelSelector": own_pods});
+    let spread = |label| {
+        json!({
+            "maxSkew": 1, "topologyKey": label, "whenUnsatisfiable": "ScheduleAnyway",
+            "labelSelector": own_pods,
+        })
+    };
     spec["topologySpreadConstraints"] = deploy.spread_labels.iter().map(spread).collect();
 }

@@ -160,7 +160,8 @@ pub(super) fn restore(
                 .resources()
                 .await
                 .is_err_and(|error| error.is_unavailable()),
-            "a namespace is restored into a running cluster, but the API server does not respond. Start it with '{}'",
+            "a namespace is restored into a running cluster, but the API server does not \
+             respond. Start it with '{}'",
             host::layout::start_command(data_dir)
         );
 

@@ -153,7 +153,8 @@ impl Deployed {
         ensure!(
             own_labels[labels::PROJECT] == *self.project
                 && own_labels[labels::MANAGED_BY] == labels::MANAGER,
-            "{} in namespace {} belongs to something else. Choose another namespace with --namespace, or rename it in the file",
+            "{} in namespace {} belongs to something else. Choose another namespace with \
+             --namespace, or rename it in the file",
             id(manifest),
             self.session.namespace
         );

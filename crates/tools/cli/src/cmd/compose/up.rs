@@ -221,7 +221,8 @@ fn check_orphans(orphans: &[&LiveObject], application: &Application) -> anyhow::
             needed.find(|claim| held.contains(claim)).filter(|_| orphan.json["kind"] != "Job")
         {
             bail!(
-                "{name} is no longer in the file, but still uses the volume {claim}. Pass --remove-orphans to delete that service first"
+                "{name} is no longer in the file, but still uses the volume {claim}. Pass \
+                 --remove-orphans to delete that service first"
             );
         }
         eprintln!("warning: {name} is no longer in the file. Pass --remove-orphans to delete it");
