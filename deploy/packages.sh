@@ -11,7 +11,7 @@ NODE_PACKAGES=(containerd runc containernetworking-plugins nftables iproute2 e2f
 TEST_PACKAGES=(age busybox-static chromium chromium-driver conntrack crun curl debootstrap etcd-client etcd-server
   iptables libfaketime openssl procps protobuf-compiler-grpc python3-grpcio python3-kubernetes python3-pip systemd)
 # Additional ones for `deploy/test.sh --full`. Keep any edition of Docker that is already installed.
-FULL_TEST_PACKAGES=(apparmor cpio ipvsadm prometheus qemu-system-x86 secilc)
+FULL_TEST_PACKAGES=(apparmor buildah cpio ipvsadm prometheus qemu-system-x86 secilc)
 command -v dockerd >/dev/null || FULL_TEST_PACKAGES+=(docker.io docker-compose)
 # Tools for `deploy/release.sh`.
 RELEASE_PACKAGES=(apt-utils binutils gnupg help2man lintian openssl python3)

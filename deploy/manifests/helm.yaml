@@ -9,12 +9,12 @@ spec:
       - apiGroups: [helm.cattle.io]
         apiVersions: ["*"]
         resources: [helmcharts, helmchartconfigs, helmcharts/status]
-        operations: [CREATE, UPDATE]
+        operations: [CREATE, UPDATE, DELETE]
   validations:
     - expression: authorizer.group('*').resource('*').check('*').allowed() ||
-        (request.userInfo.username == 'system:kube-controller-manager' && request.operation == 'UPDATE' &&
-        object.spec == oldObject.spec)
-      message: Helm runs as a cluster administrator, so only those may create or change this object
+        (request.userInfo.username == 'system:kube-controller-manager' &&
+        (request.operation == 'DELETE' || (request.operation == 'UPDATE' && object.spec == oldObject.spec)))
+      message: Helm runs as a cluster administrator, so only those may create, change or delete this object
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -50,6 +50,11 @@ pub(crate) fn trials() -> Vec<Trial> {
     // `index_links_every_chapter` fails if the chapters cannot be listed.
     for file in chapter_files().unwrap_or_default() {
         let name = format!("root_tutorial_{}", file.trim_end_matches(".md").replace('-', "_"));
+        let mut missing = missing.clone();
+        if file.starts_with("01") {
+            missing.extend(missing_tools(&["buildah"]));
+        }
+
         trials.push(host::trial_unless_missing(&missing, name, move || {
             // A chapter may change its thread's mount namespace.
             let thread = std::thread::spawn(move || run_chapter(&file));

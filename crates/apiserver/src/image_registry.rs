@@ -42,6 +42,8 @@ const DEFAULT_QUOTA: &str = "10Gi";
 
 /// The most tags and manifests in a namespace.
 const MAX_IMAGES: usize = 5000;
+/// The most bytes in their objects, which a request for the tags or referrers reads.
+const MAX_METADATA_BYTES: usize = 16 << 20;
 
 /// The most concurrent requests for one namespace. Further ones wait.
 const MAX_REQUESTS: usize = 32;
@@ -194,10 +196,14 @@ impl ImageRegistry {
             None => Version::Digest(spec.manifest.digest.clone()),
         };
         let namespace = &repository.namespace;
-        if self.find(repository, &version).is_none() && self.entries(namespace).len() >= MAX_IMAGES
-        {
-            let message = format!("the namespace has {MAX_IMAGES} tags and manifests. Delete some");
-            return Err(ErrorCode::Denied.with(message));
+        if self.find(repository, &version).is_none() {
+            let entries = self.entries(namespace);
+            let bytes: usize = entries.iter().map(|entry| entry.json().len()).sum();
+
+            if entries.len() >= MAX_IMAGES || bytes > MAX_METADATA_BYTES {
+                let message = "the namespace has too many tags and manifests. Delete some";
+                return Err(ErrorCode::Denied.with(message));
+            }
         }
 
         let name = repository.object_name(&version);

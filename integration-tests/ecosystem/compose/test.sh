@@ -21,6 +21,7 @@ services:
     command: [-c, 'httpd -p 8081 -h /site; exec httpd -f -p 8080 -h /site']
     ports: ['8000:8080']
     volumes: ['./site:/site:ro']
+    tmpfs: /site/cache
     networks: {front: {aliases: [www.local]}, back: }
     depends_on: {migrate: {condition: service_completed_successfully}}
   migrate:
@@ -71,6 +72,7 @@ eventually prints second curl -sS "$(node_ip):8000"
 step "a failure is explained, and the next up repairs it"
 MIGRATION=3 rejected 'code 3' ironclad compose up
 VISITOR='echo no configuration; exit 1' rejected 'no configuration' ironclad compose up visitor
+VISITOR='true' rejected 'x-ironclad.job' ironclad compose up visitor
 ironclad compose up
 
 step "a renamed service does not share its volume with its former self"

@@ -115,10 +115,10 @@ ironclad image delete ironclad.internal/shop/app
 sleep 1
 ironclad image prune --older-than 0s
 rejected MANIFEST_UNKNOWN crane manifest "$registry/$unused"
-crane validate --remote "$registry/${pinned#*/}"
+crane export "$registry/${pinned#*/}" /dev/null
 crane validate --remote "$registry/shop/app:index"
 
-step "a deleted namespace comes back with its images"
+step "a namespace that was deleted and recreated gets its images back"
 prints '*pushed images: backed up*' ironclad backup create --data-dir "$CLUSTER_DIR"
 backup=$(ls -t "$CLUSTER_DIR"/backups/*.tar* | head -n 1)
 prints '*pushed images are intact*' ironclad backup verify --data-dir "$CLUSTER_DIR" "$backup"
@@ -128,9 +128,10 @@ ironclad image prune --older-than 0s
 prints '' find "$CLUSTER_DIR/node/registry" -path '*/shop_*' -type f -size +100k
 
 restart_control_plane
+kubectl create namespace shop
 ironclad backup restore --data-dir "$CLUSTER_DIR" --namespace shop "$backup"
 log_in shop developer
-eventually crane validate --remote "$registry/shop/copy:skopeo"
+crane validate --remote "$registry/shop/copy:skopeo"
 
 kubectl run -n shop missing --image ironclad.internal/shop/missing:1
 eventually prints '*ironclad image push*' why -n shop pod/missing

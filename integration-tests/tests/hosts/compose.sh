@@ -93,7 +93,7 @@ run_on_n2() {
 
 push_with_docker() {
     mkdir -p /etc/docker/certs.d/10.83.0.1:6443
-    cp /var/lib/ironclad/pki/ca.crt /etc/docker/certs.d/10.83.0.1:6443/
+    field configmap/kube-root-ca.crt '.data.ca\.crt' >/etc/docker/certs.d/10.83.0.1:6443/ca.crt
     docker login --username any --password-stdin 10.83.0.1:6443
     docker tag ironclad.internal/shop/web 10.83.0.1:6443/shop/docker:1
     docker push --quiet 10.83.0.1:6443/shop/docker:1

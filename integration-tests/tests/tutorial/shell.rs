@@ -145,6 +145,13 @@ impl Shell {
         let home = self.home.path();
         let private_prefix = home.join("ironclad").display().to_string();
 
+        // Buildah would keep its images on the host.
+        let storage = home.join("storage.conf");
+        let graph = home.join("buildah").display().to_string();
+        let settings =
+            format!("[storage]\ndriver = 'vfs'\ngraphroot = '{graph}'\nrunroot = '{graph}'\n");
+        std::fs::write(&storage, settings)?;
+
         // A pipe would stay open for as long as a background process runs.
         let mut file = tempfile::tempfile()?;
         let status = Command::new("timeout")
@@ -155,6 +162,7 @@ impl Shell {
             .env_clear()
             .env("PATH", &self.search_path)
             .envs(["HOME", "TMPDIR", "IRONCLAD_LAB"].map(|name| (name, home)))
+            .env("CONTAINERS_STORAGE_CONF", storage)
             .stdin(Stdio::null())
             .stdout(file.try_clone()?)
             .stderr(file.try_clone()?)

@@ -20,6 +20,7 @@ use crate::egress::node_client::NodeConnections;
 const STAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The blobs of one namespace.
+#[derive(Clone)]
 pub(crate) struct NamespaceBlobs {
     pub(super) connections: Arc<NodeConnections>,
     /// The Ready nodes, in the order in which they keep blobs.
@@ -89,6 +90,11 @@ impl NamespaceBlobs {
             }
         }
         Err(ErrorCode::BlobUnknown.with(message))
+    }
+
+    /// Keeps other nodes from claiming to have a blob, and from learning the digests of new ones.
+    pub(crate) fn on_usual_nodes(&self) -> Self {
+        Self { nodes: self.nodes.iter().take(REPLICAS).cloned().collect(), ..self.clone() }
     }
 
     /// Reads `length` bytes from `offset`, or the whole blob if both are zero.

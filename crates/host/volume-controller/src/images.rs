@@ -59,7 +59,8 @@ pub(crate) async fn run(cluster: &Cluster, config: &BackupConfig, ctx: &Context)
         // Listing a bucket costs money, so that is done only if the blobs have changed.
         let mut step = async || {
             let mut inventory = Inventory::read(cluster).await?;
-            let repaired = repair(cluster, config, &mut inventory, Target::open(config)).await;
+            let repaired =
+                repair(cluster, config, &mut inventory, Target::open(config), BlobId::clone).await;
             if is_collection_due {
                 next_collection = ctx.clock.monotonic() + GRACE_PERIOD;
                 collect(cluster, GRACE_PERIOD, ctx.clock.now()).await?;
@@ -99,22 +100,33 @@ async fn open_archive(
 }
 
 /// Restores lost blobs from `target`, and copies each blob to the nodes that should have it.
+/// `archived_as` returns the name of a blob in `target`.
 async fn repair(
     cluster: &Cluster,
     config: &BackupConfig,
     inventory: &mut Inventory,
     target: anyhow::Result<Target>,
+    archived_as: impl Fn(&BlobId) -> BlobId,
 ) -> anyhow::Result<()> {
-    let archive = match inventory.lost().next() {
-        Some(_) => Some(open_archive(cluster, config, target?).await?),
-        None => None,
-    };
-
     // One blob that cannot be copied must not keep the others from it.
     let mut outcome = Ok(());
+    let mut archive = None;
+    if inventory.lost().next().is_some() {
+        outcome = async { open_archive(cluster, config, target?).await }
+            .await
+            .map(|it| archive = Some(it));
+    }
+
     for blob in inventory.needed.clone() {
-        let copied = replicate(cluster, inventory, archive.as_ref(), &blob).await;
-        outcome = outcome.and(copied.with_context(|| format!("cannot copy {blob}")));
+        let timeout = inventory.copy_timeout(&blob);
+        let source = archive.as_ref().map(|archive| (archive, archived_as(&blob)));
+        let copied =
+            tokio::time::timeout(timeout, replicate(cluster, inventory, source, &blob)).await;
+        outcome = outcome.and(
+            copied
+                .unwrap_or_else(|it| Err(it.into()))
+                .with_context(|| format!("cannot copy {blob}")),
+        );
     }
     outcome
 }
@@ -122,7 +134,7 @@ async fn repair(
 async fn replicate(
     cluster: &Cluster,
     inventory: &mut Inventory,
-    archive: Option<&Archive>,
+    archived: Option<(&Archive, BlobId)>,
     blob: &BlobId,
 ) -> anyhow::Result<()> {
     let mut outcome = Ok(());
@@ -138,11 +150,12 @@ async fn replicate(
             continue;
         }
 
-        let data = match holders.first() {
-            Some(holder) => {
+        let data = match (holders.first(), &archived) {
+            (Some(holder), _) => {
                 blob.on(cluster, holder).read(&blob.digest, 0, 0).await.map_err(node_error)?
             }
-            None => archive.context("no node has it")?.read(blob).await?,
+            (None, Some((archive, name))) => archive.read(name).await?,
+            (None, None) => anyhow::bail!("no node has it"),
         };
         match blob.on(cluster, &node.name).put_copy(&blob.digest, data).await {
             Ok(()) => {
@@ -174,7 +187,10 @@ async fn archive_all(
                 blob.on(cluster, holder).read(&blob.digest, 0, 0).await.map_err(node_error)?;
             archive.write(blob, data).await
         };
-        let copied = copy.await.with_context(|| format!("cannot back up {blob}"));
+        let copied = tokio::time::timeout(inventory.copy_timeout(blob), copy).await;
+        let copied = copied
+            .unwrap_or_else(|it| Err(it.into()))
+            .with_context(|| format!("cannot back up {blob}"));
         outcome = outcome.and_then(|count| copied.map(|()| count + 1));
     }
 
@@ -194,24 +210,36 @@ pub async fn back_up(cluster: &Cluster, config: &BackupConfig) -> anyhow::Result
     archive_all(cluster, config, &inventory).await.map(|_| true)
 }
 
-/// Copies the blobs that no node has from `target`.
+/// Copies the blobs that no node has from `target`. `former_store` is the store of a restored
+/// namespace in the backup, which differs if the namespace had been recreated.
 ///
 /// # Errors
-/// If one is not in `target` either, or cannot be written.
+/// If one cannot be read or written.
 pub async fn restore_from(
     cluster: &Cluster,
     config: &BackupConfig,
     target: Target,
+    former_store: Option<&str>,
 ) -> anyhow::Result<()> {
     let mut inventory = Inventory::read(cluster).await?;
+    if inventory.lost().next().is_none() {
+        return Ok(());
+    }
+
     let archived = archive::list(&target).await?.blobs;
-    inventory.needed.retain(|blob| archived.contains(blob));
+    let archived_as = |blob: &BlobId| {
+        let former = former_store.map(|store| BlobId { store: store.to_owned(), ..blob.clone() });
+        let former =
+            former.filter(|it| it.namespace() == blob.namespace() && archived.contains(it));
+        former.unwrap_or(blob.clone())
+    };
+    inventory.needed.retain(|blob| archived.contains(&archived_as(blob)));
 
     ensure!(
         inventory.needed.is_empty() || !inventory.nodes.is_empty(),
         "no node can take the images yet"
     );
-    repair(cluster, config, &mut inventory, Ok(target)).await
+    repair(cluster, config, &mut inventory, Ok(target), archived_as).await
 }
 
 /// Decrypts and checks each blob in `target`, and returns their number.

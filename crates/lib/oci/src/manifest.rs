@@ -83,7 +83,38 @@ pub struct Manifest {
     manifests: Option<Vec<Descriptor>>,
 }
 
+/// The keys that decide what a container runtime does with a manifest.
+const SIGNIFICANT_KEYS: [&str; 8] =
+    ["config", "digest", "layers", "manifests", "mediaType", "platform", "size", "urls"];
+
+/// Returns whether Go, which ignores the case of keys, could read other values than we do.
+fn is_ambiguous(json: &serde_json::Value) -> bool {
+    let is_lookalike = |key: &str| {
+        !key.is_ascii()
+            || SIGNIFICANT_KEYS.iter().any(|it| key != *it && key.eq_ignore_ascii_case(it))
+    };
+
+    let mut members =
+        json.as_object().into_iter().flatten().filter(|(key, _)| *key != "annotations");
+    members.any(|(key, value)| is_lookalike(key) || is_ambiguous(value))
+        || json.as_array().is_some_and(|items| items.iter().any(is_ambiguous))
+}
+
 impl Manifest {
+    /// Parses a manifest or an index from an untrusted source.
+    ///
+    /// # Errors
+    /// If it is invalid, or containerd could take it for another image.
+    pub fn parse(json: &[u8]) -> serde_json::Result<Self> {
+        let manifest: Self = serde_json::from_slice(json)?;
+        let is_both = manifest.config.is_some() && manifest.manifests.is_some();
+
+        if is_both || is_ambiguous(&serde_json::from_slice(json)?) {
+            return Err(serde::de::Error::custom("its fields are ambiguous"));
+        }
+        Ok(manifest)
+    }
+
     /// Returns the configuration and the layers, apart from those that registries do not hold.
     pub fn blobs(&self) -> impl Iterator<Item = &Descriptor> {
         let is_held = |layer: &&Descriptor| layer.urls.as_ref().is_none_or(Vec::is_empty);
@@ -108,5 +139,25 @@ impl Manifest {
         let children = || self.children().iter();
         let native = children().find(|child| child.platform.as_ref().is_some_and(is_native));
         native.or_else(|| children().find(|child| child.platform.is_none()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manifest_that_go_reads_differently_is_rejected() {
+        let blob = format!(r#"{{"digest": "{}", "size": 0}}"#, Digest::of(b""));
+        for (fields, is_valid) in [
+            (r#""config": BLOB, "annotations": {"Size": "é"}"#, true),
+            (r#""config": BLOB, "Config": BLOB"#, false),
+            (r#""config": BLOB, "config": BLOB"#, false),
+            (r#""config": BLOB, "layerſ": [BLOB]"#, false),
+            (r#""config": BLOB, "manifests": [BLOB]"#, false),
+        ] {
+            let json = format!(r#"{{"schemaVersion": 2, {}}}"#, fields.replace("BLOB", &blob));
+            assert_eq!(Manifest::parse(json.as_bytes()).is_ok(), is_valid, "{fields}");
+        }
     }
 }

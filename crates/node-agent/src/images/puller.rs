@@ -39,6 +39,9 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
 const PEER_START_TIMEOUT: Duration = Duration::from_secs(5);
 const PEER_PULL_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// How long a copy from a peer may take. The registry then sends the rest.
+const PEER_COPY_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// How long CRI may take to learn of an image that was named through containerd's own API.
 const CRI_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -97,8 +100,7 @@ impl Drop for PullIntent {
 
 /// An image whose blobs have been copied from a peer.
 struct PeerCopy<'a> {
-    root: Descriptor,
-    id: String,
+    contents: ImageContents,
     /// The credentials with which the peer had pulled it.
     credential: Option<&'a RegistryCredentials>,
 }
@@ -170,23 +172,25 @@ impl ImagePuller {
         pod_record(pod_dir, &image.id).exists()
     }
 
-    /// Makes an image available under the name that the pod uses.
+    /// Makes an image available, and returns the name under which the runtime has it.
     ///
     /// # Errors
     /// The error of the last attempt, or an I/O error from writing the record.
-    pub(crate) async fn pull(&self, pull: &Pull) -> anyhow::Result<()> {
+    pub(crate) async fn pull(&self, pull: &Pull) -> anyhow::Result<String> {
         let name = &pull.pod_image.image;
-        let _image_guard = self.image_locks.lock(&canonical_reference(name)).await;
         if PushedImage::has_host(name) {
-            return self.pull_pushed(pull).await;
+            let _image_guard = self.image_locks.lock(&canonical_reference(name)).await;
+            return self.pull_pushed(pull).await.map(|()| name.clone());
         }
 
-        // The peer may be pulling it now, so this must not hold a pull slot.
+        // This may wait for a peer that waits for this node, so it must hold no lock or pull slot.
         let location = self.locate_peer(pull).await;
+        let _image_guard = self.image_locks.lock(&canonical_reference(name)).await;
         let _permit = self.pull_slots.acquire().await?;
+
         match location {
             Some(location) => self.pull_with_peer(pull, &location).await,
-            None => self.pull_from_registry(pull).await,
+            None => self.pull_from_registry(pull).await.map(|()| name.clone()),
         }
     }
 
@@ -224,20 +228,28 @@ impl ImagePuller {
         Some(located.ok()?.ok()?.into_inner())
     }
 
-    async fn pull_with_peer(&self, pull: &Pull, location: &ImageLocation) -> anyhow::Result<()> {
+    async fn pull_with_peer(
+        &self,
+        pull: &Pull,
+        location: &ImageLocation,
+    ) -> anyhow::Result<String> {
         let image = pull.pod_image.image.as_str();
         let peer = location.peer.as_str();
 
         with_lease(self.runtime.channel(), async |lease| {
-            let copy = self.copy_from_peer(pull, location, lease).await.inspect_err(|error| {
-                tracing::info!(
-                    image,
-                    peer,
-                    error = format!("{error:#}"),
-                    "failed to copy image from peer"
-                );
-            });
-            let Err(error) = self.pull_from_registry(pull).await else { return Ok(()) };
+            let copy = timeout(PEER_COPY_TIMEOUT, self.copy_from_peer(pull, location, lease)).await;
+            let copy =
+                copy.unwrap_or_else(|_| bail!("the peer is too slow")).inspect_err(|error| {
+                    tracing::info!(
+                        image,
+                        peer,
+                        error = format!("{error:#}"),
+                        "failed to copy image from peer"
+                    );
+                });
+            let Err(error) = self.pull_from_registry(pull).await else {
+                return Ok(image.to_owned());
+            };
 
             // Only the registry or a sibling can say what a tag means.
             let is_known = location.is_sibling || image.contains('@');
@@ -246,8 +258,18 @@ impl ImagePuller {
             let Some(copy) = copy.ok().filter(|_| may_use_copy) else { return Err(error) };
 
             tracing::info!(image, peer, %error, "registry is unavailable, using the peer's image");
-            write_record(&self.record_path(&copy.id, copy.credential))?;
-            self.name_image(image, &copy.root, &copy.id, lease).await
+            let id = copy.contents.id.as_str();
+            if image.contains('@') {
+                write_record(&self.record_path(id, copy.credential))?;
+            } else {
+                self.restrict(id).await?;
+            }
+
+            // The tag is not stored, because other namespaces have no reason to trust that peer.
+            let by_digest =
+                format!("{}@{}", repository_of(&canonical_reference(image)), location.digest);
+            self.name_image(&[&by_digest], &copy.contents, lease).await?;
+            Ok(by_digest)
         })
         .await
     }
@@ -277,9 +299,10 @@ impl ImagePuller {
             }
         };
 
+        local_storage::check_free_space(self.dir.parent().unwrap_or(&self.dir), contents.bytes())?;
         let bytes = contents.copy(&source, self.runtime.channel(), lease).await?;
         tracing::info!(image, peer = location.peer, bytes, "copied image from peer");
-        Ok(PeerCopy { root, id: contents.id.to_string(), credential })
+        Ok(PeerCopy { contents, credential })
     }
 
     fn remote(&self, pull: &Pull, peer: &str, proof: String) -> Source {
@@ -320,55 +343,65 @@ impl ImagePuller {
         let by_digest = format!("{}@{}", repository_of(name), root.digest);
         let id = match cached.filter(|image| image.names.contains(&by_digest)) {
             Some(image) => image.id,
-            None => self.fetch_pushed(pull, &root).await?,
+            None => self.fetch_pushed(pull, &root, &by_digest).await?,
         };
         Ok(write_record(&pod_record(&pull.pod_dir, &id))?)
     }
 
     /// Returns the image's ID.
-    async fn fetch_pushed(&self, pull: &Pull, root: &Descriptor) -> anyhow::Result<String> {
+    async fn fetch_pushed(
+        &self,
+        pull: &Pull,
+        root: &Descriptor,
+        by_digest: &str,
+    ) -> anyhow::Result<String> {
         let _permit = self.pull_slots.acquire().await?;
+        let name = canonical_reference(&pull.pod_image.image);
         let source = self.remote(pull, "", String::new());
         let contents = ImageContents::read(&source, root).await?;
-        let id = contents.id.to_string();
-
-        // Other pods must not use it by its ID. But pushing a copy of a loaded image must not take
-        // that from them.
-        let same_image = self.runtime.image(&id).await?;
-        let is_public = same_image.is_some_and(|image| self.may_use_image(&image, &[]));
-        write_record(&if is_public { self.record_path(&id, None) } else { self.records_dir(&id) })?;
+        self.restrict(contents.id.as_str()).await?;
 
         with_lease(self.runtime.channel(), async |lease| {
             let bytes = contents.copy(&source, self.runtime.channel(), lease).await?;
-            tracing::info!(image = pull.pod_image.image, bytes, "fetched pushed image");
-            self.name_image(&pull.pod_image.image, root, &id, lease).await
+            tracing::info!(image = name, bytes, "fetched pushed image");
+
+            // The digest is first, because a tag alone would look like a loaded image.
+            self.name_image(&[by_digest, &name], &contents, lease).await
         })
         .await?;
-        Ok(id)
+        Ok(contents.id.to_string())
     }
 
-    /// Gives a copied image the names that a pull would, and waits until CRI knows them.
+    /// Keeps other pods from using a new image by its ID, unless they could already.
+    async fn restrict(&self, id: &str) -> anyhow::Result<()> {
+        let same_image = self.runtime.image(id).await?;
+        let is_public = same_image.is_some_and(|image| self.may_use_image(&image, &[]));
+        Ok(write_record(&if is_public {
+            self.record_path(id, None)
+        } else {
+            self.records_dir(id)
+        })?)
+    }
+
+    /// Names a copied image, and waits until CRI knows it.
     async fn name_image(
         &self,
-        name: &str,
-        root: &Descriptor,
-        id: &str,
+        names: &[&str],
+        contents: &ImageContents,
         lease: &str,
     ) -> anyhow::Result<()> {
-        // The digest is first, because a tag alone would look like a loaded image.
-        let name = canonical_reference(name);
-        let by_digest = format!("{}@{}", repository_of(&name), root.digest);
-        for name in [&by_digest, &name] {
-            content::name_image(self.runtime.channel(), lease, name, root).await?;
-        }
-
         let deadline = Instant::now() + CRI_SYNC_TIMEOUT;
-        while self.runtime.image(&name).await?.is_none_or(|image| image.id != id) {
-            ensure!(
-                Instant::now() < deadline,
-                "containerd does not accept it as a container image"
-            );
-            sleep(POLL_INTERVAL).await;
+
+        for name in names {
+            content::name_image(self.runtime.channel(), lease, name, &contents.manifest()).await?;
+
+            while self.runtime.image(name).await?.is_none_or(|it| it.id != contents.id.as_str()) {
+                ensure!(
+                    Instant::now() < deadline,
+                    "containerd does not accept it as a container image"
+                );
+                sleep(POLL_INTERVAL).await;
+            }
         }
         Ok(())
     }

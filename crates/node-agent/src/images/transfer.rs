@@ -9,7 +9,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use oci::blob_store::BlobStream;
-use oci::manifest::{MAX_MANIFEST_BYTES, host_architecture};
+use oci::manifest::{MANIFEST_TYPE, MAX_MANIFEST_BYTES, host_architecture};
 use oci::{Descriptor, Digest, Manifest};
 use tonic::Status;
 use tonic::transport::Channel;
@@ -87,7 +87,7 @@ impl ImageContents {
 
         for _ in 0..=MAX_INDEX_DEPTH {
             let json = source.read_manifest(&next.digest).await?;
-            let manifest: Manifest = serde_json::from_slice(&json).context("invalid manifest")?;
+            let manifest = Manifest::parse(&json).context("invalid manifest")?;
             manifests.push((next, json));
 
             if let Some(config) = &manifest.config {
@@ -98,6 +98,17 @@ impl ImageContents {
             next = manifest.child_for_host().with_context(no_match)?.clone();
         }
         Err(anyhow!("the image has more than {MAX_INDEX_DEPTH} levels of indexes"))
+    }
+
+    /// Returns this platform's manifest. Given an index, containerd might choose another entry.
+    pub(super) fn manifest(&self) -> Descriptor {
+        let (descriptor, _) = &self.manifests[self.manifests.len() - 1];
+        Descriptor::new(MANIFEST_TYPE, descriptor.digest.clone(), descriptor.size)
+    }
+
+    /// Returns the size that the manifest declares, in bytes.
+    pub(super) fn bytes(&self) -> u64 {
+        self.blobs.iter().fold(0, |sum, blob| sum.saturating_add(blob.size))
     }
 
     /// Returns whether a manifest or a blob is part of the image.

@@ -854,10 +854,10 @@ impl ContainerStarter {
             format!("Pulling image {name:?}"),
         );
         let started = self.deps.clock.monotonic();
-        if let Err(error) = Box::pin(puller.pull(pull)).await {
+        let stored_name = Box::pin(puller.pull(pull)).await.map_err(|error| {
             let error = format!("{error:#}");
             let message = format!("Failed to pull image {name:?}: {error}");
-            events.record(event_ref, EventType::Warning, "Failed", message);
+            events.record(event_ref.clone(), EventType::Warning, "Failed", message);
 
             let failures = self.pull_failures.entry(name.to_owned()).or_default();
             let retry_after = INITIAL_PULL_BACKOFF_SECONDS.saturating_mul(1 << (*failures).min(8));
@@ -866,13 +866,13 @@ impl ContainerStarter {
             let mut failure = StartFailure::new("ErrImagePull", error);
             failure.retry_after =
                 SignedDuration::from_secs(retry_after.min(MAX_PULL_BACKOFF_SECONDS));
-            return Err(failure);
-        }
+            failure
+        })?;
 
         self.pull_failures.remove(name);
         let elapsed = self.deps.clock.monotonic().saturating_sub(started);
-        let image =
-            runtime.image(name).await.map_err(|error| StartFailure::inspect_error(name, &error))?;
+        let image = runtime.image(&stored_name).await;
+        let image = image.map_err(|error| StartFailure::inspect_error(name, &error))?;
 
         let missing = || {
             StartFailure::new(

@@ -9,7 +9,7 @@ use daemon::Context;
 use flate2::write::GzDecoder;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use wire::apiserver as pb;
@@ -26,6 +26,9 @@ const UPLOAD_QUEUE_SIZE: usize = 4;
 
 /// A second writer of an upload could change it after it was verified.
 static UPLOAD_LOCKS: LazyLock<KeyedMutex> = LazyLock::new(KeyedMutex::default);
+
+/// Each upload holds a thread, however slow its client is.
+static UPLOAD_SLOTS: Semaphore = Semaphore::const_new(128);
 
 type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
@@ -131,6 +134,9 @@ impl Blobs for BlobService {
         let Some(Input::Options(options)) = input.message().await?.and_then(|it| it.input) else {
             return Err(Status::invalid_argument("the first message must have the options"));
         };
+        let slot = UPLOAD_SLOTS
+            .try_acquire()
+            .or(Err(Status::unavailable("too many uploads are running")))?;
         let guard = UPLOAD_LOCKS.lock(options.key.as_ref().map_or("", |key| &key.name)).await;
 
         let (sender, parts) = mpsc::channel(UPLOAD_QUEUE_SIZE);
@@ -148,7 +154,7 @@ impl Blobs for BlobService {
 
         let clock = self.ctx.clock.clone();
         let store = self.blocking(move |stores, now| {
-            let _guard = guard;
+            let _held = (slot, guard);
             let upload = stores.open_upload(&options, now)?;
             append(&upload, parts, options.gzip).inspect_err(|error| {
                 // The client can resume an interrupted upload only if it has learnt its ID.

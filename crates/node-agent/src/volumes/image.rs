@@ -33,7 +33,7 @@ const MAX_MOUNT_OPTIONS_BYTES: usize = 4095;
 /// are shared.
 const CONTAINER_FILE_CONTEXT: &str = "context=system_u:object_r:container_file_t:s0";
 
-/// Mounts the image `name` at the directory `dir`. `key` names the snapshot view and must be unique
+/// Mounts the image with the ID `name` at the directory `dir`. `key` names the snapshot view and must be unique
 /// on this node.
 ///
 /// # Errors
@@ -152,11 +152,15 @@ async fn ensure_unpacked(
         manifest = read_json_blob(channel, &target.digest).await?;
     }
 
-    let config = read_json_blob(channel, &json_string(&manifest["config"]["digest"])).await?;
+    // Any pull can make the ID name another manifest, so the layers are verified against the ID.
+    let config = read_json_blob(channel, name).await?;
     let diff_ids = config["rootfs"]["diff_ids"].as_array().cloned().unwrap_or_default();
     let layers = manifest["layers"].as_array().cloned().unwrap_or_default();
-    let mut parent = String::new();
+    if layers.len() != diff_ids.len() {
+        bail!("the image's manifest and configuration have different numbers of layers");
+    }
 
+    let mut parent = String::new();
     for (diff, layer) in diff_ids.iter().zip(&layers) {
         let diff_id = json_string(diff);
         unpack_layer(channel, snapshotter, &diff_id, &parent, layer, lease)

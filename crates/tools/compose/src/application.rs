@@ -42,6 +42,8 @@ impl Application {
 pub struct Service {
     /// The name of its workload, and the value of the label [`labels::SERVICE`].
     pub name: String,
+    /// No other container may write to its volumes as it does.
+    pub is_database: bool,
     /// Its Deployment, StatefulSet, DaemonSet or Job.
     pub workload: Value,
     /// Its Services, Ingress, Secret and ConfigMaps.

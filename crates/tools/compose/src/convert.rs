@@ -37,6 +37,8 @@ pub struct Options {
     pub services: Vec<String>,
     /// Public host names, in addition to those in the file.
     pub hosts: Vec<Host>,
+    /// The project's claims in the cluster. A folder that has become one stays one.
+    pub claims: BTreeSet<String>,
 }
 
 /// What the conversion of every service needs.
@@ -69,13 +71,19 @@ pub fn convert(project: &Project, options: &Options) -> Result<Application, Reje
         root.error("there are no services, or none in the enabled profiles");
     }
 
-    let items = items.into_iter().filter(|(name, _)| enabled.contains(name));
-    let mut models =
-        Vec::from_iter(items.map(|(name, item)| ServiceModel::read(name, &item, &scope)));
-    build::share_images(&mut models);
+    // A service can use the image that another one builds, so those are read first.
+    let mut items = Vec::from_iter(items.into_iter().filter(|(name, _)| enabled.contains(name)));
+    items.sort_by_key(|(_, item)| !item.has("build"));
+    let mut models = Vec::new();
+    for (name, item) in items {
+        models.push(ServiceModel::read(name, &item, &scope, &models));
+    }
+    models.sort_by_key(|model| model.compose_name);
+
     ports::add_mentioned(&mut models);
     resolve_dependencies(&mut models);
     workload::check_shared_volumes(&models);
+    network::check_ingress_ports(&models);
 
     let mut shared = network::policies(&models, &scope);
     shared.extend(scope.definitions.used_objects());
@@ -154,10 +162,24 @@ fn resolve_dependencies(models: &mut [ServiceModel<'_>]) {
 
     // `restart: "no"` is also how people write Compose's default for a server.
     for model in models {
-        let is_server = awaited.contains(model.compose_name)
-            || model.has_health_check
-            || !model.ports.is_empty();
-        model.deploy.is_one_shot |= model.deploy.never_restarts && !is_server;
+        let is_server =
+            model.has_health_check || !model.ports.is_empty() || model.is_plain_database();
+        if is_server || model.deploy.is_one_shot {
+            continue;
+        }
+
+        if model.deploy.never_restarts && !awaited.contains(model.compose_name) {
+            model.deploy.is_one_shot = true;
+            model.item.warn(
+                "it has no ports and is never restarted, so it runs once, as a Job. For a worker, \
+                 set restart: always",
+            );
+        } else if model.deploy.never_restarts || model.deploy.retries.is_some() {
+            model.item.warn(
+                "it is restarted whenever it exits. If it should run once, set x-ironclad.job: \
+                 true",
+            );
+        }
     }
 }
 
@@ -188,6 +210,7 @@ fn write_service(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Service {
     };
     Service {
         name: model.name.clone(),
+        is_database: model.is_database(),
         workload: workload::write(model, scope),
         objects,
         build: model.build.as_ref().map(|it| it.command.clone()),

@@ -65,6 +65,11 @@ impl<'a> Item<'a> {
         self.expect(self.node.text(), "a single value")
     }
 
+    /// Returns whether this is a mapping with the key, without marking that as read.
+    pub(crate) fn has(&self, key: &str) -> bool {
+        self.node.get(key).is_some()
+    }
+
     pub(crate) fn boolean(&self) -> Option<bool> {
         let value = match self.text()?.to_ascii_lowercase().as_str() {
             "true" | "yes" | "y" | "on" => Some(true),

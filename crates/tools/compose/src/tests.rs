@@ -55,6 +55,11 @@ fn problems_name_their_line_and_an_alternative() {
         ("ports: ['127.0.0.1:80:80']", "is not published"),
         ("user: app:staff", "expected a number"),
         ("depends_on: [web]", "cycle"),
+        ("restart: 'no'", "runs once, as a Job"),
+        ("restart: on-failure:3", "restarted whenever it exits"),
+        ("hostname: '{{.Node.Hostname}}'", "templates are not expanded"),
+        ("volumes: [./a_b:/a, ./a-b:/b]", "would both be named"),
+        ("volumes: [/pg:/var/lib/postgresql]\n    scale: 2", "cannot share a volume"),
         ("command: ${A:?set it}", "compose.yaml:4: error: the variable A is required: set it"),
         ("command: [", "invalid YAML"),
     ] {
@@ -162,4 +167,27 @@ fn swarm_placement_becomes_node_affinity() {
 
     let affinity = daemon_set["spec"]["template"]["spec"]["affinity"].to_string();
     assert!(affinity.contains(r#"control-plane","operator":"DoesNotExist""#), "{affinity}");
+}
+
+#[test]
+fn copied_folder_has_its_mount_points_and_keeps_keys_in_a_secret() {
+    let file = "{services: {web: {image: a, volumes: [./site:/site:ro, up:/site/uploads]}}, volumes: \
+         {up: {name: v2}}}";
+    let application = convert_files(&[("compose.yaml", file), ("site/.env", "A=1")]).unwrap();
+
+    assert_eq!(
+        find(&application, "Secret", "web-site")["data"],
+        json!({".env": "QT0x", "uploads_.keep": ""})
+    );
+    find(&application, "PersistentVolumeClaim", "v2");
+}
+
+#[test]
+fn service_with_the_image_of_another_is_built_too() {
+    let file = "services: {a: {image: app, volumes: ['.:/app']}, b: {image: app, build: .}}";
+    let application =
+        convert_files(&[("compose.yaml", file), ("Dockerfile", "FROM scratch")]).unwrap();
+
+    assert_eq!(application.services[0].build, application.services[1].build);
+    assert_eq!(container(&application, "Deployment", "a")["volumeMounts"], Value::Null);
 }

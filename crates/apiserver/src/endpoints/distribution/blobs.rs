@@ -35,7 +35,11 @@ impl RepositoryRequest<'_> {
         digest: &str,
         permit: OwnedSemaphorePermit,
     ) -> Result<HttpResponse> {
-        let blob = self.blobs.find(&digest.parse()?).await?;
+        // With `HEAD`, a client asks whether it can skip an upload.
+        let blob = match self.parts.method {
+            Method::HEAD => self.blobs.on_usual_nodes().find(&digest.parse()?).await?,
+            _ => self.blobs.find(&digest.parse()?).await?,
+        };
         let headers = [
             (DIGEST_HEADER, digest),
             ("content-type", "application/octet-stream"),
@@ -75,7 +79,7 @@ impl RepositoryRequest<'_> {
     pub(super) async fn start_upload(&self, body: &mut HttpBody) -> Result<HttpResponse> {
         // Only the namespace's own blobs can be mounted, so `from` does not matter.
         if let Some(digest) = self.query.get("mount").map(str::parse).transpose()?
-            && self.blobs.find(&digest).await.is_ok()
+            && self.blobs.on_usual_nodes().find(&digest).await.is_ok()
         {
             return Ok(self.blob_created(&digest));
         }

@@ -74,7 +74,7 @@ impl RepositoryRequest<'_> {
         let spec = self.describe_manifest(&json, digest.clone()).await?;
 
         // The objects are last, so that they never name what is not stored.
-        if self.blobs.find(&digest).await.is_err() {
+        if self.blobs.on_usual_nodes().find(&digest).await.is_err() {
             let options =
                 WriteBlobOptions { commit_digest: digest.to_string(), ..Default::default() };
             let upload = self.blobs.start_upload().await?;
@@ -100,8 +100,7 @@ impl RepositoryRequest<'_> {
     async fn describe_manifest(&self, json: &Bytes, digest: Digest) -> Result<ImageSpec> {
         let invalid =
             |reason: &str| ErrorCode::ManifestInvalid.with(format!("invalid manifest: {reason}"));
-        let manifest: Manifest =
-            serde_json::from_slice(json).map_err(|error| invalid(&error.to_string()))?;
+        let manifest = Manifest::parse(json).map_err(|error| invalid(&error.to_string()))?;
         let media_type = manifest.media_type.as_deref().or(self.header(header::CONTENT_TYPE));
         let media_type = media_type.ok_or_else(|| invalid("it has no media type"))?;
 

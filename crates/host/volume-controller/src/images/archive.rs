@@ -15,9 +15,9 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use jiff::{SignedDuration, Timestamp};
-use object_store::ObjectStoreExt as _;
 use object_store::buffered::BufWriter;
 use object_store::path::Path as ObjectPath;
+use object_store::{ObjectMeta, ObjectStoreExt as _};
 use oci::blob_store::{BlobStream, CHUNK_BYTES};
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt as _;
@@ -32,11 +32,15 @@ const UNUSED_DIR: &str = "unused-images";
 /// How long an unused blob stays, because older backups of the cluster may need it.
 const RETENTION: SignedDuration = SignedDuration::from_hours(30 * 24);
 
+/// The most bytes of unused blobs that stay for one namespace. Beyond that, the oldest expire early.
+const MAX_UNUSED_BYTES: u64 = 20 << 30;
+
 /// The files in a backup target.
 pub(super) struct Contents {
     pub(super) blobs: BTreeSet<BlobId>,
-    /// When each unused blob was found to be, in Unix seconds.
-    unused_since: BTreeMap<BlobId, i64>,
+    files: BTreeMap<BlobId, ObjectMeta>,
+    /// A marker was written when its blob was found to be unused.
+    unused_markers: BTreeMap<BlobId, ObjectMeta>,
 }
 
 fn path(dir: &str, blob: &BlobId) -> ObjectPath {
@@ -44,20 +48,21 @@ fn path(dir: &str, blob: &BlobId) -> ObjectPath {
     format!("{dir}/{}/{}", blob.store, blob.digest.as_str().replace(':', "-")).into()
 }
 
-/// Returns the blobs below `dir`, with the time at which each was written.
-async fn list_dir(target: &Target, dir: &str) -> anyhow::Result<BTreeMap<BlobId, i64>> {
+/// Returns the blobs below `dir`.
+async fn list_dir(target: &Target, dir: &str) -> anyhow::Result<BTreeMap<BlobId, ObjectMeta>> {
     let files = target.store.list(Some(&dir.into())).try_collect::<Vec<_>>().await;
-    let parse = |file: &object_store::ObjectMeta| {
+    let parse = |file: &ObjectMeta| {
         let mut parts = file.location.as_ref().rsplit('/');
         let digest = parts.next()?.replace('-', ":").parse().ok()?;
-        Some((BlobId { store: parts.next()?.to_owned(), digest }, file.last_modified.timestamp()))
+        Some((BlobId { store: parts.next()?.to_owned(), digest }, file.clone()))
     };
     Ok(files.map_err(|error| target.explain(&error.into()))?.iter().filter_map(parse).collect())
 }
 
 pub(super) async fn list(target: &Target) -> anyhow::Result<Contents> {
-    let blobs = list_dir(target, IMAGES_DIR).await?.into_keys().collect();
-    Ok(Contents { blobs, unused_since: list_dir(target, UNUSED_DIR).await? })
+    let files = list_dir(target, IMAGES_DIR).await?;
+    let unused_markers = list_dir(target, UNUSED_DIR).await?;
+    Ok(Contents { blobs: files.keys().cloned().collect(), files, unused_markers })
 }
 
 /// Collects what age writes, until it is taken out.
@@ -206,15 +211,24 @@ impl Archive {
     ) -> anyhow::Result<()> {
         let store = &self.target.store;
         for blob in
-            contents.blobs.difference(needed).filter(|it| !contents.unused_since.contains_key(it))
+            contents.blobs.difference(needed).filter(|it| !contents.unused_markers.contains_key(it))
         {
             self.target.create_dirs(&[UNUSED_DIR])?;
             store.put(&path(UNUSED_DIR, blob), Bytes::new().into()).await?;
         }
 
-        for (blob, since) in &contents.unused_since {
-            let is_unused = contents.blobs.contains(blob) && !needed.contains(blob);
-            let is_expired = is_unused && now.as_second() - since > RETENTION.as_secs();
+        let mut markers = Vec::from_iter(&contents.unused_markers);
+        markers.sort_by_key(|(_, marker)| std::cmp::Reverse(marker.last_modified));
+        let mut unused_bytes = BTreeMap::<&str, u64>::new();
+
+        for (blob, marker) in markers {
+            let file = contents.files.get(blob).filter(|_| !needed.contains(blob));
+            let bytes = unused_bytes.entry(&blob.store).or_default();
+            *bytes += file.map_or(0, |it| it.size);
+
+            let is_unused = file.is_some();
+            let is_old = now.as_second() - marker.last_modified.timestamp() > RETENTION.as_secs();
+            let is_expired = is_unused && (is_old || *bytes > MAX_UNUSED_BYTES);
             if is_expired {
                 store.delete(&path(IMAGES_DIR, blob)).await?;
             }

@@ -24,6 +24,11 @@ pub(super) const CRD_NAME: &str = "images.ironclad.io";
 /// How long a node may take to list its blobs.
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// The bounds of [`Inventory::copy_timeout`].
+const MIN_BYTES_PER_SECOND: u64 = 100_000;
+const MIN_COPY_TIME: Duration = Duration::from_secs(60);
+const MAX_COPY_TIME: Duration = Duration::from_secs(4 * 3600);
+
 /// A tag or a manifest.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -48,6 +53,10 @@ pub(super) struct BlobId {
 }
 
 impl BlobId {
+    pub(super) fn namespace(&self) -> &str {
+        self.store.split_once('_').unwrap_or_default().0
+    }
+
     /// Returns the blob's store on a node.
     pub(super) fn on(&self, cluster: &Cluster, node: &str) -> BlobStore {
         BlobStore::new(cluster.data.clone(), node, &self.store)
@@ -56,8 +65,7 @@ impl BlobId {
 
 impl fmt::Display for BlobId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (namespace, _) = self.store.split_once('_').unwrap_or_default();
-        write!(formatter, "blob {:.12} of namespace {namespace}", self.digest.hex())
+        write!(formatter, "blob {:.12} of namespace {}", self.digest.hex(), self.namespace())
     }
 }
 
@@ -139,6 +147,14 @@ impl Inventory {
     /// Returns the needed blobs that no node has.
     pub(super) fn lost(&self) -> impl Iterator<Item = &BlobId> {
         self.needed.iter().filter(|blob| self.holders(blob).is_empty())
+    }
+
+    /// Returns how long copying a blob may take, so that a stalled node holds up no other blob for good.
+    pub(super) fn copy_timeout(&self, blob: &BlobId) -> Duration {
+        let bytes = self.nodes.iter().find_map(|node| node.blobs.get(blob));
+        let transfer =
+            bytes.map_or(MAX_COPY_TIME, |it| Duration::from_secs(it / MIN_BYTES_PER_SECOND));
+        MIN_COPY_TIME + transfer.min(MAX_COPY_TIME)
     }
 
     /// Returns the size of one copy of all needed blobs.

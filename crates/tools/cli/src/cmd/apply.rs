@@ -10,11 +10,12 @@ use api::managedfields::fieldpath::FieldSet;
 use apimachinery::value::Value;
 use client::client::DeleteOptions as How;
 use client::{Client, Key, Kind, Patch};
+use component_helpers::annotations::ROLLED_BACK;
 use operations::rollout::UNDO_FIELD_MANAGER;
 use serde_json::json;
 use wire::apiserver::ResourceKind;
 
-use crate::context::{ClusterFlags, FIELD_MANAGER, Session, kind_of, qualified_singular};
+use crate::context::{ClusterFlags, Session, kind_of, qualified_singular};
 use crate::findings;
 use daemon::block_on;
 
@@ -233,7 +234,7 @@ async fn apply_one(session: &Session, object: &Value, force: bool) -> anyhow::Re
 /// apply removes those that are not in the manifest.
 ///
 /// Upstream: `k8s.io/client-go/util/csaupgrade`.
-async fn take_over_manifest_fields(
+pub(crate) async fn take_over_manifest_fields(
     client: &Client,
     kind: &Kind,
     key: &Key,
@@ -241,7 +242,9 @@ async fn take_over_manifest_fields(
 ) -> anyhow::Result<()> {
     for _ in 0..CONFLICT_ATTEMPTS {
         let object: serde_json::Value = serde_json::from_slice(&live.json)?;
-        let Some(entries) = merge_manifest_entries(&object["metadata"]["managedFields"]) else {
+        let Some(entries) =
+            merge_manifest_entries(&object["metadata"]["managedFields"], client.field_manager())
+        else {
             return Ok(());
         };
 
@@ -258,8 +261,11 @@ async fn take_over_manifest_fields(
 }
 
 /// Returns `managed_fields` with the entries of `kubectl apply` and of rollbacks merged into that of
-/// this client, or `None` if it has no such entries.
-fn merge_manifest_entries(managed_fields: &serde_json::Value) -> Option<Vec<serde_json::Value>> {
+/// `manager`, or `None` if it has no such entries.
+fn merge_manifest_entries(
+    managed_fields: &serde_json::Value,
+    manager: &str,
+) -> Option<Vec<serde_json::Value>> {
     let is_by = |entry: &serde_json::Value, manager: &str, operation: &str| {
         entry["manager"] == manager
             && entry["operation"] == operation
@@ -269,6 +275,8 @@ fn merge_manifest_entries(managed_fields: &serde_json::Value) -> Option<Vec<serd
         is_by(entry, "kubectl-client-side-apply", "Update")
             || is_by(entry, "kubectl", "Apply")
             || is_by(entry, UNDO_FIELD_MANAGER, "Update")
+            || entry["fieldsV1"]["f:metadata"]["f:annotations"][format!("f:{ROLLED_BACK}")]
+                .is_object()
     };
 
     let entries = managed_fields.as_array()?;
@@ -276,14 +284,14 @@ fn merge_manifest_entries(managed_fields: &serde_json::Value) -> Option<Vec<serd
     let (taken, mut others): (Vec<_>, Vec<_>) = entries
         .iter()
         .cloned()
-        .partition(|entry| is_from_manifest(entry) || is_by(entry, FIELD_MANAGER, "Apply"));
+        .partition(|entry| is_from_manifest(entry) || is_by(entry, manager, "Apply"));
 
     let mut fields = FieldSet::default();
     for entry in &taken {
         fields.union(FieldSet::from_value(&Value::from(entry["fieldsV1"].clone())));
     }
 
-    merged["manager"] = FIELD_MANAGER.into();
+    merged["manager"] = manager.into();
     merged["operation"] = "Apply".into();
     merged["fieldsV1"] = (&fields.to_value()).into();
     others.push(merged);

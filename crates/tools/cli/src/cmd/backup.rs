@@ -253,7 +253,7 @@ pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
     if let Some(namespace) = &args.namespace {
         let config = args.source.host.settings()?.backup;
         let target = Target::beside(args.source.dir().as_deref(), &config)?;
-        return volumes::restore(&data_dir, &target, &read(&args.source)?, namespace);
+        return volumes::restore(&data_dir, &config, &target, &read(&args.source)?, namespace);
     }
     restore::check_host(&data_dir)?;
 

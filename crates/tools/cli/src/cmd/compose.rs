@@ -163,8 +163,8 @@ fn print_manifests(args: &Args, flags: &ConvertArgs) -> anyhow::Result<()> {
     let options = Options {
         namespace: flags.namespace.clone().unwrap_or(project.name.clone()),
         profiles: args.profile.clone(),
-        services: Vec::new(),
         hosts: flags.host.clone(),
+        ..Options::default()
     };
 
     let encode =

@@ -152,18 +152,19 @@ fn configuration_files(context: &PathBuf) -> Vec<Vec<u8>> {
     entries.filter(is_configuration).filter_map(|entry| std::fs::read(entry.path()).ok()).collect()
 }
 
-/// Lets services with the same build, or that name another one's `image`, use one image.
-pub(super) fn share_images(models: &mut [ServiceModel<'_>]) {
-    for index in 0..models.len() {
-        let own = &models[index];
-        let provides_image = |other: &&ServiceModel<'_>| match (&own.build, &other.build) {
-            (Some(own), Some(other)) => {
-                own.command.arguments == other.command.arguments
-                    && own.command.dockerfile == other.command.dockerfile
-            }
-            (None, Some(_)) => own.image.is_some() && own.image == other.image,
-            (_, None) => false,
-        };
-        models[index].build = models.iter().find(provides_image).and_then(|it| it.build.clone());
-    }
+/// Returns the build of an earlier service that has the same one, or that builds `image`.
+pub(super) fn shared(
+    own: Option<&BuildModel>,
+    image: Option<&str>,
+    earlier: &[ServiceModel<'_>],
+) -> Option<BuildModel> {
+    let provides_image = |other: &&ServiceModel<'_>| match (own, &other.build) {
+        (Some(own), Some(other)) => {
+            own.command.arguments == other.command.arguments
+                && own.command.dockerfile == other.command.dockerfile
+        }
+        (None, Some(_)) => image.is_some() && image == other.image,
+        (_, None) => false,
+    };
+    earlier.iter().find(provides_image)?.build.clone()
 }

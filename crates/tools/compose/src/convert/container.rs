@@ -94,6 +94,7 @@ impl Environment {
             let value = if item.is_null() { project.variables.get(name) } else { item.text() };
             environment.secret.remove(name);
             let Some(value) = value else { continue };
+            check_template(&item, value);
 
             let is_secret = is_sensitive(name, value) && data_key(name) == name;
             let variables =
@@ -132,7 +133,7 @@ impl Environment {
 
 /// Reads a command, which is a list or one line in the syntax of a shell.
 fn words(item: &Item<'_>) -> Vec<String> {
-    let words = match item.short_form() {
+    match item.short_form() {
         // To Compose, `#` starts no comment, which `shlex` would assume after a space.
         Some(line) => {
             let words = shlex::split(&line.replace('#', "\0"));
@@ -140,14 +141,14 @@ fn words(item: &Item<'_>) -> Vec<String> {
             words.iter().map(|word| word.replace('\0', "#")).collect()
         }
         None => Vec::from_iter(item.list().iter().filter_map(Item::text).map(str::to_owned)),
-    };
-    words.iter().map(|word| escape_dollars(word)).collect()
+    }
 }
 
 /// Returns the container, without its name, image, ports, variables, mounts and resources.
 pub(super) fn read(fields: &Fields<'_>) -> Value {
-    let mut command = fields.get("entrypoint").map(|it| words(&it));
-    let mut args = fields.get("command").map(|it| words(&it));
+    let escaped = |item| Vec::from_iter(words(&item).iter().map(|word| escape_dollars(word)));
+    let mut command = fields.get("entrypoint").map(escaped);
+    let mut args = fields.get("command").map(escaped);
 
     // To Kubernetes, an empty command means the image's own.
     if command.as_ref().is_some_and(Vec::is_empty) {
@@ -287,6 +288,9 @@ fn security_context(fields: &Fields<'_>) -> Value {
 
     for item in fields.list("security_opt") {
         match item.text().unwrap_or_default().replace('=', ":").as_str() {
+            "no-new-privileges" | "no-new-privileges:true" if fields.is_true("privileged") => {
+                item.warn("has no effect in a privileged container");
+            }
             "no-new-privileges" | "no-new-privileges:true" => {
                 context["allowPrivilegeEscalation"] = false.into()
             }
@@ -327,12 +331,29 @@ pub(super) fn read_pod(fields: &Fields<'_>) -> Value {
         "hostPID": flag(host_pid), "hostIPC": flag(is_host("ipc", &["private", "shareable"])),
         // The sandbox's process then reaps orphans.
         "shareProcessNamespace": flag(fields.is_true("init") && !host_pid),
-        "hostname": fields.text("hostname").map(|name| dns_label(name.split('.').next().unwrap_or(name))),
+        "hostname": host_name(fields).map(|name| dns_label(name.split('.').next().unwrap_or(name))),
         "hostAliases": host_aliases(fields), "dnsConfig": dns_config(fields),
         "runtimeClassName": fields.text("runtime").filter(|name| *name != "runc").map(dns_label),
         "terminationGracePeriodSeconds": fields.seconds("stop_grace_period"),
         "securityContext": {"supplementalGroups": groups, "sysctls": sysctls(fields)},
     })
+}
+
+/// Warns of one of Swarm's templates, such as `{{.Task.Slot}}`, and returns whether there is one.
+fn check_template(item: &Item<'_>, text: &str) -> bool {
+    let has_template =
+        text.contains("{{") && [".Node.", ".Service.", ".Task."].iter().any(|it| text.contains(it));
+    if has_template {
+        item.warn(
+            "Swarm's templates are not expanded. Use the downward API in the converted manifest",
+        );
+    }
+    has_template
+}
+
+pub(super) fn host_name<'a>(fields: &Fields<'a>) -> Option<&'a str> {
+    let item = fields.get("hostname")?;
+    item.text().filter(|name| !check_template(&item, name))
 }
 
 fn sysctls(fields: &Fields<'_>) -> Vec<Value> {
@@ -374,10 +395,13 @@ fn host_aliases(fields: &Fields<'_>) -> Vec<Value> {
         Vec::from_iter(hosts.list().into_iter().map(|it| (it.text().and_then(split), it)))
     };
 
-    let mut aliases = BTreeMap::<IpAddr, Vec<&str>>::new();
+    let mut aliases = BTreeMap::<IpAddr, Vec<String>>::new();
     for (entry, item) in entries {
         let (name, address) = entry.unwrap_or_default();
-        if address == "host-gateway" {
+        let name = name.to_ascii_lowercase();
+        if !name.is_empty() && !apimachinery::names::validate_dns_subdomain(&name).is_empty() {
+            item.error("Kubernetes allows only letters, digits, dashes and dots in this name");
+        } else if address == "host-gateway" {
             item.warn(
                 "host-gateway has no effect. Connect to the node's name, or give its address",
             );

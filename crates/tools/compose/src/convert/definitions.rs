@@ -41,8 +41,8 @@ pub(super) struct MountedFile {
 pub(super) struct Definitions<'a> {
     project: &'a Project,
     sections: BTreeMap<&'static str, BTreeMap<&'a str, Item<'a>>>,
-    /// By kind and name.
-    used: RefCell<BTreeMap<(String, String), Value>>,
+    /// By kind and name, each with the name or path that it has to Docker.
+    used: RefCell<BTreeMap<(String, String), (String, Value)>>,
 }
 
 /// Returns whether a definition refers to something that exists, and the name of that.
@@ -53,7 +53,7 @@ fn external_name<'a>(fields: &Fields<'a>, key: &'a str) -> (bool, &'a str) {
 
     fields.unsupported(Warning, &["labels"], "Label the object with kubectl");
 
-    // A name only prevents Docker's prefix, which a namespace makes unnecessary.
+    // Except for a volume, a name only prevents Docker's prefix, which a namespace makes unnecessary.
     let name = legacy_name.or(fields.text("name")).filter(|_| is_external);
     (is_external, name.unwrap_or(key))
 }
@@ -78,34 +78,35 @@ impl<'a> Definitions<'a> {
         found.map(|(key, item)| (*key, item.fields()))
     }
 
-    fn mark_used(&self, object: Value) {
-        let id = (object["kind"].to_string(), object["metadata"]["name"].to_string());
-        self.used.borrow_mut().insert(id, object);
+    /// Different volumes or secrets must not end up in one object, as `my_db` and `my-db` would.
+    fn mark_used(&self, object: Value, origin: &str, user: &Item<'_>) {
+        let name = object["metadata"]["name"].to_string();
+        let mut used = self.used.borrow_mut();
+        let (first, _) = used
+            .entry((object["kind"].to_string(), name.clone()))
+            .or_insert((origin.to_owned(), object));
+
+        if first != origin {
+            user.error(format_args!("{origin} and {first} would both be named {name}. Rename one"));
+        }
     }
 
     pub(super) fn used_objects(&self) -> Vec<Value> {
-        self.used.borrow().values().cloned().collect()
+        self.used.borrow().values().map(|(_, object)| object.clone()).collect()
     }
 
-    /// Adds a claim, and returns its name.
-    pub(super) fn add_claim(
-        &self,
-        name: &str,
-        size: Option<String>,
-        class: Option<&str>,
-    ) -> String {
-        let name = dns_label(name);
+    /// Adds a claim with the default settings for the folder or anonymous volume `origin`.
+    pub(super) fn add_claim(&self, name: &str, origin: &str, user: &Item<'_>) -> String {
+        self.mark_used(self.claim_object(name, None, None), origin, user);
+        dns_label(name)
+    }
+
+    fn claim_object(&self, name: &str, size: Option<String>, class: Option<&str>) -> Value {
         let spec = json!({
             "accessModes": ["ReadWriteOnce"], "storageClassName": class,
             "resources": {"requests": {"storage": size.as_deref().unwrap_or(DEFAULT_VOLUME_SIZE)}},
         });
-        self.mark_used(self.owner().object(
-            "v1",
-            "PersistentVolumeClaim",
-            &name,
-            json!({"spec": spec}),
-        ));
-        name
+        self.owner().object("v1", "PersistentVolumeClaim", &dns_label(name), json!({"spec": spec}))
     }
 
     /// Returns the claim of a named volume.
@@ -113,16 +114,8 @@ impl<'a> Definitions<'a> {
         let (key, fields) = self.find("volumes", volume, user)?;
         let (is_external, name) = external_name(&fields, key);
 
-        // Two volumes must not end up in one claim.
-        if self.sections["volumes"]
-            .keys()
-            .any(|other| *other != key && dns_label(other) == dns_label(key))
-        {
-            fields.item.error(format_args!(
-                "another volume would also become the claim {}. Rename one",
-                dns_label(key)
-            ));
-        }
+        let name = fields.text("name").unwrap_or(name);
+
         let advice =
             "Name a StorageClass with x-ironclad.storage_class, or create a claim and set external";
         fields.unsupported(Error, &["driver_opts"], advice);
@@ -133,7 +126,10 @@ impl<'a> Definitions<'a> {
         let extension = fields.fields("x-ironclad");
         let size = extension.as_ref().and_then(|it| it.get("size")?.size());
         let class = extension.as_ref().and_then(|it| it.text("storage_class"));
-        Some(if is_external { dns_label(name) } else { self.add_claim(name, size, class) })
+        if !is_external {
+            self.mark_used(self.claim_object(name, size, class), name, user);
+        }
+        Some(dns_label(name))
     }
 
     /// Returns a secret or a config.
@@ -157,10 +153,17 @@ impl<'a> Definitions<'a> {
         if !is_external {
             file.content = self.content(&fields)?;
             let data = [(file.key.clone(), file.content.clone())].into();
-            self.mark_used(match kind {
+            let object = match kind {
                 FileKind::Secret => self.owner().secret(&file.object_name, &data),
                 FileKind::Config => self.owner().config_map(&file.object_name, &data),
-            });
+            };
+            self.mark_used(object, key, user);
+        } else {
+            let resource = if kind == FileKind::Secret { "secret generic" } else { "configmap" };
+            fields.item.warn(format_args!(
+                "must exist: kubectl create {resource} -n NAMESPACE {} --from-file {}=FILE",
+                file.object_name, file.key
+            ));
         }
         Some(file)
     }

@@ -77,6 +77,12 @@ fn node_requirement(item: &Item<'_>) -> Option<Value> {
         "node.role, node.hostname, node.platform or node.labels.NAME. Set labels with 'kubectl \
          label node'",
     )?;
+    let is_valid = apimachinery::names::validate_qualified_name(key).is_empty()
+        && apimachinery::names::validate_label_value(value).is_empty();
+    item.expect(
+        is_valid.then_some(()),
+        "a label of letters, digits, dashes, underscores and dots",
+    )?;
     Some(json!({"key": key, "operator": if is_equal { "In" } else { "NotIn" }, "values": [value]}))
 }
 

@@ -27,17 +27,36 @@ const EXECUTABLE_MODE: u32 = 0o755;
 const PLACEHOLDERS: [&str; 3] = [".gitkeep", ".gitignore", ".keep"];
 
 /// Directories in which databases keep their data. A copy of one would be read-only and stale.
-const DATA_DIRS: [&str; 5] =
-    ["/var/lib/postgresql", "/var/lib/mysql", "/data/db", "/bitnami", "/var/opt/mssql"];
+const DATA_DIRS: [&str; 6] = [
+    "/var/lib/postgresql",
+    "/var/lib/mysql",
+    "/var/lib/rabbitmq",
+    "/data/db",
+    "/bitnami",
+    "/var/opt/mssql",
+];
 
-/// A claim that a service mounts.
+/// Directories in which an image usually has files of its own.
+const PROGRAM_DIRS: [&str; 2] = ["/etc/", "/usr/"];
+
+/// The endings of the names of files that belong in a Secret.
+const SENSITIVE_SUFFIXES: [&str; 3] = [".env", ".key", ".pem"];
+
+/// A claim that a service mounts, or the directory of a database on the node.
 #[derive(Clone)]
 pub(super) struct ClaimUse<'a> {
     pub(super) item: Item<'a>,
+    /// The name of the claim, or the absolute path.
     pub(super) claim: String,
     pub(super) is_writable: bool,
     /// It is mounted where a database keeps its data.
     pub(super) is_database_dir: bool,
+}
+
+impl ClaimUse<'_> {
+    pub(super) fn is_on_host(&self) -> bool {
+        self.claim.starts_with('/')
+    }
 }
 
 /// The storage of one service.
@@ -49,7 +68,8 @@ pub(super) struct Mounts<'a> {
     pub(super) claims: Vec<ClaimUse<'a>>,
     /// It can write to a directory of the node.
     pub(super) writes_to_host: bool,
-    pub(super) config_maps: Vec<Value>,
+    /// The ConfigMaps and Secrets with files of the project.
+    pub(super) copies: Vec<Value>,
     /// The contents of all mounted files.
     pub(super) contents: Vec<Vec<u8>>,
 }
@@ -246,12 +266,22 @@ fn read_tree(
     Ok(true)
 }
 
+/// Returns the volume for a Secret or a ConfigMap.
+fn file_volume(kind: FileKind, name: &str, items: Value) -> Value {
+    match kind {
+        FileKind::Secret => json!({"secret": {"secretName": name, "items": items}}),
+        FileKind::Config => json!({"configMap": {"name": name, "items": items}}),
+    }
+}
+
 /// Converts the mounts of one service.
 struct Converter<'a, 's> {
     mounts: Mounts<'a>,
     owner: Owner<'s>,
     build: Option<&'s BuildModel>,
     scope: &'s Scope<'a>,
+    /// All mounts of the service, by target.
+    all: &'s BTreeMap<String, Mount<'a>>,
 }
 
 impl<'a> Mounts<'a> {
@@ -278,7 +308,8 @@ impl<'a> Mounts<'a> {
         // An override replaces the mount at the same path. A directory precedes what is inside it.
         let by_target =
             BTreeMap::from_iter(all.into_iter().map(|mount| (mount.target.clone(), mount)));
-        let mut converter = Converter { mounts: Self::default(), owner, build, scope };
+        let mut converter =
+            Converter { mounts: Self::default(), owner, build, scope, all: &by_target };
         by_target.values().for_each(|mount| converter.add(mount).unwrap_or_default());
         converter.mounts
     }
@@ -291,7 +322,9 @@ impl<'a> Converter<'a, '_> {
 
         match &mount.source {
             Source::Named(name) => {
-                if self.build.is_some() && !mount.is_read_only {
+                let may_have_files =
+                    self.build.is_some() || PROGRAM_DIRS.iter().any(|it| target.starts_with(it));
+                if may_have_files && !mount.is_read_only && !mount.is_database_dir() {
                     item.warn(format_args!(
                         "a new volume is empty. Unlike with Docker, it gets no files from the \
                          image's {target}"
@@ -300,7 +333,10 @@ impl<'a> Converter<'a, '_> {
                 self.add_claim(mount, definitions.claim(name, item)?);
             }
             // It usually shields a directory such as node_modules from a bind mount.
-            Source::Anonymous if self.build.is_some() => {
+            Source::Anonymous
+                if (self.build.is_some() && !mount.is_database_dir())
+                    || target.ends_with("/node_modules") =>
+            {
                 item.warn(format_args!(
                     "{target} has the image's files, and loses changes at a restart. Name the \
                      volume to keep them"
@@ -308,7 +344,7 @@ impl<'a> Converter<'a, '_> {
             }
             Source::Anonymous => {
                 let name = format!("{}{target}", self.owner.service?);
-                self.add_claim(mount, definitions.add_claim(&name, None, None));
+                self.add_claim(mount, definitions.add_claim(&name, &name, item));
             }
             Source::Bind(path) => self.add_bind(mount, path)?,
             Source::Memory { size } => self.attach(
@@ -322,14 +358,12 @@ impl<'a> Converter<'a, '_> {
             }
             Source::File { kind, name, mode } => {
                 let file = definitions.file(*kind, name, item)?;
-                let volume = match kind {
-                    FileKind::Secret => {
-                        json!({"secret": {"secretName": file.object_name, "defaultMode": mode}})
-                    }
-                    FileKind::Config => {
-                        json!({"configMap": {"name": file.object_name, "defaultMode": mode}})
-                    }
-                };
+
+                // Without `items`, a missing key would be mounted as an empty directory.
+                let items =
+                    file.content.is_empty().then(|| json!([{"key": file.key, "path": file.key}]));
+                let mut volume = file_volume(*kind, &file.object_name, json!(items));
+                volume.as_object_mut()?.values_mut().for_each(|it| it["defaultMode"] = json!(mode));
                 self.attach(mount, name, volume, Some(&file.key));
                 self.mounts.contents.push(file.content);
             }
@@ -358,6 +392,10 @@ impl<'a> Converter<'a, '_> {
             json!({"persistentVolumeClaim": {"claimName": claim}}),
             mount.sub_path,
         );
+        self.record_use(mount, claim);
+    }
+
+    fn record_use(&mut self, mount: &Mount<'a>, claim: String) {
         self.mounts.claims.push(ClaimUse {
             item: mount.item.clone(),
             claim,
@@ -384,6 +422,9 @@ impl<'a> Converter<'a, '_> {
             ));
             self.mounts.writes_to_host |= !mount.is_read_only;
             self.attach(mount, source, json!({"hostPath": {"path": path}}), None);
+            if mount.is_database_dir() {
+                self.record_use(mount, path.display().to_string());
+            }
         } else if self.build.is_some_and(|build| build.context.as_ref() == Some(&path)) {
             item.warn(format_args!(
                 "{source} is not mounted, so the Dockerfile must copy it. What the service \
@@ -408,16 +449,17 @@ impl<'a> Converter<'a, '_> {
         let name =
             path.strip_prefix(&self.scope.project.dir).ok().or(path.file_name().map(Path::new))?;
         let name = name.display().to_string();
-        if fits && files.is_empty() && !mount.is_read_only {
-            let claim = self.scope.definitions.add_claim(
-                if name.is_empty() { "project" } else { &name },
-                None,
-                None,
+        let claim = dns_label(if name.is_empty() { "project" } else { &name });
+        let is_claim = self.scope.options.claims.contains(&claim) && !path.is_file();
+
+        if (is_claim || (fits && files.is_empty())) && !mount.is_read_only {
+            let reason =
+                if is_claim { "the folder is not used" } else { "the folder has no files" };
+            item.warn(format_args!("{source} is the volume {claim} in the cluster, and {reason}"));
+            self.add_claim(
+                mount,
+                self.scope.definitions.add_claim(&claim, &path.display().to_string(), item),
             );
-            item.warn(format_args!(
-                "{source} has no files, so it becomes the volume {claim} in the cluster"
-            ));
-            self.add_claim(mount, claim);
         } else if !fits || (mount.is_database_dir() && !mount.is_read_only && path.is_dir()) {
             let advice =
                 "Copy it into the image, or use a named volume and fill that with 'kubectl cp'";
@@ -439,6 +481,24 @@ impl<'a> Converter<'a, '_> {
         Some(())
     }
 
+    /// A copy is read-only, so it must already have the mount points of the mounts inside it.
+    fn add_mount_points(&self, copy: &Mount<'_>, files: &mut Vec<ProjectFile>) {
+        for inner in self.all.values() {
+            let Some(path) = inner.target.strip_prefix(&format!("{}/", copy.target)) else {
+                continue;
+            };
+            let is_file = match inner.source {
+                Source::Bind(source) => inner.item.resolve(source).is_file(),
+                ref source => matches!(source, Source::File { .. }),
+            };
+
+            if !files.iter().any(|file| Path::new(&file.path).starts_with(path)) {
+                let path = if is_file { path.to_owned() } else { format!("{path}/.keep") };
+                files.push(ProjectFile { path, content: Vec::new(), is_executable: false });
+            }
+        }
+    }
+
     fn add_copy(
         &mut self,
         mount: &Mount<'a>,
@@ -451,6 +511,10 @@ impl<'a> Converter<'a, '_> {
             files[0].path = path.file_name()?.to_string_lossy().into_owned();
             sub_path = Some(files[0].path.clone());
         }
+
+        self.add_mount_points(mount, &mut files);
+        let is_secret =
+            files.iter().any(|file| SENSITIVE_SUFFIXES.iter().any(|it| file.path.ends_with(it)));
 
         let mut data = BTreeMap::new();
         let mut items = Vec::new();
@@ -465,15 +529,18 @@ impl<'a> Converter<'a, '_> {
         }
 
         let object_name = dns_label(&format!("{}-{name}", self.owner.service?));
-        let config_map = self.owner.config_map(&object_name, &data);
-        if !self.mounts.config_maps.contains(&config_map) {
-            self.mounts.config_maps.push(config_map);
+        let (kind, object) = match is_secret {
+            true => (FileKind::Secret, self.owner.secret(&object_name, &data)),
+            false => (FileKind::Config, self.owner.config_map(&object_name, &data)),
+        };
+        if !self.mounts.copies.contains(&object) {
+            self.mounts.copies.push(object);
         }
 
         self.attach(
             mount,
             name,
-            json!({"configMap": {"name": object_name, "items": items}}),
+            file_volume(kind, &object_name, items.into()),
             sub_path.as_deref(),
         );
         self.mounts.contents.extend(data.into_values());

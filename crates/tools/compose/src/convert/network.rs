@@ -53,7 +53,7 @@ pub(super) fn service_objects(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Ve
         objects.extend(name_services(model, scope));
     }
 
-    let public = published_ports(model, scope);
+    let public = published_ports(model);
     objects.extend(publishing_services(model, scope, &public));
     objects.extend(ingress(model, scope));
 
@@ -113,26 +113,32 @@ fn name_services(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Vec<Value> {
     services
 }
 
-/// Returns the ports that are published. A host name takes the place of ports 80 and 443.
-fn published_ports(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Vec<(Port, Publication)> {
-    let mut public = Vec::new();
-    for (item, port, publication) in &model.ports.published {
-        let is_ingress_port = port.protocol == "TCP"
-            && matches!(publication,
-                Publication::AllNodes(it) | Publication::OwnNode(it) if INGRESS_PORTS.contains(it));
+fn is_ingress_port(port: Port, publication: Publication) -> bool {
+    let (Publication::AllNodes(number) | Publication::OwnNode(number)) = publication else {
+        return false;
+    };
+    port.protocol == "TCP" && INGRESS_PORTS.contains(&number)
+}
 
-        if is_ingress_port && !model.ports.hosts.is_empty() {
-            continue;
-        }
-        if is_ingress_port && scope.options.hosts.iter().any(|host| !host.name.is_empty()) {
+/// Rejects a project that needs ports 80 and 443 both for host names and for another service.
+pub(super) fn check_ingress_ports(models: &[ServiceModel<'_>]) {
+    let (named, others): (Vec<_>, Vec<_>) =
+        models.iter().partition(|it| !it.ports.hosts.is_empty());
+    for (item, port, publication) in others.iter().flat_map(|it| &it.ports.published) {
+        if !named.is_empty() && is_ingress_port(*port, *publication) {
             item.error(
                 "host names need ports 80 and 443 of the nodes. Publish another port, or give \
                  this service a host name too",
             );
         }
-        public.push((*port, *publication));
     }
-    public
+}
+
+/// Returns the ports that are published. A host name takes the place of ports 80 and 443.
+fn published_ports(model: &ServiceModel<'_>) -> Vec<(Port, Publication)> {
+    let all = model.ports.published.iter().map(|(_, port, publication)| (*port, *publication));
+    all.filter(|(port, how)| model.ports.hosts.is_empty() || !is_ingress_port(*port, *how))
+        .collect()
 }
 
 fn publishing_services(
@@ -172,6 +178,15 @@ fn ingress(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Option<Value> {
         ));
         return None;
     };
+
+    if first.port.is_none()
+        && model.ports.known().iter().filter(|it| it.protocol == "TCP").count() > 1
+    {
+        model.item.warn(format_args!(
+            "{0} leads to port {main_port}. For another, write {0}:PORT",
+            first.name
+        ));
+    }
 
     let mut names = BTreeSet::new();
     let rules = hosts.iter().filter(|host| names.insert(&host.name)).map(|host| {

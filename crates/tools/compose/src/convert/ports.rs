@@ -15,6 +15,9 @@ const MAX_RANGE_PORTS: usize = 100;
 /// What precedes the address of a backend in a URL, or in the configuration of nginx and Caddy.
 const BACKEND_PREFIXES: [&str; 5] = ["//", "@", "server ", "_pass ", "reverse_proxy "];
 
+/// Of several ports, one of these is the most likely to serve the site.
+const HTTP_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];
+
 /// A port of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Port {
@@ -199,8 +202,10 @@ impl<'a> Ports<'a> {
     pub(super) fn main(&self) -> Option<u16> {
         let on_port_80 =
             self.published.iter().filter(|(.., how)| *how == Publication::AllNodes(80));
+        let usual = self.declared.iter().filter(|it| HTTP_PORTS.contains(&it.number));
         let declared = on_port_80
             .map(|(_, port, _)| port)
+            .chain(usual)
             .chain(&self.declared)
             .find(|it| it.protocol == "TCP");
         let for_host = self.hosts.iter().find_map(|host| host.port);

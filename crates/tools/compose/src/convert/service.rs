@@ -108,7 +108,12 @@ pub(super) struct ServiceModel<'a> {
 }
 
 impl<'a> ServiceModel<'a> {
-    pub(super) fn read(compose_name: &'a str, item: &Item<'a>, scope: &Scope<'a>) -> Self {
+    pub(super) fn read(
+        compose_name: &'a str,
+        item: &Item<'a>,
+        scope: &Scope<'a>,
+        earlier: &[Self],
+    ) -> Self {
         let fields = item.fields();
         let extension = fields.fields("x-ironclad");
         fields.accept(&["attach", "profiles"]);
@@ -126,6 +131,7 @@ impl<'a> ServiceModel<'a> {
 
         let image = fields.text("image");
         let build = BuildModel::read(&fields, &name, scope);
+        let build = super::build::shared(build.as_ref(), image, earlier).or(build);
         if image.is_none() && fields.get("build").is_none() {
             item.error("expected image or build");
         }
@@ -161,7 +167,7 @@ impl<'a> ServiceModel<'a> {
             networks: BTreeSet::new(),
             aliases: BTreeSet::from_iter(fields.text("container_name")),
             links: read_links(&fields),
-            objects: secret.into_iter().chain(mounts.config_maps.iter().cloned()).collect(),
+            objects: secret.into_iter().chain(mounts.copies.iter().cloned()).collect(),
             name,
             build,
             container,
@@ -169,7 +175,17 @@ impl<'a> ServiceModel<'a> {
             configuration,
         };
         model.annotations.extend(container::user_name(&fields).map(|name| (USER_NAME, name)));
-        model.aliases.extend(fields.text("hostname"));
+        model.aliases.extend(container::host_name(&fields));
+
+        // A Service leads to no pod until the health check passes, but the pod's host name does.
+        let test = model.container["readinessProbe"]["exec"].to_string();
+        let names_itself = [format!("//{compose_name}"), format!(" {compose_name}:")]
+            .iter()
+            .any(|it| test.contains(it));
+        if names_itself && model.pod["hostname"].is_null() && !model.is_stateful() {
+            model.pod["hostname"] = model.name.as_str().into();
+        }
+
         model.read_networks(&fields, scope);
         model
     }

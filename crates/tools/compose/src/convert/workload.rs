@@ -47,6 +47,8 @@ const DRAIN_SECONDS: u32 = 5;
 
 /// How soon a stalled update is rolled back, if the file asks for that.
 const ROLLBACK_DEADLINE_SECONDS: u32 = 120;
+/// Kubernetes' default progress deadline, which must exceed `minReadySeconds`.
+const DEFAULT_DEADLINE_SECONDS: u32 = 600;
 
 impl ServiceModel<'_> {
     fn runs_any_of(&self, images: &[&str]) -> bool {
@@ -58,10 +60,19 @@ impl ServiceModel<'_> {
         !is_tool && name.split('/').any(|part| images.iter().any(|image| part.starts_with(image)))
     }
 
-    /// Returns whether it runs a database server. A client of the same image has another command.
-    fn is_database(&self) -> bool {
+    /// Returns whether it runs the image of a database as that is.
+    pub(super) fn is_plain_database(&self) -> bool {
+        self.runs_any_of(&DATABASE_IMAGES)
+            && self.container["command"].is_null()
+            && self.container["args"].is_null()
+    }
+
+    /// Returns whether it runs a database server. A client of the same image has another entrypoint.
+    pub(super) fn is_database(&self) -> bool {
         let has_data_dir = self.mounts.claims.iter().any(|it| it.is_writable && it.is_database_dir);
-        let is_server = self.runs_any_of(&DATABASE_IMAGES) && self.container["command"].is_null();
+        let command = &self.container["command"];
+        let is_server = self.runs_any_of(&DATABASE_IMAGES)
+            && (command.is_null() || command.to_string().contains("-server"));
         !self.deploy.is_one_shot && (has_data_dir || is_server)
     }
 
@@ -99,6 +110,13 @@ pub(super) fn check_shared_volumes(models: &[ServiceModel<'_>]) {
         // Two databases may well share a directory for sockets or dumps.
         let has_data_dir = model.mounts.claims.iter().any(|it| it.is_database_dir);
         for usage in claims.filter(|it| it.is_database_dir || !has_data_dir) {
+            // Each node has its own directory.
+            let deploy = &model.deploy;
+            let is_pinned = !deploy.node_requirements.is_empty() && deploy.replicas == 1;
+            if usage.is_on_host() && (deploy.is_one_per_node || deploy.is_global || is_pinned) {
+                continue;
+            }
+
             let other = writers
                 .insert(&usage.claim, model.compose_name)
                 .filter(|it| *it != model.compose_name);
@@ -126,7 +144,7 @@ pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
     let mut template = pod_template(model, scope);
     let mut annotations = Value::from_iter(deploy.annotations.iter().copied());
 
-    if deploy.is_global && !model.mounts.claims.is_empty() {
+    if deploy.is_global && model.mounts.claims.iter().any(|it| !it.is_on_host()) {
         model.item.error(
             "a volume is on one node, so a global service cannot mount it. Use a path on the nodes",
         );
@@ -135,6 +153,11 @@ pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
         model.item.warn(
             "only a replicated service without a volume rolls back by itself. Use 'ironclad \
              rollout undo'",
+        );
+    } else if deploy.rolls_back && !(model.objects.is_empty() && model.mounts.contents.is_empty()) {
+        model.item.warn(
+            "a rollback does not restore secrets, env_file or mounted files. Revert those, and \
+             run up again",
         );
     }
 
@@ -163,10 +186,17 @@ pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
         ("apps/v1", "StatefulSet", spec)
     } else {
         annotations[AUTO_ROLLBACK] = json!(deploy.rolls_back.then_some("true"));
-        let deadline = ROLLBACK_DEADLINE_SECONDS + deploy.delay_seconds.unwrap_or(0);
+        let deadline = match deploy.rolls_back {
+            true => {
+                Some(ROLLBACK_DEADLINE_SECONDS.saturating_add(deploy.delay_seconds.unwrap_or(0)))
+            }
+            false => {
+                deploy.delay_seconds.map(|delay| DEFAULT_DEADLINE_SECONDS.saturating_add(delay))
+            }
+        };
         let spec = json!({
             "selector": selector, "replicas": deploy.replicas, "strategy": rolling_update(model),
-            "minReadySeconds": deploy.delay_seconds, "progressDeadlineSeconds": deploy.rolls_back.then_some(deadline),
+            "minReadySeconds": deploy.delay_seconds, "progressDeadlineSeconds": deadline,
         });
         ("apps/v1", "Deployment", spec)
     };

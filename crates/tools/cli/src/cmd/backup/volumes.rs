@@ -148,6 +148,7 @@ pub(super) fn verify(backup: &Backup, target: &Target) -> anyhow::Result<()> {
 /// Recreates what is missing of one namespace in the running cluster.
 pub(super) fn restore(
     data_dir: &DataDir,
+    config: &BackupConfig,
     target: &Target,
     backup: &Backup,
     namespace: &str,
@@ -155,15 +156,18 @@ pub(super) fn restore(
     block_on(async {
         let objects = backup::namespace::read_objects(backup, namespace).await?;
         let cluster = connect(data_dir)?;
+        let client =
+            client::Client::new(host::connection::local_admin_channel(data_dir)?, "ironclad");
         ensure!(
-            !client::Client::new(host::connection::local_admin_channel(data_dir)?, "ironclad")
-                .resources()
-                .await
-                .is_err_and(|error| error.is_unavailable()),
+            !client.resources().await.is_err_and(|error| error.is_unavailable()),
             "a namespace is restored into a running cluster, but the API server does not \
              respond. Start it with '{}'",
             host::layout::start_command(data_dir)
         );
+
+        let former = objects.iter().find(|it| it["kind"] == "Namespace");
+        let former = former.and_then(|it| serde_json::from_value(it["metadata"].clone()).ok());
+        let former_store = former.as_ref().map(oci::registry::store_name);
 
         let mut volumes = Vec::new();
         let mut failures = 0;
@@ -191,7 +195,10 @@ pub(super) fn restore(
             format!("cannot restore namespace {namespace} into the running cluster")
         })?;
 
+        let has_images =
+            images::restore_from(&cluster, config, target.clone(), former_store.as_deref()).await;
         follow_restores(&cluster, &volumes).await?;
+        has_images.context("cannot restore the pushed images")?;
         ensure!(
             failures == 0,
             "the namespace is not restored completely. See the lines above. You can repeat this command"

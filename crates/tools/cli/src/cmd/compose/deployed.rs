@@ -1,5 +1,7 @@
 //! The objects of a project in the cluster. Labels identify them, and nothing else is recorded.
 
+use std::collections::BTreeMap;
+
 use anyhow::{bail, ensure};
 use apimachinery::quantity::Quantity;
 use client::client::{DeleteOptions, Scope};
@@ -10,7 +12,7 @@ use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
 
-use crate::cmd::apply::wait_for_deletion;
+use crate::cmd::apply::{take_over_manifest_fields, wait_for_deletion};
 use crate::context::{Session, kind_of};
 
 /// The resources that run pods, and the others that a project can have.
@@ -51,6 +53,21 @@ pub(super) struct Applied {
 pub(super) fn id(object: &Value) -> String {
     let kind = object["kind"].as_str().unwrap_or_default().to_lowercase();
     format!("{kind}/{}", object["metadata"]["name"].as_str().unwrap_or_default())
+}
+
+/// Returns the claims and host paths that a pod's `spec` can write to, each with its mount path.
+pub(super) fn writable_mounts(spec: &Value) -> BTreeMap<&str, &str> {
+    let items = |list| Value::as_array(list).into_iter().flatten();
+    let mounts = items(&spec["containers"][0]["volumeMounts"]).filter(|it| it["readOnly"] != true);
+
+    let with_source = mounts.filter_map(|mount| {
+        let volume = items(&spec["volumes"]).find(|it| it["name"] == mount["name"])?;
+        let source = volume["persistentVolumeClaim"]["claimName"]
+            .as_str()
+            .or(volume["hostPath"]["path"].as_str());
+        source.zip(mount["mountPath"].as_str())
+    });
+    with_source.collect()
 }
 
 /// Returns the Compose service of a pod.
@@ -188,6 +205,11 @@ impl Deployed {
 
         let resource = self.resource_of(manifest).await?;
         let key = self.key(manifest["metadata"]["name"].as_str().unwrap_or_default());
+        if live.as_ref().is_some_and(LiveObject::is_workload) {
+            let current = self.session.client.get_raw(&resource, &key.namespace, &key.name).await?;
+            take_over_manifest_fields(&self.session.client, &resource, &key, current).await?;
+        }
+
         let patch = Patch::Apply { body: manifest.clone(), force: true };
         let mut result = self.session.client.patch_raw(&resource, &key, patch.clone()).await;
 

@@ -12,10 +12,10 @@ use compose::{Application, Condition, Dependency, Service};
 use daemon::outln;
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
-use serde_json::Value;
+
 use tokio::time::{Instant, sleep};
 
-use super::deployed::{Applied, Deployed, LiveObject, id, service_of};
+use super::deployed::{Applied, Deployed, LiveObject, id, service_of, writable_mounts};
 use crate::findings;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -57,12 +57,6 @@ struct Startup<'a> {
     progress: RefCell<BTreeMap<&'a str, Progress>>,
 }
 
-/// Returns the names of the claims in a workload's template.
-pub(super) fn claims(workload: &Value) -> BTreeSet<&str> {
-    let volumes = workload["spec"]["template"]["spec"]["volumes"].as_array().into_iter().flatten();
-    volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str()).collect()
-}
-
 fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     let lists = pod
         .status
@@ -73,6 +67,19 @@ fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
 
 fn waiting_reason(container: &ContainerStatus) -> Option<&str> {
     container.state.as_ref()?.waiting.as_ref()?.reason.as_deref()
+}
+
+fn has_failed(container: &ContainerStatus) -> bool {
+    waiting_reason(container)
+        .is_some_and(|it| it == "CrashLoopBackOff" || FATAL_REASONS.contains(&it))
+}
+
+fn has_completed_before(container: &ContainerStatus) -> bool {
+    container
+        .last_state
+        .as_ref()
+        .and_then(|it| it.terminated.as_ref())
+        .is_some_and(|it| it.exit_code == 0)
 }
 
 fn is_running(container: &ContainerStatus) -> bool {
@@ -93,7 +100,9 @@ fn is_done(workload: &LiveObject, applied: &LiveObject) -> anyhow::Result<bool> 
     {
         bail!("{reason}");
     }
-    Ok(rollout_status(&workload.json.clone().into())?.done)
+
+    // A missed progress deadline may be from an earlier run, and `--timeout` may be longer.
+    Ok(rollout_status(&workload.json.clone().into()).is_ok_and(|status| status.done))
 }
 
 /// Applies the application. `existing` is what the project had before. `timeout` is per service.
@@ -145,10 +154,24 @@ impl<'a> Startup<'a> {
             format!("another service still uses a volume of {name}. Update that one first")
         })??;
 
-        let old_pods =
-            self.deployed.pods().await?.into_iter().filter_map(|pod| pod.metadata.uid).collect();
+        let mut old_pods = self.deployed.pods().await?;
+        old_pods.retain(|pod| service_of(pod) == name);
         let applied = self.apply(service).await?;
-        let old_pods = if applied.has_new_spec { old_pods } else { BTreeSet::new() };
+
+        // The cause of an earlier failure may be fixed, and a pod can back off for five minutes.
+        if !applied.has_new_spec && service.workload["kind"] != "Job" {
+            for pod in old_pods.iter().filter(|pod| containers(pod).any(has_failed)) {
+                let key = Key::from_meta(&pod.metadata);
+                self.deployed
+                    .session
+                    .client
+                    .delete::<Pod>(&key.namespace, &key.name, Default::default())
+                    .await?;
+                outln!("pod/{} restarted", key.name);
+            }
+        }
+        let replaced = old_pods.into_iter().filter(|_| applied.has_new_spec);
+        let old_pods = replaced.filter_map(|pod| pod.metadata.uid).collect();
 
         let waiting = async {
             let ready = tokio::time::timeout(
@@ -168,22 +191,18 @@ impl<'a> Startup<'a> {
 
     /// Waits while a service that gives up one of this service's volumes still has a pod with it.
     async fn wait_for_volumes(&self, service: &Service) -> anyhow::Result<()> {
-        let own = claims(&service.workload);
+        let own = writable_mounts(&service.workload["spec"]["template"]["spec"]);
         let is_former_user = |pod: &Pod| {
+            let phase = pod.status.as_ref().and_then(|it| it.phase.as_deref());
             let other = self.application.services.iter().find(|it| it.name == service_of(pod));
-            let volumes = pod.spec.iter().flat_map(|it| it.volumes.iter().flatten());
-            let mut held = volumes
-                .filter_map(|it| Some(it.persistent_volume_claim.as_ref()?.claim_name.as_str()));
-            let has_exited = pod
-                .status
-                .as_ref()
-                .is_some_and(|it| matches!(it.phase.as_deref(), Some("Succeeded" | "Failed")));
+            let Some(other) = other.filter(|_| !matches!(phase, Some("Succeeded" | "Failed")))
+            else {
+                return false;
+            };
 
-            !has_exited
-                && held.any(|claim| {
-                    own.contains(claim)
-                        && other.is_some_and(|it| !claims(&it.workload).contains(claim))
-                })
+            let kept = writable_mounts(&other.workload["spec"]["template"]["spec"]);
+            let spec = serde_json::json!(pod.spec);
+            writable_mounts(&spec).keys().any(|it| own.contains_key(it) && !kept.contains_key(it))
         };
 
         while !own.is_empty() && self.deployed.pods().await?.iter().any(is_former_user) {
@@ -252,6 +271,12 @@ impl<'a> Startup<'a> {
             {
                 bail!("a container is in {reason}");
             }
+
+            ensure!(
+                !containers.iter().any(|it| !it.ready && has_completed_before(it)),
+                "it has finished, and was restarted. If it should run once, set \
+                 x-ironclad.job: true"
+            );
 
             // It may crash only because another service is not ready yet, so then it gets another try.
             let stopped = containers.iter().filter(|it| !it.ready && !is_running(it));

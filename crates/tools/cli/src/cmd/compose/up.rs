@@ -10,7 +10,7 @@ use daemon::outln;
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use oci::registry::{PushedImage, Repository, Version};
 
-use super::deployed::{LiveObject, id};
+use super::deployed::{LiveObject, id, writable_mounts};
 use super::{Args, ProjectFlags, addresses, convert, start};
 use crate::cmd::image::engine::EngineFlag;
 use crate::cmd::image::push::push_image;
@@ -76,8 +76,15 @@ pub(super) async fn run(args: &Args, flags: &UpArgs) -> anyhow::Result<()> {
             .delete_all(existing.extract_if(.., |it| is_orphan(it) && !it.is_claim()).collect())
             .await?;
     }
-    let orphans = Vec::from_iter(existing.iter().filter(|it| it.is_workload() && is_orphan(it)));
-    check_orphans(&orphans, &application)?;
+    for workload in existing.iter().filter(|it| it.is_workload()) {
+        check_volumes(workload, is_orphan(workload), &application)?;
+        if is_orphan(workload) {
+            eprintln!(
+                "warning: {} is no longer in the file. Pass --remove-orphans to delete it",
+                workload.name()
+            );
+        }
+    }
 
     start::start_all(&deployed, &application, &existing, flags.timeout).await?;
     deployed.delete_all(unused_objects(existing, &application)).await?;
@@ -99,6 +106,7 @@ fn plan(
         profiles: args.profile.clone(),
         services: flags.services.clone(),
         hosts: Vec::new(),
+        claims: existing.iter().filter(|it| it.is_claim()).map(|it| it.name().to_owned()).collect(),
     };
     let enabled = compose::enabled_services(project, &options);
 
@@ -210,22 +218,34 @@ async fn build_images(
     Ok(())
 }
 
-/// Warns of the workloads that the file no longer has. Fails if one has a volume that is needed.
-fn check_orphans(orphans: &[&LiveObject], application: &Application) -> anyhow::Result<()> {
-    for orphan in orphans {
-        let name = orphan.name();
-        let held = start::claims(&orphan.json);
-        let mut needed = application.services.iter().flat_map(|it| start::claims(&it.workload));
+/// Fails if a workload that this run leaves alone writes to a volume as a database of this run would,
+/// or if it is an orphan that writes to any of this run's volumes.
+fn check_volumes(
+    workload: &LiveObject,
+    is_orphan: bool,
+    application: &Application,
+) -> anyhow::Result<()> {
+    let name = workload.name();
+    if workload.json["kind"] == "Job" || application.services.iter().any(|it| it.name == name) {
+        return Ok(());
+    }
 
-        if let Some(claim) =
-            needed.find(|claim| held.contains(claim)).filter(|_| orphan.json["kind"] != "Job")
-        {
-            bail!(
-                "{name} is no longer in the file, but still uses the volume {claim}. Pass \
-                 --remove-orphans to delete that service first"
-            );
+    let held = writable_mounts(&workload.json["spec"]["template"]["spec"]);
+    for service in &application.services {
+        for (volume, path) in writable_mounts(&service.workload["spec"]["template"]["spec"]) {
+            match held.get(volume) {
+                Some(_) if is_orphan => bail!(
+                    "{name} is no longer in the file, but still uses the volume {volume}. \
+                     Pass --remove-orphans to delete that service first"
+                ),
+                Some(other) if service.is_database && *other == path => bail!(
+                    "{} needs the volume {volume}, which {name} still uses. Run 'ironclad \
+                     compose down' first",
+                    service.name
+                ),
+                _ => {}
+            }
         }
-        eprintln!("warning: {name} is no longer in the file. Pass --remove-orphans to delete it");
     }
     Ok(())
 }
