@@ -64,6 +64,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         vec![
             ("root_node_storage_drill_snapshots", || run_on_hosts(1, "snapshots.sh", "")),
             ("root_node_storage_drill_moves", || run_on_hosts(2, "moves.sh", "")),
+            ("root_node_storage_drill_failover", || run_on_hosts(3, "failover.sh", "")),
             ("root_node_storage_drill_backups", || run_on_hosts(2, "backups.sh", "")),
         ],
     ));

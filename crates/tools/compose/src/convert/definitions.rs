@@ -114,7 +114,9 @@ impl<'a> Definitions<'a> {
         let (key, fields) = self.find("volumes", volume, user)?;
         let (is_external, name) = external_name(&fields, key);
 
-        let name = fields.text("name").unwrap_or(name);
+        // Naming a volume as Docker does by default changes nothing.
+        let default_name = dns_label(&format!("{}_{key}", self.project.name));
+        let name = fields.text("name").filter(|it| dns_label(it) != default_name).unwrap_or(name);
 
         let advice =
             "Name a StorageClass with x-ironclad.storage_class, or create a claim and set external";
