@@ -10,6 +10,7 @@ mod blobs;
 pub(crate) mod http_endpoints;
 pub(crate) mod idle_timeout;
 pub(crate) mod images;
+mod sockets;
 mod state_metrics;
 mod system_logs;
 mod volumes;
@@ -651,6 +652,16 @@ fn exec_start(message: pb::ExecInput) -> Result<pb::exec_input::Start, Status> {
     }
 }
 
+impl NodeService {
+    /// Returns a process in the network namespace of a running pod.
+    async fn sandbox_pid(&self, namespace: &str, name: &str, uid: &str) -> Result<u32, Status> {
+        let pod = self.find_pod(namespace, name, uid).await?;
+        let sandbox = pod.sandboxes.first().filter(|s| s.ready);
+        let sandbox = sandbox.ok_or_else(|| Status::failed_precondition("pod is not running"))?;
+        self.runtime.sandbox_pid(&sandbox.id).await.map_err(runtime_error_to_status)
+    }
+}
+
 #[tonic::async_trait]
 impl Node for NodeService {
     type LogsStream = MessageStream<pb::LogChunk>;
@@ -766,15 +777,29 @@ impl Node for NodeService {
 
         let port = u16::try_from(start.port)
             .map_err(|_| Status::invalid_argument(format!("{} is not a valid port", start.port)))?;
-        let pod = self.find_pod(&start.namespace, &start.pod, &start.uid).await?;
-        let sandbox = pod.sandboxes.first().filter(|s| s.ready);
-        let sandbox = sandbox.ok_or_else(|| Status::failed_precondition("pod is not running"))?;
-        let pid = self.runtime.sandbox_pid(&sandbox.id).await.map_err(runtime_error_to_status)?;
+        let pid = self.sandbox_pid(&start.namespace, &start.pod, &start.uid).await?;
         let stream = dial_in_netns(pid, port).await?;
         let (tx, rx) = mpsc::channel(STREAM_QUEUE_SIZE);
 
         self.ctx.tasks.spawn(forward_port(stream, input, tx));
         Ok(Response::new(idle.wrap_output(ReceiverStream::new(rx))))
+    }
+
+    async fn sockets(
+        &self,
+        request: Request<pb::SocketsRequest>,
+    ) -> Result<Response<pb::SocketsReply>, Status> {
+        let params = request.into_inner();
+        let pid = self.sandbox_pid(&params.namespace, &params.pod, &params.uid).await?;
+
+        let listed = self.ctx.tasks.spawn_blocking(move || sockets::listening(pid)).await;
+        let sockets = listed
+            .map_err(std::io::Error::from)
+            .flatten()
+            .map_err(|it| Status::failed_precondition(it.to_string()))?;
+        Ok(Response::new(pb::SocketsReply {
+            addresses: sockets.iter().map(ToString::to_string).collect(),
+        }))
     }
 
     async fn stats(

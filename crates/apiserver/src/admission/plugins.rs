@@ -1,7 +1,8 @@
 //! The built-in admission plugins, and the order in which they run.
 //!
-//! Each plugin is one module under its upstream name. `ClusterDns`, `DynamicResourceAllocation` and
-//! `RbacEscalation` are checks that upstream lacks or makes elsewhere, so they always run.
+//! Each plugin is one module under its upstream name. `ClusterDns`, `DeletionProtection`,
+//! `DynamicResourceAllocation` and `RbacEscalation` are checks that upstream lacks or makes
+//! elsewhere, so they always run.
 //! ResourceQuota is in no list, because the registry runs it as part of the write's transaction.
 //! `config::admission` says which plugins are on by default.
 //!
@@ -31,6 +32,7 @@ mod default_class;
 mod default_ingress_class;
 mod default_storage_class;
 mod default_toleration_seconds;
+mod deletion_protection;
 mod deny_service_external_ips;
 mod dra;
 pub(super) mod event_rate_limit;
@@ -192,10 +194,11 @@ impl Plugins {
             ],
         );
         validating.push(Arc::new(cluster_dns::ClusterDns));
+        validating.push(Arc::new(deletion_protection::DeletionProtection));
         validating.push(Arc::new(dra::DynamicResourceAllocation));
         validating.push(Arc::new(rbac_escalation::RbacEscalation));
 
-        let validating_deletes = enabled::<dyn ValidatingPlugin>(
+        let mut validating_deletes = enabled::<dyn ValidatingPlugin>(
             config,
             vec![
                 ("NamespaceLifecycle", Arc::new(namespace_lifecycle::NamespaceLifecycle)),
@@ -203,6 +206,8 @@ impl Plugins {
                 ("NodeRestriction", Arc::new(node_restriction::NodeRestriction)),
             ],
         );
+
+        validating_deletes.push(Arc::new(deletion_protection::DeletionProtection));
 
         Ok(Self {
             mutating,

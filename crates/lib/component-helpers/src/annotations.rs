@@ -8,6 +8,12 @@ pub const ALL_PORTS: &str = "ironclad.io/all-ports";
 /// dots.
 pub const DNS_ALIASES: &str = "ironclad.io/dns-aliases";
 
+/// On any object but a pod, with the value `true`: neither it nor its namespace can be deleted.
+pub const PROTECTED: &str = "ironclad.io/protected";
+
+/// On any object: the reasons that `ironclad why` raises no alarm for, separated by commas, or `true`.
+pub const WHY_IGNORE: &str = "ironclad.io/why-ignore";
+
 /// On a pod: a user name that replaces the `USER` of its images. `runAsUser` takes precedence.
 pub const USER_NAME: &str = "ironclad.io/user-name";
 

@@ -5,6 +5,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
+use std::net::SocketAddr;
 use std::rc::Rc;
 
 use apimachinery::time::human_duration;
@@ -12,9 +13,9 @@ use jiff::Timestamp;
 use k8s_openapi::Resource;
 use k8s_openapi::api::core::v1 as core;
 
-use crate::finding::{Assessment, Evidence, EvidenceSource, Finding, MAX_FINDINGS};
+use crate::finding::{Assessment, Finding, MAX_FINDINGS};
 use crate::object::{GroupKind, Object, ObjectRef};
-use crate::reader::{ClusterReader, ReadError, SchedulingExplanation, ServedKind};
+use crate::reader::{ClusterReader, ContainerLog, ReadError, SchedulingExplanation, ServedKind};
 use crate::text;
 
 /// Maximum estimated memory of the parsed metadata and cached findings of one diagnosis.
@@ -27,7 +28,7 @@ const AFFECTED_OBJECT_BYTES: usize = 256;
 /// Maximum length of a chain of references.
 const MAX_DEPTH: usize = 16;
 
-/// Maximum number of logs, and of scheduling explanations, that one diagnosis requests.
+/// Maximum number of logs, of scheduling explanations and of socket lists that one diagnosis requests.
 const MAX_REMOTE_READS: usize = 20;
 
 /// Maximum number of failed reads that are reported.
@@ -118,6 +119,9 @@ pub(crate) struct Cluster<'a> {
     lists: RefCell<HashMap<(GroupKind, String), ListResult>>,
     lookups: RefCell<HashMap<ObjectRef, Lookup>>,
     explanations: RefCell<HashMap<ObjectRef, SchedulingExplanation>>,
+    /// By the template's owner, the container and the exit code, so that replicas share a log.
+    exit_logs: RefCell<HashMap<(ObjectRef, String, i32), Rc<str>>>,
+    sockets: RefCell<HashMap<ObjectRef, Option<Vec<SocketAddr>>>>,
     assessments: RefCell<HashMap<ObjectRef, Assessment>>,
     /// The objects that are being assessed, outermost first.
     stack: RefCell<Vec<ObjectRef>>,
@@ -134,6 +138,8 @@ impl<'a> Cluster<'a> {
             lists: RefCell::default(),
             lookups: RefCell::default(),
             explanations: RefCell::default(),
+            exit_logs: RefCell::default(),
+            sockets: RefCell::default(),
             assessments: RefCell::default(),
             stack: RefCell::default(),
             memory_bytes: Cell::default(),
@@ -319,6 +325,54 @@ impl<'a> Cluster<'a> {
         explanations.get(&key).cloned().unwrap_or_default()
     }
 
+    fn read_log(&self, log: &ContainerLog) -> String {
+        let tail = self.reader.log_tail(log);
+        tail.inspect_err(|error| self.record(format!("logs in {}: {error}", log.pod.namespace)))
+            .unwrap_or_default()
+    }
+
+    /// Returns the end of the log of a run that has exited, or nothing. `owner` has the pod's template.
+    pub(crate) fn exit_log(
+        &self,
+        owner: &ObjectRef,
+        log: &ContainerLog,
+        exit_code: i32,
+    ) -> Rc<str> {
+        let key = (owner.clone(), log.container.clone(), exit_code);
+        let mut logs = self.exit_logs.borrow_mut();
+
+        if !logs.contains_key(&key) && logs.len() >= MAX_REMOTE_READS {
+            self.record(format!(
+                "the logs of failed containers after the first {MAX_REMOTE_READS}"
+            ));
+            return Rc::default();
+        }
+        logs.entry(key).or_insert_with(|| self.read_log(log).into()).clone()
+    }
+
+    /// Returns the TCP sockets on which a pod listens, if they can be read.
+    pub(crate) fn listening_sockets(&self, pod: &Object) -> Option<Vec<SocketAddr>> {
+        let mut all = self.sockets.borrow_mut();
+        if !all.contains_key(&pod.reference) && all.len() >= MAX_REMOTE_READS {
+            self.record(format!("the listening ports of pods after the first {MAX_REMOTE_READS}"));
+            return None;
+        }
+
+        // A simulated node, or one of an older release, cannot list them.
+        let read = || match self.reader.listening_sockets(&pod.reference) {
+            Err(ReadError::Failed(_)) => None,
+            read => read
+                .inspect_err(|error| {
+                    self.record(format!(
+                        "listening ports in {} (pods/log): {error}",
+                        pod.namespace()
+                    ))
+                })
+                .ok(),
+        };
+        all.entry(pod.reference.clone()).or_insert_with(read).clone()
+    }
+
     /// Prepares the final findings for the caller by adding their logs.
     pub(crate) fn complete(&self, findings: &mut [Finding]) {
         if findings.len() >= MAX_FINDINGS {
@@ -327,14 +381,7 @@ impl<'a> Cluster<'a> {
 
         let logs = findings.iter_mut().filter_map(|finding| Some((finding.log.take()?, finding)));
         for (log, finding) in logs.take(MAX_REMOTE_READS) {
-            match self.reader.log_tail(&log) {
-                Ok(tail) if tail.trim().is_empty() => {}
-                Ok(tail) => {
-                    let text = text::truncate(tail.trim_end());
-                    finding.evidence.push(Evidence { source: EvidenceSource::Log, text });
-                }
-                Err(error) => self.record(format!("logs in {}: {error}", log.pod.namespace)),
-            }
+            *finding = finding.clone().log_tail(&self.read_log(&log), None);
         }
     }
 

@@ -17,6 +17,7 @@ use crate::finding::{Assessment, Finding, Health, merge};
 use crate::object::{Object, ObjectRef};
 use crate::rules::network_policy::{self, Direction, Flow, Peer};
 use crate::rules::service;
+use crate::rules::sockets::{self, PortState};
 use crate::text;
 
 /// Maximum number of endpoints whose NetworkPolicies are evaluated.
@@ -185,7 +186,11 @@ fn find_endpoints(
     let ports = spec.ports.as_deref().unwrap_or_default();
 
     let pods = service::selected_pods(cluster, service).unwrap_or_default();
-    let wrong_target = service::check_target_port(service, ports, port_index, &pods);
+    let wrong_target = match sockets::check_port(cluster, service, ports, port_index, &pods) {
+        PortState::Unknown => service::check_target_port(service, ports, port_index, &pods),
+        PortState::Served => None,
+        PortState::Broken(finding) | PortState::Unused(finding) => Some(*finding),
+    };
     let Some(mut flows) = ready_flows(cluster, pod, service, ports.get(port_index)?) else {
         trace.record("Endpoints", Assessment::unknown("the EndpointSlices cannot be read"));
         return None;

@@ -16,6 +16,9 @@ pub(crate) const MAX_FINDINGS: usize = 200;
 /// Maximum number of pieces of evidence, and of fixes, in a finding.
 const MAX_DETAILS: usize = 8;
 
+/// How many lines of a log are shown.
+const LOG_EVIDENCE_LINES: usize = 5;
+
 /// The state of an object or the severity of a finding, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
@@ -66,6 +69,11 @@ impl Assessment {
         Self { health: self.health.max(health), ..self }
     }
 
+    /// Like `at_least(Progressing)`, unless notes explain the state.
+    pub(crate) fn progressing_unless_intended(self) -> Self {
+        if self.findings.is_empty() { self.at_least(Health::Progressing) } else { self }
+    }
+
     pub(crate) fn at_most(self, health: Health) -> Self {
         Self { health: self.health.min(health), ..self }
     }
@@ -76,7 +84,7 @@ impl Assessment {
 pub struct Finding {
     /// A stable CamelCase identifier, such as `ConfigMapNotFound`.
     pub reason: String,
-    /// `Progressing`, `Degraded` or `Failing`.
+    /// `Progressing`, `Degraded` or `Failing`, or `Healthy` for a note about an intended state.
     pub severity: Health,
     /// One sentence. It is the same for every affected object, so that their findings merge.
     pub cause: String,
@@ -167,6 +175,11 @@ impl Finding {
         self.severity(Health::Degraded)
     }
 
+    /// Makes it a note, which raises no alarm.
+    pub(crate) fn intended(self) -> Self {
+        self.severity(Health::Healthy)
+    }
+
     /// Lowers the severity to `Progressing` if the problem is too recent to need attention.
     pub(crate) fn progressing_if(self, is_recent: bool) -> Self {
         if is_recent { self.severity(Health::Progressing) } else { self }
@@ -205,6 +218,18 @@ impl Finding {
 
     pub(crate) fn events(self, events: impl IntoIterator<Item: Display>) -> Self {
         self.evidence(EvidenceSource::Event, events)
+    }
+
+    /// Adds the last lines of a log, after `decisive_line` if that is not among them.
+    pub(crate) fn log_tail(self, log: &str, decisive_line: Option<&str>) -> Self {
+        let log = log.trim_end();
+        let tail = log
+            .rmatch_indices('\n')
+            .nth(LOG_EVIDENCE_LINES - 1)
+            .map_or(log, |(start, _)| &log[start + 1..]);
+        let earlier =
+            decisive_line.filter(|line| !tail.contains(line.trim_end_matches('.').trim()));
+        self.evidence(EvidenceSource::Log, earlier.into_iter().chain([tail]))
     }
 
     pub(crate) fn log(self, log: ContainerLog) -> Self {

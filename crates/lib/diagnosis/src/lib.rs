@@ -6,7 +6,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `reader` | The inputs: objects, logs and the scheduler's explanations |
+//! | `reader` | The inputs: objects, logs, sockets and the scheduler's explanations |
 //! | `finding` | The outputs: causes, evidence and fixes |
 //! | `cluster` | Reads on demand, caches, and follows references between objects |
 //! | `rules` | What can be wrong with each kind |
@@ -56,8 +56,8 @@ pub fn diagnose(
     if assessment.health == Health::Healthy
         && let Some(object) = cluster.get(object).found()
     {
-        assessment =
-            Assessment::new(assessment.summary, rules::pod::check_next_start(&cluster, &object));
+        assessment.findings.extend(rules::pod::check_next_start(&cluster, &object));
+        assessment = Assessment::new(assessment.summary, assessment.findings);
     }
 
     cluster.complete(&mut assessment.findings);

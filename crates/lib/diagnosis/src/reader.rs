@@ -1,5 +1,7 @@
 //! The inputs of a diagnosis.
 
+use std::net::SocketAddr;
+
 use bytes::Bytes;
 
 use crate::object::{GroupKind, ObjectRef};
@@ -19,6 +21,9 @@ pub trait ClusterReader {
 
     /// Returns the last lines of a container's log.
     fn log_tail(&self, log: &ContainerLog) -> Result<String, ReadError>;
+
+    /// Returns the TCP sockets on which a pod listens.
+    fn listening_sockets(&self, pod: &ObjectRef) -> Result<Vec<SocketAddr>, ReadError>;
 
     /// Asks the scheduler why a pod is unschedulable.
     fn explain_scheduling(&self, pod: &ObjectRef) -> Result<SchedulingExplanation, ReadError>;

@@ -18,12 +18,15 @@ mod node;
 pub(crate) mod pod;
 pub(crate) mod scan;
 pub(crate) mod service;
+pub(crate) mod sockets;
 mod storage;
 pub(crate) mod template;
 mod workload;
 
+use component_helpers::annotations::WHY_IGNORE;
+
 use crate::cluster::{Cluster, Rule};
-use crate::finding::Assessment;
+use crate::finding::{Assessment, Finding};
 use crate::object::Object;
 
 /// Assesses an object with the rule for its kind.
@@ -60,5 +63,24 @@ pub(crate) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
         _ => conditions::assess,
     };
 
-    rule(cluster, object)
+    mute(cluster, object, rule(cluster, object))
+}
+
+/// Turns findings into notes if the object, or the workload that causes them, has the annotation for that.
+fn mute(cluster: &Cluster, object: &Object, assessment: Assessment) -> Assessment {
+    let is_muted = |finding: &Finding| {
+        let root = Some(&finding.root)
+            .filter(|it| template::is_workload(it))
+            .and_then(|it| cluster.get(it).found());
+        let mut lists =
+            root.as_deref().into_iter().chain([object]).filter_map(|it| it.annotation(WHY_IGNORE));
+        lists.any(|list| list.split(',').any(|it| ["true", &finding.reason].contains(&it.trim())))
+    };
+    if !assessment.findings.iter().any(is_muted) {
+        return assessment;
+    }
+
+    let findings =
+        assessment.findings.into_iter().map(|it| if is_muted(&it) { it.intended() } else { it });
+    Assessment::new(assessment.summary, findings).at_most(assessment.health)
 }

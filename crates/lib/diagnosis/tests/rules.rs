@@ -22,6 +22,7 @@ fn ago(seconds: i64) -> String {
 struct FakeCluster {
     objects: Vec<(ObjectRef, Bytes)>,
     forbidden_kinds: Vec<&'static str>,
+    log: Option<&'static str>,
     log_reads: Cell<usize>,
     is_cancelled: bool,
 }
@@ -81,7 +82,11 @@ impl ClusterReader for FakeCluster {
 
     fn log_tail(&self, _log: &ContainerLog) -> Result<String, ReadError> {
         self.log_reads.set(self.log_reads.get() + 1);
-        Ok("last line".to_owned())
+        Ok(self.log.unwrap_or("last line").to_owned())
+    }
+
+    fn listening_sockets(&self, _pod: &ObjectRef) -> Result<Vec<std::net::SocketAddr>, ReadError> {
+        Err(ReadError::Failed("no node".to_owned()))
     }
 
     fn explain_scheduling(&self, _pod: &ObjectRef) -> Result<SchedulingExplanation, ReadError> {
@@ -369,4 +374,34 @@ fn conflict_over_an_ingress_port_is_reported_while_it_lasts() {
     let claim = json!({"ports": [{"port": 80}]});
     cluster.add("EndpointSlice.discovery.k8s.io/kube-system/ironclad-ingress", claim);
     assert_eq!(conflicts(&cluster), [false, true]);
+}
+
+#[test]
+fn crash_is_interpreted_with_the_spec() {
+    let denial = |rest| format!(r#"User "system:serviceaccount:a:default" cannot {rest}"#).leak();
+    let escalation = denial(r#"bind resource "clusterroles" in API group "" in the namespace "a""#);
+    let cluster_wide = denial(r#"list resource "secrets" in API group "" at the cluster scope"#);
+
+    for (log, reason, has_command) in [
+        ("exec /app: exec format error", "WrongArchitecture", false),
+        ("sh: set: \r: not found", "InterpreterNotFound", false),
+        ("lookup db on 10.96.0.10:53: no such host\nbye", "NameInOtherNamespace", true),
+        ("Error: connect ECONNREFUSED 127.0.0.1:5432\n  at connect", "ConnectsToLocalhost", true),
+        ("KeyError: 'DATABASE_URL'", "VariableMissing", true),
+        ("bind() to 0.0.0.0:80 failed (13: Permission denied)", "PrivilegedPort", true),
+        ("mkdir /data: permission denied", "FilePermissionDenied", true),
+        (escalation, "PermissionDenied", false),
+        (cluster_wide, "PermissionDenied", false),
+        ("something else", "CrashLoop", true),
+    ] {
+        let mut cluster = FakeCluster { log: Some(log), ..FakeCluster::with_node() };
+        cluster.add("Service/b/db", json!({}));
+        let mut pod = crashed_pod();
+        pod["spec"]["containers"][0]["env"] = json!([{"name": "DATABASE_URI", "value": "x"}]);
+        let pod = cluster.add("Pod/a/p", pod);
+
+        let finding = diagnosis::diagnose(&cluster, &pod, NOW).result.findings.remove(0);
+        assert_eq!(finding.reason, reason, "{log}");
+        assert_eq!(finding.fixes.iter().any(|it| it.command.is_some()), has_command, "{log}");
+    }
 }

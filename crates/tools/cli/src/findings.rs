@@ -13,6 +13,9 @@ use crate::printers::{Table, escape_terminal};
 /// How long a command waits before it first looks for a cause, and between later looks.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// From this look on, a command also says what is merely slow.
+const PATIENT_CHECKS: u32 = 6;
+
 /// How long the diagnosis may delay a command that has already failed.
 const FINAL_CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -62,10 +65,11 @@ pub(crate) async fn explain_stalls(
     let result = tokio::select! {
         result = waiting => result,
         never = async {
-            loop {
+            for checks in 1.. {
                 tokio::time::sleep(STALL_CHECK_INTERVAL).await;
-                report(Health::Degraded).await;
+                report(if checks < PATIENT_CHECKS { Health::Degraded } else { Health::Progressing }).await;
             }
+            std::future::pending().await
         } => never,
     };
 
@@ -152,7 +156,8 @@ pub(crate) fn format_trace(reply: &pb::TraceConnectionReply, route: &str) -> Str
 
 /// Returns a blank line, the cause, the evidence and the fixes.
 fn finding_lines(finding: &pb::Finding) -> Vec<String> {
-    let mut lines = vec![String::new(), format!("Cause: {}", finding.cause)];
+    let label = if finding.severity() == Health::Healthy { "Note" } else { "Cause" };
+    let mut lines = vec![String::new(), format!("{label}: {}", finding.cause)];
 
     let has_path = finding.path.len() > 1;
     if has_path || !finding.evidence.is_empty() {

@@ -192,6 +192,31 @@ impl Node for GrpcService {
         ))
     }
 
+    async fn sockets(
+        &self,
+        call: Call<pb::SocketsRequest>,
+    ) -> Result<Reply<pb::SocketsReply>, Status> {
+        let user = authenticated_user(&call)?;
+        let message = call.into_inner();
+        let request = self
+            .admit_pod_stream(
+                user,
+                StreamingSubresource::Log,
+                &message.namespace,
+                &message.pod,
+                None,
+            )
+            .await?;
+        let location = self.locate(&request, None).await?;
+
+        let mut agent =
+            self.nodes.shared_client(&location.node).map_err(|error| to_grpc_status(&error))?;
+        agent
+            .sockets(pb::SocketsRequest { uid: location.uid, ..message })
+            .await
+            .map_err(|e| from_agent_status(&e))
+    }
+
     async fn stats(&self, call: Call<pb::StatsRequest>) -> Result<Reply<pb::StatsReply>, Status> {
         let user = authenticated_user(&call)?;
         let message = call.into_inner();

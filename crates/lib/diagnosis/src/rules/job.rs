@@ -46,7 +46,7 @@ pub(super) fn assess_job(cluster: &Cluster, job: &Object) -> Assessment {
     if spec.parallelism == Some(0) {
         let patch = command::patch(&job.reference, &json!({"spec": {"parallelism": 1}}));
         let finding = Finding::new("Suspended", &job.reference, "The Job's parallelism is 0.");
-        return Assessment::new("runs no pods", [finding.degraded().fix("Raise it", patch)]);
+        return Assessment::new("runs no pods", [finding.intended().fix("Raise it", patch)]);
     }
 
     let active = status.active.unwrap_or(0);
@@ -103,7 +103,7 @@ fn last_pod_warning(cluster: &Cluster, job: &Object) -> Option<String> {
 fn suspended(object: &Object) -> Finding {
     let this = &object.reference;
     Finding::new("Suspended", this, format!("{this} is suspended."))
-        .degraded()
+        .intended()
         .spec("suspend is true")
         .fix(
             "If it is not suspended on purpose, resume it",

@@ -27,8 +27,11 @@ pub(crate) fn not_found(cluster: &Cluster, missing: &ObjectRef) -> Finding {
     }
 
     let everywhere = cluster.list_if_allowed(&missing.kind, "");
-    match everywhere.iter().find(|other| other.name() == missing.name) {
-        Some(other) => finding.spec(format!("Namespace {:?} has a {missing}", other.namespace())),
+    let similar = text::near_miss(&missing.name, everywhere.iter().map(|other| other.name()));
+    match everywhere.iter().find(|other| Some(other.name()) == similar) {
+        Some(other) => {
+            finding.spec(format!("Namespace {:?} has a {}", other.namespace(), other.reference))
+        }
         None => finding,
     }
 }

@@ -3,6 +3,7 @@
 
 mod container;
 mod context;
+mod crash;
 mod image;
 mod probe;
 mod references;

@@ -11,6 +11,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
+use super::sockets::{self, PortState};
 use super::{missing, template};
 use crate::cluster::{Cluster, Lookup};
 use crate::command;
@@ -25,6 +26,8 @@ const ADDRESS_GRACE_SECONDS: i64 = 30;
 
 /// Maximum number of labels, and of ports, that are compared in the search for a near miss.
 const MAX_COMPARED: usize = 32;
+
+const REPLICA_ROLES: [&str; 4] = ["replica", "secondary", "slave", "standby"];
 
 /// The rank of a label that a near miss lacks. It is worse than any typo.
 const MISMATCH_DISTANCE: usize = 1000;
@@ -59,7 +62,19 @@ pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
     let ports = spec.ports.as_deref().unwrap_or_default();
     let checked = 0..ports.len().min(MAX_COMPARED);
     let pods = pods.unwrap_or_default();
-    findings.extend(checked.filter_map(|index| check_target_port(service, ports, index, &pods)));
+    let mut serves_a_port = false;
+    for index in checked {
+        let state = sockets::check_port(cluster, service, ports, index, &pods);
+        serves_a_port |= !matches!(&state, PortState::Broken(it) if it.severity == Health::Failing);
+
+        findings.extend(match state {
+            PortState::Unknown => check_target_port(service, ports, index, &pods),
+            PortState::Served => None,
+            PortState::Broken(finding) => Some(*finding),
+            PortState::Unused(finding) => Some(finding.intended()),
+        });
+    }
+
     if let Some(conflict) = ingress_port_conflict(cluster, service, &spec) {
         findings.push(conflict);
     } else if spec.type_.as_deref() == Some("LoadBalancer") {
@@ -67,7 +82,10 @@ pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
     }
 
     match ready {
-        0 => Assessment::new("no ready endpoints", findings).at_least(Health::Progressing),
+        0 => Assessment::new("no ready endpoints", findings).progressing_unless_intended(),
+        _ if !serves_a_port && !ports.is_empty() => {
+            Assessment::new("its pods refuse connections", findings)
+        }
         _ => Assessment::new(text::count(ready, "ready endpoint"), findings)
             .at_most(Health::Degraded),
     }
@@ -178,7 +196,7 @@ pub(crate) fn backend_findings(cluster: &Cluster, service: &Object) -> Vec<Findi
         Some(workload) if workload.field::<Option<i32>>(&["spec", "replicas"]) == Some(0) => {
             let root = &workload.reference;
             let finding = Finding::new("ScaledToZero", root, format!("{root} is scaled to zero."));
-            vec![finding.fix(
+            vec![finding.intended().fix(
                 "If it is not stopped on purpose, scale it up",
                 command::ironclad("scale", root) + " --replicas=1",
             )]
@@ -210,6 +228,14 @@ fn unmatched_selector(cluster: &Cluster, service: &Object, selector: &Labels) ->
     if let Some((correction, labels, pod)) =
         candidates.min_by_key(|(correction, ..)| correction.distance)
     {
+        // Operators create a Service for the replicas of a database that has none.
+        let is_for_replicas = |(key, value): (&String, &String)| {
+            REPLICA_ROLES.contains(&value.as_str()) && labels.get(key).is_some_and(|it| it != value)
+        };
+        if correction.distance == MISMATCH_DISTANCE && selector.iter().any(is_for_replicas) {
+            return finding.intended().spec(format!("{} has another role", pod.reference));
+        }
+
         let corrected = text::labels(&correction.selector);
         let command =
             format!("{} {}", command::kubectl("set selector", this), command::quote(&corrected));
@@ -310,7 +336,7 @@ fn targets(port: &ServicePort, candidate: &ContainerPort) -> bool {
     is_same && protocol(port.protocol.as_ref()) == protocol(candidate.protocol.as_ref())
 }
 
-/// Checks that the pods have the target of `ports[index]`.
+/// Checks that the pods declare the target of `ports[index]`, for when their sockets are unknown.
 pub(crate) fn check_target_port(
     service: &Object,
     ports: &[ServicePort],

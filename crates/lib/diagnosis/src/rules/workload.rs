@@ -255,7 +255,7 @@ pub(super) fn assess_daemon_set(cluster: &Cluster, set: &Object) -> Assessment {
         let cause =
             format!("No node matches the node selector, affinity and tolerations of {this}.");
         let finding = Finding::new("NoEligibleNodes", this, cause)
-            .degraded()
+            .intended()
             .spec(
                 selector
                     .map(|labels| format!("nodeSelector: {}", text::labels(&labels)))

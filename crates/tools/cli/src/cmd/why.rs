@@ -3,6 +3,7 @@
 
 mod json;
 mod scheduling;
+mod url;
 
 use anyhow::{Context as _, bail};
 use daemon::{block_on, outln};
@@ -33,6 +34,7 @@ const SEARCHED_RESOURCES: &[&str] = &[
   ironclad why                                List everything that needs attention
   ironclad why -n shop deploy/cart            Explain one object
   ironclad why --from web-0 --to cart.shop:80 Trace a connection
+  ironclad why https://shop.example/api       Send a request, and show where it stops
   ironclad why web-0 --scheduling             Show how the scheduler rates each node
 
 Reads the cluster with your permissions and changes nothing.")]
@@ -40,7 +42,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     target: ClusterFlags,
     /// The objects to explain [default: all that need attention, in all namespaces unless -n is set]
-    #[arg(value_name = "KIND/NAME… | KIND [NAME…] | NAME")]
+    #[arg(value_name = "KIND/NAME… | KIND [NAME…] | NAME | URL")]
     objects: Vec<String>,
     /// List the problems of all namespaces, or fail if that is forbidden
     #[arg(long, short = 'A', conflicts_with_all = ["objects", "from"])]
@@ -80,8 +82,13 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     block_on(async {
         let session = Session::open(&args.target).await?;
 
+        let is_url = matches!(&args.objects[..], [word] if word.starts_with("http://") || word.starts_with("https://"));
         let output = match (&args.from, &args.to) {
             (Some(from), Some(to)) => trace_connection(&session, from, to).await?,
+            _ if is_url => {
+                let url = &args.objects[0];
+                trace_output(&url::trace(&session, url).await?, &format!("this computer to {url}"))
+            }
             _ if args.scheduling => return scheduling::explain(&session, &args.objects).await,
             _ if args.objects.is_empty() => list_problems(&session, args).await?,
             _ => diagnose_objects(&session, &args.objects).await?,
@@ -209,11 +216,15 @@ async fn trace_connection(session: &Session, from: &str, to: &str) -> anyhow::Re
     let reply = session.diagnosis_client().trace_connection(request).await;
     let reply = reply.map_err(findings::call_error)?.into_inner();
 
-    Ok(Output {
-        text: findings::format_trace(&reply, &route),
-        json: json::trace(&reply),
+    Ok(trace_output(&reply, &route))
+}
+
+fn trace_output(reply: &pb::TraceConnectionReply, route: &str) -> Output {
+    Output {
+        text: findings::format_trace(reply, route),
+        json: json::trace(reply),
         is_healthy: reply.health() == pb::Health::Healthy,
-    })
+    }
 }
 
 /// Parses `HOST[:PORT[/PROTOCOL]]`. The host may also be `svc/NAME` or `NAMESPACE/NAME`.

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,9 +34,9 @@ const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The limit for one read, which may involve a node, the scheduler or a conversion webhook.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How much of a log is shown as evidence.
-const LOG_TAIL_LINES: i64 = 5;
-const MAX_LOG_BYTES: u16 = 4096;
+/// How much of a log is searched for the cause of an exit.
+const LOG_TAIL_LINES: i64 = 50;
+const MAX_LOG_BYTES: u16 = 60_000;
 
 /// Maximum size of the objects that one diagnosis reads. It holds them decompressed.
 const MAX_READ_BYTES: usize = 768 << 20;
@@ -196,6 +197,16 @@ impl ClusterReader for CallerReader {
             Ok(String::from_utf8_lossy(&tail).into_owned())
         };
         self.block_on(read).map_err(read_error)
+    }
+
+    fn listening_sockets(&self, pod: &ObjectRef) -> Result<Vec<SocketAddr>, ReadError> {
+        let call = self.call(pb::SocketsRequest {
+            namespace: pod.namespace.clone(),
+            pod: pod.name.clone(),
+            uid: String::new(),
+        });
+        let reply = self.block_on(self.api.sockets(call)).map_err(read_error)?;
+        Ok(reply.get_ref().addresses.iter().filter_map(|it| it.parse().ok()).collect())
     }
 
     fn explain_scheduling(&self, pod: &ObjectRef) -> Result<SchedulingExplanation, ReadError> {

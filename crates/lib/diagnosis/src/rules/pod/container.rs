@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::ContainerStateTerminated;
 use serde_json::json;
 
 use super::context::{ContainerContext, PodContext, Role, explains_exit, logs_command};
-use super::{image, probe};
+use super::{crash, image, probe};
 use crate::finding::{EvidenceSource, Finding};
 use crate::text;
 
@@ -134,13 +134,24 @@ fn explain_exit(container: &ContainerContext, exit: &ContainerStateTerminated) -
     let reason = exit.reason.as_deref().unwrap_or("Error");
     let message = exit.message.as_deref().unwrap_or_default();
 
+    let pod = container.pod;
+    let log = pod.cluster.exit_log(&pod.owner.reference, &container.exit_log(), exit.exit_code);
+    let mut decisive_line = None;
+
     let finding = match reason {
         "OOMKilled" => out_of_memory(container),
         "StartError" if message.contains("OOM-killed") => out_of_memory(container),
         "StartError" | "ContainerCannotRun" => return start_failure(container, message),
         _ => (probe::killed(container, exit))
             .or_else(|| failed_hook(container, exit))
-            .unwrap_or_else(|| crash(container, exit.exit_code)),
+            .unwrap_or_else(|| {
+                let interpreted = crash::interpret(container, &log).filter(|_| exit.exit_code != 0);
+                decisive_line = interpreted.as_ref().map(|(_, line)| *line);
+                interpreted.map_or_else(
+                    || unknown_crash(container, exit.exit_code, &log),
+                    |(finding, _)| finding,
+                )
+            }),
     };
 
     let mut details = vec![format!("Exit code {} ({reason})", exit.exit_code)];
@@ -149,10 +160,10 @@ fn explain_exit(container: &ContainerContext, exit: &ContainerStateTerminated) -
     details.extend(container.waiting().map(|_| format!("now in {}", container.waiting_reason())));
 
     let finding = finding.status(details.join(", "));
-    finding.evidence(EvidenceSource::Log, [message.trim()]).log(container.exit_log())
+    finding.evidence(EvidenceSource::Log, [message.trim()]).log_tail(&log, decisive_line)
 }
 
-fn crash(container: &ContainerContext, exit_code: i32) -> Finding {
+fn unknown_crash(container: &ContainerContext, exit_code: i32, log: &str) -> Finding {
     let pod = container.pod;
     if exit_code == 0 {
         let cause = format!("{container} exits successfully, but is expected to keep running.");
@@ -174,11 +185,12 @@ fn crash(container: &ContainerContext, exit_code: i32) -> Finding {
         _ => "",
     };
 
+    let headline = crash::headline(log).map(|line| format!(": {line}")).unwrap_or_default();
     let finding = if pod.spec.restart_policy.as_deref() == Some("Never") {
-        let cause = format!("{container} failed with exit code {exit_code}{meaning}.");
+        let cause = format!("{container} failed with exit code {exit_code}{meaning}{headline}.");
         pod.finding("ContainerFailed", cause)
     } else {
-        let cause = format!("{container} crashes with exit code {exit_code}{meaning}.");
+        let cause = format!("{container} crashes with exit code {exit_code}{meaning}{headline}.");
         pod.finding("CrashLoop", cause)
     };
 
@@ -227,13 +239,7 @@ fn start_failure(container: &ContainerContext, message: &str) -> Finding {
     let pod = container.pod;
 
     let finding = if let Some(executable) = text::between(message, "exec: \"", "\"") {
-        let is_denied = message.contains("permission denied");
-        let problem = if is_denied { "is not executable" } else { "does not exist in its image" };
-        let cause = format!("{container} cannot start because {executable:?} {problem}.");
-
-        pod.finding("CommandNotFound", cause)
-            .spec(command_line(container))
-            .fixes([pod.owner.edit("Correct the command, or remove it to use the image's")])
+        missing_command(container, executable, message).spec(command_line(container))
     } else if message.contains("runAsNonRoot") || message.contains("non-root policy") {
         let cause = format!("{container} has runAsNonRoot set, but no numeric non-root user.");
         let user = json!({"securityContext": {"runAsUser": 65534}});
@@ -245,6 +251,40 @@ fn start_failure(container: &ContainerContext, message: &str) -> Finding {
     };
 
     finding.status(message)
+}
+
+fn missing_command(container: &ContainerContext, executable: &str, message: &str) -> Finding {
+    let pod = container.pod;
+    let finding = |problem: &str| {
+        pod.finding(
+            "CommandNotFound",
+            format!("{container} cannot start because {executable:?} {problem}."),
+        )
+    };
+
+    if message.contains("permission denied") {
+        return finding("is not executable")
+            .advice("Make it executable in the image, or with the volume's defaultMode");
+    }
+    if let Some(mut words) = shlex::split(executable).filter(|words| words.len() > 1) {
+        words.extend(container.spec.command.iter().flatten().skip(1).cloned());
+        let fix = container.patch("Split it into a list", json!({"command": words}));
+        return finding(
+            "is one string, and no shell separates it into a program and its arguments",
+        )
+        .fixes([fix]);
+    }
+    if let Some((mount, _)) = crash::mount_containing(container, executable) {
+        let problem = format!(
+            "is hidden by the volume {:?}, which is mounted at {}",
+            mount.name, mount.mount_path
+        );
+        return finding(&problem).fixes([pod
+            .owner
+            .edit("Mount the volume elsewhere, or only single files with subPath")]);
+    }
+    finding("does not exist in its image")
+        .fixes([pod.owner.edit("Correct the command, or remove it to use the image's")])
 }
 
 fn unfinished_init(container: &ContainerContext, uptime: i64) -> Finding {

@@ -133,11 +133,22 @@ impl<'a> ContainerContext<'a> {
         ContainerLog { previous: self.running_since().is_some(), ..self.current_log() }
     }
 
-    /// Returns a fix that merges `fields` into the container's spec.
-    pub(super) fn patch(&self, description: impl Display, mut fields: Value) -> Fix {
+    /// Returns the numeric user that the spec sets.
+    pub(super) fn run_as_user(&self) -> Option<i64> {
+        let own = self.spec.security_context.as_ref().and_then(|it| it.run_as_user);
+        own.or_else(|| self.pod.spec.security_context.as_ref()?.run_as_user)
+    }
+
+    /// Returns the patch of a pod's spec that merges `fields` into the container's.
+    pub(super) fn as_pod_spec(&self, mut fields: Value) -> Value {
         let list = if self.role == Role::Regular { "containers" } else { "initContainers" };
         fields["name"] = json!(self.spec.name);
-        self.pod.owner.patch(description, &json!({list: [fields]}))
+        json!({list: [fields]})
+    }
+
+    /// Returns a fix that merges `fields` into the container's spec.
+    pub(super) fn patch(&self, description: impl Display, fields: Value) -> Fix {
+        self.pod.owner.patch(description, &self.as_pod_spec(fields))
     }
 }
 

@@ -6,13 +6,14 @@ use serde_json::json;
 
 use super::context::{ContainerContext, explains_exit, logs_command};
 use crate::finding::{Finding, Fix};
+use crate::rules::sockets::Listeners;
 use crate::text;
 
 /// How long after its second attempt a failing probe starts to need attention.
 const PROBE_GRACE_SECONDS: i64 = 5;
 
-/// How long a startup probe may fail before it needs attention, whatever its threshold.
-const STARTUP_GRACE_SECONDS: i64 = 60;
+/// The startup probe that is suggested for a slow starter allows this many periods.
+const SUGGESTED_STARTUP_FAILURES: i32 = 60;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProbeType {
@@ -61,7 +62,11 @@ pub(super) fn unready(container: &ContainerContext, uptime: i64) -> Option<Findi
     }
 
     let period = i64::from(probe.period_seconds.unwrap_or(10));
-    let grace = if is_starting { STARTUP_GRACE_SECONDS } else { period + PROBE_GRACE_SECONDS };
+    let grace = if is_starting {
+        period * i64::from(probe.failure_threshold.unwrap_or(3))
+    } else {
+        period + PROBE_GRACE_SECONDS
+    };
     let is_recent = uptime < delay + grace;
     if is_recent && container.last_event("Unhealthy", probe_type.name()).is_none() {
         return None;
@@ -97,8 +102,7 @@ fn failure(container: &ContainerContext, probe_type: ProbeType, probe: &Probe) -
     let (problem, fix) = if let Some(port) = action.undeclared_port_name(container.spec) {
         (format!("it has no port named {port:?}"), action.port_fix(container, probe_type))
     } else if output.to_lowercase().contains("connection refused") {
-        let port = action.port.as_ref().map(text::int_or_string).unwrap_or_default();
-        (format!("nothing listens on port {port}"), action.port_fix(container, probe_type))
+        action.explain_refusal(container, probe_type, probe)
     } else if let Some((_, code)) = output.split_once("statuscode: ") {
         let problem = format!("{} returns {}", action.description, text::clause(code));
         (problem, owner.edit("Correct the probe's path, if it is wrong"))
@@ -152,6 +156,60 @@ impl ProbeAction {
         let Some(IntOrString::String(name)) = &self.port else { return None };
         let mut declared = container.ports.iter().flatten();
         declared.all(|port| port.name.as_ref() != Some(name)).then_some(name)
+    }
+
+    /// Returns why the probe's connection is refused, and the fix.
+    fn explain_refusal(
+        &self,
+        container: &ContainerContext,
+        probe_type: ProbeType,
+        probe: &Probe,
+    ) -> (String, Fix) {
+        let pod = container.pod;
+        let declared = container.spec.ports.as_deref().unwrap_or_default();
+        let port = match &self.port {
+            Some(IntOrString::Int(number)) => *number,
+            name => declared
+                .iter()
+                .find(|it| it.name.clone().map(IntOrString::String) == *name)
+                .map_or(0, |it| it.container_port),
+        };
+        let problem = format!("nothing listens on port {port}");
+
+        let listeners =
+            container.running_since().and_then(|_| Listeners::of(pod.cluster, pod.object));
+        if listeners.as_ref().is_some_and(|it| it.is_loopback_only(port)) {
+            let problem = format!("it listens on 127.0.0.1:{port}, which the node cannot reach");
+            return (problem, Fix::advice("Configure the application to listen on 0.0.0.0"));
+        }
+
+        let public = listeners.map(|it| it.public).unwrap_or_default();
+        if let Some(actual) = public.first().filter(|_| !public.contains(&port)) {
+            let fix = container.patch(
+                format!("Probe port {actual}"),
+                json!({probe_type.field(): {self.handler: {"port": actual}}}),
+            );
+            return (format!("{problem}, but on {}", text::list(&public)), fix);
+        }
+
+        let may_be_right =
+            declared.is_empty() || declared.iter().any(|it| it.container_port == port);
+        if probe_type == ProbeType::Liveness
+            && may_be_right
+            && container.spec.startup_probe.is_none()
+        {
+            let startup = Probe {
+                failure_threshold: Some(SUGGESTED_STARTUP_FAILURES),
+                period_seconds: Some(5),
+                ..probe.clone()
+            };
+            let fix = container.patch(
+                "If it only starts slowly, add a startupProbe",
+                json!({"startupProbe": startup}),
+            );
+            return (format!("it is killed before it listens on port {port}"), fix);
+        }
+        (problem, self.port_fix(container, probe_type))
     }
 
     /// Suggests a declared port, if the probe uses none of them.

@@ -1,0 +1,189 @@
+//! Crashes of a container that cannot listen on a port, or cannot reach another host.
+
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicySpec};
+
+use super::{ContainerContext, Line};
+use crate::command;
+use crate::finding::Finding;
+use crate::object::{GroupKind, selector_matches};
+use crate::text;
+
+/// How common resolvers and runtimes say that a name does not resolve.
+const DNS_ERRORS: [&str; 11] = [
+    "bad address",
+    "could not resolve",
+    "could not translate host",
+    "enotfound",
+    "failed to lookup address",
+    "host not found",
+    "name does not resolve",
+    "name or service not known",
+    "name resolution",
+    "no such host",
+    "unknownhost",
+];
+const TIMEOUT_ERRORS: [&str; 4] = ["timed out", "timeout", "etimedout", "unreachable"];
+const REFUSAL_ERRORS: [&str; 2] = ["connection refused", "econnrefused"];
+
+/// Maximum number of host names that are looked up for one container.
+const MAX_HOSTS: usize = 16;
+
+pub(super) fn bind_failure(container: &ContainerContext, line: Line) -> Option<Finding> {
+    let pod = container.pod;
+    if line.has_any(&["bind", "listen"])
+        && line.has_any(&["permission denied", "eacces"])
+        && !line.text.contains(" /")
+    {
+        let cause = format!(
+            "{container} may not listen on a port below 1024, because it does not run as root."
+        );
+        let sysctl = serde_json::json!({"securityContext": {"sysctls": [{"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}]}});
+        let finding = pod.finding("PrivilegedPort", cause).fixes([pod
+            .owner
+            .patch("Allow low ports in the pod, which replaces its sysctls", &sysctl)]);
+        return Some(
+            finding.advice("Listen on a port such as 8080, and set the Service's targetPort"),
+        );
+    }
+    if !line.has_any(&["address already in use", "address in use", "eaddrinuse"]) {
+        return None;
+    }
+
+    let others = pod
+        .containers()
+        .filter(|it| it.spec.name != container.spec.name && it.running_since().is_some());
+    let others = Vec::from_iter(others.map(|it| format!("{:?}", it.spec.name)));
+    let cause = match pod.spec.host_network {
+        Some(true) => {
+            format!("{container} has hostNetwork, and something on its node uses the same port.")
+        }
+        _ if others.is_empty() => format!("{container} listens on the same port twice."),
+        _ => format!(
+            "{container} needs the same port as {}. The containers of a pod share their ports.",
+            text::list(others)
+        ),
+    };
+    Some(
+        pod.finding("PortInUse", cause)
+            .fixes([pod.owner.edit("Make one of them listen on another port")]),
+    )
+}
+
+/// Returns the hosts that the container's arguments and variables name. If the line names any of
+/// them, returns only those.
+fn configured_hosts<'a>(container: &ContainerContext<'a>, line: Line) -> Vec<&'a str> {
+    let host_of = |text: &'a str| {
+        let authority = text.split(['/', ' ', '?', '"', '\'']).next()?;
+        authority.rsplit('@').next()?.split(':').next().filter(|host| !host.is_empty())
+    };
+    let spec = container.spec;
+    let variables = spec.env.iter().flatten().filter_map(|it| Some((&it.name, it.value.as_ref()?)));
+
+    let texts = spec
+        .command
+        .iter()
+        .chain(&spec.args)
+        .flatten()
+        .chain(variables.clone().map(|(_, value)| value));
+    let in_urls = texts.flat_map(|text| text.split("://").skip(1));
+    let plain = variables.filter(|(name, value)| {
+        ["HOST", "ADDR", "SERVER"].iter().any(|it| name.contains(it)) && !value.contains("://")
+    });
+    let mut hosts = Vec::from_iter(
+        in_urls.chain(plain.map(|(_, value)| value.as_str())).filter_map(host_of).take(MAX_HOSTS),
+    );
+
+    let is_named = |host: &&str| line.words().any(|word| word == *host);
+    if hosts.iter().any(is_named) {
+        hosts.retain(is_named);
+    }
+    hosts
+}
+
+/// Returns the finding for a NetworkPolicy that limits the pod's outgoing connections.
+fn blocked_egress(container: &ContainerContext) -> Option<Finding> {
+    let pod = container.pod;
+    let policies = pod.cluster.list::<NetworkPolicy>(pod.object.namespace())?;
+    let policy = policies.iter().find(|policy| {
+        let spec: NetworkPolicySpec = policy.spec();
+        spec.policy_types.iter().flatten().any(|it| it == "Egress")
+            && selector_matches(&spec.pod_selector.unwrap_or_default(), &pod.object.metadata.labels)
+    })?;
+
+    let cause =
+        format!("{container} cannot connect, and {} limits its egress traffic.", policy.reference);
+    Some(
+        Finding::new("EgressRestricted", &policy.reference, cause)
+            .fix("Allow the destination", command::kubectl("edit", &policy.reference)),
+    )
+}
+
+pub(super) fn unresolved_name(container: &ContainerContext, line: Line) -> Option<Finding> {
+    if !line.has_any(&DNS_ERRORS) {
+        return None;
+    }
+    let pod = container.pod;
+    let namespace = pod.object.namespace();
+    let own = pod.cluster.list::<Service>(namespace)?;
+    let all = pod.cluster.list_if_allowed(&GroupKind::of::<Service>(), "");
+
+    let configured = configured_hosts(container, line);
+    let candidates = configured.iter().copied().chain(line.words()).take(4 * MAX_HOSTS);
+    let mut unknown =
+        candidates.filter(|host| !host.contains('.') && own.iter().all(|it| it.name() != *host));
+
+    if let Some(service) = unknown.clone().find_map(|host| all.iter().find(|it| it.name() == host))
+    {
+        let (name, other) = (service.name(), service.namespace());
+        let cause = format!(
+            "{container} cannot resolve {name:?}, because that Service is in namespace {other:?}."
+        );
+        return Some(
+            pod.finding("NameInOtherNamespace", cause)
+                .fixes([pod.owner.edit(format!("Connect to {name}.{other}"))]),
+        );
+    }
+
+    let host = unknown.find(|host| configured.contains(host) && *host != "localhost")?;
+    let cause = format!(
+        "{container} cannot resolve {host:?}, because namespace {namespace:?} has no such Service."
+    );
+    let advice = match text::near_miss(host, own.iter().map(|it| it.name())) {
+        Some(name) => format!("Did you mean {name:?}? If so, correct the name"),
+        None => {
+            "Correct the name. For a Service in another namespace, write NAME.NAMESPACE".to_owned()
+        }
+    };
+    Some(pod.finding("NameNotResolved", cause).fixes([pod.owner.edit(advice)]))
+}
+
+pub(super) fn failed_connection(container: &ContainerContext, line: Line) -> Option<Finding> {
+    let is_refused = line.has_any(&REFUSAL_ERRORS);
+    if !is_refused && !line.has_any(&TIMEOUT_ERRORS) {
+        return None;
+    }
+
+    let pod = container.pod;
+    let is_alone = pod.containers().count() == 1 && pod.spec.host_network != Some(true);
+    if is_refused && is_alone && line.has_any(&["127.0.0.1", "localhost", "[::1]"]) {
+        let cause = format!("{container} connects to localhost, which in a pod is only that pod.");
+        return Some(
+            pod.finding("ConnectsToLocalhost", cause)
+                .fixes([pod.owner.edit("Configure the name of the Service instead")]),
+        );
+    }
+
+    // If the Service that it needs is down, that is the root cause.
+    let hosts = configured_hosts(container, line);
+    let services = pod.cluster.list::<Service>(pod.object.namespace()).unwrap_or_default();
+    let is_target = |service: &&std::rc::Rc<crate::object::Object>| {
+        let address: String = service.field(&["spec", "clusterIP"]);
+        hosts.iter().any(|host| host.split('.').next() == Some(service.name()))
+            || line.words().any(|word| word == address)
+    };
+    let mut findings =
+        services.iter().filter(is_target).flat_map(|it| pod.cluster.follow(&it.reference));
+
+    findings.find(Finding::needs_attention).or_else(|| blocked_egress(container))
+}

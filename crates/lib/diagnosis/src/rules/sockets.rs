@@ -1,0 +1,168 @@
+//! Compares the ports that something connects to with those on which a pod listens.
+
+use std::rc::Rc;
+
+use k8s_openapi::api::core::v1::{PodSpec, ServicePort};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde_json::json;
+
+use super::template::{TemplateOwner, stable_labels};
+use crate::cluster::Cluster;
+use crate::command;
+use crate::finding::Finding;
+use crate::object::Object;
+use crate::text;
+
+/// Maximum number of a Service's workloads that are inspected, each through one pod.
+const MAX_WORKLOADS: usize = 4;
+
+/// A pod without a readiness probe is ready before it listens.
+const LISTEN_GRACE_SECONDS: i64 = 20;
+
+/// The TCP ports on which a pod listens.
+pub(crate) struct Listeners {
+    /// Those that other pods and the node can reach.
+    pub(crate) public: Vec<i32>,
+    loopback: Vec<i32>,
+}
+
+impl Listeners {
+    /// Returns `None` if they cannot be read, or say nothing about what reaches the pod.
+    pub(crate) fn of(cluster: &Cluster, pod: &Object) -> Option<Self> {
+        let spec: PodSpec = pod.spec();
+        let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+        let may_redirect =
+            containers.filter_map(|it| it.security_context.as_ref()).any(|context| {
+                let mut added = context.capabilities.iter().flat_map(|it| it.add.iter().flatten());
+                context.privileged == Some(true) || added.any(|it| it == "NET_ADMIN")
+            });
+
+        // A sandboxing runtime has a network stack of its own.
+        if may_redirect || spec.host_network == Some(true) || spec.runtime_class_name.is_some() {
+            return None;
+        }
+
+        let sockets = cluster.listening_sockets(pod)?;
+        let ports = |is_loopback| {
+            let matching =
+                sockets.iter().filter(|it| it.ip().to_canonical().is_loopback() == is_loopback);
+            Vec::from_iter(std::collections::BTreeSet::from_iter(
+                matching.map(|it| i32::from(it.port())),
+            ))
+        };
+        Some(Self { public: ports(false), loopback: ports(true) })
+    }
+
+    pub(crate) fn is_loopback_only(&self, port: i32) -> bool {
+        self.loopback.contains(&port) && !self.public.contains(&port)
+    }
+}
+
+fn target_number(port: &ServicePort, pod: &PodSpec) -> Option<i32> {
+    match &port.target_port {
+        Some(IntOrString::String(name)) => {
+            let mut declared = pod.containers.iter().flat_map(|it| it.ports.iter().flatten());
+            declared.find(|it| it.name.as_ref() == Some(name)).map(|it| it.container_port)
+        }
+        Some(IntOrString::Int(number)) => Some(*number),
+        None => Some(port.port),
+    }
+}
+
+/// What the sockets of a Service's pods show about one of its ports.
+pub(crate) enum PortState {
+    Unknown,
+    Served,
+    Broken(Box<Finding>),
+    /// The pods serve only the Service's other ports, which charts and images often leave so.
+    Unused(Box<Finding>),
+}
+
+/// Checks that the ready pods listen on the target of `ports[index]`.
+pub(crate) fn check_port(
+    cluster: &Cluster,
+    service: &Object,
+    ports: &[ServicePort],
+    index: usize,
+    pods: &[Rc<Object>],
+) -> PortState {
+    let Some(port) =
+        ports.get(index).filter(|it| it.protocol.as_deref().is_none_or(|it| it == "TCP"))
+    else {
+        return PortState::Unknown;
+    };
+
+    let mut workloads = std::collections::BTreeSet::new();
+    let samples = pods.iter().filter(|pod| {
+        pod.is_ready()
+            && workloads.insert((
+                pod.controller(),
+                stable_labels(pod),
+                pod.controller().is_none().then(|| pod.name()),
+            ))
+    });
+    let samples = samples.take(MAX_WORKLOADS).filter_map(|pod| {
+        Some((pod, target_number(port, &pod.spec())?, Listeners::of(cluster, pod)?))
+    });
+    let (serving, others): (Vec<_>, Vec<_>) =
+        samples.partition(|(_, target, listeners)| listeners.public.contains(target));
+    let Some((pod, target, listeners)) = others.first() else {
+        return if serving.is_empty() { PortState::Unknown } else { PortState::Served };
+    };
+
+    let this = &service.reference;
+    let owner = TemplateOwner::of(cluster, pod).reference;
+    let spec: PodSpec = pod.spec();
+    let targets = Vec::from_iter(ports.iter().filter_map(|it| target_number(it, &spec)));
+    let serves_another = listeners.public.iter().any(|it| targets.contains(it));
+
+    let finding = if listeners.is_loopback_only(*target) {
+        let cause = format!(
+            "{owner} listens on 127.0.0.1:{target}, a loopback address that no other pod can reach."
+        );
+        Finding::new("ListensOnLoopback", &owner, cause)
+            .advice("Configure the application to listen on 0.0.0.0")
+    } else if let Some((serving, ..)) = serving.first() {
+        let cause = format!(
+            "The selector of {this} also matches {owner}, which does not listen on port {target}, so some requests fail."
+        );
+        Finding::new("SelectorMatchesOtherPods", this, cause)
+            .spec(format!(
+                "{} listens, and has the labels {}",
+                serving.reference,
+                text::labels(&stable_labels(serving))
+            ))
+            .spec(format!("{} has the labels {}", pod.reference, text::labels(&stable_labels(pod))))
+            .fix("Select a label that only the servers have", command::kubectl("edit", this))
+    } else if let Some(actual) = listeners
+        .public
+        .iter()
+        .filter(|it| !targets.contains(it))
+        .min_by_key(|it| it.abs_diff(*target))
+    {
+        let cause = format!(
+            "{this} targets port {target}, but its pods listen on {}.",
+            text::list(&listeners.public)
+        );
+        let patch =
+            command::replace_field(this, &format!("/spec/ports/{index}/targetPort"), json!(actual));
+        Finding::new("TargetPortMismatch", this, cause)
+            .fix(format!("Did you mean {actual}? If so, change targetPort"), patch)
+    } else {
+        let cause = format!("{this} targets port {target}, on which {owner} does not listen.");
+        Finding::new("NotListening", &owner, cause)
+            .fix("Check that the server has started", command::ironclad("logs", &pod.reference))
+    };
+
+    let is_starting = listeners.public.is_empty()
+        && listeners.loopback.is_empty()
+        && cluster.age_seconds(pod) < LISTEN_GRACE_SECONDS;
+    let finding = Box::new(
+        if serving.is_empty() { finding } else { finding.degraded() }.progressing_if(is_starting),
+    );
+    if serves_another && serving.is_empty() && !listeners.is_loopback_only(*target) {
+        PortState::Unused(finding)
+    } else {
+        PortState::Broken(finding)
+    }
+}
