@@ -69,6 +69,19 @@ echo second >site/index.html
 prints '*deployment/web configured*' ironclad compose up
 eventually prints second curl -sS "$(node_ip):8000"
 
+step "a rollback restores the files too, and the next up undoes it"
+ironclad rollout undo -n app deployment/web
+eventually prints first curl -sS "$(node_ip):8000"
+ironclad compose up
+eventually prints second curl -sS "$(node_ip):8000"
+
+step "what the cluster would reject changes nothing"
+with() { echo "$1" >extra.yaml && ironclad compose -f compose.yaml -f extra.yaml "${@:2}"; }
+rejected 'so nothing was changed' with 'services: {web: {mem_limit: 1m, mem_reservation: 1g}}' up
+rejected 'external PersistentVolumeClaim absent' with 'volumes: {data: {external: true, name: absent}}' up
+rejected 'namespace "app" has port 8000' ironclad compose -p second up
+ironclad compose -p second down --volumes
+
 step "a failure is explained, and the next up repairs it"
 MIGRATION=3 rejected 'code 3' ironclad compose up
 VISITOR='echo no configuration; exit 1' rejected 'no configuration' ironclad compose up visitor
@@ -81,7 +94,7 @@ rejected 'still uses the volume data' ironclad compose up
 prints '*statefulset/my-store deleted*statefulset/store created*' ironclad compose up --remove-orphans
 
 step "down keeps the volumes, and what is not the project's"
-ironclad compose down
+with 'volumes: {data: {external: true}}' down --volumes
 prints persistentvolumeclaim/data kubectl get all,pvc,networkpolicies,secrets -n app -o name
 kubectl create service clusterip -n app web --tcp 80
 rejected 'service/web in namespace app belongs to something else' ironclad compose up

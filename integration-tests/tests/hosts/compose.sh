@@ -117,6 +117,7 @@ run update_under_load
 
 kubectl create serviceaccount -n shop ci
 kubectl create rolebinding -n shop ci --clusterrole ironclad:image-pusher --serviceaccount shop:ci
+fails kubectl auth can-i -n shop delete images.ironclad.io --as system:serviceaccount:shop:ci
 kubectl create token -n shop ci | run on n1 push_with_docker
 
 echo "# a second node gets a copy of the pushed images, and public images from its peer"

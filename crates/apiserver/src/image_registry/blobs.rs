@@ -166,8 +166,10 @@ impl NamespaceBlobs {
     ) -> Result<u64, RegistryError> {
         let (upload, node) = self.parse_upload(id)?;
         let quota_bytes = self.quota_bytes.ok_or_else(|| {
-            ErrorCode::Denied
-                .with("the namespace's annotation ironclad.io/image-quota is not a size")
+            ErrorCode::Denied.with(
+                "the namespace's annotation ironclad.io/image-quota is not a quantity such as \
+                     50Gi",
+            )
         })?;
 
         let committed = options.commit_digest.parse().ok();

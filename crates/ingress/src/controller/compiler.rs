@@ -187,8 +187,8 @@ impl Compiler {
 
     /// Lists the Secrets that ACME is to fill, and reports why it has not.
     fn request_certificates(&self, core: &Cache, acme: &AcmeStatus, output: &mut Compilation) {
-        const ACME_OFF: &str =
-            "Automatic certificates are off. Set an e-mail address with --acme-email.";
+        const ACME_OFF: &str = "Automatic certificates are off. Pass --acme-email to 'ironclad install' or \
+             'ironclad restart'.";
         let TableBuilder { certificates, problems, .. } = &mut output.builder;
         let is_off = !self.has_acme && output.table.acme_thumbprint.is_none();
 

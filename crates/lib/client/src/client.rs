@@ -223,6 +223,7 @@ pub struct DeleteOptions {
 pub struct Client {
     objects: ObjectsClient<Channel>,
     field_manager: String,
+    is_dry_run: bool,
     metrics: Option<Arc<RequestMetrics>>,
 }
 
@@ -237,7 +238,7 @@ impl Client {
     #[must_use]
     pub fn new(channel: Channel, field_manager: &str) -> Self {
         let objects = ObjectsClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        Self { objects, field_manager: field_manager.to_owned(), metrics: None }
+        Self { objects, field_manager: field_manager.to_owned(), is_dry_run: false, metrics: None }
     }
 
     /// Records this client's requests in the daemon's `rest_client_*` metrics.
@@ -250,6 +251,12 @@ impl Client {
     #[must_use]
     pub fn with_field_manager(&self, field_manager: &str) -> Self {
         Self { field_manager: field_manager.to_owned(), ..self.clone() }
+    }
+
+    /// Returns a client whose creates, updates and patches are checked, but not stored.
+    #[must_use]
+    pub fn dry_run(&self) -> Self {
+        Self { is_dry_run: true, ..self.clone() }
     }
 
     /// Returns the field manager used for writes.
@@ -697,7 +704,11 @@ impl Client {
     }
 
     fn write_options(&self) -> Option<pb::Options> {
-        Some(pb::Options { field_manager: self.field_manager.clone(), ..Default::default() })
+        Some(pb::Options {
+            field_manager: self.field_manager.clone(),
+            dry_run: self.is_dry_run,
+            ..Default::default()
+        })
     }
 }
 

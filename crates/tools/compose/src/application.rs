@@ -57,7 +57,7 @@ pub struct Service {
 /// The arguments for `docker build`, `podman build` or `buildah build`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Build {
-    /// The repository in the namespace. Services with the same build share it.
+    /// The repository in the namespace, which has the name of the service with this `build`.
     pub repository: String,
     /// The flags, and then the context.
     pub arguments: Vec<String>,

@@ -83,7 +83,7 @@ pub fn convert(project: &Project, options: &Options) -> Result<Application, Reje
     ports::add_mentioned(&mut models);
     resolve_dependencies(&mut models);
     workload::check_shared_volumes(&models);
-    network::check_ingress_ports(&models);
+    network::check_node_ports(&models);
 
     let mut shared = network::policies(&models, &scope);
     shared.extend(scope.definitions.used_objects());

@@ -159,6 +159,22 @@ impl Project {
         }
     }
 
+    /// Returns the claims of the volumes that are `external`, by their key and by their `name`.
+    #[must_use]
+    pub fn external_claims(&self) -> Vec<String> {
+        let Some(Content::Map(volumes)) = self.document.get("volumes").map(|it| &it.content) else {
+            return Vec::new();
+        };
+
+        let external = volumes
+            .iter()
+            .filter(|(_, it)| it.get("external").is_some_and(|it| it.text() != Some("false")));
+        let names = external.flat_map(|(key, it)| {
+            it.get("name").and_then(Node::text).into_iter().chain([key.as_str()])
+        });
+        names.map(dns_label).collect()
+    }
+
     /// Returns the name of a service's workload, such as `my-db` for `my_db`.
     #[must_use]
     pub fn workload_name(service: &str) -> String {

@@ -21,8 +21,10 @@ fn convert_files(files: &[(&str, &str)]) -> Result<Application, Rejected> {
 }
 
 fn find(application: &Application, kind: &str, name: &str) -> Value {
-    let object =
-        application.objects().find(|it| it["kind"] == kind && it["metadata"]["name"] == name);
+    let object = application.objects().find(|it| {
+        let own = it["metadata"]["name"].as_str().unwrap();
+        it["kind"] == kind && (own == name || (kind == "Secret" && own.starts_with(name)))
+    });
     object.unwrap_or_else(|| panic!("no {kind} {name}")).clone()
 }
 
@@ -55,6 +57,7 @@ fn problems_name_their_line_and_an_alternative() {
         ("ports: ['127.0.0.1:80:80']", "is not published"),
         ("user: app:staff", "expected a number"),
         ("depends_on: [web]", "cycle"),
+        ("ports: ['81:1', '81:2']", "publishes port 81 too"),
         ("restart: 'no'", "runs once, as a Job"),
         ("restart: on-failure:3", "restarted whenever it exits"),
         ("hostname: '{{.Node.Hostname}}'", "templates are not expanded"),
@@ -156,7 +159,7 @@ fn awaited_service_is_a_job_and_starts_first() {
         convert_files(&[("compose.yaml", file), ("Dockerfile", "FROM scratch")]).unwrap();
 
     assert_eq!(application.services[0].workload["kind"], "Job");
-    assert_eq!(container(&application, "Job", "z")["image"], "ironclad.internal/shop/a:latest");
+    assert_eq!(container(&application, "Job", "z")["image"], "ironclad.internal/shop/z:latest");
 }
 
 #[test]

@@ -15,7 +15,7 @@ use super::sockets::{self, PortState};
 use super::{missing, template};
 use crate::cluster::{Cluster, Lookup};
 use crate::command;
-use crate::finding::{Assessment, Finding, Health};
+use crate::finding::{Assessment, EvidenceSource, Finding, Health};
 use crate::object::{GroupKind, Labels, Object, ObjectRef, has_labels};
 use crate::text;
 
@@ -491,6 +491,23 @@ fn missing_address(cluster: &Cluster, service: &Object, spec: &ServiceSpec) -> O
         (None, None) => "no load balancer controller has assigned one".to_owned(),
     };
 
+    let ports = |spec: &ServiceSpec| {
+        Vec::from_iter(spec.ports.iter().flatten().map(|it| (it.port, it.protocol.clone())))
+    };
+    let own_ports = ports(spec);
+    let others =
+        cluster.list_if_allowed(&this.kind, "").into_iter().filter(|it| it.reference != *this);
+    let competitors = others.filter_map(|other| {
+        let spec = Some(other.spec::<ServiceSpec>())
+            .filter(|it| it.type_.as_deref() == Some("LoadBalancer"))?;
+        let (port, _) = ports(&spec).into_iter().find(|port| own_ports.contains(port))?;
+        Some(format!(
+            "{} in namespace {:?} has port {port} too",
+            other.reference,
+            other.namespace()
+        ))
+    });
+
     let finding = Finding::new(
         "LoadBalancerPending",
         this,
@@ -499,6 +516,7 @@ fn missing_address(cluster: &Cluster, service: &Object, spec: &ServiceSpec) -> O
     .degraded()
     .progressing_if(event.is_none() && cluster.age_seconds(service) < ADDRESS_GRACE_SECONDS)
     .events(event)
+    .evidence(EvidenceSource::Spec, competitors)
     .advice(
         "Use another port or class, or add an address pool; see docs/operations/load-balancers.md",
     );

@@ -22,7 +22,11 @@ use deployed::Deployed;
   ironclad compose up --host web=shop.example.com
   ironclad compose -f stack.yaml -p shop up
   ironclad compose logs -f web
-  ironclad compose convert > shop.yaml")]
+  ironclad compose convert > shop.yaml
+
+For the rest, use the project's namespace:
+  ironclad exec -n shop -it deploy/web -- sh
+  ironclad rollout restart -n shop deploy/web")]
 pub(crate) struct Args {
     /// Compose file; repeatable [default: compose.yaml and compose.override.yaml]
     #[arg(long, short, value_name = "FILE")]
@@ -51,6 +55,7 @@ enum ComposeCommand {
     /// Print the logs of the services
     Logs(inspect::LogsArgs),
     /// Print the Kubernetes manifests that 'up' applies
+    #[command(alias = "config")]
     Convert(ConvertArgs),
 }
 
@@ -69,7 +74,7 @@ struct ProjectFlags {
 struct DownArgs {
     #[command(flatten)]
     project: ProjectFlags,
-    /// Also delete the project's volumes, with their data
+    /// Also delete the project's volumes with their data, except for external ones
     #[arg(long, short)]
     volumes: bool,
     /// Accepted as in Docker Compose. All services are deleted anyway
@@ -95,9 +100,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     match &args.command {
         ComposeCommand::Convert(flags) => print_manifests(args, flags),
         ComposeCommand::Up(flags) => block_on(up::run(args, flags)),
-        ComposeCommand::Down(flags) => {
-            block_on(async { down(&args.open(&flags.project).await?, flags).await })
-        }
+        ComposeCommand::Down(flags) => block_on(down(args, flags)),
         ComposeCommand::Ps(flags) => {
             block_on(async { inspect::ps(&args.open(&flags.project).await?, flags).await })
         }
@@ -174,8 +177,16 @@ fn print_manifests(args: &Args, flags: &ConvertArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn down(deployed: &Deployed, flags: &DownArgs) -> anyhow::Result<()> {
-    let objects = deployed.list().await?;
+async fn down(args: &Args, flags: &DownArgs) -> anyhow::Result<()> {
+    // A volume may have become `external` after `up` created it, which only the file says.
+    let external = match flags.volumes {
+        true => args.load(&flags.project.file)?.external_claims(),
+        false => Vec::new(),
+    };
+    let deployed = args.open(&flags.project).await?;
+    let mut objects = deployed.list().await?;
+    objects.retain(|it| !it.is_claim() || external.iter().all(|name| name != it.name()));
+
     if objects.is_empty() {
         eprintln!(
             "Namespace {} has nothing of the project {}.",

@@ -51,7 +51,7 @@ const NODES_NAMED_MAX: usize = 3;
 pub(crate) enum ImageCommand {
     /// Push an image from the local Docker, Podman or Buildah to the cluster's registry
     Push(push::PushArgs),
-    /// Delete the pushed images that nothing refers to
+    /// Delete the pushed images that nothing refers to, as an administrator
     Prune(push::PruneArgs),
     /// List the images on nodes
     #[command(alias = "ls")]

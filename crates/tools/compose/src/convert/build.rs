@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use super::Scope;
-use super::service::ServiceModel;
 use crate::application::Build;
 use crate::item::{Fields, Item};
 use crate::problem::Severity::{Error, Warning};
@@ -150,21 +149,4 @@ fn configuration_files(context: &PathBuf) -> Vec<Vec<u8>> {
 
     let entries = std::fs::read_dir(context).into_iter().flatten().flatten();
     entries.filter(is_configuration).filter_map(|entry| std::fs::read(entry.path()).ok()).collect()
-}
-
-/// Returns the build of an earlier service that has the same one, or that builds `image`.
-pub(super) fn shared(
-    own: Option<&BuildModel>,
-    image: Option<&str>,
-    earlier: &[ServiceModel<'_>],
-) -> Option<BuildModel> {
-    let provides_image = |other: &&ServiceModel<'_>| match (own, &other.build) {
-        (Some(own), Some(other)) => {
-            own.command.arguments == other.command.arguments
-                && own.command.dockerfile == other.command.dockerfile
-        }
-        (None, Some(_)) => image.is_some() && image == other.image,
-        (_, None) => false,
-    };
-    earlier.iter().find(provides_image)?.build.clone()
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde_json::{Value, json};
 
-use super::manifest::{Owner, data_key, escape_dollars, flag};
+use super::manifest::{Owner, data_key, escape_dollars, flag, name_of};
 use crate::item::{Fields, Item};
 use crate::load::variables::Variables;
 use crate::load::{Project, dns_label};
@@ -123,11 +123,11 @@ impl Environment {
             return None;
         }
 
-        let name = format!("{}-env", owner.service?);
-        container["envFrom"] = json!([{"secretRef": {"name": name}}]);
         let data =
             self.secret.iter().map(|(name, value)| (name.clone(), value.clone().into_bytes()));
-        Some(owner.secret(&name, &data.collect()))
+        let secret = owner.secret(&format!("{}-env", owner.service?), &data.collect());
+        container["envFrom"] = json!([{"secretRef": {"name": name_of(&secret)}}]);
+        Some(secret)
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::manifest::{MAX_DATA_BYTES, Owner, data_key};
+use super::manifest::{MAX_DATA_BYTES, Owner, data_key, name_of};
 use crate::item::{Fields, Item};
 use crate::load::{Project, dns_label};
 use crate::problem::Severity::{Error, Warning};
@@ -78,7 +78,7 @@ impl<'a> Definitions<'a> {
         found.map(|(key, item)| (*key, item.fields()))
     }
 
-    /// Different volumes or secrets must not end up in one object, as `my_db` and `my-db` would.
+    /// Different volumes must not end up in one claim, as `my_db` and `my-db` would.
     fn mark_used(&self, object: Value, origin: &str, user: &Item<'_>) {
         let name = object["metadata"]["name"].to_string();
         let mut used = self.used.borrow_mut();
@@ -159,6 +159,7 @@ impl<'a> Definitions<'a> {
                 FileKind::Secret => self.owner().secret(&file.object_name, &data),
                 FileKind::Config => self.owner().config_map(&file.object_name, &data),
             };
+            file.object_name = name_of(&object).to_owned();
             self.mark_used(object, key, user);
         } else {
             let resource = if kind == FileKind::Secret { "secret generic" } else { "configmap" };

@@ -30,6 +30,10 @@ fn prune(value: &mut Value) {
     }
 }
 
+pub(super) fn name_of(object: &Value) -> &str {
+    object["metadata"]["name"].as_str().unwrap_or_default()
+}
+
 /// Returns `true`, or null, which is left out.
 pub(super) fn flag(is_set: bool) -> Value {
     json!(is_set.then_some(true))
@@ -67,6 +71,13 @@ impl Owner<'_> {
         body
     }
 
+    /// Appends a hash of the data to the name, as Kustomize does. A change then replaces the pods,
+    /// and leaves the old ones and a rollback with the old data.
+    fn versioned(self, kind: &str, name: &str, body: Value) -> Value {
+        let hash = oci::Digest::of(body.to_string().as_bytes());
+        self.object("v1", kind, &format!("{name}-{:.8}", hash.hex()), body)
+    }
+
     pub(super) fn config_map(self, name: &str, files: &BTreeMap<String, Vec<u8>>) -> Value {
         let mut body = json!({});
         for (key, content) in files {
@@ -75,14 +86,14 @@ impl Owner<'_> {
                 Err(_) => body["binaryData"][key] = BASE64_STANDARD.encode(content).into(),
             }
         }
-        self.object("v1", "ConfigMap", name, body)
+        self.versioned("ConfigMap", name, body)
     }
 
     /// Uses `data`, because an apply cannot remove a key that was written as `stringData`.
     pub(super) fn secret(self, name: &str, files: &BTreeMap<String, Vec<u8>>) -> Value {
         let data: BTreeMap<_, _> =
             files.iter().map(|(key, it)| (key, BASE64_STANDARD.encode(it))).collect();
-        self.object("v1", "Secret", name, json!({"data": data}))
+        self.versioned("Secret", name, json!({"data": data}))
     }
 }
 

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::Scope;
 use super::build::BuildModel;
 use super::definitions::FileKind;
-use super::manifest::{MAX_DATA_BYTES, Owner, data_key, flag};
+use super::manifest::{MAX_DATA_BYTES, Owner, data_key, flag, name_of};
 use crate::item::{Fields, Item, parse_size};
 use crate::load::dns_label;
 use crate::problem::Severity::{Error, Warning};
@@ -324,13 +324,15 @@ impl<'a> Converter<'a, '_> {
             Source::Named(name) => {
                 let may_have_files =
                     self.build.is_some() || PROGRAM_DIRS.iter().any(|it| target.starts_with(it));
-                if may_have_files && !mount.is_read_only && !mount.is_database_dir() {
+                let claim = definitions.claim(name, item)?;
+                let is_new = !self.scope.options.claims.contains(&claim);
+                if is_new && may_have_files && !mount.is_read_only && !mount.is_database_dir() {
                     item.warn(format_args!(
                         "a new volume is empty. Unlike with Docker, it gets no files from the \
                          image's {target}"
                     ));
                 }
-                self.add_claim(mount, definitions.claim(name, item)?);
+                self.add_claim(mount, claim);
             }
             // It usually shields a directory such as node_modules from a bind mount.
             Source::Anonymous
@@ -533,16 +535,12 @@ impl<'a> Converter<'a, '_> {
             true => (FileKind::Secret, self.owner.secret(&object_name, &data)),
             false => (FileKind::Config, self.owner.config_map(&object_name, &data)),
         };
+        let volume = file_volume(kind, name_of(&object), items.into());
         if !self.mounts.copies.contains(&object) {
             self.mounts.copies.push(object);
         }
 
-        self.attach(
-            mount,
-            name,
-            file_volume(kind, &object_name, items.into()),
-            sub_path.as_deref(),
-        );
+        self.attach(mount, name, volume, sub_path.as_deref());
         self.mounts.contents.extend(data.into_values());
         Some(())
     }

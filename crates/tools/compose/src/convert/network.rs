@@ -1,6 +1,6 @@
 //! Writes the Services and the Ingress of a service, and the NetworkPolicies of the project.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::names::validate_dns1035_label;
 use component_helpers::annotations::{ALL_PORTS, DNS_ALIASES};
@@ -120,16 +120,25 @@ fn is_ingress_port(port: Port, publication: Publication) -> bool {
     port.protocol == "TCP" && INGRESS_PORTS.contains(&number)
 }
 
-/// Rejects a project that needs ports 80 and 443 both for host names and for another service.
-pub(super) fn check_ingress_ports(models: &[ServiceModel<'_>]) {
-    let (named, others): (Vec<_>, Vec<_>) =
-        models.iter().partition(|it| !it.ports.hosts.is_empty());
-    for (item, port, publication) in others.iter().flat_map(|it| &it.ports.published) {
-        if !named.is_empty() && is_ingress_port(*port, *publication) {
-            item.error(
-                "host names need ports 80 and 443 of the nodes. Publish another port, or give \
-                 this service a host name too",
-            );
+/// Rejects a project that needs a port of the nodes twice. Host names need ports 80 and 443.
+pub(super) fn check_node_ports(models: &[ServiceModel<'_>]) {
+    let has_host_names = models.iter().any(|it| !it.ports.hosts.is_empty());
+    let mut publishers = BTreeMap::new();
+
+    for model in models {
+        for (item, port, publication) in &model.ports.published {
+            if has_host_names && is_ingress_port(*port, *publication) {
+                if model.ports.hosts.is_empty() {
+                    item.error(
+                        "host names need ports 80 and 443 of the nodes. Publish another port, or \
+                         give this service a host name too",
+                    );
+                }
+            } else if let Publication::AllNodes(number) = publication
+                && let Some(other) = publishers.insert((number, port.protocol), model.compose_name)
+            {
+                item.error(format_args!("{other} publishes port {number} too. Choose another"));
+            }
         }
     }
 }

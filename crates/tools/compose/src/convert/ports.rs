@@ -63,9 +63,7 @@ fn parse_range(item: &Item<'_>, text: &str) -> Option<RangeInclusive<u16>> {
     });
     item.expect(
         range,
-        format_args!(
-            "a port, or a range of at most {MAX_RANGE_PORTS}. For more, use network_mode: host"
-        ),
+        format_args!("a port from 1 to 65535, or a range of at most {MAX_RANGE_PORTS} ports"),
     )
 }
 

@@ -103,7 +103,7 @@ pub(super) struct ServiceModel<'a> {
 
     /// Its own Secret and ConfigMaps.
     pub(super) objects: Vec<Value>,
-    /// Its variables, arguments and files. A change restarts it, and they may name other services.
+    /// Its variables, arguments and files, which may name other services.
     pub(super) configuration: Vec<Vec<u8>>,
 }
 
@@ -130,8 +130,9 @@ impl<'a> ServiceModel<'a> {
         let owner = Owner { project: &scope.project.name, service: Some(&name) };
 
         let image = fields.text("image");
-        let build = BuildModel::read(&fields, &name, scope);
-        let build = super::build::shared(build.as_ref(), image, earlier).or(build);
+        let mut builders = earlier.iter().filter(|other| image.is_some() && other.image == image);
+        let build = BuildModel::read(&fields, &name, scope)
+            .or_else(|| builders.find_map(|it| it.build.clone()));
         if image.is_none() && fields.get("build").is_none() {
             item.error("expected image or build");
         }

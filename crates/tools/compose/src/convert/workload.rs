@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use component_helpers::annotations::AUTO_ROLLBACK;
-use oci::Digester;
+
 use serde_json::{Value, json};
 
 use super::Scope;
@@ -38,9 +38,6 @@ const CACHE_IMAGES: [&str; 2] = ["redis", "valkey"];
 
 /// They block a client that connects without logging in, as a TCP probe does.
 const UNPROBED_IMAGES: [&str; 2] = ["mariadb", "mysql"];
-
-/// The annotation whose change replaces the pods when a mounted file or a Secret has changed.
-const CHECKSUM_ANNOTATION: &str = "ironclad.io/config-checksum";
 
 /// How long a stopping pod keeps serving, until no proxy sends it requests any more.
 const DRAIN_SECONDS: u32 = 5;
@@ -154,11 +151,6 @@ pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
             "only a replicated service without a volume rolls back by itself. Use 'ironclad \
              rollout undo'",
         );
-    } else if deploy.rolls_back && !(model.objects.is_empty() && model.mounts.contents.is_empty()) {
-        model.item.warn(
-            "a rollback does not restore secrets, env_file or mounted files. Revert those, and \
-             run up again",
-        );
     }
 
     let (api_version, kind, mut spec) = if deploy.is_one_shot {
@@ -237,17 +229,6 @@ fn pod_template(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
     let mut labels = selector.clone();
     model.networks.iter().for_each(|network| labels[network.label()] = "true".into());
 
-    let mut annotations = json!(model.annotations);
-    if !model.objects.is_empty() || !model.mounts.contents.is_empty() {
-        let mut digester = Digester::default();
-        model
-            .configuration
-            .iter()
-            .for_each(|content| digester.update(oci::Digest::of(content).hex().as_bytes()));
-        model.objects.iter().for_each(|object| digester.update(object.to_string().as_bytes()));
-        annotations[CHECKSUM_ANNOTATION] = format!("{:.8}", digester.finish().hex()).into();
-    }
-
     let mut spec = model.pod.clone();
     let container = container(model, scope);
     if let Some(seconds) = spec["terminationGracePeriodSeconds"].as_u64() {
@@ -263,7 +244,7 @@ fn pod_template(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
     };
     spec["volumes"] = model.mounts.volumes.iter().map(named).collect();
     add_placement(&mut spec, model, &selector);
-    json!({"metadata": {"labels": labels, "annotations": annotations}, "spec": spec})
+    json!({"metadata": {"labels": labels, "annotations": model.annotations}, "spec": spec})
 }
 
 fn container(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {

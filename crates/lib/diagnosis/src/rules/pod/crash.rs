@@ -44,7 +44,7 @@ impl Line<'_> {
     }
 
     /// Returns the words, which are names, numbers and paths.
-    fn words(&self) -> impl Iterator<Item = &str> {
+    fn words(&self) -> impl Iterator<Item = &str> + Clone {
         let words = self.text.split(|c: char| !c.is_ascii_alphanumeric() && !"-_./".contains(c));
         words.map(|word| word.trim_end_matches('.')).filter(|word| !word.is_empty())
     }

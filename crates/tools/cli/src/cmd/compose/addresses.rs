@@ -8,15 +8,21 @@ use daemon::outln;
 use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::Ingress;
 use tokio::time::Instant;
-use wire::apiserver::Health;
+use wire::apiserver::{Finding, Health};
 
-use super::deployed::{Deployed, LiveObject};
+use super::deployed::{Deployed, LiveObject, id};
 use crate::findings;
 use crate::printers::Table;
 
 /// How long `up` waits for certificates and published ports.
 const MAX_WAIT: Duration = Duration::from_secs(60);
+/// How long the controllers may take to notice what `up` has changed.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The causes that waiting does not help with: something else has the port or the host name.
+const FINAL_REASONS: [&str; 4] =
+    ["HostPortConflict", "LoadBalancerPending", "PathConflict", "PortTaken"];
 
 /// Returns the URLs of an Ingress, or the public addresses of a Service.
 fn addresses(object: &LiveObject) -> Vec<String> {
@@ -32,7 +38,8 @@ fn addresses(object: &LiveObject) -> Vec<String> {
     let first = status.and_then(|it| it.load_balancer?.ingress?.into_iter().next());
     let host = match first.and_then(|it| it.ip.or(it.hostname)) {
         Some(ip) if ip.contains(':') => format!("[{ip}]"),
-        host => host.unwrap_or("NODE".to_owned()),
+        None if spec.type_.as_deref() == Some("LoadBalancer") => "<pending>".to_owned(),
+        host => host.unwrap_or("<any node>".to_owned()),
     };
 
     let address = |port: &k8s_openapi::api::core::v1::ServicePort| {
@@ -68,45 +75,58 @@ async fn is_reachable(deployed: &Deployed, object: &LiveObject) -> anyhow::Resul
     Ok(current.is_some_and(|it| it.json["status"]["loadBalancer"]["ingress"].is_array()))
 }
 
-/// Waits for certificates and published ports, and prints the addresses. Fails if one does not work.
-pub(super) async fn wait_and_print(deployed: &Deployed) -> anyhow::Result<()> {
-    let deadline = Instant::now() + MAX_WAIT;
+/// Waits for certificates and published ports. Fails with the cause if one does not work.
+pub(super) async fn wait(deployed: &Deployed, timeout: Duration) -> anyhow::Result<()> {
+    let started_at = Instant::now();
     let mut failures = String::new();
 
     for object in deployed.list().await? {
         if object.json["kind"] != "Ingress" && object.json["spec"]["type"] != "LoadBalancer" {
             continue;
         }
-        let key = findings::key_of(
-            &object.resource,
-            &Key::new(&deployed.session.namespace, object.name()),
-        );
+        let key = Key::new(&deployed.session.namespace, object.name());
+        let key = findings::key_of(&object.resource, &key);
 
         for attempt in 0.. {
-            let diagnosis = findings::diagnose(&deployed.session, key.clone())
-                .await
-                .map_err(findings::call_error)?;
+            let diagnosis = findings::diagnose(&deployed.session, key.clone()).await;
+            let mut diagnosis = diagnosis.map_err(findings::call_error)?;
             let has_failed = matches!(diagnosis.health(), Health::Degraded | Health::Failing);
             if !has_failed && is_reachable(deployed, &object).await? {
                 break;
             }
-            if Instant::now() > deadline {
-                failures += &findings::format_diagnosis(&diagnosis);
+
+            let is_final = |it: &Finding| {
+                FINAL_REASONS.contains(&it.reason.as_str()) && it.severity() >= Health::Degraded
+            };
+            let has_settled = started_at.elapsed() > SETTLE_TIME;
+            if has_settled && diagnosis.findings.iter().any(is_final) {
+                diagnosis.findings.retain(is_final);
+            } else if has_settled
+                && diagnosis.findings.iter().any(|it| it.cause.contains("--acme-email"))
+            {
+                eprintln!(
+                    "warning: browsers will not trust {}. For a certificate, run 'ironclad \
+                     install --acme-email ADDRESS' on the server",
+                    addresses(&object).join(", ")
+                );
                 break;
+            } else if started_at.elapsed() < timeout.min(MAX_WAIT) {
+                if attempt == 2 {
+                    outln!("Waiting for {}", id(&object.json));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
             }
 
-            if attempt == 2 {
-                outln!("Waiting for {}", addresses(&object).join(", "));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            failures += &findings::format_diagnosis(&diagnosis);
+            break;
         }
     }
 
-    print(&deployed.list().await?);
     eprint!("{failures}");
     ensure!(
         failures.is_empty(),
-        "the services run, but not every address works yet. The cluster keeps trying"
+        "the services run, but not every address works. The cluster keeps trying"
     );
     Ok(())
 }

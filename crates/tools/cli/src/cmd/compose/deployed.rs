@@ -9,6 +9,7 @@ use client::{Key, Kind, Patch};
 use compose::labels;
 use daemon::outln;
 use futures::future::try_join_all;
+use k8s_openapi::api::apps::v1::{ControllerRevision, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
 
@@ -176,6 +177,51 @@ impl Deployed {
             self.session.namespace
         );
         Ok(Some(live))
+    }
+
+    /// Fails if the API server would reject a manifest, or if its name is not free or the project's own.
+    pub(super) async fn check(&self, manifest: &Value) -> anyhow::Result<()> {
+        // These are not updated in place.
+        let live = self.get(manifest).await?;
+        if live.is_some_and(|it| {
+            it.is_claim() || it.json["kind"] == "Job" || it.is_in_the_way_of(manifest)
+        }) {
+            return Ok(());
+        }
+
+        let key = self.key(manifest["metadata"]["name"].as_str().unwrap_or_default());
+        let patch = Patch::Apply { body: manifest.clone(), force: true };
+        match self
+            .session
+            .client
+            .dry_run()
+            .patch_raw(&self.resource_of(manifest).await?, &key, patch)
+            .await
+        {
+            // What a rollback has left is removed before the real apply.
+            Err(error) if !error.to_string().contains("may not specify more than") => {
+                bail!("the cluster rejects {}, so nothing was changed: {error}", id(manifest))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes from `unused` the Secrets and ConfigMaps that a revision of a workload names.
+    pub(super) async fn keep_for_rollbacks(
+        &self,
+        unused: &mut Vec<LiveObject>,
+    ) -> anyhow::Result<()> {
+        for resource in [Kind::of::<ReplicaSet>(), Kind::of::<ControllerRevision>()] {
+            let (revisions, _) = self.session.client.list_raw(&resource, &self.pod_scope()).await?;
+            let is_named = |name: &str| {
+                revisions.iter().any(|it| String::from_utf8_lossy(&it.json).contains(name))
+            };
+            unused.retain(|it| {
+                !matches!(it.json["kind"].as_str(), Some("Secret" | "ConfigMap"))
+                    || !is_named(it.name())
+            });
+        }
+        Ok(())
     }
 
     /// Creates or updates an object, and prints what has changed.

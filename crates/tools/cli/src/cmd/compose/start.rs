@@ -179,14 +179,22 @@ impl<'a> Startup<'a> {
                 self.wait_until_ready(service, &applied, &old_pods),
             )
             .await;
-            ready.unwrap_or_else(|_| bail!("it timed out. Allow more time with --timeout"))
+            ready.unwrap_or_else(|_| {
+                bail!("it is not ready in time. If it is only slow, raise --timeout")
+            })
         };
         let key = findings::key_of(
             &applied.object.resource,
             &Key::new(&self.deployed.session.namespace, name),
         );
         let result = findings::explain_stalls(&self.deployed.session, key, waiting).await;
-        result.with_context(|| format!("{name} did not start"))
+        if result.is_err() {
+            eprintln!(
+                "Make any change in the project and run 'ironclad compose up' again, which would \
+                 undo a change by kubectl."
+            );
+        }
+        result.with_context(|| format!("{name} has failed"))
     }
 
     /// Waits while a service that gives up one of this service's volumes still has a pod with it.
@@ -252,6 +260,13 @@ impl<'a> Startup<'a> {
             let workload = self.deployed.get(&service.workload).await?.context("it was deleted")?;
             if !is_done(&workload, &applied.object)? {
                 unsettled_at = Some(Instant::now());
+            } else if workload.json["status"]["desiredNumberScheduled"] == 0 {
+                eprintln!(
+                    "warning: {} runs nowhere, because no node meets its constraints",
+                    service.name
+                );
+                self.progress.borrow_mut().insert(&service.name, Progress::Ready);
+                return Ok(());
             } else if is_job || has_probe || unsettled_at.is_none_or(|at| at.elapsed() > MIN_UPTIME)
             {
                 break;

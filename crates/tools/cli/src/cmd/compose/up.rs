@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use client::client::Scope;
-use compose::{Application, Host, Options, Project};
+use compose::{Application, Host, Options, Project, Service};
 use daemon::outln;
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use oci::registry::{PushedImage, Repository, Version};
+use serde_json::Value;
 
-use super::deployed::{LiveObject, id, writable_mounts};
+use super::deployed::{Deployed, LiveObject, id, writable_mounts};
 use super::{Args, ProjectFlags, addresses, convert, start};
 use crate::cmd::image::engine::EngineFlag;
 use crate::cmd::image::push::push_image;
 use crate::cmd::image::registry::RepositoryClient;
-use crate::context::Session;
+use crate::context::{Session, kind_of};
 
 /// On an Ingress: the `--host` flags that created it, separated by spaces.
 const HOSTS_ANNOTATION: &str = "ironclad.io/compose-hosts";
@@ -60,11 +61,13 @@ pub(super) async fn run(args: &Args, flags: &UpArgs) -> anyhow::Result<()> {
     let mut existing = deployed.list().await?;
     let mut application = plan(&project, args, flags, &deployed.session.namespace, &existing)?;
 
-    // Nothing changes unless every name is free or the project's own.
-    for manifest in application.objects() {
-        deployed.get(manifest).await?;
-    }
+    // Whatever can be rejected is, before anything changes.
     ensure_namespace(&deployed.session).await?;
+    for manifest in application.objects() {
+        deployed.check(manifest).await?;
+    }
+    check_external_objects(&deployed, &application).await?;
+    pin_pushed_images(&deployed.session, &mut application).await?;
     build_images(&deployed.session, &mut application, &flags.engine).await?;
 
     let known = project.service_names();
@@ -87,10 +90,14 @@ pub(super) async fn run(args: &Args, flags: &UpArgs) -> anyhow::Result<()> {
     }
 
     start::start_all(&deployed, &application, &existing, flags.timeout).await?;
-    deployed.delete_all(unused_objects(existing, &application)).await?;
+    let mut unused = unused_objects(existing, &application);
+    deployed.keep_for_rollbacks(&mut unused).await?;
+    deployed.delete_all(unused).await?;
 
+    addresses::wait(&deployed, flags.timeout).await?;
     outln!("{} is up in namespace {}.", project.name, deployed.session.namespace);
-    addresses::wait_and_print(&deployed).await
+    addresses::print(&deployed.list().await?);
+    Ok(())
 }
 
 /// Converts the selected services, with the host names of this run and of earlier ones.
@@ -175,6 +182,28 @@ async fn foreign_platform(session: &Session) -> Option<String> {
     first.map(|architecture| format!("linux/{architecture}"))
 }
 
+fn image_of(service: &mut Service) -> &mut Value {
+    &mut service.workload["spec"]["template"]["spec"]["containers"][0]["image"]
+}
+
+/// Names each image that was pushed earlier by its digest, so that a tag that has moved is deployed.
+async fn pin_pushed_images(session: &Session, application: &mut Application) -> anyhow::Result<()> {
+    for service in application.services.iter_mut().filter(|it| it.build.is_none()) {
+        let Some(image) = image_of(service).as_str().and_then(PushedImage::parse) else { continue };
+
+        match RepositoryClient::new(session.channel(), image.repository.clone())
+            .resolve(&image.version)
+            .await
+        {
+            Ok(Some(pinned)) => *image_of(service) = pinned.to_string().into(),
+            Ok(None) => bail!("{image} does not exist. Push it with 'ironclad image push'"),
+            // The pods may have the permission that the user lacks.
+            Err(error) => eprintln!("warning: cannot tell whether {image} has changed: {error:#}"),
+        }
+    }
+    Ok(())
+}
+
 /// Builds and pushes each image once, and names it by its digest in the workloads.
 async fn build_images(
     session: &Session,
@@ -189,31 +218,72 @@ async fn build_images(
     let mut built = BTreeMap::new();
 
     for service in &mut application.services {
-        let Some(build) = &service.build else { continue };
+        let Some(build) = service.build.clone() else { continue };
+        let repository =
+            Repository { namespace: session.namespace.clone(), name: build.repository.clone() };
+        let client = RepositoryClient::new(session.channel(), repository.clone());
+        let image = PushedImage { repository, version: Version::Tag("latest".to_owned()) };
 
-        if !built.contains_key(&build.repository) {
-            let repository =
-                Repository { namespace: session.namespace.clone(), name: build.repository.clone() };
-            let client = RepositoryClient::new(session.channel(), repository.clone());
-            let image = PushedImage { repository, version: Version::Tag("latest".to_owned()) };
-            let name = image.to_string();
-
-            outln!("Building {}", build.repository);
-            let id = engine.build(build, &name, platform.as_deref());
-            let found = match id.with_context(|| format!("cannot build {}", service.name))? {
-                Some(id) => client.find(&image.version, &id).await?,
-                None => None,
-            };
-            let pushed = match found {
-                Some(pushed) => pushed,
-                None => push_image(session, engine, &name, &image).await?,
-            };
-
-            outln!("Pushed {}: {pushed}", build.repository);
-            built.insert(build.repository.clone(), pushed.image.to_string());
+        let inputs = (build.arguments.clone(), build.dockerfile.clone());
+        if let Some(pushed) = built.get(&inputs) {
+            *image_of(service) = client.copy(pushed, &image.version).await?.to_string().into();
+            continue;
         }
-        service.workload["spec"]["template"]["spec"]["containers"][0]["image"] =
-            built[&build.repository].as_str().into();
+
+        outln!("Building {}", build.repository);
+        let name = image.to_string();
+        let id = engine.build(&build, &name, platform.as_deref());
+        let found = match id.with_context(|| format!("cannot build {}", service.name))? {
+            Some(id) => client.find(&image.version, &id).await?,
+            None => None,
+        };
+        let pushed = match found {
+            Some(pushed) => pushed,
+            None => push_image(session, engine, &name, &image).await?,
+        };
+
+        outln!("Pushed {}: {pushed}", build.repository);
+        *image_of(service) = pushed.image.to_string().into();
+        built.insert(inputs, pushed);
+    }
+    Ok(())
+}
+
+/// Fails if a volume, secret or config that the file calls `external` does not exist.
+async fn check_external_objects(
+    deployed: &Deployed,
+    application: &Application,
+) -> anyhow::Result<()> {
+    const REFERENCES: [(&str, &str); 3] = [
+        ("PersistentVolumeClaim", "/persistentVolumeClaim/claimName"),
+        ("Secret", "/secret/secretName"),
+        ("ConfigMap", "/configMap/name"),
+    ];
+    let session = &deployed.session;
+    let volumes = application
+        .services
+        .iter()
+        .filter_map(|it| it.workload["spec"]["template"]["spec"]["volumes"].as_array());
+
+    for volume in volumes.flatten() {
+        let Some((kind, name)) = REFERENCES
+            .iter()
+            .find_map(|(kind, path)| Some((kind, volume.pointer(path)?.as_str()?)))
+        else {
+            continue;
+        };
+        if application.objects().any(|it| it["kind"] == *kind && it["metadata"]["name"] == name) {
+            continue;
+        }
+
+        let resource = kind_of(&session.resolve_resource(kind).await?);
+        let found = session.client.get_raw(&resource, &session.namespace, name).await;
+        if found.is_err_and(|error| error.is_not_found()) {
+            bail!(
+                "the external {kind} {name} does not exist in namespace {}. Create it first",
+                session.namespace
+            );
+        }
     }
     Ok(())
 }

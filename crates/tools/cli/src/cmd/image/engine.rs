@@ -104,18 +104,18 @@ impl Engine {
 
     /// Exports an image to an unnamed temporary file.
     pub(super) fn save(self, name: &str) -> anyhow::Result<File> {
-        let file = tempfile::NamedTempFile::new().context("cannot create a temporary file")?;
+        let file = tempfile::tempfile().context("cannot create a temporary file")?;
         let mut command = self.command();
 
         match self {
-            Self::Docker => command.args(["save", "--", name]).stdout(file.reopen()?),
-            Self::Podman => command.args(["save", "--quiet", "--", name]).stdout(file.reopen()?),
+            Self::Docker => command.args(["save", "--", name]),
+            Self::Podman => command.args(["save", "--quiet", "--", name]),
             Self::Buildah => {
-                let target = format!("docker-archive:{}:image", file.path().display());
-                command.args(["push", "--quiet", "--", name, &target])
+                command.args(["push", "--quiet", "--", name, "docker-archive:/dev/stdout:image"])
             }
         };
-        self.run(&mut command).with_context(|| format!("cannot export {name}"))?;
-        Ok(file.into_file())
+        self.run(command.stdout(file.try_clone()?))
+            .with_context(|| format!("cannot export {name}"))?;
+        Ok(file)
     }
 }

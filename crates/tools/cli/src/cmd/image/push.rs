@@ -32,7 +32,7 @@ pub(crate) struct PushArgs {
     name: Option<String>,
 }
 
-/// Arguments of `image prune`.
+/// Arguments of `image prune`, which needs an administrator.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "The cluster also does this every hour. Tagged images, and those that a workload or one \

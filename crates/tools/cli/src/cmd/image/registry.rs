@@ -13,7 +13,7 @@ use http::{Method, Request, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
 use node_agent::images::import::{Archive, Blob};
-use oci::manifest::MAX_MANIFEST_BYTES;
+use oci::manifest::{MANIFEST_TYPE, MAX_MANIFEST_BYTES};
 use oci::registry::{PushedImage, Repository, Version};
 use oci::{Descriptor, Digest, Manifest};
 use tonic::body::Body;
@@ -31,6 +31,7 @@ pub(crate) struct RepositoryClient {
 pub(crate) struct Pushed {
     /// The image, named by its digest.
     pub(crate) image: PushedImage,
+    manifest: Bytes,
     /// What was sent, after compression. It is zero if the cluster had every blob.
     sent_bytes: u64,
     total_bytes: u64,
@@ -153,10 +154,34 @@ impl RepositoryClient {
         self.send(request.body(Body::empty())?).await
     }
 
-    fn pushed(&self, digest: Digest, manifest: &Manifest, sent_bytes: u64) -> Pushed {
-        let image =
-            PushedImage { repository: self.repository.clone(), version: Version::Digest(digest) };
-        Pushed { image, sent_bytes, total_bytes: manifest.blobs().map(|blob| blob.size).sum() }
+    /// Returns the image that a tag names now, or `None` if there is none.
+    pub(crate) async fn resolve(&self, version: &Version) -> anyhow::Result<Option<PushedImage>> {
+        Ok(self.get_manifest(version).await?.map(|json| self.name_of(&json)))
+    }
+
+    fn name_of(&self, manifest: &[u8]) -> PushedImage {
+        PushedImage {
+            repository: self.repository.clone(),
+            version: Version::Digest(Digest::of(manifest)),
+        }
+    }
+
+    async fn put_manifest(&self, tag: &Version, json: Bytes) -> anyhow::Result<()> {
+        // The manifest's own media type takes precedence.
+        let request = self.request(Method::PUT, format_args!("manifests/{tag}"));
+        let request = request.header(header::CONTENT_TYPE, MANIFEST_TYPE);
+        self.send(request.body(Body::new(Full::new(json)))?).await.map(drop)
+    }
+
+    /// Adds an image of another repository of the namespace to this one.
+    pub(crate) async fn copy(&self, pushed: &Pushed, tag: &Version) -> anyhow::Result<PushedImage> {
+        self.put_manifest(tag, pushed.manifest.clone()).await?;
+        Ok(self.name_of(&pushed.manifest))
+    }
+
+    fn pushed(&self, json: Bytes, manifest: &Manifest, sent_bytes: u64) -> Pushed {
+        let total_bytes = manifest.blobs().map(|blob| blob.size).sum();
+        Pushed { image: self.name_of(&json), manifest: json, sent_bytes, total_bytes }
     }
 
     /// Returns the image at `tag` if it has this ID and is complete, so that it need not be exported.
@@ -175,7 +200,7 @@ impl RepositoryClient {
                 return Ok(None);
             }
         }
-        Ok(Some(self.pushed(Digest::of(&json), &manifest, 0)))
+        Ok(Some(self.pushed(json, &manifest, 0)))
     }
 
     /// Pushes the first image of an archive as `tag`. It sends only the blobs that the namespace lacks.
@@ -205,10 +230,9 @@ impl RepositoryClient {
             self.send(request.body(body)?).await?;
         }
 
-        let request = self.request(Method::PUT, format_args!("manifests/{tag}"));
-        let request = request.header(header::CONTENT_TYPE, descriptor.media_type);
-        self.send(request.body(Body::new(Full::new(Bytes::from(json))))?).await?;
-        Ok(self.pushed(descriptor.digest, &manifest, sent_bytes.load(Relaxed)))
+        let json = Bytes::from(json);
+        self.put_manifest(tag, json.clone()).await?;
+        Ok(self.pushed(json, &manifest, sent_bytes.load(Relaxed)))
     }
 
     /// Deletes a tag, or a manifest with its tags. Returns whether it existed.
