@@ -111,6 +111,28 @@ impl Tour {
     }
 }
 
+/// Also runs the commands that need a volume. `ecosystem` and `hosts` test all of these in depth.
+fn compose_commands(tour: &mut Tour) -> anyhow::Result<()> {
+    let project = "
+name: shop
+services:
+  web: {image: 'ironclad/demo:0.1.0', volumes: [data:/data], expose: [8080], stop_grace_period: 0s}
+volumes: {data: }";
+    std::fs::write(tour.scratch.path().join("compose.yaml"), project)?;
+
+    tour.succeeds("compose convert", "kind: StatefulSet")?;
+    tour.succeeds("compose up @", "shop is up")?;
+    tour.succeeds("compose ps @", "Running")?;
+    tour.succeeds("compose logs @", "web-0 | listening")?;
+    tour.succeeds("volume list @ -n shop", "data")?;
+    tour.fails("volume move @ -n shop data --to absent", "absent")?;
+    tour.fails("volume restore @ -n shop data", "backup")?;
+    tour.succeeds("ingress check-nginx @", "")?;
+    tour.fails("image push @ Web", "is no valid name")?;
+    tour.succeeds("image prune @", "Deleted 0")?;
+    tour.succeeds("compose down @ --volumes", "persistentvolumeclaim/data deleted").map(drop)
+}
+
 fn every_subcommand_runs() -> anyhow::Result<()> {
     let mut tour = Tour {
         cluster: Cluster::with_node()?,
@@ -136,6 +158,7 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
     token_commands(&mut tour)?;
     image_commands(&mut tour)?;
     workload_commands(&mut tour)?;
+    compose_commands(&mut tour)?;
     node_commands(&mut tour)?;
 
     // Other tests cover these with the hosts, systemd and CSI driver that they need.

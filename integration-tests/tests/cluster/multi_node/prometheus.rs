@@ -54,7 +54,7 @@ pub(super) async fn quorum_loss_fires_alerts() -> anyhow::Result<()> {
     prometheus.wait_for("count(up == 1) == 20").await?;
     check_families(&prometheus).await?;
     check_exposition(&cluster)?;
-    prometheus.wait_for_alerts(&["IroncladBackupStale"]).await?;
+    prometheus.wait_for_alerts(&["IroncladBackupStale", "IroncladVolumeBackupStale"]).await?;
 
     // Only the host that is about to fail has a backup, so that alert lasts until it returns.
     second.ironclad(&["backup", "create"])?;

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use apimachinery::quantity::Quantity;
-use k8s_openapi::api::core::v1::{Node, NodeSpec, ResourceRequirements, Taint};
+use k8s_openapi::api::core::v1::{
+    Node, NodeSelectorTerm, NodeSpec, PersistentVolume, ResourceRequirements, Taint,
+};
 use serde_json::json;
 
 use super::context::PodContext;
@@ -13,7 +15,7 @@ use crate::command;
 use crate::finding::{EvidenceSource, Finding, Fix};
 use crate::object::{Condition, GroupKind, Labels, Object, has_labels};
 use crate::reader::SchedulingHint;
-use crate::rules::node;
+use crate::rules::{node, storage};
 use crate::text;
 
 /// How long a pod may wait for its first scheduling attempt before it needs attention.
@@ -68,6 +70,9 @@ pub(super) fn check(pod: &PodContext) -> Vec<Finding> {
         return vec![pod.finding("Preempting", cause).progressing_if(true).status(condition)];
     }
 
+    if let Some(finding) = missing_volume_node(pod) {
+        return vec![finding.status(condition)];
+    }
     match node_outages(pod) {
         outages if outages.is_empty() => vec![unschedulable(pod, &condition)],
         outages => outages,
@@ -88,6 +93,31 @@ fn not_attempted(pod: &PodContext) -> Option<Finding> {
 
     let fix = pod.owner.patch("Remove schedulerName", &json!({"schedulerName": null}));
     Some(finding.advice("Start that scheduler").fixes([fix]))
+}
+
+/// Reports a volume that is tied to one node, which does not exist.
+fn missing_volume_node(pod: &PodContext) -> Option<Finding> {
+    let claims =
+        pod.spec.volumes.iter().flatten().filter_map(|it| storage::claim_of(pod.object, it));
+
+    claims.filter_map(|claim| pod.cluster.get(&claim).found()).find_map(|claim| {
+        let name: String = claim.field(&["spec", "volumeName"]);
+        let volume = pod.cluster.list_if_allowed(&GroupKind::of::<PersistentVolume>(), "").into_iter().find(|it| it.name() == name)?;
+
+        let terms: Vec<NodeSelectorTerm> = volume.field(&["spec", "nodeAffinity", "required", "nodeSelectorTerms"]);
+        let [NodeSelectorTerm { match_expressions: Some(requirements), .. }] = &terms[..] else { return None };
+        let requirement = requirements.first().filter(|it| it.operator == "In")?;
+        let [node] = requirement.values.as_deref()? else { return None };
+
+        let nodes = pod.cluster.list_if_allowed(&GroupKind::of::<Node>(), "");
+        if nodes.is_empty() || nodes.iter().any(|it| it.metadata.labels.get(&requirement.key) == Some(node)) {
+            return None;
+        }
+
+        let cause = format!("The data of {} is at {}={node}, and no node has that label any more.", claim.reference, requirement.key);
+        let finding = Finding::new("VolumeNodeNotFound", &volume.reference, cause).advice("Join that node again");
+        Some(finding.advice("If it is lost, restore the volume on another node with 'ironclad volume move CLAIM --from-backup --to NODE'"))
+    })
 }
 
 /// Returns the findings of the nodes, if all that match the pod's node selector are down.
