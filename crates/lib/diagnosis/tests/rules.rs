@@ -392,12 +392,19 @@ fn crash_is_interpreted_with_the_spec() {
         ("mkdir /data: permission denied", "FilePermissionDenied", true),
         (escalation, "PermissionDenied", false),
         (cluster_wide, "PermissionDenied", false),
+        ("cannot resolve ${DB}: no such host", "VariableNotExpanded", true),
+        ("invalid port tcp://10.96.0.7:6379", "ServiceLinkConflict", true),
+        ("Get http://redis:8080/: timed out", "ServicePortNotFound", true),
         ("something else", "CrashLoop", true),
     ] {
         let mut cluster = FakeCluster { log: Some(log), ..FakeCluster::with_node() };
         cluster.add("Service/b/db", json!({}));
+        cluster.add(
+            "Service/a/redis",
+            json!({"spec": {"clusterIP": "10.96.0.7", "ports": [{"port": 6379}]}}),
+        );
         let mut pod = crashed_pod();
-        pod["spec"]["containers"][0]["env"] = json!([{"name": "DATABASE_URI", "value": "x"}]);
+        pod["spec"]["containers"][0]["env"] = json!([{"name": "DATABASE_URI", "value": "${DB}"}]);
         let pod = cluster.add("Pod/a/p", pod);
 
         let finding = diagnosis::diagnose(&cluster, &pod, NOW).result.findings.remove(0);

@@ -90,11 +90,13 @@ fn check(container: &ContainerContext) -> Option<Finding> {
         return Some(if container.status.ready { finding.degraded() } else { finding });
     }
 
-    match container.role {
-        Role::Init => Some(unfinished_init(container, uptime)),
-        _ if container.status.ready => None,
-        _ => probe::unready(container, uptime),
-    }
+    let symptom = match container.role {
+        Role::Init => unfinished_init(container, uptime),
+        _ if container.status.ready => return None,
+        _ => probe::unready(container, uptime)?,
+    };
+    let root_cause = symptom.needs_attention().then(|| crash::unavailable_dependency(container));
+    root_cause.flatten().or(Some(symptom))
 }
 
 /// Returns whether an exit is the normal end of the container.

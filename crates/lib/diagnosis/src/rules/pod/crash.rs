@@ -6,10 +6,10 @@
 mod files;
 mod network;
 mod rbac;
+mod variables;
 
 use super::context::ContainerContext;
 use crate::finding::Finding;
-use crate::text;
 
 /// Maximum length of the log line in a cause.
 const MAX_HEADLINE_CHARS: usize = 160;
@@ -53,7 +53,10 @@ impl Line<'_> {
 /// Recognizes one kind of failure in a line.
 type Recognizer = fn(&ContainerContext, Line) -> Option<Finding>;
 
-const RECOGNIZERS: [Recognizer; 10] = [
+const RECOGNIZERS: [Recognizer; 13] = [
+    variables::unexpanded,
+    variables::service_link,
+    variables::trailing_newline,
     files::wrong_architecture,
     files::missing_interpreter,
     rbac::denial,
@@ -63,13 +66,14 @@ const RECOGNIZERS: [Recognizer; 10] = [
     network::unresolved_name,
     network::failed_connection,
     files::missing_file,
-    misspelled_variable,
+    variables::missing,
 ];
 
 /// How many of the last lines with an error are interpreted. Earlier ones were probably survived.
-const INTERPRETED_LINES: usize = 3;
+const INTERPRETED_LINES: usize = 6;
 
 pub(super) use files::mount_containing;
+pub(super) use network::unavailable_dependency;
 
 /// Returns the lines that report an error, the decisive one first.
 fn error_lines(log: &str) -> Vec<&str> {
@@ -114,22 +118,6 @@ pub(super) fn headline(log: &str) -> Option<String> {
         Some((end, _)) => format!("{}..", &line[..end]),
         None => line.to_owned(),
     })
-}
-
-/// Finds a variable that the application asks for, and that the spec has under a similar name.
-fn misspelled_variable(container: &ContainerContext, line: Line) -> Option<Finding> {
-    let defined = Vec::from_iter(container.spec.env.iter().flatten().map(|it| it.name.as_str()));
-    let is_variable = |word: &&str| {
-        word.contains('_') && !word.contains(char::is_lowercase) && !defined.contains(word)
-    };
-
-    let mut wanted = line.words().filter(is_variable);
-    let (wanted, similar) =
-        wanted.find_map(|word| Some((word, text::near_miss(word, defined.iter().copied())?)))?;
-
-    let cause = format!("{container} needs the variable {wanted}, but has {similar}.");
-    let fix = container.pod.owner.edit(format!("Rename {similar} to {wanted}, or add that"));
-    Some(container.pod.finding("VariableMissing", cause).fixes([fix]))
 }
 
 #[cfg(test)]

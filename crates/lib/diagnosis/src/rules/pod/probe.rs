@@ -111,6 +111,13 @@ fn failure(container: &ContainerContext, probe_type: ProbeType, probe: &Probe) -
         let patch = json!({probe_type.field(): {"timeoutSeconds": seconds.saturating_mul(5)}});
         let problem = format!("{} takes longer than {seconds}s", action.description);
         (problem, container.patch("Raise the probe's timeoutSeconds", patch))
+    } else if let Some((_, error)) =
+        output.split_once("failed: ").filter(|(_, it)| it.contains("not found"))
+    {
+        (
+            format!("{} fails with {:?}", action.description, text::clause(error)),
+            owner.edit("Use an httpGet or tcpSocket probe, or add the program to the image"),
+        )
     } else {
         (format!("{} fails", action.description), owner.edit("Correct the probe, if it is wrong"))
     };

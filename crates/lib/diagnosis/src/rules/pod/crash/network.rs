@@ -1,12 +1,13 @@
 //! Crashes of a container that cannot listen on a port, or cannot reach another host.
 
-use k8s_openapi::api::core::v1::Service;
+use component_helpers::annotations::ALL_PORTS;
+use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicySpec};
 
 use super::{ContainerContext, Line};
 use crate::command;
-use crate::finding::Finding;
-use crate::object::{GroupKind, selector_matches};
+use crate::finding::{Finding, Health};
+use crate::object::{GroupKind, has_labels, selector_matches};
 use crate::text;
 
 /// How common resolvers and runtimes say that a name does not resolve.
@@ -25,6 +26,9 @@ const DNS_ERRORS: [&str; 11] = [
 ];
 const TIMEOUT_ERRORS: [&str; 4] = ["timed out", "timeout", "etimedout", "unreachable"];
 const REFUSAL_ERRORS: [&str; 2] = ["connection refused", "econnrefused"];
+
+/// Stands for the exit code of a container that has not exited.
+const RUNNING: i32 = -1;
 
 /// Maximum number of host names that are looked up for one container.
 const MAX_HOSTS: usize = 16;
@@ -75,7 +79,12 @@ pub(super) fn bind_failure(container: &ContainerContext, line: Line) -> Option<F
 fn configured_hosts<'a>(container: &ContainerContext<'a>, line: Line) -> Vec<&'a str> {
     let host_of = |text: &'a str| {
         let authority = text.split(['/', ' ', '?', '"', '\'']).next()?;
-        authority.rsplit('@').next()?.split(':').next().filter(|host| !host.is_empty())
+        authority
+            .rsplit('@')
+            .next()?
+            .split(':')
+            .next()
+            .filter(|host| !host.is_empty() && !host.contains('$'))
     };
     let spec = container.spec;
     let variables = spec.env.iter().flatten().filter_map(|it| Some((&it.name, it.value.as_ref()?)));
@@ -174,16 +183,68 @@ pub(super) fn failed_connection(container: &ContainerContext, line: Line) -> Opt
         );
     }
 
-    // If the Service that it needs is down, that is the root cause.
-    let hosts = configured_hosts(container, line);
-    let services = pod.cluster.list::<Service>(pod.object.namespace()).unwrap_or_default();
-    let is_target = |service: &&std::rc::Rc<crate::object::Object>| {
-        let address: String = service.field(&["spec", "clusterIP"]);
-        hosts.iter().any(|host| host.split('.').next() == Some(service.name()))
-            || line.words().any(|word| word == address)
-    };
-    let mut findings =
-        services.iter().filter(is_target).flat_map(|it| pod.cluster.follow(&it.reference));
+    dependency_failure(container, line).or_else(|| blocked_egress(container))
+}
 
-    findings.find(Finding::needs_attention).or_else(|| blocked_egress(container))
+/// Returns what is wrong with a Service that a line or the container's spec names.
+fn dependency_failure(container: &ContainerContext, line: Line) -> Option<Finding> {
+    let pod = container.pod;
+    let hosts = configured_hosts(container, line);
+    let services = pod.cluster.list::<Service>(pod.object.namespace())?;
+
+    services.iter().find_map(|service| {
+        let spec: ServiceSpec = service.spec();
+        let name = service.name();
+        let port = line.text.split_once(&format!("{name}:")).and_then(|(_, rest)| {
+            rest.split(|c: char| !c.is_ascii_digit()).next()?.parse::<i32>().ok()
+        });
+
+        let is_host = |word: &str| word.split(['.', '/']).find(|it| !it.is_empty()) == Some(name);
+        let is_named = hosts.iter().any(|it| is_host(it))
+            || line.words().any(|it| is_host(it) || spec.cluster_ip.as_deref() == Some(it));
+        let is_own =
+            spec.selector.as_ref().is_some_and(|it| has_labels(&pod.object.metadata.labels, it));
+        if !is_named || is_own {
+            return None;
+        }
+
+        let ports = Vec::from_iter(spec.ports.iter().flatten().map(|it| it.port));
+        let translates = spec.cluster_ip.as_deref().is_some_and(|it| it != "None")
+            && service.annotation(ALL_PORTS).is_none();
+        if let Some(port) = port.filter(|port| translates && !ports.contains(port)) {
+            let cause = format!(
+                "{container} connects to {name}:{port}, but {} has only port {}.",
+                service.reference,
+                text::list(&ports)
+            );
+            return Some(
+                pod.finding("ServicePortNotFound", cause)
+                    .fixes([pod.owner.edit("Connect to the Service's port")]),
+            );
+        }
+
+        // A workload that is scaled to zero is no longer just a note if something needs it.
+        let findings = pod.cluster.follow(&service.reference).into_iter();
+        let mut causes =
+            findings.filter(|it| it.severity == Health::Failing || it.reason == "ScaledToZero");
+        causes.next().map(|it| it.severity(Health::Failing))
+    })
+}
+
+/// Returns what is wrong with a Service that a running container waits for, according to its log.
+pub(in crate::rules::pod) fn unavailable_dependency(
+    container: &ContainerContext,
+) -> Option<Finding> {
+    let pod = container.pod;
+    let log = pod.cluster.exit_log(&pod.owner.reference, &container.current_log(), RUNNING);
+
+    super::error_lines(&log).into_iter().find_map(|text| {
+        let line = Line { text, lowercase: &text.to_lowercase() };
+        let is_about_a_connection =
+            line.has_any(&["connect", "waiting", "no response"]) || line.has_any(&TIMEOUT_ERRORS);
+        Some(
+            dependency_failure(container, Some(line).filter(|_| is_about_a_connection)?)?
+                .log_tail(&log, Some(text)),
+        )
+    })
 }
