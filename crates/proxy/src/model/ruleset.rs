@@ -343,6 +343,7 @@ mod tests {
             Rule::SourceRanges(ranges) => format!("only {ranges:?}"),
             Rule::AffinityHit { target, .. } => format!("again {}", to(target)),
             Rule::AffinityAssign { one_in, target, .. } => format!("1/{one_in} {}", to(target)),
+            Rule::KeepPort { one_in, address } => format!("1/{one_in} {address}"),
             Rule::PickEndpoint(_, count) => format!("any of {count}"),
         };
 
