@@ -101,9 +101,11 @@ impl Image {
     /// of the same repository.
     #[must_use]
     pub fn is_loaded_as(&self, name: &str) -> bool {
-        let name = oci::reference::normalize_reference(name);
-        let digest_prefix = format!("{}@", oci::reference::repository_of(&name));
-        self.names.contains(&name) && !self.names.iter().any(|it| it.starts_with(&digest_prefix))
+        let normalized = oci::reference::normalize_reference(name);
+        self.names.iter().find(|it| **it == normalized || *it == name).is_some_and(|tag| {
+            let digest_prefix = format!("{}@", oci::reference::repository_of(tag));
+            !self.names.iter().any(|it| it.starts_with(&digest_prefix))
+        })
     }
 }
 

@@ -66,7 +66,12 @@ pub(crate) async fn start_agent(
         daemon::log_rotation::start(embedded_containerd(config).log_file(), ctx);
     }
 
-    let puller = puller::ImagePuller::new(config, runtime.clone(), channel.clone());
+    let pull_settings = puller::PullSettings {
+        records_dir: config.data_dir.join("pulls"),
+        max_parallel: config.max_parallel_image_pulls,
+        from_peers: config.pull_from_peers,
+    };
+    let puller = puller::ImagePuller::new(pull_settings, runtime.clone(), channel.clone());
     let client = Client::new(channel, "kubelet").with_metrics(ctx);
     let name = settings.name.clone();
     let cache = Cache::builder(client.clone())

@@ -36,4 +36,5 @@ pub use client::{Client, Error, Key, Kind, Patch};
 pub use controller::{Controller, Trigger};
 pub use events::{EventType, Recorder};
 pub use informer::{Cache, InformerSpec};
+pub use object::Object;
 pub use plan::{Action, Executor, Plan};

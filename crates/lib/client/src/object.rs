@@ -113,6 +113,6 @@ macro_rules! custom_resource {
             }
         }
 
-        impl $crate::client::Object for $name {}
+        impl $crate::Object for $name {}
     };
 }

@@ -25,7 +25,6 @@ use tonic::Code;
 use wire::apiserver::image_sources_client::ImageSourcesClient;
 use wire::apiserver::{ImageLocation, PodImage, ReadImageRequest};
 
-use crate::config::Config;
 use crate::images::content::{self, with_lease};
 use crate::images::credentials::RegistryCredentials;
 use crate::images::transfer::{ImageContents, Source};
@@ -72,6 +71,13 @@ pub(crate) struct Pull {
     pub(crate) pod_dir: PathBuf,
     pub(crate) credentials: Vec<RegistryCredentials>,
     pub(crate) on_outage: RegistryOutage,
+}
+
+/// The settings of an [`ImagePuller`].
+pub(crate) struct PullSettings {
+    pub(crate) records_dir: PathBuf,
+    pub(crate) max_parallel: usize,
+    pub(crate) from_peers: bool,
 }
 
 /// Pulls images and keeps the pull records of one node.
@@ -132,13 +138,17 @@ fn root_of(location: &ImageLocation) -> anyhow::Result<Descriptor> {
 }
 
 impl ImagePuller {
-    pub(crate) fn new(config: &Config, runtime: Runtime, api_server: daemon::Channel) -> Self {
+    pub(crate) fn new(
+        settings: PullSettings,
+        runtime: Runtime,
+        api_server: daemon::Channel,
+    ) -> Self {
         Self {
-            pulls_from_peers: config.pull_from_peers && runtime.is_containerd(),
+            pulls_from_peers: settings.from_peers && runtime.is_containerd(),
             runtime,
             sources: ImageSourcesClient::new(api_server),
-            dir: config.data_dir.join("pulls"),
-            pull_slots: Semaphore::new(config.max_parallel_image_pulls),
+            dir: settings.records_dir,
+            pull_slots: Semaphore::new(settings.max_parallel),
             image_locks: KeyedMutex::default(),
         }
     }
