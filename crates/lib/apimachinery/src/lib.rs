@@ -5,6 +5,7 @@
 //! - [`codec`] reads and writes JSON, YAML and protobuf, and [`canonical`] gives objects the form
 //!   that a Go server would write.
 //! - [`manifest`] splits a file into its objects.
+//! - [`history`] says which parts of an object its history tracks.
 //! - [`patch`] implements JSON patch, merge patch and strategic merge patch.
 //! - [`selector`], [`quantity`], [`intstr`], [`time`], [`names`], [`strfmt`], [`url`] and
 //!   [`jsonpath`] parse the small formats that appear in objects.
@@ -17,6 +18,7 @@ pub mod canonical;
 pub mod codec;
 pub mod compressed_json;
 pub mod error;
+pub mod history;
 pub mod intstr;
 pub mod jsonpath;
 pub mod manifest;
