@@ -2,6 +2,7 @@
 
 pub(crate) mod ha;
 pub(crate) mod health;
+pub(crate) mod history;
 pub(crate) mod large_objects;
 pub(crate) mod proxy_subresource;
 pub(crate) mod restored_store;
@@ -14,6 +15,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     [
         ha::trials(),
         health::trials(),
+        history::trials(),
         large_objects::trials(),
         proxy_subresource::trials(),
         restored_store::trials(),

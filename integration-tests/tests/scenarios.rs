@@ -23,9 +23,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SHELL_PRELUDE: &str = r#"exec 2>&1
 kubectl() { command kubectl --kubeconfig $dir/admin.kubeconfig --cache-dir $dir/cache -n $ns "$@"; }
 ironclad() { verb=$1; shift; $program $verb --data-dir $dir -n $ns "$@"; }
+as_tenant() { verb=$1; shift; $program $verb --kubeconfig $dir/tenant.kubeconfig -n $ns "$@"; }
 fix() {
-    suggestion=$(ironclad why "$@" | grep -m 1 '^      ') &&
-        HOME=$dir KUBECONFIG=$dir/admin.kubeconfig PATH=$(dirname $program):$PATH sh -xc "$suggestion"
+    suggestion=$(ironclad why "$@" | grep -A 1 -e "^  - .*$pick" |
+        grep -v 'ironclad undo ' | grep -m 1 '^      ') &&
+        HOME=$dir KUBECONFIG=$dir/admin.kubeconfig PATH=$(dirname $program):$PATH \
+        KUBE_EDITOR="sed -i $edit" sh -xc "$(printf %s "$suggestion" | sed "$fill")"
 }
 "#;
 

@@ -12,12 +12,14 @@ use serde::{Deserialize, Serialize};
 mod admission;
 mod audit;
 mod flow_control;
+mod history;
 mod network;
 
 pub use admission::AdmissionConfig;
 pub(crate) use admission::PluginSelectionError;
 pub use audit::{AuditConfig, AuditLogConfig, AuditLogMode, AuditWebhookConfig};
 pub use flow_control::FlowControlConfig;
+pub use history::HistoryConfig;
 pub use network::{AdvertiseAddress, PortRange};
 
 const DEFAULT_SERVICE_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 16);
@@ -64,6 +66,8 @@ pub struct Config {
     pub flow_control: FlowControlConfig,
     /// The audit log.
     pub audit: AuditConfig,
+    /// The journal of changes.
+    pub history: HistoryConfig,
 }
 
 /// Settings for the connection to the store.
@@ -256,6 +260,7 @@ impl Default for Config {
             node: TlsFiles::default(),
             flow_control: FlowControlConfig::default(),
             audit: AuditConfig::default(),
+            history: HistoryConfig::default(),
         }
     }
 }

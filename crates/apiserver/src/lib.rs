@@ -5,8 +5,8 @@
 //! `registry` executes its verb generically for every resource, calling the hooks of the
 //! resource's strategy. `admission` may mutate or reject writes. `storage` talks to the store
 //! through the etcd v3 API and keeps the watch cache. `egress` calls node agents and webhooks.
-//! `image_registry` holds the images that users push. `controllers` create and maintain the objects
-//! that every cluster needs.
+//! `history` records who changed what. `image_registry` holds the images that users push.
+//! `controllers` create and maintain the objects that every cluster needs.
 //!
 //! `run` serves on a socket. `open` builds the server without one, for a single-process cluster.
 
@@ -43,6 +43,7 @@ mod endpoints;
 mod flow_control;
 #[doc(hidden)]
 pub mod fuzzing;
+mod history;
 mod image_registry;
 mod metrics;
 mod registry;
@@ -54,7 +55,7 @@ pub use admission::plugins::node_restriction::node_may_set_label;
 pub use config::{
     AdmissionConfig, AdvertiseAddress, AuditConfig, AuditLogConfig, AuditLogMode,
     AuditWebhookConfig, AuthenticationConfig, AuthorizationConfig, Config, EncryptionConfig,
-    FlowControlConfig, PortRange, RequestHeaderConfig, StoreConfig, TokenConfig,
+    FlowControlConfig, HistoryConfig, PortRange, RequestHeaderConfig, StoreConfig, TokenConfig,
     TokenReviewVersion, TokenWebhookConfig,
 };
 pub use egress::node_client::LocalAgents;
@@ -81,6 +82,7 @@ use endpoints::health::HealthChecker;
 use endpoints::rest::RestHandler;
 use endpoints::streaming::StreamingHandler;
 use flow_control::FlowController;
+use history::History;
 use image_registry::ImageRegistry;
 use metrics::Metrics;
 use registry::Registry;
@@ -95,6 +97,7 @@ use storage::etcd::Etcd;
 impl daemon::Config for Config {
     fn validate(&mut self) -> anyhow::Result<()> {
         ServiceNetwork::new(&self.service_cidr, self.node_ports)?;
+        self.history.validate()?;
         Ok(self.admission.validate()?)
     }
 
@@ -213,6 +216,7 @@ async fn build_server(
         registry::RegistryOptions {
             service_network: ServiceNetwork::new(&config.service_cidr, config.node_ports)?,
             event_ttl: Duration::from_secs(config.store.event_ttl_s.into()),
+            history: Arc::new(History::start(storage.clone(), &config.history, ctx)),
         },
         ctx.clock.clone(),
     ));

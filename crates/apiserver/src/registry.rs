@@ -21,6 +21,7 @@ use crate::admission::{self, AdmissionAttributes};
 use crate::authentication::Authenticator;
 use crate::authorization::Authorizer;
 use crate::egress::node_client::NodeConnections;
+use crate::history::History;
 use crate::registry::watch::Watcher;
 use crate::request::{Action, List, Object, Request};
 use crate::storage::Storage;
@@ -46,6 +47,7 @@ use keyed_lock::KeyedLock;
 #[derive(Debug)]
 pub(crate) struct Registry {
     pub(crate) storage: Arc<Storage>,
+    pub(crate) history: Arc<History>,
     pub(crate) service_network: ServiceNetwork,
     pub(crate) clock: Clock,
     /// Answers access reviews, and the checks that depend on an object's contents.
@@ -67,6 +69,7 @@ pub(crate) struct RegistryOptions {
     pub(crate) service_network: ServiceNetwork,
     /// How long Events are kept. Zero disables their expiry.
     pub(crate) event_ttl: Duration,
+    pub(crate) history: Arc<History>,
 }
 
 impl Registry {
@@ -79,11 +82,12 @@ impl Registry {
         options: RegistryOptions,
         clock: Clock,
     ) -> Self {
-        let RegistryOptions { service_network, event_ttl } = options;
+        let RegistryOptions { service_network, event_ttl, history } = options;
 
         Self {
             resource_metrics: ResourceMetrics::new(storage.clone(), nodes, clock.clone()),
             storage,
+            history,
             service_network,
             clock,
             authorizer,

@@ -127,10 +127,16 @@ volumes: {data: }";
     tour.succeeds("volume list @ -n shop", "data")?;
     tour.fails("volume move @ -n shop data --to absent", "absent")?;
     tour.fails("volume restore @ -n shop data", "backup")?;
+    tour.succeeds("volume trash @", "No volumes")?;
+    tour.fails("volume empty-trash @ -n shop data", "no volume of shop/data")?;
     tour.succeeds("ingress check-nginx @", "")?;
     tour.fails("image push @ Web", "is no valid name")?;
     tour.succeeds("image prune @", "Deleted 0")?;
-    tour.succeeds("compose down @ --volumes", "persistentvolumeclaim/data deleted").map(drop)
+    tour.succeeds("compose down @ --volumes", "persistentvolumeclaim/data deleted")?;
+
+    tour.succeeds("history @ -n shop --deleted", "statefulset.apps/web")?;
+    tour.succeeds("undelete @ -n shop service/web --dry-run", "Undoing it creates")?;
+    tour.fails("undo @ 1", "not in the history").map(drop)
 }
 
 fn every_subcommand_runs() -> anyhow::Result<()> {

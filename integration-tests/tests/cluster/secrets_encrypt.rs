@@ -105,6 +105,9 @@ fn enable_erases_plaintext() -> anyhow::Result<()> {
     cli(&format!("{up} --unset apiserver.encryption.provider_config"))?;
     expect_output(cli, "secrets-encrypt status", "disabled")?;
     ensure!(!grep(&dir.join("store"), MARKER)?.is_empty(), "the marker cannot be found");
+    cli("delete secret old-0")?;
+    cli("undelete secret/old-0 --yes")?;
+    ensure!(!grep(&dir.join("history"), MARKER)?.is_empty(), "the history lacks the marker");
     cli("backup create --output @/plaintext")?;
 
     expect_output(cli, "secrets-encrypt enable", "rewrote 520 of 520")?;
@@ -117,6 +120,10 @@ fn enable_erases_plaintext() -> anyhow::Result<()> {
     let first_key = write_key(dir, "name")?;
     expect_output(cli, "secrets-encrypt rotate", "rewrote 521 of 521")?;
     expect_output(cli, "secrets-encrypt status", "rest: enabled")?;
+
+    // The history has followed both changes of the key.
+    let history = expect_output(cli, "history secret/old-0 --deleted", "(hidden)")?;
+    ensure!(grep(&dir.join("history"), &first_key)?.is_empty(), "{history}");
 
     // The key itself is in no other file, and not in a support bundle.
     let secret = write_key(dir, "secret")?;

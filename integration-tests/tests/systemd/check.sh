@@ -274,16 +274,19 @@ expect_keys() {
     [ "$readable" = "$*" ]
 }
 
-# The API server can write its encryption keys and its audit log.
+# The API server can write its encryption keys, its history and its audit log.
 encrypt_and_audit() {
     run ironclad install --set apiserver.audit.enabled=true
 
     local marker=Zq8Xw3Vn5Tb1Ry7Pm
     echo "{apiVersion: v1, kind: Secret, metadata: {name: s, annotations: {note: $marker}}}" >secret.yaml
     run ironclad apply -f secret.yaml
+    run ironclad delete secret s
     run ironclad secrets-encrypt rotate
+    run ironclad undelete secret/s --yes
     ironclad get secret s -o json | grep $marker
-    if grep -r $marker /var/lib/ironclad/store; then return 1; fi
+    test -s /var/lib/ironclad/history/journal
+    if grep -r $marker /var/lib/ironclad/{store,history}; then return 1; fi
     grep -c '"resource":"secrets"' /var/lib/ironclad/audit/audit.log
 }
 

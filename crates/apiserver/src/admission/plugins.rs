@@ -1,8 +1,8 @@
 //! The built-in admission plugins, and the order in which they run.
 //!
 //! Each plugin is one module under its upstream name. `ClusterDns`, `DeletionProtection`,
-//! `DynamicResourceAllocation` and `RbacEscalation` are checks that upstream lacks or makes
-//! elsewhere, so they always run.
+//! `DynamicResourceAllocation`, `NamespaceUndelete` and `RbacEscalation` are checks that upstream
+//! lacks or makes elsewhere, so they always run.
 //! ResourceQuota is in no list, because the registry runs it as part of the write's transaction.
 //! `config::admission` says which plugins are on by default.
 //!
@@ -38,6 +38,7 @@ mod dra;
 pub(super) mod event_rate_limit;
 mod limit_ranger;
 pub(crate) mod namespace_lifecycle;
+mod namespace_undelete;
 mod node_declared_feature_validator;
 pub(crate) mod node_restriction;
 mod persistent_volume_claim_resize;
@@ -196,6 +197,7 @@ impl Plugins {
         validating.push(Arc::new(cluster_dns::ClusterDns));
         validating.push(Arc::new(deletion_protection::DeletionProtection));
         validating.push(Arc::new(dra::DynamicResourceAllocation));
+        validating.push(Arc::new(namespace_undelete::NamespaceUndelete));
         validating.push(Arc::new(rbac_escalation::RbacEscalation));
 
         let mut validating_deletes = enabled::<dyn ValidatingPlugin>(

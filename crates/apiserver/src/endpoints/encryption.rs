@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use apimachinery::error::ApiError;
 use auth::User;
 use auth::identity::MASTERS;
@@ -18,6 +19,7 @@ use tonic::body::Body;
 use super::rest::{HttpResponse, full_response};
 use crate::controllers::endpoint_reconciler::MASTER_LEASES_PREFIX;
 use crate::encryption::protocol::{Command, KeySource, ServerStatus};
+use crate::history::History;
 use crate::storage::Storage;
 use crate::storage::key_rotation::{self, OnStale};
 
@@ -40,13 +42,14 @@ struct Defragmentation {
 #[derive(Debug)]
 pub(crate) struct EncryptionHandler {
     storage: Arc<Storage>,
+    history: Arc<History>,
     last_defragmentation: Mutex<Option<Defragmentation>>,
     ctx: Context,
 }
 
 impl EncryptionHandler {
-    pub(crate) fn new(storage: Arc<Storage>, ctx: Context) -> Self {
-        Self { storage, last_defragmentation: Mutex::default(), ctx }
+    pub(crate) fn new(storage: Arc<Storage>, history: Arc<History>, ctx: Context) -> Self {
+        Self { storage, history, last_defragmentation: Mutex::default(), ctx }
     }
 
     /// Runs the command `name`.
@@ -110,7 +113,11 @@ impl EncryptionHandler {
             Command::Reencrypt { from } => {
                 json!(key_rotation::scan(etcd, from, OnStale::Rewrite).await?)
             }
-            Command::Compact {} => json!(etcd.compact_all().await?),
+            Command::Compact {} => {
+                // The journal reads the versions of the latest changes from the store's history.
+                self.history.flush().await?;
+                json!(etcd.compact_all().await?)
+            }
             Command::Defragment { revision } => json!(self.defragment(revision).await?),
         })
     }
@@ -137,8 +144,9 @@ impl EncryptionHandler {
         })
     }
 
-    /// Starts or joins the defragmentation after the compaction at `revision`. Returns the
-    /// member's ID, or `None` if it takes longer than [`DEFRAGMENT_WAIT`].
+    /// Starts or joins the defragmentation after the compaction at `revision`, which also rewrites
+    /// this server's history with the current keys. Returns the member's ID,
+    /// or `None` if it takes longer than [`DEFRAGMENT_WAIT`].
     async fn defragment(&self, revision: i64) -> anyhow::Result<Option<u64>> {
         let result = {
             let mut last = self.last_defragmentation.lock();
@@ -147,13 +155,16 @@ impl EncryptionHandler {
             let start = || {
                 let etcd = self.storage.etcd.clone();
                 let shutdown = self.ctx.shutdown.clone();
-                let task = self
-                    .ctx
-                    .tasks
-                    .spawn(async move { shutdown.run_until_cancelled(etcd.defragment()).await });
+                let history = self.history.clone();
+                let erase = async move {
+                    history.reencrypt().await.context("cannot re-encrypt the history")?;
+                    anyhow::Ok(etcd.defragment().await?)
+                };
+
+                let task = self.ctx.tasks.spawn(shutdown.run_until_cancelled_owned(erase));
 
                 let result = task.map(|joined| match joined {
-                    Ok(Some(result)) => result.map_err(|error| error.to_string()),
+                    Ok(Some(result)) => result.map_err(|error| format!("{error:#}")),
                     _ => Err("the API server is shutting down".to_owned()),
                 });
                 Defragmentation { revision, result: result.boxed().shared() }

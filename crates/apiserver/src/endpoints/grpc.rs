@@ -42,11 +42,13 @@ pub(crate) mod authorization;
 mod blobs;
 mod diagnose;
 pub(crate) mod explain;
+mod history;
 mod json_struct;
 mod manifests;
 pub(crate) mod projection;
 mod streams;
 mod time_slice;
+mod usage_history;
 mod volumes;
 
 /// Maximum number of batch items processed concurrently.
@@ -59,8 +61,8 @@ const CHUNK_ITEMS: usize = 500;
 /// below 4 MiB, the default message limit of gRPC clients.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Implements the `Objects`, `Manifests`, `Node`, `Images`, `Blobs`, `ImageSources` and `Volumes` gRPC
-/// services.
+/// Implements the `Objects`, `Manifests`, `History`, `Node`, `Images`, `Blobs`, `ImageSources` and
+/// `Volumes` gRPC services.
 #[derive(Debug, Clone)]
 pub(crate) struct GrpcService {
     pub(crate) registry: Arc<Registry>,
@@ -77,6 +79,7 @@ pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChe
         wire::DESCRIPTORS,
         &[
             "ironclad.api.v1.Diagnosis",
+            "ironclad.api.v1.History",
             "ironclad.api.v1.Images",
             "ironclad.api.v1.Manifests",
             "ironclad.api.v1.Node",
@@ -91,6 +94,7 @@ pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChe
     let volumes = pb::volumes_server::VolumesServer::new(service.clone());
     let blobs = pb::blobs_server::BlobsServer::new(service.clone());
     let image_sources = pb::image_sources_server::ImageSourcesServer::new(service.clone());
+    let history = pb::history_server::HistoryServer::new(service.clone());
     let objects = pb::objects_server::ObjectsServer::new(service.clone());
     let manifests = pb::manifests_server::ManifestsServer::new(service.clone());
     service.ctx.tasks.spawn_loop("health checks", checker.monitor(reporter));
@@ -106,6 +110,7 @@ pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChe
 
     Routes::new(objects)
         .add_service(manifests)
+        .add_service(history)
         .add_service(node)
         .add_service(images)
         .add_service(volumes)

@@ -63,7 +63,8 @@ impl RestHandler {
         flow_controller: Arc<FlowController>,
         ctx: daemon::Context,
     ) -> Self {
-        let encryption = EncryptionHandler::new(registry.storage.clone(), ctx.clone());
+        let encryption =
+            EncryptionHandler::new(registry.storage.clone(), registry.history.clone(), ctx.clone());
         let encoded_events = Arc::default();
         Self {
             registry,

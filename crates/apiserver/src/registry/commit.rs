@@ -10,8 +10,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::Registry;
+use crate::history::{self, Record};
 use crate::storage::cacher::entry::Entry;
-use crate::storage::etcd::{Precondition, TxnResult, Write, store_error};
+use crate::storage::etcd::{Precondition, StoreError, TxnResult, Write, store_error};
 use crate::storage::keys;
 use crate::storage::txn::{TxnExtras, encode_for_storage_version};
 
@@ -73,14 +74,15 @@ impl Registry {
         object: &EncodedObject,
         expected_revision: i64,
         extras: TxnExtras,
+        record: Option<Record>,
     ) -> Result<CommitResult, ApiError> {
         let key = object.key.clone();
         let value = object.value.clone();
         let expires = resource.strategy.expires && !self.event_ttl.is_zero();
         let lease = if expires { self.event_lease().await? } else { 0 };
-        let write = Write::Put { key: key.clone(), value, lease };
+        let write = Write::Put { key, value, lease };
 
-        match self.transact(resource, key, write, expected_revision, extras).await? {
+        match self.transact(resource, write, expected_revision, extras, record).await? {
             Ok(revision) => Ok(CommitResult::Done(object.entry(revision))),
             Err(failure) => Ok(failure),
         }
@@ -94,32 +96,34 @@ impl Registry {
         final_state: EncodedObject,
         entry: &Entry,
         extras: TxnExtras,
+        record: Option<Record>,
     ) -> Result<CommitResult, ApiError> {
-        let write = Write::Delete { key: final_state.key.clone() };
-        match self.transact(resource, final_state.key, write, entry.revision, extras).await? {
+        let write = Write::Delete { key: final_state.key };
+        match self.transact(resource, write, entry.revision, extras, record).await? {
             Ok(revision) => Ok(CommitResult::Done(Entry::new(&final_state.value, revision))),
             Err(failure) => Ok(failure),
         }
     }
 
-    /// Commits `write` together with `extras`. The inner result is the new revision, or the reason
-    /// why the transaction failed.
+    /// Commits `write` together with `extras` and its record in the history. The inner result is the
+    /// new revision, or the reason why the transaction failed.
     async fn transact(
         &self,
         resource: &Resource,
-        key: Bytes,
         write: Write,
         expected_revision: i64,
         extras: TxnExtras,
+        record: Option<Record>,
     ) -> Result<Result<i64, CommitResult>, ApiError> {
-        let mut expect = vec![Precondition { key, revision: expected_revision }];
+        let (Write::Put { key, .. } | Write::Delete { key }) = &write;
+        let mut expect = vec![Precondition { key: key.clone(), revision: expected_revision }];
         expect.extend(extras.preconditions);
 
         let mut writes = vec![write];
         writes.extend(extras.writes);
         debug_assert!(writes.len() <= crate::storage::etcd::MAX_WRITES_PER_TXN);
 
-        match self.storage.etcd.txn(&expect, writes).await.map_err(store_error)? {
+        match self.txn_with_record(&expect, writes, record).await.map_err(store_error)? {
             TxnResult::Committed(revision) => {
                 // Wait for the watch cache, so that the change applies to the client's next
                 // request. The write has succeeded even if the wait times out.
@@ -141,6 +145,31 @@ impl Registry {
                 Ok(Err(CommitResult::Conflict(Some(current))))
             }
         }
+    }
+
+    async fn txn_with_record(
+        &self,
+        expect: &[Precondition],
+        mut writes: Vec<Write>,
+        record: Option<Record>,
+    ) -> Result<TxnResult, StoreError> {
+        let etcd = &self.storage.etcd;
+        let Some(record) = record else { return etcd.txn(expect, writes).await };
+
+        // A full store accepts only deletes, and they are how space is freed.
+        let is_delete = |write: &Write| matches!(write, Write::Delete { .. });
+        let deletes = writes.iter().all(is_delete).then(|| writes.clone());
+
+        writes.push(history::marker(&record));
+        let (result, record) = match (etcd.txn(expect, writes).await, deletes) {
+            (Err(StoreError::Full), Some(deletes)) => (etcd.txn(expect, deletes).await?, None),
+            (result, _) => (result?, Some(&record)),
+        };
+
+        if let TxnResult::Committed(_) = result {
+            self.history.committed(record);
+        }
+        Ok(result)
     }
 
     /// Returns the lease for Events written now, granting a new one after `LEASE_REUSE_DURATION`.

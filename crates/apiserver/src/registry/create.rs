@@ -10,6 +10,7 @@ use apimachinery::value::Value;
 use super::commit::CommitResult;
 use super::{Registry, decode};
 use crate::admission;
+use crate::history::Mutation;
 use crate::registry::{Outcome, resources};
 use crate::request::{Body, Request, WriteOptions};
 use crate::storage::cacher::entry::Entry;
@@ -162,8 +163,9 @@ impl Registry {
                 .extend(preconditions.into_iter().filter(|_| attempt < MAX_GUARDED_ATTEMPTS));
             self.charge_quota(resource, &object, None, &mut extras)?;
 
+            let record = self.history.describe(request, Mutation::Create(&object));
             let encoded = self.encode_for_storage(resource, object).await?;
-            match self.put(resource, &encoded, 0, extras).await? {
+            match self.put(resource, &encoded, 0, extras, record).await? {
                 CommitResult::Done(entry) => return Ok(entry),
                 CommitResult::Conflict(existing) => {
                     return Err(already_exists(

@@ -12,6 +12,7 @@ use super::commit::CommitResult;
 use super::{Registry, list};
 use crate::admission;
 use crate::authorization::rbac::Attributes;
+use crate::history::Mutation;
 use crate::registry::{Outcome, resources};
 use crate::request::{Action, DeleteOptions, List, ListOptions, Request};
 use crate::storage::cacher::entry::Entry;
@@ -153,6 +154,7 @@ impl Registry {
             };
 
             let Some(entry) = current.clone() else { return Err(request.not_found()) };
+            let record = self.history.describe(request, Mutation::Delete(&old));
             let (committed, removed) = match action {
                 DeleteAction::Nothing => (CommitResult::Done(entry.clone()), false),
                 DeleteAction::Remove(object) if options.dry_run => {
@@ -167,13 +169,13 @@ impl Registry {
                     let extras = resources::release_allocations(resource, &old);
                     drop(old);
                     let last = self.encode_for_storage(resource, *object).await?;
-                    (self.remove(resource, last, &entry, extras).await?, true)
+                    (self.remove(resource, last, &entry, extras, record).await?, true)
                 }
                 DeleteAction::MarkTerminating(object) => {
                     let extras = crate::storage::txn::TxnExtras::default();
                     let removable = is_ready_for_removal(resource, &object);
                     let ready = self.encode_for_storage(resource, *object).await?;
-                    let marked = self.put(resource, &ready, entry.revision, extras).await?;
+                    let marked = self.put(resource, &ready, entry.revision, extras, record).await?;
 
                     if let (CommitResult::Done(latest), true) = (&marked, removable) {
                         // Watchers see the grace period drop to zero before they see the deletion.

@@ -17,6 +17,7 @@ use super::commit::CommitResult;
 use super::create::FieldTracking;
 use super::{Registry, decode};
 use crate::admission;
+use crate::history::Mutation;
 use crate::registry::{Outcome, resources};
 use crate::request::{Body, FieldValidation, Format, PatchType, Request, WriteOptions};
 use crate::storage::cacher::entry::Entry;
@@ -335,7 +336,7 @@ impl Registry {
             } else if dry_run {
                 self.dry_run_update(resource, object, &old, entry, extras).await?
             } else {
-                self.commit_update(resource, object, old, entry, extras).await?
+                self.commit_update(request, object, old, entry, extras).await?
             };
 
             match committed {
@@ -377,30 +378,27 @@ impl Registry {
     /// Stores the new state, or removes a terminating object whose last finalizer is gone.
     async fn commit_update(
         &self,
-        resource: &Resource,
+        request: &Request,
         mut object: Value,
         old: Value,
         entry: &Arc<Entry>,
         mut extras: TxnExtras,
     ) -> Result<CommitResult, ApiError> {
+        let resource = &request.resource;
         object.remove_at(&["metadata", "resourceVersion"]);
         if super::delete::is_ready_for_removal(resource, &object) {
             let extras = resources::release_allocations(resource, &old);
             // The response shows the object as this write left it.
-            return self
-                .remove(resource, self.encode_for_storage(resource, object).await?, entry, extras)
-                .await;
+            let last = self.encode_for_storage(resource, object).await?;
+            return self.remove(resource, last, entry, extras, None).await;
         }
 
         self.charge_quota(resource, &object, Some(&old), &mut extras)?;
+        let record = self.history.describe(request, Mutation::Update { old: &old, new: &object });
         drop(old);
-        self.put(
-            resource,
-            &self.encode_for_storage(resource, object).await?,
-            entry.revision,
-            extras,
-        )
-        .await
+
+        let encoded = self.encode_for_storage(resource, object).await?;
+        self.put(resource, &encoded, entry.revision, extras, record).await
     }
 
     /// Creates the object for an update or apply that found none. This also requires the `create`

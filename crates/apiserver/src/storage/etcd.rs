@@ -9,17 +9,22 @@ use apimachinery::error::ApiError;
 use bytes::Bytes;
 use daemon::net::channel::FirstServerOnly;
 use daemon::{Channel, Context};
+use futures::future::BoxFuture;
+use tokio_stream::StreamExt as _;
 use tokio_util::task::TaskTracker;
-use tonic::{Code, IntoRequest, Request, Response, Status};
+use tonic::metadata::MetadataValue;
+use tonic::{Code, IntoRequest, Request, Response, Status, Streaming};
 use wire::etcdserverpb::cluster_client::ClusterClient;
 use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::lease_client::LeaseClient;
 use wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use wire::etcdserverpb::watch_client::WatchClient;
+use wire::etcdserverpb::watch_request::RequestUnion;
 use wire::etcdserverpb::{
     CompactionRequest, Compare, DefragmentRequest, DeleteRangeRequest, LeaseGrantRequest,
     LeaseKeepAliveRequest, MemberListRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
-    StatusRequest, TxnRequest, compare, request_op, response_op,
+    StatusRequest, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, compare,
+    request_op, response_op,
 };
 
 use super::batch::TxnBatcher;
@@ -40,6 +45,9 @@ pub(super) const MAX_MESSAGE_BYTES: usize = 256 << 20;
 
 /// Request metadata that asks our store to end a range after this many bytes. etcd ignores it.
 const RANGE_BYTES_HEADER: &str = "ironclad-range-bytes";
+
+/// Request metadata that makes an etcd member end the watch when it loses its leader.
+pub(super) const REQUIRE_LEADER_HEADER: &str = "hasleader";
 
 /// The key on which API servers coordinate compaction. It is the same as upstream's.
 const COMPACT_REV_KEY: &[u8] = b"compact_rev_key";
@@ -229,13 +237,53 @@ impl Etcd {
     }
 
     /// Returns the record that a key had at `revision`, if any.
-    pub(super) async fn record_at(
+    pub(crate) async fn record_at(
         &self,
         key: &Bytes,
         revision: i64,
     ) -> Result<Option<wire::mvccpb::KeyValue>, StoreError> {
         let request = RangeRequest { key: key.clone(), revision, ..RangeRequest::default() };
         Ok(self.range(request).await?.kvs.pop())
+    }
+
+    /// Returns the value that each key had at its revision. etcd allows 128 in one call.
+    pub(crate) async fn values_at(
+        &self,
+        reads: &[(Bytes, i64)],
+    ) -> Result<Vec<Option<Bytes>>, StoreError> {
+        if reads.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let operations = reads.iter().cloned().map(|(key, revision)| {
+            let range = RangeRequest { key, revision, ..RangeRequest::default() };
+            RequestOp { request: Some(request_op::Request::RequestRange(range)) }
+        });
+        let request = TxnRequest { success: operations.collect(), ..TxnRequest::default() };
+        let response = Box::pin(with_timeout(self.kv.clone().txn(request))).await?;
+
+        let values = response.responses.into_iter().map(|op| match op.response {
+            Some(response_op::Response::ResponseRange(mut range)) => Some(range.kvs.pop()?.value),
+            _ => None,
+        });
+        Ok(values.collect())
+    }
+
+    /// Watches one key from `start_revision` on. The watch ends if its member loses the leader.
+    pub(crate) async fn watch_key(
+        &self,
+        key: Bytes,
+        start_revision: i64,
+    ) -> Result<Streaming<WatchResponse>, StoreError> {
+        let create = WatchCreateRequest { key, start_revision, ..WatchCreateRequest::default() };
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+
+        let mut request = Request::new(tokio_stream::once(create).chain(tokio_stream::pending()));
+        request.metadata_mut().insert(REQUIRE_LEADER_HEADER, MetadataValue::from_static("true"));
+
+        let mut client = self.watch();
+        let call: BoxFuture<'_, _> = Box::pin(client.watch(request));
+        Ok(with_timeout(call).await?)
     }
 
     /// Returns the store's current revision, using a linearizable read.

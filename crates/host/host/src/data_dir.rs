@@ -200,6 +200,11 @@ impl DataDir {
         self.0.join("store")
     }
 
+    /// Returns the directory of the API server's journal of changes.
+    pub fn history_dir(&self) -> PathBuf {
+        self.0.join("history")
+    }
+
     /// Returns the directory of the store members' certificates and keys.
     pub fn store_pki(&self) -> PathBuf {
         self.pki().join("store")

@@ -328,6 +328,7 @@ impl Planner<'_> {
         config.encryption.key_file = Some(data_dir.encryption_key_file());
         config.tokens.key = Some(self.pki.join("sa.key"));
         config.audit.default_log_to(data_dir.dir());
+        config.history.dir.get_or_insert_with(|| data_dir.history_dir());
         config
     }
 

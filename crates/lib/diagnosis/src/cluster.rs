@@ -15,7 +15,9 @@ use k8s_openapi::api::core::v1 as core;
 
 use crate::finding::{Assessment, Finding, MAX_FINDINGS};
 use crate::object::{GroupKind, Object, ObjectRef};
-use crate::reader::{ClusterReader, ContainerLog, ReadError, SchedulingExplanation, ServedKind};
+use crate::reader::{
+    Change, ClusterReader, ContainerLog, ReadError, SchedulingExplanation, ServedKind,
+};
 use crate::text;
 
 /// Maximum estimated memory of the parsed metadata and cached findings of one diagnosis.
@@ -28,7 +30,8 @@ const AFFECTED_OBJECT_BYTES: usize = 256;
 /// Maximum length of a chain of references.
 const MAX_DEPTH: usize = 16;
 
-/// Maximum number of logs, of scheduling explanations and of socket lists that one diagnosis requests.
+/// Maximum number of logs, of scheduling explanations and of socket lists that one diagnosis
+/// requests.
 const MAX_REMOTE_READS: usize = 20;
 
 /// Maximum number of failed reads that are reported.
@@ -111,6 +114,16 @@ impl fmt::Display for Event {
     }
 }
 
+/// Identifies the runs of a container that are alike, so that one log stands for all replicas.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct LogKey {
+    /// The pod's controller, or else the pod.
+    pub(crate) controller: ObjectRef,
+    pub(crate) container: String,
+    /// `None` for a run that has not exited.
+    pub(crate) exit_code: Option<i32>,
+}
+
 /// A lazily read view of a cluster, for the duration of one diagnosis.
 pub(crate) struct Cluster<'a> {
     reader: &'a dyn ClusterReader,
@@ -118,9 +131,10 @@ pub(crate) struct Cluster<'a> {
     now: Timestamp,
     lists: RefCell<HashMap<(GroupKind, String), ListResult>>,
     lookups: RefCell<HashMap<ObjectRef, Lookup>>,
+    deleted_pods: RefCell<HashMap<ObjectRef, Rc<Object>>>,
     explanations: RefCell<HashMap<ObjectRef, SchedulingExplanation>>,
-    /// By the template's owner, the container and the exit code, so that replicas share a log.
-    exit_logs: RefCell<HashMap<(ObjectRef, String, i32), Rc<str>>>,
+    logs: RefCell<HashMap<LogKey, Rc<str>>>,
+    interpretations: RefCell<HashMap<LogKey, Option<Finding>>>,
     sockets: RefCell<HashMap<ObjectRef, Option<Vec<SocketAddr>>>>,
     assessments: RefCell<HashMap<ObjectRef, Assessment>>,
     /// The objects that are being assessed, outermost first.
@@ -137,8 +151,10 @@ impl<'a> Cluster<'a> {
             now,
             lists: RefCell::default(),
             lookups: RefCell::default(),
+            deleted_pods: RefCell::default(),
             explanations: RefCell::default(),
-            exit_logs: RefCell::default(),
+            logs: RefCell::default(),
+            interpretations: RefCell::default(),
             sockets: RefCell::default(),
             assessments: RefCell::default(),
             stack: RefCell::default(),
@@ -222,7 +238,24 @@ impl<'a> Cluster<'a> {
         crate::finding::merge(objects.into_iter().flat_map(|object| self.follow(&object.reference)))
     }
 
+    /// Lets rules treat a deleted pod, which was rebuilt from its template, like any other.
+    pub(crate) fn add_deleted_pod(&self, pod: &serde_json::Value) -> Option<Rc<Object>> {
+        let json = pod.to_string();
+        self.account(json.len());
+
+        let pod = self.parse(&GroupKind::of::<core::Pod>(), json.into()).ok()?;
+        self.deleted_pods.borrow_mut().insert(pod.reference.clone(), pod.clone());
+        Some(pod)
+    }
+
+    pub(crate) fn is_deleted_pod(&self, pod: &ObjectRef) -> bool {
+        self.deleted_pods.borrow().contains_key(pod)
+    }
+
     pub(crate) fn get(&self, reference: &ObjectRef) -> Lookup {
+        if let Some(pod) = self.deleted_pods.borrow().get(reference) {
+            return Lookup::Found(pod.clone());
+        }
         if let Some(Ok(list)) = self.cached_list(&reference.kind, &reference.namespace) {
             let object =
                 list.get(&reference.namespace).and_then(|c| c.by_name.get(&reference.name));
@@ -244,6 +277,14 @@ impl<'a> Cluster<'a> {
 
         self.lookups.borrow_mut().insert(reference.clone(), lookup.clone());
         lookup
+    }
+
+    /// Looks for an object that only refines a diagnosis, so that a failure is not worth reporting.
+    pub(crate) fn exists_if_allowed(&self, reference: &ObjectRef) -> bool {
+        match self.lookups.borrow().get(reference) {
+            Some(lookup) => matches!(lookup, Lookup::Found(_)),
+            None => matches!(self.reader.get(reference), Ok(Some(_))),
+        }
     }
 
     /// Lists objects by namespace and name. Returns `None`, and records it, if that fails.
@@ -325,21 +366,26 @@ impl<'a> Cluster<'a> {
         explanations.get(&key).cloned().unwrap_or_default()
     }
 
+    /// Returns the latest changes that users made to an object, newest first.
+    pub(crate) fn changes(&self, object: &ObjectRef) -> Vec<Change> {
+        let changes = self.reader.changes(object);
+
+        // The rules have reported the objects that the user may not read.
+        if let Some(error) = changes.as_ref().err().filter(|it| **it != ReadError::Forbidden) {
+            self.record(format!("recent changes: {error}"));
+        }
+        changes.unwrap_or_default()
+    }
+
     fn read_log(&self, log: &ContainerLog) -> String {
         let tail = self.reader.log_tail(log);
         tail.inspect_err(|error| self.record(format!("logs in {}: {error}", log.pod.namespace)))
             .unwrap_or_default()
     }
 
-    /// Returns the end of the log of a run that has exited, or nothing. `owner` has the pod's template.
-    pub(crate) fn exit_log(
-        &self,
-        owner: &ObjectRef,
-        log: &ContainerLog,
-        exit_code: i32,
-    ) -> Rc<str> {
-        let key = (owner.clone(), log.container.clone(), exit_code);
-        let mut logs = self.exit_logs.borrow_mut();
+    /// Returns the end of a log, or nothing.
+    pub(crate) fn shared_log(&self, key: LogKey, log: &ContainerLog) -> Rc<str> {
+        let mut logs = self.logs.borrow_mut();
 
         if !logs.contains_key(&key) && logs.len() >= MAX_REMOTE_READS {
             self.record(format!(
@@ -348,6 +394,22 @@ impl<'a> Cluster<'a> {
             return Rc::default();
         }
         logs.entry(key).or_insert_with(|| self.read_log(log).into()).clone()
+    }
+
+    /// Interprets a log once for all replicas.
+    pub(crate) fn interpretation(
+        &self,
+        key: LogKey,
+        interpret: impl FnOnce() -> Option<Finding>,
+    ) -> Option<Finding> {
+        if let Some(finding) = self.interpretations.borrow().get(&key) {
+            return finding.clone();
+        }
+
+        let finding = interpret();
+        self.account(FINDING_BYTES);
+        self.interpretations.borrow_mut().insert(key, finding.clone());
+        finding
     }
 
     /// Returns the TCP sockets on which a pod listens, if they can be read.

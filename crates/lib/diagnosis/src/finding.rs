@@ -124,6 +124,8 @@ pub enum EvidenceSource {
     Log,
     /// The scheduler's explanation.
     Scheduler,
+    /// The cluster's history.
+    Change,
 }
 
 impl EvidenceSource {
@@ -135,6 +137,7 @@ impl EvidenceSource {
             Self::Event => "event",
             Self::Log => "log",
             Self::Scheduler => "scheduler",
+            Self::Change => "change",
         }
     }
 }
@@ -232,12 +235,25 @@ impl Finding {
         self.evidence(EvidenceSource::Log, earlier.into_iter().chain([tail]))
     }
 
+    /// Puts a change at the start of the evidence.
+    pub(crate) fn add_change(&mut self, description: impl Display) {
+        let text = text::truncate(description);
+        self.evidence.insert(0, Evidence { source: EvidenceSource::Change, text });
+    }
+
     pub(crate) fn log(self, log: ContainerLog) -> Self {
         Self { log: Some(log), ..self }
     }
 
     pub(crate) fn fix(self, description: impl Display, command: String) -> Self {
         self.fixes([Fix::new(description, command)])
+    }
+
+    /// Puts a fix before the others.
+    pub(crate) fn first_fix(mut self, fix: Fix) -> Self {
+        self.fixes.insert(0, fix);
+        self.fixes.truncate(MAX_DETAILS);
+        self
     }
 
     /// Adds a fix that has no command.

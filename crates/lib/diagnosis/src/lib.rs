@@ -6,18 +6,16 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `reader` | The inputs: objects, logs, sockets and the scheduler's explanations |
+//! | `reader` | The inputs: objects, changes, logs, sockets and the scheduler's explanations |
 //! | `finding` | The outputs: causes, evidence and fixes |
 //! | `cluster` | Reads on demand, caches, and follows references between objects |
-//! | `rules` | What can be wrong with each kind |
-//! | `connection` | Traces a connection from a pod to a Service |
+//! | `rules` | What can be wrong with each kind, and with a connection from a pod to a Service |
 //!
 //! A rule assesses one object. If the object fails because of another one, the rule returns that
 //! object's findings instead of its own symptom. Findings with the same cause are then merged.
 
 mod cluster;
 mod command;
-mod connection;
 mod finding;
 mod object;
 mod reader;
@@ -26,12 +24,13 @@ mod text;
 
 use jiff::Timestamp;
 
-pub use connection::{Connection, Step, Trace};
 pub use finding::{Assessment, Evidence, EvidenceSource, Finding, Fix, Health};
 pub use object::{GroupKind, ObjectRef};
 pub use reader::{
-    ClusterReader, ContainerLog, ReadError, SchedulingExplanation, SchedulingHint, ServedKind,
+    Change, ChangeKind, ClusterReader, ContainerLog, ReadError, SchedulingExplanation,
+    SchedulingHint, ServedKind,
 };
+pub use rules::connection::{Connection, Step, Trace};
 
 use cluster::Cluster;
 
@@ -53,14 +52,12 @@ pub fn diagnose(
     let cluster = Cluster::new(reader, rules::assess, now);
     let mut assessment = cluster.assess(object);
 
-    if assessment.health == Health::Healthy
-        && let Some(object) = cluster.get(object).found()
-    {
-        assessment.findings.extend(rules::pod::check_next_start(&cluster, &object));
-        assessment = Assessment::new(assessment.summary, assessment.findings);
+    if let Some(object) = cluster.get(object).found() {
+        assessment = rules::look_closer(&cluster, &object, assessment);
     }
 
     cluster.complete(&mut assessment.findings);
+    rules::change::attribute(&cluster, &mut assessment.findings);
     Report { result: assessment, unchecked: cluster.into_unchecked() }
 }
 
@@ -85,8 +82,9 @@ pub fn trace_connection(
     now: Timestamp,
 ) -> Report<Trace> {
     let cluster = Cluster::new(reader, rules::assess, now);
-    let mut trace = connection::trace(&cluster, connection);
+    let mut trace = rules::connection::trace(&cluster, connection);
 
     cluster.complete(&mut trace.findings);
+    rules::change::attribute(&cluster, &mut trace.findings);
     Report { result: trace, unchecked: cluster.into_unchecked() }
 }

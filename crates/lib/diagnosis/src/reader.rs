@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use jiff::Timestamp;
 
 use crate::object::{GroupKind, ObjectRef};
 
@@ -18,6 +19,9 @@ pub trait ClusterReader {
 
     /// Lists the objects of a kind. An empty `namespace` selects all namespaces.
     fn list(&self, kind: &GroupKind, namespace: &str) -> Result<Vec<Bytes>, ReadError>;
+
+    /// Returns the latest changes that users made to an object, newest first.
+    fn changes(&self, object: &ObjectRef) -> Result<Vec<Change>, ReadError>;
 
     /// Returns the last lines of a container's log.
     fn log_tail(&self, log: &ContainerLog) -> Result<String, ReadError>;
@@ -60,6 +64,34 @@ pub struct ServedKind {
     pub is_custom: bool,
 }
 
+/// A change from the cluster's history.
+#[derive(Debug, Clone)]
+pub struct Change {
+    /// The argument of `ironclad undo`.
+    pub id: i64,
+    /// When it was made.
+    pub time: Timestamp,
+    /// The name of the user who made it.
+    pub user: String,
+    /// What happened to the object.
+    pub kind: ChangeKind,
+    /// What an update changed, such as `image: web:1 → web:2`.
+    pub summary: String,
+    /// The paths that an update changed, such as `spec.template.spec.containers[web].image`.
+    pub fields: Vec<String>,
+}
+
+/// The operation of a [`Change`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChangeKind {
+    /// The object was created.
+    Created,
+    /// Its content, labels or annotations were changed.
+    Updated,
+    /// It was deleted.
+    Deleted,
+}
+
 /// Identifies the log of one run of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerLog {
@@ -69,6 +101,8 @@ pub struct ContainerLog {
     pub container: String,
     /// Selects the run before the current one, as `kubectl logs --previous` does.
     pub previous: bool,
+    /// Selects the log that the node has kept of a deleted pod.
+    pub deleted: bool,
 }
 
 /// The scheduler's view of an unschedulable pod.

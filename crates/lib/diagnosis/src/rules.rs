@@ -6,7 +6,9 @@
 
 mod admission;
 mod autoscaler;
+pub(crate) mod change;
 mod conditions;
+pub(crate) mod connection;
 mod deletion;
 mod disruption;
 mod gateway;
@@ -16,7 +18,9 @@ pub(crate) mod missing;
 pub(crate) mod network_policy;
 mod node;
 pub(crate) mod pod;
+mod rbac;
 pub(crate) mod scan;
+mod selector;
 pub(crate) mod service;
 pub(crate) mod sockets;
 mod storage;
@@ -26,7 +30,7 @@ mod workload;
 use component_helpers::annotations::WHY_IGNORE;
 
 use crate::cluster::{Cluster, Rule};
-use crate::finding::{Assessment, Finding};
+use crate::finding::{Assessment, Finding, Health};
 use crate::object::Object;
 
 /// Assesses an object with the rule for its kind.
@@ -54,6 +58,8 @@ pub(crate) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
         (gateway::GROUP, kind) if kind.ends_with("Route") => gateway::assess_route,
         (gateway::GROUP, "BackendTLSPolicy") => gateway::assess_policy,
         ("networking.k8s.io", "Ingress") => ingress::assess,
+        ("networking.k8s.io", "NetworkPolicy") => network_policy::assess,
+        ("rbac.authorization.k8s.io", "RoleBinding" | "ClusterRoleBinding") => rbac::assess_binding,
         ("policy", "PodDisruptionBudget") => disruption::assess,
         ("apiregistration.k8s.io", "APIService") => conditions::assess_api_service,
         (
@@ -66,7 +72,36 @@ pub(crate) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
     mute(cluster, object, rule(cluster, object))
 }
 
-/// Turns findings into notes if the object, or the workload that causes them, has the annotation for that.
+/// Adds the checks that read Secrets or logs even if nothing has failed. They are done only for the
+/// object that the user asked about.
+pub(crate) fn look_closer(cluster: &Cluster, object: &Object, known: Assessment) -> Assessment {
+    let mut findings = Vec::new();
+    if known.health == Health::Healthy {
+        findings.extend(pod::check_next_start(cluster, object));
+    }
+
+    if let Some(pod) = template::newest_pod(cluster, object) {
+        findings.extend(pod::inspect(cluster, &pod));
+        if known.health == Health::Healthy {
+            findings.extend(service::refused_by(cluster, &pod));
+            findings.extend(autoscaler::of_workload(cluster, &object.reference));
+        }
+    }
+
+    // Replicas and dependents have the same root, so this finds what is already explained.
+    findings.retain(|new| {
+        known.findings.iter().all(|it| it.root != new.root || it.reason != new.reason)
+    });
+    let findings = findings.into_iter().map(|finding| finding.affecting(&object.reference));
+    let added = mute(cluster, object, Assessment::new("", findings));
+
+    let health = known.health.max(added.health.min(Health::Degraded));
+    let findings = known.findings.into_iter().chain(added.findings);
+    Assessment { health, ..Assessment::new(known.summary, findings) }
+}
+
+/// Turns findings into notes if the object, or the workload that causes them, has the annotation
+/// for that.
 fn mute(cluster: &Cluster, object: &Object, assessment: Assessment) -> Assessment {
     let is_muted = |finding: &Finding| {
         let root = Some(&finding.root)

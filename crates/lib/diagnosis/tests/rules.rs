@@ -2,7 +2,11 @@
 //! `why` scenarios in `integration-tests` cover the messages of the real components.
 #![allow(clippy::unwrap_used)] // Test code.
 
+#[path = "rules/situations.rs"]
+mod situations;
+
 use std::cell::Cell;
+use std::net::SocketAddr;
 
 use bytes::Bytes;
 use diagnosis::{
@@ -24,6 +28,7 @@ struct FakeCluster {
     forbidden_kinds: Vec<&'static str>,
     log: Option<&'static str>,
     log_reads: Cell<usize>,
+    sockets: Option<Vec<SocketAddr>>,
     is_cancelled: bool,
 }
 
@@ -80,13 +85,17 @@ impl ClusterReader for FakeCluster {
         Ok(listed.map(|(_, json)| json.clone()).collect())
     }
 
+    fn changes(&self, _object: &ObjectRef) -> Result<Vec<diagnosis::Change>, ReadError> {
+        Ok(Vec::new())
+    }
+
     fn log_tail(&self, _log: &ContainerLog) -> Result<String, ReadError> {
         self.log_reads.set(self.log_reads.get() + 1);
         Ok(self.log.unwrap_or("last line").to_owned())
     }
 
-    fn listening_sockets(&self, _pod: &ObjectRef) -> Result<Vec<std::net::SocketAddr>, ReadError> {
-        Err(ReadError::Failed("no node".to_owned()))
+    fn listening_sockets(&self, _pod: &ObjectRef) -> Result<Vec<SocketAddr>, ReadError> {
+        self.sockets.clone().ok_or(ReadError::Failed("no node".to_owned()))
     }
 
     fn explain_scheduling(&self, _pod: &ObjectRef) -> Result<SchedulingExplanation, ReadError> {
@@ -374,41 +383,4 @@ fn conflict_over_an_ingress_port_is_reported_while_it_lasts() {
     let claim = json!({"ports": [{"port": 80}]});
     cluster.add("EndpointSlice.discovery.k8s.io/kube-system/ironclad-ingress", claim);
     assert_eq!(conflicts(&cluster), [false, true]);
-}
-
-#[test]
-fn crash_is_interpreted_with_the_spec() {
-    let denial = |rest| format!(r#"User "system:serviceaccount:a:default" cannot {rest}"#).leak();
-    let escalation = denial(r#"bind resource "clusterroles" in API group "" in the namespace "a""#);
-    let cluster_wide = denial(r#"list resource "secrets" in API group "" at the cluster scope"#);
-
-    for (log, reason, has_command) in [
-        ("exec /app: exec format error", "WrongArchitecture", false),
-        ("sh: set: \r: not found", "InterpreterNotFound", false),
-        ("lookup db on 10.96.0.10:53: no such host\nbye", "NameInOtherNamespace", true),
-        ("Error: connect ECONNREFUSED 127.0.0.1:5432\n  at connect", "ConnectsToLocalhost", true),
-        ("KeyError: 'DATABASE_URL'", "VariableMissing", true),
-        ("bind() to 0.0.0.0:80 failed (13: Permission denied)", "PrivilegedPort", true),
-        ("mkdir /data: permission denied", "FilePermissionDenied", true),
-        (escalation, "PermissionDenied", false),
-        (cluster_wide, "PermissionDenied", false),
-        ("cannot resolve ${DB}: no such host", "VariableNotExpanded", true),
-        ("invalid port tcp://10.96.0.7:6379", "ServiceLinkConflict", true),
-        ("Get http://redis:8080/: timed out", "ServicePortNotFound", true),
-        ("something else", "CrashLoop", true),
-    ] {
-        let mut cluster = FakeCluster { log: Some(log), ..FakeCluster::with_node() };
-        cluster.add("Service/b/db", json!({}));
-        cluster.add(
-            "Service/a/redis",
-            json!({"spec": {"clusterIP": "10.96.0.7", "ports": [{"port": 6379}]}}),
-        );
-        let mut pod = crashed_pod();
-        pod["spec"]["containers"][0]["env"] = json!([{"name": "DATABASE_URI", "value": "${DB}"}]);
-        let pod = cluster.add("Pod/a/p", pod);
-
-        let finding = diagnosis::diagnose(&cluster, &pod, NOW).result.findings.remove(0);
-        assert_eq!(finding.reason, reason, "{log}");
-        assert_eq!(finding.fixes.iter().any(|it| it.command.is_some()), has_command, "{log}");
-    }
 }

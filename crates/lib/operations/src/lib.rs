@@ -5,5 +5,6 @@
 
 pub mod drain;
 pub mod drain_plan;
+pub mod history;
 pub mod rollout;
 pub mod scale;

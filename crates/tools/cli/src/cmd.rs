@@ -15,6 +15,7 @@ pub(crate) mod doctor;
 pub(crate) mod down;
 pub(crate) mod exec;
 pub(crate) mod get;
+pub(crate) mod history;
 pub(crate) mod image;
 pub(crate) mod ingress;
 pub(crate) mod install;

@@ -32,7 +32,10 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ),
     (
         "Troubleshooting commands",
-        &["status", "why", "doctor", "describe", "logs", "exec", "attach", "ui"],
+        &[
+            "status", "why", "doctor", "describe", "history", "undo", "undelete", "logs", "exec",
+            "attach", "ui",
+        ],
     ),
     ("Other commands", &["sandbox", "migrate", "version", "completion"]),
     ("Expert commands", &["daemon", "csi-controller", "simulate"]),

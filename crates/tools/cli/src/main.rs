@@ -129,6 +129,12 @@ enum Command {
     Doctor(cmd::doctor::Args),
     /// Show details and events of resources
     Describe(cmd::describe::Args),
+    /// List who changed or deleted what, with diffs
+    History(cmd::history::HistoryArgs),
+    /// Revert a change from the history
+    Undo(cmd::history::UndoArgs),
+    /// Bring back a deleted object, or a namespace with its contents
+    Undelete(cmd::history::UndeleteArgs),
     /// Print container logs
     Logs(cmd::logs::Args),
     /// Run a command in a container
@@ -167,10 +173,14 @@ fn parse(arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
     command_line().try_get_matches_from(std::iter::once(&binary).chain(arguments))
 }
 
-/// Parses a Go-style duration such as `90s`, `1m30s` or `2h`. A bare number means seconds.
+/// Parses a Go-style duration such as `90s`, `1m30s` or `2h`, or days such as `7d`. A bare number
+/// means seconds.
 fn parse_duration(text: &str) -> anyhow::Result<Duration> {
     if let Ok(seconds) = text.parse() {
         return Ok(Duration::from_secs(seconds));
+    }
+    if let Some(Ok(days)) = text.strip_suffix('d').map(str::parse::<u16>) {
+        return Ok(Duration::from_secs(u64::from(days) * 24 * 3600));
     }
 
     apimachinery::time::parse_duration(text)
@@ -307,6 +317,9 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Get(args) => exit_success(cmd::get::main(&args)),
         Command::Describe(args) => exit_success(cmd::describe::main(&args)),
         Command::Why(args) => exit_success(cmd::why::main(&args)),
+        Command::History(args) => exit_success(cmd::history::history(&args)),
+        Command::Undo(args) => exit_success(cmd::history::undo(&args)),
+        Command::Undelete(args) => exit_success(cmd::history::undelete(&args)),
         Command::Delete(args) => exit_success(cmd::apply::delete(&args)),
         Command::Kubectl(args) => exit_success(cmd::kubectl::exec(&args.arguments)),
         Command::Ui(args) => exit_success(cmd::ui::main(&args)),

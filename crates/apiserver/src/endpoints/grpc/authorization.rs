@@ -164,6 +164,40 @@ impl CallAuthorizer {
         self.authorizer.allows(user, &attributes).await
     }
 
+    /// Returns whether `user` has a permission that decides what a response includes.
+    pub(super) async fn allows(&self, user: &User, attributes: &Attributes<'_>) -> bool {
+        self.authorizer.allows(user, attributes).await
+    }
+
+    /// Authorizes a read of the history. One of all resources is filtered instead, so it needs only
+    /// an authenticated user.
+    pub(super) async fn authorize_history(
+        &self,
+        user: &User,
+        selected: &Attributes<'_>,
+    ) -> Result<(), ApiError> {
+        audit_details::record_grpc_operation(
+            &Attributes { subresource: "history", ..*selected },
+            None,
+        )?;
+
+        match selected.resource {
+            "" if user.in_group(auth::identity::AUTHENTICATED) => Ok(()),
+            "" => Err(ApiError::Unauthorized),
+            _ => self.authorizer.check(user, selected).await,
+        }
+    }
+
+    /// Authorizes an operation on a namespaced object that no RoleBinding may grant.
+    pub(super) async fn authorize_cluster_wide(
+        &self,
+        user: &User,
+        attributes: &Attributes<'_>,
+    ) -> Result<(), ApiError> {
+        audit_details::record_grpc_operation(attributes, None)?;
+        self.authorizer.check(user, &Attributes { namespace: "", ..*attributes }).await
+    }
+
     /// Authorizes logs, exec, attach or port forwarding, and returns the request for the pod.
     pub(super) async fn authorize_pod_stream(
         &self,

@@ -25,7 +25,7 @@ use super::undecodable::UndecodableVersion;
 use super::{StoreEvent, WatchCache};
 use crate::encryption::DecryptError;
 use crate::storage::codec::{DecodeFailure, UndecodableValue};
-use crate::storage::etcd::{Etcd, StoreError};
+use crate::storage::etcd::{Etcd, REQUIRE_LEADER_HEADER, StoreError};
 use crate::storage::keys;
 use crate::storage::pager::Pager;
 
@@ -41,9 +41,6 @@ const MAX_WAITING_READERS: usize = 4096;
 /// Watch response metadata by which Ironclad's store promises that progress notifications are as
 /// fresh as a linearizable read. etcd's may be older.
 const PROGRESS_HEADER: &str = "ironclad-progress";
-
-/// Request metadata that makes an etcd member end the watch when it loses its leader.
-const REQUIRE_LEADER_HEADER: &str = "hasleader";
 
 /// How often values that could not be decrypted are tried again.
 const DECRYPT_RETRY_INTERVAL: Duration = Duration::from_secs(2);

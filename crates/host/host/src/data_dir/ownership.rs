@@ -18,20 +18,21 @@ pub const MARKER_FILE: &str = ".ironclad-data-dir";
 
 /// Directories that Ironclad creates in a data directory, in the order in which a purge deletes
 /// them. The PKI is last: while it exists, an interrupted purge cannot be started as a new cluster.
-pub const MANAGED_DIRECTORIES: [&str; 4] = ["node", "plan", "store", "pki"];
+pub const MANAGED_DIRECTORIES: [&str; 5] = ["node", "plan", "history", "store", "pki"];
 
 /// The names, without their extensions, of what Ironclad creates in each managed directory.
-const MANAGED_ENTRIES: [(&str, &str); 6] = [
+const MANAGED_ENTRIES: [(&str, &str); 7] = [
     (
         "node",
-        "containerd device-plugins dns-zone exec logs network pins plugins plugins_registry pods \
-         pulls registry resource_claims",
+        "containerd deleted-pod-logs device-plugins dns-zone exec logs network pins plugins \
+         plugins_registry pods pulls registry resource_claims",
     ),
     (
         "plan",
         "apiserver apiserver-urls applied controller-manager dns host-agent ingress ironclad \
          node-agent proxy restart scheduler store store-urls",
     ),
+    ("history", "journal"),
     ("store", "incomplete log member replaced snapshots state"),
     (
         "pki",

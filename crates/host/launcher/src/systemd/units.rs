@@ -99,7 +99,7 @@ fn settings_lines(plan: &HostPlan, daemon: Daemon) -> String {
     let mut lines = String::new();
 
     // The daemon's default directories are in its unit.
-    let defaults = ["store", "audit"].map(|name| plan.data_dir().dir().join(name));
+    let defaults = ["store", "audit", "history"].map(|name| plan.data_dir().dir().join(name));
     let is_elsewhere = |dir: &&Path| !defaults.iter().any(|default| dir.starts_with(default));
     for dir in written_dirs(plan, daemon).into_iter().filter(is_elsewhere) {
         let path = dir.display().to_string().replace('%', "%%");
@@ -120,14 +120,14 @@ fn settings_lines(plan: &HostPlan, daemon: Daemon) -> String {
 
 /// Returns the directories, named by its settings, that `daemon` writes to.
 fn written_dirs(plan: &HostPlan, daemon: Daemon) -> Vec<&Path> {
-    let dir = match daemon {
-        Daemon::Store => plan.store.as_ref().map(|store| store.data_dir.as_path()),
-        Daemon::ApiServer => {
-            plan.apiserver.as_ref().and_then(|api| api.audit.log.path.as_ref()?.parent())
+    let dirs = match (daemon, &plan.store, &plan.apiserver) {
+        (Daemon::Store, Some(store), _) => vec![Some(store.data_dir.as_path())],
+        (Daemon::ApiServer, _, Some(api)) => {
+            vec![api.audit.log.path.as_deref().and_then(Path::parent), api.history.dir.as_deref()]
         }
-        _ => None,
+        _ => Vec::new(),
     };
-    Vec::from_iter(dir.filter(|dir| dir.is_absolute()))
+    dirs.into_iter().flatten().filter(|dir| dir.is_absolute()).collect()
 }
 
 /// Returns whether the service of `daemon` runs as root instead of its own user.

@@ -4,27 +4,38 @@
 mod container;
 mod context;
 mod crash;
+mod environment;
 mod image;
+mod log;
+mod mistakes;
+mod mounts;
 mod probe;
 mod references;
 mod scheduling;
 
-use k8s_openapi::api::core::v1::{Node, PodStatus};
+use k8s_openapi::api::core::v1::{Node, Pod, PodStatus};
+use serde_json::{Value, json};
 
 use super::{missing, node};
 use crate::cluster::{Cluster, Lookup};
 use crate::command;
 use crate::finding::{Assessment, Finding, Health};
-use crate::object::{Object, ObjectRef};
+use crate::object::{Labels, Object, ObjectRef};
 use crate::text;
-use context::PodContext;
-pub(crate) use references::check_next_start;
+use context::{PodContext, Role, Run};
+pub(crate) use references::{check_next_start, configuration};
 
 /// A pod that has not started after this long needs attention, even without an error.
 const START_TIMEOUT_SECONDS: i64 = 120;
 
 /// How long a readiness gate may stay false before it needs attention.
 const READINESS_GATE_GRACE_SECONDS: i64 = 30;
+
+/// How long a `postStart` hook may run before it needs attention.
+const HOOK_GRACE_SECONDS: i64 = 60;
+
+/// Maximum number of containers that [`inspect`] reads the log and the configuration of.
+const MAX_INSPECTED_CONTAINERS: usize = 8;
 
 pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
     let status: PodStatus = object.status();
@@ -59,6 +70,69 @@ pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
     assessment.at_least(Health::Progressing)
 }
 
+/// Returns the mistakes in a pod's spec, and what its ready containers are failing at.
+pub(super) fn inspect(cluster: &Cluster, object: &Object) -> Vec<Finding> {
+    let pod = PodContext::new(cluster, object, object.status());
+    let mut findings = Vec::new();
+
+    for container in pod.containers().take(MAX_INSPECTED_CONTAINERS) {
+        findings.extend(mistakes::find(&container));
+        if container.status.ready
+            && container.running_since().is_some()
+            && container.role != Role::Init
+        {
+            findings.extend(crash::ongoing_error(&container));
+        }
+    }
+
+    findings
+}
+
+/// Explains the failure of a Job's pod that has been deleted, from the logs that its node has kept.
+pub(super) fn explain_deleted(cluster: &Cluster, job: &Object, name: &str) -> Option<Finding> {
+    if !cluster.get(&job.reference.sibling::<Pod>(name)).is_missing() {
+        return None;
+    }
+
+    let mut pod: Value = job.field(&["spec", "template"]);
+    let statuses = |list: &str| -> Value {
+        let containers = pod["spec"][list].as_array().into_iter().flatten();
+        containers.map(|container| json!({"name": container["name"]})).collect()
+    };
+    let status = json!({
+        "initContainerStatuses": statuses("initContainers"),
+        "containerStatuses": statuses("containers"),
+    });
+    let owner =
+        json!({"apiVersion": "batch/v1", "kind": "Job", "name": job.name(), "controller": true});
+
+    pod["status"] = status;
+    pod["metadata"] = json!({
+        "namespace": job.namespace(), "name": name,
+        "labels": job.field::<Labels>(&["spec", "template", "metadata", "labels"]),
+        "ownerReferences": [owner],
+    });
+    let object = cluster.add_deleted_pod(&pod)?;
+    let pod = PodContext::new(cluster, &object, object.status());
+
+    pod.containers().take(MAX_INSPECTED_CONTAINERS).find_map(|container| {
+        let log = container.read_log(Run::Exited);
+        let has_error = log::error_lines(&log).iter().any(log::Line::is_error);
+        let is_last = pod.spec.containers.last().is_some_and(|it| it.name == container.spec.name);
+        if !has_error && !is_last {
+            return None;
+        }
+
+        crash::interpret(&container, Run::Exited).or_else(|| {
+            let cause = format!("{container} failed{}.", log::quoted_headline(&log));
+            let finding = (pod.finding("ContainerFailed", cause).log_tail(&log, None))
+                .fixes(crash::leads(&container, &log))
+                .fix("Read the whole log", context::logs_command(&container.exit_log()));
+            (!log.trim().is_empty()).then_some(finding)
+        })
+    })
+}
+
 /// Returns the findings of the earliest lifecycle stage that has any.
 fn not_ready(pod: &PodContext, node_name: &str) -> Vec<Finding> {
     let node = ObjectRef::new::<Node>("", node_name);
@@ -79,6 +153,7 @@ fn not_ready(pod: &PodContext, node_name: &str) -> Vec<Finding> {
         container::lingering,
         setup_failure,
         readiness_gates,
+        hanging_hook,
         stalled,
     ];
     let mut results = stages.iter().map(|check| check(pod));
@@ -90,17 +165,18 @@ fn failure(pod: &PodContext) -> Vec<Finding> {
     let message = pod.status.message.as_deref().unwrap_or_default();
 
     let finding = match pod.status.reason.as_deref() {
-        Some("Evicted") => {
-            let first_sentence = message.split(". ").next().unwrap_or_default();
-            let cause = format!("The node evicted the pod: {}.", text::clause(first_sentence));
-            let fix = "Raise the pod's request and limit for that resource, or use less of it";
-            pod.finding("Evicted", cause).fixes([pod.owner.edit(fix)])
-        }
+        Some("Evicted") => eviction(pod, message),
         Some("DeadlineExceeded") => pod
             .finding("DeadlineExceeded", "The pod ran longer than its activeDeadlineSeconds.")
             .fixes([pod.owner.edit("Raise activeDeadlineSeconds")]),
         Some(reason) => pod
-            .finding("PodRejected", format!("The node rejected or stopped the pod ({reason})."))
+            .finding(
+                "PodRejected",
+                format!(
+                    "The node rejected or stopped the pod ({reason}): {}.",
+                    text::clause(message.trim_start_matches("Pod was rejected: "))
+                ),
+            )
             .fixes([pod.owner.edit("Change what the node objects to, or use another node")]),
         None => match container::check_all(pod) {
             findings if !findings.is_empty() => return findings,
@@ -111,6 +187,23 @@ fn failure(pod: &PodContext) -> Vec<Finding> {
     };
 
     vec![finding.status(message)]
+}
+
+fn eviction(pod: &PodContext, message: &str) -> Finding {
+    let first_sentence = message.split(". ").next().unwrap_or_default();
+    let cause = format!("The node evicted the pod: {}.", text::clause(first_sentence));
+    let finding = pod.finding("Evicted", cause);
+
+    if let Some(volume) = text::between(message, "EmptyDir volume \"", "\"") {
+        return finding.fixes([pod.owner.raise_size_limit(volume)]);
+    }
+
+    let fix = if message.contains("ephemeral") {
+        "Raise the ephemeral-storage request and limit, or write to a persistent volume"
+    } else {
+        "Raise the pod's request and limit for that resource, or use less of it"
+    };
+    finding.fixes([pod.owner.edit(fix)])
 }
 
 /// Reports that `pod` waits for the data of the PersistentVolume `volume`.
@@ -196,6 +289,24 @@ fn readiness_gates(pod: &PodContext) -> Vec<Finding> {
     });
 
     Vec::from_iter(finding)
+}
+
+/// Reports a container that does not count as started, because its `postStart` hook still runs.
+fn hanging_hook(pod: &PodContext) -> Vec<Finding> {
+    let findings = pod.containers().filter_map(|container| {
+        container.spec.lifecycle.as_ref()?.post_start.as_ref()?;
+        let start = container.last_event("Started", "").or(container.last_event("Created", ""))?;
+
+        let cause =
+            format!("{container} does not count as started until its postStart hook returns.");
+        let finding = (pod.finding("PostStartHookFailed", cause))
+            .progressing_if(start.age_seconds < HOOK_GRACE_SECONDS)
+            .events([start])
+            .fixes([pod.owner.edit("Make lifecycle.postStart exit, or remove it")]);
+        (container.status.started != Some(true)).then_some(finding)
+    });
+
+    findings.collect()
 }
 
 /// Reports a pod that has been unready for long without a known error.

@@ -275,6 +275,7 @@ fn merge_manifest_entries(
         is_by(entry, "kubectl-client-side-apply", "Update")
             || is_by(entry, "kubectl", "Apply")
             || is_by(entry, UNDO_FIELD_MANAGER, "Update")
+            || is_by(entry, operations::history::UNDO_FIELD_MANAGER, "Update")
             || entry["fieldsV1"]["f:metadata"]["f:annotations"][format!("f:{ROLLED_BACK}")]
                 .is_object()
     };

@@ -5,6 +5,8 @@ use diagnosis::{
 };
 use wire::apiserver as pb;
 
+use crate::endpoints::grpc::history::VisibleChange;
+
 /// Maximum number of affected objects that a finding names.
 const MAX_AFFECTED: usize = 20;
 
@@ -95,5 +97,26 @@ fn health(health: Health) -> i32 {
         Health::Progressing => pb::Health::Progressing,
         Health::Degraded => pb::Health::Degraded,
         Health::Failing => pb::Health::Failing,
+    })
+}
+
+/// Converts a change, unless it is a purge or belongs to a deleted namespace.
+pub(super) fn change(visible: VisibleChange) -> Option<diagnosis::Change> {
+    let VisibleChange { change, fields } = visible;
+    let kind = match change.operation() {
+        _ if change.former_namespace => return None,
+        pb::change::Operation::Create => diagnosis::ChangeKind::Created,
+        pb::change::Operation::Update => diagnosis::ChangeKind::Updated,
+        pb::change::Operation::Delete => diagnosis::ChangeKind::Deleted,
+        pb::change::Operation::Purge => return None,
+    };
+
+    Some(diagnosis::Change {
+        id: change.id,
+        time: jiff::Timestamp::from_millisecond(change.time_millis).ok()?,
+        user: change.user,
+        kind,
+        summary: change.summary,
+        fields: fields.into_iter().map(|field| field.path).collect(),
     })
 }

@@ -10,7 +10,8 @@ use api::resource::Resource;
 use auth::User;
 use bytes::Bytes;
 use diagnosis::{
-    ClusterReader, ContainerLog, GroupKind, ObjectRef, ReadError, SchedulingExplanation, ServedKind,
+    Change, ClusterReader, ContainerLog, GroupKind, ObjectRef, ReadError, SchedulingExplanation,
+    ServedKind,
 };
 use futures::TryStreamExt as _;
 use tokio::runtime::Handle;
@@ -25,6 +26,7 @@ use crate::audit::AuditContext;
 use crate::endpoints::audit_details;
 use crate::endpoints::grpc::GrpcService;
 use crate::endpoints::grpc::explain::ExplainService;
+use crate::history;
 use crate::registry::Outcome;
 use crate::request::{Action, ListOptions};
 
@@ -37,6 +39,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much of a log is searched for the cause of an exit.
 const LOG_TAIL_LINES: i64 = 50;
 const MAX_LOG_BYTES: u16 = 60_000;
+
+/// How many changes of an object are searched for the cause of a failure.
+const MAX_CHANGES: u32 = 10;
 
 /// Maximum size of the objects that one diagnosis reads. It holds them decompressed.
 const MAX_READ_BYTES: usize = 768 << 20;
@@ -175,12 +180,26 @@ impl ClusterReader for CallerReader {
         }
     }
 
+    fn changes(&self, object: &ObjectRef) -> Result<Vec<Change>, ReadError> {
+        let Some(resource) = self.resources.get(&object.kind) else { return Ok(Vec::new()) };
+        let request = pb::ListChangesRequest {
+            object: Some(history::object_key(resource, &object.namespace, &object.name)),
+            limit: MAX_CHANGES,
+            ..pb::ListChangesRequest::default()
+        };
+
+        let listed = self.block_on(self.api.visible_changes(self.user.clone(), request));
+        let (changes, _gaps) = listed.map_err(read_error)?;
+        Ok(changes.into_iter().filter_map(convert::change).collect())
+    }
+
     fn log_tail(&self, log: &ContainerLog) -> Result<String, ReadError> {
         let call = self.call(pb::LogsRequest {
             namespace: log.pod.namespace.clone(),
             pod: log.pod.name.clone(),
             container: log.container.clone(),
             previous: log.previous,
+            deleted: log.deleted,
             tail_lines: Some(LOG_TAIL_LINES),
             limit_bytes: Some(MAX_LOG_BYTES.into()),
             ..pb::LogsRequest::default()

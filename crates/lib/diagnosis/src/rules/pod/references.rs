@@ -54,8 +54,7 @@ pub(super) fn check(pod: &PodContext) -> Vec<Finding> {
     findings
 }
 
-/// Returns what a pod or workload lacks for its next start. This reads Secrets even for a healthy
-/// object, so it is done only for the object that the user asked about.
+/// Returns what a pod or workload lacks for its next start.
 pub(crate) fn check_next_start(cluster: &Cluster, object: &Object) -> Vec<Finding> {
     let this = &object.reference;
     let spec: PodSpec = match this.kind.kind.as_str() {
@@ -68,9 +67,12 @@ pub(crate) fn check_next_start(cluster: &Cluster, object: &Object) -> Vec<Findin
     let references = required(this, &spec);
     let findings =
         references.iter().filter_map(|reference| check_reference(cluster, reference, &[]));
-    findings
-        .map(|finding| finding.degraded().spec("The next start will fail").affecting(this))
-        .collect()
+    findings.map(|finding| finding.degraded().spec("The next start will fail")).collect()
+}
+
+/// Returns the ConfigMaps and Secrets that a pod needs.
+pub(crate) fn configuration(pod: &ObjectRef, spec: &PodSpec) -> Vec<ObjectRef> {
+    required(pod, spec).into_iter().map(|reference| reference.target).collect()
 }
 
 /// Returns the references that are not optional.
@@ -127,7 +129,7 @@ fn check_reference(cluster: &Cluster, reference: &Reference, events: &[Event]) -
     Some(finding.spec(format!("{} requires it", reference.user)))
 }
 
-fn missing_key(object: &Object, required: &[String]) -> Option<Finding> {
+pub(super) fn missing_key(object: &Object, required: &[String]) -> Option<Finding> {
     // Values are never parsed, so that none can end up in a finding.
     let mut keys: BTreeMap<String, IgnoredAny> = object.field(&["data"]);
     keys.append(&mut object.field(&["binaryData"]));

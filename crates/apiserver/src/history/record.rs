@@ -1,0 +1,154 @@
+//! What is recorded about a write, and which writes are recorded.
+
+use api::resource::Resource;
+use apimachinery::Subresource;
+use apimachinery::history::{has_tracked_change, is_replica_resource};
+use apimachinery::meta;
+use apimachinery::value::Value;
+use bytes::Bytes;
+use wire::apiserver::change::Operation;
+use wire::apiserver::{Change, ObjectKey};
+
+use crate::request::{Action, Request};
+
+/// A longer user name or field manager is cut to this many characters.
+const MAX_NAME_CHARS: usize = 256;
+
+/// The labels of the Endpoints and EndpointSlices that a controller maintains.
+const MANAGED_BY_LABELS: [&str; 2] =
+    ["endpoints.kubernetes.io/managed-by", "endpointslice.kubernetes.io/managed-by"];
+
+/// A change without its versions. The store and the journal hold it in this encoding.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Record {
+    /// Its `id` is set once the write has a revision.
+    #[prost(message, required, tag = "1")]
+    pub(crate) change: Change,
+    /// The object's key in the store, which also selects the key that encrypts its versions.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) storage_key: Bytes,
+    /// Whether an earlier write of this API server was committed without a record.
+    #[prost(bool, tag = "3")]
+    pub(crate) follows_gap: bool,
+    /// The size of the versions in the journal.
+    #[prost(uint64, tag = "4")]
+    pub(crate) versions_bytes: u64,
+}
+
+impl Record {
+    pub(crate) fn object(&self) -> &ObjectKey {
+        static NONE: ObjectKey = ObjectKey {
+            group: String::new(),
+            resource: String::new(),
+            namespace: String::new(),
+            name: String::new(),
+        };
+        self.change.object.as_ref().unwrap_or(&NONE)
+    }
+
+    /// Returns the namespace whose history has this change.
+    pub(crate) fn scope(&self) -> &str {
+        scope_of(self.object())
+    }
+
+    /// Returns whether this change is of little value, and must not displace the others.
+    pub(super) fn is_routine(&self) -> bool {
+        let Change { automatic, controller, .. } = &self.change;
+        let ObjectKey { group, resource, .. } = self.object();
+
+        (!controller.is_empty() && is_replica_resource(group, resource))
+            || (*automatic && self.change.operation() != Operation::Delete)
+    }
+}
+
+/// Returns an object's namespace or, for a Namespace, its name.
+pub(crate) fn scope_of(object: &ObjectKey) -> &str {
+    let is_namespace = object.group.is_empty() && object.resource == "namespaces";
+    if is_namespace { &object.name } else { &object.namespace }
+}
+
+/// A write that is about to be committed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Mutation<'a> {
+    Create(&'a Value),
+    Update { old: &'a Value, new: &'a Value },
+    Delete(&'a Value),
+}
+
+/// Describes a write, without its time and namespace UID. Returns `None` if it is not recorded.
+pub(super) fn describe(request: &Request, mutation: Mutation<'_>) -> Option<Change> {
+    let resource = &*request.resource;
+    let automatic = is_automatic(request);
+    let (operation, object) = match mutation {
+        Mutation::Create(object) => (Operation::Create, object),
+        Mutation::Update { new, .. } => (Operation::Update, new),
+        Mutation::Delete(object) => (Operation::Delete, object),
+    };
+
+    // Most writes end here, before anything is compared.
+    let is_report = matches!(request.subresource, Some(Subresource::Status | Subresource::Binding));
+    if (automatic && is_report) || is_churn(resource, operation, object, automatic) {
+        return None;
+    }
+    match mutation {
+        Mutation::Update { old, new } if !has_tracked_change(old, new) => return None,
+        Mutation::Delete(object) if meta::deletion_timestamp(object).is_some() => return None,
+        _ => {}
+    }
+
+    let controller = meta::controller(object)
+        .map(|owner| format!("{}/{}", owner["kind"].text(), owner["name"].text()));
+    let field_manager = match &request.action {
+        Action::Create { options, .. }
+        | Action::Update { options, .. }
+        | Action::Patch { options, .. } => options.manager.as_str(),
+        _ => "",
+    };
+
+    Some(Change {
+        operation: operation.into(),
+        object: Some(ObjectKey {
+            group: resource.group.to_string(),
+            resource: resource.plural.to_string(),
+            namespace: if resource.namespaced { meta::namespace(object) } else { "" }.to_owned(),
+            name: meta::name(object).to_owned(),
+        }),
+        kind: resource.kind.to_string(),
+        uid: meta::uid(object).to_owned(),
+        user: bounded(&request.user.name),
+        field_manager: bounded(field_manager),
+        automatic,
+        controller: bounded(&controller.unwrap_or_default()),
+        ..Change::default()
+    })
+}
+
+pub(super) fn bounded(name: &str) -> String {
+    name.chars().take(MAX_NAME_CHARS).collect()
+}
+
+/// Returns whether a component of the cluster makes the request on its own.
+fn is_automatic(request: &Request) -> bool {
+    let mut components = auth::cert_dir::COMPONENTS.iter().filter(|(_, _, group)| group.is_none());
+    request.is_internal()
+        || request.user.node().is_some()
+        || components.any(|(_, user, _)| *user == request.user.name)
+}
+
+/// Returns whether a write only follows from other objects, or reports on them.
+fn is_churn(resource: &Resource, operation: Operation, object: &Value, automatic: bool) -> bool {
+    match (&*resource.group, &*resource.plural) {
+        ("" | "events.k8s.io", "events") | ("coordination.k8s.io", _) => true,
+        _ if !automatic => false,
+        ("", "endpoints") | ("discovery.k8s.io", "endpointslices") => {
+            operation != Operation::Delete
+                || MANAGED_BY_LABELS.iter().any(|label| meta::label(object, label).is_some())
+        }
+        // The deletion of a pod is kept, because it leads to the pod's logs.
+        (group, plural) => {
+            operation != Operation::Delete
+                && is_replica_resource(group, plural)
+                && meta::controller(object).is_some()
+        }
+    }
+}

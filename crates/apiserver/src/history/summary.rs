@@ -1,0 +1,150 @@
+//! Says in one line what an update changed.
+
+use std::collections::BTreeSet;
+
+use apimachinery::history::{item_names, tracked};
+use apimachinery::meta;
+use apimachinery::value::Value;
+
+/// How many fields a summary names.
+const MAX_NAMED_FIELDS: usize = 3;
+
+/// A longer value is left out.
+const MAX_VALUE_BYTES: usize = 100;
+
+/// Items are matched by name only in lists up to this length, because that is quadratic.
+const MAX_MATCHED_ITEMS: usize = 200;
+
+/// One field that an update changed.
+#[derive(Debug)]
+pub(crate) struct ChangedField {
+    /// Such as `spec.template.spec.containers[web].image`.
+    pub(crate) path: String,
+    /// Such as `image: web:1 → web:2`.
+    description: String,
+}
+
+/// Returns the fields in which two versions differ. The values of a Secret are left out.
+pub(crate) fn changed_fields(before: &Value, after: &Value) -> Vec<ChangedField> {
+    let mut walk =
+        Walk { fields: Vec::new(), shows_values: meta::type_meta(after) != ("v1", "Secret") };
+    walk.compare("", "", Some(&tracked(before)), Some(&tracked(after)));
+    walk.fields
+}
+
+/// Joins the first few fields.
+pub(crate) fn summarize(fields: &[ChangedField]) -> String {
+    let named = fields.iter().take(MAX_NAMED_FIELDS).map(|field| field.description.as_str());
+    let named = named.collect::<Vec<_>>().join(", ");
+
+    match fields.len().saturating_sub(MAX_NAMED_FIELDS) {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
+
+struct Walk {
+    fields: Vec<ChangedField>,
+    shows_values: bool,
+}
+
+impl Walk {
+    /// Compares the field at `path`, whose short name is `label`.
+    fn compare(&mut self, path: &str, label: &str, old: Option<&Value>, new: Option<&Value>) {
+        if old == new {
+            return;
+        }
+
+        let present = || old.into_iter().chain(new);
+        let is_plain_map = |map: &Value| map.as_object().is_some() && !map.has("name");
+        let is_on_both_sides = old.is_some() && new.is_some();
+        if present().all(|it| is_plain_map(it) || (is_on_both_sides && it.as_object().is_some())) {
+            let keys: BTreeSet<&str> = present().flat_map(Value::members).map(|it| it.0).collect();
+            let count = self.fields.len();
+
+            for key in keys {
+                let [old, new] = [old, new].map(|map| map?.get(key));
+                self.compare(&format!("{path}.{key}"), &member_label(label, key), old, new);
+            }
+            if self.fields.len() > count {
+                return;
+            }
+        }
+
+        let is_short = |list: &Value| list.items().len() <= MAX_MATCHED_ITEMS;
+        if present().all(|list| is_short(list) && item_names(list).is_some()) {
+            let names: BTreeSet<&str> = present().filter_map(item_names).flatten().collect();
+            let count = self.fields.len();
+
+            for name in names {
+                let is_named = |item: &&Value| item["name"].text() == name;
+                let [old, new] = [old, new].map(|list| list?.items().iter().find(is_named));
+                self.compare(&format!("{path}[{name}]"), &format!("{label} {name}"), old, new);
+            }
+            if self.fields.len() > count {
+                return;
+            }
+        }
+
+        let description = match (old.map(|it| self.show(it)), new.map(|it| self.show(it))) {
+            (Some(Some(old)), Some(Some(new))) => format!("{label}: {old} → {new}"),
+            (None, Some(Some(new))) => format!("{label}: set to {new}"),
+            (None, _) => format!("{label}: added"),
+            (_, None) => format!("{label}: removed"),
+            _ => format!("{label}: changed"),
+        };
+        let path = path.trim_start_matches('.').to_owned();
+        self.fields.push(ChangedField { path, description });
+    }
+
+    fn show(&self, value: &Value) -> Option<String> {
+        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let is_short = (1..=MAX_VALUE_BYTES).contains(&text.len()) && !text.contains('\n');
+        (self.shows_values && is_short && value.as_object().is_none()).then_some(text)
+    }
+}
+
+/// Returns the short name of the member `key` of the field that is called `parent`.
+fn member_label(parent: &str, key: &str) -> String {
+    let is_structure = matches!(parent, "" | "metadata" | "spec" | "template" | "resources");
+    match key {
+        "value" if !parent.is_empty() => parent.to_owned(),
+        _ if is_structure || parent.starts_with("containers ") => key.to_owned(),
+        _ => format!("{}.{key}", parent.rsplit('.').next().unwrap_or(parent)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn summary_names_the_changed_fields() {
+        let pod = |container: &str| format!("spec: {{containers: [{{name: web, {container}}}]}}");
+        let secret =
+            |value: &str| format!("{{apiVersion: v1, kind: Secret, data: {{a: {value}}}}}");
+
+        for (before, after, expected) in [
+            (pod("image: 'web:1'"), pod("image: 'web:2'"), "image: web:1 → web:2"),
+            (pod("env: [{name: A, value: x}]"), pod("env: [{name: A, value: z}]"), "env A: x → z"),
+            (pod("image: a"), pod("image: a, env: [{name: A}]"), "env A: added"),
+            (
+                pod("resources: {limits: {memory: 1Gi}}"),
+                pod("resources: {limits: {memory: 1Mi}}"),
+                "limits.memory: 1Gi → 1Mi",
+            ),
+            (pod("args: [a]"), pod("args: [b]"), r#"args: ["a"] → ["b"]"#),
+            ("{}".into(), "metadata: {labels: {a: b}}".into(), "labels.a: set to b"),
+            (secret("b2xk"), secret("bmV3"), "data.a: changed"),
+            (
+                "data: {a: x, b: x, c: x, d: x}".into(),
+                "{}".into(),
+                "data.a: removed, data.b: removed, data.c: removed and 1 more",
+            ),
+        ] {
+            let [before, after] = [before, after]
+                .map(|yaml| apimachinery::codec::yaml::parse(yaml.as_bytes()).unwrap().value);
+            assert_eq!(summarize(&changed_fields(&before, &after)), expected);
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Names the change that a failure followed, and how to undo it.
+
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
+
+use super::{pod, template};
+use crate::cluster::Cluster;
+use crate::finding::{EvidenceSource, Finding, Fix};
+use crate::object::{Object, ObjectRef};
+use crate::reader::{Change, ChangeKind};
+use crate::text;
+
+/// Maximum number of findings that are matched with a change, and of objects for each.
+const MAX_ATTRIBUTED_FINDINGS: usize = 5;
+const MAX_SUSPECTS: usize = 12;
+
+/// A change that cannot be tied to the failure is mentioned only if it is at most this old.
+const RECENT_SECONDS: i64 = 24 * 3600;
+
+/// A failure that starts within this time after a change is attributed to it.
+const MAX_DELAY_SECONDS: i64 = 600;
+
+/// Adds to each problem the latest change that may have caused it.
+pub(crate) fn attribute(cluster: &Cluster, findings: &mut [Finding]) {
+    let problems = findings.iter_mut().filter(|finding| finding.needs_attention());
+
+    for finding in problems.take(MAX_ATTRIBUTED_FINDINGS) {
+        let changes = suspects(cluster, finding).into_iter().filter_map(|object| {
+            let mut changes = cluster.changes(&object).into_iter();
+            Some((changes.find(|change| is_relevant(cluster, finding, &object, change))?, object))
+        });
+        let Some((change, object)) = changes.max_by_key(|(change, _)| change.id) else { continue };
+
+        let what = describe(&object, &change);
+        let when = format!("{} ({})", change.time.strftime("%H:%M UTC"), cluster.ago(change.time));
+        let undo = |condition: &str| {
+            let effect = match change.kind {
+                ChangeKind::Created => "Undo that change, which deletes the object",
+                ChangeKind::Updated => "Undo that change",
+                ChangeKind::Deleted => "Bring the deleted object back",
+            };
+            Fix::new(format!("{effect}{condition}"), format!("ironclad undo {}", change.id))
+        };
+
+        if follows(cluster, finding, &object, &change) {
+            finding.add_change(format!("Failing since {when}, when {what}"));
+            finding.fixes.insert(0, undo(""));
+        } else if cluster.seconds_since(change.time) <= RECENT_SECONDS {
+            finding.add_change(format!("At {when}, {what}"));
+            finding.fixes.push(undo(", if it is the cause"));
+        }
+    }
+}
+
+/// Returns the objects that users maintain and whose change can cause a finding.
+fn suspects(cluster: &Cluster, finding: &Finding) -> Vec<ObjectRef> {
+    let mut suspects = vec![finding.root.clone()];
+    let on_path = finding.path.iter().filter_map(|object| cluster.get(object).found());
+
+    // The end of the path refers to the root, and a change of that reference is a cause too.
+    let referrer = on_path.clone().rfind(|object| object.reference != finding.root);
+    suspects.extend(referrer.map(|object| top_owner(cluster, &object)));
+
+    // A process may fail because of any configuration that it reads.
+    let has_log = finding.evidence.iter().any(|it| it.source == EvidenceSource::Log);
+    for pod in on_path.filter(|object| has_log && object.reference.is::<Pod>()) {
+        suspects.extend(pod::configuration(&pod.reference, &pod.spec::<PodSpec>()));
+    }
+
+    suspects.dedup();
+    suspects.truncate(MAX_SUSPECTS);
+    suspects
+}
+
+fn top_owner(cluster: &Cluster, object: &Object) -> ObjectRef {
+    if object.reference.is::<Pod>() {
+        return template::TemplateOwner::of(cluster, object).reference;
+    }
+    object.reference.clone()
+}
+
+fn is_relevant(cluster: &Cluster, finding: &Finding, object: &ObjectRef, change: &Change) -> bool {
+    let is_missing = || cluster.get(object).is_missing();
+
+    match change.kind {
+        ChangeKind::Deleted => is_missing(),
+        // Only these kinds break other objects by existing. Deleting anything else is no fix.
+        ChangeKind::Created => {
+            let restricts =
+                matches!(&*object.kind.kind, "NetworkPolicy" | "ResourceQuota" | "LimitRange")
+                    || object.kind.group == "admissionregistration.k8s.io";
+            restricts && *object == finding.root && !is_missing()
+        }
+        // Neither scaling nor a restart changes what a workload runs.
+        ChangeKind::Updated if template::is_workload(object) => change.fields.iter().any(|field| {
+            field.starts_with("spec.")
+                && field != "spec.replicas"
+                && !field.ends_with("/restartedAt")
+        }),
+        ChangeKind::Updated => !is_missing(),
+    }
+}
+
+/// Returns whether a finding began with a change, as far as its objects tell.
+fn follows(cluster: &Cluster, finding: &Finding, object: &ObjectRef, change: &Change) -> bool {
+    if change.kind == ChangeKind::Deleted && *object == finding.root {
+        return true;
+    }
+
+    // A pod that existed before the change may have failed before it, too.
+    let pods = finding.affected.iter().filter(|object| object.is::<Pod>());
+    let onsets = pods.filter_map(|pod| Some(cluster.get(pod).found()?.metadata.creation_timestamp));
+    onsets.min().is_some_and(|onset| {
+        (0..=MAX_DELAY_SECONDS).contains(&(onset.as_second() - change.time.as_second()))
+    })
+}
+
+fn describe(object: &ObjectRef, change: &Change) -> String {
+    let Change { user, summary, .. } = change;
+    match change.kind {
+        ChangeKind::Created => format!("{user} created {object}"),
+        ChangeKind::Deleted => format!("{user} deleted {object}"),
+        ChangeKind::Updated => format!("{user} changed {object}: {}", text::truncate(summary)),
+    }
+}

@@ -1,0 +1,448 @@
+//! Recreates a deleted object together with what was deleted because of it: the contents of a
+//! namespace, or the objects that it controlled.
+//!
+//! Each object is created anew and gets a new UID. A Namespace or PersistentVolumeClaim names its
+//! former UID in an annotation, for which the cluster gives it its history and data back.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use apimachinery::history::{UNDELETED_FROM_ANNOTATION, former_uids, is_replica_resource, tracked};
+use apimachinery::meta;
+use apimachinery::value::Value;
+use client::{Client, Key, Kind, Patch};
+use serde_json::json;
+use wire::apiserver::change::Operation;
+use wire::apiserver::{Change, ListChangesRequest, ObjectKey, gap};
+
+use super::{
+    Diff, History, HistoryError, OnConflict, display_name, irreversible, key_of, kind_of,
+    object_of, parse,
+};
+
+/// The annotations in which controllers record the binding of a claim.
+const BINDING_ANNOTATION_PREFIXES: [&str; 3] =
+    ["pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/storage-provisioner"];
+
+/// The labels in which a Job has its own UID.
+const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+
+/// The cluster publishes this in every namespace.
+const ROOT_CA_CONFIG_MAP: &str = "configmap/kube-root-ca.crt";
+
+/// How many former UIDs an object keeps.
+const MAX_FORMER_UIDS: usize = 16;
+
+/// The objects to recreate.
+#[derive(Debug)]
+pub struct Undelete {
+    /// In the order of their creation.
+    pub objects: Vec<Restoration>,
+    /// For each object that stays deleted, its name and why.
+    pub skipped: Vec<String>,
+    /// Adds every line of the object whose deletion is undone.
+    pub diff: Diff,
+    on_conflict: OnConflict,
+}
+
+/// One object to recreate.
+#[derive(Debug)]
+pub struct Restoration {
+    /// Its name as kubectl prints it.
+    pub name: String,
+    kind: Kind,
+    key: Key,
+    stage: Stage,
+    /// Its last version.
+    deleted: Value,
+}
+
+/// What became of a [`Restoration`].
+#[derive(Debug)]
+pub enum Outcome {
+    /// The object exists again.
+    Restored,
+    /// The Service exists again, but another one had taken its cluster IP or a node port.
+    RestoredWithNewAddresses,
+    /// An object with that name exists, and was left as it is.
+    Exists,
+    /// The API server rejected it.
+    Failed(client::Error),
+}
+
+/// The order of creation. A stage starts only if the earlier ones are complete, so that no pod runs
+/// without its NetworkPolicy, and no controller replaces a claim or a Secret with an empty one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Namespace,
+    /// A token Secret is deleted without its ServiceAccount, and a binding is checked against its Role.
+    Identities,
+    Dependencies,
+    Workloads,
+    /// Operators create the workloads of their objects if those are missing.
+    CustomResources,
+    /// A new quota rejects every object until its usage is known.
+    Quotas,
+}
+
+impl Stage {
+    fn of(kind: &Kind) -> Self {
+        match (kind.group.as_str(), kind.resource.as_str()) {
+            ("", "namespaces") => Self::Namespace,
+            ("", "serviceaccounts") | ("rbac.authorization.k8s.io", "roles") => Self::Identities,
+            ("", "resourcequotas") => Self::Quotas,
+            ("", "pods" | "replicationcontrollers") | ("apps" | "batch" | "autoscaling", _) => {
+                Self::Workloads
+            }
+            (group, _) if !group.contains('.') || group.ends_with(".k8s.io") => Self::Dependencies,
+            _ => Self::CustomResources,
+        }
+    }
+}
+
+pub(super) fn is_namespace_deletion(change: &Change) -> bool {
+    let ObjectKey { group, resource, .. } = object_of(change);
+    change.operation() == Operation::Delete && group.is_empty() && resource == "namespaces"
+}
+
+fn is_replica(change: &Change) -> bool {
+    let ObjectKey { group, resource, .. } = object_of(change);
+    !change.controller.is_empty() && is_replica_resource(&group, &resource)
+}
+
+impl Undelete {
+    pub(super) async fn plan(
+        history: &History,
+        root: &Change,
+        on_conflict: OnConflict,
+    ) -> Result<Self, HistoryError> {
+        let first = Restoration::new(root)?;
+        if is_replica(root) {
+            let reason = format!("{} replaces it. Undelete that, if it is gone", root.controller);
+            return Err(irreversible(root, reason));
+        }
+        if let Some(reason) = first.obstacle() {
+            return Err(irreversible(root, format!("it {reason}")));
+        }
+        first.check_name_is_free(&history.client, root).await?;
+
+        let diff = Diff::between(&Value::Null, &first.manifest());
+        let mut plan = Self { objects: vec![first], skipped: Vec::new(), diff, on_conflict };
+        for change in deleted_with(history, root, on_conflict).await? {
+            let change = history.get(change.id, change.object).await?;
+            if !change.unreadable.is_empty() {
+                let reason = format!("{}: {}", display_name(&change), change.unreadable);
+                match on_conflict {
+                    OnConflict::Fail => return Err(irreversible(root, reason)),
+                    OnConflict::Force => plan.skipped.push(reason),
+                }
+                continue;
+            }
+
+            let object = Restoration::new(&change)?;
+            match object.obstacle() {
+                Some(reason) => plan.skipped.push(format!("{} {reason}", object.name)),
+                None => plan.objects.push(object),
+            }
+        }
+
+        plan.objects.sort_by(|a, b| (a.stage, &a.name).cmp(&(b.stage, &b.name)));
+        Ok(plan)
+    }
+
+    pub(super) async fn apply(
+        &self,
+        client: &Client,
+        mut report: impl FnMut(&Restoration, &Outcome),
+    ) -> Result<(), HistoryError> {
+        let mut failures = 0;
+        let mut present = Vec::new();
+
+        for stage in self.objects.chunk_by(|a, b| a.stage == b.stage) {
+            for object in stage {
+                let outcome = object.create(client).await.unwrap_or_else(Outcome::Failed);
+                report(object, &outcome);
+                match outcome {
+                    Outcome::Failed(_) => failures += 1,
+                    _ => present.push(object),
+                }
+            }
+
+            let is_fatal = self.on_conflict == OnConflict::Fail || present.is_empty();
+            if failures > 0 && is_fatal {
+                return Err(HistoryError::Incomplete(failures));
+            }
+        }
+
+        Ok(restore_owners(client, &present).await?)
+    }
+}
+
+/// Returns the last deletion of each object that was deleted because of `root`, without versions.
+async fn deleted_with(
+    history: &History,
+    root: &Change,
+    on_conflict: OnConflict,
+) -> Result<Vec<Change>, HistoryError> {
+    /// How far the clocks of two API servers may differ.
+    const CLOCK_SKEW_MILLIS: i64 = 60_000;
+
+    let is_namespace = is_namespace_deletion(root);
+    let Key { namespace, name } = key_of(root);
+    let namespace = if is_namespace { name } else { namespace };
+    let request = ListChangesRequest {
+        object: Some(ObjectKey { namespace, ..ObjectKey::default() }),
+        since_millis: root.time_millis - CLOCK_SKEW_MILLIS,
+        automatic: true,
+        deletions: true,
+        ..ListChangesRequest::default()
+    };
+    let listed = history.list(request).await?;
+
+    // The size limit drops the namespace's own deletion before those of its contents.
+    let mut gaps = listed.gaps.iter().filter(|gap| gap.cause() != gap::Cause::SizeLimit);
+    if is_namespace
+        && on_conflict == OnConflict::Fail
+        && gaps.any(|gap| gap.until_millis > root.time_millis)
+    {
+        let reason = "the history has a gap since then, so some objects may stay deleted. See \
+                      'ironclad history', and add --force to restore the others";
+        return Err(irreversible(root, reason));
+    }
+
+    let is_same_namespace = |change: &Change| change.namespace_uid == root.namespace_uid;
+    let mut candidates = listed.changes;
+    candidates.retain(|it| it.id > root.id && (is_same_namespace(it) || !it.former_namespace));
+
+    // An object that was deleted again after an earlier undelete stays deleted.
+    let mut seen = BTreeSet::new();
+    candidates.retain(|change| seen.insert((display_name(change), key_of(change))));
+    candidates.retain(is_same_namespace);
+
+    if !is_namespace {
+        candidates = dependents(root, candidates);
+    }
+    candidates.retain(|change| !is_replica(change) && display_name(change) != ROOT_CA_CONFIG_MAP);
+    Ok(candidates)
+}
+
+/// Selects the objects that the garbage collector deleted because `owner` controlled them, directly
+/// or not. `deletions` are newest first.
+fn dependents(owner: &Change, deletions: Vec<Change>) -> Vec<Change> {
+    let as_controller = |change: &Change| format!("{}/{}", change.kind, object_of(change).name);
+    let mut owners = BTreeSet::from([as_controller(owner)]);
+
+    let is_dependent = |change: &Change| {
+        let is_dependent = change.automatic && owners.contains(&change.controller);
+        if is_dependent {
+            owners.insert(as_controller(change));
+        }
+        is_dependent
+    };
+    deletions.into_iter().rev().filter(is_dependent).collect()
+}
+
+/// Points the owner references of the restored objects to their owners' new UIDs. They were created
+/// without any, because the garbage collector would have deleted them again.
+async fn restore_owners(client: &Client, objects: &[&Restoration]) -> Result<(), client::Error> {
+    let by_old_uid: BTreeMap<&str, &Restoration> =
+        objects.iter().map(|object| (meta::uid(&object.deleted), *object)).collect();
+
+    for object in objects {
+        let mut references = Vec::new();
+        for reference in meta::owner_references(&object.deleted) {
+            let Some(owner) = by_old_uid.get(reference["uid"].text()) else { continue };
+
+            let mut reference = reference.clone();
+            reference.set("uid", meta::uid(&owner.get(client).await?));
+            references.push(reference);
+        }
+
+        if !references.is_empty() && meta::owner_references(&object.get(client).await?).is_empty() {
+            object.patch(client, json!({"metadata": {"ownerReferences": references}})).await?;
+        }
+    }
+    Ok(())
+}
+
+impl Restoration {
+    fn new(change: &Change) -> Result<Self, client::Error> {
+        let deleted = parse(&change.before)?;
+        let kind = kind_of(change, &deleted);
+        let stage = Stage::of(&kind);
+        Ok(Self { name: display_name(change), kind, key: key_of(change), stage, deleted })
+    }
+
+    fn resource(&self) -> (&str, &str) {
+        (&self.kind.group, &self.kind.resource)
+    }
+
+    /// Returns why recreating the object would do harm, as the predicate of a sentence.
+    fn obstacle(&self) -> Option<&'static str> {
+        let object = &self.deleted;
+        let is_true =
+            |kind| meta::condition(object, kind).is_some_and(|it| it["status"].text() == "True");
+        let has_finished = match self.resource() {
+            ("", "pods") => matches!(object["status"]["phase"].text(), "Succeeded" | "Failed"),
+            ("batch", "jobs") => is_true("Complete") || is_true("Failed"),
+            _ => false,
+        };
+
+        match self.resource() {
+            _ if has_finished => Some("had finished, and would run again"),
+            _ if meta::controller(object).is_some_and(|it| it["kind"].text() == "Pod") => {
+                Some("belonged to a pod")
+            }
+            ("snapshot.storage.k8s.io", "volumesnapshots") => {
+                Some("would be a new snapshot, without the old data")
+            }
+            ("", "persistentvolumes")
+                if object["spec"]["persistentVolumeReclaimPolicy"].text() == "Delete" =>
+            {
+                Some("would be deleted again. Undelete its PersistentVolumeClaim instead")
+            }
+            _ => None,
+        }
+    }
+
+    /// Fails if another object has the name, unless it is this namespace from an earlier attempt.
+    async fn check_name_is_free(&self, client: &Client, root: &Change) -> Result<(), HistoryError> {
+        let current = match self.get(client).await {
+            Err(error) if error.is_not_found() => return Ok(()),
+            current => current?,
+        };
+        if meta::deletion_timestamp(&current).is_some() {
+            let reason = format!(
+                "{} is still being deleted. Wait until it is gone, or ask 'ironclad why'",
+                self.name
+            );
+            return Err(irreversible(root, reason));
+        }
+
+        let former = meta::annotation(&current, UNDELETED_FROM_ANNOTATION).unwrap_or_default();
+        if self.stage == Stage::Namespace && former_uids(former).any(|uid| uid == root.uid) {
+            return Ok(());
+        }
+        Err(irreversible(root, format!("{} exists. Delete that one first", self.name)))
+    }
+
+    /// Returns the object to create: the deleted one without what the cluster had assigned to it.
+    fn manifest(&self) -> Value {
+        let mut object = tracked(&self.deleted);
+        meta::set_field(&mut object, "name", self.key.name.as_str());
+
+        // `tracked` drops the manifest that `kubectl apply` compares with.
+        let annotations = self.deleted["metadata"]["annotations"].clone();
+        meta::set_field(&mut object, "annotations", annotations);
+        let annotations = meta::metadata_mut(&mut object).make_object().entry("annotations");
+        let annotations = annotations.make_object();
+        annotations.remove("deployment.kubernetes.io/revision");
+
+        if matches!(self.resource(), ("", "namespaces" | "persistentvolumeclaims")) {
+            let earlier = annotations.get(UNDELETED_FROM_ANNOTATION).map_or("", Value::text);
+            let uids = std::iter::once(meta::uid(&self.deleted)).chain(former_uids(earlier));
+            let uids = uids.take(MAX_FORMER_UIDS).collect::<Vec<_>>().join(",");
+
+            annotations.insert(UNDELETED_FROM_ANNOTATION, uids);
+            annotations
+                .retain(|key, _| !BINDING_ANNOTATION_PREFIXES.iter().any(|it| key.starts_with(it)));
+        }
+
+        for path in self.assigned_fields() {
+            object.remove_at(&path);
+        }
+        object
+    }
+
+    fn assigned_fields(&self) -> Vec<Vec<&'static str>> {
+        let spec = |fields: &[&'static str]| fields.iter().map(|it| vec!["spec", it]).collect();
+        let object = &self.deleted;
+
+        match self.resource() {
+            ("", "persistentvolumeclaims") if self.was_bound() => {
+                spec(&["volumeName", "dataSource", "dataSourceRef"])
+            }
+            ("", "pods") => spec(&["nodeName", "ephemeralContainers", "priority", "overhead"]),
+            ("", "secrets") if object["type"].text() == "kubernetes.io/service-account-token" => {
+                let uid = vec!["metadata", "annotations", "kubernetes.io/service-account.uid"];
+                vec![vec!["data"], uid]
+            }
+            ("batch", "jobs") if object["spec"]["manualSelector"] != Value::Bool(true) => {
+                let labels = JOB_UID_LABELS.into_iter().flat_map(|label| {
+                    let of_pods = vec!["spec", "template", "metadata", "labels", label];
+                    [vec!["metadata", "labels", label], of_pods]
+                });
+                labels.chain([vec!["spec", "selector"]]).collect()
+            }
+            // A claim that never had a volume has no data to wait for.
+            ("", "persistentvolumeclaims")
+                if meta::annotation(object, UNDELETED_FROM_ANNOTATION).is_none() =>
+            {
+                vec![vec!["metadata", "annotations", UNDELETED_FROM_ANNOTATION]]
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    fn was_bound(&self) -> bool {
+        !self.deleted["spec"]["volumeName"].text().is_empty()
+    }
+
+    async fn create(&self, client: &Client) -> Result<Outcome, client::Error> {
+        let create = async |object: &Value| {
+            client.create_raw(&self.kind, &self.key.namespace, object.to_bytes().into()).await
+        };
+
+        let mut manifest = self.manifest();
+        let outcome = match create(&manifest).await {
+            Ok(_) => Outcome::Restored,
+            // The cluster creates this one in every namespace, without the user's settings.
+            Err(error) if error.is_already_exists() && self.name == "serviceaccount/default" => {
+                self.patch(client, (&manifest).into()).await?;
+                return Ok(Outcome::Restored);
+            }
+            Err(error) if error.is_already_exists() => return Ok(Outcome::Exists),
+            Err(error) if error.is_invalid() && self.resource() == ("", "services") => {
+                // An existing Service holds the addresses too, and is reported the same way.
+                if self.get(client).await.is_ok() {
+                    return Ok(Outcome::Exists);
+                }
+
+                release_addresses(&mut manifest);
+                create(&manifest).await?;
+                Outcome::RestoredWithNewAddresses
+            }
+            Err(error) => return Err(error),
+        };
+
+        // Otherwise the next server-side apply of Helm or kubectl would conflict with this client.
+        let managers = &self.deleted["metadata"]["managedFields"];
+        if !managers.is_empty() {
+            let patched =
+                self.patch(client, json!({"metadata": {"managedFields": managers}})).await;
+            patched.or_else(|error| if error.is_forbidden() { Ok(()) } else { Err(error) })?;
+        }
+        Ok(outcome)
+    }
+
+    async fn get(&self, client: &Client) -> Result<Value, client::Error> {
+        parse(&client.get_raw(&self.kind, &self.key.namespace, &self.key.name).await?.json)
+    }
+
+    async fn patch(&self, client: &Client, patch: serde_json::Value) -> Result<(), client::Error> {
+        client.patch_raw(&self.kind, &self.key, Patch::Merge(patch)).await.map(drop)
+    }
+}
+
+/// Lets the API server choose a Service's cluster IP and node ports.
+fn release_addresses(service: &mut Value) {
+    let Some(spec) = service.get_mut("spec") else { return };
+    if spec["clusterIP"].text() != "None" {
+        spec.remove("clusterIP");
+        spec.remove("clusterIPs");
+    }
+
+    spec.remove("healthCheckNodePort");
+    for port in spec.get_mut("ports").into_iter().flat_map(Value::items_mut) {
+        port.remove("nodePort");
+    }
+}
