@@ -265,7 +265,9 @@ impl<'a> JobSync<'a> {
         let plan = plan.push_each(&counts.to_untrack, |pod| untrack(pod));
         let mut plan = Plan { actions: [plan.actions, pod_changes.actions].concat(), ..plan };
 
-        for wait in [pod_changes.requeue_after, self.time_until_deadline()].into_iter().flatten() {
+        // After the deadline, only a change of the terminating pods can advance the Job.
+        let until_deadline = self.time_until_deadline().filter(|wait| !wait.is_zero());
+        for wait in [pod_changes.requeue_after, until_deadline].into_iter().flatten() {
             plan = plan.requeue_after(wait);
         }
 

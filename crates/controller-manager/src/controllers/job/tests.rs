@@ -307,6 +307,7 @@ fn active_deadline_fails_job_and_ttl_deletes_it() {
     let mut cluster = cluster(json!({"activeDeadlineSeconds": 5, "ttlSecondsAfterFinished": 60}));
     cluster.converge();
     cluster.now += 5;
+    assert_eq!(cluster.plan().requeue_after, None, "a delay of zero would be a busy loop");
     cluster.converge();
     assert_eq!(cluster.condition_reason("Failed").as_deref(), Some("DeadlineExceeded"));
     assert_eq!(cluster.counts(), (0, 0, 1));
