@@ -19,8 +19,8 @@ NOTICE_NAME = re.compile(r"(licen[cs]e|copying|copyright|notice|patents)([-_.].*
 
 PREAMBLE = """Third-party software in Ironclad {version} for {arch}
 
-The ironclad binary contains the Rust crates below, and kubectl and Helm the Go modules. Each is unmodified,
-and its source code is available under the same name and version from crates.io or the Go module proxy.
+The ironclad binary contains the Rust crates and npm packages below, and kubectl and Helm the Go modules. Each is
+unmodified, and its source code is available under the same name and version from crates.io, npm or the Go module proxy.
 
 The binary also contains Rust's standard library (MIT OR Apache-2.0, copyright The Rust Project Contributors).
 Its pause and demo images are linked statically with the GNU C Library (LGPL-2.1-or-later, copyright Free
@@ -32,7 +32,7 @@ The node image also contains Debian packages. Their notices are in its /usr/shar
 
 @dataclass
 class Component:
-    """A crate, a Go module or a Debian package."""
+    """A crate, an npm package, a Go module or a Debian package."""
 
     name: str
     version: str
@@ -61,6 +61,15 @@ def crates(target):
             expression = crate["license"] and re.sub(r" */ *", " OR ", crate["license"])
             source_dir = Path(crate["manifest_path"]).parent
             yield Component(name, version, f"pkg:cargo/{name}@{quote(version)}", expression, crate["authors"], source_dir)
+
+
+def npm_packages():
+    """Returns the packages of the console's terminal and editor, without the bundler."""
+    installed = Path(output("deploy/console/build.sh").strip())
+    for path, package in json.loads((installed / "package-lock.json").read_text())["packages"].items():
+        if path and not package.get("dev"):
+            name, version = path.rpartition("node_modules/")[2], package["version"]
+            yield Component(name, version, f"pkg:npm/{quote(name)}@{version}", package["license"], source_dir=installed / path)
 
 
 def go_modules(directory, package, arch):
@@ -138,7 +147,7 @@ def main():
     arguments = parser.parse_args()
 
     parts = {
-        "ironclad": list(crates(arguments.target)),
+        "ironclad": [*crates(arguments.target), *npm_packages()],
         "kubectl": list(go_modules("deploy/kubectl", ".", arguments.arch)),
         "helm": list(go_modules("deploy/helm", "tool", arguments.arch)),
         "node-image": list(debian_packages(arguments.dpkg_status)),

@@ -109,6 +109,7 @@ check_inputs() {
 compile() {
   local target='' prefix=${machines[$1]}-linux-gnu variables=() directory=${profile:-release}
   install_missing "${BUILD_PACKAGES[@]}"
+  "$repo/deploy/console/build.sh" >/dev/null
 
   if [ "$1" != "$host_arch" ]; then
     target=$(triple "$1")
@@ -271,6 +272,7 @@ mkdir "$files"
 step "install tools"
 install_missing "${RELEASE_PACKAGES[@]}"
 command -v go >/dev/null || fail "kubectl and Helm need Go. Install the version that deploy/kubectl/go.mod names."
+command -v npm >/dev/null || fail "the console's terminal and editor need npm. Install Node.js."
 check_inputs
 
 # Archives get the time of the last commit, so that the same inputs give the same checksums.

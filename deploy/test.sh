@@ -48,6 +48,7 @@ install_tools() {
   # The tutorial shows the output of these versions.
   fetch clients from_conda kubernetes-client=1.34 kubernetes-helm=4.2
   fetch helm helm_library
+  deploy/console/build.sh >/dev/null || echo "warning: cannot bundle the console's terminal and editor" >&2
 
   if [ $tier = full ]; then
     command -v cargo-deny >/dev/null || fetch deny from_conda_or_source cargo-deny

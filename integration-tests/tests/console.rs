@@ -1,8 +1,11 @@
 //! Tests of `ironclad ui`: its HTTP security, and its pages in headless Chromium.
 
 mod browser;
+mod kinds;
 mod pages;
+mod running_pods;
 mod security;
+mod session;
 
 use std::io::{BufRead as _, BufReader, Lines};
 use std::path::Path;

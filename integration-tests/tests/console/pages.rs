@@ -3,27 +3,26 @@
 use anyhow::ensure;
 use client::{Key, Subresource};
 use integration_tests::host::Trial;
+use integration_tests::processes::repo_path;
 use integration_tests::{Cluster, host};
 use k8s_openapi::api::core::v1::ServiceAccount;
 use serde_json::{Value, json};
 
-use super::ConsoleProcess;
-use super::browser::{Browser, CONTROL, ENTER, ESCAPE};
-
-/// The markup that the manifests put into names, values, events and logs.
-const MARKUP: &str = "<img id=injected>";
+use super::browser::{CONTROL, ENTER, ESCAPE};
+use super::session::{ALERT, CONFIRM, MARKUP, Session};
+use super::{ConsoleProcess, kinds, running_pods};
 
 const DEPLOYMENT: &str = "/resources/deployments.apps/web?namespace=default";
 const CONFIG_MAP: &str = "/resources/configmaps/hostile?namespace=default";
 const MAP: &str = "/map?namespace=default";
 
-const CONFIRM: &str = "#action [value=confirm]";
-const PREVIEW: &str = "#action [value=preview]";
-const ALERT: &str = "#action [role=alert]";
-
 pub(super) fn trials() -> Vec<Trial> {
     let mut missing = host::missing_prerequisites();
     missing.extend((!host::command_succeeds("chromedriver", &["--version"])).then_some("Chromium"));
+    let has_terminal = repo_path("crates/tools/console/assets/vendor/terminal.js").exists();
+    missing.extend((!has_terminal).then_some("the files of deploy/console/build.sh"));
+    missing
+        .extend((!host::command_succeeds("/bin/busybox", &["true"])).then_some("busybox-static"));
 
     host::trials_unless_missing(
         &missing,
@@ -40,6 +39,8 @@ fn workloads() -> anyhow::Result<()> {
 
         map_follows_a_rollout(&session).await?;
         overview_shows_usage_and_root_causes(&session).await?;
+        running_pods::run(&session).await?;
+        running_pods::chart_starts_with_the_history(&session).await?;
         logs_follow_all_pods(&session).await?;
         workload_is_restarted_and_rolled_back(&session).await?;
         node_is_cordoned_and_drained(&session).await?;
@@ -57,69 +58,12 @@ fn objects() -> anyhow::Result<()> {
         secret_is_hidden_until_requested(&session).await?;
         edit_is_a_dry_run_until_saved(&session).await?;
         keyboard_navigates(&session).await?;
+        kinds::run(&session).await?;
         tabs_survive_an_api_server_restart(&session).await?;
         delete_needs_confirmation(&session).await?;
         namespace_user_has_only_their_own_access(&session).await?;
         session.browser.check_faults().await
     })
-}
-
-/// A browser that is signed in to the administrator's console.
-struct Session {
-    browser: Browser,
-    _console: ConsoleProcess,
-    cluster: Cluster,
-}
-
-impl Session {
-    async fn start(cluster: Cluster) -> anyhow::Result<Self> {
-        cluster.up()?;
-        let mut console = ConsoleProcess::start(&cluster.dir().join("admin.kubeconfig"))?;
-        let link = console.next_link()?;
-
-        let browser = Browser::start().await?;
-        browser.open(&link.replace("#code=", "map#code=wrong")).await?;
-        browser.sees("h1", "Sign in").await?;
-
-        browser.open(&link).await?;
-        browser.sees("h1", "Overview").await?;
-        ensure!(browser.run("return location.hash + document.cookie").await? == "");
-
-        Ok(Self { browser, _console: console, cluster })
-    }
-
-    fn cli(&self, line: &str) -> anyhow::Result<String> {
-        self.cluster.run_cli(&line.split(' ').collect::<Vec<_>>())
-    }
-
-    fn apply(&self, manifest: &str) -> anyhow::Result<()> {
-        let file = tempfile::NamedTempFile::new()?;
-        std::fs::write(&file, manifest)?;
-        self.cluster.run_cli(&["apply", "-f", &file.path().to_string_lossy()]).map(drop)
-    }
-
-    /// Opens an action's dialog, confirms it, and waits for the message.
-    async fn confirm(&self, action: &str, message: &str) -> anyhow::Result<()> {
-        self.browser.click(&format!("[data-action={action}]")).await?;
-        self.browser.click(CONFIRM).await?;
-        self.browser.sees(".toast", message).await
-    }
-
-    async fn sees_escaped_markup(&self, selector: &str) -> anyhow::Result<()> {
-        self.browser.sees(selector, MARKUP).await?;
-        ensure!(self.browser.run("return document.getElementById('injected')").await?.is_null());
-        Ok(())
-    }
-
-    /// Replaces text in the YAML editor and starts the dry run.
-    async fn preview_edit(&self, from: &str, to: &str) -> anyhow::Result<()> {
-        self.browser.sees("textarea", "").await?;
-
-        let script = "const editor = document.querySelector('textarea');
-            editor.value = editor.value.replace(...arguments)";
-        self.browser.client.execute(script, vec![from.into(), to.into()]).await?;
-        self.browser.click(PREVIEW).await
-    }
 }
 
 async fn map_follows_a_rollout(session: &Session) -> anyhow::Result<()> {
@@ -144,14 +88,6 @@ async fn overview_shows_usage_and_root_causes(session: &Session) -> anyhow::Resu
     browser.sees(".row:has(.badge.healthy)", "Scheduler").await?;
     browser.sees(".row:has(.badge.healthy):has(.gauge)", "n1").await?;
     browser.counts(".plot", "now", 2).await?;
-
-    session.apply(
-        "{apiVersion: v1, kind: Service, metadata: {name: typo},
-          spec: {selector: {app: wbe}, ports: [{port: 80}]}}",
-    )?;
-    browser.sees(".finding", "typo").await?;
-    session.cli("delete service typo")?;
-    browser.counts(".finding", "typo", 0).await?;
 
     browser.open("/resources/pods/hostile?namespace=default").await?;
     session.sees_escaped_markup(".finding .evidence").await?;
@@ -302,7 +238,18 @@ async fn secret_is_hidden_until_requested(session: &Session) -> anyhow::Result<(
     browser.sees("#action", "shows all values").await?;
     ensure_hidden().await?;
     browser.click("#action [value=edit]").await?;
-    browser.sees("textarea", "aHVudGVy").await
+    session.preview_edit("password: hunter2", "password: hunter3").await?;
+    browser.sees(".diff ins", "password: hunter3").await?;
+    browser.click(CONFIRM).await?;
+    browser.sees(".toast", "database saved").await?;
+    ensure!(
+        session.cli("get secret database -o jsonpath={.data.password}")?.trim() == "aHVudGVyMw=="
+    );
+
+    // Both values start alike in base64.
+    browser.click(".tabs [href$=history]").await?;
+    browser.sees(".diff ins", "(hidden, changed)").await?;
+    ensure_hidden().await
 }
 
 async fn edit_is_a_dry_run_until_saved(session: &Session) -> anyhow::Result<()> {
@@ -310,7 +257,6 @@ async fn edit_is_a_dry_run_until_saved(session: &Session) -> anyhow::Result<()> 
     let color = || session.cli("get configmap hostile -o jsonpath={.data.color}");
     browser.open(CONFIG_MAP).await?;
     browser.click("[data-action=edit]").await?;
-    session.sees_escaped_markup("textarea").await?;
 
     session.preview_edit("\ndata:", "\ndate:").await?;
     browser.sees(ALERT, "unknown field").await?;
@@ -324,7 +270,7 @@ async fn edit_is_a_dry_run_until_saved(session: &Session) -> anyhow::Result<()> 
     ensure!(color()?.trim() == "red");
 
     browser.click(CONFIRM).await?;
-    browser.sees(".toast", "saved").await?;
+    browser.sees(".toast", "hostile saved").await?;
     ensure!(color()?.trim() == "blue");
 
     // A concurrent change is not overwritten.
@@ -434,9 +380,8 @@ async fn namespace_user_has_only_their_own_access(session: &Session) -> anyhow::
 
     browser.press("m").await?;
     browser.click(".workload > .box[href*=deployments]").await?;
-    browser.click("[data-action=delete]").await?;
-    browser.click(CONFIRM).await?;
-    browser.sees(ALERT, "forbidden").await?;
+    browser.sees("[data-action=delete]:disabled[title*='may not delete']", "").await?;
+    browser.counts(".page-header [data-action]:enabled", "", 0).await?;
 
     browser.open("/resources/secrets").await?;
     browser.sees("#main", "No access").await?;

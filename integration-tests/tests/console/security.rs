@@ -68,14 +68,17 @@ impl<'a> Caller<'a> {
         Ok(body.to_owned())
     }
 
-    /// Subscribes to the overview, and returns the first message.
-    fn subscribe(self) -> anyhow::Result<String> {
-        let url = format!("ws://{}/api/live", self.host).parse()?;
+    /// Opens the WebSocket of the overview or of a shell, and returns the first message.
+    fn subscribe(self, path: &str) -> anyhow::Result<String> {
+        let url = format!("ws://{}/api/{path}", self.host).parse()?;
         let request = ClientRequestBuilder::new(url).with_header("Origin", self.origin);
         let (mut socket, _) =
             tungstenite::client(request, self.connect()?).map_err(|error| anyhow!("{error}"))?;
 
-        socket.send(Message::text(json!({"token": self.token, "url": "/"}).to_string()))?;
+        let request = json!({
+            "token": self.token, "url": "/", "namespace": "default", "pod": "a", "container": "a",
+        });
+        socket.send(Message::text(request.to_string()))?;
         Ok(socket.read()?.to_string())
     }
 }
@@ -92,14 +95,17 @@ fn foreign_requests_are_rejected() -> anyhow::Result<()> {
 
     // The user passes the checks, so the missing body is the first error.
     user.expect("POST /api/action", 415)?;
-    ensure!(user.subscribe()?.contains("Overview"));
+    ensure!(user.subscribe("live")?.contains("Overview"));
 
     for stranger in [with_code, Caller { token: "", ..user }, Caller { token: &token[1..], ..user }]
     {
         stranger.expect("POST /api/session", 401)?;
         stranger.expect("POST /api/action", 401)?;
+        stranger.expect("POST /api/search", 401)?;
         stranger.expect("GET /assets/../Cargo.toml", 404)?;
-        ensure!(stranger.subscribe()? == r#"{"type":"unauthorized"}"#);
+        for path in ["live", "shell"] {
+            ensure!(stranger.subscribe(path)? == r#"{"type":"unauthorized"}"#);
+        }
         ensure!(!stranger.expect("GET /resources/namespaces", 200)?.contains("kube-system"));
     }
 
@@ -114,7 +120,7 @@ fn foreign_requests_are_rejected() -> anyhow::Result<()> {
         {
             website.expect(request_line, 403)?;
         }
-        ensure!(website.subscribe().is_err_and(|error| error.to_string().contains("403")));
+        ensure!(website.subscribe("shell").is_err_and(|error| error.to_string().contains("403")));
     }
 
     Caller::from_link(&console.next_link()?)?.expect("POST /api/session", 200)?;

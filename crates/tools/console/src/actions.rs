@@ -3,84 +3,126 @@
 //! An action is a series of stateless requests. Each returns the next dialog, whose form fields
 //! make up the next request. Only the `Confirm` step writes.
 
+mod button;
+mod connect;
+mod create;
 mod edit;
+mod history;
 mod node;
 mod workload;
 
+use std::sync::Arc;
+
 use apimachinery::meta;
 use apimachinery::value::Value;
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
-use client::Key;
 use client::client::DeleteOptions;
+use client::local_volumes::BACKUP_REQUEST_ANNOTATION;
+use client::{Key, Patch};
 use maud::{Markup, html};
 use operations::drain::DrainError;
+use operations::history::HistoryError;
 use operations::rollout::RolloutError;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::discovery::{CRDS, Resource};
+use crate::cluster::port_forward::ForwardError;
 use crate::cluster::{Cluster, describe_error};
 use crate::object::parse_json;
 use crate::secrets;
 use crate::widgets::copy_button;
+pub(crate) use button::ActionButton;
+pub(crate) use create::template;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Action {
+    Shell,
+    Forward,
+    /// Stop a port forward.
+    Stop,
+    /// Create a Job from a CronJob.
+    RunNow,
     Scale,
     Restart,
     Rollback,
     Cordon,
     Uncordon,
     Drain,
+    /// Request a backup of a local volume.
+    BackUp,
+    Create,
     Edit,
+    /// Edit an object, starting with the result of a patch.
+    Fix,
     Delete,
     Reveal,
+    Undo,
+    Undelete,
 }
 
 impl Action {
-    /// Returns the actions for an object's page header. The API server decides who may run them.
+    /// Returns the actions for an object's page header.
     pub(crate) fn available(resource: &Resource, object: &Value) -> Vec<Self> {
-        use Action::{Cordon, Delete, Drain, Edit, Restart, Rollback, Scale, Uncordon};
+        use Action::*;
 
         let is_cordoned = object["spec"]["unschedulable"].as_bool() == Some(true);
         let toggle = if is_cordoned { Uncordon } else { Cordon };
-        let actions = [Scale, Restart, Rollback, toggle, Drain, Edit, Delete];
+        let actions =
+            [Shell, Forward, RunNow, Scale, Restart, Rollback, toggle, Drain, Edit, Delete];
         actions.into_iter().filter(|action| action.applies_to(resource, object)).collect()
     }
 
+    /// Returns whether the action is about an object that exists.
+    fn needs_object(self) -> bool {
+        !matches!(self, Self::Stop | Self::Create | Self::Undo | Self::Undelete)
+    }
+
     fn applies_to(self, resource: &Resource, object: &Value) -> bool {
+        let id = resource.id.as_str();
+        let is_running_pod = id == "pods" && object["status"]["phase"].text() == "Running";
+
         match self {
+            Self::Shell => is_running_pod,
+            Self::Forward => is_running_pod || (id == "services" && object["spec"].has("selector")),
+            Self::RunNow => id == "cronjobs.batch",
             Self::Scale => resource.has_subresource("scale"),
             Self::Restart | Self::Rollback => {
-                matches!(
-                    resource.id.as_str(),
-                    "deployments.apps" | "statefulsets.apps" | "daemonsets.apps"
-                )
+                matches!(id, "deployments.apps" | "statefulsets.apps" | "daemonsets.apps")
             }
-            Self::Cordon | Self::Uncordon | Self::Drain => resource.id == "nodes",
-            Self::Edit => resource.has_verb("update"),
+            Self::Cordon | Self::Uncordon | Self::Drain => id == "nodes",
+            Self::BackUp => id == "persistentvolumes",
+            Self::Edit | Self::Fix => resource.has_verb("update"),
             Self::Delete => resource.has_verb("delete"),
             Self::Reveal => secrets::is_secret(object),
+            Self::Stop | Self::Create | Self::Undo | Self::Undelete => true,
         }
     }
 
-    /// Returns the name used in requests and icon IDs.
-    pub(crate) fn name(self) -> String {
+    /// Returns the name used in selectors and icon IDs.
+    fn name(self) -> String {
         self.label().to_lowercase().replace(' ', "")
     }
 
-    pub(crate) fn label(self) -> &'static str {
+    fn label(self) -> &'static str {
         match self {
+            Self::Shell => "Shell",
+            Self::Forward => "Forward",
+            Self::Stop => "Stop",
+            Self::RunNow => "Run now",
             Self::Scale => "Scale",
             Self::Restart => "Restart",
             Self::Rollback => "Roll back",
             Self::Cordon => "Cordon",
             Self::Uncordon => "Uncordon",
             Self::Drain => "Drain",
+            Self::BackUp => "Back up",
+            Self::Create => "Create",
             Self::Edit => "Edit",
+            Self::Fix => "Fix",
             Self::Delete => "Delete",
             Self::Reveal => "Reveal",
+            Self::Undo => "Undo",
+            Self::Undelete => "Undelete",
         }
     }
 }
@@ -104,7 +146,7 @@ pub(crate) struct ActionRequest {
     resource: String,
     namespace: String,
     name: String,
-    /// The UID that the page showed. A replacement with the same name is left alone.
+    /// The UID that the page or the last dialog showed. A replacement is left alone.
     uid: String,
     #[serde(default)]
     form: Form,
@@ -119,12 +161,19 @@ struct Form {
     force: Option<String>,
     delete_emptydir_data: Option<String>,
     yaml: Option<String>,
-    /// Identifies the content that the editor started from.
+    /// Identifies the content that the editor started from, or the diff that an undo showed.
     fingerprint: String,
     /// The object's name, typed to confirm a far-reaching deletion.
     typed_name: String,
     /// The key of a Secret.
     key: String,
+    /// A JSON patch if it is an array, and otherwise a strategic merge patch.
+    patch: String,
+    /// The ID of a change in the history.
+    change: String,
+    container: String,
+    port: String,
+    local_port: String,
 }
 
 #[derive(Serialize)]
@@ -146,12 +195,24 @@ enum ActionError {
     Rollout(#[from] RolloutError),
     #[error(transparent)]
     Drain(#[from] DrainError),
+    #[error(transparent)]
+    Forward(#[from] ForwardError),
+    #[error("{}", crate::cluster::history::describe(.0))]
+    History(#[from] HistoryError),
+    #[error("{cause} The {created} objects before it were created.")]
+    PartlyCreated { created: usize, cause: String },
+    #[error("None of the pod's containers is running.")]
+    NotRunning,
+    #[error("A port must be a number from 1 to 65535.")]
+    InvalidPort,
     #[error("This action does not apply to the object. Reload the page.")]
     NotApplicable,
     #[error("The object was deleted and recreated. Close this dialog and check the new object.")]
     Replaced,
     #[error("The object changed after you opened the editor. Copy your changes and open it again.")]
     EditConflict,
+    #[error("The object changed after you saw the diff. Close this dialog and open it again.")]
+    UndoConflict,
     #[error("The YAML is invalid: {0}")]
     InvalidYaml(String),
     #[error("The {0} must be a whole number from 0 to 2147483647.")]
@@ -162,10 +223,11 @@ enum ActionError {
 
 /// One step of an action, with the latest state of its object.
 struct ActionContext<'a> {
-    cluster: &'a Cluster,
+    cluster: &'a Arc<Cluster>,
     resource: &'a Resource,
     key: Key,
-    /// Read directly from the API server, so a Secret has its values.
+    /// Read directly from the API server, so a Secret has its values. Null unless the action
+    /// `needs_object`.
     object: Value,
     action: Action,
     step: Step,
@@ -176,7 +238,9 @@ impl ActionContext<'_> {
     fn dialog(&self, body: &Markup, buttons: &Markup) -> Reply {
         let dialog = html! {
             header {
-                h2 #action-title { (self.action.label()) " " (self.key.name) }
+                h2 #action-title data-uid=(meta::uid(&self.object)) {
+                    (self.action.label()) " " (self.key.name)
+                }
                 p.muted {
                     (self.resource.info.kind)
                     @if !self.key.namespace.is_empty() { " in namespace " (self.key.namespace) }
@@ -209,17 +273,20 @@ impl ActionContext<'_> {
 }
 
 /// Runs one step of an action.
-pub(crate) async fn handle(cluster: &Cluster, request: ActionRequest) -> Reply {
+pub(crate) async fn handle(cluster: &Arc<Cluster>, request: ActionRequest) -> Reply {
     run_step(cluster, request).await.unwrap_or_else(|error| Reply::Error(error.to_string()))
 }
 
-async fn run_step(cluster: &Cluster, request: ActionRequest) -> Result<Reply, ActionError> {
+async fn run_step(cluster: &Arc<Cluster>, request: ActionRequest) -> Result<Reply, ActionError> {
     let ActionRequest { action, step, resource, namespace, name, uid, form } = request;
     let catalog = cluster.catalog().borrow().clone();
     let resource = catalog.get(&resource).ok_or(ActionError::NotApplicable)?;
 
-    let object = parse_json(&cluster.client.get_raw(&resource.kind, &namespace, &name).await?)?;
-    if meta::uid(&object) != uid {
+    let mut object = Value::Null;
+    if action.needs_object() {
+        object = parse_json(&cluster.client.get_raw(&resource.kind, &namespace, &name).await?)?;
+    }
+    if !uid.is_empty() && meta::uid(&object) != uid {
         return Err(ActionError::Replaced);
     }
     if !action.applies_to(resource, &object) {
@@ -236,15 +303,22 @@ async fn run_step(cluster: &Cluster, request: ActionRequest) -> Result<Reply, Ac
         form,
     };
     match action {
+        Action::Shell => connect::shell(&context),
+        Action::Forward => connect::forward(&context).await,
+        Action::Stop => connect::stop_forward(&context),
+        Action::RunNow => create::run_cron_job(&context).await,
         Action::Scale => workload::scale(&context).await,
         Action::Restart => workload::restart(&context).await,
         Action::Rollback => workload::roll_back(&context).await,
         Action::Cordon => node::cordon(&context).await,
         Action::Uncordon => node::uncordon(&context).await,
         Action::Drain => node::drain(&context).await,
-        Action::Edit => edit::run(&context).await,
+        Action::BackUp => back_up(&context).await,
+        Action::Create => create::run(&context).await,
+        Action::Edit | Action::Fix => edit::run(&context).await,
         Action::Delete => delete(&context).await,
         Action::Reveal => reveal(&context),
+        Action::Undo | Action::Undelete => history::undo(&context).await,
     }
 }
 
@@ -262,7 +336,7 @@ async fn delete(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
         return Ok(context.confirmation(&html! {
             p {
                 (warning.unwrap_or("The objects that it owns are deleted with it."))
-                " This cannot be undone."
+                " While the deletion is in the timeline, you can undelete it there."
             }
             @if let Some(owner) = meta::controller(object) {
                 p.muted {
@@ -290,11 +364,25 @@ async fn delete(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
     Ok(context.done("is being deleted"))
 }
 
+/// Asks the volume controller for a backup, as `ironclad backup create` does.
+async fn back_up(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
+    if context.step != Step::Confirm {
+        let text = "This backs up a snapshot of the volume. Its pods keep running.";
+        return Ok(context.confirmation(&html! { p { (text) } }));
+    }
+
+    let ActionContext { cluster, resource, key, .. } = context;
+    let annotations = serde_json::json!({BACKUP_REQUEST_ANNOTATION: cluster.clock.now()});
+    let patch = Patch::Merge(serde_json::json!({"metadata": {"annotations": annotations}}));
+    cluster.client.patch_raw(&resource.kind, key, patch).await?;
+    Ok(context.done("is waiting for its backup"))
+}
+
 /// Shows one value of a Secret.
 fn reveal(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
     let key = &context.form.key;
     let encoded = context.object["data"].get(key).ok_or(ActionError::NotApplicable)?.text();
-    let text = BASE64_STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    let text = secrets::decode_text(encoded);
 
     let body = html! {
         div {

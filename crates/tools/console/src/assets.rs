@@ -11,23 +11,32 @@ struct Asset {
 }
 
 macro_rules! embed {
-    ($($content_type:literal: $($path:literal),+;)+) => {
+    ($directory:expr; $($content_type:literal: $($path:literal),+;)+) => {
         &[$($(Asset {
             path: $path,
             content_type: $content_type,
-            body: include_str!(concat!("../assets/", $path)),
+            body: include_str!(concat!($directory, "/", $path)),
         }),+),+]
     };
 }
 
 const ASSETS: &[Asset] = embed! {
+    "../assets";
     "image/svg+xml": "icons.svg", "logo.svg";
     "text/css; charset=utf-8":
         "css/theme.css", "css/layout.css", "css/widgets.css", "css/overview.css", "css/map.css",
-        "css/detail.css", "css/dialogs.css";
+        "css/detail.css", "css/dialogs.css", "css/timeline.css";
     "text/javascript; charset=utf-8":
-        "js/actions.js", "js/dom.js", "js/keyboard.js", "js/live.js", "js/logs.js", "js/main.js",
-        "js/map.js", "js/palette.js", "js/router.js", "js/session.js", "js/theme.js";
+        "js/actions.js", "js/dom.js", "js/editor.js", "js/keyboard.js", "js/live.js", "js/logs.js",
+        "js/main.js", "js/map.js", "js/palette.js", "js/router.js", "js/session.js", "js/shell.js",
+        "js/theme.js";
+};
+
+/// The third-party files, which `build.rs` provides. They are empty in a build without them.
+const VENDOR_ASSETS: &[Asset] = embed! {
+    env!("OUT_DIR");
+    "text/css; charset=utf-8": "terminal.css";
+    "text/javascript; charset=utf-8": "editor.js", "terminal.js";
 };
 
 /// Serves the document that every page starts from.
@@ -37,7 +46,12 @@ pub(crate) async fn shell() -> Html<&'static str> {
 
 /// Serves a style sheet, script or image.
 pub(crate) async fn file(Path(path): Path<String>) -> Response {
-    match ASSETS.iter().find(|asset| asset.path == path) {
+    let (assets, path) = match path.strip_prefix("vendor/") {
+        Some(path) => (VENDOR_ASSETS, path),
+        None => (ASSETS, path.as_str()),
+    };
+
+    match assets.iter().find(|asset| asset.path == path) {
         Some(asset) => ([(header::CONTENT_TYPE, asset.content_type)], asset.body).into_response(),
         None => StatusCode::NOT_FOUND.into_response(),
     }

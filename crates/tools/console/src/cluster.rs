@@ -1,30 +1,42 @@
 //! The console's view of the cluster. Each piece of data is a feed that all open pages share.
 
+pub(crate) mod access;
 pub(crate) mod diagnosis;
 pub(crate) mod discovery;
 pub(crate) mod feed;
+pub(crate) mod history;
+pub(crate) mod port_forward;
 pub(crate) mod reflector;
 pub(crate) mod usage;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Client, Kind};
+use client::{Client, Key};
 use daemon::{Channel, Clock, Tasks};
-use serde_json::{Value, json};
 use wire::apiserver as pb;
 
+use crate::host::{Host, HostBackups, HostCertificate, HostError};
+use access::Permission;
 use diagnosis::{Report, Subject};
 use discovery::Catalog;
-use feed::{Feed, Feeds};
+use feed::{Feed, Feeds, Polled, Publisher};
+use history::JournalResult;
+use port_forward::Forward;
 use reflector::{Query, Snapshot};
-use usage::UsageHistory;
+use usage::{CurrentUsage, Sample, VolumeUsage};
 
 /// How long an unused watch keeps running, so that the next page finds it ready.
 const WATCH_LINGER: Duration = Duration::from_secs(30);
 
-/// Diagnoses are expensive, so they stop soon after their page closes.
-const DIAGNOSIS_LINGER: Duration = Duration::from_secs(2);
+/// Diagnoses and polls are expensive, so they stop soon after their page closes.
+const POLL_LINGER: Duration = Duration::from_secs(2);
+
+/// How often the files of the host are read.
+const HOST_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The result of reading the host's files. `None` until it is known.
+pub(crate) type FromHost<T> = Option<Result<T, HostError>>;
 
 /// The cluster that a console shows.
 pub struct Connection {
@@ -36,6 +48,8 @@ pub struct Connection {
     pub namespace: String,
     /// The result of discovery.
     pub resources: Vec<pb::ResourceKind>,
+    /// This host, if it belongs to the cluster's control plane.
+    pub host: Option<Arc<dyn Host>>,
 }
 
 pub(crate) struct Cluster {
@@ -47,19 +61,24 @@ pub(crate) struct Cluster {
     catalog: Feed<Catalog>,
     watches: Feeds<Query, Snapshot>,
     diagnoses: Feeds<Subject, Report>,
-    usage: Feeds<String, UsageHistory>,
+    permissions: Feeds<Permission, Polled<bool>>,
+    journals: Feeds<pb::ListChangesRequest, JournalResult>,
+    usage: Feeds<Query, Polled<CurrentUsage>>,
+    usage_history: Feeds<pb::UsageHistoryRequest, Polled<Vec<Sample>>>,
+    volume_usage: Feeds<String, Polled<VolumeUsage>>,
+    trash: Feeds<pb::TrashRequest, Polled<Vec<pb::TrashedVolume>>>,
+    host_backups: Feeds<(), FromHost<HostBackups>>,
+    host_certificates: Feeds<(), FromHost<Vec<HostCertificate>>>,
+    forwards: Publisher<Vec<Forward>>,
+    tasks: Tasks,
 }
 
 impl Cluster {
     pub(crate) async fn connect(connection: Connection, tasks: &Tasks) -> Arc<Self> {
         let client = Client::new(connection.channel.clone(), "ironclad-console");
-
-        let identity =
-            review(&client, "authentication.k8s.io", "SelfSubjectReview", json!({})).await;
-        let list_pods =
-            json!({"spec": {"resourceAttributes": {"verb": "list", "resource": "pods"}}});
-        let access =
-            review(&client, "authorization.k8s.io", "SelfSubjectAccessReview", list_pods).await;
+        let username = access::username(&client).await;
+        let list_pods = Permission::new("list", "pods", Key::default());
+        let can_list_all_namespaces = access::is_allowed(&client, &list_pods).await.unwrap_or(true);
 
         let (publisher, catalog) =
             tokio::sync::watch::channel(Arc::new(Catalog::new(&connection.resources)));
@@ -67,15 +86,21 @@ impl Cluster {
             connection,
             client,
             clock: Clock::system(),
-            username: identity["userInfo"]["username"]
-                .as_str()
-                .unwrap_or("unknown user")
-                .to_owned(),
-            can_list_all_namespaces: access["allowed"] != false,
+            username: username.unwrap_or_else(|| "unknown user".to_owned()),
+            can_list_all_namespaces,
             catalog,
             watches: Feeds::new(tasks, WATCH_LINGER),
-            diagnoses: Feeds::new(tasks, DIAGNOSIS_LINGER),
-            usage: Feeds::new(tasks, usage::HISTORY),
+            diagnoses: Feeds::new(tasks, POLL_LINGER),
+            permissions: Feeds::new(tasks, WATCH_LINGER),
+            journals: Feeds::new(tasks, POLL_LINGER),
+            usage: Feeds::new(tasks, usage::CURRENT_INTERVAL),
+            usage_history: Feeds::new(tasks, POLL_LINGER),
+            volume_usage: Feeds::new(tasks, POLL_LINGER),
+            trash: Feeds::new(tasks, POLL_LINGER),
+            host_backups: Feeds::new(tasks, POLL_LINGER),
+            host_certificates: Feeds::new(tasks, POLL_LINGER),
+            forwards: Publisher::default(),
+            tasks: tasks.clone(),
         });
 
         tasks.spawn(discovery::run(cluster.clone(), publisher));
@@ -98,24 +123,72 @@ impl Cluster {
         })
     }
 
-    /// Subscribes to the usage of a namespace's pods, or of all nodes if `namespace` is empty.
-    pub(crate) fn usage(&self, namespace: &str) -> Feed<UsageHistory> {
-        self.usage.subscribe(namespace.to_owned(), |namespace, publisher| {
-            usage::run(self.client.clone(), self.clock.clone(), namespace, publisher)
-        })
+    pub(crate) fn permission(self: &Arc<Self>, permission: Permission) -> Feed<Polled<bool>> {
+        self.permissions.poll(self, permission, access::POLL_INTERVAL, access::read)
     }
-}
 
-/// Creates a self-review and returns its status, or null on failure. It only affects presentation.
-async fn review(client: &Client, group: &str, kind: &str, mut body: Value) -> Value {
-    body["apiVersion"] = format!("{group}/v1").into();
-    body["kind"] = kind.into();
+    pub(crate) fn journal(
+        self: &Arc<Self>,
+        request: pb::ListChangesRequest,
+    ) -> Feed<JournalResult> {
+        self.journals
+            .subscribe(request, |request, publisher| history::run(self.clone(), request, publisher))
+    }
 
-    let resource =
-        Kind { group: group.into(), version: "v1".into(), resource: kind.to_lowercase() + "s" };
-    let reply = client.create_raw(&resource, "", body.to_string().into()).await.ok();
-    let reply: Option<Value> = reply.and_then(|reply| serde_json::from_slice(&reply.json).ok());
-    reply.unwrap_or_default()["status"].clone()
+    /// Subscribes to the usage of the pods or nodes that `query` selects.
+    pub(crate) fn usage(self: &Arc<Self>, query: Query) -> Feed<Polled<CurrentUsage>> {
+        self.usage.poll(self, query, usage::CURRENT_INTERVAL, usage::current)
+    }
+
+    pub(crate) fn usage_history(
+        self: &Arc<Self>,
+        request: pb::UsageHistoryRequest,
+    ) -> Feed<Polled<Vec<Sample>>> {
+        self.usage_history.poll(self, request, usage::HISTORY_INTERVAL, usage::history)
+    }
+
+    pub(crate) fn volume_usage(self: &Arc<Self>, node: &str) -> Feed<Polled<VolumeUsage>> {
+        self.volume_usage.poll(self, node.to_owned(), usage::VOLUMES_INTERVAL, usage::volumes)
+    }
+
+    pub(crate) fn trash(
+        self: &Arc<Self>,
+        request: pb::TrashRequest,
+    ) -> Feed<Polled<Vec<pb::TrashedVolume>>> {
+        self.trash.poll(self, request, usage::CURRENT_INTERVAL, usage::trash)
+    }
+
+    /// Returns `None` unless the console runs on a control-plane host.
+    pub(crate) fn host_backups(&self) -> Option<Feed<FromHost<HostBackups>>> {
+        self.read_host(&self.host_backups, |host| host.backups())
+    }
+
+    /// Returns `None` unless the console runs on a control-plane host.
+    pub(crate) fn host_certificates(&self) -> Option<Feed<FromHost<Vec<HostCertificate>>>> {
+        self.read_host(&self.host_certificates, |host| host.certificates())
+    }
+
+    fn read_host<T: Send + Sync + 'static>(
+        &self,
+        feeds: &Feeds<(), FromHost<T>>,
+        read: fn(&dyn Host) -> Result<T, HostError>,
+    ) -> Option<Feed<FromHost<T>>> {
+        let host = self.connection.host.clone()?;
+        let tasks = self.tasks.clone();
+
+        Some(feeds.subscribe((), |(), publisher| async move {
+            loop {
+                let host = host.clone();
+                let result = tasks.spawn_blocking(move || read(host.as_ref())).await;
+                publisher.send_replace(Arc::new(Some(result.unwrap_or_else(|it| Err(it.into())))));
+                tokio::time::sleep(HOST_INTERVAL).await;
+            }
+        }))
+    }
+
+    pub(crate) fn forwards(&self) -> Feed<Vec<Forward>> {
+        self.forwards.subscribe()
+    }
 }
 
 /// Describes a failed request to the user.

@@ -4,13 +4,16 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use wire::apiserver as pb;
 
 use crate::cluster::Cluster;
+use crate::cluster::access::Permission;
 use crate::cluster::diagnosis::{Report, Subject};
 use crate::cluster::discovery::Catalog;
-use crate::cluster::feed::Subscriptions;
+use crate::cluster::feed::{Feed, Polled, Subscriptions, loaded};
+use crate::cluster::history::JournalResult;
 use crate::cluster::reflector::{Query, Snapshot, is_rejection};
-use crate::cluster::usage::UsageHistory;
+use crate::cluster::usage::CurrentUsage;
 use crate::health::Health;
 use crate::logs::LogSources;
 use crate::object::Object;
@@ -46,8 +49,33 @@ impl Frame {
 
     /// Returns the objects of a resource such as `deployments.apps`.
     pub(crate) fn list(&mut self, resource: &str, namespace: &str) -> Arc<Snapshot> {
+        self.list_with(resource, namespace, |query| query)
+    }
+
+    /// Like `list`, with all fields of the objects.
+    pub(crate) fn list_complete(&mut self, resource: &str, namespace: &str) -> Arc<Snapshot> {
+        self.list_with(resource, namespace, Query::complete)
+    }
+
+    pub(crate) fn list_with(
+        &mut self,
+        resource: &str,
+        namespace: &str,
+        refine: impl FnOnce(Query) -> Query,
+    ) -> Arc<Snapshot> {
         let query = self.catalog.get(resource).map(|resource| resource.query(namespace));
-        query.map(|query| self.watch(query)).unwrap_or_default()
+        query.map(|query| self.watch(refine(query))).unwrap_or_default()
+    }
+
+    /// Returns one object with all its fields, if it exists and the user may read it.
+    pub(crate) fn get(
+        &mut self,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Option<Arc<Object>> {
+        let resource = self.catalog.get(resource).filter(|_| !name.is_empty())?;
+        self.watch(resource.query_one(namespace, name)).objects.first().cloned()
     }
 
     pub(crate) fn watch(&mut self, query: Query) -> Arc<Snapshot> {
@@ -99,18 +127,45 @@ impl Frame {
         self.subscriptions.read(self.cluster.diagnose(subject))
     }
 
-    pub(crate) fn usage(&mut self, namespace: &str) -> Arc<UsageHistory> {
-        self.subscriptions.read(self.cluster.usage(namespace))
+    pub(crate) fn usage(&mut self, query: Query) -> Arc<Polled<CurrentUsage>> {
+        self.subscriptions.read(self.cluster.usage(query))
+    }
+
+    pub(crate) fn journal(&mut self, request: pb::ListChangesRequest) -> Arc<JournalResult> {
+        self.await_feed(self.cluster.journal(request))
+    }
+
+    /// Reads a feed for whose first value the page briefly waits.
+    pub(crate) fn await_feed<T: Send + Sync + 'static>(
+        &mut self,
+        feed: Feed<Option<T>>,
+    ) -> Arc<Option<T>> {
+        let value = self.subscriptions.read(feed);
+        self.is_loading |= value.is_none();
+        value
+    }
+
+    /// Returns whether the API server has said that the user lacks a permission.
+    pub(crate) fn is_denied(&mut self, permission: &Permission) -> bool {
+        // The answer for all names serves a whole list of buttons.
+        let for_all = Permission { name: String::new(), ..permission.clone() };
+        [for_all, permission.clone()].into_iter().all(|permission| {
+            loaded(&self.await_feed(self.cluster.permission(permission))) == Some(&false)
+        })
     }
 
     /// Formats the time since an RFC 3339 timestamp as kubectl does.
     pub(crate) fn age(&self, time: &str) -> String {
-        match apimachinery::time::parse(time) {
-            // The clocks of this host and the cluster may differ.
-            Some(time) => {
-                apimachinery::time::human_duration(self.now.duration_since(time).as_secs().max(0))
-            }
-            None => String::new(),
-        }
+        apimachinery::time::parse(time).map(|time| self.age_of(time)).unwrap_or_default()
+    }
+
+    /// Like `age`, as in `5m ago`. Empty if there is no time.
+    pub(crate) fn ago(&self, time: &str) -> String {
+        apimachinery::time::parse(time).map(|time| self.age_of(time) + " ago").unwrap_or_default()
+    }
+
+    pub(crate) fn age_of(&self, time: Timestamp) -> String {
+        // The clocks of this host and the cluster may differ.
+        apimachinery::time::human_duration(self.now.duration_since(time).as_secs().max(0))
     }
 }

@@ -6,28 +6,37 @@
 //!
 //! - `server`, `security`, `assets`: the HTTP endpoints, their checks and the embedded files.
 //! - `live`, `logs`: the WebSocket of one page, and the container logs that it carries.
-//! - `cluster`: watches, discovery, diagnoses and metrics, shared by all pages.
+//! - `shell`, `search`: the terminal's WebSocket, and the search of the "Go to" dialog.
+//! - `cluster`, `host`: watches, polled data and port forwards, shared by all pages.
 //! - `frame`: one rendering pass, which records what it reads.
-//! - `object`, `health`, `topology`, `secrets`: pure functions of cluster objects.
+//! - `object`, `health`, `topology`, `references`, `secrets`, `certificate`: pure functions of
+//!   cluster objects.
 //! - `route`, `pages`, `widgets`: URLs and HTML.
-//! - `actions`: the dialogs that change the cluster.
+//! - `actions`, `fixes`: the dialogs that change the cluster, and those that findings suggest.
 
 mod actions;
 mod assets;
+mod certificate;
 mod cluster;
+mod fixes;
 mod frame;
 mod health;
+mod host;
 mod live;
 mod logs;
 mod object;
 mod pages;
+mod references;
 mod route;
+mod search;
 mod secrets;
 mod security;
 mod server;
+mod shell;
 mod topology;
 mod websocket;
 mod widgets;
 
 pub use cluster::Connection;
+pub use host::{Host, HostBackup, HostBackups, HostCertificate, HostError};
 pub use server::{Console, ServeError};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::{SinkExt as _, StreamExt as _};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::cluster::Cluster;
@@ -16,10 +16,7 @@ use crate::logs::{self, LogLine, LogSources};
 use crate::pages;
 use crate::route::Route;
 use crate::security::Tokens;
-use crate::websocket::WebSocket;
-
-/// How long a connection may remain unauthenticated.
-const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::websocket::{self, WebSocket};
 
 /// How long the previous page stays visible while the data of this one loads.
 const LOADING_GRACE: Duration = Duration::from_millis(400);
@@ -37,7 +34,6 @@ const MAX_LOG_BATCH_LINES: usize = 500;
 /// The only message from the browser.
 #[derive(Deserialize)]
 struct Subscribe {
-    token: String,
     url: String,
 }
 
@@ -52,20 +48,15 @@ enum Update {
     Logs {
         lines: Vec<LogLine>,
     },
-    Unauthorized,
 }
 
 /// Authenticates the browser, and then sends it updates until it disconnects.
 pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Arc<Cluster>) {
-    let Ok(Some(Ok(message))) = timeout(SUBSCRIBE_TIMEOUT, socket.next()).await else { return };
-    let subscribe = serde_json::from_slice::<Subscribe>(&message.into_data()).ok();
-    let Some(subscribe) = subscribe.filter(|message| tokens.is_session_token(&message.token))
-    else {
-        send(&mut socket, &Update::Unauthorized).await;
+    let Some(Subscribe { url }) = websocket::authenticate(&mut socket, tokens).await else {
         return;
     };
 
-    let mut route = Route::parse(&subscribe.url);
+    let mut route = Route::parse(&url);
     if route.namespace.is_empty() && !cluster.can_list_all_namespaces {
         route.namespace.clone_from(&cluster.connection.namespace);
     }

@@ -34,6 +34,8 @@ pub(crate) struct LogSource {
     pub(crate) container_id: String,
     /// Read the log of the instance before the current one.
     pub(crate) previous: bool,
+    /// Read the log that the node has kept of a deleted pod.
+    pub(crate) deleted: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -114,7 +116,7 @@ impl LogReader {
             // A stream also ends without an error when the API server or the node agent stops.
             let should_retry = match result {
                 Ok(()) => sources.borrow().get(&self.source) == Some(&ContainerState::Running),
-                Err(error) => !error.is_forbidden(),
+                Err(error) => !error.is_forbidden() && !self.source.deleted,
             };
             if !should_retry {
                 return;
@@ -128,7 +130,8 @@ impl LogReader {
             namespace: self.source.namespace.clone(),
             pod: self.source.pod.clone(),
             container: self.source.container.clone(),
-            follow: !self.source.previous,
+            follow: !self.source.previous && !self.source.deleted,
+            deleted: self.source.deleted,
             previous: self.source.previous,
             timestamps: true,
             since_time: resume_after.map(apimachinery::time::format).unwrap_or_default(),

@@ -3,9 +3,11 @@
 use apimachinery::meta;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
+use client::Key;
 use jiff::Timestamp;
 use wire::apiserver as pb;
 
+use crate::certificate::Certificate;
 use crate::health::{self, Health, Status};
 use crate::secrets;
 
@@ -20,10 +22,13 @@ pub(crate) struct Object {
     pub(crate) cells: Vec<String>,
     /// `None` if the object has no status to judge, as for a ConfigMap.
     pub(crate) status: Option<Status>,
+    /// The certificate of a TLS Secret.
+    pub(crate) certificate: Option<Box<Certificate>>,
 }
 
 impl Object {
     pub(crate) fn new(mut value: Value, cells: Vec<String>, now: Timestamp) -> Self {
+        let certificate = secrets::is_secret(&value).then(|| Certificate::of_secret(&value));
         secrets::redact(&mut value);
 
         Self {
@@ -31,6 +36,7 @@ impl Object {
             name: meta::name(&value).to_owned(),
             uid: meta::uid(&value).to_owned(),
             status: health::assess(&value, now),
+            certificate: certificate.flatten().map(Box::new),
             value,
             cells,
         }
@@ -38,6 +44,16 @@ impl Object {
 
     pub(crate) fn decode(object: pb::Object, now: Timestamp) -> Result<Self, client::Error> {
         Ok(Self::new(parse_json(&object)?, object.cells, now))
+    }
+
+    #[cfg(test)]
+    pub(crate) fn from_yaml(yaml: &str) -> Self {
+        let parsed = apimachinery::codec::yaml::parse(yaml.as_bytes()).unwrap();
+        Self::new(parsed.value, Vec::new(), Timestamp::UNIX_EPOCH)
+    }
+
+    pub(crate) fn key(&self) -> Key {
+        Key::new(&self.namespace, &self.name)
     }
 
     pub(crate) fn kind(&self) -> &str {

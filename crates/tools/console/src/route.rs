@@ -13,6 +13,10 @@ const ESCAPED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
 pub(crate) enum Page {
     Overview,
     Map,
+    Timeline,
+    Volumes,
+    Backups,
+    Certificates,
     Resources,
     List { resource: String },
     Detail { resource: String, name: String },
@@ -49,6 +53,10 @@ impl Route {
         let page = match segments[..] {
             [] => Page::Overview,
             ["map"] => Page::Map,
+            ["timeline"] => Page::Timeline,
+            ["volumes"] => Page::Volumes,
+            ["backups"] => Page::Backups,
+            ["certificates"] => Page::Certificates,
             ["resources"] => Page::Resources,
             ["resources", resource] => Page::List { resource: decode(resource) },
             ["resources", resource, name] => {
@@ -89,6 +97,10 @@ impl fmt::Display for Route {
         match &self.page {
             Page::Overview | Page::NotFound => f.write_str("/"),
             Page::Map => f.write_str("/map"),
+            Page::Timeline => f.write_str("/timeline"),
+            Page::Volumes => f.write_str("/volumes"),
+            Page::Backups => f.write_str("/backups"),
+            Page::Certificates => f.write_str("/certificates"),
             Page::Resources => f.write_str("/resources"),
             Page::List { resource } => write!(f, "/resources/{}", encode(resource)),
             Page::Detail { resource, name } => {

@@ -2,6 +2,8 @@
 
 use apimachinery::meta;
 use apimachinery::value::Value;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 
 const PLACEHOLDER: &str = "(hidden)";
 
@@ -26,9 +28,46 @@ pub(crate) fn redact(object: &mut Value) {
     }
 }
 
+/// Decodes one value of a Secret, unless it is binary.
+pub(crate) fn decode_text(encoded: &str) -> Option<String> {
+    String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()
+}
+
+/// Moves the values of a Secret that a text editor keeps intact from `data` to `stringData`, which
+/// the API server encodes again. Leaves other objects unchanged.
+pub(crate) fn to_string_data(object: &mut Value) {
+    if !is_secret(object) {
+        return;
+    }
+
+    let is_plain = |letter: char| !letter.is_control() || matches!(letter, '\n' | '\t');
+    for (key, value) in object["data"].clone().members() {
+        if let Some(text) = decode_text(value.text()).filter(|text| text.chars().all(is_plain)) {
+            object.remove_at(&["data", key]);
+            object.set_at(&["stringData", key], text);
+        }
+    }
+
+    if object["data"].members().next().is_none() {
+        object.remove("data");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_plain_text_is_edited_as_text() {
+        let mut secret = apimachinery::json!({
+            "apiVersion": "v1", "kind": "Secret",
+            "data": {"binary": "/w==", "crlf": "YQ0K", "text": "YQpi"},
+        });
+        to_string_data(&mut secret);
+
+        assert_eq!(secret["stringData"].to_string(), r#"{"text":"a\nb"}"#);
+        assert_eq!(secret["data"].members().count(), 2);
+    }
 
     #[test]
     fn only_secrets_lose_their_values_and_annotations() {

@@ -23,7 +23,9 @@ use tokio::sync::Semaphore;
 use crate::cluster::{Cluster, Connection};
 use crate::route::{Page, Route};
 use crate::security::{self, Tokens};
-use crate::{actions, assets, live, websocket};
+use crate::{actions, assets, live, search, shell, websocket};
+
+const SHELL_PATH: &str = "/api/shell";
 
 const MAX_HTTP_CONNECTIONS: usize = 256;
 const MAX_WEBSOCKETS: usize = 128;
@@ -118,14 +120,13 @@ impl Console {
 }
 
 fn router(state: &Arc<ServerState>) -> Router {
-    let action = post(run_action)
-        .route_layer(DefaultBodyLimit::max(MAX_ACTION_BYTES))
-        .route_layer(middleware::from_fn_with_state(state.clone(), require_session));
-
     Router::new()
+        .route("/api/action", post(run_action).layer(DefaultBodyLimit::max(MAX_ACTION_BYTES)))
+        .route("/api/search", post(find_objects))
+        .route_layer(middleware::from_fn_with_state(state.clone(), require_session))
         .route("/api/session", post(sign_in))
-        .route("/api/live", get(open_live_page))
-        .route("/api/action", action)
+        .route("/api/live", get(open_websocket))
+        .route(SHELL_PATH, get(open_websocket))
         .route("/assets/{*path}", get(assets::file))
         .fallback(get(assets::shell))
         .layer(middleware::from_fn(require_same_origin))
@@ -174,9 +175,15 @@ async fn run_action(
     Json(actions::handle(&state.cluster, request).await)
 }
 
-/// Accepts a page's WebSocket. Browsers cannot add headers to it, so its first message has the
-/// token.
-async fn open_live_page(State(state): State<Arc<ServerState>>, request: Request) -> Response {
+async fn find_objects(
+    State(state): State<Arc<ServerState>>,
+    Json(request): Json<search::SearchRequest>,
+) -> Json<search::SearchReply> {
+    Json(search::handle(&state.cluster, &request).await)
+}
+
+/// Accepts the WebSocket of a page or a shell, whose first message has the token.
+async fn open_websocket(State(state): State<Arc<ServerState>>, request: Request) -> Response {
     let Some(response) = websocket::handshake_response(&request) else {
         return StatusCode::UPGRADE_REQUIRED.into_response();
     };
@@ -185,8 +192,11 @@ async fn open_live_page(State(state): State<Arc<ServerState>>, request: Request)
     };
 
     state.tasks.clone().spawn(async move {
-        if let Some(socket) = websocket::upgrade(request).await {
-            live::serve(socket, &state.tokens, &state.cluster).await;
+        let is_shell = request.uri().path() == SHELL_PATH;
+        match websocket::upgrade(request).await {
+            Some(socket) if is_shell => shell::serve(socket, &state.tokens, &state.cluster).await,
+            Some(socket) => live::serve(socket, &state.tokens, &state.cluster).await,
+            None => {}
         }
         drop(slot);
     });

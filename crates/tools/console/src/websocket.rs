@@ -3,16 +3,27 @@
 //! Pages use WebSockets because browsers allow only six HTTP/1 connections per origin, which six
 //! tabs with event streams would exhaust.
 
+use std::time::Duration;
+
 use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
+use futures::{SinkExt as _, StreamExt as _};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
-/// Maximum size of a message from the browser, which sends only a token and a URL.
+use crate::security::Tokens;
+
+/// How long a connection may remain unauthenticated.
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum size of a message from the browser.
 const MAX_MESSAGE_BYTES: usize = 16 << 10;
 
 pub(crate) type WebSocket = WebSocketStream<TokioIo<Upgraded>>;
@@ -39,4 +50,27 @@ pub(crate) async fn upgrade(request: Request) -> Option<WebSocket> {
         .max_message_size(Some(MAX_MESSAGE_BYTES));
 
     Some(WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await)
+}
+
+#[derive(Deserialize)]
+struct FirstMessage<T> {
+    token: String,
+    #[serde(flatten)]
+    request: T,
+}
+
+/// Returns the request in the first message if that has the session token. Browsers cannot add
+/// headers to the handshake.
+pub(crate) async fn authenticate<T: DeserializeOwned>(
+    socket: &mut WebSocket,
+    tokens: &Tokens,
+) -> Option<T> {
+    let message = tokio::time::timeout(AUTHENTICATION_TIMEOUT, socket.next()).await.ok()??.ok()?;
+    let message = serde_json::from_slice::<FirstMessage<T>>(&message.into_data()).ok();
+    let message = message.filter(|message| tokens.is_session_token(&message.token));
+    if message.is_none() {
+        socket.send(Message::text(r#"{"type":"unauthorized"}"#)).await.ok()?;
+    }
+
+    Some(message?.request)
 }

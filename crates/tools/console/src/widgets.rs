@@ -1,6 +1,7 @@
 //! Small pieces of HTML that several pages use. Maud escapes every value that they interpolate.
 
 use maud::{Markup, html};
+use operations::history::{Diff, DiffLine};
 
 use crate::cluster::describe_error;
 use crate::cluster::reflector::Snapshot;
@@ -34,6 +35,16 @@ pub(crate) fn page_header(title: &str, subtitle: &str, controls: &Markup) -> Mar
 
 pub(crate) fn card(title: &str, body: &Markup) -> Markup {
     html! { section.card { header { h2 { (title) } } (body) } }
+}
+
+/// Renders a card, unless `body` is empty.
+pub(crate) fn optional_card(title: &str, body: &Markup) -> Markup {
+    html! { @if !body.0.is_empty() { (card(title, body)) } }
+}
+
+/// Renders a card with a table, unless there are no rows.
+pub(crate) fn table_card(title: &str, headings: &[&str], rows: &Markup) -> Markup {
+    html! { @if !rows.0.is_empty() { (card(title, &table(headings, rows))) } }
 }
 
 pub(crate) fn table(headings: &[&str], rows: &Markup) -> Markup {
@@ -82,6 +93,32 @@ pub(crate) fn copy_button() -> Markup {
     html! { button.quiet type="button" data-copy aria-label="Copy" title="Copy" { (icon("copy")) } }
 }
 
+/// Renders a link that sets a query parameter, for a `nav.segments`.
+pub(crate) fn segment(route: &Route, parameter: &str, value: &str, label: &Markup) -> Markup {
+    html! {
+        a href=(route.with(parameter, value).with("page", ""))
+            aria-current=[(route.parameter(parameter) == value).then_some("true")] { (label) }
+    }
+}
+
+pub(crate) fn diff(diff: &Diff) -> Markup {
+    html! {
+        div.diff tabindex="0" aria-label="Changes" {
+            @for hunk in &diff.hunks {
+                pre {
+                    @for line in hunk {
+                        @match line {
+                            DiffLine::Removed(text) => del.failing { "- " (text) "\n" },
+                            DiffLine::Added(text) => ins.healthy { "+ " (text) "\n" },
+                            DiffLine::Context(text) => span { "  " (text) "\n" },
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
 /// Says how many items a bounded list leaves out, if any.
 pub(crate) fn overflow_note(total: usize, limit: usize) -> Markup {
     html! { @if total > limit { p.note { "Showing " (limit) " of " (total) "." } } }
@@ -97,5 +134,20 @@ pub(crate) fn truncate(text: &str, max_chars: usize) -> String {
     match text.char_indices().nth(max_chars) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn diff_escapes_markup() {
+        let html = diff(&Diff::of_texts("a: 1\n", "a: <b>\n")).into_string();
+
+        assert!(
+            html.contains("- a: 1\n</del>") && html.contains("+ a: &lt;b&gt;\n</ins>"),
+            "{html}"
+        );
     }
 }

@@ -2,11 +2,15 @@
 
 use std::io::Write as _;
 use std::process::Stdio;
+use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
-use console::{Connection, Console};
+use backup::history::{self, History};
+use console::{Connection, Console, Host, HostBackup, HostBackups, HostCertificate, HostError};
 use daemon::{Tasks, outln};
 use futures::{Stream, StreamExt as _};
+use host::data_dir::DataDir;
+use host::settings::Settings;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::ClusterFlags;
@@ -38,7 +42,8 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
         let server = cluster.connection.server;
         let namespace = args.target.namespace.clone().or(cluster.connection.namespace);
         let namespace = namespace.unwrap_or_else(|| "default".to_owned());
-        let connection = Connection { channel, server: server.clone(), namespace, resources };
+        let host = cluster.local.map(|data_dir| Arc::new(LocalHost(data_dir)) as Arc<dyn Host>);
+        let connection = Connection { channel, server: server.clone(), namespace, resources, host };
 
         let tasks = Tasks::new(CancellationToken::new());
         let console = Console::bind(args.port.unwrap_or(0), connection, tasks).await?;
@@ -53,6 +58,47 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
         }
         Ok(())
     })
+}
+
+/// Reads what `ironclad backup list` and `ironclad certificate list` show.
+struct LocalHost(DataDir);
+
+impl Host for LocalHost {
+    fn backups(&self) -> Result<HostBackups, HostError> {
+        let config = Settings::load(&self.0)?.backup;
+        let now = daemon::Clock::system().now();
+        let status = History::read(&self.0).status(&config, history::host_age(&self.0, now), now);
+        let mut is_healthy = status.is_healthy();
+        let mut summary = status.detail;
+
+        // The local backups are shown even if the bucket fails.
+        let mut stored = backup::list_local(&config)?;
+        match (!config.s3.url.is_empty()).then(|| backup::s3::list(&config.s3)) {
+            None => summary += "; backups stay on this host, because [backup.s3] is not set",
+            Some(Ok(uploaded)) => stored.extend(uploaded),
+            Some(Err(error)) => {
+                summary = format!("{summary}; {}", crate::describe_error(&error));
+                is_healthy = false;
+            }
+        }
+
+        stored.sort_by_key(|backup| backup.name.created_at);
+        let files = stored.into_iter().rev().map(|backup| HostBackup {
+            created_at: backup.name.created_at,
+            trigger: backup.name.trigger.as_str(),
+            bytes: backup.bytes,
+            is_encrypted: backup.name.is_encrypted,
+            location: backup.location,
+        });
+        Ok(HostBackups { summary, is_healthy, files: files.collect() })
+    }
+
+    fn certificates(&self) -> Result<Vec<HostCertificate>, HostError> {
+        let certificates = pki::certificates::list(&self.0)?.into_iter().map(|info| {
+            HostCertificate { file: info.file, subject: info.subject, expires: info.expires }
+        });
+        Ok(certificates.collect())
+    }
 }
 
 /// Prints each sign-in link, and opens the first in a browser.

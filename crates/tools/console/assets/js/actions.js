@@ -1,7 +1,9 @@
 // The dialogs that change the cluster. src/actions.rs renders them and runs their steps.
 
 import { find, on, parse, toast } from "./dom.js";
-import { sessionToken } from "./session.js";
+import { enhanceEditor } from "./editor.js";
+import { post } from "./session.js";
+import { openShell } from "./shell.js";
 
 const dialog = find("#action");
 const form = find("form", dialog);
@@ -12,23 +14,13 @@ let target;
 /** Cancels the request in flight. */
 let inFlight;
 
+/** Resolves to the function that disposes of the dialog's editor or terminal, if it has one. */
+let component;
+
 let hasUnsavedEdits = false;
 
 const isBusy = () => form.ariaBusy === "true";
 const formFields = () => Object.fromEntries(new FormData(form));
-
-async function post(body, signal) {
-  try {
-    const headers = {
-      Authorization: `Bearer ${sessionToken()}`,
-      "Content-Type": "application/json",
-    };
-    const response = await fetch("/api/action", { method: "POST", headers, body, signal });
-    return response.ok ? await response.json() : { error: await response.text() };
-  } catch {
-    return { error: "The console did not respond. Check that 'ironclad ui' is still running." };
-  }
-}
 
 async function runStep(step, fields) {
   inFlight?.abort();
@@ -37,7 +29,7 @@ async function runStep(step, fields) {
 
   form.ariaBusy = "true";
   find("[role=alert]", form)?.replaceChildren();
-  const reply = await post(JSON.stringify({ ...target, step, form: fields }), signal);
+  const reply = await post("/api/action", { ...target, step, form: fields }, signal);
   if (signal.aborted) return;
   form.ariaBusy = "false";
 
@@ -54,19 +46,28 @@ async function runStep(step, fields) {
 }
 
 function showDialog(html) {
-  form.replaceChildren(parse(html));
+  replaceContent(parse(html));
   if (!dialog.open) dialog.showModal();
+  target.uid = find("#action-title").dataset.uid;
 
   // The focus never starts on the button that confirms, so a repeated Enter cannot press it.
   const focused = find("[autofocus]", form) ?? find("[data-close]", form);
   focused.focus();
   if (focused.type === "number") focused.select();
+
+  if (find("textarea", form)) component = enhanceEditor(find("textarea", form));
+  else if (find(".shell", form)) component = openShell(find(".shell", form));
+}
+
+function replaceContent(...nodes) {
+  component?.then((dispose) => dispose?.());
+  component = null;
+  form.replaceChildren(...nodes);
 }
 
 on("click", "[data-action]", (button) => {
-  const { action, key } = button.dataset;
-  target = { action, ...button.closest("[data-resource]").dataset };
-  runStep("open", { key });
+  target = JSON.parse(button.dataset.request);
+  runStep("open", target.form);
 });
 
 on("click", "[data-preview]", async (checkbox, event) => {
@@ -84,19 +85,19 @@ form.addEventListener("submit", (event) => {
   if (!isBusy()) runStep(event.submitter.value, formFields());
 });
 
-on("input", "#action textarea", () => (hasUnsavedEdits = true));
+on("input", "#action [name=yaml]", () => (hasUnsavedEdits = true));
 addEventListener("beforeunload", (event) => hasUnsavedEdits && event.preventDefault());
 
 dialog.addEventListener("cancel", (event) => {
   if (hasUnsavedEdits && !confirm("Discard your changes?")) event.preventDefault();
 });
 
-// Closing stops a drain, and removes revealed Secret values from the page. The "close" event would
-// arrive a frame later, when the next action may have started.
+// Closing stops a drain or a shell, and removes revealed Secret values from the page. The "close"
+// event would arrive a frame later, when the next action may have started.
 new MutationObserver(() => {
   if (dialog.open) return;
 
   inFlight.abort();
-  form.replaceChildren();
+  replaceContent();
   hasUnsavedEdits = false;
 }).observe(dialog, { attributeFilter: ["open"] });

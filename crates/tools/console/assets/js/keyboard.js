@@ -7,6 +7,7 @@ import { navigate } from "./router.js";
 const SHORTCUTS = {
   "/": () => find("#main [type=search]")?.focus(),
   "?": () => find("#help").showModal(),
+  h: () => openPage("/timeline"),
   j: () => moveFocus(1),
   k: () => moveFocus(-1),
   m: () => openPage("/map"),
@@ -36,7 +37,7 @@ function shortcutFor({ key, target, ctrlKey, metaKey, altKey }) {
   if (altKey || find("dialog[open]") || target.matches("select")) return null;
   if (ctrlKey || metaKey) return key === "k" ? openPalette : null;
   if (target.matches("[type=search]")) return FIELD_SHORTCUTS[key];
-  if (/^[1-4]$/.test(key)) return () => findAll(".tabs a")[key - 1]?.click();
+  if (/^[1-5]$/.test(key)) return () => findAll(".tabs a")[key - 1]?.click();
 
   return SHORTCUTS[key];
 }

@@ -8,6 +8,13 @@ import { signIn } from "./session.js";
 
 on("click", "#skip", () => find("#main").focus());
 on("click", "#show-help", () => find("#help").showModal());
+
+// On a phone, the sidebar is a drawer that any other click closes.
+on("click", "body", (_, { target }) => {
+  const menu = find("#menu");
+  menu.ariaExpanded = menu.contains(target) && menu.ariaExpanded !== "true";
+});
+
 on("click", "[data-close]", (button) => button.closest("dialog").close());
 
 on("click", "[data-copy]", (button) => {

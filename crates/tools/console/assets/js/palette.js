@@ -1,14 +1,20 @@
-// The "Go to" dialog. It searches the links that the server renders into #destinations.
+// The "Go to" dialog. It searches the links that the server renders into #destinations, and asks
+// src/search.rs for objects.
 
 import { create, find, findAll, on } from "./dom.js";
+import { post } from "./session.js";
 
 const MAX_MATCHES = 100;
+const MIN_OBJECT_QUERY_LENGTH = 2;
 
 const dialog = find("#palette");
 const input = find("input", dialog);
 const list = find("#matches");
 
 let selected = 0;
+
+/** Cancels the search for objects. */
+let objectSearch;
 
 export function openPalette(query = "") {
   input.value = query;
@@ -55,15 +61,39 @@ function bestMatches(entries, query) {
     .slice(0, MAX_MATCHES);
 }
 
-function showMatches() {
-  const options = search(input.value).map(({ title, category, href }, index) => {
+async function showMatches() {
+  objectSearch?.abort();
+  objectSearch = new AbortController();
+  const { signal } = objectSearch;
+
+  const query = input.value;
+  const pages = search(query);
+  render(pages, 0);
+  if (query.trim().length < MIN_OBJECT_QUERY_LENGTH || /^(namespace |http:)/i.test(query)) return;
+
+  // Objects come after the pages whose names start with the query, and before the other pages.
+  const startsWithQuery = ({ names }) => names.some((it) => it.startsWith(query.toLowerCase()));
+  const { true: first = [], false: last = [] } = Object.groupBy(pages, startsWithQuery);
+
+  const namespace = new URLSearchParams(location.search).get("namespace") ?? "";
+  for (let loading = true; loading && dialog.open; ) {
+    const reply = await post("/api/search", { query, namespace }, signal);
+    if (signal.aborted) return;
+
+    render([...first, ...(reply.matches ?? []), ...last], selected);
+    loading = reply.loading;
+  }
+}
+
+function render(matches, selectedIndex) {
+  const options = matches.map(({ title, category, href }, index) => {
     const option = create("a", "");
     option.append(create("span", "grow truncate", title), create("span", "muted", category));
     return Object.assign(option, { href, id: `match-${index}`, role: "option", tabIndex: -1 });
   });
 
   list.replaceChildren(...options);
-  select(0);
+  select(selectedIndex);
 }
 
 function select(index) {

@@ -13,3 +13,18 @@ export async function signIn() {
   const response = await fetch("/api/session", request).catch(() => null);
   if (response?.ok) localStorage.setItem("token", await response.text());
 }
+
+/** Sends a request to the console. A failure becomes a reply with `error`. */
+export async function post(path, request, signal) {
+  try {
+    const headers = {
+      Authorization: `Bearer ${sessionToken()}`,
+      "Content-Type": "application/json",
+    };
+    const body = JSON.stringify(request);
+    const response = await fetch(path, { method: "POST", headers, body, signal });
+    return response.ok ? await response.json() : { error: await response.text() };
+  } catch {
+    return { error: "The console did not respond. Check that 'ironclad ui' is still running." };
+  }
+}

@@ -1,23 +1,23 @@
 //! Edits an object as YAML: the editor, then the diff of a server-side dry run, then the update.
+//! A fix starts at the diff.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use apimachinery::meta;
 use apimachinery::value::Value;
-use maud::{Markup, html};
-use similar::{ChangeTag, TextDiff};
+use client::Patch;
+use maud::html;
+use operations::history::Diff;
 use wire::apiserver as pb;
 use wire::apiserver::objects_client::ObjectsClient;
 
-use super::{ActionContext, ActionError, Reply, Step};
+use super::{Action, ActionContext, ActionError, Reply, Step};
+use crate::cluster::Cluster;
+use crate::cluster::discovery::Resource;
 use crate::object::{parse_json, to_yaml};
 use crate::secrets;
-
-const DIFF_CONTEXT_LINES: usize = 4;
-
-/// After this time, the diff algorithm settles for a result that is not minimal.
-const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::widgets::diff;
 
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -28,60 +28,78 @@ pub(super) async fn run(context: &ActionContext<'_>) -> Result<Reply, ActionErro
             .dialog(&warning, &html! { button.primary value="edit" { "Show values and edit" } }));
     }
 
-    let current = editable_yaml(context, context.object.clone());
-    let Some(edited) = &context.form.yaml else {
-        return Ok(editor(context, &current, &fingerprint(&current)));
+    let current = editable_yaml(context.resource, context.object.clone());
+    let edited = match &context.form.yaml {
+        None if context.action == Action::Fix => &patched_yaml(context).await?,
+        None => return Ok(editor(context, &current, &fingerprint(&current))),
+        Some(edited) if matches!(context.step, Step::Open | Step::Edit) => {
+            return Ok(editor(context, edited, &context.form.fingerprint));
+        }
+        // Comparing resource versions instead would make every status update a conflict.
+        Some(_) if context.form.fingerprint != fingerprint(&current) => {
+            return Err(ActionError::EditConflict);
+        }
+        Some(edited) => edited,
     };
-    if matches!(context.step, Step::Open | Step::Edit) {
-        return Ok(editor(context, edited, &context.form.fingerprint));
-    }
-
-    // Comparing resource versions instead would make every status update a conflict.
-    if context.form.fingerprint != fingerprint(&current) {
-        return Err(ActionError::EditConflict);
-    }
 
     let updated = update(context, edited).await?;
     if context.step == Step::Confirm {
         return Ok(context.done("saved"));
     }
 
-    let result = editable_yaml(context, parse_json(&updated)?);
+    let result = editable_yaml(context.resource, parse_json(&updated)?);
     let body = html! {
         input type="hidden" name="yaml" value=(edited);
-        input type="hidden" name="fingerprint" value=(context.form.fingerprint);
+        input type="hidden" name="fingerprint" value=(fingerprint(&current));
         @for warning in &updated.warnings { p.banner.degraded { (warning) } }
         @if result == current {
             p { "The dry run found no changes." }
         } @else {
             p { "The dry run succeeded. Saving makes these changes, including any defaults." }
-            (diff(&current, &result))
+            (diff(&Diff::of_texts(&current, &result)))
         }
     };
     let buttons = html! {
-        button value="edit" autofocus { "Back" }
+        button value="edit" autofocus {
+            @if context.action == Action::Fix { "Edit first" } @else { "Back" }
+        }
         button.primary value="confirm" disabled[result == current] { "Save" }
     };
     Ok(context.dialog(&body, &buttons))
 }
 
+/// Returns the result of a dry run of the form's patch.
+async fn patched_yaml(context: &ActionContext<'_>) -> Result<String, ActionError> {
+    let ActionContext { cluster, resource, key, form, .. } = context;
+    let patch = match serde_json::from_str(&form.patch).map_err(|_| ActionError::NotApplicable)? {
+        operations @ serde_json::Value::Array(_) => Patch::Json(operations),
+        patch if resource.is_built_in() => Patch::Strategic(patch),
+        patch => Patch::Merge(patch),
+    };
+
+    let patched = cluster.client.dry_run().patch_raw(&resource.kind, key, patch).await?;
+    Ok(editable_yaml(resource, parse_json(&patched)?))
+}
+
 /// Returns an object as YAML, without the fields that the cluster changes by itself.
-fn editable_yaml(context: &ActionContext<'_>, mut object: Value) -> String {
+pub(super) fn editable_yaml(resource: &Resource, mut object: Value) -> String {
+    secrets::to_string_data(&mut object);
     for field in ["resourceVersion", "generation", "managedFields"] {
         object.remove_at(&["metadata", field]);
     }
-    if context.resource.has_subresource("status") {
+    if resource.has_subresource("status") {
         object.remove("status");
     }
 
     to_yaml(&object)
 }
 
-fn fingerprint(yaml: &str) -> String {
+pub(super) fn fingerprint(yaml: &str) -> String {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(yaml).to_string()
 }
 
-fn editor(context: &ActionContext<'_>, yaml: &str, fingerprint: &str) -> Reply {
+/// Shows a text area, which `assets/js/editor.js` replaces with CodeMirror.
+pub(super) fn editor(context: &ActionContext<'_>, yaml: &str, fingerprint: &str) -> Reply {
     let body = html! {
         textarea name="yaml" aria-label="YAML" wrap="off" spellcheck="false" autocomplete="off"
             autofocus {
@@ -102,16 +120,20 @@ async fn update(context: &ActionContext<'_>, yaml: &str) -> Result<pb::Object, A
         key: Some(resource.query_one(&key.namespace, &key.name).key()),
         subresource: String::new(),
         json: object.to_bytes().into(),
-        options: Some(pb::Options {
-            dry_run: context.step != Step::Confirm,
-            field_manager: cluster.client.field_manager().to_owned(),
-            field_validation: "Strict".to_owned(),
-        }),
+        options: Some(write_options(cluster, context.step)),
     });
     request.set_timeout(UPDATE_TIMEOUT);
 
     let reply = ObjectsClient::new(cluster.connection.channel.clone()).update(request).await;
     Ok(reply.map_err(client::Error::from)?.into_inner())
+}
+
+pub(super) fn write_options(cluster: &Cluster, step: Step) -> pb::Options {
+    pb::Options {
+        dry_run: step != Step::Confirm,
+        field_manager: cluster.client.field_manager().to_owned(),
+        field_validation: "Strict".to_owned(),
+    }
 }
 
 /// Returns whether content follows a document marker. The parser would ignore it.
@@ -142,39 +164,9 @@ fn parse_yaml(yaml: &str) -> Result<Value, ActionError> {
     Ok(parsed.value)
 }
 
-pub(super) fn diff(before: &str, after: &str) -> Markup {
-    let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(before, after);
-
-    html! {
-        div.diff tabindex="0" aria-label="Changes" {
-            @for hunk in diff.grouped_ops(DIFF_CONTEXT_LINES) {
-                pre {
-                    @for change in hunk.iter().flat_map(|operation| diff.iter_changes(operation)) {
-                        @match change.tag() {
-                            ChangeTag::Delete => del.failing { "- " (change.value()) },
-                            ChangeTag::Insert => ins.healthy { "+ " (change.value()) },
-                            ChangeTag::Equal => span { "  " (change.value()) },
-                        }
-                    }
-                }
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn diff_escapes_markup() {
-        let html = diff("a: 1\n", "a: <b>\n").into_string();
-
-        assert!(
-            html.contains("- a: 1\n</del>") && html.contains("+ a: &lt;b&gt;\n</ins>"),
-            "{html}"
-        );
-    }
 
     #[test]
     fn ambiguous_or_incomplete_yaml_is_rejected() {

@@ -1,11 +1,12 @@
 //! Scales, restarts and rolls back workloads.
 
 use maud::{Markup, html};
+use operations::history::Diff;
 use operations::rollout::{Revision, UndoOutcome, Workload};
 
-use super::edit::diff;
 use super::{ActionContext, ActionError, Reply, Step};
 use crate::object::parse_json;
+use crate::widgets::diff;
 
 pub(super) async fn scale(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
     let ActionContext { cluster, resource, key, form, .. } = context;
@@ -57,11 +58,12 @@ pub(super) async fn roll_back(context: &ActionContext<'_>) -> Result<Reply, Acti
         return Ok(context.dialog(&html! { p { "There is no earlier revision." } }, &html! {}));
     }
 
+    let selected = context.form.revision.parse().unwrap_or(history[history.len() - 2].revision);
     Ok(context.confirmation(&html! {
         p { "The pods are replaced with those of the selected revision." }
         div.card {
-            @for (age, revision) in history.iter().rev().enumerate() {
-                (revision_option(revision, &history[history.len() - 1], age))
+            @for revision in history.iter().rev() {
+                (revision_option(revision, &history[history.len() - 1], selected))
             }
         }
     }))
@@ -71,8 +73,9 @@ fn workload(context: &ActionContext<'_>) -> Result<Workload, ActionError> {
     Ok(Workload::new(&context.resource.info.kind, context.key.clone())?)
 }
 
-/// Renders the revision that is `age` rollouts before the current one.
-fn revision_option(revision: &Revision, current: &Revision, age: usize) -> Markup {
+fn revision_option(revision: &Revision, current: &Revision, selected: i64) -> Markup {
+    let is_current = revision.revision == current.revision;
+    let is_selected = revision.revision == selected;
     let containers = revision.patch["spec"]["template"]["spec"]["containers"].as_array();
     let images =
         containers.into_iter().flatten().filter_map(|container| container["image"].as_str());
@@ -80,17 +83,17 @@ fn revision_option(revision: &Revision, current: &Revision, age: usize) -> Marku
 
     html! {
         label.row {
-            input type="radio" name="revision" value=(revision.revision) disabled[age == 0]
-                checked[age == 1];
+            input type="radio" name="revision" value=(revision.revision) disabled[is_current]
+                checked[is_selected];
             span.grow {
                 strong { "Revision " (revision.revision) } small.muted { (details.join(" · ")) }
             }
-            @if age == 0 { span.chip { "current" } }
+            @if is_current { span.chip { "current" } }
         }
-        @if age > 0 {
-            details {
+        @if !is_current {
+            details open[is_selected] {
                 summary.row.muted { "Show what revision " (revision.revision) " would change" }
-                (diff(&template_yaml(current), &template_yaml(revision)))
+                (diff(&Diff::of_texts(&template_yaml(current), &template_yaml(revision))))
             }
         }
     }

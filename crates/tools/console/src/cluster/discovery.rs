@@ -44,6 +44,12 @@ impl Resource {
         self.kind.resource.chars().map(capitalize).collect()
     }
 
+    /// Returns whether the group is one of Kubernetes' own. The Gateway API consists of CRDs.
+    pub(crate) fn is_built_in(&self) -> bool {
+        let group = &self.kind.group;
+        !group.contains('.') || (group.ends_with(".k8s.io") && !group.starts_with("gateway."))
+    }
+
     pub(crate) fn has_verb(&self, verb: &str) -> bool {
         self.info.verbs.iter().any(|served| served == verb)
     }
@@ -63,12 +69,14 @@ impl Resource {
             kind: self.kind.clone(),
             namespace: self.scope(namespace).to_owned(),
             name: None,
+            field_selector: String::new(),
+            is_complete: false,
             is_watchable: self.has_verb("watch"),
         }
     }
 
     pub(crate) fn query_one(&self, namespace: &str, name: &str) -> Query {
-        Query { name: Some(name.to_owned()), ..self.query(namespace) }
+        Query { name: Some(name.to_owned()), ..self.query(namespace).complete() }
     }
 }
 
@@ -79,7 +87,7 @@ pub(crate) struct Catalog {
 
 impl Catalog {
     /// Keeps the first version of each resource in discovery order, as the CLI does.
-    pub(super) fn new(discovered: &[pb::ResourceKind]) -> Self {
+    pub(crate) fn new(discovered: &[pb::ResourceKind]) -> Self {
         let mut seen = HashSet::new();
         let mut resources: Vec<Resource> = discovered.iter().map(Resource::new).collect();
         resources.retain(|resource| resource.has_verb("list") && seen.insert(resource.id.clone()));

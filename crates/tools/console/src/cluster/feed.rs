@@ -14,6 +14,17 @@ use tokio::sync::watch;
 pub(crate) type Feed<T> = watch::Receiver<Arc<T>>;
 pub(super) type Publisher<T> = watch::Sender<Arc<T>>;
 
+/// The latest result of a repeated request. `None` until the first one returns.
+pub(crate) type Polled<T> = Option<Result<T, client::Error>>;
+
+/// The pause after a slow request grows to this many times its duration, or the interval.
+const IDLE_FACTOR: u32 = 5;
+
+/// Returns the value of a successful request.
+pub(crate) fn loaded<T>(polled: &Polled<T>) -> Option<&T> {
+    polled.as_ref()?.as_ref().ok()
+}
+
 struct RunningFeed<T> {
     publisher: Publisher<T>,
     /// Whether it got a subscriber since the last check for idleness.
@@ -70,6 +81,41 @@ where
         });
 
         feed
+    }
+}
+
+impl<K, T> Feeds<K, Polled<T>>
+where
+    K: Clone + Eq + Hash + Send + Sync + 'static,
+    T: Send + Sync + 'static,
+{
+    /// Subscribes to the results of `request`. During an outage, the last value remains.
+    pub(super) fn poll<C, F>(
+        &self,
+        context: &Arc<C>,
+        key: K,
+        interval: Duration,
+        request: fn(Arc<C>, K) -> F,
+    ) -> Feed<Polled<T>>
+    where
+        C: Send + Sync + 'static,
+        F: Future<Output = Result<T, client::Error>> + Send + 'static,
+    {
+        let context = context.clone();
+        self.subscribe(key, |key, publisher| async move {
+            loop {
+                let started_at = tokio::time::Instant::now();
+                let result = request(context.clone(), key.clone()).await;
+
+                let is_outage = result.as_ref().is_err_and(client::Error::is_unavailable);
+                if !is_outage || loaded(&publisher.borrow()).is_none() {
+                    publisher.send_replace(Arc::new(Some(result)));
+                }
+
+                let pause = (started_at.elapsed() * IDLE_FACTOR).min(interval * IDLE_FACTOR);
+                tokio::time::sleep(pause.max(interval)).await;
+            }
+        })
     }
 }
 

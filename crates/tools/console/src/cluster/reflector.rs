@@ -35,12 +35,25 @@ const MAX_BACKOFF: Duration = Duration::from_secs(3);
 pub(crate) struct Query {
     pub(super) kind: Kind,
     pub(super) namespace: String,
-    /// Selects one object with all its fields. Otherwise objects have only `summary_fields`.
+    /// Selects one object.
     pub(super) name: Option<String>,
+    pub(super) field_selector: String,
+    /// Whether objects have all their fields, or only `summary_fields`.
+    pub(super) is_complete: bool,
     pub(super) is_watchable: bool,
 }
 
 impl Query {
+    /// Selects all fields.
+    pub(crate) fn complete(self) -> Self {
+        Self { is_complete: true, ..self }
+    }
+
+    /// Selects only the objects in which a field has this value.
+    pub(crate) fn matching(self, field: &str, value: &str) -> Self {
+        Self { field_selector: field_selector(field, value), ..self }
+    }
+
     /// Returns the key for a gRPC request about the selected object.
     pub(crate) fn key(&self) -> pb::Key {
         let Kind { group, version, resource } = self.kind.clone();
@@ -51,15 +64,21 @@ impl Query {
         }
     }
 
-    fn scope(&self) -> Scope {
-        let scope = Scope { namespace: self.namespace.clone(), cells: true, ..Scope::default() };
-        let Some(name) = &self.name else {
-            return Scope { projection: summary_fields(&self.kind), ..scope };
-        };
+    pub(super) fn scope(&self) -> Scope {
+        let by_name = self.name.as_ref().map(|name| field_selector("metadata.name", name));
 
-        let name = name.replace('\\', r"\\").replace(',', r"\,").replace('=', r"\=");
-        Scope { fields: format!("metadata.name={name}"), ..scope }
+        Scope {
+            namespace: self.namespace.clone(),
+            fields: by_name.unwrap_or_else(|| self.field_selector.clone()),
+            projection: if self.is_complete { Vec::new() } else { summary_fields(&self.kind) },
+            cells: true,
+            ..Scope::default()
+        }
     }
+}
+
+fn field_selector(field: &str, value: &str) -> String {
+    format!("{field}={}", value.replace('\\', r"\\").replace(',', r"\,").replace('=', r"\="))
 }
 
 /// Returns the fields that lists, the overview and the map need.
@@ -78,6 +97,11 @@ fn summary_fields(kind: &Kind) -> Vec<String> {
     let this_kind: &[&str] = match (kind.group.as_str(), kind.resource.as_str()) {
         ("", "pods") => &[
             "spec.nodeName",
+            "spec.resources",
+            "spec.containers.resources",
+            "spec.initContainers.resources",
+            "spec.initContainers.restartPolicy",
+            "spec.volumes.persistentVolumeClaim",
             "status.reason",
             "status.containerStatuses.name",
             "status.containerStatuses.state",
@@ -98,8 +122,15 @@ fn summary_fields(kind: &Kind) -> Vec<String> {
             "lastTimestamp",
             "eventTime",
         ],
-        ("apps", "replicasets") => {
-            &["metadata.annotations", "spec.replicas", "spec.template.metadata.labels", "status"]
+        ("apps", "replicasets") => &[
+            "metadata.annotations",
+            "spec.replicas",
+            "spec.template.metadata.labels",
+            "spec.template.spec.containers.image",
+            "status",
+        ],
+        ("apps", "controllerrevisions") => {
+            &["revision", "data.spec.template.spec.containers.image"]
         }
         ("apps" | "batch", _) | ("", "replicationcontrollers") => {
             &["spec.replicas", "spec.suspend", "spec.template.metadata.labels", "status"]
@@ -119,7 +150,7 @@ fn summary_fields(kind: &Kind) -> Vec<String> {
 pub(crate) struct Snapshot {
     /// Ordered by namespace and name. During an outage, these are the last known objects.
     pub(crate) objects: Vec<Arc<Object>>,
-    /// Whether `objects` is a complete list.
+    /// Whether `objects` is a complete list. Until then, it grows as the first list arrives.
     pub(crate) is_synced: bool,
     pub(crate) error: Option<Error>,
 }
@@ -127,6 +158,18 @@ pub(crate) struct Snapshot {
 impl Snapshot {
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Object> + Clone {
         self.objects.iter().map(Arc::as_ref)
+    }
+
+    pub(crate) fn get(&self, namespace: &str, name: &str) -> Option<&Object> {
+        let found = self.objects.binary_search_by(|object| {
+            (object.namespace.as_str(), object.name.as_str()).cmp(&(namespace, name))
+        });
+        Some(&self.objects[found.ok()?])
+    }
+
+    pub(crate) fn filter(&self, is_kept: impl Fn(&Object) -> bool) -> Self {
+        let objects = self.objects.iter().filter(|object| is_kept(object)).cloned().collect();
+        Self { objects, is_synced: self.is_synced, error: self.error.clone() }
     }
 }
 
@@ -181,7 +224,7 @@ impl Reflector {
         let mut events = self.client.watch_raw(&self.query.kind, &self.query.scope(), 0).await?;
         let mut objects = BTreeMap::new();
         let mut is_synced = false;
-        let mut has_changes = true;
+        let mut has_changes = false;
 
         let mut reassess_timer = interval(REASSESS_INTERVAL);
         let mut publish_timer = interval(PUBLISH_INTERVAL);
@@ -191,14 +234,20 @@ impl Reflector {
             tokio::select! {
                 event = events.message() => {
                     let Some(event) = event? else { return Ok(()) };
-                    is_synced |= event.initial_done;
+                    if event.initial_done {
+                        is_synced = true;
+                        has_changes = true;
+                        backoff.reset();
+                    }
                     has_changes |= self.apply(event, &mut objects)?;
                 }
                 _ = reassess_timer.tick() => has_changes |= self.reassess(&mut objects),
-                _ = publish_timer.tick(), if is_synced && has_changes => {
-                    self.publish(objects.values().cloned().collect());
+                _ = publish_timer.tick(), if has_changes => {
+                    // A page can show its first rows early, but a part never replaces a whole.
+                    if is_synced || !self.publisher.borrow().is_synced {
+                        self.publish(objects.values().cloned().collect(), is_synced);
+                    }
                     has_changes = false;
-                    backoff.reset();
                 }
             }
         }
@@ -238,14 +287,14 @@ impl Reflector {
 
     async fn read_once(&self) -> Result<(), Error> {
         let scope = self.query.scope();
-        let objects = match &self.query.name {
+        let mut objects = match &self.query.name {
             Some(name) => vec![self.client.get_projected(&self.query.kind, name, &scope).await?],
             None => self.client.list_raw(&self.query.kind, &scope).await?.0,
         };
 
-        self.publish(
-            objects.into_iter().map(|object| self.decode(object)).collect::<Result<_, _>>()?,
-        );
+        objects.sort_by_cached_key(|object| Key::new(&object.namespace, &object.name));
+        let objects = objects.into_iter().map(|object| self.decode(object));
+        self.publish(objects.collect::<Result<_, _>>()?, true);
         Ok(())
     }
 
@@ -253,8 +302,8 @@ impl Reflector {
         Object::decode(object, self.clock.now()).map(Arc::new)
     }
 
-    fn publish(&self, objects: Vec<Arc<Object>>) {
-        self.publisher.send_replace(Arc::new(Snapshot { objects, is_synced: true, error: None }));
+    fn publish(&self, objects: Vec<Arc<Object>>, is_synced: bool) {
+        self.publisher.send_replace(Arc::new(Snapshot { objects, is_synced, error: None }));
     }
 
     fn publish_error(&self, error: Error) {

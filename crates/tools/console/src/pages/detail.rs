@@ -1,63 +1,84 @@
-//! The page of one object, with tabs for its summary, events, logs and YAML.
+//! The page of one object, with tabs for its summary, events, logs, YAML and history.
 
+mod capacity;
 mod log_view;
+mod network;
+mod pod_spec;
+mod rbac;
 mod summary;
+mod used_by;
+mod workload;
 mod yaml_view;
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use apimachinery::meta;
-use apimachinery::selector::LabelSelector;
+use client::Key;
 use maud::{Markup, html};
+use wire::apiserver::UsageHistoryRequest;
 
-use super::{events, findings, list};
-use crate::actions::Action;
+use super::{certificates, chart, events, findings, list, storage, timeline};
+use crate::actions::{Action, ActionButton};
 use crate::cluster::diagnosis::Subject;
 use crate::cluster::discovery::{CRDS, Resource};
-use crate::cluster::reflector::Snapshot;
+use crate::cluster::feed::{Polled, loaded};
+use crate::cluster::reflector::{Query, Snapshot};
+use crate::cluster::usage::CurrentUsage;
 use crate::frame::Frame;
 use crate::object::Object;
+use crate::references::{pod_selector, pod_template};
 use crate::route::{Page, Route};
 use crate::widgets::{badge, card, empty_state, icon, page_header, placeholder};
 
 const MAX_EVENTS: usize = 200;
 
+/// The API server accepts this many UIDs in a request for the usage history.
+const MAX_HISTORY_UIDS: usize = 256;
+
 /// The value of the `tab` parameter, and the label, of each tab.
-const TABS: [(&str, &str); 4] =
-    [("", "Summary"), ("events", "Events"), ("logs", "Logs"), ("yaml", "YAML")];
+const TABS: [(&str, &str); 5] = [
+    ("", "Summary"),
+    ("events", "Events"),
+    ("logs", "Logs"),
+    ("yaml", "YAML"),
+    ("history", "History"),
+];
+
+/// The pods of a workload, Service, policy or node, or a pod itself.
+struct RelatedPods {
+    pods: Arc<Snapshot>,
+    /// Selects these pods, and perhaps others.
+    query: Query,
+}
 
 pub(super) fn render(frame: &mut Frame, route: &Route, resource: &Resource, name: &str) -> Markup {
     let snapshot = frame.watch(resource.query_one(&route.namespace, name));
     let snapshot = frame.roll_up(snapshot, &route.namespace);
-    let Some(object) =
-        snapshot.iter().find(|object| object.namespace == resource.scope(&route.namespace))
-    else {
-        let missing = empty_state("Not found", "It was deleted, or has not been created yet.");
-        return html! {
-            (page_header(name, &resource.info.kind, &html! {}))
-            section.card { (placeholder(&snapshot).unwrap_or(missing)) }
-        };
+    let Some(object) = snapshot.get(resource.scope(&route.namespace), name) else {
+        return missing(frame, route, resource, name, &snapshot);
     };
 
-    let pods = related_pods(frame, &snapshot, object);
-    let has_logs = pods.is_some() && resource.info.namespaced;
+    let related = related_pods(frame, &snapshot, object);
+    let pods = related.as_ref().map(|it| it.pods.as_ref()).filter(|_| resource.info.namespaced);
     let tab = route.parameter("tab");
-    let body = match (tab, &pods) {
-        ("events", _) => event_tab(frame, object, pods.as_deref().filter(|_| has_logs)),
-        ("logs", Some(pods)) if has_logs => log_view::render(frame, route, pods),
+    let body = match (tab, pods) {
+        ("events", _) => event_tab(frame, object, pods),
+        ("logs", Some(pods)) => html! {
+            (log_view::render(frame, route, pods))
+            (log_view::deleted_pods(frame, object.kind(), &object.key()))
+        },
         ("yaml", _) => yaml_view::render(&object.value),
-        _ => summary_tab(frame, route, resource, object, pods.as_deref()),
+        ("history", _) => timeline::of_object(frame, route, resource, &object.key()),
+        _ => summary_tab(frame, route, resource, object, related.as_ref()),
     };
 
+    let tabs = TABS.into_iter().filter(|(id, _)| pods.is_some() || *id != "logs");
     let base = Route::detail(&resource.id, &route.namespace, name);
     html! {
-        // Action buttons read their target from these attributes.
-        div.stack id={ "object-" (object.uid) } data-resource=(resource.id)
-            data-namespace=(object.namespace) data-name=(object.name) data-uid=(object.uid) {
+        div.stack id={ "object-" (object.uid) } {
             (header(frame, resource, object))
             nav.tabs aria-label="Views" {
-                @for (id, label) in TABS.into_iter().filter(|(id, _)| has_logs || *id != "logs") {
+                @for (id, label) in tabs {
                     a href=(base.with("tab", id)) aria-current=[(id == tab).then_some("page")] {
                         (label)
                     }
@@ -68,7 +89,35 @@ pub(super) fn render(frame: &mut Frame, route: &Route, resource: &Resource, name
     }
 }
 
-fn header(frame: &Frame, resource: &Resource, object: &Object) -> Markup {
+/// Renders what remains of an object that does not exist: its history, and its logs.
+fn missing(
+    frame: &mut Frame,
+    route: &Route,
+    resource: &Resource,
+    name: &str,
+    snapshot: &Snapshot,
+) -> Markup {
+    let key = Key::new(resource.scope(&route.namespace), name);
+    let kind = &resource.info.kind;
+
+    html! {
+        (page_header(name, kind, &html! {}))
+        @if let Some(placeholder) = placeholder(snapshot) {
+            section.card { (placeholder) }
+        } @else {
+            @match log_view::of_deleted_pod(frame, route, resource, &key) {
+                Some(logs) => (logs),
+                None => section.card {
+                    (empty_state("Not found", "It was deleted, or has not been created yet."))
+                },
+            }
+            (log_view::deleted_pods(frame, kind, &key))
+            (timeline::of_object(frame, route, resource, &key))
+        }
+    }
+}
+
+fn header(frame: &mut Frame, resource: &Resource, object: &Object) -> Markup {
     html! {
         header.page-header {
             div {
@@ -78,7 +127,7 @@ fn header(frame: &Frame, resource: &Resource, object: &Object) -> Markup {
                 p.muted {
                     (resource.info.kind)
                     @if !object.created().is_empty() {
-                        " · created " (frame.age(object.created())) " ago"
+                        " · created " (frame.ago(object.created()))
                     }
                 }
             }
@@ -91,45 +140,48 @@ fn header(frame: &Frame, resource: &Resource, object: &Object) -> Markup {
                     a.button href=(Route::new(Page::Map, &object.name)) { (icon("map")) "Open map" }
                 }
                 @for action in Action::available(resource, &object.value) {
-                    button type="button" data-action=(action.name()) {
-                        (icon(&action.name())) (action.label())
-                    }
+                    (ActionButton::for_object(action, &resource.id, object).render(frame))
                 }
             }
         }
     }
 }
 
-/// Returns the pods of a workload, Service or node, or the pod itself. `None` for other kinds.
-fn related_pods(frame: &mut Frame, own: &Arc<Snapshot>, object: &Object) -> Option<Arc<Snapshot>> {
-    let selector = &object.value["spec"]["selector"];
-    let selected_by = |selector: LabelSelector| move |pod: &Object| selector.matches(&pod.value);
+fn related_pods(frame: &mut Frame, own: &Arc<Snapshot>, object: &Object) -> Option<RelatedPods> {
+    let resource = frame.catalog.get("pods")?;
+    let mut query = resource.query(&object.namespace);
 
-    let is_related: Box<dyn Fn(&Object) -> bool> = match meta::type_meta(&object.value) {
-        ("v1", "Pod") => return Some(own.clone()),
-        ("v1", "Node") => Box::new(|pod| pod.node_name() == object.name),
+    let pods = match apimachinery::meta::type_meta(&object.value) {
+        ("v1", "Pod") => {
+            query = resource.query_one(&object.namespace, &object.name);
+            own.clone()
+        }
+        ("v1", "Node") => {
+            query = query.matching("spec.nodeName", &object.name);
+            frame.watch(query.clone())
+        }
         ("batch/v1", "CronJob") => {
-            let jobs = owned_uids(frame, "jobs.batch", object);
-            Box::new(move |pod| pod.controller_uid().is_some_and(|uid| jobs.contains(uid)))
+            let jobs = intermediate_uids(frame, object);
+            let is_owned =
+                |pod: &Object| pod.controller_uid().is_some_and(|uid| jobs.contains(uid));
+            Arc::new(frame.watch(query.clone()).filter(is_owned))
         }
-        _ if selector.members().next().is_none() => return None,
-        ("v1", "Service" | "ReplicationController") => {
-            Box::new(selected_by(LabelSelector::from_map(selector)))
+        _ => {
+            let selector = pod_selector(&object.value)?;
+            Arc::new(frame.watch(query.clone()).filter(|pod| selector.matches(&pod.value)))
         }
-        ("apps/v1" | "batch/v1" | "policy/v1", _) => {
-            Box::new(selected_by(LabelSelector::from_object(selector).ok()?))
-        }
-        _ => return None,
     };
-
-    let all = frame.list("pods", &object.namespace);
-    let objects = all.objects.iter().filter(|pod| is_related(pod)).cloned().collect();
-    Some(Arc::new(Snapshot { objects, is_synced: all.is_synced, error: all.error.clone() }))
+    Some(RelatedPods { pods, query })
 }
 
-/// Returns the UIDs of the objects of `resource` that `owner` controls.
-fn owned_uids(frame: &mut Frame, resource: &str, owner: &Object) -> HashSet<String> {
-    let objects = frame.list(resource, &owner.namespace);
+/// Returns the UIDs of the ReplicaSets or Jobs between a workload and its pods.
+fn intermediate_uids(frame: &mut Frame, owner: &Object) -> HashSet<String> {
+    let objects = match owner.kind() {
+        "Deployment" => frame.list("replicasets.apps", &owner.namespace),
+        "CronJob" => frame.list("jobs.batch", &owner.namespace),
+        _ => return HashSet::new(),
+    };
+
     let owned = objects.iter().filter(|object| object.controller_uid() == Some(&owner.uid));
     owned.map(|object| object.uid.clone()).collect()
 }
@@ -139,40 +191,117 @@ fn summary_tab(
     route: &Route,
     resource: &Resource,
     object: &Object,
-    pods: Option<&Snapshot>,
+    related: Option<&RelatedPods>,
 ) -> Markup {
-    let report =
-        frame.diagnose(Subject::Object(resource.query_one(&object.namespace, &object.name)));
-    let pods = pods.filter(|_| resource.id != "pods").zip(frame.catalog.get("pods"));
-    let pod_table = pods.map(|(pods, resource)| {
+    let own_query = resource.query_one(&object.namespace, &object.name);
+    let report = frame.diagnose(Subject::Object(own_query.clone()));
+    let usage = related.map(|related| frame.usage(related.query.clone())).unwrap_or_default();
+    let pods = related.map(|related| related.pods.as_ref());
+
+    let catalog = frame.catalog.clone();
+    let pod_table = pods.filter(|_| resource.id != "pods").zip(catalog.get("pods"));
+    let pod_table = pod_table.map(|(pods, resource)| {
+        let omitted: &[&str] =
+            if object.kind() == "Node" { &["IP", "Node", "Ready"] } else { &["IP"] };
         let table =
-            || list::object_table(frame, route, resource, &object.namespace, pods.iter().collect());
-        placeholder(pods).unwrap_or_else(table)
+            list::Table { resource, namespace: &object.namespace, usage: loaded(&usage), omitted };
+        placeholder(pods).unwrap_or_else(|| table.render(frame, route, pods.iter().collect()))
     });
 
     html! {
         div.columns.narrow-aside {
             div.stack {
-                (card("Diagnosis", &findings::render(frame, &report)))
+                (findings::diagnosis(frame, &report))
+                (charts(frame, object, own_query, &usage, pods))
+                @if resource.is_built_in() || resource.kind.group.starts_with("gateway.") {
+                    (main_cards(frame, object, pods))
+                }
                 @if let Some(table) = pod_table { (card("Pods", &table)) }
-                (summary::containers(object))
-                (summary::data(object))
+                (pod_spec::containers(frame, object, loaded(&usage)))
+                (pod_spec::volumes(frame, object))
+                @if ["Deployment", "StatefulSet", "DaemonSet"].contains(&object.kind()) {
+                    (workload::revisions(frame, object))
+                }
+                (summary::data(frame, resource, object))
                 (summary::conditions(frame, object))
             }
             div.stack {
-                (summary::properties(frame, resource, object)) (summary::metadata(resource, object))
+                (summary::properties(frame, resource, object))
+                (side_cards(frame, object))
+                (used_by::render(frame, object))
+                (pod_spec::settings(frame, object))
+                (summary::metadata(resource, object))
             }
         }
     }
 }
 
+/// Renders the usage of a node, a pod or a workload.
+fn charts(
+    frame: &mut Frame,
+    object: &Object,
+    own_query: Query,
+    pod_usage: &Polled<CurrentUsage>,
+    pods: Option<&Snapshot>,
+) -> Markup {
+    if object.kind() == "Node" {
+        let request = UsageHistoryRequest { node: object.name.clone(), ..Default::default() };
+        let usage = frame.usage(own_query);
+        return chart::render(frame, request, &usage, &[object]);
+    }
+
+    let has_template = pod_template(&object.value)["spec"].has("containers");
+    let Some(pods) = pods.filter(|_| has_template) else { return html! {} };
+
+    let mut uids = Vec::from_iter(intermediate_uids(frame, object));
+    uids.sort();
+    uids.truncate(MAX_HISTORY_UIDS - 1);
+    uids.push(object.uid.clone());
+
+    let namespace = object.namespace.clone();
+    let request = UsageHistoryRequest { namespace, uids, node: object.node_name().to_owned() };
+    chart::render(frame, request, pod_usage, &Vec::from_iter(pods.iter()))
+}
+
+/// Renders what is specific to a kind, for the wide column.
+fn main_cards(frame: &mut Frame, object: &Object, pods: Option<&Snapshot>) -> Markup {
+    match (object.kind(), pods, &object.certificate) {
+        ("CronJob", ..) => workload::jobs(frame, object),
+        ("HorizontalPodAutoscaler", ..) => workload::autoscaler(frame, object),
+        ("Service", ..) => network::service(frame, object),
+        ("Ingress", ..) => network::ingress(frame, object),
+        ("Gateway", ..) => network::gateway(frame, object),
+        (kind, ..) if kind.ends_with("Route") => network::route(frame, object),
+        ("NetworkPolicy", ..) => network::network_policy(object),
+        ("Secret", _, Some(certificate)) => certificates::secret_card(frame, certificate),
+        ("PersistentVolumeClaim", ..) => storage::claim_card(frame, object),
+        ("PersistentVolume", ..) => storage::volume_card(frame, object),
+        ("Node", Some(pods), _) => capacity::allocation(object, pods),
+        ("Namespace", ..) => capacity::namespace(frame, object),
+        ("ResourceQuota", ..) => capacity::quota(object),
+        ("LimitRange", ..) => capacity::limit_range(object),
+        ("Role" | "ClusterRole", ..) => rbac::rules("Rules", object),
+        ("RoleBinding" | "ClusterRoleBinding", ..) => rbac::binding(frame, object),
+        ("ServiceAccount", ..) => rbac::permissions(frame, object),
+        _ => html! {},
+    }
+}
+
+/// Renders what is specific to a kind, for the narrow column.
+fn side_cards(frame: &Frame, object: &Object) -> Markup {
+    match apimachinery::meta::type_meta(&object.value) {
+        ("apps/v1", _) => workload::rollout(object),
+        ("batch/v1", "Job") => workload::job(frame, object),
+        ("batch/v1", "CronJob") => workload::schedule(frame, object),
+        ("v1", "Service") => network::service_settings(object),
+        ("v1", "Node") => capacity::node_settings(object),
+        _ => html! {},
+    }
+}
+
 /// Renders the Events of an object, of its pods, and of the ReplicaSets or Jobs between them.
 fn event_tab(frame: &mut Frame, object: &Object, pods: Option<&Snapshot>) -> Markup {
-    let mut uids = match object.kind() {
-        "Deployment" => owned_uids(frame, "replicasets.apps", object),
-        "CronJob" => owned_uids(frame, "jobs.batch", object),
-        _ => HashSet::new(),
-    };
+    let mut uids = intermediate_uids(frame, object);
     uids.extend(pods.into_iter().flat_map(Snapshot::iter).map(|pod| pod.uid.clone()));
 
     // The object itself is matched by name, because the Events of a node need not have its UID.

@@ -43,7 +43,7 @@ pub(super) fn is_warning(event: &Object) -> bool {
     event.value["type"].text() == "Warning"
 }
 
-fn event_row(frame: &Frame, event: &Object) -> Markup {
+pub(super) fn event_row(frame: &Frame, event: &Object) -> Markup {
     let subject = |field| event.value["involvedObject"][field].text();
     let (group, _) = meta::split_api_version(subject("apiVersion"));
     let message = truncate(event.value["message"].text(), MAX_MESSAGE_CHARS);

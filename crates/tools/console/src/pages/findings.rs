@@ -1,36 +1,165 @@
 //! Renders a diagnosis: for each finding, the cause, the evidence and the fixes.
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use maud::{Markup, html};
 use wire::apiserver as pb;
 
-use super::object_link;
+use super::{object_link, timeline};
 use crate::cluster::diagnosis::Report;
+use crate::cluster::history;
+use crate::fixes;
 use crate::frame::Frame;
 use crate::health::Health;
+use crate::route::Route;
 use crate::widgets::{
-    copy_button, count, health_icon, icon, loading, overflow_note, request_failure,
+    card, copy_button, count, empty_state, filter_field, health_icon, icon, loading, overflow_note,
+    request_failure, segment,
 };
 
 const MAX_FINDINGS: usize = 50;
 
-pub(super) fn render(frame: &Frame, report: &Report) -> Markup {
-    let reply = match report {
-        Report::Pending => return loading("Diagnosing…"),
-        Report::Failed(error) => return request_failure(error),
-        Report::Ready(reply) => reply,
+/// Renders the card on the page of one object.
+pub(super) fn diagnosis(frame: &mut Frame, report: &Report) -> Markup {
+    let body = with_reply(report, |reply| {
+        let problems = problems(reply);
+        html! {
+            @if problems.is_empty() { (no_findings(reply)) }
+            @for (index, finding) in problems.iter().take(MAX_FINDINGS).enumerate() {
+                (details(frame, finding, index))
+            }
+            (overflow_note(problems.len(), MAX_FINDINGS))
+            (remarks(reply))
+        }
+    });
+    card("Diagnosis", &body)
+}
+
+/// Renders the card of the overview, as the parameters `q` and `severity` of the route select.
+pub(super) fn needs_attention(frame: &mut Frame, route: &Route, report: &Report) -> Markup {
+    let all = match report {
+        Report::Ready(reply) => problems(reply),
+        _ => Vec::new(),
     };
+    let worst = all.iter().map(|finding| severity(finding)).max();
+
+    let body = with_reply(report, |reply| {
+        html! {
+            @if all.is_empty() { (no_findings(reply)) } @else { (groups(frame, route, &all)) }
+            (remarks(reply))
+        }
+    });
+    html! {
+        section.card #attention {
+            header {
+                h2 { "Needs attention" }
+                @if let Some(worst) = worst {
+                    span.badge.count.(worst.name()) { (all.len()) }
+                    span.grow {}
+                    (filter_field(route, "q", "search", "Filter"))
+                }
+            }
+            (body)
+        }
+    }
+}
+
+fn with_reply(report: &Report, render: impl FnOnce(&pb::DiagnoseReply) -> Markup) -> Markup {
+    match report {
+        Report::Pending => loading("Diagnosing…"),
+        Report::Failed(error) => request_failure(error),
+        Report::Ready(reply) => render(reply),
+    }
+}
+
+/// A note describes a state that is intended.
+fn is_note(finding: &pb::Finding) -> bool {
+    finding.severity() == pb::Health::Healthy
+}
+
+fn problems(reply: &pb::DiagnoseReply) -> Vec<&pb::Finding> {
+    reply.findings.iter().filter(|finding| !is_note(finding)).collect()
+}
+
+fn severity(finding: &pb::Finding) -> Health {
+    to_health(finding.severity())
+}
+
+fn subject(finding: &pb::Finding) -> Option<&pb::ObjectReference> {
+    finding.affected.first().or(finding.root.as_ref())
+}
+
+/// Groups the findings of the cluster by namespace, and those of a namespace by area.
+fn group_title(route: &Route, finding: &pb::Finding) -> String {
+    let Some(root) = finding.root.as_ref() else { return "Cluster".to_owned() };
+    match (route.namespace.as_str(), root.namespace.as_str(), root.kind.as_str()) {
+        (_, "", _) => "Cluster".to_owned(),
+        ("", namespace, _) => format!("Namespace {namespace}"),
+        (.., "ConfigMap" | "Secret" | "PersistentVolumeClaim") => "Config and storage".to_owned(),
+        (.., kind) if kind == "Service" || root.group.ends_with("networking.k8s.io") => {
+            "Network".to_owned()
+        }
+        _ => "Workloads".to_owned(),
+    }
+}
+
+fn groups(frame: &mut Frame, route: &Route, all: &[&pb::Finding]) -> Markup {
+    let search = route.parameter("q").to_lowercase();
+    let matching = all.iter().copied().filter(|finding| {
+        let objects = finding.affected.iter().chain(&finding.root);
+        let names: Vec<_> =
+            objects.map(|it| format!("{} {}/{}", it.kind, it.namespace, it.name)).collect();
+        let text =
+            format!("{} {} {}", finding.cause, finding.reason, names.join(" ")).to_lowercase();
+        search.split_whitespace().all(|word| text.contains(word))
+    });
+    let matching: Vec<&pb::Finding> = matching.collect();
+
+    let mut shown = matching.clone();
+    shown.retain(|finding| ["", severity(finding).name()].contains(&route.parameter("severity")));
+
+    // The findings are most severe first, so each group is ranked by its first one.
+    let mut groups: BTreeMap<String, Vec<(usize, &pb::Finding)>> = BTreeMap::new();
+    for (index, finding) in shown.iter().take(MAX_FINDINGS).enumerate() {
+        groups.entry(group_title(route, finding)).or_default().push((index, finding));
+    }
+    let mut groups = Vec::from_iter(groups);
+    groups.sort_by_key(|(_, findings)| findings[0].0);
 
     html! {
-        @if reply.findings.is_empty() { (no_findings(reply)) }
-        @for (index, finding) in reply.findings.iter().take(MAX_FINDINGS).enumerate() {
-            details.finding id=(element_id(finding)) open[index == 0] {
-                (summary(finding))
-                (explanation(frame, finding))
+        nav.segments aria-label="Filter by severity" {
+            (segment(route, "severity", "", &html! { "All" span.muted { (matching.len()) } }))
+            @for health in [Health::Failing, Health::Degraded] {
+                @let total = matching.iter().filter(|it| severity(it) == health).count();
+                @let label = html! { (health_icon(health)) (health.name()) span.muted { (total) } };
+                (segment(route, "severity", health.name(), &label))
             }
         }
-        (overflow_note(reply.findings.len(), MAX_FINDINGS))
+        @if shown.is_empty() { (empty_state("No matches", "Try another filter.")) }
+        @for (title, findings) in groups {
+            h3.group { (title) span.muted { (findings.len()) } }
+            @for (index, finding) in findings { (details(frame, finding, index)) }
+        }
+        (overflow_note(shown.len(), MAX_FINDINGS))
+    }
+}
+
+/// Renders a finding. The first one is expanded.
+fn details(frame: &mut Frame, finding: &pb::Finding, index: usize) -> Markup {
+    html! {
+        details.finding id=(element_id(finding)) open[index == 0] {
+            (summary(finding))
+            (explanation(frame, finding))
+        }
+    }
+}
+
+/// Renders the notes, and what was not checked.
+fn remarks(reply: &pb::DiagnoseReply) -> Markup {
+    let notes = reply.findings.iter().filter(|finding| is_note(finding));
+    html! {
+        @for note in notes.take(MAX_FINDINGS) { p.note.intended { "Note: " (note.cause) } }
         @if !reply.unchecked.is_empty() {
             details.note open[reply.findings.is_empty()] {
                 summary { (count(reply.unchecked.len(), "check")) " could not run" }
@@ -55,22 +184,22 @@ fn no_findings(reply: &pb::DiagnoseReply) -> Markup {
 
     html! {
         p.row.roomy {
-            (health_icon(health)) strong { "No problems found" } span.muted { (reply.summary) }
+            (health_icon(health)) strong { "No problems found" } span.muted.sentence {
+                (reply.summary)
+            }
         }
     }
 }
 
 fn summary(finding: &pb::Finding) -> Markup {
-    let subject = finding.affected.first().or(finding.root.as_ref());
-
     html! {
         summary data-item {
-            (health_icon(to_health(finding.severity())))
+            (health_icon(severity(finding)))
             span.grow {
                 strong { (finding.cause) }
                 small.muted {
                     (finding.reason)
-                    @if let Some(subject) = subject {
+                    @if let Some(subject) = subject(finding) {
                         " · " (subject.kind) " "
                         (client::Key::new(&subject.namespace, &subject.name))
                     }
@@ -82,7 +211,18 @@ fn summary(finding: &pb::Finding) -> Markup {
     }
 }
 
-fn explanation(frame: &Frame, finding: &pb::Finding) -> Markup {
+fn fix_button(frame: &mut Frame, command: &str) -> Option<Markup> {
+    let Some(id) = fixes::undone_change(command) else {
+        return Some(fixes::button(&frame.catalog, command)?.render(frame));
+    };
+
+    let request = pb::ListChangesRequest { id, limit: 1, automatic: true, ..Default::default() };
+    let journal = frame.journal(request);
+    timeline::undo_button(frame, history::entries(&journal).first()?)
+}
+
+fn explanation(frame: &mut Frame, finding: &pb::Finding) -> Markup {
+    let buttons: Vec<_> = finding.fixes.iter().map(|fix| fix_button(frame, &fix.command)).collect();
     let link =
         |to: &pb::ObjectReference| object_link(frame, &to.group, &to.kind, &to.namespace, &to.name);
     let others: Vec<_> =
@@ -106,7 +246,10 @@ fn explanation(frame: &Frame, finding: &pb::Finding) -> Markup {
             @for (index, fix) in finding.fixes.iter().enumerate() {
                 dt { @if index == 0 { "Fix" } @else { "Or" } }
                 dd {
-                    (fix.description)
+                    div.fix {
+                        span.grow { (fix.description) }
+                        @if let Some(button) = &buttons[index] { (button) }
+                    }
                     @if !fix.command.is_empty() {
                         div.snippet { pre { (fix.command) } (copy_button()) }
                     }

@@ -5,17 +5,22 @@ use std::cmp::Reverse;
 
 use apimachinery::quantity::Quantity;
 use apimachinery::selector::LabelSelector;
+use client::Key;
 use maud::{Markup, html};
 
-use super::describe_scope;
+use super::chart::Metric;
+use super::{describe_scope, name_link};
+use crate::actions::{Action, ActionButton};
 use crate::cluster::discovery::Resource;
+use crate::cluster::feed::loaded;
 use crate::cluster::reflector::Snapshot;
+use crate::cluster::usage::{Bounds, CurrentUsage};
 use crate::frame::Frame;
 use crate::health::Health;
 use crate::object::Object;
 use crate::route::Route;
 use crate::widgets::{
-    empty_state, filter_field, health_icon, icon, page_header, placeholder, truncate,
+    empty_state, filter_field, health_icon, icon, page_header, placeholder, segment, truncate,
 };
 
 const PAGE_ROWS: usize = 100;
@@ -34,24 +39,48 @@ pub(super) fn render(frame: &mut Frame, route: &Route, resource: &Resource) -> M
     };
     let subtitle = if snapshot.is_synced {
         format!("{} in {scope}", snapshot.objects.len())
-    } else {
+    } else if snapshot.objects.is_empty() {
         format!("In {scope}")
+    } else {
+        format!("Loading, {} so far in {scope}", snapshot.objects.len())
     };
 
-    let filters = html! {
+    // The metrics of many pods are expensive, and must not delay the list itself.
+    let is_measured = has_usage(resource) && snapshot.is_synced;
+    let usage = is_measured.then(|| frame.usage(resource.query(&route.namespace)));
+    let table = Table {
+        resource,
+        namespace: &route.namespace,
+        usage: usage.as_deref().and_then(loaded),
+        omitted: &[],
+    };
+
+    let is_creatable =
+        resource.has_verb("create") && !["Node", "Event"].contains(&&*resource.info.kind);
+    let create = ActionButton::new(
+        Action::Create,
+        &resource.id,
+        Key::new(resource.scope(&route.namespace), ""),
+    );
+    let controls = html! {
         (filter_field(route, "q", "search", "Search"))
         (filter_field(route, "labels", "label", "Labels, such as app=web"))
+        @if is_creatable { (create.render(frame)) }
     };
 
+    // A long list shows its first rows while the others arrive.
+    let placeholder = placeholder(&snapshot).filter(|_| snapshot.objects.len() < PAGE_ROWS);
     html! {
-        (page_header(&resource.title(), &subtitle, &filters))
-        section.card {
-            (placeholder(&snapshot).unwrap_or_else(|| filtered(frame, route, resource, &snapshot)))
-        }
+        (page_header(&resource.title(), &subtitle, &controls))
+        section.card { (placeholder.unwrap_or_else(|| filtered(frame, route, &table, &snapshot))) }
     }
 }
 
-fn filtered(frame: &Frame, route: &Route, resource: &Resource, snapshot: &Snapshot) -> Markup {
+fn has_usage(resource: &Resource) -> bool {
+    matches!(resource.id.as_str(), "pods" | "nodes")
+}
+
+fn filtered(frame: &Frame, route: &Route, table: &Table, snapshot: &Snapshot) -> Markup {
     let selector = match LabelSelector::parse(route.parameter("labels")) {
         Ok(selector) => selector,
         Err(error) => return empty_state("Invalid label selector", &error.to_string()),
@@ -61,7 +90,7 @@ fn filtered(frame: &Frame, route: &Route, resource: &Resource, snapshot: &Snapsh
     let objects = snapshot
         .iter()
         .filter(|object| selector.matches(&object.value) && matches_search(object, &search));
-    object_table(frame, route, resource, &route.namespace, objects.collect())
+    table.render(frame, route, objects.collect())
 }
 
 /// Returns whether each word of a lowercase search occurs in the name, the namespace or a cell.
@@ -72,75 +101,108 @@ fn matches_search(object: &Object, search: &str) -> bool {
     })
 }
 
-/// Renders objects as the `health`, `sort` and `page` parameters of the route select.
-pub(super) fn object_table(
-    frame: &Frame,
-    route: &Route,
-    resource: &Resource,
-    namespace: &str,
-    mut objects: Vec<&Object>,
-) -> Markup {
-    let health_filter = health_filter(route, &objects);
-    objects.retain(|object| ["", object.health().name()].contains(&route.parameter("health")));
-    if objects.is_empty() {
-        let title = format!("No {} found", resource.title());
-        return html! {
+/// A table of objects with the API server's columns.
+pub(super) struct Table<'a> {
+    pub(super) resource: &'a Resource,
+    /// Empty adds a column for the namespace.
+    pub(super) namespace: &'a str,
+    pub(super) usage: Option<&'a CurrentUsage>,
+    /// The names of the columns to leave out.
+    pub(super) omitted: &'a [&'a str],
+}
+
+impl Table<'_> {
+    /// Renders objects as the `health`, `sort` and `page` parameters of the route select.
+    pub(super) fn render(&self, frame: &Frame, route: &Route, mut objects: Vec<&Object>) -> Markup {
+        let Self { resource, namespace, usage, omitted } = *self;
+        let health_filter = health_filter(route, &objects);
+        objects.retain(|object| ["", object.health().name()].contains(&route.parameter("health")));
+        if objects.is_empty() {
+            let title = format!("No {} found", resource.title());
+            return html! {
+                (health_filter)
+                (empty_state(&title, "Matching objects appear here when they are created."))
+            };
+        }
+
+        let mut columns = Column::all(resource, namespace, usage);
+        columns.retain(|column| !omitted.contains(&column.name));
+        sort(&mut objects, &columns, route.parameter("sort"));
+        let page = route
+            .parameter("page")
+            .parse()
+            .unwrap_or(1)
+            .clamp(1, objects.len().div_ceil(PAGE_ROWS));
+
+        html! {
             (health_filter)
-            (empty_state(&title, "Matching objects appear here when they are created."))
-        };
-    }
-
-    let columns = Column::all(resource, namespace);
-    sort(&mut objects, &columns, route.parameter("sort"));
-    let page =
-        route.parameter("page").parse().unwrap_or(1).clamp(1, objects.len().div_ceil(PAGE_ROWS));
-
-    html! {
-        (health_filter)
-        div.scroll {
-            table {
-                thead { tr { @for column in &columns { (heading(route, column)) } } }
-                tbody {
-                    @for object in objects.iter().skip((page - 1) * PAGE_ROWS).take(PAGE_ROWS) {
-                        tr id=(object.uid) {
-                            @for column in &columns { (cell(frame, resource, column, object)) }
+            div.scroll {
+                table {
+                    thead { tr { @for column in &columns { (heading(route, column)) } } }
+                    tbody {
+                        @for object in objects.iter().skip((page - 1) * PAGE_ROWS).take(PAGE_ROWS) {
+                            tr id=(object.uid) {
+                                @for column in &columns { (cell(frame, resource, column, object)) }
+                            }
                         }
                     }
                 }
             }
+            @if objects.len() > PAGE_ROWS { (pager(route, page, objects.len())) }
         }
-        @if objects.len() > PAGE_ROWS { (pager(route, page, objects.len())) }
     }
 }
 
 struct Column<'a> {
     name: &'a str,
-    /// The index of the API server's cell. `None` for the name and namespace.
-    cell: Option<usize>,
+    source: Source<'a>,
+}
+
+enum Source<'a> {
+    Name,
+    Namespace,
+    /// The API server's cell with this index.
+    Cell(usize),
+    Usage(Metric, Option<&'a CurrentUsage>),
 }
 
 impl<'a> Column<'a> {
-    fn all(resource: &'a Resource, namespace: &str) -> Vec<Self> {
-        let mut columns = vec![Self { name: "Name", cell: None }];
+    fn all(resource: &'a Resource, namespace: &str, usage: Option<&'a CurrentUsage>) -> Vec<Self> {
+        let mut columns = vec![Self { name: "Name", source: Source::Name }];
         if resource.info.namespaced && namespace.is_empty() {
-            columns.push(Self { name: "Namespace", cell: None });
+            columns.push(Self { name: "Namespace", source: Source::Namespace });
         }
 
         for (index, column) in resource.info.columns.iter().enumerate() {
-            if column.name != "Name"
-                && (!column.wide || WIDE_COLUMNS.contains(&column.name.as_str()))
-            {
-                columns.push(Self { name: &column.name, cell: Some(index) });
+            let name = column.name.as_str();
+            if name == "Age" && has_usage(resource) {
+                columns.extend(Metric::ALL.map(|metric| Self {
+                    name: metric.title(),
+                    source: Source::Usage(metric, usage),
+                }));
+            }
+            if name != "Name" && (!column.wide || WIDE_COLUMNS.contains(&name)) {
+                columns.push(Self { name, source: Source::Cell(index) });
             }
         }
         columns
     }
 
+    /// Returns the amount by which a row sorts, in thousandths.
+    fn amount(&self, object: &Object) -> Option<i64> {
+        if let Source::Usage(metric, usage) = self.source {
+            return Some((1000.0 * metric.of(usage?.of(object)?)) as i64);
+        }
+
+        Some(Quantity::parse(self.text(object).split('/').next()?).ok()?.milli_value())
+    }
+
     fn text<'o>(&self, object: &'o Object) -> &'o str {
-        let text = match self.cell {
-            Some(index) => object.cells.get(index).map_or("", String::as_str),
-            None if self.name == "Name" => &object.name,
-            None => &object.namespace,
+        let text = match self.source {
+            Source::Name => &object.name,
+            Source::Namespace => &object.namespace,
+            Source::Cell(index) => object.cells.get(index).map_or("", String::as_str),
+            Source::Usage(..) => "",
         };
 
         // The age in "3 (5s ago)" would not advance.
@@ -168,10 +230,7 @@ fn sort(objects: &mut [&Object], columns: &[Column], order: &str) {
     let Some(column) = columns.iter().find(|column| column.name == name) else { return };
 
     objects.sort_by_cached_key(|object| {
-        let text = column.text(object);
-        let number = text.split('/').next().and_then(|amount| Quantity::parse(amount).ok());
-        let number = number.map(Quantity::milli_value);
-        (Reverse(column.timestamp(object)), number, text)
+        (Reverse(column.timestamp(object)), column.amount(object), column.text(object))
     });
     if order.starts_with('-') {
         objects.reverse();
@@ -198,17 +257,15 @@ fn cell(frame: &Frame, resource: &Resource, column: &Column, object: &Object) ->
         return html! { td.muted title=(time) { (frame.age(time)) } };
     }
 
+    if let Source::Usage(metric, Some(usage)) = column.source
+        && let Some(used) = usage.of(object)
+    {
+        return html! { td { (metric.meter(used, Bounds::of(object))) } };
+    }
+
     let text = &truncate(column.text(object), MAX_CELL_CHARS);
     match (column.name, text.as_str()) {
-        ("Name", _) => html! {
-            td {
-                a.name data-item
-                    href=(Route::detail(&resource.id, &object.namespace, &object.name)) {
-                    @if object.status.is_some() { (health_icon(object.health())) }
-                    span.truncate title=(text) { (text) }
-                }
-            }
-        },
+        ("Name", _) => html! { td { (name_link(&resource.id, object)) } },
         (_, "" | "<none>") => html! { td.muted { "–" } },
         ("Node", _) => html! { td { a href=(Route::detail("nodes", "", text)) { (text) } } },
         ("Status", _) if object.health() > Health::Healthy => {
@@ -223,13 +280,9 @@ fn cell(frame: &Frame, resource: &Resource, column: &Column, object: &Object) ->
 fn health_filter(route: &Route, objects: &[&Object]) -> Markup {
     let selected = route.parameter("health");
     let option = |value: &str, label: Markup, count: usize| {
-        let is_selected = value == selected;
         html! {
-            @if count > 0 || is_selected || value.is_empty() {
-                a href=(route.with("health", value).with("page", ""))
-                    aria-current=[is_selected.then_some("true")] {
-                    (label) span.muted { (count) }
-                }
+            @if count > 0 || value == selected || value.is_empty() {
+                (segment(route, "health", value, &html! { (label) span.muted { (count) } }))
             }
         }
     };
@@ -272,7 +325,7 @@ mod tests {
         });
 
         let mut objects: Vec<&Object> = volumes.iter().collect();
-        sort(&mut objects, &[Column { name: "Capacity", cell: Some(0) }], "Capacity");
+        sort(&mut objects, &[Column { name: "Capacity", source: Source::Cell(0) }], "Capacity");
         assert_eq!(Vec::from_iter(objects.iter().map(|o| o.name.as_str())), ["1k", "500Mi", "1Gi"]);
     }
 
@@ -285,8 +338,10 @@ mod tests {
                 Object::new(pod.into(), vec![restarts.into()], jiff::Timestamp::UNIX_EPOCH)
             },
         );
-        let columns =
-            [Column { name: "Restarts", cell: Some(0) }, Column { name: "Age", cell: Some(1) }];
+        let columns = [
+            Column { name: "Restarts", source: Source::Cell(0) },
+            Column { name: "Age", source: Source::Cell(1) },
+        ];
 
         for (order, first) in [("", "a"), ("Restarts", "b"), ("-Restarts", "a"), ("Age", "b")] {
             let mut objects: Vec<&Object> = pods.iter().collect();

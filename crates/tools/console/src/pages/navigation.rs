@@ -2,16 +2,23 @@
 
 use maud::{Markup, html};
 
+use crate::actions::{Action, ActionButton};
 use crate::cluster::describe_error;
 use crate::frame::Frame;
 use crate::route::{Page, Route};
 use crate::widgets::icon;
 
-/// The resources in the sidebar, by section.
-const SECTIONS: [(&str, &[&str]); 4] = [
-    (
-        "Workloads",
-        &[
+/// A part of the sidebar.
+struct Section {
+    title: &'static str,
+    resources: &'static [&'static str],
+    pages: &'static [(Page, &'static str)],
+}
+
+const SECTIONS: [Section; 5] = [
+    Section {
+        title: "Workloads",
+        resources: &[
             "pods",
             "deployments.apps",
             "statefulsets.apps",
@@ -19,10 +26,34 @@ const SECTIONS: [(&str, &[&str]); 4] = [
             "jobs.batch",
             "cronjobs.batch",
         ],
-    ),
-    ("Network", &["services", "ingresses.networking.k8s.io", "networkpolicies.networking.k8s.io"]),
-    ("Config and storage", &["configmaps", "secrets", "persistentvolumeclaims"]),
-    ("Cluster", &["nodes", "namespaces", "events"]),
+        pages: &[],
+    },
+    Section {
+        title: "Network",
+        resources: &[
+            "services",
+            "ingresses.networking.k8s.io",
+            "gateways.gateway.networking.k8s.io",
+            "httproutes.gateway.networking.k8s.io",
+            "networkpolicies.networking.k8s.io",
+        ],
+        pages: &[(Page::Certificates, "Certificates")],
+    },
+    Section {
+        title: "Config and storage",
+        resources: &["configmaps", "secrets"],
+        pages: &[(Page::Volumes, "Volumes"), (Page::Backups, "Backups")],
+    },
+    Section { title: "Cluster", resources: &["nodes", "namespaces", "events"], pages: &[] },
+    Section {
+        title: "Access",
+        resources: &[
+            "serviceaccounts",
+            "roles.rbac.authorization.k8s.io",
+            "rolebindings.rbac.authorization.k8s.io",
+        ],
+        pages: &[],
+    },
 ];
 
 struct TopPage {
@@ -31,9 +62,10 @@ struct TopPage {
     icon: &'static str,
 }
 
-const TOP_PAGES: [TopPage; 3] = [
+const TOP_PAGES: [TopPage; 4] = [
     TopPage { page: Page::Overview, title: "Overview", icon: "overview" },
     TopPage { page: Page::Map, title: "Map", icon: "map" },
+    TopPage { page: Page::Timeline, title: "Timeline", icon: "timeline" },
     TopPage { page: Page::Resources, title: "All resources", icon: "resources" },
 ];
 
@@ -49,11 +81,14 @@ pub(super) fn sidebar(frame: &Frame, route: &Route) -> Markup {
                 @let label = html! { (icon(top.icon)) (top.title) };
                 (link(Route::new(top.page, &route.namespace), label))
             }
-            @for (title, ids) in SECTIONS {
-                h2 { (title) }
-                @for resource in ids.iter().filter_map(|id| frame.catalog.get(id)) {
+            @for section in &SECTIONS {
+                h2 { (section.title) }
+                @for resource in section.resources.iter().filter_map(|id| frame.catalog.get(id)) {
                     @let label = html! { (resource.title()) };
                     (link(Route::list(&resource.id, &route.namespace), label))
+                }
+                @for (page, title) in section.pages {
+                    (link(Route::new(page.clone(), &route.namespace), html! { (title) }))
                 }
             }
         }
@@ -68,7 +103,9 @@ pub(super) fn breadcrumbs(frame: &Frame, route: &Route) -> Markup {
     html! {
         button type="button" data-palette="Namespace " title="Switch namespace (n)" {
             (icon("namespace"))
-            @if route.namespace.is_empty() { "All namespaces" } @else { (route.namespace) }
+            span.truncate {
+                @if route.namespace.is_empty() { "All namespaces" } @else { (route.namespace) }
+            }
             (icon("expand"))
         }
         @if let Page::Detail { resource, name } = &route.page {
@@ -88,6 +125,9 @@ pub(super) fn destinations(frame: &mut Frame, route: &Route) -> Markup {
         @for top in TOP_PAGES {
             a href=(Route::new(top.page, &route.namespace)) data-category="Page" { (top.title) }
         }
+        @for (page, title) in SECTIONS.iter().flat_map(|section| section.pages) {
+            a href=(Route::new(page.clone(), &route.namespace)) data-category="Page" { (title) }
+        }
         @if frame.cluster.can_list_all_namespaces {
             a href=(route.in_namespace("")) data-category="Namespace" { "All namespaces" }
         }
@@ -99,6 +139,28 @@ pub(super) fn destinations(frame: &mut Frame, route: &Route) -> Markup {
         @for resource in &frame.catalog.resources {
             a href=(Route::list(&resource.id, &route.namespace)) data-category=(resource.kind.group)
                 data-aliases=(resource.info.short_names.join(" ")) { (resource.title()) }
+        }
+    }
+}
+
+/// Renders the running port forwards, which every page shows.
+pub(super) fn forwards(frame: &mut Frame) -> Markup {
+    let forwards = frame.subscriptions.read(frame.cluster.forwards());
+
+    html! {
+        @for forward in forwards.iter() {
+            @let target = &forward.target;
+            @let address = format!("127.0.0.1:{}", forward.local_port);
+            @let stop = ActionButton::new(Action::Stop, &target.kind.resource, target.key.clone());
+            p.banner.(if forward.failure.is_some() { "degraded" } else { "progressing" }) {
+                (icon("forward"))
+                span.grow {
+                    a href={ "http://" (address) } target="_blank" rel="noreferrer" { (address) }
+                    " forwards to port " (target.port) " of " (target.key) ". "
+                    (forward.failure.as_deref().unwrap_or_default())
+                }
+                (stop.with("local_port", forward.local_port).render(frame))
+            }
         }
     }
 }

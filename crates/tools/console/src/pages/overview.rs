@@ -3,13 +3,17 @@
 
 use std::cmp::Reverse;
 
+use client::Key;
 use maud::{Markup, html};
+use wire::apiserver::UsageHistoryRequest;
 
 use super::chart::{self, Metric};
 use super::{describe_scope, events, findings};
+use crate::actions::{Action, ActionButton};
 use crate::cluster::diagnosis::Subject;
+use crate::cluster::feed::loaded;
 use crate::cluster::reflector::Snapshot;
-use crate::cluster::usage::{Usage, UsageHistory};
+use crate::cluster::usage::{Bounds, CurrentUsage, Usage};
 use crate::frame::Frame;
 use crate::health::Health;
 use crate::object::Object;
@@ -28,19 +32,26 @@ pub(super) fn render(frame: &mut Frame, route: &Route) -> Markup {
     let all_events = frame.list("events", namespace);
     let warnings = events::render(frame, &all_events, MAX_WARNINGS, events::is_warning);
     let report = frame.diagnose(Subject::Namespace(namespace.clone()));
-    let usage = frame.usage(namespace);
+    let usage_of = |frame: &mut Frame, id| {
+        let query = frame.catalog.get(id).map(|resource| resource.query(namespace));
+        query.map(|query| frame.usage(query)).unwrap_or_default()
+    };
 
-    // Nodes that report no usage would make the cluster look emptier than it is.
-    let reporting =
-        nodes.iter().filter(|node| namespace.is_empty() && usage.by_name.contains_key(&node.name));
-    let capacity = reporting.map(allocatable).sum();
+    let measured = if namespace.is_empty() { "nodes" } else { "pods" };
+    let objects = frame.list(measured, namespace);
+    let usage = usage_of(frame, measured);
+    let node_usage = usage_of(frame, "nodes");
+    let history = UsageHistoryRequest { namespace: namespace.clone(), ..Default::default() };
 
     let subtitle = format!("Health and usage of {}", describe_scope(namespace));
-    let map_link =
-        html! { a.button href=(Route::new(Page::Map, namespace)) { (icon("map")) "Open map" } };
+    let create = ActionButton::new(Action::Create, "deployments.apps", Key::new(namespace, ""));
+    let controls = html! {
+        a.button href=(Route::new(Page::Map, namespace)) { (icon("map")) "Open map" }
+        (create.render(frame))
+    };
 
     html! {
-        (page_header("Overview", &subtitle, &map_link))
+        (page_header("Overview", &subtitle, &controls))
         div.tiles {
             @for id in COUNTED_RESOURCES {
                 @if let Some(tile) = resource_tile(frame, id, namespace) { (tile) }
@@ -48,14 +59,14 @@ pub(super) fn render(frame: &mut Frame, route: &Route) -> Markup {
         }
         div.columns {
             div.stack {
-                div.charts {
-                    @for metric in Metric::ALL { (chart::render(metric, &usage, capacity)) }
-                }
-                (card("Needs attention", &findings::render(frame, &report)))
+                (chart::render(frame, history, &usage, &Vec::from_iter(objects.iter())))
+                (findings::needs_attention(frame, route, &report))
             }
             div.stack {
                 (card("Control plane", &control_plane(frame)))
-                @if !is_forbidden(&nodes) { (card("Nodes", &node_list(&nodes, &frame.usage("")))) }
+                @if !is_forbidden(&nodes) {
+                    (card("Nodes", &node_list(&nodes, loaded(&node_usage))))
+                }
                 (card("Recent warnings", &warnings))
             }
         }
@@ -66,11 +77,7 @@ fn is_forbidden(snapshot: &Snapshot) -> bool {
     snapshot.error.as_ref().is_some_and(client::Error::is_forbidden)
 }
 
-fn allocatable(node: &Object) -> Usage {
-    Usage::parse(&node.value["status"]["allocatable"])
-}
-
-fn resource_tile(frame: &mut Frame, id: &str, namespace: &str) -> Option<Markup> {
+pub(super) fn resource_tile(frame: &mut Frame, id: &str, namespace: &str) -> Option<Markup> {
     let snapshot = frame.list(id, namespace);
     let snapshot = frame.roll_up(snapshot, namespace);
     let resource = frame.catalog.get(id).filter(|_| !is_forbidden(&snapshot))?;
@@ -157,7 +164,7 @@ fn component_row(frame: &Frame, component: &Object) -> Markup {
     }
 }
 
-fn node_list(snapshot: &Snapshot, usage: &UsageHistory) -> Markup {
+fn node_list(snapshot: &Snapshot, usage: Option<&CurrentUsage>) -> Markup {
     if let Some(placeholder) = placeholder(snapshot) {
         return placeholder;
     }
@@ -170,8 +177,8 @@ fn node_list(snapshot: &Snapshot, usage: &UsageHistory) -> Markup {
         @for node in nodes.iter().take(MAX_NODES) {
             a.row id=(node.uid) href=(Route::detail("nodes", "", &node.name)) {
                 span.grow.truncate { (node.name) }
-                @if let Some(used) = usage.by_name.get(&node.name) {
-                    @for metric in Metric::ALL { (gauge(metric, *used, allocatable(node))) }
+                @if let Some(used) = usage.and_then(|usage| usage.of(node)) {
+                    @for metric in Metric::ALL { (gauge(metric, used, Bounds::of(node).limit)) }
                 }
                 @if let Some(status) = &node.status { (badge(status)) }
             }
@@ -187,7 +194,7 @@ fn gauge(metric: Metric, used: Usage, capacity: Usage) -> Markup {
         @if percent.is_finite() {
             small.gauge.(metric.title().to_lowercase()) {
                 (metric.title()) " " (percent) "%"
-                svg.bar aria-hidden="true" { rect width={ (percent) "%" } height="100%" {} }
+                (chart::bar(percent, 0.0, 100.0))
             }
         }
     }

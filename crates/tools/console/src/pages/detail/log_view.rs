@@ -4,18 +4,26 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use apimachinery::value::Value;
+use client::Key;
 use maud::{Markup, html};
+use wire::apiserver as pb;
 
+use crate::cluster::discovery::Resource;
+use crate::cluster::history;
 use crate::cluster::reflector::Snapshot;
 use crate::frame::Frame;
 use crate::health::container_statuses;
 use crate::logs::{ContainerState, LogSource};
 use crate::object::Object;
 use crate::route::Route;
-use crate::widgets::{count, filter_field, placeholder};
+use crate::widgets::{count, filter_field, placeholder, table_card};
 
 /// Maximum number of containers that one page follows. The newest pods come first.
 const MAX_STREAMS: usize = 50;
+
+/// How many of the namespace's last deleted pods are searched for those of a workload.
+const MAX_SEARCHED_DELETIONS: u32 = 500;
+const MAX_DELETED_PODS: usize = 20;
 
 pub(super) fn render(frame: &mut Frame, route: &Route, snapshot: &Snapshot) -> Markup {
     if let Some(placeholder) = placeholder(snapshot) {
@@ -59,10 +67,116 @@ pub(super) fn render(frame: &mut Frame, route: &Route, snapshot: &Snapshot) -> M
                     (count(total, "container"))
                 }
             }
-            div #log data-client-owned role="log" aria-live="off" aria-label="Log lines"
-                tabindex="0" {}
+            (log_area())
         }
     }
+}
+
+fn log_area() -> Markup {
+    html! {
+        div #log data-client-owned role="log" aria-live="off" aria-label="Log lines" tabindex="0" {}
+    }
+}
+
+fn deletions(resource: &str, namespace: &str, name: &str) -> pb::ListChangesRequest {
+    let (resource, group) = resource.split_once('.').unwrap_or((resource, ""));
+    let object = pb::ObjectKey {
+        group: group.to_owned(),
+        resource: resource.to_owned(),
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+    };
+    pb::ListChangesRequest {
+        object: Some(object),
+        limit: MAX_SEARCHED_DELETIONS,
+        deletions: true,
+        automatic: true,
+        ..Default::default()
+    }
+}
+
+/// Renders the logs that a node has kept, if the history knows a deleted pod with this name.
+pub(super) fn of_deleted_pod(
+    frame: &mut Frame,
+    route: &Route,
+    resource: &Resource,
+    key: &Key,
+) -> Option<Markup> {
+    let request = deletions("pods", &key.namespace, &key.name);
+    let request = pb::ListChangesRequest { limit: 1, versions: true, ..request };
+    let journal = (resource.id == "pods").then(|| frame.journal(request))?;
+    let deletion = history::entries(&journal).first()?;
+
+    let sources = deletion.containers.iter().take(MAX_STREAMS).map(|container| LogSource {
+        namespace: key.namespace.clone(),
+        pod: key.name.clone(),
+        container: container.clone(),
+        container_id: deletion.change.uid.clone(),
+        previous: false,
+        deleted: true,
+    });
+    frame.log_sources.extend(sources.map(|source| (source, ContainerState::Exited)));
+
+    Some(html! {
+        section.card.kept-log {
+            header.controls {
+                h2.grow {
+                    "Log of the pod that was deleted " (frame.age_of(deletion.time)) " ago"
+                }
+                (filter_field(route, "q", "search", "Filter lines"))
+            }
+            (log_area())
+        }
+    })
+}
+
+/// Links to the deleted pods of a workload, which need not exist any more itself.
+pub(super) fn deleted_pods(frame: &mut Frame, kind: &str, key: &Key) -> Markup {
+    let controllers = match kind {
+        "Deployment" => intermediate_controllers(frame, "replicasets.apps", kind, key),
+        "CronJob" => intermediate_controllers(frame, "jobs.batch", kind, key),
+        "Job" | "ReplicaSet" | "StatefulSet" | "DaemonSet" => {
+            [format!("{kind}/{}", key.name)].into()
+        }
+        _ => return html! {},
+    };
+
+    let journal = frame.journal(deletions("pods", &key.namespace, ""));
+    let entries = history::entries(&journal).iter();
+    let entries = entries.filter(|entry| controllers.contains(&entry.change.controller));
+
+    let rows = html! {
+        @for entry in entries.take(MAX_DELETED_PODS) {
+            @let name = &entry.key.name;
+            tr {
+                td { a href=(Route::detail("pods", &key.namespace, name)) { (name) } }
+                td.muted { (entry.change.controller) }
+                td.muted { (frame.age_of(entry.time)) " ago" }
+            }
+        }
+    };
+    table_card("Logs of deleted pods", &["Pod", "Controller", "Deleted"], &rows)
+}
+
+/// Returns the present and deleted objects of `resource` that a workload controls, as `Kind/name`.
+fn intermediate_controllers(
+    frame: &mut Frame,
+    resource: &str,
+    kind: &str,
+    key: &Key,
+) -> BTreeSet<String> {
+    let present = frame.list(resource, &key.namespace);
+    let present = present.iter().filter(|object| {
+        let owner = apimachinery::meta::controller(&object.value);
+        owner.is_some_and(|it| it["kind"].text() == kind && it["name"].text() == key.name)
+    });
+
+    let owner = format!("{kind}/{}", key.name);
+    let journal = frame.journal(deletions(resource, &key.namespace, ""));
+    let deleted = history::entries(&journal).iter().filter(|it| it.change.controller == owner);
+
+    let deleted = deleted.map(|entry| format!("{}/{}", entry.change.kind, entry.key.name));
+    present.map(|object| format!("{}/{}", object.kind(), object.name)).chain(deleted).collect()
 }
 
 fn wants_previous(route: &Route) -> bool {
@@ -84,5 +198,6 @@ fn log_source(route: &Route, pod: &Object, status: &Value) -> Option<LogSource> 
         container: name.to_owned(),
         container_id: status["containerID"].as_str()?.to_owned(),
         previous,
+        deleted: false,
     })
 }

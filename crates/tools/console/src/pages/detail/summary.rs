@@ -1,28 +1,29 @@
-//! The cards of an object's summary tab. Each is empty if the object has no such content.
+//! The cards that the summary tabs of all kinds share.
 
 use apimachinery::meta;
-use apimachinery::value::Value;
-use client::local_volumes::LAST_BACKUP_ANNOTATION;
 use maud::{Markup, html};
 
-use crate::actions::Action;
+use crate::actions::{Action, ActionButton};
 use crate::cluster::discovery::Resource;
 use crate::frame::Frame;
 use crate::object::Object;
+use crate::pages::facts::{MAX_ENTRIES, MAX_VALUE_CHARS};
 use crate::pages::object_link;
 use crate::route::Route;
-use crate::widgets::{badge, card, icon, overflow_note, table, truncate};
-use crate::{health, secrets};
+use crate::secrets;
+use crate::widgets::{card, optional_card, overflow_note, table_card, truncate};
 
-// The YAML tab shows what these limits leave out.
-const MAX_ENTRIES: usize = 200;
-const MAX_VALUE_CHARS: usize = 200;
+/// The YAML tab shows what this limit leaves out.
 const MAX_DATA_CHARS: usize = 2000;
 
+/// This annotation repeats the whole object, so only its name is shown.
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
 /// Table columns that are shown elsewhere on the page, or contain an age that would not advance.
-const OMITTED_COLUMNS: [&str; 9] = [
+const OMITTED_COLUMNS: [&str; 10] = [
     "Name",
     "Age",
+    "Created At",
     "Containers",
     "Images",
     "Restarts",
@@ -32,15 +33,11 @@ const OMITTED_COLUMNS: [&str; 9] = [
     "Last Schedule",
 ];
 
-fn optional_card(title: &str, rows: &Markup, wrap: impl FnOnce(&Markup) -> Markup) -> Markup {
-    html! { @if !rows.0.is_empty() { (card(title, &wrap(rows))) } }
-}
-
 /// Renders the API server's table cells, and links to the owners.
 pub(super) fn properties(frame: &Frame, resource: &Resource, object: &Object) -> Markup {
     let names = resource.info.columns.iter().map(|column| column.name.as_str());
     let cells = names.zip(&object.cells).filter(|(name, text)| {
-        !OMITTED_COLUMNS.contains(name) && !matches!(text.as_str(), "" | "<none>")
+        !OMITTED_COLUMNS.contains(name) && !matches!(text.as_str(), "" | "<none>" | "<unset>")
     });
 
     let rows = html! {
@@ -51,9 +48,6 @@ pub(super) fn properties(frame: &Frame, resource: &Resource, object: &Object) ->
                 @if name == "Node" { a href=(Route::detail("nodes", "", text)) { (text) } }
                 @else { (truncate(text, MAX_VALUE_CHARS)) }
             }
-        }
-        @if let Some(time) = meta::annotation(&object.value, LAST_BACKUP_ANNOTATION) {
-            dt { "Last backup" } dd { (frame.age(time)) " ago" }
         }
         @for owner in meta::owner_references(&object.value).iter().take(MAX_ENTRIES) {
             @let (group, _) = meta::split_api_version(owner["apiVersion"].text());
@@ -81,58 +75,22 @@ pub(super) fn metadata(resource: &Resource, object: &Object) -> Markup {
     let annotations = html! {
         @for (name, value) in object.value["metadata"]["annotations"].members().take(MAX_ENTRIES) {
             div.row {
-                span.grow { small.muted { (name) } (truncate(value.text(), MAX_VALUE_CHARS)) }
-            }
-        }
-    };
-
-    html! {
-        (optional_card("Labels", &labels, |labels| html! { div.chips.padded { (labels) } }))
-        (optional_card("Annotations", &annotations, Markup::clone))
-    }
-}
-
-/// Renders the containers of a pod or pod template.
-pub(super) fn containers(object: &Object) -> Markup {
-    let spec = ["jobTemplate", "template"].iter().fold(&object.value["spec"], |spec, field| {
-        spec.get(field).map_or(spec, |template| &template["spec"])
-    });
-    let status_of = |container: &Value| {
-        health::container_statuses(&object.value).find(|status| status["name"] == container["name"])
-    };
-
-    let rows = html! {
-        @for field in ["initContainers", "containers"] {
-            @for container in spec[field].items().iter().take(MAX_ENTRIES) {
-                div.row {
-                    span.grow {
-                        strong { (container["name"].text()) }
-                        @if field == "initContainers" { " " span.chip { "init" } }
-                        small.muted { (container["image"].text()) (resources(container)) }
-                    }
-                    @if let Some(status) = status_of(container) {
-                        span.muted { "Restarts: " (status["restartCount"].as_int().unwrap_or(0)) }
-                        (badge(&health::container_status(status)))
-                    }
+                span.grow {
+                    small.muted { (name) }
+                    @if name != LAST_APPLIED { (truncate(value.text(), MAX_VALUE_CHARS)) }
                 }
             }
         }
     };
-    optional_card("Containers", &rows, Markup::clone)
-}
 
-fn resources(container: &Value) -> Markup {
     html! {
-        @for (field, label) in [("requests", "request"), ("limits", "limit")] {
-            @for (name, amount) in container["resources"][field].members() {
-                " · " (name) " " (label) " " (amount.text())
-            }
-        }
+        @if !labels.0.is_empty() { (card("Labels", &html! { div.chips.padded { (labels) } })) }
+        (optional_card("Annotations", &annotations))
     }
 }
 
 /// Renders the entries of a ConfigMap, or the keys of a Secret.
-pub(super) fn data(object: &Object) -> Markup {
+pub(super) fn data(frame: &mut Frame, resource: &Resource, object: &Object) -> Markup {
     let data = &object.value["data"];
     let rows = html! {
         @for (key, value) in data.members().take(MAX_ENTRIES) {
@@ -140,9 +98,9 @@ pub(super) fn data(object: &Object) -> Markup {
                 div.row {
                     strong.grow { (key) }
                     span.muted aria-hidden="true" { "••••••••" }
-                    button type="button" data-action=(Action::Reveal.name()) data-key=(key) {
-                        (icon(&Action::Reveal.name())) (Action::Reveal.label())
-                    }
+                    (ActionButton::for_object(Action::Reveal, &resource.id, object)
+                        .with("key", key)
+                        .render(frame))
                 }
             } @else if let Some(text) = value.as_str() {
                 div.row {
@@ -154,7 +112,7 @@ pub(super) fn data(object: &Object) -> Markup {
         }
         (overflow_note(data.members().count(), MAX_ENTRIES))
     };
-    optional_card("Data", &rows, Markup::clone)
+    optional_card("Data", &rows)
 }
 
 pub(super) fn conditions(frame: &Frame, object: &Object) -> Markup {
@@ -171,5 +129,5 @@ pub(super) fn conditions(frame: &Frame, object: &Object) -> Markup {
             }
         }
     };
-    optional_card("Conditions", &rows, |rows| table(&["Type", "Status", "Reason", "Age"], rows))
+    table_card("Conditions", &["Type", "Status", "Reason", "Age"], &rows)
 }

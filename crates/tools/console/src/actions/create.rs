@@ -1,0 +1,181 @@
+//! Creates objects from YAML, and Jobs from CronJobs.
+
+use apimachinery::value::Value;
+use apimachinery::{json, manifest, meta};
+use client::Kind;
+use maud::html;
+use operations::history::Diff;
+use wire::apiserver::objects_client::ObjectsClient;
+
+use super::edit::{editable_yaml, editor, write_options};
+use super::{ActionContext, ActionError, Reply, Step};
+use crate::cluster::describe_error;
+use crate::cluster::discovery::{Catalog, Resource};
+use crate::object::parse_json;
+use crate::widgets::{count, diff};
+
+/// Maximum number of objects in one manifest.
+const MAX_OBJECTS: usize = 50;
+
+/// The API server appends five characters, and a Job's name must fit into a label.
+const MAX_JOB_PREFIX_CHARS: usize = 50;
+
+/// An example of each common kind, without its `apiVersion` and `metadata`.
+const TEMPLATES: &str = include_str!("templates.yaml");
+
+pub(super) async fn run(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
+    let yaml = context.form.yaml.clone();
+    let yaml =
+        yaml.unwrap_or_else(|| template(context.resource, default_namespace(context), "example"));
+    if matches!(context.step, Step::Open | Step::Edit) {
+        return Ok(editor(context, &yaml, ""));
+    }
+
+    // Nothing is created unless the dry run of every object succeeds.
+    let catalog = context.cluster.catalog().borrow().clone();
+    let objects = parse(&catalog, &yaml, default_namespace(context))?;
+    let is_new_namespace = |name: &str| {
+        objects.iter().any(|it| it.resource.id == "namespaces" && meta::name(&it.value) == name)
+    };
+
+    let mut previews = Vec::new();
+    for object in &objects {
+        // A dry run cannot see the namespace that an earlier document creates.
+        let result = if is_new_namespace(meta::namespace(&object.value)) {
+            object.value.clone()
+        } else {
+            object.create(context, Step::Preview).await?
+        };
+        previews.push(editable_yaml(object.resource, result));
+    }
+
+    if context.step == Step::Preview {
+        let body = html! {
+            input type="hidden" name="yaml" value=(yaml);
+            p { "The dry run succeeded. This creates " (count(objects.len(), "object")) ":" }
+            (diff(&Diff::of_texts("", &previews.join("---\n"))))
+        };
+        let buttons = html! {
+            button value="edit" autofocus { "Back" }
+            button.primary value="confirm" { "Create" }
+        };
+        return Ok(context.dialog(&body, &buttons));
+    }
+
+    let mut created = Vec::new();
+    for object in &objects {
+        let result = object.create(context, Step::Confirm).await.map_err(|error| {
+            ActionError::PartlyCreated { created: created.len(), cause: describe_error(&error) }
+        })?;
+        created.push(format!("{} {}", object.resource.info.kind, meta::name(&result)));
+    }
+    Ok(Reply::Done(format!("Created {}", created.join(", "))))
+}
+
+fn default_namespace<'a>(context: &'a ActionContext<'_>) -> &'a str {
+    match context.key.namespace.as_str() {
+        "" => &context.cluster.connection.namespace,
+        namespace => namespace,
+    }
+}
+
+/// Returns a manifest to start from.
+pub(crate) fn template(resource: &Resource, namespace: &str, name: &str) -> String {
+    let Kind { group, version, .. } = &resource.kind;
+    let api_version = format!("{group}/{version}");
+    let api_version = api_version.trim_start_matches('/');
+
+    // A JSON string is valid YAML, and keeps a name such as "on" or "123" a string.
+    let mut metadata = format!("  name: {}\n", Value::from(name));
+    if resource.info.namespaced {
+        metadata += &format!("  namespace: {}\n", Value::from(namespace));
+    }
+
+    let kind = format!("kind: {}\n", resource.info.kind);
+    let body = TEMPLATES.split("---\n").find_map(|document| document.strip_prefix(&kind));
+    format!("apiVersion: {api_version}\n{kind}metadata:\n{metadata}{}", body.unwrap_or_default())
+}
+
+struct NewObject<'a> {
+    resource: &'a Resource,
+    value: Value,
+}
+
+impl NewObject<'_> {
+    /// Sends the object with strict field validation. It is a dry run unless `step` is `Confirm`.
+    async fn create(
+        &self,
+        context: &ActionContext<'_>,
+        step: Step,
+    ) -> Result<Value, client::Error> {
+        let (_, version) = meta::split_api_version(self.value["apiVersion"].text());
+        let kind = Kind { version: version.to_owned(), ..self.resource.kind.clone() };
+        let namespace = self.resource.scope(meta::namespace(&self.value));
+
+        let cluster = context.cluster;
+        let mut request =
+            cluster.client.create_request(&kind, namespace, self.value.to_bytes().into());
+        request.options = Some(write_options(cluster, step));
+
+        let reply = ObjectsClient::new(cluster.connection.channel.clone()).create(request).await?;
+        parse_json(reply.get_ref())
+    }
+}
+
+fn parse<'a>(
+    catalog: &'a Catalog,
+    yaml: &str,
+    namespace: &str,
+) -> Result<Vec<NewObject<'a>>, ActionError> {
+    let documents = manifest::parse(yaml).map_err(|it| ActionError::InvalidYaml(it.to_string()))?;
+    if !(1..=MAX_OBJECTS).contains(&documents.len()) {
+        return Err(ActionError::InvalidYaml(format!("it must have 1 to {MAX_OBJECTS} objects")));
+    }
+
+    let objects = documents.into_iter().map(|manifest::ManifestObject { line, mut object }| {
+        let (api_version, kind) = meta::type_meta(&object);
+        let resource = catalog.by_kind(meta::split_api_version(api_version).0, kind);
+        let resource = resource.ok_or_else(|| {
+            let cause = format!("the cluster has no kind {kind:?} in apiVersion {api_version:?}");
+            ActionError::InvalidYaml(format!("line {line}: {cause}"))
+        })?;
+
+        if resource.info.namespaced && meta::namespace(&object).is_empty() {
+            object.set_at(&["metadata", "namespace"], namespace);
+        }
+        Ok(NewObject { resource, value: object })
+    });
+    objects.collect()
+}
+
+/// Creates a Job from a CronJob's template. Upstream: `kubectl create job --from`.
+pub(super) async fn run_cron_job(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
+    let ActionContext { cluster, resource, key, object, .. } = context;
+    if context.step != Step::Confirm {
+        let is_running = !object["status"]["active"].items().is_empty();
+        return Ok(context.confirmation(&html! {
+            p { "This starts a Job from the template. The schedule does not change." }
+            @if is_running { p.banner.degraded { "A Job is already running, and will continue." } }
+        }));
+    }
+
+    let template = &object["spec"]["jobTemplate"];
+    let prefix: String = key.name.chars().take(MAX_JOB_PREFIX_CHARS).collect();
+    let mut job = json!({
+        "apiVersion": "batch/v1", "kind": "Job", "spec": template["spec"],
+        "metadata": {
+            "generateName": format!("{prefix}-manual-"),
+            "labels": template["metadata"]["labels"],
+            "annotations": template["metadata"]["annotations"],
+            "ownerReferences": [{
+                "apiVersion": "batch/v1", "kind": "CronJob", "name": key.name,
+                "uid": meta::uid(object), "controller": true,
+            }],
+        },
+    });
+    job.set_at(&["metadata", "annotations", "cronjob.kubernetes.io/instantiate"], "manual");
+
+    let jobs = Kind { resource: "jobs".to_owned(), ..resource.kind.clone() };
+    let job = cluster.client.create_raw(&jobs, &key.namespace, job.to_bytes().into()).await?;
+    Ok(Reply::Done(format!("Job {} started", job.name)))
+}

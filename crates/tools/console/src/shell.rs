@@ -1,0 +1,145 @@
+//! The WebSocket of a shell in a container. `assets/js/shell.js` is the other end.
+//!
+//! Binary messages carry the terminal's bytes. The browser sends a `Control` as a text message, and
+//! the console sends one text message that says why the session ended.
+
+use std::time::Duration;
+
+use futures::{SinkExt as _, Stream, StreamExt as _, stream};
+use serde::Deserialize;
+use tokio::sync::{Semaphore, mpsc};
+use tokio_tungstenite::tungstenite::Message;
+use wire::apiserver::ExecInput;
+use wire::apiserver::exec_input::{Input, Resize, Start};
+use wire::apiserver::exec_output::Output;
+use wire::apiserver::node_client::NodeClient;
+
+use crate::cluster::{Cluster, describe_error};
+use crate::security::Tokens;
+use crate::websocket::{self, WebSocket};
+
+const START_SHELL: &str =
+    "export TERM=xterm-256color; command -v bash >/dev/null && exec bash; exec sh";
+
+/// Output pauses while the browser has this many messages to draw. WebSockets in a browser have no
+/// flow control, so a flood would otherwise exhaust its memory.
+const MAX_UNDRAWN_MESSAGES: usize = 16;
+
+/// Ctrl-C and Ctrl-D. A shell would otherwise outlive its browser, as it does with kubectl.
+const LOG_OUT: &str = "\x03\x04";
+const LOG_OUT_TIMEOUT: Duration = Duration::from_secs(5);
+
+const INPUT_QUEUE_SIZE: usize = 16;
+
+/// The first message from the browser.
+#[derive(Deserialize)]
+struct Target {
+    namespace: String,
+    pod: String,
+    container: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Control {
+    Resize {
+        width: u32,
+        height: u32,
+    },
+    /// The terminal has drawn one message.
+    Drawn,
+}
+
+/// Authenticates the browser, and runs a shell until it exits or the browser disconnects.
+pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Cluster) {
+    let Some(target) = websocket::authenticate(&mut socket, tokens).await else { return };
+
+    let (inputs, pending) = mpsc::channel(INPUT_QUEUE_SIZE);
+    let requests = requests(target, pending);
+    let (mut sink, mut messages) = socket.split();
+    let window = Semaphore::new(MAX_UNDRAWN_MESSAGES);
+
+    let read_browser = async {
+        while let Some(Ok(message)) = messages.next().await {
+            let input = match message {
+                Message::Binary(data) => Input::Stdin(data),
+                other => match serde_json::from_slice(&other.into_data()) {
+                    Ok(Control::Resize { width, height }) => {
+                        Input::Resize(Resize { width, height })
+                    }
+                    Ok(Control::Drawn) => {
+                        window.add_permits(1);
+                        continue;
+                    }
+                    Err(_) => continue,
+                },
+            };
+
+            // This fails only if the session has ended, which the other half reports.
+            let _ = inputs.send(input).await;
+        }
+
+        drop(inputs);
+        window.close();
+        tokio::time::sleep(LOG_OUT_TIMEOUT).await;
+    };
+
+    let write_browser = async {
+        let mut client = NodeClient::new(cluster.connection.channel.clone());
+        let mut outputs = client.exec(requests).await?.into_inner();
+        loop {
+            let data = match outputs.message().await?.and_then(|message| message.output) {
+                Some(Output::Stdout(data) | Output::Stderr(data)) => data,
+                Some(Output::ExitCode(code)) => return Ok(Some(code)),
+                None => return Ok(None),
+            };
+
+            // Both fail only once the browser has left, which the other half handles.
+            if let Ok(permit) = window.acquire().await {
+                permit.forget();
+                let _ = sink.send(Message::Binary(data)).await;
+            }
+        }
+    };
+
+    let result = tokio::select! {
+        () = read_browser => return,
+        result = write_browser => result,
+    };
+    let _ = sink.send(Message::text(describe_end(result))).await;
+}
+
+/// Starts the shell, passes on the `pending` input, and logs out when that ends.
+fn requests(
+    target: Target,
+    mut pending: mpsc::Receiver<Input>,
+) -> impl Stream<Item = ExecInput> + Send {
+    let Target { namespace, pod, container } = target;
+    let start = Start {
+        namespace,
+        pod,
+        container,
+        command: ["sh", "-c", START_SHELL].map(str::to_owned).into(),
+        stdin: true,
+        stdout: true,
+        tty: true,
+        ..Start::default()
+    };
+
+    stream::iter([Input::Start(start)])
+        .chain(stream::poll_fn(move |context| pending.poll_recv(context)))
+        .chain(stream::iter([Input::Stdin(LOG_OUT.into()), Input::Detach(true)]))
+        .map(|input| ExecInput { input: Some(input) })
+}
+
+fn describe_end(result: Result<Option<i32>, client::Error>) -> String {
+    match result {
+        Ok(Some(code)) => format!("The shell exited with code {code}."),
+        Ok(None) => "The connection to the container was lost.".to_owned(),
+        Err(error) if error.to_string().contains("executable file not found") => {
+            "This image has no shell. Use 'kubectl debug' to add a container that has one."
+                .to_owned()
+        }
+        Err(error) => describe_error(&error),
+    }
+}

@@ -1,0 +1,142 @@
+//! What needs running containers: usage, shells, port forwards, fixes and kept logs.
+
+use std::net::TcpStream;
+use std::time::Duration;
+
+use anyhow::ensure;
+use integration_tests::host;
+use testkit::wait::{eventually, eventually_within};
+use wire::apiserver::UsageHistoryRequest;
+use wire::apiserver::node_client::NodeClient;
+
+use super::browser::ENTER;
+use super::session::{CONFIRM, Session};
+
+/// A node agent takes a sample once a minute.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Packs this host's BusyBox as the archive `$1/image.tar`, because the demo image has no shell.
+const PACK_BUSYBOX: &str = r#"
+    cd "$1" && mkdir bin && cp /bin/busybox bin/
+    for name in sh sleep; do ln -s busybox bin/$name; done
+    tar -cf layer.tar bin
+    printf '{"architecture":"%s","os":"linux","config":{"Env":["PATH=/bin"]},
+        "rootfs":{"type":"layers","diff_ids":["sha256:%s"]}}' \
+        "$(dpkg --print-architecture)" "$(sha256sum <layer.tar | cut -c1-64)" >config.json
+    echo '[{"Config":"config.json","RepoTags":["example.com/busybox:1"],"Layers":["layer.tar"]}]' \
+        >manifest.json
+    tar -cf image.tar manifest.json config.json layer.tar"#;
+
+pub(super) async fn run(session: &Session) -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().to_string_lossy();
+    host::output("sh", &["-ec", PACK_BUSYBOX, "sh", &path])?;
+    session.cli(&format!("image load {path}/image.tar"))?;
+    session.apply(include_str!("running_pods.yaml"))?;
+    session.cli("wait --for=condition=Ready pod/shell --timeout 120s")?;
+
+    shell_runs_commands_and_exits_with_its_dialog(session).await?;
+    service_port_is_forwarded_until_stopped(session).await?;
+    fix_shows_its_diff_first(session).await?;
+    log_of_a_manual_job_outlives_it(session).await?;
+    usage_is_shown_against_limits(session).await?;
+    session.cli("delete pod shell").map(drop)
+}
+
+async fn shell_runs_commands_and_exits_with_its_dialog(session: &Session) -> anyhow::Result<()> {
+    let browser = &session.browser;
+    browser.open("/resources/pods/shell?namespace=default").await?;
+    browser.click("[data-action=shell]").await?;
+    browser.sees(".xterm-rows", "/ #").await?;
+
+    // The output exceeds the flow control window, and a 24-bit color needs an inline style.
+    browser.press(&format!("seq 100000; printf '\\e[38;2;1;2;3m%s' $((6*7))x{ENTER}")).await?;
+    browser.sees(".xterm-rows span[style*='rgb(1, 2, 3)']", "42x").await?;
+
+    let shell_is_running = || session.cli("exec shell -- busybox pidof sh").is_ok();
+    ensure!(shell_is_running());
+    browser.click("#action [data-close]").await?;
+    eventually("the shell exits", async || {
+        ensure!(!shell_is_running());
+        Ok(())
+    })
+    .await
+}
+
+async fn service_port_is_forwarded_until_stopped(session: &Session) -> anyhow::Result<()> {
+    let browser = &session.browser;
+    browser.open("/resources/services/web?namespace=default").await?;
+    browser.click("[data-action=forward]").await?;
+    browser.fill("[name=local_port]", &format!("18080{ENTER}")).await?;
+    browser.sees("#forwards", "127.0.0.1:18080").await?;
+
+    let greeting = host::output("curl", &["-fsS", "--noproxy", "*", "http://127.0.0.1:18080/"])?;
+    ensure!(greeting.contains("web-"), "{greeting}");
+
+    browser.click("[data-action=stop]").await?;
+    browser.counts("#forwards p", "", 0).await?;
+    ensure!(TcpStream::connect("127.0.0.1:18080").is_err());
+    Ok(())
+}
+
+async fn fix_shows_its_diff_first(session: &Session) -> anyhow::Result<()> {
+    let browser = &session.browser;
+    session.apply(
+        "{apiVersion: v1, kind: Service, metadata: {name: typo},
+          spec: {selector: {app: wbe}, ports: [{port: 8080}]}}",
+    )?;
+    browser.open("/?namespace=default").await?;
+    browser.sees("#attention .count", "2").await?;
+    browser.fill("#attention [type=search]", "typo").await?;
+    browser.counts(".finding", "", 1).await?;
+    browser.sees(".group", "Network").await?;
+
+    browser.open("/resources/services/typo?namespace=default").await?;
+    browser.click(".finding [data-action=fix]").await?;
+    browser.sees(".diff ins", "app: web").await?;
+    ensure!(session.cli("get service typo -o yaml")?.contains("app: wbe"));
+
+    browser.click(CONFIRM).await?;
+    browser.sees("#main", "No problems found").await?;
+    session.cli("delete service typo").map(drop)
+}
+
+async fn log_of_a_manual_job_outlives_it(session: &Session) -> anyhow::Result<()> {
+    let browser = &session.browser;
+    browser.open("/resources/cronjobs.batch/report?namespace=default").await?;
+    session.confirm("runnow", "Job report-manual-").await?;
+    browser.sees("tr:has([href*=jobs])", "Completed").await?;
+
+    let job = session.cli("get jobs -o name")?;
+    session.cli(&format!("delete {}", job.trim()))?;
+    browser.click(".tabs [href$=logs]").await?;
+    browser.click("td [href*='pods/report-manual-']").await?;
+    browser.sees(".kept-log #log", "last words").await
+}
+
+async fn usage_is_shown_against_limits(session: &Session) -> anyhow::Result<()> {
+    let browser = &session.browser;
+    browser.open("/resources/pods?namespace=default&q=shell").await?;
+    browser.sees("td .meter[title='request 8 MiB · limit 64 MiB']:has(.bar)", "iB").await
+}
+
+/// Checks a chart that no page has shown yet.
+pub(super) async fn chart_starts_with_the_history(session: &Session) -> anyhow::Result<()> {
+    let cluster = &session.cluster;
+    let request = UsageHistoryRequest { namespace: "default".to_owned(), ..Default::default() };
+
+    let url = format!("https://{}", cluster.address());
+    let scheduler = integration_tests::channel(&url, &cluster.dir().join("pki"), "scheduler")?;
+    let denied = NodeClient::new(scheduler).usage_history(request.clone()).await;
+    ensure!(denied.is_err_and(|status| status.code() == tonic::Code::PermissionDenied));
+
+    eventually_within(SAMPLE_TIMEOUT, "the node has a sample of the pods", async || {
+        let reply = NodeClient::new(cluster.channel()?).usage_history(request.clone()).await?;
+        ensure!(reply.get_ref().points.iter().any(|point| point.memory_bytes > 0.0));
+        Ok(())
+    })
+    .await?;
+
+    session.browser.open("/resources/nodes/n1").await?;
+    session.browser.sees(".chart.memory .point:not(:last-child)", "ago").await
+}
