@@ -17,8 +17,10 @@ const UNQUALIFIED_GROUPS: &[&str] =
 /// Quotes one argument for a POSIX shell. A value that would act as a flag, or that a terminal
 /// would interpret, becomes a placeholder.
 pub(crate) fn quote(argument: &str) -> String {
+    let reorders_text = |c| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let is_safe = !argument.starts_with('-')
         && !argument.contains(char::is_control)
+        && !argument.contains(reorders_text)
         && argument.len() <= MAX_ARGUMENT_BYTES;
 
     match shlex::try_quote(argument) {
@@ -82,7 +84,7 @@ mod tests {
             assert_eq!(shlex::split(&quote(name)), Some(vec![name.to_owned()]));
             assert_ne!(quote(name), name);
         }
-        for name in ["--server=https://example.com", "a\nb", "\u{1b}[2J"] {
+        for name in ["--server=https://example.com", "a\nb", "\u{1b}[2J", "a\u{202e}b"] {
             assert_eq!(quote(name), "VALUE");
         }
     }

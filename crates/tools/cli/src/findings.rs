@@ -219,7 +219,13 @@ mod tests {
         let evidence = vec![pb::finding::Evidence { source: "log".into(), text: forged.clone() }];
         let finding = pb::Finding { cause: forged, evidence, ..pb::Finding::default() };
 
-        let text = join(finding_lines(&finding));
+        let step = pb::trace_connection_reply::Step {
+            detail: finding.cause.clone(),
+            ..Default::default()
+        };
+        let trace = pb::TraceConnectionReply { steps: vec![step], ..Default::default() };
+
+        let text = join(finding_lines(&finding)) + &format_trace(&trace, "a to b");
         assert!(!text.contains('\u{1b}') && !text.contains("\nFix:"), "{text}");
     }
 }

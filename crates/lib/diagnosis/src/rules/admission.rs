@@ -84,7 +84,7 @@ fn rejection(cluster: &Cluster, workload: &Object, message: &str) -> Vec<Finding
             .fixes([owner.set("Set requests and limits", "resources", arguments)])
             .advice("Add a LimitRange with defaults to the namespace")
     } else if let Some(level) = between(message, "violates PodSecurity \"", ":") {
-        pod_security(workload, &owner, level)
+        pod_security(workload, &owner, level, message)
     } else if let Some(dependency) = missing_dependency(this, message) {
         if cluster.get(&dependency).found().is_some() {
             awaiting_retry(&owner, &format!("{dependency} exists now"))
@@ -203,10 +203,17 @@ fn raise_quota<'a>(quota: &ObjectRef, resources: impl Iterator<Item = &'a str>) 
     Fix::new("Raise the quota", command::patch(quota, &json!({"spec": {"hard": hard}})))
 }
 
-fn pod_security(workload: &Object, owner: &TemplateOwner, level: &str) -> Finding {
+fn pod_security(workload: &Object, owner: &TemplateOwner, level: &str, message: &str) -> Finding {
     let namespace = ObjectRef::new::<Namespace>("", workload.namespace());
-    let cause =
-        format!("The pod template violates the Pod Security level {level:?} of {namespace}.");
+
+    // Each violation has the form `name (details)`.
+    let violations =
+        message.split_once("violates PodSecurity").and_then(|(_, it)| it.split_once("\": "));
+    let violations = violations.map_or("", |(_, list)| list).split("), ");
+    let violations = text::list(violations.filter_map(|it| it.split(" (").next()));
+    let cause = format!(
+        "The pod template violates the Pod Security level {level:?} of {namespace}: {violations}."
+    );
     let finding = Finding::new("PodSecurityViolated", &owner.reference, cause);
 
     let (fix, lower_level) = if level == "restricted" {

@@ -2,7 +2,7 @@
 
 use apimachinery::meta::split_api_version;
 use k8s_openapi::api::autoscaling::v2::{
-    HorizontalPodAutoscalerSpec, HorizontalPodAutoscalerStatus, MetricSpec,
+    HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec, HorizontalPodAutoscalerStatus, MetricSpec,
 };
 use k8s_openapi::api::core::v1::{PodSpec, ResourceRequirements};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
@@ -11,7 +11,7 @@ use serde_json::json;
 use super::missing;
 use crate::cluster::{Cluster, Lookup};
 use crate::command;
-use crate::finding::{Assessment, EvidenceSource, Finding, Health};
+use crate::finding::{Assessment, EvidenceSource, Finding};
 use crate::object::{Condition, GroupKind, Object, ObjectRef};
 use crate::text;
 
@@ -39,10 +39,12 @@ pub(super) fn assess(cluster: &Cluster, autoscaler: &Object) -> Assessment {
         }
 
         let findings = findings.into_iter().map(|f| f.evidence(EvidenceSource::Status, &failure));
-        return Assessment::new("not scaling", findings).at_least(Health::Progressing);
+        return Assessment::new("not scaling", findings).progressing_unless_intended();
     }
 
+    // Equal bounds pin the number of replicas on purpose.
     let limit = autoscaler.condition("ScalingLimited");
+    let limit = limit.filter(|_| spec.min_replicas != Some(spec.max_replicas));
     let finding = limit.filter(|c| c.is_true() && c.reason == "TooManyReplicas").map(|condition| {
         let patch = json!({"spec": {"maxReplicas": spec.max_replicas.saturating_mul(2)}});
         let cause = format!("{this} needs more than its maxReplicas of {}.", spec.max_replicas);
@@ -52,6 +54,19 @@ pub(super) fn assess(cluster: &Cluster, autoscaler: &Object) -> Assessment {
 
     let replicas = text::count(status.desired_replicas, "replica");
     Assessment::new(format!("keeps {target} at {replicas}"), finding)
+}
+
+/// Returns the findings of the autoscalers that target a workload.
+pub(super) fn of_workload(cluster: &Cluster, workload: &ObjectRef) -> Vec<Finding> {
+    let kind = GroupKind::of::<HorizontalPodAutoscaler>();
+    let mut autoscalers = cluster.list_if_allowed(&kind, &workload.namespace);
+    autoscalers.retain(|autoscaler| {
+        let target = autoscaler.spec::<HorizontalPodAutoscalerSpec>().scale_target_ref;
+        target.name == workload.name && target.kind == workload.kind.kind
+    });
+
+    let findings = cluster.follow_all(&autoscalers).into_iter();
+    findings.filter(Finding::needs_attention).collect()
 }
 
 /// Looks for the reason in the target and the metrics APIs.
@@ -73,7 +88,7 @@ fn inactive(
     if workload.field::<Option<i32>>(&["spec", "replicas"]) == Some(0) {
         let finding = Finding::new("ScaledToZero", target, format!("{target} is scaled to zero."));
         let scale = command::ironclad("scale", target) + " --replicas=1";
-        return vec![finding.degraded().fix("If it is not stopped on purpose, scale it up", scale)];
+        return vec![finding.intended().fix("If it is not stopped on purpose, scale it up", scale)];
     }
 
     let template: PodSpec = workload.field(&["spec", "template", "spec"]);

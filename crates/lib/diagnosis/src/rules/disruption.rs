@@ -7,6 +7,7 @@ use k8s_openapi::api::policy::v1::{
 };
 use serde_json::json;
 
+use super::selector;
 use super::template::TemplateOwner;
 use crate::cluster::Cluster;
 use crate::command;
@@ -25,7 +26,10 @@ pub(super) fn assess(cluster: &Cluster, budget: &Object) -> Assessment {
         return Assessment::unknown(summary);
     };
     pods.retain(|pod| selects(&spec, pod) && !pod.is_finished());
-    let Some(first) = pods.first() else { return Assessment::healthy("selects no pods") };
+    let Some(first) = pods.first() else {
+        let selector = spec.selector.unwrap_or_default();
+        return Assessment::new("selects no pods", selector::unmatched(cluster, budget, &selector));
+    };
 
     if let Some(finding) = overlap(cluster, first) {
         return Assessment::new("overlaps with another", [finding]);

@@ -3,14 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use component_helpers::ingress_annotations::UnsupportedAnnotations;
+use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Node, Secret, Service, ServiceSpec, ServiceStatus};
 use k8s_openapi::api::networking::v1::{
-    IngressClass, IngressServiceBackend, IngressSpec, IngressStatus,
+    IngressClass, IngressServiceBackend, IngressSpec, IngressStatus, IngressTLS,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use serde::de::IgnoredAny;
 use serde_json::json;
+use x509_parser::extensions::GeneralName;
 
+use super::sockets::{self, PortState};
 use super::{missing, network_policy, service};
 use crate::cluster::{Cluster, Lookup};
 use crate::command;
@@ -69,6 +72,9 @@ pub(super) fn assess(cluster: &Cluster, ingress: &Object) -> Assessment {
         let secrets = spec.tls.iter().flatten().filter_map(|tls| tls.secret_name.as_deref());
         let secrets = secrets.map(|name| ingress.reference.sibling::<Secret>(name));
         findings.extend(secrets.filter_map(|secret| check_secret(cluster, &secret)));
+
+        let mut entries = spec.tls.iter().flatten().take(MAX_ROUTES);
+        findings.extend(entries.find_map(|tls| uncovered_host(cluster, ingress, tls)));
     }
 
     let is_denied = warnings.iter().any(|finding| finding.reason == "AccessControlInvalid");
@@ -82,6 +88,8 @@ pub(super) fn assess(cluster: &Cluster, ingress: &Object) -> Assessment {
     let annotations: BTreeMap<String, String> = ingress.field(&["metadata", "annotations"]);
     let unsupported = UnsupportedAnnotations::find(Some(&annotations));
     if is_built_in(cluster, ingress, &spec) {
+        findings.extend(unmatched_tls_host(&ingress.reference, &spec));
+        findings.extend(literal_path(&ingress.reference, &spec, &annotations));
         findings.extend(ignored_annotations(&ingress.reference, &unsupported.ignored));
 
         let denied = access_control(&ingress.reference, &unsupported.access_control);
@@ -146,6 +154,99 @@ fn is_built_in(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -> bool 
         Some(class) => class.field::<String>(&["spec", "controller"]) == BUILT_IN_CONTROLLER,
         None => class.name == BUILT_IN_CLASS,
     }
+}
+
+/// Returns whether a name of a certificate, which may be a wildcard, applies to a host.
+fn covers(name: &str, host: &str) -> bool {
+    let parent = host.split_once('.').map(|(_, domain)| domain);
+    name.eq_ignore_ascii_case(host) || name.strip_prefix("*.").is_some_and(|it| Some(it) == parent)
+}
+
+/// Finds a host for which the certificate in its Secret is not valid.
+fn uncovered_host(cluster: &Cluster, ingress: &Object, tls: &IngressTLS) -> Option<Finding> {
+    let secret = ingress.reference.sibling::<Secret>(tls.secret_name.as_ref()?);
+    let chain: ByteString = cluster.get(&secret).found()?.field(&["data", "tls.crt"]);
+    let (_, pem) = x509_parser::pem::parse_x509_pem(&chain.0).ok()?;
+    let leaf = pem.parse_x509().ok()?;
+
+    let extension = leaf.subject_alternative_name().ok()?;
+    let names =
+        extension.iter().flat_map(|it| &it.value.general_names).filter_map(|name| match name {
+            GeneralName::DNSName(name) => Some(*name),
+            _ => None,
+        });
+
+    // Some clients still accept the common name of a certificate that has no other.
+    let common_names = leaf.subject().iter_common_name().filter_map(|name| name.as_str().ok());
+    let names = Vec::from_iter(names.chain(common_names.filter(|_| extension.is_none())));
+    let mut hosts = tls.hosts.iter().flatten().take(MAX_ROUTES);
+    let host = hosts.find(|host| !names.iter().any(|name| covers(name, host)))?;
+
+    let cause = format!(
+        "The certificate in {secret} is not valid for {host}. Its DNS names: {}.",
+        text::list(names)
+    );
+    let finding = Finding::new("TLSHostMismatch", &secret, cause).degraded();
+    Some(finding.advice("Issue a certificate for that host, or name another Secret"))
+}
+
+/// Finds a name under `tls` that no rule has, while the name of a rule lacks TLS.
+fn unmatched_tls_host(ingress: &ObjectRef, spec: &IngressSpec) -> Option<Finding> {
+    let hosts = Vec::from_iter(
+        spec.rules.iter().flatten().take(MAX_ROUTES).filter_map(|rule| rule.host.as_ref()),
+    );
+    let entries =
+        spec.tls.iter().flatten().map(|tls| tls.hosts.as_ref()).collect::<Option<Vec<_>>>()?;
+    let secured = Vec::from_iter(entries.into_iter().flatten().take(MAX_ROUTES));
+
+    let unused = secured.iter().find(|it| !hosts.iter().any(|host| covers(it, host)))?;
+    let host = hosts.iter().find(|host| !secured.iter().any(|it| covers(it, host)))?;
+    let cause = format!(
+        "{ingress} has a TLS certificate for the host {unused}, but its rule is for {host}."
+    );
+    let finding = Finding::new("TLSHostMismatch", ingress, cause).degraded();
+    Some(
+        finding.fix(
+            "Use the same name in tls.hosts and in the rule",
+            command::kubectl("edit", ingress),
+        ),
+    )
+}
+
+/// Finds a path that matches fewer requests than its author probably expects.
+fn literal_path(
+    ingress: &ObjectRef,
+    spec: &IngressSpec,
+    annotations: &BTreeMap<String, String>,
+) -> Option<Finding> {
+    let has_regex =
+        annotations.keys().any(|it| it.ends_with("/use-regex") || it.ends_with("/rewrite-target"));
+    let paths = Vec::from_iter(
+        spec.rules.iter().flatten().flat_map(|it| &it.http).flat_map(|it| &it.paths),
+    );
+    let edit = command::kubectl("edit", ingress);
+
+    let mut patterns =
+        paths.iter().filter_map(|it| it.path.as_ref()).filter(|it| it.contains(['*', '(']));
+    if let Some(path) = patterns.next().filter(|_| !has_regex) {
+        let cause = format!(
+            "The path {path} of {ingress} is matched literally, not as a wildcard or regular \
+             expression."
+        );
+        let fix = "Write only its prefix, with pathType: Prefix, or set the annotation use-regex";
+        return Some(Finding::new("PathMatchedLiterally", ingress, cause).fix(fix, edit));
+    }
+
+    let [only] = paths[..] else { return None };
+    let path = only
+        .path
+        .as_ref()
+        .filter(|_| only.path_type == "Exact" && spec.default_backend.is_none())?;
+    let cause = format!(
+        "{ingress} serves only {path} and nothing below it, because its pathType is Exact."
+    );
+    let finding = Finding::new("PathMatchedLiterally", ingress, cause).intended();
+    Some(finding.fix("To serve the paths below it too, change pathType from Exact to Prefix", edit))
 }
 
 /// Offers no command that removes the annotations, because that would publish the site.
@@ -248,11 +349,19 @@ fn assess_route(cluster: &Cluster, ingress: &Object, route: &Route) -> Assessmen
 
     let spec: ServiceSpec = backend.spec();
     let wanted = route.backend.port.clone().unwrap_or_default();
-    let has_port = spec.ports.iter().flatten().any(|port| {
+    let ports = spec.ports.as_deref().unwrap_or_default();
+    let index = ports.iter().position(|port| {
         wanted.number == Some(port.port) || (wanted.name.is_some() && wanted.name == port.name)
     });
 
-    if has_port || spec.external_name.is_some() {
+    // A port that the pods do not serve is no longer just a note if a route uses it.
+    let pods = service::selected_pods(cluster, &backend).unwrap_or_default();
+    let state = index.map(|index| sockets::check_port(cluster, &backend, ports, index, &pods));
+    if let Some(PortState::Unused(finding)) = state {
+        return Assessment::new("its pods refuse connections", [finding.spec(usage)]);
+    }
+
+    if index.is_some() || spec.external_name.is_some() {
         let mut assessment = cluster.assess(&reference);
         assessment.findings.extend(blocked_backend(cluster, ingress, &backend));
         return assessment;
@@ -334,20 +443,27 @@ fn blocked_backend(cluster: &Cluster, ingress: &Object, backend: &Object) -> Opt
 }
 
 fn check_secret(cluster: &Cluster, secret: &ObjectRef) -> Option<Finding> {
-    let finding = match cluster.get(secret) {
+    let (finding, store) = match cluster.get(secret) {
         Lookup::Unreadable => return None,
-        Lookup::Missing => missing::not_found(cluster, secret),
+        Lookup::Missing => (
+            missing::not_found(cluster, secret),
+            command::create("secret tls", secret) + " --cert=CERT_FILE --key=KEY_FILE",
+        ),
         Lookup::Found(object) => {
             let keys: BTreeMap<String, IgnoredAny> = object.field(&["data"]);
             let key = ["tls.crt", "tls.key"].into_iter().find(|key| !keys.contains_key(*key))?;
-            Finding::new("SecretKeyNotFound", secret, format!("{secret} has no key {key:?}."))
+            let cause = format!("{secret} has no key {key:?}.");
+
+            // The Secret exists, and its other keys must stay.
+            let add_keys = command::create("secret generic", secret)
+                + " --from-file=tls.crt=CERT_FILE --from-file=tls.key=KEY_FILE --dry-run=client \
+                   -o yaml | kubectl apply --server-side --field-manager=tls -f -";
+            let finding = Finding::new("SecretKeyNotFound", secret, cause);
+            (finding.spec(format!("Its keys: {}", text::list(keys.keys()))), add_keys)
         }
     };
 
-    let create = command::create("secret tls", secret) + " --cert=FILE --key=FILE";
-    Some(
-        finding.degraded().spec("The Ingress uses it for TLS").fix("Store the certificate", create),
-    )
+    Some(finding.degraded().spec("The Ingress uses it for TLS").fix("Store the certificate", store))
 }
 
 /// Explains an Ingress for which no controller has published an address.

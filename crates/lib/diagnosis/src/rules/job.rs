@@ -4,8 +4,8 @@ use k8s_openapi::api::batch::v1::{CronJobSpec, CronJobStatus, Job, JobSpec, JobS
 use k8s_openapi::api::core::v1::{Event, Pod};
 use serde_json::json;
 
-use super::admission;
 use super::template::TemplateOwner;
+use super::{admission, pod};
 use crate::cluster::Cluster;
 use crate::command;
 use crate::finding::{Assessment, Finding, Health};
@@ -34,6 +34,12 @@ pub(super) fn assess_job(cluster: &Cluster, job: &Object) -> Assessment {
         let is_deadline = condition.reason == "DeadlineExceeded";
 
         let mut findings = last_failure;
+        if findings.is_empty() {
+            // That the pod was still working when the deadline passed is no failure of its own.
+            let deleted =
+                last_pod(cluster, job).and_then(|it| pod::explain_deleted(cluster, job, &it));
+            findings.extend(deleted.filter(|it| !is_deadline || it.reason != "ContainerFailed"));
+        }
         if findings.is_empty() || is_deadline {
             findings.push(failed_job(cluster, job, &spec, &condition));
         }
@@ -87,10 +93,15 @@ fn failed_job(cluster: &Cluster, job: &Object, spec: &JobSpec, condition: &Condi
         .fixes([owner.patch("Set restartPolicy to Never, which keeps failed pods", &keep_pods)])
 }
 
+/// Returns the name of the Job's last pod, which may have been deleted.
+fn last_pod(cluster: &Cluster, job: &Object) -> Option<String> {
+    let created = cluster.last_event(job, &["SuccessfulCreate"])?;
+    Some(created.message.strip_prefix("Created pod: ")?.to_owned())
+}
+
 /// Returns a warning about one of the Job's pods. Their Events outlive them.
 fn last_pod_warning(cluster: &Cluster, job: &Object) -> Option<String> {
-    let created = cluster.last_event(job, &["SuccessfulCreate"])?;
-    let pod = created.message.strip_prefix("Created pod: ")?;
+    let pod = last_pod(cluster, job)?;
 
     let mut events = cluster.list::<Event>(job.namespace())?.into_iter().rev();
     let warning = events.find(|event| {
@@ -157,6 +168,19 @@ pub(super) fn assess_cron_job(cluster: &Cluster, cron_job: &Object) -> Assessmen
         let cause = format!("{this} did not start a Job: {}.", text::clause(&event.message));
         let finding = Finding::new("MissedSchedule", this, cause).degraded().events([event]);
         findings.push(finding.fix("Check schedule, timeZone and startingDeadlineSeconds", edit));
+    }
+
+    if let ["*", hour, ..] = Vec::from_iter(spec.schedule.split_whitespace())[..]
+        && hour != "*"
+        && !hour.contains('-')
+    {
+        let cause = format!(
+            "The schedule {:?} starts a Job in every minute of those hours.",
+            spec.schedule
+        );
+        let fix = "To run once in each of those hours, write 0 for the minute";
+        let finding = Finding::new("InvalidSchedule", this, cause).intended();
+        findings.push(finding.fix(fix, command::kubectl("edit", this)));
     }
 
     let history =

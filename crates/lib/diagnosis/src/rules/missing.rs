@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use crate::command;
 use crate::finding::{Finding, Fix};
-use crate::object::ObjectRef;
+use crate::object::{GroupKind, ObjectRef};
 use crate::text;
 
 /// Returns the finding for a missing object, with the objects that may have been meant.
@@ -21,6 +21,19 @@ pub(crate) fn not_found(cluster: &Cluster, missing: &ObjectRef) -> Finding {
         return finding.spec(format!("Existing {kinds}: {}", text::list(names)));
     }
 
+    let other_kind = match missing.kind.kind.as_str() {
+        "Secret" => Some("ConfigMap"),
+        "ConfigMap" => Some("Secret"),
+        "Deployment" => Some("StatefulSet"),
+        "StatefulSet" => Some("Deployment"),
+        _ => None,
+    };
+    let namesake = other_kind.map(|kind| GroupKind::new(&missing.kind.group, kind));
+    let namesake = namesake.map(|kind| kind.named(&missing.namespace, &missing.name));
+    if let Some(other) = namesake.filter(|other| cluster.exists_if_allowed(other)) {
+        return finding.advice(format!("Did you mean the {other}? If so, correct the reference"));
+    }
+
     // Listing the Secrets of all namespaces would alarm the readers of an audit log.
     if missing.kind.kind == "Secret" {
         return finding;
@@ -29,9 +42,11 @@ pub(crate) fn not_found(cluster: &Cluster, missing: &ObjectRef) -> Finding {
     let everywhere = cluster.list_if_allowed(&missing.kind, "");
     let similar = text::near_miss(&missing.name, everywhere.iter().map(|other| other.name()));
     match everywhere.iter().find(|other| Some(other.name()) == similar) {
-        Some(other) => {
-            finding.spec(format!("Namespace {:?} has a {}", other.namespace(), other.reference))
-        }
+        Some(other) => finding.spec(format!(
+            "Namespace {:?} has a {}, but references do not cross namespaces",
+            other.namespace(),
+            other.reference
+        )),
         None => finding,
     }
 }

@@ -1,6 +1,7 @@
 //! Evaluates NetworkPolicies for single connections.
 //!
-//! A pod that any policy selects is isolated in that policy's directions, and then needs a rule that
+//! A pod that any policy selects is isolated in that policy's directions, and then needs a rule
+//! that
 //! allows the connection. As in Ironclad's proxy, traffic between a pod and its own node always
 //! passes, and selectors never match a pod on the host's network.
 
@@ -10,7 +11,7 @@ use std::rc::Rc;
 
 use component_helpers::ingress_nodes;
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Namespace, PodIP, PodSpec};
+use k8s_openapi::api::core::v1::{Namespace, Pod, PodIP, PodSpec, ServicePort};
 use k8s_openapi::api::networking::v1::{
     NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
 };
@@ -21,9 +22,10 @@ use serde_json::json;
 use crate::cluster::Cluster;
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Fix, Health};
-use crate::object::{Labels, Object, ObjectRef, selector_matches};
+use crate::object::{GroupKind, Labels, Object, ObjectRef, selector_matches};
 use crate::rules::service::{container_ports, protocol};
 use crate::rules::template::{TemplateOwner, stable_labels};
+use crate::rules::{selector, sockets};
 use crate::text;
 
 const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
@@ -251,6 +253,149 @@ pub(super) fn excludes_other_nodes(cluster: &Cluster, pod: &Object) -> Option<Fi
     Some(finding)
 }
 
+pub(super) fn assess(cluster: &Cluster, policy: &Object) -> Assessment {
+    let Some(pods) = cluster.list::<Pod>(policy.namespace()) else {
+        return Assessment::unknown("its pods cannot be read");
+    };
+    let pod_selector = policy.field(&["spec", "podSelector"]);
+    let selected = pods.iter().filter(|pod| selector_matches(&pod_selector, &pod.metadata.labels));
+
+    match selected.count() {
+        0 => {
+            Assessment::new("selects no pods", selector::unmatched(cluster, policy, &pod_selector))
+        }
+        count => Assessment::healthy(format!("applies to {}", text::count(count, "pod"))),
+    }
+}
+
+/// Returns a flow to a port of `destination`, for the rules' ports to be matched with.
+fn flow_to(destination: Identity, address: Option<IpAddr>, port: i32) -> Flow {
+    let source = Peer { identity: Identity::Host, address: None, node: None };
+    let destination = Peer { identity: destination, address, node: None };
+    Flow { source, destination, port, protocol: "TCP".to_owned() }
+}
+
+/// Returns the policy that keeps a pod from a TCP server outside the cluster, as far as its address
+/// and port are known.
+pub(super) fn blocks_external(
+    cluster: &Cluster,
+    pod: &Object,
+    address: Option<IpAddr>,
+    port: Option<u16>,
+) -> Option<ObjectRef> {
+    let mut policies = cluster.list::<NetworkPolicy>(pod.namespace())?;
+    policies.retain(|policy| isolates(policy, Direction::Egress, pod));
+
+    let flow = flow_to(Identity::Host, address, port.unwrap_or(0).into());
+    let is_for_dns = |rule: &Rule| {
+        !rule.ports.is_empty() && rule.ports.iter().all(|it| it.port == Some(IntOrString::Int(53)))
+    };
+    let may_allow = |policy: &Rc<Object>| {
+        rules(policy, Direction::Egress).iter().any(|rule| {
+            let has_peer = |peer: &NetworkPolicyPeer| match address {
+                Some(_) => matches_peer(cluster, policy, peer, &flow.destination) == Some(true),
+                None => peer.ip_block.as_ref().is_some_and(|block| block.cidr.ends_with("/0")),
+            };
+            let has_port =
+                if port.is_some() { matches_port(rule, &flow) } else { !is_for_dns(rule) };
+            has_port && (rule.peers.is_empty() || rule.peers.iter().any(has_peer))
+        })
+    };
+
+    let policy = policies.first().filter(|_| !policies.iter().any(may_allow))?;
+    Some(policy.reference.clone())
+}
+
+/// Reports a Service port that the policies of its pods open to no other pod.
+pub(super) fn closes_port(
+    cluster: &Cluster,
+    service: &Object,
+    port: &ServicePort,
+    pods: &[Rc<Object>],
+) -> Option<Finding> {
+    let pod = pods.first()?;
+    let mut policies = cluster.list_if_allowed(&GroupKind::of::<NetworkPolicy>(), pod.namespace());
+    policies.retain(|policy| isolates(policy, Direction::Ingress, pod));
+
+    let is_open = |number| {
+        let flow = flow_to(Identity::of(pod.clone()), None, number);
+        let mut all = policies.iter().flat_map(|policy| rules(policy, Direction::Ingress));
+        all.any(|rule| matches_port(&rule, &flow))
+    };
+    let target = sockets::target_number(port, &pod.spec()).filter(|target| !is_open(*target))?;
+
+    let this = &service.reference;
+    let root = &policies.first()?.reference;
+    let names = text::list(policies.iter().map(|policy| &policy.reference));
+    let edit = command::kubectl("edit", root);
+    let finding = |cause: String| Finding::new("BlockedByNetworkPolicy", root, cause);
+
+    Some(if is_open(port.port) {
+        let cause = format!(
+            "{names} allows port {} of {this}, but policies see its target port {target}.",
+            port.port
+        );
+        finding(cause).fix(format!("Allow port {target}"), edit)
+    } else {
+        let cause =
+            format!("No pod may connect to port {} of {this}, because of {names}.", port.port);
+        finding(cause)
+            .intended()
+            .fix(format!("If it has clients, allow port {target} from them"), edit)
+    })
+}
+
+/// Describes a rule that would allow the flow, were it not for a common misunderstanding.
+fn near_miss(
+    cluster: &Cluster,
+    direction: Direction,
+    flow: &Flow,
+    policy: &Object,
+) -> Option<String> {
+    let remote = flow.remote(direction);
+    let pod = remote.pod()?;
+
+    rules(policy, direction).iter().find_map(|rule| {
+        let matches = |peer| matches_peer(cluster, policy, peer, remote) == Some(true);
+        if rule.peers.is_empty() || rule.peers.iter().any(matches) {
+            let is_for_dns = rule.ports.iter().all(|it| it.port == Some(IntOrString::Int(53)));
+            return (!is_for_dns).then(|| {
+                format!(
+                    "Allow the pod's port {}/{}. Policies do not see the Service's port",
+                    flow.port, flow.protocol
+                )
+            });
+        }
+
+        let peer = rule.peers.first().filter(|_| matches_port(rule, flow))?;
+        Some(describe_mismatch(peer, pod))
+    })
+}
+
+fn describe_mismatch(peer: &NetworkPolicyPeer, pod: &Object) -> String {
+    let unmatched =
+        peer.pod_selector.as_ref().filter(|it| !selector_matches(it, &pod.metadata.labels));
+
+    match (&peer.ip_block, unmatched, &peer.namespace_selector) {
+        (Some(block), ..) => {
+            format!("Select the pod by its labels: the ipBlock {} lacks its address", block.cidr)
+        }
+        (_, Some(selector), _) => format!(
+            "Correct the podSelector {} or the pod's labels, which are {}",
+            text::selector(selector),
+            text::labels(&stable_labels(pod))
+        ),
+        (.., Some(selector)) => format!(
+            "Correct the namespaceSelector: namespace {:?} lacks the label {}, but has \
+             {NAMESPACE_NAME_LABEL}",
+            pod.namespace(),
+            text::selector(selector)
+        ),
+        _ => "Add a namespaceSelector: a podSelector alone matches only in the policy's namespace"
+            .to_owned(),
+    }
+}
+
 fn isolates(policy: &Object, direction: Direction, pod: &Object) -> bool {
     let policy_types: Vec<String> = policy.field(&["spec", "policyTypes"]);
     policy_types.iter().any(|name| name == direction.policy_type())
@@ -374,6 +519,11 @@ fn blocked(
     });
 
     let root = policies.first().map_or(&subject.reference, |policy| &policy.reference);
+    let hint = policies
+        .iter()
+        .find_map(|it| Some((near_miss(cluster, direction, flow, it)?, &it.reference)));
+    let (hint, edited) = hint.unwrap_or(("Change the existing policy".to_owned(), root));
+
     Finding::new("BlockedByNetworkPolicy", root, cause)
         .evidence(EvidenceSource::Spec, allowed.take(MAX_RULES_SHOWN))
         .spec(format!(
@@ -381,7 +531,7 @@ fn blocked(
             flow.port, flow.protocol
         ))
         .fixes(allow(cluster, direction, flow, subject))
-        .fix("Change the existing policy", command::kubectl("edit", root))
+        .fix(hint, command::kubectl("edit", edited))
 }
 
 fn describe_rule(rule: &Rule, preposition: &str) -> String {

@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{
-    ContainerPort, Pod, PodSpec, Service, ServicePort, ServiceSpec, ServiceStatus,
+    ContainerPort, Node, Pod, PodSpec, Service, ServicePort, ServiceSpec, ServiceStatus,
 };
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
+use super::connection::dns;
+use super::selector::{self, MISMATCH_DISTANCE, correct};
 use super::sockets::{self, PortState};
-use super::{missing, template};
+use super::{missing, network_policy, template};
 use crate::cluster::{Cluster, Lookup};
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Health};
@@ -24,18 +25,15 @@ const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// How long a LoadBalancer Service may lack an address before it needs attention.
 const ADDRESS_GRACE_SECONDS: i64 = 30;
 
-/// Maximum number of labels, and of ports, that are compared in the search for a near miss.
+/// Maximum number of ports, pods and Services that are compared.
 const MAX_COMPARED: usize = 32;
 
 const REPLICA_ROLES: [&str; 4] = ["replica", "secondary", "slave", "standby"];
 
-/// The rank of a label that a near miss lacks. It is worse than any typo.
-const MISMATCH_DISTANCE: usize = 1000;
-
 pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
     let spec: ServiceSpec = service.spec();
     if spec.type_.as_deref() == Some("ExternalName") {
-        return assess_alias(cluster, &spec.external_name.unwrap_or_default());
+        return assess_alias(cluster, service, &spec.external_name.unwrap_or_default());
     }
 
     let pods = selected_pods(cluster, service);
@@ -62,18 +60,30 @@ pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
     let ports = spec.ports.as_deref().unwrap_or_default();
     let checked = 0..ports.len().min(MAX_COMPARED);
     let pods = pods.unwrap_or_default();
+    let is_headless = spec.cluster_ip.as_deref() == Some("None");
     let mut serves_a_port = false;
     for index in checked {
-        let state = sockets::check_port(cluster, service, ports, index, &pods);
+        let state = match sockets::check_port(cluster, service, ports, index, &pods) {
+            // A headless Service may exist only for the names of its pods.
+            PortState::Broken(it) if is_headless && it.reason == "NotListening" => {
+                PortState::Unused(it)
+            }
+            state => state,
+        };
         serves_a_port |= !matches!(&state, PortState::Broken(it) if it.severity == Health::Failing);
 
         findings.extend(match state {
             PortState::Unknown => check_target_port(service, ports, index, &pods),
-            PortState::Served => None,
+            PortState::Served => {
+                network_policy::closes_port(cluster, service, &ports[index], &pods)
+            }
             PortState::Broken(finding) => Some(*finding),
             PortState::Unused(finding) => Some(finding.intended()),
         });
     }
+
+    findings.extend(unmatched_slice_port(cluster, service));
+    findings.extend(surprises(cluster, service, &spec, &pods));
 
     if let Some(conflict) = ingress_port_conflict(cluster, service, &spec) {
         findings.push(conflict);
@@ -91,9 +101,113 @@ pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
     }
 }
 
+/// Returns notes about settings that are valid, and often not understood.
+fn surprises(
+    cluster: &Cluster,
+    service: &Object,
+    spec: &ServiceSpec,
+    pods: &[Rc<Object>],
+) -> Vec<Finding> {
+    let this = &service.reference;
+    let mut notes = Vec::new();
+
+    let mut ports = spec.ports.iter().flatten();
+    let translated = ports.find_map(|port| match port.target_port {
+        Some(IntOrString::Int(target)) if target != port.port => Some((port.port, target)),
+        _ => None,
+    });
+    if let Some((port, target)) = translated.filter(|_| spec.cluster_ip.as_deref() == Some("None"))
+    {
+        let cause =
+            format!("{this} is headless, so port {port} is not translated to its target port.");
+        notes.push(
+            Finding::new("HeadlessServicePort", this, cause)
+                .advice(format!("Connect to port {target}")),
+        );
+    }
+
+    let owners = pods
+        .iter()
+        .take(MAX_COMPARED)
+        .map(|pod| template::TemplateOwner::of(cluster, pod).reference);
+    let owners = BTreeSet::from_iter(owners.filter(template::is_workload));
+    if owners.len() > 1 {
+        let cause =
+            format!("The selector of {this} spreads its requests over {}.", text::list(owners));
+        let fix = "If only one of them is meant, select a label that only its pods have";
+        notes.push(
+            Finding::new("SelectorMatchesOtherPods", this, cause)
+                .fix(fix, command::kubectl("edit", this)),
+        );
+    }
+
+    let hosts =
+        BTreeSet::from_iter(pods.iter().map(|pod| pod.field::<String>(&["spec", "nodeName"])));
+    let policies = [
+        ("internalTrafficPolicy", &spec.internal_traffic_policy),
+        ("externalTrafficPolicy", &spec.external_traffic_policy),
+    ];
+    for (field, _) in policies.iter().filter(|(_, policy)| policy.as_deref() == Some("Local")) {
+        let nodes = cluster.list_if_allowed(&GroupKind::of::<Node>(), "");
+        let others =
+            Vec::from_iter(nodes.iter().map(|it| it.name()).filter(|it| !hosts.contains(*it)));
+        if !others.is_empty() && !hosts.is_empty() {
+            let cause =
+                format!("{this} has {field}: Local, and no endpoint on {}.", text::list(others));
+            let patch = command::patch(this, &json!({"spec": {*field: "Cluster"}}));
+            let fix = format!("If it must work on those nodes, set {field} to Cluster");
+            notes.push(Finding::new("NoLocalEndpoints", this, cause).fix(fix, patch));
+        }
+    }
+
+    notes.into_iter().map(Finding::intended).collect()
+}
+
+/// Finds a port of a Service without a selector that none of its EndpointSlices has by name.
+pub(crate) fn unmatched_slice_port(cluster: &Cluster, service: &Object) -> Option<Finding> {
+    let this = &service.reference;
+    let spec = Some(service.spec::<ServiceSpec>()).filter(|spec| spec.selector.is_none())?;
+    let slices = slices(cluster, service)?;
+
+    let offered = slices.iter().flat_map(|slice| slice.ports.iter().flatten());
+    let offered = BTreeSet::from_iter(offered.map(|port| port.name.as_deref().unwrap_or_default()));
+    let mut wanted = spec.ports.iter().flatten().map(|it| it.name.as_deref().unwrap_or_default());
+    let name = wanted.find(|name| !offered.is_empty() && !offered.contains(name))?;
+
+    let cause = format!(
+        "The port of {this} is named {name:?}, but that of its EndpointSlices {}. They are \
+         matched by name.",
+        text::list(offered.iter().map(|name| format!("{name:?}")))
+    );
+    Some(
+        Finding::new("TargetPortNotFound", this, cause)
+            .fix("Use the same name", command::kubectl("edit", this)),
+    )
+}
+
+/// Returns why the Services that select a working pod cannot connect to it.
+pub(super) fn refused_by(cluster: &Cluster, pod: &Object) -> Vec<Finding> {
+    let mut services = cluster.list_if_allowed(&GroupKind::of::<Service>(), pod.namespace());
+    services.retain(|service| {
+        service
+            .spec::<ServiceSpec>()
+            .selector
+            .is_some_and(|it| has_labels(&pod.metadata.labels, &it))
+    });
+
+    let reasons = ["ListensOnLoopback", "TargetPortMismatch", "TargetPortNotFound", "NotListening"];
+    let mut findings = cluster.follow_all(services.iter().take(MAX_COMPARED));
+    findings.retain(|it| it.severity == Health::Failing && reasons.contains(&it.reason.as_str()));
+    findings
+}
+
 /// Assesses an ExternalName Service, which can be checked only if it names another Service.
-fn assess_alias(cluster: &Cluster, target: &str) -> Assessment {
+fn assess_alias(cluster: &Cluster, alias: &Object, target: &str) -> Assessment {
     let summary = format!("an alias for {target}");
+    if let Some(finding) = dns::check_external_name(cluster, alias, target) {
+        return Assessment::new(summary, [finding]);
+    }
+
     let [name, namespace, "svc", "cluster", "local"] =
         target.trim_end_matches('.').split('.').collect::<Vec<_>>()[..]
     else {
@@ -181,18 +295,7 @@ pub(crate) fn backend_findings(cluster: &Cluster, service: &Object) -> Vec<Findi
     }
 
     // The selector may be right, and its workload unable to create pods.
-    let kinds = [
-        GroupKind::of::<Deployment>(),
-        GroupKind::of::<StatefulSet>(),
-        GroupKind::of::<DaemonSet>(),
-    ];
-    let mut workloads =
-        kinds.iter().flat_map(|kind| cluster.list_if_allowed(kind, service.namespace()));
-    let workload = workloads.find(|workload| {
-        has_labels(&workload.field(&["spec", "template", "metadata", "labels"]), &selector)
-    });
-
-    match workload {
+    match selector::workload_with(cluster, service.namespace(), &selector) {
         Some(workload) if workload.field::<Option<i32>>(&["spec", "replicas"]) == Some(0) => {
             let root = &workload.reference;
             let finding = Finding::new("ScaledToZero", root, format!("{root} is scaled to zero."));
@@ -200,6 +303,12 @@ pub(crate) fn backend_findings(cluster: &Cluster, service: &Object) -> Vec<Findi
                 "If it is not stopped on purpose, scale it up",
                 command::ironclad("scale", root) + " --replicas=1",
             )]
+        }
+        Some(workload) if workload.reference.kind.group == "batch" => {
+            let root = &workload.reference;
+            let cause = format!("{this} has endpoints only while {root} runs.");
+            let note = Finding::new("SelectorMatchesNoPods", this, cause).intended();
+            cluster.follow(root).into_iter().chain([note]).collect()
         }
         Some(workload) => cluster.follow(&workload.reference),
         None => vec![unmatched_selector(cluster, service, &selector)],
@@ -258,41 +367,6 @@ fn unmatched_selector(cluster: &Cluster, service: &Object, selector: &Labels) ->
         .spec(format!("Pod labels in this namespace: {}", text::list(in_use)))
         .fix("Select existing pods", command::kubectl("set selector", this) + " KEY=VALUE")
         .advice("Deploy the workload that the Service is for")
-}
-
-/// A selector that matches a pod, and how far it is from the one that the user wrote.
-struct Correction {
-    selector: Labels,
-    distance: usize,
-}
-
-/// Corrects typos in `selector` so that it matches `labels`. One label may be entirely wrong if
-/// another one matches.
-fn correct(selector: &Labels, labels: &Labels) -> Option<Correction> {
-    let mut correction = Correction { selector: Labels::new(), distance: 0 };
-    let mut mismatches = 0;
-
-    for (key, value) in selector.iter().take(MAX_COMPARED) {
-        let similar =
-            labels.iter().take(MAX_COMPARED).filter_map(|label @ (other_key, other_value)| {
-                let is_renamed = other_value == value && !selector.contains_key(other_key);
-                let key_distance =
-                    text::typo_distance(key, other_key).or(is_renamed.then_some(key.len()))?;
-                Some((key_distance + text::typo_distance(value, other_value)?, label))
-            });
-
-        let (distance, label) = match similar.min() {
-            Some((distance, label)) => (distance, Some(label)),
-            None => {
-                mismatches += 1;
-                (MISMATCH_DISTANCE, labels.get_key_value(key))
-            }
-        };
-        correction.distance += distance;
-        correction.selector.extend(label.map(|(key, value)| (key.clone(), value.clone())));
-    }
-
-    (mismatches <= 1 && mismatches < selector.len()).then_some(correction)
 }
 
 /// Returns the ports that a pod's containers and sidecars declare.
@@ -363,7 +437,8 @@ pub(crate) fn check_target_port(
             let similar =
                 similar.and_then(|name| known.iter().find(|k| k.name.as_deref() == Some(name)));
             let cause = format!(
-                "{this} targets the {wanted_protocol} port named {name:?}, which its pods do not have."
+                "{this} targets the {wanted_protocol} port named {name:?}, which its pods do not \
+                 have."
             );
             (Finding::new("TargetPortNotFound", this, cause), similar.or_else(|| unused.next()))
         }

@@ -1,16 +1,18 @@
 //! Compares the ports that something connects to with those on which a pod listens.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use k8s_openapi::api::core::v1::{PodSpec, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
+use super::service::container_ports;
 use super::template::{TemplateOwner, stable_labels};
 use crate::cluster::Cluster;
 use crate::command;
-use crate::finding::Finding;
-use crate::object::Object;
+use crate::finding::{Finding, Fix};
+use crate::object::{Object, ObjectRef};
 use crate::text;
 
 /// Maximum number of a Service's workloads that are inspected, each through one pod.
@@ -18,6 +20,9 @@ const MAX_WORKLOADS: usize = 4;
 
 /// A pod without a readiness probe is ready before it listens.
 const LISTEN_GRACE_SECONDS: i64 = 20;
+
+/// Ports whose servers commonly serve both TCP and UDP: DNS, QUIC and syslog.
+const DUAL_PROTOCOL_PORTS: [i32; 5] = [53, 443, 514, 1053, 5353];
 
 /// The TCP ports on which a pod listens.
 pub(crate) struct Listeners {
@@ -46,11 +51,19 @@ impl Listeners {
         let ports = |is_loopback| {
             let matching =
                 sockets.iter().filter(|it| it.ip().to_canonical().is_loopback() == is_loopback);
-            Vec::from_iter(std::collections::BTreeSet::from_iter(
-                matching.map(|it| i32::from(it.port())),
-            ))
+            Vec::from_iter(BTreeSet::from_iter(matching.map(|it| i32::from(it.port()))))
         };
         Some(Self { public: ports(false), loopback: ports(true) })
+    }
+
+    /// Returns what a container's log says, for when it is not running.
+    pub(crate) fn announced(port: u16, is_loopback: bool) -> Self {
+        let ports = |is_listed: bool| Vec::from_iter(is_listed.then_some(i32::from(port)));
+        Self { public: ports(!is_loopback), loopback: ports(is_loopback) }
+    }
+
+    pub(crate) fn all(&self) -> Vec<i32> {
+        [&self.public[..], &self.loopback].concat()
     }
 
     pub(crate) fn is_loopback_only(&self, port: i32) -> bool {
@@ -58,10 +71,10 @@ impl Listeners {
     }
 }
 
-fn target_number(port: &ServicePort, pod: &PodSpec) -> Option<i32> {
+pub(super) fn target_number(port: &ServicePort, pod: &PodSpec) -> Option<i32> {
     match &port.target_port {
         Some(IntOrString::String(name)) => {
-            let mut declared = pod.containers.iter().flat_map(|it| it.ports.iter().flatten());
+            let mut declared = container_ports(pod);
             declared.find(|it| it.name.as_ref() == Some(name)).map(|it| it.container_port)
         }
         Some(IntOrString::Int(number)) => Some(*number),
@@ -86,13 +99,14 @@ pub(crate) fn check_port(
     index: usize,
     pods: &[Rc<Object>],
 ) -> PortState {
-    let Some(port) =
-        ports.get(index).filter(|it| it.protocol.as_deref().is_none_or(|it| it == "TCP"))
-    else {
-        return PortState::Unknown;
-    };
+    let Some(port) = ports.get(index) else { return PortState::Unknown };
+    if port.protocol.as_deref().is_some_and(|protocol| protocol != "TCP") {
+        let finding = pods.iter().find(|pod| pod.is_ready());
+        let finding = finding.and_then(|pod| wrong_protocol(cluster, service, ports, index, pod));
+        return finding.map_or(PortState::Unknown, |finding| PortState::Broken(finding.into()));
+    }
 
-    let mut workloads = std::collections::BTreeSet::new();
+    let mut workloads = BTreeSet::new();
     let samples = pods.iter().filter(|pod| {
         pod.is_ready()
             && workloads.insert((
@@ -124,7 +138,8 @@ pub(crate) fn check_port(
             .advice("Configure the application to listen on 0.0.0.0")
     } else if let Some((serving, ..)) = serving.first() {
         let cause = format!(
-            "The selector of {this} also matches {owner}, which does not listen on port {target}, so some requests fail."
+            "The selector of {this} also matches {owner}, which does not listen on port \
+             {target}, so some requests fail."
         );
         Finding::new("SelectorMatchesOtherPods", this, cause)
             .spec(format!(
@@ -134,6 +149,12 @@ pub(crate) fn check_port(
             ))
             .spec(format!("{} has the labels {}", pod.reference, text::labels(&stable_labels(pod))))
             .fix("Select a label that only the servers have", command::kubectl("edit", this))
+    } else if container_ports(&spec)
+        .any(|it| it.container_port == *target && it.protocol.as_deref() == Some("UDP"))
+        && !serves_another
+    {
+        let cause = format!("{this} forwards TCP to port {target}, which its pods declare as UDP.");
+        Finding::new("TargetPortMismatch", this, cause).fixes([set_protocol(this, index, "UDP")])
     } else if let Some(actual) = listeners
         .public
         .iter()
@@ -165,4 +186,45 @@ pub(crate) fn check_port(
     } else {
         PortState::Broken(finding)
     }
+}
+
+fn set_protocol(service: &ObjectRef, index: usize, protocol: &str) -> Fix {
+    let pointer = format!("/spec/ports/{index}/protocol");
+    let command = command::replace_field(service, &pointer, json!(protocol));
+    Fix::new(format!("Change the port's protocol to {protocol}"), command)
+}
+
+/// Finds a TCP server behind a port of another protocol. Only TCP sockets are known, so this needs
+/// everything else to point to TCP too.
+fn wrong_protocol(
+    cluster: &Cluster,
+    service: &Object,
+    ports: &[ServicePort],
+    index: usize,
+    pod: &Object,
+) -> Option<Finding> {
+    let spec: PodSpec = pod.spec();
+    let port = ports.get(index)?;
+    let protocol = port.protocol.as_deref()?;
+    let target = target_number(port, &spec).filter(|it| !DUAL_PROTOCOL_PORTS.contains(it))?;
+
+    let is_declared = container_ports(&spec)
+        .any(|it| it.container_port == target && it.protocol == port.protocol);
+    let has_both = ports
+        .iter()
+        .any(|it| it.protocol != port.protocol && target_number(it, &spec) == Some(target));
+    if is_declared || has_both || !Listeners::of(cluster, pod)?.public.contains(&target) {
+        return None;
+    }
+
+    let this = &service.reference;
+    let cause =
+        format!("{this} forwards only {protocol} to port {target}, but its pods listen on TCP.");
+    let finding =
+        Finding::new("TargetPortMismatch", this, cause).fixes([set_protocol(this, index, "TCP")]);
+    Some(
+        finding.advice(format!(
+            "If they also serve {protocol}, declare that in the container's ports"
+        )),
+    )
 }

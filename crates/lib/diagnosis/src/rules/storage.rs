@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use apimachinery::history::UNDELETED_FROM_ANNOTATION;
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeSpec,
@@ -10,11 +11,12 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
+use serde_json::json;
 
 use super::{missing, pod, template};
 use crate::cluster::{Cluster, Lookup};
 use crate::command;
-use crate::finding::{Assessment, EvidenceSource, Finding, Health};
+use crate::finding::{Assessment, EvidenceSource, Finding, Fix, Health};
 use crate::object::{GroupKind, Object, ObjectRef, selector_matches};
 use crate::text;
 
@@ -33,13 +35,13 @@ pub(super) fn claim_of(pod: &Object, volume: &Volume) -> Option<ObjectRef> {
 /// Returns the pods that use a claim.
 pub(super) fn consumers(cluster: &Cluster, claim: &Object) -> Vec<Rc<Object>> {
     let mut pods = cluster.list::<Pod>(claim.namespace()).unwrap_or_default();
-    pods.retain(|pod| uses_claim(pod, claim));
+    pods.retain(|pod| uses_claim(pod, &claim.reference));
     pods
 }
 
-fn uses_claim(pod: &Object, claim: &Object) -> bool {
+pub(super) fn uses_claim(pod: &Object, claim: &ObjectRef) -> bool {
     let volumes: Vec<Volume> = pod.field(&["spec", "volumes"]);
-    volumes.iter().any(|volume| claim_of(pod, volume).as_ref() == Some(&claim.reference))
+    volumes.iter().any(|volume| claim_of(pod, volume).as_ref() == Some(claim))
 }
 
 pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
@@ -64,7 +66,7 @@ pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
 
     let event = cluster.events(claim).into_iter().next();
     let finding = if volume.name.is_empty() {
-        unprovisioned(cluster, claim, &spec)
+        not_undeleted(cluster, claim, &spec).or_else(|| unprovisioned(cluster, claim, &spec))
     } else if cluster.get(&volume).is_missing() {
         Some(missing::not_found(cluster, &volume).fixes([missing::create(&volume)]))
     } else {
@@ -97,8 +99,33 @@ fn missing_data(cluster: &Cluster, claim: &Object, volume: &str) -> Option<Findi
     let is_waiting =
         |pod: &Object| !pod.is_ready() && matches!(&*pod.phase(), "Pending" | "Running");
 
-    let mut waiting = pods.iter().filter(|pod| is_waiting(pod) && uses_claim(pod, claim));
+    let mut waiting =
+        pods.iter().filter(|pod| is_waiting(pod) && uses_claim(pod, &claim.reference));
     waiting.find_map(|consumer| pod::waits_for_volume_data(cluster, consumer, volume))
+}
+
+/// Reports an undeleted claim that has not got its data back.
+fn not_undeleted(
+    cluster: &Cluster,
+    claim: &Object,
+    spec: &PersistentVolumeClaimSpec,
+) -> Option<Finding> {
+    let this = &claim.reference;
+    let has_source = spec.data_source.is_some() || spec.data_source_ref.is_some();
+    claim.annotation(UNDELETED_FROM_ANNOTATION).filter(|uids| !uids.is_empty() && !has_source)?;
+
+    let Some(event) = cluster.last_event(claim, &["UndeleteFailed"]) else {
+        let cause = format!("{this} was undeleted, and waits for its volume to return.");
+        let finding = Finding::new("Undeleting", this, cause)
+            .progressing_if(cluster.age_seconds(claim) < PROVISIONING_GRACE_SECONDS)
+            .advice("Check that the node with its data is running");
+        return Some(finding);
+    };
+
+    // Removing the annotation gives up the data, so it is not offered as a command.
+    let (problem, advice) = event.message.split_once(". ").unwrap_or((&event.message, ""));
+    let cause = format!("{this} was undeleted without its data: {}.", text::clause(problem));
+    Some(Finding::new("UndeleteFailed", this, cause).advice(advice))
 }
 
 fn unprovisioned(
@@ -161,24 +188,50 @@ fn no_matching_volume(
         }
     };
     volumes.retain(|volume| spec.volume_name.as_deref().is_none_or(|name| name == volume.name()));
-    volumes.sort_by_cached_key(|volume| volume.phase() == "Bound");
+
+    // The volume that was meant for the claim comes first.
+    let class_of = |volume: &Object| volume.field::<String>(&["spec", "storageClassName"]);
+    let class = spec.storage_class_name.clone().unwrap_or_default();
+    volumes.sort_by_cached_key(|volume| (class_of(volume) != class, volume.phase() == "Bound"));
 
     let mismatches = volumes.iter().map(|volume| {
         mismatch(claim, spec, volume).map(|reason| format!("{} {reason}", volume.reference))
     });
     let mismatches: Vec<String> = mismatches.collect::<Option<_>>()?;
 
-    let cause = match &spec.volume_name {
-        Some(name) => format!("{this} cannot bind to the PersistentVolume {name:?} that it names."),
-        None => format!("No PersistentVolume matches {this}, and no StorageClass provisions one."),
+    let meant = volumes.first().filter(|it| spec.volume_name.is_some() || class_of(it) == class);
+    let cause = match meant.and(mismatches.first()) {
+        Some(mismatch) => format!("{this} cannot bind, because {mismatch}."),
+        None if class.is_empty() => format!(
+            "No PersistentVolume matches {this}, and its empty storageClassName turns \
+             provisioning off."
+        ),
+        None => format!(
+            "No PersistentVolume matches {this}, and its StorageClass {class:?} provisions none."
+        ),
     };
     let finding = Finding::new("NoMatchingVolume", this, cause)
         .evidence(EvidenceSource::Spec, mismatches.iter().take(3))
+        .fixes(meant.and_then(|volume| reuse_released(claim, volume)))
         .advice("Create a PersistentVolume with the claim's class, size and access modes");
 
     // A volume that the claim names may have data, and be deleted with the claim.
     let provision = || template::recreate(this, "Name a StorageClass that has a provisioner");
     Some(finding.fixes(spec.volume_name.is_none().then(provision)))
+}
+
+/// Suggests giving a claim the data that an earlier claim of the same namespace has left.
+fn reuse_released(claim: &Object, volume: &Object) -> Option<Fix> {
+    let former = volume.spec::<PersistentVolumeSpec>().claim_ref?;
+    if volume.phase() != "Released" || former.namespace.as_deref() != Some(claim.namespace()) {
+        return None;
+    }
+
+    let holder = json!({"name": claim.name(), "uid": null, "resourceVersion": null});
+    Some(Fix::new(
+        format!("To use the data of the deleted claim {:?}, reset the claimRef", former.name?),
+        command::patch(&volume.reference, &json!({"spec": {"claimRef": holder}})),
+    ))
 }
 
 /// Returns why a volume cannot satisfy a claim. Upstream: `FindMatchingVolume`.

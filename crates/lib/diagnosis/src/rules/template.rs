@@ -1,6 +1,7 @@
 //! Finds the object in which a user must change a pod's spec, and builds the commands that do it.
 
 use std::fmt::Display;
+use std::rc::Rc;
 
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
@@ -28,6 +29,27 @@ pub(crate) fn stable_labels(pod: &Object) -> Labels {
     let mut labels = pod.metadata.labels.clone();
     labels.retain(|key, _| !GENERATED_LABELS.contains(&key.as_str()));
     labels
+}
+
+/// Returns the pod that stands for a workload, or the object itself if it is a pod.
+pub(crate) fn newest_pod(cluster: &Cluster, object: &Object) -> Option<Rc<Object>> {
+    let this = &object.reference;
+    if this.is::<Pod>() {
+        return cluster.get(this).found().filter(|pod| !pod.is_terminating());
+    }
+    if !is_workload(this) {
+        return None;
+    }
+
+    let is_own = |pod: &Rc<Object>| {
+        pod.controller().is_some_and(|parent| {
+            let grandparent = || cluster.get(&parent).found()?.controller();
+            parent == *this
+                || (parent.name.starts_with(&this.name) && grandparent().as_ref() == Some(this))
+        })
+    };
+    let pods = cluster.list::<Pod>(&this.namespace)?.into_iter().filter(is_own);
+    pods.filter(|pod| !pod.is_terminating()).max_by_key(|pod| pod.metadata.creation_timestamp)
 }
 
 /// The workload that holds a pod's template, or the pod itself if it has none.
@@ -78,6 +100,19 @@ impl TemplateOwner {
             patch = json!({"spec": {"jobTemplate": patch}});
         }
         self.change(description, command::patch(&self.reference, &patch))
+    }
+
+    /// Returns the fix that replaces the pods, if the workload can do that.
+    pub(crate) fn restart(&self) -> Option<Fix> {
+        let this = &self.reference;
+        let can_restart =
+            this.is::<Deployment>() || this.is::<StatefulSet>() || this.is::<DaemonSet>();
+        can_restart.then(|| Fix::new("Restart the pods", command::kubectl("rollout restart", this)))
+    }
+
+    pub(crate) fn raise_size_limit(&self, volume: &str) -> Fix {
+        let patch = json!({"volumes": [{"name": volume, "emptyDir": {"sizeLimit": "AMOUNT"}}]});
+        self.patch("Raise the emptyDir's sizeLimit", &patch)
     }
 
     fn change(&self, description: impl Display, command: String) -> Fix {

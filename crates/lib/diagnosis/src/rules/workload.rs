@@ -4,14 +4,15 @@ use k8s_openapi::api::apps::v1::{
     DaemonSetSpec, DaemonSetStatus, DeploymentSpec, DeploymentStatus, ReplicaSet, ReplicaSetStatus,
     StatefulSetSpec, StatefulSetStatus,
 };
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod, Service, ServiceSpec};
 use serde_json::json;
 
-use super::admission;
+use super::template::TemplateOwner;
+use super::{admission, selector};
 use crate::cluster::Cluster;
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Fix, Health};
-use crate::object::Object;
+use crate::object::{GroupKind, Labels, Object, has_labels};
 use crate::text;
 
 const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
@@ -19,6 +20,10 @@ const REVISION_LABEL: &str = "controller-revision-hash";
 
 /// How long a controller may ignore a new object before that needs attention.
 const CONTROLLER_GRACE_SECONDS: i64 = 30;
+
+/// For how long after its creation an evicted pod suggests that its replacement will be evicted
+/// too.
+const EVICTION_MEMORY_SECONDS: i64 = 3600;
 
 /// The replica counts of a workload.
 struct Replicas {
@@ -47,6 +52,20 @@ impl Replicas {
             findings.push(
                 finding.fix("Check the controller manager", "ironclad cluster status".into()),
             );
+        }
+
+        let min_ready: i32 = workload.field(&["spec", "minReadySeconds"]);
+        if min_ready > 0
+            && findings.is_empty()
+            && workload.field::<i32>(&["status", "readyReplicas"]) > available
+        {
+            let owner = TemplateOwner::of(cluster, workload);
+            let cause =
+                format!("Ready pods become available only after a minReadySeconds of {min_ready}.");
+            let finding =
+                Finding::new("MinReadySeconds", &owner.reference, cause).progressing_if(true);
+            findings
+                .push(finding.fixes([owner.edit("If that is too long, lower minReadySeconds")]));
         }
 
         let mut summary = match desired {
@@ -79,15 +98,25 @@ fn pod_findings(cluster: &Cluster, workload: &Object, desired: i32) -> Vec<Findi
     }
 
     // The node may reject or evict each replacement as it did the last one.
-    let last_failed = finished.into_iter().max_by_key(|pod| pod.metadata.creation_timestamp);
-    if findings.is_empty()
-        && last_failed.is_some()
-        && running.filter(|pod| pod.is_ready()).count() < desired
-    {
+    let last_failed = finished.iter().copied().max_by_key(|pod| pod.metadata.creation_timestamp);
+    if !findings.is_empty() || desired == 0 {
+        return findings;
+    }
+    if running.filter(|pod| pod.is_ready()).count() < desired {
         return cluster.follow_all(last_failed);
     }
 
+    // A pod that exceeds its own storage limit is ready for most of the time.
+    let is_recent_eviction = |pod: &Object| {
+        pod.field::<String>(&["status", "message"]).contains(" limit")
+            && cluster.age_seconds(pod) < EVICTION_MEMORY_SECONDS
+    };
+    let evictions = finished.iter().filter(|pod| is_recent_eviction(pod)).count();
+    let findings = cluster.follow_all(last_failed.filter(|pod| is_recent_eviction(pod)));
     findings
+        .into_iter()
+        .map(|it| if evictions > 1 { it.degraded() } else { it.intended() })
+        .collect()
 }
 
 /// Also assesses ReplicationControllers, whose replica fields have the same names.
@@ -125,6 +154,7 @@ pub(super) fn assess_deployment(cluster: &Cluster, deployment: &Object) -> Asses
             finding = finding.status(stall);
         }
         if let Some(revision) = serving {
+            finding = without_surge(deployment, finding);
             finding = finding.fixes([rollback(deployment, revision)]);
         }
         findings.push(finding);
@@ -157,6 +187,25 @@ pub(super) fn assess_deployment(cluster: &Cluster, deployment: &Object) -> Asses
     let assessment = replicas.assess(cluster, deployment, findings);
     let has_old_pods = status.replicas.unwrap_or(0) > replicas.updated;
     if has_old_pods { assessment.at_least(Health::Progressing) } else { assessment }
+}
+
+/// Adds the fix for a new pod that needs what an old one holds until the new one is ready.
+fn without_surge(deployment: &Object, finding: Finding) -> Finding {
+    let exclusive = ["anti-affinity", "host port", "ReadWriteOncePod", "cannot lock its data"];
+    let is_exclusive = exclusive.iter().any(|it| finding.cause.contains(it));
+    let is_scarce = finding.reason == "QuotaExceeded" || finding.cause.contains("has free");
+
+    let bounds = json!({"maxSurge": 0, "maxUnavailable": 1});
+    let fix = Fix::new(
+        "The rolling update keeps the old pod until the new one is ready. If one replica may be \
+         down meanwhile, set maxSurge to 0, which deletes the old pod first",
+        command::patch(
+            &deployment.reference,
+            &json!({"spec": {"strategy": {"rollingUpdate": bounds}}}),
+        ),
+    );
+
+    if is_exclusive { finding.first_fix(fix) } else { finding.fixes(is_scarce.then_some(fix)) }
 }
 
 /// Returns whether a pod's problem remains after its template is corrected.
@@ -220,6 +269,8 @@ pub(super) fn assess_stateful_set(cluster: &Cluster, set: &Object) -> Assessment
         findings.push(finding);
     }
 
+    findings.extend(wrong_service_name(cluster, set));
+
     let strategy = spec.update_strategy.unwrap_or_default();
     let partition = strategy.rolling_update.and_then(|update| update.partition).unwrap_or(0);
     if !outdated.is_empty() && strategy.type_.as_deref() == Some("OnDelete") {
@@ -240,6 +291,54 @@ pub(super) fn assess_stateful_set(cluster: &Cluster, set: &Object) -> Assessment
     replicas.assess(cluster, set, findings)
 }
 
+/// Finds a `serviceName` that does not exist, although another headless Service selects the pods.
+fn wrong_service_name(cluster: &Cluster, set: &Object) -> Option<Finding> {
+    let this = &set.reference;
+    let name: String = set.field(&["spec", "serviceName"]);
+    let labels: Labels = set.field(&["spec", "template", "metadata", "labels"]);
+
+    let services = cluster.list_if_allowed(&GroupKind::of::<Service>(), set.namespace());
+    if name.is_empty() || services.iter().any(|service| service.name() == name) {
+        return None;
+    }
+
+    let headless = services.iter().find(|service| {
+        let spec: ServiceSpec = service.spec();
+        spec.cluster_ip.as_deref() == Some("None")
+            && spec.selector.is_some_and(|it| has_labels(&labels, &it))
+    })?;
+    let cause = format!(
+        "The pods of {this} have no DNS names under {}: its serviceName is {name:?}.",
+        headless.reference
+    );
+    let finding = Finding::new("PodHasNoDNSName", this, cause).degraded();
+    Some(finding.advice(format!("Recreate it with the serviceName {:?}", headless.name())))
+}
+
+/// Finds a node selector that misses the labels of a node by a typo.
+fn misspelled_node_selector(cluster: &Cluster, set: &Object, wanted: &Labels) -> Option<Fix> {
+    let nodes = cluster.list_if_allowed(&GroupKind::of::<Node>(), "");
+    let corrections =
+        nodes.iter().filter_map(|node| selector::correct(wanted, &node.metadata.labels));
+    let correction = corrections.min_by_key(|it| it.distance).filter(|it| it.distance <= 1)?;
+
+    // Names such as `node-1` and `node-2` differ on purpose.
+    let without_digits = |labels| text::labels(labels).replace(|c: char| c.is_ascii_digit(), "");
+    if without_digits(wanted) == without_digits(&correction.selector) {
+        return None;
+    }
+
+    let mut patch: serde_json::Value = wanted.keys().map(|key| (key, None::<&str>)).collect();
+    for (key, value) in &correction.selector {
+        patch[key] = json!(value);
+    }
+    let description = format!(
+        "Did you mean {}? If so, change the nodeSelector",
+        text::labels(&correction.selector)
+    );
+    Some(TemplateOwner::of(cluster, set).patch(description, &json!({"nodeSelector": patch})))
+}
+
 pub(super) fn assess_daemon_set(cluster: &Cluster, set: &Object) -> Assessment {
     let this = &set.reference;
     let spec: DaemonSetSpec = set.spec();
@@ -252,10 +351,13 @@ pub(super) fn assess_daemon_set(cluster: &Cluster, set: &Object) -> Assessment {
 
     if replicas.desired == 0 && status.observed_generation.is_some() {
         let selector = spec.template.spec.and_then(|pod| pod.node_selector);
+        let correction =
+            selector.as_ref().and_then(|it| misspelled_node_selector(cluster, set, it));
         let cause =
             format!("No node matches the node selector, affinity and tolerations of {this}.");
         let finding = Finding::new("NoEligibleNodes", this, cause)
-            .intended()
+            .severity(if correction.is_some() { Health::Failing } else { Health::Healthy })
+            .fixes(correction)
             .spec(
                 selector
                     .map(|labels| format!("nodeSelector: {}", text::labels(&labels)))

@@ -4,9 +4,10 @@ use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::ContainerStateTerminated;
 use serde_json::json;
 
-use super::context::{ContainerContext, PodContext, Role, explains_exit, logs_command};
-use super::{crash, image, probe};
-use crate::finding::{EvidenceSource, Finding};
+use super::context::{ContainerContext, PodContext, Role, Run, explains_exit, logs_command};
+use super::{crash, image, log, mistakes, probe};
+use crate::finding::{EvidenceSource, Finding, Fix, Health};
+use crate::rules::sockets::Listeners;
 use crate::text;
 
 /// A container that has run this long since its last exit has recovered, unless its previous run
@@ -17,8 +18,14 @@ const STABLE_SECONDS: i64 = 60;
 /// backoff after the same time.
 const BACKOFF_RESET_SECONDS: i64 = 600;
 
-/// How long an init container may run before it needs attention.
-const INIT_GRACE_SECONDS: i64 = 60;
+/// How long an init container may wait for something before it needs attention.
+const INIT_WAIT_SECONDS: i64 = 60;
+
+/// How long it may do anything else, such as migrating a database.
+const INIT_WORK_SECONDS: i64 = 600;
+
+/// A worker that exits successfully after this long is restarted on purpose.
+const WORKER_RUN_SECONDS: i64 = 30;
 
 /// The smallest memory limit that is suggested after an OOM kill, in MiB.
 const MIN_SUGGESTED_MEMORY_MIB: i64 = 32;
@@ -31,7 +38,7 @@ pub(super) fn check_all(pod: &PodContext) -> Vec<Finding> {
 /// Finds a memory limit such as `128m`, which is in thousandths of a byte, or one without a unit.
 pub(super) fn tiny_memory_limit(pod: &PodContext) -> Vec<Finding> {
     let findings = pod.containers().filter_map(|container| {
-        let limit = &container.spec.resources.as_ref()?.limits.as_ref()?.get("memory")?.0;
+        let limit = container.limit("memory")?;
         let number: u16 = limit.trim_end_matches('m').parse().ok().filter(|number| *number > 0)?;
 
         let meant = format!("{number}Mi");
@@ -87,16 +94,15 @@ fn check(container: &ContainerContext) -> Option<Finding> {
     let recent_exit = container.last_exit().filter(|exit| is_recent(container, exit, uptime));
     if let Some(exit) = recent_exit {
         let finding = explain_exit(container, exit);
-        return Some(if container.status.ready { finding.degraded() } else { finding });
+        let is_degraded = container.status.ready && finding.needs_attention();
+        return Some(if is_degraded { finding.degraded() } else { finding });
     }
 
-    let symptom = match container.role {
-        Role::Init => unfinished_init(container, uptime),
-        _ if container.status.ready => return None,
-        _ => probe::unready(container, uptime)?,
-    };
-    let root_cause = symptom.needs_attention().then(|| crash::unavailable_dependency(container));
-    root_cause.flatten().or(Some(symptom))
+    match container.role {
+        Role::Init => Some(unfinished_init(container, uptime)),
+        _ if container.status.ready => None,
+        _ => probe::unready(container, uptime),
+    }
 }
 
 /// Returns whether an exit is the normal end of the container.
@@ -125,10 +131,7 @@ fn is_recent(container: &ContainerContext, exit: &ContainerStateTerminated, upti
         return false;
     }
 
-    let last_run = match (&exit.started_at, &exit.finished_at) {
-        (Some(start), Some(finish)) if has_repeated => finish.0.as_second() - start.0.as_second(),
-        _ => 0,
-    };
+    let last_run = if has_repeated { run_seconds(exit) } else { 0 };
     uptime < (2 * last_run).clamp(STABLE_SECONDS, BACKOFF_RESET_SECONDS)
 }
 
@@ -136,24 +139,17 @@ fn explain_exit(container: &ContainerContext, exit: &ContainerStateTerminated) -
     let reason = exit.reason.as_deref().unwrap_or("Error");
     let message = exit.message.as_deref().unwrap_or_default();
 
-    let pod = container.pod;
-    let log = pod.cluster.exit_log(&pod.owner.reference, &container.exit_log(), exit.exit_code);
-    let mut decisive_line = None;
-
+    let log = container.read_log(Run::Exited);
     let finding = match reason {
         "OOMKilled" => out_of_memory(container),
         "StartError" if message.contains("OOM-killed") => out_of_memory(container),
         "StartError" | "ContainerCannotRun" => return start_failure(container, message),
-        _ => (probe::killed(container, exit))
-            .or_else(|| failed_hook(container, exit))
-            .unwrap_or_else(|| {
-                let interpreted = crash::interpret(container, &log).filter(|_| exit.exit_code != 0);
-                decisive_line = interpreted.as_ref().map(|(_, line)| *line);
-                interpreted.map_or_else(
-                    || unknown_crash(container, exit.exit_code, &log),
-                    |(finding, _)| finding,
-                )
-            }),
+        _ => match probe::killed(container, exit).or_else(|| failed_hook(container, exit)) {
+            Some(finding) => finding,
+            None if exit.exit_code == 0 => early_completion(container, exit),
+            None => crash::interpret(container, Run::Exited)
+                .unwrap_or_else(|| unknown_crash(container, exit, &log)),
+        },
     };
 
     let mut details = vec![format!("Exit code {} ({reason})", exit.exit_code)];
@@ -161,33 +157,69 @@ fn explain_exit(container: &ContainerContext, exit: &ContainerStateTerminated) -
     details.push(text::count(container.status.restart_count, "restart"));
     details.extend(container.waiting().map(|_| format!("now in {}", container.waiting_reason())));
 
-    let finding = finding.status(details.join(", "));
-    finding.evidence(EvidenceSource::Log, [message.trim()]).log_tail(&log, decisive_line)
+    let has_log = finding.evidence.iter().any(|it| it.source == EvidenceSource::Log);
+    let finding =
+        finding.status(details.join(", ")).evidence(EvidenceSource::Log, [message.trim()]);
+    if has_log {
+        return finding;
+    }
+    finding.log_tail(&log, log::error_lines(&log).first().map(|line| line.text))
 }
 
-fn unknown_crash(container: &ContainerContext, exit_code: i32, log: &str) -> Finding {
+fn run_seconds(exit: &ContainerStateTerminated) -> i64 {
+    match (&exit.started_at, &exit.finished_at) {
+        (Some(start), Some(finish)) => finish.0.as_second() - start.0.as_second(),
+        _ => 0,
+    }
+}
+
+/// Explains a successful exit of a container that is always restarted.
+fn early_completion(container: &ContainerContext, exit: &ContainerStateTerminated) -> Finding {
     let pod = container.pod;
-    if exit_code == 0 {
-        let cause = format!("{container} exits successfully, but is expected to keep running.");
-        return pod
-            .finding("ContainerCompleted", cause)
-            .spec("restartPolicy is Always")
-            .fixes([pod.owner.edit("Run a command that stays in the foreground")])
-            .advice("If the task is meant to finish, run it as a Job");
+
+    // A script's exit code is that of its last command, whatever has failed before.
+    let has_error = log::lines(&container.read_log(Run::Exited)).take(1).any(|it| it.is_error());
+    let root_cause = match has_error {
+        true => crash::interpret(container, Run::Exited),
+        false => mistakes::find(container).into_iter().find(Finding::needs_attention),
+    };
+    if let Some(finding) = root_cause {
+        return finding.severity(Health::Failing);
     }
 
+    let cause = format!("{container} exits successfully, but is expected to keep running.");
+    let finding = pod
+        .finding("ContainerCompleted", cause)
+        .spec("restartPolicy is Always")
+        .spec(command_line(container))
+        .fixes([pod.owner.edit("Run a command that stays in the foreground, and not as a daemon")])
+        .advice("If the task is meant to finish, run it as a Job");
+
+    let is_worker = container.status.ready && run_seconds(exit) >= WORKER_RUN_SECONDS;
+    if is_worker { finding.intended() } else { finding }
+}
+
+fn unknown_crash(
+    container: &ContainerContext,
+    exit: &ContainerStateTerminated,
+    log: &str,
+) -> Finding {
+    let pod = container.pod;
+    let exit_code = exit.exit_code;
     let meaning = match exit_code {
         126 => " (command not executable)",
         127 => " (command not found)",
         132 => " (SIGILL, an illegal instruction)",
         134 => " (SIGABRT)",
+        137 if container.limit("memory").is_some() => " (SIGKILL, perhaps at its memory limit)",
         137 => " (SIGKILL)",
         139 => " (SIGSEGV, a segmentation fault)",
         143 => " (SIGTERM)",
         _ => "",
     };
 
-    let headline = crash::headline(log).map(|line| format!(": {line}")).unwrap_or_default();
+    let termination_message = exit.message.as_deref().filter(|it| !it.trim().is_empty());
+    let headline = log::quoted_headline(termination_message.unwrap_or(log));
     let finding = if pod.spec.restart_policy.as_deref() == Some("Never") {
         let cause = format!("{container} failed with exit code {exit_code}{meaning}{headline}.");
         pod.finding("ContainerFailed", cause)
@@ -198,15 +230,14 @@ fn unknown_crash(container: &ContainerContext, exit_code: i32, log: &str) -> Fin
 
     finding
         .spec(command_line(container))
+        .fixes(crash::leads(container, log))
         .fix("Read the whole log", logs_command(&container.exit_log()))
         .fixes([pod.owner.edit("Correct the container's command or configuration")])
 }
 
 fn out_of_memory(container: &ContainerContext) -> Finding {
     let pod = container.pod;
-    let limit = container.spec.resources.as_ref().and_then(|r| r.limits.as_ref()?.get("memory"));
-
-    let Some(limit) = limit.map(|quantity| &quantity.0) else {
+    let Some(limit) = container.limit("memory") else {
         let cause = format!("{container} was killed because its pod or node ran out of memory.");
         let request = json!({"resources": {"requests": {"memory": "AMOUNT"}}});
         return pod
@@ -222,15 +253,56 @@ fn out_of_memory(container: &ContainerContext) -> Finding {
         json!({"resources": {"limits": {"memory": raised}}}),
     );
 
-    let cause = format!("{container} was killed for exceeding its memory limit of {limit}.");
-    pod.finding("OOMKilled", cause).fixes([fix]).advice("Reduce the application's memory use")
+    let defaults = pod.object.annotation("kubernetes.io/limit-ranger").unwrap_or_default();
+    let is_default = defaults.split("; ").any(|it| {
+        it.contains("memory limit for")
+            && it.ends_with(&format!("container {}", container.spec.name))
+    });
+    let origin = if is_default { ", which is the default of a LimitRange" } else { "" };
+
+    let cause =
+        format!("{container} was killed for exceeding its memory limit of {limit}{origin}.");
+    let finding = pod.finding("OOMKilled", cause).fixes([fix]);
+    finding
+        .fixes(memory_consumers(container, limit_mib))
+        .advice("Reduce the application's memory use")
+}
+
+/// Points to the settings that let a container use more memory than its limit.
+fn memory_consumers(container: &ContainerContext, limit_mib: i64) -> Vec<Fix> {
+    let owner = &container.pod.owner;
+    let heap_mib = |word: &str| -> Option<i64> {
+        if let Some(size) = word.strip_prefix("--max-old-space-size=") {
+            return size.parse().ok();
+        }
+        let size = word.strip_prefix("-Xmx").or(word.strip_prefix("-Xms"))?.to_uppercase();
+        Some(Quantity::parse(&format!("{size}i")).ok()?.value() >> 20)
+    };
+
+    let values = container.environment().effective().filter_map(|it| it.value());
+    let mut words = values.chain(container.command_words()).flat_map(str::split_whitespace);
+    let heap = words.find(|word| heap_mib(word).is_some_and(|size| size >= limit_mib));
+    let heap =
+        heap.map(|it| owner.edit(format!("Lower {it}: the heap must be well below the limit")));
+
+    let in_memory = container.mounts().find(|mount| {
+        mount.volume.empty_dir.as_ref().is_some_and(|it| it.medium.as_deref() == Some("Memory"))
+    });
+    let in_memory = in_memory.map(|mount| {
+        owner
+            .edit(format!("Remove medium: Memory from {mount}, whose files count toward the limit"))
+    });
+
+    heap.into_iter().chain(in_memory).collect()
 }
 
 fn failed_hook(container: &ContainerContext, exit: &ContainerStateTerminated) -> Option<Finding> {
     let event = container.last_event("FailedPostStartHook", "")?;
 
     explains_exit(event, exit).then(|| {
-        let cause = format!("{container} is killed because its postStart hook fails.");
+        let hook = container.spec.lifecycle.clone().and_then(|it| it.post_start?.exec?.command);
+        let hook = hook.map(|words| format!(": {:?}", words.join(" "))).unwrap_or_default();
+        let cause = format!("{container} is killed because its postStart hook fails{hook}.");
         let fix = container.pod.owner.edit("Correct or remove lifecycle.postStart");
         container.pod.finding("PostStartHookFailed", cause).events([event]).fixes([fix])
     })
@@ -241,13 +313,21 @@ fn start_failure(container: &ContainerContext, message: &str) -> Finding {
     let pod = container.pod;
 
     let finding = if let Some(executable) = text::between(message, "exec: \"", "\"") {
-        missing_command(container, executable, message).spec(command_line(container))
-    } else if message.contains("runAsNonRoot") || message.contains("non-root policy") {
+        crash::missing_command(container, executable, message).spec(command_line(container))
+    } else if let Some(finding) = mismatched_mount(container, message) {
+        finding
+    } else if message.contains("non-root policy") {
+        let cause = format!("{container} has runAsNonRoot set, and also runAsUser: 0.");
+        let user = json!({"securityContext": {"runAsUser": 65534}});
+        pod.finding("RunAsRoot", cause).fixes([container.patch("Change runAsUser", user)])
+    } else if message.contains("runAsNonRoot") {
         let cause = format!("{container} has runAsNonRoot set, but no numeric non-root user.");
         let user = json!({"securityContext": {"runAsUser": 65534}});
         pod.finding("RunAsRoot", cause).fixes([container.patch("Set runAsUser", user)])
     } else {
-        let cause = format!("{container} cannot start: {}.", text::clause(message));
+        // The runtime prefixes the error with each of the steps that led to it.
+        let detail = message.rsplit_once("container init: ").map_or(message, |(_, it)| it);
+        let cause = format!("{container} cannot start: {}.", text::clause(detail));
         pod.finding("ContainerStartFailed", cause)
             .fixes([pod.owner.edit("Provide what it needs, or correct its spec")])
     };
@@ -255,55 +335,72 @@ fn start_failure(container: &ContainerContext, message: &str) -> Finding {
     finding.status(message)
 }
 
-fn missing_command(container: &ContainerContext, executable: &str, message: &str) -> Finding {
-    let pod = container.pod;
-    let finding = |problem: &str| {
-        pod.finding(
-            "CommandNotFound",
-            format!("{container} cannot start because {executable:?} {problem}."),
-        )
-    };
+/// Explains the runtime's failure to mount a directory on a file, or the reverse.
+fn mismatched_mount(container: &ContainerContext, message: &str) -> Option<Finding> {
+    let path = text::between(message, "to rootfs at \"", "\"")?;
+    let mount = container.mounts().find(|mount| mount.spec.mount_path == path)?;
+    if let Some(finding) = mistakes::absent_sub_path(container, mount) {
+        return Some(finding.severity(Health::Failing));
+    }
 
-    if message.contains("permission denied") {
-        return finding("is not executable")
-            .advice("Make it executable in the image, or with the volume's defaultMode");
-    }
-    if let Some(mut words) = shlex::split(executable).filter(|words| words.len() > 1) {
-        words.extend(container.spec.command.iter().flatten().skip(1).cloned());
-        let fix = container.patch("Split it into a list", json!({"command": words}));
-        return finding(
-            "is one string, and no shell separates it into a program and its arguments",
-        )
-        .fixes([fix]);
-    }
-    if let Some((mount, _)) = crash::mount_containing(container, executable) {
-        let problem = format!(
-            "is hidden by the volume {:?}, which is mounted at {}",
-            mount.name, mount.mount_path
-        );
-        return finding(&problem).fixes([pod
-            .owner
-            .edit("Mount the volume elsewhere, or only single files with subPath")]);
-    }
-    finding("does not exist in its image")
-        .fixes([pod.owner.edit("Correct the command, or remove it to use the image's")])
+    let (problem, fix) = match &mount.spec.sub_path {
+        _ if message.contains("read-only file system") => {
+            ("its mount point would be inside a read-only volume", "Use one projected volume")
+        }
+        _ if !message.contains("not a directory") => return None,
+        None => {
+            ("it is a directory, and the image has a file there", "Mount one file with subPath")
+        }
+        Some(_) => (
+            "one of its subPath and that path of the image is a file, and the other a directory",
+            "End mountPath with the name of the file",
+        ),
+    };
+    let cause = format!("{container} cannot mount {mount}: {problem}.");
+    Some(container.pod.finding("FailedMount", cause).fixes([container.pod.owner.edit(fix)]))
 }
 
 fn unfinished_init(container: &ContainerContext, uptime: i64) -> Finding {
-    let cause = format!("{container} has not finished, so the other containers cannot start.");
+    let pod = container.pod;
+    let log = container.read_log(Run::Current);
+    let duration = apimachinery::time::human_duration(uptime.max(0));
 
-    container
-        .pod
-        .finding("InitContainerRunning", cause)
-        .progressing_if(uptime < INIT_GRACE_SECONDS)
-        .status(format!("Running for {}", apimachinery::time::human_duration(uptime.max(0))))
+    let is_server = Listeners::of(pod.cluster, pod.object).is_some_and(|it| !it.all().is_empty())
+        && pod.containers().all(|other| other.role != Role::Sidecar);
+    let mut words = container.command_words().flat_map(|it| it.split([' ', ';', '\n']));
+    let has_loop = words.any(|word| ["until", "while", "infinity", "tail"].contains(&word));
+    let last_lines = Vec::from_iter(log::lines(&log).take(2));
+    let is_advancing = matches!(&last_lines[..], [last, previous] if last.text != previous.text);
+    let is_waiting = is_server
+        || (has_loop && !is_advancing)
+        || last_lines.iter().any(|line| line.is_error() || line.has("wait|retry"));
+
+    if is_waiting
+        && uptime >= INIT_WAIT_SECONDS
+        && let Some(root_cause) = crash::interpret(container, Run::Current)
+    {
+        return root_cause.status(format!("{container} has been running for {duration}"));
+    }
+
+    let cause = match is_server {
+        true => format!("{container} is a server that never exits, so the others cannot start."),
+        false => format!(
+            "{container} has not finished, so the other containers cannot start{}.",
+            log::quoted_headline(&log)
+        ),
+    };
+    let read_log = Fix::new("Find what it is waiting for", logs_command(&container.current_log()));
+    let sidecar = container.patch(
+        "If it is meant to keep running, make it a sidecar with restartPolicy: Always",
+        json!({"restartPolicy": "Always"}),
+    );
+
+    pod.finding("InitContainerRunning", cause)
+        .progressing_if(uptime < if is_waiting { INIT_WAIT_SECONDS } else { INIT_WORK_SECONDS })
+        .status(format!("Running for {duration}"))
         .spec(command_line(container))
-        .log(container.current_log())
-        .fix("Find what it is waiting for", logs_command(&container.current_log()))
-        .fixes([container.patch(
-            "If it is meant to keep running, make it a sidecar with restartPolicy: Always",
-            json!({"restartPolicy": "Always"}),
-        )])
+        .log_tail(&log, None)
+        .fixes(if is_server { [sidecar, read_log] } else { [read_log, sidecar] })
 }
 
 /// Describes `command` and `args`. Empty if the container uses those of its image.

@@ -2,6 +2,7 @@
 
 use std::cell::OnceCell;
 use std::fmt::{self, Display};
+use std::rc::Rc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -9,7 +10,8 @@ use k8s_openapi::api::core::v1::{
 };
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, Event};
+use super::environment::Environment;
+use crate::cluster::{Cluster, Event, LogKey};
 use crate::command;
 use crate::finding::{Finding, Fix};
 use crate::object::Object;
@@ -48,6 +50,10 @@ impl<'a> PodContext<'a> {
         self.cluster.age_seconds(self.object)
     }
 
+    pub(super) fn service_account(&self) -> &str {
+        self.spec.service_account_name.as_deref().unwrap_or("default")
+    }
+
     pub(super) fn is_pending(&self) -> bool {
         self.status.phase.as_deref().is_none_or(|phase| phase == "Pending")
     }
@@ -66,7 +72,7 @@ impl<'a> PodContext<'a> {
                 Role::Regular => &self.status.container_statuses,
             };
             let status = statuses.iter().flatten().find(|status| status.name == spec.name)?;
-            Some(ContainerContext { pod: self, spec, status, role })
+            Some(ContainerContext { pod: self, spec, status, role, environment: OnceCell::new() })
         })
     }
 }
@@ -79,12 +85,21 @@ pub(super) enum Role {
     Regular,
 }
 
+/// One run of a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Run {
+    Current,
+    /// The one that [`ContainerContext::last_exit`] describes.
+    Exited,
+}
+
 /// One container of a pod. Displays as the subject of a sentence: `Init container "setup"`.
 pub(super) struct ContainerContext<'a> {
     pub(super) pod: &'a PodContext<'a>,
     pub(super) spec: &'a Container,
     pub(super) status: &'a ContainerStatus,
     pub(super) role: Role,
+    environment: OnceCell<Environment>,
 }
 
 impl<'a> ContainerContext<'a> {
@@ -124,13 +139,54 @@ impl<'a> ContainerContext<'a> {
 
     pub(super) fn current_log(&self) -> ContainerLog {
         let pod = self.pod.object.reference.clone();
-        ContainerLog { pod, container: self.spec.name.clone(), previous: false }
+        let deleted = self.pod.cluster.is_deleted_pod(&pod);
+        ContainerLog { pod, container: self.spec.name.clone(), previous: false, deleted }
     }
 
     /// Returns the log of the run that [`Self::last_exit`] describes. Until the container runs
     /// again, that is still its current log.
     pub(super) fn exit_log(&self) -> ContainerLog {
         ContainerLog { previous: self.running_since().is_some(), ..self.current_log() }
+    }
+
+    pub(super) fn log_key(&self, run: Run) -> LogKey {
+        let pod = self.pod.object;
+        LogKey {
+            controller: pod.controller().unwrap_or_else(|| pod.reference.clone()),
+            container: self.spec.name.clone(),
+            exit_code: self.last_exit().filter(|_| run == Run::Exited).map(|exit| exit.exit_code),
+        }
+    }
+
+    /// Returns the end of the log of this container, or of the same one in a replica.
+    pub(super) fn read_log(&self, run: Run) -> Rc<str> {
+        let log = if run == Run::Exited { self.exit_log() } else { self.current_log() };
+        self.pod.cluster.shared_log(self.log_key(run), &log)
+    }
+
+    pub(super) fn environment(&self) -> &Environment {
+        let pod = self.pod;
+        self.environment
+            .get_or_init(|| Environment::of(pod.cluster, &pod.object.reference, self.spec))
+    }
+
+    /// Returns `command` followed by `args`.
+    pub(super) fn command_words(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.spec.command.iter().chain(&self.spec.args).flatten().map(String::as_str)
+    }
+
+    /// Resolves a relative path, if the spec sets the working directory.
+    pub(super) fn absolute_path(&self, path: &str) -> String {
+        match self.spec.working_dir.as_ref().filter(|_| !path.starts_with('/')) {
+            Some(directory) => {
+                format!("{}/{}", directory.trim_end_matches('/'), path.trim_start_matches("./"))
+            }
+            None => path.to_owned(),
+        }
+    }
+
+    pub(super) fn limit(&self, resource: &str) -> Option<&'a str> {
+        Some(&self.spec.resources.as_ref()?.limits.as_ref()?.get(resource)?.0)
     }
 
     /// Returns the numeric user that the spec sets.

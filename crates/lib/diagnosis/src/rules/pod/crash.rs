@@ -1,138 +1,127 @@
-//! Interprets the log of a container that has exited, together with its spec.
+//! Interprets the log of a failing container, together with its spec.
 //!
 //! The log is the application's own text. It selects a cause, and it never decides whom a suggested
 //! command gives a permission to.
 
+mod dependency;
+mod destination;
 mod files;
 mod network;
-mod rbac;
+mod permissions;
+mod program;
 mod variables;
 
-use super::context::ContainerContext;
-use crate::finding::Finding;
+use super::context::{ContainerContext, Run};
+use super::log::{self, Line};
+use super::mistakes;
+use crate::finding::{Finding, Fix, Health};
 
-/// Maximum length of the log line in a cause.
-const MAX_HEADLINE_CHARS: usize = 160;
-
-/// Words that mark the line with an error, most telling first.
-const ERROR_WORDS: [&[&str]; 2] = [
-    &["fatal", "panic", "caused by", "exception", "error"],
-    &[
-        "fail",
-        "cannot",
-        "can't",
-        "unable",
-        "denied",
-        "refused",
-        "invalid",
-        "missing",
-        "not found",
-        "no such",
-    ],
-];
-
-/// One line of a log.
-#[derive(Clone, Copy)]
-struct Line<'a> {
-    text: &'a str,
-    lowercase: &'a str,
-}
-
-impl Line<'_> {
-    fn has_any(&self, fragments: &[&str]) -> bool {
-        fragments.iter().any(|fragment| self.lowercase.contains(fragment))
-    }
-
-    /// Returns the words, which are names, numbers and paths.
-    fn words(&self) -> impl Iterator<Item = &str> + Clone {
-        let words = self.text.split(|c: char| !c.is_ascii_alphanumeric() && !"-_./".contains(c));
-        words.map(|word| word.trim_end_matches('.')).filter(|word| !word.is_empty())
-    }
-}
+pub(super) use program::{missing_command, missing_program_name};
 
 /// Recognizes one kind of failure in a line.
-type Recognizer = fn(&ContainerContext, Line) -> Option<Finding>;
+type Recognizer = fn(&ContainerContext, &Line) -> Option<Finding>;
 
-const RECOGNIZERS: [Recognizer; 13] = [
+const RECOGNIZERS: [Recognizer; 19] = [
     variables::unexpanded,
     variables::service_link,
-    variables::trailing_newline,
-    files::wrong_architecture,
-    files::missing_interpreter,
-    rbac::denial,
+    variables::rejected_credentials,
+    program::wrong_architecture,
+    program::missing_interpreter,
+    program::malformed_arguments,
+    program::missing_program,
+    permissions::missing_token,
+    permissions::api_denial,
     network::bind_failure,
     files::read_only,
-    files::permission_denied,
-    network::unresolved_name,
-    network::failed_connection,
+    permissions::file_access,
+    permissions::missing_privilege,
+    files::no_space,
+    files::unexpected_directory,
+    files::locked,
+    dependency::failed_connection,
     files::missing_file,
     variables::missing,
 ];
 
-/// How many of the last lines with an error are interpreted. Earlier ones were probably survived.
-const INTERPRETED_LINES: usize = 6;
+/// How many of the last lines of a ready container's log can show a current problem.
+const CURRENT_LINES: usize = 3;
 
-pub(super) use files::mount_containing;
-pub(super) use network::unavailable_dependency;
+/// Errors that a working application often logs about an optional feature.
+const TOLERABLE_REASONS: [&str; 10] = [
+    "ServiceNotFound",
+    "NameNotResolved",
+    "ConnectionFailed",
+    "ConnectsToLocalhost",
+    "EgressRestricted",
+    "FileNotInVolume",
+    "VariableMissing",
+    "ScaledToZero",
+    "SecretEndsWithNewline",
+    "SecretEncodedTwice",
+];
 
-/// Returns the lines that report an error, the decisive one first.
-fn error_lines(log: &str) -> Vec<&str> {
-    // These lines of a stack trace name functions and files, not the error.
-    let is_frame = |line: &&str| {
-        ["at ", "File \"", "raise ", "throw ", "..."].iter().any(|it| line.starts_with(it))
-    };
-    let lines = Vec::from_iter(
-        log.split('\n')
-            .rev()
-            .map(|line| line.trim_matches([' ', '\t']))
-            .filter(|line| !line.trim().is_empty() && !is_frame(line)),
-    );
-
-    let rank = |line: &&str| {
-        let line = line.to_lowercase();
-        ERROR_WORDS.iter().position(|words| words.iter().any(|word| line.contains(word)))
-    };
-    let mut ranked = Vec::from_iter(
-        lines.iter().copied().filter(|line| rank(line).is_some()).take(INTERPRETED_LINES),
-    );
-    ranked.sort_by_key(rank);
-    ranked.extend(lines.first());
-    ranked
+fn recognize(container: &ContainerContext, line: &Line) -> Option<Finding> {
+    RECOGNIZERS.iter().find_map(|recognize| recognize(container, line))
 }
 
-/// Returns the cause that a log shows, with its line.
-pub(super) fn interpret<'a>(
+/// Returns why a container fails, with its log as evidence. Replicas share the result.
+pub(super) fn interpret(container: &ContainerContext, run: Run) -> Option<Finding> {
+    let log = &container.read_log(run);
+
+    container.pod.cluster.interpretation(container.log_key(run), || {
+        let lines = log::error_lines(log);
+        let recognized = lines.iter().find_map(|line| {
+            let finding = recognize(container, line)?;
+            Some(finding.log_tail(log, Some(line.text)))
+        });
+
+        // Higher exit codes are the shell's own errors, and signals.
+        let may_wait = container.last_exit().is_none_or(|exit| exit.exit_code < 126);
+        let is_silent = may_wait && !lines.iter().any(Line::is_error);
+        let finding = recognized.or_else(|| {
+            let mistake = mistakes::find(container).into_iter().find(Finding::needs_attention);
+            let dependency = || is_silent.then(|| dependency::any_unavailable(container))?;
+            Some(mistake.or_else(dependency)?.log_tail(log, lines.first().map(|it| it.text)))
+        });
+        finding.map(|finding| finding.severity(Health::Failing))
+    })
+}
+
+/// Returns what the output of a failed probe shows about a host that it connects to.
+pub(super) fn interpret_probe_output(
     container: &ContainerContext,
-    log: &'a str,
-) -> Option<(Finding, &'a str)> {
-    error_lines(log).into_iter().find_map(|text| {
-        let line = Line { text, lowercase: &text.to_lowercase() };
-        Some((RECOGNIZERS.iter().find_map(|recognize| recognize(container, line))?, text))
+    output: &str,
+) -> Option<Finding> {
+    log::error_lines(output).iter().find_map(|line| dependency::failed_connection(container, line))
+}
+
+/// Returns what a ready container is failing at, according to the end of its log.
+pub(super) fn ongoing_error(container: &ContainerContext) -> Option<Finding> {
+    let log = container.read_log(Run::Current);
+    let without_numbers = |line: &Line| line.text.replace(|c: char| c.is_ascii_digit(), "");
+    let is_tolerable = |finding: &Finding| TOLERABLE_REASONS.contains(&finding.reason.as_str());
+
+    let logged = log::lines(&log).take(CURRENT_LINES).filter(Line::is_error).find_map(|line| {
+        let finding = recognize(container, &line)?.log_tail(&log, None);
+        let repeats = log::lines(&log).filter(|it| without_numbers(it) == without_numbers(&line));
+
+        // One line may be history, unless another object shows that its cause is still there.
+        let is_current = repeats.count() > 1 || finding.root != container.pod.owner.reference;
+        let is_alarm = is_current && !line.is_mild() && !is_tolerable(&finding);
+        Some(if is_alarm { finding.degraded() } else { finding.intended() })
+    });
+
+    logged.or_else(|| {
+        let finding = dependency::any_unavailable(container)?;
+        (!is_tolerable(&finding)).then(|| finding.intended())
     })
 }
 
-/// Returns the line that most likely says why the container exited, short enough for a cause.
-pub(super) fn headline(log: &str) -> Option<String> {
-    let line = error_lines(log).first()?.trim().trim_end_matches('.');
-    Some(match line.char_indices().nth(MAX_HEADLINE_CHARS) {
-        Some((end, _)) => format!("{}..", &line[..end]),
-        None => line.to_owned(),
-    })
-}
+/// Returns the settings that an error without a known cause refers to.
+pub(super) fn leads(container: &ContainerContext, log: &str) -> Vec<Fix> {
+    let lines = log::error_lines(log);
+    let Some(line) = lines.first() else { return Vec::new() };
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn headline_is_the_error_and_not_the_last_line() {
-        for (log, expected) in [
-            ("starting\nno 42\n", "no 42"),
-            ("FATAL: bad password.\nshutting down\n", "FATAL: bad password"),
-            ("Error: boom\n    at onError (app.js:1)\n\nNode.js v22\n", "Error: boom"),
-            ("panic: nil map\ncleanup failed\n", "panic: nil map"),
-        ] {
-            assert_eq!(headline(log).as_deref(), Some(expected));
-        }
-    }
+    let file = files::named_configuration(container, line);
+    file.into_iter().chain(variables::quoted(container, line)).collect()
 }

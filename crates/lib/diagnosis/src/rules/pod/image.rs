@@ -82,6 +82,19 @@ pub(super) fn pull_failure(container: &ContainerContext) -> Finding {
 
     let finding = match &missing_secret {
         Some(secret) if error == PullError::Denied => missing::not_found(pod.cluster, secret),
+        _ if container.spec.image_pull_policy.as_deref() == Some("Always")
+            && node_images(container)
+                .iter()
+                .any(|name| name == image || *name == format!("{image}:latest")) =>
+        {
+            let cause = format!(
+                "The node has the image {image:?}, but imagePullPolicy is Always, and {}.",
+                error.description()
+            );
+            let policy = json!({"imagePullPolicy": "IfNotPresent"});
+            let fix = container.patch("Use the node's copy, with IfNotPresent", policy);
+            pod.finding("ImagePullFailed", cause).fixes([fix]).fixes(fixes(container, error))
+        }
         _ => {
             let cause = format!("Image {image:?} cannot be pulled: {}.", error.description());
             pod.finding("ImagePullFailed", cause).fixes(fixes(container, error))
@@ -163,19 +176,31 @@ fn pushed_image_fix(
     )
 }
 
-/// Suggests a similar image that the pod's node has, or else a placeholder.
-fn rename(container: &ContainerContext) -> Fix {
+/// Returns the images that the pod's node has, by their full and their short names.
+fn node_images(container: &ContainerContext) -> Vec<String> {
     let pod = container.pod;
-    let wanted = container.spec.image.as_deref().unwrap_or_default();
     let nodes = pod.cluster.list_if_allowed(&GroupKind::of::<Node>(), "");
     let node = nodes.iter().find(|node| Some(node.name()) == pod.spec.node_name.as_deref());
     let images: Vec<ContainerImage> =
         node.map(|node| node.field(&["status", "images"])).unwrap_or_default();
 
     let names = images.iter().flat_map(|image| image.names.iter().flatten());
-    let names =
-        names.map(|name| name.trim_start_matches("docker.io/").trim_start_matches("library/"));
-    let similar = text::near_miss(wanted, names).filter(|name| !wanted.ends_with(name));
+    let names = names.flat_map(|name| {
+        [name, name.trim_start_matches("docker.io/").trim_start_matches("library/")]
+    });
+    names.map(str::to_owned).collect()
+}
+
+/// Suggests a similar image that the pod's node has, or else a placeholder.
+fn rename(container: &ContainerContext) -> Fix {
+    let pod = container.pod;
+    let wanted = container.spec.image.as_deref().unwrap_or_default();
+    let repository = |name: &str| name.rsplit_once(':').map_or(name, |(it, _)| it).to_owned();
+
+    let images = node_images(container);
+    let names = images.iter().map(String::as_str).filter(|name| !name.contains('@'));
+    let other_tag = names.clone().find(|name| repository(name) == repository(wanted));
+    let similar = text::near_miss(wanted, names).or(other_tag).filter(|it| !wanted.ends_with(it));
 
     let description = match similar {
         Some(name) => format!("Did you mean {name}, which the node has? If so, change the image"),

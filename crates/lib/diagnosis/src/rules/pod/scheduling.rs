@@ -5,7 +5,8 @@ use std::rc::Rc;
 
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{
-    Node, NodeSelectorTerm, NodeSpec, PersistentVolume, ResourceRequirements, Taint,
+    Node, NodeSelectorRequirement, NodeSelectorTerm, NodeSpec, PersistentVolume,
+    ResourceRequirements, Taint,
 };
 use serde_json::json;
 
@@ -13,8 +14,9 @@ use super::context::PodContext;
 use super::references;
 use crate::command;
 use crate::finding::{EvidenceSource, Finding, Fix};
-use crate::object::{Condition, GroupKind, Labels, Object, has_labels};
+use crate::object::{Condition, GroupKind, Labels, Object, ObjectRef, has_labels};
 use crate::reader::SchedulingHint;
+use crate::rules::service::container_ports;
 use crate::rules::{node, storage};
 use crate::text;
 
@@ -100,24 +102,86 @@ fn missing_volume_node(pod: &PodContext) -> Option<Finding> {
     let claims =
         pod.spec.volumes.iter().flatten().filter_map(|it| storage::claim_of(pod.object, it));
 
-    claims.filter_map(|claim| pod.cluster.get(&claim).found()).find_map(|claim| {
-        let name: String = claim.field(&["spec", "volumeName"]);
-        let volume = pod.cluster.list_if_allowed(&GroupKind::of::<PersistentVolume>(), "").into_iter().find(|it| it.name() == name)?;
-
-        let terms: Vec<NodeSelectorTerm> = volume.field(&["spec", "nodeAffinity", "required", "nodeSelectorTerms"]);
-        let [NodeSelectorTerm { match_expressions: Some(requirements), .. }] = &terms[..] else { return None };
-        let requirement = requirements.first().filter(|it| it.operator == "In")?;
-        let [node] = requirement.values.as_deref()? else { return None };
-
+    let mut claims = claims.filter_map(|claim| pod.cluster.get(&claim).found());
+    claims.find_map(|claim| {
+        let VolumeLocation { volume, key, value: node } = volume_location(pod, &claim)?;
         let nodes = pod.cluster.list_if_allowed(&GroupKind::of::<Node>(), "");
-        if nodes.is_empty() || nodes.iter().any(|it| it.metadata.labels.get(&requirement.key) == Some(node)) {
+        if nodes.is_empty() || nodes.iter().any(|it| it.metadata.labels.get(&key) == Some(&node)) {
             return None;
         }
 
-        let cause = format!("The data of {} is at {}={node}, and no node has that label any more.", claim.reference, requirement.key);
-        let finding = Finding::new("VolumeNodeNotFound", &volume.reference, cause).advice("Join that node again");
-        Some(finding.advice("If it is lost, restore the volume on another node with 'ironclad volume move CLAIM --from-backup --to NODE'"))
+        let cause = format!(
+            "The data of {} is at {key}={node}, and no node has that label any more.",
+            claim.reference
+        );
+        let finding = Finding::new("VolumeNodeNotFound", &volume, cause)
+            .advice("Join that node again")
+            .advice(
+                "If it is lost, restore the volume on another node with 'ironclad volume move \
+                 CLAIM --from-backup --to NODE'",
+            );
+        Some(finding)
     })
+}
+
+/// A volume that is tied to the nodes with one label.
+struct VolumeLocation {
+    volume: ObjectRef,
+    key: String,
+    value: String,
+}
+
+fn volume_location(pod: &PodContext, claim: &Object) -> Option<VolumeLocation> {
+    let name: String = claim.field(&["spec", "volumeName"]);
+    let volumes = pod.cluster.list_if_allowed(&GroupKind::of::<PersistentVolume>(), "");
+    let volume = volumes.iter().find(|it| it.name() == name)?;
+
+    let terms: Vec<NodeSelectorTerm> =
+        volume.field(&["spec", "nodeAffinity", "required", "nodeSelectorTerms"]);
+    let [term] = &terms[..] else { return None };
+    let requirement = term.match_expressions.as_ref()?.first().filter(|it| it.operator == "In")?;
+    let [value] = requirement.values.as_deref()? else { return None };
+
+    let volume = volume.reference.clone();
+    Some(VolumeLocation { volume, key: requirement.key.clone(), value: value.clone() })
+}
+
+/// Describes what the pod's spec or volumes require of the filter that `fragment` stands for.
+fn requirement(pod: &PodContext, fragment: &str) -> Option<String> {
+    let requirements: Vec<String> = match fragment {
+        "pod affinity" => {
+            let affinity = pod.spec.affinity.as_ref()?.pod_affinity.as_ref()?;
+            let terms =
+                affinity.required_during_scheduling_ignored_during_execution.iter().flatten();
+            terms.filter_map(|term| Some(text::selector(term.label_selector.as_ref()?))).collect()
+        }
+        "node affinity" => {
+            let affinity = pod.spec.affinity.as_ref()?.node_affinity.as_ref()?;
+            let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;
+            let terms = required.node_selector_terms.iter();
+            let all =
+                terms.flat_map(|term| term.match_expressions.iter().chain(&term.match_fields));
+            let describe = |it: &NodeSelectorRequirement| {
+                let values = it.values.as_deref().unwrap_or_default().join(",");
+                format!("{} {} {values}", it.key, it.operator).trim_end().to_owned()
+            };
+            all.flatten().map(describe).collect()
+        }
+        "free ports" => {
+            let ports = container_ports(&pod.spec).filter_map(|port| port.host_port);
+            ports.map(|port| format!("hostPort {port}")).collect()
+        }
+        _ if fragment.ends_with("node affinity") => {
+            let claims = pod.spec.volumes.iter().flatten();
+            let claims = claims
+                .filter_map(|it| pod.cluster.get(&storage::claim_of(pod.object, it)?).found());
+            let locations = claims.filter_map(|claim| volume_location(pod, &claim));
+            locations.map(|it| format!("{}={}", it.key, it.value)).collect()
+        }
+        _ => return None,
+    };
+
+    (!requirements.is_empty()).then(|| format!(" ({})", text::list(requirements)))
 }
 
 /// Returns the findings of the nodes, if all that match the pod's node selector are down.
@@ -164,8 +228,8 @@ fn main_obstacle(pod: &PodContext, message: &str) -> Finding {
             .fix("Label the nodes", "kubectl label node NODE KEY=VALUE".to_owned())
             .fixes([pod.owner.edit("Set whenUnsatisfiable to ScheduleAnyway")]);
     }
-    if let Some((_, meaning)) = FILTER_REASONS.iter().find(|(text, _)| message.contains(text)) {
-        return finding(meaning);
+    if let Some((fragment, meaning)) = FILTER_REASONS.iter().find(|(it, _)| message.contains(it)) {
+        return finding(&format!("{meaning}{}", requirement(pod, fragment).unwrap_or_default()));
     }
 
     let scarce = message.split("Insufficient ").skip(1).filter_map(|rest| rest.split(' ').next());
@@ -188,16 +252,19 @@ fn main_obstacle(pod: &PodContext, message: &str) -> Finding {
     }
 
     if is_mismatch && has_affinity {
-        finding("no eligible node matches its node affinity")
+        let terms = requirement(pod, "node affinity").unwrap_or_default();
+        finding(&format!("no eligible node matches its node affinity{terms}"))
     } else if message.contains("were unschedulable")
         && selected.clone().any(|n| node::is_cordoned(n))
     {
         finding("the nodes that could run it are cordoned")
     } else if message.contains("untolerated taint") {
         let taint = selected.find_map(|node| untolerated_taint(pod, node.spec()));
-        let taint =
-            taint.map_or("taints of the nodes".to_owned(), |t| format!("taint {:?}", t.key));
-        finding(&format!("it does not tolerate the {taint}"))
+        let Some(taint) = taint else { return finding("it does not tolerate the nodes' taints") };
+
+        let value = taint.value.map(|value| format!("={value}")).unwrap_or_default();
+        let key = taint.key;
+        finding(&format!("it does not tolerate the taint {key:?} ({key}{value}:{})", taint.effect))
     } else {
         finding(text::clause(message))
     }

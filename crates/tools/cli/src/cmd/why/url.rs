@@ -1,4 +1,5 @@
-//! `ironclad why URL`: sends one request from this computer, and diagnoses the route that should serve it.
+//! `ironclad why URL`: sends one request from this computer, and diagnoses the route that
+//! should serve it.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use client::Key;
 use client::client::Scope;
 use daemon::net::http_client::HttpEndpoint;
 use daemon::net::tls::ClientTls;
-use http::{Method, Uri};
+use http::{Method, StatusCode, Uri};
 use tokio::time::timeout;
 use wire::apiserver::trace_connection_reply::Step;
 use wire::apiserver::{self as pb, Health};
@@ -50,7 +51,7 @@ impl Trace {
             .ok()
     }
 
-    async fn send(&mut self, url: &Uri, host: &str) -> Option<()> {
+    async fn send(&mut self, url: &Uri, host: &str) -> Option<StatusCode> {
         let is_https = url.scheme_str() == Some("https");
         let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
         let addresses =
@@ -85,43 +86,79 @@ impl Trace {
             _ => Health::Healthy,
         };
         self.record("Response", health, status);
-        Some(())
+        Some(status)
     }
 }
 
-/// Returns the host and path of each rule of an Ingress or HTTPRoute. An empty one matches all.
-fn rules(route: &Value) -> Vec<(&str, &str)> {
-    let mut rules = Vec::from_iter(route.at(&["spec", "defaultBackend"]).map(|_| ("", "")));
-    for rule in items(route, &["spec", "rules"]) {
-        let paths = items(rule, &["http", "paths"]).iter();
-        rules.extend(paths.map(|it| (rule["host"].text(), it["path"].text())));
+/// A host and path of an Ingress or HTTPRoute. An empty one matches all.
+#[derive(Clone, Copy, Default)]
+struct Rule<'a> {
+    host: &'a str,
+    path: &'a str,
+    is_exact: bool,
+}
 
-        let hosts = Vec::from_iter(items(route, &["spec", "hostnames"]).iter().map(Value::text));
-        for path in items(rule, &["matches"]).iter().map(|it| it["path"]["value"].text()) {
-            rules.extend(
-                hosts.iter().chain(hosts.is_empty().then_some(&"")).map(|host| (*host, path)),
-            );
+/// How specifically a rule matches. The most specific one serves the request.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Clone, Copy)]
+struct Specificity {
+    is_exact_host: bool,
+    host_bytes: usize,
+    path_bytes: usize,
+}
+
+fn rules(route: &Value) -> Vec<Rule<'_>> {
+    let mut rules = Vec::from_iter(route.at(&["spec", "defaultBackend"]).map(|_| Rule::default()));
+    let hosts = Vec::from_iter(items(route, &["spec", "hostnames"]).iter().map(Value::text));
+
+    for rule in items(route, &["spec", "rules"]) {
+        rules.extend(items(rule, &["http", "paths"]).iter().map(|path| Rule {
+            host: rule["host"].text(),
+            path: path["path"].text(),
+            is_exact: path["pathType"].text() == "Exact",
+        }));
+
+        for path in items(rule, &["matches"]).iter().map(|it| &it["path"]) {
+            let is_exact = path["type"].text() == "Exact";
+            let hosts = hosts.iter().copied().chain(hosts.is_empty().then_some(""));
+            rules.extend(hosts.map(|host| Rule { host, path: path["value"].text(), is_exact }));
         }
     }
+
     rules
 }
 
-/// Rates how specifically a rule matches. Of a regular expression, only the literal start counts.
-fn specificity(
-    (rule_host, rule_path): (&str, &str),
-    host: &str,
-    path: &str,
-) -> Option<(bool, usize, usize)> {
-    let is_exact = rule_host.eq_ignore_ascii_case(host);
-    let is_wildcard =
-        rule_host.is_empty() || rule_host.strip_prefix('*').is_some_and(|it| host.ends_with(it));
-    let prefix = rule_path.split(['(', '[', '*', '$']).next()?.trim_end_matches(['/', '.']);
+impl Rule<'_> {
+    /// Of a regular expression, only the literal start counts.
+    fn specificity(self, host: &str, path: &str) -> Option<Specificity> {
+        let is_exact_host = self.host.eq_ignore_ascii_case(host);
+        let is_wildcard = self.host.is_empty()
+            || self.host.strip_prefix('*').is_some_and(|it| host.ends_with(it));
 
-    ((is_exact || is_wildcard) && path.starts_with(prefix)).then_some((
-        is_exact,
-        rule_host.len(),
-        prefix.len(),
-    ))
+        let literal = self.path.split(['(', '[', '*', '$']).next()?;
+        let prefix = literal.trim_end_matches(['/', '.']);
+        let rest = path.strip_prefix(prefix)?;
+        let has_path = match self.is_exact {
+            _ if literal != self.path => true,
+            true => path == self.path,
+            false => rest.is_empty() || rest.starts_with('/'),
+        };
+
+        let specificity =
+            Specificity { is_exact_host, host_bytes: self.host.len(), path_bytes: prefix.len() };
+        ((is_exact_host || is_wildcard) && has_path).then_some(specificity)
+    }
+}
+
+/// Says what the routes have instead of a rule for the request.
+fn describe_miss<'a>(rules: impl Iterator<Item = Rule<'a>>, host: &str) -> String {
+    let paths = rules.filter(|rule| rule.host.eq_ignore_ascii_case(host)).map(|rule| {
+        format!("{}{}", rule.path, if rule.is_exact { " (pathType Exact)" } else { "" })
+    });
+
+    match Vec::from_iter(paths).join(", ").as_str() {
+        "" => format!("no Ingress or HTTPRoute has the host {host}"),
+        paths => format!("{host} has only the paths {paths}"),
+    }
 }
 
 /// Traces a request to `url`.
@@ -132,7 +169,7 @@ pub(super) async fn trace(
     let url: Uri = url.parse().with_context(|| format!("invalid URL {url:?}"))?;
     let host = url.host().context("the URL has no host")?.trim_matches(['[', ']']);
     let mut trace = Trace::default();
-    trace.send(&url, host).await;
+    let status = trace.send(&url, host).await;
 
     let mut routes = Vec::new();
     for name in ROUTE_RESOURCES {
@@ -148,7 +185,7 @@ pub(super) async fn trace(
     }
 
     let rate = |route| {
-        rules(route).into_iter().filter_map(|rule| specificity(rule, host, url.path())).max()
+        rules(route).into_iter().filter_map(|rule| rule.specificity(host, url.path())).max()
     };
     let best = routes
         .iter()
@@ -166,27 +203,56 @@ pub(super) async fn trace(
                 diagnosis.health(),
                 format_args!("{} {key}: {}", route["kind"].text(), diagnosis.summary),
             );
+            if status == Some(StatusCode::NOT_FOUND) && diagnosis.health() == Health::Healthy {
+                let detail = format!(
+                    "the 404 is probably its own. Unless the route rewrites it, it gets the whole \
+                     path {}",
+                    url.path()
+                );
+                trace.record("Application", Health::Degraded, detail);
+            }
             trace.0.findings = diagnosis.findings;
             trace.0.unchecked.extend(diagnosis.unchecked);
         }
+        // A LoadBalancer or NodePort Service needs no route.
+        None if status.is_some_and(|status| status.as_u16() < 404) => {
+            trace.record("Route", Health::Healthy, "no Ingress or HTTPRoute is involved");
+        }
         None => {
+            let health =
+                if trace.0.unchecked.is_empty() { Health::Failing } else { Health::Unknown };
             let all = routes.iter().flat_map(|(_, route)| rules(route));
-            let paths = Vec::from_iter(all.filter(|(name, _)| *name == host).map(|(_, path)| path))
-                .join(", ");
-            let detail = if paths.is_empty() {
-                format!("no Ingress or HTTPRoute has the host {host}")
-            } else {
-                format!("{host} has only the paths {paths}")
-            };
-            trace.record(
-                "Route",
-                if trace.0.unchecked.is_empty() { Health::Failing } else { Health::Unknown },
-                detail,
-            );
+            trace.record("Route", health, describe_miss(all, host));
         }
     }
 
     let mut reply = trace.0;
     reply.health = reply.steps.iter().map(|step| step.health).max().unwrap_or_default();
     Ok(reply)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rule_matches_whole_path_segments() {
+        for (rule_path, is_exact, path, expected) in [
+            ("/api", false, "/api/a", true),
+            ("/api/", false, "/api", true),
+            ("/api", false, "/apix", false),
+            ("/", false, "/a", true),
+            ("/api", true, "/api/a", false),
+            ("/api", true, "/api", true),
+            ("/api(/|$)(.*)", false, "/api/a", true),
+        ] {
+            let rule = Rule { host: "*.example", path: rule_path, is_exact };
+            assert_eq!(
+                rule.specificity("a.example", path).is_some(),
+                expected,
+                "{rule_path} {path}"
+            );
+            assert!(rule.specificity("other", path).is_none());
+        }
+    }
 }

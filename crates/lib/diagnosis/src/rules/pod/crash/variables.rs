@@ -1,127 +1,192 @@
 //! Crashes that are caused by a variable that is missing, or has an unexpected value.
 
-use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
+use k8s_openapi::api::core::v1::Service;
 use serde_json::json;
 
-use super::{ContainerContext, Line};
-use crate::finding::Finding;
-use crate::object::{Labels, ObjectRef};
+use crate::command;
+use crate::finding::{Finding, Fix};
+use crate::rules::missing;
+use crate::rules::pod::context::ContainerContext;
+use crate::rules::pod::environment::{Reference, Variable};
+use crate::rules::pod::log::Line;
+use crate::rules::pod::mistakes;
 use crate::text;
 
-/// Returns the names of the variables that the spec defines, or `None` if some cannot be read.
-fn defined_names(container: &ContainerContext) -> Option<Vec<String>> {
-    let pod = container.pod;
-    let this = &pod.object.reference;
-    let mut names = Vec::from_iter(container.spec.env.iter().flatten().map(|it| it.name.clone()));
+const MISSING_WORDS: &str = "keyerror|not set|unset|unbound|undefined|not defined|missing|required|\
+                             must be|is empty|not provided|not specified|placeholder|null or";
 
-    for source in container.spec.env_from.iter().flatten() {
-        let secret = source.secret_ref.as_ref().map(|it| this.sibling::<Secret>(&it.name));
-        let config_map =
-            source.config_map_ref.as_ref().map(|it| this.sibling::<ConfigMap>(&it.name));
-        let data: Labels = pod.cluster.get(&secret.or(config_map)?).found()?.field(&["data"]);
+/// Words in capitals that are not variables.
+const NOT_VARIABLES: [&str; 12] = [
+    "ERROR", "ERR", "FATAL", "CRITICAL", "PANIC", "WARN", "WARNING", "INFO", "DEBUG", "UTC", "ENV",
+    "GET",
+];
 
-        let prefix = source.prefix.as_deref().unwrap_or_default();
-        names.extend(data.keys().map(|key| format!("{prefix}{key}")));
-    }
-    Some(names)
+/// Shorter values occur in a line by chance.
+const MIN_QUOTED_BYTES: usize = 3;
+
+/// Returns the names in a line that look like variables.
+fn variable_names<'a>(line: &Line<'a>) -> impl Iterator<Item = &'a str> {
+    let is_about_variables = line.has("variable|env |keyerror|not set|must be set|unbound");
+    line.words().filter(move |word| {
+        let is_uppercase = word.starts_with(|c: char| c.is_ascii_uppercase())
+            && word.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_');
+        let is_likely = word.contains('_') || (is_about_variables && word.len() > 2);
+        is_uppercase && is_likely && !NOT_VARIABLES.contains(word) && !word.starts_with("ERR_")
+    })
 }
 
-pub(super) fn missing(container: &ContainerContext, line: Line) -> Option<Finding> {
-    if !line.has_any(&[
-        "keyerror",
-        "not set",
-        "unset",
-        "unbound",
-        "undefined",
-        "missing",
-        "required",
-        "must be set",
-    ]) {
+pub(super) fn missing(container: &ContainerContext, line: &Line) -> Option<Finding> {
+    let pod = container.pod;
+    let environment = container.environment();
+    if !line.has(MISSING_WORDS) || environment.is_partial {
         return None;
     }
 
-    let defined = defined_names(container)?;
-    let is_variable = |word: &&str| {
-        word.contains('_')
-            && word.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_')
-    };
-    let wanted =
-        line.words().filter(is_variable).find(|word| defined.iter().all(|it| it != word))?;
+    let is_empty = |it: &Variable| it.confidential_value.as_deref() == Some("");
+    let wanted = variable_names(line).find(|name| environment.get(name).is_none_or(is_empty))?;
+    if let Some(variable) = environment.skipped.iter().find(|it| it.name == wanted) {
+        return mistakes::skipped_variable(container, variable);
+    }
 
-    let fix = match text::near_miss(wanted, defined.iter().map(String::as_str)) {
-        Some(similar) => format!("Did you mean {similar}? If so, rename it to {wanted}"),
-        None => format!("Set {wanted}"),
+    let mut others = pod.containers().filter(|it| it.spec.name != container.spec.name);
+    let (problem, fix) = if let Some(variable) = environment.get(wanted) {
+        (format!("is empty in {}", variable.origin()), edit(container, variable, "Give it a value"))
+    } else if let Some(variable) = environment.near_miss(wanted) {
+        let prefix = variable.source.as_ref().and_then(|key| variable.name.strip_suffix(&key.name));
+        let fix = match prefix.filter(|it| !it.is_empty() && variable.name.ends_with(wanted)) {
+            Some(prefix) => pod.owner.edit(format!("Remove the prefix {prefix} from envFrom")),
+            None => {
+                edit(container, variable, &format!("If that is a mistake, rename it to {wanted}"))
+            }
+        };
+        (format!("is not set; it has {}, from {}", variable.name, variable.origin()), fix)
+    } else if let Some(source) = environment.missing_sources.first() {
+        let finding = missing::not_found(pod.cluster, source);
+        let finding = finding.spec(format!("It is optional in envFrom, so {wanted} is left unset"));
+        return Some(finding.fixes([missing::create(source)]));
+    } else if let Some(other) = others.find(|it| it.environment().get(wanted).is_some()) {
+        let problem = format!("is set only for the container {:?}", other.spec.name);
+        (problem, pod.owner.edit("Set it for this container too"))
+    } else if wanted.contains("_SERVICE_") {
+        let problem = "Kubernetes sets only for a Service that is older than the pod, and only \
+                       with enableServiceLinks";
+        (problem.to_owned(), pod.owner.edit("Connect to the Service by its DNS name"))
+    } else {
+        let patch = json!({"env": [{"name": wanted, "value": "VALUE"}]});
+        ("is not set".to_owned(), container.patch(format!("Set {wanted}"), patch))
     };
-    let cause = format!("{container} needs the variable {wanted}, which is not set.");
-    let finding = container
-        .pod
-        .finding("VariableMissing", cause)
-        .spec(format!("Its variables: {}", text::list(&defined)));
-    Some(finding.fixes([container.pod.owner.edit(fix)]))
+
+    let cause = format!("{container} needs the variable {wanted}, which {problem}.");
+    let names = text::list(environment.effective().map(|it| &it.name));
+    Some(pod.finding("VariableMissing", cause).spec(format!("Its variables: {names}")).fixes([fix]))
 }
 
-/// Kubernetes sets `NAME_PORT=tcp://ADDRESS:PORT` for each Service, where applications expect a number.
-pub(super) fn service_link(container: &ContainerContext, line: Line) -> Option<Finding> {
+/// Returns the fix that opens the object with a variable's value.
+fn edit(container: &ContainerContext, variable: &Variable, description: &str) -> Fix {
+    match &variable.source {
+        Some(key) => Fix::new(description, command::kubectl("edit", &key.object)),
+        None => container.pod.owner.edit(description),
+    }
+}
+
+/// Points to the variable that an error names, or whose value it quotes.
+pub(super) fn quoted(container: &ContainerContext, line: &Line) -> Option<Fix> {
+    let is_quoted = |variable: &&Variable| {
+        let value = variable.value().map(str::trim).filter(|it| it.len() >= MIN_QUOTED_BYTES);
+        line.names(&variable.name) || value.is_some_and(|value| line.text.contains(value))
+    };
+    let variables = container.environment().effective().filter(is_quoted);
+    let variable = variables.max_by_key(|it| (line.names(&it.name), it.value().map(str::len)))?;
+
+    let value = variable.value().map(|it| format!(" to {it:?}")).unwrap_or_default();
+    let description = format!("Correct {}, which {} sets{value}", variable.name, variable.origin());
+    Some(edit(container, variable, &description))
+}
+
+/// Kubernetes sets `NAME_PORT=tcp://ADDRESS:PORT` for each Service, where applications expect a
+/// number.
+pub(super) fn service_link(container: &ContainerContext, line: &Line) -> Option<Finding> {
     let pod = container.pod;
-    let address = text::between(line.text, "tcp://", ":")
-        .filter(|_| line.has_any(&["invalid", "parse", "number", "convert"]))?;
+    if !line.has("tcp://|_port")
+        || line.has("connect")
+        || pod.spec.enable_service_links == Some(false)
+    {
+        return None;
+    }
+
     let services = pod.cluster.list::<Service>(pod.object.namespace())?;
-    let service =
-        services.iter().find(|it| it.field::<String>(&["spec", "clusterIP"]) == address)?;
-
-    let variable = format!("{}_PORT", service.name().to_uppercase().replace('-', "_"));
-    let cause = format!(
-        "{container} cannot parse {variable}, which Kubernetes sets to a URL because of {}.",
-        service.reference
-    );
-    let fix = pod.owner.patch("Turn enableServiceLinks off", &json!({"enableServiceLinks": false}));
-    Some(pod.finding("ServiceLinkConflict", cause).fixes([fix]))
-}
-
-pub(super) fn unexpanded(container: &ContainerContext, line: Line) -> Option<Finding> {
-    let name = text::between(line.text, "${", "}")?;
-    let reference = format!("${{{name}}}");
-    let mut variables = container.spec.env.iter().flatten();
-    let variable =
-        variables.find(|it| it.value.as_ref().is_some_and(|value| value.contains(&reference)))?;
-
-    let cause = format!(
-        "{container} gets the literal text {reference} in {}, because Kubernetes expands only $({name}).",
-        variable.name
-    );
-    let fix = container
-        .pod
-        .owner
-        .edit(format!("Write $({name}), and define {name} before {}", variable.name));
-    Some(container.pod.finding("VariableNotExpanded", cause).fixes([fix]))
-}
-
-/// Finds a password that was encoded with `echo` and `base64`.
-pub(super) fn trailing_newline(container: &ContainerContext, line: Line) -> Option<Finding> {
-    if !line.has_any(&["password", "authentication", "access denied", "unauthorized"]) {
-        return None;
-    }
-
-    let pod = container.pod;
-    let mut selectors = container
-        .spec
-        .env
-        .iter()
-        .flatten()
-        .filter_map(|it| it.value_from.as_ref()?.secret_key_ref.as_ref());
-    selectors.find_map(|selector| {
-        let reference: ObjectRef = pod.object.reference.sibling::<Secret>(&selector.name);
-        let value: k8s_openapi::ByteString =
-            pod.cluster.get(&reference).found()?.field(&["data", &selector.key]);
-        let is_one_line = value.0.strip_suffix(b"\n").is_some_and(|rest| !rest.contains(&b'\n'));
+    services.iter().find_map(|service| {
+        let address: String = service.field(&["spec", "clusterIP"]);
+        let variable = format!("{}_PORT", service.name().to_uppercase().replace('-', "_"));
+        let is_named =
+            line.has(&format!("tcp://{address}:")) || (line.names(&variable) && address != "None");
+        if !is_named || container.environment().get(&variable).is_some() {
+            return None;
+        }
 
         let cause = format!(
-            "{container} cannot log in, and the key {:?} of {reference} ends with a newline.",
-            selector.key
+            "{container} cannot parse {variable}, which Kubernetes sets to a URL because of {}.",
+            service.reference
         );
-        is_one_line.then(|| {
-            Finding::new("SecretEndsWithNewline", &reference, cause)
-                .advice("Encode the value with 'echo -n', or use stringData")
-        })
+        let patch = json!({"enableServiceLinks": false});
+        let fix = pod.owner.patch("Turn enableServiceLinks off", &patch);
+        Some(pod.finding("ServiceLinkConflict", cause).fixes([fix]))
     })
+}
+
+/// Finds a reference to a variable that has reached the application as it was written.
+pub(super) fn unexpanded(container: &ContainerContext, line: &Line) -> Option<Finding> {
+    let pod = container.pod;
+    let environment = container.environment();
+
+    Reference::all(line.text).find_map(|Reference { text, opener, name }| {
+        let has_it = |it: &&Variable| it.value().is_some_and(|value| value.contains(text));
+        let variable = environment.effective().find(has_it);
+        let is_argument = container.command_words().any(|word| word.contains(text))
+            && mistakes::runs_shell(container) != Some(true);
+        let file = container.files().into_values().find(|it| {
+            it.confidential_content.contains(text) && !it.confidential_content.starts_with("#!")
+        });
+
+        let place = variable.map(|it| it.name.as_str()).or(is_argument.then_some("its arguments"));
+        let (problem, fix) = match (variable.and_then(|it| it.source.clone()), place) {
+            (Some(key), _) => (
+                format!("from {key}, whose values Kubernetes does not expand"),
+                "Compose the value in env instead".to_owned(),
+            ),
+            (None, None) => (
+                format!("from {}, because Kubernetes does not expand files", file?.key),
+                "Render the file in an init container, for example with envsubst".to_owned(),
+            ),
+            (None, Some(place)) if opener != "$(" => (
+                format!("in {place}, because Kubernetes expands only $({name})"),
+                format!("Write $({name}), and define {name} first"),
+            ),
+            (None, Some(_)) if environment.get(name).is_some() => {
+                return mistakes::forward_reference(container);
+            }
+            (None, Some(place)) => (
+                format!("in {place}, because its spec does not define {name}"),
+                match environment.near_miss(name) {
+                    Some(similar) => format!("Did you mean {}? If so, correct it", similar.name),
+                    None => format!("Define {name} first"),
+                },
+            ),
+        };
+
+        let cause = format!("{container} gets the literal text {text} {problem}.");
+        Some(pod.finding("VariableNotExpanded", cause).fixes([pod.owner.edit(fix)]))
+    })
+}
+
+pub(super) fn rejected_credentials(container: &ContainerContext, line: &Line) -> Option<Finding> {
+    let is_about_a_login = line.has(
+        "password|authenticat|access denied|unauthorized|wrongpass|credential|invalid token|\
+         invalid api key|invalid header|login failed",
+    );
+    if !is_about_a_login || line.has(MISSING_WORDS) || line.has("no such file|permission denied") {
+        return None;
+    }
+
+    mistakes::misencoded_secret(container).or_else(|| mistakes::misencoded_secret_file(container))
 }

@@ -1,12 +1,13 @@
 //! Traces a connection from a pod to a Service: DNS, the Service's port, its endpoints, and the
 //! NetworkPolicies at both ends. The trace stops at the first step that fails.
 
-mod dns;
+pub(super) mod dns;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::rc::Rc;
 
+use component_helpers::annotations::ALL_PORTS;
 use k8s_openapi::api::core::v1::{Pod, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
@@ -43,6 +44,8 @@ pub struct Trace {
     pub steps: Vec<Step>,
     /// The root causes of the steps that fail.
     pub findings: Vec<Finding>,
+    /// The Service that the host resolves to.
+    pub(crate) service: Option<ObjectRef>,
 }
 
 /// One step of a [`Trace`].
@@ -81,26 +84,40 @@ impl Trace {
 
 pub(crate) fn trace(cluster: &Cluster, connection: &Connection) -> Trace {
     let mut trace = Trace::default();
-    run_steps(cluster, connection, &mut trace);
+    if check_source(cluster, connection, &mut trace).is_some() {
+        run_steps(cluster, connection, &mut trace);
+    }
 
-    Trace { findings: merge(trace.findings), steps: trace.steps }
+    Trace { findings: merge(trace.findings), ..trace }
 }
 
-fn run_steps(cluster: &Cluster, connection: &Connection, trace: &mut Trace) -> Option<()> {
+/// Traces a connection that a container has attempted, although its pod may have exited since.
+pub(crate) fn trace_from_container(cluster: &Cluster, connection: &Connection) -> Trace {
+    let mut trace = Trace::default();
+    run_steps(cluster, connection, &mut trace);
+
+    Trace { findings: merge(trace.findings), ..trace }
+}
+
+fn check_source(cluster: &Cluster, connection: &Connection, trace: &mut Trace) -> Option<()> {
     let pod = cluster.get(&connection.pod).found()?;
     let address: String = pod.field(&["status", "podIP"]);
     if address.is_empty() || pod.is_finished() {
         let detail = format!("{} is not running", pod.reference);
         return trace.fail("Source", detail, cluster.follow(&pod.reference));
     }
-    trace.record(
-        "Source",
-        Assessment::healthy(format!("{} has the address {address}", pod.reference)),
-    );
 
+    let detail = format!("{} has the address {address}", pod.reference);
+    trace.record("Source", Assessment::healthy(detail));
+    Some(())
+}
+
+fn run_steps(cluster: &Cluster, connection: &Connection, trace: &mut Trace) -> Option<()> {
+    let pod = cluster.get(&connection.pod).found()?;
     let resolution = dns::resolve(cluster, &pod, &connection.host);
     trace.record("DNS", resolution.result);
     let service = resolution.service?;
+    trace.service = Some(service.reference.clone());
 
     let port_index = select_port(&service, connection, trace)?;
     let flows = find_endpoints(cluster, &pod, &service, port_index, trace)?;
@@ -138,6 +155,11 @@ fn select_port(service: &Object, connection: &Connection, trace: &mut Trace) -> 
         let detail = format!("port {}/{protocol} leads to the target port {target}", number(port));
         trace.record("Service", Assessment::healthy(detail));
         return Some(index);
+    }
+
+    if service.annotation(ALL_PORTS).is_some() {
+        trace.record("Service", Assessment::unknown("it forwards all ports, so the pods decide"));
+        return None;
     }
 
     if is_headless {
@@ -198,6 +220,7 @@ fn find_endpoints(
 
     if flows.is_empty() {
         let findings = service::backend_findings(cluster, service).into_iter().chain(wrong_target);
+        let findings = findings.chain(service::unmatched_slice_port(cluster, service));
         return trace.fail("Endpoints", "none is ready", findings);
     }
 

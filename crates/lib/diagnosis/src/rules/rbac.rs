@@ -1,0 +1,300 @@
+//! Explains why a ServiceAccount is denied a request, and assesses role bindings.
+
+use std::rc::Rc;
+
+use k8s_openapi::api::core::v1::ServiceAccount;
+use k8s_openapi::api::rbac::v1::{
+    ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, RoleRef, Subject,
+};
+use serde_json::json;
+
+use super::missing;
+use super::template::TemplateOwner;
+use crate::cluster::Cluster;
+use crate::command;
+use crate::finding::{Assessment, Finding, Fix};
+use crate::object::{GroupKind, Object, ObjectRef};
+use crate::text;
+
+/// The verbs that a suggested Role may have. Others, such as `escalate`, lead to further rights.
+const SUGGESTED_VERBS: [&str; 7] = ["get", "list", "watch", "create", "update", "patch", "delete"];
+
+/// The subresources that it may have. Others, such as `exec` and `token`, lead to further rights.
+const SUGGESTED_SUBRESOURCES: [&str; 4] = ["status", "scale", "log", "finalizers"];
+
+/// Maximum number of bindings, and of one binding's subjects, that are examined.
+const MAX_EXAMINED: usize = 200;
+
+/// A request that the API server has denied, as a container's log quotes it.
+pub(super) struct Request {
+    verb: String,
+    resource: String,
+    group: String,
+    /// `None` for a request at the cluster scope.
+    namespace: Option<String>,
+}
+
+impl Request {
+    pub(super) fn denied_in(line: &str, account: &ObjectRef) -> Option<Self> {
+        // The message is often inside JSON, and a shell may have removed its quotes.
+        let message = line.replace(['\\', '"'], "");
+        let user = format!("system:serviceaccount:{}:{} cannot ", account.namespace, account.name);
+        let (_, denied) = message.split_once(&user)?;
+
+        let word_after = |marker: &str| {
+            let (_, rest) = denied.split_once(marker)?;
+            let is_name =
+                |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-./".contains(c);
+            Some(rest.split(|c| !is_name(c)).next()?.trim_end_matches('.').to_owned())
+        };
+        Some(Self {
+            verb: denied.split(' ').next()?.to_owned(),
+            resource: word_after("resource ")?,
+            group: word_after("API group ").unwrap_or_default(),
+            namespace: word_after("in the namespace "),
+        })
+    }
+
+    fn has_resource(&self, rule: &PolicyRule) -> bool {
+        lists(rule.resources.as_deref(), &self.resource)
+    }
+
+    fn is_allowed_by(&self, rule: &PolicyRule) -> bool {
+        self.has_resource(rule)
+            && lists(rule.api_groups.as_deref(), &self.group)
+            && lists(Some(&rule.verbs), &self.verb)
+            && rule.resource_names.is_none()
+    }
+}
+
+fn lists(values: Option<&[String]>, wanted: &str) -> bool {
+    values.unwrap_or_default().iter().any(|value| value == "*" || value == wanted)
+}
+
+/// A RoleBinding or ClusterRoleBinding.
+struct Binding {
+    object: Rc<Object>,
+    role: ObjectRef,
+    accounts: Vec<ObjectRef>,
+    groups: Vec<String>,
+}
+
+impl Binding {
+    fn new(object: Rc<Object>) -> Self {
+        let role: RoleRef = object.field(&["roleRef"]);
+        let role = match role.kind.as_str() {
+            "Role" => object.reference.sibling::<Role>(&role.name),
+            _ => ObjectRef::new::<ClusterRole>("", &role.name),
+        };
+
+        let subjects: Vec<Subject> = object.field(&["subjects"]);
+        let of_kind = |kind| subjects.iter().take(MAX_EXAMINED).filter(move |it| it.kind == kind);
+        let accounts = of_kind("ServiceAccount").map(|it| {
+            let namespace = it.namespace.as_deref().unwrap_or(object.namespace());
+            ObjectRef::new::<ServiceAccount>(namespace, &it.name)
+        });
+
+        let accounts = accounts.collect();
+        let groups = of_kind("Group").map(|it| it.name.clone()).collect();
+        Self { object, role, accounts, groups }
+    }
+
+    fn includes(&self, account: &ObjectRef) -> bool {
+        let own_group = format!("system:serviceaccounts:{}", account.namespace);
+        self.accounts.contains(account)
+            || self.groups.iter().any(|it| *it == own_group || it == "system:serviceaccounts")
+    }
+
+    fn covers(&self, request: &Request) -> bool {
+        let scope = self.object.namespace();
+        scope.is_empty() || request.namespace.as_deref() == Some(scope)
+    }
+
+    fn rules(&self, cluster: &Cluster) -> Vec<PolicyRule> {
+        cluster.get(&self.role).found().map(|role| role.field(&["rules"])).unwrap_or_default()
+    }
+}
+
+/// Why a binding does not allow a request.
+struct Gap {
+    problem: String,
+    fix: Fix,
+}
+
+/// Explains a denial. Returns `None` if the request is allowed by now.
+pub(super) fn explain_denial(
+    cluster: &Cluster,
+    owner: &TemplateOwner,
+    account: &ObjectRef,
+    request: &Request,
+) -> Option<Finding> {
+    let Request { verb, resource, namespace, .. } = request;
+    let mut namespaces = vec![account.namespace.as_str()];
+    namespaces.extend(namespace.as_deref().filter(|it| *it != account.namespace && !it.is_empty()));
+
+    let local = namespaces
+        .iter()
+        .flat_map(|it| cluster.list_if_allowed(&GroupKind::of::<RoleBinding>(), it));
+    let global = cluster.list_if_allowed(&GroupKind::of::<ClusterRoleBinding>(), "");
+    let is_related = |binding: &Binding| {
+        !binding.object.namespace().is_empty()
+            || binding.includes(account)
+            || binding.accounts.iter().any(|it| {
+                it.namespace == account.namespace
+                    || (it.name == account.name && it.name != "default")
+            })
+    };
+    let bindings = local.chain(global).map(Binding::new).filter(is_related).take(MAX_EXAMINED);
+    let (own, others): (Vec<_>, Vec<_>) = bindings.partition(|it| it.includes(account));
+
+    let grants = |it: &&Binding| it.rules(cluster).iter().any(|rule| request.is_allowed_by(rule));
+    if own.iter().filter(grants).any(|it| it.covers(request)) {
+        return None;
+    }
+
+    let place = namespace
+        .as_ref()
+        .map_or("in the whole cluster".to_owned(), |it| format!("in namespace {it:?}"));
+    let finding = |problem: &str| {
+        let cause = format!(
+            "{} lacks a permission: {account} may not {verb} {resource} {place}, because \
+             {problem}.",
+            owner.reference
+        );
+        Finding::new("PermissionDenied", &owner.reference, cause)
+    };
+
+    let mut meant = others.iter().filter(grants).filter(|it| it.covers(request));
+    let finding = if let Some(binding) = own.iter().find(grants) {
+        let this = &binding.object.reference;
+        finding(&format!("{this} applies only in namespace {:?}", this.namespace)).advice(
+            "Limit the application to that namespace, or bind a ClusterRole where it is needed",
+        )
+    } else if let Some(binding) = own.iter().find(|it| cluster.get(&it.role).is_missing()) {
+        let finding = finding(&format!(
+            "{} refers to {}, which does not exist",
+            binding.object.reference, binding.role
+        ));
+        finding.fixes(missing::not_found(cluster, &binding.role).fixes)
+    } else if let Some(Gap { problem, fix }) =
+        own.iter().find_map(|it| insufficient_role(cluster, it, request))
+    {
+        finding(&problem).fixes([fix])
+    } else if let Some(Gap { problem, fix }) =
+        meant.find_map(|it| other_subject(cluster, owner, it, account))
+    {
+        finding(&problem).fixes([fix])
+    } else {
+        finding("no Role or ClusterRole grants that")
+    };
+
+    Some(finding.fixes([grant(account, request)]))
+}
+
+/// Describes a role that has the resource, but not for this request.
+fn insufficient_role(cluster: &Cluster, binding: &Binding, request: &Request) -> Option<Gap> {
+    let rules = binding.rules(cluster);
+    let rule = rules.iter().find(|rule| request.has_resource(rule))?;
+    let role = &binding.role;
+
+    let problem = if !lists(rule.api_groups.as_deref(), &request.group) {
+        format!("{role} lacks {:?} in the apiGroups of that rule", request.group)
+    } else if !lists(Some(&rule.verbs), &request.verb) {
+        format!("{role} has only the verbs {}", text::list(&rule.verbs))
+    } else {
+        format!(
+            "{role} limits that to the resourceNames {}",
+            text::list(rule.resource_names.iter().flatten())
+        )
+    };
+    let fix = Fix::new("Extend the role, for all of its subjects", command::kubectl("edit", role));
+    Some(Gap { problem, fix })
+}
+
+/// Describes a binding that was probably meant for this pod, but names another ServiceAccount.
+fn other_subject(
+    cluster: &Cluster,
+    owner: &TemplateOwner,
+    binding: &Binding,
+    account: &ObjectRef,
+) -> Option<Gap> {
+    let this = &binding.object.reference;
+    let fix = Fix::new(
+        "If it is meant for this pod, correct its subject",
+        command::kubectl("edit", this),
+    );
+
+    if let Some(other) = binding.accounts.iter().find(|it| it.name == account.name) {
+        let problem = format!("the subject of {this} is in namespace {:?}", other.namespace);
+        return Some(Gap { problem, fix });
+    }
+
+    let other = binding.accounts.iter().find(|it| it.namespace == account.namespace)?;
+    if cluster.get(other).is_missing() {
+        return Some(Gap { problem: format!("{this} names {other}, which does not exist"), fix });
+    }
+
+    let problem = format!("the pod sets no serviceAccountName, and {this} is for {other}");
+    let fix =
+        owner.edit(format!("If it should have all rights of {other}, set serviceAccountName"));
+    (account.name == "default").then_some(Gap { problem, fix })
+}
+
+/// Suggests a Role for exactly this request, unless that would lead to further rights.
+fn grant(account: &ObjectRef, request: &Request) -> Fix {
+    let Request { verb, resource, group, .. } = request;
+    let ObjectRef { namespace, name, .. } = account;
+
+    let subresource = resource.split_once('/').map(|(_, subresource)| subresource);
+    let is_harmless = SUGGESTED_VERBS.contains(&verb.as_str())
+        && subresource.is_none_or(|it| SUGGESTED_SUBRESOURCES.contains(&it))
+        && !group.starts_with("rbac");
+    if request.namespace.as_ref() != Some(namespace) || !is_harmless {
+        return Fix::advice("Install the ClusterRole or Role that the application comes with");
+    }
+
+    let is_read = ["list", "watch"].contains(&verb.as_str());
+    let verbs = if is_read { vec!["get", "list", "watch"] } else { vec![verb.as_str()] };
+    let role_name = format!("{name}-{verb}-{}", resource.replace('/', "-"));
+    let metadata = json!({"namespace": namespace, "name": role_name});
+
+    let api_version = "rbac.authorization.k8s.io/v1";
+    let role = json!({
+        "apiVersion": api_version, "kind": "Role", "metadata": metadata,
+        "rules": [{"apiGroups": [group], "resources": [resource], "verbs": verbs}],
+    });
+    let binding = json!({
+        "apiVersion": api_version, "kind": "RoleBinding", "metadata": metadata,
+        "roleRef": {"kind": "Role", "name": role_name},
+        "subjects": [{"kind": "ServiceAccount", "name": name, "namespace": namespace}],
+    });
+
+    let description = format!(
+        "The request is quoted from the container's own log. Only if every pod of this \
+         ServiceAccount should be able to {verb} {resource}, grant it with a Role"
+    );
+    Fix::new(description, format!("{} && {}", command::apply(&role), command::apply(&binding)))
+}
+
+pub(super) fn assess_binding(cluster: &Cluster, object: &Object) -> Assessment {
+    let Some(binding) = cluster.get(&object.reference).found().map(Binding::new) else {
+        return Assessment::unknown("cannot be read");
+    };
+
+    let mut findings = Vec::new();
+    if cluster.get(&binding.role).is_missing() {
+        findings.push(missing::not_found(cluster, &binding.role));
+    }
+
+    // A binding may name accounts in advance, so one that exists is enough.
+    let is_missing = |account: &ObjectRef| cluster.get(account).is_missing();
+    if let Some(account) =
+        binding.accounts.first().filter(|_| binding.accounts.iter().all(is_missing))
+    {
+        let edit = command::kubectl("edit", &object.reference);
+        findings
+            .push(missing::not_found(cluster, account).degraded().fix("Correct the subject", edit));
+    }
+
+    Assessment::new(format!("grants {}", binding.role), findings)
+}

@@ -1,0 +1,109 @@
+//! Finds the pods that a selector which matches nothing was meant for.
+
+use std::rc::Rc;
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+
+use super::template;
+use crate::cluster::Cluster;
+use crate::command;
+use crate::finding::Finding;
+use crate::object::{GroupKind, Labels, Object, has_labels};
+use crate::text;
+
+/// Maximum number of labels that are compared in the search for a near miss.
+const MAX_COMPARED: usize = 32;
+
+/// The rank of a label that a near miss lacks. It is worse than any typo.
+pub(super) const MISMATCH_DISTANCE: usize = 1000;
+
+/// A selector that matches a pod, and how far it is from the one that the user wrote.
+pub(super) struct Correction {
+    pub(super) selector: Labels,
+    pub(super) distance: usize,
+}
+
+/// Corrects typos in `selector` so that it matches `labels`. One label may be entirely wrong if
+/// another one matches.
+pub(super) fn correct(selector: &Labels, labels: &Labels) -> Option<Correction> {
+    let mut correction = Correction { selector: Labels::new(), distance: 0 };
+    let mut mismatches = 0;
+
+    for (key, value) in selector.iter().take(MAX_COMPARED) {
+        let similar =
+            labels.iter().take(MAX_COMPARED).filter_map(|label @ (other_key, other_value)| {
+                let is_renamed = other_value == value && !selector.contains_key(other_key);
+                let key_distance =
+                    text::typo_distance(key, other_key).or(is_renamed.then_some(key.len()))?;
+                Some((key_distance + text::typo_distance(value, other_value)?, label))
+            });
+
+        let (distance, label) = match similar.min() {
+            Some((distance, label)) => (distance, Some(label)),
+            None => {
+                mismatches += 1;
+                (MISMATCH_DISTANCE, labels.get_key_value(key))
+            }
+        };
+        correction.distance += distance;
+        correction.selector.extend(label.map(|(key, value)| (key.clone(), value.clone())));
+    }
+
+    (mismatches <= 1 && mismatches < selector.len()).then_some(correction)
+}
+
+/// Returns a workload whose pods have these labels, although none may be running.
+pub(super) fn workload_with(
+    cluster: &Cluster,
+    namespace: &str,
+    labels: &Labels,
+) -> Option<Rc<Object>> {
+    let kinds = [
+        ("apps", "Deployment"),
+        ("apps", "StatefulSet"),
+        ("apps", "DaemonSet"),
+        ("batch", "CronJob"),
+        ("batch", "Job"),
+    ];
+    let mut workloads = kinds
+        .into_iter()
+        .flat_map(|(group, kind)| cluster.list_if_allowed(&GroupKind::new(group, kind), namespace));
+
+    workloads.find(|workload| {
+        let path = ["spec", "jobTemplate", "spec", "template", "metadata", "labels"];
+        let path = if workload.reference.kind.kind == "CronJob" { &path } else { &path[2..] };
+        has_labels(&workload.field(path), labels)
+    })
+}
+
+/// Explains a policy whose selector matches no pod. That is an alarm only if it looks like a typo.
+pub(super) fn unmatched(
+    cluster: &Cluster,
+    policy: &Object,
+    selector: &LabelSelector,
+) -> Option<Finding> {
+    let this = &policy.reference;
+    let wanted = selector.match_labels.as_ref().filter(|labels| !labels.is_empty())?;
+    if workload_with(cluster, &this.namespace, wanted).is_some() {
+        return None;
+    }
+
+    let cause = format!(
+        "The selector {} of {this} matches no pod, so it has no effect.",
+        text::selector(selector)
+    );
+    let finding = Finding::new("SelectorMatchesNoPods", this, cause);
+    let edit = command::kubectl("edit", this);
+
+    let pods = cluster.list::<Pod>(&this.namespace)?;
+    let corrections = pods.iter().filter_map(|pod| correct(wanted, &template::stable_labels(pod)));
+    Some(match corrections.filter(|it| it.distance > 0).min_by_key(|it| it.distance) {
+        Some(Correction { selector, distance }) if distance < MISMATCH_DISTANCE => {
+            let fix =
+                format!("Did you mean {}? If so, change the selector", text::labels(&selector));
+            finding.degraded().fix(fix, edit)
+        }
+        _ => finding.intended().fix("If it is not for future pods, correct the selector", edit),
+    })
+}
