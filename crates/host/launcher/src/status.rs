@@ -24,6 +24,7 @@ use host::layout::{self, Layout};
 use host::settings::Overrides;
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+pub use manifests::helm::failed_charts;
 use membership::members;
 use pki::credentials::{NODE_CERT, NodeCredentials, PROXY};
 use wire::apiserver::StatsRequest;

@@ -21,6 +21,7 @@ use client::{Cache, Client, EventType, InformerSpec, Key, Kind, Patch, Recorder}
 use daemon::{Backoff, Channel, Context};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use host::component_status::{ComponentStatus, State};
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::json;
 
@@ -313,6 +314,22 @@ impl Controller {
         self.client.patch_status::<HelmChart>(&key.namespace, &key.name, patch).await?;
         Ok(())
     }
+}
+
+/// Returns a status row for each `HelmChart` whose last attempt has failed.
+///
+/// # Errors
+/// If the charts cannot be listed, as in a cluster that has never had one.
+pub async fn failed_charts(client: &Client) -> anyhow::Result<Vec<ComponentStatus>> {
+    let (charts, _) = client.list::<HelmChart>(&Scope::default()).await?;
+
+    let rows = charts.iter().filter_map(|chart| {
+        let failure = chart.status.conditions.iter().find(|it| it.reason == "Failed")?;
+        let error = failure.message.lines().next().unwrap_or_default();
+        let detail = format!("{}: {error}", Key::from_meta(&chart.metadata));
+        Some(ComponentStatus::new("Helm charts", State::Degraded, detail))
+    });
+    Ok(rows.collect())
 }
 
 /// Returns the label selector for the release Secrets that Helm has written for this chart.

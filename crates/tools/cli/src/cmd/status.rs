@@ -6,14 +6,16 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use client::Client;
 use client::client::Scope;
-use host::component_status::{ComponentStatus, names};
+use host::component_status::{ComponentStatus, State, names};
 use host::connection::local_admin_channel;
 use host::data_dir::DataDir;
 use host::layout::Layout;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use launcher::progress::{NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
 use launcher::status::HostStatus;
+use operations::history::{History, HistoryError};
 use volume_controller::summary;
+use wire::apiserver::ListChangesRequest;
 
 use crate::printers::Table;
 
@@ -55,7 +57,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
         format!("Run 'ironclad volume list{flag}' to see each volume")
     } else if problems == ["images"] {
         "See the line above".to_owned()
-    } else if problems.iter().all(|name| name.ends_with(" nodes")) {
+    } else if problems.iter().all(|name| name.ends_with(" nodes") || name == "Helm charts") {
         format!("Run 'ironclad why{flag}' to find the cause")
     } else {
         format!("Run 'ironclad doctor{flag}' to check the host")
@@ -102,17 +104,11 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
 
         // A worker may not list volumes, and the table already shows a failed API server.
         let is_api_up = components.iter().any(|it| it.name == names::API_SERVER && it.is_healthy());
-        if is_api_up
-            && let Ok(Ok(row)) =
-                tokio::time::timeout(SUMMARY_TIMEOUT, volume_backups(data_dir)).await
-        {
-            components.extend(row);
-        }
-        if is_api_up
-            && let Ok(Ok(row)) =
-                tokio::time::timeout(SUMMARY_TIMEOUT, pushed_images(data_dir)).await
-        {
-            components.extend(row);
+        if is_api_up {
+            components.extend(optional_rows(volume_backups(data_dir)).await);
+            components.extend(optional_rows(pushed_images(data_dir)).await);
+            components.extend(optional_rows(failed_charts(data_dir)).await);
+            components.extend(optional_rows(broken_history(data_dir)).await);
         }
 
         let heading = ["COMPONENT", "STATUS", "DETAIL"].map(str::to_owned).to_vec();
@@ -134,6 +130,21 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
     })
 }
 
+/// Returns the rows of a check, or none if it fails or takes too long.
+async fn optional_rows<T: Default>(check: impl Future<Output = anyhow::Result<T>>) -> T {
+    tokio::time::timeout(SUMMARY_TIMEOUT, check).await.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+async fn broken_history(data_dir: &DataDir) -> anyhow::Result<Option<ComponentStatus>> {
+    let request = ListChangesRequest { limit: 1, automatic: true, ..ListChangesRequest::default() };
+    Ok(match History::new(local_admin_channel(data_dir)?).list(request).await {
+        Err(HistoryError::Broken(why)) => {
+            Some(ComponentStatus::new("history", State::Warning, why))
+        }
+        _ => None,
+    })
+}
+
 async fn volume_backups(data_dir: &DataDir) -> anyhow::Result<Option<ComponentStatus>> {
     let config = host::settings::Settings::load(data_dir)?.backup;
     let volumes = summary::list(&super::backup::volumes::connect(data_dir)?).await?;
@@ -143,6 +154,11 @@ async fn volume_backups(data_dir: &DataDir) -> anyhow::Result<Option<ComponentSt
 async fn pushed_images(data_dir: &DataDir) -> anyhow::Result<Option<ComponentStatus>> {
     let config = host::settings::Settings::load(data_dir)?.backup;
     volume_controller::images::status(&super::backup::volumes::connect(data_dir)?, &config).await
+}
+
+async fn failed_charts(data_dir: &DataDir) -> anyhow::Result<Vec<ComponentStatus>> {
+    let client = Client::new(local_admin_channel(data_dir)?, "ironclad");
+    launcher::status::failed_charts(&client).await
 }
 
 fn log_location(data_dir: &DataDir) -> String {
