@@ -51,7 +51,8 @@ pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
     match claim.phase().as_str() {
         "Bound" => {
             let finding = failed_copy(cluster, &volume)
-                .or_else(|| missing_data(cluster, claim, &volume.name));
+                .or_else(|| missing_data(cluster, claim, &volume.name))
+                .or_else(|| failed_expansion(claim));
             return Assessment::new(format!("bound to {volume}"), finding);
         }
         "Lost" => {
@@ -80,6 +81,16 @@ pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
         (finding, event) => Assessment::new("not bound", finding.map(|f| f.events(event)))
             .at_least(Health::Progressing),
     }
+}
+
+pub(super) fn failed_expansion(claim: &Object) -> Option<Finding> {
+    let this = &claim.reference;
+    let mut conditions = claim.conditions().into_iter();
+    let error = conditions.find(|it| it.type_.ends_with("ResizeError") && it.is_true())?;
+
+    let cause = format!("{this} has not been expanded: {}.", text::clause(&error.message));
+    let advice = "If the node cannot grow a mounted volume, stop its pods and start them again";
+    Some(Finding::new("ExpansionFailed", this, cause).degraded().status(error).advice(advice))
 }
 
 /// Reports a local volume that the volume controller cannot fill or move.

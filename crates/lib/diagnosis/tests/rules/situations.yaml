@@ -264,6 +264,9 @@ situations:
   objects:
     PersistentVolumeClaim/a/data: {spec: {volumeName: v}, status: {phase: Bound}}
     PersistentVolume//v: {spec: {nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: host, operator: In, values: [gone]}]}]}}}}
+- alarm: "ExpansionFailed … no room"
+  ask: PersistentVolumeClaim/a/data
+  objects: {PersistentVolumeClaim/a/data: {status: {phase: Bound, conditions: [{type: NodeResizeError, status: "True", message: no room}]}}}
 - alarm: "is Released … reset the claimRef"
   ask: PersistentVolumeClaim/a/data
   objects: {PersistentVolumeClaim/a/data: {}, PersistentVolume//v: {spec: {claimRef: {namespace: a, name: data, uid: old}}, status: {phase: Released}}}

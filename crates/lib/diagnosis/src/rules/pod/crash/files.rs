@@ -107,6 +107,10 @@ pub(super) fn no_space(container: &ContainerContext, line: &Line) -> Option<Find
     }
 
     let claim = pod.cluster.get(&storage::claim_of(pod.object, mount.volume)?).found()?;
+    if let Some(finding) = storage::failed_expansion(&claim) {
+        return Some(finding);
+    }
+
     let size: String = claim.field(&["status", "capacity", "storage"]);
     let this = &claim.reference;
     let patch = json!({"spec": {"resources": {"requests": {"storage": "AMOUNT"}}}});
