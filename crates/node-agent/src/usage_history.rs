@@ -82,7 +82,9 @@ impl UsageHistory {
 
         let cpu_before: HashMap<&str, u64> =
             previous.containers.iter().map(|stats| (stats.id.as_str(), stats.cpu_ns)).collect();
-        for container in &sample.containers {
+
+        // The runtime also reports containers that have exited, with zeros.
+        for container in sample.containers.iter().filter(|it| it.working_set_bytes > 0) {
             let pod = self.pods.entry(container.uid.clone()).or_insert_with(|| PodHistory {
                 namespace: container.namespace.clone(),
                 controller_uid: controller_uid(container),

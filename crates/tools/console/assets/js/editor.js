@@ -13,6 +13,14 @@ const THEME = {
   ".cm-button, .cm-textfield": { background: "var(--surface)", color: "var(--text)" },
 };
 
+/** Chromium would keep the replaced text's color in a style attribute, which is blocked. */
+function typeOverSelection({ inputType, data }, view) {
+  if (inputType !== "insertText" || view.state.selection.main.empty) return false;
+
+  view.dispatch(view.state.replaceSelection(data), { userEvent: "input.type" });
+  return true;
+}
+
 export async function enhanceEditor(textarea) {
   const cm = await import("../vendor/editor.js").catch(() => ({}));
   if (!cm.EditorView) {
@@ -54,6 +62,7 @@ export async function enhanceEditor(textarea) {
       cm.keymap.of(keys),
       cm.EditorView.theme(THEME),
       cm.EditorView.contentAttributes.of({ "aria-label": "YAML" }),
+      cm.EditorView.domEventHandlers({ beforeinput: typeOverSelection }),
       cm.EditorView.updateListener.of(copyToTextarea),
     ],
   });

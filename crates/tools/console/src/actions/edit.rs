@@ -23,7 +23,10 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
     if context.step == Step::Open && secrets::is_secret(&context.object) {
-        let warning = html! { p { "The editor shows all values of this Secret." } };
+        let warning = html! {
+            p { "The editor shows all values of this Secret." }
+            input type="hidden" name="patch" value=(context.form.patch);
+        };
         return Ok(context
             .dialog(&warning, &html! { button.primary value="edit" { "Show values and edit" } }));
     }

@@ -134,8 +134,9 @@ pub(crate) struct CurrentUsage {
 
 impl CurrentUsage {
     fn parts(&self, object: &Object) -> Option<impl Iterator<Item = &(String, Usage)>> {
-        // The metrics of a completed pod have no containers.
-        Some(self.parts.get(&object.key()).filter(|parts| !parts.is_empty())?.iter())
+        // A container that has exited is reported with zeros.
+        let is_running = |parts: &&Vec<(String, Usage)>| parts.iter().any(|(_, it)| it.bytes > 0.0);
+        Some(self.parts.get(&object.key()).filter(is_running)?.iter())
     }
 
     pub(crate) fn of(&self, object: &Object) -> Option<Usage> {
