@@ -153,7 +153,8 @@ impl Journal {
         match Self::load(Some(dir), FILE_NAME) {
             Err(error) if error.is_damage() => {
                 let kept = dir.join(DAMAGED_FILE_NAME);
-                tracing::error!(%error, kept = %kept.display(), "the history is damaged, starting anew");
+                let file = kept.display();
+                tracing::error!(%error, %file, "the history is damaged, starting anew");
                 fs::rename(dir.join(FILE_NAME), kept)?;
                 Self::load(Some(dir), FILE_NAME)
             }

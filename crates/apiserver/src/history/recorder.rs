@@ -36,8 +36,8 @@ const FLUSH_DELAY: Duration = Duration::from_millis(500);
 /// This many markers are written without further delay.
 const MAX_PENDING_MARKERS: usize = 16_384;
 
-/// How many changes have their versions read in one transaction, which allows 128 operations.
-const CHANGES_PER_READ: usize = 32;
+/// How many changes have their versions read in one transaction. Each may have 3 MiB.
+const CHANGES_PER_READ: usize = 16;
 
 /// A batch is written once its versions have this size.
 const MAX_BATCH_BYTES: usize = 16 << 20;

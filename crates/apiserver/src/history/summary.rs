@@ -6,11 +6,19 @@ use apimachinery::history::{item_names, tracked};
 use apimachinery::meta;
 use apimachinery::value::Value;
 
+use super::record::bounded;
+
 /// How many fields a summary names.
 const MAX_NAMED_FIELDS: usize = 3;
 
 /// A longer value is left out.
 const MAX_VALUE_BYTES: usize = 100;
+
+/// The comparison stops after this many fields.
+const MAX_FIELDS: usize = 100;
+
+/// A field with a longer path is not compared in detail, which also bounds the recursion.
+const MAX_PATH_BYTES: usize = 300;
 
 /// Items are matched by name only in lists up to this length, because that is quadratic.
 const MAX_MATCHED_ITEMS: usize = 200;
@@ -39,6 +47,7 @@ pub(crate) fn summarize(fields: &[ChangedField]) -> String {
 
     match fields.len().saturating_sub(MAX_NAMED_FIELDS) {
         0 => named,
+        _ if fields.len() >= MAX_FIELDS => format!("{named} and many more"),
         more => format!("{named} and {more} more"),
     }
 }
@@ -51,8 +60,13 @@ struct Walk {
 impl Walk {
     /// Compares the field at `path`, whose short name is `label`.
     fn compare(&mut self, path: &str, label: &str, old: Option<&Value>, new: Option<&Value>) {
-        if old == new {
+        if self.fields.len() >= MAX_FIELDS || old == new {
             return;
+        }
+        if path.len() > MAX_PATH_BYTES {
+            let path = bounded(path.trim_start_matches('.'));
+            let description = format!("{}: changed", bounded(label));
+            return self.fields.push(ChangedField { path, description });
         }
 
         let present = || old.into_iter().chain(new);
@@ -117,6 +131,21 @@ fn member_label(parent: &str, key: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn summary_of_a_hostile_object_is_small() {
+        let object = |value: i64| {
+            let leaves = Value::Object((0..9999).map(|key| (key.to_string(), value)).collect());
+            let long_key =
+                Value::Object([("k".repeat(99_999), leaves.clone())].into_iter().collect());
+            apimachinery::json!({"a": long_key, "b": leaves})
+        };
+
+        let fields = changed_fields(&object(1), &object(2));
+
+        assert!(format!("{fields:?}").len() < 10_000);
+        assert!(summarize(&fields).ends_with("and many more"));
+    }
 
     #[test]
     fn summary_names_the_changed_fields() {

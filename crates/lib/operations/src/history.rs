@@ -35,6 +35,9 @@ pub enum HistoryError {
     /// The server keeps no history. Holds its explanation.
     #[error("{0}")]
     Unavailable(String),
+    /// The server cannot use its journal. Holds its explanation.
+    #[error("{0}")]
+    Broken(String),
     /// No visible change has this ID.
     #[error(
         "change {0} is not in the history, or you may not read its object. Run 'ironclad history' \
@@ -61,6 +64,7 @@ impl From<tonic::Status> for HistoryError {
     fn from(status: tonic::Status) -> Self {
         match status.code() {
             tonic::Code::FailedPrecondition => Self::Unavailable(status.message().to_owned()),
+            tonic::Code::DataLoss => Self::Broken(status.message().to_owned()),
             tonic::Code::Unimplemented => {
                 Self::Unavailable("the API server keeps no history. Upgrade it".to_owned())
             }

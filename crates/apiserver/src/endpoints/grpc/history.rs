@@ -46,7 +46,8 @@ fn attributes<'a>(verb: &'a str, object: &'a ObjectKey) -> Attributes<'a> {
 fn history_status(error: HistoryError) -> Status {
     match error {
         HistoryError::Api(error) => to_grpc_status(&error),
-        other => Status::failed_precondition(other.to_string()),
+        HistoryError::Disabled => Status::failed_precondition(error.to_string()),
+        HistoryError::Failed(_) => Status::data_loss(error.to_string()),
     }
 }
 
